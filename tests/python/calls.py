@@ -335,6 +335,24 @@ def dry_runs(at):
     assert report.map_epoch > 0 and not report.moves, report
 
 
+@case(
+    "Keyspaces.CreateKeyspace",
+    "Keyspaces.AlterKeyspace",
+    "Keyspaces.ListKeyspaces",
+    "Keyspaces.DropKeyspace",
+    once=True,
+)
+def keyspaces(at):
+    at.node.call("Keyspaces.CreateKeyspace", name="tenant", shards=1)
+    quota = {"fields": ["max_bytes"], "settings": {"max_bytes": 4096}}
+    at.node.call("Keyspaces.AlterKeyspace", name="tenant", **quota)
+    (status,) = at.node.call("Keyspaces.ListKeyspaces", name="tenant").keyspaces
+    assert status.keyspace.settings.max_bytes == 4096 and len(status.shards) == 1, status
+    at.node.call("Keyspaces.DropKeyspace", name="tenant")
+    listed = at.node.call("Keyspaces.ListKeyspaces").keyspaces
+    assert "tenant" not in [status.keyspace.name for status in listed], listed
+
+
 @case("Cluster.VerifyShard")
 def verify_shard(at):
     checks = at.node.call("Cluster.VerifyShard", shard=at.shard, run=1).report.checks
@@ -372,6 +390,7 @@ def reflection(at):
         assert services >= {
             "quorate.v1.Kv",
             "quorate.v1.Cluster",
+            "quorate.v1.Keyspaces",
             "grpc.health.v1.Health",
         }, services
         said.append((services, list(described.file_descriptor_response.file_descriptor_proto)))

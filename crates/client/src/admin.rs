@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_proto::v1::cluster_client::ClusterClient;
+use quorate_proto::v1::keyspaces_client::KeyspacesClient;
 use quorate_proto::v1::{GetInfoRequest, ShapeReport};
 use tonic::{Code, Request, Response, Status};
 
@@ -21,13 +21,17 @@ impl Client {
     /// A change returns once it is committed to the cluster map. Replicas move afterwards.
     ///
     /// # Errors
-    /// - [`Error::Invalid`] if the node or shard does not exist.
+    /// - [`Error::Invalid`] if the node, shard or keyspace does not exist.
     /// - [`Error::Refused`] if the change would be unsafe.
     /// - [`Error::NotApplied`] while the meta group has no leader.
     /// - [`Error::Unknown`] if the response was lost. The request can then be sent again.
     pub async fn admin(&self, request: AdminRequest) -> Result<ShapeReport> {
-        let send = |channel, time| send(cluster(channel), request.clone(), time);
-        Ok(self.call_any_node(!request.is_read_only(), send).await?.unwrap_or_default())
+        let send = |channel, time| Box::pin(send(channel, request.clone(), time));
+        let report = self.call_any_node(!request.is_read_only(), send).await?.unwrap_or_default();
+        if request.keyspace().is_some() && report.map_epoch > self.inner.router.epoch() {
+            Box::pin(self.inner.refresh_map(self.inner.deadline(None))).await;
+        }
+        Ok(report)
     }
 
     /// Sends a request that any node can serve. `send` receives the remaining time. If `changes` is
@@ -84,16 +88,28 @@ impl Client {
     }
 }
 
+/// Adds a message to the empty status with which an older node rejects a method that it lacks.
+pub(crate) fn explain_unknown_method(status: Status) -> Status {
+    if status.code() == Code::Unimplemented && status.message().is_empty() {
+        return Status::unimplemented("the node is too old for this request; upgrade all nodes");
+    }
+    status
+}
+
 async fn send(
-    mut node: ClusterClient<Channel>,
+    channel: Channel,
     request: AdminRequest,
     time: Duration,
 ) -> Result<Response<Option<ShapeReport>>, Status> {
     macro_rules! call {
-        ($method:ident, $message:ident) => {{
+        ($method:ident, $message:ident) => {
+            call!(cluster, $method, $message)
+        };
+        ($stub:path, $method:ident, $message:ident) => {{
             let mut request = Request::new($message);
             request.set_timeout(time);
-            Ok(node.$method(request).await?.map(|response| response.report))
+            let response = $stub(channel).$method(request).await.map_err(explain_unknown_method)?;
+            Ok(response.map(|response| response.report))
         }};
     }
     match request {
@@ -110,5 +126,8 @@ async fn send(
         AdminRequest::CancelMove(it) => call!(cancel_move, it),
         AdminRequest::VerifyShard(it) => call!(verify_shard, it),
         AdminRequest::ListMoves(it) => call!(list_moves, it),
+        AdminRequest::CreateKeyspace(it) => call!(KeyspacesClient::new, create_keyspace, it),
+        AdminRequest::AlterKeyspace(it) => call!(KeyspacesClient::new, alter_keyspace, it),
+        AdminRequest::DropKeyspace(it) => call!(KeyspacesClient::new, drop_keyspace, it),
     }
 }

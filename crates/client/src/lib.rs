@@ -89,6 +89,7 @@ mod deprecated;
 mod error;
 mod flow;
 mod inner;
+mod keyspaces;
 mod kv;
 mod pool;
 mod request_id;

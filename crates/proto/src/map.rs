@@ -180,6 +180,12 @@ impl MapShard {
         self.state == MapShardState::Unspecified as i32
     }
 
+    /// Returns whether the shard's first replicas are still being created.
+    #[must_use]
+    pub fn is_creating(&self) -> bool {
+        self.state() == MapShardState::Creating
+    }
+
     /// Returns whether the shard has a voter on `node_id`.
     #[must_use]
     pub fn has_voter_on(&self, node_id: u64) -> bool {

@@ -76,6 +76,14 @@ macro_rules! methods {
             custom (Auth, MetaWrite, Admin, Keys) {
                 ChangeGrant: change_grant(ChangeGrantRequest) -> ChangeGrantResponse;
             }
+            custom (Keyspaces, Idempotent, Read, Right(Discover)) {
+                ListKeyspaces: list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse;
+            }
+            custom (Keyspaces, MetaWrite, Admin, Right(Cluster)) {
+                CreateKeyspace: create_keyspace(CreateKeyspaceRequest) -> CreateKeyspaceResponse;
+                AlterKeyspace: alter_keyspace(AlterKeyspaceRequest) -> AlterKeyspaceResponse;
+                DropKeyspace: drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse;
+            }
             admin (Cluster, Idempotent, Read, Right(Monitor)) {
                 ListMoves: list_moves(ListMovesRequest) -> ListMovesResponse;
             }

@@ -18,7 +18,21 @@ impl Order {
             Order::SplitShard(request) => request.dry_run,
             Order::MergeShards(request) => request.dry_run,
             Order::CancelMove(request) => request.dry_run,
+            Order::CreateKeyspace(request) => request.dry_run,
+            Order::AlterKeyspace(request) => request.dry_run,
+            Order::DropKeyspace(request) => request.dry_run,
             Order::ListMoves(_) | Order::VerifyShard(_) => true,
+        }
+    }
+
+    /// Returns the name of the keyspace that the request creates, alters or drops.
+    #[must_use]
+    pub fn keyspace(&self) -> Option<&str> {
+        match self {
+            Order::CreateKeyspace(request) => Some(&request.name),
+            Order::AlterKeyspace(request) => Some(&request.name),
+            Order::DropKeyspace(request) => Some(&request.name),
+            _ => None,
         }
     }
 

@@ -128,6 +128,7 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
             let is_order = method.starts_with("Set")
                 || method.starts_with("Change")
                 || method.ends_with("Node")
+                || method.ends_with("Keyspace")
                 || ["Decommission", "CancelMove", "SplitShard", "MergeShards"]
                     .contains(&method.as_str());
             let outcome = match writes.contains(&method.as_str()) {

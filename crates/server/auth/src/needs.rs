@@ -192,6 +192,16 @@ about! {
         other => change!(it, "shard {} with shard {other}", it.shard),
     };
     CancelMoveRequest => |it| change!(it, "shard {}", it.shard);
+    CreateKeyspaceRequest => |it| change!(it, "keyspace {}, {}", it.name, it.partitioner().name());
+    AlterKeyspaceRequest => |it| {
+        let names: Vec<_> = it.partitions.iter().map(|partition| partition.name.clone()).collect();
+        let (fields, partitions) = (list(&it.fields), list(&names));
+        change!(it, "keyspace {}, fields {fields}, partitions {partitions}", it.name)
+    };
+    DropKeyspaceRequest => |it| {
+        change!(it, "keyspace {}{}", it.name, if it.even_so { ", forced" } else { "" })
+    };
+    ListKeyspacesRequest => |it| (!it.name.is_empty()).then(|| format!("keyspace {}", it.name));
     VerifyShardRequest => |it| Some(format!("shard {}", it.shard));
     OpenSessionRequest | GetInfoRequest | GetMapRequest | GetStatusRequest | ListMovesRequest
         | WhoAmIRequest | GetAuthRequest | GetAuditAnchorRequest | PipelineRequest => |_it| None;

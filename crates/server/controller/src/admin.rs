@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use prost::Message;
 use quorate_placement::admin;
 use quorate_placement::{
     NodeReports, ReplicaChange, Schedule, compute_schedule, moves, resharding,
@@ -14,7 +15,7 @@ use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
 };
-use quorate_proto::version::SHAPE_LEVEL;
+use quorate_proto::version::{KEYSPACE_LEVEL, SHAPE_LEVEL};
 use quorate_store::context::RequestContext;
 use quorate_store::routing::LEADER_TIMEOUT;
 use tokio::task::spawn_blocking;
@@ -22,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
 use crate::context::{ControllerContext, no_leader, outcome_unknown};
-use crate::{consistency_checker, reports, seals, split_keys};
+use crate::{consistency_checker, keyspaces, reports, seals, split_keys};
 
 /// Delay between attempts to find the meta leader.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
@@ -31,8 +32,21 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
 /// multiple of the true rate.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
+/// Handles a client's admin request.
+pub(crate) async fn handle(
+    ctx: &ControllerContext,
+    context: &RequestContext,
+    order: &Order,
+) -> Result<ShapeReport, Failure> {
+    let mut report = route(ctx, context, order).await?;
+    if let Some(name) = order.keyspace().filter(|_| !order.is_read_only()) {
+        report.map_epoch = keyspaces::await_change(ctx, context, name, report.map_epoch).await?;
+    }
+    Ok(report)
+}
+
 /// Finds the meta leader and executes an admin request there.
-pub(crate) async fn route(
+async fn route(
     ctx: &ControllerContext,
     context: &RequestContext,
     order: &Order,
@@ -83,7 +97,9 @@ async fn execute_on(
     match client.order(request).await.map(tonic::Response::into_inner) {
         Ok(OrderResponse { failure: Some(failure), .. }) => Err(failure),
         Ok(response) => Ok(response.report.unwrap_or_default()),
-        Err(error) if error.code() == Code::Unimplemented => Err(too_old(node)),
+        Err(error) if error.code() == Code::Unimplemented => {
+            Err(if order.keyspace().is_some() { keyspaces::not_offered() } else { too_old(node) })
+        }
         Err(error) if is_unsent(&error) || error.code() == Code::Unauthenticated => {
             Err(no_leader())
         }
@@ -102,7 +118,7 @@ pub(crate) async fn execute(
         split_keys::collect_requested(ctx, &map, &mut reports, split).await;
     }
     check_version(ctx, &map, &reports, order)?;
-    let mut sentence = admin::execute(&mut map, &reports, order)?;
+    let mut sentence = apply(&mut map, &reports, order)?;
     if let Order::VerifyShard(it) = order {
         let checks =
             consistency_checker::verify(ctx, &map, AuditRequest { shard: it.shard, run: it.run })
@@ -115,7 +131,7 @@ pub(crate) async fn execute(
             Ok(())
         };
         ctx.update_map(raise).await?;
-        sentence = ctx.update_map(|map| admin::execute(map, &reports, order)).await?;
+        sentence = ctx.update_map(|map| apply(map, &reports, order)).await?;
         map = ctx.node_ctx.map()?.proto().clone();
     }
     // Planning thousands of moves is slow, and this thread may also handle heartbeats.
@@ -126,6 +142,15 @@ pub(crate) async fn execute(
     });
     let (schedule, map, reports) = planned.await.map_err(|_| response_lost(order))?;
     Ok(ShapeReport { sentence, ..report(ctx, &map, &reports, schedule) })
+}
+
+fn apply(map: &mut ClusterMap, reports: &NodeReports, order: &Order) -> Result<String, Failure> {
+    let old_bytes = map.encoded_len();
+    let sentence = admin::execute(map, reports, order)?;
+    if matches!(order, Order::CreateKeyspace(_) | Order::AlterKeyspace(_)) {
+        keyspaces::check_map_size(map, old_bytes)?;
+    }
+    Ok(sentence)
 }
 
 /// Checks that all nodes support admin requests.
@@ -139,6 +164,9 @@ fn check_version(
     reports: &NodeReports,
     order: &Order,
 ) -> Result<(), Failure> {
+    if order.keyspace().is_some() && map.cluster_version < KEYSPACE_LEVEL {
+        return Err(keyspaces::not_offered());
+    }
     if map.cluster_version >= SHAPE_LEVEL {
         return Ok(());
     }

@@ -139,14 +139,15 @@ async fn check_periodically(engine: &Arc<Engine>, pause_factor: u32, audit: fn(&
     }
 }
 
-/// Starts or polls the verification of a shard and returns the current verdict for each voter.
+/// Starts or polls the verification of a shard and returns the current verdict for each voter and
+/// read replica.
 pub(crate) async fn verify(
     ctx: &ControllerContext,
     map: &ClusterMap,
     request: AuditRequest,
 ) -> Vec<ReplicaCheck> {
     let mut all = map.replicas_of(request.shard).to_vec();
-    all.retain(|replica| replica.role() != MapReplicaRole::Learner);
+    all.retain(|replica| replica.reader || replica.role() != MapReplicaRole::Learner);
     let read = join_all(all.iter().map(|replica| check_on_node(ctx, replica, request))).await;
     let reports = reports::collect(ctx, map).await;
     let checks = all.iter().zip(read).map(|(replica, read)| {

@@ -71,6 +71,8 @@ pub(crate) struct ObservedState {
     pub stalled: BTreeMap<u64, Instant>,
     /// When each of their copies was first seen, and the bytes copied by then.
     pub copies: BTreeMap<u64, (Instant, u64)>,
+    /// When each CREATING shard was first seen with a working majority.
+    pub started: BTreeMap<u64, Instant>,
     /// Running moves, keyed by shard and map epoch.
     pub moves: BTreeMap<(u64, u64), MoveProgress>,
 }

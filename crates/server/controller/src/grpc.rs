@@ -8,11 +8,11 @@ use quorate_proto::raft::v1::{
     FindSplitKeyResponse, OrderRequest, OrderResponse, OutvoteRequest, OutvoteResponse,
     ReshapeRequest, ReshapeResponse, SealRequest, SealResponse, SurveyRequest, SurveyResponse,
 };
-use quorate_store::admin::AdminHandler;
+use quorate_store::admin::{AdminHandler, KeyspaceLister};
 use tonic::{Request, Response, Status};
 
 use crate::context::{ControllerContext, no_leader};
-use crate::{admin, consistency_checker, join, reports, scheduler, seals, split_keys};
+use crate::{admin, consistency_checker, join, keyspaces, reports, scheduler, seals, split_keys};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -41,7 +41,17 @@ impl ControllerService {
         let ctx = self.ctx.clone();
         Arc::new(move |context, order| {
             let ctx = ctx.get().cloned().ok_or_else(no_leader);
-            Box::pin(async move { admin::route(&*ctx?, &context, &order).await })
+            Box::pin(async move { admin::handle(&*ctx?, &context, &order).await })
+        })
+    }
+
+    /// Returns the handler that lists keyspaces for clients.
+    #[must_use]
+    pub fn keyspace_lister(&self) -> KeyspaceLister {
+        let ctx = self.ctx.clone();
+        Arc::new(move |context, name| {
+            let ctx = ctx.get().cloned().ok_or_else(no_leader);
+            Box::pin(async move { keyspaces::describe(&*ctx?, &context, &name).await })
         })
     }
 

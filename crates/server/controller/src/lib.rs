@@ -5,8 +5,9 @@
 //! | Module | Runs on | Purpose |
 //! |---|---|---|
 //! | `admin`, `join` | meta leader | Turn admin and join requests into map changes |
-//! | `scheduler`, `seals` | meta leader | Drive moves, splits and merges |
+//! | `scheduler`, `seals` | meta leader | Drive moves, splits, merges and keyspace changes |
 //! | `reports` | meta leader | Collect the state of all replicas |
+//! | `keyspaces` | every node | List keyspaces, and wait for changes to them |
 //! | `map_fetcher`, `map_updater` | every node | Obtain, persist and install the latest map |
 //! | `reconciler`, `split_merge` | every node | Create and delete local replicas |
 //! | `split_keys`, `split_search` | shard leaders | Offer the meta leader keys to split at |
@@ -24,6 +25,7 @@ pub mod consistency_checker;
 mod context;
 mod grpc;
 mod join;
+mod keyspaces;
 pub mod leadership;
 mod map_fetcher;
 mod map_updater;

@@ -111,7 +111,8 @@ impl MapUpdater {
         if let Some(newer) = unsupported_version(map.proto()) {
             newer.end_process();
         }
-        info!(epoch = map.epoch(), shards = map.shards().len(), "map: received a newer one");
+        let shards = map.proto().all_shards().count();
+        info!(epoch = map.epoch(), shards, "map: received a newer one");
         self.transport.set_map(map.epoch(), map.cluster_version());
         self.transport.set_peers(&peer_targets(map.proto()));
         let (bytes, records) = (map.proto().encode_to_vec(), self.records.clone());

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use quorate_bugs::{Bug, CrashPoint, crash_point};
 use quorate_multiraft::create_replicas;
 use quorate_proto::map::voters;
-use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, NodePhase};
-use quorate_raft::{GroupId, Membership, ReplicaId};
+use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, MapShard, NodePhase};
+use quorate_raft::{GroupId, Membership, NodeId, Replica, ReplicaId};
 use quorate_state_machine::voters_of;
 use quorate_storage::{
     Database, DiskLevel, OpenHandles, OrphanTree, ShardInit, ShardSpan, StorageError,
@@ -76,8 +76,28 @@ impl ReplicaReconciler {
         // Create children before removing parents: a local parent proves that its child never
         // existed on this node.
         create_replicas(&self.database, budget, engine, *node, self.missing(map))?;
+        let is_electing = self.elect_first_leaders(map);
         let has_ended = self.gc_replicas(map)?;
-        Ok(self.delete_orphan_trees(map)? && !has_ended && map.reshardings.is_empty())
+        Ok(self.delete_orphan_trees(map)?
+            && !has_ended
+            && !is_electing
+            && map.reshardings.is_empty())
+    }
+
+    /// Makes the preferred leader of each CREATING shard campaign until the other voters exist, so
+    /// that creation does not wait for an election timeout. Returns whether any is still trying.
+    fn elect_first_leaders(&self, map: &ClusterMap) -> bool {
+        let (NodeContext { engine, node, .. }, mut is_electing) = (&*self.node_ctx, false);
+        for shard in map.keyspace_shards.iter().filter(|shard| shard.is_creating()) {
+            let group = GroupId(shard.id);
+            if voters(&shard.replicas).next().is_some_and(|first| first.node_id == node.0)
+                && engine.shards().get(group).is_some_and(|local| local.leadership().term.0 == 0)
+            {
+                engine.campaign(group);
+                is_electing = true;
+            }
+        }
+        is_electing
     }
 
     /// Stops tombstoned replicas and detaches their trees. Returns whether there were any.
@@ -121,8 +141,9 @@ impl ReplicaReconciler {
 
     fn missing(&self, map: &ClusterMap) -> Vec<ShardInit> {
         // Skip shards in an unknown state, whose replicas this version cannot initialize.
-        let shards =
-            map.shards.iter().filter(|shard| shard.is_settled() && !is_initializing(map, shard.id));
+        let shards = map.all_shards().filter(|shard| {
+            shard.is_creating() || shard.is_settled() && !is_initializing(map, shard.id)
+        });
         let shards = shards.map(|it| (it.id, &it.replicas, it.span(), it.epoch));
         let groups = [(0, &map.meta_replicas, ShardSpan::ALL, 1)].into_iter().chain(shards);
         groups
@@ -147,7 +168,8 @@ impl ReplicaReconciler {
     }
 
     /// Returns the membership of a new replica, or `None` if it must not be created. Only replicas
-    /// of the initial map start with members; the others learn them through Raft.
+    /// of the initial map and of CREATING shards start with members; the others learn them through
+    /// Raft.
     fn initial_membership(
         &self,
         map: &ClusterMap,
@@ -157,6 +179,14 @@ impl ReplicaReconciler {
         let ((count, next_id), all) = (self.initial, map.replicas_of(group.0));
         if !local.is_voter() {
             return (local.role() == MapReplicaRole::Learner).then(Membership::default);
+        }
+        if map.shard(group.0).is_some_and(MapShard::is_creating) {
+            // Include lost replicas: all replicas must start with the same membership.
+            let member = |it: &MapReplica| Replica {
+                id: ReplicaId(it.replica_id),
+                node: NodeId(it.node_id),
+            };
+            return Some(Membership::of_voters(all.iter().map(member)));
         }
         let line = map.lineage.iter().find(|line| line.child == group.0);
         let is_here = |id| {
@@ -168,7 +198,7 @@ impl ReplicaReconciler {
             return Some(Membership::default());
         }
         if group.0 == 0 || local.replica_id >= next_id {
-            // The replica existed here before it was promoted, so its Raft state has been lost.
+            // The replica may have voted or acknowledged entries, so it must not start empty.
             error!(shard = group.0, replica = local.replica_id, "replica: missing, damaged");
             self.node_ctx.damaged.lock().insert(group, ReplicaId(local.replica_id));
             return None;
@@ -190,7 +220,9 @@ impl ReplicaReconciler {
                 0 => count % 2 == 1,
                 _ if is_initializing(map, group) => !self.child_builder.fills(orphan),
                 _ if replicas.is_empty() => !map.children_of(group).into_iter().any(is_empty),
-                _ => count >= map.replicas_wanted as usize,
+                _ => map
+                    .shard(group)
+                    .is_some_and(|it| count >= map.placement_of(it).replicas as usize),
             }
         };
         let Some(orphan) = OrphanTree::all(&self.database)?.into_iter().find(is_due) else {

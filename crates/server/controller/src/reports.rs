@@ -59,6 +59,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
     SurveyResponse {
         incarnation: ctx.incarnation.to_bytes().to_vec().into(),
         feature_level: feature_level(),
+        map_epoch: node_ctx.map.epoch(),
         free_bytes: space.map_or(0, |space| (space.free + room).saturating_sub(space.reserve())),
         replicas,
     }
@@ -119,7 +120,8 @@ pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> NodeRe
     reports
 }
 
-async fn fetch(
+/// Returns a node's id and report, if it responds.
+pub(crate) async fn fetch(
     ctx: &ControllerContext,
     node: &MapNode,
     map_epoch: u64,

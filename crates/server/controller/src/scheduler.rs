@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_multiraft::{ChangeReplicas, ChangeReplicasStatus};
-use quorate_placement::{NodeReports, groups_at_zone_risk, moves, resharding};
+use quorate_placement::{NodeReports, groups_at_zone_risk, keyspaces, moves, resharding};
 use quorate_proto::raft::v1::{self as wire, ReshapeRequest, ReshapeStage};
 use quorate_proto::v1::{ClusterMap, Failure, MapMove, MapNodeState, Reason};
 use quorate_proto::version::SHAPE_LEVEL;
@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::context::{ControllerContext, MoveProgress, RPC_TIMEOUT, STALL_TIMEOUT};
+use crate::keyspaces::ready_shards;
 use crate::{consistency_checker, reports, seals, split_keys};
 
 /// Interval between rounds when idle.
@@ -32,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between rounds while rebalancing or decommissioning waits for a node.
 const WAIT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Interval between rounds during a move, split or merge.
+/// Interval between rounds during a move, split, merge, creation or drop.
 const MOVE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Interval of the periodic balance check.
@@ -69,6 +70,7 @@ pub async fn run(ctx: Arc<ControllerContext>) {
                 let mut observed = ctx.observed.lock();
                 observed.moves.clear();
                 observed.stalled.clear();
+                observed.started.clear();
             }
             if is_changing(map) {
                 // With many shards, rounds must not occupy a whole core.
@@ -82,7 +84,7 @@ pub async fn run(ctx: Arc<ControllerContext>) {
 }
 
 fn is_changing(map: &ClusterMap) -> bool {
-    !map.moves.is_empty() || !map.reshardings.is_empty()
+    !map.moves.is_empty() || !map.reshardings.is_empty() || keyspaces::are_changing(map)
 }
 
 fn waits(map: &ClusterMap) -> bool {
@@ -110,6 +112,7 @@ async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> R
         );
         stalled = track_progress(ctx, &reports, map, &stages);
     }
+    let ready = ready_shards(ctx, &reports, known);
     let overdue = seals::overdue(ctx, &reports, known);
     ctx.update_map(|map| {
         moves::cancel(map, |replica_move, _| {
@@ -120,6 +123,8 @@ async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> R
                 moves::end(map, replica_move, *stage == ReshapeStage::Done);
             }
         }
+        keyspaces::activate(map, &ready);
+        keyspaces::advance(map, &reports);
         if balances {
             moves::rebalance(map);
         }
@@ -152,7 +157,7 @@ async fn drive(
         add: new.map(|new| wire::Replica { id: new.replica_id, node: new.node_id }),
         remove: replica_move.remove_replica_id,
         cancelled: replica_move.cancelled,
-        ..Default::default()
+        reader: new.is_some_and(|new| new.reader),
     };
     if leader == ctx.node_id() {
         return Some(reshape(ctx, request).await);

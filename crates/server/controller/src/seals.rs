@@ -1,13 +1,13 @@
-//! Scheduling of splits and merges: seals parent shards and detects stalls.
+//! Seals the shards that a split, merge or drop retires, and detects stalled splits and merges.
 
 use std::time::Instant;
 
 use futures::future::join_all;
 use quorate_bugs::{CrashPoint, crash_point};
 use quorate_multiraft::{CancelFlag, Proposal};
-use quorate_placement::{NodeReports, resharding};
+use quorate_placement::{NodeReports, keyspaces, resharding};
 use quorate_proto::raft::v1::SealRequest;
-use quorate_proto::v1::{ClusterMap, MapResharding};
+use quorate_proto::v1::{ClusterMap, MapKeyspace, MapResharding};
 use quorate_raft::GroupId;
 use quorate_state_machine::command::encode_seal;
 use tokio::sync::oneshot;
@@ -17,7 +17,8 @@ use crate::context::{ControllerContext, RPC_TIMEOUT, STALL_TIMEOUT};
 
 /// Requests the seals that are due. The next node reports show which took effect.
 pub(crate) async fn drive(ctx: &ControllerContext, reports: &NodeReports, map: &ClusterMap) {
-    let asked = resharding::to_seal(map, reports).into_iter().map(|shard| async move {
+    let due = [resharding::to_seal(map, reports), keyspaces::to_seal(map, reports)].concat();
+    let asked = due.into_iter().map(|shard| async move {
         crash_point(CrashPoint::SealDue);
         let (_, leader) = reports.leader(map, shard)?;
         if leader == ctx.node_id() {
@@ -33,14 +34,16 @@ pub(crate) async fn drive(ctx: &ControllerContext, reports: &NodeReports, map: &
 
 /// Proposes sealing a shard that this node leads, unless the map shows that the request is stale.
 pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
-    let is_parent = |map: &ClusterMap| {
-        map.reshardings.iter().any(|resharding| resharding.parents.contains(&shard))
+    let is_retiring = |map: &ClusterMap| {
+        let keyspace = map.shard(shard).and_then(|shard| map.keyspace(shard.keyspace));
+        keyspace.is_some_and(MapKeyspace::is_dropping)
+            || map.reshardings.iter().any(|resharding| resharding.parents.contains(&shard))
     };
     let (answer, response) = oneshot::channel();
     let (group, payload) = (GroupId(shard), encode_seal(shard));
     let proposal =
         Proposal { group, payload, write: None, reply: answer, cancel: CancelFlag::default() };
-    if ctx.node_ctx.map.get().is_some_and(|map| is_parent(map.proto()))
+    if ctx.node_ctx.map.get().is_some_and(|map| is_retiring(map.proto()))
         && ctx.node_ctx.engine.propose(proposal).is_ok()
     {
         let _ = timeout(RPC_TIMEOUT, response).await;

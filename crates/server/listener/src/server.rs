@@ -20,10 +20,12 @@ use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::limits::{BEARER_TOKEN_BYTES_MAX, DECODE_BYTES_MAX};
 use quorate_proto::v1::auth_server::AuthServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
+use quorate_proto::v1::keyspaces_server::KeyspacesServer;
 use quorate_proto::v1::kv_server::KvServer;
 use quorate_service::auth::AuthService;
 use quorate_service::auth::cache::AuthCache;
 use quorate_service::cluster::ClusterService;
+use quorate_service::keyspaces::KeyspacesService;
 use quorate_service::kv::KvService;
 use quorate_tls::MaybeTlsStream;
 use quorate_transport::PeerService;
@@ -72,6 +74,8 @@ pub struct Services {
     pub kv: KvService,
     /// Map and status of the cluster.
     pub cluster: ClusterService,
+    /// Management of keyspaces.
+    pub keyspaces: KeyspacesService,
     /// Users and roles.
     pub auth: AuthService,
     /// Auth state requests from peers.
@@ -101,6 +105,7 @@ pub async fn serve_clients(
     routes
         .add_service(limited_as(CallerKind::Client, kv(services.kv.clone())))
         .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
+        .add_service(limited_as(CallerKind::Client, keyspaces(services.keyspaces)))
         .add_service(limited_as(CallerKind::Client, auth(services.auth)))
         .add_service(limited_as(CallerKind::Probe, health::server(services.health)));
     if config.reflection {
@@ -160,6 +165,10 @@ fn kv(service: KvService) -> KvServer<KvService> {
 
 fn auth(service: AuthService) -> AuthServer<AuthService> {
     AuthServer::new(service).max_decoding_message_size(AUTH_REQUEST_BYTES_MAX)
+}
+
+fn keyspaces(service: KeyspacesService) -> KeyspacesServer<KeyspacesService> {
+    KeyspacesServer::new(service).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
 fn cluster(service: ClusterService) -> ClusterServer<ClusterService> {

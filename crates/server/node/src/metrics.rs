@@ -1,6 +1,7 @@
 //! The node's metrics registry, and the metrics that no lower crate registers.
 
 pub(crate) mod http;
+mod keyspaces;
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,6 +21,8 @@ use quorate_multiraft::EngineMetrics;
 use quorate_process::log;
 use quorate_proto::version::VERSION;
 use quorate_store::metrics::ServiceMetrics;
+
+use self::keyspaces::KeyspaceMetrics;
 
 /// A floating-point gauge.
 pub type RealGauge = Gauge<f64, AtomicU64>;
@@ -91,6 +94,7 @@ pub struct Metrics {
     pub auth: AuthMetrics,
     /// Metrics that the node itself sets.
     pub node: NodeMetrics,
+    pub(crate) keyspaces: KeyspaceMetrics,
     expiries: Family<FileLabel, Gauge>,
     connections_closed: Family<ReasonLabel, Counter>,
     queue_bytes: Family<QueueLabel, Gauge>,
@@ -160,6 +164,7 @@ impl Metrics {
             service: Arc::new(ServiceMetrics::register(r)),
             auth: AuthMetrics::register(r),
             node: NodeMetrics::register(r),
+            keyspaces: KeyspaceMetrics::register(r),
             expiries: registered(r, "certificate_expiry_seconds", expiry, Family::default()),
             connections_closed: registered(r, "connections_closed", closed, Family::default()),
             queue_bytes: registered(

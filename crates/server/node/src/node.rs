@@ -33,6 +33,7 @@ use quorate_service::auth::cache::AuthCache;
 use quorate_service::auth::{AuthService, anchor};
 use quorate_service::cluster::ClusterService;
 use quorate_service::health::Health;
+use quorate_service::keyspaces::KeyspacesService;
 use quorate_service::kv::KvService;
 use quorate_service::middleware::Middleware;
 use quorate_state_machine::{Map, SessionIdGenerator, SessionKey};
@@ -212,6 +213,11 @@ impl Node {
         );
         let services = Services {
             kv: KvService::new(middleware.clone()),
+            keyspaces: KeyspacesService::new(
+                middleware.clone(),
+                self.controller.admin_handler(),
+                self.controller.keyspace_lister(),
+            ),
             auth: AuthService::new(middleware, self.auth.clone(), self.has_secret),
             records: self.auth.clone(),
             cluster,
@@ -333,7 +339,8 @@ impl Node {
         let outgoing = Arc::new(EngineOutbox::default());
         let (orders, snapshot_requests) = mpsc::channel(SNAPSHOT_QUEUE_MAX);
         let incarnation = self.identity.incarnation().0;
-        let raft = raft_config(config, formed.shards, nodes, promised);
+        let named_shards = map.as_ref().map_or(0, |map| map.keyspace_shards.len() as u32);
+        let raft = raft_config(config, formed.shards + named_shards, nodes, promised);
         let retain_bytes = raft.receiver_retain_bytes;
         let engine = Engine::start(EngineOptions {
             node: config.node_id,

@@ -11,6 +11,7 @@ use quorate_proto::v1::{
 };
 
 use crate::constraints::{Shortage, new_shortage};
+use crate::keyspaces;
 use crate::moves::{cancel, groups_on, mark_node_lost, rebalance};
 use crate::pools::is_dropping;
 use crate::reports::{NodeReports, group_names, node_names};
@@ -55,6 +56,9 @@ pub fn execute(
         Order::SplitShard(it) => shards::split(map, reports, it),
         Order::MergeShards(it) => shards::merge(map, reports, it.shard, it.neighbour),
         Order::ListMoves(_) => Ok(String::new()),
+        Order::CreateKeyspace(it) => keyspaces::create(map, reports, it),
+        Order::AlterKeyspace(it) => keyspaces::alter(map, reports, it),
+        Order::DropKeyspace(it) => keyspaces::start_drop(map, reports, it),
         Order::VerifyShard(it) => shard_name(map, it.shard),
     }?;
     if !before.changes_to(map).is_empty() {

@@ -5,6 +5,7 @@
 //! | [`place`], [`first_map()`] | the placement and map of a new cluster |
 //! | [`admin`] | applies operators' requests and joins to the map |
 //! | [`check_satisfiable`], [`place_new_shards`] | validates and places a new keyspace |
+//! | [`keyspaces`] | creates, alters and drops keyspaces, and tracks their quotas |
 //! | [`NodeReports`] | the replicas that the nodes report |
 //! | [`plan`], [`compute_schedule()`] | chooses repairs and rebalancing steps |
 //! | [`moves`], [`resharding`] | tracks moves, splits and merges in the map |
@@ -19,6 +20,7 @@
 pub mod admin;
 mod constraints;
 mod first_map;
+pub mod keyspaces;
 mod matching;
 pub mod moves;
 mod planner;

@@ -5,6 +5,7 @@
 //! | [`middleware`] | What every request passes: authorization, admission, metrics, error mapping |
 //! | [`kv`] | The Kv service, which converts requests and calls [`quorate_store::Store`] |
 //! | [`cluster`] | The Cluster service: node status, leader transfer, administrative requests |
+//! | [`keyspaces`] | The Keyspaces service |
 //! | [`auth`] | The Auth service, and each node's cache of the auth state |
 //! | [`health`] | Liveness and readiness |
 //!
@@ -14,6 +15,7 @@
 pub mod auth;
 pub mod cluster;
 pub mod health;
+pub mod keyspaces;
 pub mod kv;
 pub mod middleware;
 

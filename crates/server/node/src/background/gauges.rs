@@ -31,6 +31,7 @@ pub async fn run(
         interval.tick().await;
         groups(&node_ctx, &metrics.node).await;
         peers(&metrics, &transport);
+        keyspaces(&node_ctx, &metrics);
         node_ctx.map.get().iter().for_each(|map| placement(&metrics, map.proto()));
         if let Some(map) = node_ctx.map.get().filter(|map| map.epoch() != assessed_epoch) {
             assessed_epoch = map.epoch();
@@ -73,11 +74,20 @@ async fn groups(node_ctx: &NodeContext, metrics: &NodeMetrics) {
     metrics.replication_lag_entries.set(replication_lag as i64);
 }
 
+fn keyspaces(node_ctx: &NodeContext, metrics: &Metrics) {
+    let Some(map) = node_ctx.map.get() else { return };
+    let shards = node_ctx.engine.shards().all();
+    let led = shards.values().filter(|shard| shard.leadership().is_leader);
+    let bytes = led.map(|shard| (shard.group.0, shard.reader.status().counts.bytes)).collect();
+    metrics.keyspaces.update(map.proto(), &bytes);
+}
+
 fn placement(metrics: &Metrics, map: &ClusterMap) {
     metrics.node.moves.set(map.moves.len() as i64);
-    let counts = map.shards.iter().map(|shard| voters(&shard.replicas).count());
-    let thin = counts.filter(|count| *count < map.replicas_wanted as usize).count();
-    metrics.node.shards_under_replicated.set(thin as i64);
+    let thin = map.all_shards().filter(|shard| {
+        voters(&shard.replicas).count() < map.placement_of(shard).replicas as usize
+    });
+    metrics.node.shards_under_replicated.set(thin.count() as i64);
     map.nodes.iter().filter(|node| node.is_gone()).for_each(|node| metrics.forget_peer(node.id));
 }
 

@@ -1,0 +1,140 @@
+//! The parts of keyspace changes that involve time or other nodes: waiting for new shards, and for
+//! a change to reach every node.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use prost::Message;
+use quorate_placement::{NodeReports, keyspaces};
+use quorate_proto::map::voters;
+use quorate_proto::v1::{
+    ClusterMap, Failure, KeyspaceStatus, MapKeyspace, MapReplica, MapShard, Reason,
+};
+use quorate_proto::version::KEYSPACE_LEVEL;
+use quorate_store::context::RequestContext;
+use tokio::time::{sleep, timeout, timeout_at};
+
+use crate::context::{ControllerContext, STALL_TIMEOUT};
+use crate::reports;
+
+/// Interval between checks of whether a change has taken effect.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a change waits for connected nodes that do not confirm the new map.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The size beyond which keyspace changes cannot grow the map. It is sent in a single message.
+const MAP_BYTES_MAX: usize = 2 << 20;
+
+pub(crate) fn not_offered() -> Failure {
+    let message = format!(
+        "keyspaces require cluster version {KEYSPACE_LEVEL}, which is reached once every node is \
+         upgraded and running; see `kvctl version`"
+    );
+    Failure::of(Reason::NotOffered, message)
+}
+
+/// Rejects a change that has grown the map from `old_bytes` to beyond its limit.
+pub(crate) fn check_map_size(map: &ClusterMap, old_bytes: usize) -> Result<(), Failure> {
+    let bytes = map.encoded_len();
+    if bytes <= MAP_BYTES_MAX.max(old_bytes) {
+        return Ok(());
+    }
+    let message = format!(
+        "the cluster map would have {bytes} bytes, and the limit is {MAP_BYTES_MAX}; use fewer or \
+         shorter boundaries, values and labels, or drop a keyspace"
+    );
+    Err(Failure::of(Reason::ChangeRefused, message))
+}
+
+/// Returns the CREATING shards that can start serving. A voter that misses its creation has to be
+/// rebuilt, so those on connected nodes get until [`STALL_TIMEOUT`] after the first election.
+pub(crate) fn ready_shards(
+    ctx: &ControllerContext,
+    reports: &NodeReports,
+    map: &ClusterMap,
+) -> BTreeSet<u64> {
+    let observed = &mut *ctx.observed.lock();
+    let (before, mut ready) = (std::mem::take(&mut observed.started), BTreeSet::new());
+    for shard in map.keyspace_shards.iter().filter(|shard| shard.is_creating()) {
+        let (started, late): (Vec<&MapReplica>, _) =
+            voters(&shard.replicas).partition(|it| keyspaces::has_started(reports, shard.id, it));
+        if started.len() <= late.len() {
+            continue;
+        }
+        let since = before.get(&shard.id).copied().unwrap_or_else(Instant::now);
+        observed.started.insert(shard.id, since);
+        if late.iter().all(|voter| observed.disconnected_since.contains_key(&voter.node_id))
+            || since.elapsed() >= STALL_TIMEOUT
+        {
+            ready.insert(shard.id);
+        }
+    }
+    ready
+}
+
+/// Waits until the change to keyspace `name` in map `epoch` is complete, and the connected nodes
+/// know it. This runs on the node that received the request, so it outlasts a meta leader.
+/// Returns the epoch of a map in which the change is complete.
+pub(crate) async fn await_change(
+    ctx: &ControllerContext,
+    context: &RequestContext,
+    name: &str,
+    epoch: u64,
+) -> Result<u64, Failure> {
+    let is_pending = |map: &ClusterMap| {
+        map.keyspace_named(name).is_some_and(|keyspace| {
+            keyspace.is_dropping() || map.shards_in(keyspace.id).iter().any(MapShard::is_creating)
+        })
+    };
+    // The scheduler's next round makes this node fetch each new map.
+    let mut maps = ctx.node_ctx.map.watch();
+    let completed = maps.wait_for(|map| {
+        map.as_ref().is_some_and(|map| map.epoch() >= epoch && !is_pending(map.proto()))
+    });
+    if timeout_at(context.deadline, completed).await.is_err() {
+        let message = format!(
+            "the change to keyspace {name} is committed, but its shards have not completed it yet; \
+             it continues in the background. See `kvctl keyspace show {name}` and `kvctl status`"
+        );
+        return Err(Failure::of(Reason::OutcomeUnknown, message));
+    }
+    let map = ctx.node_ctx.map()?;
+    let confirmations = map.proto().nodes.iter().map(async |node| {
+        // A survey also makes an outdated node fetch the map.
+        while ctx.peer_request(node.id, ()).is_some()
+            && reports::fetch(ctx, node, map.epoch())
+                .await
+                .is_none_or(|(_, report)| report.map_epoch < map.epoch())
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    });
+    let confirmed = timeout(PROPAGATION_TIMEOUT, futures::future::join_all(confirmations));
+    // The change is complete even if a node is too slow to count as live.
+    let _ = timeout_at(context.deadline, confirmed).await;
+    Ok(map.epoch())
+}
+
+/// Describes the keyspace `name`, or all if it is empty. This needs no meta leader: definitions
+/// come from the local map, and usage from the nodes that respond.
+pub(crate) async fn describe(
+    ctx: &ControllerContext,
+    context: &RequestContext,
+    name: &str,
+) -> Result<Vec<KeyspaceStatus>, Failure> {
+    let map = ctx.node_ctx.map()?;
+    let map = map.proto();
+    let selected: Vec<&MapKeyspace> = match name {
+        "" => map.all_keyspaces().collect(),
+        name => vec![keyspaces::find(map, name)?],
+    };
+    let reports =
+        timeout_at(context.deadline, reports::collect(ctx, map)).await.unwrap_or_default();
+    let status = |keyspace: &MapKeyspace| KeyspaceStatus {
+        keyspace: Some(keyspace.clone()),
+        shards: map.shards_in(keyspace.id).to_vec(),
+        bytes: keyspaces::usage(map, &reports, keyspace.id),
+    };
+    Ok(selected.into_iter().map(status).collect())
+}

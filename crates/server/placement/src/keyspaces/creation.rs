@@ -1,0 +1,194 @@
+//! Creates keyspaces and their shards.
+
+use std::collections::BTreeSet;
+
+use quorate_proto::hash::even_range;
+use quorate_proto::keyspace::list_value_span;
+use quorate_proto::lane::Lane;
+use quorate_proto::limits::{KEYSPACES_MAX, LANES_MAX, SHARDS_MAX};
+use quorate_proto::v1::{
+    ClusterMap, CreateKeyspaceRequest, Failure, MapKeyspace, MapReplica, MapShard, MapShardState,
+    Partitioner,
+};
+
+use super::validate::{self, invalid, require};
+use super::{put, refused, shard_count};
+use crate::reports::NodeReports;
+use crate::resharding::check_boundary;
+use crate::{check_satisfiable, place_new_shards};
+
+/// The default number of hash shards, and of lanes.
+const SHARDS_DEFAULT: u32 = 4;
+
+/// Adds a keyspace, with its shards in the CREATING state.
+pub(crate) fn create(
+    map: &mut ClusterMap,
+    reports: &NodeReports,
+    request: &CreateKeyspaceRequest,
+) -> Result<String, Failure> {
+    let (id, name) = (map.next_keyspace_id.max(1), &request.name);
+    let keyspace = define(id, request)?;
+    let partitioner = keyspace.partitioner();
+    let ranges = key_ranges(&keyspace, request)?;
+    check_available(map, name)?;
+    map.next_keyspace_id = id + 1;
+    put(map, keyspace);
+    let per_range = match request.shards {
+        0 if partitioner == Partitioner::Hash => SHARDS_DEFAULT,
+        shards => shards.max(1),
+    };
+    add_shards(map, reports, id, &ranges, per_range.into())?;
+    let shards = shard_count(map.shards_in(id).len());
+    Ok(format!("keyspace {name} is created with {} partitioning and {shards}", partitioner.name()))
+}
+
+fn define(id: u32, request: &CreateKeyspaceRequest) -> Result<MapKeyspace, Failure> {
+    validate::keyspace_name(&request.name)?;
+    let partitioner = partitioner(request)?;
+    let lanes = match request.lanes {
+        0 if partitioner == Partitioner::RoundRobin => SHARDS_DEFAULT,
+        lanes => lanes,
+    };
+    require!(lanes <= LANES_MAX, "lanes", "a keyspace has at most {LANES_MAX} lanes, not {lanes}");
+    let mut partitions = request.partitions.clone();
+    partitions.sort_by(|a, b| a.name.cmp(&b.name));
+    partitions.iter_mut().for_each(|partition| partition.values.sort());
+    let keyspace = MapKeyspace {
+        id,
+        name: request.name.clone(),
+        partitioner: partitioner.into(),
+        lanes,
+        partitions,
+        settings: request.settings.clone(),
+        ..MapKeyspace::default()
+    };
+    validate::keyspace(&keyspace)?;
+    Ok(keyspace)
+}
+
+/// Returns the requested partitioner, and rejects options that it would ignore.
+fn partitioner(request: &CreateKeyspaceRequest) -> Result<Partitioner, Failure> {
+    use Partitioner::{Hash, List, Range, RoundRobin, Unspecified};
+    require!(
+        Partitioner::try_from(request.partitioner).is_ok(),
+        "partitioner",
+        "{} is not a partitioner; use hash, range, list or round-robin",
+        request.partitioner
+    );
+    let chosen = if request.partitioner() == Unspecified { Hash } else { request.partitioner() };
+    for (field, option, is_set, partitioners) in [
+        ("shards", "--shards", request.shards != 0, &[Hash, List][..]),
+        ("split_at", "--split-at", !request.split_at.is_empty(), &[Range]),
+        ("lanes", "--lanes", request.lanes != 0, &[RoundRobin]),
+        ("partitions", "a named partition", !request.partitions.is_empty(), &[List]),
+    ] {
+        require!(
+            !is_set || partitioners.contains(&chosen),
+            field,
+            "{option} does not apply to a {} keyspace; omit it, or use --partition {}",
+            chosen.name(),
+            partitioners[0].name()
+        );
+    }
+    require!(
+        chosen != List || !request.partitions.is_empty(),
+        "partitions",
+        "a list keyspace needs at least one partition, as in --list eu=de,fr"
+    );
+    Ok(chosen)
+}
+
+fn check_available(map: &ClusterMap, name: &str) -> Result<(), Failure> {
+    match map.keyspace_named(name) {
+        Some(existing) if existing.is_dropping() => refused(format!(
+            "keyspace {name} is still being dropped; `kvctl keyspace drop {name}` waits until its \
+             name is free"
+        )),
+        Some(_) => refused(format!(
+            "keyspace {name} already exists; choose another name, or change it with `kvctl \
+             keyspace alter {name}`"
+        )),
+        None if map.all_keyspaces().count() > KEYSPACES_MAX => refused(format!(
+            "a cluster has at most {KEYSPACES_MAX} named keyspaces; drop one first"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Returns one template shard, with only its key bounds set, for each initial range of keys.
+fn key_ranges(
+    keyspace: &MapKeyspace,
+    request: &CreateKeyspaceRequest,
+) -> Result<Vec<MapShard>, Failure> {
+    let template = |(start, end)| MapShard { start, end, ..MapShard::default() };
+    Ok(match keyspace.partitioner() {
+        Partitioner::Unspecified | Partitioner::Hash => vec![MapShard::default()],
+        Partitioner::RoundRobin => {
+            (0..keyspace.lanes).map(|lane| template(Lane(lane).span())).collect()
+        }
+        Partitioner::List => value_ranges(keyspace).collect(),
+        Partitioner::Range => {
+            let mut keys = BTreeSet::new();
+            for key in &request.split_at {
+                check_boundary(key)
+                    .map_err(|why| invalid("split_at", format!("--split-at: {why}")))?;
+                require!(keys.insert(key.clone()), "split_at", "--split-at names a key twice");
+            }
+            let unbounded = || std::iter::once(Default::default());
+            let starts = unbounded().chain(keys.clone());
+            starts.zip(keys.into_iter().chain(unbounded())).map(template).collect()
+        }
+    })
+}
+
+/// Returns a template shard for each listed value.
+pub(super) fn value_ranges(keyspace: &MapKeyspace) -> impl Iterator<Item = MapShard> {
+    keyspace.partitions.iter().flat_map(|partition| &partition.values).map(|value| {
+        let (start, end) = list_value_span(value);
+        MapShard { start, end, ..MapShard::default() }
+    })
+}
+
+/// Divides each of `ranges` by hash into `per_range` new shards, checks the placement of the whole
+/// keyspace, and assigns the new replicas.
+pub(super) fn add_shards(
+    map: &mut ClusterMap,
+    reports: &NodeReports,
+    keyspace: u32,
+    ranges: &[MapShard],
+    per_range: u64,
+) -> Result<(), Failure> {
+    let splits = map.reshardings.iter().filter(|op| op.children.len() > 1 && !op.has_switched());
+    let existing = (map.all_shards().count() + splits.count()) as u64;
+    let added = ranges.len() as u64 * per_range;
+    if existing + added > SHARDS_MAX {
+        return refused(format!(
+            "a cluster has at most {SHARDS_MAX} shards, and this would add {added} to its \
+             {existing}; ask for fewer, merge shards or drop a keyspace"
+        ));
+    }
+    for range in ranges {
+        for (first, last) in (0..per_range).map(|part| even_range(part, per_range)) {
+            let (id, state) = (map.next_shard_id, MapShardState::Creating.into());
+            map.next_shard_id += 1;
+            map.put_shard(MapShard { id, keyspace, first, last, epoch: 1, state, ..range.clone() });
+        }
+    }
+    check_satisfiable(map, keyspace).or_else(refused)?;
+    place_new_shards(map, reports);
+    Ok(())
+}
+
+/// Returns whether a replica of a new shard has applied its leader's first entry.
+#[must_use]
+pub fn has_started(reports: &NodeReports, shard: u64, replica: &MapReplica) -> bool {
+    reports.replica(shard, replica).is_some_and(|reported| reported.applied > 0)
+}
+
+/// Ends the creation of `shards`, which makes them available to requests.
+pub fn activate(map: &mut ClusterMap, shards: &BTreeSet<u64>) {
+    let creating = map.keyspace_shards.iter_mut().filter(|shard| shard.is_creating());
+    for shard in creating.filter(|shard| shards.contains(&shard.id)) {
+        shard.set_state(MapShardState::Unspecified);
+    }
+}

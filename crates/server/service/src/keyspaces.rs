@@ -1,0 +1,78 @@
+//! The Keyspaces service, whose requests the controller executes.
+
+use quorate_proto::order::Order;
+use quorate_proto::v1::keyspaces_server::Keyspaces;
+use quorate_proto::v1::{
+    AlterKeyspaceRequest, AlterKeyspaceResponse, CreateKeyspaceRequest, CreateKeyspaceResponse,
+    DropKeyspaceRequest, DropKeyspaceResponse, ListKeyspacesRequest, ListKeyspacesResponse,
+    ShapeReport,
+};
+use quorate_store::admin::{AdminHandler, KeyspaceLister};
+use tonic::{Request, Response, Status};
+
+use crate::middleware::{Middleware, RequestInfo};
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+/// The Keyspaces service.
+#[derive(Clone)]
+pub struct KeyspacesService {
+    middleware: Middleware,
+    admin: AdminHandler,
+    list: KeyspaceLister,
+}
+
+impl KeyspacesService {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(middleware: Middleware, admin: AdminHandler, list: KeyspaceLister) -> Self {
+        Self { middleware, admin, list }
+    }
+
+    async fn change<R: RequestInfo>(
+        &self,
+        request: Request<R>,
+        order: fn(R) -> Order,
+    ) -> RpcResult<ShapeReport> {
+        let run = |_, context, request| (self.admin)(context, order(request));
+        self.middleware.unary(request, run).await
+    }
+}
+
+#[tonic::async_trait]
+impl Keyspaces for KeyspacesService {
+    async fn create_keyspace(
+        &self,
+        request: Request<CreateKeyspaceRequest>,
+    ) -> RpcResult<CreateKeyspaceResponse> {
+        let response = self.change(request, Order::CreateKeyspace).await?;
+        Ok(response.map(|report| CreateKeyspaceResponse { report: Some(report) }))
+    }
+
+    async fn alter_keyspace(
+        &self,
+        request: Request<AlterKeyspaceRequest>,
+    ) -> RpcResult<AlterKeyspaceResponse> {
+        let response = self.change(request, Order::AlterKeyspace).await?;
+        Ok(response.map(|report| AlterKeyspaceResponse { report: Some(report) }))
+    }
+
+    async fn drop_keyspace(
+        &self,
+        request: Request<DropKeyspaceRequest>,
+    ) -> RpcResult<DropKeyspaceResponse> {
+        let response = self.change(request, Order::DropKeyspace).await?;
+        Ok(response.map(|report| DropKeyspaceResponse { report: Some(report) }))
+    }
+
+    async fn list_keyspaces(
+        &self,
+        request: Request<ListKeyspacesRequest>,
+    ) -> RpcResult<ListKeyspacesResponse> {
+        self.middleware
+            .unary(request, |_, context, request| async move {
+                Ok(ListKeyspacesResponse { keyspaces: (self.list)(context, request.name).await? })
+            })
+            .await
+    }
+}
