@@ -32,6 +32,7 @@ mod del;
 mod dump;
 mod get;
 mod incr;
+mod keyspace;
 mod limits;
 mod load;
 mod put;
@@ -96,6 +97,11 @@ pub enum Command {
     Dump(dump::DumpArgs),
     /// Show where a key is stored: hash tag, hash, shard, replicas, leader
     Locate(cluster::LocateArgs),
+    /// Create, alter, drop or show a keyspace
+    #[command(subcommand)]
+    Keyspace(keyspace::KeyspaceCommand),
+    /// List the keyspaces: partitioner, shards, replicas, size, quota
+    Keyspaces,
     /// Show the state of the cluster and any problems; works without a quorum
     Status(WatchArgs),
     /// List the shards: leader, term, indexes, lag, keys, bytes
@@ -150,6 +156,7 @@ impl Command {
             Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
             Command::Del(args) => args.prefix.is_some(),
             Command::Admin(command) => command.is_long_running(),
+            Command::Keyspace(command) => command.is_long_running(),
             Command::Auth(AuthCommand::Audit(_)) => true,
             Command::Status(args) | Command::Shards(args) | Command::Nodes(args) => {
                 args.watch.is_some()
@@ -189,6 +196,8 @@ impl Command {
             | Command::Nodes(_)
             | Command::Health
             | Command::Limits
+            | Command::Keyspace(_)
+            | Command::Keyspaces
             | Command::Bench(_)
             | Command::Transfer { .. }
             | Command::Admin(_)
@@ -242,6 +251,8 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Nodes(args) => cluster::nodes(context, args).await,
         Command::Health => cluster::health(context).await,
         Command::Limits => limits::run(context).await,
+        Command::Keyspace(command) => keyspace::run(context, command).await,
+        Command::Keyspaces => keyspace::list(context).await,
         Command::Version => cluster::version(context).await,
         Command::Transfer { shard, node } => cluster::transfer(context, shard, node).await,
         Command::Admin(command) => admin::run(context, command).await,

@@ -11,6 +11,7 @@ mod auth;
 pub mod cluster;
 pub mod describe;
 pub mod json;
+mod keyspaces;
 pub mod moves;
 pub mod table;
 pub mod waiting;

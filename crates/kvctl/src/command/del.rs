@@ -195,7 +195,8 @@ async fn remove(
     Ok((removed, exit))
 }
 
-fn confirm(question: &str) -> bool {
+/// Asks a yes-or-no question on the terminal.
+pub fn confirm(question: &str) -> bool {
     let _ = write!(io::stderr(), "{question}");
     let mut response = String::new();
     let read = io::stdin().lock().read_line(&mut response);
