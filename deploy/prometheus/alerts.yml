@@ -99,6 +99,20 @@ groups:
             The cluster spans several zones, but these groups need one of them for a
             quorum. kvctl status names the zone, the groups and what blocks the fix.
           runbook: "docs/monitoring.md#quoratezonerisk"
+      - alert: QuorateKeyspaceQuota
+        expr: >-
+          sum without (instance) (quorate_keyspace_bytes)
+          / (max without (instance) (quorate_keyspace_quota_bytes) > 0) > 0.9
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Keyspace {{ $labels.keyspace }} has used over 90% of its quota
+          description: >-
+            At the quota, it rejects all writes except deletes. Delete keys or raise
+            the quota.
+          runbook: "docs/monitoring.md#quoratekeyspacequota"
       - alert: QuorateDiskLow
         expr: quorate_disk_level == 1
         for: 1m

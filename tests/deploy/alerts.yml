@@ -141,6 +141,35 @@ tests:
               ALERTS{alertname="QuorateZoneRisk", alertstate="firing", cluster="bad",
               job="quorate", severity="warning"}
             value: 1
+  - name: QuorateKeyspaceQuota
+    interval: 1m
+    input_series:
+      - series: 'quorate_keyspace_bytes{job="quorate", keyspace="bad", instance="bad"}'
+        values: '50+0x60'
+      - series: 'quorate_keyspace_bytes{job="quorate", keyspace="bad", instance="peer"}'
+        values: '41+0x60'
+      - series: 'quorate_keyspace_quota_bytes{job="quorate", keyspace="bad", instance="bad"}'
+        values: '100+0x60'
+      - series: 'quorate_keyspace_quota_bytes{job="quorate", keyspace="bad", instance="peer"}'
+        values: '100+0x60'
+      - series: 'quorate_keyspace_bytes{job="quorate", keyspace="good", instance="good"}'
+        values: '89+0x60'
+      - series: 'quorate_keyspace_quota_bytes{job="quorate", keyspace="good", instance="good"}'
+        values: '100+0x60'
+      - series: 'quorate_keyspace_bytes{job="quorate", keyspace="free", instance="good"}'
+        values: '500+0x60'
+      - series: 'quorate_keyspace_quota_bytes{job="quorate", keyspace="free", instance="good"}'
+        values: '0+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 1m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 3m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateKeyspaceQuota", alertstate="firing",
+              job="quorate", keyspace="bad", severity="warning"}
+            value: 1
   - name: QuorateDiskLow
     interval: 1m
     input_series:

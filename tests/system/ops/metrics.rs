@@ -26,6 +26,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
+use crate::cluster::membership::kvctl;
+
 /// Metrics that do not move, and why.
 const CONSTANT: [(&str, &str); 15] = [
     ("quorate_auth_unauthenticated", "callers are not checked here, as in the suite `security`"),
@@ -65,6 +67,7 @@ fn registered() -> BTreeSet<String> {
         "crates/server/store/src/metrics.rs",
         "crates/server/store/src/metrics/requests.rs",
         "crates/server/node/src/metrics.rs",
+        "crates/server/node/src/metrics/keyspaces.rs",
     ] {
         let text = read(file);
         for line in text.lines() {
@@ -208,9 +211,14 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
         Order::CancelMove(Default::default()),
         Order::VerifyShard(Default::default()),
         Order::ListMoves(Default::default()),
+        Order::AlterKeyspace(Default::default()),
+        Order::DropKeyspace(Default::default()),
     ] {
         let _ = client.admin(order).await;
     }
+    kvctl(cluster, "keyspace create full --shards 1 --max-bytes 1", 0);
+    kvctl(cluster, "-k full put key value", 0);
+    kvctl(cluster, "keyspaces", 0);
     cluster.change_auth(Change::AddRole("role".into())).await;
     let _ = client.change_grant(Default::default()).await;
     let _ = client.change_password(Default::default()).await;
