@@ -139,6 +139,11 @@ impl AttemptError {
         self.failure.as_ref().is_some_and(|failure| failure.only_this_node)
     }
 
+    /// Returns whether the write is committed, although the attempt failed.
+    pub fn is_applied(&self) -> bool {
+        self.failure.as_ref().is_some_and(|failure| failure.outcome() == Outcome::Applied)
+    }
+
     /// Returns whether authentication or authorization failed.
     pub fn is_auth_error(&self) -> bool {
         matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures::TryFutureExt;
 use quorate_proto::limits::{DECODE_BYTES_MAX, REQUEST_BYTES_MAX};
-use quorate_proto::v1::{Outcome, Reason};
+use quorate_proto::v1::{AckLevel, Outcome, Reason};
 
 use self::write_session::SESSIONS_REPLACED_MAX;
 use crate::attempt::{AttemptError, Effect};
@@ -68,6 +68,10 @@ pub(crate) struct CallOptions {
 struct Call<'a> {
     inner: &'a ClientInner,
     options: CallOptions,
+    /// The name of the keyspace; empty for the default keyspace.
+    keyspace: String,
+    /// Whether the shard follows from the write id instead of a key.
+    is_append: bool,
     /// The routing table of the last attempt. `shard` is a position in this table.
     table: Arc<RoutingTable>,
     shard: Option<usize>,
@@ -76,6 +80,8 @@ struct Call<'a> {
     tried: Vec<Arc<Connection>>,
     /// Whether an earlier attempt may have been applied and its outcome is still unknown.
     maybe_applied: bool,
+    /// The failure that reported the write as committed. No later failure makes that untrue.
+    applied: Option<Box<Detail>>,
     /// Number of sessions that replaced rejected ones.
     sessions_replaced: u32,
     /// Whether the call timed out waiting for a flow-control permit.
@@ -112,11 +118,14 @@ impl ClientInner {
         let mut call = Call {
             inner: self,
             options,
+            keyspace: request.keyspace().to_owned(),
+            is_append: request.is_append(),
             table: self.router.table(),
             shard: None,
             ticket: None,
             tried: avoid.into_iter().collect(),
             maybe_applied: false,
+            applied: None,
             sessions_replaced: 0,
             throttled: false,
             retry_time_min: RETRY_TIME_MIN,
@@ -141,7 +150,7 @@ impl ClientInner {
             }
             match call.attempt(&request).await {
                 Ok(response) => {
-                    self.observe_response(&response);
+                    self.observe_response(&request, &response);
                     return Ok((response, call.tried.pop()));
                 }
                 Err(error) => Box::pin(call.handle_failure(error)).await?,
@@ -149,10 +158,15 @@ impl ClientInner {
         }
     }
 
-    fn observe_response(&self, response: &impl Answer) {
+    fn observe_response<R: Rpc>(&self, request: &R, response: &R::Answer) {
         if let Some(receipt) = response.receipt() {
             self.router.update_leader(receipt.shard, receipt.leader_node_id);
             self.observe_epoch(receipt.map_epoch);
+            if receipt.ack() != AckLevel::Leader {
+                self.early_writes.confirm(receipt);
+            } else if let Some(key) = request.key() {
+                self.early_writes.record(request.keyspace(), key, receipt);
+            }
         }
         if let Some(token) = response.token() {
             self.tokens.merge(token);
@@ -207,7 +221,15 @@ impl Call<'_> {
         self.inner.ensure_map(self.options.deadline).await;
         self.inner.clusters.check()?;
         let table = self.inner.router.table();
-        self.shard = request.key().and_then(|k| table.shard_of(k));
+        if table.map.partial && table.keyspace(&self.keyspace).is_none() {
+            self.inner.observe_hidden_keyspace();
+        }
+        if self.options.route == Route::KeyspaceLevel
+            && let Some(keyspace) = table.keyspace(&self.keyspace)
+        {
+            self.options.route = Route::for_level(keyspace.settings().default_read());
+        }
+        self.shard = request.key().and_then(|key| table.shard_of(&self.keyspace, key));
         request.set_route(table.hint(self.shard));
         self.table = table;
         if self.options.class == RetryClass::Read {
@@ -216,6 +238,10 @@ impl Call<'_> {
         let session = self.write_session().await?;
         if let (Some(slot), Some(session)) = (&self.options.slot, &session) {
             slot.set(WriteId { session: session.id.clone(), sequence: session.sequence });
+        }
+        if let Some(session) = session.as_ref().filter(|_| self.is_append) {
+            self.shard = self.table.shard_of_append(&self.keyspace, &session.id, session.sequence);
+            request.set_route(self.table.hint(self.shard));
         }
         request.set_session(session);
         Ok(())
@@ -291,7 +317,8 @@ impl Call<'_> {
             // Abandon the attempt only if another node has a free permit. That node may be a last
             // resort and unreachable, but finding out is cheap.
             let other = inner.router.pick(&table, self.shard, self.options.route, &self.tried);
-            let has_alternative = other.is_some_and(|other| other.flow().has_capacity());
+            let has_alternative = other.is_some_and(|other| other.flow().has_capacity())
+                && !self.needs_all_voters(request);
             let in_time = wait < remaining;
             if in_time && !(has_alternative && (silent || inner.retries.take())) {
                 wait = RECHECK_INTERVAL;
@@ -302,6 +329,15 @@ impl Call<'_> {
             }
             return Err(AttemptError::timed_out(connection.address(), started.elapsed()));
         }
+    }
+
+    /// Returns whether a write waits for every voter. No other node would be faster, and only this
+    /// attempt's response can tell that the write is applied.
+    fn needs_all_voters(&self, request: &impl Rpc) -> bool {
+        let mandatory = self.table.keyspace(&self.keyspace).map(|it| it.settings().ack());
+        request
+            .ack_level()
+            .is_some_and(|ack| ack == AckLevel::All || mandatory == Some(AckLevel::All))
     }
 
     /// Connects to a node, and returns the channel and its generation.
@@ -356,6 +392,9 @@ impl Call<'_> {
         if error.reason() == Some(Reason::Overloaded) && self.options.class != RetryClass::Read {
             self.retry_time_min = self.retry_time_min.max(self.remaining() / SHED_TIME_DIVISOR);
         }
+        if error.is_applied() {
+            self.applied = Some(Box::new(error.clone().detail(&self.request_id)));
+        }
         let mut known_leader = false;
         if let Some(failure) = &error.failure {
             self.inner.observe_epoch(failure.map_epoch);
@@ -372,7 +411,7 @@ impl Call<'_> {
             error = error.message,
             "attempt: failed"
         );
-        let wait = match retry::next(self.options.class, &error) {
+        let wait = match self.next_action(&error) {
             _ if !self.inner.config.retries || self.throttled => {
                 return Err(self.give_up(error));
             }
@@ -410,6 +449,24 @@ impl Call<'_> {
         let (needs_budget, retry_after) = (retry::needs_budget(&error), error.retry_after());
         self.last = Some(error);
         self.pause(wait, needs_budget, retry_after).await
+    }
+
+    /// Applies the retry policy, with the exceptions that depend on how the attempt was routed.
+    fn next_action(&mut self, error: &AttemptError) -> RetryAction {
+        let was_near = self.options.route == Route::Replica && self.table.has_near_nodes();
+        if was_near && retry::may_succeed_farther(error) {
+            self.options.route = if self.shard.is_some() { Route::Leader } else { Route::Any };
+            return RetryAction::TryAnotherNode;
+        }
+        match error.reason().filter(|_| !self.keyspace.is_empty()) {
+            // The client's map has the keyspace, so either that map or the node's is outdated.
+            Some(Reason::BadKeyspace) if self.table.keyspace(&self.keyspace).is_some() => {
+                RetryAction::RefreshMap
+            }
+            // The session belongs to a dropped keyspace of the same name.
+            Some(Reason::BadToken) if self.ticket.is_some() => RetryAction::NewSession,
+            _ => retry::next(self.options.class, error),
+        }
     }
 
     /// Sleeps for `wait` and, if `needs_budget` is set, until the budget allows a retry.
@@ -459,6 +516,9 @@ impl Call<'_> {
         };
         if let Some(ticket) = self.ticket.take() {
             ticket.keep_open();
+        }
+        if let Some(detail) = self.applied.take() {
+            return Error::Unknown { detail, write };
         }
         // Even if the last attempt was certainly not applied, the write as a whole may be.
         let earlier = match error.effect {

@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::inner::ClientInner;
 use crate::pool::Pool;
 use crate::retry::RetryClass;
-use crate::router::{Route, Router};
+use crate::router::{Route, Router, wire_name};
 use crate::seed::{Resolver, Seed, SystemResolver};
 use crate::write_id::WriteId;
 
@@ -26,6 +26,8 @@ use crate::write_id::WriteId;
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) inner: Arc<ClientInner>,
+    /// The keyspace of this handle; empty for the default keyspace.
+    keyspace: Arc<str>,
 }
 
 impl Client {
@@ -42,8 +44,9 @@ impl Client {
         let pool = Arc::new(Pool::new(&config));
         let seeds =
             config.endpoints.iter().map(|e| Seed::new(e.address(), pool.clone(), resolver.clone()));
-        let router = Router::new(seeds.collect());
-        Client { inner: ClientInner::new(config, pool, router) }
+        let router = Router::new(seeds.collect(), config.locality.clone());
+        let keyspace = wire_name(&config.keyspace).into();
+        Client { inner: ClientInner::new(config, pool, router), keyspace }
     }
 
     /// Creates a client and fetches the cluster map.
@@ -61,29 +64,59 @@ impl Client {
         Ok(client)
     }
 
+    /// Returns a clone whose requests go to the keyspace `name`. Sends no request.
+    ///
+    /// The handle follows the name. Its requests fail with `BAD_KEYSPACE` while there is no such
+    /// keyspace, and succeed again once one is created.
+    #[must_use]
+    pub fn keyspace(&self, name: impl Into<String>) -> Client {
+        Client { inner: Arc::clone(&self.inner), keyspace: wire_name(name).into() }
+    }
+
+    /// Returns the name of this handle's keyspace, which is empty for the default keyspace.
+    #[must_use]
+    pub fn keyspace_name(&self) -> &str {
+        &self.keyspace
+    }
+
     /// Opens a session for callers that construct their own [`WriteId`]s. Ordinary writes open
-    /// sessions automatically.
+    /// sessions automatically. The session is valid only in this handle's keyspace.
     ///
     /// # Errors
     /// [`Error::NotApplied`] if no node responds in time.
     pub async fn open_session(&self) -> Result<OpenSessionResponse> {
-        let request = OpenSessionRequest::default();
+        let keyspace = self.keyspace_name().to_owned();
+        let request = OpenSessionRequest { keyspace, ..OpenSessionRequest::default() };
         let opened = self.inner.open_session(request, None, self.inner.deadline(None)).await;
         opened.map(|(session, _)| session)
     }
 
     /// Resolves a write whose outcome is unknown: either returns its stored response, or guarantees
-    /// that it will never be applied. This call is idempotent.
+    /// that it will never be applied. This call is idempotent. For an append, pass an empty key.
     ///
     /// # Errors
     /// [`Error::Unknown`] if no node responds in time or the session has expired; the outcome then
-    /// stays unknown. [`Error::Invalid`] if the key or write id is malformed.
+    /// stays unknown. [`Error::Invalid`] if the key or write id is malformed, or the write belongs
+    /// to another keyspace.
     pub async fn cancel(&self, key: impl Into<Bytes>, write: &WriteId) -> Result<CancelResponse> {
+        self.cancel_in(&self.keyspace, key, write).await
+    }
+
+    /// Like [`Client::cancel`], for a write in the given keyspace.
+    ///
+    /// # Errors
+    /// See [`Client::cancel`].
+    pub async fn cancel_in(
+        &self,
+        keyspace: &str,
+        key: impl Into<Bytes>,
+        write: &WriteId,
+    ) -> Result<CancelResponse> {
         let request = CancelRequest {
             key: key.into(),
             session_id: write.session.clone(),
             sequence: write.sequence,
-            keyspace: self.inner.config.keyspace.clone(),
+            keyspace: wire_name(keyspace),
             ..CancelRequest::default()
         };
         let options = CallOptions {

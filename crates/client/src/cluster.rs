@@ -10,8 +10,8 @@ use futures::StreamExt;
 use quorate_proto::hash;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{
-    ClusterMap, GetInfoRequest, GetInfoResponse, GetStatusRequest, GetStatusResponse, Reason,
-    TransferLeaderRequest, TransferLeaderResponse,
+    ClusterMap, GetInfoRequest, GetInfoResponse, GetStatusRequest, GetStatusResponse, MapKeyspace,
+    Partitioner, Reason, TransferLeaderRequest, TransferLeaderResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -21,6 +21,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::inner::cluster;
 use crate::pool::Connection;
+use crate::router::RoutingTable;
 
 /// The result of requesting one node's status.
 #[derive(Debug)]
@@ -94,15 +95,14 @@ impl Client {
     /// Fetches the cluster map and looks up a key in it.
     ///
     /// # Errors
-    /// See [`Client::map`].
+    /// See [`Client::map`]. [`Error::Invalid`] if the keyspace is unknown or cannot hold the key.
     pub async fn locate(&self, key: impl Into<Bytes>) -> Result<Location> {
         let key = key.into();
         let map = self.map().await?;
         let table = self.inner.router.table();
         let tag = key.slice_ref(hash::hash_tag(&key));
-        let Some(position) = table.shard_of(&key) else {
-            let message = "the cluster's map has no shard for this key".into();
-            return Err(AttemptError::unreachable(message).into_error(""));
+        let Some(position) = table.shard_of(self.keyspace_name(), &key) else {
+            return Err(unowned_key(&table, self.keyspace_name()));
         };
         let shard = table.shard(position);
         let address = |node: u64| {
@@ -264,6 +264,25 @@ impl Client {
         Err(last
             .unwrap_or_else(|| AttemptError::unreachable("no node is known".into()).into_error("")))
     }
+}
+
+/// Explains why no shard owns a key of the keyspace `name`.
+fn unowned_key(table: &RoutingTable, name: &str) -> Error {
+    let (reason, why) = match table.keyspace(name).map(MapKeyspace::partitioner) {
+        None if table.map.partial => {
+            (Reason::BadKeyspace, "does not exist, or you have no permission in it")
+        }
+        None => (Reason::BadKeyspace, "does not exist"),
+        Some(Partitioner::List) => {
+            (Reason::NoPartition, "holds only keys that begin with a listed value and `/`")
+        }
+        Some(Partitioner::RoundRobin) => (Reason::BadKey, "holds only keys that append returns"),
+        Some(_) => {
+            let message = "the cluster's map has no shard for this key".into();
+            return AttemptError::unreachable(message).into_error("");
+        }
+    };
+    Error::invalid(reason, format!("keyspace `{name}` {why}; see `kvctl keyspaces`"))
 }
 
 /// Keeps at most one failure for a DNS name with several addresses, and none if any address

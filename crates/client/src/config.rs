@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use quorate_proto::limits;
-use quorate_proto::v1::{ReadLevel, Reason};
+use quorate_proto::v1::{AckLevel, ReadLevel, Reason};
 use quorate_tls::{Certificates, Dialer, Files};
 
 use crate::error::{Error, Result};
@@ -37,6 +37,12 @@ pub struct ClientConfig {
     pub pipelined: bool,
     /// How connections are opened; see [`ClientConfig::tls`].
     pub(crate) dialer: Dialer,
+    /// Whether the keyspace's default read level replaces `level`.
+    pub(crate) keyspace_level: bool,
+    /// The default acknowledgement level.
+    pub(crate) ack: AckLevel,
+    /// The client's labels, broadest first.
+    pub(crate) locality: Vec<(String, String)>,
 }
 
 impl ClientConfig {
@@ -66,6 +72,9 @@ impl ClientConfig {
             retries: true,
             pipelined: true,
             dialer: Dialer::default(),
+            keyspace_level: false,
+            ack: AckLevel::Unspecified,
+            locality: Vec::new(),
         })
     }
 
@@ -113,6 +122,36 @@ impl ClientConfig {
     #[must_use]
     pub fn level(mut self, level: ReadLevel) -> Self {
         self.level = level;
+        self.keyspace_level = false;
+        self
+    }
+
+    /// Makes reads that set no level use their keyspace's default read level, which may be weaker
+    /// than linearizable.
+    #[must_use]
+    pub fn keyspace_level(mut self) -> Self {
+        self.keyspace_level = true;
+        self
+    }
+
+    /// Sets the default acknowledgement level of writes; see [`Put::ack`](crate::Put::ack).
+    #[must_use]
+    pub fn ack(mut self, level: AckLevel) -> Self {
+        self.ack = level;
+        self
+    }
+
+    /// Sets the client's location as node labels, broadest first, such as
+    /// `[("region", "eu"), ("zone", "eu-1")]`.
+    ///
+    /// Session, bounded and stale reads then go to the voter or read replica whose node matches the
+    /// most leading labels. If it is unreachable or cannot serve a read, another node is tried.
+    #[must_use]
+    pub fn locality<K: Into<String>, V: Into<String>>(
+        mut self,
+        labels: impl IntoIterator<Item = (K, V)>,
+    ) -> Self {
+        self.locality = labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
         self
     }
 

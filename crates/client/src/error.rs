@@ -22,6 +22,9 @@ pub enum Error {
     NotApplied(Box<Detail>),
     /// The write may have been applied, or may still be. Until its session expires, you can retry
     /// it with the same [`WriteId`] or resolve it with [`Client::cancel`](crate::Client::cancel).
+    ///
+    /// If [`Detail::outcome`] is `Applied`, the write is committed, and it is only unknown whether
+    /// it has all the copies that its acknowledgement level requires.
     Unknown {
         /// Details of the last attempt.
         detail: Box<Detail>,
@@ -166,6 +169,9 @@ impl fmt::Display for Error {
         let detail = self.detail();
         match self {
             Error::NotApplied(_) => write!(f, "not done: {}", detail.message)?,
+            Error::Unknown { .. } if detail.outcome == Outcome::Applied => {
+                write!(f, "applied: {}", detail.message)?;
+            }
             Error::Unknown { .. } => write!(f, "outcome unknown: {}", detail.message)?,
             Error::Refused(_) => write!(f, "refused: {}", detail.message)?,
             Error::Invalid(_) => write!(f, "invalid: {}", detail.message)?,

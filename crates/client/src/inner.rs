@@ -15,10 +15,11 @@ use crate::budget::RetryBudget;
 use crate::channel::Channel;
 use crate::cluster_check::ClusterCheck;
 use crate::config::ClientConfig;
+use crate::early_writes::EarlyWrites;
 use crate::error::{Detail, Error, Result};
 use crate::pool::{Connection, Pool};
 use crate::request_id::RequestIds;
-use crate::router::Router;
+use crate::router::{Router, supersedes};
 use crate::session::Sessions;
 use crate::token::TokenTracker;
 
@@ -28,7 +29,7 @@ const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait, after the first map arrives, for the other endpoints' cluster ids.
 const CLUSTERS_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Minimum time between two attempts to fetch the first map.
+/// Minimum time between two attempts to fetch the first map, or to complete a partial one.
 const MAP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// State that all calls of a client share.
@@ -39,6 +40,7 @@ pub(crate) struct ClientInner {
     pub router: Router,
     pub sessions: Sessions,
     pub tokens: TokenTracker,
+    pub early_writes: EarlyWrites,
     pub request_ids: RequestIds,
     pub clusters: ClusterCheck,
     pub retries: RetryBudget,
@@ -64,6 +66,7 @@ impl ClientInner {
             router,
             sessions: Sessions::default(),
             tokens: TokenTracker::default(),
+            early_writes: EarlyWrites::default(),
             request_ids: RequestIds::new(),
             clusters: ClusterCheck::default(),
             retries: RetryBudget::new(),
@@ -123,7 +126,23 @@ impl ClientInner {
 
     /// Fetches the map in the background if `epoch` is newer than the known map.
     pub fn observe_epoch(&self, epoch: u64) {
-        if epoch <= self.router.epoch() || self.refreshing.swap(true, Ordering::AcqRel) {
+        if epoch > self.router.epoch() {
+            self.refresh_in_background();
+        }
+    }
+
+    /// Fetches the map in the background after a request named a keyspace that the partial map
+    /// lacks. It may have been granted since, which no epoch would reveal.
+    pub fn observe_hidden_keyspace(&self) {
+        let is_due =
+            |last: &Option<Instant>| last.is_none_or(|at| at.elapsed() >= MAP_RETRY_INTERVAL);
+        if self.fetching.try_lock().is_ok_and(|last| is_due(&last)) {
+            self.refresh_in_background();
+        }
+    }
+
+    fn refresh_in_background(&self) {
+        if self.refreshing.swap(true, Ordering::AcqRel) {
             return;
         }
         let Some(me) = self.me.upgrade() else {
@@ -162,16 +181,17 @@ impl ClientInner {
                 Ok(response) => {
                     answered = true;
                     let cluster = response.map.as_ref().map(|map| map.cluster_id.clone());
+                    let is_new = response.map.as_ref().is_some_and(|map| supersedes(map, known));
                     if !self.router.update_map(response, &self.pool) {
                         tracing::warn!(
                             address,
                             "map: ignored because it belongs to another cluster"
                         );
-                    } else if cluster.is_some() && newer_than != 0 {
-                        self.tokens.follow(&self.router.table().map);
+                    } else if is_new && newer_than != 0 {
+                        self.tokens.follow(known, &self.router.table().map);
                         return Ok(());
                     }
-                    if let Some(cluster) = cluster {
+                    if let Some(cluster) = cluster.filter(|_| newer_than == 0) {
                         clusters.push((address, cluster));
                         until.get_or_insert_with(|| Instant::now() + CLUSTERS_TIMEOUT);
                     }
@@ -208,12 +228,12 @@ async fn get_full_map(
     known: &ClusterMap,
     deadline: Instant,
 ) -> Result<GetMapResponse, AttemptError> {
-    let request = |changes_known| GetMapRequest {
-        newer_than: known.epoch,
-        changes_known,
-        ..GetMapRequest::default()
-    };
-    let mut response = get_map(connection, request(CHANGES_KNOWN), deadline).await?;
+    // A partial map can be outdated at the same epoch, and is no base for changes.
+    let (newer_than, changes_known) =
+        if known.partial { (0, 0) } else { (known.epoch, CHANGES_KNOWN) };
+    let request =
+        |changes_known| GetMapRequest { newer_than, changes_known, ..GetMapRequest::default() };
+    let mut response = get_map(connection, request(changes_known), deadline).await?;
     connection.record_map_served();
     response.map = response.take_map(known);
     if response.map.is_none() && response.changes_from != 0 {

@@ -2,6 +2,7 @@
 //!
 //! The crate root re-exports everything that is exported here.
 
+mod append;
 mod batch;
 mod builder;
 mod compare_and_set;
@@ -12,6 +13,7 @@ mod multi_get;
 mod put;
 mod scan;
 
+pub use append::Append;
 pub use batch::Batch;
 pub use builder::ResponseFuture;
 pub use compare_and_set::CompareAndSet;

@@ -48,12 +48,32 @@
 //! }
 //! ```
 //!
+//! # Keyspaces
+//!
+//! [`Client::keyspace`] returns a handle for a named keyspace.
+//!
+//! ```no_run
+//! # use quorate_client::api::AckLevel;
+//! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
+//! let appended = client.keyspace("events").append("signed in").ack(AckLevel::All).await?;
+//! println!("stored under {:?}", appended.key);
+//!
+//! let metrics = client.keyspace("metrics");
+//! metrics.put("cpu", "0.4").ack(AckLevel::Leader).await?;
+//! if !metrics.flush().await?.is_committed() {
+//!     metrics.put("cpu", "0.4").await?;
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! # Routing
 //!
 //! The client fetches the cluster map from any endpoint. It sends writes and linearizable reads to
 //! the leader of the key's shard and other reads to any replica, and learns of new leaders from
 //! responses. Any node can forward any request, so routing only saves a hop. An unreachable node is
-//! skipped while the client reconnects in the background.
+//! skipped while the client reconnects in the background. With a [`ClientConfig::locality`], reads
+//! that do not need the leader go to the nearest replica.
 //!
 //! # Retries
 //!
@@ -86,8 +106,10 @@ mod cluster;
 mod cluster_check;
 mod config;
 mod deprecated;
+mod early_writes;
 mod error;
 mod flow;
+mod flush;
 mod inner;
 mod keyspaces;
 mod kv;
@@ -109,7 +131,9 @@ pub use cluster::{Location, NodeInfo, NodeStatus, ReplicaLocation};
 pub use config::{ClientConfig, Endpoint};
 #[expect(deprecated)]
 pub use deprecated::{IdentitySlot, Sending};
+pub use early_writes::WriteRange;
 pub use error::{Detail, Error, Result};
+pub use flush::FlushReport;
 pub use kv::*;
 pub use write_id::{InvalidWriteId, WriteId, WriteIdSlot};
 
@@ -130,6 +154,9 @@ pub use quorate_proto::grant;
 
 /// Escaping of untrusted text, such as the name of a principal.
 pub use quorate_proto::escape;
+
+/// The rules for keyspace names.
+pub use quorate_proto::keyspace;
 
 /// The names and guarantees of the read levels.
 pub use quorate_proto::level;

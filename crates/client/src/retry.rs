@@ -67,6 +67,7 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> RetryAction {
         | Reason::NoQuorum
         | Reason::ReadTimeout
         | Reason::OutcomeUnknown
+        | Reason::FewerCopies
         | Reason::Overloaded
         | Reason::SessionsFull => RetryAction::Wait,
         // These persist until an operator acts or the leader changes; the node says if a retry may
@@ -100,7 +101,6 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> RetryAction {
         | Reason::BadKeyspace
         | Reason::NoPartition
         | Reason::WrongKind
-        | Reason::FewerCopies
         | Reason::CrossShard
         | Reason::BadToken
         | Reason::BadPageToken
@@ -137,6 +137,13 @@ fn next_without_reason(error: &AttemptError) -> RetryAction {
         | Code::DataLoss
         | Code::Unauthenticated => RetryAction::GiveUp,
     }
+}
+
+/// Returns whether a read that failed at the nearest replica may succeed at another. The nearest
+/// one may be lagging, or cut off from the rest of its group.
+pub(crate) fn may_succeed_farther(error: &AttemptError) -> bool {
+    matches!(error.reason(), Some(Reason::TooStale | Reason::TokenAhead))
+        || next(RetryClass::Read, error) == RetryAction::Wait
 }
 
 /// Returns whether a retry after `error` is charged to the retry budget.
@@ -222,7 +229,7 @@ mod tests {
                 Reason::SessionFromFuture => {
                     (RetryAction::Wait, RetryAction::NewSession, RetryAction::Wait)
                 }
-                Reason::OutcomeUnknown => {
+                Reason::OutcomeUnknown | Reason::FewerCopies => {
                     (RetryAction::Wait, RetryAction::Wait, RetryAction::GiveUp)
                 }
                 Reason::WrongShard => {

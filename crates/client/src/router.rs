@@ -1,5 +1,6 @@
 //! Request routing, based on the cached cluster map, known leaders and connection health.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -8,9 +9,13 @@ use std::time::Instant;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use parking_lot::RwLock;
+use quorate_proto::keyspace::{DEFAULT_KEYSPACE_ID, is_default};
+use quorate_proto::lane::Lane;
 use quorate_proto::map::voters;
 use quorate_proto::span;
-use quorate_proto::v1::{ClusterMap, GetMapResponse, MapShard, RouteHint};
+use quorate_proto::v1::{
+    ClusterMap, GetMapResponse, MapKeyspace, MapNode, MapShard, ReadLevel, RouteHint,
+};
 
 use crate::pool::{Connection, ConnectionHealth, Pool};
 use crate::seed::Seed;
@@ -20,10 +25,23 @@ use crate::seed::Seed;
 pub(crate) enum Route {
     /// The leader of the key's shard.
     Leader,
-    /// Any replica of the key's shard.
+    /// The nearest replica of the key's shard or, without a key, the nearest node.
     Replica,
-    /// Any node.
+    /// Any node, however far.
     Any,
+    /// The route of the keyspace's default read level.
+    KeyspaceLevel,
+}
+
+impl Route {
+    pub fn for_level(level: ReadLevel) -> Route {
+        if level.row().needs_leader { Route::Leader } else { Route::Replica }
+    }
+}
+
+/// Returns a keyspace's name as it is sent. Every release knows the default one by the empty name.
+pub(crate) fn wire_name(keyspace: impl Into<String>) -> String {
+    Some(keyspace.into()).filter(|name| !is_default(name)).unwrap_or_default()
 }
 
 /// Routing table: the map and the known leaders. Replaced as a whole when the map changes.
@@ -32,19 +50,56 @@ pub(crate) struct RoutingTable {
     pub map: ClusterMap,
     /// The last known leader of each shard of the map, or 0 if unknown.
     leaders: Vec<AtomicU64>,
-    /// Shard id → position in the map.
+    /// Shard id → position in [`ClusterMap::all_shards`].
     positions: HashMap<u64, usize>,
     nodes: BTreeMap<u64, Arc<Connection>>,
+    /// Node id → number of leading labels that it shares with the client, if there are any.
+    proximity: BTreeMap<u64, usize>,
 }
 
 impl RoutingTable {
-    /// Returns the position in the map of the shard that owns `key`, or `None` without a map.
-    pub fn shard_of(&self, key: &[u8]) -> Option<usize> {
-        span::locate(&self.map.shards, key)
+    /// Looks up a keyspace that is not being dropped.
+    pub fn keyspace(&self, name: &str) -> Option<&MapKeyspace> {
+        self.map.keyspace_named(name).filter(|keyspace| !keyspace.is_dropping())
+    }
+
+    /// Returns the position of the shard that owns `key`, if the map has one.
+    pub fn shard_of(&self, keyspace: &str, key: &[u8]) -> Option<usize> {
+        if is_default(keyspace) {
+            return span::locate(&self.map.shards, key);
+        }
+        let shard = self.map.shard_in(self.keyspace(keyspace)?.id, key)?;
+        self.positions.get(&shard.id).copied()
+    }
+
+    /// Returns the position of the shard that takes the append with this write id.
+    pub fn shard_of_append(&self, keyspace: &str, session: &[u8], sequence: u64) -> Option<usize> {
+        let lanes = Some(self.keyspace(keyspace)?.lanes).filter(|lanes| *lanes != 0)?;
+        self.shard_of(keyspace, &Lane::for_write(session, sequence, lanes).tail())
     }
 
     pub fn shard(&self, position: usize) -> &MapShard {
-        &self.map.shards[position]
+        let ClusterMap { shards, keyspace_shards, .. } = &self.map;
+        shards.get(position).unwrap_or_else(|| &keyspace_shards[position - shards.len()])
+    }
+
+    /// Returns whether any node shares the client's locality.
+    pub fn has_near_nodes(&self) -> bool {
+        !self.proximity.is_empty()
+    }
+
+    /// Returns the nodes in the client's locality that hold `shard`, or all of them without one.
+    /// The nearest come first, and equally near ones take turns.
+    fn near_nodes(&self, shard: Option<usize>, turn: usize) -> Vec<u64> {
+        let holds = |node: &u64| {
+            shard.is_none_or(|p| self.shard(p).replicas.iter().any(|r| r.node_id == *node))
+        };
+        let mut near: Vec<u64> = self.proximity.keys().copied().filter(holds).collect();
+        near.sort_by_key(|node| Reverse(self.proximity[node]));
+        for tier in near.chunk_by_mut(|a, b| self.proximity[a] == self.proximity[b]) {
+            tier.rotate_left(turn % tier.len());
+        }
+        near
     }
 
     /// Returns the node id of the last known leader, or else of the preferred leader, or else 0.
@@ -76,7 +131,7 @@ impl RoutingTable {
             shard: shard.map_or(0, |s| s.id),
             shard_epoch: shard.map_or(0, |s| s.epoch),
             map_epoch: self.map.epoch,
-            ..Default::default()
+            keyspace_id: shard.map_or(DEFAULT_KEYSPACE_ID, |s| s.keyspace),
         })
     }
 
@@ -102,13 +157,14 @@ impl RoutingTable {
 pub(crate) struct Router {
     table: RwLock<Arc<RoutingTable>>,
     seeds: Vec<Arc<Seed>>,
+    locality: Vec<(String, String)>,
     /// A round-robin counter for requests that several nodes can serve.
     turn: AtomicUsize,
 }
 
 impl Router {
-    pub fn new(seeds: Vec<Arc<Seed>>) -> Router {
-        Router { table: RwLock::default(), seeds, turn: AtomicUsize::new(0) }
+    pub fn new(seeds: Vec<Arc<Seed>>, locality: Vec<(String, String)>) -> Router {
+        Router { table: RwLock::default(), seeds, locality, turn: AtomicUsize::new(0) }
     }
 
     pub fn table(&self) -> Arc<RoutingTable> {
@@ -126,8 +182,8 @@ impl Router {
             if table.map.epoch != 0 && map.cluster_id != table.map.cluster_id {
                 return false;
             }
-            if map.epoch > table.map.epoch {
-                *table = Arc::new(build_table(map, &table, pool));
+            if supersedes(&map, &table.map) {
+                *table = Arc::new(build_table(map, &table, pool, &self.locality));
             }
         }
         for leader in response.leaders {
@@ -150,12 +206,19 @@ impl Router {
     ) -> Option<Arc<Connection>> {
         let turn = match route {
             Route::Leader => 0,
-            Route::Replica | Route::Any => self.turn.fetch_add(1, Ordering::Relaxed),
+            Route::Replica | Route::Any | Route::KeyspaceLevel => {
+                self.turn.fetch_add(1, Ordering::Relaxed)
+            }
         };
         let of_shard = shard.filter(|_| route != Route::Any);
         let leader = of_shard
             .filter(|_| route == Route::Leader)
             .and_then(|p| table.nodes.get(&table.leader(p)));
+        let near = match route {
+            Route::Replica if table.has_near_nodes() => table.near_nodes(shard, turn),
+            _ => Vec::new(),
+        };
+        let preferred = leader.into_iter().chain(near.iter().filter_map(|id| table.nodes.get(id)));
         let replicas = of_shard.map_or(&[][..], |p| &table.shard(p).replicas);
         let replicas =
             rotated(replicas.len(), turn).filter_map(|i| table.nodes.get(&replicas[i].node_id));
@@ -174,7 +237,7 @@ impl Router {
             }
             is_good
         };
-        if let Some(node) = leader.into_iter().chain(replicas).chain(others).find(|c| is_good(c)) {
+        if let Some(node) = preferred.chain(replicas).chain(others).find(|c| is_good(c)) {
             return Some(Arc::clone(node));
         }
         for seed in rotated(self.seeds.len(), turn).map(|i| &self.seeds[i]) {
@@ -236,18 +299,34 @@ fn rotated(len: usize, turn: usize) -> impl Iterator<Item = usize> {
     (0..len).map(move |i| (i + turn) % len)
 }
 
+/// Returns whether `map` should replace `known`. A grant changes which keyspaces a partial map
+/// shows, but not its epoch.
+pub(crate) fn supersedes(map: &ClusterMap, known: &ClusterMap) -> bool {
+    map.epoch > known.epoch || (map.epoch == known.epoch && known.partial && map != known)
+}
+
 /// Builds the routing table for a new map, keeping known leaders that still hold a replica.
-fn build_table(map: ClusterMap, old: &RoutingTable, pool: &Pool) -> RoutingTable {
+fn build_table(
+    map: ClusterMap,
+    old: &RoutingTable,
+    pool: &Pool,
+    locality: &[(String, String)],
+) -> RoutingTable {
     let known = |shard: &MapShard| {
         let i = old.positions.get(&shard.id)?;
         let leader = old.leaders[*i].load(Ordering::Relaxed);
         let still = shard.replicas.iter().any(|r| r.node_id == leader);
         still.then_some(leader)
     };
-    let leaders = map.shards.iter().map(|s| AtomicU64::new(known(s).unwrap_or(0)));
-    let positions = map.shards.iter().enumerate().map(|(i, s)| (s.id, i));
+    let leaders = map.all_shards().map(|s| AtomicU64::new(known(s).unwrap_or(0)));
+    let positions = map.all_shards().enumerate().map(|(i, s)| (s.id, i));
     let nodes = map.nodes.iter().filter(|n| !n.client_address.is_empty());
+    let shared_labels = |node: &MapNode| {
+        locality.iter().take_while(|(key, value)| node.labels.get(key) == Some(value)).count()
+    };
+    let proximity = nodes.clone().map(|n| (n.id, shared_labels(n)));
     RoutingTable {
+        proximity: proximity.filter(|(_, labels)| *labels > 0).collect(),
         leaders: leaders.collect(),
         positions: positions.collect(),
         nodes: nodes.map(|n| (n.id, pool.connection(&n.client_address))).collect(),
@@ -275,9 +354,9 @@ mod tests {
             map,
             leaders,
             positions: HashMap::from([(1, 0)]),
-            nodes: BTreeMap::new(),
+            ..RoutingTable::default()
         };
-        let position = table.shard_of(b"key").expect("the ranges route, whatever the state");
+        let position = table.shard_of("", b"key").expect("the ranges route, whatever the state");
         assert_eq!(table.leader(position), 2);
     }
 }

@@ -9,8 +9,8 @@ use quorate_proto::hash::key_hash;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
-    self, MultiGetRequest, MultiGetResponse, OpenSessionRequest, OpenSessionResponse, Receipt,
-    RouteHint, ScanRequest, ScanResponse, SessionToken, WriteSession,
+    self, AckLevel, MultiGetRequest, MultiGetResponse, OpenSessionRequest, OpenSessionResponse,
+    Receipt, RouteHint, ScanRequest, ScanResponse, SessionToken, WriteSession,
 };
 use tonic::body::Body;
 use tonic::client::GrpcService;
@@ -33,6 +33,14 @@ pub(crate) trait Rpc: prost::Message + Clone {
     /// The key that determines the shard; none if any node may serve the request.
     fn key(&self) -> Option<&Bytes>;
 
+    /// Whether the write id determines the shard: true for an append and for its Cancel.
+    fn is_append(&self) -> bool {
+        false
+    }
+
+    /// The name of the keyspace; empty for the default keyspace.
+    fn keyspace(&self) -> &str;
+
     fn set_route(&mut self, route: Option<RouteHint>);
 
     /// The request as a Pipeline operation, or `None` if it always needs a separate RPC.
@@ -42,6 +50,11 @@ pub(crate) trait Rpc: prost::Message + Clone {
 
     /// Extracts the response from a Pipeline answer, unless that belongs to another method.
     fn in_answer(_answer: StreamAnswer) -> Option<Self::Answer> {
+        None
+    }
+
+    /// The requested acknowledgement level, if the method has one.
+    fn ack_level(&self) -> Option<AckLevel> {
         None
     }
 
@@ -78,6 +91,9 @@ macro_rules! routing_key {
     (append, $request:ident) => {
         None
     };
+    (cancel, $request:ident) => {
+        Some(&$request.key).filter(|key| !key.is_empty())
+    };
     ($_method:ident, $request:ident) => {
         Some(&$request.key)
     };
@@ -100,6 +116,14 @@ macro_rules! rpc {
                 routing_key!($method, self)
             }
 
+            fn is_append(&self) -> bool {
+                self.key().is_none()
+            }
+
+            fn keyspace(&self) -> &str {
+                &self.keyspace
+            }
+
             fn set_route(&mut self, route: Option<RouteHint>) {
                 self.route = route;
             }
@@ -117,6 +141,10 @@ macro_rules! rpc {
 
             $(fn set_session(&mut self, session: Option<WriteSession>) {
                 self.$session = session;
+            }
+
+            fn ack_level(&self) -> Option<AckLevel> {
+                Some(self.ack())
             })?
         }
 
@@ -165,6 +193,10 @@ impl Rpc for OpenSessionRequest {
         None
     }
 
+    fn keyspace(&self) -> &str {
+        &self.keyspace
+    }
+
     fn set_route(&mut self, _route: Option<RouteHint>) {}
 }
 
@@ -187,6 +219,10 @@ impl Rpc for ScanRequest {
         None
     }
 
+    fn keyspace(&self) -> &str {
+        &self.keyspace
+    }
+
     fn set_route(&mut self, route: Option<RouteHint>) {
         self.route = route;
     }
@@ -204,11 +240,18 @@ impl Rpc for MultiGetRequest {
         client.multi_get(request).await
     }
 
-    /// The first key, if all have the same hash. Only then do they share a shard in every map.
+    /// The first key, if all share a shard in every map. Equal hashes imply that only in the
+    /// default keyspace.
     fn key(&self) -> Option<&Bytes> {
         let first = self.keys.first()?;
         let hash = key_hash(first);
-        self.keys.iter().all(|key| key_hash(key) == hash).then_some(first)
+        let shares_shard =
+            |key: &Bytes| key == first || (self.keyspace.is_empty() && key_hash(key) == hash);
+        self.keys.iter().all(shares_shard).then_some(first)
+    }
+
+    fn keyspace(&self) -> &str {
+        &self.keyspace
     }
 
     fn set_route(&mut self, route: Option<RouteHint>) {

@@ -19,30 +19,40 @@ use tokio::sync::Notify;
 
 use crate::pool::Connection;
 
-/// The current session of each shard. Until a map is known, all shards share the key 0.
+/// The writes that share a session.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum SessionScope {
+    /// The writes to one shard. Shard ids are unique across keyspaces and never reused.
+    Shard(u64),
+    /// The appends to a keyspace, whose shard depends on the session, and the writes that the map
+    /// cannot route.
+    Keyspace(String),
+}
+
+/// The current session of each scope.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    current: Mutex<HashMap<u64, Arc<Session>>>,
-    /// Held while one call opens the session of a shard, so that the others wait for it.
-    opening: Mutex<HashMap<u64, Arc<tokio::sync::Mutex<()>>>>,
+    current: Mutex<HashMap<SessionScope, Arc<Session>>>,
+    /// Held while one call opens the session of a scope, so that the others wait for it.
+    opening: Mutex<HashMap<SessionScope, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 impl Sessions {
-    /// Returns the session for new writes to `shard`, or `None` if one must be opened.
-    pub fn current(&self, shard: u64) -> Option<Arc<Session>> {
+    /// Returns the session for new writes in `scope`, or `None` if one must be opened.
+    pub fn current(&self, scope: &SessionScope) -> Option<Arc<Session>> {
         let current = self.current.lock();
-        current.get(&shard).filter(|s| s.is_active()).cloned()
+        current.get(scope).filter(|s| s.is_active()).cloned()
     }
 
-    pub fn opening(&self, shard: u64) -> Arc<tokio::sync::Mutex<()>> {
-        Arc::clone(self.opening.lock().entry(shard).or_default())
+    pub fn opening(&self, scope: &SessionScope) -> Arc<tokio::sync::Mutex<()>> {
+        Arc::clone(self.opening.lock().entry(scope.clone()).or_default())
     }
 
-    pub fn replace(&self, shard: u64, session: Arc<Session>) {
+    pub fn replace(&self, scope: &SessionScope, session: Arc<Session>) {
         let mut current = self.current.lock();
         // Drop retired sessions. Those of split or merged shards would never be replaced.
         current.retain(|_, session| session.is_active());
-        current.insert(shard, session);
+        current.insert(scope.clone(), session);
         self.opening.lock().retain(|_, opening| Arc::strong_count(opening) > 1);
     }
 }

@@ -1,6 +1,8 @@
 //! The client's session token: the highest log index it has seen in each shard. Session reads send
 //! it to get read-your-writes and monotonic reads.
 
+use std::collections::HashSet;
+
 use parking_lot::Mutex;
 use quorate_proto::v1::{ClusterMap, SessionToken, SessionTokenPart};
 
@@ -21,11 +23,18 @@ impl TokenTracker {
         }
     }
 
-    /// Drops the entries of shards that have been split or merged.
-    pub fn follow(&self, map: &ClusterMap) {
+    /// Drops the entries of shards that have been split, merged or dropped since the map `old`.
+    pub fn follow(&self, old: &ClusterMap, map: &ClusterMap) {
         let mut seen = self.seen.lock();
-        if seen.history == map.history {
-            seen.follow(map);
+        if seen.history != map.history {
+            return;
+        }
+        seen.follow(map);
+        // A keyspace that a partial map lacks may only be hidden.
+        if !map.partial {
+            let dropped = old.keyspace_shards.iter().filter(|s| map.keyspace(s.keyspace).is_none());
+            let dropped: HashSet<u64> = dropped.map(|shard| shard.id).collect();
+            seen.parts.retain(|part| !dropped.contains(&part.shard));
         }
     }
 

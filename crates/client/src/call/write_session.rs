@@ -14,7 +14,7 @@ use crate::inner::ClientInner;
 use crate::pool::Connection;
 use crate::retry::RetryClass;
 use crate::router::Route;
-use crate::session::{SequenceGuard, Session};
+use crate::session::{SequenceGuard, Session, SessionScope};
 
 /// The maximum number of rejected sessions that one call replaces. Each rejection costs a log
 /// entry. A session created at the shard's reported log time is normally accepted.
@@ -43,7 +43,7 @@ impl ClientInner {
         deadline: Instant,
     ) -> Pin<Box<dyn Future<Output = Result<OpenedSession>> + Send + '_>> {
         let options = CallOptions {
-            route: Route::Any,
+            route: Route::Replica,
             class: RetryClass::Read,
             session: SessionMode::None,
             slot: None,
@@ -57,6 +57,7 @@ impl ClientInner {
 /// the reason must not suggest a read or a lost response.
 fn open_error(detail: &Detail) -> AttemptError {
     let reason = match detail.reason {
+        Some(reason @ Reason::BadKeyspace) => return AttemptError::local(reason, &detail.message),
         None | Some(Reason::ReadTimeout | Reason::OutcomeUnknown) => Reason::NoLeader,
         Some(reason) => reason,
     };
@@ -95,27 +96,28 @@ impl Call<'_> {
         rejected: Option<&RejectedSession>,
     ) -> Result<SequenceGuard, AttemptError> {
         let inner = self.inner;
-        let shard = match self.shard {
-            Some(position) => self.table.shard(position).id,
-            None => 0,
+        let shard = self.shard.filter(|_| !self.is_append).map_or(0, |p| self.table.shard(p).id);
+        let scope = match shard {
+            0 => SessionScope::Keyspace(self.keyspace.clone()),
+            shard => SessionScope::Shard(shard),
         };
         loop {
             let current = match one_shot {
                 true => None,
-                false => inner.sessions.current(shard),
+                false => inner.sessions.current(&scope),
             };
             let session = match current {
                 Some(session) => session,
                 None if one_shot => self.open(shard, rejected).await?,
                 None => {
-                    let opening = inner.sessions.opening(shard);
+                    let opening = inner.sessions.opening(&scope);
                     let message = "timed out waiting for a session to be opened";
                     let _guard = self.with_deadline(opening.lock(), message).await?;
-                    match inner.sessions.current(shard) {
+                    match inner.sessions.current(&scope) {
                         Some(opened_meanwhile) => opened_meanwhile,
                         None => {
                             let session = self.open(shard, rejected).await?;
-                            inner.sessions.replace(shard, Arc::clone(&session));
+                            inner.sessions.replace(&scope, Arc::clone(&session));
                             session
                         }
                     }
@@ -135,7 +137,8 @@ impl Call<'_> {
     ) -> Result<Arc<Session>, AttemptError> {
         let started = Instant::now();
         let deadline = self.options.deadline;
-        let mut request = OpenSessionRequest { shard, ..OpenSessionRequest::default() };
+        let keyspace = self.keyspace.clone();
+        let mut request = OpenSessionRequest { shard, keyspace, ..OpenSessionRequest::default() };
         match rejected {
             Some(rejected) if rejected.from_future => request.not_after = rejected.log_time,
             Some(rejected) => request.not_before = rejected.log_time,

@@ -14,7 +14,7 @@ use crate::client::Client;
 impl Client {
     /// Applies several operations atomically. All keys must belong to the same shard.
     pub fn batch(&self) -> Batch<'_> {
-        Batch::new(&self.inner, BatchRequest::default())
+        Batch::new(self, BatchRequest::default())
     }
 }
 

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_proto::v1::{ReadLevel, ReadOptions, SessionToken};
+use quorate_proto::v1::{AckLevel, Feature, ReadLevel, ReadOptions, SessionToken};
 
 use crate::call::{CallOptions, SessionMode};
 use crate::error::Result;
@@ -19,48 +19,53 @@ pub type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send +
 /// The consistency options of a read.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadConsistency {
-    pub level: ReadLevel,
+    /// `None` selects the keyspace's default read level.
+    pub level: Option<ReadLevel>,
     pub token: Option<SessionToken>,
     pub max_staleness: Option<Duration>,
 }
 
 impl ReadConsistency {
     pub fn new(client: &ClientInner) -> ReadConsistency {
-        ReadConsistency { level: client.config.level, token: None, max_staleness: None }
+        let level = (!client.config.keyspace_level).then_some(client.config.level);
+        ReadConsistency { level, token: None, max_staleness: None }
     }
 
     /// Returns the preferred destination of the read.
     pub fn route(&self) -> Route {
-        match self.level.row().needs_leader {
-            true => Route::Leader,
-            false => Route::Replica,
-        }
+        self.level.map_or(Route::KeyspaceLevel, Route::for_level)
     }
 
     /// Builds the wire options. A session read without an explicit token uses the client's token,
     /// reduced to the shard of `key` if there is one.
-    pub fn into_proto(self, inner: &ClientInner, key: Option<&Bytes>) -> Option<ReadOptions> {
+    pub fn into_proto(
+        self,
+        inner: &ClientInner,
+        keyspace: &str,
+        key: Option<&Bytes>,
+    ) -> Option<ReadOptions> {
         // Without options a read is linearizable.
-        if self.level.row().level == ReadLevel::Linearizable {
+        if self.level.is_some_and(|level| level.row().level == ReadLevel::Linearizable) {
             return None;
         }
         let seen = || match key {
             None => Some(inner.tokens.get()),
             Some(key) => {
                 let table = inner.router.table();
-                let shard = table.shard_of(key).map(|p| table.shard(p).id);
+                let shard = table.shard_of(keyspace, key).map(|p| table.shard(p).id);
                 match shard {
                     Some(shard) => inner.tokens.of_shard(shard, table.map.epoch),
                     None => Some(inner.tokens.get()),
                 }
             }
         };
-        let session = self.level == ReadLevel::Session;
+        // The keyspace's level may have become `session` since the map was fetched.
+        let session = matches!(self.level, None | Some(ReadLevel::Session));
         Some(ReadOptions {
-            level: self.level as i32,
+            level: self.level.unwrap_or_default() as i32,
             token: self.token.or_else(|| session.then(seen).flatten()),
             max_staleness: self.max_staleness.and_then(|d| d.try_into().ok()),
-            ..Default::default()
+            keyspace_default: self.level.is_none(),
         })
     }
 }
@@ -76,7 +81,7 @@ macro_rules! common_methods {
 
         /// Sets the keyspace. An empty string selects the default keyspace.
         pub fn keyspace(mut self, keyspace: impl Into<String>) -> Self {
-            self.request.keyspace = keyspace.into();
+            self.request.keyspace = $crate::router::wire_name(keyspace);
             self
         }
     };
@@ -87,30 +92,37 @@ macro_rules! read_methods {
     () => {
         /// Sets the read level.
         pub fn level(mut self, level: ReadLevel) -> Self {
-            self.consistency.level = level;
+            self.consistency.level = Some(level);
+            self
+        }
+
+        /// Selects the keyspace's default read level, which may be weaker than linearizable.
+        pub fn keyspace_level(mut self) -> Self {
+            self.consistency.level = None;
             self
         }
 
         /// Selects a session read that is at least as recent as `token`. By default, session reads
         /// use the client's own session token.
         pub fn token(mut self, token: SessionToken) -> Self {
-            self.consistency.level = ReadLevel::Session;
+            self.consistency.level = Some(ReadLevel::Session);
             self.consistency.token = Some(token);
             self
         }
 
         /// Selects a bounded-staleness read of data that is at most `age` old.
         pub fn max_staleness(mut self, age: Duration) -> Self {
-            self.consistency.level = ReadLevel::Bounded;
+            self.consistency.level = Some(ReadLevel::Bounded);
             self.consistency.max_staleness = Some(age);
             self
         }
     };
 }
 
-/// Defines the builder of a write RPC, with the options that all writes share.
+/// Defines the builder of a write RPC, with the options that all writes share. `early_if` tests
+/// whether a leader may acknowledge the request before it commits.
 macro_rules! write_builder {
-    ($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty) => {
+    ($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty $(, early_if $early:expr)?) => {
         $(#[$doc])*
         #[derive(Debug)]
         #[must_use = "a request is not sent until it is awaited"]
@@ -123,13 +135,28 @@ macro_rules! write_builder {
         }
 
         impl<'a> $name<'a> {
-            fn new(client: &'a $crate::inner::ClientInner, mut request: $request) -> Self {
-                request.keyspace = client.config.keyspace.clone();
+            fn new(client: &'a $crate::Client, mut request: $request) -> Self {
+                request.keyspace = client.keyspace_name().to_owned();
+                let client = &*client.inner;
+                request.set_ack(client.config.ack);
                 let session = $crate::kv::builder::default_session(client);
                 Self { client, request, session, slot: None, timeout: None }
             }
 
             $crate::kv::builder::common_methods!();
+
+            /// Sets when the write is acknowledged. The receipt states the level delivered, which
+            /// is never weaker.
+            ///
+            /// - `All` waits for every voter. If the write commits but a voter does not confirm it,
+            ///   the error is [`Error::Unknown`](crate::Error::Unknown) with the outcome `Applied`.
+            /// - `Leader` affects only a put or delete without a condition, `return_previous` or
+            ///   `write_id`. That write has no session, and a failover can lose it until it is
+            ///   [flushed](crate::Client::flush). The keyspace must have an `async_lag`.
+            pub fn ack(mut self, level: $crate::api::AckLevel) -> Self {
+                self.request.set_ack(level);
+                self
+            }
 
             /// Reuses the id of a write whose outcome is unknown, in order to retry it. The request
             /// must be identical to the original.
@@ -166,7 +193,10 @@ macro_rules! write_builder {
             type IntoFuture = $crate::ResponseFuture<'a, $response>;
 
             fn into_future(self) -> Self::IntoFuture {
-                let Self { client, request, session, slot, timeout } = self;
+                let Self { client, mut request, session, slot, timeout } = self;
+                let ack = request.ack();
+                request.required_features = $crate::kv::builder::features_for(ack);
+                $(let session = $crate::kv::builder::session_for(ack, $early(&request), session);)?
                 let options = $crate::kv::builder::write_options(client, session, slot, timeout);
                 Box::pin(client.execute(request, options))
             }
@@ -218,6 +248,18 @@ pub(super) fn default_session(client: &ClientInner) -> SessionMode {
         true => SessionMode::Shared,
         false => SessionMode::None,
     }
+}
+
+/// Returns the features that an acknowledgement level requires. A node without levels waits for a
+/// quorum, which satisfies all but the strongest.
+pub(super) fn features_for(ack: AckLevel) -> Vec<u32> {
+    if ack == AckLevel::All { vec![Feature::AckLevels as u32] } else { Vec::new() }
+}
+
+/// Omits the session if only it prevents an early acknowledgement. A retry keeps its write id.
+pub(super) fn session_for(ack: AckLevel, may_be_early: bool, session: SessionMode) -> SessionMode {
+    let is_retry = matches!(session, SessionMode::Explicit(_));
+    if ack == AckLevel::Leader && may_be_early && !is_retry { SessionMode::None } else { session }
 }
 
 pub(super) fn write_options(

@@ -16,7 +16,7 @@ impl Client {
     ) -> CompareAndSet<'_> {
         let request =
             CompareAndSetRequest { key: key.into(), value: value.into(), ..Default::default() };
-        CompareAndSet::new(&self.inner, request)
+        CompareAndSet::new(self, request)
     }
 }
 

@@ -10,13 +10,14 @@ impl Client {
     /// Deletes a key.
     pub fn delete(&self, key: impl Into<Bytes>) -> Delete<'_> {
         let request = DeleteRequest { key: key.into(), ..Default::default() };
-        Delete::new(&self.inner, request)
+        Delete::new(self, request)
     }
 }
 
 write_builder! {
     /// A request to delete a key, created by [`Client::delete`].
-    Delete(DeleteRequest) -> DeleteResponse
+    Delete(DeleteRequest) -> DeleteResponse,
+    early_if |delete: &DeleteRequest| delete.condition.is_none() && !delete.return_previous
 }
 
 impl Delete<'_> {

@@ -13,7 +13,7 @@ use crate::inner::ClientInner;
 impl Client {
     /// Reads a key.
     pub fn get(&self, key: impl Into<Bytes>) -> Get<'_> {
-        Get::new(&self.inner, key.into())
+        Get::new(&self.inner, key.into()).keyspace(self.keyspace_name())
     }
 }
 
@@ -31,11 +31,7 @@ impl<'a> Get<'a> {
     pub(crate) fn new(client: &'a ClientInner, key: Bytes) -> Self {
         Get {
             client,
-            request: GetRequest {
-                key,
-                keyspace: client.config.keyspace.clone(),
-                ..GetRequest::default()
-            },
+            request: GetRequest { key, ..GetRequest::default() },
             consistency: ReadConsistency::new(client),
             timeout: None,
         }
@@ -59,7 +55,8 @@ impl<'a> IntoFuture for Get<'a> {
     fn into_future(mut self) -> Self::IntoFuture {
         let inner = self.client;
         let options = read_options(self.consistency.route(), self.client.deadline(self.timeout));
-        self.request.read = self.consistency.into_proto(inner, Some(&self.request.key));
+        self.request.read =
+            self.consistency.into_proto(inner, &self.request.keyspace, Some(&self.request.key));
         Box::pin(inner.execute(self.request, options))
     }
 }

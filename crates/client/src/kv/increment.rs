@@ -10,7 +10,7 @@ impl Client {
     /// Adds `delta` to the decimal integer stored at `key`. An absent key counts as 0.
     pub fn increment(&self, key: impl Into<Bytes>, delta: i64) -> Increment<'_> {
         let request = IncrementRequest { key: key.into(), delta, ..Default::default() };
-        Increment::new(&self.inner, request)
+        Increment::new(self, request)
     }
 }
 

@@ -41,7 +41,7 @@ const MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 impl Client {
     /// Reads several keys from any shards. Returns one result per key, in the same order.
     pub fn multi_get<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> MultiGet<'_> {
-        MultiGet::new(&self.inner, keys.into_iter().map(Into::into).collect())
+        MultiGet::new(self, keys.into_iter().map(Into::into).collect())
     }
 }
 
@@ -64,8 +64,9 @@ pub struct MultiGet<'a> {
 type Results = Vec<Option<Result<GetResponse>>>;
 
 impl<'a> MultiGet<'a> {
-    pub(crate) fn new(client: &'a ClientInner, keys: Vec<Bytes>) -> Self {
-        let keyspace = client.config.keyspace.clone();
+    pub(crate) fn new(client: &'a Client, keys: Vec<Bytes>) -> Self {
+        let keyspace = client.keyspace_name().to_owned();
+        let client = &*client.inner;
         MultiGet {
             client,
             keys,
@@ -103,8 +104,8 @@ impl<'a> MultiGet<'a> {
             };
             let one = request.key();
             // Routing helps only if all keys belong to one shard.
-            let route = if one.is_some() { self.consistency.route() } else { Route::Any };
-            let options = self.consistency.clone().into_proto(inner, one);
+            let route = if one.is_some() { self.consistency.route() } else { Route::Replica };
+            let options = self.consistency.clone().into_proto(inner, &request.keyspace, one);
             let request = MultiGetRequest { read: options, ..request };
             let failed = match inner.execute(request, read_options(route, deadline)).await {
                 Ok(stream) => match receive(stream, deadline, pending.len()).await {
@@ -121,6 +122,14 @@ impl<'a> MultiGet<'a> {
                     return;
                 }
             };
+            // Each `Get` falls back from the nearest replica to its own shard's leader.
+            if inner.config.retries
+                && inner.router.table().has_near_nodes()
+                && failed.iter().any(|(_, error)| retry::may_succeed_farther(error))
+            {
+                let pending: Vec<usize> = failed.iter().map(|(at, _)| *at).collect();
+                return self.read_individually(&pending, deadline, results).await;
+            }
             let Some(retryable) =
                 self.handle_failures(failed, deadline, &mut backoff, results).await
             else {
@@ -162,7 +171,7 @@ impl<'a> MultiGet<'a> {
     /// Returns the receipt for the shard that owns `key`.
     fn receipt(&self, key: &[u8], receipts: &[Receipt]) -> Option<Receipt> {
         let table = self.client.router.table();
-        let of_shard = match table.shard_of(key) {
+        let of_shard = match table.shard_of(&self.request.keyspace, key) {
             Some(position) => {
                 let shard = table.shard(position).id;
                 receipts.iter().find(|receipt| receipt.shard == shard)

@@ -10,13 +10,14 @@ impl Client {
     /// Writes a key.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put<'_> {
         let request = PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-        Put::new(&self.inner, request)
+        Put::new(self, request)
     }
 }
 
 write_builder! {
     /// A request to write a key, created by [`Client::put`].
-    Put(PutRequest) -> PutResponse
+    Put(PutRequest) -> PutResponse,
+    early_if |put: &PutRequest| put.condition.is_none() && !put.return_previous
 }
 
 impl Put<'_> {

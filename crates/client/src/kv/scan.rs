@@ -21,7 +21,7 @@ use crate::router::Route;
 impl Client {
     /// Reads a range of keys in byte order, across all shards.
     pub fn scan(&self) -> Scan<'_> {
-        Scan::new(&self.inner)
+        Scan::new(self)
     }
 }
 
@@ -39,14 +39,14 @@ pub struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    pub(crate) fn new(client: &'a Arc<ClientInner>) -> Self {
+    pub(crate) fn new(client: &'a Client) -> Self {
         Scan {
-            client,
+            client: &client.inner,
             request: ScanRequest {
-                keyspace: client.config.keyspace.clone(),
+                keyspace: client.keyspace_name().to_owned(),
                 ..ScanRequest::default()
             },
-            consistency: ReadConsistency::new(client),
+            consistency: ReadConsistency::new(&client.inner),
             timeout: None,
         }
     }
@@ -100,7 +100,7 @@ impl<'a> Scan<'a> {
     /// Returns a cursor over the rows.
     #[must_use]
     pub fn rows(mut self) -> Rows {
-        self.request.read = self.consistency.into_proto(self.client, None);
+        self.request.read = self.consistency.into_proto(self.client, &self.request.keyspace, None);
         Rows {
             client: Arc::clone(self.client),
             left: (self.request.limit != 0).then_some(self.request.limit),
@@ -220,7 +220,9 @@ impl Rows {
     }
 
     async fn open(&mut self) -> Result<()> {
-        let options = read_options(Route::Any, self.wait_until());
+        // After a failure, do not insist on the nearest node.
+        let route = if self.last_error.is_some() { Route::Any } else { Route::Replica };
+        let options = read_options(route, self.wait_until());
         let mut request = self.request.clone();
         request.limit = self.left.unwrap_or(0);
         // Boxed: it is large and rarely needed, and would enlarge the future of every row.
