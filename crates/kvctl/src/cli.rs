@@ -4,14 +4,14 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::builder::PossibleValue;
+use clap::builder::{NonEmptyStringValueParser, PossibleValue};
 use clap::{Args, ValueEnum};
 use quorate_client::WriteId;
 use quorate_client::level::{LEVELS, LevelRow};
 
 use crate::duration;
 use crate::encoding::Encoding;
-use crate::wire::ReadLevel;
+use crate::wire::{AckLevel, ReadLevel};
 
 /// The default endpoints, on which `kvnode dev` listens.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
@@ -31,10 +31,24 @@ pub struct GlobalArgs {
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub endpoints: Vec<String>,
 
-    /// Consistency level for reads
-    #[arg(long, global = true, value_enum, value_name = "LEVEL")]
-    #[arg(default_value_t, hide_possible_values = false)]
-    pub consistency: Consistency,
+    // An empty name is rejected, because it usually comes from an unset shell variable.
+    #[arg(help = "Keyspace of the keys [env: KVCTL_KEYSPACE] [default: default]")]
+    #[arg(short, long, global = true, value_name = "NAME")]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    pub keyspace: Option<String>,
+
+    /// Whether the keyspace came from the environment.
+    #[arg(skip)]
+    keyspace_is_inherited: bool,
+
+    /// Consistency level for reads [default: the keyspace's level, or linearizable]
+    #[arg(long, global = true, value_enum, value_name = "LEVEL", hide_possible_values = false)]
+    pub consistency: Option<Consistency>,
+
+    #[arg(help = "Prefer replicas with these labels for session, bounded and stale reads; \
+        broadest first, as in region=eu,zone=a [env: KVCTL_LOCALITY]")]
+    #[arg(long, global = true, value_name = "LABELS", hide_short_help = true)]
+    locality: Option<String>,
 
     /// Maximum age of the data returned by a bounded read
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse)]
@@ -130,11 +144,41 @@ impl GlobalArgs {
             let named = std::env::var_os(variable).filter(|named| !named.is_empty());
             *file = file.take().or(named.map(PathBuf::from));
         }
+        if self.keyspace.is_none() {
+            self.keyspace = variable("KVCTL_KEYSPACE");
+            self.keyspace_is_inherited = self.keyspace.is_some();
+        }
+        self.locality = self.locality.take().or_else(|| variable("KVCTL_LOCALITY"));
         if self.endpoints.is_empty() {
-            let named = std::env::var(ENDPOINTS_VARIABLE).ok().filter(|named| !named.is_empty());
+            let named = variable(ENDPOINTS_VARIABLE);
             let named = named.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
             self.endpoints = named.split(',').map(str::to_owned).collect();
         }
+    }
+
+    /// Returns the read level, or `None` for the keyspace's default.
+    pub fn level(&self) -> Option<ReadLevel> {
+        self.consistency.map(Consistency::level)
+    }
+
+    /// Returns the labels of `--locality`.
+    pub fn locality(&self) -> Result<Vec<(&str, &str)>, &'static str> {
+        let labels = self.locality.as_deref().unwrap_or_default().split_terminator(',');
+        let pairs = labels.map(|label| {
+            label.trim().split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty())
+        });
+        let malformed = "--locality and KVCTL_LOCALITY take labels such as region=eu,zone=a";
+        pairs.collect::<Option<_>>().ok_or(malformed)
+    }
+
+    /// Returns the command line, for use in a retry command. It names a keyspace that came from the
+    /// environment, so that a retry in another shell cannot write elsewhere.
+    pub fn command_line(&self) -> Vec<OsString> {
+        let mut words: Vec<OsString> = std::env::args_os().collect();
+        if let Some(name) = self.keyspace.as_ref().filter(|_| self.keyspace_is_inherited) {
+            words.insert(words.len().min(1), format!("--keyspace={name}").into());
+        }
+        words
     }
 
     /// Returns the TLS and credential flags, for use in a retry command.
@@ -149,6 +193,40 @@ impl GlobalArgs {
             ("bearer-file", shown(&self.bearer_file)),
         ];
         flags.into_iter().filter_map(|(flag, value)| Some(format!("--{flag}={}", value?))).collect()
+    }
+}
+
+/// Returns an environment variable, unless it is unset or empty.
+fn variable(name: &str) -> Option<String> {
+    let value = std::env::var_os(name).filter(|value| !value.is_empty())?;
+    Some(value.to_string_lossy().into_owned())
+}
+
+/// The option that all writing commands share.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct WriteArgs {
+    /// Replicas to wait for; with leader, a failover can lose the write [default: the keyspace's
+    /// level, or quorum]
+    #[arg(long, value_enum, value_name = "LEVEL")]
+    ack: Option<Ack>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Ack {
+    All,
+    Quorum,
+    Leader,
+}
+
+impl WriteArgs {
+    /// Returns the level to send with writes.
+    pub fn ack(self) -> AckLevel {
+        match self.ack {
+            None => AckLevel::Unspecified,
+            Some(Ack::All) => AckLevel::All,
+            Some(Ack::Quorum) => AckLevel::Quorum,
+            Some(Ack::Leader) => AckLevel::Leader,
+        }
     }
 }
 
@@ -170,12 +248,6 @@ impl Consistency {
     /// Returns the level to send with reads.
     pub fn level(self) -> ReadLevel {
         self.0.level
-    }
-}
-
-impl Default for Consistency {
-    fn default() -> Self {
-        Consistency(ReadLevel::default().row())
     }
 }
 

@@ -21,8 +21,10 @@ use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::json::Object;
 use crate::output::note;
+use crate::wire::AckLevel;
 
 mod admin;
+mod append;
 mod auth;
 mod batch;
 mod bench;
@@ -51,7 +53,7 @@ Exit codes:
   1    negative result: an absent key, a false condition, an unhealthy cluster
   2    invalid usage
   3    unavailable or overloaded; certainly not applied, safe to retry
-  4    the outcome of a write is unknown; a safe retry command is printed
+  4    the outcome of a write is unknown, or it lacks copies; a safe retry command is printed
   5    rejected; a retry will be rejected too
   70   internal error (a bug)
   130  interrupted";
@@ -87,6 +89,8 @@ pub enum Command {
     Cas(cas::CasArgs),
     /// Add to the integer stored under a key; an absent key counts as 0
     Incr(incr::IncrArgs),
+    /// Store a value in a round-robin keyspace, and print its new key
+    Append(append::AppendArgs),
     /// Apply several operations to one shard atomically
     Batch(batch::BatchArgs),
     /// Print keys and values in byte order
@@ -143,10 +147,25 @@ impl Command {
     pub fn properties<'a>(&self, name: &'a str) -> Properties<'a> {
         Properties {
             name,
+            ack: self.ack(),
             is_single_write: self.is_single_write(),
             is_long_running: self.is_long_running(),
             // `cert` creates the files that the environment may already name.
             loads_tls_files: !matches!(self, Command::Auth(AuthCommand::Cert { .. })),
+        }
+    }
+
+    /// Returns the acknowledgement level that `--ack` requests.
+    fn ack(&self) -> AckLevel {
+        match self {
+            Command::Put(args) => args.write.ack(),
+            Command::Del(args) => args.write.ack(),
+            Command::Cas(args) => args.write.ack(),
+            Command::Incr(args) => args.write.ack(),
+            Command::Append(args) => args.write.ack(),
+            Command::Batch(args) => args.write.ack(),
+            Command::Load(args) => args.write.ack(),
+            _ => AckLevel::Unspecified,
         }
     }
 
@@ -182,7 +201,11 @@ impl Command {
     /// Returns whether the command is a single write, which `--write-id` can retry.
     fn is_single_write(&self) -> bool {
         match self {
-            Command::Put(_) | Command::Cas(_) | Command::Incr(_) | Command::Batch(_) => true,
+            Command::Put(_)
+            | Command::Cas(_)
+            | Command::Incr(_)
+            | Command::Append(_)
+            | Command::Batch(_) => true,
             Command::Del(args) => args.keys.len() == 1,
             // No wildcard, so that a new write cannot be overlooked. kvctl would reject its own
             // retry command.
@@ -212,6 +235,9 @@ impl Command {
 pub fn input_file(command: &Command) -> Option<&Path> {
     match command {
         Command::Put(args) if args.value.is_none() => args.file.as_deref().or(Some(Path::new("-"))),
+        Command::Append(args) if args.value.is_none() => {
+            args.file.as_deref().or(Some(Path::new("-")))
+        }
         Command::Batch(args) => Some(&args.file),
         _ => None,
     }
@@ -241,6 +267,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Del(args) => del::run(context, args).await,
         Command::Cas(args) => cas::run(context, args).await,
         Command::Incr(args) => incr::run(context, args).await,
+        Command::Append(args) => append::run(context, args).await,
         Command::Batch(_) => batch::run(context).await,
         Command::Scan(args) => scan::run(context, args).await,
         Command::Load(args) => load::run(context, args).await,

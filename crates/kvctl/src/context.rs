@@ -1,6 +1,6 @@
 //! The state that every command runs with: the client, the output and the global options.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::future::Future;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::login;
 use crate::output::{self, Output, describe, json, note, waiting};
 use crate::token_file::TokenFile;
 use crate::view::node_names;
-use crate::wire::{ReadLevel, Receipt};
+use crate::wire::{AckLevel, MapKeyspace, ReadLevel, Receipt};
 
 /// Default timeout of a whole command.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,6 +30,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Properties<'a> {
     /// The subcommand's name, for error messages.
     pub name: &'a str,
+    /// The acknowledgement level that `--ack` requests.
+    pub ack: AckLevel,
     /// Whether `--write-id` can retry the command.
     pub is_single_write: bool,
     /// Whether the timeout applies to each request instead of the whole command.
@@ -52,6 +54,10 @@ pub struct Context {
     pub global: GlobalArgs,
     /// Timeout of the whole command, or `None` if the timeout applies to each request.
     pub total_timeout: Option<Duration>,
+    /// The acknowledgement level that `--ack` requests.
+    pub ack: AckLevel,
+    /// Whether the user has been told that another level was delivered.
+    reported_ack: Cell<bool>,
     token_file: Option<TokenFile>,
     /// Set once a write was applied; holds its id if it is the only write of the command.
     applied: OnceCell<Option<WriteId>>,
@@ -72,7 +78,7 @@ impl Context {
             true => client_config(global)?,
             false => ClientConfig::new(&global.endpoints)?,
         };
-        let config = config.timeout(timeout).level(global.consistency.level());
+        let config = config.timeout(timeout).ack(command.ack);
         let client = new_client(global, if long { config } else { config.unary() })?;
         let token_file = global.session_token_file.as_deref().map(TokenFile::new);
         if let Some(file) = &token_file {
@@ -88,6 +94,8 @@ impl Context {
             input,
             global: global.clone(),
             total_timeout: (!long).then_some(timeout),
+            ack: command.ack,
+            reported_ack: Cell::new(false),
             token_file,
             applied: OnceCell::new(),
         })
@@ -103,9 +111,16 @@ impl Context {
         waiting::notify_if_slow(|| format!("{what} from {of}"), future).await
     }
 
-    /// Returns the level to send with reads.
-    pub fn level(&self) -> ReadLevel {
-        self.global.consistency.level()
+    /// Looks up the command's keyspace in the map that was last fetched. If it is not there, a node
+    /// decides whether it exists, so that a bulk command fails once instead of for every key.
+    pub async fn keyspace(&self) -> Result<Option<MapKeyspace>> {
+        let name = self.client.keyspace_name();
+        let mut map = self.client.known_map().unwrap_or_default();
+        if map.keyspace_named(name).is_none_or(MapKeyspace::is_dropping) {
+            self.wait_for("the keyspace", self.client.open_session()).await?;
+            map = self.client.map().await?;
+        }
+        Ok(map.keyspace_named(name).cloned())
     }
 
     /// Returns the id of the write to retry, if `--write-id` names one.
@@ -131,7 +146,8 @@ impl Context {
     /// Adds the supported read levels to a failure caused by an unsupported one.
     pub async fn add_supported_levels(&self, mut failure: Failure) -> Failure {
         let reason = failure.request.as_ref().map(|request| request.reason);
-        let (level, name) = (self.level(), self.level().row().name);
+        let level = self.global.level().unwrap_or(ReadLevel::Linearizable);
+        let name = level.row().name;
         if !matches!(reason, Some("NOT_OFFERED" | "BAD_LEVEL")) || level == ReadLevel::Linearizable
         {
             return failure;
@@ -152,18 +168,40 @@ impl Context {
         failure
     }
 
-    /// Prints all receipts with `--verbose`. Otherwise prints only those of possibly stale reads,
-    /// and only on a terminal.
+    /// Prints all receipts with `--verbose`. Otherwise prints only those of possibly stale reads
+    /// and uncommitted writes, and only on a terminal.
     pub fn report_receipts<'a>(&self, receipts: impl IntoIterator<Item = &'a Receipt>) {
         for receipt in receipts {
+            self.report_delivered_ack(receipt.ack());
             let must = !describe::is_current(receipt) && io::stderr().is_terminal();
             if !self.global.verbose && !must {
                 continue;
             }
             note(match self.global.output {
                 Some(Format::Json) => json::receipt(receipt).to_string(),
-                _ => describe::receipt(receipt),
+                _ if receipt.ack() == AckLevel::Quorum && self.ack == AckLevel::Unspecified => {
+                    describe::receipt(receipt)
+                }
+                _ => describe::receipt_with_copies(receipt),
             });
+        }
+    }
+
+    /// Says, once, that a write was acknowledged at a stronger level than `--ack` requested.
+    pub fn report_delivered_ack(&self, delivered: AckLevel) {
+        let message = match (self.ack, delivered) {
+            (AckLevel::Leader | AckLevel::Quorum, AckLevel::All) => {
+                "acknowledged by all replicas, as the keyspace requires"
+            }
+            // Older nodes report no level.
+            (AckLevel::Leader, AckLevel::Quorum | AckLevel::Unspecified) => {
+                "acknowledged by a quorum: --ack leader needs an unconditional put or del, a \
+                 keyspace with --async-lag, and followers within that lag"
+            }
+            _ => return,
+        };
+        if !self.reported_ack.replace(true) {
+            self.remark(message);
         }
     }
 
@@ -216,7 +254,14 @@ impl Context {
 
 /// Builds the client configuration from the global options.
 pub fn client_config(global: &GlobalArgs) -> Result<ClientConfig> {
-    let mut config = ClientConfig::new(&global.endpoints)?.connect_timeout(global.connect_timeout);
+    let mut config = ClientConfig::new(&global.endpoints)?
+        .connect_timeout(global.connect_timeout)
+        .keyspace(global.keyspace.as_deref().unwrap_or_default())
+        .locality(global.locality().map_err(Failure::usage)?)
+        .keyspace_level();
+    if let Some(level) = global.level() {
+        config = config.level(level);
+    }
     let identity = global.cert.clone().zip(global.tls_key.clone());
     let files =
         TlsFiles { identity, authorities: global.cacert.clone(), revoked: global.crl.clone() };
@@ -240,7 +285,7 @@ fn check(global: &GlobalArgs, command: Properties<'_>) -> Result<()> {
     if global.cert.is_some() != global.tls_key.is_some() {
         return Err(Failure::usage("--cert and --key must be used together"));
     }
-    let bounded = global.consistency.level() == ReadLevel::Bounded;
+    let bounded = global.level() == Some(ReadLevel::Bounded);
     if bounded && global.max_staleness.is_none() {
         return Err(Failure::usage("--consistency bounded needs --max-staleness"));
     }

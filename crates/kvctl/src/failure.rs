@@ -170,15 +170,17 @@ impl From<Error> for Failure {
         };
         let unknown = error.is_unknown();
         let detail = error.detail();
+        let applied = detail.outcome == Outcome::Applied;
         Failure {
             exit: if unknown { Exit::Unknown } else { exit_of(detail.code) },
             message: match unknown {
+                true if applied => format!("the write stands: {}", detail.message),
                 true => format!("the outcome is unknown: {}", detail.message),
                 false => detail.message.clone(),
             },
             request: Some(Box::new(RequestFailure {
                 reason: detail.reason_name(),
-                outcome: if unknown { Outcome::Unknown } else { detail.outcome },
+                outcome: if unknown && !applied { Outcome::Unknown } else { detail.outcome },
                 retry_after: detail.retry_after,
                 request_id: detail.request_id.clone(),
                 write,
@@ -267,6 +269,8 @@ mod tests {
             BadPageToken,
             BadLevel,
             BadRequest,
+            NoPartition,
+            WrongKind,
         ];
         let unavailable = [
             NoLeader,
@@ -288,7 +292,7 @@ mod tests {
             (Exit::Unavailable, &unavailable),
             (Exit::Bug, &[Internal]),
         ];
-        let mut seen = vec![OutcomeUnknown];
+        let mut seen = vec![OutcomeUnknown, FewerCopies];
         for (exit, reasons) in expected {
             for &reason in reasons {
                 let error = Error::NotApplied(detail(reason.code(), reason));

@@ -21,8 +21,15 @@ pub struct Interrupt {
 #[derive(Default)]
 struct InFlight {
     writes: AtomicUsize,
-    /// The slot with the id of the only write of this command, for a retry.
-    single: Mutex<Option<WriteIdSlot>>,
+    single: Mutex<Option<SingleWrite>>,
+}
+
+/// The only write of a command.
+struct SingleWrite {
+    /// Receives its id, for a retry.
+    slot: WriteIdSlot,
+    /// Whether it is never sent without an id.
+    needs_id: bool,
 }
 
 impl Interrupt {
@@ -77,9 +84,9 @@ impl Interrupt {
     }
 
     /// Tracks the command's only write, which is in flight from when `slot` has its id until the
-    /// guard is dropped. A retried write counts as in flight from the start.
-    pub fn single_write_in_flight(&self, slot: &WriteIdSlot) -> WriteInFlight {
-        *self.single() = Some(slot.clone());
+    /// guard is dropped. A retried write, or one that needs no id, is in flight from the start.
+    pub fn single_write_in_flight(&self, slot: &WriteIdSlot, needs_id: bool) -> WriteInFlight {
+        *self.single() = Some(SingleWrite { slot: slot.clone(), needs_id });
         self.write_in_flight()
     }
 
@@ -91,14 +98,14 @@ impl Interrupt {
         }
         match &*self.single() {
             None => (Exit::Unknown, None),
-            Some(slot) => match slot.get() {
-                None => (Exit::Interrupted, None),
+            Some(write) => match write.slot.get() {
+                None if write.needs_id => (Exit::Interrupted, None),
                 sent => (Exit::Unknown, sent),
             },
         }
     }
 
-    fn single(&self) -> MutexGuard<'_, Option<WriteIdSlot>> {
+    fn single(&self) -> MutexGuard<'_, Option<SingleWrite>> {
         self.in_flight.single.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -126,7 +133,9 @@ mod tests {
         drop(in_flight);
         assert_eq!(interrupt.exit().0, Exit::Interrupted);
         // A single write is not in flight before it has an id.
-        let _in_flight = interrupt.single_write_in_flight(&WriteIdSlot::default());
+        let _in_flight = interrupt.single_write_in_flight(&WriteIdSlot::default(), true);
         assert_eq!(interrupt.exit(), (Exit::Interrupted, None));
+        let _sessionless = interrupt.single_write_in_flight(&WriteIdSlot::default(), false);
+        assert_eq!(interrupt.exit(), (Exit::Unknown, None));
     }
 }

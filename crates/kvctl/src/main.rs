@@ -53,6 +53,7 @@ fn main() -> ExitCode {
         }
     };
     cli.global.resolve();
+    let words = cli.global.command_line();
     log_to_stderr();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,

@@ -48,8 +48,10 @@ pub struct LoadPlan {
     pub keys: u64,
     /// The distribution from which keys are drawn.
     pub distribution: Distribution,
-    /// The prefix of every key.
-    pub key_prefix: String,
+    /// The prefixes that the keys take in turn; at least one.
+    pub key_prefixes: Vec<String>,
+    /// Whether writes are appends. Reads then use the keys that preloading created.
+    pub appends: bool,
     /// If set, runs an open loop that starts this many operations per second.
     pub rate: Option<u32>,
     /// The open loop's limit on operations in flight, at least 1. Operations beyond it are skipped
@@ -57,8 +59,8 @@ pub struct LoadPlan {
     pub in_flight: u32,
     /// The seed for key selection.
     pub seed: u64,
-    /// The consistency level of reads.
-    pub level: ReadLevel,
+    /// The consistency level of reads; `None` selects the keyspace's default.
+    pub level: Option<ReadLevel>,
     /// The staleness limit for bounded reads.
     pub max_staleness: Option<Duration>,
     /// The timeout for each operation.
@@ -66,8 +68,9 @@ pub struct LoadPlan {
 }
 
 impl LoadPlan {
-    /// Returns the key with this index. All keys have the same length, and so the same cost.
+    /// Returns the key with this index. The number is padded, so that all keys cost the same.
     pub fn key(&self, number: u64) -> String {
-        format!("{}{number:012}", self.key_prefix)
+        let prefix = &self.key_prefixes[number as usize % self.key_prefixes.len()];
+        format!("{prefix}{number:012}")
     }
 }

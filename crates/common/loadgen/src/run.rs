@@ -102,6 +102,8 @@ impl LoadProgress {
 struct RunState {
     plan: LoadPlan,
     progress: Arc<LoadProgress>,
+    /// The keys that preloading created, if it appended.
+    appended: Vec<String>,
     run: u64,
     started: Instant,
     end: Instant,
@@ -141,13 +143,15 @@ pub async fn run(
 ) -> Result<LoadReport, BenchError> {
     assert!(!connections.is_empty(), "no client to run with");
     let run = rand::random();
-    if plan.kind != OperationMix::Put {
-        preload(connections, &plan, run, &progress).await?;
-    }
+    let appended = match plan.kind {
+        OperationMix::Put => Vec::new(),
+        _ => preload(connections, &plan, run, &progress).await?,
+    };
     let started = Instant::now();
     let shared = Arc::new(RunState {
         end: started + plan.duration,
         started,
+        appended,
         run,
         scheduled: AtomicU64::new(0),
         progress: Arc::clone(&progress),
@@ -171,7 +175,7 @@ pub async fn run(
             }
         }
     }
-    let mut report = LoadReport::default();
+    let mut report = LoadReport { appends: shared.plan.appends, ..LoadReport::default() };
     let mut last = started;
     while let Some(result) = workers.join_next().await {
         let (part, ended) = result.map_err(|error| BenchError::Worker(error.to_string()))?;
@@ -203,7 +207,7 @@ async fn execute(
     let reads = value.is_none();
     let result = match value {
         None => read(client, plan, key).await,
-        Some(value) => client.put(key, value).timeout(plan.timeout).await.map(drop),
+        Some(value) => write(client, plan, key, value).await.map(drop),
     };
     Completion { reads, due, at: Instant::now(), result }
 }
@@ -273,8 +277,9 @@ impl OperationGenerator {
     }
 
     /// Returns the next key, with a value if the operation is a write.
-    fn next_operation(&mut self, plan: &LoadPlan) -> (String, Option<Vec<u8>>) {
-        let key = plan.key(self.keys.next_key());
+    fn next_operation(&mut self, shared: &RunState) -> (String, Option<Vec<u8>>) {
+        let (plan, number) = (&shared.plan, self.keys.next_key());
+        let key = shared.appended.get(number as usize).cloned().unwrap_or_else(|| plan.key(number));
         let reads = self.keys.chance(plan.kind.reads());
         (key, (!reads).then(|| self.values.next_value()))
     }
@@ -286,7 +291,7 @@ async fn closed_loop(client: Client, worker: u32, shared: Arc<RunState>) -> (Loa
     let mut generator = OperationGenerator::new(&shared, worker);
     let mut stats = WorkerStats::new(Arc::clone(&shared));
     while let Some(due) = shared.next_due() {
-        let (key, value) = generator.next_operation(plan);
+        let (key, value) = generator.next_operation(&shared);
         let ended = execute(&client, plan, key, value, due).await;
         stats.count(&ended);
         if ended.result.is_err() {
@@ -320,7 +325,7 @@ async fn open_loop(
             stats.report.skipped += 1;
             continue;
         };
-        let (key, value) = generator.next_operation(&shared.plan);
+        let (key, value) = generator.next_operation(&shared);
         let (client, shared) = (client.clone(), Arc::clone(&shared));
         in_flight.spawn(async move {
             let ended = execute(&client, &shared.plan, key, value, due).await;
@@ -340,20 +345,37 @@ fn joined<T>(ended: Result<T, tokio::task::JoinError>) -> T {
 }
 
 async fn read(client: &Client, plan: &LoadPlan, key: String) -> Result<(), Error> {
-    let mut get = client.get(key).level(plan.level).timeout(plan.timeout);
+    let mut get = client.get(key).keyspace_level().timeout(plan.timeout);
+    if let Some(level) = plan.level {
+        get = get.level(level);
+    }
     if let Some(staleness) = plan.max_staleness {
         get = get.max_staleness(staleness);
     }
     get.await.map(drop)
 }
 
-/// Writes every key once, so that reads find a value.
+/// Stores `value` under `key`, or appends it and returns the new key.
+async fn write(
+    client: &Client,
+    plan: &LoadPlan,
+    key: String,
+    value: Vec<u8>,
+) -> Result<Option<String>, Error> {
+    if !plan.appends {
+        return client.put(key, value).timeout(plan.timeout).await.map(|_| None);
+    }
+    let appended = client.append(value).timeout(plan.timeout).await?;
+    Ok(Some(String::from_utf8_lossy(&appended.key).into_owned()))
+}
+
+/// Writes every key once, so that reads find a value. Returns the keys that appends created.
 async fn preload(
     connections: &[Client],
     plan: &LoadPlan,
     run: u64,
     progress: &Arc<LoadProgress>,
-) -> Result<(), BenchError> {
+) -> Result<Vec<String>, BenchError> {
     let next = Arc::new(AtomicU64::new(0));
     let failed = Arc::new(AtomicBool::new(false));
     let deadline = Instant::now() + PRELOAD_TIMEOUT;
@@ -365,30 +387,28 @@ async fn preload(
         let number = plan.clients.max(connections.len() as u32) + worker;
         let mut values = ValueGenerator::new(run, number, plan.value_size);
         workers.spawn(async move {
+            let mut appended = Vec::new();
             while Instant::now() < deadline && !progress.ended() && !failed.load(Ordering::Relaxed)
             {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= plan.keys {
                     break;
                 }
-                let put = client.put(plan.key(number), values.next_value());
-                if let Err(error) = put.timeout(plan.timeout).await {
-                    failed.store(true, Ordering::Relaxed);
-                    return Err(error);
-                }
+                let written = write(&client, &plan, plan.key(number), values.next_value()).await;
+                appended.extend(written.inspect_err(|_| failed.store(true, Ordering::Relaxed))?);
                 progress.preloaded.fetch_add(1, Ordering::Relaxed);
             }
-            Ok::<(), Error>(())
+            Ok::<_, Error>(appended)
         });
     }
     // Wait for all writes in flight. Report an unknown outcome in preference to a rejection.
     let mut worst: Option<Error> = None;
+    let mut appended = Vec::new();
     while let Some(result) = workers.join_next().await {
-        let result = result.map_err(|error| BenchError::Worker(error.to_string()))?;
-        if let Err(error) = result
-            && (worst.is_none() || error.is_unknown())
-        {
-            worst = Some(error);
+        match result.map_err(|error| BenchError::Worker(error.to_string()))? {
+            Ok(keys) => appended.extend(keys),
+            Err(error) if worst.is_none() || error.is_unknown() => worst = Some(error),
+            Err(_) => {}
         }
     }
     if let Some(error) = worst {
@@ -398,5 +418,5 @@ async fn preload(
     if stored < plan.keys && !progress.ended() {
         return Err(BenchError::TooManyKeys { stored, keys: plan.keys });
     }
-    Ok(())
+    Ok(appended)
 }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::write::single_write;
-use crate::cli::Format;
+use crate::cli::{Format, WriteArgs};
 use crate::context::Context;
 use crate::encoding::{Encoding, escape};
 use crate::exit::Exit;
@@ -44,6 +44,9 @@ pub struct BatchArgs {
     /// File with the operations, or - for standard input
     #[arg(default_value = "-")]
     pub file: PathBuf,
+
+    #[command(flatten)]
+    pub write: WriteArgs,
 }
 
 /// One line of the input.

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use quorate_loadgen::{LoadPlan, LoadProgress, LoadReport, OperationMix, OperationReport};
 use serde_json::Value;
 
-use crate::cli::Format;
+use crate::cli::{Format, WriteArgs};
 use crate::context::{Context, client_config, new_client};
 use crate::duration;
 use crate::exit::Exit;
@@ -16,6 +16,7 @@ use crate::output::describe::plural;
 use crate::output::json::Object;
 use crate::output::table::{Align, Column, Severity, Table};
 use crate::output::{describe, note, waiting};
+use crate::wire::{AckLevel, MapKeyspace, Partitioner, std_duration};
 
 const COLUMNS: [Column; 9] = [
     Column("OPERATION", Align::Left),
@@ -45,6 +46,8 @@ pub struct BenchArgs {
 pub enum BenchCommand {
     /// Benchmark writes, each with a new value
     Put(WorkloadArgs),
+    /// Benchmark appends to a round-robin keyspace
+    Append(WorkloadArgs),
     /// Benchmark reads at the --consistency level, after writing the keys
     Get(WorkloadArgs),
     /// Benchmark a mix of reads and writes
@@ -94,7 +97,8 @@ pub struct WorkloadArgs {
     #[arg(long, value_enum, default_value_t)]
     pub distribution: Distribution,
 
-    /// Prefix of every key
+    /// Prefix of every key; in a list keyspace it follows each listed value, unless it begins with
+    /// one
     #[arg(long, value_name = "PREFIX", default_value = "bench/")]
     pub key_prefix: String,
 
@@ -118,6 +122,9 @@ pub struct WorkloadArgs {
     /// Random seed for choosing keys
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
+
+    #[command(flatten)]
+    pub write: WriteArgs,
 }
 
 /// Distributions of the keys.
@@ -131,15 +138,19 @@ pub enum Distribution {
 }
 
 pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
+    let must_append = matches!(args.command, BenchCommand::Append(_));
     let (kind, workload) = match args.command {
-        BenchCommand::Put(workload) => (OperationMix::Put, workload),
+        BenchCommand::Put(workload) | BenchCommand::Append(workload) => {
+            (OperationMix::Put, workload)
+        }
         BenchCommand::Get(workload) => (OperationMix::Get, workload),
         BenchCommand::Mixed { reads, workload } => (OperationMix::Mixed { reads }, workload),
     };
     let timeout = context.global.timeout.unwrap_or(Duration::from_secs(30));
     let connections =
         workload.connections.unwrap_or(workload.clients.div_ceil(CLIENTS_PER_CONNECTION));
-    let mut config = client_config(&context.global)?.timeout(timeout);
+    context.ack = workload.write.ack();
+    let mut config = client_config(&context.global)?.timeout(timeout).ack(context.ack);
     if workload.no_retries {
         config = config.without_retries();
     }
@@ -148,6 +159,7 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     }
     let clients = (0..connections).map(|_| new_client(&context.global, config.clone()));
     let clients = clients.collect::<Result<Vec<_>>>()?;
+    let keyspace = check_keyspace(context, must_append).await?;
     let plan = LoadPlan {
         kind,
         clients: workload.clients,
@@ -159,16 +171,15 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
             Distribution::Uniform => quorate_loadgen::Distribution::Uniform,
             Distribution::Zipf => quorate_loadgen::Distribution::Zipf,
         },
-        key_prefix: workload.key_prefix,
+        key_prefixes: key_prefixes(&keyspace, workload.key_prefix),
+        appends: keyspace.partitioner() == Partitioner::RoundRobin,
         rate: workload.rate,
         in_flight: workload.in_flight,
         seed: workload.seed,
-        level: context.level(),
+        level: context.global.level(),
         max_staleness: context.global.max_staleness,
         timeout,
     };
-    // An unreachable cluster is reported immediately, not after a run in which everything fails.
-    context.wait_for("the cluster map", context.client.map()).await?;
     let progress = Arc::new(LoadProgress::default());
     context.interrupt.defer_first_signal();
     let interrupt = context.interrupt.clone();
@@ -195,6 +206,34 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     let report = report.map_err(failed)?;
     print(context, &plan, connections, &report)?;
     Ok(exit(&report))
+}
+
+/// Returns the keyspace. Reports now what would make every operation fail, or make the run measure
+/// another acknowledgement level.
+async fn check_keyspace(context: &Context, must_append: bool) -> Result<MapKeyspace> {
+    context.wait_for("the cluster map", context.client.map()).await?;
+    let keyspace = context.keyspace().await?.unwrap_or_default();
+    let appends = keyspace.partitioner() == Partitioner::RoundRobin;
+    if must_append && !appends {
+        return Err(Failure::usage("bench append needs a round-robin keyspace; name one with -k"));
+    }
+    let settings = keyspace.settings();
+    if settings.ack() == AckLevel::All {
+        context.report_delivered_ack(AckLevel::All);
+    } else if appends || settings.async_lag.as_ref().is_none_or(|lag| std_duration(lag).is_zero()) {
+        context.report_delivered_ack(AckLevel::Quorum);
+    }
+    Ok(keyspace)
+}
+
+/// Spreads the keys over the values of a list keyspace, unless `prefix` selects one.
+fn key_prefixes(keyspace: &MapKeyspace, prefix: String) -> Vec<String> {
+    let values = keyspace.partitions.iter().flat_map(|partition| &partition.values);
+    let listed: Vec<String> = values.map(|value| format!("{value}/")).collect();
+    if listed.is_empty() || listed.iter().any(|value| prefix.starts_with(value)) {
+        return vec![prefix];
+    }
+    listed.into_iter().map(|value| value + &prefix).collect()
 }
 
 fn failed(error: quorate_loadgen::BenchError) -> Failure {

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use clap::{ArgGroup, Args};
 
 use super::write::{WriteOutput, impl_write_output, print_stored, report_write, single_write};
-use crate::cli::Encodings;
+use crate::cli::{Encodings, WriteArgs};
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
@@ -40,6 +40,9 @@ pub struct CasArgs {
 
     #[command(flatten)]
     pub encodings: Encodings,
+
+    #[command(flatten)]
+    pub write: WriteArgs,
 }
 
 impl_write_output!(CompareAndSetResponse);

@@ -163,8 +163,16 @@ pub async fn locate(context: &mut Context, args: LocateArgs) -> Result<Exit> {
     }
     let tag = Bytes::copy_from_slice(hash::hash_tag(&key));
     let found = context.wait_for("the cluster map", context.client.locate(key.clone())).await;
+    let map = context.client.known_map().unwrap_or_default();
     let place = found.as_ref().ok().map(|at| ShardPlacement {
         shard: at.shard,
+        keys: map.shard(at.shard).map(|it| (it.start.clone(), it.end.clone())).unwrap_or_default(),
+        readers: map
+            .replicas_of(at.shard)
+            .iter()
+            .filter(|it| it.reader)
+            .map(|it| it.node_id)
+            .collect(),
         range: (at.first, at.last),
         shard_epoch: at.shard_epoch,
         map_epoch: at.map_epoch,

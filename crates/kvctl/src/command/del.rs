@@ -12,13 +12,13 @@ use super::write::{
     single_write,
 };
 use super::{decode, report_item, retry};
-use crate::cli::{Encodings, Format};
+use crate::cli::{Encodings, Format, WriteArgs};
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::Output;
 use crate::output::describe::plural;
-use crate::wire::{Condition, DeleteResponse};
+use crate::wire::{Condition, DeleteResponse, ReadLevel};
 
 /// The maximum number of concurrent deletes.
 const CONCURRENCY: usize = 64;
@@ -51,6 +51,9 @@ pub struct DelArgs {
 
     #[command(flatten)]
     pub encodings: Encodings,
+
+    #[command(flatten)]
+    pub write: WriteArgs,
 }
 
 impl_write_output!(DeleteResponse);
@@ -76,7 +79,7 @@ pub async fn run(context: &mut Context, args: DelArgs) -> Result<Exit> {
         let written: WriteOutput = single_write!(context, call)?.into();
         print_deleted(&mut context.output, key, &written, &encodings)?;
         if written.applied {
-            print_count(context, u64::from(written.found))?;
+            print_count(context, u64::from(written.removed()))?;
         }
         return Ok(report_write(context, &written));
     }
@@ -93,9 +96,14 @@ async fn del_prefix(
     confirmed: bool,
     encodings: &Encodings,
 ) -> Result<Exit> {
-    let scan = context.client.scan().prefix(prefix.clone());
+    // The keyspace's default level might miss recent keys.
+    let level = context.global.level().unwrap_or(ReadLevel::Linearizable);
+    let scan = context.client.scan().level(level).prefix(prefix.clone());
     let count = context.wait_for("the number of keys", scan.count()).await?;
-    let what = describe_keys(count, &encodings.key_encoding.field(&prefix));
+    let mut what = describe_keys(count, &encodings.key_encoding.field(&prefix));
+    if let Some(keyspace) = &context.global.keyspace {
+        what = format!("{what} (keyspace {keyspace})");
+    }
     let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
     if prefix.is_empty() && !confirmed && !asks {
         return Err(Failure::usage(format!(
@@ -112,7 +120,7 @@ async fn del_prefix(
     } else {
         context.remark(format!("removing {what}"));
     }
-    let rows = context.client.scan().prefix(prefix).keys_only().rows();
+    let rows = context.client.scan().level(level).prefix(prefix).keys_only().rows();
     let failed = std::sync::Mutex::new(None);
     let keys = rows.into_stream().filter_map(|row| {
         let key = match row {
@@ -174,7 +182,7 @@ async fn remove(
         match response {
             Ok(response) => {
                 let written = WriteOutput::from(response);
-                removed += u64::from(written.applied && written.found);
+                removed += u64::from(written.removed());
                 if written.applied {
                     context.record_applied(None);
                 }
@@ -184,7 +192,7 @@ async fn remove(
             Err(error) => {
                 let failure = Failure::from(error);
                 exit = exit.and(failure.exit);
-                let words: Vec<_> = std::env::args_os().collect();
+                let words = context.global.command_line();
                 let retry_command = failure.write().map(|write| {
                     retry::delete_line(&words, &context.global, encodings.key_encoding, &key, write)
                 });

@@ -42,7 +42,7 @@ pub struct DumpArgs {
 pub async fn run(context: &mut Context, args: DumpArgs) -> Result<Exit> {
     let by_name = args.file.as_deref().map(RecordFormat::from_path);
     let format = args.format.or(by_name).unwrap_or(RecordFormat::Tsv);
-    let mut scan = context.client.scan().level(context.level());
+    let mut scan = context.client.scan();
     if let Some(staleness) = context.global.max_staleness {
         scan = scan.max_staleness(staleness);
     }

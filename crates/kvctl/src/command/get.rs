@@ -41,7 +41,7 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
         print_single(&mut context.output, key, &response, &encodings)?;
         return Ok(report_absent(context, key, response.found));
     }
-    let mut call = context.client.multi_get(keys.clone()).level(context.level());
+    let mut call = context.client.multi_get(keys.clone());
     if let Some(staleness) = context.global.max_staleness {
         call = call.max_staleness(staleness);
     }
@@ -65,7 +65,7 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
 
 /// Reads a key at the `--consistency` level.
 async fn read(context: &Context, key: Bytes) -> Result<GetResponse> {
-    let mut get = context.client.get(key).level(context.level());
+    let mut get = context.client.get(key);
     if let Some(staleness) = context.global.max_staleness {
         get = get.max_staleness(staleness);
     }

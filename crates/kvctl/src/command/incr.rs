@@ -6,7 +6,7 @@ use std::io;
 use clap::Args;
 
 use super::write::{WriteOutput, impl_write_output, report_write, single_write};
-use crate::cli::{Encodings, Format};
+use crate::cli::{Encodings, Format, WriteArgs};
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
@@ -25,6 +25,9 @@ pub struct IncrArgs {
 
     #[command(flatten)]
     pub encodings: Encodings,
+
+    #[command(flatten)]
+    pub write: WriteArgs,
 }
 
 impl_write_output!(IncrementResponse, |response| response.applied.then_some(response.number));

@@ -1,21 +1,18 @@
 //! `load`: imports the records of a file.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use clap::Args;
-use quorate_client::Client;
 use serde_json::json;
 
-use self::loader::{Journal, LoadCounts, LoadLimits, Loader, StoredRecord, read_records};
+use self::loader::{Journal, LoadCounts, LoadLimits, Loader, read_records};
 use self::progress::LoadProgress;
+use self::writer::{RecordWriter, WriteMode};
 use super::{decode, open_input, retry};
-use crate::cli::{Format, RecordFormat};
+use crate::cli::{Format, RecordFormat, WriteArgs};
 use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::exit::Exit;
@@ -23,10 +20,11 @@ use crate::failure::{Failure, Result};
 use crate::output::describe::{self, plural};
 use crate::output::{Output, note};
 use crate::records::Layout;
-use crate::wire::{PutResponse, Receipt};
+use crate::wire::{AckLevel, Partitioner};
 
 mod loader;
 mod progress;
+mod writer;
 
 /// Arguments of `load`.
 #[derive(Debug, Args)]
@@ -43,7 +41,9 @@ line and nothing is unescaped; with csv a quoted field may contain delimiters an
 A first line such as sep=; and a header with the columns key and value are skipped with a notice,
 unless the file is sorted and formatted exactly like a dump.
 Records with the same key are stored in the order of the file.
-A key that already has the value of its record is not written again and counts as unchanged.")]
+A key that already has the value of its record is not written again and counts as unchanged.
+With --ack leader every record is written, and lines that a failover may have lost are reported.
+In a round-robin keyspace every value is appended under a new key, also when a load is repeated.")]
 pub struct LoadArgs {
     /// File to read, or - for standard input
     pub file: PathBuf,
@@ -92,6 +92,9 @@ pub struct LoadArgs {
     /// Stop after N failed records (0: never)
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub max_failures: u64,
+
+    #[command(flatten)]
+    pub write: WriteArgs,
 }
 
 fn delimiter(text: &str) -> Result<u8, String> {
@@ -110,6 +113,7 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     if context.wait_for("the cluster map", context.client.map()).await.is_err() {
         context.client.check_endpoints()?;
     }
+    let mode = write_mode(context).await?;
     let journal = args.journal.as_deref().map(Journal::create).transpose()?;
     let limits = LoadLimits {
         in_flight: args.in_flight as usize,
@@ -118,12 +122,10 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     };
     context.interrupt.defer_first_signal();
     let interrupt = context.interrupt.clone();
-    let client = context.client.clone();
-    // Keep only each shard's last receipt. One per record would flood the output.
-    let receipts: Arc<Mutex<BTreeMap<u64, Receipt>>> = Arc::default();
+    let writer = RecordWriter::new(context.client.clone(), mode);
     let store = |key, value| {
         let in_flight = interrupt.write_in_flight();
-        let stored = store(client.clone(), key, value, Arc::clone(&receipts));
+        let stored = writer.store(key, value);
         async move {
             let stored = stored.await;
             drop(in_flight);
@@ -134,13 +136,12 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     let json = context.global.output == Some(Format::Json);
     let progress = LoadProgress::begin(size, json);
     let records = read_records(input, layout, progress.clone());
-    let loader = Loader::new(store, limits, journal, progress);
+    let loader = Loader::new(store, limits, journal, progress).flushing(context.client.clone());
     let loaded = loader.run(records, &interrupt).await;
     let took = started.elapsed();
 
     let counts = loaded.counts;
-    let receipts = std::mem::take(&mut *receipts.lock().unwrap_or_else(PoisonError::into_inner));
-    context.report_receipts(receipts.values());
+    context.report_receipts(&writer.into_receipts());
     if let Err(error) = print_counts(&mut context.output, counts, took) {
         let failure = Failure::from(error);
         let applied = counts.put > 0;
@@ -153,13 +154,24 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
         crate::duration::show(took),
         describe::count(rate as u64)
     ));
-    if counts.unknown > 0 {
+    if counts.unknown > 0 && mode != WriteMode::Append {
         print_retry_command(context, &args.file);
     }
     match loaded.stopped {
         Some(failure) => Err(Failure { exit: loaded.exit, ..failure }),
         None => Ok(loaded.exit),
     }
+}
+
+async fn write_mode(context: &Context) -> Result<WriteMode> {
+    if context.keyspace().await?.is_some_and(|it| it.partitioner() == Partitioner::RoundRobin) {
+        context.remark(
+            "the keyspace is round-robin: values are appended under new keys, and loading the file \
+             again appends them again",
+        );
+        return Ok(WriteMode::Append);
+    }
+    Ok(if context.ack == AckLevel::Leader { WriteMode::Overwrite } else { WriteMode::IfChanged })
 }
 
 fn layout_of(args: &LoadArgs) -> Result<Layout> {
@@ -184,13 +196,14 @@ fn layout_of(args: &LoadArgs) -> Result<Layout> {
 
 /// Prints the command that resolves unknown outcomes by repeating the load.
 fn print_retry_command(context: &Context, file: &Path) {
-    let words: Vec<_> = std::env::args_os().collect();
+    let words = context.global.command_line();
     let retry_command = retry::load_line(&words);
     let input = if file.as_os_str() == "-" { " with the same input" } else { "" };
-    let message = format!(
-        "To resolve the unknown outcomes, load again{input} (records that are \
-         already stored are not written again):"
-    );
+    let skips = match context.ack {
+        AckLevel::Leader => "",
+        _ => " (records that are already stored are not written again)",
+    };
+    let message = format!("To resolve the unknown outcomes, load again{input}{skips}:");
     if context.global.output == Some(Format::Json) {
         note(json!({ "message": message, "ask_again": retry_command }).to_string());
     } else {
@@ -219,36 +232,4 @@ fn print_counts(output: &mut Output, counts: LoadCounts, took: Duration) -> io::
         )),
     }?;
     output.flush()
-}
-
-/// Stores a record unless the key already has that value. A new key takes one conditional write,
-/// and a changed key takes a second, unconditional one.
-async fn store(
-    client: Client,
-    key: Bytes,
-    value: Bytes,
-    receipts: Arc<Mutex<BTreeMap<u64, Receipt>>>,
-) -> Result<StoredRecord> {
-    let stored = |response: PutResponse, unchanged| {
-        let stored = stored(&response, unchanged);
-        if let Some(receipt) = response.receipt {
-            let mut receipts = receipts.lock().unwrap_or_else(PoisonError::into_inner);
-            receipts.insert(receipt.shard, receipt);
-        }
-        stored
-    };
-    let first = client.put(key.clone(), value.clone()).if_absent().return_previous().await?;
-    if first.applied {
-        return Ok(stored(first, false));
-    }
-    let current = first.previous.as_ref().filter(|previous| !previous.value_omitted);
-    if current.is_some_and(|previous| previous.value == value) {
-        return Ok(stored(first, true));
-    }
-    Ok(stored(client.put(key, value).await?, false))
-}
-
-fn stored(response: &PutResponse, unchanged: bool) -> StoredRecord {
-    let shard = response.receipt.as_ref().map_or(0, |receipt| receipt.shard);
-    StoredRecord { unchanged, revision: response.revision, shard }
 }

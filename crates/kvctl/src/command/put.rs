@@ -1,17 +1,16 @@
 //! `put`: stores a value, optionally under a condition.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
 
 use super::write::{
     WriteOutput, condition_from_flags, impl_write_output, print_stored, report_write, single_write,
+    value_from,
 };
-use crate::cli::Encodings;
+use crate::cli::{Encodings, WriteArgs};
 use crate::context::Context;
-use crate::encoding::Encoding;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::wire::PutResponse;
@@ -46,6 +45,9 @@ pub struct PutArgs {
 
     #[command(flatten)]
     pub encodings: Encodings,
+
+    #[command(flatten)]
+    pub write: WriteArgs,
 }
 
 impl_write_output!(PutResponse);
@@ -53,15 +55,7 @@ impl_write_output!(PutResponse);
 pub async fn run(context: &mut Context, args: PutArgs) -> Result<Exit> {
     let encodings = args.encodings;
     let key = encodings.key(&args.key).map_err(Failure::usage)?;
-    let value = match &args.value {
-        Some(value) => encodings.value(value.as_bytes()),
-        // Trailing whitespace, such as a newline, is data only in UTF-8.
-        None if encodings.value_encoding != Encoding::Utf8 => {
-            encodings.value(context.input.trim_ascii_end())
-        }
-        None => encodings.value(&context.input),
-    };
-    let value = value.map_err(Failure::usage)?;
+    let value = value_from(context, args.value.as_deref(), &encodings)?;
     let mut call = context.client.put(key.clone(), value);
     if let Some(condition) = condition_from_flags(args.if_absent, args.if_revision) {
         call = call.condition(condition).return_previous();

@@ -56,7 +56,7 @@ pub struct ScanArgs {
 
 pub async fn run(context: &mut Context, args: ScanArgs) -> Result<Exit> {
     let encodings = args.encodings;
-    let mut scan = context.client.scan().level(context.level());
+    let mut scan = context.client.scan();
     if let Some(staleness) = context.global.max_staleness {
         scan = scan.max_staleness(staleness);
     }

@@ -1,24 +1,33 @@
 //! Execution and output shared by the write commands.
 
+use std::ffi::OsStr;
 use std::io;
+use std::os::unix::ffi::OsStrExt as _;
 
+use bytes::Bytes;
 use serde_json::Value;
 
 use crate::cli::{Encodings, Format};
 use crate::context::Context;
+use crate::encoding::Encoding;
 use crate::exit::Exit;
+use crate::failure::{Failure, Result};
 use crate::output::Output;
 use crate::output::json::{self, Object};
 use crate::wire::condition::Expect;
-use crate::wire::{Condition, Receipt, StoredValue};
+use crate::wire::{AckLevel, Condition, Receipt, StoredValue};
 
 /// Sends a command's only write, using `--write-id` or else a one-shot session, and tracks it as in
-/// flight.
+/// flight. The optional closure tells whether the response is that of an applied write.
 macro_rules! single_write {
-    ($context:expr, $call:expr) => {{
+    ($context:expr, $call:expr) => {
+        single_write!($context, $call, |response| response.applied)
+    };
+    ($context:expr, $call:expr, $is_applied:expr) => {{
         let context: &Context = $context;
         let slot = quorate_client::WriteIdSlot::default();
-        let in_flight = context.interrupt.single_write_in_flight(&slot);
+        let needs_id = context.ack != $crate::wire::AckLevel::Leader;
+        let in_flight = context.interrupt.single_write_in_flight(&slot, needs_id);
         let call = match context.retry_write_id() {
             Some(id) => $call.write_id(id),
             None => $call.one_shot(),
@@ -26,7 +35,7 @@ macro_rules! single_write {
         let future = call.note_write_id(&slot).into_future();
         let response = context.wait_for("a response", future).await;
         drop(in_flight);
-        if response.as_ref().is_ok_and(|response| response.applied) {
+        if response.as_ref().is_ok_and($is_applied) {
             context.record_applied(slot.get());
         }
         response
@@ -96,10 +105,32 @@ impl WriteOutput {
             .into()
     }
 
+    /// Returns whether a delete counts as having removed its key. An early response cannot tell
+    /// whether the key existed.
+    pub fn removed(&self) -> bool {
+        let is_early = self.receipt.as_ref().is_some_and(|it| it.ack() == AckLevel::Leader);
+        self.applied && (self.found || is_early)
+    }
+
     /// Returns the value that failed the condition, unless it is absent or was omitted.
     fn conflicting_value(&self) -> Option<&StoredValue> {
         self.previous.as_ref().filter(|stored| !stored.value_omitted)
     }
+}
+
+/// Decodes the value to write: the argument, or else the command's input.
+pub fn value_from(
+    context: &Context,
+    argument: Option<&OsStr>,
+    encodings: &Encodings,
+) -> Result<Bytes> {
+    let encoded = match argument {
+        Some(value) => value.as_bytes(),
+        // Trailing whitespace, such as a newline, is data only in UTF-8.
+        None if encodings.value_encoding != Encoding::Utf8 => context.input.trim_ascii_end(),
+        None => &context.input,
+    };
+    encodings.value(encoded).map_err(Failure::usage)
 }
 
 /// Converts `--if-absent` and `--if-revision` into a condition.

@@ -460,12 +460,18 @@ pub struct ShardPlacement {
     pub replicas: Vec<u64>,
     /// The leader, as far as the node that sent the map knows.
     pub leader: Option<u64>,
+    /// The start and the exclusive end of the shard's keys; empty if unbounded.
+    pub keys: (bytes::Bytes, bytes::Bytes),
+    /// The nodes among `replicas` that hold read replicas.
+    pub readers: Vec<u64>,
 }
 
 impl Output {
     /// Prints `locate`.
     pub fn location(&mut self, at: &KeyLocation<'_>) -> io::Result<()> {
         let hash = format!("{:016x}", at.hash);
+        let bounds = at.place.iter().flat_map(|it| [("start", &it.keys.0), ("end", &it.keys.1)]);
+        let bounds = bounds.filter(|(_, key)| !key.is_empty());
         if self.format_or(Format::Table) == Format::Json {
             let object = Object::new()
                 .with_bytes("key", at.key)
@@ -480,15 +486,24 @@ impl Output {
                     .with("shard_epoch", place.shard_epoch)
                     .with("map_epoch", place.map_epoch)
                     .with("replica_node_ids", place.replicas.clone())
-                    .with("leader_node_id", place.leader.unwrap_or(0)),
+                    .with("leader_node_id", place.leader.unwrap_or(0))
+                    .with_some(
+                        "reader_node_ids",
+                        Some(&place.readers[..]).filter(|it| !it.is_empty()),
+                    ),
             };
+            let object = bounds.fold(object, |object, (name, key)| object.with_bytes(name, key));
             return self.json(&object.into());
         }
         let mut facts = vec![("tag", escape(at.tag)), ("hash", hash)];
         if let Some(place) = &at.place {
             facts.push(("shard", place.shard.to_string()));
             facts.push(("range", format!("{:016x}–{:016x}", place.range.0, place.range.1)));
+            facts.extend(bounds.map(|(name, key)| (name, escape(key))));
             facts.push(("replicas", node_names(&place.replicas)));
+            if !place.readers.is_empty() {
+                facts.push(("readers", node_names(&place.readers)));
+            }
             let leader = place.leader.map_or_else(|| "unknown".into(), |node| format!("n{node}"));
             facts.push(("leader", leader));
         }

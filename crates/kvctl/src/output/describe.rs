@@ -6,7 +6,7 @@ use quorate_client::level::LevelRow;
 
 use super::json;
 use crate::duration;
-use crate::wire::{Receipt, std_duration};
+use crate::wire::{ReadLevel, Receipt, std_duration};
 
 /// Formats a receipt in one line: `stale · at most 37 ms old · shard 3 · term 4 · index 812 · n2`.
 pub fn receipt(receipt: &Receipt) -> String {
@@ -16,6 +16,9 @@ pub fn receipt(receipt: &Receipt) -> String {
             let age = Duration::from_millis(json::millis_up(std_duration(age)));
             parts.push(format!("at most {} old", duration::format_rounded(age)));
         }
+        None if receipt.level() == ReadLevel::Eventual => {
+            parts.push("not committed yet".to_owned())
+        }
         None if !is_current(receipt) => parts.push("of unknown age".to_owned()),
         None => {}
     }
@@ -24,6 +27,16 @@ pub fn receipt(receipt: &Receipt) -> String {
     parts.push(format!("index {}", receipt.index));
     parts.push(format!("n{}", receipt.node_id));
     parts.join(" · ")
+}
+
+/// Like [`receipt`], but adds how a write was acknowledged: `· ack all · 3 of 3 copies`.
+pub fn receipt_with_copies(it: &Receipt) -> String {
+    match json::ack(it.ack()) {
+        Some(ack) => {
+            format!("{} · ack {ack} · {} of {} copies", receipt(it), it.copies, it.replicas)
+        }
+        None => receipt(it),
+    }
 }
 
 /// Returns whether the receipt's level rules out stale data, so that no age needs to be shown.
@@ -70,7 +83,6 @@ pub fn count(count: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::ReadLevel;
 
     #[test]
     fn a_receipt_is_one_line() {

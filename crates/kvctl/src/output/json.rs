@@ -9,7 +9,7 @@ use quorate_client::level::LevelRow;
 use serde_json::{Map, Value};
 
 use crate::encoding::to_base64;
-use crate::wire::{self, std_duration};
+use crate::wire::{self, AckLevel, ReadLevel, std_duration};
 
 /// An object whose fields keep the order in which they were added.
 #[derive(Default)]
@@ -76,6 +76,7 @@ impl From<Object> for Value {
 
 /// Converts a receipt. `age_bound_ms` is rounded up, so that it remains an upper bound.
 pub fn receipt(receipt: &wire::Receipt) -> Value {
+    let ack = ack(receipt.ack());
     Object::new()
         .with("level", level(receipt.level))
         .with("shard", receipt.shard)
@@ -89,6 +90,13 @@ pub fn receipt(receipt: &wire::Receipt) -> Value {
             receipt.age_bound.as_ref().map(|age| millis_up(std_duration(age))),
         )
         .with("leader_node_id", receipt.leader_node_id)
+        .with_some("ack", ack)
+        .with_some("copies", ack.map(|_| receipt.copies))
+        .with_some("replicas", ack.map(|_| receipt.replicas))
+        .with_some(
+            "uncommitted_for_ms",
+            receipt.uncommitted_for.as_ref().map(|age| millis_up(std_duration(age))),
+        )
         .into()
 }
 
@@ -102,9 +110,22 @@ pub fn stored_value(stored: &wire::StoredValue) -> Value {
     object.with_version(stored.revision, stored.create_revision, stored.log_time).into()
 }
 
-/// Returns the name of a level, as `--consistency` accepts it.
+/// Returns the name of a read level.
 pub fn level(level: i32) -> &'static str {
+    if level == ReadLevel::Eventual as i32 {
+        return "eventual";
+    }
     LevelRow::of_number(level).map_or("unknown", |row| row.name)
+}
+
+/// Returns the name of an acknowledgement level, as `--ack` accepts it.
+pub fn ack(level: AckLevel) -> Option<&'static str> {
+    match level {
+        AckLevel::Unspecified => None,
+        AckLevel::Leader => Some("leader"),
+        AckLevel::Quorum => Some("quorum"),
+        AckLevel::All => Some("all"),
+    }
 }
 
 /// Converts a duration to milliseconds, rounding up.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use quorate_client::Client;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -19,12 +20,17 @@ use crate::failure::{Failure, Result};
 use crate::interrupt::Interrupt;
 use crate::output::describe::plural;
 use crate::records::{Layout, Record, RecordError, RecordReader};
+use crate::wire::Receipt;
 
 /// Number of records that are read ahead of those in flight.
 const READ_AHEAD: usize = 64;
 
+/// How long a record that was acknowledged early waits for a flush. This bounds both the memory for
+/// such records and the number that a failover leaves in doubt.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
+
 /// The result of storing one record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct StoredRecord {
     /// The key already had the value, and nothing was written.
     pub unchanged: bool,
@@ -32,6 +38,10 @@ pub struct StoredRecord {
     pub revision: u64,
     /// The shard of the key.
     pub shard: u64,
+    /// The key that an append created in place of the record's own.
+    pub appended_key: Option<Bytes>,
+    /// The receipt, if the write was acknowledged before it committed.
+    pub uncommitted: Option<Receipt>,
 }
 
 /// Record counts by result.
@@ -111,7 +121,8 @@ impl Journal {
         Ok(Journal(LineWriter::new(file)))
     }
 
-    fn acknowledged(&mut self, key: &[u8], stored: StoredRecord) -> io::Result<()> {
+    fn acknowledged(&mut self, key: &[u8], stored: &StoredRecord) -> io::Result<()> {
+        let key = stored.appended_key.as_deref().unwrap_or(key);
         writeln!(self.0, "{}\t{}\t{}", escape(key), stored.revision, stored.shard)
     }
 }
@@ -129,6 +140,13 @@ pub struct Loader<S> {
     busy: HashSet<Bytes>,
     /// Earliest start of the next record.
     next_begin: Option<Instant>,
+    /// The number of failed requests, for `max_failures`.
+    failures: u64,
+    /// The client that confirms early acknowledgements.
+    flusher: Option<Client>,
+    /// The line, key and receipt of each record that counts only after the next flush.
+    uncommitted: Vec<(u64, Bytes, Receipt)>,
+    next_flush: Option<Instant>,
 }
 
 type Completion = (u64, Bytes, Result<StoredRecord>);
@@ -155,7 +173,16 @@ where
             stopped: None,
             busy: HashSet::new(),
             next_begin: None,
+            failures: 0,
+            flusher: None,
+            uncommitted: Vec::new(),
+            next_flush: None,
         }
+    }
+
+    /// Confirms the records that are acknowledged early by flushing `client`.
+    pub fn flushing(self, client: Client) -> Self {
+        Loader { flusher: Some(client), ..self }
     }
 
     /// Stores all records. Stops early at a malformed record, after too many failures and on
@@ -183,6 +210,7 @@ where
             if !reading && in_flight.is_empty() && (head.is_none() || self.stopped.is_some()) {
                 break;
             }
+            let flush_at = self.next_flush;
             tokio::select! {
                 Some(ended) = in_flight.next(), if !in_flight.is_empty() => self.ended(ended),
                 record = records.recv(), if reading => match record {
@@ -191,11 +219,15 @@ where
                     Some(Err(error)) => self.stop(unreadable(error)),
                 },
                 () = tokio::time::sleep_until(begin_at.unwrap_or_else(Instant::now)), if paced => {}
+                () = tokio::time::sleep_until(flush_at.unwrap_or(now)), if flush_at.is_some() => {
+                    self.flush(interrupt).await;
+                }
                 () = &mut interrupted, if self.stopped.is_none() => {
                     self.stop(Failure::new(Exit::Interrupted, "interrupted"));
                 }
             }
         }
+        self.flush(interrupt).await;
         self.progress.finish();
         LoadSummary { counts: self.counts, exit: self.exit, stopped: self.stopped }
     }
@@ -233,19 +265,11 @@ where
     fn ended(&mut self, (line, key, stored): Completion) {
         self.busy.remove(&key);
         match stored {
-            Ok(stored) => {
-                let count = if stored.unchanged {
-                    &mut self.counts.unchanged
-                } else {
-                    &mut self.counts.put
-                };
-                *count += 1;
-                if let Some(journal) = &mut self.journal
-                    && let Err(error) = journal.acknowledged(&key, stored)
-                {
-                    self.stop(Failure::usage(format!("the journal could not be written: {error}")));
-                }
+            Ok(StoredRecord { uncommitted: Some(receipt), .. }) => {
+                self.uncommitted.push((line, key, receipt));
+                self.next_flush.get_or_insert_with(|| Instant::now() + FLUSH_INTERVAL);
             }
+            Ok(stored) => self.committed(&key, &stored),
             Err(failure) => {
                 let count = match failure.exit {
                     Exit::Unknown => &mut self.counts.unknown,
@@ -254,7 +278,8 @@ where
                 *count += 1;
                 self.exit = self.exit.and(failure.exit);
                 self.progress.failed(line, &failure);
-                let failures = self.counts.failed + self.counts.unknown;
+                self.failures += 1;
+                let failures = self.failures;
                 if failures == self.limits.max_failures {
                     self.stop(Failure::new(
                         failure.exit,
@@ -264,6 +289,44 @@ where
             }
         }
         self.progress.stored(self.counts.stored());
+    }
+
+    fn committed(&mut self, key: &[u8], stored: &StoredRecord) {
+        let count =
+            if stored.unchanged { &mut self.counts.unchanged } else { &mut self.counts.put };
+        *count += 1;
+        if let Some(journal) = &mut self.journal
+            && let Err(error) = journal.acknowledged(key, stored)
+        {
+            self.stop(Failure::usage(format!("the journal could not be written: {error}")));
+        }
+    }
+
+    /// Counts each uncommitted record as stored or as unknown. The writes in flight are not polled
+    /// meanwhile, so the flush covers exactly these records.
+    async fn flush(&mut self, interrupt: &Interrupt) {
+        let (Some(client), Some(_)) = (&self.flusher, self.next_flush.take()) else { return };
+        let _in_flight = interrupt.write_in_flight();
+        let report = client.flush().await;
+        let mut lost = Vec::new();
+        for (line, key, receipt) in std::mem::take(&mut self.uncommitted) {
+            if report.as_ref().is_ok_and(|report| !report.may_have_lost(&receipt)) {
+                let (revision, shard) = (receipt.index, receipt.shard);
+                self.committed(&key, &StoredRecord { revision, shard, ..StoredRecord::default() });
+            } else {
+                lost.push(line);
+            }
+        }
+        if !lost.is_empty() {
+            lost.sort_unstable();
+            self.counts.unknown += lost.len() as u64;
+            self.exit = self.exit.and(Exit::Unknown);
+            let cause = match &report {
+                Ok(_) => "the shard or its leader changed before the commit was confirmed",
+                Err(error) => &error.detail().message,
+            };
+            self.progress.possibly_lost(&lost, cause);
+        }
     }
 
     /// Stops submitting records. Only the first failure is kept.

@@ -66,6 +66,19 @@ impl LoadProgress {
         self.print(&message);
     }
 
+    /// Prints the sorted `lines` of records that were acknowledged early but never confirmed.
+    pub fn possibly_lost(&self, lines: &[u64], cause: &str) {
+        let failure = Failure::unknown(format!("possibly lost: {cause}"), None);
+        if self.json || lines.len() == 1 {
+            return lines.iter().for_each(|line| self.failed(*line, &failure));
+        }
+        let runs = lines.chunk_by(|line, next| line + 1 == *next).map(|run| match run {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => run[0].to_string(),
+        });
+        self.print(&format!("lines {}: {failure}", runs.collect::<Vec<_>>().join(", ")));
+    }
+
     /// Prints a notice about the file above the progress line.
     pub fn notice(&self, message: &str) {
         match self.json {

@@ -90,6 +90,8 @@ fn locate_prints_tag_hash_and_shard() {
         map_epoch: 2,
         replicas: vec![2, 3, 1],
         leader: Some(3),
+        keys: Default::default(),
+        readers: Vec::new(),
     };
     let at = KeyLocation { key: b"a{b}", tag: b"b", hash: 0x4a, place: Some(place) };
     assert_eq!(

@@ -28,7 +28,7 @@ where
 }
 
 fn put(revision: u64) -> StoredRecord {
-    StoredRecord { unchanged: false, revision, shard: 1 }
+    StoredRecord { revision, shard: 1, ..StoredRecord::default() }
 }
 
 #[tokio::test]
