@@ -1,7 +1,10 @@
 //! Tests of the client against scripted nodes.
 #![allow(clippy::unwrap_used)]
 
+mod ack_levels;
 mod deprecated;
+mod keyspaces;
+mod locality;
 mod multi_get;
 mod outcomes;
 mod pipelined;

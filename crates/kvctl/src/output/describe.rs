@@ -17,7 +17,7 @@ pub fn receipt(receipt: &Receipt) -> String {
             parts.push(format!("at most {} old", duration::format_rounded(age)));
         }
         None if receipt.level() == ReadLevel::Eventual => {
-            parts.push("not committed yet".to_owned())
+            parts.push("not committed yet".to_owned());
         }
         None if !is_current(receipt) => parts.push("of unknown age".to_owned()),
         None => {}

@@ -3,6 +3,7 @@
 // The lint exempts only functions marked as tests, not their helpers.
 #![allow(clippy::unwrap_used)]
 
+mod ack_levels;
 mod batch;
 mod bulk;
 mod cluster;
@@ -11,6 +12,7 @@ mod failures;
 mod files;
 mod help;
 mod keys;
+mod keyspace_flag;
 mod placement;
 mod retries;
 mod terminal;
@@ -45,7 +47,15 @@ impl Called {
 /// The program, without the environment variables that it would read.
 fn program() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
-    for name in ["KVCTL_ENDPOINTS", "KVCTL_LOG", "KVCTL_BEARER_TOKEN", "KVCTL_TOKEN", "COLUMNS"] {
+    for name in [
+        "KVCTL_ENDPOINTS",
+        "KVCTL_KEYSPACE",
+        "KVCTL_LOCALITY",
+        "KVCTL_LOG",
+        "KVCTL_BEARER_TOKEN",
+        "KVCTL_TOKEN",
+        "COLUMNS",
+    ] {
         command.env_remove(name);
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());

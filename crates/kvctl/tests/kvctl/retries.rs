@@ -13,7 +13,7 @@ use crate::failures::{again, send, wait};
 use crate::{Called, call, program, run};
 
 /// Runs a printed command line in a shell.
-fn typed(line: &str) -> Called {
+pub fn typed(line: &str) -> Called {
     let mut shell = Command::new("sh");
     shell.args(["-c", line]).stdout(Stdio::piped()).stderr(Stdio::piped());
     run(shell, b"")

@@ -10,6 +10,7 @@
 //! `quorate-proto`.
 
 mod cluster;
+mod keyspaces;
 mod node;
 mod pipeline;
 mod state;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
+use quorate_proto::lane::Lane;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::v1::cluster_server::{Cluster, ClusterServer};
 use quorate_proto::v1::kv_server::{Kv, KvServer};
@@ -17,7 +18,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::pipeline;
-use crate::state::{Calls, HISTORY, REQUEST_ID, SeenWrite, State, Step, VERSION, failure};
+use crate::state::{Calls, HISTORY, REQUEST_ID, SeenWrite, State, Step, TERM, VERSION, failure};
 use crate::store::{Change, LOG_TIME, stored};
 
 /// The error message for unimplemented methods.
@@ -25,8 +26,6 @@ pub const NOT_SERVED: &str = "the nodes of this test do not serve this call";
 
 /// The `leaderless_for` reported for a shard without a leader.
 const LEADERLESS_FOR: Duration = Duration::from_secs(4);
-
-const TERM: u64 = 2;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -80,14 +79,27 @@ fn not_served<T>() -> Result<T, Status> {
     Err(Status::unimplemented(NOT_SERVED))
 }
 
+/// Records a write and checks its keyspace. Evaluates to the request.
+macro_rules! receive_write {
+    ($node:ident, $call:ident) => {{
+        let (metadata, _, request) = $call.into_parts();
+        let (session, route) = (request.session.as_ref(), request.route.as_ref());
+        $node.record_write(&metadata, session.cloned(), route.cloned(), &request.required_features);
+        let state = $node.shared.state.lock();
+        let checked = state.check_keyspace(&request.keyspace, route, session.map(|it| &it.id));
+        checked.map_err(|failure| status(&failure))?;
+        request
+    }};
+}
+
 /// Handles a single-key write. `$change` converts the request to a `Change`, and `$number` names
 /// the response field for an increment's result.
 macro_rules! write_one {
     ($node:ident, $call:ident, $condition:ident, $change:expr
         => $answer:ident $(, $number:ident)?) => {{
-        let (metadata, _, request) = $call.into_parts();
+        let request = receive_write!($node, $call);
         let session = request.session.clone();
-        $node.record_write(&metadata, session.clone(), request.route.clone());
+        let (keyspace, ack) = (request.keyspace.clone(), request.ack());
         let (key, keep) = (request.key.clone(), request.return_previous);
         let condition = request.$condition.clone();
         let change = $change(request);
@@ -96,7 +108,7 @@ macro_rules! write_one {
         };
         let written =
             $node.serve_key(Calls::Writes, Some(&key), session.is_some(), write).await?;
-        let (receipt, token) = $node.receipt(ReadLevel::Linearizable as i32, &key);
+        let (receipt, token) = $node.write_receipt(ack, session.is_some(), &keyspace, &key);
         Ok(Response::new($answer {
             applied: written.applied,
             found: written.before.is_some(),
@@ -162,6 +174,7 @@ impl Node {
         metadata: &MetadataMap,
         session: Option<WriteSession>,
         route: Option<RouteHint>,
+        required_features: &[u32],
     ) {
         let header = |name: &str| {
             let value = metadata.get(name)?;
@@ -173,6 +186,7 @@ impl Node {
             route,
             request_id: header("x-request-id").unwrap_or_default(),
             timeout: header("grpc-timeout"),
+            required_features: required_features.to_vec(),
         };
         self.shared.state.lock().writes.push(seen);
     }
@@ -190,14 +204,19 @@ impl Node {
         Ok((level, read))
     }
 
-    /// Builds the receipt and session token for a response about `key`.
-    fn receipt(&self, level: i32, key: &[u8]) -> (Option<Receipt>, Option<SessionToken>) {
+    /// Builds the receipt and session token for a read of `key`.
+    fn receipt(
+        &self,
+        level: i32,
+        keyspace: &str,
+        key: &[u8],
+    ) -> (Option<Receipt>, Option<SessionToken>) {
         let state = self.shared.state.lock();
         let receipt = Receipt {
             level,
-            shard: state.map.as_ref().and_then(|map| map.shard_of(key)).map_or(1, |shard| shard.id),
-            term: TERM,
-            index: state.store.index,
+            shard: state.shard_id(keyspace, key).unwrap_or(1),
+            term: state.read_term,
+            index: state.store.index.saturating_sub(state.uncommitted),
             node_id: self.id,
             map_epoch: state.epoch(),
             history: HISTORY,
@@ -207,6 +226,27 @@ impl Node {
         };
         let token = SessionToken::of_receipt(state.cluster_id(), &receipt);
         (Some(receipt), Some(token))
+    }
+
+    /// Like `receipt`, for a write. It states an acknowledgement level only if one was requested.
+    fn write_receipt(
+        &self,
+        requested: AckLevel,
+        in_session: bool,
+        keyspace: &str,
+        key: &[u8],
+    ) -> (Option<Receipt>, Option<SessionToken>) {
+        let (level, ack, copies) = match requested {
+            AckLevel::Leader if !in_session => (ReadLevel::Eventual, requested, 1),
+            AckLevel::Leader | AckLevel::Quorum => (ReadLevel::Linearizable, AckLevel::Quorum, 2),
+            AckLevel::All | AckLevel::Unspecified => (ReadLevel::Linearizable, requested, 3),
+        };
+        let read = self.receipt(level.into(), keyspace, key).0.unwrap_or_default();
+        let state = self.shared.state.lock();
+        let index = state.store.index;
+        let receipt = Receipt { term: TERM, index, ack: ack.into(), copies, replicas: 3, ..read };
+        let token = SessionToken::of_receipt(state.cluster_id(), &receipt);
+        (Some(receipt), (ack != AckLevel::Leader).then_some(token))
     }
 
     /// Returns the status of this node's replica of `shard`, if any. The meta group (shard 0) is
@@ -243,10 +283,11 @@ impl Kv for Node {
     type PipelineStream = ResponseStream<PipelineResponse>;
 
     async fn get(&self, call: Request<GetRequest>) -> RpcResult<GetResponse> {
-        let GetRequest { key, read, .. } = call.into_inner();
+        let GetRequest { key, read, keyspace, .. } = call.into_inner();
+        self.shared.state.lock().keyspace_id(&keyspace).map_err(|failure| status(&failure))?;
         let row = |state: &mut State| state.store.rows.get(&key).cloned();
         let (level, row) = self.read(read, row).await?;
-        let (receipt, token) = self.receipt(level, &key);
+        let (receipt, token) = self.receipt(level, &keyspace, &key);
         let mut response = GetResponse { receipt, token, ..GetResponse::default() };
         if let Some(row) = row {
             response.found = true;
@@ -282,18 +323,32 @@ impl Kv for Node {
     }
 
     async fn batch(&self, call: Request<BatchRequest>) -> RpcResult<BatchResponse> {
-        let (metadata, _, request) = call.into_parts();
+        let request = receive_write!(self, call);
         let session = request.session.clone();
-        self.record_write(&metadata, session.clone(), request.route.clone());
         let first = request.operations.first().map_or_else(Bytes::new, |first| first.key.clone());
         let write = |state: &mut State| Ok(state.store.batch(&request.operations));
         let answer = self.serve(Calls::Writes, session.is_some(), write).await?;
-        let (receipt, token) = self.receipt(ReadLevel::Linearizable as i32, &first);
+        let (receipt, token) = self.write_receipt(request.ack(), true, &request.keyspace, &first);
         Ok(Response::new(BatchResponse { receipt, token, ..answer }))
     }
 
+    async fn append(&self, call: Request<AppendRequest>) -> RpcResult<AppendResponse> {
+        let request = receive_write!(self, call);
+        let session = request.session.as_ref();
+        let lane = session.map_or(Lane(0), |it| Lane::for_write(&it.id, it.sequence, 2));
+        let write = |state: &mut State| {
+            let key = lane.key(state.store.index + 1);
+            state.store.write(key, None, session.cloned(), Change::Set(request.value.clone()))
+        };
+        let written = self.serve(Calls::Writes, session.is_some(), write).await?;
+        let (revision, replayed) = (written.after.map_or(0, |row| row.revision), written.replayed);
+        let (key, log_time) = (lane.key(revision), LOG_TIME);
+        let (receipt, token) = self.write_receipt(request.ack(), true, &request.keyspace, &key);
+        Ok(Response::new(AppendResponse { key, revision, log_time, replayed, receipt, token }))
+    }
+
     async fn multi_get(&self, call: Request<MultiGetRequest>) -> RpcResult<Self::MultiGetStream> {
-        let MultiGetRequest { keys, read, .. } = call.into_inner();
+        let MultiGetRequest { keys, read, keyspace, .. } = call.into_inner();
         {
             let mut state = self.shared.state.lock();
             if state.serves_no_multi_get {
@@ -311,7 +366,7 @@ impl Kv for Node {
         };
         let (level, (results, message_rows, breaks_after)) = self.read(read, results).await?;
         let (mut receipts, mut token) = (Vec::<Receipt>::new(), SessionToken::default());
-        for (receipt, part) in keys.iter().map(|key| self.receipt(level, key)) {
+        for (receipt, part) in keys.iter().map(|key| self.receipt(level, &keyspace, key)) {
             receipts.extend(receipt.filter(|new| receipts.iter().all(|r| r.shard != new.shard)));
             token.merge(&part.unwrap_or_default()).expect("there is one history");
         }
@@ -339,7 +394,7 @@ impl Kv for Node {
         };
         let (level, (rows, next_page_token, message_rows, breaks_after)) =
             self.read(scan.read.clone(), page).await?;
-        let (receipt, token) = self.receipt(level, &scan.start);
+        let (receipt, token) = self.receipt(level, &scan.keyspace, &scan.start);
         let count = rows.len() as u64;
         let mut messages: Vec<Result<ScanResponse, Status>> = Vec::new();
         if !scan.count_only {
@@ -380,18 +435,26 @@ impl Kv for Node {
         call: Request<OpenSessionRequest>,
     ) -> RpcResult<OpenSessionResponse> {
         let mut state = self.shared.state.lock();
+        let keyspace = state.keyspace_id(&call.get_ref().keyspace).map_err(|it| status(&it))?;
+        let session_id = state.store.open_session();
+        state.session_keyspaces.insert(session_id.clone(), keyspace);
         state.opened.push((self.id, call.into_inner()));
         Ok(Response::new(OpenSessionResponse {
-            session_id: state.store.open_session(),
+            session_id,
             born: 1,
             ttl: state.session_ttl.try_into().ok(),
         }))
     }
 
     async fn cancel(&self, call: Request<CancelRequest>) -> RpcResult<CancelResponse> {
-        let CancelRequest { session_id, sequence, .. } = call.into_inner();
-        let settle = |state: &mut State| Ok(state.store.cancel(session_id, sequence));
-        Ok(Response::new(self.serve(Calls::Writes, false, settle).await?))
+        let CancelRequest { session_id, sequence, keyspace, key, route, .. } = call.into_inner();
+        let settle = |state: &mut State| {
+            state.check_keyspace(&keyspace, route.as_ref(), Some(&session_id))?;
+            Ok(state.store.cancel(session_id, sequence))
+        };
+        let response = self.serve(Calls::Writes, false, settle).await?;
+        let (receipt, token) = self.write_receipt(AckLevel::Quorum, true, &keyspace, &key);
+        Ok(Response::new(CancelResponse { receipt, token, ..response }))
     }
 }
 
@@ -425,7 +488,8 @@ impl Cluster for Node {
                 ..GetMapResponse::default()
             }));
         }
-        let shards = state.map.iter().flat_map(|map| &map.shards).filter(|_| state.leader != 0);
+        let shards =
+            state.map.iter().flat_map(ClusterMap::all_shards).filter(|_| state.leader != 0);
         let leader =
             |shard: &MapShard| ShardLeader { shard: shard.id, node_id: state.leader, term: TERM };
         Ok(Response::new(GetMapResponse {
@@ -442,7 +506,7 @@ impl Cluster for Node {
             let state = &*state;
             let map = state.map.iter();
             let groups = map.flat_map(|map| {
-                let shards = map.shards.iter().map(|shard| (shard.id, &shard.replicas));
+                let shards = map.all_shards().map(|shard| (shard.id, &shard.replicas));
                 [(0, &map.meta_replicas)].into_iter().chain(shards)
             });
             let replicas = groups.filter_map(|(shard, of)| self.replica(state, shard, of));

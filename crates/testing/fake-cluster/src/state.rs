@@ -25,6 +25,9 @@ pub const REQUEST_ID: &str = "request-1";
 /// The version that the nodes report.
 pub const VERSION: &str = "0.1.0";
 
+/// The term of every shard.
+pub(crate) const TERM: u64 = 2;
+
 /// Creates a failure with the standard code and outcome for `reason`.
 #[must_use]
 pub fn failure(reason: Reason) -> Failure {
@@ -74,6 +77,8 @@ pub struct SeenWrite {
     pub request_id: String,
     /// The `grpc-timeout` header.
     pub timeout: Option<String>,
+    /// The features that the request requires.
+    pub required_features: Vec<u32>,
 }
 
 /// State shared by all nodes.
@@ -126,6 +131,12 @@ pub struct State {
     pub serves_no_streams: bool,
     /// Each OpenSession request, with the node that received it.
     pub opened: Vec<(u64, OpenSessionRequest)>,
+    /// The term in the receipts of reads. Raising it simulates an election after every write.
+    pub read_term: u64,
+    /// How far the index in the receipts of reads is behind the last write.
+    pub uncommitted: u64,
+    /// The keyspace in which each session was opened.
+    pub(crate) session_keyspaces: HashMap<Bytes, u32>,
 }
 
 impl State {
@@ -154,6 +165,9 @@ impl State {
             streams: Vec::new(),
             serves_no_streams: false,
             opened: Vec::new(),
+            read_term: TERM,
+            uncommitted: 0,
+            session_keyspaces: HashMap::new(),
         }
     }
 
