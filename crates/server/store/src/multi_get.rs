@@ -359,6 +359,7 @@ impl MultiGetState {
         while bytes <= self.bytes_max && on_disk.len() < ROWS_AT_ONCE {
             let at = self.at + on_disk.len();
             let Some(shard) = self.local_shard(at) else { break };
+            shard.stats.accesses.record(&self.keys[at]);
             let key = RowKey::new(RowKind::User, self.keyspace, &self.keys[at]);
             let row = match shard.reader.try_get(&key) {
                 Lookup::Found(row)

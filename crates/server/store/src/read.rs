@@ -191,6 +191,7 @@ pub(crate) async fn get(
             ReadRoute::Reroute => continue,
             ReadRoute::Local(receipt) => {
                 reserve_response(node_ctx, context).await?;
+                shard.stats.accesses.record(&request.key);
                 let key = RowKey::new(RowKind::User, keyspace, &request.key);
                 let row = row(node_ctx, context, &shard, key).await?;
                 respond(node_ctx, &shard, receipt, row)

@@ -93,7 +93,8 @@ impl Store {
         multi_get::multi_get(&self.node_ctx, context, permit, request, chunk_bytes).await
     }
 
-    /// Scans one page of a range in key order. Every local shard is pinned when this returns.
+    /// Scans one page of a range in key order. The local shards of its first key range are pinned
+    /// when this returns.
     ///
     /// `only_shard` is set when another node merges this scan with those of other shards.
     ///

@@ -158,6 +158,7 @@ async fn write_to(
                 node_ctx.check_quorum(owner)?;
                 node_ctx
                     .check_capacity(command.options.frees_space(), command.options.held_bytes())?;
+                shard.stats.accesses.record(command.key());
                 let payload = command.encode(shard.group.0, shard.epoch, cluster_version);
                 match propose_local(node_ctx, context, shard, payload, command.write_key()).await? {
                     Some((receipt, response)) => return Ok(WriteAttempt::Local(receipt, response)),

@@ -15,11 +15,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::plan::ScanPlan;
+use super::route::ScanRoute;
 use super::source::{NextRow, RowSource};
 use crate::context::{RequestContext, read_timeout};
 use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
+use crate::routing::RETRY_DELAY;
 
 /// The approximate encoded size of a row, excluding its key and value.
 const ROW_OVERHEAD: usize = 40;
@@ -65,11 +67,12 @@ pub(super) struct ScanMerge {
     node_ctx: Arc<NodeContext>,
     context: RequestContext,
     plan: ScanPlan,
+    route: ScanRoute,
+    /// The shards of the current key range.
     sources: Vec<RowSource>,
+    /// The receipts of earlier key ranges.
+    earlier_receipts: Vec<Receipt>,
     responses: mpsc::Sender<ScanResponse>,
-    /// Whether another node merges this scan. That node may end its page first, so every message
-    /// carries the receipts.
-    is_forwarded: bool,
     /// When the page ends, if it has rows.
     page_until: Instant,
     /// When the scan fails, if the page has no rows.
@@ -89,6 +92,8 @@ enum MergeStep {
     Full,
     /// This source must receive more rows from its node.
     Receive(usize),
+    /// All sources have ended, and another key range follows.
+    NextRange,
     /// The merge yields to other scans.
     Yield,
     /// The page is complete. `at_end` is set if it is the last.
@@ -102,7 +107,7 @@ impl ScanMerge {
         plan: ScanPlan,
         sources: Vec<RowSource>,
         responses: mpsc::Sender<ScanResponse>,
-        is_forwarded: bool,
+        route: ScanRoute,
     ) -> Self {
         let pinned_until = context.deadline.min(Instant::now() + SCAN_TIME_MAX);
         let in_time = context.deadline.checked_sub(TIME_TO_END);
@@ -120,7 +125,8 @@ impl ScanMerge {
             plan,
             sources,
             responses,
-            is_forwarded,
+            route,
+            earlier_receipts: Vec::new(),
         }
     }
 
@@ -175,11 +181,35 @@ impl ScanMerge {
                         Err(_) => return self.end_early(read_timeout("another node's rows")),
                     }
                 }
+                MergeStep::NextRange => match timeout_at(deadline, self.open_next()).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(failure)) => return self.end_early(failure),
+                    Err(_) => return self.end_early(read_timeout("the next shard")),
+                },
                 MergeStep::Yield => {}
                 MergeStep::End { at_end } => return self.finish(at_end).map(Some),
             }
         }
         Ok(None)
+    }
+
+    /// Releases the current sources and opens the next key range.
+    async fn open_next(&mut self) -> Result<(), Failure> {
+        for source in self.sources.drain(..) {
+            self.earlier_receipts.extend(source.receipts().first().cloned());
+        }
+        // Each key range gets the full time to find its leaders.
+        let context = RequestContext { started: Instant::now(), ..self.context.clone() };
+        self.sources = match self.route.open_next(&context, &self.plan).await {
+            Err(failure) if failure.reason() == Reason::WrongShard && self.count == 0 => {
+                self.earlier_receipts.clear();
+                sleep(RETRY_DELAY).await;
+                self.route.open_first(&context, &self.plan).await?
+            }
+            opened => opened?,
+        };
+        self.behind = (0..self.sources.len()).collect();
+        Ok(())
     }
 
     /// Continues until it has to wait for something other than the disk.
@@ -199,12 +229,13 @@ impl ScanMerge {
                 }
                 self.behind.pop();
             }
-            let Some(head) = self.heap.peek().filter(|_| self.plan.rows_left > 0) else {
+            if self.plan.rows_left == 0 || self.heap.is_empty() && !self.route.has_next() {
                 return Ok(MergeStep::End { at_end: true });
-            };
+            }
             if self.count > 0 && self.over_a_cap() {
                 return Ok(MergeStep::End { at_end: false });
             }
+            let Some(head) = self.heap.peek() else { return Ok(MergeStep::NextRange) };
             let row_bytes = head.row.key.len() + head.row.value.len() + ROW_OVERHEAD;
             if self.response_bytes > 0 && self.response_bytes + row_bytes > SCAN_MESSAGE_BYTES_MAX {
                 return Ok(MergeStep::Full);
@@ -232,13 +263,14 @@ impl ScanMerge {
     fn take_message(&mut self) -> ScanResponse {
         self.response_bytes = 0;
         let mut message = std::mem::take(&mut self.response);
-        if self.is_forwarded {
+        // The node that merges a forwarded scan may end its page first.
+        if self.route.is_forwarded() {
             message.receipts = self.receipts();
         }
         message
     }
 
-    /// Ends a scan that ran out of time: with a short page if it has rows, otherwise with
+    /// Ends a scan that cannot continue: with a short page if it has rows, otherwise with
     /// `failure`.
     fn end_early(&mut self, failure: Failure) -> Result<Option<ScanResponse>, Failure> {
         if self.count == 0 { Err(failure) } else { self.finish(false).map(Some) }
@@ -270,7 +302,8 @@ impl ScanMerge {
     /// merged.
     fn receipts(&self) -> Vec<Receipt> {
         let mut seen = BTreeSet::new();
-        let all = self.sources.iter().flat_map(RowSource::receipts);
+        let all =
+            self.earlier_receipts.iter().chain(self.sources.iter().flat_map(RowSource::receipts));
         all.filter(|receipt| seen.insert(receipt.shard)).cloned().collect()
     }
 }

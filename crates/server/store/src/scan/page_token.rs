@@ -1,6 +1,7 @@
 //! Page tokens: where the next page of a scan begins. Opaque to clients, checked on return.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::{ID_BYTES, KEY_BYTES_MAX};
 use quorate_proto::v1::ScanRequest;
 use xxhash_rust::xxh3::xxh3_64;
@@ -41,7 +42,7 @@ pub struct PageToken {
 impl PageToken {
     /// Creates the initial state of a scan.
     #[must_use]
-    pub fn first(origin: TokenOrigin, request: &ScanRequest) -> Self {
+    pub fn first(origin: TokenOrigin, keyspace: u32, request: &ScanRequest) -> Self {
         let mut of = BytesMut::new();
         for part in [&request.prefix, &request.start, &request.end] {
             of.put_u64(part.len() as u64);
@@ -49,7 +50,10 @@ impl PageToken {
         }
         of.put_u8(u8::from(request.reverse));
         of.put_u8(u8::from(request.count_only));
-        of.put_slice(request.keyspace.as_bytes());
+        // The id distinguishes a keyspace from an earlier one of the same name.
+        if keyspace != DEFAULT_KEYSPACE_ID {
+            of.put_u32(keyspace);
+        }
         Self {
             origin,
             map_epoch: 0,
@@ -79,7 +83,9 @@ impl PageToken {
         }
         if token.fingerprint != self.fingerprint || token.level != self.level {
             return Err(
-                "the page token is from a scan with another range, direction or level".to_owned()
+                "the page token is from a scan with another range, direction or level, or from \
+                 another keyspace"
+                    .to_owned(),
             );
         }
         Ok(token)
@@ -145,7 +151,7 @@ mod tests {
         TokenOrigin { cluster_id: [0xc1; ID_BYTES], history: [0x41; ID_BYTES] };
 
     fn first() -> PageToken {
-        PageToken::first(ORIGIN, &request())
+        PageToken::first(ORIGIN, 0, &request())
     }
 
     fn token() -> PageToken {
@@ -224,9 +230,9 @@ mod tests {
         let long = PageToken { last_key: vec![1; KEY_BYTES_MAX + 1].into(), ..token() };
         assert!(first.resume(&long.encode()).is_err());
         let other = ScanRequest { reverse: true, ..request() };
-        assert!(PageToken::first(ORIGIN, &other).resume(&good).is_err());
+        assert!(PageToken::first(ORIGIN, 0, &other).resume(&good).is_err());
         // The page size may change between pages.
         let smaller = ScanRequest { page_size: 3, ..request() };
-        assert_eq!(PageToken::first(ORIGIN, &smaller).resume(&good), Ok(token()));
+        assert_eq!(PageToken::first(ORIGIN, 0, &smaller).resume(&good), Ok(token()));
     }
 }

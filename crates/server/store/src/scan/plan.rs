@@ -42,7 +42,7 @@ impl ScanPlan {
         if range.end.as_ref().is_some_and(|end| *end <= range.start) {
             return bad("invalid scan range: start must be less than end, even for a reverse scan");
         }
-        let mut token = PageToken::first(origin(node_ctx), request);
+        let mut token = PageToken::first(origin(node_ctx), keyspace, request);
         let mut rows_left = if request.limit == 0 { u64::MAX } else { request.limit };
         if !request.page_token.is_empty() {
             let bad = |message: String| Failure {

@@ -1,0 +1,203 @@
+//! Opens the shards of a scan, on this node or on others.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use quorate_bugs::Bug;
+use quorate_multiraft::Shard;
+use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest};
+use quorate_raft::{GroupId, NodeId};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit};
+use tokio::time::timeout_at;
+use tonic::Request;
+
+use super::plan::ScanPlan;
+use super::source::{RemoteScan, RowSource};
+use crate::context::RequestContext;
+use crate::forward::{ConnectionClass, SCANS_PER_CONNECTION, is_not_serving};
+use crate::metrics::ShedReason;
+use crate::node_context::NodeContext;
+use crate::outcome::retry_after;
+use crate::read::{Consistency, ReadRoute, ready, storage_failure};
+use crate::{keyspace, routing};
+
+/// The header that restricts a forwarded scan to one shard. Every response then has the receipt.
+pub const ONLY_SHARD_HEADER: &str = "quorate-scan-shard";
+
+/// A shard that can be read at the level of the scan.
+enum OpenedShard {
+    /// A local shard, and its receipt without the final index.
+    Local(Arc<Shard>, Receipt),
+    Remote(RemoteScan),
+}
+
+impl OpenedShard {
+    /// Pins a local shard. A remote one is already pinned by its node.
+    fn pin(self, node_ctx: &NodeContext, plan: &ScanPlan) -> Result<RowSource, Failure> {
+        let (shard, receipt) = match self {
+            Self::Local(shard, receipt) => (shard, receipt),
+            Self::Remote(remote) => return Ok(RowSource::Remote(remote)),
+        };
+        let group = shard.group.0;
+        let pin = shard.reader.pin().map_err(|error| match error {
+            quorate_storage::StorageError::TooManyPins { .. } => {
+                node_ctx.metrics.shed(ShedReason::ScanPins).inc();
+                let message =
+                    format!("too many scans of shard {group} are in progress; retry later");
+                retry_after(Failure::of(Reason::Overloaded, message), 1_000)
+            }
+            error => storage_failure(node_ctx, &shard, &error),
+        })?;
+        let receipt = Receipt { index: shard.clamp_to_seal(pin.index()).0, ..receipt };
+        shard.stats.accesses.record(shard.span.keys().0.max(&plan.range.start));
+        let rows = Box::new(pin.scan(&plan.range, plan.reverse));
+        Ok(RowSource::Local { shard, rows, receipt })
+    }
+}
+
+/// The state that a scan's remote streams share.
+#[derive(Default)]
+struct RemoteStreams {
+    /// One permit for all of the scan's streams. Permits per stream could deadlock two scans.
+    permit: OnceCell<Arc<OwnedSemaphorePermit>>,
+    /// The number of streams opened to each node.
+    opened: Mutex<BTreeMap<NodeId, usize>>,
+}
+
+impl RemoteStreams {
+    /// The connection to a node for one more stream.
+    fn connection(&self, node: NodeId) -> ConnectionClass {
+        let mut opened = self.opened.lock();
+        let opened = opened.entry(node).or_default();
+        *opened += 1;
+        ConnectionClass::Scans(((*opened - 1) / SCANS_PER_CONNECTION) as u32)
+    }
+}
+
+pub(super) fn not_in_map(shard: u64) -> Failure {
+    Failure::of(Reason::WrongShard, format!("this node's map has no shard {shard}"))
+}
+
+/// A scan whose shards are being opened.
+pub(super) struct ScanOpener<'a> {
+    pub node_ctx: &'a Arc<NodeContext>,
+    pub context: &'a RequestContext,
+    pub level: &'a Consistency,
+    pub request: &'a ScanRequest,
+    pub plan: &'a ScanPlan,
+    /// Whether the scan was forwarded. Its origin holds the permit; a second one could deadlock.
+    pub is_forwarded: bool,
+}
+
+impl ScanOpener<'_> {
+    /// Opens shards concurrently. Fails with WRONG_SHARD if one has been split or merged.
+    pub(super) async fn open_all(&self, shards: &[u64]) -> Result<Vec<RowSource>, Failure> {
+        let (node_ctx, map) = (self.node_ctx, self.node_ctx.map()?);
+        let owners = shards.iter().map(|id| map.shard(GroupId(*id)).ok_or_else(|| not_in_map(*id)));
+        let owners = owners.collect::<Result<Vec<_>, _>>()?;
+        let has_no_leader = |shard: &MapShard| {
+            let here = node_ctx.engine.shards().get(GroupId(shard.id));
+            here.is_some_and(|here| here.leadership().leader.is_none())
+        };
+        let skips = |shard: &MapShard| {
+            node_ctx.config.bugs.when(Bug::ScanSkipsShard, || has_no_leader(shard))
+        };
+        let owners = owners.into_iter().filter(|shard| !skips(shard));
+        let remote = RemoteStreams::default();
+        let opened = try_join_all(owners.map(|owner| self.open(&remote, owner))).await?;
+        // Pin only once all shards are ready, so that no pin is held while waiting.
+        opened.into_iter().map(|opened| opened.pin(node_ctx, self.plan)).collect()
+    }
+
+    async fn open(&self, remote: &RemoteStreams, owner: &MapShard) -> Result<OpenedShard, Failure> {
+        let shards = self.node_ctx.engine.shards();
+        if let Some(shard) = shards.get(GroupId(owner.id)).filter(|shard| shard.is_serving()) {
+            match ready(self.node_ctx, self.context, &shard, self.level).await? {
+                ReadRoute::Local(receipt) => return Ok(OpenedShard::Local(shard, receipt)),
+                ReadRoute::Reroute => return Err(not_in_map(owner.id)),
+                ReadRoute::Forward => {}
+            }
+        }
+        self.open_remote(remote, owner).await
+    }
+
+    async fn permit(&self, remote: &RemoteStreams) -> Result<Arc<OwnedSemaphorePermit>, Failure> {
+        let take = async {
+            let permits = self.node_ctx.forwarder.scans.clone();
+            // The semaphore is never closed.
+            permits.acquire_owned().await.map(Arc::new).map_err(|_| ())
+        };
+        let permit = remote.permit.get_or_try_init(|| take);
+        match timeout_at(self.context.deadline, permit).await {
+            Ok(Ok(permit)) => Ok(permit.clone()),
+            Ok(Err(())) | Err(_) => {
+                self.node_ctx.metrics.shed(ShedReason::RemoteScans).inc();
+                let message = "too many scans over other nodes are in progress; retry later";
+                Err(retry_after(Failure::of(Reason::Overloaded, message), 1_000))
+            }
+        }
+    }
+
+    /// Opens a remote scan of one shard over the remaining range. It keeps the page size, because
+    /// one shard may fill the whole page.
+    async fn open_remote(
+        &self,
+        remote: &RemoteStreams,
+        owner: &MapShard,
+    ) -> Result<OpenedShard, Failure> {
+        let ScanOpener { node_ctx, context, request, plan, .. } = *self;
+        let permit = match self.is_forwarded {
+            true => None,
+            false => Some(self.permit(remote).await?),
+        };
+        let mut last = format!("no node with a replica of shard {} can be reached", owner.id);
+        for node in routing::other_replicas(node_ctx, owner) {
+            let map = node_ctx.map()?;
+            let Some(address) = map.node(node).map(|node| node.peer_address.clone()) else {
+                continue;
+            };
+            let mut client = node_ctx.forwarder.client(node, remote.connection(node), &address)?;
+            let message = ScanRequest {
+                prefix: Bytes::new(),
+                start: plan.range.start.clone(),
+                end: plan.range.end.clone().unwrap_or_default(),
+                // Even a count needs the keys, to merge them and find where the page ends.
+                keys_only: plan.keys_only,
+                count_only: false,
+                limit: if plan.rows_left == u64::MAX { 0 } else { plan.rows_left },
+                page_token: Bytes::new(),
+                keyspace: keyspace::forwarded_name(&request.keyspace),
+                route: keyspace::pin(None, plan.range.keyspace),
+                ..request.clone()
+            };
+            let mut call = Request::new(message);
+            if let Err(failure) = context.forward_into(call.metadata_mut()) {
+                return Err(Failure { shard: owner.id, ..failure });
+            }
+            if let Err(failure) = node_ctx.forwarder.add_credentials(node, call.metadata_mut()) {
+                last = failure.message;
+                continue;
+            }
+            if let Ok(shard) = owner.id.to_string().parse() {
+                call.metadata_mut().insert(ONLY_SHARD_HEADER, shard);
+            }
+            call.set_timeout(context.remaining());
+            match client.scan(call).await {
+                Ok(response) => {
+                    let responses = Box::pin(response.into_inner());
+                    return Ok(OpenedShard::Remote(RemoteScan::new(responses, permit)));
+                }
+                Err(status) => match Failure::from_details(status.details()) {
+                    Some((failure, _)) if is_not_serving(&failure) => last = failure.message,
+                    Some((failure, _)) => return Err(failure),
+                    None => last = format!("node {node} cannot be reached: {}", status.message()),
+                },
+            }
+        }
+        let failure = Failure { shard: owner.id, ..Failure::of(Reason::NoLeader, last) };
+        Err(retry_after(failure, 100))
+    }
+}
