@@ -1,8 +1,10 @@
 //! Tests of the state machine, including comparisons with a reference model.
 
+mod appends;
 mod build;
 mod determinism;
 mod formats;
+mod keyspaces;
 mod map;
 mod model;
 mod random_logs;

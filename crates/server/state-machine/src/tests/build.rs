@@ -5,11 +5,13 @@ use proptest::prelude::*;
 use quorate_proto::span::ShardSpan;
 use quorate_proto::{
     content::{content_digest, content_hash},
+    lane::Lane,
     raft::v1::{
         CancelWrite, CheckKey, Command, CommandOperation, CommandSession, DeleteKey, GetKey, Write,
         command::Action, command_operation::Kind,
     },
     v1::{Condition, condition::Expect},
+    version::KEYSPACE_LEVEL,
 };
 use quorate_raft::{Entry, EntryKind, Index, Term};
 use quorate_storage::RowKind;
@@ -32,6 +34,23 @@ pub const SMALL: SessionLimits = SessionLimits {
 };
 
 pub const OWNERSHIP: Ownership = Ownership { shard: 5, shard_epoch: 2, span: ShardSpan::ALL };
+
+/// The round-robin keyspace of the tests, and one of its lanes.
+pub const KEYSPACE: u32 = 7;
+pub const LANE: Lane = Lane(3);
+
+pub fn lane_span() -> ShardSpan {
+    let (start, end) = LANE.span();
+    ShardSpan::ALL.within(KEYSPACE, start, end)
+}
+
+pub fn append(value: impl Into<Bytes>) -> CommandOperation {
+    in_lane(LANE.tail(), Kind::Append(value.into()))
+}
+
+pub fn in_lane(key: Bytes, kind: Kind) -> CommandOperation {
+    CommandOperation { keyspace: KEYSPACE, key, ..operation("", kind) }
+}
 
 pub fn put(key: &str, value: impl Into<Bytes>) -> CommandOperation {
     operation(key, Kind::Put(value.into()))
@@ -159,7 +178,12 @@ pub struct Shard {
 
 impl Shard {
     pub fn new(limits: SessionLimits) -> Self {
-        let machine = StateMachine::load_shard(OWNERSHIP, limits, []).unwrap();
+        Self::owning(ShardSpan::ALL, limits)
+    }
+
+    pub fn owning(span: ShardSpan, limits: SessionLimits) -> Self {
+        let machine =
+            StateMachine::load_shard(Ownership { span, ..OWNERSHIP }, limits, []).unwrap();
         Self { machine, rows: MemoryRows::default(), index: 0, now_ms: START_MS }
     }
 
@@ -213,27 +237,46 @@ impl Step {
 /// Logs in which keys, sessions, sequences and values often coincide, and time passes the time to
 /// live.
 pub fn log(steps: usize) -> impl Strategy<Value = Vec<Step>> {
+    let commands = (random_command(random_write()), any::<bool>());
+    log_of(steps, commands.prop_map(|(it, is_old)| if is_old { at_level_1(it) } else { it }))
+}
+
+/// Like [`log`], for a shard that owns [`lane_span`]. Puts occupy keys that appends would create.
+pub fn lane_log(steps: usize) -> impl Strategy<Value = Vec<Step>> {
+    let other = (random_operation(), 1..30u64).prop_map(|(operation, index)| CommandOperation {
+        keyspace: KEYSPACE,
+        key: LANE.key(index),
+        ..operation
+    });
+    let writes = prop_oneof![random_value().prop_map(append), other].prop_map(|it| write(vec![it]));
+    let commands = random_command(writes);
+    log_of(steps, commands.prop_map(|it| Command { feature_level: KEYSPACE_LEVEL, ..it }))
+}
+
+fn log_of(
+    steps: usize,
+    commands: impl Strategy<Value = Command>,
+) -> impl Strategy<Value = Vec<Step>> {
     let after_ms = prop_oneof![4 => 0..200u64, 1 => 0..4_000u64, 1 => Just(0)];
-    let step = (prop_oneof![1 => Just(None), 20 => random_command().prop_map(Some)], after_ms)
+    let step = (prop_oneof![1 => Just(None), 20 => commands.prop_map(Some)], after_ms)
         .prop_map(|(command, after_ms)| Step { command, after_ms });
     prop::collection::vec(step, 1..steps)
 }
 
-fn random_command() -> impl Strategy<Value = Command> {
-    let action = prop_oneof![8 => random_write(), 2 => Just(cancel())];
+fn random_command(writes: impl Strategy<Value = Command>) -> impl Strategy<Value = Command> {
+    let action = prop_oneof![8 => writes, 2 => Just(cancel())];
     let identity = (0..6u64, 0..7u64, 0..8u64, prop::bool::weighted(0.06), 1..4u8);
     let identity = prop_oneof![1 => Just(None), 5 => identity.prop_map(Some)];
     let epoch = prop_oneof![20 => Just(OWNERSHIP.shard_epoch), 1 => Just(1)];
     let shard = prop_oneof![20 => Just(OWNERSHIP.shard), 1 => Just(6)];
-    let level_1 = any::<bool>();
-    (action, identity, epoch, shard, level_1).prop_map(|(command, identity, epoch, shard, old)| {
+    (action, identity, epoch, shard).prop_map(|(command, identity, epoch, shard)| {
         let mut command = Command { shard_epoch: epoch, shard, ..command };
         if let Some((number, sequence, answered_below, is_last, client)) = identity {
             command = within(command, session(number * 3_500), sequence, answered_below);
             command = by(client, command);
             command = if is_last { last(command) } else { command };
         }
-        if old { at_level_1(command) } else { command }
+        command
     })
 }
 

@@ -22,7 +22,7 @@ use crate::{
 
 const LEARNER: i32 = MapReplicaRole::Learner as i32;
 
-fn replica(replica_id: u64, node_id: u64) -> MapReplica {
+pub fn replica(replica_id: u64, node_id: u64) -> MapReplica {
     MapReplica { replica_id, node_id, ..MapReplica::default() }
 }
 
@@ -31,7 +31,7 @@ fn line(child: u64, parent: u64, map_epoch: u64) -> ShardLineage {
 }
 
 /// Three nodes, four shards, three replicas each.
-fn first_map() -> ClusterMap {
+pub fn first_map() -> ClusterMap {
     let nodes = (1..=3u64).map(|id| MapNode {
         id,
         peer_address: format!("n{id}:7411"),
@@ -66,7 +66,7 @@ fn first_map() -> ClusterMap {
     }
 }
 
-fn next_map(map: &ClusterMap) -> ClusterMap {
+pub fn next_map(map: &ClusterMap) -> ClusterMap {
     ClusterMap { epoch: map.epoch + 1, ..map.clone() }
 }
 
@@ -89,14 +89,14 @@ fn split_map(map: &ClusterMap) -> ClusterMap {
     new
 }
 
-struct Meta {
-    machine: StateMachine,
-    rows: MemoryRows,
+pub struct Meta {
+    pub machine: StateMachine,
+    pub rows: MemoryRows,
     index: u64,
 }
 
 impl Meta {
-    fn new() -> Self {
+    pub fn new() -> Self {
         Self {
             machine: StateMachine::load_meta([]).unwrap(),
             rows: MemoryRows::default(),
@@ -104,7 +104,7 @@ impl Meta {
         }
     }
 
-    fn apply(&mut self, command: &Command) -> CommandResponse {
+    pub fn apply(&mut self, command: &Command) -> CommandResponse {
         self.index += 1;
         let entry = entry(self.index, START_MS, command);
         let applied = self.machine.apply_entry(&entry, &mut self.rows).unwrap();
@@ -116,7 +116,7 @@ impl Meta {
         }
     }
 
-    fn change(&mut self, expected_epoch: u64, map: &ClusterMap) -> CommandResponse {
+    pub fn change(&mut self, expected_epoch: u64, map: &ClusterMap) -> CommandResponse {
         let change = ChangeMap { expected_epoch, map: Some(map.clone()), changes: Vec::new() };
         self.apply(&Command { shard: 0, shard_epoch: 0, ..command(Action::ChangeMap(change)) })
     }

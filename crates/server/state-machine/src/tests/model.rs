@@ -8,7 +8,7 @@ use quorate_proto::{
     v1::condition::Expect,
 };
 
-use super::build::{OWNERSHIP, START_MS};
+use super::build::{OWNERSHIP, START_MS, put, when};
 use crate::{
     CommandResponse, LogTime, NotANumber, OperationResult, PreviousValue, ReadValue, Rejection,
     SessionId, SessionLimitExceeded, SessionLimits, WriteResult,
@@ -176,6 +176,10 @@ impl Model {
     }
 
     fn write(&mut self, operations: &[CommandOperation]) -> CommandResponse {
+        if let Some(Kind::Append(value)) = &operations[0].kind {
+            let key = format!("{}{:016x}", operations[0].key[..5].escape_ascii(), self.index);
+            return self.write(&[when(put(&key, value.clone()), Expect::Absent(true))]);
+        }
         let before = self.cells.clone();
         let holds = |operation: &CommandOperation| {
             let cell = before.get(&operation.key[..]);
@@ -239,7 +243,8 @@ impl Model {
     ) -> Result<(), bool> {
         let log_time = LogTime::from_millis(self.now_ms);
         let value = match operation.kind.as_ref().unwrap() {
-            Kind::Put(value) | Kind::Append(value) => value.to_vec(),
+            Kind::Put(value) => value.to_vec(),
+            Kind::Append(_) => unreachable!("an append is modelled as a put"),
             Kind::Increment(delta) => {
                 let number = cell.map_or(Some(0), |cell| parse_number(&cell.value)).ok_or(false)?;
                 let sum = number.checked_add(*delta).ok_or(true)?;

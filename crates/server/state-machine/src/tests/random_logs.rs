@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use quorate_storage::RowKind;
 
 use super::{
-    build::{SMALL, Shard, Step, log},
+    build::{SMALL, Shard, Step, lane_log, lane_span, log},
     model::Model,
 };
 use crate::{CommandResponse, Record, Rejection};
@@ -18,8 +18,7 @@ fn without_message(response: CommandResponse) -> CommandResponse {
     }
 }
 
-fn run(steps: &[Step]) -> Result<(), TestCaseError> {
-    let mut shard = Shard::new(SMALL);
+fn run(mut shard: Shard, steps: &[Step]) -> Result<(), TestCaseError> {
     let mut model = Model::new(SMALL);
     for step in steps {
         shard.now_ms += step.after_ms;
@@ -51,6 +50,11 @@ proptest! {
 
     #[test]
     fn every_answer_and_row_is_the_models(steps in log(120)) {
-        run(&steps)?;
+        run(Shard::new(SMALL), &steps)?;
+    }
+
+    #[test]
+    fn appends_match_the_model(steps in lane_log(60)) {
+        run(Shard::owning(lane_span(), SMALL), &steps)?;
     }
 }

@@ -4,14 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_proto::raft::v1::Command;
 use quorate_raft::{GroupId, LogId, Membership, ReplicaId, Term};
 use quorate_storage::{
     Database, DatabaseOptions, ReshardCopy, RowKey, RowKind, ShardInit, ShardSpan, ShardStore,
 };
 
-use super::build::{Shard, put, write};
+use super::build::{
+    KEYSPACE, LANE, START_MS, Shard, append, entry, lane_span, put, session, within, write,
+};
 use super::sessions::add_in;
-use crate::{Seal, SessionLimits, StateMachine, inherited_rows, row_destination};
+use crate::{
+    AppliedEntry, CommandResponse, Seal, SessionLimits, StateMachine, inherited_rows,
+    row_destination,
+};
 
 fn init(group: u64, first: u64, last: u64) -> ShardInit {
     let (group, replica, membership) = (GroupId(group), ReplicaId(group), Membership::default());
@@ -25,7 +31,8 @@ fn init(group: u64, first: u64, last: u64) -> ShardInit {
 }
 
 fn commit(store: &mut ShardStore, rows: impl IntoIterator<Item = (RowKey, Bytes)>) {
-    let mut transaction = store.begin(LogId::new(Term(1), store.applied().index.next()), 0);
+    let mut transaction = store
+        .begin(LogId::new(Term(1), store.applied().index.next()), store.applied_state().log_time);
     rows.into_iter().for_each(|(key, row)| transaction.put(&key, row).unwrap());
     transaction.commit();
 }
@@ -42,7 +49,8 @@ fn reshard(
     if online {
         copy.copy(|_| true).unwrap();
     }
-    let seal = Seal { at: parents[0].applied(), log_time: 7 };
+    let seals = parents.iter().map(|parent| Seal { at: parent.applied(), log_time: 7 });
+    let seal = seals.reduce(Seal::join).unwrap();
     for parent in &mut parents {
         commit(parent, [(Seal::key(), seal.encode().into())]);
         assert_eq!(StateMachine::load(parent, None).unwrap().seal(), Some(seal));
@@ -81,6 +89,48 @@ fn a_split_and_a_merge_restore_the_original_rows() {
         let merged = reshard(&database, halves, vec![init(4, 0, u64::MAX)], online);
         assert_eq!(merged[0].digest(), digest);
     }
+}
+
+/// Appends in a session. Returns the index in the created key, and whether this was a replay.
+fn append_to(store: &mut ShardStore, sequence: u64) -> Option<(u64, bool)> {
+    let command = within(write(vec![append("v")]), session(0), sequence, 0);
+    let command = Command { shard: store.header().group.0, shard_epoch: 1, ..command };
+    let entry = entry(store.applied().index.0 + 1, START_MS, &command);
+    let mut machine = StateMachine::load(store, None).unwrap();
+    let mut rows = store.begin(entry.id(), entry.stamp);
+    let applied = machine.apply_entry(&entry, &mut rows).unwrap();
+    rows.commit();
+    let AppliedEntry::Command(CommandResponse::Completed(done)) = applied else { return None };
+    Some((done.index, done.replayed))
+}
+
+#[test]
+fn an_append_is_applied_once_through_a_split_and_a_merge() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
+    let whole = |group| ShardInit { span: lane_span(), ..init(group, 0, 0) };
+    let part = |group, start, end| ShardInit {
+        span: ShardSpan::ALL.within(KEYSPACE, start, end),
+        ..whole(group)
+    };
+    let mut parent = ShardStore::create(&database, whole(1), Arc::default()).unwrap();
+    for sequence in [1, 2] {
+        assert_eq!(append_to(&mut parent, sequence), Some((sequence, false)));
+    }
+
+    let (start, end) = LANE.span();
+    let halves = vec![part(2, start, LANE.key(2)), part(3, LANE.key(2), end)];
+    let mut halves = reshard(&database, vec![parent], halves, true);
+    assert!(halves.iter().all(|half| half.applied_state().counts.keys == 1));
+    assert_eq!(append_to(&mut halves[1], 1), Some((1, true)), "its key is in the other half");
+    assert_eq!(append_to(&mut halves[0], 3), None, "only the last shard takes appends");
+    assert_eq!(append_to(&mut halves[1], 3), Some((4, false)));
+
+    let mut merged = reshard(&database, halves, vec![whole(4)], true).remove(0);
+    assert_eq!(append_to(&mut merged, 3), Some((4, true)));
+    assert_eq!(append_to(&mut merged, 4), Some((6, false)));
+    let keys: Vec<_> = merged.rows(RowKind::User).unwrap().map(|row| row.unwrap().0).collect();
+    assert_eq!(keys, [1, 2, 4, 6].map(|at| RowKey::new(RowKind::User, KEYSPACE, &LANE.key(at))));
 }
 
 #[test]
