@@ -77,11 +77,10 @@ fn listen(kind: SignalKind) -> Result<tokio::signal::unix::Signal, Fatal> {
 fn inspect(source: Source, copy: &Path, args: &InspectArgs) -> Result<u8, Fatal> {
     let mut inspection = read(source, copy)?;
     let Some(shard) = args.entries else {
-        let report = &inspection.report;
         let text = match args.output {
-            OutputFormat::Text => text::render(report),
+            OutputFormat::Text => text::render(&inspection),
             OutputFormat::Json => {
-                let line = serde_json::to_string(report);
+                let line = serde_json::to_string(&inspection);
                 line.map_err(|error| Fatal::Bug(error.to_string()))? + "\n"
             }
         };

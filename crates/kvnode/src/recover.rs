@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use comfy_table::{Table, presets};
 use quorate_node::Fatal;
 use quorate_node::recover::{Recovery, Saved};
+use quorate_proto::keyspace::is_default;
 use quorate_proto::v1::{AuthMode, AuthState};
 
 /// The subcommands of `kvnode recover`.
@@ -22,6 +23,9 @@ pub enum RecoverCommand {
         /// lost
         #[arg(long, required = true)]
         accept_loss: bool,
+        /// Allow shards to be recovered on nodes that lack the labels their keyspace requires
+        #[arg(long)]
+        ignore_required_labels: bool,
     },
 }
 
@@ -44,13 +48,21 @@ pub struct Survivors {
 /// Runs the subcommand and returns its output.
 ///
 /// # Errors
-/// A directory cannot be used.
+/// A directory cannot be used, or the recovery would break a placement without consent.
 pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
     let (RecoverCommand::Plan(survivors) | RecoverCommand::Apply { survivors, .. }) = command;
     let recovery = Recovery::plan(&survivors.data_dir, survivors.copy_dir.as_deref())?;
+    let misplaced = misplaced(&recovery);
     let next = match command {
         RecoverCommand::Plan(_) => {
             "Nothing was changed. Keep copies of the directories before `kvnode recover apply`."
+        }
+        RecoverCommand::Apply { ignore_required_labels: false, .. } if !misplaced.is_empty() => {
+            return Err(Fatal::Usage(format!(
+                "{} would be recovered on a node without the required labels; add a survivor \
+                 that has them, or pass --ignore-required-labels. Nothing was changed",
+                misplaced.join(", ")
+            )));
         }
         RecoverCommand::Apply { .. } => {
             recovery.apply()?;
@@ -59,9 +71,26 @@ pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
              another cluster."
         }
     };
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
-    table.set_header([
+    let warnings = misplaced.iter().map(|shard| {
+        format!("The required labels of {shard} are broken until it can move to a matching node.\n")
+    });
+    let lost: Vec<String> = recovery.lost_nodes().iter().map(|id| format!("n{id}")).collect();
+    let lost = if lost.is_empty() { "none".to_owned() } else { lost.join(" ") };
+    let sessions = if survivors.sessions { sessions(&recovery) } else { String::new() };
+    Ok(format!(
+        "{}\n\n{sessions}{}\n{}{}Nodes that are given up: {lost}.\n{next}\n",
+        shards(&recovery),
+        verdict(&recovery),
+        warnings.collect::<String>(),
+        recovery.auth.as_ref().filter(|auth| auth.revision > 0).map(users).unwrap_or_default()
+    ))
+}
+
+/// Formats the table of shards. It has a keyspace column only if there are named keyspaces.
+fn shards(recovery: &Recovery) -> String {
+    let keyspace = |shard| recovery.keyspace_of(shard).unwrap_or_default();
+    let has_named = recovery.shards.iter().any(|(shard, _)| !is_default(keyspace(*shard)));
+    let mut header = vec![
         "SHARD",
         "ACKNOWLEDGED WRITES",
         "VOTERS LEFT",
@@ -70,17 +99,26 @@ pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
         "UNDECIDED",
         "AS OF",
         "SESSIONS",
-    ]);
-    table.add_rows(recovery.shards.iter().map(|(shard, saved)| row(*shard, saved.as_ref())));
-    let lost: Vec<String> = recovery.lost_nodes().iter().map(|id| format!("n{id}")).collect();
-    let lost = if lost.is_empty() { "none".to_owned() } else { lost.join(" ") };
-    let sessions = if survivors.sessions { sessions(&recovery) } else { String::new() };
-    Ok(format!(
-        "{}\n\n{sessions}{}\n{}Nodes that are given up: {lost}.\n{next}\n",
-        table.trim_fmt(),
-        verdict(&recovery),
-        recovery.auth.as_ref().filter(|auth| auth.revision > 0).map(users).unwrap_or_default()
-    ))
+    ];
+    if has_named {
+        header.insert(1, "KEYSPACE");
+    }
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING).set_header(header);
+    for (shard, saved) in &recovery.shards {
+        let mut cells = row(*shard, saved.as_ref());
+        if has_named {
+            cells.insert(1, keyspace(*shard).to_owned());
+        }
+        table.add_row(cells);
+    }
+    table.trim_fmt()
+}
+
+/// Names the shards whose required labels the recovery breaks.
+fn misplaced(recovery: &Recovery) -> Vec<String> {
+    let name = |id| format!("shard {id} ({})", recovery.keyspace_of(id).unwrap_or_default());
+    recovery.misplaced_shards().into_iter().map(name).collect()
 }
 
 fn users(auth: &AuthState) -> String {

@@ -1,10 +1,10 @@
 //! Formats an inspection report as text.
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
-use quorate_node::inspect::{Group, Problem, Report};
+use quorate_node::inspect::{Group, Inspection, Keyspace, Problem, Report};
 
 /// Renders the report, with a trailing newline.
-pub fn render(report: &Report) -> String {
+pub fn render(Inspection { report, keyspaces, .. }: &Inspection) -> String {
     let mut lines = vec![
         row("node", &format!("{}, boot counter {}", report.node_id, report.boot_counter)),
         row("incarnation", &report.incarnation),
@@ -20,6 +20,9 @@ pub fn render(report: &Report) -> String {
     lines.push(row("last run", report.last_run.map_or("none is known", last_run)));
     let formats = report.formats.iter().map(|(name, number)| format!("{name} {number}"));
     lines.push(row("formats", &formats.collect::<Vec<_>>().join(", ")));
+    if keyspaces.len() > 1 || keyspaces.iter().any(|it| !it.read_replicas.is_empty()) {
+        lines.extend(keyspaces.iter().map(|it| row("keyspace", &keyspace(it))));
+    }
     if !report.groups.is_empty() {
         lines.push(String::new());
         lines.extend(groups(&report.groups));
@@ -49,6 +52,15 @@ fn cluster(report: &Report) -> String {
         return "not formed yet".to_owned();
     };
     format!("{} {id}, {shards} shards, {replicas} replicas of each wanted", name.escape_debug())
+}
+
+fn keyspace(keyspace: &Keyspace) -> String {
+    let shards = keyspace.shards.iter().map(|shard| {
+        let role = if keyspace.read_replicas.contains(shard) { " (read replica)" } else { "" };
+        format!("{shard}{role}")
+    });
+    let shards = or_none(shards.reduce(|list, shard| list + ", " + &shard));
+    format!("{}, {}, shards here: {shards}", keyspace.name.escape_debug(), keyspace.partitioner)
 }
 
 fn log(report: &Report) -> String {

@@ -7,12 +7,14 @@
 mod copy;
 mod entries;
 mod groups;
+mod keyspaces;
 mod read;
 mod report;
 
 pub use copy::{CopyPlace, Source};
 pub use entries::EntryLine;
 pub(crate) use groups::LogTip;
+pub use keyspaces::Keyspace;
 pub(crate) use read::LOST_TAIL;
 pub use read::{Inspection, read};
 pub use report::{

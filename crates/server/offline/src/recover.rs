@@ -5,6 +5,7 @@
 //! as vacant. Normal repair then restores replication.
 
 mod apply;
+mod keyspaces;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use quorate_datadir::{auth_file, unsupported_version};
 use quorate_placement::resharding;
 use quorate_process::Fatal;
 use quorate_proto::ids::Incarnation;
-use quorate_proto::v1::{AuthMode, AuthState, ClusterMap};
+use quorate_proto::v1::{AuthMode, AuthState, ClusterMap, MapShard};
 use quorate_raft::ReplicaId;
 use quorate_state_machine::{LogTime, SessionId};
 
@@ -24,7 +25,7 @@ const RECOVERED: &str = "the cluster was recovered from its survivors, with a ne
 
 /// A recovery plan.
 pub struct Recovery {
-    /// The shards in range order, each with its best surviving replica, if any.
+    /// The shards by keyspace and range, each with its best surviving replica, if any.
     pub shards: Vec<(u64, Option<Saved>)>,
     /// The users and roles to keep, or `None` if no survivor has any.
     pub auth: Option<AuthState>,
@@ -95,9 +96,9 @@ impl Recovery {
             }
         }
         let undecided = end_reshardings(&survivors, &mut map);
+        keyspaces::finish_changes(&mut map);
         let mut shards: Vec<_> = map
-            .shards
-            .iter()
+            .all_shards()
             .map(|shard| (shard.id, best_replica(&survivors, &map, shard.id)))
             .collect();
         let parents = shards.iter_mut().filter(|(id, _)| undecided.contains(id));
@@ -113,6 +114,30 @@ impl Recovery {
     pub fn lost_nodes(&self) -> Vec<u64> {
         let members = self.map.nodes.iter().filter(|node| !node.is_gone()).map(|node| node.id);
         members.filter(|id| !self.survivors.contains_key(id)).collect()
+    }
+
+    /// Returns the name of a shard's keyspace.
+    #[must_use]
+    pub fn keyspace_of(&self, shard: u64) -> Option<&str> {
+        Some(&self.map.keyspace(self.map.shard(shard)?.keyspace)?.name)
+    }
+
+    /// Returns the shards whose only voter will be on a node that lacks their required labels.
+    #[must_use]
+    pub fn misplaced_shards(&self) -> Vec<u64> {
+        let misplaced = self.map.all_shards().zip(&self.shards).filter(|(shard, (_, saved))| {
+            let node = saved.as_ref().map_or_else(|| self.host_of_empty(shard), |it| it.node);
+            !keyspaces::may_vote_on(&self.map, shard, node)
+        });
+        misplaced.map(|(shard, _)| shard.id).collect()
+    }
+
+    /// Chooses the node for a shard of which no replica has survived.
+    fn host_of_empty(&self, shard: &MapShard) -> u64 {
+        let nodes = self.survivors.keys().copied();
+        nodes
+            .min_by_key(|node| !keyspaces::may_vote_on(&self.map, shard, *node))
+            .unwrap_or_default()
     }
 }
 
@@ -169,6 +194,7 @@ fn best_replica(
     map: &ClusterMap,
     shard: u64,
 ) -> Option<Saved> {
+    let in_map = map.shard(shard)?;
     let groups = survivors.iter().filter_map(|(node, survivor)| {
         Some((*node, survivor.report.groups.iter().find(|group| group.shard == shard)?))
     });
@@ -179,9 +205,13 @@ fn best_replica(
             Some((ReplicaId(group.replica_id?), (node, survivors[&node].tips.get(&shard)?)))
         })
         .collect();
-    // As in an election (Raft paper §5.4.1).
-    let (&replica, &(node, tip)) =
-        healthy.iter().max_by_key(|(_, (.., tip))| (tip.last.term, tip.last.index))?;
+    // A replica that still awaits its first snapshot cannot continue a lane.
+    let start = keyspaces::initial_index(map, in_map);
+    let candidates = healthy.iter().filter(|(_, (_, tip))| tip.last.index.0 >= start);
+    // As in an election (Raft paper §5.4.1), except that read replicas take part.
+    let (&replica, &(node, tip)) = candidates.max_by_key(|(_, (node, tip))| {
+        (tip.last.term, tip.last.index, keyspaces::may_vote_on(map, in_map, *node))
+    })?;
     // A survivor that has lost writes is a usable source, but may have acknowledged more.
     let is_intact = |id: &ReplicaId| {
         let problems = healthy.get(id).map(|(node, _)| &survivors[node].report.problems);
@@ -192,9 +222,12 @@ fn best_replica(
     };
     let (voters, outgoing) = (left(tip.members.incoming()), left(tip.members.outgoing()));
     // A sole voter created by an earlier, possibly interrupted recovery may still lack writes.
+    let may_vote = in_map
+        .replicas
+        .iter()
+        .filter(|it| !it.reader || tip.members.is_voter(ReplicaId(it.replica_id)));
     let is_forced = voters.1 == 1
-        && (map.replicas_of(shard).len() > 1
-            || map.events.iter().any(|it| it.sentence == RECOVERED));
+        && (may_vote.count() > 1 || map.events.iter().any(|it| it.sentence == RECOVERED));
     let through = tip.last.index.0;
     Some(Saved {
         node,

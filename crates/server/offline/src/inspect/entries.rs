@@ -24,8 +24,8 @@ pub struct EntryLine {
     pub session: Option<String>,
     /// The command's sequence number in that session.
     pub sequence: Option<u64>,
-    /// The operation: `put`, `delete`, `increment`, `check`, `get`, `batch`, `cancel`, `seal` or
-    /// `change_map`.
+    /// The operation: `put`, `delete`, `increment`, `check`, `get`, `append`, `batch`, `cancel`,
+    /// `seal` or `change_map`.
     pub operation: Option<&'static str>,
     /// The number of operations on keys; 0 if there are none.
     pub operations: u64,

@@ -14,10 +14,12 @@ use quorate_storage::{
     DataLoss, Database, DatabaseOptions, DeltaBudget, LogBackend, LogContents, NodeRecords,
     ShardStore, StorageError, formats, log_backend, read_log,
 };
+use serde::Serialize;
 
 use super::copy::Source;
 use super::entries::EntryLine;
 use super::groups::{InspectedGroup, LogTip, RawGroup, attempt};
+use super::keyspaces::{self, Keyspace};
 use super::report::{Group, LogSummary, Member, Problem, ProblemKind, Report};
 
 /// A minimal delta budget, since inspection applies no entries.
@@ -27,12 +29,19 @@ const SLED: &str = "sled";
 /// The problem reported for a database that is consistent but has rolled back.
 pub(crate) const LOST_TAIL: &str = "the database has lost its newest writes";
 
-/// The result of inspecting a data directory.
+/// The result of inspecting a data directory. It serializes as the report with one more field,
+/// `keyspaces`.
+#[derive(Serialize)]
 pub struct Inspection {
     /// The findings.
+    #[serde(flatten)]
     pub report: Report,
+    /// The keyspaces, ordered by id; empty if the directory has no readable map.
+    pub keyspaces: Vec<Keyspace>,
     /// The stored cluster map.
+    #[serde(skip)]
     pub(crate) map: Option<ClusterMap>,
+    #[serde(skip)]
     groups: BTreeMap<u64, InspectedGroup>,
 }
 
@@ -118,7 +127,8 @@ pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
     report.groups = groups.values().map(|parts| parts.group.clone()).collect::<Vec<Group>>();
     report.sound = problems.is_empty();
     report.problems = problems;
-    Ok(Inspection { report, map, groups })
+    let keyspaces = map.iter().flat_map(|map| keyspaces::list(map, &report.groups)).collect();
+    Ok(Inspection { report, keyspaces, map, groups })
 }
 
 /// Returns a report with only the identity fields filled in.
@@ -373,6 +383,10 @@ impl Inspector<'_> {
             let replica = store.as_ref().ok().map(|store| store.header().replica);
             if replica.is_some_and(|replica| map.is_tombstoned(id.0, replica.0)) {
                 continue;
+            }
+            if let Ok(store) = &store {
+                let newest = self.report.formats.entry("shard_header").or_default();
+                *newest = u32::from(store.header().format()).max(*newest);
             }
             let key = match replica {
                 Some(replica) => Some((id, replica)),

@@ -15,13 +15,14 @@ use quorate_raft::{
     Entry, EntryKind, GroupId, HardState, Index, LogId, Membership, NodeId, Replica, Term,
 };
 use quorate_service::auth::records::AUTH_KEY;
-use quorate_state_machine::{Record, rows_of_map, voters_of};
+use quorate_state_machine::{Record, row_destination, rows_of_map, voters_of};
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, NodeRecords, OrphanTree, RecordLog, RowKey, RowKind,
-    Section, SectionKind, ShardSpan, ShardStore, StorageError, log_backend,
+    Database, DatabaseOptions, DeltaBudget, NodeRecords, OrphanTree, RecordLog, ReshardCopy,
+    RowKey, RowKind, Section, SectionKind, ShardInit, ShardSpan, ShardStore, StorageError,
+    log_backend,
 };
 
-use super::{RECOVERED, Recovery};
+use super::{RECOVERED, Recovery, keyspaces};
 use crate::migrate::fatal;
 
 /// Added to the map epoch and the next replica id. Lost nodes may have advanced further than any
@@ -64,19 +65,20 @@ impl Recovery {
             groups.filter_map(|group| group.replica_id).fold(map.next_replica_id, u64::max)
                 + ID_JUMP;
         let first = self.survivors.keys().next().copied().unwrap_or_default();
-        let alone = |replica_id, node_id| {
-            vec![MapReplica { replica_id, node_id, role: 0, ..Default::default() }]
-        };
-        let mut new = || {
+        let alone =
+            |replica_id, node_id| vec![MapReplica { replica_id, node_id, ..MapReplica::default() }];
+        let mut new = |node| {
             next_id += 1;
-            alone(next_id, first)
+            alone(next_id, node)
         };
 
-        for (shard, (_, saved)) in map.shards.iter_mut().zip(&self.shards) {
-            shard.replicas =
-                saved.as_ref().map_or_else(&mut new, |it| alone(it.replica.0, it.node));
+        for (shard, (_, saved)) in map.all_shards_mut().zip(&self.shards) {
+            shard.replicas = match saved {
+                Some(saved) => alone(saved.replica.0, saved.node),
+                None => new(self.host_of_empty(shard)),
+            };
         }
-        map.meta_replicas = new();
+        map.meta_replicas = new(first);
         map.moves.clear();
         rebalance(&mut map);
         map.note(RECOVERED.to_owned());
@@ -94,20 +96,19 @@ impl Recovery {
         let database = Database::open(&path.join("sled"), DatabaseOptions::default())?;
         let budget = Arc::new(DeltaBudget::new(BUDGET_BYTES));
         self.force_single_voters(node, path, &database, &budget)?;
-        let create = |group, replicas: &[MapReplica], range, epoch| {
-            let init = replica_init(GroupId(group), &voters_of(replicas), node, range, epoch);
-            init.map(|init| {
-                OrphanTree::detach(&database, init.group)?;
-                ShardStore::create(&database, init, budget.clone())
-            })
-            .transpose()
-        };
         for (shard, _) in
-            map.shards.iter().zip(&self.shards).filter(|(_, (_, saved))| saved.is_none())
+            map.all_shards().zip(&self.shards).filter(|(_, (_, saved))| saved.is_none())
         {
-            create(shard.id, &shard.replicas, shard.span(), shard.epoch)?;
+            let voters = voters_of(&shard.replicas);
+            let init = replica_init(GroupId(shard.id), &voters, node, shard.span(), shard.epoch);
+            if let Some(init) = init {
+                create_empty(&database, init, keyspaces::initial_index(map, shard), &budget)?;
+            }
         }
-        if let Some(mut meta) = create(0, &map.meta_replicas, ShardSpan::ALL, 1)? {
+        let voters = voters_of(&map.meta_replicas);
+        if let Some(init) = replica_init(GroupId(0), &voters, node, ShardSpan::ALL, 1) {
+            OrphanTree::detach(&database, init.group)?;
+            let mut meta = ShardStore::create(&database, init, budget)?;
             let mut rows = meta.begin(LogId { term: Term(1), index: Index(1) }, 1);
             rows_of_map(map).iter().try_for_each(|(key, row)| rows.put(key, row.to_vec()))?;
             if let Some(auth) = &self.auth {
@@ -161,4 +162,20 @@ impl Recovery {
         }
         log.close()
     }
+}
+
+/// Replaces any state of a shard with an empty one, whose log begins after `index`.
+fn create_empty(
+    database: &Database,
+    init: ShardInit,
+    index: u64,
+    budget: &Arc<DeltaBudget>,
+) -> Result<(), StorageError> {
+    OrphanTree::detach(database, init.group)?;
+    if index == 0 {
+        return ShardStore::create(database, init, budget.clone()).map(drop);
+    }
+    // A child without parents has no rows, and can start at any index.
+    let copy = ReshardCopy::start(database, Vec::new(), vec![init], row_destination)?;
+    copy.finish((LogId::new(Term(1), Index(index)), 0), &[], budget).map(drop)
 }

@@ -1,0 +1,73 @@
+//! The parts of a recovery that depend on a shard's keyspace.
+
+use quorate_proto::lane::Lane;
+use quorate_proto::v1::{ClusterMap, MapShard, MapShardState, Partitioner};
+
+/// Completes the drops and creations in progress, as the lost nodes may have done.
+pub(super) fn finish_changes(map: &mut ClusterMap) {
+    for dropped in map.keyspaces.extract_if(.., |keyspace| keyspace.is_dropping()) {
+        map.keyspace_shards.retain(|shard| shard.keyspace != dropped.id);
+    }
+    for shard in map.all_shards_mut().filter(|shard| shard.state() == MapShardState::Creating) {
+        shard.set_state(MapShardState::Unspecified);
+    }
+}
+
+/// Returns whether `node` has the labels that `shard` requires of its voters.
+pub(super) fn may_vote_on(map: &ClusterMap, shard: &MapShard, node: u64) -> bool {
+    map.node(node).is_some_and(|node| node.matches(&map.placement_of(shard).required))
+}
+
+/// Returns the index after which the log of an empty `shard` must begin. Appended keys contain the
+/// index, so in a lane that was split, an earlier one would give a key of another shard.
+pub(super) fn initial_index(map: &ClusterMap, shard: &MapShard) -> u64 {
+    let partitioner = map.keyspace(shard.keyspace).map(|keyspace| keyspace.partitioner());
+    let (Some(Partitioner::RoundRobin), Some(lane)) = (partitioner, Lane::of_key(&shard.start))
+    else {
+        return 0;
+    };
+    // Find the last index before the boundary by bisection, as a boundary need not be a whole key.
+    let bits = (0..u64::BITS).rev().map(|bit| 1 << bit);
+    bits.fold(0, |index, bit| if lane.key(index | bit) < shard.start { index | bit } else { index })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::v1::{MapKeyspace, MapKeyspaceState};
+
+    use super::*;
+
+    /// Keyspace 1 is round-robin, and keyspace 2 is partitioned by range.
+    fn map() -> ClusterMap {
+        let keyspaces = [(1, Partitioner::RoundRobin), (2, Partitioner::Range)]
+            .map(|(id, by)| MapKeyspace { id, partitioner: by.into(), ..MapKeyspace::default() });
+        ClusterMap { keyspaces: keyspaces.into(), ..ClusterMap::default() }
+    }
+
+    #[test]
+    fn an_empty_shard_of_a_lane_resumes_at_its_first_key() {
+        let index = |keyspace, start: &'static str| {
+            initial_index(
+                &map(),
+                &MapShard { keyspace, start: start.into(), ..MapShard::default() },
+            )
+        };
+        assert_eq!(index(1, "0003-"), 0);
+        assert_eq!(index(1, "0003-0000000000000a17"), 0xa16);
+        assert_eq!(index(1, "0003-0000000000000a"), 0x9ff);
+        assert_eq!(index(2, "0003-0000000000000a17"), 0);
+    }
+
+    #[test]
+    fn drops_and_creations_are_completed() {
+        let mut map = map();
+        map.keyspaces[0].set_state(MapKeyspaceState::Dropping);
+        for keyspace in [1, 2] {
+            let (id, state) = (keyspace.into(), MapShardState::Creating.into());
+            map.put_shard(MapShard { id, keyspace, state, ..MapShard::default() });
+        }
+        finish_changes(&mut map);
+        assert!(map.keyspace(1).is_none());
+        assert_eq!(map.keyspace_shards, [MapShard { id: 2, keyspace: 2, ..MapShard::default() }]);
+    }
+}
