@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Builds the kvnode of each frozen version from its commit, into target/frozen/VERSION/kvnode.
+# Builds the kvnode and kvctl of each frozen version from its commit, into target/frozen/VERSION.
 set -eu
 cd "$(dirname "$0")/../.."
 
 for file in tests/frozen/*/COMMIT; do
     out="$PWD/target/frozen/$(basename "$(dirname "$file")")"
-    [ ! -e "$out/kvnode" ] || continue
+    [ ! -e "$out/kvctl" ] || continue
     rm -rf "$out"
     mkdir -p "$out/source"
     git archive --output "$out/source.tar" "$(cat "$file")"
@@ -20,8 +20,9 @@ for file in tests/frozen/*/COMMIT; do
     done
     # Building an example gives the dependencies the features that they have in the test build.
     cargo build --quiet --locked --manifest-path "$out/source/Cargo.toml" --target-dir "$out" \
-        --workspace --bin kvnode --example check --config 'profile.dev.package."*".debug-assertions=false' \
+        --workspace --bin kvnode --bin kvctl --example check \
+        --config 'profile.dev.package."*".debug-assertions=false' \
         --config=profile.dev.package.quorate-{checker,client,placement,proto,raft}.opt-level=0
-    mv "$out/debug/kvnode" "$out/kvnode"
+    mv "$out/debug/kvnode" "$out/debug/kvctl" "$out"
     rm -rf "$out/debug" "$out/source" "$out/source.tar"
 done
