@@ -1,7 +1,7 @@
 //! `-k`, `--locality` and `append`.
 
-use quorate_client::api::{Partitioner, Reason};
-use quorate_fake_cluster::{FakeCluster, Step};
+use quorate_client::api::{Failure, Outcome, Partitioner, Reason};
+use quorate_fake_cluster::{FakeCluster, Step, failure};
 
 use crate::failures::again;
 use crate::retries::typed;
@@ -14,13 +14,18 @@ fn cluster() -> FakeCluster {
     fake
 }
 
+/// A failure that leaves the outcome unknown and is not retried.
+fn unknown_outcome() -> Step {
+    Step::Fail(Failure { outcome: Outcome::Unknown.into(), ..failure(Reason::Internal) })
+}
+
 #[test]
 fn a_retry_command_names_the_keyspace_of_the_environment() {
     for (keyspace, id, words) in
         [("events", 2, &["append", "v"][..]), ("logs", 1, &["del", "a", "a"])]
     {
         let fake = cluster();
-        fake.always(1, Step::Refuse(Reason::Internal));
+        fake.always(1, unknown_outcome());
         let mut command = program();
         command
             .env("KVCTL_KEYSPACE", keyspace)
@@ -82,7 +87,7 @@ fn a_read_prefers_its_locality() {
 fn a_load_that_appends_journals_the_new_keys_and_never_suggests_loading_again() {
     let (fake, directory) = (cluster(), tempfile::tempdir().unwrap());
     let journal = directory.path().join("journal");
-    fake.script(1, [Step::Answer, Step::Refuse(Reason::Internal)]);
+    fake.script(1, [Step::Answer, unknown_outcome()]);
     let words = ["-k", "events", "load", "-", "--journal", journal.to_str().unwrap()];
     let called = call_with(&fake, &words, b"a\t1\na\t2\n");
     assert!(called.stderr.contains("kvctl -k events append --write-id "), "{called:?}");

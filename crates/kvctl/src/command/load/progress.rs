@@ -72,11 +72,7 @@ impl LoadProgress {
         if self.json || lines.len() == 1 {
             return lines.iter().for_each(|line| self.failed(*line, &failure));
         }
-        let runs = lines.chunk_by(|line, next| line + 1 == *next).map(|run| match run {
-            [first, .., last] => format!("{first}-{last}"),
-            _ => run[0].to_string(),
-        });
-        self.print(&format!("lines {}: {failure}", runs.collect::<Vec<_>>().join(", ")));
+        self.print(&format!("lines {}: {failure}", ranges(lines)));
     }
 
     /// Prints a notice about the file above the progress line.
@@ -99,5 +95,22 @@ impl LoadProgress {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
+    }
+}
+
+/// Formats sorted numbers, joining consecutive ones.
+fn ranges(numbers: &[u64]) -> String {
+    let runs = numbers.chunk_by(|number, next| number + 1 == *next).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    runs.collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn consecutive_lines_form_a_range() {
+        assert_eq!(super::ranges(&[1, 2, 3, 5, 7, 8]), "1-3, 5, 7-8");
     }
 }
