@@ -40,7 +40,7 @@ impl WriteOutput {
                 check_shape(&result, write.options.method, operations)?;
                 return Ok(match write.destination.lane {
                     Some(lane) => {
-                        Self::Append(AppendResponse { token, receipt, ..append(lane, &result) })
+                        Self::Append(AppendResponse { token, receipt, ..append(lane, &result)? })
                     }
                     None => Self::Operations(BatchResponse { token, receipt, ..batch(result) }),
                 });
@@ -115,9 +115,16 @@ fn stored_value(previous: PreviousValue) -> StoredValue {
     StoredValue { value, value_omitted, revision, create_revision, log_time: log_time.0 }
 }
 
-fn append(lane: Lane, result: &WriteResult) -> AppendResponse {
-    let WriteResult { index: revision, log_time: LogTime(log_time), replayed, .. } = *result;
-    AppendResponse { key: lane.key(revision), revision, log_time, replayed, ..Default::default() }
+fn append(lane: Lane, result: &WriteResult) -> Result<AppendResponse, Failure> {
+    let WriteResult { applied, index: revision, log_time: LogTime(log_time), replayed, .. } =
+        *result;
+    if !applied {
+        let message = "the key generated for the append already exists; nothing was written";
+        let outcome = Outcome::NotApplied as i32;
+        return Err(Failure { outcome, ..Failure::of(Reason::Internal, message) });
+    }
+    let key = lane.key(revision);
+    Ok(AppendResponse { key, revision, log_time, replayed, receipt: None, token: None })
 }
 
 fn batch(result: WriteResult) -> BatchResponse {
@@ -276,6 +283,12 @@ mod tests {
         let failed = batch(done(false, vec![get]));
         assert_eq!((failed.applied, failed.revision, failed.log_time), (false, 0, 0));
         assert_eq!(failed.results[0].revision, 9);
+    }
+
+    #[test]
+    fn an_append_that_was_not_applied_returns_no_key() {
+        let failure = append(Lane(1), &done(false, vec![result()])).unwrap_err();
+        assert_eq!((failure.reason(), failure.outcome()), (Reason::Internal, Outcome::NotApplied));
     }
 
     #[test]

@@ -389,6 +389,23 @@ fn a_write_that_can_reveal_a_value_requires_the_read_permission() {
 }
 
 #[test]
+fn an_append_and_its_cancel_require_the_whole_keyspace() {
+    use quorate_auth::{RequiredPermission, RequiredPermissions};
+    let keyspace = || "events".to_owned();
+    let whole = v1::Grant { keyspace: keyspace(), ..v1::Grant::of(v1::Right::Write) };
+    for command in [
+        v1::AppendRequest { keyspace: keyspace(), ..Default::default() }.into_command(),
+        CancelRequest { keyspace: keyspace(), ..Default::default() }.into_command(),
+    ] {
+        let mut matches = Vec::new();
+        command.for_each_permission(&mut |it| {
+            matches.push(it == RequiredPermission::Range(whole.clone()));
+        });
+        assert_eq!(matches, [true]);
+    }
+}
+
+#[test]
 fn a_forwarded_command_is_the_request_that_arrived() {
     use quorate_pipeline::Operation;
     use quorate_store::forward::Forward;
