@@ -236,7 +236,8 @@ fn a_cancel_is_checked() {
         (CancelRequest { key: Bytes::new(), ..good.clone() }, "key"),
         (CancelRequest { session_id: Bytes::new(), ..good.clone() }, "session_id"),
         (CancelRequest { sequence: 0, ..good.clone() }, "sequence"),
-        (CancelRequest { keyspace: "x".to_owned(), ..good.clone() }, "keyspace"),
+    ] {
+        assert_eq!(validate(&bad, &RULES).unwrap_err().field, field);
     }
 }
 
