@@ -47,6 +47,8 @@ impl Raft {
             Role::Leader(leader) => {
                 if self.now >= leader.next_heartbeat {
                     self.heartbeat();
+                } else if self.now >= leader.next_poll {
+                    self.poll_absent_learners();
                 }
             }
             role => {
@@ -65,7 +67,8 @@ impl Raft {
             Role::Leader(leader) => {
                 let quorum = self.config.check_quorum.then_some(leader.quorum_deadline);
                 let transfer = leader.transfer.as_ref().map(|transfer| transfer.deadline);
-                [quorum, transfer].into_iter().flatten().fold(leader.next_heartbeat, Ticks::min)
+                let heartbeat = leader.next_heartbeat.min(leader.next_poll);
+                [quorum, transfer].into_iter().flatten().fold(heartbeat, Ticks::min)
             }
             Role::Follower(follower) => {
                 follower.reads.retry_at().map_or(follower.deadline, |at| at.min(follower.deadline))

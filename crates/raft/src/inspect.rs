@@ -4,6 +4,7 @@ use quorate_bugs::Bugs;
 
 use crate::membership::Membership;
 use crate::output::RoleKind;
+use crate::progress::ProgressState;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::status::Status;
@@ -137,6 +138,30 @@ impl Raft {
                 && progress.is_active(self.now, self.config.election_min)
         });
         Some([able.next()?.peer, able.next()?.peer])
+    }
+
+    /// Returns how much of this replica's log a member is known to have synced. Only a leader knows
+    /// that of other members.
+    #[must_use]
+    pub fn durable_at(&self, member: ReplicaId) -> Index {
+        match &self.role {
+            _ if member == self.me.id => self.persistence.durable(),
+            Role::Leader(leader) => leader.progress.get(&member).map_or(Index(0), |it| it.matched),
+            _ => Index(0),
+        }
+    }
+
+    /// On a leader, returns a voter that cannot take new entries now, because it is inactive or
+    /// needs a snapshot.
+    #[must_use]
+    pub fn unavailable_voter(&self) -> Option<Replica> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let unavailable = leader.progress.values().filter(|progress| {
+            // A quiesced leader expects no responses.
+            !(self.is_quiesced() || progress.is_active(self.now, self.config.election_max))
+                || matches!(progress.state, ProgressState::Snapshot { .. })
+        });
+        unavailable.map(|it| it.peer).find(|peer| self.members.current().is_voter(peer.id))
     }
 
     /// Returns the id of the entry at `index`, if it is in the log.

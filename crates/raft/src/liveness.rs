@@ -27,7 +27,7 @@ pub struct Quiesced {
 /// A quiesced group's hash for each peer node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Fingerprints {
-    /// A leader has a hash for every other member, a follower only for the leader.
+    /// A leader has a hash for every quiesced follower, a follower only for the leader.
     leads: bool,
     by_node: Vec<(NodeId, u64)>,
 }
@@ -46,6 +46,7 @@ impl Fingerprints {
         let by_node = match leads {
             true => {
                 let others = raft.membership().replicas().filter(|replica| *replica != me);
+                let others = others.filter(|other| !raft.quiesced_without(other.id));
                 others.map(|other| (other.node, fingerprint(other.id.0))).collect()
             }
             false => vec![(leader.node, fingerprint(me.id.0))],

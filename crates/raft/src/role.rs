@@ -75,6 +75,8 @@ pub(crate) struct Leader {
     /// How many replication sessions were opened in this term.
     pub(crate) sessions: u64,
     pub(crate) next_heartbeat: Ticks,
+    /// When a quiesced leader next polls its absent learners; never if there are none.
+    pub(crate) next_poll: Ticks,
     /// The next check-quorum deadline: the last known contact with a quorum plus `election_max`.
     pub(crate) quorum_deadline: Ticks,
     /// When the leader last had work, for quiescence.

@@ -27,6 +27,7 @@ impl Raft {
             sessions: 0,
             lease_revoked: false,
             next_heartbeat: self.next_heartbeat_time(),
+            next_poll: Ticks::NEVER,
             quorum_deadline: self.now.after(self.config.election_max),
             last_activity: self.now,
             uncommitted_bytes: self.log.range(self.commit.next(), last).map(Entry::bytes).sum(),
@@ -133,7 +134,7 @@ impl Raft {
         self.maybe_quiesce();
     }
 
-    fn send_heartbeats(&mut self, wanted: impl Fn(ReplicaId) -> bool) {
+    pub(crate) fn send_heartbeats(&mut self, wanted: impl Fn(ReplicaId) -> bool) {
         let rest = self.can_quiesce();
         let Role::Leader(leader) = &self.role else { return };
         let heartbeats: Vec<_> = leader

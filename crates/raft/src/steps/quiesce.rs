@@ -4,11 +4,15 @@
 //! so, and once all have, the leader does too. Any message wakes its receiver. A follower woken by
 //! a third party notifies the leader, which wakes the whole group. The driver must detect a failure
 //! of the leader's node.
+//!
+//! A learner that does not respond is *absent*, and the group quiesces without it. It would never
+//! campaign to make itself known, so the leader polls it once per election timeout.
 
 use crate::message::{Envelope, Message, Timing};
+use crate::progress::Progress;
 use crate::raft::Raft;
 use crate::role::Role;
-use crate::types::{Index, NodeId, ReplicationSession, Ticks};
+use crate::types::{Index, NodeId, ReplicaId, ReplicationSession, Ticks};
 
 impl Raft {
     /// Whether this replica is quiesced, and so does nothing until an input wakes it.
@@ -62,7 +66,7 @@ impl Raft {
         }
     }
 
-    /// Whether this leader has been idle long enough and every member is up to date.
+    /// Whether this leader has been idle long enough and every member is up to date or absent.
     pub(crate) fn can_quiesce(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let last = self.log.last().index;
@@ -74,21 +78,46 @@ impl Raft {
             && members.is_voter(self.me.id)
             && leader.reads.len() == 0
             && leader.transfer.is_none()
-            && leader.progress.values().all(|progress| {
+            && leader.progress.values().filter(|it| !self.is_absent_learner(it)).all(|progress| {
                 progress.is_fully_replicated(last)
                     && progress.is_active(self.now, self.config.election_max)
             })
     }
 
-    /// Quiesces the leader if every follower quiesced in response to the last heartbeat.
+    fn is_absent_learner(&self, progress: &Progress) -> bool {
+        progress.removal.is_none()
+            && !self.members.current().is_voter(progress.peer.id)
+            && self.now.since(progress.acked) >= self.config.election_max
+    }
+
+    /// Whether this quiesced leader left a member out, because it was absent.
+    pub(crate) fn quiesced_without(&self, member: ReplicaId) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        leader.progress.get(&member).is_some_and(|progress| !progress.quiesced)
+    }
+
+    /// Quiesces the leader if every follower is absent or quiesced at the last heartbeat.
     pub(crate) fn maybe_quiesce(&mut self) {
-        let can_quiesce = self.can_quiesce();
-        let Role::Leader(leader) = &mut self.role else { return };
-        if can_quiesce && leader.progress.values().all(|progress| progress.quiesced) {
-            leader.age = None;
-            leader.next_heartbeat = Ticks::NEVER;
-            leader.quorum_deadline = Ticks::NEVER;
+        let Role::Leader(leader) = &self.role else { return };
+        let awake = || leader.progress.values().filter(|progress| !progress.quiesced);
+        if !self.can_quiesce() || !awake().all(|progress| self.is_absent_learner(progress)) {
+            return;
         }
+        let next_poll = awake().next().map(|_| self.now.after(self.config.election_max));
+        let Role::Leader(leader) = &mut self.role else { return };
+        leader.age = None;
+        leader.next_heartbeat = Ticks::NEVER;
+        leader.quorum_deadline = Ticks::NEVER;
+        leader.next_poll = next_poll.unwrap_or(Ticks::NEVER);
+    }
+
+    /// Sends a heartbeat to each absent learner. A response wakes the group.
+    pub(crate) fn poll_absent_learners(&mut self) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        leader.next_poll = self.now.after(self.config.election_max);
+        let absent = leader.progress.values().filter(|progress| !progress.quiesced);
+        let absent: Vec<_> = absent.map(|progress| progress.peer.id).collect();
+        self.send_heartbeats(|member| absent.contains(&member));
     }
 
     /// Quiesces this follower if its log ends at `commit` and is fully durable and applied. Returns
@@ -139,6 +168,7 @@ impl Raft {
                 // Give the followers a full timeout to respond, as after an election.
                 leader.quorum_deadline = now.after(span);
                 leader.last_activity = now;
+                leader.next_poll = Ticks::NEVER;
                 for progress in leader.progress.values_mut() {
                     progress.acked = now;
                 }

@@ -1,10 +1,11 @@
 //! Quiescence of a single replica, and its node's liveness tracking.
 
 use quorate_raft::{
-    Config, Liveness, Message, NodeId, Overdue, Quiesced, QuiescedGroups, ReplicaId, Ticks, Timing,
+    Config, Liveness, MembershipChange, Message, NodeId, Overdue, Quiesced, QuiescedGroups,
+    ReplicaId, Ticks, Timing,
 };
 
-use crate::support::{Bench, plain};
+use crate::support::{Bench, plain, replica};
 
 /// Replica 1, which leads replica 2 and rests.
 fn leader() -> Bench {
@@ -62,4 +63,32 @@ fn a_leader_takes_only_newer_clocks_from_its_node() {
         bench.raft.report_clocks(|_| (clock, Ticks(at)));
         assert_eq!(bench.raft.clocks()[1], (ReplicaId(2), 77, Ticks(2_000)));
     }
+}
+
+#[test]
+fn a_group_quiesces_without_an_absent_learner_and_polls_it() {
+    let reply = |bench: &mut Bench, from| {
+        let timing = Timing { echo_time: Ticks(bench.now), rest: true, ..Timing::default() };
+        let (session, last) = (bench.session(from), None);
+        bench.step(from, 1, Message::HeartbeatReply { session, installing: false, last, timing });
+    };
+    let (mut bench, timeout) = (leader(), plain().election_max);
+    let change = MembershipChange { add: vec![replica(3)], ..MembershipChange::default() };
+    bench.raft.change_membership(Ticks(bench.now), &change).expect("a learner is added");
+    bench.drain();
+    bench.acknowledge(2, 2);
+    for is_absent in [false, true] {
+        bench.tick(timeout.0 / 2);
+        reply(&mut bench, 2);
+        assert_eq!(bench.raft.is_quiesced(), is_absent);
+    }
+    let pulses = node_of(&bench).0.beat(Ticks(bench.now), 0);
+    assert!(matches!(pulses[..], [(NodeId(2), _)]), "{pulses:?}");
+
+    assert_eq!(bench.raft.next_deadline(), Ticks(bench.now).after(timeout));
+    let polled: Vec<_> = bench.tick(timeout.0).iter().map(|envelope| envelope.to).collect();
+    assert_eq!(polled, [replica(3)]);
+    assert!(bench.raft.is_quiesced());
+    reply(&mut bench, 3);
+    assert!(!bench.raft.is_quiesced());
 }
