@@ -29,7 +29,12 @@ use tonic_prost::ProstCodec;
 use crate::cluster::membership::kvctl;
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 15] = [
+const CONSTANT: [(&str, &str); 20] = [
+    ("quorate_ack_all", "the suite `keyspaces::replication` checks it"),
+    ("quorate_ack_all_failures", "the same"),
+    ("quorate_ack_leader", "the same"),
+    ("quorate_ack_leader_fallbacks", "the same"),
+    ("quorate_reader_reads", "the same"),
     ("quorate_auth_unauthenticated", "callers are not checked here, as in the suite `security`"),
     ("quorate_auth_denied", "the same; a test of the guard counts it"),
     ("quorate_auth_limited", "the same"),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_bugs::{CrashPoint, crash_point};
-use quorate_multiraft::{CancelFlag, Proposal, ProposalOutcome};
+use quorate_multiraft::{AckPolicy, CancelFlag, Proposal, ProposalOutcome};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1::shape_client::ShapeClient;
 use quorate_proto::raft::v1::{AskRequest, ReshapeStage};
@@ -209,8 +209,14 @@ pub(crate) async fn propose(
         Failure::of(Reason::ChangeRefused, format!("invalid map change: {rule}"))
     })?;
     let (reply, response) = oneshot::channel();
-    let proposal =
-        Proposal { group: META, payload, write: None, reply, cancel: CancelFlag::default() };
+    let proposal = Proposal {
+        group: META,
+        payload,
+        write: None,
+        ack: AckPolicy::Barrier,
+        reply,
+        cancel: CancelFlag::default(),
+    };
     node_ctx.engine.propose(proposal).map_err(|_| no_leader())?;
     match timeout(META_TIMEOUT, response).await {
         Ok(Ok(ProposalOutcome::Applied {
@@ -222,6 +228,8 @@ pub(crate) async fn propose(
         Ok(Ok(
             ProposalOutcome::Applied { .. } | ProposalOutcome::Rejected(_) | ProposalOutcome::Lost,
         )) => Err(no_leader()),
-        Ok(Ok(ProposalOutcome::Unknown) | Err(_)) | Err(_) => Err(outcome_unknown()),
+        Ok(Ok(ProposalOutcome::Unknown | ProposalOutcome::Synced { .. }) | Err(_)) | Err(_) => {
+            Err(outcome_unknown())
+        }
     }
 }

@@ -172,6 +172,7 @@ pub(crate) async fn reshape(ctx: &ControllerContext, request: ReshapeRequest) ->
         term: Term(request.term),
         map_epoch: request.map_epoch,
         add: request.add.map(|new| Replica { id: ReplicaId(new.id), node: NodeId(new.node) }),
+        reader: request.reader,
         remove: (request.remove != 0).then_some(ReplicaId(request.remove)),
         cancelled: request.cancelled,
     };

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use quorate_bugs::{CrashPoint, crash_point};
-use quorate_multiraft::{CancelFlag, Proposal};
+use quorate_multiraft::{AckPolicy, CancelFlag, Proposal};
 use quorate_placement::{NodeReports, keyspaces, resharding};
 use quorate_proto::raft::v1::SealRequest;
 use quorate_proto::v1::{ClusterMap, MapKeyspace, MapResharding};
@@ -41,8 +41,14 @@ pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
     };
     let (answer, response) = oneshot::channel();
     let (group, payload) = (GroupId(shard), encode_seal(shard));
-    let proposal =
-        Proposal { group, payload, write: None, reply: answer, cancel: CancelFlag::default() };
+    let proposal = Proposal {
+        group,
+        payload,
+        write: None,
+        ack: AckPolicy::Barrier,
+        reply: answer,
+        cancel: CancelFlag::default(),
+    };
     if ctx.node_ctx.map.get().is_some_and(|map| is_retiring(map.proto()))
         && ctx.node_ctx.engine.propose(proposal).is_ok()
     {

@@ -39,6 +39,7 @@ use crate::mailbox::combiner::Combiner;
 use crate::mailbox::inbox::{Inbox, OfferError};
 use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
+use crate::replica::acks::EarlyAckBudget;
 use crate::replica::change_replicas::{ChangeReplicas, ChangeReplicasStatus};
 use crate::replica::group::Group;
 use crate::replica::restore::{OpenReplicaError, restore};
@@ -91,6 +92,7 @@ pub struct Engine {
     checkpoints: Arc<CheckpointControl>,
     shards: Arc<Shards>,
     staged: Arc<StagedSnapshots>,
+    early_acks: EarlyAckBudget,
     threads: Mutex<Threads>,
     /// Runs until the engine is dropped, even after [`Engine::stop`].
     watchdog: Watchdog,
@@ -154,6 +156,7 @@ impl Engine {
             checkpoints: Arc::default(),
             shards: Arc::default(),
             staged: Arc::default(),
+            early_acks: EarlyAckBudget::new(parts.limits.log_node as usize / 4),
             threads: Mutex::default(),
             watchdog: Watchdog::start(syncs, parts.sync_timeout, parts.fatal)?,
         });
@@ -349,6 +352,12 @@ impl Engine {
             | OfferError::Closed(Input::Propose(proposal)) => Box::new(proposal),
             _ => unreachable!("a refused input comes back as it was offered"),
         })
+    }
+
+    /// The memory for writes that are acknowledged before they commit.
+    #[must_use]
+    pub fn early_acks(&self) -> &EarlyAckBudget {
+        &self.early_acks
     }
 
     /// Begins a linearizable read; false when the loop's queue is full or closed.

@@ -218,7 +218,10 @@ impl EventLoop {
         self.prepare_to_wake(now, envelope.group);
         if let Some(group) = self.state.groups.get_mut(&envelope.group) {
             group.touch(envelope.group, &mut self.state.touched);
-            self.out.lazy_replication.record_ack(&envelope, &mut group.acknowledged);
+            // A learner that is always first would hide which voter is the faster one.
+            if group.raft.membership().is_voter(envelope.from.id) {
+                self.out.lazy_replication.record_ack(&envelope, &mut group.acknowledged);
+            }
             if carries_entries(&envelope) && group.is_full(log_max) {
                 // Drop the append. The leader continues with the other followers and retries.
                 return;
@@ -287,7 +290,12 @@ impl EventLoop {
         self.state.quiesced -= usize::from(group.quiesced.is_some());
         group.raft.wake(now);
         self.liveness.lock().note(now, &mut group.quiesced, &group.raft);
-        group.shard.set_leadership(Leadership { is_non_voter: true, ..Leadership::default() });
+        let term = group.raft.term();
+        group.shard.set_leadership(Leadership {
+            term,
+            is_non_voter: true,
+            ..Leadership::default()
+        });
         self.out.apply.push((id, ApplyInput::Remove(id)));
         self.log.complete(LogInput::Forget { group: id, replica: group.shard.replica.id, done });
     }
@@ -387,6 +395,7 @@ impl EventLoop {
         if let Some(session) = group.announced.take() {
             self.out.apply.push((id, ApplyInput::Decided { group: id, session }));
         }
+        group.send_acks();
         group.publish_if_ready();
         if group.raft.is_quiesced() || group.quiesced.is_some() {
             let mut liveness = self.liveness.lock();

@@ -39,6 +39,7 @@ pub use engine::create::{create_replicas, replica_init};
 pub use engine::{Engine, EngineOptions};
 pub use error::{InstallError, ScrubError};
 pub use fatal::FatalHook;
+pub use replica::acks::{AckPolicy, EarlyAck, EarlyAckBudget};
 pub use replica::applied_index::AppliedIndexWaiter;
 
 pub use apply::map_cell::MapCell;

@@ -1,5 +1,6 @@
 //! Per-replica state: the Raft group that an event loop owns, and the handle other threads share.
 
+pub(crate) mod acks;
 pub(crate) mod applied_index;
 pub(crate) mod change_replicas;
 pub(crate) mod group;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, NodeId};
@@ -9,6 +10,8 @@ use tokio::sync::oneshot;
 
 use quorate_state_machine::CommandResponse;
 use quorate_state_machine::WriteKey;
+
+use crate::replica::acks::AckPolicy;
 
 /// A command to be proposed to a group, once.
 #[derive(Debug)]
@@ -20,10 +23,19 @@ pub struct Proposal {
     /// Identifies a session write. A retry of a write that is still in flight shares its outcome
     /// instead of being proposed again.
     pub write: Option<WriteKey>,
+    /// When to acknowledge it.
+    pub ack: AckPolicy,
     /// Receives the outcome. Dropping the receiver does not cancel the proposal.
     pub reply: oneshot::Sender<ProposalOutcome>,
     /// Lets the caller cancel the proposal while it is queued.
     pub cancel: CancelFlag,
+}
+
+impl Proposal {
+    /// Whether the proposer expects a response before the commit.
+    pub(crate) fn is_early(&self) -> bool {
+        matches!(self.ack, AckPolicy::Leader(_))
+    }
 }
 
 /// Resolves the race between proposing and cancelling a queued proposal. A caller that claims the
@@ -50,6 +62,18 @@ pub enum ProposalOutcome {
         log_time: u64,
         /// The result of the state machine.
         answer: CommandResponse,
+        /// The number of voters as of the entry, a majority of which have synced it. In a joint
+        /// configuration, these are the incoming voters.
+        voters: u32,
+    },
+    /// For [`AckPolicy::Leader`]: the leader has synced the command, but a failover may lose it.
+    Synced {
+        /// The entry that carries it.
+        at: LogId,
+        /// The number of voters.
+        voters: u32,
+        /// The age of the oldest uncommitted proposal.
+        uncommitted_for: Duration,
     },
     /// The command was not proposed and never will be.
     Rejected(ProposalRejection),
@@ -84,6 +108,8 @@ pub enum ProposalRejection {
     Transferring,
     /// This replica leads but accepts no commands now: it has just been elected, or cannot apply.
     LocalNotReady,
+    /// For [`AckPolicy::All`]: the voter on this node is inactive or needs a snapshot.
+    VoterUnavailable(NodeId),
     /// Too many proposed bytes are not yet committed.
     Full,
     /// The command exceeds the maximum entry size.

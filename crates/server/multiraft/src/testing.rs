@@ -23,7 +23,9 @@ use crate::engine::watchdog::SYNC_TIMEOUT;
 use crate::fatal::FatalHook;
 use crate::limits::EngineLimits;
 use crate::metrics::EngineMetrics;
-use crate::{CancelFlag, Engine, EngineOptions, Outbox, Proposal, ProposalOutcome, Shard};
+use crate::{
+    AckPolicy, CancelFlag, Engine, EngineOptions, Outbox, Proposal, ProposalOutcome, Shard,
+};
 
 /// The group of a test that needs only one.
 pub const GROUP: GroupId = GroupId(1);
@@ -229,6 +231,7 @@ impl Node {
                 group,
                 payload: payload.into(),
                 write: None,
+                ack: AckPolicy::Quorum,
                 reply,
                 cancel: CancelFlag::default(),
             })

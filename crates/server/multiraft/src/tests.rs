@@ -69,6 +69,7 @@ fn a_stopped_engine_refuses_proposals_and_reads() {
         group: GROUP,
         payload,
         write: None,
+        ack: AckPolicy::Quorum,
         reply: answer,
         cancel: CancelFlag::default(),
     });
@@ -330,7 +331,14 @@ fn a_withdrawn_proposal_is_not_proposed() {
         let (answer, answered) = oneshot::channel();
         let payload = put(GROUP, "key", 1);
         node.engine
-            .propose(Proposal { group: GROUP, payload, write: None, reply: answer, cancel: claim })
+            .propose(Proposal {
+                group: GROUP,
+                payload,
+                write: None,
+                ack: AckPolicy::Quorum,
+                reply: answer,
+                cancel: claim,
+            })
             .unwrap();
         answered.blocking_recv()
     };

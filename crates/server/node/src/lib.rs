@@ -31,6 +31,7 @@
 //! | Bytes of writes in flight | Half the `request queues` share | Rejected |
 //! | Engine inbox: requests and messages | The other half | Rejected; dropped if from a peer |
 //! | Engine inbox: completions | Outstanding tokens | – |
+//! | Writes acknowledged early | A quarter of the log's share | Wait for a quorum |
 //! | Log writer | `max_uncommitted_bytes` per group | – |
 //! | Apply pool | `max_committed_bytes` per group | Entries wait in the log |
 //! | Delta | The `delta` share | Writes are rejected; apply pauses at twice the bound |

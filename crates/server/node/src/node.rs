@@ -517,7 +517,10 @@ impl Node {
         leadership::drain_leaders(&node_ctx, &transport).await;
         node_ctx.lifecycle.start_rejecting();
         let started = Instant::now();
-        while node_ctx.lifecycle.in_flight() > 0 && started.elapsed() < FINISH_TIMEOUT {
+        // Writes that were acknowledged early have no request left, but must still commit.
+        let is_busy =
+            || node_ctx.lifecycle.in_flight() > 0 || node_ctx.engine.early_acks().is_in_use();
+        while is_busy() && started.elapsed() < FINISH_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         leadership::wait_for_draining_peers(&transport, started + FINISH_TIMEOUT).await;

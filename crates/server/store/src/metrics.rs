@@ -19,6 +19,16 @@ metrics! {
         proposal_seconds: latency,
         /// Requests passed on to another node.
         forwarded: counter,
+        /// Writes acknowledged after every voter had synced them.
+        ack_all: counter,
+        /// Writes with ack level `all` that failed because a voter was unavailable or slow.
+        ack_all_failures: counter,
+        /// Writes acknowledged by the leader alone, before their commit.
+        ack_leader: counter,
+        /// Writes that asked for ack level `leader` and were acknowledged by a quorum.
+        ack_leader_fallbacks: counter,
+        /// Reads served by read replicas on this node.
+        reader_reads: counter,
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use quorate_bugs::Bug;
-use quorate_multiraft::{ReadGrant, ReadIndexRequest, Shard};
+use quorate_multiraft::{Leadership, ReadGrant, ReadIndexRequest, Shard};
 use quorate_proto::limits::TOKEN_PARTS_MAX;
 use quorate_proto::v1::{
     ClusterMap, Failure, GetRequest, GetResponse, MapKeyspace, MapShard, ReadLevel, ReadOptions,
@@ -30,6 +30,9 @@ use crate::validate::check_key;
 
 /// The error detail for a replica that has left its group.
 const LEFT_GROUP: &str = "this node's replica has left the group";
+
+/// How long a read replica tries to catch up before it forwards a read.
+const READER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An upper bound on the size of a valid session token, whose parts take at most 24 bytes each.
 const TOKEN_BYTES_MAX: usize = 32 * TOKEN_PARTS_MAX;
@@ -159,7 +162,7 @@ fn check_token(node_ctx: &NodeContext, token: &SessionToken) -> Result<(), Failu
 pub enum ReadRoute {
     /// It has applied everything that the level requires.
     Local(Receipt),
-    /// It is behind or is not a voter, so the read must be forwarded.
+    /// It is behind, joining or leaving, so the read must be forwarded.
     Forward,
     /// The shard was split or merged, so the read must be routed again with the new map.
     Reroute,
@@ -269,14 +272,42 @@ pub async fn ready(
     shard: &Shard,
     level: &Consistency,
 ) -> Result<ReadRoute, Failure> {
+    let leadership = shard.leadership();
+    if leadership.is_learner && is_reader(node_ctx, shard) {
+        return Ok(Box::pin(ready_at_reader(node_ctx, context, shard, level)).await);
+    }
     // A non-voter can be arbitrarily far behind, and a voter can be demoted while the read waits.
-    if shard.leadership().is_non_voter {
+    if leadership.is_non_voter {
         return Ok(ReadRoute::Forward);
     }
     match establish_level(node_ctx, context, shard, level).await {
         Err(_) if shard.leadership().is_non_voter => Ok(ReadRoute::Forward),
         ready => ready,
     }
+}
+
+/// Whether the map lists the local replica as a read replica that has finished its initial copy.
+fn is_reader(node_ctx: &NodeContext, shard: &Shard) -> bool {
+    let (Some(map), id) = (node_ctx.map.get(), shard.replica.id.0) else { return false };
+    let mut replicas = map.shard(shard.group).into_iter().flat_map(|owner| &owner.replicas);
+    replicas.any(|replica| replica.replica_id == id && replica.reader)
+        && map.proto().move_of(shard.group.0).is_none_or(|it| it.add_replica_id != id)
+}
+
+/// Nothing waits for a read replica, so it may lag indefinitely. It leaves time to ask a voter.
+async fn ready_at_reader(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    shard: &Shard,
+    level: &Consistency,
+) -> ReadRoute {
+    let deadline = Instant::now() + READER_TIMEOUT.min(context.remaining() / 2);
+    let route = timeout_at(deadline, establish_level(node_ctx, context, shard, level)).await;
+    let Ok(Ok(route)) = route else { return ReadRoute::Forward };
+    if matches!(route, ReadRoute::Local(_)) {
+        node_ctx.metrics.calls.reader_reads.inc();
+    }
+    route
 }
 
 async fn establish_level(
@@ -317,10 +348,12 @@ async fn establish_level(
         }
         age = None;
     }
-    let term = shard.leadership().term;
     // Taken before the row is read: the row may be newer than the receipt says, never older. The
     // token is taken after it.
     let index = shard.clamp_to_seal(shard.reader.applied());
+    // Taken after the index, so that no entry up to it is from a later term. The receipt then
+    // proves that whatever this term's leader appended up to the index is committed.
+    let term = shard.leadership().term;
     let receipt = node_ctx.receipt(shard, level.delivered(), term, index);
     Ok(ReadRoute::Local(Receipt { age_bound: age.map(duration), ..receipt }))
 }
@@ -403,7 +436,7 @@ async fn read_index(
     let mut leadership = shard.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();
-        if now.is_non_voter {
+        if now.is_outside_group() {
             return Err(no_leader(shard, LEFT_GROUP));
         }
         let place = routing::leader_of(shard, now);
@@ -440,7 +473,7 @@ async fn wait_applied(
     }
     let applied = async {
         let left =
-            async { shard.watch_leadership().wait_for(|now| now.is_non_voter).await.is_ok() };
+            async { shard.watch_leadership().wait_for(Leadership::is_outside_group).await.is_ok() };
         tokio::select! {
             biased;
             () = shard.applied_index.wait(index) => Ok(()),
@@ -491,7 +524,7 @@ async fn wait_for_token(
 pub async fn row(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Arc<Shard>,
+    shard: &Shard,
     key: RowKey,
 ) -> Result<Option<Bytes>, Failure> {
     match shard.reader.try_get(&key) {

@@ -1,6 +1,7 @@
 //! The write path: a [`WriteCommand`] is validated, routed to the leader of its shard, and either
 //! proposed on this node or forwarded.
 
+mod ack;
 mod command;
 mod destination;
 mod forward;
@@ -12,10 +13,15 @@ mod validated;
 use std::sync::Arc;
 
 use quorate_bugs::Bug;
-use quorate_multiraft::{CancelFlag, Proposal, ProposalOutcome, ProposalRejection, Shard};
-use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, MapShard, Outcome, Reason, Receipt};
+use quorate_multiraft::{
+    AckPolicy, CancelFlag, Proposal, ProposalOutcome, ProposalRejection, Shard,
+};
+use quorate_proto::v1::{
+    AckLevel, ClusterMap, Failure, MapKeyspace, MapShard, Outcome, ReadLevel, Reason, Receipt,
+};
 use quorate_raft::{GroupId, LogId};
 use quorate_state_machine::{CommandResponse, Rejection, WriteKey};
+use quorate_storage::{RowKey, RowKind};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
@@ -24,8 +30,9 @@ use crate::context::RequestContext;
 use crate::forward::Forwarded;
 use crate::keyspace;
 use crate::metrics::ShedReason;
-use crate::node_context::NodeContext;
+use crate::node_context::{NodeContext, duration};
 use crate::outcome::retry_after;
+use crate::read;
 use crate::routing::{
     self, LEADER_TIMEOUT, LeaderLocation, forward_to, no_leader, wait_for_change,
 };
@@ -82,7 +89,7 @@ pub(crate) async fn write(
             let target = WriteTarget {
                 keyspace,
                 owner,
-                shard: shard.as_ref(),
+                shard: shard.as_deref(),
                 cluster_version: map.cluster_version(),
             };
             let written = write_to(node_ctx, context, target, command).await;
@@ -123,7 +130,7 @@ struct WriteTarget<'a> {
     keyspace: &'a MapKeyspace,
     owner: &'a MapShard,
     /// The shard's local replica.
-    shard: Option<&'a Arc<Shard>>,
+    shard: Option<&'a Shard>,
     cluster_version: u32,
 }
 
@@ -160,7 +167,8 @@ async fn write_to(
                     .check_capacity(command.options.frees_space(), command.options.held_bytes())?;
                 shard.stats.accesses.record(command.key());
                 let payload = command.encode(shard.group.0, shard.epoch, cluster_version);
-                match propose_local(node_ctx, context, shard, payload, command.write_key()).await? {
+                let write = ack::LocalWrite { node_ctx, context, shard, command };
+                match write.propose(payload, keyspace.settings()).await? {
                     Some((receipt, response)) => return Ok(WriteAttempt::Local(receipt, response)),
                     None => "its leader has just changed".to_owned(),
                 }
@@ -188,6 +196,18 @@ async fn write_to(
     }
 }
 
+/// Whether the local replica has a cached response for the write.
+async fn is_replay(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    shard: &Shard,
+    write: &ValidatedWrite,
+) -> bool {
+    let Some(key) = write.write_key() else { return false };
+    let cached = read::row(node_ctx, context, shard, RowKey::new(RowKind::Session, 0, &key));
+    matches!(cached.await, Ok(Some(_)))
+}
+
 /// Cancels a proposal on drop, if it is still queued.
 struct CancelOnDrop(CancelFlag);
 
@@ -209,6 +229,7 @@ pub async fn propose_local(
     shard: &Shard,
     payload: bytes::Bytes,
     write: Option<WriteKey>,
+    ack: AckPolicy,
 ) -> Result<Option<(Receipt, CommandResponse)>, Failure> {
     let (sender, receiver) = oneshot::channel();
     let started = Instant::now();
@@ -218,6 +239,7 @@ pub async fn propose_local(
         group: shard.group,
         payload,
         write,
+        ack,
         reply: sender,
         cancel: cancel_guard.0.clone(),
     };
@@ -240,12 +262,25 @@ pub async fn propose_local(
         }
         Err(_) => return Err(unknown(shard, Code::DeadlineExceeded, "before it committed")),
     };
+    let acknowledge = |at: LogId, level, ack: AckLevel, copies, replicas| {
+        let elapsed = started.elapsed();
+        node_ctx.admission.writes.observe(elapsed);
+        node_ctx.metrics.calls.proposal_seconds.observe_duration(elapsed);
+        let receipt = node_ctx.receipt(shard, level, at.term, at.index);
+        Receipt { ack: ack.into(), copies, replicas, ..receipt }
+    };
     match answer {
-        ProposalOutcome::Applied { at: LogId { term, index }, answer, .. } => {
-            node_ctx.admission.writes.observe(started.elapsed());
-            node_ctx.metrics.calls.proposal_seconds.observe_duration(started.elapsed());
-            let level = quorate_proto::v1::ReadLevel::Linearizable;
-            Ok(Some((node_ctx.receipt(shard, level, term, index), answer)))
+        ProposalOutcome::Applied { at, answer, voters, .. } => {
+            let (level, majority) = (ReadLevel::Linearizable, voters / 2 + 1);
+            Ok(Some((acknowledge(at, level, AckLevel::Quorum, majority, voters), answer)))
+        }
+        ProposalOutcome::Synced { at, voters, uncommitted_for } => {
+            let mut receipt = acknowledge(at, ReadLevel::Eventual, AckLevel::Leader, 1, voters);
+            receipt.uncommitted_for = Some(duration(uncommitted_for));
+            Ok(Some((receipt, ack::early_response())))
+        }
+        ProposalOutcome::Rejected(ProposalRejection::VoterUnavailable(node)) => {
+            Err(ack::voter_unavailable(shard, node))
         }
         ProposalOutcome::Rejected(
             ProposalRejection::NotLeader(_)

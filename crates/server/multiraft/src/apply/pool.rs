@@ -367,8 +367,9 @@ impl Applier {
             self.publish_map(map);
             last = Some(entry.index);
             if let Some(answer) = result {
-                responses
-                    .add(waiters, ProposalOutcome::Applied { at, log_time: entry.stamp, answer });
+                let voters = self.store.membership().incoming().len() as u32;
+                let log_time = entry.stamp;
+                responses.add(waiters, ProposalOutcome::Applied { at, log_time, answer, voters });
             }
         }
         if let Some(index) = last {

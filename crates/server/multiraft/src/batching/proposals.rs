@@ -19,6 +19,8 @@ const BATCH_BYTES: usize = 1 << 20;
 pub(crate) struct ProposalBatcher {
     waiting: Vec<Proposal>,
     waiting_bytes: usize,
+    /// Whether a waiting proposal is acknowledged early, and so must not wait for any commit.
+    has_early: bool,
     /// Groups of the batch in flight. They are popped from the end as they commit.
     inflight: Vec<GroupId>,
     /// When to stop waiting for the batch in flight.
@@ -28,6 +30,7 @@ pub(crate) struct ProposalBatcher {
 impl ProposalBatcher {
     pub(crate) fn add(&mut self, proposal: Proposal) {
         self.waiting_bytes += proposal.payload.len();
+        self.has_early |= proposal.is_early();
         self.waiting.push(proposal);
     }
 
@@ -43,10 +46,11 @@ impl ProposalBatcher {
         while self.inflight.pop_if(|group| now >= self.until || !has_uncommitted(*group)).is_some()
         {
         }
-        if self.waiting.is_empty() || (self.has_inflight() && self.waiting_bytes < BATCH_BYTES) {
+        let may_wait = self.waiting_bytes < BATCH_BYTES && !self.has_early;
+        if self.waiting.is_empty() || (self.has_inflight() && may_wait) {
             return Vec::new();
         }
-        self.waiting_bytes = 0;
+        (self.waiting_bytes, self.has_early) = (0, false);
         if saturated {
             self.until = now.after(Ticks(MAX_DELAY_TICKS));
             self.inflight.extend(self.waiting.iter().map(|proposal| proposal.group));
@@ -73,17 +77,22 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::CancelFlag;
+    use crate::{AckPolicy, CancelFlag, EarlyAckBudget};
 
     const ONE: GroupId = GroupId(1);
     const OTHER: GroupId = GroupId(2);
 
     fn add(batcher: &mut ProposalBatcher, group: GroupId, bytes: usize) {
+        add_with(batcher, group, bytes, AckPolicy::Quorum);
+    }
+
+    fn add_with(batcher: &mut ProposalBatcher, group: GroupId, bytes: usize, ack: AckPolicy) {
         let (payload, answer) = (Bytes::from(vec![0; bytes]), oneshot::channel().0);
         batcher.add(Proposal {
             group,
             payload,
             write: None,
+            ack,
             reply: answer,
             cancel: CancelFlag::default(),
         });
@@ -137,6 +146,18 @@ mod tests {
         assert_eq!(take_batch(&mut batcher, 5, &[ONE]), [OTHER, ONE]);
         add(&mut batcher, ONE, 1);
         assert!(take_batch(&mut batcher, 5, &[ONE]).is_empty(), "its size is counted anew");
+    }
+
+    #[test]
+    fn an_early_write_does_not_wait() {
+        let mut batcher = ProposalBatcher::default();
+        add(&mut batcher, ONE, 1);
+        assert_eq!(take_batch(&mut batcher, 5, &[]), [ONE]);
+        let early = EarlyAckBudget::new(1 << 20).reserve(1, std::time::Duration::MAX).unwrap();
+        add_with(&mut batcher, ONE, 1, AckPolicy::Leader(early));
+        assert_eq!(take_batch(&mut batcher, 5, &[ONE]), [ONE]);
+        add(&mut batcher, ONE, 1);
+        assert!(take_batch(&mut batcher, 5, &[ONE]).is_empty());
     }
 
     #[test]

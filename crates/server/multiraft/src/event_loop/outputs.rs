@@ -36,7 +36,9 @@ impl Outputs {
     }
 
     pub(super) fn dispatch(&mut self, now: Ticks, id: GroupId, group: &mut Group, output: Output) {
-        let may_hold = self.lazy_replication.due().is_some() && !output.send.is_empty();
+        let may_hold = self.lazy_replication.due().is_some()
+            && !output.send.is_empty()
+            && !group.acks.awaits_all();
         let either = may_hold.then(|| group.raft.either_follower()).flatten();
         let either = either.map(|both| both.map(|follower| follower.node));
         for envelope in output.send {

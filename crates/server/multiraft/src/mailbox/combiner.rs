@@ -131,9 +131,10 @@ impl Combiner {
     /// # Errors
     /// See [`Inbox::offer`].
     pub(crate) fn offer_proposal(self: &Arc<Self>, input: Input) -> Result<(), OfferError<Input>> {
+        let is_early = matches!(&input, Input::Propose(proposal) if proposal.is_early());
         self.inbox.offer(input)?;
         // No wake-up is lost: the running thread rechecks the queue after storing this flag.
-        if !self.defers_proposals.load(Ordering::Acquire) {
+        if is_early || !self.defers_proposals.load(Ordering::Acquire) {
             self.schedule_batch();
         }
         Ok(())

@@ -14,8 +14,10 @@ pub struct ChangeReplicas {
     pub term: Term,
     /// The epoch of that map.
     pub map_epoch: u64,
-    /// The replica to add as a voter.
+    /// The replica to add.
     pub add: Option<Replica>,
+    /// Whether `add` is a read replica, which stays a learner.
+    pub reader: bool,
     /// The replica to remove.
     pub remove: Option<ReplicaId>,
     /// Whether to roll the move back, unless the voters have already changed.
@@ -33,7 +35,7 @@ pub enum ChangeReplicasStatus {
     Switching,
     /// The change is invalid, or the new voters would have no reachable majority.
     Blocked,
-    /// The new voters are committed.
+    /// The new members are committed.
     Done,
     /// The move was rolled back, provided that this replica is still the leader.
     RolledBack,
@@ -57,9 +59,13 @@ impl ChangeReplicas {
             return ChangeReplicasStatus::Switching;
         }
         let members = raft.membership();
-        if self.add.is_none_or(|new| members.is_voter(new.id))
-            && self.remove.is_none_or(|old| !members.contains(old))
-        {
+        let is_added = |new: Replica| match self.reader {
+            // A reader that has replaced another is not rolled back.
+            true if self.cancelled => self.remove.is_some() && members.contains(new.id),
+            true => members.contains(new.id) && raft.has_caught_up(new.id),
+            false => members.is_voter(new.id),
+        };
+        if self.add.is_none_or(is_added) && self.remove.is_none_or(|old| !members.contains(old)) {
             return ChangeReplicasStatus::Done;
         }
         match (self.cancelled, self.add) {
@@ -71,7 +77,7 @@ impl ChangeReplicas {
         begin(raft, &change, now)
     }
 
-    /// Swaps the voters, if the new set has a healthy majority.
+    /// Swaps the replicas, if the resulting voters have a healthy majority.
     fn switch(&self, raft: &mut Raft, now: Ticks) -> ChangeReplicasStatus {
         let (me, mut others) = (raft.me().id, raft.status().progress);
         others.retain(|it| it.active && it.state == ProgressKind::Replicate);
@@ -82,8 +88,9 @@ impl ChangeReplicas {
         if !new.is_none_or(|new| follows(new) && raft.has_caught_up(new)) {
             return ChangeReplicasStatus::Copying;
         }
+        let promoted = new.filter(|_| !self.reader);
         let old = raft.membership().incoming();
-        let voters = || old.iter().copied().chain(new).filter(|id| Some(*id) != self.remove);
+        let voters = || old.iter().copied().chain(promoted).filter(|id| Some(*id) != self.remove);
         if voters().filter(|id| follows(*id)).count() * 2 <= voters().count() {
             return ChangeReplicasStatus::Blocked;
         }
@@ -96,7 +103,7 @@ impl ChangeReplicas {
         {
             return ChangeReplicasStatus::Switching;
         }
-        let (promote, remove) = (Vec::from_iter(new), Vec::from_iter(self.remove));
+        let (promote, remove) = (Vec::from_iter(promoted), Vec::from_iter(self.remove));
         begin(raft, &MembershipChange { promote, remove, ..MembershipChange::default() }, now)
     }
 }

@@ -18,6 +18,7 @@ use tracing::{debug, error, info, warn};
 
 use crate::clock::TICK;
 use crate::metrics::EngineMetrics;
+use crate::replica::acks::{AckPolicy, PendingAcks};
 use crate::replica::shard::{Leadership, Shard};
 use crate::request::{Proposal, ProposalOutcome, ProposalRejection, ReadGrant, respond_all};
 
@@ -48,6 +49,7 @@ pub(crate) struct Group {
     touched: bool,
     /// Pending proposals by log position. A truncated one stays until a commit decides its outcome.
     waiting: BTreeMap<(Index, Term), PendingProposal>,
+    pub(crate) acks: PendingAcks,
     /// The highest term of an entry that was committed here.
     committed_term: Term,
     /// The log position of each pending session write.
@@ -87,6 +89,7 @@ impl Group {
             deadline,
             touched: false,
             waiting: BTreeMap::new(),
+            acks: PendingAcks::default(),
             committed_term: Term::default(),
             writes: BTreeMap::new(),
             new_reads: Vec::new(),
@@ -155,12 +158,20 @@ impl Group {
                 proposal.reply.send(ProposalOutcome::Rejected(ProposalRejection::LocalNotReady));
             return;
         }
+        if matches!(proposal.ack, AckPolicy::All { is_replay: false, .. })
+            && let Some(voter) = self.raft.unavailable_voter()
+        {
+            let rejection = ProposalRejection::VoterUnavailable(voter.node);
+            let _ = proposal.reply.send(ProposalOutcome::Rejected(rejection));
+            return;
+        }
         let Some(proposal) = self.join(proposal) else { return };
         let last = LogTime(self.raft.last_stamp());
         let stamp = next_stamp(last, clock, &mut self.clocks(now, clock)).0;
         let write = proposal.write.map(|key| (key, proposal.payload.clone()));
         match self.raft.propose(now, proposal.payload, stamp) {
-            Ok(LogId { term, index }) => {
+            Ok(at @ LogId { term, index }) => {
+                self.acks.add(at, proposal.ack, &self.raft, &self.shard);
                 if let Some((key, _)) = &write {
                     self.writes.insert(*key, (index, term));
                 }
@@ -187,6 +198,10 @@ impl Group {
 
     /// Attaches a proposal to an identical write in flight, or returns it if there is none.
     fn join(&mut self, proposal: Proposal) -> Option<Proposal> {
+        if !matches!(proposal.ack, AckPolicy::Quorum) {
+            // Other policies track an entry of their own. The session deduplicates it at apply.
+            return Some(proposal);
+        }
         let position = proposal.write.and_then(|key| self.writes.get(&key));
         let waiting = position.and_then(|position| self.waiting.get_mut(position));
         let same = |waiting: &&mut PendingProposal| {
@@ -199,6 +214,29 @@ impl Group {
                 None
             }
             _ => Some(proposal),
+        }
+    }
+
+    /// Sends the acknowledgements that do not coincide with apply. Called after each iteration.
+    pub(crate) fn send_acks(&mut self) {
+        if self.acks.is_empty() {
+            return;
+        }
+        self.acks.advance(&self.raft, &self.shard);
+        let (term, commit) = (self.raft.term(), self.raft.commit());
+        let synced = self.raft.durable_at(self.shard.replica.id);
+        let voters = self.raft.membership().incoming().len() as u32;
+        let oldest = self.waiting.range((commit.next(), term)..).next().map(|it| it.1.proposed);
+        while let Some((index, max_lag)) = self.acks.next_synced(synced) {
+            let lag = oldest.filter(|_| index > commit).map(|proposed| proposed.elapsed());
+            // The proposal stays pending, because its age limits later acknowledgements.
+            if let Some(uncommitted_for) = lag.filter(|lag| *lag < max_lag)
+                && let Some(waiting) = self.waiting.get_mut(&(index, term))
+            {
+                let at = LogId { term, index };
+                let outcome = ProposalOutcome::Synced { at, voters, uncommitted_for };
+                respond_all(std::mem::take(&mut waiting.replies), outcome);
+            }
         }
     }
 
@@ -461,7 +499,7 @@ impl Group {
 
     fn publish(&mut self) {
         self.leads = self.accepts_proposals();
-        let members = self.raft.membership();
+        let (members, me) = (self.raft.membership(), self.shard.replica.id);
         self.shard.set_members(members);
         if self.shard.leadership().is_non_voter {
             self.shard.set_min_read_index(self.raft.commit());
@@ -470,7 +508,8 @@ impl Group {
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.node),
             is_leader: self.leads,
-            is_non_voter: !members.is_voter(self.shard.replica.id) && !self.raft.is_leader(),
+            is_non_voter: !members.is_voter(me) && !self.raft.is_leader(),
+            is_learner: members.contains(me) && !members.is_voter(me),
         });
     }
 }

@@ -29,6 +29,16 @@ pub struct Leadership {
     pub is_leader: bool,
     /// Whether this replica is neither a voter nor the leader, so requests should go elsewhere.
     pub is_non_voter: bool,
+    /// Whether this replica is a member without a vote: a read replica, or a future voter.
+    pub is_learner: bool,
+}
+
+impl Leadership {
+    /// Whether this replica has left its group, or has yet to join it.
+    #[must_use]
+    pub fn is_outside_group(&self) -> bool {
+        self.is_non_voter && !self.is_learner
+    }
 }
 
 /// Statistics of a replica. Each is updated independently, so they are not a consistent snapshot.
@@ -52,6 +62,8 @@ pub struct ShardStats {
     pub reads: AtomicU64,
     /// The keys of recent reads and writes.
     pub accesses: KeySampler,
+    /// The node of the voter with the shortest log, updated while a write waits for all voters.
+    pub slowest_voter: AtomicU64,
 }
 
 /// One replica on this node.

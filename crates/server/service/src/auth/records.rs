@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_multiraft::AckPolicy;
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::records_client::RecordsClient;
 use quorate_proto::raft::v1::{
@@ -161,7 +162,8 @@ pub(super) async fn swap_local(
     let meta = meta.filter(|it| routing::leader_of(it, it.leadership()) == LeaderLocation::Local);
     let SwapRecordRequest { key, revision, value } = request.clone();
     let command = encode_swap(key.into(), revision, value);
-    match propose_local(node_ctx, context, &*meta.ok_or_else(no_leader)?, command, None).await? {
+    let meta = meta.ok_or_else(no_leader)?;
+    match propose_local(node_ctx, context, &meta, command, None, AckPolicy::Quorum).await? {
         Some((_, CommandResponse::Completed(done))) => Ok(done.applied),
         Some((_, other)) => Err(rejected(other, false)),
         None => Err(no_leader()),

@@ -1,5 +1,6 @@
 //! Requests in named keyspaces, at nodes with current and outdated maps.
 
+use quorate_multiraft::AckPolicy;
 use quorate_proto::keyspace::list_value_span;
 use quorate_proto::lane::Lane;
 use quorate_proto::v1::batch_operation::Action;
@@ -250,9 +251,16 @@ fn a_request_waits_for_a_new_shard_but_not_for_a_dropped_one() {
         // The seal arrives before the map that explains it.
         let shard = shared.engine.shards().get(GroupId(2)).unwrap();
         let seal = quorate_state_machine::command::encode_seal(2);
-        quorate_store::write::propose_local(shared, &context("5S"), &shard, seal, None)
-            .await
-            .unwrap();
+        quorate_store::write::propose_local(
+            shared,
+            &context("5S"),
+            &shard,
+            seal,
+            None,
+            AckPolicy::Barrier,
+        )
+        .await
+        .unwrap();
         let mut write = kv.put(Request::new(put("carts", "k")));
         let mut read = kv.get(Request::new(get("carts", "k")));
         assert!(futures::poll!(&mut write).is_pending() && futures::poll!(&mut read).is_pending());

@@ -51,7 +51,9 @@ impl OpenedShard {
             }
             error => storage_failure(node_ctx, &shard, &error),
         })?;
-        let receipt = Receipt { index: shard.clamp_to_seal(pin.index()).0, ..receipt };
+        // The pin may include entries of a later term than the receipt's.
+        let term = receipt.term.max(shard.leadership().term.0);
+        let receipt = Receipt { term, index: shard.clamp_to_seal(pin.index()).0, ..receipt };
         shard.stats.accesses.record(shard.span.keys().0.max(&plan.range.start));
         let rows = Box::new(pin.scan(&plan.range, plan.reverse));
         Ok(RowSource::Local { shard, rows, receipt })

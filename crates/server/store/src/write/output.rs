@@ -3,8 +3,8 @@
 use quorate_proto::lane::Lane;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{
-    AppendResponse, BatchResponse, BatchResult, CancelResponse, CancelResult, Failure, Outcome,
-    Reason, Receipt, SessionToken, StoredValue,
+    AckLevel, AppendResponse, BatchResponse, BatchResult, CancelResponse, CancelResult, Failure,
+    Outcome, Reason, Receipt, SessionToken, StoredValue,
 };
 use quorate_state_machine::{
     CommandResponse, LogTime, NotANumber, OperationResult, PreviousValue, ReadValue, Rejection,
@@ -34,7 +34,9 @@ impl WriteOutput {
         token: SessionToken,
         receipt: Receipt,
     ) -> Result<Self, Failure> {
-        let (operations, token, receipt) = (write.operations().len(), Some(token), Some(receipt));
+        // A token must not name an index that may never commit.
+        let token = (receipt.ack() != AckLevel::Leader).then_some(token);
+        let (operations, receipt) = (write.operations().len(), Some(receipt));
         let cancel = match (response, operations) {
             (CommandResponse::Completed(result), 1..) => {
                 check_shape(&result, write.options.method, operations)?;

@@ -1,16 +1,13 @@
 //! Rejection of writes to a keyspace that is over its quota.
 
-use std::sync::Arc;
-
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, MapKeyspace, Reason};
-use quorate_storage::{RowKey, RowKind};
 
+use super::is_replay;
 use super::operation::stores_value;
 use super::validated::ValidatedWrite;
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
-use crate::read;
 
 /// Checks, on the leader, that a write adds nothing to a full keyspace. A retry whose response is
 /// cached passes, so that the write that filled the keyspace still learns its result.
@@ -18,17 +15,13 @@ pub(super) async fn check_exempt(
     node_ctx: &NodeContext,
     context: &RequestContext,
     keyspace: &MapKeyspace,
-    shard: &Arc<Shard>,
+    shard: &Shard,
     write: &ValidatedWrite,
 ) -> Result<(), Failure> {
-    if !write.operations().iter().any(stores_value) {
+    if !write.operations().iter().any(stores_value)
+        || is_replay(node_ctx, context, shard, write).await
+    {
         return Ok(());
-    }
-    if let Some(key) = write.write_key() {
-        let cached = read::row(node_ctx, context, shard, RowKey::new(RowKind::Session, 0, &key));
-        if matches!(cached.await, Ok(Some(_))) {
-            return Ok(());
-        }
     }
     let (name, limit) = (&keyspace.name, keyspace.settings().max_bytes);
     let message = format!(

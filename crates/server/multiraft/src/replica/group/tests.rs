@@ -1,5 +1,7 @@
 //! Tests of a group in virtual time: what it proposes, and what it publishes.
 
+mod acks;
+
 use bytes::Bytes;
 use quorate_raft::{Config, EntryKind, Message, Output, ProgressKind, ProgressStatus};
 use quorate_storage::DeltaBudget;
@@ -36,6 +38,7 @@ fn end_iteration(group: &mut Group, now: Ticks) -> Vec<Envelope> {
         }
         group.handle_events(&events, &metrics);
     }
+    group.send_acks();
     group.publish_if_ready();
     sent
 }
@@ -66,7 +69,14 @@ fn propose_write(
     group.propose(
         now,
         clock,
-        Proposal { group: GROUP, payload, write, reply: answer, cancel: CancelFlag::default() },
+        Proposal {
+            group: GROUP,
+            payload,
+            write,
+            ack: AckPolicy::Quorum,
+            reply: answer,
+            cancel: CancelFlag::default(),
+        },
     );
     answered
 }
@@ -264,7 +274,14 @@ impl Moving {
         let mut group = group(dir);
         group.raft.election_timeout(Ticks(2));
         let (add, remove) = (Some(replica(4)), Some(replica(3).id));
-        let order = ChangeReplicas { term: Term(1), map_epoch: 5, add, remove, cancelled: false };
+        let order = ChangeReplicas {
+            term: Term(1),
+            map_epoch: 5,
+            add,
+            reader: false,
+            remove,
+            cancelled: false,
+        };
         Self { group, answering: answering.to_vec(), order }
     }
 
@@ -296,6 +313,36 @@ fn a_move_that_is_made_cannot_be_cancelled() {
         ChangeReplicasStatus::Done
     );
     assert_eq!(it.members(), "voters=r1,r2,r4");
+}
+
+#[test]
+fn a_reader_is_never_promoted_and_outlasts_other_moves() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut it = Moving::new(dir.path(), &[2, 4, 5, 6]);
+    let add = ChangeReplicas { add: Some(replica(5)), reader: true, remove: None, ..it.order };
+    let replace = ChangeReplicas { add: Some(replica(6)), remove: Some(replica(5).id), ..add };
+    let remove = ChangeReplicas { add: None, remove: Some(replica(6).id), ..it.order };
+    for (order, members) in [
+        (add, "voters=r1,r2,r3 learners=r5"),
+        (it.order, "voters=r1,r2,r4 learners=r5"),
+        (replace, "voters=r1,r2,r4 learners=r6"),
+        (ChangeReplicas { cancelled: true, ..replace }, "voters=r1,r2,r4 learners=r6"),
+        (remove, "voters=r1,r2,r4"),
+    ] {
+        assert_eq!(it.drive(order), ChangeReplicasStatus::Done);
+        assert_eq!(it.members(), members);
+    }
+}
+
+#[test]
+fn a_reader_that_does_not_catch_up_can_be_rolled_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut it = Moving::new(dir.path(), &[2, 3]);
+    let add = ChangeReplicas { reader: true, remove: None, ..it.order };
+    assert_eq!(it.drive(add), ChangeReplicasStatus::Copying);
+    let cancel = ChangeReplicas { cancelled: true, ..add };
+    assert_eq!(it.drive(cancel), ChangeReplicasStatus::RolledBack);
+    assert_eq!(it.members(), "voters=r1,r2,r3");
 }
 
 #[test]
