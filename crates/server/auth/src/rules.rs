@@ -61,7 +61,7 @@ macro_rules! rules {
                 => ServerReflectionInfo;
             "quorate.raft.v1.Peer", Admin, Nodes => Ask | Link | Snapshot;
             "quorate.raft.v1.Shape", Admin, Nodes
-                => Survey | Reshape | Order | Audit | Outvote | Seal;
+                => Survey | Reshape | Order | Audit | Outvote | Seal | FindSplitKey;
             "quorate.raft.v1.Records", Admin, Nodes => ReadRecord | SwapRecord | ConfirmAuth;
         }
     };
