@@ -11,8 +11,8 @@ use super::table::{Align, Column, Severity, Table};
 use crate::cli::Format;
 use crate::encoding::escape;
 use crate::wire::{
-    AckLevel, KeyspaceStatus, LabelMatch, MapKeyspace, MapReplica, MapShard, Placement,
-    ReaderPlacement, std_duration,
+    AckLevel, KeyspaceStatus, LabelMatch, MapKeyspace, MapReplica, MapShard, Partitioner,
+    Placement, ReaderPlacement, std_duration,
 };
 
 const KEYSPACES: [Column; 7] = [
@@ -64,7 +64,9 @@ impl Output {
                     self.line(format!("{name:<14}{value}"))?;
                 }
                 let mut table = Table::new(&SHARDS);
-                status.shards.iter().for_each(|it| table.row(Severity::Plain, shard_cells(it)));
+                for shard in &status.shards {
+                    table.row(Severity::Plain, shard_cells(shard, view.keyspace.partitioner()));
+                }
                 self.line("")?;
                 self.table(&table)
             }
@@ -218,9 +220,10 @@ fn nodes(shard: &MapShard) -> [Vec<u64>; 2] {
     [having(MapReplica::is_voter), having(|it| it.reader && !it.is_lost())]
 }
 
-fn shard_cells(shard: &MapShard) -> Vec<String> {
+fn shard_cells(shard: &MapShard, partitioner: Partitioner) -> Vec<String> {
     let keys = match (&escape(&shard.start)[..], &escape(&shard.end)[..]) {
         ("", "") => "all".to_owned(),
+        (prefix, _) if partitioner == Partitioner::List => format!("{prefix}*"),
         (start, end) => format!("{start}..{end}"),
     };
     let hashes = match (shard.first, shard.last) {

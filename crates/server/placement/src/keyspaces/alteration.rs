@@ -44,11 +44,19 @@ pub(crate) fn alter(
     // Other settings can change even while the placement cannot be satisfied.
     let changes_placement =
         new.settings().placement != old.settings().placement || new.partitions != old.partitions;
+    let counts = replica_counts(map, id);
     put(map, new);
+    if replica_counts(map, id).iter().zip(&counts).any(|(new, old)| new < old) {
+        message += "; surplus replicas are deleted, so it tolerates fewer failures";
+    }
     if changes_placement {
         add_shards(map, reports, id, &added, 1)?;
     }
     Ok(message)
+}
+
+fn replica_counts(map: &ClusterMap, keyspace: u32) -> Vec<u32> {
+    map.shards_in(keyspace).iter().map(|shard| map.placement_of(shard).replicas).collect()
 }
 
 fn altered(old: &MapKeyspace, request: &AlterKeyspaceRequest) -> Result<MapKeyspace, Failure> {

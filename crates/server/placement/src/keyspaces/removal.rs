@@ -20,9 +20,7 @@ pub(crate) fn start_drop(
     let mut keyspace = find(map, &request.name)?.clone();
     let (id, name) = (keyspace.id, &request.name);
     if id == DEFAULT_KEYSPACE_ID {
-        return refused(
-            "the default keyspace cannot be dropped; `kvctl del --prefix ''` empties it".to_owned(),
-        );
+        return refused("the default keyspace cannot be dropped; delete its keys instead".into());
     }
     keyspace.set_state(MapKeyspaceState::Dropping);
     keyspace.drop_forced |= request.even_so;
