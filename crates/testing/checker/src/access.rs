@@ -1,11 +1,11 @@
 //! Splits operations into per-key accesses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use crate::history::History;
 use crate::operation::{Decision, NEVER, Operation, Outcome};
 use crate::request::{Action, Expect, Step};
-use crate::response::{Part, Receipt, Row};
+use crate::response::{Part, Receipt, Response, Row};
 use crate::value::Content;
 
 /// The known effect of an operation on a key.
@@ -81,7 +81,13 @@ impl<'h> NewElements<'h> {
 /// Returns each key's accesses in invocation order.
 pub(crate) fn accesses(history: &History) -> BTreeMap<&str, Vec<Access<'_>>> {
     let mut keys: BTreeMap<&str, Vec<Access>> = BTreeMap::new();
+    let appended = appended_keys(history);
     for (number, operation) in history.operations.iter().enumerate() {
+        if let Some(value) = operation.request.append
+            && let Some(key) = appended[&value]
+        {
+            keys.entry(key).or_default().extend(of_step(number, operation, &Step::put(key, value)));
+        }
         for step in &operation.request.steps {
             if let Some(access) = of_step(number, operation, step) {
                 keys.entry(&step.key).or_default().push(access);
@@ -94,6 +100,24 @@ pub(crate) fn accesses(history: &History) -> BTreeMap<&str, Vec<Access<'_>>> {
                     keys.entry(&row.key).or_default().push(access);
                 }
             }
+        }
+    }
+    keys
+}
+
+/// Returns the key of each appended value: the one in the response, or else the first under which
+/// it was read.
+fn appended_keys(history: &History) -> HashMap<i64, Option<&str>> {
+    let appends = history.operations.iter().filter_map(|operation| {
+        let row = operation.answer().and_then(|answer| answer.rows().next());
+        Some((operation.request.append?, row.map(|row| &row.key[..])))
+    });
+    let mut keys: HashMap<_, _> = appends.collect();
+    for row in history.operations.iter().filter_map(Operation::answer).flat_map(Response::rows) {
+        if let [value] = row.value.elements()
+            && let Some(key) = keys.get_mut(value)
+        {
+            key.get_or_insert(&row.key[..]);
         }
     }
     keys
@@ -135,7 +159,7 @@ fn of_step<'h>(number: usize, operation: &'h Operation, step: &Step) -> Option<A
         return None;
     }
     match &operation.outcome {
-        Outcome::Ok(answer) => {
+        Outcome::Ok(answer) if answer.early.is_none() => {
             access.held = match (answer.applied, &operation.request.steps[..]) {
                 (true, _) => step.expect.map(|_| true),
                 // Which of several conditions was false is not known.
@@ -151,7 +175,7 @@ fn of_step<'h>(number: usize, operation: &'h Operation, step: &Step) -> Option<A
         }
         _ if is_read => return None,
         Outcome::Fail(_) => access.effect = Effect::Failed,
-        Outcome::Info(_) => {
+        Outcome::Ok(_) | Outcome::Info(_) => {
             access.ended = NEVER;
             access.effect = match operation.decision {
                 Some(Decision::NotApplied) => Effect::Failed,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::entries::{Entry, EntryId, Log, WriteId, write_id};
-use crate::operation::{Decision, NEVER, Operation, Outcome};
+use crate::operation::{Decision, NEVER, Operation};
 use crate::request::{Action, Expect, Step};
 use crate::response::Part;
 use crate::value::{Content, Value};
@@ -134,6 +134,10 @@ impl<'a> EntryMatcher<'a> {
 
     /// Whether the log covers every index at which the operation could have had a visible effect.
     fn log_covers(&self, operation: &Operation) -> bool {
+        if operation.request.append.is_some() {
+            // Without its key, the shard is unknown.
+            return false;
+        }
         let writes = operation.request.steps.iter().filter(|step| step.action != Action::Get);
         let mut shards = writes.map(|step| self.shards.get(&step.key[..]));
         shards.all(|shard| {
@@ -157,7 +161,7 @@ impl<'a> EntryMatcher<'a> {
     /// Returns the indeterminate writes.
     fn indeterminate(&self) -> impl Iterator<Item = (usize, &'a Operation)> {
         let all = self.operations.iter().enumerate();
-        all.filter(|(_, one)| matches!(one.outcome, Outcome::Info(_)) && one.writes())
+        all.filter(|(_, one)| one.is_indeterminate() && one.writes())
     }
 
     /// Resolves the writes that have a write id.

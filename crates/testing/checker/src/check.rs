@@ -1,6 +1,9 @@
 //! Runs all checks and combines their findings into a verdict.
 
+mod copies;
 mod counters;
+mod early_writes;
+mod lanes;
 mod linearizable;
 mod log;
 mod origins;
@@ -18,7 +21,7 @@ use std::time::Duration;
 
 use crate::history::History;
 use crate::indexed::IndexedHistory;
-use crate::report::{Finding, Report};
+use crate::report::{AckCounts, Finding, Report};
 
 /// Options for [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +39,7 @@ impl Default for Options {
 /// A check that is fast enough to need no time limit.
 type Check = fn(&IndexedHistory) -> Vec<Finding>;
 
-const CHECKS: [Check; 9] = [
+const CHECKS: [Check; 10] = [
     origins::check,
     versions::check,
     transactions::check,
@@ -46,6 +49,7 @@ const CHECKS: [Check; 9] = [
     sessions::check,
     receipts::check,
     log::check,
+    lanes::check,
 ];
 
 /// Runs every check on a history. Each one ignores the operations that it does not apply to.
@@ -60,11 +64,17 @@ pub fn check(history: &History, options: &Options) -> Report {
     });
     let (not_linearizable, undecided) = searched;
     findings.extend(not_linearizable);
+    let mut acks = AckCounts::default();
+    findings.extend(copies::check(history, &mut acks));
+    findings.extend(early_writes::check(&view, &mut acks));
     // If every response has a revision, the version-order check has already decided the key.
     let open = undecided.into_iter().filter(|key| !view.keys[key].timeline.is_complete);
     let mut undecided: Vec<String> = open
         .map(|key| format!("{key}: no order was found or excluded in {:?}", options.budget))
         .collect();
     undecided.extend(history.header.asked.missing(history));
-    Report::new(history, findings, undecided)
+    if history.header.asked.loss && acks.lost == 0 {
+        undecided.push("no early write was lost, so the loss window is untested".to_owned());
+    }
+    Report { acks, ..Report::new(history, findings, undecided) }
 }

@@ -33,7 +33,7 @@ pub(crate) struct Entry {
     pub(crate) shard: u64,
     pub(crate) index: u64,
     #[serde(default)]
-    term: u64,
+    pub(crate) term: u64,
     session: Option<String>,
     sequence: Option<u64>,
     /// The kind of command, such as `put` or `delete`.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::request::Request;
+use crate::request::{Request, is_default};
 use crate::response::Response;
 
 /// The version of the format that this crate writes, and the only one that it reads.
@@ -23,8 +23,14 @@ pub struct Header {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub about: BTreeMap<String, String>,
     /// The coverage required for a valid verdict.
-    #[serde(default, skip_serializing_if = "Coverage::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub asked: Coverage,
+    /// The configured number of voters per shard, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u32>,
+    /// The configured loss window in nanoseconds. Without one, no write may be acknowledged early.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub async_lag_ns: Option<u64>,
 }
 
 /// The minimum that a run must exercise for a valid verdict.
@@ -36,18 +42,15 @@ pub struct Coverage {
     /// The kinds of faults that must have been installed at least once.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<String>,
+    /// Whether an early write must have been lost, without which the loss window is untested.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub loss: bool,
 }
 
 impl Default for Coverage {
     /// Requires one `ok` operation.
     fn default() -> Coverage {
-        Coverage { answered: 1, faults: Vec::new() }
-    }
-}
-
-impl Coverage {
-    fn is_default(&self) -> bool {
-        *self == Coverage::default()
+        Coverage { answered: 1, faults: Vec::new(), loss: false }
     }
 }
 
@@ -56,14 +59,21 @@ impl Header {
     #[must_use]
     pub fn new(workload: impl Into<String>) -> Header {
         let (workload, about) = (workload.into(), BTreeMap::new());
-        Header { version: VERSION, workload, about, asked: Coverage::default() }
+        Header {
+            version: VERSION,
+            workload,
+            about,
+            asked: Coverage::default(),
+            replicas: None,
+            async_lag_ns: None,
+        }
     }
 
     /// Sets the required coverage.
     #[must_use]
     pub fn asked(self, answered: usize, faults: impl IntoIterator<Item = &'static str>) -> Header {
         let faults = faults.into_iter().map(str::to_owned).collect();
-        Header { asked: Coverage { answered, faults }, ..self }
+        Header { asked: Coverage { answered, faults, ..self.asked }, ..self }
     }
 
     /// Adds a metadata entry.
@@ -101,6 +111,17 @@ pub struct Fault {
     /// The nodes whose processes it terminated, losing their volatile state.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restarts: Vec<u64>,
+}
+
+/// Which nodes can exchange data, until the next such event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Connectivity {
+    /// Nanoseconds since the start of the run.
+    pub at: u64,
+    /// The running nodes that may hold voters, in groups between which no data passes. Empty if
+    /// nothing is known.
+    pub sides: Vec<Vec<u64>>,
 }
 
 /// A line of a history after the header. The operation types are Jepsen's.
@@ -151,6 +172,8 @@ pub enum Event {
     },
     /// A fault changes state.
     Fault(Fault),
+    /// Nodes have become unreachable, or are about to be reachable again.
+    Connectivity(Connectivity),
 }
 
 impl Event {
@@ -162,7 +185,8 @@ impl Event {
             | Event::Ok { at, .. }
             | Event::Fail { at, .. }
             | Event::Info { at, .. }
-            | Event::Fault(Fault { at, .. }) => *at,
+            | Event::Fault(Fault { at, .. })
+            | Event::Connectivity(Connectivity { at, .. }) => *at,
         }
     }
 }

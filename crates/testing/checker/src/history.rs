@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::attribution::EntryMatcher;
 use crate::entries::Log;
-use crate::event::{Event, Fault, Header, VERSION};
+use crate::event::{Connectivity, Event, Fault, Header, VERSION};
 use crate::operation::{NEVER, Operation, Outcome};
 use crate::request::Request;
 
@@ -22,6 +22,8 @@ pub struct History {
     pub operations: Vec<Operation>,
     /// The faults, ordered by time.
     pub faults: Vec<Fault>,
+    /// The changes of connectivity, ordered by time.
+    pub connectivity: Vec<Connectivity>,
     /// Whether a truncated last line was ignored, for example after the recorder was killed. The
     /// operation that it would have completed is indeterminate.
     pub is_truncated: bool,
@@ -70,6 +72,7 @@ impl History {
             header,
             operations: Vec::new(),
             faults: Vec::new(),
+            connectivity: Vec::new(),
             is_truncated: false,
             log: Log::default(),
         }
@@ -141,6 +144,7 @@ impl History {
     #[must_use]
     pub fn events(&self) -> Vec<Event> {
         let mut events: Vec<Event> = self.faults.iter().cloned().map(Event::Fault).collect();
+        events.extend(self.connectivity.iter().cloned().map(Event::Connectivity));
         for Operation { process, begun, ended, request, outcome, write, .. } in &self.operations {
             let (process, at, write) = (*process, *ended, write.clone());
             events.push(Event::Invoke { at: *begun, process, request: request.clone() });
@@ -199,6 +203,10 @@ impl HistoryBuilder {
             Event::Info { process, reason, write, .. } => {
                 self.end(process, Outcome::Info(reason), write)
             }
+            Event::Connectivity(change) => {
+                self.history.connectivity.push(change);
+                Ok(())
+            }
             Event::Fault(fault) => {
                 self.history.faults.push(fault);
                 Ok(())
@@ -208,8 +216,10 @@ impl HistoryBuilder {
 
     fn begin(&mut self, process: u64, mut request: Request) -> Result<(), String> {
         request.steps.shrink_to_fit();
-        if request.steps.is_empty() == request.scan.is_none() {
-            return Err("a request has either steps or a scan".into());
+        let Request { steps, scan, append, flush, .. } = &request;
+        let kinds = [!steps.is_empty(), scan.is_some(), append.is_some(), *flush];
+        if kinds.into_iter().filter(|is_set| *is_set).count() != 1 {
+            return Err("a request has one of steps, scan, append and flush".into());
         }
         if self.pending.insert(process, self.history.operations.len()).is_some() {
             return Err(format!("process {process} begins before its last operation has ended"));

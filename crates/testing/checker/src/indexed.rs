@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::access::{Access, accesses};
 use crate::history::History;
+use crate::report::Finding;
 use crate::timeline::Timeline;
 
 /// The subhistory of one key.
@@ -28,6 +29,17 @@ impl<'h> IndexedHistory<'h> {
             (name, KeyHistory { accesses, timeline })
         });
         IndexedHistory { history, keys: keys.collect() }
+    }
+
+    /// Creates a finding whose description ends with its operations.
+    pub(crate) fn finding(
+        &self,
+        anomaly: &'static str,
+        what: &str,
+        operations: &[usize],
+    ) -> Finding {
+        let described: Vec<String> = operations.iter().map(|it| self.describe(*it)).collect();
+        Finding::new(anomaly, format!("{what}: {}", described.join("; ")), operations.to_vec())
     }
 
     /// Formats an operation for a finding.

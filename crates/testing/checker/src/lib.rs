@@ -17,6 +17,9 @@
 //! | A session guarantee is violated | `sessions` |
 //! | A receipt overstates freshness | `receipts` |
 //! | The log lacks an acknowledged write, or has an unexplained one | `log` |
+//! | A write claims too few copies for its level, or more than it can have | `copies` |
+//! | A failover loses more than the loss window, or a flushed write | `early_writes` |
+//! | An append is duplicated or out of order | `lanes` |
 //!
 //! # History format
 //!
@@ -35,26 +38,31 @@
 //! ```
 //!
 //! - The **header** may require coverage for a valid verdict, as in
-//!   `"asked":{"answered":100,"faults":["kill"]}`. The default is one `ok` operation.
+//!   `"asked":{"answered":100,"faults":["kill"]}`. The default is one `ok` operation. It may also
+//!   give the keyspace's `replicas` and `async_lag_ns`.
 //! - A **process** has one operation in flight. It completes with `ok` (a response, possibly a
 //!   failed condition), `fail` (definitely not applied) or `info` (*indeterminate*: it may take
 //!   effect at any later time). Retries and cancellation are part of the same operation. `write`
 //!   is its session and sequence number, if any.
-//! - A **request** has either atomic `steps` or a `scan` of one page (several with
-//!   `"joined":true`); see [`Request`], [`Action`] and [`Expect`]. `level` defaults to
-//!   linearizable. A step may have a condition, such as `"if":{"revision":17}`.
+//! - A **request** has atomic `steps`, a `scan` of one page (several with `"joined":true`), an
+//!   `append` or a `flush`; see [`Request`], [`Action`] and [`Expect`]. `level` defaults to
+//!   linearizable, and `ack` to quorum. A step may have a condition, such as
+//!   `"if":{"revision":17}`.
 //! - A **response** (`answer`) has a part per shard, with an optional `receipt` such as
 //!   `{"level":"linearizable","shard":3,"term":2,"index":17,"node":1}` and a row for each key's
 //!   state *after* the request. A missing `value` was not reported; `null` or revision 0 means
 //!   absent. `"applied":false` marks a failed condition. `"replayed":true` marks the cached
 //!   response of an earlier attempt, from a retry or a cancellation. A non-transactional read has
-//!   a part per key, which is empty if that read failed.
+//!   a part per key, which is empty if that read failed. A write may state its [`Durability`]. If
+//!   it is not committed yet, it has an [`EarlyEntry`] instead of parts.
 //! - A **fault** is recorded when it is `installed`, `skipped` or `undone`. `restarts` lists the
 //!   nodes that it terminated, and must be recorded before they respond again.
+//! - A **connectivity** event lists the `sides` between which no data passes; see [`Connectivity`].
 //!
 //! All keys are initially absent. The checks are strongest if no value is written twice to a key.
 
 mod access;
+mod ack;
 mod attribution;
 mod check;
 mod entries;
@@ -72,14 +80,15 @@ mod response;
 mod timeline;
 mod value;
 
+pub use ack::{Ack, Durability, EarlyEntry};
 pub use check::{Options, check};
-pub use event::{Coverage, Event, Fault, FaultState, Header, VERSION};
+pub use event::{Connectivity, Coverage, Event, Fault, FaultState, Header, VERSION};
 pub use export::{elle, knossos, porcupine};
 pub use history::{History, ReadError};
 pub use level::Level;
 pub use operation::{Decision, NEVER, Operation, Outcome};
 pub use recorder::{Pending, Recorder};
-pub use report::{Counts, Finding, Report, Verdict};
+pub use report::{AckCounts, Counts, Finding, Report, Verdict};
 pub use request::{Action, Expect, Request, Scan, Step};
 pub use response::{Part, Receipt, Response, Row};
 pub use value::{Content, Value};

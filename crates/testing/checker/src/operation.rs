@@ -4,8 +4,9 @@ use std::fmt;
 
 use serde::Serialize;
 
+use crate::ack::EarlyEntry;
 use crate::level::Level;
-use crate::request::{Action, Request};
+use crate::request::Request;
 use crate::response::{Receipt, Response};
 
 /// The completion time of an operation that never completed.
@@ -75,7 +76,17 @@ impl Operation {
     /// Whether the request contains a write.
     #[must_use]
     pub fn writes(&self) -> bool {
-        self.request.steps.iter().any(|step| step.action != Action::Get)
+        self.request.writes()
+    }
+
+    /// Returns the entry of a write that was acknowledged before it was committed.
+    pub(crate) fn early(&self) -> Option<EarlyEntry> {
+        self.answer()?.early
+    }
+
+    /// Whether the client cannot tell if the request takes effect.
+    pub(crate) fn is_indeterminate(&self) -> bool {
+        matches!(self.outcome, Outcome::Info(_)) || self.early().is_some()
     }
 
     /// Whether the response is a snapshot of each shard at its receipt's index, as for scan pages,

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use crate::event::{Event, Fault, FaultState, Header};
+use crate::event::{Connectivity, Event, Fault, FaultState, Header};
 use crate::history::write_line;
 use crate::request::Request;
 use crate::response::Response;
@@ -75,6 +75,12 @@ impl<W: Write> Recorder<W> {
     pub fn fault(&self, kind: &str, target: &str, state: FaultState, restarts: &[u64]) {
         let (kind, target, restarts) = (kind.to_owned(), target.to_owned(), restarts.to_vec());
         self.write(|at| Event::Fault(Fault { at, kind, target, state, restarts }));
+    }
+
+    /// Records the [`Connectivity`]. Call it after separating the sides, and again without sides
+    /// before reconnecting them.
+    pub fn connectivity(&self, sides: Vec<Vec<u64>>) {
+        self.write(|at| Event::Connectivity(Connectivity { at, sides }));
     }
 
     /// Flushes the history and returns the writer.

@@ -105,6 +105,48 @@ impl Counts {
     }
 }
 
+/// How far a history exercises the acknowledgement levels.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct AckCounts {
+    /// Writes acknowledged by all voters.
+    pub all: usize,
+    /// Acknowledged writes that, according to the nemesis, could not reach some voter.
+    pub with_voter_unreachable: usize,
+    /// Writes acknowledged before they were committed.
+    pub early: usize,
+    /// Early writes that a flush confirmed.
+    pub flushed: usize,
+    /// Early writes that were lost.
+    pub lost: usize,
+    /// The terms of shards that ended with a loss.
+    pub lossy_failovers: usize,
+    /// The longest time that the lost writes of one failover span, in nanoseconds.
+    pub widest_loss_ns: u64,
+}
+
+/// Prints a line for each level other than quorum that was exercised.
+impl fmt::Display for AckCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let AckCounts { all, with_voter_unreachable, early, flushed, lost, .. } = *self;
+        if all > 0 {
+            writeln!(
+                f,
+                "ack all: {all} writes; {with_voter_unreachable} writes of any level were \
+                 acknowledged with a voter unreachable"
+            )?;
+        }
+        if early > 0 {
+            let (failovers, widest) = (self.lossy_failovers, self.widest_loss_ns as f64 / 1e6);
+            writeln!(
+                f,
+                "ack leader: {early} early writes, {flushed} flushed, {lost} lost in {failovers} \
+                 failovers; widest loss window {widest:.1} ms"
+            )?;
+        }
+        Ok(())
+    }
+}
+
 /// The combined result of all checks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Report {
@@ -112,6 +154,8 @@ pub struct Report {
     pub verdict: Verdict,
     /// Operation and fault counts.
     pub counts: Counts,
+    /// Counts of writes by their durability.
+    pub acks: AckCounts,
     /// The violations.
     pub findings: Vec<Finding>,
     /// The reasons why the run is inconclusive.
@@ -125,7 +169,13 @@ impl Report {
             (true, false) => Verdict::Unknown,
             (true, true) => Verdict::Valid,
         };
-        Report { verdict, counts: Counts::of(history), findings, undecided }
+        Report {
+            verdict,
+            counts: Counts::of(history),
+            acks: AckCounts::default(),
+            findings,
+            undecided,
+        }
     }
 }
 
@@ -142,6 +192,7 @@ impl fmt::Display for Report {
         for why in &self.undecided {
             writeln!(f, "undecided: {why}")?;
         }
+        write!(f, "{}", self.acks)?;
         let Counts { answered, failed, unknown, .. } = self.counts;
         let verdict = match self.verdict {
             Verdict::Valid => "valid",

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ack::Ack;
 use crate::level::Level;
 
 /// What a step does to its key.
@@ -107,16 +108,25 @@ pub struct Scan {
     pub joined: bool,
 }
 
-/// A request: either steps that are applied atomically, or a scan.
+/// A request: steps that are applied atomically, a scan, an append or a flush.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Request {
-    /// The steps. Empty for a scan.
+    /// The steps. Empty for the other kinds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<Step>,
     /// The scan, if this is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scan: Option<Scan>,
+    /// A number to store under a new key of a round-robin keyspace. The response's row has the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub append: Option<i64>,
+    /// Whether this waits for the process's early writes to commit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub flush: bool,
+    /// The requested acknowledgement level.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ack: Ack,
     /// The requested read level.
     #[serde(default, skip_serializing_if = "is_default")]
     pub level: Level,
@@ -125,11 +135,29 @@ pub struct Request {
     pub max_age_ns: Option<u64>,
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
 impl Request {
+    /// Stores a number under a new key.
+    #[must_use]
+    pub fn append(value: i64) -> Request {
+        Request { append: Some(value), ..Request::default() }
+    }
+
+    /// Waits for the process's early writes to commit.
+    #[must_use]
+    pub fn flush() -> Request {
+        Request { flush: true, ..Request::default() }
+    }
+
+    /// Whether the request contains a write.
+    #[must_use]
+    pub fn writes(&self) -> bool {
+        self.append.is_some() || self.steps.iter().any(|step| step.action != Action::Get)
+    }
+
     /// Sets the read level.
     #[must_use]
     pub fn at(self, level: Level) -> Request {
@@ -169,6 +197,15 @@ impl fmt::Display for Request {
         for (number, step) in self.steps.iter().enumerate() {
             let separator = if number == 0 { "" } else { ", " };
             write!(f, "{separator}{step}")?;
+        }
+        if let Some(value) = self.append {
+            write!(f, "append {value}")?;
+        }
+        if self.flush {
+            f.write_str("flush")?;
+        }
+        if self.ack != Ack::Quorum {
+            write!(f, " (ack {})", self.ack)?;
         }
         if self.level != Level::Linearizable {
             write!(f, " ({})", self.level)?;

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ack::{Durability, EarlyEntry};
 use crate::level::Level;
 use crate::value::{Content, Value};
 
@@ -93,6 +94,15 @@ pub struct Response {
     /// The atomically read parts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
+    /// For a write: its durability, if the node reported it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub durability: Option<Durability>,
+    /// For a write that is not committed yet: its entry. Such a response has no parts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub early: Option<EarlyEntry>,
+    /// For a flush: the keys of the early writes that it proved committed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub confirmed: Vec<String>,
 }
 
 fn yes() -> bool {
@@ -107,7 +117,15 @@ fn is_false(flag: &bool) -> bool {
 
 impl Default for Response {
     fn default() -> Response {
-        Response { applied: true, replayed: false, more: false, parts: Vec::new() }
+        Response {
+            applied: true,
+            replayed: false,
+            more: false,
+            parts: Vec::new(),
+            durability: None,
+            early: None,
+            confirmed: Vec::new(),
+        }
     }
 }
 
@@ -155,6 +173,9 @@ impl fmt::Display for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// A scan page may have a thousand rows.
         const SHOWN: usize = 8;
+        if let Some(EarlyEntry { shard, term, index, .. }) = self.early {
+            return write!(f, "uncommitted entry {index} of shard {shard} in term {term}");
+        }
         f.write_str(if self.applied { "ok" } else { "condition false" })?;
         for (number, row) in self.rows().take(SHOWN).enumerate() {
             write!(f, "{}{row}", if number == 0 { ": " } else { ", " })?;

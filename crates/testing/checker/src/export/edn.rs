@@ -148,6 +148,7 @@ pub fn elle(history: &History, out: impl Write) -> io::Result<()> {
             format!("[{}]", steps.collect::<Vec<_>>().join(" "))
         };
         let kind = match &operation.outcome {
+            Outcome::Ok(answer) if answer.early.is_some() => "info",
             Outcome::Ok(answer) if answer.applied => "ok",
             Outcome::Ok(_) | Outcome::Fail(_) => "fail",
             Outcome::Info(_) => "info",

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_checker::{
     Action, Content, Event, Expect, Fault, FaultState, Header, History, Level, Options, Part,
-    Receipt, Request, Response, Row, Scan, Step, check,
+    Receipt, Report, Request, Response, Row, Scan, Step, check,
 };
 
 /// What a process does, from when to when: two events.
@@ -28,16 +28,25 @@ pub fn at(level: Level, index: u64, rows: Vec<Row>) -> Response {
 }
 
 fn history(events: Vec<Vec<Event>>) -> History {
+    history_with(Header::new("by hand"), events)
+}
+
+pub fn history_with(header: Header, events: Vec<Vec<Event>>) -> History {
     let mut events: Vec<Event> = events.into_iter().flatten().collect();
     events.sort_by_key(Event::at);
-    History::of(Header::new("by hand"), events).expect("a history")
+    History::of(header, events).expect("a history")
 }
 
 /// These anomalies are found, and no others.
 pub fn finds(expected: &[&str], events: Vec<Vec<Event>>) {
-    let report = check(&history(events), &Options::default());
+    finds_in(expected, &history(events));
+}
+
+pub fn finds_in(expected: &[&str], history: &History) -> Report {
+    let report = check(history, &Options::default());
     let found: BTreeSet<&str> = report.findings.iter().map(|finding| finding.anomaly).collect();
     assert_eq!(found, expected.iter().copied().collect(), "{report}");
+    report
 }
 
 pub fn get(key: &str) -> Step {

@@ -51,7 +51,10 @@ fn what_is_wrong_with_a_file_is_a_sentence_with_the_line() {
         (format!("{HEAD}{{\"invok\":1}}\n"), "line 2: unknown variant `invok`, expected one of"),
         (format!("{HEAD}{}\n", &invoke(5, get)[..30]), "line 2: EOF while parsing"),
         (HEAD[..30].into(), "line 1: a history begins with"),
-        (format!("{HEAD}{}", invoke(5, "")), "line 2: a request has either steps or a scan"),
+        (
+            format!("{HEAD}{}", invoke(5, "")),
+            "line 2: a request has one of steps, scan, append and flush",
+        ),
         (
             format!("{HEAD}{}{}", invoke(5, get), invoke(6, get)),
             "line 3: process 7 begins before its last operation has ended",
@@ -191,7 +194,7 @@ fn a_run_that_did_too_little_is_not_valid() {
     let mut history = recorded();
     let mut verdict = |answered, faults: &[&str]| {
         let faults = faults.iter().map(|kind| (*kind).to_owned()).collect();
-        history.header.asked = Coverage { answered, faults };
+        history.header.asked = Coverage { answered, faults, loss: false };
         let report = check(&history, &Options::default());
         (report.verdict.exit_code(), report.undecided.join("; "))
     };

@@ -1,9 +1,11 @@
 //! Tests that the checker accepts valid histories and rejects invalid ones.
 
+mod acks;
 mod anomalies;
 mod differential;
 mod entries;
 mod formats;
+mod lanes;
 mod model;
 mod mutants;
 mod scenarios;

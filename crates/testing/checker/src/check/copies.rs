@@ -1,0 +1,66 @@
+//! Checks the acknowledgement level and the number of copies that writes claim.
+//!
+//! - The delivered level is at least the requested one.
+//! - The copies suffice for that level, both of the voters that the response counts and of the
+//!   configured replication factor. So `all` cannot shrink to the voters that respond.
+//! - A write has no more copies than there were nodes that it could reach. This bound comes from
+//!   the nemesis, so it does not depend on anything that the nodes report.
+
+use crate::ack::{Ack, Durability};
+use crate::history::History;
+use crate::operation::Operation;
+use crate::report::{AckCounts, Finding};
+use crate::response::Response;
+
+pub(crate) fn check(history: &History, counts: &mut AckCounts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (number, operation) in history.operations.iter().enumerate() {
+        let Some(answer) = operation.answer().filter(|_| operation.writes()) else { continue };
+        let mut report = |anomaly, what: String| {
+            findings.push(Finding::new(anomaly, format!("{what}: {operation}"), vec![number]));
+        };
+        let asked = operation.request.ack;
+        if let Some(ack) = delivered(answer).filter(|ack| answer.applied && *ack < asked) {
+            report("weaker than asked", format!("requested ack {asked}, delivered {ack}"));
+        }
+        let Some(Durability { ack, copies, replicas }) = answer.durability else { continue };
+        counts.all += usize::from(ack == Ack::All);
+        let voters = replicas.max(history.header.replicas.unwrap_or_default());
+        let needed = match ack {
+            Ack::Leader => 1,
+            Ack::Quorum => voters / 2 + 1,
+            Ack::All => voters,
+        };
+        if copies < needed {
+            report("too few copies", format!("ack {ack} with {copies} copies of {voters}"));
+        }
+        let reachable = reachable_nodes(history, operation);
+        counts.with_voter_unreachable += usize::from(reachable.is_some_and(|it| it < voters));
+        let possible = reachable.unwrap_or(replicas).min(replicas);
+        if copies > possible {
+            let what = format!("{copies} copies, but at most {possible} voters could have one");
+            report("copies overstated", what);
+        }
+    }
+    findings
+}
+
+/// Returns the delivered level. A response that was recovered by cancelling the write has none.
+fn delivered(answer: &Response) -> Option<Ack> {
+    match answer.durability {
+        Some(durability) => Some(durability.ack),
+        None => (!answer.replayed).then_some(Ack::Quorum),
+    }
+}
+
+/// Returns how many nodes a write could reach, if that is known for its whole duration.
+fn reachable_nodes(history: &History, write: &Operation) -> Option<u32> {
+    let changes = &history.connectivity;
+    let last = changes[..changes.partition_point(|change| change.at <= write.ended)].last();
+    let known = last.filter(|last| last.at < write.begun && !last.sides.is_empty())?;
+    let leader = match write.early() {
+        Some(entry) => entry.node,
+        None => write.receipts().next()?.node,
+    };
+    Some(known.sides.iter().find(|side| side.contains(&leader)).map_or(0, |side| side.len() as u32))
+}
