@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use quorate_checker::Verdict;
+use quorate_checker::{Ack, Verdict};
 use quorate_harness::faults::{FaultKind, distribute};
+use quorate_harness::keyspace::Keyspace;
 use quorate_harness::progress::Progress;
 use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
+use quorate_proto::v1::Partitioner;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::{Network, frozen, programs, seed};
 use rand::SeedableRng;
@@ -16,17 +18,31 @@ use rand::rngs::StdRng;
 /// How many clusters run at the same time.
 const CLUSTERS: usize = 2;
 
-/// Injects each fault once. Returns the command and the report of a run that is not valid.
-async fn failure(workload: Workload, faults: Vec<FaultKind>) -> Option<String> {
+/// Plans a run that injects each fault once.
+fn plan(workload: Workload, faults: Vec<FaultKind>) -> Plan {
     let nodes = if faults.contains(&FaultKind::PartitionRing) { 5 } else { 3 };
     let release = frozen::versions().pop().filter(|_| faults.contains(&FaultKind::Upgrade));
     let older = release.map(|version| programs::released(&version));
-    let plan = Plan { time: Duration::ZERO, nodes, older, ..Plan::new(workload, faults, seed()) };
+    Plan { time: Duration::ZERO, nodes, older, ..Plan::new(workload, faults, seed()) }
+}
+
+/// Returns the command and the report of a run that is not valid.
+async fn failure(plan: Plan) -> Option<String> {
     let directory = tempfile::tempdir().expect("a directory for the history");
     eprintln!("{}", plan.command());
     let outcome = run(&plan, directory.path(), &Progress::new()).await;
     let report = outcome.expect("the history can be written").report;
     (report.verdict != Verdict::Valid).then(|| format!("{}\n{report}", plan.command()))
+}
+
+async fn assert_all_valid(plans: impl IntoIterator<Item = Plan>) {
+    let failures: Vec<String> = stream::iter(plans)
+        .map(|plan| tokio::spawn(failure(plan)))
+        .buffer_unordered(CLUSTERS)
+        .filter_map(|run| async { run.expect("the run does not panic") })
+        .collect()
+        .await;
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -35,7 +51,7 @@ async fn transactions_and_counters_survive_partitions_and_resets() {
         (Workload::Append, vec![FaultKind::PartitionOne, FaultKind::KillLeader]),
         (Workload::Counter, vec![FaultKind::PartitionClients, FaultKind::Resets]),
     ] {
-        if let Some(failure) = failure(workload, faults).await {
+        if let Some(failure) = failure(plan(workload, faults)).await {
             panic!("{failure}");
         }
     }
@@ -57,13 +73,29 @@ async fn every_workload_and_every_fault_runs() {
             kinds.retain(|kind| !dependent.contains(kind));
         }
     }
-    let each = kinds.len().div_ceil(Workload::ALL.len());
-    let faults = distribute(&kinds, Workload::ALL.len(), each, &mut StdRng::seed_from_u64(seed()));
-    let failures: Vec<String> = stream::iter(Workload::ALL.into_iter().zip(faults))
-        .map(|(workload, faults)| tokio::spawn(failure(workload, faults)))
-        .buffer_unordered(CLUSTERS)
-        .filter_map(|run| async { run.expect("the run does not panic") })
-        .collect()
-        .await;
-    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+    // The next test runs the stream workload, which needs a named keyspace.
+    let mut workloads = Workload::ALL.to_vec();
+    workloads.retain(|workload| *workload != Workload::Stream);
+    let each = kinds.len().div_ceil(workloads.len());
+    let faults = distribute(&kinds, workloads.len(), each, &mut StdRng::seed_from_u64(seed()));
+    let runs = workloads.into_iter().zip(faults);
+    assert_all_valid(runs.map(|(workload, faults)| plan(workload, faults))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn every_partitioner_and_ack_level_survives_failovers_and_resharding() {
+    let faults =
+        [FaultKind::KillLeader, FaultKind::PartitionLeader, FaultKind::Split, FaultKind::Merge];
+    let runs = [
+        (Workload::Scan, Partitioner::Range, 1, Ack::Quorum),
+        (Workload::Register, Partitioner::List, 0, Ack::All),
+        (Workload::Set, Partitioner::Hash, 0, Ack::Leader),
+        (Workload::Stream, Partitioner::RoundRobin, 1, Ack::Quorum),
+    ];
+    let plans = runs.map(|(workload, partitioner, readers, ack)| {
+        let keyspace = Some(Keyspace { partitioner, readers });
+        Plan { keyspace, ack, processes: 12, ..plan(workload, faults.to_vec()) }
+    });
+    assert_all_valid(plans).await;
 }

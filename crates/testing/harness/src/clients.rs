@@ -54,6 +54,10 @@ pub(crate) enum WorkerClient {
 }
 
 impl WorkerClient {
+    pub(crate) fn supports(&self, request: &Request) -> bool {
+        matches!(self, WorkerClient::Native(_)) || Plain::supports(request)
+    }
+
     pub(crate) async fn execute(&mut self, request: &Request) -> Completion {
         match self {
             WorkerClient::Native(native) => native.execute(request).await,

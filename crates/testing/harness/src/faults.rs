@@ -10,6 +10,7 @@ mod host;
 mod members;
 mod network;
 mod processes;
+mod shards;
 mod timed_kills;
 
 use std::fmt;
@@ -25,6 +26,7 @@ use crate::links::Link;
 use crate::workers::Workers;
 
 pub use host::FaultResources;
+pub use shards::Reshardings;
 pub(crate) use timed_kills::LOG_LEVEL;
 
 /// How long to wait for a fault's effect.
@@ -90,6 +92,8 @@ kinds! {
     Transfer "transfer",
     /// Isolates one node.
     PartitionOne "partition-one",
+    /// Isolates the leader of a busy shard until another is elected.
+    PartitionLeader "partition-leader",
     /// Partitions the nodes into two halves.
     PartitionHalves "partition-halves",
     /// Lets each node reach a different majority; needs five or more nodes.
@@ -223,6 +227,8 @@ pub struct ActiveFault {
     pub nodes: Vec<u64>,
     /// The nodes that it killed and has not restarted.
     ended: Vec<u64>,
+    /// The nodes that it cuts off from all others, in both directions and until it is healed.
+    isolated: Vec<u64>,
     undo: Vec<Undo>,
     repeat: Vec<Repeat>,
 }
@@ -267,13 +273,17 @@ pub struct Nemesis<'a> {
     pub random: &'a mut StdRng,
     /// Collects the violations observed while injecting faults.
     pub violations: &'a mut Vec<String>,
+    /// Counts the splits and merges.
+    pub reshardings: &'a mut Reshardings,
+    /// The nodes that hold no voters of the workload's keyspace.
+    pub readers: &'a [u64],
 }
 
 impl ActiveFault {
     fn new(kind: FaultKind, target: impl Into<String>, undo: Undo) -> ActiveFault {
         let (target, undo) = (target.into(), vec![undo]);
         let (nodes, ended) = (Vec::new(), Vec::new());
-        ActiveFault { kind, target, nodes, ended, undo, repeat: Vec::new() }
+        ActiveFault { kind, target, nodes, ended, isolated: Vec::new(), undo, repeat: Vec::new() }
     }
 
     fn on(self, nodes: &[u64]) -> ActiveFault {
@@ -300,10 +310,25 @@ impl Nemesis<'_> {
             Ok(fault) => {
                 let (target, ended) = (&fault.target, &fault.ended);
                 self.workers.record_fault(kind.name(), target, FaultState::Installed, ended);
+                self.record_separation(&fault.isolated);
             }
             Err(reason) => self.workers.record_fault(kind.name(), reason, FaultState::Skipped, &[]),
         }
         begun
+    }
+
+    /// Records which voters can exchange data, as evidence for the copies that writes claim.
+    fn record_separation(&self, isolated: &[u64]) {
+        let is_up = |id: u64| self.cluster.is_running(id) && !self.cluster.is_paused(id);
+        let mut voters = self.cluster.ids();
+        voters.retain(|id| is_up(*id) && !self.readers.contains(id));
+        let (inside, outside) = voters.into_iter().partition(|id| isolated.contains(id));
+        self.workers.record_connectivity(vec![inside, outside]);
+    }
+
+    /// Ends the recorded separation. Call it before reconnecting or starting a node.
+    fn record_reunion(&self) {
+        self.workers.record_connectivity(Vec::new());
     }
 
     async fn install(&mut self, kind: FaultKind) -> Result<ActiveFault, String> {
@@ -332,6 +357,7 @@ impl Nemesis<'_> {
             | FaultKind::Slow
             | FaultKind::Resets
             | FaultKind::Loss => self.disturb_links(kind).await,
+            FaultKind::PartitionLeader => self.depose_leader().await,
             FaultKind::Clock => self.move_clocks().await,
             FaultKind::ClockDrift => self.let_clocks_drift().await,
             FaultKind::Upgrade => self.upgrade().await,
@@ -428,6 +454,7 @@ impl Nemesis<'_> {
 
     /// Heals a fault and records that in the history. Does not wait for recovery.
     pub async fn end(&mut self, fault: ActiveFault) {
+        self.record_reunion();
         self.undo(fault.undo).await;
         self.workers.record_fault(fault.kind.name(), &fault.target, FaultState::Undone, &[]);
     }

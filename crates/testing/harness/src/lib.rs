@@ -12,6 +12,7 @@ mod command;
 pub mod containers;
 pub mod disks;
 pub mod faults;
+pub mod keyspace;
 mod link;
 pub mod links;
 pub mod logs;

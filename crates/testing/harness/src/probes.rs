@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_client::{Client, TlsFiles};
+use quorate_proto::lane::Lane;
 use quorate_proto::v1::cluster_client::ClusterClient;
-use quorate_proto::v1::{GetStatusRequest, ReplicaHealth, ReplicaRole};
+use quorate_proto::v1::{ClusterMap, GetStatusRequest, MapShard, ReplicaHealth, ReplicaRole};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
@@ -23,8 +25,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between status requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The prefix of probe keys.
-const PREFIX: &str = "probe-";
+/// The prefix of probe keys within their shard. The space sorts before any shard boundary.
+const PREFIX: &str = " probe-";
 
 /// Running probes, which stop on drop.
 pub struct Probes {
@@ -46,22 +48,17 @@ impl Probes {
     /// faults.
     ///
     /// # Panics
-    /// If an address is invalid or the cluster is unavailable.
-    pub async fn start(endpoints: &[String], shards: u32, tls: Option<&TlsFiles>) -> Probes {
+    /// If an address is invalid.
+    #[must_use]
+    pub fn start(endpoints: &[String], map: &ClusterMap, tls: Option<&TlsFiles>) -> Probes {
         let shared = Arc::new(ProbeState::default());
         let client = Client::new(config(endpoints, tls).timeout(PROBE_TIMEOUT));
         let mut tasks = Vec::new();
-        for number in 0.. {
-            let key = format!("{PREFIX}{number}");
-            let shard = client.locate(key.clone()).await.expect("the cluster serves").shard;
-            let mut acknowledged = shared.acknowledged.lock();
-            if acknowledged.contains_key(&shard) {
-                continue;
-            }
-            acknowledged.insert(shard, Vec::new());
-            tasks.push(tokio::spawn(write(client.clone(), key, shard, shared.clone())));
-            if acknowledged.len() == shards as usize {
-                break;
+        for keyspace in map.all_keyspaces() {
+            for shard in map.shards_in(keyspace.id) {
+                shared.acknowledged.lock().insert(shard.id, Vec::new());
+                let client = client.keyspace(&keyspace.name);
+                tasks.push(tokio::spawn(write(client, key_in(shard), shard.id, shared.clone())));
             }
         }
         for (id, channel) in (1..).zip(channels(endpoints, tls)) {
@@ -105,9 +102,23 @@ impl Drop for Probes {
     }
 }
 
-async fn write(client: Client, key: String, shard: u64, shared: Arc<ProbeState>) {
+/// Returns a key of the shard that no workload uses.
+fn key_in(shard: &MapShard) -> Bytes {
+    if let Some(lane) = Lane::of_key(&shard.start) {
+        return lane.tail();
+    }
+    let key = |number| [&shard.start, format!("{PREFIX}{number}").as_bytes()].concat();
+    (0..u32::MAX).map(key).find(|key| shard.span().contains(key)).expect("a key").into()
+}
+
+async fn write(client: Client, key: Bytes, shard: u64, shared: Arc<ProbeState>) {
     for number in 0_u64.. {
-        if client.put(key.clone(), number.to_string()).await.is_ok() {
+        let is_acknowledged = match client.keyspace_name() {
+            "" => client.put(key.clone(), number.to_string()).await.is_ok(),
+            // Every partitioner accepts a delete, and it leaves nothing for scans to find.
+            _ => client.delete(key.clone()).await.is_ok(),
+        };
+        if is_acknowledged {
             let mut acknowledged = shared.acknowledged.lock();
             acknowledged.entry(shard).or_default().push(Instant::now());
         }

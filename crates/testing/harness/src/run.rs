@@ -6,16 +6,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate_checker::{Finding, Header, History, Options, Report, Verdict, check};
-use quorate_proto::v1::{GetStatusResponse, Grant, Right};
+use quorate_checker::{Ack, Finding, Header, History, Operation, Options, Report, Verdict, check};
+use quorate_client::Order;
+use quorate_proto::v1::{GetStatusResponse, Grant, Partitioner, Right};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use tokio::task::block_in_place;
 
 use crate::binaries;
+use crate::clients::ClientKind;
 use crate::cluster::{Cluster, ClusterOptions, Exit, Network, TIMEOUT};
-use crate::faults::{ActiveFault, FaultKind, FaultResources, LOG_LEVEL, Nemesis};
+use crate::faults::{ActiveFault, FaultKind, FaultResources, LOG_LEVEL, Nemesis, Reshardings};
+use crate::keyspace::{ASYNC_LAG, Keyspace, READER, VOTER};
 use crate::probes::Probes;
 use crate::progress::Progress;
 use crate::wait::try_until;
@@ -54,10 +57,14 @@ pub struct Plan {
     pub time: Duration,
     /// The seed, which determines the random choices but not the timing.
     pub seed: u64,
-    /// The number of nodes.
+    /// The number of nodes, not counting those for read replicas.
     pub nodes: u64,
-    /// The number of shards.
+    /// The initial number of shards of the workload's keyspace.
     pub shards: u32,
+    /// The keyspace to create for the workload, or `None` to use the default one.
+    pub keyspace: Option<Keyspace>,
+    /// The acknowledgement level that most processes request.
+    pub ack: Ack,
     /// The number of processes; each has one request at a time.
     pub processes: u64,
     /// Total requests per second for an open loop, or `None` for a closed loop.
@@ -96,6 +103,9 @@ impl Plan {
             seed,
             nodes: 3,
             shards: 4,
+            keyspace: (workload == Workload::Stream)
+                .then(|| Keyspace::new(Partitioner::RoundRobin)),
+            ack: load.ack,
             processes: load.processes,
             rate: None,
             timeout: load.timeout,
@@ -133,7 +143,16 @@ impl Plan {
         };
         let [program, older] = [program, older].map(Option::unwrap_or_default);
         let defaults = if self.defaults { " --defaults" } else { "" };
-        let rest = format!("{rate}{timeout}{defaults}{network}{older}{program}{bug}");
+        let keyspace =
+            self.keyspace.map_or_else(String::new, |Keyspace { partitioner, readers }| {
+                format!(" --partition {} --readers {readers}", partitioner.name())
+            });
+        let ack = match self.ack {
+            Ack::Quorum => String::new(),
+            ack => format!(" --ack {ack}"),
+        };
+        let rest =
+            format!("{keyspace}{ack}{rate}{timeout}{defaults}{network}{older}{program}{bug}");
         format!(
             "kvharness run --workload {} --faults {faults} --time {}s --seed {} --nodes {} \
              --shards {} --processes {}{rest}",
@@ -147,18 +166,29 @@ impl Plan {
     }
 
     fn header(&self) -> Header {
-        let header = Header::new(self.workload.name()).about("command", &self.command());
+        let mut header = Header::new(self.workload.name()).about("command", &self.command());
+        header.replicas = Some(self.replicas());
+        header.async_lag_ns = self.keyspace.map(|_| ASYNC_LAG.as_nanos() as u64);
+        header.asked.loss =
+            self.ack == Ack::Leader && self.faults.contains(&FaultKind::PartitionLeader);
         header.asked(MIN_RESPONSES, self.faults.iter().map(|kind| kind.name()))
+    }
+
+    /// Returns the largest replication factor, so that faults of a majority hit all shards.
+    fn replicas(&self) -> u32 {
+        (self.nodes as u32 - 1) / 2 * 2 + 1
+    }
+
+    /// Returns the ids of the extra nodes for read replicas.
+    fn readers(&self) -> Vec<u64> {
+        (self.nodes + 1..).take(self.keyspace.map_or(0, |it| it.readers as usize)).collect()
     }
 
     fn options(&self, random: &mut StdRng) -> ClusterOptions {
         // The seed selects the log store, so that fresh seeds cover both.
         let log_store = if random.random() { "file" } else { "sled" };
-        let mut arguments = vec![
-            format!("--log-level={LOG_LEVEL}"),
-            // Each node has a replica of each shard, so faults of a majority hit all shards.
-            format!("--replicas={}", (self.nodes - 1) / 2 * 2 + 1),
-        ];
+        let mut arguments =
+            vec![format!("--log-level={LOG_LEVEL}"), format!("--replicas={}", self.replicas())];
         if !self.defaults {
             arguments.push(format!("--log-store={log_store}"));
             // The minimum memory makes checkpoints frequent.
@@ -174,11 +204,21 @@ impl Plan {
                 arguments.push("--rest-after=300ms".to_owned());
             }
         }
-        ClusterOptions { nodes: self.nodes, shards: self.shards, network: self.network, arguments }
+        let nodes = self.nodes + self.readers().len() as u64;
+        let shards = if self.keyspace.is_some() { 1 } else { self.shards };
+        ClusterOptions { nodes, shards, network: self.network, arguments }
     }
 
     fn load(&self) -> LoadConfig {
-        let load = LoadConfig::new(self.workload, self.seed);
+        let mut load = LoadConfig::new(self.workload, self.seed);
+        (load.keyspace, load.ack) = (self.keyspace, self.ack);
+        if let Some(keyspace) = self.keyspace {
+            load.prefix = keyspace.prefix().into();
+        }
+        if self.ack == Ack::Leader {
+            // Its writes reach the leader through any node.
+            load.clients.push(ClientKind::Once);
+        }
         let pace = self.rate.map_or(load.pace, Pace::OpenLoop);
         LoadConfig { processes: self.processes, pace, timeout: self.timeout, ..load }
     }
@@ -208,6 +248,10 @@ pub struct Outcome {
     pub report: Report,
     /// The faults.
     pub episodes: Vec<Episode>,
+    /// The splits and merges that completed in the workload's keyspace.
+    pub reshardings: Reshardings,
+    /// The number of requests that read replicas served.
+    pub served_by_readers: usize,
 }
 
 /// A cluster and its fault resources, in drop order.
@@ -228,8 +272,13 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     let mut random = StdRng::seed_from_u64(plan.seed);
     progress.now("starting the nodes");
     let mut cluster = Cluster::prepare(plan.options(&mut random));
+    let readers = plan.readers();
     for id in cluster.ids() {
         cluster.set_binary(id, plan.program.clone());
+        if !readers.is_empty() {
+            let (label, value) = if readers.contains(&id) { READER } else { VOTER };
+            cluster.set_env(id, "QUORATE_LOCALITY", format!("{label}={value}"));
+        }
         // Repair would hide divergent replicas. Older releases would reject this as a flag.
         cluster.set_env(id, "QUORATE_REPAIR_AFTER", "0ms");
         if let Some(bug) = &plan.bug {
@@ -243,26 +292,42 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     let resources = FaultResources::prepare(&mut cluster, &plan.faults, plan.older.as_deref());
     let mut testbed = Testbed { cluster, resources };
     testbed.cluster.start_all().await;
+    if let Some(keyspace) = plan.keyspace {
+        let create = Order::CreateKeyspace(keyspace.definition(plan.workload, plan.shards));
+        testbed.cluster.admin_request(create).await.expect("the keyspace is created");
+        testbed.cluster.settle().await.expect("its replicas are placed");
+    }
+    let map = testbed.cluster.client().map().await.expect("the cluster serves");
     let ids = testbed.cluster.ids();
     let direct: Vec<String> = ids.iter().map(|id| testbed.cluster.endpoint(*id)).collect();
     let linked = ids.iter().map(|id| testbed.cluster.linked_endpoint(*id)).collect();
     let mut load = plan.load();
     if is_secure {
-        let rights =
-            [Right::Read, Right::Write].map(|it| Grant::of_prefix(it, load.prefix.as_bytes()));
+        let rights = [Right::Read, Right::Write].map(|right| Grant {
+            keyspace: load.keyspace_name().to_owned(),
+            ..Grant::of_prefix(right, load.prefix.as_bytes())
+        });
         testbed.cluster.add_user(WORKER, rights.into()).await;
         testbed.cluster.enable_auth().await;
         load.tls = Some(testbed.cluster.certificates().of_user(WORKER));
     }
-    let probes = Probes::start(&direct, plan.shards, testbed.cluster.admin().as_ref()).await;
+    let probes = Probes::start(&direct, &map, testbed.cluster.admin().as_ref());
     let history = directory.join("history.jsonl");
     let workers = Workers::start(linked, load, &plan.header(), &history)?;
     progress.watch(workers.counter());
 
-    let mut running =
-        ActiveRun { testbed, probes, workers, random, violations: Vec::new(), progress };
+    let mut running = ActiveRun {
+        testbed,
+        probes,
+        workers,
+        random,
+        violations: Vec::new(),
+        reshardings: Reshardings::default(),
+        readers: &readers,
+        progress,
+    };
     let episodes = running.faults(plan).await;
-    let ActiveRun { testbed, probes, workers, mut violations, .. } = running;
+    let ActiveRun { testbed, probes, workers, mut violations, reshardings, .. } = running;
     progress.now("final reads");
     let Recorded { mut history, violations: answers } = workers.finish().await?;
     let said = probes.stop();
@@ -278,7 +343,9 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     add(&mut report, "replicas differ", differences);
     add(&mut report, "damaged data", damage);
     add(&mut report, "the cluster did not do its part", violations);
-    Ok(Outcome { history, report, episodes })
+    let by_reader = |it: &&Operation| it.receipts().any(|receipt| readers.contains(&receipt.node));
+    let served_by_readers = history.operations.iter().filter(by_reader).count();
+    Ok(Outcome { history, report, episodes, reshardings, served_by_readers })
 }
 
 /// Adds violations that were found outside the history.
@@ -333,6 +400,8 @@ struct ActiveRun<'a> {
     workers: Workers,
     random: StdRng,
     violations: Vec<String>,
+    reshardings: Reshardings,
+    readers: &'a [u64],
     progress: &'a Progress,
 }
 
@@ -375,7 +444,9 @@ impl ActiveRun<'_> {
         let begun = Instant::now();
         let Testbed { cluster, resources } = &mut self.testbed;
         let (workers, random, violations) = (&self.workers, &mut self.random, &mut self.violations);
-        let mut nemesis = Nemesis { cluster, resources, workers, random, violations };
+        let (reshardings, readers) = (&mut self.reshardings, self.readers);
+        let mut nemesis =
+            Nemesis { cluster, resources, workers, random, violations, reshardings, readers };
         let what = match nemesis.begin(kind).await {
             Ok(fault) => {
                 let target = fault.target.clone();

@@ -15,6 +15,11 @@ pub(crate) fn of_number(key: &str, number: i64) -> Vec<u8> {
     filled(number, if key.contains(LARGE) { LARGE_BYTES } else { small })
 }
 
+/// Encodes the value of an append, which has no key to mark it as large. Negative numbers are.
+pub(crate) fn of_appended(number: i64) -> Vec<u8> {
+    of_number(if number < 0 { LARGE } else { "" }, number)
+}
+
 fn filled(number: i64, bytes: usize) -> Vec<u8> {
     let mut out = format!("{number}.{bytes}.").into_bytes();
     let begin = out.len();

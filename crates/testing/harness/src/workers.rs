@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_checker::{FaultState, Header, History, Recorder, Request, Scan, Step};
+use quorate_checker::{Ack, FaultState, Header, History, Recorder, Request, Response, Scan, Step};
 use quorate_client::TlsFiles;
+use quorate_proto::v1::Partitioner;
 use tokio::task::JoinHandle;
 use tokio::time::Interval;
 
@@ -20,6 +21,7 @@ use crate::clients::{
     ClientKind, Completion, Native, Plain, WorkerClient, channels, config, native,
 };
 use crate::cluster::TIMEOUT;
+use crate::keyspace::{self, Keyspace};
 use crate::wait::try_until;
 use crate::workload::{Generator, PROCESSES_MAX, Workload};
 
@@ -37,6 +39,10 @@ const PROCESSES: u64 = 24;
 
 /// The maximum number of processes derived from a rate.
 const WAITING_MAX: f64 = 5_000.0;
+
+/// One process in this many asks only for a quorum, and so keeps writing while a voter is down. It
+/// is coprime to the number of client kinds.
+const QUORUM_EVERY: u64 = 5;
 
 /// When a process sends its next request.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -73,6 +79,10 @@ pub struct LoadConfig {
     pub prefix: String,
     /// The clients' TLS files, if any.
     pub tls: Option<TlsFiles>,
+    /// The keyspace, which must exist, or `None` for the default one.
+    pub keyspace: Option<Keyspace>,
+    /// The acknowledgement level that most processes request.
+    pub ack: Ack,
 }
 
 impl LoadConfig {
@@ -88,7 +98,20 @@ impl LoadConfig {
             clients: workload.clients().to_vec(),
             prefix: "w/".to_owned(),
             tls: None,
+            keyspace: None,
+            ack: Ack::Quorum,
         }
+    }
+
+    /// Returns the keyspace as requests name it.
+    pub(crate) fn keyspace_name(&self) -> &'static str {
+        self.keyspace.map_or("", |_| keyspace::NAME)
+    }
+
+    fn generator(&self, process: u64) -> Generator {
+        let ack = if process % QUORUM_EVERY == 1 { Ack::Quorum } else { self.ack };
+        let listed = self.keyspace.is_some_and(|it| it.partitioner == Partitioner::List);
+        Generator::new(self.workload, &self.prefix, process, self.seed).listed(listed).ack(ack)
     }
 }
 
@@ -107,6 +130,7 @@ struct WorkerState {
     recorder: Out,
     stop: AtomicBool,
     heavy: AtomicBool,
+    last_written_shard: AtomicU64,
     tally: Arc<OpCounters>,
     /// Descriptions of malformed responses.
     violations: Mutex<Vec<String>>,
@@ -174,6 +198,7 @@ impl Workers {
             recorder,
             stop: AtomicBool::new(false),
             heavy: AtomicBool::new(false),
+            last_written_shard: AtomicU64::new(0),
             tally: Arc::default(),
             violations: Mutex::default(),
             keys: Mutex::default(),
@@ -183,22 +208,28 @@ impl Workers {
             Workers { shared, tasks: Vec::new(), endpoints, load, path: history.to_owned() };
         let (clients, nodes) =
             (workers.load.clients.clone(), channels(&workers.endpoints, workers.load.tls.as_ref()));
-        // A session belongs to a client, so the session workload needs one client per process.
         let config =
             config(&workers.endpoints, workers.load.tls.as_ref()).timeout(workers.load.timeout);
-        let connect = |kind| native(config.clone(), kind);
+        let name = workers.keyspace();
+        let has_readers = workers.load.keyspace.is_some_and(|keyspace| keyspace.readers > 0);
+        let connect = |kind| {
+            // Half of the native clients prefer the read replicas.
+            let locality = (has_readers && kind == ClientKind::Unary).then_some(keyspace::READER);
+            native(config.clone().locality(locality), kind).keyspace(name)
+        };
         let stream = connect(ClientKind::Pipeline);
-        let alone = workers.load.workload == Workload::Session;
+        // Session tokens and flushes belong to a client, so they need one client per process.
+        let alone = workers.load.workload == Workload::Session || workers.load.ack == Ack::Leader;
         // Otherwise processes share clients, to keep an open loop from exhausting connections.
         let mut unary = BTreeMap::new();
         for process in 0..workers.load.processes {
             let kind = clients[process as usize % clients.len()];
             let (nodes, seed) = (nodes.clone(), workers.load.seed ^ process);
             let sender = match kind {
-                ClientKind::Retrying => {
-                    WorkerClient::Plain(Box::new(Plain::new(nodes, true, seed)))
+                ClientKind::Retrying | ClientKind::Once => {
+                    let retries = kind == ClientKind::Retrying;
+                    WorkerClient::Plain(Box::new(Plain::new(nodes, name, retries, seed)))
                 }
-                ClientKind::Once => WorkerClient::Plain(Box::new(Plain::new(nodes, false, seed))),
                 ClientKind::Pipeline | ClientKind::Unary => {
                     let client = match kind {
                         ClientKind::Pipeline if !alone => stream.clone(),
@@ -211,16 +242,21 @@ impl Workers {
                     WorkerClient::Native(Native::new(client, nodes, process % 4 < 2))
                 }
             };
-            let generator = Generator::new(
-                workers.load.workload,
-                &workers.load.prefix,
-                process,
-                workers.load.seed,
-            );
+            let generator = workers.load.generator(process);
             let process = Process { number: process, sender, shared: workers.shared.clone() };
             workers.tasks.push(tokio::spawn(process.run(generator, workers.load.pace)));
         }
         Ok(workers)
+    }
+
+    /// Returns the name of the workload's keyspace, which is empty for the default one.
+    pub(crate) fn keyspace(&self) -> &'static str {
+        self.load.keyspace_name()
+    }
+
+    /// Returns the shard that last acknowledged a write. Busier shards are more likely.
+    pub(crate) fn last_written_shard(&self) -> u64 {
+        self.shared.last_written_shard.load(Ordering::Relaxed)
     }
 
     /// Makes half of the native clients write large values without think time.
@@ -251,6 +287,11 @@ impl Workers {
     /// restarted yet.
     pub fn record_fault(&self, kind: &str, target: &str, state: FaultState, restarts: &[u64]) {
         self.shared.recorder.fault(kind, target, state, restarts);
+    }
+
+    /// Records the sides of a [`Connectivity`](quorate_checker::Connectivity) event.
+    pub(crate) fn record_connectivity(&self, sides: Vec<Vec<u64>>) {
+        self.shared.recorder.connectivity(sides);
     }
 
     /// Stops the processes after their current requests, performs the final reads, and returns the
@@ -287,7 +328,11 @@ impl Workers {
         let nodes = channels(&self.endpoints, tls);
         let reader = |number: u64| Process {
             number: PROCESSES_MAX + number,
-            sender: WorkerClient::Native(Native::new(client.clone(), nodes.clone(), false)),
+            sender: WorkerClient::Native(Native::new(
+                client.keyspace(self.keyspace()),
+                nodes.clone(),
+                false,
+            )),
             shared: self.shared.clone(),
         };
         let mut left = std::mem::take(&mut *self.shared.keys.lock());
@@ -351,6 +396,9 @@ impl Process {
             }
             let heavy = fills && self.shared.heavy.load(Ordering::SeqCst);
             let request = generator.next(heavy);
+            if !self.sender.supports(&request) {
+                continue;
+            }
             let end = self.execute(request.clone()).await;
             generator.note(&request, &end);
             if let (Pace::ClosedLoop(time), false) = (pace, heavy) {
@@ -371,6 +419,9 @@ impl Process {
         let end = self.sender.execute(&request).await;
         let counted = match end.clone() {
             Completion::Ok(answer) => {
+                if let Some(shard) = shard_of(&answer).filter(|_| request.writes()) {
+                    self.shared.last_written_shard.store(shard, Ordering::Relaxed);
+                }
                 pending.ok(answer, None);
                 0
             }
@@ -391,4 +442,8 @@ impl Process {
         self.shared.tally.0[counted].fetch_add(1, Ordering::Relaxed);
         end
     }
+}
+
+fn shard_of(answer: &Response) -> Option<u64> {
+    answer.early.map(|entry| entry.shard).or_else(|| Some(answer.parts.first()?.receipt?.shard))
 }

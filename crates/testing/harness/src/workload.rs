@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
-use quorate_checker::{Action, Content, Expect, Level, Request, Row, Scan, Step, Value};
+use quorate_checker::{Ack, Action, Content, Expect, Level, Request, Row, Scan, Step, Value};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, index};
 use rand::{Rng, SeedableRng};
@@ -29,6 +29,9 @@ const AGES_MS: [u64; 3] = [30, 300, 3_000];
 
 /// The number of keys with large values.
 const LARGE_KEYS: i64 = 1024;
+
+/// The number of listed values over which keys are spread in a list keyspace.
+pub(crate) const LIST_VALUES: u64 = 2;
 
 /// The bound on process numbers, which makes each process's values unique.
 pub(crate) const PROCESSES_MAX: u64 = 10_000;
@@ -56,11 +59,13 @@ pub enum Workload {
     Lease,
     /// Writes and bounded-staleness reads, checked against the bound.
     Bounded,
+    /// Appends to a round-robin keyspace, read by key and by scans.
+    Stream,
 }
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Workload; 10] = [
+    pub const ALL: [Workload; 11] = [
         Workload::Register,
         Workload::Append,
         Workload::Transactions,
@@ -71,6 +76,7 @@ impl Workload {
         Workload::Receipts,
         Workload::Lease,
         Workload::Bounded,
+        Workload::Stream,
     ];
 
     /// Returns the command-line name.
@@ -87,6 +93,7 @@ impl Workload {
             Workload::Receipts => "receipts",
             Workload::Lease => "lease",
             Workload::Bounded => "bounded",
+            Workload::Stream => "stream",
         }
     }
 
@@ -104,13 +111,14 @@ impl Workload {
             Workload::Receipts => "writes and mixed-level reads, checked against their receipts",
             Workload::Lease => "writes and lease reads, checked for linearizability",
             Workload::Bounded => "writes and bounded-staleness reads, checked against the bound",
+            Workload::Stream => "appends to a round-robin keyspace, each stored once and in order",
         }
     }
 
     /// Returns the kinds of client to assign round-robin.
     pub(crate) fn clients(self) -> &'static [ClientKind] {
         match self {
-            Workload::Register | Workload::Counter => &[
+            Workload::Register | Workload::Counter | Workload::Stream => &[
                 ClientKind::Pipeline,
                 ClientKind::Unary,
                 ClientKind::Retrying,
@@ -146,6 +154,10 @@ pub(crate) struct Generator {
     workload: Workload,
     /// The prefix of all keys.
     prefix: String,
+    /// Whether keys continue with a number and `/`, which completes a listed value.
+    listed: bool,
+    /// The acknowledgement level of writes.
+    ack: Ack,
     process: u64,
     random: StdRng,
     /// The number of values generated so far.
@@ -154,6 +166,8 @@ pub(crate) struct Generator {
     seen: HashMap<String, (u64, Content)>,
     /// Where the next page of a scan begins.
     after: Option<String>,
+    /// The keys that this process's appends created.
+    appended: Vec<String>,
 }
 
 impl Generator {
@@ -162,31 +176,65 @@ impl Generator {
         Generator {
             workload,
             prefix: prefix.to_owned(),
+            listed: false,
+            ack: Ack::Quorum,
             process,
             random: StdRng::seed_from_u64(seed ^ process << 32),
             values: 0,
             seen: HashMap::new(),
             after: None,
+            appended: Vec::new(),
+        }
+    }
+
+    /// Sets whether the keys must suit a list keyspace.
+    pub(crate) fn listed(self, listed: bool) -> Generator {
+        Generator { listed, ..self }
+    }
+
+    /// Sets the acknowledgement level of writes.
+    pub(crate) fn ack(self, ack: Ack) -> Generator {
+        Generator { ack, ..self }
+    }
+
+    /// Returns the start of the key or group with this number.
+    fn stem(&self, number: u64) -> String {
+        match self.listed {
+            true => format!("{}{}/", self.prefix, number % LIST_VALUES),
+            false => self.prefix.clone(),
         }
     }
 
     /// A value that no other request writes.
     fn value(&mut self) -> i64 {
         self.values += 1;
+        self.last_value()
+    }
+
+    fn last_value(&self) -> i64 {
         self.values * PROCESSES_MAX as i64 + self.process as i64
     }
 
     fn key(&mut self) -> String {
-        format!("{}k{:02}", self.prefix, self.random.random_range(0..KEYS))
+        let number = self.random.random_range(0..KEYS);
+        format!("{}k{number:02}", self.stem(number))
     }
 
     /// Returns the next request. A heavy one writes a large value, to trigger checkpoints.
     pub(crate) fn next(&mut self, heavy: bool) -> Request {
         if heavy {
             let value = self.value();
-            return Step::put(format!("{}{LARGE}{}", self.prefix, value % LARGE_KEYS), value)
-                .into();
+            let key = format!("{}{LARGE}{}", self.stem(1), value % LARGE_KEYS);
+            return match self.workload {
+                Workload::Stream => Request::append(-value),
+                _ => Step::put(key, value).into(),
+            };
         }
+        let request = self.request();
+        if request.writes() { Request { ack: self.ack, ..request } } else { request }
+    }
+
+    fn request(&mut self) -> Request {
         let (key, reads) = (self.key(), self.random.random_ratio(2, 5));
         match self.workload {
             Workload::Register if reads => Step::get(key).into(),
@@ -197,20 +245,20 @@ impl Generator {
                 let by = *[1, 1, 1, 5, -2].choose(&mut self.random).expect("increments");
                 Step::new(key, Action::Add(by)).into()
             }
+            Workload::Set if self.ack == Ack::Leader => self.asynchronous(),
             Workload::Set if reads => {
                 let last = self.values * PROCESSES_MAX as i64;
                 let after = self.random.random_range(0..=last);
                 let after = self.random.random_bool(0.5).then(|| self.element(after));
-                let prefix = format!("{}s", self.prefix);
-                Scan { prefix, after, joined: self.random.random_ratio(1, 4) }.into()
+                self.scan("s", after)
             }
             Workload::Set => {
                 let value = self.value();
                 Step::put(self.element(value), value).into()
             }
             Workload::Scan if reads => {
-                let (prefix, after) = (format!("{}k", self.prefix), self.after.take());
-                Scan { prefix, after, joined: self.random.random_ratio(1, 4) }.into()
+                let after = self.after.take();
+                self.scan("k", after)
             }
             Workload::Scan => {
                 // Enough keys for several pages.
@@ -232,6 +280,41 @@ impl Generator {
                 Request { max_age_ns: most, ..Request::from(Step::get(key)).at(Level::Bounded) }
             }
             Workload::Session | Workload::Receipts | Workload::Bounded => self.change(key).into(),
+            Workload::Stream => self.stream(),
+        }
+    }
+
+    /// Generates a scan of the keys whose stem is followed by `letter`, or of all listed values.
+    fn scan(&mut self, letter: &str, after: Option<String>) -> Request {
+        let prefix = format!("{}{}", self.prefix, if self.listed { "" } else { letter });
+        Scan { prefix, after, joined: self.random.random_ratio(1, 4) }.into()
+    }
+
+    /// Generates mostly puts of new elements. Flushes and reads are rare, because they block at an
+    /// isolated leader, and the process would then not fill the loss window.
+    fn asynchronous(&mut self) -> Request {
+        match self.random.random_range(0..60) {
+            0 => Request::flush(),
+            1 => Step::get(self.element(self.last_value())).into(),
+            _ => {
+                let value = self.value();
+                Step::put(self.element(value), value).into()
+            }
+        }
+    }
+
+    /// Generates mostly appends. Scans near the end of a lane are rare, because the checker must
+    /// compare each with all later keys.
+    fn stream(&mut self) -> Request {
+        let level = self.any(&[Level::Linearizable, Level::Stale]);
+        match (self.random.random_range(0..200), self.appended.last().cloned()) {
+            (0, last) => self.scan("", last).at(level),
+            (1..8, _) => {
+                let after = self.appended.choose(&mut self.random).cloned();
+                self.scan("", after).at(level)
+            }
+            (8..30, Some(last)) => Request::from(Step::get(last)).at(level),
+            _ => Request::append(self.value()),
         }
     }
 
@@ -239,9 +322,9 @@ impl Generator {
         *levels.choose(&mut self.random).expect("levels")
     }
 
-    /// Returns the key of a set element. Keys sort in the order of their values.
+    /// Returns the key of a set element. Keys with one stem sort in the order of their values.
     fn element(&self, value: i64) -> String {
-        format!("{}s{value:012}", self.prefix)
+        format!("{}s{value:012}", self.stem(value as u64))
     }
 
     /// Generates a put or a delete.
@@ -271,7 +354,7 @@ impl Generator {
         let count = self.random.random_range(1..=GROUP_KEYS);
         let keys = index::sample(&mut self.random, GROUP_KEYS, count);
         let steps = keys.into_iter().map(|number| {
-            let base = format!("{}{{g{group}}}{number}", self.prefix);
+            let base = format!("{}{{g{group}}}{number}", self.stem(group));
             let appends = self.workload == Workload::Append;
             let key = if appends { self.list(&base) } else { base };
             match self.random.random_range(0..2) {
@@ -296,6 +379,10 @@ impl Generator {
     /// Updates the last seen state from a response.
     pub(crate) fn note(&mut self, request: &Request, end: &Completion) {
         let Completion::Ok(answer) = end else { return };
+        if self.workload == Workload::Stream {
+            let created = answer.rows().filter(|_| request.append.is_some());
+            return self.appended.extend(created.map(|row| row.key.clone()));
+        }
         let mut last = None;
         for Row { key, revision, value } in answer.rows() {
             last = last.max(Some(key));

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use quorate_checker::{Action, Content, Expect, Level, Receipt, Request, Response, Row, Step};
+use quorate_checker::{
+    Ack, Action, Content, Durability, EarlyEntry, Expect, Level, Receipt, Request, Response, Row,
+    Step,
+};
 use quorate_proto::v1::condition::Expect as Wire;
 use quorate_proto::v1::{
-    self as api, BatchResponse, CancelResponse, CompareAndSetResponse, Condition, DeleteResponse,
-    GetResponse, IncrementResponse, PutResponse, ReadLevel, StoredValue,
+    self as api, AckLevel, AppendResponse, BatchResponse, CancelResponse, CompareAndSetResponse,
+    Condition, DeleteResponse, GetResponse, IncrementResponse, PutResponse, ReadLevel, StoredValue,
 };
 
 use crate::values;
@@ -25,6 +28,13 @@ pub(super) struct WriteResponse {
     pub number: i64,
     pub replayed: bool,
     pub receipt: Option<api::Receipt>,
+}
+
+impl WriteResponse {
+    /// Returns the receipt if the write was acknowledged before it was committed.
+    pub(super) fn early_receipt(&self) -> Option<&api::Receipt> {
+        self.receipt.as_ref().filter(|receipt| receipt.ack() == AckLevel::Leader)
+    }
 }
 
 macro_rules! written {
@@ -53,13 +63,56 @@ written!(IncrementResponse, number);
 impl From<CancelResponse> for WriteResponse {
     fn from(settled: CancelResponse) -> WriteResponse {
         let CancelResponse { applied, found, revision, previous, number, receipt, .. } = settled;
+        let receipt = receipt.map(without_ack);
         WriteResponse { applied, found, revision, previous, number, replayed: true, receipt }
     }
+}
+
+/// Removes the level from the receipt of a cancellation, since it does not describe the write.
+fn without_ack(receipt: api::Receipt) -> api::Receipt {
+    api::Receipt { ack: AckLevel::Unspecified.into(), ..receipt }
+}
+
+/// Builds the response to a write from its receipt and rows.
+fn acknowledged(wire: Option<&api::Receipt>, replayed: bool, rows: Vec<Row>) -> Response {
+    let durability = wire.and_then(durability);
+    Response { replayed, durability, ..Response::new(wire.map(receipt), rows) }
+}
+
+fn durability(receipt: &api::Receipt) -> Option<Durability> {
+    let ack = match receipt.ack() {
+        AckLevel::Unspecified => return None,
+        AckLevel::Leader => Ack::Leader,
+        AckLevel::Quorum => Ack::Quorum,
+        AckLevel::All => Ack::All,
+    };
+    Some(Durability { ack, copies: receipt.copies, replicas: receipt.replicas })
+}
+
+/// Converts the response to a write that is not committed yet.
+fn of_early_write(receipt: &api::Receipt, revision: u64) -> Parsed<Response> {
+    if revision != 0 || receipt.level() != ReadLevel::Eventual {
+        return Err(format!("an early response claims to be committed, at revision {revision}"));
+    }
+    let age = receipt.uncommitted_for.and_then(|age| Duration::try_from(age).ok());
+    let uncommitted_ns = age.ok_or("an early response lacks uncommitted_for")?.as_nanos() as u64;
+    let api::Receipt { shard, term, index, node_id: node, .. } = *receipt;
+    let early = Some(EarlyEntry { shard, term, index, node, uncommitted_ns });
+    Ok(Response { early, durability: durability(receipt), ..Response::default() })
+}
+
+/// Converts the response to an append.
+pub(super) fn of_append(appended: &AppendResponse) -> Response {
+    let row = Row::at(String::from_utf8_lossy(&appended.key), appended.revision);
+    acknowledged(appended.receipt.as_ref(), appended.replayed, vec![row])
 }
 
 /// Converts the response to a single-key write.
 pub(super) fn of_write(step: &Step, written: &WriteResponse) -> Parsed<Response> {
     let (key, revision) = (step.key.as_str(), written.revision);
+    if let Some(receipt) = written.early_receipt() {
+        return of_early_write(receipt, revision);
+    }
     let row = match step.action {
         _ if !written.applied => match &written.previous {
             _ if !written.found => Row::absent(key),
@@ -70,8 +123,7 @@ pub(super) fn of_write(step: &Step, written: &WriteResponse) -> Parsed<Response>
         Action::Delete => Row { value: Content::Absent, ..Row::at(key, revision) },
         Action::Get | Action::Put(_) | Action::Append(_) => Row::at(key, revision),
     };
-    let receipt = written.receipt.as_ref().map(receipt);
-    let answer = Response { replayed: written.replayed, ..Response::new(receipt, vec![row]) };
+    let answer = acknowledged(written.receipt.as_ref(), written.replayed, vec![row]);
     Ok(if written.applied { answer } else { answer.refused() })
 }
 
@@ -101,8 +153,7 @@ pub(super) fn of_batch(steps: &[Step], done: &BatchResponse) -> Parsed<Response>
             _ => Row::at(key, revision),
         });
     }
-    let receipt = done.receipt.as_ref().map(receipt);
-    let answer = Response { replayed: done.replayed, ..Response::new(receipt, rows) };
+    let answer = acknowledged(done.receipt.as_ref(), done.replayed, rows);
     Ok(if done.applied { answer } else { answer.refused() })
 }
 
@@ -135,6 +186,15 @@ pub(super) fn wire_level(level: Level) -> ReadLevel {
         Level::Session => ReadLevel::Session,
         Level::Lease => ReadLevel::Lease,
         Level::Linearizable => ReadLevel::Linearizable,
+    }
+}
+
+/// Returns the level to request. A quorum is left implicit, as older nodes know no other.
+pub(super) fn wire_ack(request: &Request) -> AckLevel {
+    match request.ack {
+        Ack::Leader => AckLevel::Leader,
+        Ack::Quorum => AckLevel::Unspecified,
+        Ack::All => AckLevel::All,
     }
 }
 

@@ -3,14 +3,16 @@
 use quorate_checker::{Action, Level, Part, Request, Response, Row, Scan, Step};
 use quorate_client::api::batch_operation::Action as Operation;
 use quorate_client::api::{
-    BatchOperation, CancelResult, DeleteAction, GetAction, GetResponse, IncrementAction, PutAction,
+    AckLevel, BatchOperation, CancelResult, DeleteAction, GetAction, GetResponse, IncrementAction,
+    Outcome, PutAction, Receipt,
 };
 use quorate_client::{Client, Error, WriteId};
 use tonic::transport::Channel;
 
 use super::Completion;
 use super::convert::{
-    WriteResponse, condition, max_staleness, of_batch, of_read, of_write, receipt, wire_level,
+    WriteResponse, condition, max_staleness, of_append, of_batch, of_read, of_write, receipt,
+    wire_ack, wire_level,
 };
 use super::pages::{self, PageReader};
 use crate::values;
@@ -30,6 +32,8 @@ pub(crate) struct Native {
     last: Option<String>,
     /// Whether to resolve an unknown outcome by cancelling the write.
     cancels: bool,
+    /// The keys and receipts of the early writes since the last successful flush.
+    unflushed: Vec<(String, Receipt)>,
 }
 
 /// Adds a condition to a write and requests the previous value.
@@ -58,7 +62,7 @@ fn of_error(error: &Error) -> Completion {
 
 impl Native {
     pub(crate) fn new(client: Client, nodes: Vec<Channel>, cancels: bool) -> Native {
-        Native { pages: PageReader::new(nodes), client, last: None, cancels }
+        Native { pages: PageReader::new(nodes), client, last: None, cancels, unflushed: Vec::new() }
     }
 
     pub(crate) async fn execute(&mut self, request: &Request) -> Completion {
@@ -66,6 +70,16 @@ impl Native {
             Some(scan) if scan.joined => return self.scan(scan, request.level).await,
             Some(scan) => return self.pages.read(&self.client, scan, request.level).await,
             None => {}
+        }
+        if request.flush {
+            return self.flush().await;
+        }
+        let ack = wire_ack(request);
+        if let Some(value) = request.append {
+            return match self.client.append(values::of_appended(value)).ack(ack).await {
+                Ok(appended) => Completion::Ok(of_append(&appended)),
+                Err(error) => self.resolve(&[], &error).await,
+            };
         }
         let appends = |step: &Step| matches!(step.action, Action::Append(_));
         match &request.steps[..] {
@@ -75,9 +89,9 @@ impl Native {
                     Err(error) => of_error(&error),
                 }
             }
-            steps if steps.iter().any(appends) => self.append(steps).await,
-            [step] if step.action != Action::Get => self.write(step).await,
-            steps => self.transaction(steps, steps.iter().map(operation).collect()).await,
+            steps if steps.iter().any(appends) => self.extend_lists(steps, ack).await,
+            [step] if step.action != Action::Get => self.write(step, ack).await,
+            steps => self.transaction(steps, steps.iter().map(operation).collect(), ack).await,
         }
     }
 
@@ -128,32 +142,54 @@ impl Native {
         Completion::Ok(Response { more, parts, ..Response::default() })
     }
 
-    async fn write(&self, step: &Step) -> Completion {
+    async fn write(&mut self, step: &Step, ack: AckLevel) -> Completion {
         let (client, key, expect) = (&self.client, step.key.clone(), condition(step));
         let written: Result<WriteResponse, Error> = match step.action {
             // Equivalent to a conditional put; alternate to cover both methods.
             Action::Put(value) if expect.is_some() && value % 2 == 0 => {
                 let swap = client.compare_and_set(key, values::of_number(&step.key, value));
-                on_condition!(swap, expect).await.map(Into::into)
+                on_condition!(swap, expect).ack(ack).await.map(Into::into)
             }
             Action::Put(value) => {
                 let put = client.put(key, values::of_number(&step.key, value));
-                on_condition!(put, expect).await.map(Into::into)
+                on_condition!(put, expect).ack(ack).await.map(Into::into)
             }
-            Action::Delete => on_condition!(client.delete(key), expect).await.map(Into::into),
+            Action::Delete => {
+                on_condition!(client.delete(key), expect).ack(ack).await.map(Into::into)
+            }
             Action::Add(by) => {
-                on_condition!(client.increment(key, by), expect).await.map(Into::into)
+                on_condition!(client.increment(key, by), expect).ack(ack).await.map(Into::into)
             }
             Action::Get | Action::Append(_) => unreachable!("handled by `execute`"),
         };
         match written {
-            Ok(written) => ended(of_write(step, &written)),
+            Ok(written) => {
+                if let Some(receipt) = written.early_receipt() {
+                    self.unflushed.push((step.key.clone(), receipt.clone()));
+                }
+                ended(of_write(step, &written))
+            }
             Err(error) => self.resolve(std::slice::from_ref(step), &error).await,
         }
     }
 
-    async fn transaction(&self, steps: &[Step], operations: Vec<BatchOperation>) -> Completion {
-        let batch = self.client.batch();
+    async fn flush(&mut self) -> Completion {
+        let report = match self.client.flush().await {
+            Ok(report) => report,
+            Err(error) => return of_error(&error),
+        };
+        let kept = self.unflushed.drain(..).filter(|(_, receipt)| !report.may_have_lost(receipt));
+        let confirmed = kept.map(|(key, _)| key).collect();
+        Completion::Ok(Response { confirmed, ..Response::default() })
+    }
+
+    async fn transaction(
+        &self,
+        steps: &[Step],
+        operations: Vec<BatchOperation>,
+        ack: AckLevel,
+    ) -> Completion {
+        let batch = self.client.batch().ack(ack);
         let batch = operations.into_iter().fold(batch, quorate_client::Batch::operation);
         match batch.await {
             Ok(done) => ended(of_batch(steps, &done)),
@@ -162,7 +198,7 @@ impl Native {
     }
 
     /// Appends by reading the lists and writing them back if they are unchanged.
-    async fn append(&self, steps: &[Step]) -> Completion {
+    async fn extend_lists(&self, steps: &[Step], ack: AckLevel) -> Completion {
         for _ in 0..APPENDS_MAX {
             let lists = self.client.multi_get(steps.iter().map(|step| step.key.clone())).await;
             let mut operations = Vec::new();
@@ -187,7 +223,7 @@ impl Native {
                 }
                 operations.push(operation);
             }
-            let end = self.transaction(steps, operations).await;
+            let end = self.transaction(steps, operations, ack).await;
             if !matches!(&end, Completion::Ok(answer) if !answer.applied) {
                 return end;
             }
@@ -195,24 +231,33 @@ impl Native {
         Completion::Fail("every attempt conflicted".into())
     }
 
-    /// Classifies a failed write, cancelling it to learn its outcome if so configured.
+    /// Classifies a failed write, cancelling it to learn its outcome if so configured. An append
+    /// to a lane has no steps.
     async fn resolve(&self, steps: &[Step], error: &Error) -> Completion {
         let Error::Unknown { write: Some(write), .. } = error else { return of_error(error) };
         if !self.cancels {
             return of_error(error);
         }
-        let Ok(settled) = self.client.cancel(steps[0].key.clone(), write).await else {
+        let key = steps.first().map(|step| step.key.clone()).unwrap_or_default();
+        let Ok(settled) = self.client.cancel(key, write).await else {
             return of_error(error);
         };
         if settled.result() == CancelResult::Barred {
-            return Completion::Fail("barred".into());
+            return match error.detail().outcome {
+                Outcome::Applied => {
+                    Completion::Malformed("reported as applied, then barred".into())
+                }
+                _ => Completion::Fail("barred".into()),
+            };
         }
         if let Some(failure) = &settled.failure {
             return Completion::Fail(failure.reason().name().to_owned());
         }
         let [step] = steps else {
             let writes = steps.iter().filter(|step| settled.applied && step.action != Action::Get);
-            let rows = writes.map(|step| Row::at(&step.key, settled.revision)).collect();
+            let appended = String::from_utf8_lossy(&settled.appended_key);
+            let keys = writes.map(|step| &*step.key).chain(steps.is_empty().then_some(&*appended));
+            let rows = keys.map(|key| Row::at(key, settled.revision)).collect();
             let answer = Response::new(settled.receipt.as_ref().map(receipt), rows);
             let answer = Response { replayed: true, ..answer };
             return Completion::Ok(if settled.applied { answer } else { answer.refused() });

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_checker::{Level, Part, Response, Row, Scan};
 use quorate_client::Client;
-use quorate_proto::hash::key_hash;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
     ClusterMap, Failure, ReadLevel, ReadOptions, ScanRequest, ScanResponse, ScanRow,
@@ -37,18 +36,15 @@ impl PageReader {
         PageReader { nodes: nodes.into_iter().map(KvClient::new).collect() }
     }
 
-    /// Reads one page. `client` provides the cluster map and the session token.
+    /// Reads one page. `client` provides the keyspace, the cluster map and the session token.
     pub(super) async fn read(&self, client: &Client, scan: &Scan, level: Level) -> Completion {
         let level = wire_level(level);
         let token = (level == ReadLevel::Session).then(|| client.session_token());
-        let read = Some(ReadOptions {
-            level: level as i32,
-            token,
-            max_staleness: None,
-            ..Default::default()
-        });
+        let read = Some(ReadOptions { level: level as i32, token, ..ReadOptions::default() });
         let (start, end) = range(scan);
-        let request = ScanRequest { page_size: ROWS, start, end, read, ..ScanRequest::default() };
+        let keyspace = client.keyspace_name().to_owned();
+        let request =
+            ScanRequest { keyspace, page_size: ROWS, start, end, read, ..ScanRequest::default() };
         let node = self.nodes.choose(&mut rand::rng()).expect("there are nodes").clone();
         let messages = match tokio::time::timeout(PAGE_TIMEOUT, receive(node, request)).await {
             Ok(Ok(messages)) => messages,
@@ -113,8 +109,8 @@ fn answer(map: &ClusterMap, messages: &[ScanResponse]) -> Parsed<Response> {
     });
     let mut parts: BTreeMap<u64, Part> = parts.collect();
     for sent in messages.iter().flat_map(|message| &message.rows) {
-        let (hash, row) = (key_hash(&sent.key), row(sent)?);
-        let owns = |id: u64| map.shard(id).is_some_and(|it| (it.first..=it.last).contains(&hash));
+        let row = row(sent)?;
+        let owns = |id: u64| map.shard(id).is_some_and(|it| it.span().contains(&sent.key));
         let Some((_, part)) = parts.iter_mut().find(|(id, _)| owns(**id)) else {
             return Err(format!("a page has {}, but no receipt of its shard", row.key));
         };

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_checker::{Action, Request, Step};
+use quorate_checker::{Action, Request, Response};
 use quorate_client::WriteId;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
-    CompareAndSetRequest, DeleteRequest, Failure, GetRequest, IncrementRequest, OpenSessionRequest,
-    Outcome, PutRequest, ReadOptions, Reason, WriteSession,
+    AppendRequest, CompareAndSetRequest, DeleteRequest, Failure, GetRequest, IncrementRequest,
+    OpenSessionRequest, Outcome, PutRequest, ReadOptions, Reason, WriteSession,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -17,7 +17,10 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::Completion;
-use super::convert::{WriteResponse, condition, max_staleness, of_read, of_write, wire_level};
+use super::convert::{
+    Parsed, WriteResponse, condition, max_staleness, of_append, of_read, of_write, wire_ack,
+    wire_level,
+};
 use crate::values;
 
 /// The timeout of an attempt, often shorter than an election.
@@ -32,6 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(40);
 /// The plain client of one process.
 pub(crate) struct Plain {
     nodes: Vec<KvClient<Channel>>,
+    keyspace: String,
     /// Whether writes have a session and are retried.
     retries: bool,
     session: Option<Bytes>,
@@ -91,10 +95,10 @@ fn reason(status: &Status) -> String {
 
 impl Plain {
     /// Creates a client from one channel per node.
-    pub(crate) fn new(nodes: Vec<Channel>, retries: bool, seed: u64) -> Plain {
+    pub(crate) fn new(nodes: Vec<Channel>, keyspace: &str, retries: bool, seed: u64) -> Plain {
         let nodes = nodes.into_iter().map(KvClient::new).collect();
         let random = StdRng::seed_from_u64(seed);
-        Plain { nodes, retries, session: None, sequence: 0, random }
+        Plain { nodes, keyspace: keyspace.to_owned(), retries, session: None, sequence: 0, random }
     }
 
     fn any_node(&mut self) -> KvClient<Channel> {
@@ -108,18 +112,22 @@ impl Plain {
         request
     }
 
+    /// Whether this client can send a request. It supports only single-key requests.
+    pub(crate) fn supports(request: &Request) -> bool {
+        request.steps.len() == 1 || request.append.is_some()
+    }
+
     pub(crate) async fn execute(&mut self, request: &Request) -> Completion {
-        let [step] = &request.steps[..] else {
-            return Completion::Fail("the plain client supports only single-key requests".into());
-        };
-        if step.action != Action::Get {
-            return self.write(step).await;
+        if request.writes() {
+            return self.write(request).await;
         }
+        let (step, keyspace) = (&request.steps[0], self.keyspace.clone());
         let (mut node, key) = (self.any_node(), step.key.clone().into());
         let level = wire_level(request.level) as i32;
         let most = max_staleness(request).and_then(|most| most.try_into().ok());
         let read = Some(ReadOptions { level, max_staleness: most, ..ReadOptions::default() });
-        match node.get(self.with_timeout(GetRequest { key, read, ..GetRequest::default() })).await {
+        let get = GetRequest { key, read, keyspace, ..GetRequest::default() };
+        match node.get(self.with_timeout(get)).await {
             Ok(got) => {
                 of_read(&step.key, got.get_ref()).map_or_else(Completion::Malformed, Completion::Ok)
             }
@@ -127,7 +135,7 @@ impl Plain {
         }
     }
 
-    async fn write(&mut self, step: &Step) -> Completion {
+    async fn write(&mut self, request: &Request) -> Completion {
         let session = if self.retries {
             let Some(session) = self.next_write().await else {
                 return Completion::Fail("no session".into());
@@ -139,11 +147,8 @@ impl Plain {
         let attempts = if self.retries { ATTEMPTS_MAX } else { 1 };
         let (mut maybe, mut cause) = (false, String::new());
         for attempt in 1..=attempts {
-            match self.attempt(step, session.clone()).await {
-                Ok(written) => {
-                    return of_write(step, &written)
-                        .map_or_else(Completion::Malformed, Completion::Ok);
-                }
+            match self.attempt(request, session.clone()).await {
+                Ok(answer) => return answer.map_or_else(Completion::Malformed, Completion::Ok),
                 Err(status) => {
                     self.check_session(&status);
                     cause = reason(&status);
@@ -162,45 +167,54 @@ impl Plain {
 
     async fn attempt(
         &mut self,
-        step: &Step,
+        request: &Request,
         session: Option<WriteSession>,
-    ) -> Result<WriteResponse, Status> {
+    ) -> Result<Parsed<Response>, Status> {
         let mut node = self.any_node();
+        let (keyspace, ack) = (self.keyspace.clone(), wire_ack(request).into());
+        if let Some(value) = request.append {
+            let value = values::of_appended(value).into();
+            let append = AppendRequest { value, keyspace, session, ack, ..Default::default() };
+            return Ok(Ok(of_append(node.append(self.with_timeout(append)).await?.get_ref())));
+        }
+        let step = &request.steps[0];
         let (key, condition) = (Bytes::from(step.key.clone()), condition(step));
         let return_previous = condition.is_some();
-        Ok(match step.action {
+        let written: WriteResponse = match step.action {
             Action::Put(value) if return_previous => {
                 let (value, expect) = (values::of_number(&step.key, value).into(), condition);
-                let rest = CompareAndSetRequest::default();
+                let rest = CompareAndSetRequest { keyspace, ack, ..Default::default() };
                 let swap =
                     CompareAndSetRequest { key, value, expect, session, return_previous, ..rest };
                 node.compare_and_set(self.with_timeout(swap)).await?.into_inner().into()
             }
             Action::Put(value) => {
                 let value = values::of_number(&step.key, value).into();
-                let put = PutRequest { key, value, session, ..PutRequest::default() };
+                let put = PutRequest { key, value, keyspace, session, ack, ..Default::default() };
                 node.put(self.with_timeout(put)).await?.into_inner().into()
             }
             Action::Delete => {
-                let rest = DeleteRequest::default();
+                let rest = DeleteRequest { keyspace, ack, ..Default::default() };
                 let delete = DeleteRequest { key, condition, session, return_previous, ..rest };
                 node.delete(self.with_timeout(delete)).await?.into_inner().into()
             }
             Action::Add(delta) => {
-                let add = IncrementRequest { key, delta, session, ..IncrementRequest::default() };
+                let add =
+                    IncrementRequest { key, delta, keyspace, session, ack, ..Default::default() };
                 node.increment(self.with_timeout(add)).await?.into_inner().into()
             }
             Action::Get | Action::Append(_) => {
-                unreachable!("gets are handled earlier, and no workload sends this client appends")
+                unreachable!("gets are handled earlier, and no workload sends this client lists")
             }
-        })
+        };
+        Ok(of_write(step, &written))
     }
 
     /// Allocates the next sequence number. Returns `None` if no session can be opened.
     async fn next_write(&mut self) -> Option<WriteSession> {
         if self.session.is_none() {
-            let (mut node, open) =
-                (self.any_node(), self.with_timeout(OpenSessionRequest::default()));
+            let open = OpenSessionRequest { keyspace: self.keyspace.clone(), ..Default::default() };
+            let (mut node, open) = (self.any_node(), self.with_timeout(open));
             let opened = node.open_session(open).await;
             self.session = Some(opened.ok()?.into_inner().session_id);
             self.sequence = 0;

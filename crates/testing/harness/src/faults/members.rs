@@ -1,4 +1,4 @@
-//! Membership changes, splits and merges, interrupted by kills and partitions.
+//! Membership changes, interrupted by kills and partitions.
 //!
 //! Each fault restores the original set of nodes. A change that does not complete is a violation.
 
@@ -9,10 +9,7 @@ use std::time::Duration;
 
 use quorate_checker::FaultState;
 use quorate_client::Order;
-use quorate_proto::v1::{
-    DecommissionRequest, MergeShardsRequest, NodePhase, RemoveNodeRequest, ReplaceNodeRequest,
-    SplitShardRequest,
-};
+use quorate_proto::v1::{DecommissionRequest, NodePhase, RemoveNodeRequest, ReplaceNodeRequest};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;
@@ -43,34 +40,6 @@ impl Nemesis<'_> {
         };
         self.violations.extend(done.err().map(|why| format!("{kind} of n{id}: {why}")));
         Ok(ActiveFault::new(kind, names(&[id]), Undo::Start))
-    }
-
-    pub(super) async fn reshard(&mut self, kind: FaultKind) -> Result<ActiveFault, String> {
-        let shards = self.cluster.newest_map().await?.shards;
-        let mut shard = shards[self.random.random_range(0..shards.len())].id;
-        let split = Order::SplitShard(SplitShardRequest { shard, ..Default::default() });
-        let done = async {
-            if kind == FaultKind::Split || shards.len() == 1 {
-                shard = self.replace_shard(shard, split).await?;
-            }
-            if kind == FaultKind::Merge {
-                let merge = Order::MergeShards(MergeShardsRequest { shard, ..Default::default() });
-                shard = self.replace_shard(shard, merge).await?;
-            }
-            Ok::<_, String>(())
-        };
-        let failed = done.await.err();
-        self.violations.extend(failed.map(|why| format!("{kind} of shard {shard}: {why}")));
-        Ok(ActiveFault::new(kind, format!("shard {shard} is new"), Undo::Start))
-    }
-
-    /// Runs a split or merge to completion and returns the first child.
-    async fn replace_shard(&mut self, shard: u64, order: Order) -> Result<u64, String> {
-        self.order(order).await?;
-        self.disrupt().await;
-        self.cluster.settle().await?;
-        let children = self.cluster.newest_map().await?.children_of(shard);
-        children.first().copied().ok_or_else(|| "the operation was aborted".to_owned())
     }
 
     async fn join_and_leave(&mut self, kind: FaultKind, node_id: u64) -> Result<(), String> {
@@ -138,7 +107,7 @@ impl Nemesis<'_> {
     }
 
     /// Kills or isolates a node at two random times. Half of the time it picks the meta leader.
-    async fn disrupt(&mut self) {
+    pub(super) async fn disrupt(&mut self) {
         for _ in 0..2 {
             sleep(Duration::from_millis(self.random.random_range(0..500))).await;
             let meta_leader =
@@ -149,7 +118,9 @@ impl Nemesis<'_> {
                 self.cluster.start_node(id);
             } else {
                 self.cluster.isolate(id);
+                self.record_separation(&[id]);
                 sleep(Duration::from_millis(self.random.random_range(100..2_000))).await;
+                self.record_reunion();
                 self.cluster.reconnect(id);
             }
         }
@@ -162,7 +133,7 @@ impl Nemesis<'_> {
         self.workers.record_fault(kind, &target, FaultState::Undone, &[]);
     }
 
-    async fn order(&self, order: Order) -> Result<(), String> {
+    pub(super) async fn order(&self, order: Order) -> Result<(), String> {
         self.cluster.admin_request(order).await.map(drop).map_err(|error| error.to_string())
     }
 

@@ -32,13 +32,40 @@ impl Nemesis<'_> {
         self.cluster.links().set_all(links, link);
     }
 
+    /// Chooses whether a partition drops packets or resets connections.
+    fn closed_link(&mut self) -> Link {
+        if self.random.random() { Link::Blackhole } else { Link::Cut }
+    }
+
+    /// Isolates a leader that clients are writing to, so that its uncommitted entries are lost.
+    pub(super) async fn depose_leader(&mut self) -> Result<ActiveFault, String> {
+        let shard = self.workers.last_written_shard();
+        let leader =
+            self.cluster.leaders().await.remove(&shard).ok_or("the shard has no leader")?;
+        let mut others = self.cluster.ids();
+        others.retain(|id| *id != leader);
+        let closed = self.closed_link();
+        self.set_links(&between(&[leader], &others), closed);
+        self.record_separation(&[leader]);
+        let successor = try_until(3 * EFFECT_TIMEOUT, || async {
+            self.cluster.leaders().await.remove(&shard).filter(|new| *new != leader)
+        });
+        if successor.await.is_none() {
+            self.record_reunion();
+            self.cluster.links().heal();
+            return Err("no other leader was elected".into());
+        }
+        let target = format!("n{leader}, the leader of shard {shard}");
+        let fault = ActiveFault::new(FaultKind::PartitionLeader, target, Undo::Heal).on(&[leader]);
+        Ok(ActiveFault { isolated: vec![leader], ..fault })
+    }
+
     pub(super) async fn disturb_links(&mut self, kind: FaultKind) -> Result<ActiveFault, String> {
         let mut nodes = self.cluster.ids();
         nodes.shuffle(self.random);
         let half = nodes.len() / 2;
         let (one, others) = (&nodes[..1], &nodes[1..]);
-        // A partition either drops packets or resets connections.
-        let closed = if self.random.random() { Link::Blackhole } else { Link::Cut };
+        let closed = self.closed_link();
         let (mut links, mut target) = (between(one, others), names(one));
         let (mut link, mut repeat) = (closed, None);
         match kind {
@@ -109,6 +136,11 @@ impl Nemesis<'_> {
             return Err("nothing was sent over these links".into());
         }
         let mut fault = ActiveFault::new(kind, target, Undo::Heal);
+        match kind {
+            FaultKind::PartitionOne => fault.isolated = one.to_vec(),
+            FaultKind::PartitionHalves => fault.isolated = nodes[..half].to_vec(),
+            _ => {}
+        }
         if let Some((for_ms, open_ms)) = repeat {
             fault.repeat.push(Repeat::Links { links, closed: link, for_ms, open_ms });
         }

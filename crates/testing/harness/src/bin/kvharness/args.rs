@@ -4,11 +4,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
+use quorate_checker::Ack;
 use quorate_harness::containers::Containers;
 use quorate_harness::faults::FaultKind;
+use quorate_harness::keyspace::Keyspace;
 use quorate_harness::run::Plan;
 use quorate_harness::workload::Workload;
 use quorate_harness::{Network, namespaces};
+use quorate_proto::v1::Partitioner;
 use quorate_units::parse_duration;
 use rand::Rng;
 
@@ -27,6 +30,7 @@ const AFTER_HELP: &str = "\
 Examples:
   kvharness demo
   kvharness run --workload register --faults kill,partition --time 60s
+  kvharness run --workload scan --partition range --faults split,merge
   kvharness attach --endpoints 10.0.0.1:7401,10.0.0.2:7401 --time 10m
   kvharness check history.jsonl --html report.html";
 
@@ -77,7 +81,7 @@ impl Faults {
         let has = |kind: &&FaultKind| match kind {
             FaultKind::Upgrade => older,
             FaultKind::PartitionRing => nodes >= 5,
-            FaultKind::KillAhead => nodes >= 3,
+            FaultKind::KillAhead | FaultKind::PartitionLeader => nodes >= 3,
             FaultKind::DiskSlow => nodes >= 2,
             kind => kind.is_supported_by(network),
         };
@@ -88,7 +92,9 @@ impl Faults {
             Some(FaultKind::PartitionRing) => {
                 Err("partition-ring needs --nodes 5 or more".to_owned())
             }
-            Some(FaultKind::KillAhead) => Err("kill-ahead needs --nodes 3 or more".to_owned()),
+            Some(kind @ (FaultKind::KillAhead | FaultKind::PartitionLeader)) => {
+                Err(format!("{kind} needs --nodes 3 or more"))
+            }
             Some(FaultKind::DiskSlow) => Err("disk-slow needs --nodes 2 or more".to_owned()),
             Some(FaultKind::Loss) => Err("loss needs --network namespaces".to_owned()),
             Some(kind) => Err(format!("{kind} needs --network proxies")),
@@ -149,6 +155,18 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "N", default_value_t = 4,
           value_parser = clap::value_parser!(u32).range(1..=256))]
     shards: u32,
+    /// Run in a new keyspace: hash, range, list or round-robin [default: the default keyspace, or
+    /// round-robin for the stream workload]
+    #[arg(long, value_name = "KIND", value_parser = partitioner)]
+    partition: Option<Partitioner>,
+    /// Number of extra nodes that hold read replicas of the new keyspace, 0 to 4
+    #[arg(long, value_name = "N", default_value_t = 0,
+          value_parser = clap::value_parser!(u32).range(0..=4))]
+    readers: u32,
+    /// Acknowledgement level of most writes: all, quorum or leader; leader needs --partition and
+    /// the set workload
+    #[arg(long, value_name = "LEVEL", default_value = "quorum", value_parser = ack)]
+    ack: Ack,
     /// Number of client processes, each with one request in flight, 1 to 5000 [default: 24, or
     /// enough to sustain --rate]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=5_000))]
@@ -184,11 +202,38 @@ fn rate(text: &str) -> Result<f64, String> {
     rate.ok_or_else(|| format!("{text} is not a rate from 0.1 to 1000000 per second"))
 }
 
+fn partitioner(text: &str) -> Result<Partitioner, &'static str> {
+    let all = [Partitioner::Hash, Partitioner::Range, Partitioner::List, Partitioner::RoundRobin];
+    all.into_iter().find(|it| it.name() == text).ok_or("expected hash, range, list or round-robin")
+}
+
+fn ack(text: &str) -> Result<Ack, &'static str> {
+    let all = [Ack::All, Ack::Quorum, Ack::Leader];
+    all.into_iter().find(|it| it.to_string() == text).ok_or("expected all, quorum or leader")
+}
+
 impl RunArgs {
+    /// Returns the keyspace to create, or the reason why the flags do not fit together.
+    fn keyspace(&self) -> Result<Option<Keyspace>, &'static str> {
+        let is_stream = self.workload == Workload::Stream;
+        let partition = self.partition.or(is_stream.then_some(Partitioner::RoundRobin));
+        if is_stream != (partition == Some(Partitioner::RoundRobin)) {
+            Err("--workload stream and --partition round-robin work only with each other")
+        } else if self.ack == Ack::Leader && self.workload != Workload::Set {
+            Err("--ack leader needs --workload set, whose keys show which writes were lost")
+        } else if partition.is_none() && (self.readers > 0 || self.ack == Ack::Leader) {
+            Err("--readers and --ack leader need --partition")
+        } else if self.older.is_some() && (partition.is_some() || self.ack != Ack::Quorum) {
+            Err("--older needs the default keyspace and --ack quorum")
+        } else {
+            Ok(partition.map(|partitioner| Keyspace { partitioner, readers: self.readers }))
+        }
+    }
+
     /// Builds the plan.
     ///
     /// # Errors
-    /// Fails if the cluster does not support an explicitly named fault.
+    /// Fails if flags conflict, or the cluster does not support an explicitly named fault.
     pub(crate) fn plan(&self) -> Result<Plan, String> {
         let network = self.network.into();
         let faults = self.faults.of(self.nodes, network, self.older.is_some())?;
@@ -202,6 +247,8 @@ impl RunArgs {
             time: self.time,
             nodes: self.nodes,
             shards: self.shards,
+            keyspace: self.keyspace()?,
+            ack: self.ack,
             processes: self.processes.unwrap_or(usual.processes),
             timeout: self.timeout,
             defaults: self.defaults,
@@ -361,6 +408,35 @@ pub(crate) enum Export {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn plan(command: &str) -> Result<Plan, String> {
+        match Args::parse_from(command.split(' ')).command {
+            Command::Run(run) => run.plan(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn the_printed_command_repeats_the_keyspace_and_the_level() {
+        let first = plan("kvharness run --partition list --readers 2 --ack all").expect("a plan");
+        let again = plan(&first.command()).expect("a plan");
+        let keyspace = Keyspace { partitioner: Partitioner::List, readers: 2 };
+        assert_eq!((again.keyspace, again.ack), (Some(keyspace), Ack::All));
+    }
+
+    #[test]
+    fn conflicting_keyspace_flags_are_explained() {
+        for (flags, hint) in [
+            ("--partition round-robin", "--workload stream"),
+            ("--workload stream --partition hash", "round-robin"),
+            ("--partition hash --ack leader", "--workload set"),
+            ("--readers 1", "--partition"),
+            ("--workload stream --older kvnode", "default keyspace"),
+        ] {
+            let error = plan(&format!("kvharness run {flags}")).expect_err(flags);
+            assert!(error.contains(hint), "{flags}: {error}");
+        }
+    }
 
     #[test]
     fn a_fault_that_the_plan_cannot_have_is_a_sentence_or_left_out() {

@@ -62,7 +62,10 @@ impl Schedule {
             let kinds = args.faults.kinds.iter().filter(|kind| args.has(**kind));
             kinds.map(move |kind| ((workload, *kind), Duration::ZERO))
         });
-        Schedule(pairs.collect())
+        // The older release may not have keyspaces.
+        Schedule(
+            pairs.filter(|(pair, _)| *pair != (Workload::Stream, FaultKind::Upgrade)).collect(),
+        )
     }
 
     /// Plans a run from the pairs that have had the least time.

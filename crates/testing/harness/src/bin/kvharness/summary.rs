@@ -9,7 +9,7 @@ use std::time::Duration;
 use comfy_table::{CellAlignment, Table, presets};
 use quorate_checker::html::write_report;
 use quorate_checker::{History, Report, Verdict};
-use quorate_harness::faults::FaultKind;
+use quorate_harness::faults::{FaultKind, Reshardings};
 use quorate_harness::run::{Episode, Outcome, Plan};
 
 use super::Fatal;
@@ -41,6 +41,13 @@ pub(crate) fn print_outcome(plan: &Plan, outcome: &Outcome, directory: &Path) ->
     page(&page_path, &outcome.history, &outcome.report)?;
     if !outcome.episodes.is_empty() {
         println!("{}", table(&outcome.episodes));
+    }
+    let Reshardings { splits, merges } = outcome.reshardings;
+    if let Some(keyspace) = plan.keyspace {
+        let (name, reads) = (keyspace.partitioner.name(), outcome.served_by_readers);
+        println!(
+            "{name} keyspace: {splits} splits, {merges} merges, {reads} reads at read replicas"
+        );
     }
     println!("{}", outcome.report);
     println!("report: {}", page_path.display());
