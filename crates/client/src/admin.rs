@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_proto::v1::keyspaces_client::KeyspacesClient;
-use quorate_proto::v1::{GetInfoRequest, ShapeReport};
+use quorate_proto::v1::{Failure, GetInfoRequest, Reason, ShapeReport};
 use tonic::{Code, Request, Response, Status};
 
 use crate::AdminRequest;
@@ -88,10 +88,12 @@ impl Client {
     }
 }
 
-/// Adds a message to the empty status with which an older node rejects a method that it lacks.
+/// Adds a reason to the bare status with which an older node rejects a method that it lacks.
 pub(crate) fn explain_unknown_method(status: Status) -> Status {
-    if status.code() == Code::Unimplemented && status.message().is_empty() {
-        return Status::unimplemented("the node is too old for this request; upgrade all nodes");
+    if status.code() == Code::Unimplemented && status.details().is_empty() {
+        let message = "the node is too old for this request; upgrade all nodes";
+        let details = Failure::of(Reason::NotOffered, message).to_details("");
+        return Status::with_details(Code::Unimplemented, message, details);
     }
     status
 }
