@@ -1,17 +1,17 @@
-//! Builds of `kvnode` other than the one under test.
+//! Builds of `kvnode` and `kvctl` other than those under test.
 
 use std::path::{Path, PathBuf};
 
 use crate::binaries::{repository, test_build};
 
-/// Returns the `kvnode` of a frozen version, given its directory in `tests/frozen`.
+/// Returns the `kvnode` or `kvctl` of a frozen version, given its directory in `tests/frozen`.
 ///
 /// # Panics
 /// If it has not been built.
 #[must_use]
-pub fn released(version: &Path) -> PathBuf {
+pub fn released(version: &Path, program: &str) -> PathBuf {
     let name = version.file_name().expect("a version has a name");
-    let path = repository().join("target/frozen").join(name).join("kvnode");
+    let path = repository().join("target/frozen").join(name).join(program);
     assert!(path.is_file(), "{} does not exist; run tests/frozen/build.sh", path.display());
     path
 }

@@ -1,6 +1,8 @@
 //! Rolling upgrade and rollback in a mixed-version cluster. New formats are enabled only after the
 //! last node is upgraded.
 
+pub mod keyspaces;
+
 use std::path::PathBuf;
 
 use quorate_checker::{Header, Options, Verdict, check as check_history};
@@ -41,7 +43,7 @@ async fn wait_version(cluster: &Cluster, version: u32) {
 async fn nodes_of_each_release_are_upgraded_and_rolled_back_under_load() {
     for version in frozen::versions() {
         eprintln!("upgrading from {}", version.display());
-        upgrade_from(programs::released(&version)).await;
+        upgrade_from(programs::released(&version, "kvnode")).await;
     }
 }
 
@@ -67,12 +69,13 @@ async fn upgrade_from(old: PathBuf) {
             (work.tally().answered >= answered + BETWEEN).then_some(())
         })
         .await;
+        keyspaces::check_not_offered(&cluster).await;
         assert_eq!(cluster.stop(id), Exit::Code(0), "node {id}");
         cluster.set_binary(id, program.clone());
         cluster.start_node(id);
         cluster.wait_ready().await;
     }
-    wait_version(&cluster, FEATURE_LEVEL).await;
+    keyspaces::add_keyspace(&cluster).await;
     let recorded = work.finish().await.expect("the history can be read");
     let report = check_history(&recorded.history, &Options::default());
     assert_eq!((report.verdict, &recorded.violations[..]), (Verdict::Valid, &[][..]), "{report}");

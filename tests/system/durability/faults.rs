@@ -22,7 +22,7 @@ const CLUSTERS: usize = 2;
 fn plan(workload: Workload, faults: Vec<FaultKind>) -> Plan {
     let nodes = if faults.contains(&FaultKind::PartitionRing) { 5 } else { 3 };
     let release = frozen::versions().pop().filter(|_| faults.contains(&FaultKind::Upgrade));
-    let older = release.map(|version| programs::released(&version));
+    let older = release.map(|version| programs::released(&version, "kvnode"));
     Plan { time: Duration::ZERO, nodes, older, ..Plan::new(workload, faults, seed()) }
 }
 

@@ -10,6 +10,7 @@ use quorate_tests::{Cluster, ClusterOptions, Exit, frozen};
 
 use super::{archive, data};
 use crate::cluster::membership::{holders, kvctl, map_where};
+use crate::compat::upgrade::keyspaces::add_keyspace;
 use crate::security::{anonymous, kvctl as kvctl_as, owns};
 
 /// The file with an API token of the user `ada`.
@@ -53,6 +54,7 @@ async fn opens(store: &str) {
 
         fill(&cluster.client(), "a/upgraded", KEYS).await;
         check(&cluster.client(), "a/upgraded", KEYS).await;
+        add_keyspace(&cluster).await;
         cluster.wait_converged().await;
     }
 }

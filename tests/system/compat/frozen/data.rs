@@ -14,6 +14,7 @@ use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::archive::{self, read};
+use crate::compat::upgrade::keyspaces::add_keyspace;
 
 /// The file with the id of a session whose responses the nodes have stored.
 const SESSION: &str = "session";
@@ -55,6 +56,7 @@ async fn data_is_as_it_was(store: &str) {
 
         let put = cluster.client().put("put", "again").await.expect("it takes writes");
         assert!(put.found && put.applied);
+        add_keyspace(&cluster).await;
         cluster.wait_converged().await;
     }
 }
