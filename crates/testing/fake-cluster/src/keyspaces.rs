@@ -8,8 +8,8 @@ use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Partitioner, Reason, Rou
 use crate::state::{State, failure};
 
 impl State {
-    /// Adds a range keyspace, split at `m`, or a round-robin keyspace with two lanes. Keyspace N has
-    /// the shards N01 and N02, and the last node leads the second.
+    /// Adds a range keyspace, split at `m`, or a round-robin keyspace with two lanes. Keyspace N
+    /// has the shards N01 and N02, and the last node leads the second.
     pub fn create_keyspace(&mut self, name: &str, partitioner: Partitioner) -> &mut MapKeyspace {
         let map = self.map.as_mut().expect("the cluster has formed");
         let id = map.next_keyspace_id.max(1);
