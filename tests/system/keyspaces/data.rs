@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_proto::lane::Lane;
+use quorate_proto::v1::keyspaces_client::KeyspacesClient;
 use quorate_proto::v1::{
     AppendRequest, CancelRequest, CreateKeyspaceRequest, GetRequest, ListPartition,
     OpenSessionRequest, Outcome, Partitioner, PutRequest, Reason, WriteSession,
@@ -75,6 +76,7 @@ async fn every_node_follows_a_keyspace_that_is_dropped_and_created_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_node_that_missed_the_creation_of_a_keyspace_serves_it() {
     let cluster = Cluster::start(ClusterOptions::of(4, 1, &[])).await;
     let meta = cluster.newest_map().await.expect("a map").meta_replicas;
@@ -84,9 +86,12 @@ async fn a_node_that_missed_the_creation_of_a_keyspace_serves_it() {
     kv.put(put("", "k")).await.expect("connected");
 
     cluster.pause(others[0]);
-    let client = cluster.client_of(&voters);
-    client.create_keyspace(keyspace("logs", Partitioner::Range)).await.expect("created");
-    client.keyspace("logs").put("k", "v").await.expect("written");
+    let create = within(Duration::from_secs(30), keyspace("logs", Partitioner::Range));
+    KeyspacesClient::new(cluster.channel(voters[0]))
+        .create_keyspace(create)
+        .await
+        .expect("created");
+    cluster.client_of(&voters).keyspace("logs").put("k", "v").await.expect("written");
     cluster.resume(others[0]);
     let get = GetRequest { key: "k".into(), keyspace: "logs".into(), ..Default::default() };
     assert_eq!(kv.get(get).await.expect("read").into_inner().value, "v");

@@ -110,9 +110,9 @@ pub(crate) async fn await_change(
             sleep(POLL_INTERVAL).await;
         }
     });
-    let confirmed = timeout(PROPAGATION_TIMEOUT, futures::future::join_all(confirmations));
-    // The change is complete even if a node is too slow to count as live.
-    let _ = timeout_at(context.deadline, confirmed).await;
+    // The change is complete even if a node is too slow, so leave time for the response.
+    let limit = PROPAGATION_TIMEOUT.min(context.remaining() / 2);
+    let _ = timeout(limit, futures::future::join_all(confirmations)).await;
     Ok(map.epoch())
 }
 
