@@ -2,6 +2,7 @@
 reflection, so one without a test case fails."""
 
 import argparse
+import itertools
 import queue
 import sys
 import time
@@ -18,7 +19,6 @@ REFLECTION = [
     for version in ("v1", "v1alpha")
 ]
 AUTH = "Login ChangePassword WhoAmI GetAuth ChangeAuth ChangeGrant GetAuditAnchor".split()
-KEYSPACES = "CreateKeyspace AlterKeyspace DropKeyspace ListKeyspaces".split()
 # Of a service that is well, in answers of the health service.
 SERVING = 1
 
@@ -414,8 +414,8 @@ def users(at):
     assert node.call("Auth.GetAuditAnchor", node_id=node.number).anchor.line == 0
 
 
-@case("Kv.Append", *(f"Keyspaces.{name}" for name in KEYSPACES), once=True)
-def keyspaces(at):
+@case("Kv.Append", once=True)
+def appends(at):
     """The life of a round-robin keyspace."""
     node, other, name = at.node, next(at.others), f"events-{uuid.uuid4()}"
     node.call("Keyspaces.CreateKeyspace", name=name, partitioner="PARTITIONER_ROUND_ROBIN", lanes=2)
@@ -470,15 +470,16 @@ def main():
     cluster.write_rows()
     lacking_features(cluster)
     places = list(cluster.places())
-    for place in places:
-        for check in dict.fromkeys(CASES.values()):
-            if check in ONCE and place.role != "leads":
-                continue
-            try:
-                check(place)
-            except Exception:
-                print(f"{check.__name__} at {place.name}:", file=sys.stderr)
-                raise
+    calls = itertools.product(places, dict.fromkeys(CASES.values()))
+    # The other cases expect the map to stay as it is, so those that change it go last.
+    for place, check in sorted(calls, key=lambda call: call[1] in (keyspaces, appends)):
+        if check in ONCE and place.role != "leads":
+            continue
+        try:
+            check(place)
+        except Exception:
+            print(f"{check.__name__} at {place.name}:", file=sys.stderr)
+            raise
     print(f"{len(CASES)} methods at {len(places)} places")
 
 

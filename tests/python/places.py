@@ -168,7 +168,8 @@ class Place:
         token = {"cluster_id": self.cluster.map.cluster_id, "parts": seen}
         for level in [*self.cluster.levels.values(), UNKNOWN]:
             options = {"level": level, "token": token, "max_staleness": {"seconds": 5}}
-            refusal = "BAD_LEVEL" if level == UNKNOWN else "NOT_OFFERED"
+            is_invalid = level in (UNKNOWN, self.cluster.levels["EVENTUAL"])
+            refusal = "BAD_LEVEL" if is_invalid else "NOT_OFFERED"
             served = level == 0 or level in self.cluster.info.levels
             # Level 0 is the default.
             yield level or self.cluster.levels["LINEARIZABLE"], options, None if served else refusal
@@ -179,7 +180,7 @@ class Place:
         for level, options, refusal in self.levels():
             if refusal:
                 failure = self.node.refused(method, refusal, read=options, **fields)
-                assert failure.field == ("read.level" if level == UNKNOWN else ""), failure
+                assert failure.field == ("read.level" if refusal == "BAD_LEVEL" else ""), failure
                 continue
             answer = self.ask(method, shards is None, read=options, **fields)
             streamed = isinstance(answer, list)
