@@ -57,7 +57,7 @@ fn checked<R: WriteRequest>(data: &mut &[u8]) -> Option<ValidatedWrite> {
 /// A page token, with a checksum that fits as a forger would give it. One that is taken is the
 /// same when it is written again.
 pub fn page_token(data: &[u8]) {
-    let first = PageToken::first(TokenOrigin::default(), &ScanRequest::default());
+    let first = PageToken::first(TokenOrigin::default(), 0, &ScanRequest::default());
     let sealed = Bytes::from([data, &xxhash_rust::xxh3::xxh3_64(data).to_be_bytes()].concat());
     for bytes in [Bytes::copy_from_slice(data), sealed] {
         if let Ok(token) = first.resume(&bytes) {
