@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use quorate_proto::v1::{
-    ClusterMap, LabelMatch, MapKeyspace, MapNode, MapShard, MapShardState, Placement,
+    ClusterMap, LabelMatch, ListPartition, MapKeyspace, MapNode, MapShard, MapShardState, Placement,
 };
 
 use crate::planner::PoolModel;
@@ -70,9 +70,17 @@ impl Pool<'_> {
         self.placement.replicas as usize
     }
 
-    /// Returns whether the number of voters or their allowed nodes differ from the cluster's.
+    /// Returns the pool's first partition, if that has its own placement.
+    fn partition(&self) -> Option<&ListPartition> {
+        let partition = self.map.keyspace(self.keyspace_id())?.partition_of(self.shards[0]);
+        partition.filter(|partition| partition.placement.is_some())
+    }
+
+    /// Returns whether the pool sets its own number of voters, or requires labels.
     pub fn constrains_voters(&self) -> bool {
-        self.placement.replicas != self.map.replicas_wanted || !self.placement.required.is_empty()
+        let of_keyspace = self.map.keyspace(self.keyspace_id()).map(|it| &it.settings().placement);
+        let layers = of_keyspace.into_iter().chain(self.partition().map(|it| &it.placement));
+        layers.flatten().any(|layer| layer.replicas != 0 || !layer.required.is_empty())
     }
 
     /// Returns whether the node has the labels that voters require.
@@ -140,9 +148,7 @@ impl Pool<'_> {
 /// Names the keyspace, and the pool's first partition if that has its own placement.
 impl fmt::Display for Pool<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let keyspace = self.map.keyspace(self.keyspace_id());
-        let partition = keyspace.and_then(|keyspace| keyspace.partition_of(self.shards[0]));
-        if let Some(partition) = partition.filter(|partition| partition.placement.is_some()) {
+        if let Some(partition) = self.partition() {
             write!(f, "partition {} of ", partition.name)?;
         }
         write!(f, "keyspace {}", self.keyspace_name())

@@ -181,7 +181,8 @@ impl<'a> ScheduleBuilder<'a> {
             blocked.extend(plan.blocked);
         }
         let without_space = blocked.iter().filter(|(_, reason)| *reason == BlockedReason::NoSpace);
-        let planned: BTreeSet<u64> = steps.iter().map(|step| step.shard).collect();
+        let of_readers = steps.iter().filter(|step| step.reader);
+        let planned: BTreeSet<u64> = of_readers.map(|step| step.shard).collect();
         let idle = without_space.map(|(group, _)| *group).filter(|group| !planned.contains(group));
         steps.extend(idle.filter_map(|group| self.without_removed(group)));
         self.pin_leaders(&mut steps);

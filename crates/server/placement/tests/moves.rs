@@ -2,8 +2,12 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "moves/constraints.rs"]
+mod constraints;
 #[path = "moves/decommission.rs"]
 mod decommission;
+#[path = "moves/frozen.rs"]
+mod frozen;
 #[path = "moves/tolerance.rs"]
 mod tolerance;
 #[path = "moves/zones.rs"]
@@ -29,6 +33,20 @@ fn node(id: u64) -> MapNode {
         client_address,
         incarnation: vec![id as u8; 16].into(),
         ..MapNode::default()
+    }
+}
+
+/// A seeded generator whose sequence never changes.
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, limit: u64) -> u64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.0 >> 33) % limit
+    }
+
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize]
     }
 }
 
@@ -141,6 +159,7 @@ impl World {
                 return copied;
             }
             self.map.epoch += 1;
+            self.check_new_voters();
             assert_eq!(
                 before.changed_by(changes).as_ref(),
                 Some(&self.map),
@@ -156,6 +175,18 @@ impl World {
             }
         }
         panic!("the moves never end");
+    }
+
+    /// Checks that no move copies a voter to a node without the required labels.
+    fn check_new_voters(&self) {
+        for one in self.map.moves.iter().filter(|one| !one.cancelled) {
+            if let Some(shard) = self.map.shard(one.shard)
+                && let Some(new) = self.map.replica(one.shard, one.add_replica_id)
+            {
+                let required = self.map.placement_of(shard).required;
+                assert!(new.reader || self.map.node(new.node_id).unwrap().matches(&required));
+            }
+        }
     }
 
     /// The replicas of shards on each node.

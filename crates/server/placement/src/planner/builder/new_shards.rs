@@ -18,6 +18,11 @@ impl Counts {
         *self.total.entry(node).or_default() += 1;
     }
 
+    fn remove(&mut self, pool: usize, node: usize) {
+        self.by_pool.entry((pool, node)).and_modify(|count| *count -= 1);
+        self.total.entry(node).and_modify(|count| *count -= 1);
+    }
+
     /// Returns a sort key: the count within the pool, then in all pools.
     fn rank(&self, pool: usize, node: usize) -> [usize; 2] {
         [self.by_pool.get(&(pool, node)), self.total.get(&node)].map(|it| it.copied().unwrap_or(0))
@@ -32,25 +37,37 @@ impl PlanBuilder<'_> {
             voters.iter().for_each(|&node| held.add(model.pool, node));
             voters.iter().take(1).for_each(|&node| led.add(model.pool, node));
         }
-        let mut placed = BTreeMap::new();
         let shards = self.cluster.shards.iter().enumerate();
-        for (shard, model) in shards.filter(|(_, model)| model.voters.is_empty()) {
+        let new = shards.filter(|(_, model)| model.voters.is_empty());
+        for (shard, model) in new.clone() {
             while self.voters[shard].len() < self.pool(shard).replicas
                 && let Some(node) = self.next_voter(shard, &held)
             {
                 self.voters[shard].push(node);
                 held.add(model.pool, node);
             }
-            let mut voters = self.voters[shard].clone();
-            voters.sort_by_key(|&node| {
-                let is_down = self.state(node) != Liveness::Live;
-                (is_down, !self.pool(shard).may_lead(node), led.rank(model.pool, node))
-            });
-            voters.iter().take(1).for_each(|&node| led.add(model.pool, node));
-            placed
-                .insert(model.id, voters.iter().map(|&node| self.cluster.nodes[node].id).collect());
+            self.choose_leader(shard, &mut led);
         }
-        placed
+        // The last shards had little choice of leader, so let the earlier ones choose again.
+        for (shard, model) in new.clone() {
+            self.voters[shard].iter().take(1).for_each(|&node| led.remove(model.pool, node));
+            self.choose_leader(shard, &mut led);
+        }
+        let ids = |shard: usize| self.voters[shard].iter().map(|&node| self.cluster.nodes[node].id);
+        new.map(|(shard, model)| (model.id, ids(shard).collect())).collect()
+    }
+
+    /// Moves the best leader to the front of the shard's voters.
+    fn choose_leader(&mut self, shard: usize, led: &mut Counts) {
+        let pool = self.cluster.shards[shard].pool;
+        let best = self.voters[shard].iter().copied().min_by_key(|&node| {
+            let is_down = self.state(node) != Liveness::Live;
+            (is_down, !self.pools[pool].may_lead(node), led.rank(pool, node))
+        });
+        if let Some(leader) = best {
+            self.voters[shard].sort_by_key(|node| *node != leader);
+            led.add(pool, leader);
+        }
     }
 
     /// Chooses an allowed node. One that is down or full is the last resort.
