@@ -29,7 +29,7 @@ use tonic_prost::ProstCodec;
 use crate::cluster::membership::kvctl;
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 20] = [
+const CONSTANT: [(&str, &str); 21] = [
     ("quorate_ack_all", "the suite `keyspaces::replication` checks it"),
     ("quorate_ack_all_failures", "the same"),
     ("quorate_ack_leader", "the same"),
@@ -44,6 +44,7 @@ const CONSTANT: [(&str, &str); 20] = [
     ("quorate_certificate_expiry_seconds", "there is no TLS here; the suite `security` has it"),
     ("quorate_moves", "nothing moves here; the suite `shape` looks at it"),
     ("quorate_shards_under_replicated", "no node is lost here; the suite `shape` looks at it"),
+    ("quorate_shards_misplaced", "there are no labels here; `keyspaces::placement` checks it"),
     ("quorate_node_failures_tolerated", "no replica moves here; the suite `placement` checks it"),
     ("quorate_groups_at_zone_risk", "there are no zones here; the suite `placement` checks it"),
     ("quorate_build", "the version of the program"),

@@ -46,6 +46,8 @@ metrics! {
         moves: gauge,
         /// Shards with fewer voters than desired, according to this node's map.
         shards_under_replicated: gauge,
+        /// Shards with a voter that lacks the required labels, or without the right read replicas.
+        shards_misplaced: gauge,
         /// Node failures that every group can survive, according to this node's map.
         node_failures_tolerated: gauge,
         /// Groups that would lose quorum if one of several zones failed, per this node's map.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock::offsets::ClockOffsets;
-use quorate_placement::{Faults, Tolerance, groups_at_zone_risk};
+use quorate_placement::{Faults, Tolerance, count_misplaced_shards, groups_at_zone_risk};
 use quorate_proto::map::voters;
 use quorate_proto::v1::ClusterMap;
 use quorate_store::node_context::NodeContext;
@@ -94,6 +94,7 @@ fn placement(metrics: &Metrics, map: &ClusterMap) {
 fn tolerance(metrics: &NodeMetrics, map: &ClusterMap) {
     let tolerance = Tolerance::of(map, &Faults::default());
     metrics.node_failures_tolerated.set(tolerance.node_failures as i64);
+    metrics.shards_misplaced.set(count_misplaced_shards(map) as i64);
     metrics.groups_at_zone_risk.set(groups_at_zone_risk(map).len() as i64);
 }
 
