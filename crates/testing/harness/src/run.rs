@@ -25,7 +25,7 @@ use crate::wait::try_until;
 use crate::workers::{LoadConfig, Pace, Recorded, Workers, processes_for_rate};
 use crate::workload::Workload;
 
-/// The maximum number of attempts at a timed kill.
+/// The maximum number of attempts at a fault that can miss its moment.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// The minimum number of responses between two faults.
@@ -423,7 +423,9 @@ impl ActiveRun<'_> {
                 }
                 for _ in 0..MAX_ATTEMPTS {
                     let episode = self.episode(*kind, plan.time).await;
-                    let missed = episode.what.is_err() && kind.name().starts_with("kill-");
+                    let is_timed =
+                        kind.name().starts_with("kill-") || *kind == FaultKind::PartitionLeader;
+                    let missed = episode.what.is_err() && is_timed;
                     episodes.push(episode);
                     if !missed {
                         break;

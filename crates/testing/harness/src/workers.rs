@@ -131,6 +131,8 @@ struct WorkerState {
     stop: AtomicBool,
     heavy: AtomicBool,
     last_written_shard: AtomicU64,
+    /// When the last early write was invoked, by shard and leader.
+    last_early_writes: Mutex<BTreeMap<(u64, u64), Instant>>,
     tally: Arc<OpCounters>,
     /// Descriptions of malformed responses.
     violations: Mutex<Vec<String>>,
@@ -199,6 +201,7 @@ impl Workers {
             stop: AtomicBool::new(false),
             heavy: AtomicBool::new(false),
             last_written_shard: AtomicU64::new(0),
+            last_early_writes: Mutex::default(),
             tally: Arc::default(),
             violations: Mutex::default(),
             keys: Mutex::default(),
@@ -257,6 +260,13 @@ impl Workers {
     /// Returns the shard that last acknowledged a write. Busier shards are more likely.
     pub(crate) fn last_written_shard(&self) -> u64 {
         self.shared.last_written_shard.load(Ordering::Relaxed)
+    }
+
+    /// Whether the workload has early writes, but this leader acknowledged none invoked after
+    /// `since`.
+    pub(crate) fn missed_early_writes(&self, shard: u64, leader: u64, since: Instant) -> bool {
+        let last = self.shared.last_early_writes.lock().get(&(shard, leader)).copied();
+        self.load.ack == Ack::Leader && last.is_none_or(|invoked| invoked < since)
     }
 
     /// Makes half of the native clients write large values without think time.
@@ -416,11 +426,15 @@ impl Process {
             }
         }
         let pending = self.shared.recorder.invoke(self.number, request.clone());
+        let invoked = Instant::now();
         let end = self.sender.execute(&request).await;
         let counted = match end.clone() {
             Completion::Ok(answer) => {
                 if let Some(shard) = shard_of(&answer).filter(|_| request.writes()) {
                     self.shared.last_written_shard.store(shard, Ordering::Relaxed);
+                }
+                if let Some(entry) = answer.early {
+                    self.shared.last_early_writes.lock().insert((entry.shard, entry.node), invoked);
                 }
                 pending.ok(answer, None);
                 0

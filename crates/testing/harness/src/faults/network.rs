@@ -1,6 +1,6 @@
 //! Network faults: partitions, latency, packet loss and connection resets.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rand::Rng;
 use rand::seq::SliceRandom;
@@ -47,13 +47,21 @@ impl Nemesis<'_> {
         let closed = self.closed_link();
         self.set_links(&between(&[leader], &others), closed);
         self.record_separation(&[leader]);
+        let isolated = Instant::now();
         let successor = try_until(3 * EFFECT_TIMEOUT, || async {
             self.cluster.leaders().await.remove(&shard).filter(|new| *new != leader)
         });
-        if successor.await.is_none() {
+        let missed = match successor.await {
+            None => Some("no other leader was elected"),
+            Some(_) if self.workers.missed_early_writes(shard, leader, isolated) => {
+                Some("the isolated leader acknowledged no write")
+            }
+            Some(_) => None,
+        };
+        if let Some(reason) = missed {
             self.record_reunion();
             self.cluster.links().heal();
-            return Err("no other leader was elected".into());
+            return Err(reason.into());
         }
         let target = format!("n{leader}, the leader of shard {shard}");
         let fault = ActiveFault::new(FaultKind::PartitionLeader, target, Undo::Heal).on(&[leader]);
