@@ -109,9 +109,10 @@ impl MapSync for FakeMetaGroup {
         _: tokio::time::Instant,
     ) -> BoxFuture<'a, bool> {
         Box::pin(async {
-            tokio::task::yield_now().await;
             let Some(map) = self.0.get() else { return false };
             node_ctx.map.offer(Map::new(map.proto().clone()));
+            // Lets later requests see the new map first.
+            tokio::task::yield_now().await;
             true
         })
     }
