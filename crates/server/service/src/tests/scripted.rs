@@ -59,7 +59,9 @@ fn a_forwarded_write_with_too_few_copies_stays_applied() {
         let leader = Receipt { shard: 1, leader_node_id: 3, ..Receipt::default() };
         proxy.shared.forwarder.leaders.record_success(NodeId(3), Some(&leader));
         for session in [None, Some(paths::session())] {
-            let put = PutRequest { key: "k".into(), session, ..PutRequest::default() };
+            // A large write has its own RPC. The server would fail a Pipeline as a whole.
+            let value = vec![0; quorate_raft::SMALL_BYTES as usize + 1].into();
+            let put = PutRequest { key: "k".into(), value, session, ..PutRequest::default() };
             let status = proxy.kv.put(Request::new(put)).await.unwrap_err();
             let (failure, _) = Failure::from_details(status.details()).unwrap();
             assert_eq!(
