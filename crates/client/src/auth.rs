@@ -4,8 +4,8 @@ use quorate_proto::v1::auth_client::AuthClient;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{
     AuditAnchor, AuthReport, AuthState, ChangeAuthRequest, ChangeAuthResponse, ChangeGrantRequest,
-    ChangePasswordRequest, GetAuditAnchorRequest, GetAuthRequest, LoginRequest, LoginResponse,
-    WhoAmIRequest, WhoAmIResponse,
+    ChangePasswordRequest, Feature, GetAuditAnchorRequest, GetAuthRequest, LoginRequest,
+    LoginResponse, WhoAmIRequest, WhoAmIResponse,
 };
 
 use crate::client::Client;
@@ -87,7 +87,11 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::admin`].
-    pub async fn change_grant(&self, request: ChangeGrantRequest) -> Result<AuthReport> {
+    pub async fn change_grant(&self, mut request: ChangeGrantRequest) -> Result<AuthReport> {
+        // An older node would apply these grants to the default keyspace.
+        if request.grants.iter().any(|grant| !grant.keyspace.is_empty()) {
+            request.required_features.push(Feature::Keyspaces as u32);
+        }
         Ok(call!(self.change_grant(request), changes: true)?.report.unwrap_or_default())
     }
 

@@ -39,7 +39,7 @@ pub struct GlobalArgs {
 
     /// Whether the keyspace came from the environment.
     #[arg(skip)]
-    keyspace_is_inherited: bool,
+    pub keyspace_is_inherited: bool,
 
     /// Consistency level for reads [default: the keyspace's level, or linearizable]
     #[arg(long, global = true, value_enum, value_name = "LEVEL", hide_possible_values = false)]

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::wire::{
-    ClusterMap, DiskLevel, GetStatusResponse, MapNodeState, NodePhase, ReplicaHealth, ReplicaRole,
+    ClusterMap, DiskLevel, GetStatusResponse, MapKeyspace, MapNodeState, MapShardState, NodePhase,
+    ReplicaHealth, ReplicaRole,
 };
 use crate::wire::{ReplicaStatus, std_duration};
 
@@ -79,6 +80,8 @@ pub struct ShardView {
     pub id: u64,
     /// The node ids of the voters, sorted.
     pub voters: Vec<u64>,
+    /// The node ids of the read replicas.
+    pub readers: Vec<u64>,
     /// The nodes that reported a replica of this shard.
     pub present: Vec<u64>,
     /// The leader's node id, as reported by the leader or, if only this client cannot reach it, by
@@ -103,6 +106,8 @@ pub struct ShardView {
     pub diverged: Option<Divergence>,
     /// Why the shard is unavailable, or `None` if it is available.
     pub unavailable: Option<Unavailability>,
+    /// The replication factor of the shard, or 0 if it is unknown.
+    pub replicas_wanted: usize,
     /// Whether the shard has fewer replicas than the replication factor.
     pub under_replicated: bool,
     /// Whether one of the replicas is being moved.
@@ -153,10 +158,11 @@ impl ClusterView {
         let replicas = replicas(&nodes);
         let mut ids: BTreeSet<u64> = replicas.keys().copied().collect();
         if let Some(map) = &map {
-            // Omit the parents and children of splits and merges that own no hash range.
+            // Omit the parents and children of splits and merges that own no keys.
             ids.retain(|id| map.resharding_of(*id).is_none() && map.children_of(*id).is_empty());
             ids.insert(META);
-            ids.extend(map.shards.iter().map(|shard| shard.id));
+            ids.extend(map.all_shards().map(|shard| shard.id));
+            ids.retain(|id| *id == META || !is_out_of_service(map, *id));
         }
         let none = Vec::new();
         let shards = ids
@@ -187,6 +193,19 @@ impl ClusterView {
             |shard: &ShardView| shard.unavailable.is_none() && shard.diverged.is_none();
         self.user_shards().next().is_some() && self.shards.iter().all(is_healthy)
     }
+}
+
+/// Returns whether a shard is still being created, or its keyspace is being or has been dropped.
+fn is_out_of_service(map: &ClusterMap, id: u64) -> bool {
+    let Some(shard) = map.shard(id) else { return id < map.next_shard_id };
+    shard.state() == MapShardState::Creating
+        || map.keyspace(shard.keyspace).is_some_and(MapKeyspace::is_dropping)
+}
+
+/// Returns 0 if the map does not show the shard's keyspace.
+fn replicas_wanted(map: &ClusterMap, id: u64) -> usize {
+    let shard = map.shard(id).filter(|shard| map.keyspace(shard.keyspace).is_some());
+    shard.map_or(0, |shard| map.placement_of(shard).replicas as usize)
 }
 
 /// How long a peer connection may be idle and still count as evidence that the peer is alive.
@@ -300,8 +319,9 @@ fn shard(
     present.sort_unstable();
     let furthest = leader.or_else(|| replicas.iter().max_by_key(|(_, replica)| replica.applied));
     let commit = replicas.iter().map(|(_, replica)| replica.commit).max().unwrap_or(0);
-    let wanted = map.map_or(0, |map| map.replicas_wanted as usize);
-    let lost = map.iter().flat_map(|map| map.replicas_of(id)).filter(|it| it.is_lost()).count();
+    let wanted = map.map_or(0, |map| replicas_wanted(map, id));
+    let members = map.map_or(&[][..], |map| map.replicas_of(id));
+    let lost = members.iter().filter(|it| it.is_lost() && !it.reader).count();
     let leader_if_available = leader_if_available(&voters, replicas, leader.copied(), connected);
     ShardView {
         id,
@@ -318,6 +338,8 @@ fn shard(
             .collect(),
         diverged: diverged(replicas),
         unavailable: leader_if_available.err(),
+        readers: members.iter().filter(|it| it.reader).map(|it| it.node_id).collect(),
+        replicas_wanted: wanted,
         under_replicated: id != META && !voters.is_empty() && voters.len() < wanted + lost,
         moves: map.is_some_and(|map| map.move_of(id).is_some()),
         voters,
@@ -332,7 +354,7 @@ fn voters(id: u64, replica: Option<&ReplicaStatus>, map: Option<&ClusterMap>) ->
         if id == META {
             return Some(&map.meta_replicas);
         }
-        map.shards.iter().find(|shard| shard.id == id).map(|shard| &shard.replicas)
+        map.shard(id).map(|shard| &shard.replicas)
     };
     let own = replica.map(|replica| &replica.voters).filter(|voters| !voters.is_empty());
     let mut voters: Vec<u64> = own

@@ -4,11 +4,15 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use crate::keyspace;
 use crate::limits::BEARER_TOKEN_BYTES_MAX;
 use crate::v1::{Failure, Grant, Reason, Right};
 
 /// The name of the built-in role.
 pub const ROOT: &str = "root";
+
+/// The keyspace of a grant that applies in every keyspace.
+pub const ALL_KEYSPACES: &str = "*";
 
 /// The metadata key that carries `Bearer TOKEN`.
 pub const AUTHORIZATION: &str = "authorization";
@@ -60,10 +64,17 @@ impl Right {
 }
 
 impl Grant {
-    /// Grants `right` on the cluster, or on all keys.
+    /// Grants `right` on the cluster, or on all keys of the default keyspace.
     #[must_use]
     pub fn of(right: Right) -> Self {
         Self { right: right.into(), ..Self::default() }
+    }
+
+    /// Returns the same grant in another keyspace, or in [`ALL_KEYSPACES`].
+    #[must_use]
+    pub fn in_keyspace(self, name: &str) -> Self {
+        let name = if keyspace::is_default(name) { "" } else { name };
+        Self { keyspace: name.to_owned(), ..self }
     }
 
     /// Grants `right` on one key.
@@ -93,15 +104,21 @@ impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (right, start, end) = (self.right(), ShownKey(&self.start), ShownKey(&self.end));
         f.write_str(&right.name())?;
+        let keys = self.clone().in_keyspace("");
         match self {
-            _ if !right.is_key_scoped() => Ok(()),
-            _ if *self == Self::of(right) => write!(f, " on all keys"),
-            _ if *self == Self::of_key(right, &self.start) => write!(f, " on the key {start}"),
-            _ if *self == Self::of_prefix(right, &self.start) => {
+            _ if !right.is_key_scoped() => return Ok(()),
+            _ if keys == Self::of(right) => write!(f, " on all keys"),
+            _ if keys == Self::of_key(right, &self.start) => write!(f, " on the key {start}"),
+            _ if keys == Self::of_prefix(right, &self.start) => {
                 write!(f, " on the prefix {start}")
             }
             _ if self.end.is_empty() => write!(f, " on the keys from {start}"),
             _ => write!(f, " on the keys from {start} to {end}"),
+        }?;
+        match self.keyspace.as_str() {
+            "" => Ok(()),
+            ALL_KEYSPACES => write!(f, " in all keyspaces"),
+            name => write!(f, " in keyspace {}", ShownKey(name.as_bytes())),
         }
     }
 }

@@ -96,9 +96,13 @@ fn fields_for_later_versions_stay_where_they_are() {
 fn values_for_later_versions_stay_where_they_are() {
     let golden = [
         ("MapNodeState", "UNSPECIFIED = 0, LEAVING = 1, REMOVED = 2, VACANT = 3"),
-        ("MapShardState", "UNSPECIFIED = 0, SPLITTING = 1, MERGING = 2"),
+        ("MapShardState", "UNSPECIFIED = 0, SPLITTING = 1, MERGING = 2, CREATING = 3"),
         ("MapReplicaRole", "UNSPECIFIED = 0, LEARNER = 1, LOST = 2"),
-        ("Feature", "UNSPECIFIED = 0, TTL = 1, LEASE = 2, FENCE = 3, TRANSACTION = 4"),
+        (
+            "Feature",
+            "UNSPECIFIED = 0, TTL = 1, LEASE = 2, FENCE = 3, TRANSACTION = 4, KEYSPACES = 6, \
+             ACK_LEVELS = 7",
+        ),
     ];
     let set = descriptors();
     for (name, values) in golden {
@@ -147,7 +151,10 @@ fn every_part_of_the_map_has_its_changes() {
             // The id never changes, and the epoch comes from the command or response.
             "cluster_id" | "epoch" => &[],
             "nodes" => &["put_node", "remove_node"],
-            "shards" => &["put_shard", "remove_shard"],
+            // Set only in responses, which are then sent whole.
+            "partial" => &[],
+            "keyspaces" => &["put_keyspace", "remove_keyspace"],
+            "shards" | "keyspace_shards" => &["put_shard", "remove_shard"],
             "lineage" => &["put_lineage", "remove_lineage"],
             "moves" => &["put_move", "remove_move"],
             "reshardings" => &["put_resharding", "remove_resharding"],

@@ -238,7 +238,15 @@ async fn grant(context: &mut Context, args: GrantArgs, revoke: bool) -> Result<(
             right.name()
         ))),
     };
-    let grants: Vec<Grant> = args.rights.iter().map(of).collect::<Result<_>>()?;
+    // With an explicit keyspace, the node rejects a right that applies to the whole cluster.
+    let scoped = |grant: Grant| match &context.global.keyspace {
+        Some(name) if grant.right().is_key_scoped() || !context.global.keyspace_is_inherited => {
+            grant.in_keyspace(name)
+        }
+        _ => grant,
+    };
+    let grants: Vec<Grant> =
+        args.rights.iter().map(|right| of(right).map(scoped)).collect::<Result<_>>()?;
     let named: Vec<String> = grants.iter().map(Grant::to_string).collect();
     let has = if revoke { "no longer has" } else { "has" };
     let message = format!("role {} {has} {}", args.role, named.join(", "));

@@ -129,6 +129,7 @@ fn limit_words(limits: PrincipalLimits) -> impl Iterator<Item = String> {
 fn grants_json(grants: &[Grant]) -> Vec<Value> {
     let object = |grant: &Grant| {
         let right = Object::new().with("right", grant.right().name());
+        let right = right.with_some("keyspace", Some(&*grant.keyspace).filter(|it| !it.is_empty()));
         right.with_bytes("start", &grant.start).with_bytes("end", &grant.end).into()
     };
     grants.iter().map(object).collect()

@@ -1,4 +1,4 @@
-//! Output of `status`, `shards`, `nodes` and `locate` in each format.
+//! Output of `status`, `nodes` and `locate` in each format.
 
 use std::io;
 use std::time::Duration;
@@ -12,25 +12,12 @@ use super::{Output, color_wanted};
 use crate::cli::Format;
 use crate::duration;
 use crate::encoding::escape;
-use crate::view::{ClusterView, META, NodeView, ShardView, Unavailability, node_names};
+use crate::view::{ClusterView, META, NodeView, node_names};
+use crate::wire::std_duration;
 use crate::wire::{DiskLevel, DiskStatus, GetStatusResponse, NodePhase, ReplicaRole};
-use crate::wire::{ReplicaStatus, std_duration};
 
+mod shards;
 mod tolerance;
-
-const SHARDS: [Column; 11] = [
-    Column("SHARD", Align::Right),
-    Column("STATE", Align::Left),
-    Column("LEADER", Align::Left),
-    Column("REPLICAS", Align::Left),
-    Column("TERM", Align::Right),
-    Column("COMMIT", Align::Right),
-    Column("APPLIED", Align::Right),
-    Column("LAG", Align::Right),
-    Column("KEYS", Align::Right),
-    Column("BYTES", Align::Right),
-    Column("FROM HASH", Align::Left),
-];
 
 const NODES: [Column; 12] = [
     Column("NODE", Align::Left),
@@ -87,36 +74,6 @@ impl Output {
         }
     }
 
-    /// Prints `shards`: one row or object per shard.
-    pub fn shards(&mut self, view: &ClusterView) -> io::Result<()> {
-        match self.format_or(Format::Table) {
-            Format::Json => {
-                view.shards.iter().try_for_each(|shard| self.json(&shard_json(view, shard)))
-            }
-            Format::Raw | Format::Tsv => view
-                .shards
-                .iter()
-                .try_for_each(|shard| self.cells(&shard_cells(shard, NumberFormat::Exact))),
-            Format::Table => {
-                // Until a shard is split or merged, the ranges are even and in the order of the
-                // ids.
-                let map = view.map.as_ref().filter(|map| !map.lineage.is_empty());
-                let mut table = Table::new(&SHARDS[..SHARDS.len() - usize::from(map.is_none())]);
-                let first = |shard: &ShardView| Some(map?.shard(shard.id)?.first);
-                let mut shards = Vec::from_iter(&view.shards);
-                shards.sort_by_key(|shard| first(shard));
-                for shard in shards {
-                    let mut cells = shard_cells(shard, NumberFormat::Rounded);
-                    cells.extend(
-                        map.map(|_| first(shard).map_or_else(unknown, |it| format!("{it:016x}"))),
-                    );
-                    table.row(shard_severity(shard), cells);
-                }
-                self.table(&table)
-            }
-        }
-    }
-
     /// Prints `nodes`: one row or object per node.
     pub fn nodes(&mut self, view: &ClusterView) -> io::Result<()> {
         match self.format_or(Format::Table) {
@@ -160,17 +117,6 @@ fn nodes_table(view: &ClusterView) -> Table {
     table
 }
 
-fn shard_severity(shard: &ShardView) -> Severity {
-    if shard.diverged.is_some() {
-        return Severity::Error;
-    }
-    match (&shard.unavailable, shard.under_replicated || !shard.unhealthy.is_empty()) {
-        (Some(_), _) => Severity::Error,
-        (None, true) => Severity::Warning,
-        (None, false) => Severity::Plain,
-    }
-}
-
 /// Returns the placeholder for an unknown value.
 fn unknown() -> String {
     "-".into()
@@ -199,40 +145,6 @@ impl NumberFormat {
             NumberFormat::Exact => millis(duration).to_string(),
             NumberFormat::Rounded => duration::format_rounded(duration),
         }
-    }
-}
-
-fn shard_cells(shard: &ShardView, numbers: NumberFormat) -> Vec<String> {
-    let seen = |text: String| if shard.present.is_empty() { unknown() } else { text };
-    let replicas = shard.voters.iter().map(|voter| {
-        // A replica that did not respond is in parentheses.
-        if shard.present.contains(voter) { format!("n{voter}") } else { format!("(n{voter})") }
-    });
-    vec![
-        if shard.id == META { "meta".into() } else { shard.id.to_string() },
-        state(shard).into(),
-        shard.leader.map_or_else(unknown, |leader| format!("n{leader}")),
-        replicas.collect::<Vec<_>>().join(" "),
-        seen(shard.term.to_string()),
-        seen(numbers.count(shard.commit)),
-        seen(numbers.count(shard.applied)),
-        shard.lag.map_or_else(unknown, |(lag, _)| numbers.count(lag)),
-        seen(numbers.count(shard.keys)),
-        seen(numbers.bytes(shard.bytes)),
-    ]
-}
-
-fn state(shard: &ShardView) -> &'static str {
-    match &shard.unavailable {
-        Some(Unavailability::NoLeader { .. }) => "no leader",
-        Some(Unavailability::LeaderUnreachable { .. }) => "leader silent",
-        Some(Unavailability::NoQuorum { .. }) => "no quorum",
-        Some(Unavailability::NoReplicaReachable) => "unseen",
-        None if shard.diverged.is_some() => "diverged",
-        None if shard.moves => "moves",
-        None if shard.under_replicated => "thin",
-        None if !shard.unhealthy.is_empty() => "ailing",
-        None => "serves",
     }
 }
 
@@ -371,67 +283,6 @@ fn node_json(node: &NodeView) -> Value {
             .into()
     });
     object.with("peers", peers.collect::<Vec<Value>>()).into()
-}
-
-/// Returns the digests of a replica at the indexes at which replicas are compared.
-fn marks_json(replica: &ReplicaStatus) -> Vec<Value> {
-    let marks = replica.marks.iter().map(|mark| {
-        Object::new().with("applied", mark.applied).with("digest", hex::encode(&mark.digest))
-    });
-    marks.map(Value::from).collect()
-}
-
-fn shard_json(view: &ClusterView, shard: &ShardView) -> Value {
-    let mut replicas: Vec<Value> = Vec::new();
-    for node in &view.nodes {
-        let Ok(status) = &node.status else { continue };
-        for replica in status.replicas.iter().filter(|replica| replica.shard == shard.id) {
-            let leaderless = replica.leaderless_for.as_ref();
-            let object = Object::new()
-                .with("node_id", status.node_id)
-                .with("replica_id", replica.replica_id)
-                .with("role", lower_name(replica.role().as_str_name(), "REPLICA_ROLE_"))
-                .with("term", replica.term)
-                .with("leader_node_id", replica.leader_node_id)
-                .with("commit", replica.commit)
-                .with("applied", replica.applied)
-                .with("last", replica.last)
-                .with("lag", replica.lag)
-                .with("keys", replica.keys)
-                .with("bytes", replica.bytes)
-                .with("digest", hex::encode(&replica.digest))
-                .with("digest_applied", replica.digest_applied)
-                .with("marks", marks_json(replica))
-                .with("log_bytes", replica.log_bytes)
-                .with("log_base", replica.log_base)
-                .with("checkpoint_applied", replica.checkpoint_applied)
-                .with("health", lower_name(replica.health().as_str_name(), "REPLICA_HEALTH_"))
-                .with_some("leaderless_for_ms", leaderless.map(|d| millis(std_duration(d))))
-                .with("shard_epoch", replica.shard_epoch)
-                .with_log_time(replica.log_time)
-                .with("sessions", replica.sessions);
-            replicas.push(object.into());
-        }
-    }
-    Object::new()
-        .with("shard", shard.id)
-        .with("state", state(shard).replace(' ', "_"))
-        .with("serves", shard.unavailable.is_none())
-        .with("leader_node_id", shard.leader.unwrap_or(0))
-        .with("term", shard.term)
-        .with("commit", shard.commit)
-        .with("applied", shard.applied)
-        .with("lag", shard.lag.map(|(lag, _)| lag))
-        .with("keys", shard.keys)
-        .with("bytes", shard.bytes)
-        .with("voter_node_ids", shard.voters.clone())
-        .with("replicas", replicas)
-        .into()
-}
-
-/// Returns the name of an enum value in JSON: `REPLICA_ROLE_PRE_CANDIDATE` is `pre_candidate`.
-fn lower_name(name: &str, prefix: &str) -> String {
-    name.strip_prefix(prefix).unwrap_or(name).to_ascii_lowercase()
 }
 
 /// The result of `locate`.

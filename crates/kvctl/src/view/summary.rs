@@ -6,7 +6,7 @@ use quorate_placement::groups_at_zone_risk;
 
 use super::{ClusterView, Divergence, META, NodeView, ShardView, Unavailability};
 use crate::duration;
-use crate::wire::{MapNodeState, NodePhase};
+use crate::wire::{MapNodeState, MapShardState, NodePhase};
 
 /// The maximum number of shard problems in the summary. Further ones are only counted.
 const GROUPS_NAMED_MAX: usize = 3;
@@ -107,10 +107,12 @@ impl ClusterView {
             }
         }
         problems.extend(self.changes());
-        let thin: Vec<u64> = self.under_replicated().map(|shard| shard.id).collect();
-        if let Some(wanted) = self.map.as_ref().map(|map| map.replicas_wanted)
-            && !thin.is_empty()
-        {
+        problems.extend(self.keyspace_problems());
+        let mut by_factor: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
+        for shard in self.under_replicated() {
+            by_factor.entry(shard.replicas_wanted).or_default().push(shard.id);
+        }
+        for (wanted, thin) in by_factor {
             problems.push(format!(
                 "UNDER_REPLICATED: {} {} fewer than {wanted} replicas",
                 shards(&thin),
@@ -150,6 +152,27 @@ impl ClusterView {
             format!("{} moves ({}); `kvctl moves` shows how far", shards(&[one.shard]), one.why)
         });
         nodes.chain(moves).collect()
+    }
+
+    /// Describes the keyspaces that reject some or all requests.
+    fn keyspace_problems(&self) -> Vec<String> {
+        let Some(map) = &self.map else { return Vec::new() };
+        let problems = map.keyspaces.iter().filter_map(|keyspace| {
+            let (name, shards) = (&keyspace.name, map.shards_in(keyspace.id));
+            if keyspace.is_dropping() {
+                Some(format!("keyspace {name} is being dropped"))
+            } else if shards.iter().any(|shard| shard.state() == MapShardState::Creating) {
+                Some(format!("keyspace {name} has shards that are being created"))
+            } else {
+                keyspace.over_quota.then(|| {
+                    format!(
+                        "OVER_QUOTA: keyspace {name} rejects writes other than deletes (kvctl \
+                         keyspace alter {name} --max-bytes)"
+                    )
+                })
+            }
+        });
+        problems.collect()
     }
 
     fn under_replicated(&self) -> impl Iterator<Item = &ShardView> {
@@ -213,7 +236,8 @@ fn describe_outage(members: &[&ShardView]) -> Option<String> {
     let needs = |present: &[u64]| match &shard.voters[..] {
         [] => String::new(),
         voters => {
-            let present = if present.is_empty() { "none".into() } else { node_names(present) };
+            let present = Vec::from_iter(present.iter().copied().filter(|it| voters.contains(it)));
+            let present = if present.is_empty() { "none".into() } else { node_names(&present) };
             format!(" (needs {quorum} of {}; has {present})", node_names(voters))
         }
     };

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 use quorate_proto::code::name_of_number;
 use quorate_proto::escape;
+use quorate_proto::limits::KEYSPACE_NAME_BYTES_MAX;
 use quorate_proto::v1::{AuditAnchor, Failure, Reason};
 use quorate_token_bucket::TokenBucket;
 use serde::Serialize;
@@ -111,6 +112,8 @@ struct AuditLine {
     principal: Option<String>,
     address: Option<IpAddr>,
     call: &'static str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    keyspace: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     keys: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -259,6 +262,8 @@ impl AuditLog {
             principal: principal.map(|it| it.name.clone()),
             address: auth.caller.address,
             call: auth.rule.method(),
+            // The name has not been validated yet.
+            keyspace: auth.request.keyspace().chars().take(KEYSPACE_NAME_BYTES_MAX).collect(),
             keys,
             more_keys,
             about,

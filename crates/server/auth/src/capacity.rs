@@ -6,7 +6,6 @@
 use prost::Message;
 use quorate_proto::v1::{AuthState, Failure, Grant, Reason, Right};
 
-use crate::needs::RequiredPermission;
 use crate::policy::Principal;
 
 const STATE_BYTES_MAX: usize = 1 << 20;
@@ -58,7 +57,7 @@ fn check_total(state: &AuthState, size: usize, limit: usize) -> Result<(), Failu
 fn check_share(state: &AuthState, size: usize, admin: &Principal) -> Result<(), Failure> {
     let is_administered = |grant: &&Grant| {
         grant.right().is_key_scoped()
-            && admin.rights.allow(&RequiredPermission::Key(Right::Admin, &grant.start))
+            && admin.rights.allow_key(Right::Admin, &grant.keyspace, &grant.start)
     };
     let grants = state.roles.iter().flat_map(|role| &role.grants);
     let used: usize = grants.filter(is_administered).map(Message::encoded_len).sum();

@@ -6,7 +6,8 @@
 use std::time::{Duration, SystemTime};
 
 use prost::Message;
-use quorate_proto::grant::ROOT;
+use quorate_proto::grant::{ALL_KEYSPACES, ROOT};
+use quorate_proto::keyspace::{is_default, is_valid_name};
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{
@@ -15,7 +16,6 @@ use quorate_proto::v1::{
 };
 
 use crate::capacity::SizeLimit;
-use crate::needs::RequiredPermission;
 use crate::policy::{Principal, rights_of};
 use crate::rights::Rights;
 use crate::token;
@@ -115,10 +115,11 @@ pub fn grant(
     request.grants.iter().try_for_each(check_grant)?;
     let before = state.encoded_len();
     let role = role(state, &request.role)?;
-    let (had, named) = (std::mem::take(&mut role.grants), &request.grants);
+    let had = std::mem::take(&mut role.grants);
+    let named = request.grants.iter().map(|grant| grant.clone().in_keyspace(&grant.keyspace));
     let rights = match request.revoke {
-        true => Rights::of(had).without(&Rights::of(named.iter().cloned())),
-        false => Rights::of(had.into_iter().chain(named.iter().cloned())),
+        true => revoke(Rights::of(had), &Rights::of(named))?,
+        false => Rights::of(had.into_iter().chain(named)),
     };
     role.grants = rights.grants().to_vec();
     let budget = match caller {
@@ -127,6 +128,18 @@ pub fn grant(
         _ => SizeLimit::Addition,
     };
     budget.check(state, before)
+}
+
+/// Fails if a grant for all keyspaces would still give one of the revoked permissions.
+fn revoke(had: Rights, taken: &Rights) -> Result<Rights, Failure> {
+    let left = had.without(taken);
+    match taken.grants().iter().find_map(|range| left.wildcard_overlapping(range)) {
+        None => Ok(left),
+        Some(grant) => Err(bad_request(format!(
+            "the role has {grant}, from which one keyspace cannot be excepted; revoke it with \
+             --keyspace '*', and grant it in the other keyspaces"
+        ))),
+    }
 }
 
 /// Returns whether the signing key is due for rotation, which [`finalize`] performs.
@@ -149,8 +162,8 @@ pub fn finalize(state: &mut AuthState, now: SystemTime) -> Result<(), Failure> {
         let secret = rand::random::<[u8; 32]>().to_vec().into();
         state.keys.push(SigningKey { secret, made: Some(now.into()) });
     }
-    let security = RequiredPermission::Range(Grant::of(Right::Security));
-    let administers = |user: &User| rights_of(state, &user.roles).allow(&security);
+    let security = Grant::of(Right::Security);
+    let administers = |user: &User| rights_of(state, &user.roles).allow_range(&security);
     if state.mode() != AuthMode::Unspecified && !state.users.iter().any(administers) {
         let message = "no user would have the right `security`, which is needed to change users or \
                        roles; add one first (kvctl user add NAME --role root)";
@@ -204,11 +217,17 @@ fn create_token(user: &mut User, new: &ChangeToken, now: SystemTime) -> Result<S
 }
 
 fn check_grant(grant: &Grant) -> Result<(), Failure> {
-    let Grant { start, end, .. } = grant;
+    let Grant { start, end, keyspace, .. } = grant;
     let reason = match grant.right() {
         Right::Unspecified => format!("unknown right {}", grant.right),
+        _ if !is_default(keyspace) && keyspace != ALL_KEYSPACES && !is_valid_name(keyspace) => {
+            "the keyspace of a grant must be * or 1 to 64 of a-z 0-9 - _".to_owned()
+        }
         right if !right.is_key_scoped() && *grant != Grant::of(right) => {
-            format!("the right `{}` applies to the whole cluster, and takes no keys", right.name())
+            format!(
+                "the right `{}` applies to the whole cluster, and takes no keys or keyspace",
+                right.name()
+            )
         }
         _ if start.len().max(end.len()) > KEY_BYTES_MAX + 1 => {
             format!("the keys of a grant are limited to {KEY_BYTES_MAX} bytes")

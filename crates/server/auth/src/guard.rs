@@ -269,7 +269,7 @@ impl Authorizer {
         let principal = principal.insert(self.authenticate(policy, caller)?);
         match rule.access {
             Access::AllowStale(right) | Access::Right(right) => {
-                require(principal, &RequiredPermission::Range(Grant::of(right)))
+                require(principal, &Grant::of(right))
             }
             _ => Ok(()),
         }
@@ -335,6 +335,17 @@ impl Authorizer {
     /// UNAUTHENTICATED.
     pub fn identify(&self, caller: &Caller) -> Result<Arc<Principal>, Failure> {
         self.authenticate(&self.policy.load(), caller)
+    }
+
+    /// Returns the principal whose permissions limit a response, or `None` for a peer and while
+    /// authentication is disabled.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED.
+    pub fn viewer(&self, caller: Option<&Caller>) -> Result<Option<Arc<Principal>>, Failure> {
+        let policy = self.policy.load();
+        let caller = caller.filter(|_| policy.state.mode() == AuthMode::Enabled);
+        caller.map(|caller| self.authenticate(&policy, caller)).transpose()
     }
 
     fn authenticate(&self, policy: &Policy, caller: &Caller) -> Result<Arc<Principal>, Failure> {
@@ -460,24 +471,38 @@ fn require_all(
     let mut allowed = Ok(());
     request.for_each_permission(&mut |permission| {
         if allowed.is_ok() {
-            allowed = require(principal, &permission);
+            allowed = match permission {
+                RequiredPermission::Key(right, key) => {
+                    require_key(principal, right, request.keyspace(), key)
+                }
+                RequiredPermission::Range(range) => require(principal, &range),
+            };
         }
     });
-    allowed.and_then(|()| require(principal, &RequiredPermission::Range(Grant::of(right))))
+    allowed.and_then(|()| require(principal, &Grant::of(right)))
 }
 
-/// Checks one permission. The error never depends on stored data, so it cannot leak any.
-fn require(principal: &Principal, permission: &RequiredPermission<'_>) -> Result<(), Failure> {
-    if principal.rights.allow(permission) {
+fn require(principal: &Principal, range: &Grant) -> Result<(), Failure> {
+    if principal.rights.allow_range(range) { Ok(()) } else { Err(denied(principal, range)) }
+}
+
+fn require_key(
+    principal: &Principal,
+    right: Right,
+    keyspace: &str,
+    key: &[u8],
+) -> Result<(), Failure> {
+    if principal.rights.allow_key(right, keyspace, key) {
         return Ok(());
     }
-    let missing = match permission {
-        RequiredPermission::Key(right, key) => Grant::of_key(*right, key),
-        RequiredPermission::Range(grant) => grant.clone(),
-    };
+    Err(denied(principal, &Grant::of_key(right, key).in_keyspace(keyspace)))
+}
+
+/// The error never depends on stored data, so it cannot leak any.
+fn denied(principal: &Principal, missing: &Grant) -> Failure {
     let name = escape::controls(&principal.name);
     let message = format!("{name} lacks the permission {missing} (kvctl grant)");
-    Err(Failure::of(Reason::PermissionDenied, message))
+    Failure::of(Reason::PermissionDenied, message)
 }
 
 fn unauthenticated(message: impl Into<String>) -> Failure {

@@ -12,7 +12,7 @@ use quorate_proto::v1::{self as wire, Grant, Right};
 /// One required permission.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RequiredPermission<'a> {
-    /// For one key.
+    /// For one key in the request's keyspace.
     Key(Right, &'a [u8]),
     /// For all keys of a range, or for the cluster.
     Range(Grant),
@@ -22,6 +22,11 @@ pub enum RequiredPermission<'a> {
 pub trait RequiredPermissions {
     /// Calls `each` with every required permission.
     fn for_each_permission(&self, _each: &mut dyn FnMut(RequiredPermission<'_>)) {}
+
+    /// The keyspace of its keys, as the request names it.
+    fn keyspace(&self) -> &str {
+        ""
+    }
 
     /// Describes a request that its keys do not explain. Must never include a secret.
     fn audit_description(&self) -> Option<String> {
@@ -64,20 +69,32 @@ pub fn scan_range(request: &wire::ScanRequest) -> Grant {
 }
 
 impl RequiredPermissions for wire::GetRequest {
+    fn keyspace(&self) -> &str {
+        &self.keyspace
+    }
+
     fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
         each(RequiredPermission::Key(Right::Read, &self.key));
     }
 }
 
 impl RequiredPermissions for wire::MultiGetRequest {
+    fn keyspace(&self) -> &str {
+        &self.keyspace
+    }
+
     fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
         self.keys.iter().for_each(|key| each(RequiredPermission::Key(Right::Read, key)));
     }
 }
 
 impl RequiredPermissions for wire::ScanRequest {
+    fn keyspace(&self) -> &str {
+        &self.keyspace
+    }
+
     fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
-        each(RequiredPermission::Range(scan_range(self)));
+        each(RequiredPermission::Range(scan_range(self).in_keyspace(&self.keyspace)));
     }
 }
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use quorate_proto::grant::{ROOT, root_grants};
+use quorate_proto::grant::{ALL_KEYSPACES, ROOT, root_grants};
+use quorate_proto::keyspace::is_default;
 use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
 use quorate_proto::v1::{AuthState, Grant, PrincipalLimits, Right, User};
 
 use crate::jwt::JwtValidator;
-use crate::needs::RequiredPermission;
 use crate::quota::{PrincipalQuota, Quotas};
 use crate::rights::Rights;
 use crate::token::{self, LoginToken};
@@ -43,7 +43,13 @@ impl Principal {
     /// Returns whether it has `right` for the whole cluster.
     #[must_use]
     pub fn has(&self, right: Right) -> bool {
-        self.rights.allow(&RequiredPermission::Range(Grant::of(right)))
+        self.rights.allow_range(&Grant::of(right))
+    }
+
+    /// Returns whether it may see a keyspace's definition and shard boundaries.
+    #[must_use]
+    pub fn can_see(&self, keyspace: &str) -> bool {
+        is_default(keyspace) || self.has(Right::Cluster) || self.rights.allow_any_in(keyspace)
     }
 }
 
@@ -64,6 +70,10 @@ pub(crate) struct Policy {
 pub(crate) fn rights_of(state: &AuthState, roles: &[String]) -> Rights {
     let named = state.roles.iter().filter(|role| roles.contains(&role.name));
     let built_in = roles.iter().filter(|role| *role == ROOT).flat_map(|_| root_grants());
+    let built_in = built_in.map(|grant| match grant.right().is_key_scoped() {
+        true => grant.in_keyspace(ALL_KEYSPACES),
+        false => grant,
+    });
     Rights::with_implied(named.flat_map(|role| role.grants.clone()).chain(built_in))
 }
 

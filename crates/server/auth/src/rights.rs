@@ -1,13 +1,19 @@
 //! Sets of permissions over key ranges.
 
+use quorate_proto::grant::ALL_KEYSPACES;
+use quorate_proto::keyspace::is_default;
 use quorate_proto::v1::{Grant, Right};
 
-use crate::needs::RequiredPermission;
-
-/// Grants sorted by right and start key. Ranges of the same right neither overlap nor touch, so a
-/// range is covered only if a single grant covers it.
+/// Grants sorted by [`Scope`] and start key. Ranges of one scope neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Rights(Vec<Grant>);
+
+/// A right and the keyspace in which it applies.
+type Scope<'a> = (i32, &'a str);
+
+fn scope(grant: &Grant) -> Scope<'_> {
+    (grant.right, &grant.keyspace)
+}
 
 /// Whether `key` is before the end of a range; an empty end is after all keys.
 fn is_before(key: &[u8], end: &[u8]) -> bool {
@@ -23,10 +29,10 @@ impl Rights {
     /// The union of these grants.
     pub fn of(grants: impl IntoIterator<Item = Grant>) -> Self {
         let mut all: Vec<Grant> = grants.into_iter().collect();
-        all.sort_by(|one, other| (one.right, &one.start).cmp(&(other.right, &other.start)));
+        all.sort_by(|one, other| (scope(one), &one.start).cmp(&(scope(other), &other.start)));
         all.dedup_by(|next, last| {
             let reaches = last.end.is_empty() || next.start <= last.end;
-            let joins = next.right == last.right && reaches;
+            let joins = scope(next) == scope(last) && reaches;
             if joins && !ends_within(&next.end, &last.end) {
                 last.end = next.end.clone();
             }
@@ -38,26 +44,31 @@ impl Rights {
     /// The union of these grants and the grants that they imply.
     pub fn with_implied(grants: impl IntoIterator<Item = Grant>) -> Self {
         Self::of(grants.into_iter().flat_map(|grant| {
-            let included = match grant.right() {
-                Right::Cluster => Right::Monitor,
-                Right::Security => Right::Admin,
-                Right::Backup => Right::Read,
-                _ => Right::Discover,
+            let implied = match grant.right() {
+                Right::Cluster => Grant::of(Right::Monitor),
+                Right::Security => Grant::of(Right::Admin).in_keyspace(ALL_KEYSPACES),
+                Right::Backup => Grant::of(Right::Read).in_keyspace(ALL_KEYSPACES),
+                _ => Grant::of(Right::Discover),
             };
-            [grant, Grant::of(included), Grant::of(Right::Discover)]
+            // Clients that predate keyspaces look for the default keyspace's grants.
+            let in_default =
+                |it: &Grant| (it.keyspace == ALL_KEYSPACES).then(|| it.clone().in_keyspace(""));
+            let defaults = [in_default(&grant), in_default(&implied)].into_iter().flatten();
+            defaults.chain([grant, implied, Grant::of(Right::Discover)])
         }))
     }
 
-    /// Returns the set difference. One request can revoke over 100,000 ranges, so this must not
-    /// take quadratic time.
+    /// Returns the set difference. A range that is taken from all keyspaces is taken from each.
     pub fn without(self, taken: &Self) -> Self {
+        self.subtract(taken, scope).subtract(taken, |grant| (grant.right, ALL_KEYSPACES))
+    }
+
+    /// One request can revoke over 100,000 ranges, so this must not take quadratic time.
+    fn subtract(self, taken: &Self, scope_of_cuts: fn(&Grant) -> Scope<'_>) -> Self {
         let mut left = Vec::new();
         'grants: for mut grant in self.0 {
-            let first = taken.0.partition_point(|cut| {
-                (cut.right, is_before(&grant.start, &cut.end)) < (grant.right, true)
-            });
-            for cut in &taken.0[first..] {
-                if cut.right != grant.right || !is_before(&cut.start, &grant.end) {
+            for cut in taken.ending_after(scope_of_cuts(&grant), &grant.start) {
+                if !is_before(&cut.start, &grant.end) {
                     break;
                 }
                 if grant.start < cut.start {
@@ -73,23 +84,48 @@ impl Rights {
         Self(left)
     }
 
-    pub fn allow(&self, permission: &RequiredPermission<'_>) -> bool {
-        match permission {
-            RequiredPermission::Key(right, key) => {
-                self.last_from(*right, key).is_some_and(|it| is_before(key, &it.end))
-            }
-            RequiredPermission::Range(range) => {
-                self.last_from(range.right(), &range.start).is_some_and(|it| {
-                    is_before(&range.start, &it.end) && ends_within(&range.end, &it.end)
-                })
-            }
-        }
+    pub fn allow_key(&self, right: Right, keyspace: &str, key: &[u8]) -> bool {
+        self.covering(right, keyspace, key).is_some()
     }
 
-    /// Returns the last grant of `right` that starts at or before `key`.
-    fn last_from(&self, right: Right, key: &[u8]) -> Option<&Grant> {
-        let after = self.0.partition_point(|it| (it.right, &it.start[..]) <= (right.into(), key));
-        self.0[..after].last().filter(|it| it.right() == right)
+    /// A range can be covered partly by its keyspace's grants and partly by those for all.
+    pub fn allow_range(&self, range: &Grant) -> bool {
+        let mut next = &range.start;
+        while let Some(grant) = self.covering(range.right(), &range.keyspace, next) {
+            if ends_within(&range.end, &grant.end) {
+                return true;
+            }
+            next = &grant.end;
+        }
+        false
+    }
+
+    /// Returns whether any right applies to any key of a named keyspace.
+    pub fn allow_any_in(&self, keyspace: &str) -> bool {
+        [Right::Read, Right::Write, Right::Watch, Right::Admin].into_iter().any(|right| {
+            let has_grant = |name: &str| !self.ending_after((right.into(), name), b"").is_empty();
+            has_grant(keyspace) || has_grant(ALL_KEYSPACES)
+        })
+    }
+
+    /// Returns a grant for all keyspaces that overlaps `range`.
+    pub fn wildcard_overlapping(&self, range: &Grant) -> Option<&Grant> {
+        let candidates = self.ending_after((range.right, ALL_KEYSPACES), &range.start);
+        candidates.first().filter(|grant| is_before(&grant.start, &range.end))
+    }
+
+    fn covering(&self, right: Right, keyspace: &str, key: &[u8]) -> Option<&Grant> {
+        let keyspace = if is_default(keyspace) { "" } else { keyspace };
+        [keyspace, ALL_KEYSPACES].into_iter().find_map(|name| {
+            self.ending_after((right.into(), name), key).first().filter(|it| *it.start <= *key)
+        })
+    }
+
+    /// Returns the grants of one scope that end after `key`.
+    fn ending_after(&self, of: Scope<'_>, key: &[u8]) -> &[Grant] {
+        let first = self.0.partition_point(|it| (scope(it), is_before(key, &it.end)) < (of, true));
+        let rest = &self.0[first..];
+        &rest[..rest.partition_point(|it| scope(it) == of)]
     }
 
     pub fn grants(&self) -> &[Grant] {
@@ -123,6 +159,25 @@ mod tests {
         prop::collection::vec(grant, 0..12).prop_map(Rights::of)
     }
 
+    #[test]
+    fn a_grant_applies_in_its_own_keyspace_or_in_all() {
+        let read = |keyspace, start, end| range(true, start, end).in_keyspace(keyspace);
+        let rights =
+            Rights::of([read("", 7, 8), read("a", 1, 3), read("*", 3, 5), read("a", 5, 6)]);
+        let readable = |rights: &Rights, keyspace| -> Vec<u8> {
+            (0..9).filter(|key| rights.allow_key(Right::Read, keyspace, &[*key])).collect()
+        };
+        assert_eq!(readable(&rights, "default"), [3, 4, 7]);
+        assert_eq!(readable(&rights, "a"), [1, 2, 3, 4, 5]);
+        assert_eq!(readable(&rights, "ab"), [3, 4]);
+        assert!(rights.allow_range(&read("a", 1, 6)));
+        assert!(!rights.allow_range(&read("a", 1, 7)) && !rights.allow_range(&read("*", 1, 6)));
+
+        let rights = rights.without(&Rights::of([read("*", 2, 4), read("a", 7, 8)]));
+        assert_eq!(readable(&rights, "a"), [1, 4, 5]);
+        assert_eq!(readable(&rights, ""), [4, 7]);
+    }
+
     proptest! {
         #[test]
         fn revoking_ranges_together_equals_revoking_each(had in rights(), taken in rights()) {
@@ -153,10 +208,9 @@ mod tests {
             for start in 0..8 {
                 let has = |key| model.contains(&(true, key));
                 let key = [start, 7];
-                let permission = RequiredPermission::Key(Right::Read, &key);
-                prop_assert_eq!(rights.allow(&permission), has(start));
+                prop_assert_eq!(rights.allow_key(Right::Read, "", &key), has(start));
                 for end in (start + 1..8).chain([0]) {
-                    let allowed = rights.allow(&RequiredPermission::Range(range(true, start, end)));
+                    let allowed = rights.allow_range(&range(true, start, end));
                     prop_assert_eq!(allowed, keys(start, end).all(has), "{} to {}", start, end);
                 }
             }

@@ -15,10 +15,12 @@ use std::time::SystemTime;
 
 use prost::Message;
 use quorate_auth::{Principal, RequiredPermissions, change};
+use quorate_proto::grant::{ALL_KEYSPACES, ShownKey};
+use quorate_proto::keyspace::is_default;
 use quorate_proto::v1::auth_server::Auth;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, AuthMode, AuthReport, AuthState, Failure, Reason, Right};
-use quorate_proto::version::AUTH_LEVEL;
+use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL};
 use quorate_store::context::RequestContext;
 use quorate_store::node_context::{NodeContext, duration};
 use tonic::{Request, Response, Status};
@@ -165,6 +167,30 @@ pub(crate) async fn commit<T>(
     }
 }
 
+/// Checks the keyspaces that grants name. A revocation may name one that has been dropped.
+fn check_keyspaces(
+    map: &wire::ClusterMap,
+    request: &wire::ChangeGrantRequest,
+) -> Result<(), Failure> {
+    for name in request.grants.iter().map(|it| &it.keyspace).filter(|name| !is_default(name)) {
+        // An older node would apply the grant to the default keyspace.
+        if map.cluster_version < KEYSPACE_LEVEL {
+            let message = format!(
+                "the cluster has version {}, and grants in keyspaces need {KEYSPACE_LEVEL}; \
+                 upgrade every node",
+                map.cluster_version
+            );
+            return Err(Failure::of(Reason::NotOffered, message));
+        }
+        if !request.revoke && name != ALL_KEYSPACES && map.keyspace_named(name).is_none() {
+            let name = ShownKey(name.as_bytes());
+            let message = format!("there is no keyspace {name} (kvctl keyspace create)");
+            return Err(Failure::of(Reason::BadKeyspace, message));
+        }
+    }
+    Ok(())
+}
+
 #[tonic::async_trait]
 impl Auth for AuthService {
     async fn login(&self, call: Request<wire::LoginRequest>) -> RpcResult<wire::LoginResponse> {
@@ -213,8 +239,12 @@ impl Auth for AuthService {
         let authorizer = self.middleware.guard();
         let run = async |_, context: RequestContext, _| {
             let known = authorizer.identify(&context.caller.unwrap_or_default());
-            let (principal, grants) =
+            let (principal, mut grants) =
                 known.map(|it| (it.name.clone(), it.grants().to_vec())).unwrap_or_default();
+            // Without named keyspaces, these would only repeat the default keyspace's grants.
+            if self.middleware.map().is_none_or(|map| map.proto().keyspace_shards.is_empty()) {
+                grants.retain(|grant| grant.keyspace != ALL_KEYSPACES);
+            }
             Ok(wire::WhoAmIResponse {
                 principal,
                 grants,
@@ -254,6 +284,7 @@ impl Auth for AuthService {
         let run = async |node_ctx: Arc<NodeContext>,
                          context: RequestContext,
                          it: wire::ChangeGrantRequest| {
+            check_keyspaces(node_ctx.map()?.proto(), &it)?;
             let grant = |state: &mut AuthState| {
                 let caller = self.check(state, &context, Right::Discover, &it)?;
                 change::grant(state, &it, caller.as_deref())

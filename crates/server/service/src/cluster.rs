@@ -1,6 +1,7 @@
 //! The Cluster service: node status, which needs no quorum, leader transfer, and administrative
 //! requests, which the controller executes.
 
+mod map;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -14,7 +15,6 @@ use quorate_platform::resident_bytes;
 use quorate_proto::feature::FEATURES;
 use quorate_proto::level::LEVELS;
 use quorate_proto::limits;
-use quorate_proto::map::CHANGES_KNOWN;
 use quorate_proto::order::Order;
 use quorate_proto::v1::cluster_server::Cluster;
 use quorate_proto::v1::{
@@ -76,28 +76,6 @@ impl ClusterService {
             }),
             map_epoch: map.map_or(0, |map| map.epoch()),
             build: build(),
-        }
-    }
-
-    fn map(&self, node_ctx: Option<&NodeContext>, request: &GetMapRequest) -> GetMapResponse {
-        let newer_than = request.newer_than;
-        let map = node_ctx.and_then(|node_ctx| node_ctx.map.get());
-        let epoch = map.as_ref().map_or(0, |map| map.epoch());
-        let newer = epoch > newer_than || newer_than == 0;
-        let node_ctx_if_known =
-            node_ctx.filter(|_| newer && request.changes_known >= CHANGES_KNOWN);
-        let theirs = node_ctx_if_known.and_then(|node_ctx| node_ctx.map.earlier(newer_than));
-        let changes =
-            theirs.zip(map.as_ref()).map(|(old, new)| old.proto().changes_to(new.proto()));
-        let changed = map.as_ref().filter(|_| changes.is_some());
-        GetMapResponse {
-            cluster_id: changed.map(|map| map.proto().cluster_id.clone()).unwrap_or_default(),
-            map: map.filter(|_| newer && changes.is_none()).map(|map| map.proto().clone()),
-            map_epoch: epoch,
-            node_id: self.config.node_id.0,
-            leaders: node_ctx.map_or_else(Vec::new, leaders),
-            changes_from: if changes.is_some() { newer_than } else { 0 },
-            changes: changes.unwrap_or_default(),
         }
     }
 
@@ -164,9 +142,17 @@ impl Cluster for ClusterService {
         &self,
         request: Request<GetMapRequest>,
     ) -> Result<Response<GetMapResponse>, Status> {
+        let viewer = self.middleware.viewer(&request);
         self.middleware
             .in_any_phase(request, |node_ctx, request| async move {
-                Ok(self.map(node_ctx.as_deref(), &request))
+                let viewer = viewer?;
+                let node_ctx = node_ctx.as_deref();
+                let update = node_ctx.and_then(|it| map::update(it, &request, viewer.as_deref()));
+                Ok(GetMapResponse {
+                    node_id: self.config.node_id.0,
+                    leaders: node_ctx.map_or_else(Vec::new, leaders),
+                    ..update.unwrap_or_default()
+                })
             })
             .await
     }

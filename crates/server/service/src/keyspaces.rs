@@ -1,11 +1,12 @@
 //! The Keyspaces service, whose requests the controller executes.
 
+use quorate_proto::grant::ShownKey;
 use quorate_proto::order::Order;
 use quorate_proto::v1::keyspaces_server::Keyspaces;
 use quorate_proto::v1::{
     AlterKeyspaceRequest, AlterKeyspaceResponse, CreateKeyspaceRequest, CreateKeyspaceResponse,
-    DropKeyspaceRequest, DropKeyspaceResponse, ListKeyspacesRequest, ListKeyspacesResponse,
-    ShapeReport,
+    DropKeyspaceRequest, DropKeyspaceResponse, Failure, ListKeyspacesRequest,
+    ListKeyspacesResponse, Reason, ShapeReport,
 };
 use quorate_store::admin::{AdminHandler, KeyspaceLister};
 use tonic::{Request, Response, Status};
@@ -69,9 +70,20 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<ListKeyspacesRequest>,
     ) -> RpcResult<ListKeyspacesResponse> {
+        let viewer = self.middleware.viewer(&request);
         self.middleware
             .unary(request, |_, context, request| async move {
-                Ok(ListKeyspacesResponse { keyspaces: (self.list)(context, request.name).await? })
+                let viewer = viewer?;
+                let can_see = |name: &str| viewer.as_ref().is_none_or(|it| it.can_see(name));
+                if !can_see(&request.name) {
+                    let name = ShownKey(request.name.as_bytes());
+                    let message =
+                        format!("you have no permission in keyspace {name} (kvctl grant)");
+                    return Err(Failure::of(Reason::PermissionDenied, message));
+                }
+                let mut keyspaces = (self.list)(context, request.name).await?;
+                keyspaces.retain(|status| status.keyspace.iter().all(|it| can_see(&it.name)));
+                Ok(ListKeyspacesResponse { keyspaces })
             })
             .await
     }

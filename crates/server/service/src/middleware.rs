@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use futures::Stream;
 use prost::Message;
-use quorate_auth::{AccessRule, AuthPermit, AuthRequest, Authorizer, Caller};
+use quorate_auth::{AccessRule, AuthPermit, AuthRequest, Authorizer, Caller, Principal};
 use quorate_bugs::Bugs;
 use quorate_proto::escape;
 use quorate_proto::limits::VALUE_BYTES_CEILING;
@@ -108,6 +108,14 @@ impl Middleware {
     #[must_use]
     pub fn guard(&self) -> &Arc<Authorizer> {
         &self.cell.authorizer
+    }
+
+    /// Returns the principal whose permissions limit what the response may show, if any.
+    pub(crate) fn viewer<R>(
+        &self,
+        request: &Request<R>,
+    ) -> Result<Option<Arc<Principal>>, Failure> {
+        self.guard().viewer(RequestOrigin::of(request).caller.map(Arc::as_ref))
     }
 
     /// Runs a unary handler, once the node is ready.

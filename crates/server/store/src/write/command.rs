@@ -128,11 +128,14 @@ impl WriteCommand {
 }
 
 impl RequiredPermissions for WriteCommand {
+    fn keyspace(&self) -> &str {
+        &self.options.keyspace
+    }
+
     fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
         let name = &self.options.keyspace;
-        let whole_keyspace = || {
-            RequiredPermission::Range(Grant { keyspace: name.clone(), ..Grant::of(Right::Write) })
-        };
+        let whole_keyspace =
+            || RequiredPermission::Range(Grant::of(Right::Write).in_keyspace(name));
         match &self.action {
             WriteAction::Operations(operations) => {
                 operations.iter().for_each(|it| it.for_each_permission(each));
