@@ -28,14 +28,17 @@ impl<'a> Keyspace<'a> {
 
     async fn put(&self, keys: impl IntoIterator<Item: Into<String>>, bytes: usize) {
         let put = |key: String| async move {
-            self.client.put(key, vec![b'v'; bytes]).await.unwrap();
+            self.client.put(key, vec![b'v'; bytes]).await.expect("the request succeeds");
         };
         stream::iter(keys).map(Into::into).for_each_concurrent(32, put).await;
     }
 
     async fn shards(&self) -> Vec<MapShard> {
-        let map = self.cluster.newest_map().await.unwrap();
-        map.shards_in(map.keyspace_named(self.client.keyspace_name()).unwrap().id).to_vec()
+        let map = self.cluster.newest_map().await.expect("the map is known");
+        map.shards_in(
+            map.keyspace_named(self.client.keyspace_name()).expect("the keyspace exists").id,
+        )
+        .to_vec()
     }
 
     /// Returns the start of each shard, separated by commas.
@@ -57,9 +60,10 @@ impl<'a> Keyspace<'a> {
     /// Checks the keys and the number of receipts of a one-page scan, through every node.
     async fn assert_scan(&self, request: ScanRequest, keys: &str, receipts: usize) {
         for node in self.cluster.ids() {
-            let (found, last) = page(self.cluster, node, request.clone()).await.unwrap();
+            let (found, last) =
+                page(self.cluster, node, request.clone()).await.expect("the scan succeeds");
             assert_eq!((&*found.join(" "), last.receipts.len()), (keys, receipts), "{request:?}");
-            assert_eq!(last.token.unwrap().parts.len(), receipts);
+            assert_eq!(last.token.expect("it is present").parts.len(), receipts);
             assert!(last.next_page_token.is_empty());
         }
     }

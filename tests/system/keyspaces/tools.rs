@@ -8,7 +8,7 @@ fn run(cluster: &Cluster, line: &str, input: &str, code: i32) -> (String, String
     let words: Vec<_> = ["--timeout", "30s"].into_iter().chain(line.split(' ')).collect();
     let output = cluster.kvctl_with_input(&words, input.as_bytes());
     assert_eq!(output.status.code(), Some(code), "kvctl {line}: {output:?}");
-    (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
+    [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("UTF-8")).into()
 }
 
 #[track_caller]

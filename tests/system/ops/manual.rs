@@ -54,6 +54,11 @@ fn deployment_and_kvctl() {
 }
 
 #[test]
+fn keyspaces() {
+    cluster().run("docs/keyspaces.md");
+}
+
+#[test]
 fn single_node() {
     let mut shell = Shell::new();
     let start = "kvnode start --data-dir d --listen";
