@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::info;
 
 use crate::Outbox;
+use crate::ack_policy::EarlyAckBudget;
 use crate::apply::checkpointer::{CheckpointControl, Checkpointer};
 use crate::apply::map_cell::MapCell;
 use crate::apply::pool::{Applier, ApplyInput, ApplyPool, ApplyThread};
@@ -39,7 +40,6 @@ use crate::mailbox::combiner::Combiner;
 use crate::mailbox::inbox::{Inbox, OfferError};
 use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
-use crate::replica::acks::EarlyAckBudget;
 use crate::replica::change_replicas::{ChangeReplicas, ChangeReplicasStatus};
 use crate::replica::group::Group;
 use crate::replica::restore::{OpenReplicaError, restore};

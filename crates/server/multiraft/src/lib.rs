@@ -15,6 +15,7 @@
 //! and usually runs on the thread that enqueued its input. Only the log writer, the apply pool,
 //! the checkpointer and the reader pool access sled.
 
+mod ack_policy;
 mod apply;
 pub mod batching;
 pub mod clock;
@@ -35,11 +36,11 @@ pub mod testing;
 
 use quorate_raft::{Envelope, NodeId};
 
+pub use ack_policy::{AckPolicy, EarlyAck, EarlyAckBudget};
 pub use engine::create::{create_replicas, replica_init};
 pub use engine::{Engine, EngineOptions};
 pub use error::{InstallError, ScrubError};
 pub use fatal::FatalHook;
-pub use replica::acks::{AckPolicy, EarlyAck, EarlyAckBudget};
 pub use replica::applied_index::AppliedIndexWaiter;
 
 pub use apply::map_cell::MapCell;

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use quorate_state_machine::CommandResponse;
 use quorate_state_machine::WriteKey;
 
-use crate::replica::acks::AckPolicy;
+use crate::ack_policy::AckPolicy;
 
 /// A command to be proposed to a group, once.
 #[derive(Debug)]

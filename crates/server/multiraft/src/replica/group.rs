@@ -16,9 +16,10 @@ use quorate_state_machine::{LogTime, next_stamp};
 use tokio::sync::oneshot;
 use tracing::{debug, error, info, warn};
 
+use crate::ack_policy::AckPolicy;
 use crate::clock::TICK;
 use crate::metrics::EngineMetrics;
-use crate::replica::acks::{AckPolicy, PendingAcks};
+use crate::replica::acks::PendingAcks;
 use crate::replica::shard::{Leadership, Shard};
 use crate::request::{Proposal, ProposalOutcome, ProposalRejection, ReadGrant, respond_all};
 
