@@ -134,9 +134,9 @@ fn key_ranges(
                     .map_err(|why| invalid("split_at", format!("--split-at: {why}")))?;
                 require!(keys.insert(key.clone()), "split_at", "--split-at names a key twice");
             }
-            let unbounded = || std::iter::once(Default::default());
-            let starts = unbounded().chain(keys.clone());
-            starts.zip(keys.into_iter().chain(unbounded())).map(template).collect()
+            let open_end = || std::iter::once(Default::default());
+            let starts = open_end().chain(keys.clone());
+            starts.zip(keys.into_iter().chain(open_end())).map(template).collect()
         }
     })
 }
@@ -167,6 +167,7 @@ pub(super) fn add_shards(
              {existing}; ask for fewer, merge shards or drop a keyspace"
         ));
     }
+    let first_id = map.next_shard_id;
     for range in ranges {
         for (first, last) in (0..per_range).map(|part| even_range(part, per_range)) {
             let (id, state) = (map.next_shard_id, MapShardState::Creating.into());
@@ -176,7 +177,23 @@ pub(super) fn add_shards(
     }
     check_satisfiable(map, keyspace).or_else(refused)?;
     place_new_shards(map, reports);
-    Ok(())
+    let mut new = map.shards_in(keyspace).iter().filter(|shard| shard.id >= first_id);
+    new.try_for_each(|shard| check_reachable(shard, reports))
+}
+
+/// A new shard without a majority could neither start nor be moved.
+fn check_reachable(shard: &MapShard, reports: &NodeReports) -> Result<(), Failure> {
+    let nodes = shard.replicas.iter().map(|replica| replica.node_id);
+    let down: Vec<String> =
+        nodes.filter(|id| !reports.by_node.contains_key(id)).map(|id| format!("n{id}")).collect();
+    if down.len() * 2 < shard.replicas.len() {
+        return Ok(());
+    }
+    refused(format!(
+        "a new shard would have no majority, because there is no response from {}; start these \
+         nodes or choose another placement",
+        down.join(" ")
+    ))
 }
 
 /// Returns whether a replica of a new shard has applied its leader's first entry.

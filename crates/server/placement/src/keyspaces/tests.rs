@@ -244,3 +244,14 @@ fn a_forced_drop_skips_only_the_shards_without_a_majority() {
     });
     assert_eq!(map.keyspaces, []);
 }
+
+#[test]
+fn a_shard_is_not_created_without_a_reachable_majority() {
+    let (order, mut reports) =
+        (creation(Partitioner::Hash, |_| {}), reports(&cluster(), |_, _| {}));
+    reports.by_node.remove(&3);
+    admin::execute(&mut cluster(), &reports, &order).unwrap();
+    reports.by_node.remove(&2);
+    let failure = admin::execute(&mut cluster(), &reports, &order).unwrap_err();
+    assert!(failure.message.contains("would have no majority"), "{failure:?}");
+}
