@@ -4,6 +4,7 @@
 pub mod code;
 pub mod codec;
 pub mod content;
+pub mod duration;
 pub mod escape;
 pub mod failure;
 pub mod feature;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quorate_proto::limits::{KEY_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::condition::Expect;
+use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
     BatchOperation, BatchRequest, CompareAndSetRequest, Condition, Failure, GetRequest,
     IncrementRequest, Outcome, PutAction, PutRequest, ReadLevel, ReadOptions, Reason, RouteHint,
@@ -508,5 +509,20 @@ async fn a_burst_of_the_largest_values_ends_no_node_and_is_kept() {
     for number in [0, 47, 95] {
         let got = client.get(format!("large-{number}")).await.expect("a read");
         assert!(got.value == value(number), "value {number} is another one");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_extreme_staleness_bound_does_not_stop_the_node() {
+    let cluster = Cluster::start(one_node(1)).await;
+    let mut kv = KvClient::new(cluster.channel(1));
+    for (seconds, error) in
+        [(i64::MIN, Some(Code::InvalidArgument)), (i64::MAX, None), (i64::MAX, None)]
+    {
+        let max_staleness = Some(prost_types::Duration { seconds, nanos: 0 });
+        let read =
+            ReadOptions { level: ReadLevel::Bounded.into(), max_staleness, ..Default::default() };
+        let request = GetRequest { key: "a".into(), read: Some(read), ..Default::default() };
+        assert_eq!(kv.get(request).await.err().map(|status| status.code()), error, "{seconds}");
     }
 }

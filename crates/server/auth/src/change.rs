@@ -6,6 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use prost::Message;
+use quorate_proto::duration::non_negative;
 use quorate_proto::grant::{ALL_KEYSPACES, ROOT};
 use quorate_proto::keyspace::{is_default, is_valid_name};
 use quorate_proto::limits::KEY_BYTES_MAX;
@@ -205,7 +206,7 @@ fn change_roles(
 
 fn create_token(user: &mut User, new: &ChangeToken, now: SystemTime) -> Result<String, Failure> {
     check_name(&TOKEN_NAME, &new.name, user.tokens.iter().any(|token| token.name == new.name))?;
-    let ttl = new.ttl.and_then(|ttl| Duration::try_from(ttl).ok());
+    let ttl = new.ttl.and_then(non_negative);
     let ttl = ttl.filter(|ttl| !ttl.is_zero() && *ttl <= TOKEN_TTL_MAX);
     let ttl = ttl
         .ok_or_else(|| bad_request("a token needs a time to live of up to ten years".to_owned()))?;

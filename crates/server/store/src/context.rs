@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_auth::Caller;
+use quorate_proto::duration::non_negative;
 use quorate_proto::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use quorate_proto::v1::{Failure, PipelineOperation, Reason};
 use quorate_state_machine::command::PrincipalTag;
@@ -121,7 +122,7 @@ impl RequestContext {
         stream_slot: Arc<StreamSlot>,
     ) -> Self {
         let started = Instant::now();
-        let given = operation.timeout.and_then(|timeout| Duration::try_from(timeout).ok());
+        let given = operation.timeout.and_then(non_negative);
         let metadata_bytes =
             operation.request_id.len() + operation.traceparent.len() + operation.principal.len();
         let request_id = match operation.request_id.as_str() {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_bugs::Bug;
 use quorate_multiraft::{Leadership, ReadGrant, ReadIndexRequest, Shard};
+use quorate_proto::duration::non_negative;
 use quorate_proto::limits::TOKEN_PARTS_MAX;
 use quorate_proto::v1::{
     ClusterMap, Failure, GetRequest, GetResponse, MapKeyspace, MapShard, ReadLevel, ReadOptions,
@@ -93,7 +94,7 @@ impl Consistency {
                 Ok(Self::Session(token))
             }
             ReadLevel::Bounded => {
-                let bound = max_staleness.and_then(|bound| Duration::try_from(bound).ok());
+                let bound = max_staleness.and_then(non_negative);
                 match bound.filter(|bound| !bound.is_zero()) {
                     Some(bound) => Ok(Self::Bounded(bound)),
                     None => bad(
@@ -404,7 +405,7 @@ async fn wait_until_fresh(
 ) -> Result<Duration, Failure> {
     if let Some((age, index)) = shard.age().filter(|(age, _)| *age <= bound) {
         // The missing entries are committed and should be applied soon.
-        let until = context.deadline.min(Instant::now() + bound.saturating_sub(age));
+        let until = Instant::now() + bound.saturating_sub(age).min(context.remaining());
         let _ = timeout_at(until, shard.applied_index.wait(index)).await;
     }
     if let Some(age) = local_staleness(shard).filter(|age| *age <= bound) {

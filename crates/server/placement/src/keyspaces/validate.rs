@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_proto::duration::non_negative;
 use quorate_proto::keyspace::is_valid_name;
 use quorate_proto::level::LevelRow;
 use quorate_proto::limits::{
@@ -103,11 +104,6 @@ pub(super) fn partitions(partitions: &[ListPartition]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Converts a protobuf duration, unless it is negative. The library's conversion can overflow.
-fn duration(seconds: i64, nanos: i32) -> Option<Duration> {
-    Some(Duration::new(seconds.try_into().ok()?, nanos.try_into().ok()?))
-}
-
 fn acknowledgement(settings: &KeyspaceSettings) -> Result<(), Failure> {
     require!(
         AckLevel::try_from(settings.ack).is_ok_and(|ack| ack != AckLevel::Leader),
@@ -116,7 +112,7 @@ fn acknowledgement(settings: &KeyspaceSettings) -> Result<(), Failure> {
          --async-lag"
     );
     let lag = settings.async_lag.unwrap_or_default();
-    let lag = duration(lag.seconds, lag.nanos).unwrap_or(Duration::MAX);
+    let lag = non_negative(lag).unwrap_or(Duration::MAX);
     require!(
         lag <= ASYNC_LAG_MAX,
         "async_lag",
@@ -141,7 +137,7 @@ fn default_read(settings: &KeyspaceSettings) -> Result<(), Failure> {
     );
     if settings.default_read() == ReadLevel::Bounded {
         require!(
-            bound.and_then(|it| duration(it.seconds, it.nanos)) > Some(Duration::ZERO),
+            bound.and_then(non_negative) > Some(Duration::ZERO),
             "default_max_staleness",
             "bounded reads need a positive maximum staleness, as in --default-read bounded:5s"
         );
