@@ -34,8 +34,9 @@ impl Source {
 
     /// Whether the file belongs to one of these crates, given by their directory names.
     pub fn is_in(&self, crates: &[&str]) -> bool {
-        let root = self.path.split_once("/src/").map_or("", |(root, _)| root);
-        crates.contains(&crate_name(root.trim_end_matches("/build.rs")))
+        let root = self.path.split_once("/src/").map(|(root, _)| root);
+        let root = root.or(self.path.strip_suffix("/build.rs"));
+        crates.contains(&crate_name(root.unwrap_or_default()))
     }
 
     /// Whether the file is a test, a benchmark or test support. Test tools are ordinary code.

@@ -224,8 +224,8 @@ fn every_request_can_require_features() {
     }
 }
 
-/// Pipeline is exempt because each operation is itself a request, and OpenSession because a session
-/// covers all keys.
+/// Pipeline is exempt because each operation is itself a request. OpenSession has no route,
+/// because a session covers all keys of its keyspace.
 #[test]
 fn every_request_about_keys_has_a_keyspace_and_a_route() {
     let files = ours(FILE_DESCRIPTOR_SET);
@@ -235,7 +235,11 @@ fn every_request_about_keys_has_a_keyspace_and_a_route() {
         let request = kv.message_type.iter().find(|message| message.name() == name).unwrap();
         let has = |name| request.field.iter().any(|field| field.name() == name);
         let about_keys = !["Pipeline", "OpenSession"].contains(&method.name());
-        assert_eq!([has("keyspace"), has("route")], [about_keys; 2], "{name}");
+        assert_eq!(
+            [has("keyspace"), has("route")],
+            [method.name() != "Pipeline", about_keys],
+            "{name}"
+        );
     }
 }
 
