@@ -10,7 +10,7 @@ use crate::encoding::escape;
 use crate::output::Output;
 use crate::output::json::Object;
 use crate::output::table::{Align, Column, Severity, Table};
-use crate::view::{ClusterView, META, ShardView, Unavailability, node_names};
+use crate::view::{ClusterView, META, ShardView, Unavailability};
 use crate::wire::{MapKeyspace, MapShard, ReplicaStatus, std_duration};
 
 const SHARDS: [Column; 10] = [
@@ -40,7 +40,9 @@ const OPTIONAL_COLUMNS: [(&str, OptionalCell); 4] = [
     ("FROM KEY", |view, shard| {
         Some(escape(&in_map(view, shard)?.start)).filter(|it| !it.is_empty())
     }),
-    ("READERS", |_, shard| (!shard.readers.is_empty()).then(|| node_names(&shard.readers))),
+    ("READERS", |_, shard| {
+        (!shard.readers.is_empty()).then(|| replica_names(shard, &shard.readers))
+    }),
 ];
 
 impl Output {
@@ -97,15 +99,11 @@ fn shard_severity(shard: &ShardView) -> Severity {
 
 fn shard_cells(shard: &ShardView, numbers: NumberFormat) -> Vec<String> {
     let seen = |text: String| if shard.present.is_empty() { unknown() } else { text };
-    let replicas = shard.voters.iter().map(|voter| {
-        // A replica that did not respond is in parentheses.
-        if shard.present.contains(voter) { format!("n{voter}") } else { format!("(n{voter})") }
-    });
     vec![
         if shard.id == META { "meta".into() } else { shard.id.to_string() },
         state(shard).into(),
         shard.leader.map_or_else(unknown, |leader| format!("n{leader}")),
-        replicas.collect::<Vec<_>>().join(" "),
+        replica_names(shard, &shard.voters),
         seen(shard.term.to_string()),
         seen(numbers.count(shard.commit)),
         seen(numbers.count(shard.applied)),
@@ -113,6 +111,13 @@ fn shard_cells(shard: &ShardView, numbers: NumberFormat) -> Vec<String> {
         seen(numbers.count(shard.keys)),
         seen(numbers.bytes(shard.bytes)),
     ]
+}
+
+/// A replica that did not respond is in parentheses.
+fn replica_names(shard: &ShardView, nodes: &[u64]) -> String {
+    let name =
+        |id: &u64| if shard.present.contains(id) { format!("n{id}") } else { format!("(n{id})") };
+    nodes.iter().map(name).collect::<Vec<_>>().join(" ")
 }
 
 fn state(shard: &ShardView) -> &'static str {
