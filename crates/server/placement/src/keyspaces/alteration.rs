@@ -1,6 +1,6 @@
 //! Changes the settings and partitions of a keyspace.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1::{
     AlterKeyspaceRequest, ClusterMap, Failure, KeyspaceSettings, ListPartition, MapKeyspace,
@@ -97,7 +97,33 @@ fn altered(old: &MapKeyspace, request: &AlterKeyspaceRequest) -> Result<MapKeysp
         quoted(fields.first().unwrap_or(&""))
     );
     validate::keyspace(&new)?;
+    check_still_pinned(old, &new, request)?;
     Ok(new)
+}
+
+/// A mistyped partition name must not copy pinned data out of its region, so moving a value to a
+/// partition without required labels has to clear them explicitly.
+fn check_still_pinned(
+    old: &MapKeyspace,
+    new: &MapKeyspace,
+    request: &AlterKeyspaceRequest,
+) -> Result<(), Failure> {
+    let is_pinned = |it: &&ListPartition| it.placement.iter().any(|it| !it.required.is_empty());
+    let pinned = old.partitions.iter().filter(is_pinned);
+    let sources: BTreeMap<&String, &String> =
+        pinned.flat_map(|it| it.values.iter().map(|value| (value, &it.name))).collect();
+    for ListPartition { name, values, .. } in new.partitions.iter().filter(|it| !is_pinned(it)) {
+        let source = values.iter().filter_map(|value| sources.get(value)).find(|it| **it != name);
+        if let Some(source) = source
+            && !request.fields.contains(&format!("partitions.{name}.placement.required"))
+        {
+            return refused(format!(
+                "this would move data from the pinned partition {source} to {name}, which is not \
+                 pinned; add --place {name}:LABELS, or --clear {name}:place to confirm"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Adds or moves values to the given partitions, and removes other partitions left without any.

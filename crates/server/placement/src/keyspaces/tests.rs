@@ -255,3 +255,18 @@ fn a_shard_is_not_created_without_a_reachable_majority() {
     let failure = admin::execute(&mut cluster(), &reports, &order).unwrap_err();
     assert!(failure.message.contains("would have no majority"), "{failure:?}");
 }
+
+#[test]
+fn a_value_is_unpinned_only_on_request() {
+    let mut map = created(Partitioner::List, |it| {
+        let placement = Some(Placement { required: region("eu"), ..Default::default() });
+        it.partitions = vec![ListPartition { placement, ..partition("eu", "de") }];
+    });
+    let order = |fields| {
+        let partitions = vec![partition("ue", "de")];
+        Order::AlterKeyspace(AlterKeyspaceRequest { partitions, ..alteration(fields) })
+    };
+    let failure = run(&mut map, &order(&[])).unwrap_err();
+    assert!(failure.message.contains("pinned partition eu to ue"), "{failure:?}");
+    run(&mut map, &order(&["partitions.ue.placement.required"])).unwrap();
+}
