@@ -39,7 +39,7 @@ mod token;
 pub use guard::{AuthPermit, Authorizer, AuthorizerConfig};
 pub use jwt::{JwtSettings, JwtValidator};
 pub use metrics::AuthMetrics;
-pub use needs::{RequiredPermission, RequiredPermissions, scan_range};
+pub use needs::{RequiredPermission, RequiredPermissions, program_permissions, scan_range};
 pub use policy::Principal;
 pub use request::{AuthRequest, Caller};
 pub use rules::{Access, AccessRule, AuditVerb, RULES};

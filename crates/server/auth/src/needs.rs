@@ -2,12 +2,17 @@
 //! the audit log.
 //!
 //! Writes are checked by the operations of their command. A condition, a previous value or a sum
-//! reveals the stored value, so each also requires the read permission.
+//! reveals the stored value, so each also requires the read permission. A TTL requires nothing
+//! more, because whoever may write a key may also delete it.
+
+mod txn;
 
 use quorate_proto::raft::v1::CommandOperation;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, Grant, Right};
+
+pub use txn::program_permissions;
 
 /// One required permission.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,12 +52,21 @@ impl RequiredPermissions for CommandOperation {
             // Any other kind is a read-modify-write, whose result can reveal the value.
             _ => (true, true),
         };
-        if writes {
-            each(RequiredPermission::Key(Right::Write, &self.key));
-        }
-        if reads {
-            each(RequiredPermission::Key(Right::Read, &self.key));
-        }
+        require_key(&self.key, writes, reads, each);
+    }
+}
+
+fn require_key(
+    key: &[u8],
+    writes: bool,
+    reads: bool,
+    each: &mut dyn FnMut(RequiredPermission<'_>),
+) {
+    if writes {
+        each(RequiredPermission::Key(Right::Write, key));
+    }
+    if reads {
+        each(RequiredPermission::Key(Right::Read, key));
     }
 }
 
@@ -219,6 +233,10 @@ about! {
         change!(it, "keyspace {}{}", it.name, if it.even_so { ", forced" } else { "" })
     };
     ListKeyspacesRequest => |it| (!it.name.is_empty()).then(|| format!("keyspace {}", it.name));
+    ListTransactionsRequest => |it| {
+        (!it.keyspace.is_empty()).then(|| format!("keyspace {}", it.keyspace))
+    };
+    AcceptTimeRequest => |it| Some(format!("time {} ms", it.time_ms));
     VerifyShardRequest => |it| Some(format!("shard {}", it.shard));
     OpenSessionRequest | GetInfoRequest | GetMapRequest | GetStatusRequest | ListMovesRequest
         | WhoAmIRequest | GetAuthRequest | GetAuditAnchorRequest | PipelineRequest => |_it| None;

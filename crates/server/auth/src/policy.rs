@@ -46,6 +46,12 @@ impl Principal {
         self.rights.allow_range(&Grant::of(right))
     }
 
+    /// Returns whether it has a permission on every key of the grant's range.
+    #[must_use]
+    pub fn is_granted(&self, grant: &Grant) -> bool {
+        self.rights.allow_range(grant)
+    }
+
     /// Returns whether it may see a keyspace's definition and shard boundaries.
     #[must_use]
     pub fn can_see(&self, keyspace: &str) -> bool {

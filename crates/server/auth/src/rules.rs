@@ -63,6 +63,8 @@ macro_rules! rules {
             "quorate.raft.v1.Shape", Admin, Nodes
                 => Survey | Reshape | Order | Audit | Outvote | Seal | FindSplitKey;
             "quorate.raft.v1.Records", Admin, Nodes => ReadRecord | SwapRecord | ConfirmAuth;
+            "quorate.raft.v1.Data", Admin, Nodes
+                => PrepareShard | ResolveShard | GetOutcome | ListIntents;
         }
     };
     (@list $($service:expr, $verb:ident, $access:expr => $($method:ident)|+;)+) => {

@@ -3,6 +3,7 @@
 mod capacity;
 mod corpus;
 mod providers;
+mod transactions;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
