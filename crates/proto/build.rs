@@ -7,12 +7,13 @@ use std::{env, fs};
 use prost::Message;
 
 /// The client API; reflection shows only these files.
-const CLIENT_FILES: [&str; 5] = [
+const CLIENT_FILES: [&str; 6] = [
     "quorate/v1/common.proto",
     "quorate/v1/kv.proto",
     "quorate/v1/cluster.proto",
     "quorate/v1/auth.proto",
     "quorate/v1/keyspaces.proto",
+    "quorate/v1/txn.proto",
 ];
 
 /// The peer protocol and the log entry format.

@@ -8,7 +8,7 @@
 //! u8 the form's version; u32 number of operations; then for each operation:
 //!   u32 keyspace id; string key
 //!   u8 condition: 0 none · 1 absent (revision 0 too) · 2 revision, u64 · 3 value, string
-//!   u8 return_previous: 0 or 1
+//!   u8 flags: 1 return_previous · 2 a TTL follows, u64 milliseconds
 //!   u8 kind: 0 none · 1 put, string · 2 delete · 3 increment, i64 · 4 check · 5 get ·
 //!            6 append, string
 //! in version 3 then: the tag of the principal, 16 bytes
@@ -21,12 +21,14 @@
 //! match. A different principal that reuses a session and sequence gets SEQUENCE_REUSED, never the
 //! cached response. A version 1 row never matches a write that has a principal.
 
+use prost::Message;
 use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::limits::PRINCIPAL_TAG_BYTES;
 use crate::raft::v1::CommandOperation;
 use crate::raft::v1::command_operation::Kind;
+use crate::v1::Program;
 use crate::v1::condition::Expect;
 
 /// The length of a [`content_digest`] in bytes.
@@ -45,8 +47,29 @@ pub fn content_digest(
     operations: &[CommandOperation],
     principal: Option<&[u8; PRINCIPAL_TAG_BYTES]>,
 ) -> [u8; CONTENT_DIGEST_BYTES] {
+    let version = if principal.is_some() { 3 } else { 2 };
+    finish(CanonicalHasher(Sha256::new()).hash(version, operations), principal)
+}
+
+/// Like [`content_digest`], for a transaction. Form version 4 is the version, the keyspace id, the
+/// program as a string, and the principal if there is one. The program is encoded anew, so the
+/// client's field order does not matter.
+#[must_use]
+pub fn program_digest(
+    keyspace: u32,
+    program: &Program,
+    principal: Option<&[u8; PRINCIPAL_TAG_BYTES]>,
+) -> [u8; CONTENT_DIGEST_BYTES] {
     let mut form =
-        CanonicalHasher(Sha256::new()).hash(if principal.is_some() { 3 } else { 2 }, operations);
+        CanonicalHasher(Sha256::new_with_prefix([4]).chain_update(keyspace.to_le_bytes()));
+    form.string(&program.encode_to_vec());
+    finish(form.0, principal)
+}
+
+fn finish(
+    mut form: Sha256,
+    principal: Option<&[u8; PRINCIPAL_TAG_BYTES]>,
+) -> [u8; CONTENT_DIGEST_BYTES] {
     if let Some(principal) = principal {
         Digest::update(&mut form, principal);
     }
@@ -103,7 +126,11 @@ impl<H: Hasher> CanonicalHasher<H> {
                 self.string(value);
             }
         }
-        self.byte(operation.return_previous.into());
+        let has_ttl = operation.ttl_ms > 0;
+        self.byte(u8::from(operation.return_previous) | u8::from(has_ttl) << 1);
+        if has_ttl {
+            self.0.update(&operation.ttl_ms.to_le_bytes());
+        }
         match &operation.kind {
             None => self.byte(0),
             Some(Kind::Put(value)) => {
@@ -192,6 +219,16 @@ mod tests {
         assert_eq!(hex::encode(digest), "6bb0fa0e1452a362bd2c649a62b4afcf");
     }
 
+    /// The digest is persisted, so a new version of the encoder must not reorder fields.
+    #[test]
+    fn the_digest_of_a_program_is_taken_over_the_documented_form() {
+        let encoded = b"\x0a\x07\x0a\x01k\x18\x03\x30\x09\
+            \x12\x0c\x0a\x0a\x0a\x01k\x22\x00\x82\x01\x02\x08\x05";
+        let program = Program::decode(&encoded[..]).unwrap();
+        let form = [&b"\x04\x02\0\0\0\x17\0\0\0"[..], encoded, &[7; 16]].concat();
+        assert_eq!(program_digest(2, &program, Some(&[7; 16])), Sha256::digest(form)[..16]);
+    }
+
     /// Otherwise one principal could receive another's cached response.
     #[test]
     fn writes_of_two_principals_or_of_none_differ() {
@@ -216,6 +253,8 @@ mod tests {
             vec![operation("k", Kind::Append("w".into()))],
             vec![operation("k", Kind::Increment(0))],
             vec![operation("k", Kind::Increment(1))],
+            vec![CommandOperation { ttl_ms: 1_000, ..operation("k", value("v")) }],
+            vec![CommandOperation { ttl_ms: 2_000, ..operation("k", value("v")) }],
             vec![under(Expect::Absent(true))],
             vec![under(Expect::Revision(1))],
             vec![under(Expect::Value(Bytes::new()))],

@@ -3,7 +3,8 @@
 use crate::v1::Feature;
 
 /// The features that this version supports.
-pub const FEATURES: [Feature; 2] = [Feature::Keyspaces, Feature::AckLevels];
+pub const FEATURES: [Feature; 4] =
+    [Feature::Ttl, Feature::Transaction, Feature::Keyspaces, Feature::AckLevels];
 
 impl Feature {
     /// Returns the display name, such as `ttl` for `FEATURE_TTL`.
@@ -30,7 +31,7 @@ mod tests {
     #[test]
     fn a_feature_that_this_version_lacks_is_found_whether_it_has_a_name_or_not() {
         assert_eq!(Feature::first_lacking(&[]), None);
-        assert_eq!(Feature::first_lacking(&[1]), Some((1, Some(Feature::Ttl))));
+        assert_eq!(Feature::first_lacking(&[2]), Some((2, Some(Feature::Lease))));
         assert_eq!(Feature::first_lacking(&[4_000_000_000]), Some((4_000_000_000, None)));
         assert_eq!(Feature::first_lacking(&[0]), Some((0, Some(Feature::Unspecified))));
         for feature in FEATURES {

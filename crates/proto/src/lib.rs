@@ -20,6 +20,8 @@ pub mod map;
 #[doc(hidden)]
 pub mod method;
 pub mod order;
+#[doc(hidden)]
+pub mod program;
 pub mod reason;
 pub mod secret;
 pub mod sent;

@@ -109,3 +109,36 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Maximum size of a failure message. The message appears up to three times in a header list, which
 /// common gRPC implementations limit to 8 KiB.
 pub const FAILURE_MESSAGE_BYTES_MAX: usize = 1 << 10;
+
+/// Minimum time to live of a key.
+pub const TTL_MIN: Duration = Duration::from_secs(1);
+
+/// Maximum time to live of a key: 10 years of 365.25 days.
+pub const TTL_MAX: Duration = Duration::from_secs(315_576_000);
+
+/// Maximum number of compares and operations in a transaction, over all branches.
+pub const TXN_STEPS_MAX: usize = 4_096;
+
+/// Maximum nesting depth of a transaction. A program without nested ones has depth 1.
+pub const TXN_DEPTH_MAX: usize = 8;
+
+/// Maximum number of rows that a transaction visits.
+pub const TXN_ROWS_MAX: usize = 65_536;
+
+/// Maximum total size of the rows that a transaction visits.
+pub const TXN_VISITED_BYTES_MAX: usize = 32 << 20;
+
+/// Maximum size of a transaction's results.
+pub const TXN_RESULT_BYTES_MAX: usize = 3 << 20;
+
+/// Maximum number of keys that a transaction across shards writes.
+pub const CROSS_SHARD_WRITES_MAX: usize = 4_096;
+
+/// Maximum size of the rows that the coordinator of a transaction across shards collects.
+pub const CROSS_SHARD_READ_BYTES_MAX: usize = 3 << 20;
+
+/// Maximum number of prepared transactions in a shard.
+pub const PREPARED_TXNS_MAX: usize = 1_024;
+
+/// Maximum total size of the intents in a shard.
+pub const INTENT_BYTES_MAX: usize = 16 << 20;

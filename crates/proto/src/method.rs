@@ -84,6 +84,16 @@ macro_rules! methods {
                 AlterKeyspace: alter_keyspace(AlterKeyspaceRequest) -> AlterKeyspaceResponse;
                 DropKeyspace: drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse;
             }
+            custom (Txn, KeyWrite, Write, Keys) {
+                Commit: commit(CommitRequest) -> CommitResponse;
+            }
+            custom (Txn, Idempotent, Read, Right(Monitor)) {
+                ListTransactions:
+                    list_transactions(ListTransactionsRequest) -> ListTransactionsResponse;
+            }
+            custom (Txn, MetaWrite, Admin, Right(Cluster)) {
+                AcceptTime: accept_time(AcceptTimeRequest) -> AcceptTimeResponse;
+            }
             admin (Cluster, Idempotent, Read, Right(Monitor)) {
                 ListMoves: list_moves(ListMovesRequest) -> ListMovesResponse;
             }

@@ -26,7 +26,7 @@ const fn row(reason: Reason, code: Code, outcome: Outcome) -> ReasonRow {
 ///
 /// An unknown outcome never maps to UNAVAILABLE, which clients and service meshes retry
 /// automatically.
-pub const REASONS: [ReasonRow; 42] = [
+pub const REASONS: [ReasonRow; 45] = [
     row(Reason::NoLeader, Code::Unavailable, Outcome::NotApplied),
     row(Reason::NoQuorum, Code::Unavailable, Outcome::NotApplied),
     row(Reason::Starting, Code::Unavailable, Outcome::NotApplied),
@@ -69,6 +69,9 @@ pub const REASONS: [ReasonRow; 42] = [
     row(Reason::NoPartition, Code::InvalidArgument, Outcome::NotApplied),
     row(Reason::WrongKind, Code::InvalidArgument, Outcome::NotApplied),
     row(Reason::FewerCopies, Code::DeadlineExceeded, Outcome::Applied),
+    row(Reason::KeyLocked, Code::Unavailable, Outcome::NotApplied),
+    row(Reason::Contended, Code::Aborted, Outcome::NotApplied),
+    row(Reason::TimeAhead, Code::FailedPrecondition, Outcome::NotApplied),
 ];
 
 impl Reason {

@@ -64,6 +64,12 @@ impl ShardSpan {
             && is_before(key, &self.end)
             && (self.first..=self.last).contains(&key_hash(key))
     }
+
+    /// Returns whether the span can contain a key in `start..end`. An empty `end` is unbounded.
+    #[must_use]
+    pub fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
+        is_before(start, &self.end) && is_before(&self.start, end)
+    }
 }
 
 /// Omits the key bounds, which are user data.
@@ -119,7 +125,9 @@ pub fn locate(shards: &[MapShard], key: &[u8]) -> Option<usize> {
     shards.get(i).filter(|shard| shard.first <= hash && has_started(shard)).map(|_| i)
 }
 
-fn is_before(key: &[u8], end: &[u8]) -> bool {
+/// Returns whether `key` precedes the exclusive bound `end`. Every key precedes an empty `end`.
+#[must_use]
+pub fn is_before(key: &[u8], end: &[u8]) -> bool {
     end.is_empty() || key < end
 }
 

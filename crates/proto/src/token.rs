@@ -15,8 +15,8 @@ impl std::fmt::Display for ForeignToken {
 impl std::error::Error for ForeignToken {}
 
 impl SessionToken {
-    /// Merges `other` into this token, keeping the higher index for each shard and sorting the
-    /// parts by shard. An empty token adopts the cluster and history of `other`.
+    /// Merges `other` into this token, keeping the later log time and each shard's higher index,
+    /// and sorting the parts by shard. An empty token adopts the cluster and history of `other`.
     ///
     /// # Errors
     /// Fails, leaving this token unchanged, if the clusters or histories differ.
@@ -31,6 +31,7 @@ impl SessionToken {
             return Err(ForeignToken);
         }
         self.map_epoch = self.map_epoch.max(other.map_epoch);
+        self.log_time = self.log_time.max(other.log_time);
         if !self.parts.is_sorted_by(|a, b| a.shard < b.shard) {
             let unsorted = std::mem::take(&mut self.parts);
             for part in unsorted {
@@ -68,7 +69,7 @@ impl SessionToken {
         of_shard.map(|p| p.index).max().unwrap_or(0)
     }
 
-    /// Creates a token for the shard and index in `receipt`.
+    /// Creates a token for the shard, index and log time in `receipt`.
     #[must_use]
     pub fn of_receipt(cluster_id: bytes::Bytes, receipt: &Receipt) -> Self {
         Self {
@@ -76,6 +77,7 @@ impl SessionToken {
             history: receipt.history.clone(),
             map_epoch: receipt.map_epoch,
             parts: vec![SessionTokenPart { shard: receipt.shard, index: receipt.index }],
+            log_time: receipt.log_time,
         }
     }
 
@@ -102,6 +104,7 @@ mod tests {
             history: Bytes::from_static(b"h"),
             map_epoch: epoch,
             parts: parts.iter().map(part).collect(),
+            log_time: 0,
         }
     }
 
@@ -144,6 +147,17 @@ mod tests {
         assert_eq!(a.index_of(5), 11);
         assert_eq!(a.index_of(6), 0);
         assert_eq!(a.map_epoch, 4);
+    }
+
+    #[test]
+    fn merge_takes_the_later_log_time() {
+        let mut merged = SessionToken::default();
+        // Tokens of older nodes have no log time.
+        for (log_time, expected) in [(7, 7), (0, 7), (9, 9), (8, 9)] {
+            let receipt = Receipt { shard: 1, log_time, ..Receipt::default() };
+            merged.merge(&SessionToken::of_receipt("c".into(), &receipt)).unwrap();
+            assert_eq!(merged.log_time, expected);
+        }
     }
 
     #[test]

@@ -19,6 +19,9 @@ pub const AUTH_LEVEL: u32 = 4;
 /// The feature level that introduces named keyspaces, appends and read replicas.
 pub const KEYSPACE_LEVEL: u32 = 5;
 
+/// The feature level that introduces transactions and keys that expire.
+pub const TXN_LEVEL: u32 = 5;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

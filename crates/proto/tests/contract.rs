@@ -254,7 +254,11 @@ fn fields_of_one_meaning_have_one_number_in_kv() {
         ("receipt", 14),
         ("receipts", 14),
         ("token", 15),
+        ("ttl", 16),
+        ("expires_at_ms", 16),
         ("required_features", 20),
+        ("ack", 21),
+        ("after", 23),
     ]);
     let files = ours(FILE_DESCRIPTOR_SET);
     let kv = files.iter().find(|f| f.name().ends_with("/kv.proto")).unwrap();
@@ -265,7 +269,7 @@ fn fields_of_one_meaning_have_one_number_in_kv() {
                 assert_eq!(field.number(), *number, "{name}");
             }
             // Rarely sent fields may have two-byte tags.
-            let common = !["required_features", "ack"].contains(&field.name());
+            let common = !fixed.contains_key(field.name());
             assert!(
                 field.number() <= 15 || !common,
                 "{name}: fields of every call have numbers of one byte"
@@ -273,10 +277,12 @@ fn fields_of_one_meaning_have_one_number_in_kv() {
         }
         let writes = message.field.iter().any(|f| f.name() == "session");
         if writes || message.name() == "BatchOperation" {
-            let later =
-                |r: &prost_types::descriptor_proto::ReservedRange| (r.start(), r.end()) == (16, 20);
+            let first = if message.field.iter().any(|f| f.name() == "ttl") { 17 } else { 16 };
+            let later = |r: &prost_types::descriptor_proto::ReservedRange| {
+                (r.start(), r.end()) == (first, 20)
+            };
             assert!(message.reserved_range.iter().any(later), "{}", message.name());
-            let names = ["ttl", "lease_id", "fence", "transaction_id"];
+            let names = ["lease_id", "fence", "transaction_id"];
             let kept = |name: &&str| message.reserved_name.iter().any(|kept| kept == name);
             assert!(names.iter().all(kept), "{}: {:?}", message.name(), message.reserved_name);
         }

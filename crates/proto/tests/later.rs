@@ -120,8 +120,8 @@ fn values_for_later_versions_stay_where_they_are() {
 #[test]
 fn reserved_numbers_and_names_stay() {
     let golden: &[(&str, (i32, i32), &[&str])] = &[
-        ("Command", (10, 15), &[]),
-        ("CommandOperation", (10, 15), &["ttl", "lease_id", "fence"]),
+        ("Command", (14, 14), &[]),
+        ("CommandOperation", (11, 15), &["lease_id", "fence"]),
         ("DeleteRequest", (2, 2), &["value"]),
         ("BatchRequest", (13, 13), &["return_previous"]),
     ];

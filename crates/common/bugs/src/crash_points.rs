@@ -1,4 +1,4 @@
-//! Crash points: places in joins, moves, splits and merges where a test can make a node exit.
+//! Crash points: steps of cluster changes and transactions at which a test can make a node exit.
 
 /// A crash point, named after the step that has just completed.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +43,24 @@ pub enum CrashPoint {
     StorageOpened,
     /// One part of a failed data directory has been moved aside. The identity goes last.
     PartSetAside,
+    /// A coordinator has registered an attempt but sent no Prepare.
+    TxnBegun,
+    /// The coordinator knows that one shard is prepared; others may not be.
+    TxnShardPrepared,
+    /// All shards are prepared, but Decide is not proposed.
+    TxnPrepared,
+    /// Decide is proposed, and may or may not commit.
+    TxnDecideProposed,
+    /// Decide is applied, but the client has no response.
+    TxnDecided,
+    /// An attempt has failed, but its intents are not released.
+    TxnAborting,
+    /// The anchor's leader knows that one shard is resolved; others may not be.
+    TxnShardResolved,
+    /// All shards are resolved, but the decision is not forgotten.
+    TxnResolved,
+    /// A participant has learned how an attempt ended, but has not resolved its intents.
+    TxnOutcomeLearned,
 }
 
 /// Exits with code 99 if the directory in `SEEDED_CRASHES` has a file named after `step`, and
@@ -55,4 +73,15 @@ pub fn crash_point(step: CrashPoint) {
     {
         std::process::exit(99);
     }
+}
+
+/// Returns whether the directory in `SEEDED_CRASHES` has a file named `Hold` followed by `command`,
+/// by which a test delays the proposal of such commands. Always false without the `seeded` feature.
+#[inline]
+#[must_use]
+pub fn is_held(command: &str) -> bool {
+    cfg!(feature = "seeded")
+        && std::env::var_os("SEEDED_CRASHES").is_some_and(|directory| {
+            std::path::Path::new(&directory).join(format!("Hold{command}")).exists()
+        })
 }

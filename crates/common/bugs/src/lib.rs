@@ -19,7 +19,7 @@ mod crash_points;
 #[cfg(feature = "seeded")]
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub use crash_points::{CrashPoint, crash_point};
+pub use crash_points::{CrashPoint, crash_point, is_held};
 
 /// Declares the bugs and the names that select them.
 macro_rules! bugs {
@@ -120,6 +120,34 @@ bugs! {
     SplitLosesSessions = "split-loses-sessions",
     /// A merged shard lacks the sessions of its second parent.
     MergeLosesSessions = "merge-loses-sessions",
+
+    // --- Transactions ------------------------------------------------------------------------
+    /// The resolved time of a sealed shard advances past its seal.
+    SealedClosesTime = "sealed-closes-time",
+    /// The resolved time passes exclusive intents.
+    IntentHoldsNoTime = "intent-holds-no-time",
+    /// Resolved writes get the log time of the Resolve instead of the commit time.
+    ResolvesAtOwnTime = "resolves-at-own-time",
+    /// A shard that a transaction only read does not advance to its commit time.
+    ReaderSkipsCommitTime = "reader-skips-commit-time",
+    /// A write's log time ignores the lower bound from the client's token.
+    IgnoresAfter = "ignores-after",
+    /// A Decide applies outside its coordinator's term.
+    DecidesInAnyTerm = "decides-in-any-term",
+    /// An attempt stops counting as running when its request times out.
+    TimeoutEndsAttempt = "timeout-ends-attempt",
+    /// A replica of a parent shard reports an attempt of its child as aborted.
+    ParentAnswersAbort = "parent-answers-abort",
+    /// A sealed participant's rejection counts as a completed Resolve.
+    ForgetsAfterSeal = "forgets-after-seal",
+    /// A read does not wait for an exclusive intent.
+    ReadIgnoresIntent = "read-ignores-intent",
+    /// A range intent does not block writes.
+    IgnoresRangeIntents = "ignores-range-intents",
+    /// The Decide of a retried session transaction commits again.
+    DecidesDuplicate = "decides-duplicate",
+    /// A Prepare waits for an older transaction instead of aborting.
+    YoungerWaits = "younger-waits",
 }
 
 /// The environment variable that selects a bug; `None` without the `seeded` feature.
