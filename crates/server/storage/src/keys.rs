@@ -26,8 +26,8 @@ use std::fmt;
 
 use smallvec::SmallVec;
 
-/// The longest user key, in bytes.
-pub const ROW_KEY_BYTES_MAX: usize = 4096;
+/// The longest key of a row, in bytes: a client's longest key, and 64 bytes for rows that embed it.
+pub const ROW_KEY_BYTES_MAX: usize = 4160;
 
 /// The bytes before the user key in a [`RowKey`]: kind and keyspace.
 pub const ROW_PREFIX_BYTES: usize = 5;
@@ -53,11 +53,18 @@ pub enum RowKind {
     Session = 2,
     /// Part of the cluster map in the meta group, or a shard's seal.
     Meta = 3,
+    /// A prepared transaction's lock on a key or range.
+    Intent = 6,
+    /// A committed transaction whose intents may not all be resolved yet.
+    Decision = 7,
+    /// An entry in the index of expiring keys, which is ordered by deadline.
+    Expiry = 8,
 }
 
 impl RowKind {
     /// All kinds, in key order.
-    pub const ALL: &[RowKind] = &[RowKind::User, RowKind::Session, RowKind::Meta];
+    pub const ALL: &[RowKind] =
+        &[Self::User, Self::Session, Self::Meta, Self::Intent, Self::Decision, Self::Expiry];
 
     /// Returns the kind with this number, if there is one.
     #[must_use]
@@ -283,6 +290,9 @@ mod tests {
             (RowKind::User, "01 01020304 6b6579", "0101020304 6b6579 08"),
             (RowKind::Session, "02 01020304 6b6579", "0201020304 6b6579 08"),
             (RowKind::Meta, "03 01020304 6b6579", "0301020304 6b6579 08"),
+            (RowKind::Intent, "06 01020304 6b6579", "0601020304 6b6579 08"),
+            (RowKind::Decision, "07 01020304 6b6579", "0701020304 6b6579 08"),
+            (RowKind::Expiry, "08 01020304 6b6579", "0801020304 6b6579 08"),
         ];
         for (kind, row_key, prefix) in rows {
             let row = RowKey::new(kind, 0x0102_0304, b"key");
@@ -296,10 +306,10 @@ mod tests {
         }
     }
 
-    /// Lease, lock, intent, transaction record, expiry index, grant.
+    /// Lease, lock, grant.
     #[test]
     fn the_numbers_that_are_kept_are_of_no_kind() {
-        for number in 4..=9 {
+        for number in [4, 5, 9] {
             assert_eq!(RowKind::from_u8(number), None, "{number}");
             let key = [&[number], &b"\0\0\0\0key"[..]].concat();
             assert_eq!(RowKey::from_bytes(&key), None, "{number}");
@@ -310,7 +320,7 @@ mod tests {
     fn the_longest_tree_key_fits_the_database() {
         let row = RowKey::new(RowKind::User, u32::MAX, &[0xff; ROW_KEY_BYTES_MAX]);
         let key = piece_key(&row_prefix(&row), u64::MAX, u16::MAX);
-        assert_eq!(key.len(), 4_627);
+        assert_eq!(key.len(), 4_699);
         assert!(key.len() <= 4_700);
     }
 
@@ -345,9 +355,12 @@ mod tests {
     }
 
     fn row() -> impl Strategy<Value = RowKey> {
-        (1u8..=3, prop_oneof![Just(0u32), Just(255), any::<u32>()], bytes()).prop_map(
-            |(kind, keyspace, key)| RowKey::new(RowKind::from_u8(kind).unwrap(), keyspace, &key),
+        (
+            proptest::sample::select(RowKind::ALL),
+            prop_oneof![Just(0u32), Just(255), any::<u32>()],
+            bytes(),
         )
+            .prop_map(|(kind, keyspace, key)| RowKey::new(kind, keyspace, &key))
     }
 
     proptest! {

@@ -76,8 +76,8 @@ pub use state::{
     ShardStatus, ShardStore, Transaction,
 };
 
-/// Returns the name and version of each format. The shards of named keyspaces have a newer header;
-/// see [`ShardHeader::format`].
+/// Returns the name and version of each format. Some shards have a newer header; see
+/// [`ShardHeader::format`].
 #[must_use]
 pub fn formats() -> Vec<(&'static str, u8)> {
     let of_files = [("mark", watermark::FORMAT), ("node_record", node_records::FORMAT)];

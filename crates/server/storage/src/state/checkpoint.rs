@@ -93,7 +93,7 @@ impl CheckpointJob {
         let (Generation { tree, cache_id, filter, .. }, number) =
             (&*self.generation, self.header.number);
         let counts = self.header.applied_state.counts;
-        filter.fill(tree, counts.rows, counts.bytes, rows.len())?;
+        filter.fill(tree, counts.rows, counts.total_bytes(), rows.len())?;
         self.shared.write_intent(&self.header)?;
         self.shared.database.sync()?;
         let cache = self.shared.budget.cache();

@@ -4,7 +4,6 @@
 //! to the tree. A frozen layer never changes; readers that still need it hold it by its `Arc`.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -170,8 +169,7 @@ impl LayerRows {
         if span.is_empty() {
             return page;
         }
-        let high = span.high.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut range = self.order.range::<RowKey, _>((span.low.as_ref(), high));
+        let mut range = self.order.range::<RowKey, _>(span.bounds());
         let mut bytes = 0;
         for visited in 1.. {
             let next = if reverse { range.next_back() } else { range.next() };

@@ -53,7 +53,7 @@ pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
     let done = left.is_empty();
     shared.garbage.lock().merge(left);
     if done {
-        shared.occupied.set(view.header.applied_state.counts.bytes);
+        shared.occupied.set(view.header.applied_state.counts.total_bytes());
         shared.write_cleaned(&view.header)?;
     }
     Ok(())

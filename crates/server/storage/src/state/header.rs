@@ -14,13 +14,16 @@ use crate::codec;
 use crate::error::{Result, StorageError};
 use crate::keys::{RowKey, RowKind};
 
-/// The format of the header in the default keyspace and the meta group.
+/// The base format of the header and of a snapshot's head.
 pub(crate) const FORMAT: u8 = 1;
 /// The format in a named keyspace, which appends a [`KeyRange`].
 const KEYSPACE_FORMAT: u8 = 2;
+/// The format while a shard has intents, decisions or expiring keys. It appends a [`KeyRange`] and
+/// [`RowCounts::other_bytes`].
+pub(super) const TXN_FORMAT: u8 = 3;
 
 /// The size of a state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, BorrowDecode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RowCounts {
     /// Live rows of all kinds.
     pub rows: u64,
@@ -28,15 +31,31 @@ pub struct RowCounts {
     pub keys: u64,
     /// The bytes of the keys and records of the live user rows.
     pub bytes: u64,
+    /// The bytes of the keys and records of the live intent, decision and expiry rows. Session and
+    /// meta rows are excluded, because older headers do not record their size.
+    pub other_bytes: u64,
 }
 
 impl RowCounts {
+    /// Returns the bytes that a copy of the shard needs.
+    #[must_use]
+    pub fn total_bytes(&self) -> u64 {
+        self.bytes.saturating_add(self.other_bytes)
+    }
+
     /// Adds a live row.
     pub(crate) fn add(&mut self, key: &RowKey, record: &[u8]) {
         self.rows = self.rows.wrapping_add(1);
-        if key.kind() == RowKind::User {
-            self.keys = self.keys.wrapping_add(1);
-            self.bytes = self.bytes.wrapping_add((key.key().len() + record.len()) as u64);
+        let bytes = (key.key().len() + record.len()) as u64;
+        match key.kind() {
+            RowKind::User => {
+                self.keys = self.keys.wrapping_add(1);
+                self.bytes = self.bytes.wrapping_add(bytes);
+            }
+            RowKind::Intent | RowKind::Decision | RowKind::Expiry => {
+                self.other_bytes = self.other_bytes.wrapping_add(bytes);
+            }
+            RowKind::Session | RowKind::Meta => {}
         }
     }
 
@@ -44,9 +63,16 @@ impl RowCounts {
     /// must not crash the process.
     pub(crate) fn subtract(&mut self, key: &RowKey, record: &[u8]) {
         self.rows = self.rows.wrapping_sub(1);
-        if key.kind() == RowKind::User {
-            self.keys = self.keys.wrapping_sub(1);
-            self.bytes = self.bytes.wrapping_sub((key.key().len() + record.len()) as u64);
+        let bytes = (key.key().len() + record.len()) as u64;
+        match key.kind() {
+            RowKind::User => {
+                self.keys = self.keys.wrapping_sub(1);
+                self.bytes = self.bytes.wrapping_sub(bytes);
+            }
+            RowKind::Intent | RowKind::Decision | RowKind::Expiry => {
+                self.other_bytes = self.other_bytes.wrapping_sub(bytes);
+            }
+            RowKind::Session | RowKind::Meta => {}
         }
     }
 }
@@ -106,7 +132,9 @@ pub(super) struct ReplicatedFields {
     applied_index: u64,
     applied_term: u64,
     log_time: u64,
-    counts: RowCounts,
+    rows: u64,
+    keys: u64,
+    bytes: u64,
     digest: u128,
     pub membership: Vec<u8>,
     hashes: (u64, u64),
@@ -115,18 +143,46 @@ pub(super) struct ReplicatedFields {
 
 /// The keyspace and key bounds of a shard, as stored and as sent in a snapshot.
 #[derive(Default, Encode, BorrowDecode)]
-pub(super) struct KeyRange {
+struct KeyRange {
     keyspace: u32,
     start: Vec<u8>,
     end: Vec<u8>,
 }
 
-impl KeyRange {
-    /// Returns `None` in the default keyspace, whose records older versions must be able to read.
-    pub fn of(span: &ShardSpan) -> Option<Self> {
-        let (keyspace, (start, end)) = (span.keyspace(), span.keys());
-        let range = Self { keyspace, start: start.to_vec(), end: end.to_vec() };
-        (keyspace != DEFAULT_KEYSPACE_ID).then_some(range)
+/// The fields that newer formats append to a header and to a snapshot's head.
+#[derive(Default, Encode, BorrowDecode)]
+pub(super) struct Extension {
+    keys: KeyRange,
+    other_bytes: u64,
+}
+
+impl Extension {
+    /// Appends the fields that the header's format has.
+    pub fn append(header: &ShardHeader, out: &mut Vec<u8>) -> Result<()> {
+        let (keyspace, (start, end)) = (header.span.keyspace(), header.span.keys());
+        let keys = KeyRange { keyspace, start: start.to_vec(), end: end.to_vec() };
+        let other_bytes = header.applied_state.counts.other_bytes;
+        match header.format() {
+            FORMAT => Ok(()),
+            KEYSPACE_FORMAT => codec::encode_body(out, &keys),
+            _ => codec::encode_body(out, &Self { keys, other_bytes }),
+        }
+    }
+
+    /// Decodes a body of a known format: a `T`, followed by the fields of that format.
+    pub fn decode_after<'a, T: BorrowDecode<'a, ()>>(
+        format: u8,
+        body: &'a [u8],
+        what: &str,
+    ) -> Result<(T, Self)> {
+        match format {
+            FORMAT => Ok((codec::decode_body(body, what)?, Self::default())),
+            KEYSPACE_FORMAT => {
+                let (base, keys) = codec::decode_body(body, what)?;
+                Ok((base, Self { keys, other_bytes: 0 }))
+            }
+            _ => codec::decode_body(body, what),
+        }
     }
 }
 
@@ -137,7 +193,9 @@ impl ReplicatedFields {
             applied_index: applied.index.0,
             applied_term: applied.term.0,
             log_time,
-            counts,
+            rows: counts.rows,
+            keys: counts.keys,
+            bytes: counts.bytes,
             digest,
             membership: header.membership.encode().to_vec(),
             hashes: header.span.hashes(),
@@ -145,14 +203,17 @@ impl ReplicatedFields {
         }
     }
 
-    pub fn span(&self, KeyRange { keyspace, start, end }: KeyRange) -> ShardSpan {
+    pub fn span(&self, extension: Extension) -> ShardSpan {
+        let KeyRange { keyspace, start, end } = extension.keys;
         let (first, last) = self.hashes;
         ShardSpan::from_hashes(first, last).within(keyspace, start.into(), end.into())
     }
 
-    pub fn applied_state(&self) -> AppliedState {
+    pub fn applied_state(&self, extension: &Extension) -> AppliedState {
+        let Self { rows, keys, bytes, .. } = *self;
+        let counts = RowCounts { rows, keys, bytes, other_bytes: extension.other_bytes };
         let applied = LogId::new(Term(self.applied_term), Index(self.applied_index));
-        AppliedState { applied, log_time: self.log_time, counts: self.counts, digest: self.digest }
+        AppliedState { applied, log_time: self.log_time, counts, digest: self.digest }
     }
 }
 
@@ -169,10 +230,15 @@ impl ShardHeader {
         Generation::tree_name(self.group, self.generation).escape_ascii().to_string()
     }
 
-    /// Returns the format in which the header is stored.
+    /// Returns the format in which the header is stored and sent: the oldest that can hold it, so
+    /// that older versions can read the shards that use nothing new.
     #[must_use]
     pub fn format(&self) -> u8 {
-        KeyRange::of(&self.span).map_or(FORMAT, |_| KEYSPACE_FORMAT)
+        match (self.applied_state.counts.other_bytes, self.span.keyspace()) {
+            (0, DEFAULT_KEYSPACE_ID) => FORMAT,
+            (0, _) => KEYSPACE_FORMAT,
+            _ => TXN_FORMAT,
+        }
     }
 
     /// Encodes the header as a framed record.
@@ -185,18 +251,23 @@ impl ShardHeader {
             state: ReplicatedFields::of(self),
             log_valid_from: self.log_valid_from.0,
         };
-        match KeyRange::of(&self.span) {
-            None => codec::encode(FORMAT, &record),
-            Some(keys) => codec::encode(KEYSPACE_FORMAT, &(record, keys)),
-        }
+        let mut out = Vec::new();
+        codec::begin_frame(&mut out);
+        codec::encode_body(&mut out, &record)?;
+        Extension::append(self, &mut out)?;
+        codec::finish_frame(&mut out, self.format())?;
+        Ok(out)
     }
 
     /// Reads the header row of `group`.
     pub(crate) fn decode(group: GroupId, bytes: &[u8]) -> Result<ShardHeader> {
         let what = format!("the header of {group}");
-        let (record, keys): (StoredHeader, KeyRange) = match bytes.first() {
-            Some(&FORMAT) => (codec::decode(bytes, FORMAT, &what)?, KeyRange::default()),
-            _ => codec::decode(bytes, KEYSPACE_FORMAT, &what)?,
+        let (record, extension): (StoredHeader, Extension) = match codec::open_frame(bytes) {
+            Ok(codec::Frame { format: format @ FORMAT..TXN_FORMAT, body, .. }) => {
+                Extension::decode_after(format, body, &what)?
+            }
+            // This also reports a damaged frame or an unknown format.
+            _ => codec::decode(bytes, TXN_FORMAT, &what)?,
         };
         if record.group != group.0 {
             return Err(StorageError::damaged(format!(
@@ -212,9 +283,9 @@ impl ShardHeader {
             replica: ReplicaId(record.replica),
             generation: record.generation,
             number: record.number,
-            applied_state: record.state.applied_state(),
+            applied_state: record.state.applied_state(&extension),
             membership,
-            span: record.state.span(keys),
+            span: record.state.span(extension),
             shard_epoch: record.state.shard_epoch,
             log_valid_from: Index(record.log_valid_from),
         })
@@ -238,7 +309,7 @@ mod tests {
             applied_state: AppliedState {
                 applied: LogId { term: Term(5), index: Index(300) },
                 log_time: 6,
-                counts: RowCounts { rows: 9, keys: 8, bytes: 10 },
+                counts: RowCounts { rows: 9, keys: 8, bytes: 10, other_bytes: 0 },
                 digest: 0x0102 << 64,
             },
             membership: Membership::of_voters([replica]),
@@ -275,13 +346,23 @@ mod tests {
         let bytes = named.encode().unwrap();
         assert_golden(&bytes, &expected.concat());
         assert_eq!(ShardHeader::decode(GroupId(7), &bytes).unwrap(), named);
+
+        for (mut header, frame, keys) in [
+            (header(), "03 aea8008e 45000000", "00 00 00"),
+            (named, "03 e7cc3118 4a000000", expected[2]),
+        ] {
+            header.applied_state.counts.other_bytes = 14;
+            let bytes = header.encode().unwrap();
+            assert_golden(&bytes, &[frame, expected[1], keys, "0e"].concat());
+            assert_eq!(ShardHeader::decode(GroupId(7), &bytes).unwrap(), header);
+        }
     }
 
     #[test]
     fn a_newer_format_is_called_newer() {
         let mut bytes = header().encode().unwrap();
-        codec::finish_frame(&mut bytes, KEYSPACE_FORMAT + 1).unwrap();
+        codec::finish_frame(&mut bytes, TXN_FORMAT + 1).unwrap();
         let error = ShardHeader::decode(GroupId(7), &bytes).unwrap_err();
-        assert!(matches!(error, StorageError::NewerFormat { found: 3, known: 2, .. }), "{error}");
+        assert!(matches!(error, StorageError::NewerFormat { found: 4, known: 3, .. }), "{error}");
     }
 }

@@ -19,6 +19,8 @@ pub const SNAPSHOT_PINS_MAX: usize = 2;
 pub(crate) enum PinKind {
     /// A read of the state at an index, for a client.
     Scan,
+    /// A brief read of the state at an index, which must not fail because of client scans.
+    Internal,
     /// A read of a checkpoint, for a follower or a backup.
     Snapshot,
     /// A read of a checkpoint, to compare its digest.
@@ -42,26 +44,32 @@ pub(crate) struct Pins {
 }
 
 impl Pins {
-    /// Registers a pin; an error if there are too many of its kind.
+    /// Fails if no further pin of this kind may be added.
+    pub(crate) fn check_limit(&self, kind: PinKind) -> Result<()> {
+        let (limit, what) = match kind {
+            PinKind::Scan => (SCAN_PINS_MAX, "scans"),
+            PinKind::Snapshot => (SNAPSHOT_PINS_MAX, "snapshots"),
+            PinKind::Scrub => (1, "scrubs"),
+            PinKind::Internal => return Ok(()),
+        };
+        if self.held.values().filter(|pin| pin.kind == kind).count() >= limit {
+            return Err(StorageError::TooManyPins { what, limit });
+        }
+        Ok(())
+    }
+
+    /// Registers a pin, and returns its id.
     pub(crate) fn add(
         &mut self,
         kind: PinKind,
         generation: u64,
         number: u64,
         index: Option<u64>,
-    ) -> Result<u64> {
-        let (limit, what) = match kind {
-            PinKind::Scan => (SCAN_PINS_MAX, "scans"),
-            PinKind::Snapshot => (SNAPSHOT_PINS_MAX, "snapshots"),
-            PinKind::Scrub => (1, "scrubs"),
-        };
-        if self.held.values().filter(|pin| pin.kind == kind).count() >= limit {
-            return Err(StorageError::TooManyPins { what, limit });
-        }
+    ) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
         self.held.insert(id, Pin { kind, generation, number, index });
-        Ok(id)
+        id
     }
 
     pub(crate) fn remove(&mut self, id: u64) {

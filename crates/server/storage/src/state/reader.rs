@@ -1,5 +1,6 @@
 //! Concurrent read access to a shard.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -114,8 +115,17 @@ impl ShardReader {
     /// # Errors
     /// [`StorageError::TooManyPins`] while [`SCAN_PINS_MAX`](super::SCAN_PINS_MAX) are held.
     pub fn pin(&self) -> Result<ScanPin> {
-        let (view, applied_state, guard) = self.shared.pin_index()?;
-        Ok(ScanPin::new(view, applied_state.applied.index.0, guard))
+        let kind = PinKind::Scan;
+        self.shared.pin_index(kind, |pins| pins.check_limit(kind)).map(ScanPin::new)
+    }
+
+    /// Like [`ShardReader::pin`], but exempt from the limit, so that client scans cannot starve
+    /// apply, transactions or expiry. Callers must not hold the pin while they wait for anything
+    /// but the disk; the number of threads then limits the number of these pins.
+    #[must_use]
+    pub fn pin_internal(&self) -> ScanPin {
+        let Ok(pinned) = self.shared.pin_index(PinKind::Internal, |_| Ok::<_, Infallible>(()));
+        ScanPin::new(pinned)
     }
 
     /// Returns all rows of a kind, of all keyspaces, in order. The scan holds a pin.
@@ -131,12 +141,10 @@ impl ShardReader {
     /// # Errors
     /// [`StorageError::Damaged`] if they differ; else as [`ShardReader::pin`].
     pub fn verify(&self) -> Result<()> {
-        let (view, AppliedState { applied, digest: expected, .. }, guard) =
-            self.shared.pin_index()?;
+        let pin = self.pin()?;
+        let AppliedState { applied, digest: expected, .. } = pin.applied_state();
         let mut digest = Digest::default();
-        for row in
-            Scan::over(ScanPin::new(view, applied.index.0, guard), &RowSpan::everything(), false)
-        {
+        for row in Scan::over(pin, &RowSpan::everything(), false) {
             let (key, record) = row?;
             digest.add(&key, &record);
         }

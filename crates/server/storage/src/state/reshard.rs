@@ -113,10 +113,10 @@ impl ReshardCopy {
         Ok(Self { database: database.clone(), parents, children, behind: usize::MAX })
     }
 
-    /// Returns the bytes of user rows copied so far.
+    /// Returns the bytes copied so far, without those of broadcast rows.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.children.all.iter().map(|child| child.counts.bytes).sum()
+        self.children.all.iter().map(|child| child.counts.total_bytes()).sum()
     }
 
     /// Returns each parent's broadcast rows as of the last [`copy`](ReshardCopy::copy).

@@ -26,7 +26,7 @@ pub struct ScanRange {
 }
 
 impl ScanRange {
-    fn span(&self) -> RowSpan {
+    pub(super) fn span(&self) -> RowSpan {
         let low = RowKey::new(self.kind, self.keyspace, &self.start);
         let high = match &self.end {
             Some(end) => RowKey::new(self.kind, self.keyspace, end),

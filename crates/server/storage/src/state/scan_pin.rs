@@ -6,8 +6,9 @@ use bytes::Bytes;
 use quorate_bugs::Bugs;
 use quorate_raft::Index;
 
+use super::header::AppliedState;
 use super::versions;
-use super::view::{PinGuard, View};
+use super::view::{Lookup, PinGuard, View};
 use crate::error::Result;
 use crate::keys::RowKey;
 
@@ -20,19 +21,41 @@ pub struct ScanPin {
 #[derive(Debug)]
 struct Pinned {
     view: Arc<View>,
-    index: u64,
+    applied_state: AppliedState,
     guard: PinGuard,
 }
 
 impl ScanPin {
-    pub(super) fn new(view: Arc<View>, index: u64, guard: PinGuard) -> ScanPin {
-        ScanPin { pinned: Arc::new(Pinned { view, index, guard }) }
+    pub(super) fn new(
+        (view, applied_state, guard): (Arc<View>, AppliedState, PinGuard),
+    ) -> ScanPin {
+        ScanPin { pinned: Arc::new(Pinned { view, applied_state, guard }) }
     }
 
     /// Returns the pinned index.
     #[must_use]
     pub fn index(&self) -> Index {
-        Index(self.pinned.index)
+        self.pinned.applied_state.applied.index
+    }
+
+    /// Returns the applied state at the pinned index.
+    #[must_use]
+    pub fn applied_state(&self) -> AppliedState {
+        self.pinned.applied_state
+    }
+
+    /// Looks the row at the pinned index up in memory. Never waits for the disk.
+    #[must_use]
+    pub fn try_get(&self, key: &RowKey) -> Lookup {
+        let (view, shard) = (self.view(), self.pinned.guard.shard());
+        for layer in std::iter::once(&view.active).chain(&view.frozen) {
+            if let Some(record) = layer.read().at(key, self.index().0) {
+                return Lookup::known(record.clone());
+            }
+        }
+        // Check after the lookup, because a later checkpoint may update the cache at any time.
+        let cached = shard.lookup_cached(view, key);
+        if shard.cache_matches(view, key) { cached } else { Lookup::Tree }
     }
 
     /// Returns the row at the pinned index. It may block on the disk.
@@ -40,21 +63,20 @@ impl ScanPin {
     /// # Errors
     /// A failed read, or [`Damaged`](crate::StorageError::Damaged).
     pub fn get(&self, key: &RowKey) -> Result<Option<Bytes>> {
-        let Pinned { view, index, .. } = &*self.pinned;
-        if let Some(record) = view.active.read().at(key, *index) {
-            return Ok(record.clone());
+        match self.try_get(key) {
+            Lookup::Found(record) => return Ok(Some(record)),
+            Lookup::Absent => return Ok(None),
+            Lookup::Tree => {}
         }
-        if let Some(frozen) = &view.frozen
-            && let Some(record) = frozen.read().at(key, *index)
-        {
-            return Ok(record.clone());
-        }
-        Ok(versions::read(&view.generation.tree, key, view.header.number)?.flatten())
+        let view = self.view();
+        let record = versions::read(&view.generation.tree, key, view.header.number)?.flatten();
+        self.pinned.guard.shard().cache_row(view, key, record.as_ref());
+        Ok(record)
     }
 
     /// Returns the enabled seeded bugs.
     pub(super) fn bugs(&self) -> Bugs {
-        self.pinned.guard.bugs()
+        self.pinned.guard.shard().database.bugs()
     }
 
     pub(super) fn view(&self) -> &View {

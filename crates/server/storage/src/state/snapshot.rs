@@ -27,7 +27,7 @@ use crate::codec;
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 use crate::state::digest::Digest;
-use crate::state::header::{KeyRange, ReplicatedFields, ShardHeader};
+use crate::state::header::{Extension, ReplicatedFields, ShardHeader};
 use crate::state::versions::{self, RowSpan};
 use crate::state::view::{PinGuard, View};
 
@@ -35,10 +35,8 @@ pub use install::{Installed, Installer};
 
 /// The longest chunk, in bytes, frame included.
 pub const CHUNK_BYTES: usize = 256 << 10;
-/// The format of chunks.
+/// The format of all chunks but the head, which has [`ShardHeader::format`].
 const FORMAT: u8 = 1;
-/// The format of the head chunk in a named keyspace, which appends a [`KeyRange`].
-const KEYSPACE_HEAD_FORMAT: u8 = 2;
 /// Part and sequence, before the payload.
 const PART_BYTES: usize = 1 + 4;
 /// The longest payload of a chunk.
@@ -163,10 +161,8 @@ impl SnapshotSource {
                 let header = &self.view.header;
                 let head = Head { group: header.group.0, state: ReplicatedFields::of(header) };
                 codec::encode_body(&mut payload, &head)?;
-                if let Some(keys) = KeyRange::of(&header.span) {
-                    format = KEYSPACE_HEAD_FORMAT;
-                    codec::encode_body(&mut payload, &keys)?;
-                }
+                Extension::append(header, &mut payload)?;
+                format = header.format();
                 (Part::Head, Bytes::from(payload))
             }
             Stage::Rows => {
@@ -386,9 +382,9 @@ mod tests {
         let mut store = shard(&database);
         let (meta, chunks) = chunks(&mut store);
         let mut newer = chunks[0].to_vec();
-        codec::finish_frame(&mut newer, KEYSPACE_HEAD_FORMAT + 1).unwrap();
+        codec::finish_frame(&mut newer, 4).unwrap();
         let error = store.begin_install(meta).unwrap().write(&newer).unwrap_err();
         assert!(matches!(error, StorageError::BadSnapshot { .. }), "{error}");
-        assert!(error.to_string().contains("unknown format 3"), "{error}");
+        assert!(error.to_string().contains("unknown format 4"), "{error}");
     }
 }

@@ -187,7 +187,8 @@ impl ShardStore {
             garbage.sweep_all();
         }
         let (applied_state, membership) = (header.applied_state, header.membership.clone());
-        let occupied = Occupied::new(garbage.is_empty().then_some(applied_state.counts.bytes));
+        let occupied =
+            Occupied::new(garbage.is_empty().then_some(applied_state.counts.total_bytes()));
         let number = header.generation;
         let view = Arc::new(View {
             generation: Arc::new(Generation::new(number, tree, budget.cache())),
@@ -424,7 +425,7 @@ impl ShardStore {
         self.shared.digest_history.lock().clear();
         self.replace(View { generation, header, frozen: None, active });
         self.shared.applied.store(applied_state.applied.index.0, Ordering::Release);
-        self.shared.occupied.add(applied_state.counts.bytes);
+        self.shared.occupied.add(applied_state.counts.total_bytes());
         let mut garbage = self.shared.garbage.lock();
         garbage.forget_rows();
         garbage.retire(replaced);

@@ -1,12 +1,14 @@
 //! Transactions: the writes of one log entry.
 
 use std::collections::btree_map;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_raft::{LogId, Membership};
 
 use super::delta::RowWrite;
 use super::header::AppliedState;
+use super::scan::{Scan, ScanRange};
 use super::store::{ShardStore, Slot, Slots};
 use super::versions::RECORD_BYTES_MAX;
 use crate::error::{Result, check_len};
@@ -69,6 +71,48 @@ impl<'a> Transaction<'a> {
     pub fn get(&mut self, key: &RowKey) -> Result<Option<Bytes>> {
         let slot = self.slot(key)?;
         Ok(slot.new.as_ref().unwrap_or(&slot.old).clone())
+    }
+
+    /// Visits the rows of a range, including the writes of this transaction, until `visit` breaks.
+    /// It is exempt from the limit on pins, which would make replicas differ.
+    ///
+    /// # Errors
+    /// A failed read, or [`crate::StorageError::Damaged`].
+    pub fn scan(
+        &self,
+        range: &ScanRange,
+        reverse: bool,
+        mut visit: impl FnMut(RowKey, Bytes) -> ControlFlow<()>,
+    ) -> Result<()> {
+        let span = range.span();
+        if span.is_empty() {
+            return Ok(());
+        }
+        let mut slots = self.slots.range::<RowKey, _>(span.bounds());
+        let mut written =
+            std::iter::from_fn(|| if reverse { slots.next_back() } else { slots.next() })
+                .filter_map(|(key, slot)| Some((key, slot.new.as_ref()?)))
+                .peekable();
+        let mut stored = Scan::over(self.store.reader().pin_internal(), &span, reverse);
+        loop {
+            let row = stored.next().transpose()?;
+            let mut is_replaced = false;
+            let is_reached = |key: &RowKey| {
+                row.as_ref().is_none_or(|(next, _)| if reverse { key >= next } else { key <= next })
+            };
+            while let Some((key, record)) = written.next_if(|(key, _)| is_reached(key)) {
+                is_replaced = row.as_ref().is_some_and(|(next, _)| key == next);
+                if let Some(record) = record
+                    && visit(key.clone(), record.clone()).is_break()
+                {
+                    return Ok(());
+                }
+            }
+            let Some((key, record)) = row else { return Ok(()) };
+            if !is_replaced && visit(key, record).is_break() {
+                return Ok(());
+            }
+        }
     }
 
     /// Writes a row. A borrowed record is copied.

@@ -188,6 +188,11 @@ impl RowSpan {
         }
     }
 
+    /// Returns the bounds for a `range` call, which panics if the span [is empty](Self::is_empty).
+    pub(crate) fn bounds(&self) -> (Bound<&RowKey>, Bound<&RowKey>) {
+        (self.low.as_ref(), self.high.as_ref().map_or(Bound::Unbounded, Bound::Excluded))
+    }
+
     /// Returns the rest of the range after a row, in scan order.
     pub(crate) fn after(&self, last: RowKey, reverse: bool) -> Option<RowSpan> {
         let rest = if reverse {

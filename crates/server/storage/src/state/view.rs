@@ -23,7 +23,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_bugs::Bugs;
 use quorate_raft::GroupId;
 
 use super::budget::DeltaBudget;
@@ -51,7 +50,7 @@ pub enum Lookup {
 }
 
 impl Lookup {
-    fn known(record: Option<Bytes>) -> Lookup {
+    pub(super) fn known(record: Option<Bytes>) -> Lookup {
         record.map_or(Lookup::Absent, Lookup::Found)
     }
 }
@@ -147,9 +146,8 @@ impl PinGuard {
         PinGuard { shared, id }
     }
 
-    /// Returns the enabled seeded bugs.
-    pub(crate) fn bugs(&self) -> Bugs {
-        self.shared.database.bugs()
+    pub(crate) fn shard(&self) -> &SharedShard {
+        &self.shared
     }
 }
 
@@ -192,6 +190,11 @@ impl SharedShard {
         {
             return Lookup::known(record.clone());
         }
+        self.lookup_cached(view, key)
+    }
+
+    /// Looks a row up in the key filter and the cache.
+    pub(crate) fn lookup_cached(&self, view: &View, key: &RowKey) -> Lookup {
         if view.generation.filter.excludes(key) {
             return Lookup::Absent;
         }
@@ -223,19 +226,32 @@ impl SharedShard {
             return Ok(None);
         }
         let record = read?.flatten();
-        if record.is_none() {
-            view.generation.filter.missed();
-        }
-        self.budget.cache().put(view.generation.cache_id, key, record.as_ref(), || {
-            let now = self.view.load();
-            view.same_checkpoint(&now)
-                && !now.frozen.as_ref().is_some_and(|layer| layer.read().contains(key))
-        });
+        self.cache_row(view, key, record.as_ref());
         Ok(Some(record))
     }
 
-    /// Pins the state at the last applied index.
-    pub(crate) fn pin_index(self: &Arc<Self>) -> Result<(Arc<View>, AppliedState, PinGuard)> {
+    /// Caches a row that was read from the view's checkpoint, unless it may be outdated.
+    pub(crate) fn cache_row(&self, view: &View, key: &RowKey, record: Option<&Bytes>) {
+        if record.is_none() {
+            view.generation.filter.missed();
+        }
+        let is_current = || self.cache_matches(view, key);
+        self.budget.cache().put(view.generation.cache_id, key, record, is_current);
+    }
+
+    /// Returns whether the cache and the key filter still describe a row at the view's checkpoint.
+    pub(crate) fn cache_matches(&self, view: &View, key: &RowKey) -> bool {
+        let now = self.view.load();
+        view.same_checkpoint(&now)
+            && !now.frozen.as_ref().is_some_and(|layer| layer.read().contains(key))
+    }
+
+    /// Pins the state at the last applied index, unless `admit` refuses.
+    pub(crate) fn pin_index<E>(
+        self: &Arc<Self>,
+        kind: PinKind,
+        admit: impl Fn(&Pins) -> std::result::Result<(), E>,
+    ) -> std::result::Result<(Arc<View>, AppliedState, PinGuard), E> {
         loop {
             let view = self.view.load_full();
             let rows = view.active.read();
@@ -248,7 +264,8 @@ impl SharedShard {
                 continue;
             }
             let header = &view.header;
-            let id = pins.add(PinKind::Scan, header.generation, header.number, Some(index))?;
+            admit(&pins)?;
+            let id = pins.add(kind, header.generation, header.number, Some(index));
             drop(pins);
             drop(rows);
             return Ok((view, applied_state, PinGuard::new(Arc::clone(self), id)));
@@ -259,7 +276,8 @@ impl SharedShard {
     pub(crate) fn pin_checkpoint(self: &Arc<Self>, kind: PinKind) -> Result<(Arc<View>, PinGuard)> {
         let mut pins = self.pins.lock();
         let view = self.view.load_full();
-        let id = pins.add(kind, view.header.generation, view.header.number, None)?;
+        pins.check_limit(kind)?;
+        let id = pins.add(kind, view.header.generation, view.header.number, None);
         drop(pins);
         Ok((view, PinGuard::new(Arc::clone(self), id)))
     }

@@ -8,15 +8,13 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use quorate_raft::{Membership, SnapshotMeta};
 
-use super::{
-    CHUNK_BYTES, FORMAT, Head, KEYSPACE_HEAD_FORMAT, PART_BYTES, Part, Tail, bad, take_row,
-};
+use super::{CHUNK_BYTES, FORMAT, Head, PART_BYTES, Part, Tail, bad, take_row};
 use crate::codec;
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 use crate::state::digest::Digest;
 use crate::state::generation::Generation;
-use crate::state::header::KeyRange;
+use crate::state::header::{Extension, TXN_FORMAT};
 use crate::state::intent::header_key;
 use crate::state::versions;
 use crate::state::view::SharedShard;
@@ -148,7 +146,8 @@ impl Installer {
         }
         let frame = codec::open_frame(chunk)
             .map_err(|error| bad(format!("has a chunk that {}", error.as_str())))?;
-        if !matches!((frame.format, &stage), (FORMAT, _) | (KEYSPACE_HEAD_FORMAT, Stage::Head)) {
+        let newest = if matches!(stage, Stage::Head) { TXN_FORMAT } else { FORMAT };
+        if !(FORMAT..=newest).contains(&frame.format) {
             return Err(bad(format!("has unknown format {}", frame.format)));
         }
         let (part, payload) =
@@ -186,13 +185,9 @@ impl Installer {
     /// Checks that the snapshot is the announced one, and builds its header on this replica.
     fn head(&self, format: u8, payload: &[u8]) -> Result<ShardHeader> {
         let what = "the head of a snapshot";
-        let decoded = match format {
-            FORMAT => codec::decode_body(payload, what).map(|head| (head, KeyRange::default())),
-            _ => codec::decode_body(payload, what),
-        };
-        let (head, keys): (Head, KeyRange) =
-            decoded.map_err(|error| bad(format!("has a head that cannot be read: {error}")))?;
-        let state = head.state.applied_state();
+        let (head, extension) = Extension::decode_after::<Head>(format, payload, what)
+            .map_err(|error| bad(format!("has a head that cannot be read: {error}")))?;
+        let state = head.state.applied_state(&extension);
         let applied = state.applied;
         let membership = Membership::decode(&head.state.membership)
             .map_err(|error| bad(format!("has a membership that cannot be read: {error}")))?;
@@ -212,7 +207,7 @@ impl Installer {
             number: NUMBER,
             applied_state: state,
             membership,
-            span: head.state.span(keys),
+            span: head.state.span(extension),
             shard_epoch: head.state.shard_epoch,
             log_valid_from: applied.index.next(),
         })
