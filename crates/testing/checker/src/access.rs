@@ -1,6 +1,7 @@
 //! Splits operations into per-key accesses.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Bound;
 
 use crate::history::History;
 use crate::operation::{Decision, NEVER, Operation, Outcome};
@@ -37,6 +38,8 @@ pub(crate) struct Access<'h> {
     /// The key's revision afterwards: 0 if absent, `None` if not reported. For a delete that may
     /// have been a no-op, the revision that it would have created.
     pub(crate) revision: Option<u64>,
+    /// The commit time of that revision: 0 if absent, `None` if not reported.
+    pub(crate) log_time: Option<u64>,
     /// The content of the key afterwards.
     pub(crate) content: &'h Content,
     /// Whether it must be linearizable.
@@ -88,21 +91,45 @@ pub(crate) fn accesses(history: &History) -> BTreeMap<&str, Vec<Access<'_>>> {
         {
             keys.entry(key).or_default().extend(of_step(number, operation, &Step::put(key, value)));
         }
-        for step in &operation.request.steps {
-            if let Some(access) = of_step(number, operation, step) {
-                keys.entry(&step.key).or_default().push(access);
+        let steps = &operation.request.steps;
+        for (at, step) in steps.iter().enumerate() {
+            let Some(mut access) = of_step(number, operation, step) else { continue };
+            if operation.is_transaction() && steps[at + 1..].iter().any(|it| it.key == step.key) {
+                // The row shows only the state after the key's last step.
+                (access.revision, access.content) = (None, &Content::Hidden);
             }
+            keys.entry(&step.key).or_default().push(access);
         }
         if operation.request.scan.is_some() {
             for part in operation.answer().into_iter().flat_map(|answer| &answer.parts) {
-                for row in &part.rows {
+                for row in part.rows.iter().filter(|row| steps.iter().all(|it| it.key != row.key)) {
                     let access = seen(number, operation, Some(part), Some(row));
                     keys.entry(&row.key).or_default().push(access);
                 }
             }
         }
     }
+    add_absences(history, &mut keys);
     keys
+}
+
+/// Adds a read of each key that a transaction's range covers but did not return. Phantoms then
+/// cause ordinary dependencies.
+fn add_absences<'h>(history: &'h History, keys: &mut BTreeMap<&'h str, Vec<Access<'h>>>) {
+    for (number, operation) in history.operations.iter().enumerate() {
+        let answer = operation.answer().filter(|it| operation.is_transaction() && !it.replayed);
+        let (Some(scan), Some(answer)) = (&operation.request.scan, answer) else { continue };
+        let returned: HashSet<&str> = answer.rows().map(|row| &row.key[..]).collect();
+        let start = scan.after.as_deref().map_or(Bound::Included(&*scan.prefix), Bound::Excluded);
+        let later = keys.range_mut::<str, _>((start, Bound::Unbounded));
+        let covered = later.take_while(|(name, _)| name.starts_with(&scan.prefix));
+        let read = seen(number, operation, None, None);
+        let absent =
+            Access { revision: Some(0), log_time: Some(0), content: &Content::Absent, ..read };
+        for (_, accesses) in covered.filter(|(name, _)| !returned.contains(**name)) {
+            accesses.insert(accesses.partition_point(|it| it.operation <= number), absent);
+        }
+    }
 }
 
 /// Returns the key of each appended value: the one in the response, or else the first under which
@@ -140,6 +167,7 @@ fn seen<'h>(
         expect: None,
         held: None,
         revision: row.and_then(|row| row.revision),
+        log_time: row.and_then(|row| row.log_time.or(row.revision.filter(|it| *it == 0))),
         content: row.map_or(&Content::Hidden, |row| &row.value),
         strong: receipt.map_or(operation.request.level, |receipt| receipt.level).is_strong(),
         receipt,

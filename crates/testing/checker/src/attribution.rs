@@ -158,10 +158,10 @@ impl<'a> EntryMatcher<'a> {
         decisions
     }
 
-    /// Returns the indeterminate writes.
+    /// Returns the indeterminate writes. No single entry shows what a transaction wrote.
     fn indeterminate(&self) -> impl Iterator<Item = (usize, &'a Operation)> {
         let all = self.operations.iter().enumerate();
-        all.filter(|(_, one)| one.is_indeterminate() && one.writes())
+        all.filter(|(_, one)| one.is_indeterminate() && one.writes() && !one.is_transaction())
     }
 
     /// Resolves the writes that have a write id.
@@ -229,6 +229,10 @@ impl<'a> EntryMatcher<'a> {
 
     /// Returns the entries that no operation explains: duplicates, or writes reported as failed.
     pub(crate) fn unexplained(&self) -> Vec<&'a Entry> {
+        if self.operations.iter().any(Operation::is_transaction) {
+            // A write that meets an intent leaves an entry without effect, and is proposed again.
+            return Vec::new();
+        }
         let alike = self.without_write_id();
         let names: HashSet<&str> = self.names.values().copied().collect();
         let of_clients = self.unattributed.iter().filter(|((_, key, ..), _)| names.contains(key));

@@ -5,6 +5,7 @@ mod counters;
 mod early_writes;
 mod lanes;
 mod linearizable;
+mod lists;
 mod log;
 mod origins;
 mod receipts;
@@ -12,15 +13,18 @@ mod scan_page;
 mod sessions;
 mod sets;
 mod snapshots;
+mod totals;
 mod transactions;
 mod versions;
 
+use std::collections::HashSet;
 use std::panic::resume_unwind;
 use std::thread;
 use std::time::Duration;
 
 use crate::history::History;
 use crate::indexed::IndexedHistory;
+use crate::operation::Operation;
 use crate::report::{AckCounts, Finding, Report};
 
 /// Options for [`check`].
@@ -39,10 +43,12 @@ impl Default for Options {
 /// A check that is fast enough to need no time limit.
 type Check = fn(&IndexedHistory) -> Vec<Finding>;
 
-const CHECKS: [Check; 10] = [
+const CHECKS: [Check; 12] = [
     origins::check,
     versions::check,
     transactions::check,
+    lists::check,
+    totals::check,
     counters::check,
     sets::check,
     snapshots::check,
@@ -62,8 +68,13 @@ pub fn check(history: &History, options: &Options) -> Report {
         let findings: Vec<Finding> = CHECKS.iter().flat_map(|check| check(&view)).collect();
         (findings, search.join().unwrap_or_else(|panic| resume_unwind(panic)))
     });
-    let (not_linearizable, undecided) = searched;
+    let (not_linearizable, mut undecided) = searched;
     findings.extend(not_linearizable);
+    if history.operations.iter().any(Operation::is_transaction) {
+        let timed = view.by_commit_time();
+        check_commit_times(&timed, &mut findings);
+        undecided.retain(|key| !timed.keys[key].timeline.is_complete);
+    }
     let mut acks = AckCounts::default();
     findings.extend(copies::check(history, &mut acks));
     findings.extend(early_writes::check(&view, &mut acks));
@@ -77,4 +88,15 @@ pub fn check(history: &History, options: &Options) -> Report {
         undecided.push("no early write was lost, so the loss window is untested".to_owned());
     }
     Report { acks, ..Report::new(history, findings, undecided) }
+}
+
+/// Repeats the checks that need a version order, and adds the anomalies that are new.
+fn check_commit_times(timed: &IndexedHistory, findings: &mut Vec<Finding>) {
+    let kind = |finding: &Finding| finding.anomaly.trim_end_matches("-realtime");
+    let known: HashSet<&str> = findings.iter().map(kind).collect();
+    let checks: [Check; 3] = [transactions::check, versions::check, counters::check];
+    let found = checks.iter().flat_map(|check| check(timed));
+    findings.extend(found.filter(|finding| !known.contains(kind(finding))).map(|finding| {
+        Finding { what: format!("with commit times as revisions, {}", finding.what), ..finding }
+    }));
 }

@@ -216,8 +216,10 @@ impl HistoryBuilder {
 
     fn begin(&mut self, process: u64, mut request: Request) -> Result<(), String> {
         request.steps.shrink_to_fit();
-        let Request { steps, scan, append, flush, .. } = &request;
-        let kinds = [!steps.is_empty(), scan.is_some(), append.is_some(), *flush];
+        let Request { steps, scan, append, flush, transaction, .. } = &request;
+        // A transaction may combine steps with a scan.
+        let only_scans = scan.is_some() && (transaction.is_none() || steps.is_empty());
+        let kinds = [!steps.is_empty(), only_scans, append.is_some(), *flush];
         if kinds.into_iter().filter(|is_set| *is_set).count() != 1 {
             return Err("a request has one of steps, scan, append and flush".into());
         }

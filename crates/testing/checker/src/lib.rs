@@ -11,6 +11,8 @@
 //! | A read of an unwritten, aborted (G1a) or intermediate (G1b) value | `origins` |
 //! | A write was applied twice | `origins` |
 //! | Transactions form a dependency cycle (G0, G1c, G2) | `transactions` |
+//! | An acknowledged element is missing from its list | `lists` |
+//! | Transfers changed the sum of all accounts | `totals` |
 //! | An increment was lost or repeated | `counters` |
 //! | A scan misses an element of a set | `sets` |
 //! | A response does not match its shard at the receipt's index | `snapshots` |
@@ -55,6 +57,10 @@
 //!   response of an earlier attempt, from a retry or a cancellation. A non-transactional read has
 //!   a part per key, which is empty if that read failed. A write may state its [`Durability`]. If
 //!   it is not committed yet, it has an [`EarlyEntry`] instead of parts.
+//! - A request with `"transaction":"one_shot"` or `"interactive"` is a **transaction** over any
+//!   shards. It may have both `steps` and a `scan`, which runs last and reads its whole range. The
+//!   response has one part without a receipt, and omits the range if it is replayed. Across shards
+//!   a written row has no revision, so its `log_time` orders the versions of the key.
 //! - A **fault** is recorded when it is `installed`, `skipped` or `undone`. `restarts` lists the
 //!   nodes that it terminated, and must be recorded before they respond again.
 //! - A **connectivity** event lists the `sides` between which no data passes; see [`Connectivity`].
@@ -89,6 +95,6 @@ pub use level::Level;
 pub use operation::{Decision, NEVER, Operation, Outcome};
 pub use recorder::{Pending, Recorder};
 pub use report::{AckCounts, Counts, Finding, Report, Verdict};
-pub use request::{Action, Expect, Request, Scan, Step};
+pub use request::{Action, Expect, Request, Scan, Step, TxnKind};
 pub use response::{Part, Receipt, Response, Row};
 pub use value::{Content, Value};

@@ -79,6 +79,11 @@ impl Operation {
         self.request.writes()
     }
 
+    /// Whether the request is a transaction over any shards.
+    pub(crate) fn is_transaction(&self) -> bool {
+        self.request.transaction.is_some()
+    }
+
     /// Returns the entry of a write that was acknowledged before it was committed.
     pub(crate) fn early(&self) -> Option<EarlyEntry> {
         self.answer()?.early

@@ -108,6 +108,16 @@ pub struct Scan {
     pub joined: bool,
 }
 
+/// How a transaction over any shards is executed. The guarantees are the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TxnKind {
+    /// The cluster evaluates a program.
+    OneShot,
+    /// The client reads, and then commits if nothing that it read has changed.
+    Interactive,
+}
+
 /// A request: steps that are applied atomically, a scan, an append or a flush.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -118,6 +128,9 @@ pub struct Request {
     /// The scan, if this is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scan: Option<Scan>,
+    /// Makes the steps and then the scan one transaction over any shards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transaction: Option<TxnKind>,
     /// A number to store under a new key of a round-robin keyspace. The response's row has the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub append: Option<i64>,
@@ -158,6 +171,12 @@ impl Request {
         self.append.is_some() || self.steps.iter().any(|step| step.action != Action::Get)
     }
 
+    /// Makes the request a transaction over any shards.
+    #[must_use]
+    pub fn in_transaction(self, kind: TxnKind) -> Request {
+        Request { transaction: Some(kind), ..self }
+    }
+
     /// Sets the read level.
     #[must_use]
     pub fn at(self, level: Level) -> Request {
@@ -185,8 +204,13 @@ impl From<Scan> for Request {
 
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (number, step) in self.steps.iter().enumerate() {
+            let separator = if number == 0 { "" } else { ", " };
+            write!(f, "{separator}{step}")?;
+        }
         if let Some(scan) = &self.scan {
-            write!(f, "scan {:?}", scan.prefix)?;
+            let separator = if self.steps.is_empty() { "" } else { ", " };
+            write!(f, "{separator}scan {:?}", scan.prefix)?;
             if let Some(after) = &scan.after {
                 write!(f, " after {after}")?;
             }
@@ -194,9 +218,10 @@ impl fmt::Display for Request {
                 f.write_str(" (pages joined)")?;
             }
         }
-        for (number, step) in self.steps.iter().enumerate() {
-            let separator = if number == 0 { "" } else { ", " };
-            write!(f, "{separator}{step}")?;
+        match self.transaction {
+            Some(TxnKind::OneShot) => f.write_str(" (one-shot transaction)")?,
+            Some(TxnKind::Interactive) => f.write_str(" (interactive transaction)")?,
+            None => {}
         }
         if let Some(value) = self.append {
             write!(f, "append {value}")?;

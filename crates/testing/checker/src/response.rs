@@ -18,6 +18,9 @@ pub struct Row {
     /// an absent key, and `None` if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
+    /// The commit time of that write, if reported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_time: Option<u64>,
     /// The key's content.
     #[serde(default, skip_serializing_if = "Content::is_hidden")]
     pub value: Content,
@@ -33,7 +36,13 @@ impl Row {
     /// A key at a revision, with its value not reported.
     #[must_use]
     pub fn at(key: impl Into<String>, revision: u64) -> Row {
-        Row { key: key.into(), revision: Some(revision), value: Content::Hidden }
+        Row { key: key.into(), revision: Some(revision), log_time: None, value: Content::Hidden }
+    }
+
+    /// Sets the commit time, unless it is 0.
+    #[must_use]
+    pub fn written_at(self, log_time: u64) -> Row {
+        Row { log_time: (log_time > 0).then_some(log_time), ..self }
     }
 
     /// A key that is absent.
@@ -91,6 +100,9 @@ pub struct Response {
     /// For a page of a scan: whether more keys follow after the last row.
     #[serde(default, skip_serializing_if = "is_false")]
     pub more: bool,
+    /// For a transaction that writes: whether it committed across shards.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub cross_shard: bool,
     /// The atomically read parts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
@@ -121,6 +133,7 @@ impl Default for Response {
             applied: true,
             replayed: false,
             more: false,
+            cross_shard: false,
             parts: Vec::new(),
             durability: None,
             early: None,
@@ -162,9 +175,10 @@ impl fmt::Display for Row {
         if !self.value.is_hidden() {
             write!(f, " = {}", self.value)?;
         }
-        match self.revision {
-            None | Some(0) => Ok(()),
-            Some(revision) => write!(f, " at revision {revision}"),
+        match (self.revision, self.log_time) {
+            (Some(revision @ 1..), _) => write!(f, " at revision {revision}"),
+            (None, Some(time)) => write!(f, " at time {time}"),
+            _ => Ok(()),
         }
     }
 }

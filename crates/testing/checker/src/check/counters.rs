@@ -20,10 +20,8 @@ use crate::value::{Content, Value};
 pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, key) in &view.keys {
-        let writes = key.accesses.iter().filter(|access| access.action != Action::Get);
-        let mut adds = writes.map(|access| matches!(access.action, Action::Add(_))).peekable();
         // Keys that also have puts or deletes are left to the linearizability search.
-        if adds.peek().is_some() && adds.all(|is_add| is_add) {
+        if key.is_counter() {
             findings.extend(check_time(view, name, key));
             findings.extend(check_revisions(view, name, key));
         }
@@ -32,7 +30,7 @@ pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
 }
 
 /// Returns the delta of an increment, or 0.
-fn added(access: &Access) -> i64 {
+pub(super) fn added(access: &Access) -> i64 {
     match access.action {
         Action::Add(by) => by,
         _ => 0,
@@ -40,7 +38,7 @@ fn added(access: &Access) -> i64 {
 }
 
 /// Returns a counter's value. An absent key counts as 0.
-fn number(content: &Content) -> Option<i64> {
+pub(super) fn number(content: &Content) -> Option<i64> {
     match content {
         Content::Absent => Some(0),
         Content::Value(Value::Number(number)) => Some(*number),
@@ -49,10 +47,10 @@ fn number(content: &Content) -> Option<i64> {
 }
 
 /// Prefix sums of increments over time, with positive and negative deltas kept apart.
-struct Sums(Vec<(u64, i64, i64)>);
+pub(super) struct Sums(Vec<(u64, i64, i64)>);
 
 impl Sums {
-    fn of(mut increments: Vec<(u64, i64)>) -> Sums {
+    pub(super) fn of(mut increments: Vec<(u64, i64)>) -> Sums {
         increments.sort_unstable();
         let (mut up, mut down) = (0, 0);
         let sums = increments.into_iter().map(|(at, by)| {
@@ -64,7 +62,7 @@ impl Sums {
     }
 
     /// Returns the positive and negative sums before this time.
-    fn before(&self, moment: u64) -> (i64, i64) {
+    pub(super) fn before(&self, moment: u64) -> (i64, i64) {
         let end = self.0.partition_point(|(at, ..)| *at < moment);
         end.checked_sub(1).map_or((0, 0), |last| (self.0[last].1, self.0[last].2))
     }

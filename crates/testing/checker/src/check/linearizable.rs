@@ -32,6 +32,11 @@ pub(crate) fn check<'h>(
     let end = Instant::now() + budget;
     let (mut findings, mut undecided) = (Vec::new(), Vec::new());
     for ((name, key), left) in view.keys.iter().zip((1..=view.keys.len() as u32).rev()) {
+        if view.is_account(key) {
+            // Without revisions, the search is exponential in the indeterminate transfers.
+            undecided.push(*name);
+            continue;
+        }
         let accesses = relevant(key);
         // Split the remaining time evenly, so that one hard key cannot starve the others.
         let now = Instant::now();

@@ -21,7 +21,8 @@ pub(super) struct Page<'h> {
 
 /// Returns all pages of a history in invocation order.
 pub(super) fn pages<'h>(view: &IndexedHistory<'h>) -> Vec<Page<'h>> {
-    let operations = view.history.operations.iter().enumerate();
+    let operations =
+        view.history.operations.iter().enumerate().filter(|(_, it)| !it.is_transaction());
     let pages = operations.filter_map(|(number, operation)| {
         let (scan, answer) = (operation.request.scan.as_ref()?, operation.answer()?);
         let keys: HashSet<&str> = answer.rows().map(|row| row.key.as_str()).collect();

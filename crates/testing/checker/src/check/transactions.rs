@@ -19,12 +19,12 @@ mod graph;
 use crate::indexed::IndexedHistory;
 use crate::report::Finding;
 
-use cycle::find;
-use graph::{Dependency, Graph, Node};
+use cycle::{Cycle, find};
+use graph::{Dependency, Graph};
 
 pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     // The other checks cover single-key histories.
-    if view.history.operations.iter().all(|operation| operation.request.steps.len() < 2) {
+    if view.history.operations.iter().all(|it| it.request.steps.len() < 2 && !it.is_transaction()) {
         return Vec::new();
     }
     let (mut graph, mut findings) = Graph::of(view);
@@ -46,19 +46,30 @@ fn worst(view: &IndexedHistory, graph: &Graph, timed: bool) -> Option<Finding> {
         ("G-single", "G-single-realtime", ReadWrite, &[WriteWrite, WriteRead, Time]),
         ("G2", "G2-realtime", ReadWrite, &[WriteWrite, WriteRead, ReadWrite, Time]),
     ];
+    if !cycle::exists(graph) {
+        return None;
+    }
     KINDS.into_iter().find_map(|(name, with_time, has, others)| {
-        let cycle = find(graph, has, others)?;
-        let mut what = String::new();
-        let mut operations = Vec::new();
-        for (node, edge) in &cycle {
-            // Skip the auxiliary nodes of real-time edges.
-            if let Node::Operation(number) = graph.node(*node) {
-                let key = edge.key.map_or(String::new(), |key| format!(" of {key}"));
-                what += &format!("{} —{}{key}→ ", view.describe(number), edge.dependency);
-                operations.push(number);
-            }
-        }
-        let name = if timed { with_time } else { name };
-        Some(Finding::new(name, what + "the first", operations))
+        let mut cycle = find(graph, has, others)?;
+        cycle.retain(|(node, _)| graph.is_operation(*node));
+        let operations = cycle.iter().map(|(node, _)| *node).collect();
+        Some(Finding::new(if timed { with_time } else { name }, explain(view, &cycle), operations))
     })
+}
+
+/// Lists the operations of a cycle, and then why each precedes the next.
+fn explain(view: &IndexedHistory, cycle: &Cycle) -> String {
+    let mut lines = vec![format!("{} operations must each precede the next:", cycle.len())];
+    lines.extend((1..).zip(cycle).map(|(a, (node, _))| format!("T{a} = {}", view.describe(*node))));
+    for (a, (_, edge)) in (1..).zip(cycle) {
+        let (b, key) = (a % cycle.len() + 1, edge.key.unwrap_or_default());
+        let reason = match edge.dependency {
+            Dependency::WriteWrite => format!("T{b} wrote {key} after T{a} (ww)"),
+            Dependency::WriteRead => format!("T{b} saw T{a}'s write of {key} (wr)"),
+            Dependency::ReadWrite => format!("T{a} did not see T{b}'s write of {key} (rw)"),
+            Dependency::Time => format!("T{a} ended before T{b} began (real time)"),
+        };
+        lines.push(format!("T{a} < T{b}, because {reason}."));
+    }
+    lines.join("\n  ")
 }

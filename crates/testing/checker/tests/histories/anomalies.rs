@@ -115,7 +115,8 @@ fn a_cycle_may_need_time() {
 fn lists_show_what_they_should_not() {
     let twice = || did(1, (1, 2), vec![append("x", 1), append("x", 2)], Response::default());
     let read = |time, seen: &[i64]| did(3, time, get("x"), rows(vec![list("x", seen)]));
-    finds(&["G1b", "G-single", "not linearizable"], vec![twice(), read((3, 4), &[1])]);
+    let found = ["G1b", "G-single", "lost append", "not linearizable"];
+    finds(&found, vec![twice(), read((3, 4), &[1])]);
     finds(&["applied twice", "not linearizable"], vec![twice(), read((3, 4), &[1, 2, 2])]);
     let other = did(2, (3, 4), vec![get("x"), get("y")], rows(vec![list("x", &[2, 1])]));
     let found = ["G1b", "incompatible order", "not linearizable"];
@@ -329,7 +330,7 @@ fn a_receipt_says_at_least_or_exactly_what_is_shown() {
 
 #[test]
 fn an_absent_key_is_not_an_unknown_one() {
-    let hidden = Row { key: "x".into(), revision: None, value: Content::Hidden };
+    let hidden = Row { key: "x".into(), revision: None, log_time: None, value: Content::Hidden };
     let wrote = || did(1, (1, 2), put("x", 1), Response::default());
     finds(&[], vec![wrote(), did(2, (3, 4), get("x"), rows(vec![hidden.clone()]))]);
     let absent = Row { value: Content::Absent, ..hidden };

@@ -10,6 +10,7 @@ mod model;
 mod mutants;
 mod scenarios;
 mod speed;
+mod transactions;
 
 use std::collections::BTreeMap;
 

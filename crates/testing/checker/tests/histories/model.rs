@@ -103,7 +103,7 @@ impl Shard {
 
     fn row(&self, key: &str, index: u64) -> Row {
         let (revision, value) = self.at(key, index);
-        Row { key: key.to_owned(), revision: Some(revision), value }
+        Row { value, ..Row::at(key, revision) }
     }
 }
 
@@ -387,7 +387,7 @@ impl World<'_> {
             let after = if applied { after(step.action, &before) } else { None };
             if let Some(content) = after {
                 shard.versions.entry(step.key.clone()).or_default().push((index, content.clone()));
-                rows.push(Row { key: step.key.clone(), revision: Some(index), value: content });
+                rows.push(Row { value: content, ..Row::at(&step.key, index) });
             } else {
                 rows.push(shard.row(&step.key, index));
             }

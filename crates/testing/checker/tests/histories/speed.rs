@@ -10,7 +10,7 @@ use crate::model::{self, Size, Workload};
 use crate::mutants::without_revisions;
 
 /// Ten times what a release build takes at most on a machine of its own.
-const BOUND: Duration = Duration::from_secs(100);
+pub const BOUND: Duration = Duration::from_secs(100);
 
 const LARGE: Size = Size { processes: 40, operations: 100_000, keys: 40, unknown: 1 };
 

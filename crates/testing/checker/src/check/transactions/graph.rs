@@ -1,7 +1,6 @@
 //! The dependency graph of transactions.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fmt;
 
 use crate::access::{Access, Effect};
 use crate::history::History;
@@ -19,17 +18,6 @@ pub(super) enum Dependency {
     Time,
 }
 
-impl fmt::Display for Dependency {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Dependency::WriteWrite => "ww",
-            Dependency::WriteRead => "wr",
-            Dependency::ReadWrite => "rw",
-            Dependency::Time => "ended before",
-        })
-    }
-}
-
 /// An outgoing edge.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Edge<'h> {
@@ -37,13 +25,6 @@ pub(super) struct Edge<'h> {
     pub(super) dependency: Dependency,
     /// The key that causes the dependency.
     pub(super) key: Option<&'h str>,
-}
-
-/// A graph node.
-pub(super) enum Node {
-    Operation(usize),
-    /// A completion time.
-    Moment,
 }
 
 /// The dependency graph.
@@ -69,17 +50,19 @@ impl<'h> Graph<'h> {
         let operations = view.history.operations.len();
         let mut graph = Graph { after: vec![Vec::new(); operations], operations };
         let mut findings = Vec::new();
-        // Only single-shard operations are atomic.
+        // Across shards, only transactions are atomic.
         let is_atomic = |access: &&Access| {
             let operation = &view.history.operations[access.operation];
             let parts = operation.answer().map_or(0, |answer| answer.parts.len());
-            access.strong && operation.request.scan.is_none() && parts < 2
+            let in_one_shard = operation.request.scan.is_none() && parts < 2;
+            access.strong && (in_one_shard || operation.is_transaction())
         };
+        let committed = observed_appenders(view);
         for (name, key) in &view.keys {
             let accesses: Vec<&Access> = key.accesses.iter().filter(is_atomic).collect();
             let appends = accesses.iter().any(|access| matches!(access.action, Action::Append(_)));
             let versions = if appends {
-                by_lists(view, name, &accesses)
+                by_lists(view, name, &accesses, &committed)
             } else {
                 Ok(by_revisions(key, &accesses))
             };
@@ -91,8 +74,9 @@ impl<'h> Graph<'h> {
         (graph, findings)
     }
 
-    pub(super) fn node(&self, node: usize) -> Node {
-        if node < self.operations { Node::Operation(node) } else { Node::Moment }
+    /// Whether a node is an operation. The others are completion times.
+    pub(super) fn is_operation(&self, node: usize) -> bool {
+        node < self.operations
     }
 
     fn link(&mut self, from: usize, to: usize, dependency: Dependency, key: Option<&'h str>) {
@@ -148,8 +132,29 @@ impl<'h> Graph<'h> {
     }
 }
 
+/// Returns the indeterminate operations of which an append was observed, so that all their other
+/// appends must have been applied too.
+fn observed_appenders(view: &IndexedHistory) -> HashSet<usize> {
+    let mut observed = HashSet::new();
+    for key in view.keys.values() {
+        let lists = key.accesses.iter().map(|access| access.content.elements());
+        let longest = lists.max_by_key(|list| list.len()).unwrap_or_default();
+        let is_observed = |access: &&Access| {
+            access.effect == Effect::MayWrite
+                && matches!(access.action, Action::Append(value) if longest.contains(&value))
+        };
+        observed.extend(key.accesses.iter().filter(is_observed).map(|access| access.operation));
+    }
+    observed
+}
+
 /// Infers the version order from the observed lists.
-fn by_lists(view: &IndexedHistory, name: &str, accesses: &[&Access]) -> Result<Versions, Finding> {
+fn by_lists(
+    view: &IndexedHistory,
+    name: &str,
+    accesses: &[&Access],
+    committed: &HashSet<usize>,
+) -> Result<Versions, Finding> {
     let seen = accesses.iter().filter(|access| !access.content.is_hidden());
     let seen: Vec<(usize, &[i64])> =
         seen.map(|access| (access.operation, access.content.elements())).collect();
@@ -168,7 +173,7 @@ fn by_lists(view: &IndexedHistory, name: &str, accesses: &[&Access]) -> Result<V
         able.filter_map(|access| Some((access.writes()?, access.operation))).collect();
     let in_list: HashSet<&i64> = longest.iter().collect();
     let later = accesses.iter().filter(|access| {
-        access.effect == Effect::Wrote
+        (access.effect == Effect::Wrote || committed.contains(&access.operation))
             && access.writes().is_some_and(|value| !in_list.contains(&value))
     });
     Ok(Versions {
