@@ -1,0 +1,275 @@
+//! One attempt of a transaction, which is bound to the coordinator's shard and term.
+
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_bugs::Bug;
+use quorate_proto::content::program_digest;
+use quorate_proto::limits::{CROSS_SHARD_WRITES_MAX, REQUEST_BYTES_MAX};
+use quorate_proto::program::PENDING_TIME;
+use quorate_proto::raft::v1::{
+    Command, Decide, LockSet, ProgramOutcome, ProgramRefusal, RefusalCause, TxnAttempt,
+};
+use quorate_proto::v1::{Failure, Outcome, ProgramResult, Reason};
+use quorate_state_machine::program::{CommitStamp, Evaluation, collect_rows, evaluate};
+use quorate_state_machine::{CommandResponse, LogTime, Rejection, command};
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Code;
+
+use super::abort::{Abort, unknown};
+use super::prepare::Prepares;
+use super::request::{Committed, Request, Transaction};
+use crate::environment::{Applied, Replica};
+use crate::event::{AbortCause, Event};
+use crate::node::{CALL_TIMEOUT, Node, rejected, shard_failure, timed};
+use crate::{ceiling, delivery, routing};
+
+/// How far the commit time may exceed a participant's ceiling, which rises while the attempt runs.
+const CEILING_MARGIN_MS: u64 = 5_000;
+
+/// The size limit of a Decide. A log entry has 32 KiB more, which leaves room for the session.
+const DECISION_BYTES_MAX: usize = REQUEST_BYTES_MAX + (32 << 10);
+
+/// How often an attempt whose Decide has an unknown outcome checks whether its term is over.
+const TERM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The client's answer after an attempt that has committed, or may have.
+type Answer = Result<Committed, Failure>;
+
+pub(super) struct Attempt<'a> {
+    node: &'a Arc<Node>,
+    request: &'a mut Request,
+    replica: Arc<dyn Replica>,
+    identity: TxnAttempt,
+    prepares: Prepares<'a>,
+}
+
+impl<'a> Attempt<'a> {
+    /// Enters a new attempt in the running set.
+    pub fn begin(node: &'a Arc<Node>, request: &'a mut Request) -> Result<Self, Failure> {
+        let txn = &request.txn;
+        let (replica, term) = node.leader(txn.shard)?;
+        let id = Bytes::copy_from_slice(&node.env.random_id());
+        let identity = TxnAttempt {
+            id: id.clone(),
+            keyspace: txn.keyspace,
+            anchor: txn.anchor.clone(),
+            coordinator_shard: txn.shard,
+            coordinator_term: term,
+            arrived_us: request.arrived_us,
+            first_id: request.first_id.get_or_insert_with(|| id.clone()).clone(),
+        };
+        node.running.lock().insert(id);
+        node.env.observe(Event::Begun);
+        let prepares = Prepares::new(node, identity.clone(), txn.after);
+        Ok(Self { node, request, replica, identity, prepares })
+    }
+
+    /// Runs until Decide is applied or can never be. With a `refusal`, the attempt locks nothing
+    /// and only records that in the session.
+    pub async fn run(
+        mut self,
+        obstacle: Option<u64>,
+        refusal: Option<ProgramRefusal>,
+    ) -> Result<Answer, Abort> {
+        let result = match refusal {
+            Some(refusal) => self.decide(LockSet::default(), refused(refusal), LogTime(0)).await,
+            None => self.commit(obstacle).await,
+        };
+        self.node.running.lock().remove(&self.identity.id);
+        if let Err(abort) = &result {
+            self.node.env.observe(Event::Aborting(abort.cause));
+            self.prepares.abort();
+        }
+        result
+    }
+
+    async fn commit(&mut self, obstacle: Option<u64>) -> Result<Answer, Abort> {
+        let Transaction { shard, deadline, .. } = self.request.txn;
+        let not_after = match timeout_at(deadline, self.prepare(obstacle)).await {
+            Ok(prepared) => prepared?,
+            Err(_) => return Err(Abort::contended(self.prepares.unanswered().unwrap_or(shard))),
+        };
+        self.node.env.observe(Event::Prepared);
+        let evaluation = self.evaluate().map_err(|failure| Abort::failed(shard, failure))?;
+        self.decide(self.request.locks.clone(), evaluation, not_after).await
+    }
+
+    /// Takes all intents, and returns the latest commit time that the participants accept.
+    async fn prepare(&mut self, obstacle: Option<u64>) -> Result<LogTime, Abort> {
+        let Transaction { shard, keyspace, .. } = self.request.txn;
+        let failed = |failure| Abort::failed(shard, failure);
+        let (map, locks, started) = (self.node.env.map(), &self.request.locks, Instant::now());
+        let parts = routing::participants(&map, keyspace, locks).map_err(failed)?;
+        self.prepares.run(parts, obstacle).await?;
+        if routing::may_omit_shards(&map, keyspace, locks) {
+            let map =
+                timed(0, self.node.env.current_map()).await.map_err(|it| Abort::failed(0, it))?;
+            let parts = routing::participants(&map, keyspace, locks).map_err(failed)?;
+            if let Some(new) = parts.into_keys().find(|&shard| !self.prepares.was_asked(shard)) {
+                return Err(Abort::failed(new, shard_failure(Reason::WrongShard, new, "is new")));
+            }
+        }
+
+        // Apply checks the bound too, but even a rejected entry would advance the log time.
+        let Prepares { latest, least_ceiling, .. } = self.prepares;
+        let not_after = LogTime::from_millis(least_ceiling.millis() + CEILING_MARGIN_MS);
+        if latest >= not_after {
+            let failure = ceiling::time_ahead(latest, least_ceiling);
+            let may_be_outdated = started.elapsed() > CALL_TIMEOUT;
+            return Err(if may_be_outdated {
+                Abort::retry(AbortCause::TimeAhead, failure)
+            } else {
+                failed(failure)
+            });
+        }
+        ceiling::reach(&*self.replica, latest).await.map_err(failed)?;
+        Ok(not_after)
+    }
+
+    fn evaluate(&mut self) -> Result<Evaluation, Failure> {
+        let program = &self.request.txn.program;
+        let clock_ms = if program.has_ttl() { self.replica.deadline_clock_ms()? } else { 0 };
+        let stamp = CommitStamp { revision: 0, log_time: PENDING_TIME, clock_ms };
+        let mut rows = collect_rows(take(&mut self.prepares.rows));
+        let Ok(evaluation) = evaluate(program, &mut rows, stamp);
+        if evaluation.writes.len() > CROSS_SHARD_WRITES_MAX {
+            return Ok(refused(ProgramRefusal::of(
+                RefusalCause::WrittenKeys,
+                CROSS_SHARD_WRITES_MAX,
+            )));
+        }
+        Ok(evaluation)
+    }
+
+    /// Proposes Decide. A program that writes nothing needs it too, as the proof that its intents
+    /// were all held at one instant.
+    async fn decide(
+        &mut self,
+        locks: LockSet,
+        evaluation: Evaluation,
+        not_after: LogTime,
+    ) -> Result<Answer, Abort> {
+        let Transaction { shard, deadline, .. } = self.request.txn;
+        let (command, result) = self.decide_command(locks, evaluation, not_after);
+        let (node, id) = (self.node, &self.identity.id);
+        let mut proposal = self.replica.propose(command, self.prepares.latest);
+        let releasing = node.releasing.claim((shard, id.clone()));
+        node.waits.wake_for(shard, id);
+        node.env.observe(Event::DecideProposed);
+        let applied = match timeout_at(deadline, &mut proposal).await {
+            Ok(applied) => applied,
+            Err(_) => {
+                let code = Code::DeadlineExceeded as i32;
+                self.request.answer(Err(Failure { code, ..unknown(shard, "the deadline passed") }));
+                if node.bugs.is(Bug::TimeoutEndsAttempt) {
+                    node.running.lock().remove(id);
+                }
+                proposal.await
+            }
+        };
+        drop(releasing);
+        match applied {
+            Ok(applied) => self.interpret(applied, result).map(Ok),
+            Err(failure) if failure.outcome() == Outcome::Unknown => {
+                self.request.answer(Err(failure.clone()));
+                until_term_is_over(node, &self.identity).await;
+                Ok(Err(failure))
+            }
+            Err(failure) => Err(Abort::failed(shard, failure)),
+        }
+    }
+
+    /// Returns the Decide, and the result with the values that Decide omits.
+    fn decide_command(
+        &mut self,
+        locks: LockSet,
+        evaluation: Evaluation,
+        not_after: LogTime,
+    ) -> (Command, Option<ProgramResult>) {
+        let Transaction { keyspace, program, session, principal, .. } = &self.request.txn;
+        let Evaluation { mut outcome, writes } = evaluation;
+        let mut result = outcome.result.clone();
+        if let Some(cached) = &mut outcome.result {
+            cached.omit_values();
+        }
+        let content_digest = match session {
+            Some(_) => {
+                Bytes::copy_from_slice(&program_digest(*keyspace, program, principal.as_ref()))
+            }
+            None => Bytes::new(),
+        };
+        let mut decide = Decide {
+            attempt: Some(self.identity.clone()),
+            locks: Some(locks),
+            writes,
+            outcome: Some(outcome),
+            content_digest,
+            not_after: not_after.0,
+            prepared: take(&mut self.prepares.indexes),
+        };
+        if decide.encoded_len() > DECISION_BYTES_MAX {
+            let refusal = ProgramRefusal::of(RefusalCause::DecisionBytes, DECISION_BYTES_MAX);
+            decide.writes.clear();
+            decide.outcome = Some(refused(refusal).outcome);
+            result = None;
+        }
+        let mut command = command::decide(decide, session.clone());
+        if let Some(principal) = principal {
+            command::set_principal(&mut command, principal);
+        }
+        (command, result)
+    }
+
+    fn interpret(
+        &self,
+        applied: Applied,
+        mut result: Option<ProgramResult>,
+    ) -> Result<Committed, Abort> {
+        let shard = self.identity.coordinator_shard;
+        let Applied { index, term, mut response, .. } = applied;
+        let (cause, prepared) = match &mut response {
+            CommandResponse::Transaction(first) if first.replayed => {
+                (AbortCause::Duplicate, first.prepared.clone())
+            }
+            CommandResponse::Transaction(decided) => {
+                self.node.env.observe(Event::Decided);
+                delivery::start(self.node, shard, &self.identity.id);
+                if let Some(result) = &mut result {
+                    result.set_commit_time(decided.log_time.0);
+                }
+                decided.outcome.result = result;
+                let prepared = decided.prepared.clone();
+                return Ok(Committed { index, term, response, prepared });
+            }
+            // The times were acceptable before, so Decide was probably just delayed.
+            CommandResponse::Rejected(rejection @ Rejection::TimeAhead { .. }) => {
+                return Err(Abort::retry(AbortCause::TimeAhead, rejected(shard, rejection)));
+            }
+            CommandResponse::Rejected(
+                rejection @ (Rejection::WrongTerm { .. }
+                | Rejection::WrongShard { .. }
+                | Rejection::TxnsFull { .. }),
+            ) => return Err(Abort::failed(shard, rejected(shard, rejection))),
+            _ => (AbortCause::Refused, Vec::new()),
+        };
+        Err(Abort::answer(cause, Ok(Committed { index, term, response, prepared })))
+    }
+}
+
+/// Waits until the running set no longer determines the attempt's outcome.
+async fn until_term_is_over(node: &Node, attempt: &TxnAttempt) {
+    let is_in_term =
+        |replica: Arc<dyn Replica>| replica.watermark().term <= attempt.coordinator_term;
+    while node.env.replica(attempt.coordinator_shard).is_some_and(is_in_term) {
+        sleep(TERM_CHECK_INTERVAL).await;
+    }
+}
+
+fn refused(refusal: ProgramRefusal) -> Evaluation {
+    let outcome = ProgramOutcome { applied: false, result: None, refusal: Some(refusal) };
+    Evaluation { outcome, writes: Vec::new() }
+}

@@ -1,0 +1,142 @@
+//! The first phase of an attempt: lock and read in every participant.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use quorate_proto::limits::CROSS_SHARD_READ_BYTES_MAX;
+use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
+use quorate_proto::raft::v1::{
+    LockSet, Prepare, PrepareShardRequest, Prepared, ProgramRefusal, RefusalCause, TxnAttempt,
+};
+use quorate_proto::v1::{Reason, ScanRow, SessionTokenPart};
+use quorate_state_machine::LogTime;
+
+use super::abort::Abort;
+use crate::delivery;
+use crate::event::Event;
+use crate::node::{Node, shard_failure, timed};
+
+/// The number of concurrent Prepares of one attempt, which bounds the rows in transit.
+const CALLS_MAX: usize = 64;
+
+/// The Prepares of one attempt, and what they have returned.
+pub(super) struct Prepares<'a> {
+    node: &'a Arc<Node>,
+    attempt: TxnAttempt,
+    after: LogTime,
+    calls: FuturesUnordered<BoxFuture<'static, (u64, Vote)>>,
+    /// The shards that may hold intents.
+    asked: BTreeSet<u64>,
+    row_bytes: usize,
+    pub rows: Vec<ScanRow>,
+    pub indexes: Vec<SessionTokenPart>,
+    /// The time that the commit time must exceed.
+    pub latest: LogTime,
+    pub least_ceiling: LogTime,
+}
+
+impl<'a> Prepares<'a> {
+    pub fn new(node: &'a Arc<Node>, attempt: TxnAttempt, after: LogTime) -> Self {
+        Self {
+            node,
+            attempt,
+            after,
+            calls: FuturesUnordered::new(),
+            asked: BTreeSet::new(),
+            row_bytes: 0,
+            rows: Vec::new(),
+            indexes: Vec::new(),
+            latest: after,
+            least_ceiling: LogTime(u64::MAX),
+        }
+    }
+
+    /// Prepares all `parts` in parallel. The `obstacle`, which ended the previous attempt, goes
+    /// first and alone, so that the attempt can wait there without blocking anyone elsewhere.
+    pub async fn run(
+        &mut self,
+        mut parts: BTreeMap<u64, LockSet>,
+        obstacle: Option<u64>,
+    ) -> Result<(), Abort> {
+        if let Some((shard, locks)) = obstacle.and_then(|shard| parts.remove_entry(&shard)) {
+            self.send(shard, locks, true);
+            self.receive_until(0).await?;
+        }
+        for (shard, locks) in parts {
+            self.receive_until(CALLS_MAX - 1).await?;
+            self.send(shard, locks, false);
+        }
+        self.receive_until(0).await
+    }
+
+    fn send(&mut self, shard: u64, locks: LockSet, holds_nothing: bool) {
+        let prepare = Some(Prepare { attempt: Some(self.attempt.clone()), locks: Some(locks) });
+        let request = PrepareShardRequest { shard, prepare, after: self.after.0, holds_nothing };
+        let env = self.node.env.clone();
+        self.asked.insert(shard);
+        self.calls.push(Box::pin(async move {
+            let empty = || shard_failure(Reason::Internal, shard, "sent an empty response");
+            let response = timed(shard, env.prepare_shard(request)).await;
+            let vote = response.and_then(|response| response.result.ok_or_else(empty));
+            (shard, vote.unwrap_or_else(Vote::Failure))
+        }));
+    }
+
+    async fn receive_until(&mut self, remaining: usize) -> Result<(), Abort> {
+        while self.calls.len() > remaining
+            && let Some((shard, vote)) = self.calls.next().await
+        {
+            match vote {
+                Vote::Prepared(prepared) => self.record(shard, prepared)?,
+                Vote::Conflict(_) => {
+                    self.asked.remove(&shard);
+                    return Err(Abort::contended(shard));
+                }
+                Vote::Refusal(refusal) => return Err(Abort::refuse(refusal)),
+                Vote::Failure(failure) => return Err(Abort::failed(shard, failure)),
+            }
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, shard: u64, prepared: Prepared) -> Result<(), Abort> {
+        self.node.env.observe(Event::ShardPrepared);
+        let Prepared { index, log_time, ceiling, rows } = prepared;
+        self.row_bytes += rows.iter().map(|row| row.key.len() + row.value.len()).sum::<usize>();
+        if self.row_bytes > CROSS_SHARD_READ_BYTES_MAX {
+            return Err(Abort::refuse(ProgramRefusal::of(
+                RefusalCause::ReadBytes,
+                CROSS_SHARD_READ_BYTES_MAX,
+            )));
+        }
+        self.rows.extend(rows);
+        self.indexes.push(SessionTokenPart { shard, index });
+        self.latest = self.latest.max(LogTime(log_time));
+        self.least_ceiling = self.least_ceiling.min(LogTime(ceiling));
+        Ok(())
+    }
+
+    pub fn was_asked(&self, shard: u64) -> bool {
+        self.asked.contains(&shard)
+    }
+
+    /// Returns a shard that was asked and has not prepared.
+    pub fn unanswered(&self) -> Option<u64> {
+        self.asked.iter().copied().find(|&shard| self.indexes.iter().all(|it| it.shard != shard))
+    }
+
+    /// Releases the intents of an attempt that can no longer commit.
+    pub fn abort(self) {
+        let Self { node, attempt, asked, calls, .. } = self;
+        for shard in asked {
+            delivery::abort(node, shard, attempt.id.clone());
+        }
+        // A participant would lose track of a proposed Prepare if its call were cancelled.
+        if !calls.is_empty() {
+            node.spawn(|_| calls.for_each(|_| async {}));
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! A client's transaction, and what stays the same over its attempts.
+
+use bytes::Bytes;
+use quorate_proto::raft::v1::{CommandSession, LockSet};
+use quorate_proto::v1::{Failure, Program, SessionTokenPart};
+use quorate_state_machine::command::PrincipalTag;
+use quorate_state_machine::{CommandResponse, LogTime};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::node::Node;
+
+/// A validated and authorized transaction.
+#[derive(Clone, Debug)]
+pub struct Transaction {
+    /// The shard that owns `anchor`.
+    pub shard: u64,
+    /// The keyspace id.
+    pub keyspace: u32,
+    /// The key whose shard stores the decision and the cached response.
+    pub anchor: Bytes,
+    /// The program.
+    pub program: Program,
+    /// Makes the transaction exactly-once.
+    pub session: Option<CommandSession>,
+    /// The owner of the session.
+    pub principal: Option<PrincipalTag>,
+    /// The client's lower bound for the commit time.
+    pub after: LogTime,
+    /// When the client must be answered.
+    pub deadline: Instant,
+}
+
+/// The response to a Decide that reached the session check.
+#[derive(Clone, Debug)]
+pub struct Committed {
+    /// The index of the Decide.
+    pub index: u64,
+    /// The term of the Decide.
+    pub term: u64,
+    /// The response that the program would get on one shard, including a rejection of its session.
+    pub response: CommandResponse,
+    /// The index of each Prepare of the committed attempt, for the session token.
+    pub prepared: Vec<SessionTokenPart>,
+}
+
+type Reply = oneshot::Sender<Result<Committed, Failure>>;
+
+pub(super) struct Request {
+    pub txn: Transaction,
+    pub locks: LockSet,
+    /// With `first_id`, the priority. It is kept, so that the request eventually is the oldest.
+    pub arrived_us: u64,
+    pub first_id: Option<Bytes>,
+    reply: Option<Reply>,
+}
+
+impl Request {
+    pub fn new(node: &Node, txn: Transaction, reply: Reply) -> Self {
+        let (locks, arrived_us) = (txn.program.lock_set(), node.env.now_us());
+        Self { txn, locks, arrived_us, first_id: None, reply: Some(reply) }
+    }
+
+    /// Answers the caller, unless it has been answered or has gone away.
+    pub fn answer(&mut self, result: Result<Committed, Failure>) {
+        if let Some(reply) = self.reply.take() {
+            let _ = reply.send(result);
+        }
+    }
+
+    pub fn is_abandoned(&self) -> bool {
+        Instant::now() >= self.txn.deadline || self.reply.as_ref().is_none_or(Reply::is_closed)
+    }
+}

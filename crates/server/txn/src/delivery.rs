@@ -1,0 +1,156 @@
+//! Sends the outcomes of attempts to their participants, and forgets delivered decisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_bugs::Bug;
+use quorate_proto::raft::v1::{Resolution, Resolve, ResolveShardRequest, Tick, TxnWrite};
+use quorate_proto::v1::{Failure, Reason};
+use quorate_state_machine::{Decision, LogTime, command};
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use crate::batch::{Batch, Completion};
+use crate::event::Event;
+use crate::node::{Backoff, Node, accepted, timed};
+use crate::routing;
+
+/// How long delivered decisions are collected for one Tick.
+const FORGET_DELAY: Duration = Duration::from_millis(50);
+
+/// Tells a participant, once, that an attempt was aborted. Recovery covers a lost message.
+pub(crate) fn abort(node: &Arc<Node>, shard: u64, id: Bytes) {
+    enqueue(node, shard, Resolution { id, ..Resolution::default() });
+}
+
+/// Delivers and then forgets a decision of `shard`, for as long as this node leads it. Does nothing
+/// if that is already in progress.
+pub(crate) fn start(node: &Arc<Node>, shard: u64, id: &Bytes) {
+    let Some(claim) = node.delivering.claim((shard, id.clone())) else { return };
+    let id = id.clone();
+    node.spawn(|node| async move {
+        let _claim = claim;
+        let (mut resolved, mut backoff) = (BTreeSet::new(), Backoff::default());
+        while let Some(decision) = stored_decision(&node, shard, &id) {
+            if deliver(&node, &decision, &mut resolved).await.is_ok() {
+                node.env.observe(Event::Resolved);
+                if forget(&node, shard, id.clone()).wait().await.is_ok() {
+                    return;
+                }
+            }
+            sleep(backoff.next_pause()).await;
+        }
+    });
+}
+
+fn stored_decision(node: &Node, shard: u64, id: &[u8]) -> Option<Arc<Decision>> {
+    let (replica, _) = node.leader(shard).ok()?;
+    replica.watermark().decisions.get(id).cloned()
+}
+
+/// Succeeds when every owner in one version of the map has applied the decision. A stale map is
+/// harmless, because the shards that it wrongly names are sealed and reject Resolve.
+async fn deliver(
+    node: &Arc<Node>,
+    decision: &Decision,
+    resolved: &mut BTreeSet<u64>,
+) -> Result<(), Failure> {
+    let Decision { attempt, commit_time, .. } = decision;
+    let mut calls = Vec::new();
+    for (shard, writes) in writes_by_owner(node, decision).await? {
+        // Decide has resolved its own shard.
+        if shard != attempt.coordinator_shard && !resolved.contains(&shard) {
+            let resolution =
+                Resolution { id: attempt.id.clone(), commit_time: commit_time.0, writes };
+            calls.push((shard, enqueue(node, shard, resolution)));
+        }
+    }
+    let mut result = Ok(());
+    for (shard, call) in calls {
+        match call.wait().await {
+            Ok(()) => {
+                resolved.insert(shard);
+                node.env.observe(Event::ShardResolved);
+            }
+            Err(failure)
+                if failure.reason() == Reason::WrongShard
+                    && node.bugs.is(Bug::ForgetsAfterSeal) => {}
+            Err(failure) => result = Err(failure),
+        }
+    }
+    result
+}
+
+/// Returns every owner of the decision's locks, including those with nothing to write.
+async fn writes_by_owner(
+    node: &Node,
+    decision: &Decision,
+) -> Result<BTreeMap<u64, Vec<TxnWrite>>, Failure> {
+    let (keyspace, mut map) = (decision.attempt.keyspace, node.env.map());
+    if routing::may_omit_shards(&map, keyspace, &decision.locks) {
+        map = timed(0, node.env.current_map()).await?;
+    }
+    let owners = routing::participants(&map, keyspace, &decision.locks)?;
+    let mut writes: BTreeMap<_, _> = owners.into_keys().map(|shard| (shard, Vec::new())).collect();
+    for write in &decision.writes {
+        let Some(owner) = map.proto().shard_in(keyspace, &write.key) else {
+            return Err(Failure::of(Reason::NoPartition, "a written key has no shard"));
+        };
+        writes.entry(owner.id).or_default().push(write.clone());
+    }
+    Ok(writes)
+}
+
+fn enqueue(node: &Arc<Node>, shard: u64, resolution: Resolution) -> Completion {
+    let bytes = resolution.encoded_len();
+    let added = node.to_send.add(shard, [resolution], bytes);
+    if let Some(full) = added.full {
+        node.spawn(|node| send(node, shard, full));
+    }
+    if added.is_first {
+        node.spawn(|node| async move {
+            // Lets the decisions that were applied together share the RPC.
+            yield_now().await;
+            if let Some(batch) = node.to_send.take(shard) {
+                send(node, shard, batch).await;
+            }
+        });
+    }
+    added.completion
+}
+
+async fn send(node: Arc<Node>, shard: u64, batch: Batch<Resolution>) {
+    let request =
+        ResolveShardRequest { shard, resolve: Some(Resolve { resolutions: batch.items }) };
+    let response = timed(shard, node.env.resolve_shard(request)).await;
+    batch.replies.send(&response.and_then(|response| response.failure.map_or(Ok(()), Err)));
+}
+
+fn forget(node: &Arc<Node>, shard: u64, id: Bytes) -> Completion {
+    let bytes = id.len();
+    let added = node.to_forget.add(shard, [id], bytes);
+    if let Some(full) = added.full {
+        node.spawn(|node| propose_tick(node, shard, full));
+    }
+    if added.is_first {
+        node.spawn(|node| async move {
+            sleep(FORGET_DELAY).await;
+            if let Some(batch) = node.to_forget.take(shard) {
+                propose_tick(node, shard, batch).await;
+            }
+        });
+    }
+    added.completion
+}
+
+async fn propose_tick(node: Arc<Node>, shard: u64, batch: Batch<Bytes>) {
+    let tick = command::tick(Tick { forget: batch.items, ..Tick::default() }, 0);
+    let result = match node.leader(shard) {
+        Ok((replica, _)) => accepted(shard, replica.propose(tick, LogTime(0))).await,
+        Err(failure) => Err(failure),
+    };
+    batch.replies.send(&result);
+}

@@ -1,0 +1,39 @@
+//! The commit protocol of transactions across shards: two-phase commit over Raft groups. See
+//! docs/internals/transactions.md for its invariants.
+//!
+//! This crate does no I/O. A node and the simulator in `tests/` each implement [`Environment`] and
+//! run the same [`Protocol`] on it. To keep the simulator deterministic, use only tokio's clock,
+//! ordered collections and biased selects.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `protocol`, `node` | The entry points, and the state that they share |
+//! | `environment`, `event` | What the protocol needs from a node, and what it reports |
+//! | `coordinator` | Attempts: Prepare everywhere, evaluate, Decide |
+//! | `participant` | Prepare in one shard |
+//! | `wait_queue`, `locks` | Who waits for whom, and who gives way |
+//! | `delivery`, `resolver` | Sending Resolve to the participants, and proposing it there |
+//! | `recovery` | Finishing the work of a lost coordinator |
+//! | `batch`, `routing`, `ceiling` | Batching, finding participants, bounding log time |
+
+mod batch;
+mod ceiling;
+mod coordinator;
+mod delivery;
+mod environment;
+mod event;
+mod locks;
+mod node;
+mod participant;
+mod protocol;
+mod recovery;
+mod resolver;
+mod routing;
+mod wait_queue;
+
+pub use coordinator::{Committed, Transaction};
+pub use environment::{Applied, Environment, Replica};
+pub use event::{AbortCause, Event};
+pub use locks::key_locks;
+pub use protocol::Protocol;
+pub use wait_queue::{WaitKind, WaitQueues, WaitTicket, Waiter};

@@ -1,0 +1,137 @@
+//! Prepare on the leader of one shard: wait or give way, take the intents, and read the rows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_bugs::Bug;
+use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
+use quorate_proto::raft::v1::{
+    LockSet, Prepare, PrepareConflict, PrepareShardRequest, Prepared, TxnAttempt,
+};
+use quorate_proto::v1::{Failure, Reason};
+use quorate_state_machine::{CommandResponse, LogTime, Rejection, command};
+use tokio::time::{Instant, timeout};
+
+use crate::environment::{Applied, Replica};
+use crate::node::{Node, rejected, timed};
+use crate::wait_queue::PrepareTicket;
+use crate::{ceiling, resolver};
+
+/// How long a Prepare waits for keys. It leaves time to commit before the coordinator gives up.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// How often a waiting Prepare looks for what does not wake it: a seal, an election, or a release
+/// that an earlier leader proposed.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(crate) async fn prepare(
+    node: &Arc<Node>,
+    request: PrepareShardRequest,
+) -> Result<Vote, Failure> {
+    let PrepareShardRequest { shard, prepare, after, holds_nothing } = request;
+    let Some(Prepare { attempt: Some(attempt), locks: Some(locks) }) = prepare else {
+        return Err(Failure::of(Reason::BadRequest, "a Prepare needs an attempt and locks"));
+    };
+    let (replica, _) = node.leader(shard)?;
+    let (locks, deadline) = (Arc::new(locks), Instant::now() + WAIT_MAX);
+    ceiling::reach(&*replica, LogTime(after)).await?;
+    Participant { node, replica, shard, attempt, locks, holds_nothing, deadline }
+        .vote(LogTime(after))
+        .await
+}
+
+struct Participant<'a> {
+    node: &'a Arc<Node>,
+    replica: Arc<dyn Replica>,
+    shard: u64,
+    attempt: TxnAttempt,
+    locks: Arc<LockSet>,
+    holds_nothing: bool,
+    deadline: Instant,
+}
+
+impl Participant<'_> {
+    async fn vote(&self, after: LogTime) -> Result<Vote, Failure> {
+        loop {
+            let ticket = self.node.waits.enter_prepare(self.shard, &self.attempt, &self.locks);
+            if let Some(conflict) = self.wait_or_die(&ticket).await? {
+                return Ok(Vote::Conflict(conflict));
+            }
+            resolver::flush_idle(self.node);
+            let prepare = Prepare {
+                attempt: Some(self.attempt.clone()),
+                locks: Some(LockSet::clone(&self.locks)),
+            };
+            let proposal = self.replica.propose(command::prepare(prepare), after);
+            let applied = timed(self.shard, proposal).await?;
+            drop(ticket);
+            let CommandResponse::Rejected(rejection) = applied.response else {
+                return self.read(&applied).await;
+            };
+            match rejection {
+                // The queue does not know the entries of earlier leaders.
+                Rejection::KeyLocked(_) if Instant::now() < self.deadline => {}
+                Rejection::KeyLocked(conflict) => {
+                    let holder = conflict.holder.attempt.id.clone();
+                    return Ok(Vote::Conflict(PrepareConflict { key: conflict.key, holder }));
+                }
+                Rejection::Refused(refusal) => return Ok(Vote::Refusal(*refusal)),
+                rejection => return Err(rejected(self.shard, &rejection)),
+            }
+        }
+    }
+
+    /// Waits until the Prepare can be proposed, or returns what it must give way to. An attempt
+    /// that may hold intents never waits for an older request, so waits cannot form a cycle.
+    async fn wait_or_die(
+        &self,
+        ticket: &PrepareTicket,
+    ) -> Result<Option<PrepareConflict>, Failure> {
+        let Self { node, shard, attempt, .. } = self;
+        loop {
+            let mut follows_release = false;
+            let is_released = |id: &Bytes| {
+                let is_released = node.releasing.contains(&(*shard, id.clone()));
+                follows_release |= is_released;
+                is_released
+            };
+            let holders = || self.replica.watermark().lock_conflicts(&self.locks, &attempt.id);
+            let turn = ticket.take_turn(attempt, node.env.now_us(), holders, is_released);
+            // Checked second, so that a concurrent abort is seen here or finds the Prepare proposed.
+            if node.aborted.lock().contains(&attempt.id) {
+                return Ok(Some(PrepareConflict::default()));
+            }
+            let Err(blocked) = turn else {
+                // The release only has to precede the Prepare in the log, which saves a commit.
+                if follows_release {
+                    resolver::flush(node, *shard);
+                }
+                return Ok(None);
+            };
+            let dies = blocked.by_older && !self.holds_nothing && !node.bugs.is(Bug::YoungerWaits);
+            if dies || Instant::now() >= self.deadline {
+                return Ok(Some(blocked.conflict));
+            }
+            let _ = timeout(RECHECK_INTERVAL, ticket.woken()).await;
+            node.leader(*shard)?;
+        }
+    }
+
+    async fn read(&self, applied: &Applied) -> Result<Vote, Failure> {
+        let rows = match self.replica.read_locked(self.locks.clone()).await? {
+            Ok(rows) => rows,
+            Err(refusal) => return Ok(Vote::Refusal(refusal)),
+        };
+        // The rows are valid only if the intents were held throughout the read.
+        if !self.replica.watermark().intents.contains(&self.attempt.id) {
+            return Ok(Vote::Conflict(PrepareConflict::default()));
+        }
+        Ok(Vote::Prepared(Prepared {
+            index: applied.index,
+            log_time: applied.log_time.0,
+            ceiling: self.replica.ceiling().0,
+            rows,
+        }))
+    }
+}
