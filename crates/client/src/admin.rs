@@ -3,16 +3,17 @@
 use std::time::{Duration, Instant};
 
 use quorate_proto::v1::keyspaces_client::KeyspacesClient;
-use quorate_proto::v1::{Failure, GetInfoRequest, Reason, ShapeReport};
+use quorate_proto::v1::{AcceptTimeRequest, AcceptTimeResponse, GetInfoRequest, ShapeReport};
 use tonic::{Code, Request, Response, Status};
 
 use crate::AdminRequest;
-use crate::attempt::Effect;
+use crate::attempt::{Effect, explain_unknown_method};
 use crate::channel::Channel;
 use crate::client::Client;
 use crate::cluster::attempt;
 use crate::error::{Error, Result};
 use crate::inner::cluster;
+use crate::rpc;
 
 impl Client {
     /// Sends an administrative request, such as removing a node, splitting a shard or listing
@@ -88,16 +89,6 @@ impl Client {
     }
 }
 
-/// Adds a reason to the bare status with which an older node rejects a method that it lacks.
-pub(crate) fn explain_unknown_method(status: Status) -> Status {
-    if status.code() == Code::Unimplemented && status.details().is_empty() {
-        let message = "the node is too old for this request; upgrade all nodes";
-        let details = Failure::of(Reason::NotOffered, message).to_details("");
-        return Status::with_details(Code::Unimplemented, message, details);
-    }
-    status
-}
-
 async fn send(
     channel: Channel,
     request: AdminRequest,
@@ -131,5 +122,16 @@ async fn send(
         AdminRequest::CreateKeyspace(it) => call!(KeyspacesClient::new, create_keyspace, it),
         AdminRequest::AlterKeyspace(it) => call!(KeyspacesClient::new, alter_keyspace, it),
         AdminRequest::DropKeyspace(it) => call!(KeyspacesClient::new, drop_keyspace, it),
+        AdminRequest::AcceptTime(it) => Ok(accept_time(channel, it, time).await?.map(|_| None)),
     }
+}
+
+pub(crate) async fn accept_time(
+    channel: Channel,
+    message: AcceptTimeRequest,
+    time: Duration,
+) -> Result<Response<AcceptTimeResponse>, Status> {
+    let mut request = Request::new(message);
+    request.set_timeout(time);
+    rpc::txn(channel).accept_time(request).await.map_err(explain_unknown_method)
 }

@@ -180,6 +180,16 @@ impl AttemptError {
     }
 }
 
+/// Adds a reason to the bare status with which an older node rejects a method that it lacks.
+pub(crate) fn explain_unknown_method(status: Status) -> Status {
+    if status.code() == Code::Unimplemented && status.details().is_empty() {
+        let message = "the node is too old for this request; upgrade all nodes";
+        let details = Failure::of(Reason::NotOffered, message).to_details("");
+        return Status::with_details(Code::Unimplemented, message, details);
+    }
+    status
+}
+
 /// Returns whether this code, without a `Failure`, proves that no handler saw the request.
 fn is_before_any_handler(code: Code) -> bool {
     match code {

@@ -28,7 +28,7 @@ use crate::session::SequenceGuard;
 use crate::write_id::{WriteId, WriteIdSlot};
 
 /// Minimum remaining time for another attempt.
-const RETRY_TIME_MIN: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_TIME_MIN: Duration = Duration::from_millis(100);
 /// After a write is shed, it is not retried in the last 1/N of the time that then remained.
 /// Overloaded nodes respond late, which would leave the outcome unknown.
 const SHED_TIME_DIVISOR: u32 = 10;
@@ -140,6 +140,9 @@ impl ClientInner {
             );
             return Err(call.give_up(AttemptError::local(Reason::TooLarge, message)));
         }
+        if let Some(message) = request.undecodable() {
+            return Err(call.give_up(AttemptError::local(Reason::TooLarge, message)));
+        }
         loop {
             if call.remaining() < call.min_attempt_time() {
                 return Err(call.deadline_error());
@@ -229,7 +232,7 @@ impl Call<'_> {
         {
             self.options.route = Route::for_level(keyspace.settings().default_read());
         }
-        self.shard = request.key().and_then(|key| table.shard_of(&self.keyspace, key));
+        self.shard = request.shard(&table);
         request.set_route(table.hint(self.shard));
         self.table = table;
         if self.options.class == RetryClass::Read {
@@ -292,8 +295,12 @@ impl Call<'_> {
             None => Box::pin(self.connect(&connection, soft_timeout.min(self.remaining()))).await?,
         };
         let generation = channel.1;
+        // A pipelined write waits only briefly for a transaction. A unary one stays in the
+        // queue, so that a contended key cannot starve it.
+        let was_locked =
+            self.last.as_ref().and_then(AttemptError::reason) == Some(Reason::KeyLocked);
         let sender = AttemptSender {
-            pipelined: inner.config.pipelined,
+            pipelined: inner.config.pipelined && !was_locked,
             request_id: &self.request_id,
             deadline: self.options.deadline,
         };

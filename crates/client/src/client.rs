@@ -93,6 +93,7 @@ impl Client {
 
     /// Resolves a write whose outcome is unknown: either returns its stored response, or guarantees
     /// that it will never be applied. This call is idempotent. For an append, pass an empty key.
+    /// For a transaction, pass its [anchor key](crate::txn::Txn::anchor).
     ///
     /// # Errors
     /// [`Error::Unknown`] if no node responds in time or the session has expired; the outcome then

@@ -68,7 +68,7 @@ pub struct Detail {
     pub limit: u64,
     /// The setting that controls the limit, or an empty string if the limit is fixed.
     pub config_key: String,
-    /// The shard's log time if the reason is `SESSION_EXPIRED` or `SESSION_FROM_FUTURE`.
+    /// The shard's log time for `SESSION_EXPIRED`, `SESSION_FROM_FUTURE` and `TIME_AHEAD`.
     pub log_time: u64,
 }
 

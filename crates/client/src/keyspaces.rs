@@ -9,7 +9,7 @@ use quorate_proto::v1::{
 use tonic::Request;
 
 use crate::AdminRequest;
-use crate::admin::explain_unknown_method;
+use crate::attempt::explain_unknown_method;
 use crate::client::Client;
 use crate::error::Result;
 

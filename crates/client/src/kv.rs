@@ -4,7 +4,7 @@
 
 mod append;
 mod batch;
-mod builder;
+pub(crate) mod builder;
 mod compare_and_set;
 mod delete;
 mod get;

@@ -67,6 +67,10 @@
 //! # }
 //! ```
 //!
+//! # Transactions
+//!
+//! [`Client::txn`] and [`Client::transact`] change any keys of a keyspace atomically; see [`txn`].
+//!
 //! # Routing
 //!
 //! The client fetches the cluster map from any endpoint. It sends writes and linearizable reads to
@@ -124,6 +128,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 mod token;
+pub mod txn;
 mod write_id;
 
 pub use client::Client;
@@ -157,6 +162,9 @@ pub use quorate_proto::escape;
 
 /// The rules for keyspace names.
 pub use quorate_proto::keyspace;
+
+/// The fixed limits of the API.
+pub use quorate_proto::limits;
 
 /// The names and guarantees of the read levels.
 pub use quorate_proto::level;

@@ -69,6 +69,8 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> RetryAction {
         | Reason::OutcomeUnknown
         | Reason::FewerCopies
         | Reason::Overloaded
+        | Reason::KeyLocked
+        | Reason::Contended
         | Reason::SessionsFull => RetryAction::Wait,
         // These persist until an operator acts or the leader changes; the node says if a retry may
         // help.
@@ -112,6 +114,7 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> RetryAction {
         | Reason::Unauthenticated
         | Reason::PermissionDenied
         | Reason::SessionForeign
+        | Reason::TimeAhead
         | Reason::Internal => RetryAction::GiveUp,
         Reason::Unspecified => next_without_reason(error),
     }
@@ -225,6 +228,8 @@ mod tests {
                 | Reason::NoQuorum
                 | Reason::ReadTimeout
                 | Reason::Overloaded
+                | Reason::KeyLocked
+                | Reason::Contended
                 | Reason::SessionsFull => (RetryAction::Wait, RetryAction::Wait, RetryAction::Wait),
                 Reason::SessionFromFuture => {
                     (RetryAction::Wait, RetryAction::NewSession, RetryAction::Wait)

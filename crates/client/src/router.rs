@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use parking_lot::RwLock;
@@ -44,6 +45,18 @@ pub(crate) fn wire_name(keyspace: impl Into<String>) -> String {
     Some(keyspace.into()).filter(|name| !is_default(name)).unwrap_or_default()
 }
 
+/// Returns the exclusive upper bound of a prefix, or an empty key if it is unbounded.
+pub(crate) fn after_prefix(prefix: &[u8]) -> Bytes {
+    match prefix.iter().rposition(|b| *b != 0xff) {
+        None => Bytes::new(),
+        Some(i) => {
+            let mut end = prefix[..=i].to_vec();
+            end[i] += 1;
+            end.into()
+        }
+    }
+}
+
 /// Routing table: the map and the known leaders. Replaced as a whole when the map changes.
 #[derive(Debug, Default)]
 pub(crate) struct RoutingTable {
@@ -70,6 +83,14 @@ impl RoutingTable {
         }
         let shard = self.map.shard_in(self.keyspace(keyspace)?.id, key)?;
         self.positions.get(&shard.id).copied()
+    }
+
+    /// Returns the position of the only shard that can own keys in `start..end`, if there is one.
+    pub fn shard_of_range(&self, keyspace: &str, start: &[u8], end: &[u8]) -> Option<usize> {
+        let shards = self.map.shards_in(self.keyspace(keyspace)?.id);
+        let mut owners = shards.iter().filter(|shard| shard.overlaps(start, end));
+        let only = owners.next().filter(|_| owners.next().is_none())?;
+        self.positions.get(&only.id).copied()
     }
 
     /// Returns the position of the shard that takes the append with this write id.

@@ -1,4 +1,4 @@
-//! A common interface to the `Kv` methods, for routing, sessions and retries. The implementations
+//! A common interface to the data methods, for routing, sessions and retries. The implementations
 //! for writes are generated from the method table.
 
 use std::future::Future;
@@ -6,19 +6,28 @@ use std::future::Future;
 use bytes::Bytes;
 use quorate_pipeline::{Answer as StreamAnswer, Operation};
 use quorate_proto::hash::key_hash;
-use quorate_proto::limits::DECODE_BYTES_MAX;
+use quorate_proto::limits::{DECODE_BYTES_MAX, TXN_DEPTH_MAX};
 use quorate_proto::v1::kv_client::KvClient;
+use quorate_proto::v1::txn_client::TxnClient;
+use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{
-    self, AckLevel, MultiGetRequest, MultiGetResponse, OpenSessionRequest, OpenSessionResponse,
-    Receipt, RouteHint, ScanRequest, ScanResponse, SessionToken, WriteSession,
+    self, AckLevel, CommitRequest, CommitResponse, MultiGetRequest, MultiGetResponse,
+    OpenSessionRequest, OpenSessionResponse, Program, Receipt, RouteHint, ScanRequest,
+    ScanResponse, SessionToken, WriteSession,
 };
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::attempt::explain_unknown_method;
 use crate::channel::Channel;
+use crate::router::{RoutingTable, after_prefix};
 
-/// A request of the `Kv` service that is retried until it is answered.
+/// The deepest program that the client sends, which is well within the recursion limit of the
+/// nodes' decoder. Nodes enforce their lower limit themselves.
+const SENDABLE_DEPTH_MAX: usize = 32;
+
+/// A request that is retried until it is answered.
 pub(crate) trait Rpc: prost::Message + Clone {
     type Answer: Answer;
 
@@ -26,12 +35,22 @@ pub(crate) trait Rpc: prost::Message + Clone {
     const IS_WORK: bool = true;
 
     fn send(
-        client: KvClient<Channel>,
+        channel: Channel,
         request: Request<Self>,
     ) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send;
 
-    /// The key that determines the shard; none if any node may serve the request.
+    /// The key that determines the shard, if the request names one.
     fn key(&self) -> Option<&Bytes>;
+
+    /// The position in `table` of the shard to route to, if there is one.
+    fn shard(&self, table: &RoutingTable) -> Option<usize> {
+        table.shard_of(self.keyspace(), self.key()?)
+    }
+
+    /// Why no node could decode the request. A decoding error would leave its outcome unknown.
+    fn undecodable(&self) -> Option<String> {
+        None
+    }
 
     /// Whether the write id determines the shard: true for an append and for its Cancel.
     fn is_append(&self) -> bool {
@@ -83,6 +102,11 @@ where
     KvClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
+/// Creates a `Txn` stub with this crate's limits.
+pub(crate) fn txn(channel: Channel) -> TxnClient<Channel> {
+    TxnClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
+}
+
 /// The key by which a request is routed.
 macro_rules! routing_key {
     (batch, $request:ident) => {
@@ -106,10 +130,10 @@ macro_rules! rpc {
             type Answer = $answer;
 
             async fn send(
-                mut client: KvClient<Channel>,
+                channel: Channel,
                 request: Request<Self>,
             ) -> Result<Response<$answer>, Status> {
-                client.$method(request).await
+                kv(channel).$method(request).await
             }
 
             fn key(&self) -> Option<&Bytes> {
@@ -183,10 +207,10 @@ impl Rpc for OpenSessionRequest {
     const IS_WORK: bool = false;
 
     async fn send(
-        mut client: KvClient<Channel>,
+        channel: Channel,
         request: Request<Self>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        client.open_session(request).await
+        kv(channel).open_session(request).await
     }
 
     fn key(&self) -> Option<&Bytes> {
@@ -209,10 +233,10 @@ impl Rpc for ScanRequest {
     const IS_WORK: bool = false;
 
     async fn send(
-        mut client: KvClient<Channel>,
+        channel: Channel,
         request: Request<Self>,
     ) -> Result<Response<Self::Answer>, Status> {
-        client.scan(request).await
+        kv(channel).scan(request).await
     }
 
     fn key(&self) -> Option<&Bytes> {
@@ -223,8 +247,22 @@ impl Rpc for ScanRequest {
         &self.keyspace
     }
 
+    fn shard(&self, table: &RoutingTable) -> Option<usize> {
+        match self.prefix.is_empty() {
+            true => table.shard_of_range(&self.keyspace, &self.start, &self.end),
+            false => {
+                table.shard_of_range(&self.keyspace, &self.prefix, &after_prefix(&self.prefix))
+            }
+        }
+    }
+
+    /// The hint names no shard, because the node follows splits itself.
     fn set_route(&mut self, route: Option<RouteHint>) {
-        self.route = route;
+        self.route = route.map(|hint| RouteHint {
+            cluster_id: hint.cluster_id,
+            map_epoch: hint.map_epoch,
+            ..RouteHint::default()
+        });
     }
 }
 
@@ -234,10 +272,10 @@ impl Rpc for MultiGetRequest {
     type Answer = Streaming<MultiGetResponse>;
 
     async fn send(
-        mut client: KvClient<Channel>,
+        channel: Channel,
         request: Request<Self>,
     ) -> Result<Response<Self::Answer>, Status> {
-        client.multi_get(request).await
+        kv(channel).multi_get(request).await
     }
 
     /// The first key, if all share a shard in every map. Equal hashes imply that only in the
@@ -260,3 +298,63 @@ impl Rpc for MultiGetRequest {
 }
 
 impl Answer for Streaming<MultiGetResponse> {}
+
+impl Rpc for CommitRequest {
+    type Answer = CommitResponse;
+
+    async fn send(
+        channel: Channel,
+        request: Request<Self>,
+    ) -> Result<Response<CommitResponse>, Status> {
+        txn(channel).commit(request).await.map_err(explain_unknown_method)
+    }
+
+    fn key(&self) -> Option<&Bytes> {
+        None
+    }
+
+    fn shard(&self, table: &RoutingTable) -> Option<usize> {
+        table.shard_of(&self.keyspace, &self.program.as_ref()?.anchor())
+    }
+
+    fn undecodable(&self) -> Option<String> {
+        let depth = depth(self.program.as_ref()?);
+        (depth > SENDABLE_DEPTH_MAX).then(|| {
+            format!("the transaction has a depth of {depth}; the limit is {TXN_DEPTH_MAX}")
+        })
+    }
+
+    fn keyspace(&self) -> &str {
+        &self.keyspace
+    }
+
+    fn set_route(&mut self, route: Option<RouteHint>) {
+        self.route = route;
+    }
+
+    fn ack_level(&self) -> Option<AckLevel> {
+        Some(self.ack())
+    }
+
+    fn set_session(&mut self, session: Option<WriteSession>) {
+        self.session = session;
+    }
+}
+
+impl Answer for CommitResponse {
+    fn receipt(&self) -> Option<&Receipt> {
+        self.receipt.as_ref()
+    }
+
+    fn token(&self) -> Option<&SessionToken> {
+        self.token.as_ref()
+    }
+}
+
+fn depth(program: &Program) -> usize {
+    let nested = program.then.iter().chain(&program.otherwise).map(|it| match &it.kind {
+        Some(Kind::Nested(nested)) => depth(nested),
+        _ => 0,
+    });
+    1 + nested.max().unwrap_or(0)
+}

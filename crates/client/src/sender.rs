@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use crate::attempt::{AttemptError, Effect};
 use crate::channel::Channel;
 use crate::pool::Connection;
-use crate::rpc::{self, Rpc};
+use crate::rpc::Rpc;
 
 /// The parameters shared by all attempts of a call.
 pub(crate) struct AttemptSender<'a> {
@@ -72,7 +72,7 @@ impl AttemptSender<'_> {
             // These values never repeat, so keep them out of the HPACK table.
             metadata.get_mut(header).into_iter().for_each(|value| value.set_sensitive(true));
         }
-        match R::send(rpc::kv(channel), envelope).await {
+        match R::send(channel, envelope).await {
             Ok(response) => Ok(response.into_inner()),
             Err(status) => Err(AttemptError::from_status(&status)),
         }

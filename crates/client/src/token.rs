@@ -2,6 +2,7 @@
 //! it to get read-your-writes and monotonic reads.
 
 use std::collections::HashSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quorate_proto::v1::{ClusterMap, SessionToken, SessionTokenPart};
@@ -10,17 +11,26 @@ use quorate_proto::v1::{ClusterMap, SessionToken, SessionTokenPart};
 #[derive(Debug, Default)]
 pub(crate) struct TokenTracker {
     seen: Mutex<SessionToken>,
+    /// A copy of `seen.log_time`, which every write reads without the lock.
+    log_time: AtomicU64,
 }
 
 impl TokenTracker {
     /// Merges the token of a response. A token from a different history is ignored: the cluster may
     /// have lost data, so session reads must fail until [`TokenTracker::reset`] is called.
     pub fn merge(&self, token: &SessionToken) {
-        if self.seen.lock().merge(token).is_err() {
+        let mut seen = self.seen.lock();
+        if seen.merge(token).is_err() {
             tracing::warn!(
                 "session token: cluster history changed; session reads fail until it is reset"
             );
         }
+        self.log_time.store(seen.log_time, Ordering::Relaxed);
+    }
+
+    /// Returns the greatest log time seen, or 0.
+    pub fn log_time(&self) -> u64 {
+        self.log_time.load(Ordering::Relaxed)
     }
 
     /// Drops the entries of shards that have been split, merged or dropped since the map `old`.
@@ -56,10 +66,13 @@ impl TokenTracker {
             history: seen.history.clone(),
             map_epoch: seen.map_epoch,
             parts: vec![SessionTokenPart { shard, index }],
+            log_time: seen.log_time,
         })
     }
 
     pub fn reset(&self) {
-        *self.seen.lock() = SessionToken::default();
+        let mut seen = self.seen.lock();
+        *seen = SessionToken::default();
+        self.log_time.store(0, Ordering::Relaxed);
     }
 }

@@ -21,17 +21,38 @@ pub struct WriteId {
 /// A shared cell that receives the id of a write just before it is sent; see
 /// [`Put::note_write_id`](crate::Put::note_write_id).
 #[derive(Clone, Debug, Default)]
-pub struct WriteIdSlot(Arc<Mutex<Option<WriteId>>>);
+pub struct WriteIdSlot(Arc<Mutex<NotedWrite>>);
+
+#[derive(Debug, Default)]
+struct NotedWrite {
+    id: Option<WriteId>,
+    anchor: Option<Bytes>,
+}
 
 impl WriteIdSlot {
     /// Returns the write's latest id, or `None` if the write has certainly not been sent.
     #[must_use]
     pub fn get(&self) -> Option<WriteId> {
-        self.0.lock().clone()
+        self.0.lock().id.clone()
+    }
+
+    /// Returns the key to pass to [`Client::cancel`](crate::Client::cancel), if the write is a
+    /// transaction.
+    #[must_use]
+    pub fn anchor(&self) -> Option<Bytes> {
+        self.0.lock().anchor.clone()
     }
 
     pub(crate) fn set(&self, write: WriteId) {
-        *self.0.lock() = Some(write);
+        self.0.lock().id = Some(write);
+    }
+
+    pub(crate) fn set_anchor(&self, anchor: Bytes) {
+        self.0.lock().anchor = Some(anchor);
+    }
+
+    pub(crate) fn clear(&self) {
+        *self.0.lock() = NotedWrite::default();
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::v1::{AppendRequest, AppendResponse};
 
-use super::builder::write_builder;
+use super::builder::{ttl_method, write_builder};
 use crate::client::Client;
 
 impl Client {
@@ -17,4 +17,8 @@ impl Client {
 write_builder! {
     /// A request to store a value under a new key, created by [`Client::append`].
     Append(AppendRequest) -> AppendResponse
+}
+
+impl Append<'_> {
+    ttl_method!("By default, it never expires.");
 }

@@ -1,14 +1,16 @@
 //! The `Batch` request.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::condition::Expect;
 use quorate_proto::v1::{
-    BatchOperation, BatchRequest, BatchResponse, CheckAction, Condition, DeleteAction, GetAction,
-    IncrementAction, PutAction,
+    BatchOperation, BatchRequest, BatchResponse, CheckAction, Condition, DeleteAction, Feature,
+    GetAction, IncrementAction, PutAction,
 };
 
-use super::builder::write_builder;
+use super::builder::{require, wire_ttl, write_builder};
 use crate::client::Client;
 
 impl Client {
@@ -29,6 +31,21 @@ impl Batch<'_> {
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         let value = value.into();
         self.act(key, Action::Put(PutAction { value }))
+    }
+
+    /// Adds a put of a key that is deleted after `ttl`.
+    pub fn put_with_ttl(
+        self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Self {
+        self.operation(BatchOperation {
+            key: key.into(),
+            action: Some(Action::Put(PutAction { value: value.into() })),
+            ttl: wire_ttl(ttl),
+            ..BatchOperation::default()
+        })
     }
 
     /// Adds a delete.
@@ -56,8 +73,11 @@ impl Batch<'_> {
         self.act(key, Action::Get(GetAction {}))
     }
 
-    /// Adds an arbitrary operation, which may have a condition.
+    /// Adds an arbitrary operation, which may have a condition and a TTL.
     pub fn operation(mut self, operation: BatchOperation) -> Self {
+        if operation.ttl.is_some() {
+            require(&mut self.request.required_features, Feature::Ttl);
+        }
         self.request.operations.push(operation);
         self
     }

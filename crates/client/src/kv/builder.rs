@@ -120,9 +120,13 @@ macro_rules! read_methods {
 }
 
 /// Defines the builder of a write RPC, with the options that all writes share. `early_if` tests
-/// whether a leader may acknowledge the request before it commits.
+/// whether a leader may acknowledge the request before it commits. `before_send` adjusts the
+/// finished request and its options.
 macro_rules! write_builder {
-    ($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty $(, early_if $early:expr)?) => {
+    (
+        $(#[$doc:meta])* $name:ident($request:ty) -> $response:ty
+        $(, early_if $early:expr)? $(, before_send $adjust:path)?
+    ) => {
         $(#[$doc])*
         #[derive(Debug)]
         #[must_use = "a request is not sent until it is awaited"]
@@ -195,9 +199,11 @@ macro_rules! write_builder {
             fn into_future(self) -> Self::IntoFuture {
                 let Self { client, mut request, session, slot, timeout } = self;
                 let ack = request.ack();
-                request.required_features = $crate::kv::builder::features_for(ack);
+                $crate::kv::builder::require_ack(&mut request.required_features, ack);
+                request.after = client.tokens.log_time();
                 $(let session = $crate::kv::builder::session_for(ack, $early(&request), session);)?
                 let options = $crate::kv::builder::write_options(client, session, slot, timeout);
+                $(let options = $adjust(&mut request, options);)?
                 Box::pin(client.execute(request, options))
             }
         }
@@ -240,29 +246,57 @@ macro_rules! condition_methods {
     };
 }
 
-pub(super) use {common_methods, condition_methods, read_methods, write_builder};
+/// Defines the `ttl` method of a write. `$otherwise` documents a write without one.
+macro_rules! ttl_method {
+    ($otherwise:literal) => {
+        /// Deletes the key after this time, from 1 s to 10 years.
+        #[doc = $otherwise]
+        pub fn ttl(mut self, ttl: std::time::Duration) -> Self {
+            let features = &mut self.request.required_features;
+            $crate::kv::builder::require(features, $crate::api::Feature::Ttl);
+            self.request.ttl = $crate::kv::builder::wire_ttl(ttl);
+            self
+        }
+    };
+}
+
+pub(crate) use {common_methods, condition_methods, read_methods, ttl_method, write_builder};
 
 /// Returns the session mode of writes that do not set one.
-pub(super) fn default_session(client: &ClientInner) -> SessionMode {
+pub(crate) fn default_session(client: &ClientInner) -> SessionMode {
     match client.config.sessions {
         true => SessionMode::Shared,
         false => SessionMode::None,
     }
 }
 
-/// Returns the features that an acknowledgement level requires. A node without levels waits for a
+/// Makes nodes that lack `feature` reject the request, instead of ignoring a field.
+pub(crate) fn require(features: &mut Vec<u32>, feature: Feature) {
+    if !features.contains(&(feature as u32)) {
+        features.push(feature as u32);
+    }
+}
+
+/// Adds the feature that an acknowledgement level requires. A node without levels waits for a
 /// quorum, which satisfies all but the strongest.
-pub(super) fn features_for(ack: AckLevel) -> Vec<u32> {
-    if ack == AckLevel::All { vec![Feature::AckLevels as u32] } else { Vec::new() }
+pub(crate) fn require_ack(features: &mut Vec<u32>, ack: AckLevel) {
+    if ack == AckLevel::All {
+        require(features, Feature::AckLevels);
+    }
+}
+
+/// Converts a TTL. One that does not fit saturates, so that it is rejected rather than omitted.
+pub(crate) fn wire_ttl<D: TryFrom<Duration>>(ttl: Duration) -> Option<D> {
+    ttl.min(Duration::from_secs(i64::MAX.unsigned_abs())).try_into().ok()
 }
 
 /// Omits the session if only it prevents an early acknowledgement. A retry keeps its write id.
-pub(super) fn session_for(ack: AckLevel, may_be_early: bool, session: SessionMode) -> SessionMode {
+pub(crate) fn session_for(ack: AckLevel, may_be_early: bool, session: SessionMode) -> SessionMode {
     let is_retry = matches!(session, SessionMode::Explicit(_));
     if ack == AckLevel::Leader && may_be_early && !is_retry { SessionMode::None } else { session }
 }
 
-pub(super) fn write_options(
+pub(crate) fn write_options(
     client: &ClientInner,
     session: SessionMode,
     slot: Option<WriteIdSlot>,
@@ -284,6 +318,6 @@ pub(super) fn write_options(
     }
 }
 
-pub(super) fn read_options(route: Route, deadline: Instant) -> CallOptions {
+pub(crate) fn read_options(route: Route, deadline: Instant) -> CallOptions {
     CallOptions { route, class: RetryClass::Read, session: SessionMode::None, slot: None, deadline }
 }

@@ -336,6 +336,7 @@ fn key_response(
         revision: result.revision,
         create_revision: result.create_revision,
         log_time: result.log_time,
+        expires_at_ms: result.expires_at_ms,
         receipt,
         token,
     }

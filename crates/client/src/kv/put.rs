@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::v1::{PutRequest, PutResponse};
 
-use super::builder::{condition_methods, write_builder};
+use super::builder::{condition_methods, ttl_method, write_builder};
 use crate::client::Client;
 
 impl Client {
@@ -22,4 +22,5 @@ write_builder! {
 
 impl Put<'_> {
     condition_methods!(condition);
+    ttl_method!("By default, the write removes any deadline.");
 }

@@ -16,7 +16,8 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::inner::ClientInner;
 use crate::retry::{self, Backoff, RetryAction, RetryClass};
-use crate::router::Route;
+use crate::router::{Route, after_prefix};
+use crate::rpc::Rpc;
 
 impl Client {
     /// Reads a range of keys in byte order, across all shards.
@@ -100,12 +101,14 @@ impl<'a> Scan<'a> {
     /// Returns a cursor over the rows.
     #[must_use]
     pub fn rows(mut self) -> Rows {
+        let shard_route = self.consistency.route();
         self.request.read = self.consistency.into_proto(self.client, &self.request.keyspace, None);
         Rows {
             client: Arc::clone(self.client),
             left: (self.request.limit != 0).then_some(self.request.limit),
             request: self.request,
             timeout: self.timeout,
+            shard_route,
             page: None,
             pending: Vec::new().into_iter(),
             last_key: None,
@@ -158,6 +161,8 @@ pub struct Rows {
     /// The request for the next page.
     request: ScanRequest,
     timeout: Option<Duration>,
+    /// The route of a scan that lies within one shard.
+    shard_route: Route,
     page: Option<Streaming<ScanResponse>>,
     pending: std::vec::IntoIter<ScanRow>,
     /// The last key received from the current page.
@@ -220,9 +225,15 @@ impl Rows {
     }
 
     async fn open(&mut self) -> Result<()> {
-        // After a failure, do not insist on the nearest node.
-        let route = if self.last_error.is_some() { Route::Any } else { Route::Replica };
-        let options = read_options(route, self.wait_until());
+        let deadline = self.wait_until();
+        self.client.ensure_map(deadline).await;
+        let route = match self.request.shard(&self.client.router.table()) {
+            // After a failure, do not insist on the same node.
+            _ if self.last_error.is_some() => Route::Any,
+            Some(_) => self.shard_route,
+            None => Route::Replica,
+        };
+        let options = read_options(route, deadline);
         let mut request = self.request.clone();
         request.limit = self.left.unwrap_or(0);
         // Boxed: it is large and rarely needed, and would enlarge the future of every row.
@@ -339,18 +350,6 @@ fn restart_after(request: &mut ScanRequest, last: &Bytes) {
         request.start = next.freeze();
     }
     request.page_token = Bytes::new();
-}
-
-/// Returns the exclusive upper bound of a prefix, or an empty key if it is unbounded.
-fn after_prefix(prefix: &[u8]) -> Bytes {
-    match prefix.iter().rposition(|b| *b != 0xff) {
-        None => Bytes::new(),
-        Some(i) => {
-            let mut end = prefix[..=i].to_vec();
-            end[i] += 1;
-            end.into()
-        }
-    }
 }
 
 #[cfg(test)]

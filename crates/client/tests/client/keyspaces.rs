@@ -140,3 +140,22 @@ async fn a_cancel_names_the_keyspace_of_its_write() {
     assert_eq!(client.cancel_in("events", "", &id).await.unwrap().result(), CancelResult::Answered);
     assert!(client.keyspace("events").cancel("", &id).await.unwrap().applied);
 }
+
+#[tokio::test]
+async fn a_scan_within_one_shard_goes_to_its_leader() {
+    let fake = cluster();
+    let logs = client(&fake).await.keyspace("logs");
+    let nodes = async |start: &'static str, end: &'static str| {
+        for _ in 0..3 {
+            logs.scan().start(start).end(end).count().await.unwrap();
+        }
+        let mut nodes: Vec<_> = fake.state().reads.drain(..).map(|(node, _)| node).collect();
+        nodes.sort_unstable();
+        nodes
+    };
+    assert_eq!(nodes("", "m").await, [1, 1, 1]);
+    assert_eq!(nodes("m", "").await, [3, 3, 3]);
+    assert_eq!(nodes("a", "z").await, [1, 2, 3]);
+    logs.scan().prefix("x").count().await.unwrap();
+    assert_eq!(fake.state().reads[0].0, 3);
+}

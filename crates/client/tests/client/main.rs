@@ -11,6 +11,7 @@ mod pipelined;
 mod routing;
 mod scans;
 mod sessions;
+mod transactions;
 
 use quorate_client::{Client, ClientConfig};
 use quorate_fake_cluster::FakeCluster;

@@ -1,5 +1,7 @@
 //! The Kv and Cluster services of a fake node.
 
+mod txn;
+
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +14,7 @@ use quorate_proto::lane::Lane;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::v1::cluster_server::{Cluster, ClusterServer};
 use quorate_proto::v1::kv_server::{Kv, KvServer};
+use quorate_proto::v1::txn_server::TxnServer;
 use quorate_proto::v1::*;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::metadata::MetadataMap;
@@ -56,6 +59,7 @@ pub(crate) async fn serve(id: u64, listener: TcpListener, shared: Arc<Shared>) {
     let node = Arc::new(Node { id, shared });
     let server = tonic::transport::Server::builder()
         .add_service(KvServer::from_arc(Arc::clone(&node)))
+        .add_service(TxnServer::from_arc(Arc::clone(&node)))
         .add_service(ClusterServer::from_arc(node))
         .serve_with_incoming(incoming);
     server.await.expect("a node of the test serves");
@@ -84,7 +88,8 @@ macro_rules! receive_write {
     ($node:ident, $call:ident) => {{
         let (metadata, _, request) = $call.into_parts();
         let (session, route) = (request.session.as_ref(), request.route.as_ref());
-        $node.record_write(&metadata, session.cloned(), route.cloned(), &request.required_features);
+        let features = &request.required_features;
+        $node.record_write(&metadata, session.cloned(), route.cloned(), features, request.after);
         let state = $node.shared.state.lock();
         let checked = state.check_keyspace(&request.keyspace, route, session.map(|it| &it.id));
         checked.map_err(|failure| status(&failure))?;
@@ -175,6 +180,7 @@ impl Node {
         session: Option<WriteSession>,
         route: Option<RouteHint>,
         required_features: &[u32],
+        after: u64,
     ) {
         let header = |name: &str| {
             let value = metadata.get(name)?;
@@ -187,6 +193,7 @@ impl Node {
             request_id: header("x-request-id").unwrap_or_default(),
             timeout: header("grpc-timeout"),
             required_features: required_features.to_vec(),
+            after,
         };
         self.shared.state.lock().writes.push(seen);
     }
@@ -295,11 +302,14 @@ impl Kv for Node {
             response.revision = row.revision;
             response.create_revision = row.create_revision;
             response.log_time = LOG_TIME;
+            response.expires_at_ms = self.shared.state.lock().store.deadline(&key);
         }
         Ok(Response::new(response))
     }
 
     async fn put(&self, call: Request<PutRequest>) -> RpcResult<PutResponse> {
+        let ttl = call.get_ref().ttl.and_then(|ttl| ttl.try_into().ok());
+        self.shared.state.lock().put_ttls.extend(ttl.map(|ttl| (call.get_ref().key.clone(), ttl)));
         let change = |put: PutRequest| Change::Set(put.value);
         write_one!(self, call, condition, change => PutResponse)
     }
@@ -427,7 +437,12 @@ impl Kv for Node {
             }
             state.streams.push(self.id);
         }
-        Ok(Response::new(pipeline::serve(self.clone(), call.into_inner()).boxed()))
+        let shared = Arc::clone(&self.shared);
+        let frames = call.into_inner().inspect(move |frame| {
+            let operations = frame.as_ref().map_or(0, |frame| frame.operations.len());
+            shared.state.lock().pipelined_operations += operations;
+        });
+        Ok(Response::new(pipeline::serve(self.clone(), frames).boxed()))
     }
 
     async fn open_session(

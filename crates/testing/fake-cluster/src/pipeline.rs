@@ -1,5 +1,6 @@
 //! The Pipeline RPC, which dispatches each operation to the corresponding unary handler.
 
+use futures::{Stream, TryStreamExt};
 use prost::Message;
 use quorate_proto::v1::kv_server::Kv;
 use quorate_proto::v1::pipeline_answer::Result as Answered;
@@ -7,7 +8,7 @@ use quorate_proto::v1::pipeline_operation::Operation;
 use quorate_proto::v1::*;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Status, Streaming};
+use tonic::{Request, Status};
 
 /// The initial flow-control credit.
 const CREDIT: PipelineCredit = PipelineCredit { operations: 1_024, bytes: 4 << 20 };
@@ -15,14 +16,14 @@ const CREDIT: PipelineCredit = PipelineCredit { operations: 1_024, bytes: 4 << 2
 /// Executes a stream's operations concurrently. A status without Quorate details ends the stream.
 pub(crate) fn serve<K: Kv + Clone>(
     node: K,
-    mut frames: Streaming<PipelineRequest>,
+    mut frames: impl Stream<Item = Result<PipelineRequest, Status>> + Send + Unpin + 'static,
 ) -> ReceiverStream<Result<PipelineResponse, Status>> {
     let (answers, receiver) = mpsc::channel(16);
     tokio::spawn(async move {
         let first = PipelineResponse { credit: Some(CREDIT), ..PipelineResponse::default() };
         // Send errors are ignored because the client may have disconnected.
         let _ = answers.send(Ok(first)).await;
-        while let Ok(Some(frame)) = frames.message().await {
+        while let Ok(Some(frame)) = frames.try_next().await {
             for operation in frame.operations {
                 let (node, answers) = (node.clone(), answers.clone());
                 tokio::spawn(async move {

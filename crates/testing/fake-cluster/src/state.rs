@@ -6,8 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::hash::even_range;
 use quorate_proto::v1::{
-    ClusterMap, Failure, MapNode, MapReplica, MapShard, MultiGetResult, OpenSessionRequest,
-    ReadOptions, Reason, ReplicaCheck, ReplicaVerdict, RouteHint, ShapeReport, WriteSession,
+    ClusterMap, CommitRequest, CommitResponse, Failure, ListTransactionsResponse, MapNode,
+    MapReplica, MapShard, MultiGetResult, OpenSessionRequest, ReadOptions, Reason, ReplicaCheck,
+    ReplicaVerdict, RouteHint, ShapeReport, WriteSession,
 };
 use tonic::Code;
 
@@ -79,6 +80,8 @@ pub struct SeenWrite {
     pub timeout: Option<String>,
     /// The features that the request requires.
     pub required_features: Vec<u32>,
+    /// The lower bound of the log time.
+    pub after: u64,
 }
 
 /// State shared by all nodes.
@@ -115,6 +118,14 @@ pub struct State {
     pub of_key: HashMap<Bytes, Step>,
     /// All writes received, including failed writes.
     pub writes: Vec<SeenWrite>,
+    /// The last TTL that a Put gave each key.
+    pub put_ttls: HashMap<Bytes, Duration>,
+    /// Each Commit request, with the node that received it.
+    pub commits: Vec<(u64, CommitRequest)>,
+    /// The responses to the next commits. Later ones succeed without results.
+    pub commit_responses: VecDeque<CommitResponse>,
+    /// The transactions to list.
+    pub prepared: ListTransactionsResponse,
     /// The node and options of each read received.
     pub reads: Vec<(u64, ReadOptions)>,
     /// Per-key failures for successive MultiGet requests.
@@ -127,6 +138,8 @@ pub struct State {
     pub serves_no_multi_get: bool,
     /// The node of each Pipeline stream opened.
     pub streams: Vec<u64>,
+    /// The number of operations received over those streams.
+    pub pipelined_operations: usize,
     /// Simulates a version without Pipeline.
     pub serves_no_streams: bool,
     /// Each OpenSession request, with the node that received it.
@@ -157,12 +170,17 @@ impl State {
             always: HashMap::new(),
             of_key: HashMap::new(),
             writes: Vec::new(),
+            put_ttls: HashMap::new(),
+            commits: Vec::new(),
+            commit_responses: VecDeque::new(),
+            prepared: ListTransactionsResponse::default(),
             reads: Vec::new(),
             key_failures: HashMap::new(),
             multi_gets: Vec::new(),
             multi_get_breaks_after: None,
             serves_no_multi_get: false,
             streams: Vec::new(),
+            pipelined_operations: 0,
             serves_no_streams: false,
             opened: Vec::new(),
             read_term: TERM,
@@ -191,6 +209,7 @@ impl State {
                 revision: row.revision,
                 create_revision: row.create_revision,
                 log_time: LOG_TIME,
+                expires_at_ms: self.store.deadline(key),
                 failure,
             },
             _ => MultiGetResult { failure, ..MultiGetResult::default() },

@@ -29,6 +29,8 @@ pub struct Row {
 pub struct Store {
     /// The records by key.
     pub rows: BTreeMap<Bytes, Row>,
+    /// The deadlines that reads report, in Unix milliseconds. Only tests set them; nothing expires.
+    pub deadlines: BTreeMap<Bytes, u64>,
     /// The index of the latest write. It equals the number of writes executed, including those
     /// whose condition failed.
     pub index: u64,
@@ -80,6 +82,10 @@ impl Change {
 }
 
 impl Store {
+    pub(crate) fn deadline(&self, key: &[u8]) -> u64 {
+        self.deadlines.get(key).copied().unwrap_or(0)
+    }
+
     /// Returns a new session id of the same length as a real one.
     pub(crate) fn open_session(&mut self) -> Bytes {
         self.sessions += 1;
@@ -215,6 +221,7 @@ impl Store {
                 revision: row.revision,
                 create_revision: row.create_revision,
                 log_time: LOG_TIME,
+                expires_at_ms: self.deadline(key),
             });
         }
         if scan.reverse {

@@ -1,0 +1,105 @@
+//! The reads and writes of one run of an interactive transaction. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::span::is_before;
+use quorate_proto::v1::{Program, ScanRow, TxnOperation, TxnRange};
+
+use super::{compare, operation};
+
+/// What a run has read, and what it will write.
+#[derive(Debug, Default)]
+pub(super) struct Buffer {
+    reads: BTreeMap<Bytes, Read>,
+    /// The start, end and number of keys of each range read. With the revisions of those keys, the
+    /// number rules out phantoms.
+    ranges: BTreeSet<(Bytes, Bytes, u64)>,
+    writes: BTreeMap<Bytes, Write>,
+    /// Whether a key was read at two revisions, so that the run cannot commit.
+    has_conflict: bool,
+}
+
+#[derive(Debug)]
+struct Read {
+    /// `None` if the key was absent.
+    value: Option<Bytes>,
+    revision: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Write {
+    Put { value: Bytes, ttl: Option<Duration> },
+    Delete,
+}
+
+impl Write {
+    pub fn value(&self) -> Option<Bytes> {
+        match self {
+            Write::Put { value, .. } => Some(value.clone()),
+            Write::Delete => None,
+        }
+    }
+
+    fn into_operation(self, key: Bytes) -> TxnOperation {
+        match self {
+            Write::Put { value, ttl: None } => operation::put(key, value).into(),
+            Write::Put { value, ttl: Some(ttl) } => operation::put(key, value).ttl(ttl).into(),
+            Write::Delete => operation::delete(key).into(),
+        }
+    }
+}
+
+impl Buffer {
+    /// Returns the value or absence of a key that this run has written or read.
+    pub fn lookup(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        let written = self.writes.get(key).map(Write::value);
+        written.or_else(|| self.reads.get(key).map(|read| read.value.clone()))
+    }
+
+    pub fn writes_in(&self, range: &TxnRange) -> Vec<(Bytes, Write)> {
+        let from_start = self.writes.range(range.start.clone()..);
+        let within = from_start.take_while(|(key, _)| is_before(key, &range.end));
+        within.map(|(key, write)| (key.clone(), write.clone())).collect()
+    }
+
+    pub fn write(&mut self, key: Bytes, write: Write) {
+        self.writes.insert(key, write);
+    }
+
+    pub fn discard_writes(&mut self) {
+        self.writes.clear();
+    }
+
+    pub fn record_read(&mut self, key: Bytes, value: Option<Bytes>, revision: u64) {
+        let first = self.reads.entry(key).or_insert(Read { value, revision });
+        self.has_conflict |= first.revision != revision;
+    }
+
+    /// Records `rows`, and that `range` has no others.
+    pub fn record_scan(&mut self, range: TxnRange, rows: &[ScanRow]) {
+        for row in rows {
+            self.record_read(row.key.clone(), Some(row.value.clone()), row.revision);
+        }
+        if is_before(&range.start, &range.end) {
+            let count = rows.iter().filter(|row| range.contains(&row.key)).count();
+            self.ranges.insert((range.start, range.end, count as u64));
+        }
+    }
+
+    /// Returns the program that applies the writes if all reads are still current, or `None` if
+    /// they are known not to be.
+    pub fn into_program(self) -> Option<Program> {
+        let Buffer { reads, ranges, writes, has_conflict } = self;
+        let keys = reads.into_iter().map(|(key, it)| compare::key(key).revision().eq(it.revision));
+        let ranges = ranges
+            .into_iter()
+            .map(|(start, end, keys)| compare::range(start, end).count().eq(keys));
+        (!has_conflict).then(|| Program {
+            compares: keys.chain(ranges).collect(),
+            then: writes.into_iter().map(|(key, write)| write.into_operation(key)).collect(),
+            otherwise: Vec::new(),
+        })
+    }
+}

@@ -1,0 +1,188 @@
+//! The loop that runs an interactive transaction until it commits.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fmt, mem};
+
+use parking_lot::Mutex;
+use quorate_proto::v1::{AckLevel, CommitResponse, ProgramResult, Reason};
+
+use super::buffer::Buffer;
+use super::commit::CommitResponseExt;
+use super::transaction::Transaction;
+use crate::attempt::AttemptError;
+use crate::call::RETRY_TIME_MIN;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::retry::Backoff;
+use crate::write_id::WriteIdSlot;
+
+impl Client {
+    /// Runs `body` as an interactive transaction in this handle's keyspace.
+    ///
+    /// Its writes are committed only if nothing that it read has changed. Otherwise it runs again,
+    /// so it should have no other effects. A run that is going to be repeated may see inconsistent
+    /// values. It should then return an error, and neither panic nor loop.
+    ///
+    /// ```no_run
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
+    /// let rename = client.transact(|txn| async move {
+    ///     let Some(value) = txn.get("old").await? else { return Ok(false) };
+    ///     txn.put("new", value);
+    ///     txn.delete("old");
+    ///     Ok::<_, quorate_client::Error>(true)
+    /// });
+    /// println!("renamed: {}", rename.await?.value);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - The error of `body`, once its reads are confirmed to be consistent. Nothing is written.
+    /// - [`Error::NotApplied`] with `CONTENDED` if every run until the timeout had a conflict.
+    /// - The error of the commit. After [`Error::Unknown`], `body` is not run again; see
+    ///   [`Transact::note_write_id`].
+    pub fn transact<F, Fut, T, E>(&self, body: F) -> Transact<'_, F>
+    where
+        F: FnMut(Transaction) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+        E: From<Error>,
+    {
+        Transact {
+            client: self,
+            body,
+            timeout: None,
+            ack: self.inner.config.ack,
+            slot: WriteIdSlot::default(),
+        }
+    }
+}
+
+/// An interactive transaction, created by [`Client::transact`].
+#[must_use = "a transaction does not run until it is awaited"]
+pub struct Transact<'a, F> {
+    client: &'a Client,
+    body: F,
+    timeout: Option<Duration>,
+    ack: AckLevel,
+    slot: WriteIdSlot,
+}
+
+/// The result of an interactive transaction.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Committed<T> {
+    /// What the run that committed returned.
+    pub value: T,
+    /// The number of runs, at least 1.
+    pub attempts: u32,
+    /// The response to the commit. It has no receipt if the run neither read nor wrote.
+    pub response: CommitResponse,
+}
+
+impl<F> Transact<'_, F> {
+    /// Sets the timeout for all runs. It ends requests, but does not interrupt the closure.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self }
+    }
+
+    /// Sets when the commit is acknowledged; see [`Txn::ack`](super::Txn::ack).
+    pub fn ack(self, ack: AckLevel) -> Self {
+        Self { ack, ..self }
+    }
+
+    /// Stores the id and [anchor key](WriteIdSlot::anchor) of each commit in `slot` before it is
+    /// sent. With them, [`Client::cancel`] resolves an unknown outcome: the transaction committed
+    /// if `succeeded` is true in its response.
+    pub fn note_write_id(self, slot: &WriteIdSlot) -> Self {
+        Self { slot: slot.clone(), ..self }
+    }
+}
+
+impl<F> fmt::Debug for Transact<'_, F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transact").field("timeout", &self.timeout).finish_non_exhaustive()
+    }
+}
+
+impl<'a, F, Fut, T, E> IntoFuture for Transact<'a, F>
+where
+    F: FnMut(Transaction) -> Fut + Send + 'a,
+    Fut: Future<Output = Result<T, E>> + Send,
+    T: Send,
+    E: From<Error> + Send,
+{
+    type Output = Result<Committed<T>, E>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let Transact { client, mut body, timeout, ack, slot } = self;
+        let deadline = client.inner.deadline(timeout);
+        let mut runs =
+            Runs { client, deadline, ack, slot, backoff: Backoff::default(), attempts: 1 };
+        Box::pin(async move {
+            runs.slot.clear();
+            loop {
+                let (started, shared) = (Instant::now(), Arc::<Mutex<Buffer>>::default());
+                let buffer = Arc::clone(&shared);
+                let result = body(Transaction { client: client.clone(), deadline, buffer }).await;
+                let mut buffer = mem::take(&mut *shared.lock());
+                // An error may stem from inconsistent reads, so those are still validated.
+                if result.is_err() {
+                    buffer.discard_writes();
+                }
+                if let Some(response) = runs.commit(buffer).await? {
+                    return Ok(Committed { value: result?, attempts: runs.attempts, response });
+                }
+                drop(result);
+                runs.back_off(started.elapsed()).await?;
+            }
+        })
+    }
+}
+
+/// The state that the runs of a transaction share.
+struct Runs<'a> {
+    client: &'a Client,
+    deadline: Instant,
+    ack: AckLevel,
+    slot: WriteIdSlot,
+    backoff: Backoff,
+    attempts: u32,
+}
+
+impl Runs<'_> {
+    /// Commits a run. Returns `None` if it had a conflict, and so certainly wrote nothing.
+    async fn commit(&self, buffer: Buffer) -> Result<Option<CommitResponse>> {
+        let Some(program) = buffer.into_program() else { return Ok(None) };
+        if program.compares.is_empty() && program.then.is_empty() {
+            let result = Some(ProgramResult { succeeded: true, results: Vec::new() });
+            return Ok(Some(CommitResponse { applied: true, result, ..Default::default() }));
+        }
+        let commit = self.client.commit(program).ack(self.ack).timeout(self.remaining());
+        Ok(Some(commit.note_write_id(&self.slot).await?).filter(CommitResponse::succeeded))
+    }
+
+    /// Waits before the next run, or fails if there is too little time for one. A commit that the
+    /// deadline cuts short would have an unknown outcome.
+    async fn back_off(&mut self, last_run: Duration) -> Result<()> {
+        self.slot.clear();
+        let wait = self.backoff.wait(None);
+        let needed = wait + last_run + RETRY_TIME_MIN;
+        if !self.client.inner.config.retries || needed >= self.remaining() {
+            let message = format!(
+                "other writes changed what the transaction had read; gave up after attempt {}",
+                self.attempts
+            );
+            return Err(AttemptError::local(Reason::Contended, message).into_error(""));
+        }
+        tokio::time::sleep(wait).await;
+        self.attempts += 1;
+        Ok(())
+    }
+
+    fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+}

@@ -1,0 +1,147 @@
+//! The handle through which an interactive transaction reads and writes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_proto::limits::TXN_STEPS_MAX;
+use quorate_proto::span::is_before;
+use quorate_proto::v1::{ReadLevel, Reason, ScanRow, TxnRange};
+
+use super::buffer::{Buffer, Write};
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::kv::ResponseFuture;
+
+/// One run of an interactive transaction; see [`Client::transact`].
+///
+/// Reads see the run's own writes, and may be concurrent. Writes are buffered until the closure
+/// returns; later ones are ignored.
+#[derive(Debug)]
+pub struct Transaction {
+    pub(super) client: Client,
+    pub(super) deadline: Instant,
+    pub(super) buffer: Arc<Mutex<Buffer>>,
+}
+
+impl Transaction {
+    /// Returns the value of a key, or `None` if it is absent.
+    ///
+    /// # Errors
+    /// Fails like a linearizable [`Client::get`].
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
+        let key = key.into();
+        if let Some(known) = self.buffer.lock().lookup(&key) {
+            return Ok(known);
+        }
+        let get = self.client.get(key.clone()).level(ReadLevel::Linearizable);
+        let response = get.timeout(self.remaining()).await?;
+        let value = response.found.then_some(response.value);
+        self.buffer.lock().record_read(key, value.clone(), response.revision);
+        Ok(value)
+    }
+
+    /// Reads the keys and values of a [range](super::range) or [prefix](super::prefix).
+    pub fn scan(&self, range: impl Into<TxnRange>) -> TransactionScan<'_> {
+        TransactionScan { txn: self, range: range.into(), limit: usize::MAX, reverse: false }
+    }
+
+    /// Writes a key.
+    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        self.buffer.lock().write(key.into(), Write::Put { value: value.into(), ttl: None });
+    }
+
+    /// Writes a key that is deleted `ttl` after the commit.
+    pub fn put_with_ttl(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: Duration) {
+        self.buffer.lock().write(key.into(), Write::Put { value: value.into(), ttl: Some(ttl) });
+    }
+
+    /// Deletes a key.
+    pub fn delete(&self, key: impl Into<Bytes>) {
+        self.buffer.lock().write(key.into(), Write::Delete);
+    }
+
+    fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+}
+
+/// A read of a range, created by [`Transaction::scan`]. It yields keys with their values.
+#[derive(Debug)]
+#[must_use = "a request is not sent until it is awaited"]
+pub struct TransactionScan<'a> {
+    txn: &'a Transaction,
+    range: TxnRange,
+    limit: usize,
+    reverse: bool,
+}
+
+impl TransactionScan<'_> {
+    /// Limits the number of rows. 0 means no limit. Changes beyond the rows that had to be read are
+    /// not conflicts.
+    pub fn limit(self, rows: u64) -> Self {
+        let limit = usize::try_from(rows).ok().filter(|rows| *rows != 0);
+        Self { limit: limit.unwrap_or(usize::MAX), ..self }
+    }
+
+    /// Returns keys in descending order.
+    pub fn reverse(self) -> Self {
+        Self { reverse: true, ..self }
+    }
+
+    async fn run(self) -> Result<Vec<(Bytes, Bytes)>> {
+        if !is_before(&self.range.start, &self.range.end) {
+            return Ok(Vec::new());
+        }
+        let writes = self.txn.buffer.lock().writes_in(&self.range);
+        // Each buffered delete may hide one stored row.
+        let deletes = writes.iter().filter(|(_, write)| matches!(write, Write::Delete)).count();
+        let stored = self.read_stored(self.limit.saturating_add(deletes)).await?;
+        let mut rows: BTreeMap<_, _> = stored.into_iter().map(|row| (row.key, row.value)).collect();
+        for (key, write) in writes {
+            match write.value() {
+                Some(value) => rows.insert(key, value),
+                None => rows.remove(&key),
+            };
+        }
+        Ok(match self.reverse {
+            true => rows.into_iter().rev().take(self.limit).collect(),
+            false => rows.into_iter().take(self.limit).collect(),
+        })
+    }
+
+    /// Reads and records up to `limit` stored rows.
+    async fn read_stored(&self, limit: usize) -> Result<Vec<ScanRow>> {
+        let mut range = self.range.clone();
+        let scan = self.txn.client.scan().start(range.start.clone()).end(range.end.clone());
+        let scan = scan.level(ReadLevel::Linearizable).timeout(self.txn.remaining());
+        let scan = if self.reverse { scan.reverse() } else { scan };
+        let rows = scan.limit(limit.min(TXN_STEPS_MAX) as u64).collect().await?;
+        if rows.len() >= TXN_STEPS_MAX {
+            let message = format!(
+                "the scan has too many rows; each needs a compare, and the limit of a transaction \
+                 is {TXN_STEPS_MAX} compares and operations"
+            );
+            return Err(Error::invalid(Reason::TooLarge, message));
+        }
+        // Nothing is known beyond the last row, which its own revision covers.
+        match rows.last().filter(|_| rows.len() == limit) {
+            Some(last) if self.reverse => range.start = last.key.clone(),
+            Some(last) => range.end = last.key.clone(),
+            None => {}
+        }
+        self.txn.buffer.lock().record_scan(range, &rows);
+        Ok(rows)
+    }
+}
+
+impl<'a> IntoFuture for TransactionScan<'a> {
+    type Output = Result<Vec<(Bytes, Bytes)>>;
+    type IntoFuture = ResponseFuture<'a, Vec<(Bytes, Bytes)>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
