@@ -88,11 +88,12 @@ impl ShardReader {
         Index(self.shared.applied.load(Ordering::Acquire))
     }
 
-    /// Returns an upper bound on the index that any completed read has observed.
+    /// Returns an upper bound on the index and log time that any completed read has observed.
     #[must_use]
-    pub fn observed_index(&self) -> Index {
+    pub fn observed(&self) -> (Index, u64) {
         // Updated under the same lock as the rows.
-        self.shared.view.load().active.read().applied_state().applied.index
+        let state = *self.shared.view.load().active.read().applied_state();
+        (state.applied.index, state.log_time)
     }
 
     /// Looks a row up in memory. Never waits for the disk.
@@ -133,7 +134,7 @@ impl ShardReader {
     /// # Errors
     /// [`StorageError::TooManyPins`].
     pub fn rows(&self, kind: RowKind) -> Result<Scan> {
-        Ok(Scan::of_kind(self.pin()?, kind))
+        Ok(self.pin()?.rows(kind))
     }
 
     /// Scans all rows, in both delta and tree, and verifies them against the running digest.

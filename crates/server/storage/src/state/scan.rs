@@ -97,12 +97,6 @@ impl Scan {
         Scan::over(pin, &range.span(), reverse)
     }
 
-    /// Returns all rows of a kind, over all keyspaces.
-    pub(super) fn of_kind(pin: ScanPin, kind: RowKind) -> Scan {
-        let span = RowSpan::new(RowKey::new(kind, 0, b""), Some(RowKey::after_kind(kind)));
-        Scan::over(pin, &span, false)
-    }
-
     pub(super) fn over(pin: ScanPin, span: &RowSpan, reverse: bool) -> Scan {
         let sources = [Origin::Active, Origin::Frozen, Origin::Tree].map(|origin| Source {
             origin,
@@ -154,6 +148,13 @@ impl Iterator for Scan {
 impl FusedIterator for Scan {}
 
 impl ScanPin {
+    /// Returns all rows of a kind, of all keyspaces, in order.
+    #[must_use]
+    pub fn rows(&self, kind: RowKind) -> Scan {
+        let span = RowSpan::new(RowKey::new(kind, 0, b""), Some(RowKey::after_kind(kind)));
+        Scan::over(self.clone(), &span, false)
+    }
+
     /// Returns the rows of a range at the pinned index, in byte order, or from the end if
     /// `reverse`. Each step may block on the disk.
     #[must_use]

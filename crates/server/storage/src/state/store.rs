@@ -279,8 +279,7 @@ impl ShardStore {
         ShardReader::new(Arc::clone(&self.shared))
     }
 
-    /// Returns all rows of a kind, of all keyspaces, in order, for loading them into memory. The
-    /// scan holds a pin.
+    /// Returns all rows of a kind, of all keyspaces, in order. The scan holds a pin.
     ///
     /// # Errors
     /// [`StorageError::TooManyPins`].

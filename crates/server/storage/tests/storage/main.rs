@@ -19,4 +19,5 @@ mod state_damage;
 mod state_new_rows;
 mod state_readers;
 mod state_reshard;
+mod state_transactions;
 mod support;

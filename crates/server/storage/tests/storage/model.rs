@@ -206,7 +206,7 @@ pub fn checkpoint(store: &mut ShardStore) -> Option<LogId> {
 /// All rows of every kind and keyspace used here, read through a pin.
 pub fn rows_of(pin: &ScanPin, reverse: bool) -> Vec<(RowKey, Bytes)> {
     let mut rows = Vec::new();
-    for kind in [RowKind::User, RowKind::Session, RowKind::Meta] {
+    for &kind in RowKind::ALL {
         for keyspace in [0, 1, u32::MAX] {
             let range = ScanRange { kind, keyspace, start: Bytes::new(), end: None };
             let scan = pin.scan(&range, reverse);
@@ -231,6 +231,9 @@ pub fn assert_state(store: &ShardStore, index: u64, state: &State) {
     assert_eq!(counts.keys, users.clone().count() as u64);
     let bytes: usize = users.map(|(key, record)| key.key().len() + record.len()).sum();
     assert_eq!(counts.bytes, bytes as u64);
+    let others = state.iter().filter(|(key, _)| key.kind() > RowKind::Meta);
+    let bytes: usize = others.map(|(key, record)| key.key().len() + record.len()).sum();
+    assert_eq!(counts.other_bytes, bytes as u64);
     let pin = store.reader().pin().unwrap();
     assert_eq!(pin.index().0, index);
     let expected: Vec<_> = state.iter().map(|(k, v)| (k.clone(), v.clone())).collect();
