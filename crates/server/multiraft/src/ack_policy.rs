@@ -14,7 +14,7 @@ pub enum AckPolicy {
     /// When it is applied.
     Quorum,
     /// When it is applied, and no later proposal is acknowledged early until then. Required for a
-    /// command that can make the state machine reject later writes, such as a seal.
+    /// command that can make the state machine reject later writes, such as a seal or a Prepare.
     Barrier,
     /// When it is applied, and again when every voter has synced it.
     All {

@@ -270,7 +270,8 @@ impl Engine {
         let seed = self.seed ^ group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let raft = Raft::new(self.raft.clone(), group, replica, seed, restored, now)?;
         let (span, epoch) = (header.span.clone(), header.shard_epoch);
-        let shard = Arc::new(Shard::new(group, replica, span, epoch, store.reader()));
+        let changes = self.shards.changes.clone();
+        let shard = Arc::new(Shard::new(group, replica, span, epoch, store.reader(), changes));
         shard.set_seal(machine.seal());
         let event_loop = self.event_loop(group).clone();
         let applier = Applier {
@@ -282,6 +283,7 @@ impl Engine {
             stopped: false,
             held: scrub.then(Vec::new),
         };
+        applier.publish_loaded_state();
         shard.set_scrubbing(scrub);
         self.apply.push(group, ApplyInput::Add(Box::new(applier)));
         event_loop.complete(Input::Add(Box::new(Group::new(raft, shard.clone()))));
@@ -352,6 +354,17 @@ impl Engine {
             | OfferError::Closed(Input::Propose(proposal)) => Box::new(proposal),
             _ => unreachable!("a refused input comes back as it was offered"),
         })
+    }
+
+    /// Proposes a command even if the queue is full. It is for commands that release resources, and
+    /// the caller must limit how many it has in flight.
+    pub fn propose_exempt(&self, proposal: Proposal) {
+        let combiner = self.event_loop(proposal.group);
+        match combiner.offer_proposal(Input::Propose(proposal)) {
+            Err(OfferError::Full(input)) => combiner.complete(input),
+            // A stopped engine drops the reply channel, as it does for queued proposals.
+            Ok(()) | Err(OfferError::Closed(_)) => {}
+        }
     }
 
     /// The memory for writes that are acknowledged before they commit.

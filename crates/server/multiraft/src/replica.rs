@@ -3,6 +3,7 @@
 pub(crate) mod acks;
 pub(crate) mod applied_index;
 pub(crate) mod change_replicas;
+pub(crate) mod changes;
 pub(crate) mod group;
 pub(crate) mod key_sampler;
 pub(crate) mod restore;

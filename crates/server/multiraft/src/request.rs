@@ -8,8 +8,7 @@ use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, NodeId};
 use tokio::sync::oneshot;
 
-use quorate_state_machine::CommandResponse;
-use quorate_state_machine::WriteKey;
+use quorate_state_machine::{CommandResponse, LogTime, WriteKey};
 
 use crate::ack_policy::AckPolicy;
 
@@ -25,6 +24,9 @@ pub struct Proposal {
     pub write: Option<WriteKey>,
     /// When to acknowledge it.
     pub ack: AckPolicy,
+    /// The entry is stamped above this time. The proposer must keep it near the clocks, because log
+    /// time never goes back.
+    pub after: LogTime,
     /// Receives the outcome. Dropping the receiver does not cancel the proposal.
     pub reply: oneshot::Sender<ProposalOutcome>,
     /// Lets the caller cancel the proposal while it is queued.

@@ -98,6 +98,8 @@ pub struct Peers {
     ends: Mutex<Option<(ReplicaId, LogId)>>,
     /// A group whose messages get no answer.
     silent: Mutex<Option<GroupId>>,
+    /// A replica that answers heartbeats, but acknowledges no entries.
+    pub(crate) slow: OnceLock<ReplicaId>,
 }
 
 impl Outbox for Peers {
@@ -114,7 +116,8 @@ impl Outbox for Peers {
             if let Message::HeartbeatReply { last, .. } = &mut reply.message {
                 *last = ends.filter(|ends| ends.0 == reply.from.id).map(|ends| ends.1);
             }
-            Some(reply)
+            let is_ack = matches!(reply.message, Message::AppendReply { .. });
+            (!is_ack || self.slow.get() != Some(&reply.from.id)).then_some(reply)
         });
         if let Some(engine) = self.engine.get().and_then(Weak::upgrade) {
             engine.deliver(responses.collect());
@@ -231,6 +234,7 @@ impl Node {
                 group,
                 payload: payload.into(),
                 write: None,
+                after: Default::default(),
                 ack: AckPolicy::Quorum,
                 reply,
                 cancel: CancelFlag::default(),

@@ -1,5 +1,7 @@
 //! Engine tests: replicas that cannot apply, corruption and a full disk.
 
+mod watermark;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -59,6 +61,20 @@ fn a_group_without_work_rests_until_it_is_used_or_a_node_is_silent() {
 }
 
 #[test]
+fn log_retention_counts_new_groups_without_a_restart() {
+    let node = Node::with(testing::TEST_LIMITS, 256 << 10);
+    node.peers.slow.set(ReplicaId(3)).unwrap();
+    let shard = node.lead(GROUP, 3);
+    (0..8).for_each(|_| checkpoint(&node, &shard));
+    wait("all is kept for the slow follower", || shard.log_bytes() > 1600 << 10);
+    // With one to four event loops, these groups are on the same one.
+    (1..8).for_each(|n| drop(node.add(GroupId(GROUP.0 + 12 * n), 1, None, false)));
+    checkpoint(&node, &shard);
+    wait("the log fits its smaller share", || shard.log_bytes() <= 1 << 20);
+    node.engine.stop();
+}
+
+#[test]
 fn a_stopped_engine_refuses_proposals_and_reads() {
     let node = Node::start();
     node.lead(GROUP, 1);
@@ -69,6 +85,7 @@ fn a_stopped_engine_refuses_proposals_and_reads() {
         group: GROUP,
         payload,
         write: None,
+        after: Default::default(),
         ack: AckPolicy::Quorum,
         reply: answer,
         cancel: CancelFlag::default(),
@@ -335,6 +352,7 @@ fn a_withdrawn_proposal_is_not_proposed() {
                 group: GROUP,
                 payload,
                 write: None,
+                after: Default::default(),
                 ack: AckPolicy::Quorum,
                 reply: answer,
                 cancel: claim,

@@ -53,9 +53,10 @@ impl ResponseBatch {
             self.waiting.push((waiters, outcome));
             self.since.get_or_insert_with(Instant::now);
         }
-        if self.since.is_some_and(|since| since.elapsed() >= MAX_RESPONSE_DELAY) {
-            self.flush();
-        }
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.since.is_some_and(|since| since.elapsed() >= MAX_RESPONSE_DELAY)
     }
 
     fn flush(&mut self) {
@@ -341,7 +342,7 @@ impl Applier {
         map: &MapCell,
         responses: &mut ResponseBatch,
     ) -> Result<Option<Index>, ApplyError> {
-        let mut last = None;
+        let (mut last, mut newest) = (None, None);
         for CommittedEntry { entry, answers: waiters } in entries {
             let at = LogId { term: entry.term, index: entry.index };
             if entry.index <= self.store.applied().index {
@@ -365,12 +366,19 @@ impl Applier {
             transaction.commit();
             // Publish before any proposer or reader can observe the entry.
             self.publish_map(map);
-            last = Some(entry.index);
+            (last, newest) = (Some(entry.index), Some((at, entry.stamp)));
             if let Some(answer) = result {
                 let voters = self.store.membership().incoming().len() as u32;
                 let log_time = entry.stamp;
                 responses.add(waiters, ProposalOutcome::Applied { at, log_time, answer, voters });
             }
+            if responses.is_overdue() {
+                self.publish_watermark(at, entry.stamp);
+                responses.flush();
+            }
+        }
+        if let Some((at, log_time)) = newest {
+            self.publish_watermark(at, log_time);
         }
         if let Some(index) = last {
             defer_wakeups(|| self.shard.applied_index.advance(index));
@@ -398,7 +406,22 @@ impl Applier {
             }
         };
         self.shard.set_seal(self.machine.seal());
+        self.publish_loaded_state();
         Ok(())
+    }
+
+    /// Publishes the watermark of a state that was just opened or installed.
+    pub(crate) fn publish_loaded_state(&self) {
+        let status = self.shard.reader.status();
+        self.shard.set_watermark(self.machine.watermark(status.applied, status.log_time));
+        self.shard.lower_earliest_deadline(0);
+    }
+
+    fn publish_watermark(&mut self, applied: LogId, log_time: u64) {
+        self.shard.set_watermark(self.machine.watermark(applied, log_time));
+        if let Some(deadline_ms) = self.machine.take_earliest_deadline() {
+            self.shard.lower_earliest_deadline(deadline_ms);
+        }
     }
 
     fn begin_install(&self, meta: SnapshotMeta) -> Result<Installer, InstallError> {
@@ -458,9 +481,10 @@ mod tests {
         // However long this test takes.
         responses.since = Some(Instant::now() + Duration::from_secs(3600));
         responses.add(vec![waiter], ProposalOutcome::Lost);
-        assert!(outcome.try_recv().is_err());
+        assert!(!responses.is_overdue() && outcome.try_recv().is_err());
         responses.since = Instant::now().checked_sub(MAX_RESPONSE_DELAY);
-        responses.add(Vec::new(), ProposalOutcome::Lost);
+        assert!(responses.is_overdue());
+        responses.flush();
         assert!(outcome.try_recv().is_ok());
     }
 
@@ -480,7 +504,14 @@ mod tests {
         let store = ShardStore::create(&sled, init, budget).expect("a store");
         let mut applier = Applier {
             fatal: FatalHook(|error| panic!("the storage failed: {error}")),
-            shard: Arc::new(Shard::new(group, replica, ShardSpan::ALL, 1, store.reader())),
+            shard: Arc::new(Shard::new(
+                group,
+                replica,
+                ShardSpan::ALL,
+                1,
+                store.reader(),
+                Arc::default(),
+            )),
             machine: StateMachine::load(&store, None).expect("a machine"),
             store,
             event_loop: Arc::new(Combiner::stopped()),

@@ -92,6 +92,7 @@ mod tests {
             group,
             payload,
             write: None,
+            after: Default::default(),
             ack,
             reply: answer,
             cancel: CancelFlag::default(),

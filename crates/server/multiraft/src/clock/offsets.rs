@@ -1,8 +1,10 @@
 //! Estimates of the peers' wall clocks, taken from heartbeats.
 //!
-//! The offsets are published once a second, and the median clock dates new sessions.
+//! The offsets are published once a second. The median clock dates new sessions, bounds log time,
+//! and expires keys.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quorate_raft::{Envelope, Message, NodeId};
@@ -25,12 +27,26 @@ const KNOWN_MS: u64 = 3_600_000;
 #[derive(Debug, Default)]
 pub struct ClockOffsets {
     nodes: Mutex<BTreeMap<NodeId, PeerClock>>,
+    /// The last result of [`Self::median_ms`], or 0 if a report has arrived since.
+    cached_median_ms: AtomicU64,
+}
+
+/// The clocks for keys that expire, in Unix milliseconds. They differ if the number of known clocks
+/// is even, so that one wrong clock of two can only delay an expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExpiryClocks {
+    /// The upper median, from which deadlines are set.
+    pub set_ms: u64,
+    /// The lower median, by which deadlines fire.
+    pub fire_ms: u64,
 }
 
 #[derive(Debug)]
 struct PeerClock {
     /// The peer's wall clock minus our time since boot, in milliseconds.
     from_boot_ms: i64,
+    /// The same in the previous sampling period.
+    previous_from_boot_ms: i64,
     /// When the peer last reported, in milliseconds since boot.
     at_ms: u64,
     /// `from_boot_ms` was published, so the next report replaces it.
@@ -41,6 +57,12 @@ impl PeerClock {
     /// The peer's estimated wall clock, in Unix milliseconds.
     fn wall_ms(&self, now: Moment) -> u64 {
         now.boot_ms.saturating_add_signed(self.from_boot_ms)
+    }
+
+    /// Like [`Self::wall_ms`], but unaffected if a period has only delayed reports so far, as after
+    /// a pause of this process.
+    fn latest_wall_ms(&self, now: Moment) -> u64 {
+        now.boot_ms.saturating_add_signed(self.from_boot_ms.max(self.previous_from_boot_ms))
     }
 
     /// The peer's wall clock minus ours, in milliseconds.
@@ -82,12 +104,16 @@ impl ClockOffsets {
         let mut nodes = self.nodes.lock();
         let peer = nodes.entry(node).or_insert(PeerClock {
             from_boot_ms,
+            previous_from_boot_ms: from_boot_ms,
             at_ms: now.boot_ms,
             published: false,
         });
-        let largest =
-            if peer.published { from_boot_ms } else { peer.from_boot_ms.max(from_boot_ms) };
-        *peer = PeerClock { from_boot_ms: largest, at_ms: now.boot_ms, published: false };
+        if std::mem::take(&mut peer.published) {
+            peer.previous_from_boot_ms = std::mem::replace(&mut peer.from_boot_ms, from_boot_ms);
+        }
+        peer.from_boot_ms = peer.from_boot_ms.max(from_boot_ms);
+        peer.at_ms = now.boot_ms;
+        self.cached_median_ms.store(0, Ordering::Relaxed);
     }
 
     /// Returns the lower median of all known wall clocks, including the local one, in Unix
@@ -98,7 +124,34 @@ impl ClockOffsets {
         let known = nodes.values().filter(|n| now.boot_ms.saturating_sub(n.at_ms) < KNOWN_MS);
         let mut clocks: Vec<u64> = known.map(|peer| peer.wall_ms(now)).collect();
         clocks.push(now.wall_ms);
-        median(&mut clocks).unwrap_or(now.wall_ms)
+        let median_ms = median(&mut clocks).unwrap_or(now.wall_ms);
+        self.cached_median_ms.store(median_ms, Ordering::Relaxed);
+        median_ms
+    }
+
+    /// Returns a recent result of [`Self::median_ms`], or 0, without taking a lock.
+    pub fn cached_median_ms(&self) -> u64 {
+        self.cached_median_ms.load(Ordering::Relaxed)
+    }
+
+    /// Returns the medians of the local clock, which belongs to node `me`, and all recently
+    /// reported ones. Returns `None` unless they include the clocks of a majority of `voters`.
+    pub fn for_expiry(&self, now: Moment, me: NodeId, voters: &[NodeId]) -> Option<ExpiryClocks> {
+        let nodes = self.nodes.lock();
+        let is_known =
+            |node: &&NodeId| **node == me || nodes.get(node).is_some_and(|it| it.is_recent(now));
+        if voters.iter().filter(is_known).count() * 2 <= voters.len() {
+            return None;
+        }
+        let sorted = |estimate: fn(&PeerClock, Moment) -> u64| {
+            let recent = nodes.values().filter(|peer| peer.is_recent(now));
+            let mut clocks: Vec<u64> = recent.map(|peer| estimate(peer, now)).collect();
+            clocks.push(now.wall_ms);
+            clocks.sort_unstable();
+            clocks
+        };
+        let (upper, lower) = (sorted(PeerClock::latest_wall_ms), sorted(PeerClock::wall_ms));
+        Some(ExpiryClocks { set_ms: upper[upper.len() / 2], fire_ms: lower[(lower.len() - 1) / 2] })
     }
 
     /// Returns the offset from our clock, in milliseconds, of each node heard from in the last 10
@@ -112,6 +165,8 @@ impl ClockOffsets {
     /// Returns each node's offset in seconds, or `None` if it has not reported for 10 s, and starts
     /// a new sampling period.
     pub fn publish(&self, now: Moment) -> Vec<(NodeId, Option<f64>)> {
+        // Without peers, nothing else would notice that the local clock was set back.
+        self.cached_median_ms.store(0, Ordering::Relaxed);
         let mut all = Vec::new();
         self.nodes.lock().retain(|node, peer| {
             let seconds = peer.ahead_ms(now) as f64 / 1000.0;
@@ -193,6 +248,59 @@ mod tests {
         let now = at(4_601_000, 1_500);
         assert_eq!(offsets.median_ms(now), 1_001_000);
         assert_eq!(offsets.recent_ms(now), [(PEER, -3_600_000), (NodeId(3), -3_600_000)].into());
+    }
+
+    /// The setting and the firing clock of node 1 of three voters.
+    fn expiry_clocks(offsets: &ClockOffsets, now: Moment) -> Option<(u64, u64)> {
+        let clocks = offsets.for_expiry(now, NodeId(1), &[1, 2, 3].map(NodeId))?;
+        Some((clocks.set_ms, clocks.fire_ms))
+    }
+
+    #[test]
+    fn one_stepped_clock_expires_nothing_early() {
+        const NOW_MS: u64 = 1_700_000_000_000;
+        for (known, stepped) in [(2, 1), (2, 2), (3, 1), (3, 3)] {
+            for wrong in [1, NOW_MS - 3_000, NOW_MS + 3_000, u64::MAX] {
+                let clock = |node| if node == stepped { wrong } else { NOW_MS };
+                let (offsets, now) = (ClockOffsets::default(), at(clock(1), 77));
+                (2..=known).for_each(|node| offsets.record(NodeId(node), NOW_MS, at(NOW_MS, 77)));
+                for _period in 0..3 {
+                    (2..=known).for_each(|node| offsets.record(NodeId(node), clock(node), now));
+                    let (set_ms, fire_ms) = expiry_clocks(&offsets, now).unwrap();
+                    assert!(fire_ms <= NOW_MS && NOW_MS <= set_ms, "{stepped} of {known}: {wrong}");
+                    assert!(known == 2 || set_ms == fire_ms, "of three, it delays nothing either");
+                    offsets.publish(now);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn expiry_needs_recent_clocks_of_a_majority_of_the_voters() {
+        let (offsets, now) = (ClockOffsets::default(), at(5_000, 0));
+        offsets.record(NodeId(4), 5_000, now);
+        assert_eq!(expiry_clocks(&offsets, now), None, "node 4 is not a voter");
+        offsets.record(PEER, 5_000, now);
+        assert_eq!(expiry_clocks(&offsets, now), Some((5_000, 5_000)));
+        assert_eq!(expiry_clocks(&offsets, at(5_000 + RECENT_MS, RECENT_MS)), None);
+    }
+
+    #[test]
+    fn delayed_reports_set_no_early_deadline() {
+        let (offsets, resumed) = (ClockOffsets::default(), at(25_000, 20_000));
+        for now in [at(5_000, 0), resumed] {
+            offsets.publish(now);
+            (2..=3).for_each(|node| offsets.record(NodeId(node), 5_000, now));
+        }
+        assert_eq!(expiry_clocks(&offsets, resumed), Some((25_000, 5_000)));
+    }
+
+    #[test]
+    fn a_report_invalidates_the_cached_median() {
+        let (offsets, now) = (ClockOffsets::default(), at(9_000_000, 0));
+        assert_eq!(offsets.median_ms(now), offsets.cached_median_ms());
+        offsets.record(PEER, 5_000, now);
+        assert!(offsets.cached_median_ms() <= 5_000);
     }
 
     #[test]

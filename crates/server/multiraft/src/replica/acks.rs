@@ -56,6 +56,7 @@ impl PendingAcks {
         let applied = raft.entry_id(raft.applied());
         applied.is_some_and(|id| id.term == self.term && id.index >= self.barrier)
             && shard.seal().is_none()
+            && !shard.has_intents()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -12,7 +12,7 @@ use quorate_raft::{
     ReadOutcome, ReplicationSession, RoleKind, Term, Ticks, TransferEnd,
 };
 use quorate_state_machine::WriteKey;
-use quorate_state_machine::{LogTime, next_stamp};
+use quorate_state_machine::{LogTime, next_stamp, stamp_after};
 use tokio::sync::oneshot;
 use tracing::{debug, error, info, warn};
 
@@ -168,7 +168,8 @@ impl Group {
         }
         let Some(proposal) = self.join(proposal) else { return };
         let last = LogTime(self.raft.last_stamp());
-        let stamp = next_stamp(last, clock, &mut self.clocks(now, clock)).0;
+        let stamp = next_stamp(last, clock, &mut self.clocks(now, clock));
+        let stamp = stamp_after(stamp, proposal.after, self.raft.bugs()).0;
         let write = proposal.write.map(|key| (key, proposal.payload.clone()));
         match self.raft.propose(now, proposal.payload, stamp) {
             Ok(at @ LogId { term, index }) => {

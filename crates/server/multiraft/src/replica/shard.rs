@@ -1,6 +1,6 @@
 //! Thread-safe handles through which the rest of the node observes each replica.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, Term, Ticks};
-use quorate_state_machine::Seal;
+use quorate_state_machine::{Seal, Watermark};
 use quorate_storage::{ShardReader, ShardSpan};
 use tokio::sync::{oneshot, watch};
 use tracing::error;
 
 use crate::clock::{Clock, TICK};
 use crate::replica::applied_index::AppliedIndexWaiter;
+use crate::replica::changes::ChangedShards;
 use crate::replica::key_sampler::KeySampler;
 
 /// The leadership of a group, as this replica knows it.
@@ -83,6 +84,13 @@ pub struct Shard {
     pub applied_index: AppliedIndexWaiter,
     /// Statistics for status, metrics and the checkpointer.
     pub stats: ShardStats,
+    /// A lower bound, in Unix milliseconds, on the deadlines of the keys written since the sweeper
+    /// last raised this value. It is 0 after a load or an install.
+    pub earliest_deadline: AtomicU64,
+    watermark: watch::Sender<Watermark>,
+    /// Mirrors the watermark, so that requests to a shard without intents take no lock.
+    has_intents: AtomicBool,
+    changes: Arc<ChangedShards>,
     leadership: watch::Sender<Leadership>,
     members: Mutex<Membership>,
     min_read_index: AtomicU64,
@@ -108,6 +116,7 @@ impl Shard {
         span: ShardSpan,
         epoch: u64,
         reader: ShardReader,
+        changes: Arc<ChangedShards>,
     ) -> Self {
         let applied_index = AppliedIndexWaiter::new(reader.applied());
         let leadership = watch::Sender::new(Leadership::default());
@@ -119,6 +128,10 @@ impl Shard {
             reader,
             applied_index,
             stats: ShardStats::default(),
+            earliest_deadline: AtomicU64::new(0),
+            watermark: watch::Sender::default(),
+            has_intents: AtomicBool::new(false),
+            changes,
             leadership,
             members: Mutex::default(),
             min_read_index: AtomicU64::new(0),
@@ -128,6 +141,49 @@ impl Shard {
             damaged: OnceLock::new(),
             scrubbing: AtomicBool::new(false),
             awaits_checkpoint: Mutex::default(),
+        }
+    }
+
+    /// The applied position and its intents. It covers an entry before the entry's proposer or a
+    /// waiting reader wakes. Rows may be newer, so read them afterwards.
+    #[must_use]
+    pub fn watermark(&self) -> Watermark {
+        self.watermark.borrow().clone()
+    }
+
+    /// Subscribes to the watermark. The value is always current, but only a change of the intents,
+    /// decisions, term or seal wakes the receiver.
+    #[must_use]
+    pub fn watch_watermark(&self) -> watch::Receiver<Watermark> {
+        self.watermark.subscribe()
+    }
+
+    /// Whether the watermark has any intent.
+    #[must_use]
+    pub fn has_intents(&self) -> bool {
+        self.has_intents.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_watermark(&self, mut watermark: Watermark) {
+        let changed = self.watermark.send_if_modified(|current| {
+            // Swapped, so that the old tables are freed outside the lock.
+            std::mem::swap(current, &mut watermark);
+            let changed = (current.term, current.sealed) != (watermark.term, watermark.sealed)
+                || !current.intents.ptr_eq(&watermark.intents)
+                || !current.decisions.ptr_eq(&watermark.decisions);
+            if changed {
+                self.has_intents.store(!current.intents.is_empty(), Ordering::Release);
+            }
+            changed
+        });
+        if changed {
+            self.changes.mark(self.group);
+        }
+    }
+
+    pub(crate) fn lower_earliest_deadline(&self, deadline_ms: u64) {
+        if self.earliest_deadline.fetch_min(deadline_ms, Ordering::AcqRel) > deadline_ms {
+            self.changes.mark(self.group);
         }
     }
 
@@ -144,7 +200,7 @@ impl Shard {
     }
 
     pub(crate) fn set_leadership(&self, now: Leadership) {
-        self.leadership.send_if_modified(|current| {
+        let changed = self.leadership.send_if_modified(|current| {
             let changed = *current != now;
             if changed {
                 let since = now.leader.is_none().then(Instant::now);
@@ -155,6 +211,9 @@ impl Shard {
             *current = now;
             changed
         });
+        if changed {
+            self.changes.mark(self.group);
+        }
     }
 
     /// The current membership; empty until a new replica learns it.
@@ -192,6 +251,12 @@ impl Shard {
     #[must_use]
     pub fn clamp_to_seal(&self, index: Index) -> Index {
         self.seal().map_or(index, |seal| seal.at.index.min(index))
+    }
+
+    /// Clamps the log time that a read reports to the seal, since the children continue from there.
+    #[must_use]
+    pub fn clamp_time_to_seal(&self, log_time: u64) -> u64 {
+        self.seal().map_or(log_time, |seal| seal.log_time.min(log_time))
     }
 
     pub(crate) fn set_members(&self, members: &Membership) {
@@ -288,6 +353,7 @@ impl Shard {
 #[derive(Debug, Default)]
 pub struct Shards {
     by_group: ArcSwap<BTreeMap<GroupId, Arc<Shard>>>,
+    pub(crate) changes: Arc<ChangedShards>,
 }
 
 impl Shards {
@@ -303,12 +369,21 @@ impl Shards {
         self.by_group.load_full()
     }
 
+    /// Waits for replicas that were opened or removed, or whose leadership, intents, decisions,
+    /// seal or earliest deadline changed. Writes without a TTL are not reported.
+    ///
+    /// Each change is returned to only one caller. Cancelling the wait loses none.
+    pub async fn changed(&self) -> BTreeSet<GroupId> {
+        self.changes.take().await
+    }
+
     pub(crate) fn remove(&self, group: GroupId) {
         self.by_group.rcu(|current| {
             let mut next = BTreeMap::clone(current);
             next.remove(&group);
             next
         });
+        self.changes.mark(group);
     }
 
     pub(crate) fn insert(&self, shard: &Arc<Shard>) {
@@ -317,5 +392,6 @@ impl Shards {
             next.insert(shard.group, shard.clone());
             next
         });
+        self.changes.mark(shard.group);
     }
 }

@@ -21,7 +21,10 @@ fn group(dir: &std::path::Path) -> Group {
     let restored = restore(header, None).unwrap();
     let raft = Raft::new(Config::default(), GROUP, replica(1), 1, restored, Ticks(1)).unwrap();
     let (range, epoch) = (header.span.clone(), header.shard_epoch);
-    Group::new(raft, Arc::new(Shard::new(GROUP, replica(1), range, epoch, store.reader())))
+    Group::new(
+        raft,
+        Arc::new(Shard::new(GROUP, replica(1), range, epoch, store.reader(), Arc::default())),
+    )
 }
 
 /// Ends an iteration as the loop does; every write is durable immediately.
@@ -73,6 +76,7 @@ fn propose_write(
             group: GROUP,
             payload,
             write,
+            after: Default::default(),
             ack: AckPolicy::Quorum,
             reply: answer,
             cancel: CancelFlag::default(),
@@ -414,8 +418,10 @@ fn a_new_voter_answers_no_read_before_it_has_applied_what_was_committed() {
         ..restore(&header, None).unwrap()
     };
     let raft = Raft::new(Config::default(), GROUP, replica(4), 1, restored, now).unwrap();
-    let mut new =
-        Group::new(raft, Arc::new(Shard::new(GROUP, replica(4), header.span.clone(), 1, reader)));
+    let mut new = Group::new(
+        raft,
+        Arc::new(Shard::new(GROUP, replica(4), header.span.clone(), 1, reader, Arc::default())),
+    );
     assert!(new.shard.leadership().is_non_voter);
     for _ in 0..20 {
         for envelope in end_iteration(&mut it.group, now) {

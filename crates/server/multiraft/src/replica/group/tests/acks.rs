@@ -67,7 +67,15 @@ impl Leader {
     fn propose(&mut self, ack: AckPolicy) -> oneshot::Receiver<ProposalOutcome> {
         let (reply, outcome) = oneshot::channel();
         let (payload, cancel) = (Bytes::from_static(b"x"), CancelFlag::default());
-        let proposal = Proposal { group: GROUP, payload, write: None, ack, reply, cancel };
+        let proposal = Proposal {
+            group: GROUP,
+            payload,
+            write: None,
+            after: Default::default(),
+            ack,
+            reply,
+            cancel,
+        };
         self.group.propose(self.now, NOW_MS, proposal);
         outcome
     }
