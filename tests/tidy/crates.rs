@@ -21,18 +21,19 @@ const LAYERS: &[(&str, &str)] = &[
         "bugs datadir multiraft placement platform process proto raft state-machine storage store \
          token-bucket transport",
     ),
+    ("data", "bugs metrics multiraft proto raft state-machine storage store token-bucket txn"),
     ("datadir", "bugs config multiraft process proto raft storage tls transport"),
     ("fake-cluster", "proto"),
     ("harness", "checker client ports proto tls units"),
     ("kvctl", "auth client loadgen placement tls units"),
     ("kvnode", "bugs config node platform proto tls"),
-    ("listener", "auth config controller multiraft proto raft service store tls transport"),
+    ("listener", "auth config controller data multiraft proto raft service store tls transport"),
     ("loadgen", "client"),
     ("metrics", "platform"),
     ("multiraft", "bugs metrics platform raft state-machine storage"),
     (
         "node",
-        "auth bugs config controller datadir listener metrics multiraft offline placement \
+        "auth bugs config controller data datadir listener metrics multiraft offline placement \
          platform process proto raft service state-machine storage store tls transport",
     ),
     (
@@ -49,11 +50,15 @@ const LAYERS: &[(&str, &str)] = &[
     ("service", "auth bugs config multiraft platform proto raft state-machine storage store"),
     ("state-machine", "bugs proto raft storage"),
     ("storage", "bugs proto raft"),
-    ("store", "auth bugs config metrics multiraft pipeline proto raft state-machine storage tls"),
+    (
+        "store",
+        "auth bugs config metrics multiraft pipeline proto raft state-machine storage tls txn",
+    ),
     ("tests", "checker client harness proto"),
     ("tls", ""),
     ("token-bucket", ""),
     ("transport", "proto raft tls"),
+    ("txn", "bugs proto state-machine"),
     ("units", ""),
 ];
 

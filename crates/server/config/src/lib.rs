@@ -201,6 +201,12 @@ macros::settings! {
             (Size((move_rate.0 / 8).max(1 << 20)), "an eighth of move-rate, at least 1MiB"),
             check at_least_one_mib;
 
+        /// Keys per second that this node deletes when many expire together
+        ///
+        /// A higher rate removes them sooner, and slows other writes more. It is exceeded while
+        /// clients write keys with a TTL faster than this.
+        ExpiryRate "expiry-rate" expiry_rate: u32 = 4_000, check within(100..=10_000_000);
+
         /// Split a shard when its keys and values exceed this size; 0B = never
         ShardSplitBytes "shard-split-bytes" shard_split_bytes: Size = Size(512 << 20);
 

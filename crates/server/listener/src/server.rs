@@ -22,11 +22,13 @@ use quorate_proto::v1::auth_server::AuthServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
 use quorate_proto::v1::keyspaces_server::KeyspacesServer;
 use quorate_proto::v1::kv_server::KvServer;
+use quorate_proto::v1::txn_server::TxnServer;
 use quorate_service::auth::AuthService;
 use quorate_service::auth::cache::AuthCache;
 use quorate_service::cluster::ClusterService;
 use quorate_service::keyspaces::KeyspacesService;
 use quorate_service::kv::KvService;
+use quorate_service::txn::TxnService;
 use quorate_tls::MaybeTlsStream;
 use quorate_transport::PeerService;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -72,6 +74,8 @@ const HEADER_BYTES_MAX: u32 = 2 * BEARER_TOKEN_BYTES_MAX as u32;
 pub struct Services {
     /// Reads and writes of keys.
     pub kv: KvService,
+    /// Transactions.
+    pub txn: TxnService,
     /// Map and status of the cluster.
     pub cluster: ClusterService,
     /// Management of keyspaces.
@@ -84,6 +88,8 @@ pub struct Services {
     pub peer: PeerService,
     /// Controller requests from peers.
     pub controller: quorate_controller::ControllerService,
+    /// Two-phase commit requests from peers.
+    pub data: quorate_data::DataService,
     /// The state of the gRPC health service.
     pub health: tonic_health::server::HealthReporter,
 }
@@ -104,6 +110,7 @@ pub async fn serve_clients(
     let mut routes = Routes::builder();
     routes
         .add_service(limited_as(CallerKind::Client, kv(services.kv.clone())))
+        .add_service(limited_as(CallerKind::Client, txn(services.txn)))
         .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
         .add_service(limited_as(CallerKind::Client, keyspaces(services.keyspaces)))
         .add_service(limited_as(CallerKind::Client, auth(services.auth)))
@@ -145,6 +152,8 @@ fn peer_routes(services: Services) -> Routes {
         .add_service(InterceptedService::new(services.controller.into_server(), forwarded.clone()))
         .add_service(InterceptedService::new(services.records.into_server(), forwarded.clone()))
         .add_service(InterceptedService::new(kv(services.kv), forwarded.clone()))
+        .add_service(InterceptedService::new(txn(services.txn), forwarded.clone()))
+        .add_service(InterceptedService::new(services.data.into_server(), forwarded.clone()))
         .add_service(InterceptedService::new(cluster(services.cluster), forwarded));
     routes.routes().prepare()
 }
@@ -159,6 +168,12 @@ fn limited_as<S>(
 
 fn kv(service: KvService) -> KvServer<KvService> {
     KvServer::new(service)
+        .max_decoding_message_size(DECODE_BYTES_MAX)
+        .max_encoding_message_size(DECODE_BYTES_MAX)
+}
+
+fn txn(service: TxnService) -> TxnServer<TxnService> {
+    TxnServer::new(service)
         .max_decoding_message_size(DECODE_BYTES_MAX)
         .max_encoding_message_size(DECODE_BYTES_MAX)
 }

@@ -5,7 +5,7 @@
 //!
 //! | Thread | Work | Blocks on |
 //! |---|---|---|
-//! | `clients`, one per core | Client listener, services, controller | Nothing |
+//! | `clients`, one per core | Client listener, services, controller, sweeper | Nothing |
 //! | `peers`, half as many | Peer listener, transport | Nothing |
 //! | `engine-N` | Raft cores; a thread that enqueues input may also run them | Its inbox |
 //! | `log-writer` | The Raft log | Disk |
@@ -41,6 +41,8 @@
 //! | Snapshot chunks | 2 per transfer | The sender waits |
 //! | Leadership transfers being prepared | 16 | Waits until its deadline |
 //! | Scan responses | 2 per scan | Waits; ends on timeout or if `delta` is half full |
+//! | Prepares in flight, per peer | Three quarters of a connection's streams | Waits up to 2 s |
+//! | Expired keys in flight, per shard | 1,024 | They wait in the rows |
 //! | Disk reads | 16 threads | Waits until its deadline |
 //! | Disk scans | 8 threads | Waits, then is rejected |
 //! | Client connections | `--max-connections` | Rejected |

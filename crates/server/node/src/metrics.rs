@@ -15,6 +15,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quorate_auth::AuthMetrics;
+use quorate_data::DataMetrics;
 use quorate_listener::ListenerMetrics;
 use quorate_metrics::{metrics, process, registered};
 use quorate_multiraft::EngineMetrics;
@@ -96,6 +97,7 @@ pub struct Metrics {
     pub auth: AuthMetrics,
     /// Metrics that the node itself sets.
     pub node: NodeMetrics,
+    pub(crate) data: Arc<DataMetrics>,
     pub(crate) keyspaces: KeyspaceMetrics,
     expiries: Family<FileLabel, Gauge>,
     connections_closed: Family<ReasonLabel, Counter>,
@@ -166,6 +168,7 @@ impl Metrics {
             service: Arc::new(ServiceMetrics::register(r)),
             auth: AuthMetrics::register(r),
             node: NodeMetrics::register(r),
+            data: Arc::new(DataMetrics::register(r)),
             keyspaces: KeyspaceMetrics::register(r),
             expiries: registered(r, "certificate_expiry_seconds", expiry, Family::default()),
             connections_closed: registered(r, "connections_closed", closed, Family::default()),

@@ -14,6 +14,7 @@ use quorate_controller::{
     ConnectedPeers, ControllerContext, ControllerService, CopyRateLimiter, MapFetcher, MapUpdater,
     consistency_checker, leadership, peer_targets, scheduler,
 };
+use quorate_data::DataService;
 use quorate_datadir::{
     ClusterIdentity, Identity, NodeStorage, OpenFailure, open_storage, peer_watermarks, secret,
     secret_policy,
@@ -36,6 +37,7 @@ use quorate_service::health::Health;
 use quorate_service::keyspaces::KeyspacesService;
 use quorate_service::kv::KvService;
 use quorate_service::middleware::Middleware;
+use quorate_service::txn::TxnService;
 use quorate_state_machine::{Map, SessionIdGenerator, SessionKey};
 use quorate_storage::{Database, DeltaBudget, NodeRecords};
 use quorate_store::admission::AdmissionControl;
@@ -119,6 +121,7 @@ struct Node {
     auth: AuthCache,
     peer_service: PeerService,
     controller: ControllerService,
+    data: DataService,
     /// Memory budget for the request and response bodies of all listeners.
     bodies: Arc<BodyBudget>,
     /// The runtime for peer traffic.
@@ -164,6 +167,7 @@ impl Node {
             bodies,
             peers,
             controller,
+            data: DataService::default(),
             stop: CancellationToken::new(),
             removed: CancellationToken::new(),
             cell,
@@ -213,6 +217,11 @@ impl Node {
         );
         let services = Services {
             kv: KvService::new(middleware.clone()),
+            txn: TxnService::new(
+                middleware.clone(),
+                self.controller.admin_handler(),
+                Arc::new(self.data.clone()),
+            ),
             keyspaces: KeyspacesService::new(
                 middleware.clone(),
                 self.controller.admin_handler(),
@@ -223,6 +232,7 @@ impl Node {
             cluster,
             peer: self.peer_service.clone(),
             controller: self.controller.clone(),
+            data: self.data.clone(),
             health: reporter.clone(),
         };
         let bodies = self.bodies.clone();
@@ -425,6 +435,8 @@ impl Node {
                 }
             });
         }
+        let sweeper = self.data.attach(node_ctx.clone(), self.metrics.data.clone());
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(sweeper));
         tokio::spawn(scrub::run(engine.clone(), last_run));
         let metrics = self.metrics.clone();
         tokio::spawn(send_snapshots(
@@ -434,7 +446,7 @@ impl Node {
             metrics,
             snapshot_requests,
         ));
-        let reconciler = replicas::reconciler(&node_ctx, &sled, &formed);
+        let reconciler = replicas::reconciler(&node_ctx, &sled, records.clone(), &formed);
         let updater = MapUpdater {
             node_ctx: node_ctx.clone(),
             identity: self.identity.clone(),
@@ -505,6 +517,7 @@ impl Node {
             damaged: Mutex::default(),
             clock: Clock,
             clocks: inbound.clocks.clone(),
+            waits: Arc::default(),
         })
     }
 

@@ -11,7 +11,7 @@ use quorate_placement::meta_replicas;
 use quorate_process::Fatal;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_state_machine::voters_of;
-use quorate_storage::{Database, RecoveredGroup, ReplicaKey, ShardSpan, ShardStore};
+use quorate_storage::{Database, NodeRecords, RecoveredGroup, ReplicaKey, ShardSpan, ShardStore};
 use quorate_store::node_context::NodeContext;
 use tracing::error;
 
@@ -75,10 +75,17 @@ pub(crate) fn open_replicas(
 pub(crate) fn reconciler(
     node_ctx: &Arc<NodeContext>,
     sled: &Database,
+    records: Arc<NodeRecords>,
     formed: &ClusterIdentity,
 ) -> ReplicaReconciler {
     let replicas = formed.members.len().min(formed.replicas as usize);
     let of_meta = meta_replicas(formed.members.keys().map(|node| node.0)).len();
     let next_replica_id = of_meta + replicas * formed.shards as usize + 1;
-    ReplicaReconciler::new(node_ctx.clone(), sled.clone(), replicas, next_replica_id as u64)
+    ReplicaReconciler::new(
+        node_ctx.clone(),
+        sled.clone(),
+        records,
+        replicas,
+        next_replica_id as u64,
+    )
 }

@@ -1,0 +1,56 @@
+//! Runs a client's transaction through the commit protocol, and builds its response.
+
+use quorate_multiraft::Shard;
+use quorate_proto::v1::{AckLevel, CommitResponse, Failure, ReadLevel, Reason, Receipt};
+use quorate_raft::{Index, Term};
+use quorate_state_machine::{CommandResponse, LogTime};
+use quorate_store::node_context::NodeContext;
+use quorate_store::txn::CrossShardTxn;
+use quorate_store::write::commit_response;
+use quorate_txn::{Committed, Transaction};
+
+use crate::environment::DataContext;
+
+/// Returns `None` if the transaction was not applied and must be routed again.
+pub(crate) async fn commit(
+    ctx: &DataContext,
+    txn: CrossShardTxn,
+) -> Result<Option<CommitResponse>, Failure> {
+    let CrossShardTxn { context, shard, keyspace, anchor, program, session, after } = txn;
+    let transaction = Transaction {
+        shard: shard.group.0,
+        keyspace,
+        anchor,
+        program,
+        session,
+        principal: context.principal,
+        after: LogTime(after),
+        deadline: context.deadline,
+    };
+    context.mark_dispatched();
+    match ctx.protocol.commit(transaction).await {
+        Ok(committed) => respond(&ctx.node_ctx, &shard, committed).map(Some),
+        Err(moved) if matches!(moved.reason(), Reason::NoLeader | Reason::WrongShard) => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+fn respond(
+    node_ctx: &NodeContext,
+    shard: &Shard,
+    Committed { index, term, response, .. }: Committed,
+) -> Result<CommitResponse, Failure> {
+    let log_time = match &response {
+        CommandResponse::Transaction(decided) => decided.log_time.0,
+        _ => 0,
+    };
+    let replicas = shard.members().incoming().len() as u32;
+    let receipt = Receipt {
+        ack: AckLevel::Quorum.into(),
+        copies: replicas / 2 + 1,
+        replicas,
+        log_time,
+        ..node_ctx.receipt(shard, ReadLevel::Linearizable, Term(term), Index(index))
+    };
+    commit_response(response, node_ctx.token(&receipt), receipt)
+}

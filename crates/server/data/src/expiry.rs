@@ -1,0 +1,164 @@
+//! Deletes the due keys of one shard by proposing Ticks. Apply checks every key again, so nothing
+//! here can delete a key that was renewed or locked meanwhile.
+//!
+//! Between passes, `Shard::earliest_deadline` is a lower bound of all deadlines in the shard. A pass
+//! takes that bound over, and hands back a new one when it ends.
+
+mod cursor;
+mod pacer;
+mod page;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use quorate_proto::raft::v1::Tick;
+use quorate_proto::v1::Failure;
+use quorate_state_machine::{CommandResponse, LogTime, command};
+use quorate_store::node_context::NodeContext;
+use quorate_store::write::rejected;
+use quorate_txn::Replica;
+use tokio::time::{Instant, sleep};
+
+use crate::metrics::DataMetrics;
+use crate::replica::{LocalReplica, is_led};
+use cursor::Cursor;
+pub(crate) use pacer::Pacer;
+use pacer::{Backlog, TICK_KEYS};
+pub(crate) use page::NEVER;
+use page::{Page, Position};
+
+/// The pause of a pass that has caught up, so that keys with close deadlines share a Tick.
+const CAUGHT_UP_PAUSE: Duration = Duration::from_millis(25);
+
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The deadline of the most overdue key that a pass knows, or [`NEVER`].
+pub(crate) type OldestDue = Arc<AtomicU64>;
+
+/// Returns the time by which this node looks for due keys. To delete them, it must also know the
+/// clocks of a majority of their shard's voters.
+pub(crate) fn clock_ms(node_ctx: &NodeContext) -> u64 {
+    let (now, node) = (node_ctx.clock.moment(), node_ctx.node);
+    node_ctx.clocks.for_expiry(now, node, &[node]).map_or(now.wall_ms, |clocks| clocks.fire_ms)
+}
+
+/// Works on a shard until it has no due key, or this node no longer leads it.
+pub(crate) struct ExpiryPass {
+    replica: LocalReplica,
+    pacer: Arc<Pacer>,
+    metrics: Arc<DataMetrics>,
+    cursor: Cursor,
+    backlog: Backlog,
+    oldest_due: OldestDue,
+}
+
+impl ExpiryPass {
+    pub fn new(replica: LocalReplica, pacer: Arc<Pacer>, metrics: Arc<DataMetrics>) -> Self {
+        let cursor = Cursor::new(replica.node_ctx.waits.clone(), replica.shard.group.0);
+        let oldest_due = Arc::new(AtomicU64::new(NEVER));
+        Self { replica, pacer, metrics, cursor, backlog: Backlog::default(), oldest_due }
+    }
+
+    pub fn oldest_due(&self) -> OldestDue {
+        self.oldest_due.clone()
+    }
+
+    pub async fn run(mut self) {
+        while self.is_led() {
+            match self.step().await {
+                Ok(Progress::Behind) => {}
+                Ok(Progress::CaughtUp) => {
+                    self.oldest_due.store(self.cursor.oldest_locked_ms(), Ordering::Relaxed);
+                    self.backlog = Backlog::default();
+                    sleep(CAUGHT_UP_PAUSE).await;
+                    if self.cursor.oldest_locked_ms() == NEVER {
+                        break;
+                    }
+                }
+                Err(_) => {
+                    // Transactions must not give way to an expiry that cannot proceed.
+                    self.cursor.stop_waiting();
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+        self.cursor.stop_waiting();
+        let bound = self.cursor.position().deadline_ms;
+        self.replica.shard.earliest_deadline.fetch_min(bound, Ordering::AcqRel);
+    }
+
+    fn is_led(&self) -> bool {
+        // The handle of a removed replica keeps its last leadership.
+        let LocalReplica { node_ctx, shard } = &self.replica;
+        let current = node_ctx.engine.shards().get(shard.group);
+        current.is_some_and(|current| Arc::ptr_eq(&current, shard)) && is_led(shard)
+    }
+
+    /// Deletes one page of due keys.
+    async fn step(&mut self) -> Result<Progress, Failure> {
+        let LocalReplica { node_ctx, shard } = &self.replica;
+        // Taken before the rows are read, so that a deadline is in the page or in the next bound.
+        self.cursor.rewind(Position::before(shard.earliest_deadline.swap(NEVER, Ordering::AcqRel)));
+        let watermark = shard.watermark();
+        self.cursor.revisit(|key| watermark.is_locked(key), Instant::now());
+        let (start, now_ms) = (self.cursor.position().clone(), clock_ms(node_ctx));
+        if start.deadline_ms > now_ms {
+            return Ok(Progress::CaughtUp);
+        }
+
+        let read = move |shard: &_| Page::read(shard, &start, now_ms);
+        let Page { free, locked, next } = self.replica.read(&node_ctx.scan_threads, read).await?;
+        let first_ms = free.first().map_or(NEVER, |first| first.deadline_ms);
+        self.oldest_due.store(first_ms.min(self.cursor.oldest_locked_ms()), Ordering::Relaxed);
+        if self.delete(&free).await? < free.len() {
+            // The other keys were renewed or locked, and only the rows tell which.
+            return Ok(Progress::Behind);
+        }
+        let progress =
+            if next.deadline_ms > now_ms { Progress::CaughtUp } else { Progress::Behind };
+        self.cursor.advance(next, locked, Instant::now());
+        Ok(progress)
+    }
+
+    /// Returns how many of the keys were deleted. The Ticks do not wait for each other, so that a
+    /// slow network does not limit the rate.
+    async fn delete(&mut self, due: &[Position]) -> Result<usize, Failure> {
+        let mut ticks = Vec::new();
+        for keys in due.chunks(TICK_KEYS) {
+            self.pace(keys.len()).await;
+            // Read again, because the clocks that made the keys due may have lacked a majority.
+            let clock_ms = self.replica.expiry_clocks()?.fire_ms;
+            let expire = keys.iter().map(|position| position.key.clone()).collect();
+            let tick = command::tick(Tick { expire, ..Tick::default() }, clock_ms);
+            ticks.push(self.replica.propose(tick, LogTime(0)));
+        }
+        let mut deleted = 0;
+        for tick in ticks {
+            let response = tick.await?.response;
+            let CommandResponse::Ticked { expired } = response else {
+                return Err(rejected(response, false));
+            };
+            self.metrics.counts.expired_keys.inc_by(expired as u64);
+            deleted += expired;
+        }
+        Ok(deleted)
+    }
+
+    async fn pace(&mut self, keys: usize) {
+        let index_bytes = self.replica.shard.reader.status().counts.other_bytes;
+        let is_growing = self.backlog.is_growing(index_bytes);
+        if let Some(delay) = self.pacer.delay(keys, is_growing, std::time::Instant::now()) {
+            // Deletions take memory until a checkpoint, like other writes.
+            let has_room = self.replica.node_ctx.budget.has_room(0, 0);
+            sleep(if has_room { delay } else { delay.max(RETRY_DELAY) }).await;
+        }
+    }
+}
+
+enum Progress {
+    /// More keys may be due.
+    Behind,
+    /// Every due key is deleted or locked.
+    CaughtUp,
+}

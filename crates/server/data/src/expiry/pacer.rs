@@ -1,0 +1,87 @@
+//! Spreads the deletion of many keys over time, to protect the latency of other writes.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorate_token_bucket::TokenBucket;
+
+/// The keys of one Tick. Later entries wait while it is applied, so it is small.
+pub(super) const TICK_KEYS: usize = 64;
+
+/// The least time between the full Ticks of a shard, which lets other writes pass.
+const TICK_SPACING: Duration = Duration::from_millis(1);
+
+/// The growth that is put down to intents and decisions, which are counted with the expiry rows.
+const GROWTH_TOLERANCE_BYTES: u64 = 8 << 10;
+
+/// The rate limit that the shards of a node share.
+pub(crate) struct Pacer(Mutex<TokenBucket>);
+
+impl Pacer {
+    /// Allows `rate` keys per second, and as many at once.
+    pub fn new(rate: u32) -> Self {
+        Self(Mutex::new(TokenBucket::full(rate.into(), rate.into(), Instant::now())))
+    }
+
+    /// Returns how long to wait before a Tick of `keys`. The limit spares a shard with few due keys,
+    /// and one whose backlog `is_growing`, which would otherwise never catch up.
+    pub(super) fn delay(&self, keys: usize, is_growing: bool, now: Instant) -> Option<Duration> {
+        if keys < TICK_KEYS {
+            return None;
+        }
+        if is_growing {
+            return Some(TICK_SPACING);
+        }
+        let mut bucket = self.0.lock();
+        bucket.take(keys as f64, now);
+        bucket.time_until(0.0, now).max(Some(TICK_SPACING))
+    }
+}
+
+/// Detects that clients add deadlines to a shard faster than a pass removes them.
+#[derive(Default)]
+pub(super) struct Backlog {
+    least_bytes: Option<u64>,
+}
+
+impl Backlog {
+    /// Takes the current size of the shard's expiry rows.
+    pub fn is_growing(&mut self, bytes: u64) -> bool {
+        let least = self.least_bytes.map_or(bytes, |least| least.min(bytes));
+        self.least_bytes = Some(least);
+        bytes - least > GROWTH_TOLERANCE_BYTES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROW_BYTES: f64 = 32.0;
+
+    /// Returns how many of 100,000 due keys remain after ten seconds, while `inflow` more come due
+    /// per second.
+    fn remaining(pacer: &Pacer, inflow: f64) -> f64 {
+        let (start, mut backlog, mut keys) = (Instant::now(), Backlog::default(), 100_000.0);
+        let mut now = start;
+        while now < start + Duration::from_secs(10) {
+            let is_growing = backlog.is_growing((keys * ROW_BYTES) as u64);
+            let delay = pacer.delay(TICK_KEYS, is_growing, now).expect("a full Tick waits");
+            now += delay;
+            keys += inflow * delay.as_secs_f64() - TICK_KEYS as f64;
+        }
+        keys
+    }
+
+    #[test]
+    fn a_backlog_is_deleted_at_the_rate_and_delays_no_single_key() {
+        let pacer = Pacer::new(1_000);
+        assert!((88_900.0..89_100.0).contains(&remaining(&pacer, 0.0)));
+        assert_eq!(pacer.delay(1, false, Instant::now()), None);
+    }
+
+    #[test]
+    fn expiry_keeps_up_with_writes_above_the_rate() {
+        assert!(remaining(&Pacer::new(1_000), 20_000.0) < 102_000.0);
+    }
+}

@@ -1,0 +1,33 @@
+//! Samples the gauges of transactions and log time.
+
+use quorate_store::node_context::NodeContext;
+use quorate_store::time;
+
+use crate::listing::intent_age_ms;
+use crate::metrics::DataMetrics;
+use crate::replica::is_led;
+
+pub(crate) fn update(node_ctx: &NodeContext, metrics: &DataMetrics) {
+    let shards = node_ctx.engine.shards().all();
+    let led: Vec<_> = shards.values().filter(|it| is_led(it)).map(|it| it.watermark()).collect();
+    let now_ms = node_ctx.clocks.median_ms(node_ctx.clock.moment());
+    let ceiling_ms = time::ceiling(node_ctx).millis();
+
+    let counts = &metrics.counts;
+    counts.txn_prepared.set(led.iter().map(|it| it.intents.len() as i64).sum());
+    counts.txn_decisions.set(led.iter().map(|it| it.decisions.len() as i64).sum());
+    let waiters = shards.keys().map(|group| node_ctx.waits.waiters(group.0).len() as i64);
+    counts.txn_waiters.set(waiters.sum());
+
+    let holders = led.iter().flat_map(|it| it.intents.iter());
+    metrics.oldest_intent.set(max_seconds(holders.map(|it| intent_age_ms(it, now_ms))));
+    let lags = led.iter().map(|it| it.log_time.millis() - it.resolved_time(b"", b"").millis());
+    metrics.resolved_lag.set(max_seconds(lags));
+    let ahead = led.iter().map(|it| it.log_time.millis().saturating_sub(ceiling_ms));
+    metrics.time_ahead.set(max_seconds(ahead));
+}
+
+/// Returns the longest of the durations, or 0 if there is none.
+pub(crate) fn max_seconds(millis: impl Iterator<Item = u64>) -> f64 {
+    millis.max().unwrap_or(0) as f64 / 1_000.0
+}

@@ -1,0 +1,32 @@
+//! Runs transactions across shards and the expiry of keys on a node.
+//!
+//! The rules of two-phase commit are in `quorate-txn`, which does no I/O. This crate connects them
+//! to the node's replicas, clocks and peers. The node creates one [`DataService`], serves it to its
+//! peers, and passes it to the `Txn` service as the coordinator.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `service` | The entry points for the store and for peers |
+//! | `environment`, `replica` | The node and its replicas, as the commit protocol sees them |
+//! | `peers` | Finding and calling the leader of any shard |
+//! | `commit` | Turning the protocol's result into a response |
+//! | `sweeper` | Starting recovery and expiry in the shards that need them |
+//! | `expiry` | Finding due keys, and deleting them at a limited rate |
+//! | `listing` | The prepared transactions of a node and of the cluster |
+//! | `metrics`, `gauges` | Metrics |
+//!
+//! Nothing here is durable. A new leader finds all unfinished work in the shard's rows.
+
+mod commit;
+mod environment;
+mod expiry;
+mod gauges;
+mod listing;
+mod metrics;
+mod peers;
+mod replica;
+mod service;
+mod sweeper;
+
+pub use metrics::DataMetrics;
+pub use service::DataService;

@@ -1,0 +1,120 @@
+//! The entry points: the store's coordinator, and the gRPC service `Data` for other nodes.
+
+use std::sync::{Arc, OnceLock};
+
+use futures::future::BoxFuture;
+use quorate_proto::limits::DECODE_BYTES_MAX;
+use quorate_proto::raft::v1::data_server::{Data, DataServer};
+use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
+use quorate_proto::raft::v1::{
+    GetOutcomeRequest, GetOutcomeResponse, ListIntentsRequest, ListIntentsResponse,
+    PrepareShardRequest, PrepareShardResponse, ResolveShardRequest, ResolveShardResponse,
+};
+use quorate_proto::v1::{
+    CommitResponse, Failure, ListTransactionsRequest, ListTransactionsResponse, Reason,
+};
+use quorate_store::context::RequestContext;
+use quorate_store::node_context::NodeContext;
+use quorate_store::txn::{CrossShardTxn, TxnCoordinator};
+use tonic::{Request, Response, Status};
+
+use crate::environment::DataContext;
+use crate::metrics::DataMetrics;
+use crate::peers::RpcResult;
+use crate::{commit, listing, sweeper};
+
+/// Transactions and expiry on one node. It can be served before storage is open, but requests
+/// succeed only after [`attach`](Self::attach).
+#[derive(Clone, Default)]
+pub struct DataService {
+    ctx: Arc<OnceLock<Arc<DataContext>>>,
+}
+
+impl DataService {
+    /// Connects the service to the running node. Returns the sweeper, which the caller must run
+    /// until the node stops.
+    pub fn attach(
+        &self,
+        node_ctx: Arc<NodeContext>,
+        metrics: Arc<DataMetrics>,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        sweeper::run(self.ctx.get_or_init(|| DataContext::new(node_ctx, metrics)).clone())
+    }
+
+    /// Returns the gRPC server. The peer listener authenticates its callers.
+    #[must_use]
+    pub fn into_server(self) -> DataServer<Self> {
+        DataServer::new(self).max_decoding_message_size(DECODE_BYTES_MAX)
+    }
+
+    /// A draining node still serves, so that the transactions in flight can finish.
+    fn ctx(&self) -> Result<&Arc<DataContext>, Failure> {
+        let ctx = self.ctx.get().filter(|ctx| ctx.node_ctx.map.get().is_some());
+        ctx.ok_or_else(|| Failure::of(Reason::Starting, "the node is starting"))
+    }
+}
+
+impl TxnCoordinator for DataService {
+    fn commit(&self, txn: CrossShardTxn) -> BoxFuture<'_, Result<Option<CommitResponse>, Failure>> {
+        Box::pin(async move { commit::commit(self.ctx()?, txn).await })
+    }
+
+    fn list(
+        &self,
+        context: RequestContext,
+        request: ListTransactionsRequest,
+    ) -> BoxFuture<'_, Result<ListTransactionsResponse, Failure>> {
+        Box::pin(async move { listing::of_cluster(self.ctx()?, &context, &request).await })
+    }
+}
+
+#[tonic::async_trait]
+impl Data for DataService {
+    async fn prepare_shard(
+        &self,
+        request: Request<PrepareShardRequest>,
+    ) -> RpcResult<PrepareShardResponse> {
+        let ctx = self.ctx().map_err(unavailable)?;
+        let result = ctx.prepare(request.into_inner()).await.result.map(|vote| match vote {
+            Vote::Failure(failure) => Vote::Failure(ctx.node_ctx.complete(failure)),
+            vote => vote,
+        });
+        Ok(Response::new(PrepareShardResponse { result }))
+    }
+
+    async fn resolve_shard(
+        &self,
+        request: Request<ResolveShardRequest>,
+    ) -> RpcResult<ResolveShardResponse> {
+        let ctx = self.ctx().map_err(unavailable)?;
+        let response = ctx.protocol.resolve_shard(request.into_inner()).await;
+        let failure = response.failure.map(|failure| ctx.node_ctx.complete(failure));
+        Ok(Response::new(ResolveShardResponse { failure }))
+    }
+
+    async fn get_outcome(
+        &self,
+        request: Request<GetOutcomeRequest>,
+    ) -> RpcResult<GetOutcomeResponse> {
+        let (ctx, shard) = (self.ctx().map_err(unavailable)?, request.get_ref().shard);
+        let response = ctx.protocol.get_outcome(request.into_inner()).await;
+        // Only the leader knows the aborts of its own term, so the caller must try another node.
+        if response.resolution.is_none() && !ctx.leads(shard) {
+            return Err(Status::unavailable(format!("this node does not lead shard {shard}")));
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn list_intents(
+        &self,
+        request: Request<ListIntentsRequest>,
+    ) -> RpcResult<ListIntentsResponse> {
+        let ctx = self.ctx().map_err(unavailable)?;
+        let filter = request.into_inner().filter.unwrap_or_default();
+        listing::of_node(&ctx.node_ctx, filter).await.map(Response::new).map_err(unavailable)
+    }
+}
+
+fn unavailable(failure: Failure) -> Status {
+    Status::unavailable(failure.message)
+}
