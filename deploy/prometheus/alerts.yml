@@ -282,3 +282,51 @@ groups:
           description: >-
             The node has not reached a majority of the meta group within auth-lease.
           runbook: "docs/monitoring.md#quorateauthunconfirmed"
+      - alert: QuorateOldIntent
+        expr: quorate_txn_oldest_intent_seconds > 10
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            A prepared transaction is blocking keys on {{ $labels.instance }}
+          description: >-
+            Reads and writes of its keys fail with KEY_LOCKED. Usually the shard of its anchor key
+            has no reachable majority.
+          runbook: "docs/monitoring.md#quorateoldintent"
+      - alert: QuorateTransactionsAbort
+        expr: >-
+          sum by (job, instance) (rate(quorate_txn_aborts_total[5m])) > 1
+          + sum by (job, instance) (rate(quorate_txn_commits_total{path="cross_shard"}[5m]))
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Most transaction attempts on {{ $labels.instance }} abort
+          description: >-
+            Aborted attempts change nothing, but their retries add load and latency.
+          runbook: "docs/monitoring.md#quoratetransactionsabort"
+      - alert: QuorateExpiryLag
+        expr: quorate_expiry_lag_seconds > 10
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Keys on {{ $labels.instance }} outlive their deadlines
+          description: >-
+            A key stays readable until the leader of its shard has deleted it.
+          runbook: "docs/monitoring.md#quorateexpirylag"
+      - alert: QuorateLogTimeAhead
+        expr: quorate_log_time_ahead_seconds > 0 or rate(quorate_after_ignored_total[2m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.instance }} sees a log time that is far ahead of the clocks
+          description: >-
+            Transactions across shards may fail with TIME_AHEAD, and log times may not follow the
+            order of a client's writes.
+          runbook: "docs/monitoring.md#quoratelogtimeahead"

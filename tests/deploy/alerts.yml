@@ -426,3 +426,83 @@ tests:
               ALERTS{alertname="QuorateAuthUnconfirmed", alertstate="firing",
               instance="bad", job="quorate", severity="critical"}
             value: 1
+  - name: QuorateOldIntent
+    interval: 1m
+    input_series:
+      - series: 'quorate_txn_oldest_intent_seconds{job="quorate", instance="bad"}'
+        values: '11+60x60'
+      - series: 'quorate_txn_oldest_intent_seconds{job="quorate", instance="good"}'
+        values: '2+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 30s
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 2m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateOldIntent", alertstate="firing",
+              instance="bad", job="quorate", severity="critical"}
+            value: 1
+  - name: QuorateTransactionsAbort
+    interval: 1m
+    input_series:
+      - series: 'quorate_txn_aborts_total{job="quorate", instance="bad", cause="conflict"}'
+        values: '0+600x60'
+      - series: 'quorate_txn_commits_total{job="quorate", instance="bad", path="cross_shard"}'
+        values: '0+60x60'
+      - series: 'quorate_txn_aborts_total{job="quorate", instance="good", cause="conflict"}'
+        values: '0+600x60'
+      - series: 'quorate_txn_commits_total{job="quorate", instance="good", path="cross_shard"}'
+        values: '0+6000x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateTransactionsAbort", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
+  - name: QuorateExpiryLag
+    interval: 1m
+    input_series:
+      - series: 'quorate_expiry_lag_seconds{job="quorate", instance="bad"}'
+        values: '11+60x60'
+      - series: 'quorate_expiry_lag_seconds{job="quorate", instance="good"}'
+        values: '30 90 0+0x58'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateExpiryLag", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
+  - name: QuorateLogTimeAhead
+    interval: 1m
+    input_series:
+      - series: 'quorate_log_time_ahead_seconds{job="quorate", instance="bad"}'
+        values: '3600+0x60'
+      - series: 'quorate_after_ignored_total{job="quorate", instance="ignoring"}'
+        values: '0+5x60'
+      - series: 'quorate_log_time_ahead_seconds{job="quorate", instance="good"}'
+        values: '0+0x60'
+      - series: 'quorate_after_ignored_total{job="quorate", instance="good"}'
+        values: '0 1+0x59'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 8m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateLogTimeAhead", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
+          - labels: >-
+              ALERTS{alertname="QuorateLogTimeAhead", alertstate="firing",
+              instance="ignoring", job="quorate", severity="warning"}
+            value: 1
