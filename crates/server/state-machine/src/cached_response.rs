@@ -32,35 +32,51 @@
 //! A write without a principal stays in format 2.
 //!
 //! Values read by gets are not cached. Previous values are cached up to 1 KiB per response.
+//!
+//! A transaction has format 4. It begins like format 2 or, with flag 16, like format 3, and its
+//! only other flag is 1. It continues with:
+//!
+//! | bytes | field |
+//! |---|---|
+//! | var | index of the Txn or Decide entry |
+//! | 8 | commit time |
+//! | var | number of Prepare entries |
+//! | var, var | each one: shard and index |
+//! | var, n | a `ProgramOutcome` message without values and rows |
 
 use bytes::Bytes;
+use prost::Message;
 use quorate_proto::{
     content::{CONTENT_DIGEST_BYTES, content_digest, content_hash},
     limits::{SESSION_ID_BYTES, STORED_PREVIOUS_BYTES_MAX},
-    raft::v1::CommandOperation,
+    raft::v1::{CommandOperation, ProgramOutcome},
+    v1::SessionTokenPart,
 };
 use quorate_storage::{RowKey, RowKind};
 
 use super::{
-    codec::{RowReader, put_varint},
+    codec::{RowReader, put_bytes, put_varint},
     command::PrincipalTag,
     error::DecodeError,
     log_time::LogTime,
     operation::{NotANumber, OperationResult},
-    response::WriteResult,
+    response::{CommandResponse, Rejection, TxnResponse, WriteResult},
 };
 use crate::{session_id::SessionId, session_key::ClientTag};
 
 const FORMAT_1: u8 = 1;
 const FORMAT_2: u8 = 2;
 const FORMAT_3: u8 = 3;
+const FORMAT_TXN: u8 = 4;
 
 mod row_flag {
     pub const LAST: u8 = 1;
     pub const CANCELLED: u8 = 2;
     pub const APPLIED: u8 = 4;
     pub const REJECTED: u8 = 8;
-    pub const ALL: u8 = 15;
+    pub const PRINCIPAL: u8 = 16;
+    pub const OF_WRITES: u8 = LAST | CANCELLED | APPLIED | REJECTED;
+    pub const OF_TXNS: u8 = LAST | PRINCIPAL;
 }
 
 /// A row of the session table.
@@ -113,6 +129,14 @@ impl Fingerprint {
         }
     }
 
+    /// Returns the content digest, or `None` at level 1.
+    pub fn digest(&self) -> Option<&[u8; CONTENT_DIGEST_BYTES]> {
+        match self {
+            Fingerprint::Xxh3 { .. } => None,
+            Fingerprint::Sha256 { content, .. } => Some(content),
+        }
+    }
+
     /// Returns whether this identifies the write with these `operations`, whose own fingerprint is
     /// `other`. If the levels differ, the operations are rehashed at the row's level.
     pub fn matches(&self, other: &Fingerprint, operations: &[CommandOperation]) -> bool {
@@ -152,6 +176,19 @@ pub enum CachedOutcome {
     NotANumber(NotANumber),
     /// The write was evaluated.
     Completed(WriteResult),
+    /// A transaction was evaluated or refused.
+    Transaction(Box<TxnResponse>),
+}
+
+impl From<CachedOutcome> for CommandResponse {
+    fn from(stored: CachedOutcome) -> Self {
+        match stored {
+            CachedOutcome::Cancelled => Self::Cancelled,
+            CachedOutcome::NotANumber(reason) => Self::Rejected(Rejection::NotANumber(reason)),
+            CachedOutcome::Completed(result) => Self::Completed(result),
+            CachedOutcome::Transaction(response) => Self::Transaction(response),
+        }
+    }
 }
 
 impl From<Result<WriteResult, NotANumber>> for CachedOutcome {
@@ -189,24 +226,28 @@ impl CachedResponse {
     pub fn decode(row: Bytes) -> Result<Self, DecodeError> {
         let mut reader = RowReader::new(row, "a session row");
         let format = reader.u8()?;
-        if !(FORMAT_1..=FORMAT_3).contains(&format) {
-            return Err(reader.damaged("its format is not 1, 2 or 3"));
-        }
+        let known_flags = match format {
+            FORMAT_1..=FORMAT_3 => row_flag::OF_WRITES,
+            FORMAT_TXN => row_flag::OF_TXNS,
+            _ => return Err(reader.damaged("its format is not 1 to 4")),
+        };
         let flags = reader.u8()?;
         let decision = flags & (row_flag::CANCELLED | row_flag::APPLIED | row_flag::REJECTED);
-        if flags & !row_flag::ALL != 0 || decision.count_ones() > 1 {
+        if flags & !known_flags != 0 || decision.count_ones() > 1 {
             return Err(reader.damaged("it has unknown flags"));
         }
+        let has_principal = format == FORMAT_3 || flags & row_flag::PRINCIPAL != 0;
         let fingerprint = match format {
             FORMAT_1 => Fingerprint::Xxh3 { content: reader.u64()? },
             _ => Fingerprint::Sha256 {
                 content: reader.array()?,
                 client: ClientTag::from_bytes(reader.array()?),
-                principal: (format == FORMAT_3).then(|| reader.array()).transpose()?,
+                principal: has_principal.then(|| reader.array()).transpose()?,
             },
         };
         let answered_below = reader.u64()?;
         let stored = match decision {
+            _ if format == FORMAT_TXN => CachedOutcome::Transaction(decode_txn(&mut reader)?),
             row_flag::CANCELLED => CachedOutcome::Cancelled,
             row_flag::REJECTED => CachedOutcome::NotANumber(decode_not_a_number(&mut reader)?),
             decision => CachedOutcome::Completed(decode_write_result(
@@ -232,7 +273,8 @@ pub(super) fn encode_row(
         CachedOutcome::Cancelled => row_flag::CANCELLED,
         CachedOutcome::NotANumber(_) => row_flag::REJECTED,
         CachedOutcome::Completed(done) if done.applied => row_flag::APPLIED,
-        CachedOutcome::Completed(_) => 0,
+        CachedOutcome::Transaction(_) if fingerprint.principal().is_some() => row_flag::PRINCIPAL,
+        CachedOutcome::Completed(_) | CachedOutcome::Transaction(_) => 0,
     };
     match fingerprint {
         Fingerprint::Xxh3 { content } => {
@@ -240,7 +282,12 @@ pub(super) fn encode_row(
             out.extend_from_slice(&content.to_le_bytes());
         }
         Fingerprint::Sha256 { content, client, principal } => {
-            out.extend_from_slice(&[if principal.is_some() { FORMAT_3 } else { FORMAT_2 }, flags]);
+            let format = match (stored, principal) {
+                (CachedOutcome::Transaction(_), _) => FORMAT_TXN,
+                (_, Some(_)) => FORMAT_3,
+                (_, None) => FORMAT_2,
+            };
+            out.extend_from_slice(&[format, flags]);
             out.extend_from_slice(content);
             out.extend_from_slice(client.as_bytes());
             out.extend(principal.iter().flatten());
@@ -262,8 +309,35 @@ pub(super) fn encode_row(
                 result.encode(&mut out, done.index, done.log_time, &mut previous_budget);
             }
         }
+        CachedOutcome::Transaction(response) => encode_txn(&mut out, response),
     }
     out
+}
+
+fn encode_txn(out: &mut Vec<u8>, response: &TxnResponse) {
+    put_varint(out, response.index);
+    out.extend_from_slice(&response.log_time.0.to_le_bytes());
+    put_varint(out, response.prepared.len() as u64);
+    for part in &response.prepared {
+        put_varint(out, part.shard);
+        put_varint(out, part.index);
+    }
+    let mut outcome = response.outcome.clone();
+    if let Some(result) = &mut outcome.result {
+        result.omit_values();
+    }
+    put_bytes(out, &outcome.encode_to_vec());
+}
+
+fn decode_txn(reader: &mut RowReader) -> Result<Box<TxnResponse>, DecodeError> {
+    let (index, log_time) = (reader.varint()?, LogTime(reader.u64()?));
+    let mut prepared = Vec::new();
+    for _ in 0..reader.varint()? {
+        prepared.push(SessionTokenPart { shard: reader.varint()?, index: reader.varint()? });
+    }
+    let outcome = ProgramOutcome::decode(reader.bytes()?)
+        .map_err(|_| reader.damaged("the outcome of its transaction does not decode"))?;
+    Ok(Box::new(TxnResponse { outcome, replayed: true, index, log_time, prepared }))
 }
 
 fn decode_not_a_number(reader: &mut RowReader) -> Result<NotANumber, DecodeError> {

@@ -39,7 +39,8 @@ impl RowReader {
         DecodeError::new(self.what, detail)
     }
 
-    fn take(&mut self, len: usize) -> Result<Bytes, DecodeError> {
+    /// Reads `len` bytes without copying them.
+    pub(super) fn take(&mut self, len: usize) -> Result<Bytes, DecodeError> {
         if self.rest.len() < len {
             return Err(self.damaged("it is truncated"));
         }

@@ -5,18 +5,24 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::content::{content_digest, content_hash};
+use quorate_proto::content::{content_digest, content_hash, program_digest};
 use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
 use quorate_proto::raft::v1::{
-    CancelWrite, ChangeMap, Command, CommandSession, SealShard, Write, command::Action,
+    CancelWrite, ChangeMap, Command, CommandSession, Decide, LockSet, Prepare, RangeLock, Resolve,
+    RunProgram, SealShard, Tick, Write, command::Action,
 };
-use quorate_proto::v1::{ClusterMap, Condition, MapChange, condition::Expect, map_change::Change};
-use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, feature_level};
+use quorate_proto::span::ShardSpan;
+use quorate_proto::v1::{
+    ClusterMap, Condition, MapChange, Program, condition::Expect, map_change::Change,
+};
+use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL, feature_level};
 
 use crate::error::{ApplyError, DecodeError};
+use crate::execute::has_ttl;
 use crate::map_rules::keyspaces::requires_keyspace_level;
 use crate::operation::dispatch;
+use crate::range_set::ends_within;
 
 pub use quorate_proto::raft::v1::{CommandOperation, command_operation::Kind};
 
@@ -48,9 +54,64 @@ pub fn write(operations: Vec<CommandOperation>, session: Option<CommandSession>)
 
 fn level_of_operation(operation: &CommandOperation) -> u32 {
     let of_kind = operation.kind.as_ref().map_or(0, |kind| dispatch(kind, |op| op.feature_level()));
-    match operation.keyspace {
-        DEFAULT_KEYSPACE_ID => of_kind,
-        _ => of_kind.max(KEYSPACE_LEVEL),
+    let of_keyspace = if operation.keyspace == DEFAULT_KEYSPACE_ID { 0 } else { KEYSPACE_LEVEL };
+    let of_ttl = if operation.ttl_ms == 0 { 0 } else { TXN_LEVEL };
+    of_kind.max(of_keyspace).max(of_ttl)
+}
+
+/// Creates a transaction for a shard that the program [fits in](fits_in).
+#[must_use]
+pub fn txn(keyspace: u32, program: Program, session: Option<CommandSession>) -> Command {
+    let content_digest = match session {
+        Some(_) => Bytes::copy_from_slice(&program_digest(keyspace, &program, None)),
+        None => Bytes::new(),
+    };
+    let txn = RunProgram { keyspace, program: Some(program), content_digest };
+    at_txn_level(Action::Txn(txn), session)
+}
+
+/// Returns whether `span` has every key that `locks` can touch, present or not.
+#[must_use]
+pub fn fits_in(locks: &LockSet, span: &ShardSpan) -> bool {
+    let (start, end) = span.keys();
+    let covers = |range: &RangeLock| {
+        span.hashes() == (0, u64::MAX) && *start <= range.start && ends_within(&range.end, end)
+    };
+    locks.keys.iter().all(|lock| span.contains(&lock.key)) && locks.ranges.iter().all(covers)
+}
+
+/// Creates a command that takes an attempt's intents.
+#[must_use]
+pub fn prepare(prepare: Prepare) -> Command {
+    at_txn_level(Action::Prepare(prepare), None)
+}
+
+/// Creates a command that commits an attempt. It has no program, so with a session the caller
+/// supplies the digest, which must cover the principal.
+#[must_use]
+pub fn decide(decide: Decide, session: Option<CommandSession>) -> Command {
+    at_txn_level(Action::Decide(decide), session)
+}
+
+/// Creates a command that removes intents. Its entry must be stamped after every commit time in it.
+#[must_use]
+pub fn resolve(resolve: Resolve) -> Command {
+    at_txn_level(Action::Resolve(resolve), None)
+}
+
+/// Creates a command that forgets decisions and deletes keys that are due at `clock_ms`.
+#[must_use]
+pub fn tick(tick: Tick, clock_ms: u64) -> Command {
+    Command { clock_ms, ..at_txn_level(Action::Tick(tick), None) }
+}
+
+/// Returns whether the command has a TTL, so that the proposer must set `clock_ms`.
+#[must_use]
+pub fn needs_clock(command: &Command) -> bool {
+    match &command.action {
+        Some(Action::Write(write)) => has_ttl(write),
+        Some(Action::Txn(txn)) => txn.program.as_ref().is_some_and(Program::has_ttl),
+        _ => false,
     }
 }
 
@@ -84,6 +145,7 @@ pub(crate) fn level_of(change: &MapChange) -> u32 {
         Some(Change::PutKeyspace(_) | Change::RemoveKeyspace(_) | Change::NextKeyspaceId(_)) => {
             true
         }
+        Some(Change::Policy(policy)) if policy.accepted_time_ms != 0 => return TXN_LEVEL,
         Some(Change::PutShard(shard)) => requires_keyspace_level(shard),
         Some(Change::PutResharding(one)) => one.standby.iter().any(requires_keyspace_level),
         _ => false,
@@ -116,10 +178,16 @@ pub fn set_principal(command: &mut Command, principal: &PrincipalTag) {
     }
     command.feature_level = command.feature_level.max(AUTH_LEVEL);
     command.principal = Bytes::copy_from_slice(principal);
-    if let Some(Action::Write(write)) = &mut command.action {
-        let digest = content_digest(&write.operations, Some(principal));
-        write.content_digest = Bytes::copy_from_slice(&digest);
-    }
+    let (digest, field) = match &mut command.action {
+        Some(Action::Write(write)) => {
+            (content_digest(&write.operations, Some(principal)), &mut write.content_digest)
+        }
+        Some(Action::Txn(RunProgram { keyspace, program: Some(program), content_digest })) => {
+            (program_digest(*keyspace, program, Some(principal)), content_digest)
+        }
+        _ => return,
+    };
+    *field = Bytes::copy_from_slice(&digest);
 }
 
 /// Downgrades a command to a feature level that all nodes at `cluster_version` can apply.
@@ -172,6 +240,10 @@ pub(crate) fn decode(index: u64, payload: Bytes) -> Result<Command, ApplyError> 
     Ok(command)
 }
 
+fn at_txn_level(action: Action, session: Option<CommandSession>) -> Command {
+    Command { feature_level: TXN_LEVEL, ..new_command(action, session) }
+}
+
 fn new_command(action: Action, session: Option<CommandSession>) -> Command {
     Command {
         version: COMMAND_VERSION,
@@ -180,6 +252,7 @@ fn new_command(action: Action, session: Option<CommandSession>) -> Command {
         shard_epoch: 0,
         session,
         principal: Bytes::new(),
+        clock_ms: 0,
         action: Some(action),
     }
 }

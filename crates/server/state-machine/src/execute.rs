@@ -7,29 +7,40 @@ use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
     limits::{BATCH_ANSWER_BYTES_MAX, KEY_BYTES_MAX},
     raft::v1::{CommandOperation, Write, command_operation::Kind},
-    v1::condition::Expect,
 };
 use quorate_storage::{RowKey, RowKind};
 
 use super::{
+    change::{Change, change},
     error::ApplyError,
+    expiry::DeadlineHint,
     log_time::LogTime,
     operation::{
         EvalContext, Mutation, NotANumber, OperationResult, PreviousValue, ReadValue,
         ResponseBudget, append, dispatch,
     },
+    program::holds,
     record::Record,
     response::{Rejection, WriteResult},
     rows::RowTransaction,
 };
 
-/// The position of the entry being applied.
+/// The position and the times of the entry being applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryPosition {
     /// The log index, which becomes the revision of the written keys.
     pub index: u64,
+    /// The term of the entry.
+    pub term: u64,
     /// The log time.
     pub log_time: LogTime,
+    /// The proposer's clock in Unix milliseconds, which sets and fires deadlines; 0 means none.
+    pub clock_ms: u64,
+}
+
+/// Returns whether any operation sets a TTL.
+pub(crate) fn has_ttl(write: &Write) -> bool {
+    write.operations.iter().any(|operation| operation.ttl_ms != 0)
 }
 
 /// Validates a write. The proposer has done so already, but apply does not rely on that.
@@ -58,6 +69,11 @@ pub fn check_write(write: &Write, index: u64) -> Result<Result<(), Rejection>, A
                 operation.key.len()
             ));
         }
+        if operation.ttl_ms != 0
+            && !matches!(operation.kind, Some(Kind::Put(_) | Kind::Increment(_) | Kind::Append(_)))
+        {
+            return malformed(format!("operation {at} has a TTL but stores no value"));
+        }
         if matches!(operation.kind, Some(Kind::Append(_)))
             && (write.operations.len() > 1 || !append::is_well_formed(operation))
         {
@@ -76,10 +92,11 @@ pub fn check_write(write: &Write, index: u64) -> Result<Result<(), Rejection>, A
 }
 
 /// Executes a write that has passed [`check_write`]. Changes nothing if it returns [`NotANumber`].
-pub fn execute(
+pub(crate) fn execute(
     write: &Write,
     entry: EntryPosition,
     rows: &mut impl RowTransaction,
+    hint: &mut DeadlineHint,
     bugs: Bugs,
 ) -> Result<Result<WriteResult, NotANumber>, ApplyError> {
     let mut steps = Vec::with_capacity(write.operations.len());
@@ -114,7 +131,7 @@ pub fn execute(
         results.push(result);
     }
     for (step, result) in steps.into_iter().zip(&mut results) {
-        step.apply(entry, result, rows)?;
+        step.apply(entry, result, rows, hint)?;
     }
     Ok(Ok(WriteResult {
         applied,
@@ -168,6 +185,7 @@ impl<'a> PendingOperation<'a> {
         result.log_time = LogTime(record.log_time);
         if self.operation.kind.as_ref().is_some_and(|kind| dispatch(kind, |op| op.is_read())) {
             result.read = ReadValue::Omitted;
+            result.expires_at_ms = record.expiry.unwrap_or(0);
         } else if self.operation.return_previous {
             result.previous = Some(PreviousValue {
                 value: budget.take(&record.value),
@@ -179,38 +197,26 @@ impl<'a> PendingOperation<'a> {
         result
     }
 
-    /// Writes the mutation and updates the revisions. All changes to user rows happen here.
+    /// Writes the mutation and updates the revisions.
     fn apply(
         self,
         entry: EntryPosition,
         result: &mut OperationResult,
         rows: &mut impl RowTransaction,
+        hint: &mut DeadlineHint,
     ) -> Result<(), ApplyError> {
-        let EntryPosition { index: revision, log_time } = entry;
-        result.create_revision = match (self.mutation, self.current) {
+        let EntryPosition { index: revision, log_time, clock_ms, .. } = entry;
+        let (key, current, ttl_ms) = (&self.row_key, self.current.as_ref(), self.operation.ttl_ms);
+        let deadline = (ttl_ms != 0).then(|| clock_ms.saturating_add(ttl_ms));
+        let (value, expiry) = match (self.mutation, current) {
             (Mutation::None, _) | (Mutation::Delete, None) => return Ok(()),
-            (Mutation::Delete, Some(_)) => {
-                rows.delete(&self.row_key)?;
-                0
-            }
-            (Mutation::Put(value), current) => {
-                let create_revision = current.map_or(revision, |record| record.create_revision);
-                let record =
-                    Record { create_revision, revision, log_time: log_time.0, expiry: None, value };
-                rows.put(&self.row_key, record.encode())?;
-                create_revision
-            }
+            (Mutation::Delete, Some(_)) => (None, None),
+            (Mutation::Put(value), _) => (Some(value), deadline),
+            (Mutation::Update(value), _) => (Some(value), deadline.or_else(|| current?.expiry)),
         };
+        let written = Change { key, current, value, expiry, revision, commit_time: log_time };
+        result.create_revision = change(written, rows, hint)?;
         (result.revision, result.log_time) = (revision, log_time);
         Ok(())
-    }
-}
-
-fn holds(expect: &Expect, current: Option<&Record>) -> bool {
-    match (expect, current) {
-        (Expect::Absent(_) | Expect::Revision(0), current) => current.is_none(),
-        (Expect::Revision(revision), Some(record)) => record.revision == *revision,
-        (Expect::Value(value), Some(record)) => record.value == value,
-        (Expect::Revision(_) | Expect::Value(_), None) => false,
     }
 }

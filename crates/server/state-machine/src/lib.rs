@@ -7,9 +7,15 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | [`command`], `response` | The input and output of apply |
-//! | `machine` | [`StateMachine`]: checks ownership and sessions, and dispatches commands |
+//! | `machine` | [`StateMachine`]: decodes entries and dispatches commands |
+//! | `shard_command`, `ownership` | The checks and effects of each command in a shard |
 //! | `execute` | Conditions and atomicity of a write |
 //! | `operation` | Put, delete and the other operations, one file each |
+//! | [`program`], `user_rows` | The evaluator of transactions, and its rows during apply |
+//! | `change`, `expiry` | Every change to a user row, and the index of deadlines |
+//! | `intents`, `conflict`, `range_set` | The locks of prepared transactions |
+//! | `decisions` | Commits that other shards have yet to resolve |
+//! | `watermark`, `txn_table` | The state that apply publishes: [`Watermark`] |
 //! | `row_kind` | How rows are loaded, split and merged, one file per kind |
 //! | `sessions` | Deduplication of retried writes |
 //! | `session_id`, `session_key` | Generating and signing session ids |
@@ -23,16 +29,24 @@
 //! by the client or by the current state, including malformed commands, are returned as responses.
 
 mod cached_response;
+mod change;
 mod codec;
 pub mod command;
+mod conflict;
+mod decisions;
 mod error;
 mod execute;
+mod expiry;
+mod intents;
 mod log_time;
 mod machine;
 mod map;
 pub mod map_rules;
 mod map_state;
 mod operation;
+mod ownership;
+pub mod program;
+mod range_set;
 mod record;
 mod response;
 mod row_kind;
@@ -40,23 +54,35 @@ mod rows;
 mod session_id;
 mod session_key;
 mod sessions;
+mod shard_command;
 mod summary;
+mod txn_table;
+mod user_rows;
+mod watermark;
 
 #[cfg(test)]
 mod tests;
 
+pub use conflict::Conflict;
+pub use decisions::{Decision, DecisionTable};
 pub use error::{ApplyError, DecodeError};
 pub use execute::check_write;
-pub use log_time::{CLOCK_SKEW_MAX_MS, LogTime, median, next_stamp};
-pub use machine::{AppliedEntry, Ownership, StateMachine};
+pub use expiry::{decode_expiry_key, expiry_key};
+pub use intents::{Holder, IntentTable};
+pub use log_time::{CLOCK_SKEW_MAX_MS, LogTime, median, next_stamp, stamp_after};
+pub use machine::{AppliedEntry, StateMachine};
 pub use map::{Map, voters_of};
 pub use map_state::rows_of_map;
 pub use operation::{NotANumber, OperationResult, PreviousValue, ReadValue};
+pub use ownership::Ownership;
 pub use record::Record;
-pub use response::{CommandResponse, Rejection, SessionLimitExceeded, WriteResult};
+pub use response::{CommandResponse, Rejection, SessionLimitExceeded, TxnResponse, WriteResult};
 pub use row_kind::{inherited_rows, meta::Seal, row_destination, session::ResponseSummary};
 pub use rows::{MemoryRows, RowTransaction};
 pub use session_id::{CreationBounds, SessionId, SessionIdGenerator, WriteKey};
 pub use session_key::{ClientTag, SessionKey};
 pub use sessions::SessionLimits;
 pub use summary::{ActionSummary, CommandSummary, OperationSummary};
+pub use txn_table::TxnTable;
+pub use user_rows::UserRows;
+pub use watermark::Watermark;

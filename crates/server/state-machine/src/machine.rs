@@ -5,53 +5,29 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
-    content::CONTENT_DIGEST_BYTES,
-    hash::key_hash,
-    raft::v1::{Command, CommandSession, Write, command::Action},
+    raft::v1::{Command, Write, command::Action},
     v1::ClusterMap,
-    version::{AUTH_LEVEL, SHAPE_LEVEL},
+    version::{AUTH_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
 };
-use quorate_raft::{Entry, EntryKind, GroupId, Membership};
-use quorate_storage::{RowKey, RowKind, ShardSpan, ShardStore, StorageError};
+use quorate_raft::{Entry, EntryKind, GroupId, LogId, Membership};
+use quorate_storage::{RowKey, RowKind, ShardStore, StorageError};
 
 use super::{
-    cached_response::{CachedOutcome, Fingerprint},
-    command::{self, DIGEST_LEVEL, PrincipalTag},
+    cached_response::CachedOutcome,
+    command::{self, PrincipalTag},
     error::{ApplyError, DecodeError},
     execute::{self, EntryPosition},
+    expiry::DeadlineHint,
     log_time::LogTime,
     map_state::MapState,
-    operation::append,
-    response::{CommandResponse, Rejection, WriteResult},
+    ownership::Ownership,
+    response::{CommandResponse, Rejection},
     row_kind::{ShardState, meta::Seal, rows_to_load},
     rows::RowTransaction,
-    sessions::{SessionCheck, SessionLimits, SessionRequest, SessionTable},
+    sessions::{SessionLimits, SessionTable},
+    shard_command::{CommandError, ShardCommand},
+    watermark::Watermark,
 };
-use crate::{session_id::SessionId, session_key::ClientTag};
-
-/// The keys that a shard owns according to its own state, which overrides the cluster map.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ownership {
-    /// The shard, which is also the group.
-    pub shard: u64,
-    /// The epoch of the shard.
-    pub shard_epoch: u64,
-    /// The keys that it owns.
-    pub span: ShardSpan,
-}
-
-impl Ownership {
-    fn sealed(&self) -> CommandResponse {
-        CommandResponse::Rejected(self.wrong_shard("the shard is sealed for a split or merge"))
-    }
-
-    fn wrong_shard(&self, what: &str) -> Rejection {
-        let Ownership { shard, shard_epoch, span } = self;
-        Rejection::WrongShard {
-            detail: format!("{what}; this is shard {shard} in epoch {shard_epoch}, with {span}"),
-        }
-    }
-}
 
 /// The result of applying an entry.
 #[derive(Debug)]
@@ -95,7 +71,7 @@ impl StateMachine {
     ) -> Result<Self, ApplyError> {
         let (header, bugs) = (store.header(), store.bugs());
         if header.group == GroupId(0) {
-            return Self::load_meta(store.rows(RowKind::Meta)?);
+            return Self::load_meta(store.reader().pin_internal().rows(RowKind::Meta));
         }
         let ownership = Ownership {
             shard: header.group.0,
@@ -107,7 +83,7 @@ impl StateMachine {
             !bugs.when(Bug::ForgetsSessions, || is(RowKind::Session))
                 && !bugs.when(Bug::ForgetsSeal, || is(RowKind::Meta))
         });
-        Ok(Self { bugs, ..Self::load_shard(ownership, SessionLimits::LEVEL_1, rows)? })
+        Ok(Self::load_shard(ownership, SessionLimits::LEVEL_1, rows)?.with_bugs(bugs))
     }
 
     /// Builds a shard's state machine from the rows that it indexes in memory.
@@ -121,6 +97,41 @@ impl StateMachine {
     ) -> Result<Self, ApplyError> {
         let state = ShardState::load(limits, rows)?;
         Ok(Self { group: GroupState::Shard { ownership, state }, bugs: Bugs::default() })
+    }
+
+    /// Enables a seeded bug.
+    #[must_use]
+    pub fn with_bugs(self, bugs: Bugs) -> Self {
+        Self { bugs, ..self }
+    }
+
+    /// Returns the watermark, given the id and log time of the last applied entry. It allocates
+    /// nothing.
+    #[must_use]
+    pub fn watermark(&self, applied: LogId, log_time: u64) -> Watermark {
+        let (index, term, bugs) = (applied.index.0, applied.term.0, self.bugs);
+        let empty =
+            Watermark { index, term, log_time: LogTime(log_time), bugs, ..Watermark::default() };
+        let GroupState::Shard { state, .. } = &self.group else { return empty };
+        // The children continue from the seal's time, so later entries here close no time.
+        let sealed_at = state.seal.map(|seal| seal.log_time);
+        let sealed_at = sealed_at.filter(|at| !bugs.when(Bug::SealedClosesTime, || *at < log_time));
+        Watermark {
+            log_time: LogTime(sealed_at.unwrap_or(log_time)),
+            sealed: state.seal.is_some(),
+            intents: state.intents.clone(),
+            decisions: state.decisions.clone(),
+            ..empty
+        }
+    }
+
+    /// Returns the earliest deadline, in Unix milliseconds, that was set since the last call. A
+    /// sweeper that has read the first expiry row can rely on this until that row is due.
+    pub fn take_earliest_deadline(&mut self) -> Option<u64> {
+        match &mut self.group {
+            GroupState::Shard { state, .. } => state.deadline_hint.take(),
+            GroupState::Meta(_) => None,
+        }
     }
 
     /// Returns the seal, if the shard has been sealed.
@@ -179,11 +190,11 @@ impl StateMachine {
         entry: &Entry,
         rows: &mut impl RowTransaction,
     ) -> Result<AppliedEntry, ApplyError> {
-        let position = EntryPosition { index: entry.index.0, log_time: LogTime(entry.stamp) };
+        let (index, term, log_time) = (entry.index.0, entry.term.0, LogTime(entry.stamp));
         if let GroupState::Shard { state, .. } = &mut self.group
             && state.seal.is_none()
         {
-            state.sessions.expire(position.log_time, rows, self.bugs)?;
+            state.sessions.expire(log_time, rows, self.bugs)?;
         }
         match entry.kind {
             EntryKind::Noop => Ok(AppliedEntry::Noop),
@@ -193,7 +204,8 @@ impl StateMachine {
                 Ok(AppliedEntry::Membership(membership))
             }
             EntryKind::Command => {
-                let command = command::decode(position.index, entry.payload.clone())?;
+                let command = command::decode(index, entry.payload.clone())?;
+                let position = EntryPosition { index, term, log_time, clock_ms: command.clock_ms };
                 if let Some(Action::Seal(_)) = command.action
                     && let GroupState::Shard { ownership, state } = &mut self.group
                     && ownership.shard == command.shard
@@ -202,7 +214,11 @@ impl StateMachine {
                     let seal = state.seal.insert(Seal { at: entry.id(), log_time: entry.stamp });
                     rows.put(&Seal::key(), seal.encode())?;
                 }
-                Ok(AppliedEntry::Command(self.apply_command(command, position, rows)?))
+                Ok(AppliedEntry::Command(match self.apply_command(command, position, rows) {
+                    Ok(response) => response,
+                    Err(CommandError::Rejected(rejection)) => CommandResponse::Rejected(rejection),
+                    Err(CommandError::Failed(error)) => return Err(error),
+                }))
             }
         }
     }
@@ -212,242 +228,96 @@ impl StateMachine {
         command: Command,
         position: EntryPosition,
         rows: &mut impl RowTransaction,
-    ) -> Result<CommandResponse, ApplyError> {
+    ) -> Result<CommandResponse, CommandError> {
         let Command { shard, shard_epoch, session, action, feature_level: level, .. } = command;
         let bugs = self.bugs;
         let Some(action) = action else {
-            return Err(ApplyError::unknown(position.index, "its action is unknown"));
+            return Err(ApplyError::unknown(position.index, "its action is unknown").into());
         };
-        if let Action::ChangeMap(change) = &action
-            && change
-                .changes
-                .iter()
-                .any(|part| level < command::level_of(part) || part.change.is_none())
-        {
-            return Err(ApplyError::unknown(
-                position.index,
-                "its feature level does not support these incremental map changes",
-            ));
-        }
-        if matches!(action, Action::Seal(_)) && level < SHAPE_LEVEL {
-            return Err(ApplyError::unknown(
-                position.index,
-                "its feature level does not support seals",
-            ));
-        }
+        check_level(&action, level, position.index)?;
         let principal = PrincipalTag::try_from(&command.principal[..]).ok();
         if !command.principal.is_empty() && (level < AUTH_LEVEL || principal.is_none()) {
             let detail = format!("its principal is invalid at feature level {level}");
-            return Ok(CommandResponse::Rejected(Rejection::Malformed { detail }));
+            return Err(Rejection::Malformed { detail }.into());
         }
         let (ownership, state) = match &mut self.group {
             GroupState::Shard { ownership, state } => (&*ownership, state),
             GroupState::Meta(map) => {
+                let takes_writes = level >= AUTH_LEVEL && shard == 0 && session.is_none();
                 return match action {
-                    Action::ChangeMap(change) => map.change(change, rows),
-                    Action::Write(write)
-                        if level >= AUTH_LEVEL && shard == 0 && session.is_none() =>
-                    {
-                        Ok(match execute::check_write(&write, position.index)? {
-                            Ok(()) => {
-                                response_of(execute::execute(&write, position, rows, bugs)?.into())
-                            }
-                            Err(rejection) => CommandResponse::Rejected(rejection),
-                        })
+                    Action::ChangeMap(change) => Ok(map.change(change, rows)?),
+                    Action::Write(write) if takes_writes => {
+                        write_meta(&write, position, rows, bugs)
                     }
-                    Action::Write(_) | Action::Cancel(_) | Action::Seal(_) => {
+                    _ => {
                         let detail = "this is the meta group, which owns no client keys".to_owned();
-                        Ok(CommandResponse::Rejected(Rejection::WrongShard { detail }))
+                        Err(Rejection::WrongShard { detail }.into())
                     }
                 };
             }
         };
-        let wrong_shard =
-            |reason: &str| Ok(CommandResponse::Rejected(ownership.wrong_shard(reason)));
-        let sessions = &mut state.sessions;
-        let command = ShardCommand {
+        let wrong_shard = |reason: &str| Err(ownership.wrong_shard(reason).into());
+        let (is_sealed, session) = (state.seal.is_some(), session.as_ref());
+        let mut command = ShardCommand {
             ownership,
-            sessions,
+            state,
             shard_epoch,
             level,
+            session,
             principal,
             position,
             rows,
             bugs,
         };
-        match action {
+        match &action {
             Action::ChangeMap(_) => wrong_shard("only the meta group stores the map"),
             _ if shard != ownership.shard => {
                 wrong_shard(&format!("the command is for shard {shard}"))
             }
             Action::Seal(_) => Ok(ownership.sealed()),
-            _ if state.seal.is_some() && !bugs.is(Bug::SealedTakesWrites) => Ok(ownership.sealed()),
-            Action::Write(write) => command.write(&write, session.as_ref()),
-            Action::Cancel(_) => command.cancel(session.as_ref()),
+            _ if is_sealed && !bugs.is(Bug::SealedTakesWrites) => Ok(ownership.sealed()),
+            Action::Write(write) => command.write(write),
+            Action::Cancel(_) => command.cancel(),
+            Action::Txn(txn) => command.txn(txn),
+            Action::Prepare(prepare) => command.prepare(prepare),
+            Action::Decide(decide) => command.decide(decide),
+            Action::Resolve(resolve) => command.resolve(resolve),
+            Action::Tick(tick) => command.tick(tick),
         }
     }
 }
 
-/// The context in which a write or cancel is applied to a shard.
-struct ShardCommand<'a, R> {
-    ownership: &'a Ownership,
-    sessions: &'a mut SessionTable,
-    shard_epoch: u64,
-    /// The command's feature level. It selects the rules, so that all versions agree on the result.
-    level: u32,
-    principal: Option<PrincipalTag>,
+/// Stops the replica on an action above the command's feature level, as older versions do.
+fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError> {
+    let (is_supported, what) = match action {
+        Action::Write(_) | Action::Cancel(_) => return Ok(()),
+        Action::ChangeMap(change) => (
+            change.changes.iter().all(|it| it.change.is_some() && level >= command::level_of(it)),
+            "these incremental map changes",
+        ),
+        Action::Seal(_) => (level >= SHAPE_LEVEL, "seals"),
+        Action::Txn(_) | Action::Prepare(_) | Action::Decide(_) | Action::Resolve(_) => {
+            (level >= TXN_LEVEL, "transactions")
+        }
+        Action::Tick(_) => (level >= TXN_LEVEL, "ticks"),
+    };
+    if is_supported {
+        return Ok(());
+    }
+    Err(ApplyError::unknown(index, format!("its feature level does not support {what}")))
+}
+
+/// Applies a write to the keys of the meta group.
+fn write_meta(
+    write: &Write,
     position: EntryPosition,
-    rows: &'a mut R,
+    rows: &mut impl RowTransaction,
     bugs: Bugs,
-}
-
-impl<R: RowTransaction> ShardCommand<'_, R> {
-    fn write(
-        mut self,
-        write: &Write,
-        session: Option<&CommandSession>,
-    ) -> Result<CommandResponse, ApplyError> {
-        if let Err(rejection) = execute::check_write(write, self.position.index)? {
-            return Ok(CommandResponse::Rejected(rejection));
-        }
-        let session = session
-            .map(|session| session_request(self.level, self.principal, session, Some(write)));
-        let session = match session.transpose() {
-            Ok(session) => session,
-            Err(rejection) => return Ok(CommandResponse::Rejected(rejection)),
-        };
-        let Some(session) = session else {
-            return match self.check_ownership(write) {
-                Err(rejection) => Ok(CommandResponse::Rejected(rejection)),
-                Ok(()) => Ok(response_of(self.execute(write)?)),
-            };
-        };
-        // Look up the cached response before checking ownership. Otherwise the retry of an applied
-        // write could be reported as not applied.
-        let admission = self.sessions.admit(&session, self.position.log_time);
-        if admission == SessionCheck::Duplicate {
-            if self.bugs.is(Bug::AppliesRetryAgain) {
-                return Ok(response_of(self.execute(write)?));
-            }
-            return Ok(response_of(self.sessions.replay(&session, self.rows)?));
-        }
-        if let Err(rejection) = self.check_ownership(write) {
-            return Ok(CommandResponse::Rejected(rejection));
-        }
-        if let SessionCheck::Rejected(rejection) = admission {
-            return Ok(CommandResponse::Rejected(rejection));
-        }
-        let outcome = self.execute(write)?;
-        self.sessions.record(&session, &outcome, self.rows)?;
-        Ok(response_of(outcome))
+) -> Result<CommandResponse, CommandError> {
+    execute::check_write(write, position.index)??;
+    if execute::has_ttl(write) {
+        return Err(Rejection::malformed("the keys of the meta group do not expire").into());
     }
-
-    fn execute(&mut self, write: &Write) -> Result<CachedOutcome, ApplyError> {
-        Ok(execute::execute(write, self.position, self.rows, self.bugs)?.into())
-    }
-
-    fn cancel(self, session: Option<&CommandSession>) -> Result<CommandResponse, ApplyError> {
-        let session = match session
-            .map(|session| session_request(self.level, self.principal, session, None))
-        {
-            Some(Ok(session)) => session,
-            Some(Err(rejection)) => return Ok(CommandResponse::Rejected(rejection)),
-            None => {
-                let detail = "a Cancel names no session".to_owned();
-                return Ok(CommandResponse::Rejected(Rejection::Malformed { detail }));
-            }
-        };
-        let admission = self.sessions.admit(&session, self.position.log_time);
-        if admission == SessionCheck::Duplicate {
-            let outcome = self.sessions.replay(&session, self.rows)?;
-            let just_now = |result: &WriteResult| {
-                self.position.log_time.millis() < result.log_time.millis() + 1_000
-            };
-            if let CachedOutcome::Completed(result) = &outcome
-                && just_now(result)
-                && self.bugs.is(Bug::CancelOverlooksWrite)
-            {
-                return Ok(CommandResponse::Cancelled);
-            }
-            return Ok(response_of(outcome));
-        }
-        if let Err(rejection) = self.check_epoch() {
-            return Ok(CommandResponse::Rejected(rejection));
-        }
-        if let SessionCheck::Rejected(rejection) = admission {
-            return Ok(CommandResponse::Rejected(rejection));
-        }
-        if !self.bugs.is(Bug::CancelBarsNothing) {
-            self.sessions.record(&session, &CachedOutcome::Cancelled, self.rows)?;
-        }
-        Ok(CommandResponse::Cancelled)
-    }
-
-    fn check_epoch(&self) -> Result<(), Rejection> {
-        if self.shard_epoch == self.ownership.shard_epoch {
-            Ok(())
-        } else {
-            Err(self
-                .ownership
-                .wrong_shard(&format!("the command is for epoch {}", self.shard_epoch)))
-        }
-    }
-
-    fn check_ownership(&self, write: &Write) -> Result<(), Rejection> {
-        self.check_epoch()?;
-        let span = &self.ownership.span;
-        let wrong_shard = |what: &str| Err(self.ownership.wrong_shard(what));
-        for (at, operation) in write.operations.iter().enumerate() {
-            let keyspace = operation.keyspace;
-            if keyspace != span.keyspace() {
-                return wrong_shard(&format!("operation {at} is for keyspace {keyspace}"));
-            }
-            if !span.contains(&operation.key) {
-                let hash = key_hash(&operation.key);
-                return wrong_shard(&format!("the key of operation {at} hashes to {hash:#018x}"));
-            }
-            let created = append::created_key(operation, self.position.index);
-            if created.is_some_and(|key| !span.contains(&key)) {
-                return wrong_shard("the appended key would precede the shard's keys");
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Extracts the session fields of a command. `write` is `None` for a cancel.
-fn session_request<'a>(
-    level: u32,
-    principal: Option<PrincipalTag>,
-    session: &CommandSession,
-    write: Option<&'a Write>,
-) -> Result<SessionRequest<'a>, Rejection> {
-    let bad = |what: &str, bytes: &[u8]| Rejection::Malformed {
-        detail: format!("its {what} is {} bytes long", bytes.len()),
-    };
-    let id = SessionId::from_slice(&session.id).ok_or_else(|| bad("session id", &session.id))?;
-    let fingerprint = if level < DIGEST_LEVEL {
-        Fingerprint::Xxh3 { content: write.map_or(0, |write| write.content_hash) }
-    } else {
-        let client = &session.client;
-        let client = ClientTag::from_slice(client).ok_or_else(|| bad("client tag", client))?;
-        let content = match write.map(|write| &write.content_digest) {
-            Some(digest) => (&digest[..]).try_into().map_err(|_| bad("content digest", digest))?,
-            None => [0; CONTENT_DIGEST_BYTES],
-        };
-        Fingerprint::Sha256 { content, client, principal }
-    };
-    let CommandSession { sequence, answered_below, last, .. } = *session;
-    let operations = write.map(|write| &write.operations[..]);
-    Ok(SessionRequest { id, sequence, answered_below, last, fingerprint, operations })
-}
-
-fn response_of(stored: CachedOutcome) -> CommandResponse {
-    match stored {
-        CachedOutcome::Completed(result) => CommandResponse::Completed(result),
-        CachedOutcome::NotANumber(reason) => {
-            CommandResponse::Rejected(Rejection::NotANumber(reason))
-        }
-        CachedOutcome::Cancelled => CommandResponse::Cancelled,
-    }
+    let result = execute::execute(write, position, rows, &mut DeadlineHint::default(), bugs)?;
+    Ok(CachedOutcome::from(result).into())
 }

@@ -13,7 +13,7 @@ use quorate_proto::{
     limits::{ID_BYTES, READERS_MAX, REPLICAS_MAX, SHARDS_MAX},
     map::voters,
     v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
-    version::SHAPE_LEVEL,
+    version::{SHAPE_LEVEL, TXN_LEVEL},
 };
 use thiserror::Error;
 
@@ -122,6 +122,11 @@ fn check_successor(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap>
     ] {
         rule!(new >= old, "the next {what} id falls from {old} to {new}");
     }
+    let version = old.cluster_version;
+    rule!(
+        version >= TXN_LEVEL || new.policy.as_ref().is_none_or(|it| it.accepted_time_ms == 0),
+        "cluster version {version} has no accepted time"
+    );
     check_shards_follow(old, new)?;
     check_replicas_follow(old, new)
 }

@@ -43,6 +43,11 @@ pub(crate) trait Operation {
         false
     }
 
+    /// Returns whether it can change the key, and therefore conflicts with shared intents.
+    fn may_write(&self) -> bool {
+        true
+    }
+
     /// Computes the change to the key, and sets the result fields specific to this operation.
     /// Called only if all conditions of the write hold. An error rejects the whole write.
     fn evaluate(&self, context: EvalContext<'_>) -> Result<Mutation, NotANumber>;
@@ -61,7 +66,10 @@ pub(crate) struct EvalContext<'a> {
 /// An operation's change to its key.
 pub(crate) enum Mutation {
     None,
+    /// Replaces the value and the deadline.
     Put(Bytes),
+    /// Replaces the value, and keeps the deadline unless the operation has a TTL.
+    Update(Bytes),
     Delete,
 }
 
@@ -96,6 +104,8 @@ pub struct OperationResult {
     pub number: Option<i64>,
     /// The value that a get read.
     pub read: ReadValue,
+    /// The deadline that a get read, in Unix milliseconds; 0 means none, or a cached response.
+    pub expires_at_ms: u64,
 }
 
 /// The value of a key before a write.
@@ -233,6 +243,7 @@ impl OperationResult {
             previous,
             number: if is(flag::NUMBER) { Some(reader.u64()? as i64) } else { None },
             read: if is(flag::READ) { ReadValue::Omitted } else { ReadValue::None },
+            expires_at_ms: 0,
         })
     }
 }

@@ -9,7 +9,7 @@
 //! | 8 | create revision |
 //! | 8 | revision |
 //! | 8 | log time |
-//! | 8 | expiry, only with flag bit 0 |
+//! | 8 | expiry in Unix milliseconds, only with flag bit 0 |
 //! | rest | the value |
 //!
 //! A row that fails to decode is treated as corrupt even if its storage checksum is valid.
@@ -31,8 +31,8 @@ pub struct Record {
     pub revision: u64,
     /// The log time of the last write: Unix milliseconds << 16 | logical.
     pub log_time: u64,
-    /// The log time from which the key counts as absent; `None` means never. Reserved: nothing sets
-    /// it yet.
+    /// The deadline in Unix milliseconds; `None` means never. The key remains present until a Tick
+    /// deletes it.
     pub expiry: Option<u64>,
     /// The value.
     pub value: Bytes,

@@ -2,8 +2,10 @@
 
 use std::fmt;
 
-use quorate_proto::v1::{Outcome, Reason};
+use quorate_proto::raft::v1::{ProgramOutcome, ProgramRefusal};
+use quorate_proto::v1::{Outcome, Reason, SessionTokenPart};
 
+use crate::conflict::Conflict;
 use crate::log_time::LogTime;
 use crate::operation::{NotANumber, OperationResult};
 
@@ -13,6 +15,17 @@ pub enum CommandResponse {
     /// The write was evaluated: either all operations were applied, or a condition failed and none
     /// was.
     Completed(WriteResult),
+    /// A transaction was evaluated or refused. This answers a Txn, a Decide, or a Cancel of either.
+    Transaction(Box<TxnResponse>),
+    /// The attempt holds all intents that the Prepare asked for.
+    Prepared,
+    /// The attempts of the Resolve hold no intents in this shard.
+    Resolved,
+    /// The Tick was applied.
+    Ticked {
+        /// The number of keys that it deleted.
+        expired: usize,
+    },
     /// The cancelled sequence was not applied and never will be.
     Cancelled,
     /// The command was rejected and changed nothing.
@@ -43,6 +56,24 @@ pub struct WriteResult {
     /// One result for each operation, in order.
     pub results: Vec<OperationResult>,
 }
+
+/// The result of a transaction.
+#[derive(Clone, Debug, PartialEq)]
+pub struct TxnResponse {
+    /// The results or the refusal. A cached one has no values.
+    pub outcome: ProgramOutcome,
+    /// Whether this is the cached response to an earlier attempt. A Decide then changed nothing,
+    /// and its own attempt must be aborted.
+    pub replayed: bool,
+    /// The index of the Txn or Decide entry.
+    pub index: u64,
+    /// The commit time.
+    pub log_time: LogTime,
+    /// The index of each Prepare; empty for a transaction on one shard.
+    pub prepared: Vec<SessionTokenPart>,
+}
+
+impl Eq for TxnResponse {}
 
 /// The session limit that a write exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,6 +144,36 @@ pub enum Rejection {
     /// An increment found a non-numeric value or would overflow. Retries within a session get the
     /// same rejection, even if the value has changed.
     NotANumber(NotANumber),
+    /// A prepared transaction holds a conflicting intent. Of several, this is the oldest.
+    KeyLocked(Conflict),
+    /// A Decide was logged outside the shard and term of its coordinator.
+    WrongTerm {
+        /// The shard of the entry.
+        shard: u64,
+        /// The term of the entry.
+        term: u64,
+    },
+    /// The commit time of a Decide would be later than a participant accepts.
+    TimeAhead {
+        /// The shard's log time.
+        log_time: LogTime,
+    },
+    /// The shard has no room for another transaction until others are resolved.
+    TxnsFull {
+        /// What the limit counts.
+        what: &'static str,
+        /// The limit.
+        limit: u64,
+    },
+    /// A Prepare or Decide exceeds a limit by itself.
+    TxnTooLarge {
+        /// What the limit counts.
+        what: &'static str,
+        /// The limit.
+        limit: u64,
+    },
+    /// The rows that a Prepare would lock exceed a limit.
+    Refused(Box<ProgramRefusal>),
     /// The command is invalid; a correct node never proposes it.
     Malformed {
         /// What is wrong.
@@ -126,6 +187,10 @@ pub enum Rejection {
 }
 
 impl Rejection {
+    pub(crate) fn malformed(detail: impl Into<String>) -> Self {
+        Self::Malformed { detail: detail.into() }
+    }
+
     /// Returns the reason in the API's error table.
     #[must_use]
     pub fn reason(&self) -> Reason {
@@ -140,6 +205,11 @@ impl Rejection {
             Rejection::SequenceReused { .. } => Reason::SequenceReused,
             Rejection::SessionsFull(_) => Reason::SessionsFull,
             Rejection::NotANumber(_) => Reason::NotANumber,
+            Rejection::KeyLocked(_) => Reason::KeyLocked,
+            Rejection::WrongTerm { .. } => Reason::Contended,
+            Rejection::TimeAhead { .. } => Reason::TimeAhead,
+            Rejection::TxnsFull { .. } => Reason::Overloaded,
+            Rejection::TxnTooLarge { .. } | Rejection::Refused(_) => Reason::TooLarge,
             Rejection::Malformed { .. } | Rejection::BadMap { .. } => Reason::BadRequest,
         }
     }
@@ -158,7 +228,7 @@ impl Rejection {
         }
     }
 
-    /// Returns the exceeded limit, if any, in sequences or bytes.
+    /// Returns the exceeded limit, if any.
     #[must_use]
     pub fn limit(&self) -> Option<u64> {
         match self {
@@ -167,18 +237,22 @@ impl Rejection {
             }
             Rejection::SessionsFull(SessionLimitExceeded::Table { bytes }) => Some(*bytes),
             Rejection::SessionsFull(SessionLimitExceeded::ClientQuota { free, .. }) => Some(*free),
+            Rejection::TxnsFull { limit, .. } | Rejection::TxnTooLarge { limit, .. } => {
+                Some(*limit)
+            }
+            Rejection::Refused(refusal) => Some(refusal.limit),
             _ => None,
         }
     }
 
     /// Returns the shard's log time, if the client needs it to open a session that the shard
-    /// accepts.
+    /// accepts, or an operator to accept that time.
     #[must_use]
     pub fn log_time(&self) -> Option<LogTime> {
         match self {
-            Rejection::SessionExpired { log_time } | Rejection::SessionFromFuture { log_time } => {
-                Some(*log_time)
-            }
+            Rejection::SessionExpired { log_time }
+            | Rejection::SessionFromFuture { log_time }
+            | Rejection::TimeAhead { log_time } => Some(*log_time),
             _ => None,
         }
     }
@@ -235,6 +309,30 @@ impl fmt::Display for Rejection {
             Rejection::NotANumber(NotANumber { overflow: true, .. }) => {
                 f.write_str("the sum does not fit a signed 64-bit number")
             }
+            Rejection::KeyLocked(Conflict { holder, .. }) => write!(
+                f,
+                "a key is locked by the prepared transaction {}; try again, or see `kvctl txns`",
+                hex::encode(&holder.attempt.id)
+            ),
+            Rejection::WrongTerm { shard, term } => write!(
+                f,
+                "the transaction's coordinator was replaced by the leader of shard {shard} in term \
+                 {term}; try again"
+            ),
+            Rejection::TimeAhead { log_time } => write!(
+                f,
+                "the commit time {log_time} is too far ahead of a participant's clock; correct the \
+                 clocks, or run `kvctl time accept {}`",
+                log_time.millis()
+            ),
+            Rejection::TxnsFull { what, limit } => write!(
+                f,
+                "the shard has reached its limit of {limit} {what}; try again, or see `kvctl txns`"
+            ),
+            Rejection::TxnTooLarge { what, limit } => {
+                write!(f, "the transaction needs more than the limit of {limit} {what}; split it")
+            }
+            Rejection::Refused(refusal) => f.write_str(&refusal.failure().message),
             Rejection::Malformed { detail } => write!(f, "the command is malformed: {detail}"),
             Rejection::BadMap { detail } => write!(f, "invalid cluster map: {detail}"),
         }

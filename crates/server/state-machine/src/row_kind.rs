@@ -3,6 +3,9 @@
 //! To add a kind, give it a number in [`RowKind`], implement [`RowPolicy`] in a new submodule and
 //! list it in [`policy`]. Checkpoints, snapshots and digests treat all kinds alike.
 
+mod decision;
+mod expiry;
+mod intent;
 pub(crate) mod meta;
 pub(crate) mod session;
 mod user;
@@ -10,9 +13,13 @@ mod user;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_storage::{Destination, RowKey, RowKind, ShardStore, StorageError};
+use quorate_storage::{Destination, RowKey, RowKind, ShardSpan, ShardStore, StorageError};
 
+use crate::decisions::DecisionTable;
 use crate::error::{ApplyError, DecodeError};
+use crate::expiry::DeadlineHint;
+use crate::intents::IntentTable;
+use crate::rows::MemoryRows;
 use crate::sessions::{SessionLimits, SessionTable};
 
 type Row = (RowKey, Bytes);
@@ -22,6 +29,9 @@ fn policy(kind: RowKind) -> &'static dyn RowPolicy {
         RowKind::User => &user::UserRows,
         RowKind::Session => &session::SessionRows,
         RowKind::Meta => &meta::MetaRows,
+        RowKind::Intent => &intent::IntentRows,
+        RowKind::Decision => &decision::DecisionRows,
+        RowKind::Expiry => &expiry::ExpiryRows,
     }
 }
 
@@ -72,6 +82,9 @@ impl ParentRow<'_> {
 pub(crate) struct ShardState {
     pub sessions: SessionTable,
     pub seal: Option<meta::Seal>,
+    pub intents: IntentTable,
+    pub decisions: DecisionTable,
+    pub deadline_hint: DeadlineHint,
 }
 
 impl ShardState {
@@ -79,7 +92,13 @@ impl ShardState {
         limits: SessionLimits,
         rows: impl IntoIterator<Item = Result<Row, StorageError>>,
     ) -> Result<Self, ApplyError> {
-        let mut state = Self { sessions: SessionTable::new(limits), seal: None };
+        let mut state = Self {
+            sessions: SessionTable::new(limits),
+            seal: None,
+            intents: IntentTable::default(),
+            decisions: DecisionTable::default(),
+            deadline_hint: DeadlineHint::default(),
+        };
         for row in rows {
             let (key, value) = row?;
             policy(key.kind()).load(&mut state, &key, value)?;
@@ -88,7 +107,7 @@ impl ShardState {
     }
 }
 
-/// Returns the rows that [`ShardState::load`] needs, holding one scan pin at a time.
+/// Returns the rows that [`ShardState::load`] needs, even while clients hold all scan pins.
 pub(crate) fn rows_to_load(
     store: &ShardStore,
     inherited: Option<&[Row]>,
@@ -99,10 +118,7 @@ pub(crate) fn rows_to_load(
             (Some(LoadFrom::InheritedOrStore), Some(rows)) => {
                 Box::new(rows.iter().filter(move |(key, _)| key.kind() == kind).cloned().map(Ok))
             }
-            _ => match store.rows(kind) {
-                Ok(scan) => Box::new(scan),
-                Err(error) => Box::new(std::iter::once(Err(error))),
-            },
+            _ => Box::new(store.reader().pin_internal().rows(kind)),
         }
     })
 }
@@ -129,4 +145,25 @@ pub fn inherited_rows(parents: &[BTreeMap<RowKey, Bytes>]) -> Result<Vec<Row>, A
         policy(rows[0].key.kind()).merge(rows, &mut merged)?;
     }
     Ok(merged)
+}
+
+impl MemoryRows {
+    /// Returns the rows of the child that owns `span` after a split or merge of `parents`.
+    ///
+    /// # Errors
+    /// A row that has to be reconciled is corrupt.
+    pub fn child_of(parents: &[&Self], span: &ShardSpan) -> Result<Self, ApplyError> {
+        let (mut owned, mut broadcast) = (Vec::new(), vec![BTreeMap::new(); parents.len()]);
+        for (parent, broadcast) in parents.iter().zip(&mut broadcast) {
+            for row in parent.all() {
+                let (key, value) = row?;
+                match row_destination(&key) {
+                    Destination::OwnerOf(it) if span.contains(it) => owned.push((key, value)),
+                    Destination::Broadcast => drop(broadcast.insert(key, value)),
+                    Destination::OwnerOf(_) | Destination::Discard => {}
+                }
+            }
+        }
+        Ok(owned.into_iter().chain(inherited_rows(&broadcast)?).collect())
+    }
 }

@@ -1,9 +1,11 @@
 //! The state machine's interface to storage, and an in-memory implementation for tests.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_storage::{RowKey, RowKind, StorageError, Transaction};
+use quorate_proto::span::is_before;
+use quorate_storage::{RowKey, RowKind, ScanRange, StorageError, Transaction};
 
 /// Access to a group's rows while one entry is applied. The entry sees its own writes immediately;
 /// readers see them atomically at commit.
@@ -13,6 +15,20 @@ pub trait RowTransaction {
     /// # Errors
     /// A failed read.
     fn get(&mut self, key: &RowKey) -> Result<Option<Bytes>, StorageError>;
+    /// Visits the rows in `start..end` in key order, or in `reverse`, until `visit` breaks. An
+    /// empty `end` means no upper bound.
+    ///
+    /// # Errors
+    /// A failed read.
+    fn scan(
+        &mut self,
+        kind: RowKind,
+        keyspace: u32,
+        start: &[u8],
+        end: &[u8],
+        reverse: bool,
+        visit: &mut dyn FnMut(&RowKey, Bytes) -> ControlFlow<()>,
+    ) -> Result<(), StorageError>;
     /// Stores a row, replacing an existing one.
     ///
     /// # Errors
@@ -35,6 +51,20 @@ impl RowTransaction for Transaction<'_> {
         Transaction::get(self, key)
     }
 
+    fn scan(
+        &mut self,
+        kind: RowKind,
+        keyspace: u32,
+        start: &[u8],
+        end: &[u8],
+        reverse: bool,
+        visit: &mut dyn FnMut(&RowKey, Bytes) -> ControlFlow<()>,
+    ) -> Result<(), StorageError> {
+        let end = (!end.is_empty()).then(|| Bytes::copy_from_slice(end));
+        let range = ScanRange { kind, keyspace, start: Bytes::copy_from_slice(start), end };
+        Transaction::scan(self, &range, reverse, |key, row| visit(&key, row))
+    }
+
     fn put(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError> {
         Transaction::put(self, key, row)
     }
@@ -52,7 +82,18 @@ impl RowTransaction for Transaction<'_> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryRows(BTreeMap<RowKey, Bytes>);
 
+impl FromIterator<(RowKey, Bytes)> for MemoryRows {
+    fn from_iter<I: IntoIterator<Item = (RowKey, Bytes)>>(rows: I) -> Self {
+        Self(rows.into_iter().collect())
+    }
+}
+
 impl MemoryRows {
+    /// Returns all rows in key order.
+    pub fn all(&self) -> impl Iterator<Item = Result<(RowKey, Bytes), StorageError>> + '_ {
+        self.0.iter().map(|(key, row)| Ok((key.clone(), row.clone())))
+    }
+
     /// Returns the rows of one kind in key order, like a storage scan.
     pub fn of_kind(
         &self,
@@ -68,6 +109,26 @@ impl MemoryRows {
 impl RowTransaction for MemoryRows {
     fn get(&mut self, key: &RowKey) -> Result<Option<Bytes>, StorageError> {
         Ok(self.0.get(key).cloned())
+    }
+
+    fn scan(
+        &mut self,
+        kind: RowKind,
+        keyspace: u32,
+        start: &[u8],
+        end: &[u8],
+        reverse: bool,
+        visit: &mut dyn FnMut(&RowKey, Bytes) -> ControlFlow<()>,
+    ) -> Result<(), StorageError> {
+        let in_range = self.0.range(RowKey::new(kind, keyspace, start)..).take_while(|(key, _)| {
+            (key.kind(), key.keyspace()) == (kind, keyspace) && is_before(key.key(), end)
+        });
+        let mut rows: Vec<_> = in_range.collect();
+        if reverse {
+            rows.reverse();
+        }
+        let _ = rows.into_iter().try_for_each(|(key, row)| visit(key, row.clone()));
+        Ok(())
     }
 
     fn put(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError> {

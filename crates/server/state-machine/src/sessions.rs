@@ -83,8 +83,19 @@ pub struct SessionRequest<'a> {
     pub last: bool,
     /// Identifies the write and its owner.
     pub fingerprint: Fingerprint,
-    /// The operations; `None` means a Cancel.
-    pub operations: Option<&'a [CommandOperation]>,
+    /// What the command asks for.
+    pub content: RequestContent<'a>,
+}
+
+/// What a command in a session asks for.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum RequestContent<'a> {
+    /// The outcome of the sequence, which is cancelled if it has none.
+    Cancel,
+    /// These operations.
+    Write(&'a [CommandOperation]),
+    /// A transaction, on one shard or across shards.
+    Program,
 }
 
 impl SessionRequest<'_> {
@@ -94,10 +105,10 @@ impl SessionRequest<'_> {
 
     /// Returns whether the response is small: at most one operation, without a previous value.
     fn is_small(&self) -> bool {
-        match self.operations {
-            None => true,
-            Some([operation]) => !operation.return_previous,
-            Some(_) => false,
+        match self.content {
+            RequestContent::Cancel => true,
+            RequestContent::Write([operation]) => !operation.return_previous,
+            RequestContent::Write(_) | RequestContent::Program => false,
         }
     }
 }
@@ -429,16 +440,21 @@ fn expired(id: &SessionId, now: LogTime, ttl_ms: u64) -> bool {
 
 fn duplicate(row: &IndexedRow, command: &SessionRequest<'_>) -> SessionCheck {
     let sequence = command.sequence;
-    match command.operations {
+    let is_same = match command.content {
         // A cancel returns the cached outcome regardless of content.
-        None => SessionCheck::Duplicate,
-        Some(_) if row.cancelled => {
-            SessionCheck::Rejected(Rejection::SequenceCancelled { sequence })
+        RequestContent::Cancel => true,
+        _ if row.cancelled => {
+            return SessionCheck::Rejected(Rejection::SequenceCancelled { sequence });
         }
-        Some(operations) if !row.fingerprint.matches(&command.fingerprint, operations) => {
-            SessionCheck::Rejected(Rejection::SequenceReused { sequence })
+        RequestContent::Write(operations) => {
+            row.fingerprint.matches(&command.fingerprint, operations)
         }
-        Some(_) => SessionCheck::Duplicate,
+        RequestContent::Program => row.fingerprint.digest() == command.fingerprint.digest(),
+    };
+    if is_same {
+        SessionCheck::Duplicate
+    } else {
+        SessionCheck::Rejected(Rejection::SequenceReused { sequence })
     }
 }
 

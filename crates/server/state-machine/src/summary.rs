@@ -31,6 +31,16 @@ pub enum ActionSummary {
     ChangeMap,
     /// Seals the shard for a split or merge.
     Seal,
+    /// Runs a transaction on one shard.
+    Txn,
+    /// Takes the intents of a transaction across shards.
+    Prepare,
+    /// Commits a transaction across shards.
+    Decide,
+    /// Removes the intents of finished transactions.
+    Resolve,
+    /// Expires keys and forgets decisions.
+    Tick,
 }
 
 /// One operation of a write.
@@ -70,6 +80,11 @@ impl CommandSummary {
             Some(Action::Cancel(_)) => ActionSummary::Cancel,
             Some(Action::ChangeMap(_)) => ActionSummary::ChangeMap,
             Some(Action::Seal(_)) => ActionSummary::Seal,
+            Some(Action::Txn(_)) => ActionSummary::Txn,
+            Some(Action::Prepare(_)) => ActionSummary::Prepare,
+            Some(Action::Decide(_)) => ActionSummary::Decide,
+            Some(Action::Resolve(_)) => ActionSummary::Resolve,
+            Some(Action::Tick(_)) => ActionSummary::Tick,
             None => return Err(ApplyError::unknown(index, "its action is unknown")),
         };
         Ok(CommandSummary { session: session.transpose()?, action })

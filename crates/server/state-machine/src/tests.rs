@@ -2,7 +2,9 @@
 
 mod appends;
 mod build;
+mod build_txn;
 mod determinism;
+mod expiry;
 mod formats;
 mod keyspaces;
 mod map;
@@ -12,4 +14,7 @@ mod reshard;
 mod seal;
 mod sessions;
 mod storage;
+mod transactions;
+mod txn_formats;
+mod txn_limits;
 mod writes;

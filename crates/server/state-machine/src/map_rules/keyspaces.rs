@@ -6,7 +6,7 @@ use quorate_proto::keyspace::{DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_ID, is_valid_na
 use quorate_proto::limits::{
     BOUNDARY_BYTES_MAX, KEYSPACES_MAX, LANES_MAX, LIST_VALUES_MAX, READERS_MAX, REPLICAS_MAX,
 };
-use quorate_proto::v1::{ClusterMap, MapKeyspace, MapShard, MapShardState, Partitioner, Placement};
+use quorate_proto::v1::{ClusterMap, MapKeyspace, MapShard, Partitioner, Placement};
 use quorate_proto::version::KEYSPACE_LEVEL;
 
 use super::InvalidMap;
@@ -16,7 +16,7 @@ pub(crate) fn requires_keyspace_level(shard: &MapShard) -> bool {
     shard.keyspace != DEFAULT_KEYSPACE_ID
         || !shard.start.is_empty()
         || !shard.end.is_empty()
-        || is_creating(shard)
+        || shard.is_creating()
         || shard.replicas.iter().any(|replica| replica.reader)
 }
 
@@ -115,7 +115,7 @@ fn check_shards(map: &ClusterMap) -> Result<(), InvalidMap> {
         let MapShard { id, keyspace, .. } = *shard;
         rule!(map.keyspace(keyspace).is_some(), "shard {id} is in unknown keyspace {keyspace}");
         rule!(
-            !is_creating(shard) || map.move_of(id).is_none() && map.resharding_of(id).is_none(),
+            !shard.is_creating() || map.move_of(id).is_none() && map.resharding_of(id).is_none(),
             "shard {id} is moved, split or merged while it is being created"
         );
     }
@@ -140,7 +140,7 @@ pub(super) fn check_successor(old: &ClusterMap, new: &ClusterMap) -> Result<(), 
     }
     // The children of a split or merge enter the map as standby shards.
     for shard in new.keyspace_shards.iter().filter(|shard| shard.id >= old.next_shard_id) {
-        rule!(is_creating(shard), "shard {} appears without being created", shard.id);
+        rule!(shard.is_creating(), "shard {} appears without being created", shard.id);
     }
     Ok(())
 }
@@ -163,7 +163,7 @@ pub(super) fn check_shard_follows(before: &MapShard, after: &MapShard) -> Result
     let is_default = [before, after].iter().all(|it| it.keyspace == DEFAULT_KEYSPACE_ID);
     rule!(is_default || before.span() == after.span(), "the keys of shard {id} change");
     // A voter that had lost its state would start afresh, and could vote twice in a term.
-    rule!(is_creating(before) || !is_creating(after), "shard {id} is created again");
+    rule!(before.is_creating() || !after.is_creating(), "shard {id} is created again");
     for replica in &after.replicas {
         let id = replica.replica_id;
         let flips =
@@ -171,10 +171,6 @@ pub(super) fn check_shard_follows(before: &MapShard, after: &MapShard) -> Result
         rule!(!flips, "replica {id} becomes or ceases to be a read replica; it needs a new id");
     }
     Ok(())
-}
-
-fn is_creating(shard: &MapShard) -> bool {
-    shard.state() == MapShardState::Creating
 }
 
 fn values(keyspace: &MapKeyspace) -> impl Iterator<Item = &String> {

@@ -9,6 +9,10 @@ impl Operation for Check {
         "check"
     }
 
+    fn may_write(&self) -> bool {
+        false
+    }
+
     fn feature_level(&self) -> u32 {
         1
     }

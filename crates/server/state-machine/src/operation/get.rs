@@ -13,6 +13,10 @@ impl Operation for Get {
         true
     }
 
+    fn may_write(&self) -> bool {
+        false
+    }
+
     fn feature_level(&self) -> u32 {
         1
     }

@@ -18,7 +18,7 @@ impl Operation for Increment {
         let before = context.current.map_or(Some(0), |record| parse_number(&record.value));
         let sum = before.ok_or(error(false))?.checked_add(self.0).ok_or(error(true))?;
         context.result.number = Some(sum);
-        Ok(Mutation::Put(sum.to_string().into()))
+        Ok(Mutation::Update(sum.to_string().into()))
     }
 }
 

@@ -91,6 +91,11 @@ pub enum ResponseSummary {
         /// As in [`ResponseSummary::Applied`].
         index: u64,
     },
+    /// A transaction exceeded a limit or failed in an increment, and nothing was changed.
+    Refused {
+        /// As in [`ResponseSummary::Applied`].
+        index: u64,
+    },
     /// An increment found a non-numeric value or would have overflowed.
     NotANumber,
     /// The write was cancelled before it arrived.
@@ -112,6 +117,13 @@ impl ResponseSummary {
         Ok(match CachedResponse::decode(row)?.stored {
             CachedOutcome::Completed(done) if done.applied => Self::Applied { index: done.index },
             CachedOutcome::Completed(done) => Self::ConditionFalse { index: done.index },
+            CachedOutcome::Transaction(done) => {
+                match (done.outcome.applied, done.outcome.refusal) {
+                    (true, _) => Self::Applied { index: done.index },
+                    (false, None) => Self::ConditionFalse { index: done.index },
+                    (false, Some(_)) => Self::Refused { index: done.index },
+                }
+            }
             CachedOutcome::NotANumber(_) => Self::NotANumber,
             CachedOutcome::Cancelled => Self::Cancelled,
         })

@@ -91,6 +91,7 @@ fn operation(key: &str, kind: Kind) -> CommandOperation {
         condition: None,
         return_previous: false,
         kind: Some(kind),
+        ttl_ms: 0,
     }
 }
 
@@ -112,6 +113,7 @@ pub fn command(action: Action) -> Command {
         shard_epoch: OWNERSHIP.shard_epoch,
         session: None,
         principal: Bytes::new(),
+        clock_ms: 0,
         action: Some(action),
     }
 }
@@ -125,7 +127,7 @@ pub fn within(command: Command, id: SessionId, sequence: u64, answered_below: u6
     let id = Bytes::copy_from_slice(id.as_bytes());
     let client = Bytes::copy_from_slice(client(1).as_bytes());
     let session = CommandSession { id, sequence, answered_below, last: false, client };
-    Command { feature_level: 2, session: Some(session), ..command }
+    Command { feature_level: command.feature_level.max(2), session: Some(session), ..command }
 }
 
 /// A client by its number.
@@ -253,7 +255,7 @@ pub fn lane_log(steps: usize) -> impl Strategy<Value = Vec<Step>> {
     log_of(steps, commands.prop_map(|it| Command { feature_level: KEYSPACE_LEVEL, ..it }))
 }
 
-fn log_of(
+pub fn log_of(
     steps: usize,
     commands: impl Strategy<Value = Command>,
 ) -> impl Strategy<Value = Vec<Step>> {
@@ -263,7 +265,7 @@ fn log_of(
     prop::collection::vec(step, 1..steps)
 }
 
-fn random_command(writes: impl Strategy<Value = Command>) -> impl Strategy<Value = Command> {
+pub fn random_command(writes: impl Strategy<Value = Command>) -> impl Strategy<Value = Command> {
     let action = prop_oneof![8 => writes, 2 => Just(cancel())];
     let identity = (0..6u64, 0..7u64, 0..8u64, prop::bool::weighted(0.06), 1..4u8);
     let identity = prop_oneof![1 => Just(None), 5 => identity.prop_map(Some)];
@@ -280,7 +282,7 @@ fn random_command(writes: impl Strategy<Value = Command>) -> impl Strategy<Value
     })
 }
 
-fn random_write() -> impl Strategy<Value = Command> {
+pub fn random_write() -> impl Strategy<Value = Command> {
     let one = (random_operation(), 0..3usize).prop_map(|(operation, key)| (key, operation)).boxed();
     let batch = prop_oneof![
         3 => prop::collection::vec(one.clone(), 1),
@@ -326,5 +328,6 @@ fn random_operation() -> impl Strategy<Value = CommandOperation> {
         condition: expect.map(|expect| Condition { expect: Some(expect) }),
         return_previous,
         kind: Some(kind),
+        ttl_ms: 0,
     })
 }

@@ -2,15 +2,18 @@
 //! the replica restarts.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_storage::{RowKey, RowKind, StorageError};
 
 use super::build::{OWNERSHIP, SMALL, START_MS, Step, log};
+use super::build_txn::txn_log;
 use crate::{AppliedEntry, CommandResponse, MemoryRows, RowTransaction, StateMachine};
 
 /// Rows whose changes reach the base only when a batch of entries is done.
+#[derive(Clone)]
 struct Batched {
     base: MemoryRows,
     pending: BTreeMap<RowKey, Option<Bytes>>,
@@ -35,6 +38,20 @@ impl RowTransaction for Batched {
         }
     }
 
+    fn scan(
+        &mut self,
+        kind: RowKind,
+        keyspace: u32,
+        start: &[u8],
+        end: &[u8],
+        reverse: bool,
+        visit: &mut dyn FnMut(&RowKey, Bytes) -> ControlFlow<()>,
+    ) -> Result<(), StorageError> {
+        let mut merged = self.clone();
+        merged.commit();
+        merged.base.scan(kind, keyspace, start, end, reverse, visit)
+    }
+
     fn put(&mut self, key: &RowKey, row: Vec<u8>) -> Result<(), StorageError> {
         self.pending.insert(key.clone(), Some(row.into()));
         Ok(())
@@ -52,7 +69,7 @@ impl RowTransaction for Batched {
 }
 
 fn load(rows: &MemoryRows) -> StateMachine {
-    StateMachine::load_shard(OWNERSHIP, SMALL, rows.of_kind(RowKind::Session)).unwrap()
+    StateMachine::load_shard(OWNERSHIP, SMALL, rows.all()).unwrap()
 }
 
 /// Applies the log in batches of these lengths, cyclically; after a batch with `true` the replica
@@ -89,7 +106,7 @@ proptest! {
 
     #[test]
     fn batches_and_restarts_change_nothing(
-        steps in log(150),
+        steps in prop_oneof![log(150), txn_log(150)],
         batches in prop::collection::vec((1..20usize, any::<bool>()), 1..8),
     ) {
         let (rows, answers) = replay(&steps, &[(1, false)]);

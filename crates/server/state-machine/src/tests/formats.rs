@@ -228,7 +228,7 @@ fn a_cut_or_longer_row_is_damaged() {
     let mut longer = row.clone();
     longer.push(0);
     assert!(CachedResponse::decode(longer.into()).is_err());
-    for (at, byte) in [(0, 0), (0, 4), (1, 16), (1, 7), (1, 13), (29, 0x80), (29, 0x10)] {
+    for (at, byte) in [(0, 0), (0, 4), (0, 5), (1, 16), (1, 7), (1, 13), (29, 0x80), (29, 0x10)] {
         let mut broken = row.clone();
         broken[at] = byte;
         assert!(CachedResponse::decode(broken.into()).is_err(), "byte {at} = {byte:#x}");
@@ -237,7 +237,7 @@ fn a_cut_or_longer_row_is_damaged() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_a_row_or_damage(mut bytes: Vec<u8>, format in 1..4u8, begin in 0..4u8) {
+    fn any_bytes_are_a_row_or_damage(mut bytes: Vec<u8>, format in 1..5u8, begin in 0..4u8) {
         if begin > 0 && bytes.len() > 2 {
             (bytes[0], bytes[1]) = (format, 1 << begin);
         }

@@ -6,7 +6,7 @@ use quorate_proto::v1::{
     ClusterMap, ListPartition, MapKeyspace, MapKeyspaceState, MapMove, MapReplica, MapReplicaRole,
     MapResharding, MapShard, MapShardState, Partitioner, Placement, ReaderPlacement,
 };
-use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL};
+use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL};
 use quorate_raft::{GroupId, NodeId};
 use quorate_storage::{RowKey, RowKind};
 
@@ -304,4 +304,13 @@ fn a_read_replica_never_votes_and_leaves_by_a_move() {
         });
     });
     meta.accepts(finish);
+}
+
+#[test]
+fn an_accepted_time_needs_the_level_of_transactions() {
+    let accept: Edit = |map| map.policy.get_or_insert_default().accepted_time_ms = 1;
+    let mut meta = Meta::at_version(TXN_LEVEL);
+    assert_eq!(meta.command(accept).feature_level, TXN_LEVEL);
+    meta.accepts(accept);
+    Meta::at_version(AUTH_LEVEL).rejects("has no accepted time", accept);
 }

@@ -1,7 +1,10 @@
 //! A reference model of the state machine, which keeps its full history in plain lists.
 
+pub mod transactions;
+
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use quorate_proto::{
     content::content_digest,
     raft::v1::{Command, CommandOperation, command::Action, command_operation::Kind},
@@ -10,8 +13,8 @@ use quorate_proto::{
 
 use super::build::{OWNERSHIP, START_MS, put, when};
 use crate::{
-    CommandResponse, LogTime, NotANumber, OperationResult, PreviousValue, ReadValue, Rejection,
-    SessionId, SessionLimitExceeded, SessionLimits, WriteResult,
+    CommandResponse, LogTime, NotANumber, OperationResult, PreviousValue, ReadValue, Record,
+    Rejection, SessionId, SessionLimitExceeded, SessionLimits, WriteResult,
     operation::increment::parse_number,
 };
 
@@ -21,6 +24,7 @@ pub struct Cell {
     pub create_revision: u64,
     pub revision: u64,
     pub log_time: u64,
+    pub expiry: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -37,6 +41,10 @@ struct Said {
 #[derive(Debug)]
 pub struct Model {
     pub cells: BTreeMap<Vec<u8>, Cell>,
+    pub intents: Vec<transactions::Intent>,
+    /// The commit time of each decided attempt.
+    pub decisions: BTreeMap<Bytes, LogTime>,
+    clock_ms: u64,
     limits: SessionLimits,
     said: Vec<Said>,
     floors: BTreeMap<SessionId, u64>,
@@ -49,6 +57,9 @@ impl Model {
     pub fn new(limits: SessionLimits) -> Self {
         Self {
             cells: BTreeMap::new(),
+            intents: Vec::new(),
+            decisions: BTreeMap::new(),
+            clock_ms: 0,
             limits,
             said: Vec::new(),
             floors: BTreeMap::new(),
@@ -58,12 +69,30 @@ impl Model {
         }
     }
 
+    pub fn records(&self) -> BTreeMap<Bytes, Record> {
+        let record = |Cell { value, create_revision, revision, log_time, expiry }| Record {
+            create_revision,
+            revision,
+            log_time,
+            expiry,
+            value: value.into(),
+        };
+        self.cells.iter().map(|(key, cell)| (key.clone().into(), record(cell.clone()))).collect()
+    }
+
     /// The answer to a command, with the sentences of WRONG_SHARD left empty.
     pub fn apply(&mut self, command: &Command) -> CommandResponse {
         let wrong_shard =
             CommandResponse::Rejected(Rejection::WrongShard { detail: String::new() });
         if command.shard != OWNERSHIP.shard {
             return wrong_shard;
+        }
+        self.clock_ms = command.clock_ms;
+        let action = command.action.as_ref().unwrap();
+        if let Action::Decide(decide) = action
+            && let Some(response) = self.decided(decide)
+        {
+            return response;
         }
         let right_epoch = command.shard_epoch == OWNERSHIP.shard_epoch;
         let Some(session) = &command.session else {
@@ -72,14 +101,15 @@ impl Model {
                     detail: "a Cancel names no session".to_owned(),
                 }),
                 _ if !right_epoch => wrong_shard,
-                Some(Action::Write(write)) => self.write(&write.operations),
-                other => panic!("{other:?}"),
+                _ => self.run(action).unwrap_or_else(CommandResponse::Rejected),
             };
         };
         let id = SessionId::from_slice(&session.id).unwrap();
         let floor = session.answered_below.min(session.sequence);
         let hash = match &command.action {
             Some(Action::Write(write)) => Some(content_digest(&write.operations, None)),
+            Some(Action::Txn(txn)) => txn.content_digest[..].try_into().ok(),
+            Some(Action::Decide(decide)) => decide.content_digest[..].try_into().ok(),
             _ => None,
         };
         match self.lookup(id, session.sequence, hash) {
@@ -103,9 +133,9 @@ impl Model {
                         SessionLimitExceeded::Session { sequences: self.limits.unanswered_max };
                     return CommandResponse::Rejected(Rejection::SessionsFull(full));
                 }
-                let response = match &command.action {
-                    Some(Action::Write(write)) => self.write(&write.operations),
-                    _ => CommandResponse::Cancelled,
+                let response = match self.run(action) {
+                    Ok(response) => response,
+                    Err(rejection) => return CommandResponse::Rejected(rejection),
                 };
                 let remembered = remembered(response.clone());
                 if session.last {
@@ -214,7 +244,8 @@ impl Model {
                     log_time: LogTime(cell.log_time),
                 });
             }
-            if is_get && cell.is_some() {
+            if is_get && let Some(cell) = cell {
+                result.expires_at_ms = cell.expiry.unwrap_or(0);
                 result.read = ReadValue::Omitted;
             }
             if applied && let Err(overflow) = self.carry_out(operation, cell, &mut result) {
@@ -267,7 +298,13 @@ impl Model {
             Kind::Check(_) => return Ok(()),
         };
         let create_revision = cell.map_or(self.index, |cell| cell.create_revision);
-        let new = Cell { value, create_revision, revision: self.index, log_time: log_time.0 };
+        let expiry = match (operation.ttl_ms, &operation.kind) {
+            (0, Some(Kind::Increment(_))) => cell.and_then(|cell| cell.expiry),
+            (0, _) => None,
+            (ttl_ms, _) => Some(self.clock_ms + ttl_ms),
+        };
+        let new =
+            Cell { value, create_revision, revision: self.index, log_time: log_time.0, expiry };
         self.cells.insert(operation.key.to_vec(), new);
         (result.revision, result.create_revision) = (self.index, create_revision);
         result.log_time = log_time;
@@ -276,11 +313,16 @@ impl Model {
 }
 
 /// The remembered form of an answer.
-fn remembered(response: CommandResponse) -> CommandResponse {
+fn remembered(mut response: CommandResponse) -> CommandResponse {
+    if let CommandResponse::Transaction(done) = &mut response {
+        done.replayed = true;
+        done.outcome.result.iter_mut().for_each(|result| result.omit_values());
+    }
     let CommandResponse::Completed(mut done) = response else { return response };
     done.replayed = true;
     let mut room = 1_024;
     for result in &mut done.results {
+        result.expires_at_ms = 0;
         if result.read != ReadValue::None {
             result.read = ReadValue::Omitted;
         }

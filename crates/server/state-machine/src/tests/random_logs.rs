@@ -1,11 +1,15 @@
 //! Compares the state machine with the reference model on random logs.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_storage::RowKind;
 
 use super::{
     build::{SMALL, Shard, Step, lane_log, lane_span, log},
-    model::Model,
+    build_txn::txn_log,
+    model::{Model, transactions::locked_by},
 };
 use crate::{CommandResponse, Record, Rejection};
 
@@ -13,6 +17,9 @@ fn without_message(response: CommandResponse) -> CommandResponse {
     match response {
         CommandResponse::Rejected(Rejection::WrongShard { .. }) => {
             CommandResponse::Rejected(Rejection::WrongShard { detail: String::new() })
+        }
+        CommandResponse::Rejected(Rejection::KeyLocked(conflict)) => {
+            CommandResponse::Rejected(locked_by(&conflict.holder.attempt.id))
         }
         other => other,
     }
@@ -26,22 +33,25 @@ fn run(mut shard: Shard, steps: &[Step]) -> Result<(), TestCaseError> {
         let response = without_message(shard.apply(command));
         (model.index, model.now_ms) = (shard.index, shard.now_ms);
         prop_assert_eq!(&response, &model.apply(command), "at {} to {:?}", shard.index, command);
-
-        let rows = shard.rows.of_kind(RowKind::User).map(Result::unwrap);
-        let rows: Vec<_> =
-            rows.map(|(key, row)| (key.key().to_vec(), Record::decode(row).unwrap())).collect();
-        let cells = model.cells.iter().map(|(key, cell)| {
-            let record = Record {
-                create_revision: cell.create_revision,
-                revision: cell.revision,
-                log_time: cell.log_time,
-                expiry: None,
-                value: cell.value.clone().into(),
-            };
-            (key.clone(), record)
-        });
-        prop_assert_eq!(rows, cells.collect::<Vec<_>>());
+        compare_state(&shard, &model)?;
     }
+    Ok(())
+}
+
+fn compare_state(shard: &Shard, model: &Model) -> Result<(), TestCaseError> {
+    let rows = shard.rows.of_kind(RowKind::User).map(Result::unwrap);
+    let rows: BTreeMap<Bytes, _> =
+        rows.map(|(key, row)| (key.key().to_vec().into(), Record::decode(row).unwrap())).collect();
+    prop_assert_eq!(&rows, &model.records());
+    let deadlines = rows.into_iter().filter_map(|(key, record)| Some((record.expiry?, key)));
+    prop_assert_eq!(BTreeSet::from_iter(shard.deadlines()), BTreeSet::from_iter(deadlines));
+
+    let watermark = shard.watermark();
+    let holders = BTreeSet::from_iter(watermark.intents.iter().map(|it| &it.attempt.id));
+    prop_assert_eq!(holders, BTreeSet::from_iter(model.intents.iter().map(|it| &it.id)));
+    let decisions = watermark.decisions.iter().map(|it| (it.attempt.id.clone(), it.commit_time));
+    prop_assert_eq!(&BTreeMap::from_iter(decisions), &model.decisions);
+    prop_assert_eq!(watermark.resolved_time(b"", b""), model.resolved_time());
     Ok(())
 }
 
@@ -50,6 +60,11 @@ proptest! {
 
     #[test]
     fn every_answer_and_row_is_the_models(steps in log(120)) {
+        run(Shard::new(SMALL), &steps)?;
+    }
+
+    #[test]
+    fn transactions_and_expiry_match_the_model(steps in txn_log(80)) {
         run(Shard::new(SMALL), &steps)?;
     }
 

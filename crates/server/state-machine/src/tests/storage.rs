@@ -4,11 +4,15 @@
 use std::{path::Path, sync::Arc};
 
 use proptest::prelude::*;
+use quorate_proto::limits::KEY_BYTES_MAX;
+use quorate_proto::raft::v1::{Command, Decide, TxnAttempt};
 use quorate_raft::{Entry, GroupId, LogId, Membership, NodeId, Replica, ReplicaId};
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, RowKind, ShardInit, ShardStore};
 
-use super::build::{OWNERSHIP, SMALL, START_MS, Step, log};
-use crate::{AppliedEntry, CommandResponse, MemoryRows, StateMachine};
+use super::build::{OWNERSHIP, SMALL, START_MS, Step, log, put};
+use super::build_txn::{attempt, clears, decision, prepare, program, reads, txn_log, with_ttl};
+use crate::row_kind::rows_to_load;
+use crate::{AppliedEntry, CommandResponse, MemoryRows, StateMachine, command};
 
 const GROUP: GroupId = GroupId(5);
 
@@ -30,7 +34,7 @@ fn machine_of(store: &ShardStore) -> StateMachine {
         shard_epoch: header.shard_epoch,
         span: header.span.clone(),
     };
-    StateMachine::load_shard(ownership, SMALL, store.rows(RowKind::Session).unwrap()).unwrap()
+    StateMachine::load_shard(ownership, SMALL, rows_to_load(store, None)).unwrap()
 }
 
 impl Replicated {
@@ -97,12 +101,35 @@ fn entries_of(steps: &[Step]) -> Vec<Entry> {
     entries.collect()
 }
 
+#[test]
+fn the_rows_of_a_longest_key_survive_a_restart() {
+    let key = "k".repeat(KEY_BYTES_MAX);
+    let attempt = Some(TxnAttempt { anchor: key.clone().into(), ..attempt(2) });
+    let decide = command::decide(Decide { attempt, ..decision(2, &program([reads(&key)])) }, None);
+    let commands = [with_ttl(put(&key, "v"), 1_000, 1), prepare(1, [clears(&key, "")]), decide];
+    let steps = commands.map(|it| Step {
+        command: Some(Command { shard: GROUP.0, shard_epoch: OWNERSHIP.shard_epoch, ..it }),
+        after_ms: 1,
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let mut replica = Replicated::create(dir.path());
+    for entry in entries_of(&steps) {
+        replica.apply(&entry);
+    }
+    replica.checkpoint();
+    let before = replica.machine.clone();
+    let replica = replica.restart(dir.path());
+    assert_eq!(replica.machine, before);
+    let kinds = [RowKind::Intent, RowKind::Decision, RowKind::Expiry];
+    assert_eq!(kinds.map(|kind| replica.store.rows(kind).unwrap().count()), [2, 1, 1]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 6, ..ProptestConfig::default() })]
 
     #[test]
     fn checkpoints_and_restarts_on_disk_change_nothing(
-        steps in log(120),
+        steps in prop_oneof![log(120), txn_log(120)],
         events in prop::collection::vec((1..30usize, 0..3u8), 1..8),
     ) {
         let entries = entries_of(&steps);
@@ -130,7 +157,7 @@ proptest! {
             }
         }
         prop_assert_eq!(&replica.machine, &machine_of(&replica.store));
-        for kind in [RowKind::User, RowKind::Session] {
+        for &kind in RowKind::ALL {
             let stored: Vec<_> = replica.store.rows(kind).unwrap().map(Result::unwrap).collect();
             let expected: Vec<_> = rows.of_kind(kind).map(Result::unwrap).collect();
             prop_assert_eq!(stored, expected);

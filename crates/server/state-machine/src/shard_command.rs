@@ -1,0 +1,170 @@
+//! Applies the commands of an unsealed shard.
+//!
+//! Every command is checked in the same order: its form, whether it is a duplicate, ownership, the
+//! session's limits, and last the shard's intents. All checks precede the first change.
+
+mod tick;
+mod transactions;
+mod validate;
+
+use quorate_bugs::{Bug, Bugs};
+use quorate_proto::content::CONTENT_DIGEST_BYTES;
+use quorate_proto::raft::v1::{CommandSession, Write};
+
+use crate::cached_response::{CachedOutcome, Fingerprint};
+use crate::command::{DIGEST_LEVEL, PrincipalTag};
+use crate::conflict;
+use crate::error::ApplyError;
+use crate::execute::{self, EntryPosition};
+use crate::ownership::Ownership;
+use crate::response::{CommandResponse, Rejection, WriteResult};
+use crate::row_kind::ShardState;
+use crate::rows::RowTransaction;
+use crate::session_id::SessionId;
+use crate::session_key::ClientTag;
+use crate::sessions::{RequestContent, SessionCheck, SessionRequest};
+
+/// Why a command did not run to its end.
+pub(crate) enum CommandError {
+    /// It changed nothing, and the replica continues.
+    Rejected(Rejection),
+    /// The replica stops.
+    Failed(ApplyError),
+}
+
+impl From<Rejection> for CommandError {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+impl From<ApplyError> for CommandError {
+    fn from(error: ApplyError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+type CommandResult<T = CommandResponse> = Result<T, CommandError>;
+
+/// The context in which a command is applied to a shard.
+pub(crate) struct ShardCommand<'a, R> {
+    pub ownership: &'a Ownership,
+    pub state: &'a mut ShardState,
+    pub shard_epoch: u64,
+    /// The command's feature level. It selects the rules, so that all versions agree on the result.
+    pub level: u32,
+    pub session: Option<&'a CommandSession>,
+    pub principal: Option<PrincipalTag>,
+    pub position: EntryPosition,
+    pub rows: &'a mut R,
+    pub bugs: Bugs,
+}
+
+impl<R: RowTransaction> ShardCommand<'_, R> {
+    pub fn write(&mut self, write: &Write) -> CommandResult {
+        let (position, bugs) = (self.position, self.bugs);
+        execute::check_write(write, position.index)??;
+        if execute::has_ttl(write) {
+            validate::ttl(self.level, position.clock_ms)?;
+        }
+        let content = RequestContent::Write(&write.operations);
+        let session = self.session_request(content, write.content_hash, &write.content_digest)?;
+        let owned = self.ownership.check_write(write, position.index);
+        self.run_once(session.as_ref(), owned, Bug::AppliesRetryAgain, |this| {
+            let ShardState { intents, deadline_hint, .. } = &mut *this.state;
+            if let Some(conflict) = conflict::of_write(intents, write, position.index, bugs) {
+                return Err(Rejection::KeyLocked(conflict).into());
+            }
+            Ok(execute::execute(write, position, this.rows, deadline_hint, bugs)?.into())
+        })
+    }
+
+    pub fn cancel(&mut self) -> CommandResult {
+        let no_digest = [0; CONTENT_DIGEST_BYTES];
+        let session = self.session_request(RequestContent::Cancel, 0, &no_digest)?;
+        let session = session.ok_or_else(|| Rejection::malformed("a Cancel names no session"))?;
+        let admission = self.state.sessions.admit(&session, self.position.log_time);
+        if admission == SessionCheck::Duplicate {
+            let outcome = self.state.sessions.replay(&session, self.rows)?;
+            let just_now = |result: &WriteResult| {
+                self.position.log_time.millis() < result.log_time.millis() + 1_000
+            };
+            if let CachedOutcome::Completed(result) = &outcome
+                && just_now(result)
+                && self.bugs.is(Bug::CancelOverlooksWrite)
+            {
+                return Ok(CommandResponse::Cancelled);
+            }
+            return Ok(outcome.into());
+        }
+        self.check_epoch()?;
+        if let SessionCheck::Rejected(rejection) = admission {
+            return Err(rejection.into());
+        }
+        if !self.bugs.is(Bug::CancelBarsNothing) {
+            self.state.sessions.record(&session, &CachedOutcome::Cancelled, self.rows)?;
+        }
+        Ok(CommandResponse::Cancelled)
+    }
+
+    /// Calls `run` unless the command is a duplicate, and caches its outcome but not a rejection.
+    /// `owned` is the result of checking the keys, and `repeats` the bug that runs a duplicate.
+    fn run_once(
+        &mut self,
+        session: Option<&SessionRequest<'_>>,
+        owned: Result<(), Rejection>,
+        repeats: Bug,
+        run: impl FnOnce(&mut Self) -> CommandResult<CachedOutcome>,
+    ) -> CommandResult {
+        let owned = self.check_epoch().and(owned);
+        let Some(session) = session else {
+            owned?;
+            return Ok(run(self)?.into());
+        };
+        // Look up the cached response before reporting a wrong shard. Otherwise the retry of an
+        // applied write could be reported as not applied.
+        let admission = self.state.sessions.admit(session, self.position.log_time);
+        if admission == SessionCheck::Duplicate {
+            if self.bugs.is(repeats) {
+                return Ok(run(self)?.into());
+            }
+            return Ok(self.state.sessions.replay(session, self.rows)?.into());
+        }
+        owned?;
+        if let SessionCheck::Rejected(rejection) = admission {
+            return Err(rejection.into());
+        }
+        let outcome = run(self)?;
+        self.state.sessions.record(session, &outcome, self.rows)?;
+        Ok(outcome.into())
+    }
+
+    fn check_epoch(&self) -> Result<(), Rejection> {
+        self.ownership.check_epoch(self.shard_epoch)
+    }
+
+    /// Extracts the session fields. Level 1 identifies the content by `hash`, others by `digest`.
+    fn session_request<'c>(
+        &self,
+        content: RequestContent<'c>,
+        hash: u64,
+        digest: &[u8],
+    ) -> Result<Option<SessionRequest<'c>>, Rejection> {
+        let Some(session) = self.session else { return Ok(None) };
+        let CommandSession { ref id, ref client, sequence, answered_below, last } = *session;
+        let bad = |what: &str, bytes: &[u8]| {
+            Rejection::malformed(format!("its {what} is {} bytes long", bytes.len()))
+        };
+        let id = SessionId::from_slice(id).ok_or_else(|| bad("session id", id))?;
+        let fingerprint = if self.level < DIGEST_LEVEL {
+            Fingerprint::Xxh3 { content: hash }
+        } else {
+            Fingerprint::Sha256 {
+                client: ClientTag::from_slice(client).ok_or_else(|| bad("client tag", client))?,
+                content: digest.try_into().map_err(|_| bad("content digest", digest))?,
+                principal: self.principal,
+            }
+        };
+        Ok(Some(SessionRequest { id, sequence, answered_below, last, fingerprint, content }))
+    }
+}

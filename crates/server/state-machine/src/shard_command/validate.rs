@@ -1,0 +1,133 @@
+//! Checks the form of the commands for transactions and expiry. Proposers do so too, but a row that
+//! storage refuses, or that does not decode, would stop every replica.
+
+use prost::Message;
+use quorate_proto::limits::{
+    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, TXN_ROWS_MAX, TXN_STEPS_MAX, VALUE_BYTES_MAX,
+};
+use quorate_proto::program::Step;
+use quorate_proto::raft::v1::{
+    Decide, LockSet, Prepare, Resolve, RunProgram, Tick, TxnAttempt, TxnWrite,
+};
+use quorate_proto::span::is_before;
+use quorate_proto::v1::{BatchOperation, Program, batch_operation::Action};
+use quorate_proto::version::TXN_LEVEL;
+
+use crate::range_set::RangeSet;
+use crate::response::Rejection;
+use crate::txn_table::TXN_ID_BYTES;
+
+pub(super) fn ttl(level: u32, clock_ms: u64) -> Result<(), Rejection> {
+    require(level >= TXN_LEVEL, "its feature level has no TTLs")?;
+    require(clock_ms != 0, "it has a TTL but no clock")
+}
+
+/// Returns the program and its lock set.
+pub(super) fn txn(txn: &RunProgram) -> Result<(&Program, LockSet), Rejection> {
+    let program = txn.program.as_ref().ok_or_else(|| Rejection::malformed("it has no program"))?;
+    let steps = program.steps();
+    at_most(steps.len(), TXN_STEPS_MAX, "compares and operations")?;
+    for step in steps {
+        if let Step::Key(BatchOperation { action: Some(Action::Put(put)), .. }) = step {
+            value(&put.value)?;
+        }
+    }
+    let lock_set = program.lock_set();
+    locks(Some(&lock_set))?;
+    Ok((program, lock_set))
+}
+
+pub(super) fn prepare(prepare: &Prepare) -> Result<(&TxnAttempt, &LockSet), Rejection> {
+    fits_in_row(prepare, "bytes of locks")?;
+    Ok((attempt(prepare.attempt.as_ref())?, locks(prepare.locks.as_ref())?))
+}
+
+pub(super) fn decide(decide: &Decide) -> Result<(&TxnAttempt, &LockSet), Rejection> {
+    fits_in_row(decide, "bytes in its decision")?;
+    let locks = locks(decide.locks.as_ref())?;
+    require(decide.outcome.is_some(), "it has no outcome")?;
+    let applied = decide.outcome.as_ref().is_some_and(|outcome| outcome.applied);
+    require(applied || decide.writes.is_empty(), "it has writes but is not applied")?;
+    writes(&decide.writes)?;
+    require(decide.writes.is_sorted_by(|a, b| a.key < b.key), "its writes are out of order")?;
+    // A participant would skip such a write, and the commit would not be atomic.
+    let deleted = RangeSet::of_locks(locks.ranges.iter().filter(|range| range.deletes));
+    let is_locked = |write: &TxnWrite| {
+        let at = locks.keys.binary_search_by(|lock| lock.key.cmp(&write.key));
+        at.is_ok_and(|at| locks.keys[at].exclusive)
+            || write.value.is_none() && deleted.contains(&write.key)
+    };
+    require(decide.writes.iter().all(is_locked), "it writes a key without an exclusive lock")?;
+    Ok((attempt(decide.attempt.as_ref())?, locks))
+}
+
+pub(super) fn resolve(resolve: &Resolve) -> Result<(), Rejection> {
+    resolve.resolutions.iter().try_for_each(|it| id(&it.id).and_then(|()| writes(&it.writes)))
+}
+
+pub(super) fn tick(tick: &Tick) -> Result<(), Rejection> {
+    at_most(tick.expire.len() + tick.forget.len(), TXN_ROWS_MAX, "keys and ids")?;
+    tick.expire.iter().try_for_each(|it| key(it))?;
+    tick.forget.iter().try_for_each(|it| id(it))
+}
+
+fn attempt(attempt: Option<&TxnAttempt>) -> Result<&TxnAttempt, Rejection> {
+    let attempt = attempt.ok_or_else(|| Rejection::malformed("it has no attempt"))?;
+    id(&attempt.id)?;
+    id(&attempt.first_id)?;
+    // The anchor can be the start of a range.
+    bound(&attempt.anchor)?;
+    require(!attempt.anchor.is_empty(), "it has no anchor")?;
+    Ok(attempt)
+}
+
+fn locks(locks: Option<&LockSet>) -> Result<&LockSet, Rejection> {
+    let locks = locks.ok_or_else(|| Rejection::malformed("it has no lock set"))?;
+    let LockSet { keys, ranges } = locks;
+    at_most(keys.len().max(ranges.len()), TXN_STEPS_MAX, "locked keys or ranges")?;
+    keys.iter().try_for_each(|lock| key(&lock.key))?;
+    require(keys.is_sorted_by(|a, b| a.key < b.key), "its locked keys are out of order")?;
+    ranges.iter().try_for_each(|it| bound(&it.start).and_then(|()| bound(&it.end)))?;
+    require(ranges.iter().all(|it| is_before(&it.start, &it.end)), "it locks an empty range")?;
+    Ok(locks)
+}
+
+fn writes(writes: &[TxnWrite]) -> Result<(), Rejection> {
+    writes.iter().try_for_each(|write| key(&write.key).and_then(|()| value(write.value())))
+}
+
+fn fits_in_row(message: &impl Message, what: &'static str) -> Result<(), Rejection> {
+    if message.encoded_len() > MESSAGE_BYTES_MAX {
+        return Err(Rejection::TxnTooLarge { what, limit: MESSAGE_BYTES_MAX as u64 });
+    }
+    Ok(())
+}
+
+fn key(key: &[u8]) -> Result<(), Rejection> {
+    require(!key.is_empty(), "it has an empty key")?;
+    at_most(key.len(), KEY_BYTES_MAX, "bytes in a key")
+}
+
+/// A bound can be the successor of a longest key.
+fn bound(bound: &[u8]) -> Result<(), Rejection> {
+    at_most(bound.len(), KEY_BYTES_MAX + 1, "bytes in an anchor or a bound")
+}
+
+fn value(value: &[u8]) -> Result<(), Rejection> {
+    at_most(value.len(), VALUE_BYTES_MAX, "bytes in a value")
+}
+
+fn id(id: &[u8]) -> Result<(), Rejection> {
+    require(id.len() == TXN_ID_BYTES, "a transaction id is not 16 bytes long")
+}
+
+fn at_most(count: usize, limit: usize, what: &str) -> Result<(), Rejection> {
+    if count > limit {
+        return Err(Rejection::malformed(format!("it has {count} {what}; the limit is {limit}")));
+    }
+    Ok(())
+}
+
+fn require(holds: bool, otherwise: &str) -> Result<(), Rejection> {
+    if holds { Ok(()) } else { Err(Rejection::malformed(otherwise)) }
+}

@@ -1,0 +1,100 @@
+//! What apply publishes for readers, proposers and the recovery of transactions.
+
+use bytes::Bytes;
+use quorate_bugs::{Bug, Bugs};
+use quorate_proto::raft::v1::{Command, LockSet, command::Action};
+
+use crate::conflict::{self, Conflict};
+use crate::decisions::DecisionTable;
+use crate::intents::{Holder, IntentTable};
+use crate::log_time::LogTime;
+
+/// A shard's intents and decisions as of one applied entry. Readers take the watermark first and
+/// read rows afterwards, so that the rows are at least as new.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Watermark {
+    /// The index of the entry.
+    pub index: u64,
+    /// The term of the entry.
+    pub term: u64,
+    /// The log time of the entry or, in a sealed shard, of the seal.
+    pub log_time: LogTime,
+    /// Whether the shard is sealed. Its intents and decisions then change only in its children.
+    pub sealed: bool,
+    /// The intents.
+    pub intents: IntentTable,
+    /// The decisions that have not been forgotten.
+    pub decisions: DecisionTable,
+    /// The seeded bug, if any.
+    pub bugs: Bugs,
+}
+
+impl Watermark {
+    /// Returns the time up to which `start..end` is final: every later change to this shard's part
+    /// of the range has a greater commit time.
+    #[must_use]
+    pub fn resolved_time(&self, start: &[u8], end: &[u8]) -> LogTime {
+        let intents = self.intents.iter().flat_map(|holder| holder.exclusive_in(start, end));
+        let stamps = intents.map(|(_, stamp)| stamp);
+        stamps.filter(|_| !self.bugs.is(Bug::IntentHoldsNoTime)).fold(self.log_time, LogTime::min)
+    }
+
+    /// Returns the exclusive intent that a read of `key` waits for.
+    #[must_use]
+    pub fn read_conflict(&self, key: &[u8]) -> Option<Conflict> {
+        if self.intents.is_empty() {
+            return None;
+        }
+        let blocks = |holder: &Holder| holder.blocks(key, false, self.bugs);
+        self.read_conflicts(|holder| blocks(holder).then(|| Bytes::copy_from_slice(key))).pop()
+    }
+
+    /// Returns the attempts that a read of `start..end` waits for, oldest first.
+    #[must_use]
+    pub fn scan_conflicts(&self, start: &[u8], end: &[u8]) -> Vec<Conflict> {
+        self.read_conflicts(|holder| Some(holder.exclusive_in(start, end).next()?.0.clone()))
+    }
+
+    /// Returns the conflict for which apply would reject `command` as the next entry, unless it is
+    /// a duplicate.
+    #[must_use]
+    pub fn command_conflict(&self, command: &Command) -> Option<Conflict> {
+        if self.intents.is_empty() {
+            return None;
+        }
+        match command.action.as_ref()? {
+            Action::Write(write) => {
+                conflict::of_write(&self.intents, write, self.index + 1, self.bugs)
+            }
+            Action::Txn(txn) => self.lock_conflict(&txn.program.as_ref()?.lock_set(), &[]),
+            Action::Prepare(prepare) => {
+                self.lock_conflict(prepare.locks.as_ref()?, &prepare.attempt.as_ref()?.id)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the attempts other than `own_id` that conflict with `locks`, oldest first.
+    #[must_use]
+    pub fn lock_conflicts(&self, locks: &LockSet, own_id: &[u8]) -> Vec<Conflict> {
+        conflict::of_locks(&self.intents, locks, own_id, self.bugs)
+    }
+
+    /// Returns the first of [`Self::lock_conflicts`].
+    #[must_use]
+    pub fn lock_conflict(&self, locks: &LockSet, own_id: &[u8]) -> Option<Conflict> {
+        self.lock_conflicts(locks, own_id).into_iter().next()
+    }
+
+    /// Returns whether an intent of any kind covers `key`, which keeps it from expiring.
+    #[must_use]
+    pub fn is_locked(&self, key: &[u8]) -> bool {
+        conflict::is_locked(&self.intents, key, self.bugs)
+    }
+
+    fn read_conflicts(&self, blocked: impl Fn(&Holder) -> Option<Bytes>) -> Vec<Conflict> {
+        conflict::find(&self.intents, |holder| {
+            blocked(holder).filter(|_| !self.bugs.is(Bug::ReadIgnoresIntent))
+        })
+    }
+}
