@@ -40,6 +40,9 @@ mod load;
 mod put;
 pub mod retry;
 mod scan;
+mod time;
+mod txn;
+mod txns;
 mod verify;
 mod write;
 
@@ -93,6 +96,8 @@ pub enum Command {
     Append(append::AppendArgs),
     /// Apply several operations to one shard atomically
     Batch(batch::BatchArgs),
+    /// Execute a transaction over any keys; exit code 1 if its else branch ran
+    Txn(txn::TxnArgs),
     /// Print keys and values in byte order
     Scan(scan::ScanArgs),
     /// Import records from a file
@@ -112,6 +117,11 @@ pub enum Command {
     Shards(WatchArgs),
     /// List the nodes: address, state, shards led, keys, bytes, disk, memory
     Nodes(WatchArgs),
+    /// List the prepared transactions and the requests that wait for them
+    Txns(txns::TxnsArgs),
+    /// Accept a log time that is ahead of the clocks
+    #[command(subcommand)]
+    Time(time::TimeCommand),
     /// Check that every shard is available; exit code 1 if not
     Health,
     /// Show the nodes' limits and defaults, and any differences between nodes
@@ -164,6 +174,7 @@ impl Command {
             Command::Incr(args) => args.write.ack(),
             Command::Append(args) => args.write.ack(),
             Command::Batch(args) => args.write.ack(),
+            Command::Txn(args) => args.write.ack(),
             Command::Load(args) => args.write.ack(),
             _ => AckLevel::Unspecified,
         }
@@ -205,7 +216,8 @@ impl Command {
             | Command::Cas(_)
             | Command::Incr(_)
             | Command::Append(_)
-            | Command::Batch(_) => true,
+            | Command::Batch(_)
+            | Command::Txn(_) => true,
             Command::Del(args) => args.keys.len() == 1,
             // No wildcard, so that a new write cannot be overlooked. kvctl would reject its own
             // retry command.
@@ -219,6 +231,8 @@ impl Command {
             | Command::Nodes(_)
             | Command::Health
             | Command::Limits
+            | Command::Txns(_)
+            | Command::Time(_)
             | Command::Keyspace(_)
             | Command::Keyspaces
             | Command::Bench(_)
@@ -239,6 +253,7 @@ pub fn input_file(command: &Command) -> Option<&Path> {
             args.file.as_deref().or(Some(Path::new("-")))
         }
         Command::Batch(args) => Some(&args.file),
+        Command::Txn(args) => Some(&args.file),
         _ => None,
     }
 }
@@ -269,6 +284,9 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Incr(args) => incr::run(context, args).await,
         Command::Append(args) => append::run(context, args).await,
         Command::Batch(_) => batch::run(context).await,
+        Command::Txn(_) => txn::run(context).await,
+        Command::Txns(args) => txns::run(context, args).await,
+        Command::Time(command) => time::run(context, command).await,
         Command::Scan(args) => scan::run(context, args).await,
         Command::Load(args) => load::run(context, args).await,
         Command::Dump(args) => dump::run(context, args).await,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_client::{Client, ClientConfig, TlsFiles, WriteId};
 
 use crate::cli::{Format, GlobalArgs};
+use crate::encoding::escape;
 use crate::failure::{Failure, Result};
 use crate::interrupt::Interrupt;
 use crate::login;
@@ -184,6 +185,13 @@ impl Context {
                 }
                 _ => describe::receipt_with_copies(receipt),
             });
+        }
+    }
+
+    /// With `--verbose`, says when a key expires, if it does.
+    pub fn report_deadline(&self, key: &[u8], expires_at_ms: u64) {
+        if self.global.verbose && expires_at_ms != 0 {
+            self.explain(format!("{} expires at {}", escape(key), describe::time(expires_at_ms)));
         }
     }
 

@@ -256,6 +256,7 @@ mod tests {
             Unauthenticated,
             PermissionDenied,
             SessionForeign,
+            TimeAhead,
         ];
         let usage = [
             SequenceReused,
@@ -285,6 +286,8 @@ mod tests {
             DiskFull,
             SessionsFull,
             AuthUnconfirmed,
+            KeyLocked,
+            Contended,
         ];
         let expected = [
             (Exit::Refused, &refused[..]),

@@ -14,6 +14,7 @@ pub mod json;
 mod keyspaces;
 pub mod moves;
 pub mod table;
+mod transactions;
 pub mod waiting;
 
 /// Standard output, for the data of a command only.

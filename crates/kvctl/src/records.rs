@@ -24,6 +24,9 @@ pub use bom::length as bom_length;
 pub use jsonl::{object, one_of};
 pub use reader::RecordReader;
 
+/// The start of the third TSV or CSV field, which only a key that expires has.
+const DEADLINE_PREFIX: &str = "expires_at_ms=";
+
 /// One record of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Record {
@@ -35,6 +38,8 @@ pub struct Record {
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
+    /// When the key expires, in Unix milliseconds; 0 = never.
+    pub expires_at_ms: u64,
 }
 
 /// Why a record could not be read.
@@ -107,7 +112,26 @@ pub fn write_pair(
     match format {
         RecordFormat::Tsv => writeln!(output, "{}\t{}", escape(key), escape(value)),
         RecordFormat::Csv => csv_text::write(output, &[key, value]),
-        RecordFormat::Jsonl => jsonl::write(output, key, value),
+        RecordFormat::Jsonl => jsonl::write(output, key, value, None),
+    }
+}
+
+/// Like [`write_pair`], but adds the key's deadline unless it is 0.
+pub fn write_record(
+    output: &mut impl Write,
+    format: RecordFormat,
+    key: &[u8],
+    value: &[u8],
+    expires_at_ms: u64,
+) -> io::Result<()> {
+    if expires_at_ms == 0 {
+        return write_pair(output, format, key, value);
+    }
+    let deadline = format!("{DEADLINE_PREFIX}{expires_at_ms}");
+    match format {
+        RecordFormat::Tsv => writeln!(output, "{}\t{}\t{deadline}", escape(key), escape(value)),
+        RecordFormat::Csv => csv_text::write(output, &[key, value, deadline.as_bytes()]),
+        RecordFormat::Jsonl => jsonl::write(output, key, value, Some(expires_at_ms)),
     }
 }
 

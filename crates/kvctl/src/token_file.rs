@@ -30,6 +30,8 @@ struct StoredToken {
     history: String,
     map_epoch: u64,
     parts: Vec<StoredPart>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    log_time: Option<u64>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -87,6 +89,7 @@ impl TokenFile {
             cluster_id: hex::encode(&token.cluster_id),
             history: hex::encode(&token.history),
             map_epoch: token.map_epoch,
+            log_time: Some(token.log_time).filter(|time| *time != 0),
             parts: (token.parts.iter())
                 .map(|part| StoredPart { shard: part.shard, index: part.index })
                 .collect(),
@@ -121,6 +124,7 @@ impl TokenFile {
             cluster_id: id("cluster_id", &stored.cluster_id)?,
             history: id("history", &stored.history)?,
             map_epoch: stored.map_epoch,
+            log_time: stored.log_time.unwrap_or(0),
             parts: (stored.parts.iter())
                 .map(|part| SessionTokenPart { shard: part.shard, index: part.index })
                 .collect(),
@@ -141,10 +145,21 @@ mod tests {
             cluster_id: vec![cluster; 16].into(),
             history: vec![7; 16].into(),
             map_epoch: 3,
+            log_time: 0,
             parts: (parts.iter())
                 .map(|&(shard, index)| SessionTokenPart { shard, index })
                 .collect(),
         }
+    }
+
+    #[test]
+    fn the_greatest_log_time_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = TokenFile::new(&directory.path().join("token"));
+        for log_time in [0, 9, 4] {
+            file.merge(&SessionToken { log_time, ..token(1, &[(1, 1)]) }).unwrap();
+        }
+        assert_eq!(file.read().unwrap().unwrap().log_time, 9);
     }
 
     #[test]

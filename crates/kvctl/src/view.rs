@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::wire::{
-    ClusterMap, DiskLevel, GetStatusResponse, MapKeyspace, MapNodeState, MapShardState, NodePhase,
-    ReplicaHealth, ReplicaRole,
+    ClusterMap, DiskLevel, GetStatusResponse, MapKeyspace, MapNodeState, NodePhase, ReplicaHealth,
+    ReplicaRole,
 };
 use crate::wire::{ReplicaStatus, std_duration};
 
@@ -198,8 +198,7 @@ impl ClusterView {
 /// Returns whether a shard is still being created, or its keyspace is being or has been dropped.
 fn is_out_of_service(map: &ClusterMap, id: u64) -> bool {
     let Some(shard) = map.shard(id) else { return id < map.next_shard_id };
-    shard.state() == MapShardState::Creating
-        || map.keyspace(shard.keyspace).is_some_and(MapKeyspace::is_dropping)
+    shard.is_creating() || map.keyspace(shard.keyspace).is_some_and(MapKeyspace::is_dropping)
 }
 
 /// Returns 0 if the map does not show the shard's keyspace.

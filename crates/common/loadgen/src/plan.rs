@@ -13,6 +13,8 @@ pub enum OperationMix {
     Put,
     /// Only reads, of keys that are preloaded before the measurement.
     Get,
+    /// Transactions that each move 1 between two accounts.
+    Transfer,
     /// Reads and writes.
     Mixed {
         /// The percentage of reads.
@@ -24,7 +26,7 @@ impl OperationMix {
     /// Returns the percentage of reads.
     pub fn reads(self) -> u8 {
         match self {
-            OperationMix::Put => 0,
+            OperationMix::Put | OperationMix::Transfer => 0,
             OperationMix::Get => 100,
             OperationMix::Mixed { reads } => reads.min(100),
         }
@@ -72,5 +74,11 @@ impl LoadPlan {
     pub fn key(&self, number: u64) -> String {
         let prefix = &self.key_prefixes[number as usize % self.key_prefixes.len()];
         format!("{prefix}{number:012}")
+    }
+
+    /// Returns the key of an account. It differs from every [`key`](Self::key), because those may
+    /// hold values that are not numbers.
+    pub(crate) fn account(&self, number: u64) -> String {
+        self.key(number) + "/balance"
     }
 }

@@ -51,8 +51,8 @@ pub struct LoadReport {
     pub elapsed: Duration,
     /// Writes.
     pub put: OperationReport,
-    /// Whether the writes were appends.
-    pub appends: bool,
+    /// The name of the writes: `put`, `append` or `transfer`.
+    pub write_name: &'static str,
     /// Reads.
     pub get: OperationReport,
     /// The number of open-loop operations skipped at the in-flight limit.
@@ -64,7 +64,7 @@ pub struct LoadReport {
 impl LoadReport {
     /// Returns the name and results of each kind of operation that ran.
     pub fn operations(&self) -> impl Iterator<Item = (&'static str, &OperationReport)> {
-        let all = [(if self.appends { "append" } else { "put" }, &self.put), ("get", &self.get)];
+        let all = [(self.write_name, &self.put), ("get", &self.get)];
         all.into_iter().filter(|(_, report)| report.succeeded() + report.failed() > 0)
     }
 

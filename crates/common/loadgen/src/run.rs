@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_client::{Client, Error};
+use quorate_client::{Client, Error, txn};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -144,7 +144,7 @@ pub async fn run(
     assert!(!connections.is_empty(), "no client to run with");
     let run = rand::random();
     let appended = match plan.kind {
-        OperationMix::Put => Vec::new(),
+        OperationMix::Put | OperationMix::Transfer => Vec::new(),
         _ => preload(connections, &plan, run, &progress).await?,
     };
     let started = Instant::now();
@@ -175,7 +175,12 @@ pub async fn run(
             }
         }
     }
-    let mut report = LoadReport { appends: shared.plan.appends, ..LoadReport::default() };
+    let write_name = match shared.plan.kind {
+        OperationMix::Transfer => "transfer",
+        _ if shared.plan.appends => "append",
+        _ => "put",
+    };
+    let mut report = LoadReport { write_name, ..LoadReport::default() };
     let mut last = started;
     while let Some(result) = workers.join_next().await {
         let (part, ended) = result.map_err(|error| BenchError::Worker(error.to_string()))?;
@@ -196,18 +201,26 @@ struct Completion {
     result: Result<(), Error>,
 }
 
-/// Writes `value`, or reads the key if `value` is `None`.
+enum Operation {
+    Read { key: String },
+    Write { key: String, value: Vec<u8> },
+    Transfer { from: String, to: String },
+}
+
 async fn execute(
     client: &Client,
     plan: &LoadPlan,
-    key: String,
-    value: Option<Vec<u8>>,
+    operation: Operation,
     due: Instant,
 ) -> Completion {
-    let reads = value.is_none();
-    let result = match value {
-        None => read(client, plan, key).await,
-        Some(value) => write(client, plan, key, value).await.map(drop),
+    let reads = matches!(operation, Operation::Read { .. });
+    let result = match operation {
+        Operation::Read { key } => read(client, plan, key).await,
+        Operation::Write { key, value } => write(client, plan, key, value).await.map(drop),
+        Operation::Transfer { from, to } => {
+            let transfer = client.txn().then(txn::increment(from, -1)).then(txn::increment(to, 1));
+            transfer.timeout(plan.timeout).await.map(drop)
+        }
     };
     Completion { reads, due, at: Instant::now(), result }
 }
@@ -276,12 +289,18 @@ impl OperationGenerator {
         }
     }
 
-    /// Returns the next key, with a value if the operation is a write.
-    fn next_operation(&mut self, shared: &RunState) -> (String, Option<Vec<u8>>) {
+    fn next_operation(&mut self, shared: &RunState) -> Operation {
         let (plan, number) = (&shared.plan, self.keys.next_key());
+        if plan.kind == OperationMix::Transfer {
+            let other = self.keys.next_key();
+            let other = if other == number { (number + 1) % plan.keys } else { other };
+            return Operation::Transfer { from: plan.account(number), to: plan.account(other) };
+        }
         let key = shared.appended.get(number as usize).cloned().unwrap_or_else(|| plan.key(number));
-        let reads = self.keys.chance(plan.kind.reads());
-        (key, (!reads).then(|| self.values.next_value()))
+        match self.keys.chance(plan.kind.reads()) {
+            true => Operation::Read { key },
+            false => Operation::Write { key, value: self.values.next_value() },
+        }
     }
 }
 
@@ -291,8 +310,8 @@ async fn closed_loop(client: Client, worker: u32, shared: Arc<RunState>) -> (Loa
     let mut generator = OperationGenerator::new(&shared, worker);
     let mut stats = WorkerStats::new(Arc::clone(&shared));
     while let Some(due) = shared.next_due() {
-        let (key, value) = generator.next_operation(&shared);
-        let ended = execute(&client, plan, key, value, due).await;
+        let operation = generator.next_operation(&shared);
+        let ended = execute(&client, plan, operation, due).await;
         stats.count(&ended);
         if ended.result.is_err() {
             tokio::time::sleep(FAILURE_BACKOFF).await;
@@ -325,10 +344,10 @@ async fn open_loop(
             stats.report.skipped += 1;
             continue;
         };
-        let (key, value) = generator.next_operation(&shared);
+        let operation = generator.next_operation(&shared);
         let (client, shared) = (client.clone(), Arc::clone(&shared));
         in_flight.spawn(async move {
-            let ended = execute(&client, &shared.plan, key, value, due).await;
+            let ended = execute(&client, &shared.plan, operation, due).await;
             drop(permit);
             ended
         });

@@ -2,12 +2,14 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 
 use super::write::{WriteOutput, report_write, single_write, value_from};
 use crate::cli::{Encodings, Format, WriteArgs};
 use crate::context::Context;
+use crate::duration;
 use crate::exit::Exit;
 use crate::failure::Result;
 
@@ -28,6 +30,10 @@ pub struct AppendArgs {
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
 
+    /// Delete the key after this time, such as 30s [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    pub ttl: Option<Duration>,
+
     #[command(flatten)]
     pub encodings: Encodings,
 
@@ -36,7 +42,11 @@ pub struct AppendArgs {
 }
 
 pub async fn run(context: &mut Context, args: AppendArgs) -> Result<Exit> {
-    let call = context.client.append(value_from(context, args.value.as_deref(), &args.encodings)?);
+    let mut call =
+        context.client.append(value_from(context, args.value.as_deref(), &args.encodings)?);
+    if let Some(ttl) = args.ttl {
+        call = call.ttl(ttl);
+    }
     let response = single_write!(context, call, |_| true)?;
     let written = WriteOutput {
         applied: true,

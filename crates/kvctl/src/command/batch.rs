@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use serde::Deserialize;
@@ -10,6 +11,7 @@ use serde_json::Value;
 use super::write::single_write;
 use crate::cli::{Format, WriteArgs};
 use crate::context::Context;
+use crate::duration;
 use crate::encoding::{Encoding, escape};
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
@@ -33,6 +35,7 @@ Each line is one operation, a JSON object:
   {\"op\": \"get\", \"key\": K}
 put, delete and increment take a CONDITION too: \"if_absent\": true, \"if_revision\": N or
 \"if_value\": V. Instead of key, value and if_value: key_base64, value_base64, if_value_base64.
+With \"ttl\": \"30s\", put and increment make the key expire.
 
 Example; the keys share the hash tag 42 and therefore the shard:
 kvctl batch <<'END'
@@ -59,6 +62,7 @@ struct BatchLine {
     value: Option<String>,
     value_base64: Option<String>,
     by: Option<i64>,
+    ttl: Option<Value>,
     if_absent: Option<bool>,
     if_revision: Option<u64>,
     if_value: Option<String>,
@@ -126,7 +130,20 @@ fn line_error(index: usize, error: &dyn std::fmt::Display) -> Failure {
 }
 
 fn operation(text: &str) -> Result<BatchOperation, String> {
-    let line: BatchLine = object(text.as_bytes())?;
+    convert(object(text.as_bytes())?, &object(text.as_bytes())?)
+}
+
+/// Returns whether `name` is the `op` of a batch operation.
+pub fn is_operation(name: &str) -> bool {
+    Op::deserialize(Value::from(name)).is_ok()
+}
+
+/// Converts an operation that is part of a larger document.
+pub fn operation_from(json: &Value) -> Result<BatchOperation, String> {
+    convert(BatchLine::deserialize(json).map_err(|error| error.to_string())?, json)
+}
+
+fn convert(line: BatchLine, json: &Value) -> Result<BatchOperation, String> {
     let given = |field: &str, is_given: bool, wanted: bool| match (is_given, wanted) {
         (true, false) => Err(format!("{field} is not allowed with this operation")),
         _ => Ok(()),
@@ -136,11 +153,17 @@ fn operation(text: &str) -> Result<BatchOperation, String> {
     let condition = condition(&line)?;
     given("a condition", condition.is_some(), line.op != Op::Get)?;
     if condition.is_none() && line.op != Op::Get {
-        reject_null(text, &["if_absent", "if_revision", "if_value", "if_value_base64"])?;
+        reject_null(json, &["if_absent", "if_revision", "if_value", "if_value_base64"])?;
     }
     if line.op == Op::Increment {
-        reject_null(text, &["by"])?;
+        reject_null(json, &["by"])?;
     }
+    let takes_ttl = matches!(line.op, Op::Put | Op::Increment);
+    given("ttl", line.ttl.is_some(), takes_ttl)?;
+    if takes_ttl {
+        reject_null(json, &["ttl"])?;
+    }
+    let ttl = line.ttl.as_ref().map(ttl).transpose()?;
     let action = match line.op {
         Op::Put => {
             Action::Put(PutAction { value: one_of("value", line.value, line.value_base64)?.into() })
@@ -156,13 +179,18 @@ fn operation(text: &str) -> Result<BatchOperation, String> {
         condition,
         return_previous: false,
         action: Some(action),
+        ttl: ttl.and_then(|ttl| ttl.try_into().ok()),
     })
+}
+
+fn ttl(json: &Value) -> Result<Duration, String> {
+    let text = json.as_str().ok_or(r#"ttl needs a unit and quotes, as in "30s""#)?;
+    duration::parse_ttl(text).map_err(|error| format!("ttl: {error}"))
 }
 
 /// Rejects `null` where omitting the field changes the operation. In a script, `null` usually comes
 /// from a failed lookup.
-fn reject_null(text: &str, fields: &[&str]) -> Result<(), String> {
-    let line: Value = object(text.as_bytes())?;
+fn reject_null(line: &Value, fields: &[&str]) -> Result<(), String> {
     match fields.iter().find(|field| line.get(field).is_some_and(Value::is_null)) {
         Some(field) => Err(format!("{field} is null; give it a value or leave it out")),
         None => Ok(()),
@@ -196,7 +224,12 @@ fn print(
     let format = output.format_or(Format::Tsv);
     for (operation, result) in operations.iter().zip(&response.results) {
         match format {
-            Format::Json => output.json(&result_json(operation, result, response))?,
+            Format::Json => {
+                let object = result_json(operation, result, response.applied)
+                    .with("replayed", response.replayed)
+                    .with_receipt(response.receipt.as_ref());
+                output.json(&object.into())?;
+            }
             _ => {
                 let shown = match &operation.action {
                     Some(Action::Get(_)) if result.found => Encoding::Utf8.field(&result.value),
@@ -211,11 +244,8 @@ fn print(
     Ok(())
 }
 
-fn result_json(
-    operation: &BatchOperation,
-    result: &BatchResult,
-    response: &BatchResponse,
-) -> Value {
+/// Converts the result of one operation to JSON.
+pub fn result_json(operation: &BatchOperation, result: &BatchResult, applied: bool) -> Object {
     let (op, is_get) = match &operation.action {
         Some(Action::Put(_)) => ("put", false),
         Some(Action::Delete(_)) => ("delete", false),
@@ -227,7 +257,7 @@ fn result_json(
     let mut object = Object::new()
         .with("op", op)
         .with_bytes("key", &operation.key)
-        .with("applied", response.applied)
+        .with("applied", applied)
         .with("condition_held", result.condition_held)
         .with("found", result.found);
     if is_get && result.value_omitted {
@@ -235,15 +265,13 @@ fn result_json(
     } else if is_get && result.found {
         object = object.with_bytes("value", &result.value);
     }
-    if op == "increment" && response.applied {
+    if op == "increment" && applied {
         object = object.with("number", result.number);
     }
     object
         .with_version(result.revision, result.create_revision, result.log_time)
         .with_some("previous", result.previous.as_ref().map(json::stored_value))
-        .with("replayed", response.replayed)
-        .with_receipt(response.receipt.as_ref())
-        .into()
+        .with_deadline(result.expires_at_ms)
 }
 
 #[cfg(test)]

@@ -50,6 +50,8 @@ pub enum BenchCommand {
     Append(WorkloadArgs),
     /// Benchmark reads at the --consistency level, after writing the keys
     Get(WorkloadArgs),
+    /// Benchmark transactions that each move 1 between two of --keys accounts
+    Transfer(WorkloadArgs),
     /// Benchmark a mix of reads and writes
     Mixed {
         /// Percentage of operations that are reads
@@ -143,6 +145,10 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
         BenchCommand::Put(workload) | BenchCommand::Append(workload) => {
             (OperationMix::Put, workload)
         }
+        BenchCommand::Transfer(workload) if workload.keys < 2 => {
+            return Err(Failure::usage("bench transfer needs --keys of at least 2"));
+        }
+        BenchCommand::Transfer(workload) => (OperationMix::Transfer, workload),
         BenchCommand::Get(workload) => (OperationMix::Get, workload),
         BenchCommand::Mixed { reads, workload } => (OperationMix::Mixed { reads }, workload),
     };
@@ -160,6 +166,9 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     let clients = (0..connections).map(|_| new_client(&context.global, config.clone()));
     let clients = clients.collect::<Result<Vec<_>>>()?;
     let keyspace = check_keyspace(context, must_append).await?;
+    if kind == OperationMix::Transfer && keyspace.partitioner() == Partitioner::RoundRobin {
+        return Err(Failure::usage("bench transfer cannot use a round-robin keyspace"));
+    }
     let plan = LoadPlan {
         kind,
         clients: workload.clients,
@@ -302,11 +311,14 @@ fn print(
                 None => plural(plan.clients.into(), "client"),
                 Some(rate) => format!("{} started per second", plural(rate.into(), "operation")),
             };
+            let data = match plan.kind {
+                OperationMix::Transfer => plural(plan.keys, "account"),
+                _ => format!("values of {}", plural(plan.value_size as u64, "byte")),
+            };
             note(format!(
-                "{load} on {}, {}, values of {}",
+                "{load} on {}, {}, {data}",
                 plural(connections.into(), "connection"),
                 duration::show(report.elapsed),
-                plural(plan.value_size as u64, "byte"),
             ));
             for (name, operation) in report.operations() {
                 for (reason, count) in &operation.failures {

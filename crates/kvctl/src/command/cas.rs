@@ -2,12 +2,14 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
+use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 
 use super::write::{WriteOutput, impl_write_output, print_stored, report_write, single_write};
 use crate::cli::{Encodings, WriteArgs};
 use crate::context::Context;
+use crate::duration;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::wire::CompareAndSetResponse;
@@ -38,6 +40,10 @@ pub struct CasArgs {
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub value: OsString,
 
+    /// Delete the key after this time, such as 30s [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    pub ttl: Option<Duration>,
+
     #[command(flatten)]
     pub encodings: Encodings,
 
@@ -52,13 +58,16 @@ pub async fn run(context: &mut Context, args: CasArgs) -> Result<Exit> {
     let key = encodings.key(&args.key).map_err(Failure::usage)?;
     let value = encodings.value(args.value.as_bytes()).map_err(Failure::usage)?;
     let call = context.client.compare_and_set(key.clone(), value).return_previous();
-    let call = match (&args.expect, args.expect_revision) {
+    let mut call = match (&args.expect, args.expect_revision) {
         (Some(expect), _) => {
             call.if_value(encodings.value(expect.as_bytes()).map_err(Failure::usage)?)
         }
         (None, Some(revision)) => call.if_revision(revision),
         (None, None) => call.if_absent(),
     };
+    if let Some(ttl) = args.ttl {
+        call = call.ttl(ttl);
+    }
     let written: WriteOutput = single_write!(context, call)?.into();
     print_stored(&mut context.output, &key, &written, &encodings)?;
     Ok(report_write(context, &written))

@@ -1,7 +1,7 @@
 //! The cluster commands `status`, `shards`, `nodes`, `health`, `locate`, `version` and `transfer`.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
-use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,27 +26,37 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn status(context: &mut Context, args: WatchArgs) -> Result<Exit> {
     // The output of `status` already names the problems.
-    show(context, &args, Output::status, false).await
+    show(context, &args, |output, view| Ok(output.status(view)?), false).await
 }
 
 pub async fn shards(context: &mut Context, args: WatchArgs) -> Result<Exit> {
-    show(context, &args, Output::shards, true).await
+    let name = context.global.keyspace.clone().filter(|name| !name.is_empty());
+    let print = |output: &mut Output, view: &mut ClusterView| {
+        if let (Some(name), Some(map)) = (&name, &view.map) {
+            let unknown = || format!("keyspace `{name}` does not exist; see `kvctl keyspaces`");
+            let id = map.keyspace_named(name).ok_or_else(|| Failure::usage(unknown()))?.id;
+            let ids: HashSet<u64> = map.shards_in(id).iter().map(|shard| shard.id).collect();
+            view.shards.retain(|shard| ids.contains(&shard.id));
+        }
+        Ok(output.shards(view)?)
+    };
+    show(context, &args, print, true).await
 }
 
 pub async fn nodes(context: &mut Context, args: WatchArgs) -> Result<Exit> {
-    show(context, &args, Output::nodes, true).await
+    show(context, &args, |output, view| Ok(output.nodes(view)?), true).await
 }
 
 /// Prints the state of the cluster once, or repeatedly with `--watch`.
 async fn show(
     context: &mut Context,
     args: &WatchArgs,
-    print: fn(&mut Output, &ClusterView) -> io::Result<()>,
+    print: impl Fn(&mut Output, &mut ClusterView) -> Result<()>,
     names_problems: bool,
 ) -> Result<Exit> {
     let Some(pause) = args.watch else {
-        let view = fetch_view(context).await?;
-        print(&mut context.output, &view)?;
+        let mut view = fetch_view(context).await?;
+        print(&mut context.output, &mut view)?;
         return Ok(match view.responding() {
             0 if names_problems => report_unreachable(context, &view),
             0 => Exit::Unavailable,
@@ -54,9 +64,9 @@ async fn show(
         });
     };
     loop {
-        let view = fetch_view(context).await?;
+        let mut view = fetch_view(context).await?;
         context.output.clear_screen()?;
-        print(&mut context.output, &view)?;
+        print(&mut context.output, &mut view)?;
         context.output.flush()?;
         tokio::time::sleep(pause).await;
     }
@@ -164,6 +174,7 @@ pub async fn locate(context: &mut Context, args: LocateArgs) -> Result<Exit> {
     let tag = Bytes::copy_from_slice(hash::hash_tag(&key));
     let found = context.wait_for("the cluster map", context.client.locate(key.clone())).await;
     let map = context.client.known_map().unwrap_or_default();
+    let keyspace = map.keyspace_named(context.client.keyspace_name());
     let place = found.as_ref().ok().map(|at| ShardPlacement {
         shard: at.shard,
         keys: map.shard(at.shard).map(|it| (it.start.clone(), it.end.clone())).unwrap_or_default(),
@@ -174,6 +185,7 @@ pub async fn locate(context: &mut Context, args: LocateArgs) -> Result<Exit> {
             .map(|it| it.node_id)
             .collect(),
         range: (at.first, at.last),
+        is_hashed: keyspace.is_none_or(|it| !it.partitioner().splits_by_key()),
         shard_epoch: at.shard_epoch,
         map_epoch: at.map_epoch,
         replicas: at.replicas.iter().map(|replica| replica.node_id).collect(),

@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::describe::plural;
-use crate::records::write_pair;
+use crate::records::write_record;
 use crate::wire::Receipt;
 
 mod file;
@@ -21,7 +21,8 @@ mod file;
 /// Arguments of `dump`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A dump is not a point-in-time snapshot: each page reads each shard at its own log index.")]
+A dump is not a point-in-time snapshot: each page reads each shard at its own log index.
+Keys that expire are written with their deadlines, which load restores.")]
 pub struct DumpArgs {
     /// Only keys that begin with PREFIX
     pub prefix: Option<OsString>,
@@ -79,9 +80,10 @@ async fn copy(
 ) -> Result<u64> {
     let mut count = 0;
     while let Some(row) = context.wait_for("the next rows", rows.next()).await? {
+        let (key, value, deadline) = (&row.key, &row.value, row.expires_at_ms);
         match &mut file {
-            None => write_pair(&mut context.output.writer(), format, &row.key, &row.value)?,
-            Some(DumpFile { writer, path }) => write_pair(writer, format, &row.key, &row.value)
+            None => write_record(&mut context.output.writer(), format, key, value, deadline)?,
+            Some(DumpFile { writer, path }) => write_record(writer, format, key, value, deadline)
                 .map_err(|error| Failure::file(path, &error))?,
         }
         count += 1;

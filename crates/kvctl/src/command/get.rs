@@ -38,6 +38,7 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
     if let [key] = &keys[..] {
         let response = context.wait_for("a response", read(context, key.clone())).await?;
         context.report_receipts(&response.receipt);
+        context.report_deadline(key, response.expires_at_ms);
         print_single(&mut context.output, key, &response, &encodings)?;
         return Ok(report_absent(context, key, response.found));
     }
@@ -51,6 +52,7 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
         match response.map_err(Failure::from) {
             Ok(response) => {
                 context.report_receipts(&response.receipt);
+                context.report_deadline(key, response.expires_at_ms);
                 print_item(&mut context.output, key, &response, &encodings)?;
                 exit = exit.and(report_absent(context, key, response.found));
             }
@@ -126,5 +128,5 @@ fn response_json(key: &[u8], response: &GetResponse) -> Value {
         ),
         false => object,
     };
-    object.with_receipt(response.receipt.as_ref()).into()
+    object.with_deadline(response.expires_at_ms).with_receipt(response.receipt.as_ref()).into()
 }

@@ -2,12 +2,14 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::time::Duration;
 
 use clap::Args;
 
 use super::write::{WriteOutput, impl_write_output, report_write, single_write};
 use crate::cli::{Encodings, Format, WriteArgs};
 use crate::context::Context;
+use crate::duration;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::Output;
@@ -23,6 +25,10 @@ pub struct IncrArgs {
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
 
+    /// Delete the key after this time, such as 30s [default: keep its deadline]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    pub ttl: Option<Duration>,
+
     #[command(flatten)]
     pub encodings: Encodings,
 
@@ -34,7 +40,10 @@ impl_write_output!(IncrementResponse, |response| response.applied.then_some(resp
 
 pub async fn run(context: &mut Context, args: IncrArgs) -> Result<Exit> {
     let key = args.encodings.key(&args.key).map_err(Failure::usage)?;
-    let call = context.client.increment(key.clone(), args.by);
+    let mut call = context.client.increment(key.clone(), args.by);
+    if let Some(ttl) = args.ttl {
+        call = call.ttl(ttl);
+    }
     let written: WriteOutput = single_write!(context, call)?.into();
     print_sum(&mut context.output, &key, &written, &args.encodings)?;
     Ok(report_write(context, &written))

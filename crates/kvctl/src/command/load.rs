@@ -35,6 +35,8 @@ Pairs (without --delimiter, --key-field and --value-field), as dump writes them:
   csv    key, comma, value; quotes around fields with commas, quotes or line ends
   jsonl  {\"key\": K, \"value\": V} on each line; key_base64 and value_base64 instead if not
          UTF-8; other fields are ignored
+A key that expires has a third field expires_at_ms=N, or in jsonl \"expires_at_ms\": N. It is always
+written, unless that time has passed on this machine's clock.
 Records (with one of these flags, tsv and csv): the key is one field of the record. The value is
 the field of --value-field, or else the whole record without its line end. With tsv a record is a
 line and nothing is unescaped; with csv a quoted field may contain delimiters and line ends.
@@ -123,9 +125,9 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     context.interrupt.defer_first_signal();
     let interrupt = context.interrupt.clone();
     let writer = RecordWriter::new(context.client.clone(), mode);
-    let store = |key, value| {
+    let store = |key, value, expires_at_ms| {
         let in_flight = interrupt.write_in_flight();
-        let stored = writer.store(key, value);
+        let stored = writer.store(key, value, expires_at_ms);
         async move {
             let stored = stored.await;
             drop(in_flight);
@@ -154,6 +156,9 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
         crate::duration::show(took),
         describe::count(rate as u64)
     ));
+    if counts.expired > 0 {
+        context.remark(format!("skipped {} that had expired", plural(counts.expired, "record")));
+    }
     if counts.unknown > 0 && mode != WriteMode::Append {
         print_retry_command(context, &args.file);
     }

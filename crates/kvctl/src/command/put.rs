@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 
@@ -11,6 +12,7 @@ use super::write::{
 };
 use crate::cli::{Encodings, WriteArgs};
 use crate::context::Context;
+use crate::duration;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::wire::PutResponse;
@@ -43,6 +45,10 @@ pub struct PutArgs {
     #[arg(long, value_name = "N")]
     pub if_revision: Option<u64>,
 
+    /// Delete the key after this time, such as 30s [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    pub ttl: Option<Duration>,
+
     #[command(flatten)]
     pub encodings: Encodings,
 
@@ -59,6 +65,9 @@ pub async fn run(context: &mut Context, args: PutArgs) -> Result<Exit> {
     let mut call = context.client.put(key.clone(), value);
     if let Some(condition) = condition_from_flags(args.if_absent, args.if_revision) {
         call = call.condition(condition).return_previous();
+    }
+    if let Some(ttl) = args.ttl {
+        call = call.ttl(ttl);
     }
     let written: WriteOutput = single_write!(context, call)?.into();
     print_stored(&mut context.output, &key, &written, &encodings)?;

@@ -109,6 +109,7 @@ async fn print(context: &mut Context, args: &ScanArgs, rows: &mut Rows) -> Resul
     let mut table = new_table(args.keys_only);
     let mut in_table = 0;
     while let Some(row) = context.wait_for("the next rows", rows.next()).await? {
+        context.report_deadline(&row.key, row.expires_at_ms);
         let output = &mut context.output;
         match output.format_or(Format::Tsv) {
             Format::Json => output.json(&row_json(&row, !args.keys_only))?,
@@ -153,5 +154,8 @@ fn new_table(keys_only: bool) -> Table {
 pub fn row_json(row: &ScanRow, with_value: bool) -> Value {
     let object = Object::new().with_bytes("key", &row.key);
     let object = if with_value { object.with_bytes("value", &row.value) } else { object };
-    object.with_version(row.revision, row.create_revision, row.log_time).into()
+    object
+        .with_version(row.revision, row.create_revision, row.log_time)
+        .with_deadline(row.expires_at_ms)
+        .into()
 }

@@ -50,6 +50,7 @@ fn printed(print: impl Fn(&mut Output) -> io::Result<()>) -> [String; 5] {
 
 fn got(value: &'static [u8]) -> GetResponse {
     GetResponse {
+        expires_at_ms: 0,
         found: true,
         value: bytes::Bytes::from_static(value),
         revision: 812,
@@ -187,6 +188,7 @@ fn an_increment_prints_the_sum_and_a_removal_the_revision() {
 #[test]
 fn a_row_of_a_scan_is_one_json_object() {
     let row = ScanRow {
+        expires_at_ms: 0,
         key: bytes::Bytes::from_static(b"k"),
         value: bytes::Bytes::from_static(b"\xff"),
         revision: 3,

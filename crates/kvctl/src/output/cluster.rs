@@ -303,6 +303,8 @@ pub struct ShardPlacement {
     pub shard: u64,
     /// Its first and last hash, both inclusive.
     pub range: (u64, u64),
+    /// Whether hashes play a part in placing the keys of its keyspace.
+    pub is_hashed: bool,
     /// The epoch of the shard.
     pub shard_epoch: u64,
     /// The epoch of the map.
@@ -321,19 +323,20 @@ impl Output {
     /// Prints `locate`.
     pub fn location(&mut self, at: &KeyLocation<'_>) -> io::Result<()> {
         let hash = format!("{:016x}", at.hash);
+        let is_hashed = at.place.as_ref().is_none_or(|place| place.is_hashed);
         let bounds = at.place.iter().flat_map(|it| [("start", &it.keys.0), ("end", &it.keys.1)]);
         let bounds = bounds.filter(|(_, key)| !key.is_empty());
         if self.format_or(Format::Table) == Format::Json {
-            let object = Object::new()
-                .with_bytes("key", at.key)
-                .with_bytes("tag", at.tag)
-                .with("hash", hash);
+            let mut object = Object::new().with_bytes("key", at.key);
+            if is_hashed {
+                object = object.with_bytes("tag", at.tag).with("hash", hash);
+            }
             let object = match &at.place {
                 None => object,
                 Some(place) => object
                     .with("shard", place.shard)
-                    .with("first", format!("{:016x}", place.range.0))
-                    .with("last", format!("{:016x}", place.range.1))
+                    .with_some("first", is_hashed.then(|| format!("{:016x}", place.range.0)))
+                    .with_some("last", is_hashed.then(|| format!("{:016x}", place.range.1)))
                     .with("shard_epoch", place.shard_epoch)
                     .with("map_epoch", place.map_epoch)
                     .with("replica_node_ids", place.replicas.clone())
@@ -358,6 +361,7 @@ impl Output {
             let leader = place.leader.map_or_else(|| "unknown".into(), |node| format!("n{node}"));
             facts.push(("leader", leader));
         }
+        facts.retain(|(name, _)| is_hashed || !matches!(*name, "tag" | "hash" | "range"));
         let plain = self.format_or(Format::Table) != Format::Table;
         facts.into_iter().try_for_each(|(name, fact)| match plain {
             true => self.fields(&[name, &fact]),

@@ -1,12 +1,16 @@
 //! Human-readable formatting of receipts, sizes and counts.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_client::level::LevelRow;
 
 use super::json;
 use crate::duration;
-use crate::wire::{ReadLevel, Receipt, std_duration};
+use crate::encoding::escape;
+use crate::wire::{ReadLevel, Receipt, TxnRange, std_duration};
+
+/// The end of the year 9999, the latest time that RFC 3339 can represent.
+const CLOCK_MS_MAX: u64 = 253_402_300_799_000;
 
 /// Formats a receipt in one line: `stale · at most 37 ms old · shard 3 · term 4 · index 812 · n2`.
 pub fn receipt(receipt: &Receipt) -> String {
@@ -42,6 +46,17 @@ pub fn receipt_with_copies(it: &Receipt) -> String {
 /// Returns whether the receipt's level rules out stale data, so that no age needs to be shown.
 pub fn is_current(receipt: &Receipt) -> bool {
     LevelRow::of_number(receipt.level).is_some_and(|row| row.needs_leader)
+}
+
+/// Formats Unix milliseconds, rounded down to seconds: `2031-05-01T12:00:00Z`.
+pub fn time(unix_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(unix_ms.min(CLOCK_MS_MAX));
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+/// Formats a range of keys as `start..end`.
+pub fn range(range: &TxnRange) -> String {
+    format!("{}..{}", escape(&range.start), escape(&range.end))
 }
 
 /// Formats a number of bytes: `812 B`, `37.4 KiB`, `2.1 GiB`.

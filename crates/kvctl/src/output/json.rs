@@ -61,6 +61,12 @@ impl Object {
         self.with("log_time_ms", log_time >> 16).with("log_time_logical", log_time & 0xffff)
     }
 
+    /// Adds the time at which a key expires, unless it is 0.
+    #[must_use]
+    pub fn with_deadline(self, expires_at_ms: u64) -> Self {
+        self.with_some("expires_at_ms", (expires_at_ms != 0).then_some(expires_at_ms))
+    }
+
     /// Adds the receipt of a response, if there is one.
     #[must_use]
     pub fn with_receipt(self, receipt: Option<&wire::Receipt>) -> Self {

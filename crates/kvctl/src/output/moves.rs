@@ -1,12 +1,12 @@
 //! Output of the administrative commands: moves, verification results and events.
 
 use std::io;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use super::Output;
-use super::describe::{bytes, plural};
+use super::describe::{self, bytes, plural};
 use super::table::{Align, Column, Severity, Table};
 use crate::cli::Format;
 use crate::duration::format_rounded;
@@ -23,9 +23,6 @@ const MOVES: [Column; 8] = [
     Column("PER SECOND", Align::Right),
     Column("LEFT", Align::Right),
 ];
-
-/// The end of the year 9999, the latest time that RFC 3339 can represent.
-const CLOCK_MS_MAX: u64 = 253_402_300_799_000;
 
 /// Summarizes the moves, as in `2 moves under way, 5 planned, 1.2 GiB to copy`.
 pub fn summary(report: &ShapeReport) -> String {
@@ -107,8 +104,7 @@ impl Output {
 
     /// Prints one line of `events`.
     pub fn event(&mut self, event: &MapEvent) -> io::Result<()> {
-        let time = UNIX_EPOCH + Duration::from_millis(event.clock_ms.min(CLOCK_MS_MAX));
-        let time = humantime::format_rfc3339_seconds(time).to_string();
+        let time = describe::time(event.clock_ms);
         match self.format_or(Format::Tsv) {
             Format::Json => {
                 self.json(&json!({ "number": event.number, "time": time, "event": event.sentence }))

@@ -1,7 +1,7 @@
 //! Extracts the key and value from the fields of a CSV or TSV record.
 
 use super::lines::Dialect;
-use super::{Layout, csv_text};
+use super::{DEADLINE_PREFIX, Layout, csv_text};
 use crate::cli::RecordFormat;
 use crate::encoding::{escape, unescape};
 
@@ -53,12 +53,13 @@ impl Columns {
         Columns { dialect, key, value, width: None, escaped: layout.has_pairs() }
     }
 
-    /// Parses one record into key and value. The error continues after "line N: ".
-    pub fn parse(&mut self, text: &[u8]) -> Result<(Vec<u8>, Vec<u8>), String> {
+    /// Parses one record into key, value and deadline. The error continues after "line N: ".
+    pub fn parse(&mut self, text: &[u8]) -> Result<(Vec<u8>, Vec<u8>, u64), String> {
         self.check_quotes(text)?;
-        let fields = fields(text, self.dialect)?;
+        let mut fields = fields(text, self.dialect)?;
+        let width = *self.width.get_or_insert(fields.len());
+        let deadline = self.take_deadline(&mut fields).unwrap_or(0);
         let count = fields.len();
-        let width = *self.width.get_or_insert(count);
         let has_data_after = |index| fields.iter().skip(index).any(|field| !field.is_empty());
         let field = |name: &str, index: usize| match fields.get(index) {
             Some(field) if self.escaped && self.dialect.format == RecordFormat::Tsv => {
@@ -85,7 +86,16 @@ impl Columns {
             }
             ValueSource::Field(index) => field("value", index)?,
         };
-        Ok((field("key", self.key)?, value))
+        Ok((field("key", self.key)?, value, deadline))
+    }
+
+    /// Removes and returns the deadline that follows a pair, if there is one.
+    fn take_deadline(&self, fields: &mut Vec<Vec<u8>>) -> Option<u64> {
+        let is_pair = matches!(self.value, ValueSource::Second | ValueSource::Field(1));
+        let field = fields.get(2).filter(|_| is_pair && self.key == 0)?;
+        let deadline = str::from_utf8(field).ok()?.strip_prefix(DEADLINE_PREFIX)?.parse().ok()?;
+        fields.remove(2);
+        Some(deadline)
     }
 
     /// Rejects stray quotes, which the parser would drop or which have merged several lines.

@@ -8,7 +8,7 @@ use std::io::BufRead;
 use super::columns::{Columns, DELIMITERS, ValueSource, fields};
 use super::lines::{Dialect, Line, Lines};
 use super::notices::Notices;
-use super::{Layout, RecordError, bom, csv_text, write_pair};
+use super::{Layout, RecordError, bom, csv_text, write_record};
 use crate::cli::RecordFormat::{self, Csv, Jsonl, Tsv};
 use crate::encoding::escape;
 
@@ -41,7 +41,7 @@ impl<R: BufRead> Detector<'_, R> {
     }
 
     /// Returns whether the file begins exactly like a dump: ascending keys, in the bytes of
-    /// `write_pair`.
+    /// `write_record`.
     fn could_be_dump(&mut self, format: RecordFormat) -> Result<bool, RecordError> {
         if !self.layout.has_pairs() || self.layout.header == Some(true) {
             return Ok(false);
@@ -49,9 +49,9 @@ impl<R: BufRead> Detector<'_, R> {
         let mut columns = Columns::new(&Layout::pairs(format));
         let (mut previous, mut offset) = (Vec::new(), 0);
         self.lines.all_ahead(columns.dialect, |line| {
-            let Ok((key, value)) = columns.parse(&line.text) else { return false };
+            let Ok((key, value, deadline)) = columns.parse(&line.text) else { return false };
             let mut dumped = Vec::new();
-            let same = write_pair(&mut dumped, format, &key, &value).is_ok()
+            let same = write_record(&mut dumped, format, &key, &value, deadline).is_ok()
                 && dumped == [&line.text, line.ending].concat();
             // The first release quoted fewer keys that begin like a byte order mark.
             let same = same || bom::is_present(&key);

@@ -19,14 +19,17 @@ struct JsonRecord {
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at_ms: Option<u64>,
 }
 
-pub fn parse(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>), String> {
+/// Parses a line into key, value and deadline.
+pub fn parse(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>, u64), String> {
     let line: JsonRecord = object(text)
         .map_err(|error| format!("is not a JSON object with a key and a value: {error}"))?;
     let key = one_of("key", line.key, line.key_base64)?;
     let value = one_of("value", line.value, line.value_base64)?;
-    Ok((key, value))
+    Ok((key, value, line.expires_at_ms.unwrap_or(0)))
 }
 
 /// Parses a line that must be an object. Serde alone would also fill a struct from an array.
@@ -63,8 +66,13 @@ pub fn one_of(name: &str, text: Option<String>, base64: Option<String>) -> Resul
     }
 }
 
-pub fn write(output: &mut impl Write, key: &[u8], value: &[u8]) -> io::Result<()> {
-    let mut line = JsonRecord::default();
+pub fn write(
+    output: &mut impl Write,
+    key: &[u8],
+    value: &[u8],
+    expires_at_ms: Option<u64>,
+) -> io::Result<()> {
+    let mut line = JsonRecord { expires_at_ms, ..JsonRecord::default() };
     match str::from_utf8(key) {
         Ok(text) => line.key = Some(text.to_owned()),
         Err(_) => line.key_base64 = Some(to_base64(key)),

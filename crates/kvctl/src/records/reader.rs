@@ -43,13 +43,19 @@ impl<R: BufRead> RecordReader<R> {
             RecordFormat::Jsonl => jsonl::parse(&line.text),
             RecordFormat::Csv | RecordFormat::Tsv => columns.parse(&line.text),
         };
-        let (key, value) = pair.map_err(&malformed)?;
+        let (key, value, expires_at_ms) = pair.map_err(&malformed)?;
         if key.is_empty() {
             return Err(malformed("the key is empty".into()));
         }
         notices.check(&line, columns, &key, &value);
         let key = Bytes::from([&layout.key_prefix[..], &key].concat());
-        Ok(Some(Record { line: line.number, end: line.end, key, value: Bytes::from(value) }))
+        Ok(Some(Record {
+            line: line.number,
+            end: line.end,
+            key,
+            value: value.into(),
+            expires_at_ms,
+        }))
     }
 }
 

@@ -6,7 +6,7 @@ use quorate_placement::groups_at_zone_risk;
 
 use super::{ClusterView, Divergence, META, NodeView, ShardView, Unavailability};
 use crate::duration;
-use crate::wire::{MapNodeState, MapShardState, NodePhase};
+use crate::wire::{MapNodeState, MapShard, NodePhase};
 
 /// The maximum number of shard problems in the summary. Further ones are only counted.
 const GROUPS_NAMED_MAX: usize = 3;
@@ -161,7 +161,7 @@ impl ClusterView {
             let (name, shards) = (&keyspace.name, map.shards_in(keyspace.id));
             if keyspace.is_dropping() {
                 Some(format!("keyspace {name} is being dropped"))
-            } else if shards.iter().any(|shard| shard.state() == MapShardState::Creating) {
+            } else if shards.iter().any(MapShard::is_creating) {
                 Some(format!("keyspace {name} has shards that are being created"))
             } else {
                 keyspace.over_quota.then(|| {

@@ -96,3 +96,17 @@ fn a_load_that_appends_journals_the_new_keys_and_never_suggests_loading_again() 
     let key = fake.state().store.rows.pop_first().unwrap().0;
     assert!(std::fs::read(journal).unwrap().starts_with(&key));
 }
+
+#[test]
+fn shards_and_locate_follow_the_keyspace() {
+    let fake = FakeCluster::single();
+    fake.state().create_keyspace("logs", Partitioner::Range);
+    let shards = call(&fake, &["shards", "-k", "logs", "-o", "tsv"]).ends(0);
+    let ids: Vec<_> = shards.lines().filter_map(|line| line.split('\t').next()).collect();
+    assert_eq!(ids, ["101", "102"]);
+    assert_eq!(call(&fake, &["shards", "-o", "tsv"]).ends(0).lines().count(), 4);
+    call(&fake, &["shards", "-k", "other"]).ends(2);
+    let locate = |format| call(&fake, &["locate", "z", "-k", "logs", "-o", format]).ends(0);
+    assert_eq!(locate("tsv"), "shard\t102\nstart\tm\nreplicas\tn1\nleader\tn1\n");
+    assert!(locate("json").starts_with(r#"{"key":"z","shard":102,"shard_epoch""#));
+}

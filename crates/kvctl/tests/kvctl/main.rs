@@ -8,6 +8,7 @@ mod batch;
 mod bulk;
 mod cluster;
 mod exits;
+mod expiry;
 mod failures;
 mod files;
 mod help;
@@ -16,6 +17,7 @@ mod keyspace_flag;
 mod placement;
 mod retries;
 mod terminal;
+mod transactions;
 
 use std::ffi::OsStr;
 use std::io::Write as _;

@@ -34,6 +34,8 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 pub struct StoredRecord {
     /// The key already had the value, and nothing was written.
     pub unchanged: bool,
+    /// The deadline had passed, and nothing was written.
+    pub expired: bool,
     /// The revision at which the key got the value.
     pub revision: u64,
     /// The shard of the key.
@@ -55,6 +57,8 @@ pub struct LoadCounts {
     pub failed: u64,
     /// Records whose outcome is unknown.
     pub unknown: u64,
+    /// Records that were skipped because their deadline had passed.
+    pub expired: u64,
 }
 
 impl LoadCounts {
@@ -142,6 +146,8 @@ pub struct Loader<S> {
     next_begin: Option<Instant>,
     /// The number of failed requests, for `max_failures`.
     failures: u64,
+    /// The line at which `max_failures` stopped the load.
+    limit_reached_at: Option<u64>,
     /// The client that confirms early acknowledgements.
     flusher: Option<Client>,
     /// The line, key and receipt of each record that counts only after the next flush.
@@ -153,10 +159,10 @@ type Completion = (u64, Bytes, Result<StoredRecord>);
 
 impl<S, F> Loader<S>
 where
-    S: Fn(Bytes, Bytes) -> F,
+    S: Fn(Bytes, Bytes, u64) -> F,
     F: Future<Output = Result<StoredRecord>>,
 {
-    /// Creates a loader that writes each record with `store`.
+    /// Creates a loader that writes each record's key, value and deadline with `store`.
     pub fn new(
         store: S,
         limits: LoadLimits,
@@ -174,6 +180,7 @@ where
             busy: HashSet::new(),
             next_begin: None,
             failures: 0,
+            limit_reached_at: None,
             flusher: None,
             uncommitted: Vec::new(),
             next_flush: None,
@@ -258,7 +265,7 @@ where
     fn begin(&mut self, record: Record) -> impl Future<Output = Completion> + use<S, F> {
         self.busy.insert(record.key.clone());
         self.progress.at(record.end);
-        let stored = (self.store)(record.key.clone(), record.value);
+        let stored = (self.store)(record.key.clone(), record.value, record.expires_at_ms);
         async move { (record.line, record.key, stored.await) }
     }
 
@@ -269,6 +276,7 @@ where
                 self.uncommitted.push((line, key, receipt));
                 self.next_flush.get_or_insert_with(|| Instant::now() + FLUSH_INTERVAL);
             }
+            Ok(StoredRecord { expired: true, .. }) => self.counts.expired += 1,
             Ok(stored) => self.committed(&key, &stored),
             Err(failure) => {
                 let count = match failure.exit {
@@ -279,16 +287,23 @@ where
                 self.exit = self.exit.and(failure.exit);
                 self.progress.failed(line, &failure);
                 self.failures += 1;
-                let failures = self.failures;
-                if failures == self.limits.max_failures {
-                    self.stop(Failure::new(
-                        failure.exit,
-                        format!("stopped at line {line} after {}", plural(failures, "failure")),
-                    ));
+                if self.failures == self.limits.max_failures && self.stopped.is_none() {
+                    self.limit_reached_at = Some(line);
+                }
+                if let Some(line) = self.limit_reached_at {
+                    self.stopped = Some(Failure::new(failure.exit, self.too_many_failures(line)));
                 }
             }
         }
         self.progress.stored(self.counts.stored());
+    }
+
+    fn too_many_failures(&self, line: u64) -> String {
+        let message = format!("stopped at line {line} after {}", plural(self.failures, "failure"));
+        match self.failures - self.limits.max_failures {
+            0 => message,
+            late => format!("{message}, {late} of them in flight when --max-failures was reached"),
+        }
     }
 
     fn committed(&mut self, key: &[u8], stored: &StoredRecord) {

@@ -2,13 +2,15 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use quorate_client::limits::TTL_MIN;
 use quorate_client::{Client, Error};
 
 use super::loader::StoredRecord;
 use crate::failure::{Failure, Result};
-use crate::wire::{AckLevel, Receipt};
+use crate::wire::{AckLevel, ReadLevel, Receipt};
 
 /// How records are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,16 +37,37 @@ impl RecordWriter {
         RecordWriter { client, mode, receipts: RefCell::default() }
     }
 
-    pub async fn store(&self, key: Bytes, value: Bytes) -> Result<StoredRecord> {
+    pub async fn store(
+        &self,
+        key: Bytes,
+        value: Bytes,
+        expires_at_ms: u64,
+    ) -> Result<StoredRecord> {
+        if expires_at_ms == 0 {
+            return self.write(key, value, None).await;
+        }
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        match Duration::from_millis(expires_at_ms).checked_sub(now) {
+            Some(ttl) => self.write(key, value, Some(ttl.max(TTL_MIN))).await,
+            None => Ok(StoredRecord { expired: true, ..StoredRecord::default() }),
+        }
+    }
+
+    async fn write(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<StoredRecord> {
         if self.mode == WriteMode::Append {
-            let appended = self.client.append(value).await.map_err(|it| self.append_failure(it))?;
+            let mut append = self.client.append(value);
+            if let Some(ttl) = ttl {
+                append = append.ttl(ttl);
+            }
+            let appended = append.await.map_err(|it| self.append_failure(it))?;
             let stored = self.stored(appended.revision, appended.receipt);
             return Ok(StoredRecord { appended_key: Some(appended.key), ..stored });
         }
-        if self.mode == WriteMode::IfChanged {
+        if self.mode == WriteMode::IfChanged && ttl.is_none() {
             let put = self.client.put(key.clone(), value.clone());
             let first = put.if_absent().return_previous().await?;
-            let unchanged = first.previous.is_some_and(|it| !it.value_omitted && it.value == value);
+            let is_same = first.previous.is_some_and(|it| !it.value_omitted && it.value == value);
+            let unchanged = is_same && self.is_permanent(&key).await?;
             if first.applied || unchanged {
                 return Ok(StoredRecord {
                     unchanged,
@@ -52,8 +75,18 @@ impl RecordWriter {
                 });
             }
         }
-        let put = self.client.put(key, value).await?;
+        let mut put = self.client.put(key, value);
+        if let Some(ttl) = ttl {
+            put = put.ttl(ttl);
+        }
+        let put = put.await?;
         Ok(self.stored(put.revision, put.receipt))
+    }
+
+    /// Returns whether a key exists without a deadline, which a write's response does not tell.
+    async fn is_permanent(&self, key: &Bytes) -> Result<bool> {
+        let stored = self.client.get(key.clone()).level(ReadLevel::Linearizable).await?;
+        Ok(stored.found && stored.expires_at_ms == 0)
     }
 
     /// Returns each shard's last receipt.

@@ -86,6 +86,7 @@ fn locate_prints_tag_hash_and_shard() {
     let place = ShardPlacement {
         shard: 3,
         range: (0x4000_0000_0000_0000, 0x5fff_ffff_ffff_ffff),
+        is_hashed: true,
         shard_epoch: 1,
         map_epoch: 2,
         replicas: vec![2, 3, 1],

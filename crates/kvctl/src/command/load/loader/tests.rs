@@ -23,6 +23,7 @@ where
         Layout::pairs(RecordFormat::Tsv),
         LoadProgress::silent(),
     );
+    let store = |key, value, _| store(key, value);
     let loader = Loader::new(store, limits, journal, LoadProgress::silent());
     loader.run(records, &Interrupt::listen()).await
 }
@@ -86,7 +87,10 @@ async fn failures_are_counted_and_the_weightiest_decides() {
         }
     })
     .await;
-    assert_eq!(loaded.counts, LoadCounts { put: 1, unchanged: 1, failed: 1, unknown: 1 });
+    assert_eq!(
+        loaded.counts,
+        LoadCounts { put: 1, unchanged: 1, failed: 1, unknown: 1, expired: 0 }
+    );
     assert_eq!(loaded.exit, Exit::Unknown);
     assert!(loaded.stopped.is_none());
 }
@@ -101,7 +105,8 @@ async fn too_many_failures_stop_the_load() {
     .await;
     // Records in flight when the tenth failed are counted too.
     assert!((10..=14).contains(&loaded.counts.failed), "{:?}", loaded.counts);
-    assert!(loaded.stopped.unwrap().message.contains("after 10 failures"));
+    let message = loaded.stopped.unwrap().message;
+    assert!(message.contains(&format!("after {} failures", loaded.counts.failed)), "{message}");
     assert_eq!(loaded.exit, Exit::Unavailable);
 }
 

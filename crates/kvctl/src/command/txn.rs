@@ -1,0 +1,67 @@
+//! `txn`: executes a transaction over any keys of a keyspace.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use quorate_client::txn::CommitResponseExt as _;
+
+use super::write::single_write;
+use crate::cli::WriteArgs;
+use crate::context::Context;
+use crate::exit::Exit;
+use crate::failure::{Failure, Result};
+
+mod fields;
+mod parse;
+mod results;
+
+const SYNTAX: &str = r#"The input is one JSON object; each of its lists is optional:
+  {"if": [COMPARE, ...], "then": [OPERATION, ...], "else": [OPERATION, ...]}
+A COMPARE has a subject, one target and optionally a relation:
+  subject   "key": K, or a RANGE
+  target    "value": V, "number": N, "revision": N, "create_revision": N, "count": N,
+            "exists": true or false, or "log_time_ms": N with "log_time_logical": N
+  relation  "relation": "=" (the default), "!=", "<", "<=", ">" or ">="
+An OPERATION is one that kvctl batch takes, or:
+  {"op": "scan", RANGE}          also "limit": N; "reverse", "keys_only", "count_only": true
+  {"op": "delete_range", RANGE}
+  {"op": "txn", "if": [...], "then": [...], "else": [...]}
+A RANGE is "prefix": K, or one or both of "start": K and "end": K (exclusive).
+For binary data, add _base64 to the names key, value, prefix, start and end.
+
+Example:
+kvctl txn - <<'END'
+{"if": [{"key": "alice", "relation": ">=", "number": 30}],
+ "then": [{"op": "incr", "key": "alice", "by": -30}, {"op": "incr", "key": "bob", "by": 30}],
+ "else": [{"op": "get", "key": "alice"}]}
+END"#;
+
+/// Arguments of `txn`.
+#[derive(Debug, Args)]
+#[command(after_help = SYNTAX)]
+pub struct TxnArgs {
+    /// File with the transaction, or - for standard input
+    #[arg(default_value = "-")]
+    pub file: PathBuf,
+
+    #[command(flatten)]
+    pub write: WriteArgs,
+}
+
+pub async fn run(context: &mut Context) -> Result<Exit> {
+    let program = parse::document(&context.input).map_err(Failure::usage)?;
+    let call = context.client.commit(program.clone());
+    let response = match program.is_read_only() {
+        true => context.wait_for("a response", call.into_future()).await?,
+        false => single_write!(context, call)?,
+    };
+    results::print(context, &program, &response)?;
+    context.report_receipts(&response.receipt);
+    if response.succeeded() {
+        return Ok(Exit::Done);
+    }
+    if response.applied {
+        context.explain("a compare did not hold, so the else branch ran");
+    }
+    Ok(Exit::No)
+}
