@@ -13,9 +13,13 @@ use quorate_harness::prove::{NotCaught, SEEDS, prove};
 use quorate_harness::seed;
 use quorate_tests::{binaries, programs};
 
-/// Bugs that need only their workload or a partition to show, and no race.
-const REQUIRED: [&str; 3] =
-    ["applies-batch-in-part", "reads-without-leader", "answers-behind-token"];
+/// Bugs that need only their workload or a network fault to show, and no race.
+const REQUIRED: [&str; 4] = [
+    "applies-batch-in-part",
+    "reads-without-leader",
+    "answers-behind-token",
+    "read-ignores-intent",
+];
 
 /// The number of additional bugs to try.
 const DRAWN: usize = 3;

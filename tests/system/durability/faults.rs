@@ -60,10 +60,10 @@ async fn transactions_and_counters_survive_partitions_and_resets() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn every_workload_and_every_fault_runs() {
-    // The others are in the suites `kills` and `security`, and in the tests of kvharness.
+    // The others are below, in the suites `kills` and `security`, and in the tests of kvharness.
     let mut kinds = FaultKind::ALL.to_vec();
     kinds.retain(|kind| !kind.name().starts_with("kill-in") && *kind != FaultKind::Rotate);
-    kinds.retain(|kind| kind.is_supported_by(Network::Proxies));
+    kinds.retain(|kind| kind.is_supported_by(Network::Proxies) && kind.crash_point().is_none());
     for (need, dependent) in [
         (Need::ControlGroups, &[FaultKind::Memory, FaultKind::Cpu][..]),
         (Need::LoopMount, &[FaultKind::DiskFull]),
@@ -73,9 +73,9 @@ async fn every_workload_and_every_fault_runs() {
             kinds.retain(|kind| !dependent.contains(kind));
         }
     }
-    // The next test runs the stream workload, which needs a named keyspace.
+    // The tests below run the workloads that an older release does not support.
     let mut workloads = Workload::ALL.to_vec();
-    workloads.retain(|workload| *workload != Workload::Stream);
+    workloads.retain(|workload| *workload != Workload::Stream && !workload.crosses_shards());
     let each = kinds.len().div_ceil(workloads.len());
     let faults = distribute(&kinds, workloads.len(), each, &mut StdRng::seed_from_u64(seed()));
     let runs = workloads.into_iter().zip(faults);
@@ -96,6 +96,40 @@ async fn every_partitioner_and_ack_level_survives_failovers_and_resharding() {
     let plans = runs.map(|(workload, partitioner, readers, ack)| {
         let keyspace = Some(Keyspace { partitioner, readers });
         Plan { keyspace, ack, processes: 12, ..plan(workload, faults.to_vec()) }
+    });
+    assert_all_valid(plans).await;
+}
+
+/// Plans a run on nodes that have crash points.
+fn with_crashes(workload: Workload, faults: Vec<FaultKind>) -> Plan {
+    Plan { program: Some(programs::seeded()), processes: 12, ..plan(workload, faults) }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transfers_stay_atomic_when_their_coordinator_crashes_after_deciding() {
+    assert_all_valid([with_crashes(Workload::Bank, vec![FaultKind::CrashDecided])]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_coordinator_can_crash_at_every_step() {
+    let crashes = FaultKind::named("crash").expect("the crashes");
+    let workloads = [Workload::Bank, Workload::ListAppend];
+    assert_all_valid(workloads.map(|workload| with_crashes(workload, crashes.clone()))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn transactions_across_shards_survive_failovers_wrong_clocks_and_resharding() {
+    use FaultKind::{Clock, KillAll, Merge, PartitionLeader, PauseLeader, Split};
+    let runs = [
+        (Workload::ListAppend, Partitioner::Hash),
+        (Workload::Bank, Partitioner::Range),
+        (Workload::ListAppend, Partitioner::List),
+    ];
+    let plans = runs.map(|(workload, partitioner)| {
+        let faults = vec![KillAll, PauseLeader, PartitionLeader, Clock, Split, Merge];
+        Plan { keyspace: Some(Keyspace::new(partitioner)), processes: 12, ..plan(workload, faults) }
     });
     assert_all_valid(plans).await;
 }

@@ -59,12 +59,12 @@ pub fn drawn(count: usize, by: &str) -> Vec<Case> {
 }
 
 /// All seeded bugs.
-pub const CASES: [Case; 29] = {
+pub const CASES: [Case; 32] = {
     use FaultKind::{
         KillAhead, KillAll, KillInCheckpoint, KillInSnapshot, KillLeader, KillMajority, KillOne,
         PartitionClients, PartitionFlapping, PartitionOne, Pause, Slow, Transfer,
     };
-    use Workload::{Append, Counter, Receipts, Register, Scan, Session, Set};
+    use Workload::{Append, Bank, Counter, ListAppend, Receipts, Register, Scan, Session, Set};
     [
         case("commits-alone", Register, &[PartitionOne], &["lost update"]),
         case("votes-for-shorter-log", Register, &[KillAhead], &["lost update", "lost write"]),
@@ -188,6 +188,14 @@ pub const CASES: [Case; 29] = {
             Register,
             &[KillInCheckpoint, KillAll],
             &["not linearizable", "value from nowhere"],
+        ),
+        case("read-ignores-intent", ListAppend, &[Slow], &["G-single-realtime", "G-single"]),
+        case("ignores-range-intents", Bank, &[Slow], &["wrong total"]),
+        case(
+            "decides-duplicate",
+            Bank,
+            &[Slow, KillLeader],
+            &["repeated increment", "lost increment", "wrong total"],
         ),
     ]
 };

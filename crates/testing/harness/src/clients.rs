@@ -4,19 +4,25 @@
 //! record exactly the outcome that the node reported, so the checker catches a false report.
 
 mod convert;
+mod interactive;
 mod native;
 mod pages;
 mod plain;
+mod program;
 
 use std::time::Duration;
 
-use quorate_checker::{Request, Response};
+use quorate_checker::{Request, Response, TxnKind};
 use quorate_client::{Client, ClientConfig, TlsFiles};
 use quorate_tls::{Certificates, Dialer};
 use tonic::transport::{Channel, Endpoint};
 
 pub(crate) use native::Native;
 pub(crate) use plain::Plain;
+use program::Lists;
+
+/// The maximum number of attempts for an append that conflicts with other writes.
+const APPENDS_MAX: u32 = 8;
 
 /// The default timeout of a raw gRPC request.
 pub const RPC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,9 +66,30 @@ impl WorkerClient {
 
     pub(crate) async fn execute(&mut self, request: &Request) -> Completion {
         match self {
+            _ if request.transaction == Some(TxnKind::OneShot) => self.commit(request).await,
             WorkerClient::Native(native) => native.execute(request).await,
             WorkerClient::Plain(plain) => plain.execute(request).await,
         }
+    }
+
+    /// Sends a one-shot transaction until its lists are as expected.
+    async fn commit(&mut self, request: &Request) -> Completion {
+        let mut lists = Lists::new();
+        for _ in 0..APPENDS_MAX {
+            let end = match self {
+                WorkerClient::Native(native) => native.commit(request, &lists).await,
+                WorkerClient::Plain(plain) => plain.write(request, &lists).await,
+            };
+            match end {
+                Completion::Ok(answer) if !answer.applied => {
+                    lists.extend(
+                        answer.rows().map(|it| (it.key.clone(), it.value.elements().into())),
+                    );
+                }
+                end => return end,
+            }
+        }
+        Completion::Fail("every attempt conflicted".into())
     }
 }
 

@@ -4,6 +4,7 @@ mod access;
 mod members;
 mod secure;
 mod status;
+mod transactions;
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};

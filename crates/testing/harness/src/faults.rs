@@ -6,6 +6,7 @@
 
 mod cgroups;
 mod clocks;
+mod crashes;
 mod host;
 mod members;
 mod network;
@@ -82,6 +83,25 @@ kinds! {
     KillInSnapshot "kill-in-snapshot",
     /// Kills a node during startup.
     KillInStart "kill-in-start",
+    /// Crashes a coordinator before any Prepare. Each crash needs bank or list-append, and a
+    /// --kvnode with the seeded-bugs feature.
+    CrashBegun "crash-begun",
+    /// Crashes a coordinator when one shard is prepared.
+    CrashPreparing "crash-preparing",
+    /// Crashes a coordinator when all shards are prepared.
+    CrashPrepared "crash-prepared",
+    /// Crashes a coordinator that has proposed its decision.
+    CrashDeciding "crash-deciding",
+    /// Crashes a coordinator between its decision and its response.
+    CrashDecided "crash-decided",
+    /// Crashes a coordinator when one shard is resolved.
+    CrashResolving "crash-resolving",
+    /// Crashes a coordinator before it forgets a resolved transaction.
+    CrashResolved "crash-resolved",
+    /// Crashes a coordinator before it releases the intents of a failed attempt.
+    CrashAborting "crash-aborting",
+    /// Crashes a coordinator, and then a participant that has learned an outcome.
+    CrashRecovering "crash-recovering",
     /// Pauses nodes, often a leader, with SIGSTOP for 0.1 to 30 s.
     Pause "pause",
     /// Pauses a shard's leader for longer than the election timeout.
@@ -166,7 +186,7 @@ impl FaultKind {
         if found.is_empty() {
             let names: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
             return Err(format!(
-                "there is no fault {word}; expected all, kill, partition, or one of {}",
+                "there is no fault {word}; expected all, kill, crash, partition, or one of {}",
                 names.join(", ")
             ));
         }
@@ -344,6 +364,15 @@ impl Nemesis<'_> {
                 self.workers.set_heavy(false);
                 hit
             }
+            FaultKind::CrashBegun
+            | FaultKind::CrashPreparing
+            | FaultKind::CrashPrepared
+            | FaultKind::CrashDeciding
+            | FaultKind::CrashDecided
+            | FaultKind::CrashResolving
+            | FaultKind::CrashResolved
+            | FaultKind::CrashAborting
+            | FaultKind::CrashRecovering => self.crash(kind).await,
             FaultKind::Pause | FaultKind::PauseLeader => self.pause(kind).await,
             FaultKind::Restart => self.restart().await,
             FaultKind::Transfer => self.transfer().await,
@@ -402,7 +431,8 @@ impl Nemesis<'_> {
             FaultKind::PartitionFlapping,
         ];
         network.retain(|kind| kind.is_supported_by(self.cluster.network()));
-        let process = [FaultKind::KillOne, FaultKind::KillLeader, FaultKind::Pause];
+        let mut process = vec![FaultKind::KillOne, FaultKind::KillLeader, FaultKind::Pause];
+        process.extend(&self.resources.crashes);
         let chosen = [
             machine[self.random.random_range(0..machine.len())],
             FaultKind::Transfer,
@@ -430,6 +460,9 @@ impl Nemesis<'_> {
     /// Keeps a fault active for `time`.
     pub async fn hold(&mut self, fault: &ActiveFault, time: Duration) {
         let end = tokio::time::Instant::now() + time;
+        if fault.kind.crash_point().is_some() {
+            self.require_release(fault).await;
+        }
         if fault.repeat.is_empty() {
             return tokio::time::sleep_until(end).await;
         }

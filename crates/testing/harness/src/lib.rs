@@ -24,6 +24,7 @@ pub mod run;
 pub mod seed;
 pub mod slow_disk;
 mod sockets;
+pub mod transactions;
 mod values;
 pub mod wait;
 pub mod workers;

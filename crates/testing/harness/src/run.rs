@@ -21,6 +21,7 @@ use crate::faults::{ActiveFault, FaultKind, FaultResources, LOG_LEVEL, Nemesis, 
 use crate::keyspace::{ASYNC_LAG, Keyspace, READER, VOTER};
 use crate::probes::Probes;
 use crate::progress::Progress;
+use crate::transactions::TxnCounts;
 use crate::wait::try_until;
 use crate::workers::{LoadConfig, Pace, Recorded, Workers, processes_for_rate};
 use crate::workload::Workload;
@@ -30,6 +31,9 @@ const MAX_ATTEMPTS: u32 = 5;
 
 /// The minimum number of responses between two faults.
 const RESPONSES_BETWEEN_FAULTS: u64 = 100;
+
+/// The minimum number of commits across shards between two faults, if the workload has any.
+const COMMITS_BETWEEN_FAULTS: u64 = 20;
 
 /// The maximum duration of a fault in a short run.
 const SHORT_FAULT: Duration = Duration::from_secs(2);
@@ -252,6 +256,8 @@ pub struct Outcome {
     pub reshardings: Reshardings,
     /// The number of requests that read replicas served.
     pub served_by_readers: usize,
+    /// The transactions of a workload that crosses shards.
+    pub transactions: TxnCounts,
 }
 
 /// A cluster and its fault resources, in drop order.
@@ -328,8 +334,12 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     };
     let episodes = running.faults(plan).await;
     let ActiveRun { testbed, probes, workers, mut violations, reshardings, .. } = running;
+    let transactions = workers.transactions();
     progress.now("final reads");
     let Recorded { mut history, violations: answers } = workers.finish().await?;
+    if plan.workload.crosses_shards() {
+        violations.extend(testbed.cluster.wait_intents_released().await.err());
+    }
     let said = probes.stop();
     progress.now("comparing replicas");
     let differences = compare(&testbed.cluster).await;
@@ -345,7 +355,7 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     add(&mut report, "the cluster did not do its part", violations);
     let by_reader = |it: &&Operation| it.receipts().any(|receipt| readers.contains(&receipt.node));
     let served_by_readers = history.operations.iter().filter(by_reader).count();
-    Ok(Outcome { history, report, episodes, reshardings, served_by_readers })
+    Ok(Outcome { history, report, episodes, reshardings, served_by_readers, transactions })
 }
 
 /// Adds violations that were found outside the history.
@@ -410,7 +420,7 @@ impl ActiveRun<'_> {
     async fn faults(&mut self, plan: &Plan) -> Vec<Episode> {
         let end = Instant::now() + plan.time;
         let mut episodes = Vec::new();
-        self.work_continues().await;
+        self.work_continues(plan).await;
         let mut order = plan.faults.clone();
         for round in 0.. {
             order.shuffle(&mut self.random);
@@ -422,9 +432,10 @@ impl ActiveRun<'_> {
                     return episodes;
                 }
                 for _ in 0..MAX_ATTEMPTS {
-                    let episode = self.episode(*kind, plan.time).await;
-                    let is_timed =
-                        kind.name().starts_with("kill-") || *kind == FaultKind::PartitionLeader;
+                    let episode = self.episode(*kind, plan).await;
+                    let is_timed = kind.name().starts_with("kill-")
+                        || kind.crash_point().is_some()
+                        || *kind == FaultKind::PartitionLeader;
                     let missed = episode.what.is_err() && is_timed;
                     episodes.push(episode);
                     if !missed {
@@ -440,7 +451,7 @@ impl ActiveRun<'_> {
         episodes
     }
 
-    async fn episode(&mut self, kind: FaultKind, time: Duration) -> Episode {
+    async fn episode(&mut self, kind: FaultKind, plan: &Plan) -> Episode {
         self.progress.fault(kind);
         let leaders = self.testbed.cluster.leaders().await;
         let begun = Instant::now();
@@ -453,7 +464,7 @@ impl ActiveRun<'_> {
             Ok(fault) => {
                 let target = fault.target.clone();
                 self.progress.now(format!("{kind}: {target}"));
-                let hold = nemesis.time(&fault, time);
+                let hold = nemesis.time(&fault, plan.time);
                 nemesis.hold(&fault, hold).await;
                 let hit = fault.nodes.clone();
                 nemesis.end(fault).await;
@@ -475,7 +486,7 @@ impl ActiveRun<'_> {
             )),
             Err(why) => self.progress.say(&format!("{kind}: skipped: {why}")),
         }
-        self.work_continues().await;
+        self.work_continues(plan).await;
         Episode { kind, what, open, served, outage }
     }
 
@@ -541,10 +552,35 @@ impl ActiveRun<'_> {
     }
 
     /// Waits for the clients to make progress.
-    async fn work_continues(&mut self) {
+    async fn work_continues(&mut self, plan: &Plan) {
         if !self.workers.wait_for_responses(RESPONSES_BETWEEN_FAULTS).await {
             self.violations.push("clients stopped making progress".to_owned());
+        } else if plan.workload.crosses_shards() && !self.transactions_continue(plan).await {
+            self.violations.push("transactions across shards do not commit".to_owned());
         }
+    }
+
+    /// Waits for commits across shards. Wrong clocks on a majority leave log times ahead, which an
+    /// operator must accept. In a run without clock faults, that must never be necessary.
+    async fn transactions_continue(&self, plan: &Plan) -> bool {
+        let clock_faults = [FaultKind::Clock, FaultKind::ClockDrift, FaultKind::Storm];
+        let may_accept = clock_faults.iter().any(|kind| plan.faults.contains(kind));
+        let TxnCounts { cross_shard, mut time_ahead, .. } = self.workers.transactions();
+        let late = Instant::now() + TIMEOUT;
+        while Instant::now() < late {
+            let now = self.workers.transactions();
+            if may_accept
+                && now.time_ahead > time_ahead
+                && self.testbed.cluster.accept_log_time().await
+            {
+                time_ahead = self.workers.transactions().time_ahead;
+            }
+            if now.cross_shard >= cross_shard + COMMITS_BETWEEN_FAULTS {
+                return true;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        false
     }
 }
 
@@ -571,6 +607,7 @@ impl Nemesis<'_> {
             FaultKind::KillInCheckpoint | FaultKind::KillInSnapshot | FaultKind::KillInStart => {
                 self.random.random_range(0.0..1.0)
             }
+            kind if kind.crash_point().is_some() => self.random.random_range(0.0..2.0),
             // Log-uniform from 0.1 to 30 s.
             FaultKind::Pause => 0.1 * 300_f64.powf(self.random.random()),
             FaultKind::PauseLeader => self.random.random_range(2.0..6.0),

@@ -22,6 +22,7 @@ use crate::clients::{
 };
 use crate::cluster::TIMEOUT;
 use crate::keyspace::{self, Keyspace};
+use crate::transactions::TxnCounts;
 use crate::wait::try_until;
 use crate::workload::{Generator, PROCESSES_MAX, Workload};
 
@@ -134,6 +135,7 @@ struct WorkerState {
     /// When the last early write was invoked, by shard and leader.
     last_early_writes: Mutex<BTreeMap<(u64, u64), Instant>>,
     tally: Arc<OpCounters>,
+    transactions: Mutex<TxnCounts>,
     /// Descriptions of malformed responses.
     violations: Mutex<Vec<String>>,
     /// Every key accessed so far.
@@ -203,6 +205,7 @@ impl Workers {
             last_written_shard: AtomicU64::new(0),
             last_early_writes: Mutex::default(),
             tally: Arc::default(),
+            transactions: Mutex::default(),
             violations: Mutex::default(),
             keys: Mutex::default(),
             ticker: ticker.map(tokio::sync::Mutex::new),
@@ -285,6 +288,11 @@ impl Workers {
     #[must_use]
     pub fn tally(&self) -> OpCounts {
         self.shared.tally.now()
+    }
+
+    /// Returns the counts of completed transactions.
+    pub(crate) fn transactions(&self) -> TxnCounts {
+        self.shared.transactions.lock().clone()
     }
 
     /// Returns a handle to the live counters.
@@ -453,6 +461,9 @@ impl Process {
                 2
             }
         };
+        if request.transaction.is_some() {
+            self.shared.transactions.lock().add(&request, &end);
+        }
         self.shared.tally.0[counted].fetch_add(1, Ordering::Relaxed);
         end
     }

@@ -2,6 +2,8 @@
 //!
 //! A process's requests depend only on the seed and on the responses that it has seen.
 
+mod cross_shard;
+
 use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
@@ -41,9 +43,9 @@ pub(crate) const PROCESSES_MAX: u64 = 10_000;
 pub enum Workload {
     /// Reads, writes, deletes and compare-and-set on single keys.
     Register,
-    /// Transactions that read lists and append to them.
+    /// One-shard batches that read lists and append to them.
     Append,
-    /// Transactions that read and write several keys.
+    /// One-shard batches that read and write several keys.
     Transactions,
     /// Write-once keys, read by scans.
     Set,
@@ -61,11 +63,15 @@ pub enum Workload {
     Bounded,
     /// Appends to a round-robin keyspace, read by key and by scans.
     Stream,
+    /// Transfers across shards, audits of the total, and plain operations.
+    Bank,
+    /// Transactions across shards that read lists and append to them, and plain operations.
+    ListAppend,
 }
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Workload; 11] = [
+    pub const ALL: [Workload; 13] = [
         Workload::Register,
         Workload::Append,
         Workload::Transactions,
@@ -77,7 +83,15 @@ impl Workload {
         Workload::Lease,
         Workload::Bounded,
         Workload::Stream,
+        Workload::Bank,
+        Workload::ListAppend,
     ];
+
+    /// Whether the workload has transactions across shards.
+    #[must_use]
+    pub fn crosses_shards(self) -> bool {
+        matches!(self, Workload::Bank | Workload::ListAppend)
+    }
 
     /// Returns the command-line name.
     #[must_use]
@@ -94,6 +108,8 @@ impl Workload {
             Workload::Lease => "lease",
             Workload::Bounded => "bounded",
             Workload::Stream => "stream",
+            Workload::Bank => "bank",
+            Workload::ListAppend => "list-append",
         }
     }
 
@@ -102,8 +118,8 @@ impl Workload {
     pub fn about(self) -> &'static str {
         match self {
             Workload::Register => "reads, writes, deletes and compare-and-set on single keys",
-            Workload::Append => "transactions that read lists and append to them",
-            Workload::Transactions => "transactions that read and write several keys",
+            Workload::Append => "one-shard batches that read lists and append to them",
+            Workload::Transactions => "one-shard batches that read and write several keys",
             Workload::Set => "write-once keys, read by scans",
             Workload::Counter => "increments with retries, each of which counts once",
             Workload::Scan => "scans over changing keys; each page is a snapshot per shard",
@@ -112,13 +128,19 @@ impl Workload {
             Workload::Lease => "writes and lease reads, checked for linearizability",
             Workload::Bounded => "writes and bounded-staleness reads, checked against the bound",
             Workload::Stream => "appends to a round-robin keyspace, each stored once and in order",
+            Workload::Bank => "transfers across shards, audits of the total, and plain operations",
+            Workload::ListAppend => "appends and range reads across shards, and plain operations",
         }
     }
 
     /// Returns the kinds of client to assign round-robin.
     pub(crate) fn clients(self) -> &'static [ClientKind] {
         match self {
-            Workload::Register | Workload::Counter | Workload::Stream => &[
+            Workload::Register
+            | Workload::Counter
+            | Workload::Stream
+            | Workload::Bank
+            | Workload::ListAppend => &[
                 ClientKind::Pipeline,
                 ClientKind::Unary,
                 ClientKind::Retrying,
@@ -168,6 +190,8 @@ pub(crate) struct Generator {
     after: Option<String>,
     /// The keys that this process's appends created.
     appended: Vec<String>,
+    /// How often each range of lists has been replaced.
+    generations: [u32; cross_shard::RANGES],
 }
 
 impl Generator {
@@ -184,6 +208,7 @@ impl Generator {
             seen: HashMap::new(),
             after: None,
             appended: Vec::new(),
+            generations: Default::default(),
         }
     }
 
@@ -217,6 +242,10 @@ impl Generator {
 
     fn key(&mut self) -> String {
         let number = self.random.random_range(0..KEYS);
+        self.nth_key(number)
+    }
+
+    fn nth_key(&self, number: u64) -> String {
         format!("{}k{number:02}", self.stem(number))
     }
 
@@ -281,12 +310,18 @@ impl Generator {
             }
             Workload::Session | Workload::Receipts | Workload::Bounded => self.change(key).into(),
             Workload::Stream => self.stream(),
+            Workload::Bank => self.bank(),
+            Workload::ListAppend => self.list_append(),
         }
     }
 
-    /// Generates a scan of the keys whose stem is followed by `letter`, or of all listed values.
+    /// Returns the prefix of the keys whose stem is followed by `letter`, or of all listed values.
+    fn prefix_of_all(&self, letter: &str) -> String {
+        format!("{}{}", self.prefix, if self.listed { "" } else { letter })
+    }
+
     fn scan(&mut self, letter: &str, after: Option<String>) -> Request {
-        let prefix = format!("{}{}", self.prefix, if self.listed { "" } else { letter });
+        let prefix = self.prefix_of_all(letter);
         Scan { prefix, after, joined: self.random.random_ratio(1, 4) }.into()
     }
 
@@ -384,7 +419,7 @@ impl Generator {
             return self.appended.extend(created.map(|row| row.key.clone()));
         }
         let mut last = None;
-        for Row { key, revision, value } in answer.rows() {
+        for Row { key, revision, value, .. } in answer.rows() {
             last = last.max(Some(key));
             let written = request.steps.iter().find(|step| answer.applied && step.key == *key);
             let value = match (value, written.map(|step| step.action)) {

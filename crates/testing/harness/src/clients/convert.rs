@@ -23,6 +23,7 @@ pub(super) struct WriteResponse {
     pub applied: bool,
     pub found: bool,
     pub revision: u64,
+    pub log_time: u64,
     pub previous: Option<StoredValue>,
     /// The new value after an increment.
     pub number: i64,
@@ -45,6 +46,7 @@ macro_rules! written {
                     applied: answer.applied,
                     found: answer.found,
                     revision: answer.revision,
+                    log_time: answer.log_time,
                     previous: answer.previous,
                     number: 0 $(+ answer.$number)?,
                     replayed: answer.replayed,
@@ -62,9 +64,20 @@ written!(IncrementResponse, number);
 /// Recovers the original response of a write from its cancellation.
 impl From<CancelResponse> for WriteResponse {
     fn from(settled: CancelResponse) -> WriteResponse {
-        let CancelResponse { applied, found, revision, previous, number, receipt, .. } = settled;
+        let CancelResponse {
+            applied, found, revision, log_time, previous, number, receipt, ..
+        } = settled;
         let receipt = receipt.map(without_ack);
-        WriteResponse { applied, found, revision, previous, number, replayed: true, receipt }
+        WriteResponse {
+            applied,
+            found,
+            revision,
+            log_time,
+            previous,
+            number,
+            replayed: true,
+            receipt,
+        }
     }
 }
 
@@ -79,7 +92,7 @@ fn acknowledged(wire: Option<&api::Receipt>, replayed: bool, rows: Vec<Row>) -> 
     Response { replayed, durability, ..Response::new(wire.map(receipt), rows) }
 }
 
-fn durability(receipt: &api::Receipt) -> Option<Durability> {
+pub(super) fn durability(receipt: &api::Receipt) -> Option<Durability> {
     let ack = match receipt.ack() {
         AckLevel::Unspecified => return None,
         AckLevel::Leader => Ack::Leader,
@@ -123,6 +136,7 @@ pub(super) fn of_write(step: &Step, written: &WriteResponse) -> Parsed<Response>
         Action::Delete => Row { value: Content::Absent, ..Row::at(key, revision) },
         Action::Get | Action::Put(_) | Action::Append(_) => Row::at(key, revision),
     };
+    let row = if written.applied { row.written_at(written.log_time) } else { row };
     let answer = acknowledged(written.receipt.as_ref(), written.replayed, vec![row]);
     Ok(if written.applied { answer } else { answer.refused() })
 }
@@ -133,7 +147,7 @@ pub(super) fn of_read(key: &str, got: &GetResponse) -> Parsed<Response> {
         true => Row { value: values::content(&got.value)?, ..Row::at(key, got.revision) },
         false => Row::absent(key),
     };
-    Ok(Response::new(got.receipt.as_ref().map(receipt), vec![row]))
+    Ok(Response::new(got.receipt.as_ref().map(receipt), vec![row.written_at(got.log_time)]))
 }
 
 /// Converts the response to a batch with one operation per step.
@@ -142,7 +156,7 @@ pub(super) fn of_batch(steps: &[Step], done: &BatchResponse) -> Parsed<Response>
     for (step, result) in steps.iter().zip(&done.results) {
         let (key, revision) = (step.key.as_str(), result.revision);
         let writes = done.applied && step.action != Action::Get;
-        rows.push(match step.action {
+        let row = match step.action {
             Action::Add(_) if writes => Row::value(key, revision, result.number),
             Action::Delete if writes => Row { value: Content::Absent, ..Row::at(key, revision) },
             _ if writes => Row::at(key, revision),
@@ -151,7 +165,8 @@ pub(super) fn of_batch(steps: &[Step], done: &BatchResponse) -> Parsed<Response>
                 Row { value: values::content(&result.value)?, ..Row::at(key, revision) }
             }
             _ => Row::at(key, revision),
-        });
+        };
+        rows.push(row.written_at(result.log_time));
     }
     let answer = acknowledged(done.receipt.as_ref(), done.replayed, rows);
     Ok(if done.applied { answer } else { answer.refused() })

@@ -1,24 +1,24 @@
 //! Executes requests with the Rust client library.
 
+use bytes::Bytes;
 use quorate_checker::{Action, Level, Part, Request, Response, Row, Scan, Step};
 use quorate_client::api::batch_operation::Action as Operation;
 use quorate_client::api::{
-    AckLevel, BatchOperation, CancelResult, DeleteAction, GetAction, GetResponse, IncrementAction,
-    Outcome, PutAction, Receipt,
+    AckLevel, BatchOperation, CancelResponse, CancelResult, CommitResponse, DeleteAction,
+    GetAction, GetResponse, IncrementAction, Outcome, PutAction, Receipt,
 };
-use quorate_client::{Client, Error, WriteId};
+use quorate_client::{Client, Error, WriteId, WriteIdSlot};
 use tonic::transport::Channel;
 
-use super::Completion;
 use super::convert::{
     WriteResponse, condition, max_staleness, of_append, of_batch, of_read, of_write, receipt,
     wire_ack, wire_level,
 };
+use super::interactive::{self, Abort};
 use super::pages::{self, PageReader};
+use super::program::{self, Lists, Rows};
+use super::{APPENDS_MAX, Completion};
 use crate::values;
-
-/// The maximum number of attempts for an append that conflicts with other writes.
-const APPENDS_MAX: u32 = 8;
 
 /// The row limit of a multi-page scan.
 const JOINED_ROWS: u64 = 4 * pages::ROWS;
@@ -67,6 +67,7 @@ impl Native {
 
     pub(crate) async fn execute(&mut self, request: &Request) -> Completion {
         match &request.scan {
+            _ if request.transaction.is_some() => return self.transact(request).await,
             Some(scan) if scan.joined => return self.scan(scan, request.level).await,
             Some(scan) => return self.pages.read(&self.client, scan, request.level).await,
             None => {}
@@ -91,7 +92,7 @@ impl Native {
             }
             steps if steps.iter().any(appends) => self.extend_lists(steps, ack).await,
             [step] if step.action != Action::Get => self.write(step, ack).await,
-            steps => self.transaction(steps, steps.iter().map(operation).collect(), ack).await,
+            steps => self.batch(steps, steps.iter().map(operation).collect(), ack).await,
         }
     }
 
@@ -183,7 +184,7 @@ impl Native {
         Completion::Ok(Response { confirmed, ..Response::default() })
     }
 
-    async fn transaction(
+    async fn batch(
         &self,
         steps: &[Step],
         operations: Vec<BatchOperation>,
@@ -223,7 +224,7 @@ impl Native {
                 }
                 operations.push(operation);
             }
-            let end = self.transaction(steps, operations, ack).await;
+            let end = self.batch(steps, operations, ack).await;
             if !matches!(&end, Completion::Ok(answer) if !answer.applied) {
                 return end;
             }
@@ -231,28 +232,73 @@ impl Native {
         Completion::Fail("every attempt conflicted".into())
     }
 
-    /// Classifies a failed write, cancelling it to learn its outcome if so configured. An append
-    /// to a lane has no steps.
-    async fn resolve(&self, steps: &[Step], error: &Error) -> Completion {
-        let Error::Unknown { write: Some(write), .. } = error else { return of_error(error) };
-        if !self.cancels {
-            return of_error(error);
+    /// Sends a one-shot transaction that expects these lists.
+    pub(super) async fn commit(&self, request: &Request, lists: &Lists) -> Completion {
+        let program = program::build(request, lists);
+        let anchor = program.anchor();
+        match self.client.commit(program).ack(wire_ack(request)).await {
+            Ok(done) => ended(program::response(request, lists, &done)),
+            Err(error) => self.resolve_commit(request, anchor, &error).await,
         }
-        let key = steps.first().map(|step| step.key.clone()).unwrap_or_default();
-        let Ok(settled) = self.client.cancel(key, write).await else {
-            return of_error(error);
+    }
+
+    /// Runs an interactive transaction.
+    async fn transact(&self, request: &Request) -> Completion {
+        let (slot, body) = (WriteIdSlot::default(), request.clone());
+        let call = self.client.transact(move |it| interactive::attempt(it, body.clone()));
+        match call.ack(wire_ack(request)).note_write_id(&slot).await {
+            Ok(done) => Completion::Ok(done.value.committed(request, &done.response)),
+            Err(Abort::Malformed(reason)) => Completion::Malformed(reason),
+            Err(Abort::Client(error)) => {
+                self.resolve_commit(request, slot.anchor().unwrap_or_default(), &error).await
+            }
+        }
+    }
+
+    /// Classifies a failed transaction.
+    async fn resolve_commit(&self, request: &Request, anchor: Bytes, error: &Error) -> Completion {
+        let CancelResponse { applied, succeeded, revision, log_time, .. } =
+            match self.cancel(anchor, error).await {
+                Ok(settled) => settled,
+                Err(end) => return end,
+            };
+        if !applied || succeeded != Some(true) {
+            return Completion::Fail("a compare was false".into());
+        }
+        let done = CommitResponse { revision, log_time, replayed: true, ..Default::default() };
+        Completion::Ok(Rows::default().committed(request, &done))
+    }
+
+    /// Cancels a write of unknown outcome if so configured, and returns its original response.
+    /// Without one, returns how the write completed.
+    async fn cancel(&self, key: Bytes, error: &Error) -> Result<CancelResponse, Completion> {
+        let settled = match error {
+            Error::Unknown { write: Some(write), .. } if self.cancels => {
+                self.client.cancel(key, write).await.map_err(|_| of_error(error))?
+            }
+            _ => return Err(of_error(error)),
         };
         if settled.result() == CancelResult::Barred {
-            return match error.detail().outcome {
+            return Err(match error.detail().outcome {
                 Outcome::Applied => {
                     Completion::Malformed("reported as applied, then barred".into())
                 }
                 _ => Completion::Fail("barred".into()),
-            };
+            });
         }
-        if let Some(failure) = &settled.failure {
-            return Completion::Fail(failure.reason().name().to_owned());
+        match &settled.failure {
+            Some(failure) => Err(Completion::Fail(failure.reason().name().to_owned())),
+            None => Ok(settled),
         }
+    }
+
+    /// Classifies a failed write. An append to a lane has no steps.
+    async fn resolve(&self, steps: &[Step], error: &Error) -> Completion {
+        let key = steps.first().map(|step| step.key.clone()).unwrap_or_default();
+        let settled = match self.cancel(key.into(), error).await {
+            Ok(settled) => settled,
+            Err(end) => return end,
+        };
         let [step] = steps else {
             let writes = steps.iter().filter(|step| settled.applied && step.action != Action::Get);
             let appended = String::from_utf8_lossy(&settled.appended_key);

@@ -80,7 +80,10 @@ pub(super) fn range(scan: &Scan) -> (Bytes, Bytes) {
 
 pub(super) fn row(row: &ScanRow) -> Parsed<Row> {
     let key = String::from_utf8_lossy(&row.key);
-    Ok(Row { value: values::content(&row.value)?, ..Row::at(key, row.revision) })
+    Ok(Row {
+        value: values::content(&row.value)?,
+        ..Row::at(key, row.revision).written_at(row.log_time)
+    })
 }
 
 /// Receives all messages of a page. The last one carries the receipts.

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_checker::{Action, Request, Response};
+use quorate_checker::{Action, Request, Response, TxnKind};
 use quorate_client::WriteId;
 use quorate_proto::v1::kv_client::KvClient;
+use quorate_proto::v1::txn_client::TxnClient;
 use quorate_proto::v1::{
-    AppendRequest, CompareAndSetRequest, DeleteRequest, Failure, GetRequest, IncrementRequest,
-    OpenSessionRequest, Outcome, PutRequest, ReadOptions, Reason, WriteSession,
+    AppendRequest, CommitRequest, CompareAndSetRequest, DeleteRequest, Failure, GetRequest,
+    IncrementRequest, OpenSessionRequest, Outcome, PutRequest, ReadOptions, Reason, WriteSession,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -21,6 +22,7 @@ use super::convert::{
     Parsed, WriteResponse, condition, max_staleness, of_append, of_read, of_write, wire_ack,
     wire_level,
 };
+use super::program::{self, Lists};
 use crate::values;
 
 /// The timeout of an attempt, often shorter than an election.
@@ -34,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(40);
 
 /// The plain client of one process.
 pub(crate) struct Plain {
-    nodes: Vec<KvClient<Channel>>,
+    nodes: Vec<Channel>,
     keyspace: String,
     /// Whether writes have a session and are retried.
     retries: bool,
@@ -96,12 +98,15 @@ fn reason(status: &Status) -> String {
 impl Plain {
     /// Creates a client from one channel per node.
     pub(crate) fn new(nodes: Vec<Channel>, keyspace: &str, retries: bool, seed: u64) -> Plain {
-        let nodes = nodes.into_iter().map(KvClient::new).collect();
         let random = StdRng::seed_from_u64(seed);
         Plain { nodes, keyspace: keyspace.to_owned(), retries, session: None, sequence: 0, random }
     }
 
     fn any_node(&mut self) -> KvClient<Channel> {
+        KvClient::new(self.any_channel())
+    }
+
+    fn any_channel(&mut self) -> Channel {
         self.nodes.choose(&mut self.random).expect("there are nodes").clone()
     }
 
@@ -112,14 +117,18 @@ impl Plain {
         request
     }
 
-    /// Whether this client can send a request. It supports only single-key requests.
+    /// Whether this client can send a request: a one-shot transaction or a single-key method.
     pub(crate) fn supports(request: &Request) -> bool {
-        request.steps.len() == 1 || request.append.is_some()
+        match (request.transaction, &request.steps[..]) {
+            (Some(kind), _) => kind == TxnKind::OneShot,
+            (None, [step]) => !matches!(step.action, Action::Append(_)),
+            (None, _) => request.append.is_some(),
+        }
     }
 
     pub(crate) async fn execute(&mut self, request: &Request) -> Completion {
         if request.writes() {
-            return self.write(request).await;
+            return self.write(request, &Lists::new()).await;
         }
         let (step, keyspace) = (&request.steps[0], self.keyspace.clone());
         let (mut node, key) = (self.any_node(), step.key.clone().into());
@@ -135,7 +144,8 @@ impl Plain {
         }
     }
 
-    async fn write(&mut self, request: &Request) -> Completion {
+    /// Sends a write, or a transaction that expects these lists.
+    pub(super) async fn write(&mut self, request: &Request, lists: &Lists) -> Completion {
         let session = if self.retries {
             let Some(session) = self.next_write().await else {
                 return Completion::Fail("no session".into());
@@ -147,7 +157,11 @@ impl Plain {
         let attempts = if self.retries { ATTEMPTS_MAX } else { 1 };
         let (mut maybe, mut cause) = (false, String::new());
         for attempt in 1..=attempts {
-            match self.attempt(request, session.clone()).await {
+            let result = match request.transaction {
+                Some(_) => self.attempt_commit(request, lists, session.clone()).await,
+                None => self.attempt(request, session.clone()).await,
+            };
+            match result {
                 Ok(answer) => return answer.map_or_else(Completion::Malformed, Completion::Ok),
                 Err(status) => {
                     self.check_session(&status);
@@ -163,6 +177,19 @@ impl Plain {
         let id =
             |session: WriteSession| WriteId { session: session.id, sequence: session.sequence };
         Completion::Info(cause, session.map(|session| id(session).to_string()))
+    }
+
+    async fn attempt_commit(
+        &mut self,
+        request: &Request,
+        lists: &Lists,
+        session: Option<WriteSession>,
+    ) -> Result<Parsed<Response>, Status> {
+        let (keyspace, ack) = (self.keyspace.clone(), wire_ack(request).into());
+        let program = Some(program::build(request, lists));
+        let commit = CommitRequest { program, keyspace, session, ack, ..Default::default() };
+        let done = TxnClient::new(self.any_channel()).commit(self.with_timeout(commit)).await?;
+        Ok(program::response(request, lists, done.get_ref()))
     }
 
     async fn attempt(
@@ -204,7 +231,7 @@ impl Plain {
                 node.increment(self.with_timeout(add)).await?.into_inner().into()
             }
             Action::Get | Action::Append(_) => {
-                unreachable!("gets are handled earlier, and no workload sends this client lists")
+                unreachable!("gets are handled earlier, and lists are not supported")
             }
         };
         Ok(of_write(step, &written))

@@ -8,7 +8,7 @@ use rand::Rng;
 
 use super::cgroups::{Cgroup, Limit};
 use super::clocks::Clocks;
-use super::{ActiveFault, EFFECT_TIMEOUT, FaultKind, Nemesis, Undo, names};
+use super::{ActiveFault, EFFECT_TIMEOUT, FaultKind, Nemesis, Undo, crashes, names};
 use crate::cluster::Cluster;
 use crate::disks::SmallDisk;
 use crate::slow_disk::SlowDisk;
@@ -43,6 +43,8 @@ pub struct FaultResources {
     /// As `disk`.
     slow: Option<Result<SlowDisk, String>>,
     pub(super) clocks: Option<Clocks>,
+    /// The crashes in transactions that the run includes.
+    pub(super) crashes: Vec<FaultKind>,
     /// The `kvnode` binaries before and after an upgrade.
     pub(super) upgrade: Option<(PathBuf, Option<PathBuf>)>,
 }
@@ -73,6 +75,10 @@ impl FaultResources {
         }
         if has(FaultKind::Clock) || has(FaultKind::ClockDrift) {
             resources.clocks = Clocks::prepare(cluster);
+        }
+        resources.crashes.extend(kinds.iter().filter(|kind| kind.crash_point().is_some()));
+        if !resources.crashes.is_empty() {
+            crashes::prepare(cluster);
         }
         if let Some(older) = older.filter(|_| kinds.contains(&FaultKind::Upgrade)) {
             for id in cluster.ids() {

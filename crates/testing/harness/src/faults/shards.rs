@@ -37,6 +37,12 @@ impl Nemesis<'_> {
         let keyspace = map.keyspace_named(self.workers.keyspace()).ok_or("no such keyspace")?;
         let shards = map.shards_in(keyspace.id);
         let pairs = shards.windows(2).filter(|pair| are_adjacent(&pair[0], &pair[1]));
+        // Transactions must still cross shards after a merge.
+        let apart = self.workers.transactions().last_keys;
+        let pairs = pairs.filter(|pair| {
+            let is_inside = |key: &String| pair.iter().any(|it| it.span().contains(key.as_bytes()));
+            apart.is_empty() || !apart.iter().all(is_inside)
+        });
         let mergeable: Vec<u64> = pairs.map(|pair| pair[0].id).collect();
         let mut shard = match mergeable.choose(self.random) {
             Some(shard) if kind == FaultKind::Merge => *shard,

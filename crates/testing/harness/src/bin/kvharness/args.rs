@@ -225,9 +225,27 @@ impl RunArgs {
             Err("--readers and --ack leader need --partition")
         } else if self.older.is_some() && (partition.is_some() || self.ack != Ack::Quorum) {
             Err("--older needs the default keyspace and --ack quorum")
+        } else if self.workload.crosses_shards() && (self.shards < 2 || self.older.is_some()) {
+            Err("bank and list-append need --shards 2 or more, and do not support --older")
         } else {
             Ok(partition.map(|partitioner| Keyspace { partitioner, readers: self.readers }))
         }
+    }
+
+    /// Returns the faults to inject. `all` includes crashes only where they are possible.
+    fn faults(&self) -> Result<Vec<FaultKind>, String> {
+        let mut faults = self.faults.of(self.nodes, self.network.into(), self.older.is_some())?;
+        if !self.workload.crosses_shards() || self.kvnode.is_none() {
+            let crash = faults.iter().find(|kind| kind.crash_point().is_some());
+            if let Some(kind) = crash.filter(|_| self.faults.kinds != FaultKind::ALL) {
+                return Err(format!(
+                    "{kind} needs --workload bank or list-append, and a --kvnode built with the \
+                     seeded-bugs feature"
+                ));
+            }
+            faults.retain(|kind| kind.crash_point().is_none());
+        }
+        Ok(faults)
     }
 
     /// Builds the plan.
@@ -236,7 +254,7 @@ impl RunArgs {
     /// Fails if flags conflict, or the cluster does not support an explicitly named fault.
     pub(crate) fn plan(&self) -> Result<Plan, String> {
         let network = self.network.into();
-        let faults = self.faults.of(self.nodes, network, self.older.is_some())?;
+        let faults = self.faults()?;
         let seed = self.seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
         let usual = Plan::new(self.workload, faults, seed);
         let usual = match self.rate {
@@ -279,7 +297,7 @@ pub(crate) struct CampaignArgs {
     /// Older kvnode binary, for the upgrade fault
     #[arg(long, value_name = "FILE")]
     pub(crate) older: Option<PathBuf>,
-    /// Faults, as for `run`
+    /// Faults, as for `run` but without crashes
     #[arg(long, value_name = "LIST", default_value = "all", value_parser = faults)]
     pub(crate) faults: Faults,
     /// Use the default node settings instead of those that provoke rare events
@@ -293,7 +311,7 @@ impl CampaignArgs {
         match kind {
             FaultKind::Upgrade => self.older.is_some(),
             FaultKind::Loss => namespaces::entered(),
-            _ => true,
+            kind => kind.crash_point().is_none(),
         }
     }
 }
@@ -432,6 +450,9 @@ mod tests {
             ("--partition hash --ack leader", "--workload set"),
             ("--readers 1", "--partition"),
             ("--workload stream --older kvnode", "default keyspace"),
+            ("--workload bank --shards 1", "--shards 2"),
+            ("--workload bank --faults crash", "--kvnode"),
+            ("--faults crash-decided --kvnode kvnode", "--workload bank"),
         ] {
             let error = plan(&format!("kvharness run {flags}")).expect_err(flags);
             assert!(error.contains(hint), "{flags}: {error}");

@@ -30,6 +30,10 @@ const RATE: f64 = 150.0;
 const MANY_PROCESSES: u64 = 96;
 
 pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
+    if !args.faults.kinds.iter().any(|kind| args.has(*kind)) {
+        let reason = "a campaign cannot inject any of these faults; use `kvharness run`";
+        return Err(Fatal::Usage(reason.to_owned()));
+    }
     let campaign = Arc::new(Campaign {
         args: args.clone(),
         until: Instant::now() + args.budget,
@@ -62,10 +66,11 @@ impl Schedule {
             let kinds = args.faults.kinds.iter().filter(|kind| args.has(**kind));
             kinds.map(move |kind| ((workload, *kind), Duration::ZERO))
         });
-        // The older release may not have keyspaces.
-        Schedule(
-            pairs.filter(|(pair, _)| *pair != (Workload::Stream, FaultKind::Upgrade)).collect(),
-        )
+        // The older release may not have keyspaces or transactions.
+        let is_possible = |(workload, kind): (Workload, FaultKind)| {
+            kind != FaultKind::Upgrade || workload != Workload::Stream && !workload.crosses_shards()
+        };
+        Schedule(pairs.filter(|(pair, _)| is_possible(*pair)).collect())
     }
 
     /// Plans a run from the pairs that have had the least time.

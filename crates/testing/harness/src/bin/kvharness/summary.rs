@@ -49,6 +49,9 @@ pub(crate) fn print_outcome(plan: &Plan, outcome: &Outcome, directory: &Path) ->
             "{name} keyspace: {splits} splits, {merges} merges, {reads} reads at read replicas"
         );
     }
+    if plan.workload.crosses_shards() {
+        println!("{}", outcome.transactions);
+    }
     println!("{}", outcome.report);
     println!("report: {}", page_path.display());
     if outcome.report.verdict != Verdict::Valid {
