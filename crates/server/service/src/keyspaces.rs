@@ -1,5 +1,6 @@
 //! The Keyspaces service, whose requests the controller executes.
 
+use quorate_auth::Principal;
 use quorate_proto::grant::ShownKey;
 use quorate_proto::order::Order;
 use quorate_proto::v1::keyspaces_server::Keyspaces;
@@ -75,16 +76,21 @@ impl Keyspaces for KeyspacesService {
             .unary(request, |_, context, request| async move {
                 let viewer = viewer?;
                 let can_see = |name: &str| viewer.as_ref().is_none_or(|it| it.can_see(name));
-                if !can_see(&request.name) {
-                    let name = ShownKey(request.name.as_bytes());
-                    let message =
-                        format!("you have no permission in keyspace {name} (kvctl grant)");
-                    return Err(Failure::of(Reason::PermissionDenied, message));
-                }
+                check_visible(viewer.as_deref(), &request.name)?;
                 let mut keyspaces = (self.list)(context, request.name).await?;
                 keyspaces.retain(|status| status.keyspace.iter().all(|it| can_see(&it.name)));
                 Ok(ListKeyspacesResponse { keyspaces })
             })
             .await
     }
+}
+
+/// Checks that a caller may ask about the keyspace with this name, whether or not it exists.
+pub(crate) fn check_visible(viewer: Option<&Principal>, name: &str) -> Result<(), Failure> {
+    if viewer.is_none_or(|it| it.can_see(name)) {
+        return Ok(());
+    }
+    let name = ShownKey(name.as_bytes());
+    let message = format!("you have no permission in keyspace {name} (kvctl grant)");
+    Err(Failure::of(Reason::PermissionDenied, message))
 }

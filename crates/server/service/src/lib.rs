@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`middleware`] | What every request passes: authorization, admission, metrics, error mapping |
 //! | [`kv`] | The Kv service, which converts requests and calls [`quorate_store::Store`] |
+//! | [`txn`] | The Txn service |
 //! | [`cluster`] | The Cluster service: node status, leader transfer, administrative requests |
 //! | [`keyspaces`] | The Keyspaces service |
 //! | [`auth`] | The Auth service, and each node's cache of the auth state |
@@ -18,6 +19,7 @@ pub mod health;
 pub mod keyspaces;
 pub mod kv;
 pub mod middleware;
+pub mod txn;
 
 #[cfg(test)]
 mod tests;

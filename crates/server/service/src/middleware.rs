@@ -6,12 +6,12 @@
 //! routing details and the write's outcome, and converts them to a gRPC status.
 
 mod request;
+mod tracker;
 
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{self, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::Stream;
 use prost::Message;
@@ -34,7 +34,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
-pub use request::{KvOperation, RequestInfo, check_features, oversized};
+pub use request::{KvOperation, RequestInfo, check_features, oversized, undecodable};
+pub use tracker::RequestTracker;
 
 /// Calls that take longer than this are logged.
 const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
@@ -350,7 +351,7 @@ impl Middleware {
         request: &R,
     ) -> ActiveRequest {
         if let Some(tracker) = origin.tracker {
-            tracker.handled.store(true, Ordering::Relaxed);
+            tracker.mark_handled();
         }
         self.call(
             level,
@@ -411,8 +412,7 @@ impl Middleware {
     ) -> Result<(Arc<NodeContext>, InFlightGuards), Failure> {
         let (node_ctx, in_flight) = self.enter(call, request)?;
         if let Some(tracker) = origin.tracker {
-            // A request is admitted only once, so the cell is empty.
-            let _ = tracker.guard.set(in_flight.0.clone());
+            tracker.hold(in_flight.0.clone());
         }
         Ok((node_ctx, in_flight))
     }
@@ -449,61 +449,6 @@ impl Middleware {
 
 /// What an admitted request holds: its drain guard and its admission permit.
 type InFlightGuards = (Arc<DrainGuard>, Option<AdmissionPermit>);
-
-/// Tracks a client request from its arrival. If no handler ever sees the request, because it is
-/// rejected by the listener, malformed, unknown or abandoned, it is counted when this is dropped.
-pub struct RequestTracker {
-    metrics: Arc<ServiceMetrics>,
-    /// `None` if the method is unknown.
-    method: Option<Method>,
-    started: Instant,
-    code: AtomicI32,
-    /// Whether a handler has created a [`ActiveRequest`], which then counts the request.
-    handled: AtomicBool,
-    /// The drain guard of an admitted request. The listener holds it until the response is sent.
-    guard: OnceLock<Arc<DrainGuard>>,
-}
-
-impl RequestTracker {
-    /// Starts tracking a request, or returns `None` if `path` is not in the client API. The result
-    /// belongs in the request's extensions.
-    #[must_use]
-    pub fn of(path: &str, metrics: &Arc<ServiceMetrics>) -> Option<Arc<Self>> {
-        let (_, method) = path.strip_prefix("/quorate.v1.")?.split_once('/')?;
-        Some(Arc::new(Self {
-            metrics: metrics.clone(),
-            method: Method::named(method),
-            started: Instant::now(),
-            code: AtomicI32::new(Code::Cancelled as i32),
-            handled: AtomicBool::new(false),
-            guard: OnceLock::new(),
-        }))
-    }
-
-    /// Whether a handler has received the request.
-    #[must_use]
-    pub fn is_handled(&self) -> bool {
-        self.handled.load(Ordering::Relaxed)
-    }
-
-    /// Records the status code, for a request that no handler counts.
-    pub fn answered(&self, code: i32) {
-        self.code.store(code, Ordering::Relaxed);
-    }
-}
-
-impl Drop for RequestTracker {
-    fn drop(&mut self) {
-        if *self.handled.get_mut() {
-            return;
-        }
-        let (requests, code) = (&self.metrics.requests, *self.code.get_mut());
-        match self.method {
-            Some(method) => requests.observe(method, code, None, self.started.elapsed()),
-            None => requests.observe_unknown(code),
-        }
-    }
-}
 
 /// A request in flight. It is counted on drop, as CANCELLED unless it has finished.
 struct ActiveRequest {

@@ -3,6 +3,7 @@
 mod bounds;
 mod calls;
 mod corpus;
+mod intents;
 mod keyspaces;
 mod multi_get;
 mod pages;
@@ -15,6 +16,7 @@ mod scripted;
 mod session_owner;
 mod sessions;
 mod store;
+mod time;
 mod transfers;
 
 use std::collections::BTreeMap;
@@ -238,6 +240,7 @@ impl Node {
             damaged: Mutex::default(),
             clock: Clock,
             clocks: Arc::default(),
+            waits: Arc::default(),
             config,
         });
         shared.lifecycle.enter(NodePhase::Ready, "");
@@ -295,6 +298,7 @@ fn changed(node: &Node, change: impl FnOnce(&mut NodeContext)) -> KvService {
         damaged: Mutex::default(),
         clock: Clock,
         clocks: shared.clocks.clone(),
+        waits: shared.waits.clone(),
     };
     changed.lifecycle.enter(NodePhase::Ready, "");
     change(&mut changed);

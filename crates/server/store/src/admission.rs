@@ -29,6 +29,8 @@ const WINDOW: Duration = Duration::from_millis(100);
 const FLOOR: usize = 256;
 /// The maximum limit.
 const CEILING: usize = 4_096;
+/// The maximum number of parked requests. Further ones count towards the limit while they wait.
+const PARKED_MAX: usize = 4_096;
 /// The retry delay suggested to a rejected caller.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -38,6 +40,8 @@ pub struct ConcurrencyLimiter {
     /// The name of the class, for error messages.
     what: &'static str,
     in_flight: AtomicUsize,
+    /// How many of the requests in flight are [`Parked`].
+    parked: AtomicUsize,
     limit: AtomicUsize,
     /// The bytes of the requests in flight.
     usage: Mutex<QuotaUsage>,
@@ -117,6 +121,16 @@ impl Drop for AdmissionPermit {
     }
 }
 
+/// Exempts one request from the concurrency limit until it is dropped. Its bytes still count.
+#[derive(Debug)]
+pub struct Parked(Arc<ConcurrencyLimiter>);
+
+impl Drop for Parked {
+    fn drop(&mut self) {
+        self.0.parked.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl ConcurrencyLimiter {
     /// Creates a limit for `what` (a plural noun), with up to `held_max` request bytes in flight.
     #[must_use]
@@ -130,6 +144,7 @@ impl ConcurrencyLimiter {
         Arc::new(Self {
             what,
             in_flight: AtomicUsize::new(0),
+            parked: AtomicUsize::new(0),
             limit: AtomicUsize::new(FLOOR),
             usage: Mutex::default(),
             held_max,
@@ -146,7 +161,7 @@ impl ConcurrencyLimiter {
         context: &RequestContext,
         bytes: u64,
     ) -> Result<AdmissionPermit, Failure> {
-        let in_flight = self.in_flight.fetch_add(1, Ordering::AcqRel) + 1;
+        let in_flight = self.without_parked(self.in_flight.fetch_add(1, Ordering::AcqRel)) + 1;
         // Created first, so that every early return undoes the increment.
         let mut permit = AdmissionPermit { admission: self.clone(), bytes: 0 };
         let limit = limit_for(bytes, self.limit.load(Ordering::Acquire) as u64) as usize;
@@ -181,6 +196,19 @@ impl ConcurrencyLimiter {
             }
             _ => Ok(permit),
         }
+    }
+
+    /// Parks an admitted request that waits for something other than the node's capacity, so that
+    /// one locked key cannot shed the requests for all others. Returns `None` if too many wait.
+    #[must_use]
+    pub fn park(self: &Arc<Self>) -> Option<Parked> {
+        let before = self.parked.fetch_add(1, Ordering::Relaxed);
+        let parked = Parked(self.clone());
+        (before < PARKED_MAX).then_some(parked)
+    }
+
+    fn without_parked(&self, in_flight: usize) -> usize {
+        in_flight.saturating_sub(self.parked.load(Ordering::Relaxed))
     }
 
     /// Charges `bytes` to the permit, and returns whether they fit.
@@ -230,7 +258,7 @@ impl ConcurrencyLimiter {
             ends: now + WINDOW,
             min_delay: None,
             previous_min_delay: window.min_delay.filter(|_| recent),
-            peak: self.in_flight.load(Ordering::Acquire).min(limit),
+            peak: self.without_parked(self.in_flight.load(Ordering::Acquire)).min(limit),
         };
     }
 

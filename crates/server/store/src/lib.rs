@@ -8,6 +8,9 @@
 //! |---|---|
 //! | [`write`](mod@write) | The write command, its validation, and its path to the leader |
 //! | [`read`], `multi_get`, [`scan`] | Reads at each consistency level |
+//! | [`txn`] | Transactions: validation, and the choice between one entry and two phases |
+//! | `intents` | Waiting for keys that a transaction holds |
+//! | [`time`] | The ceiling of log time, and the clocks for TTLs |
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
 //! | [`keyspace`], [`map_sync`], [`append_turns`] | Finding the keyspace, shard and lane |
 //! | [`routing`], [`forward`] | Locating a leader, and sending requests to other nodes |
@@ -25,6 +28,7 @@ pub mod admission;
 pub mod append_turns;
 pub mod context;
 pub mod forward;
+mod intents;
 pub mod keyspace;
 pub mod map_sync;
 pub mod metrics;
@@ -37,6 +41,8 @@ pub mod routing;
 pub mod scan;
 mod store;
 pub mod stream;
+pub mod time;
+pub mod txn;
 pub mod validate;
 pub mod write;
 

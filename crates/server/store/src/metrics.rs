@@ -29,6 +29,10 @@ metrics! {
         ack_leader_fallbacks: counter,
         /// Reads served by read replicas on this node.
         reader_reads: counter,
+        /// Writes whose lower bound for the log time was too far ahead of the clocks to be used.
+        after_ignored: counter,
+        /// Reads and writes that waited for a key that a prepared transaction held.
+        intent_waits: counter,
     }
 }
 
@@ -94,6 +98,20 @@ struct ReasonLabel {
     reason: &'static str,
 }
 
+/// How a transaction was executed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum CommitPath {
+    OneShard,
+    /// On one shard, without a log entry.
+    ReadOnly,
+    CrossShard,
+}
+
+impl CommitPath {
+    /// The values of the label `path`, in the order of the variants.
+    const LABELS: [&str; 3] = ["one_shard", "read_only", "cross_shard"];
+}
+
 /// Metrics of the services.
 pub struct ServiceMetrics {
     /// Request counts and latencies by method.
@@ -101,6 +119,7 @@ pub struct ServiceMetrics {
     /// Metrics without a method label.
     pub calls: CallMetrics,
     shed: Family<ReasonLabel, Counter>,
+    commits: [Counter; CommitPath::LABELS.len()],
 }
 
 impl ServiceMetrics {
@@ -113,7 +132,11 @@ impl ServiceMetrics {
         for reason in ShedReason::ALL {
             let _ = of_reason(&shed, reason);
         }
+        let help = "Transactions executed by this node, by path";
+        let commits: Family<_, Counter> =
+            registered(registry, "txn_commits", help, Family::default());
         Self {
+            commits: CommitPath::LABELS.map(|path| commits.get_or_create_owned(&[("path", path)])),
             requests: Requests::register(registry),
             calls: CallMetrics::register(registry),
             shed,
@@ -125,6 +148,10 @@ impl ServiceMetrics {
     #[must_use]
     pub fn unregistered() -> Self {
         Self::register(&mut Registry::default())
+    }
+
+    pub(crate) fn commits(&self, path: CommitPath) -> &Counter {
+        &self.commits[path as usize]
     }
 
     /// The counter of requests refused for this reason.

@@ -5,7 +5,7 @@
 //! thread or stream to another node. Remote shards are fetched in chunks, one RPC each.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -29,7 +29,10 @@ use crate::context::{RequestContext, read_timeout};
 use crate::keyspace;
 use crate::node_context::NodeContext;
 use crate::outcome::OutcomeScope;
-use crate::read::{Consistency, ReadRoute, damaged_failure, from_disk, ready, storage_failure};
+use crate::read::{
+    Consistency, KeySelection, ReadRoute, ReadScope, damaged_failure, from_disk, ready_for,
+    storage_failure,
+};
 use crate::routing::{self, LEADER_TIMEOUT};
 use crate::validate::{check_key, over_limit};
 
@@ -190,7 +193,7 @@ impl MultiGetState {
             cluster_id: node_ctx.cluster_id.clone(),
             history: map.proto().history.clone(),
             map_epoch: map.epoch(),
-            parts: Vec::new(),
+            ..SessionToken::default()
         };
         Ok(Self {
             node_ctx: node_ctx.clone(),
@@ -255,12 +258,15 @@ impl MultiGetState {
     /// Establishes the read level on each local shard. Returns `false` if one was split or merged.
     async fn open(&mut self) -> bool {
         let (node_ctx, context, level) = (&self.node_ctx, self.shard_context(), &self.level);
+        let (keys, parked) = (&self.keys, &OnceLock::new());
         let opened = join_all(self.parts.iter().map(|part| {
             let shard = node_ctx.engine.shards().get(GroupId(part.owner.id));
             let context = &context;
             async move {
                 let shard = shard.filter(|shard| shard.is_serving())?;
-                let ready = ready(node_ctx, context, &shard, level).await;
+                let selection = KeySelection { keys, positions: &part.keys, parked };
+                let scope = ReadScope::Keys(&selection);
+                let ready = ready_for(node_ctx, context, &shard, level, &scope).await;
                 Some((shard, ready))
             }
         }))
@@ -293,7 +299,7 @@ impl MultiGetState {
     fn extend_token(&mut self) {
         for part in &self.parts {
             if let KeySource::Local(shard) = &part.source
-                && let Some(receipt) = self.receipts.get(&part.owner.id)
+                && let Some(receipt) = self.receipts.get_mut(&part.owner.id)
             {
                 // A token from another history is not merged; the receipt reveals the mismatch.
                 let _ = self.token.merge(&self.node_ctx.token_of_rows(shard, receipt));
@@ -419,6 +425,7 @@ impl MultiGetState {
                 revision: record.revision,
                 create_revision: record.create_revision,
                 log_time: record.log_time,
+                expires_at_ms: record.expiry.unwrap_or(0),
                 failure: None,
             },
             Err(damaged) => {
@@ -463,7 +470,9 @@ impl MultiGetState {
                     part.source = KeySource::Remote(response.results.into());
                     let _ = self.token.merge(&response.token.unwrap_or_default());
                     for receipt in response.receipts {
-                        self.receipts.entry(receipt.shard).or_insert(receipt);
+                        let log_time = receipt.log_time;
+                        let first = self.receipts.entry(receipt.shard).or_insert(receipt);
+                        first.log_time = first.log_time.max(log_time);
                     }
                 }
                 Err(failure) => {

@@ -23,6 +23,7 @@ use quorate_raft::{GroupId, Index, NodeId, ReplicaId, Term};
 use quorate_state_machine::Map;
 use quorate_state_machine::SessionIdGenerator;
 use quorate_storage::{DeltaBudget, Disk, DiskLevel};
+use quorate_txn::WaitQueues;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::admission::AdmissionControl;
@@ -82,6 +83,8 @@ pub struct NodeContext {
     pub clock: Clock,
     /// The offsets of the other nodes' wall clocks.
     pub clocks: Arc<ClockOffsets>,
+    /// The requests that wait for intents, by shard.
+    pub waits: Arc<WaitQueues>,
 }
 
 /// Returns whether a node is draining.
@@ -362,12 +365,12 @@ impl NodeContext {
     }
 
     /// The session token for rows just read without a pin, which may be newer than their receipt.
+    /// Also sets the receipt's log time, which must cover the rows.
     #[must_use]
-    pub fn token_of_rows(&self, shard: &Shard, receipt: &Receipt) -> SessionToken {
-        self.token(&Receipt {
-            index: shard.clamp_to_seal(shard.reader.observed_index()).0,
-            ..receipt.clone()
-        })
+    pub fn token_of_rows(&self, shard: &Shard, receipt: &mut Receipt) -> SessionToken {
+        let (index, log_time) = shard.reader.observed();
+        receipt.log_time = shard.clamp_time_to_seal(log_time);
+        self.token(&Receipt { index: shard.clamp_to_seal(index).0, ..receipt.clone() })
     }
 }
 

@@ -1,19 +1,18 @@
 //! Point reads, and the waits that establish each read level. The local replica is preferred.
 
-use std::collections::BTreeSet;
+mod consistency;
+mod scope;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
 use quorate_bugs::Bug;
 use quorate_multiraft::{Leadership, ReadGrant, ReadIndexRequest, Shard};
-use quorate_proto::duration::non_negative;
-use quorate_proto::limits::TOKEN_PARTS_MAX;
 use quorate_proto::v1::{
-    ClusterMap, Failure, GetRequest, GetResponse, MapKeyspace, MapShard, ReadLevel, ReadOptions,
-    Reason, Receipt, SessionToken,
+    ClusterMap, Failure, GetRequest, GetResponse, MapKeyspace, MapShard, Reason, Receipt,
+    SessionToken,
 };
 use quorate_raft::{GroupId, Index};
 use quorate_state_machine::Record;
@@ -29,135 +28,14 @@ use crate::outcome::retry_after;
 use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, no_leader, wait_for_change};
 use crate::validate::check_key;
 
+pub use consistency::Consistency;
+pub(crate) use scope::{KeySelection, ReadScope};
+
 /// The error detail for a replica that has left its group.
 const LEFT_GROUP: &str = "this node's replica has left the group";
 
 /// How long a read replica tries to catch up before it forwards a read.
 const READER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// An upper bound on the size of a valid session token, whose parts take at most 24 bytes each.
-const TOKEN_BYTES_MAX: usize = 32 * TOKEN_PARTS_MAX;
-
-/// A validated read level with its parameters.
-#[derive(Clone, Debug)]
-pub enum Consistency {
-    /// Sees every write acknowledged before the read began.
-    Linearizable,
-    /// Linearizable, provided that clock drift is bounded.
-    Lease,
-    /// Sees at least the writes that the token covers.
-    Session(SessionToken),
-    /// Sees every write acknowledged at least this long before the read began.
-    Bounded(Duration),
-    /// Sees whatever this replica has applied.
-    Stale,
-}
-
-impl Consistency {
-    /// Reads and checks the options of a request in the keyspace with this id.
-    ///
-    /// # Errors
-    /// BAD_LEVEL, BAD_TOKEN or TOKEN_FOREIGN.
-    pub fn of(
-        node_ctx: &NodeContext,
-        keyspace: u32,
-        options: Option<&ReadOptions>,
-    ) -> Result<Self, Failure> {
-        let Some(options) = options else { return Ok(Self::Linearizable) };
-        let bad = |field: &str, message: String| {
-            let field = field.to_owned();
-            Err(Failure { field, ..Failure::of(Reason::BadLevel, message) })
-        };
-        let Ok(mut level) = ReadLevel::try_from(options.level) else {
-            return bad("read.level", format!("read level {} is unknown", options.level));
-        };
-        let mut max_staleness = options.max_staleness;
-        if level == ReadLevel::Unspecified
-            && options.keyspace_default
-            && let Some(keyspace) = node_ctx.map()?.proto().keyspace(keyspace)
-        {
-            level = keyspace.settings().default_read();
-            max_staleness = keyspace.settings().default_max_staleness;
-        }
-        if let Some(token) = options.token.as_ref().filter(|_| level != ReadLevel::Session) {
-            check_unused_token(token)?;
-        }
-        match level {
-            ReadLevel::Unspecified | ReadLevel::Linearizable => Ok(Self::Linearizable),
-            ReadLevel::Stale => Ok(Self::Stale),
-            ReadLevel::Eventual => {
-                bad("read.level", "the level `eventual` appears only in receipts".to_owned())
-            }
-            ReadLevel::Session => {
-                let token = options.token.clone().unwrap_or_default();
-                check_token(node_ctx, &token)?;
-                Ok(Self::Session(token))
-            }
-            ReadLevel::Bounded => {
-                let bound = max_staleness.and_then(non_negative);
-                match bound.filter(|bound| !bound.is_zero()) {
-                    Some(bound) => Ok(Self::Bounded(bound)),
-                    None => bad(
-                        "read.max_staleness",
-                        "a bounded read needs a max_staleness above zero".to_owned(),
-                    ),
-                }
-            }
-            ReadLevel::Lease => Ok(Self::Lease),
-        }
-    }
-
-    fn delivered(&self) -> ReadLevel {
-        match self {
-            Self::Linearizable => ReadLevel::Linearizable,
-            Self::Lease => ReadLevel::Lease,
-            Self::Session(_) => ReadLevel::Session,
-            Self::Bounded(_) => ReadLevel::Bounded,
-            Self::Stale => ReadLevel::Stale,
-        }
-    }
-}
-
-/// Bounds a token that the read level ignores: it is still forwarded, once for each remote shard.
-fn check_unused_token(token: &SessionToken) -> Result<(), Failure> {
-    let bytes = token.encoded_len();
-    if bytes <= TOKEN_BYTES_MAX {
-        return Ok(());
-    }
-    let message = format!("read.token is {bytes} bytes long; the limit is {TOKEN_BYTES_MAX} bytes");
-    let (field, limit) = ("read.token".to_owned(), TOKEN_BYTES_MAX as u64);
-    Err(Failure { field, limit, ..Failure::of(Reason::BadToken, message) })
-}
-
-fn check_token(node_ctx: &NodeContext, token: &SessionToken) -> Result<(), Failure> {
-    let bad = |field: String, message: String| {
-        Err(Failure { field, ..Failure::of(Reason::BadToken, message) })
-    };
-    if token.parts.len() > TOKEN_PARTS_MAX {
-        let message =
-            format!("the token has {} parts; the limit is {TOKEN_PARTS_MAX}", token.parts.len());
-        let limit = TOKEN_PARTS_MAX as u64;
-        return bad("read.token".to_owned(), message).map_err(|bad| Failure { limit, ..bad });
-    }
-    let mut named = BTreeSet::new();
-    for (at, part) in token.parts.iter().enumerate() {
-        let field = || format!("read.token.parts[{at}].shard");
-        if part.shard == 0 {
-            return bad(field(), format!("{} is 0; shards begin with 1", field()));
-        }
-        if !named.insert(part.shard) {
-            return bad(field(), format!("the token names shard {} twice", part.shard));
-        }
-    }
-    let history = node_ctx.map.get().map_or_else(Bytes::new, |map| map.proto().history.clone());
-    let foreign = |ours: &Bytes, theirs: &Bytes| !theirs.is_empty() && theirs != ours;
-    if foreign(&node_ctx.cluster_id, &token.cluster_id) || foreign(&history, &token.history) {
-        let message = "the token belongs to another cluster, or to another history of this one";
-        return Err(Failure::of(Reason::TokenForeign, message));
-    }
-    node_ctx.map.observe_epoch(token.map_epoch);
-    Ok(())
-}
 
 /// Whether the local replica can serve a read.
 pub enum ReadRoute {
@@ -191,7 +69,9 @@ pub(crate) async fn get(
         let Some(shard) = shard else {
             return Box::pin(forward(node_ctx, context, owner, request, leader_deadline)).await;
         };
-        return match ready(node_ctx, context, &shard, &level).await? {
+        return match ready_for(node_ctx, context, &shard, &level, &ReadScope::Key(&request.key))
+            .await?
+        {
             ReadRoute::Reroute => continue,
             ReadRoute::Local(receipt) => {
                 reserve_response(node_ctx, context).await?;
@@ -240,10 +120,10 @@ async fn reserve_response(node_ctx: &NodeContext, context: &RequestContext) -> R
 pub fn respond(
     node_ctx: &NodeContext,
     shard: &Shard,
-    receipt: Receipt,
+    mut receipt: Receipt,
     row: Option<Bytes>,
 ) -> Result<GetResponse, Failure> {
-    let token = Some(node_ctx.token_of_rows(shard, &receipt));
+    let token = Some(node_ctx.token_of_rows(shard, &mut receipt));
     let receipt = Some(receipt);
     let Some(row) = row else {
         return Ok(GetResponse { found: false, receipt, token, ..GetResponse::default() });
@@ -258,12 +138,13 @@ pub fn respond(
         revision: record.revision,
         create_revision: record.create_revision,
         log_time: record.log_time,
+        expires_at_ms: record.expiry.unwrap_or(0),
         receipt,
         token,
     })
 }
 
-/// Waits until the local replica can serve a read at `level`.
+/// Waits until the local replica can serve a read at `level`, regardless of intents.
 ///
 /// # Errors
 /// NO_LEADER, READ_TIMEOUT, TOKEN_AHEAD or TOO_STALE.
@@ -273,15 +154,26 @@ pub async fn ready(
     shard: &Shard,
     level: &Consistency,
 ) -> Result<ReadRoute, Failure> {
+    ready_for(node_ctx, context, shard, level, &ReadScope::Unchecked).await
+}
+
+/// Like [`ready`], and then waits for the transactions that may write within `scope`.
+pub(crate) async fn ready_for(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    shard: &Shard,
+    level: &Consistency,
+    scope: &ReadScope<'_>,
+) -> Result<ReadRoute, Failure> {
     let leadership = shard.leadership();
     if leadership.is_learner && is_reader(node_ctx, shard) {
-        return Ok(Box::pin(ready_at_reader(node_ctx, context, shard, level)).await);
+        return Ok(Box::pin(ready_at_reader(node_ctx, context, shard, level, scope)).await);
     }
     // A non-voter can be arbitrarily far behind, and a voter can be demoted while the read waits.
     if leadership.is_non_voter {
         return Ok(ReadRoute::Forward);
     }
-    match establish_level(node_ctx, context, shard, level).await {
+    match establish_level(node_ctx, context, shard, level, scope).await {
         Err(_) if shard.leadership().is_non_voter => Ok(ReadRoute::Forward),
         ready => ready,
     }
@@ -301,9 +193,10 @@ async fn ready_at_reader(
     context: &RequestContext,
     shard: &Shard,
     level: &Consistency,
+    scope: &ReadScope<'_>,
 ) -> ReadRoute {
     let deadline = Instant::now() + READER_TIMEOUT.min(context.remaining() / 2);
-    let route = timeout_at(deadline, establish_level(node_ctx, context, shard, level)).await;
+    let route = timeout_at(deadline, establish_level(node_ctx, context, shard, level, scope)).await;
     let Ok(Ok(route)) = route else { return ReadRoute::Forward };
     if matches!(route, ReadRoute::Local(_)) {
         node_ctx.metrics.calls.reader_reads.inc();
@@ -316,6 +209,7 @@ async fn establish_level(
     context: &RequestContext,
     shard: &Shard,
     level: &Consistency,
+    scope: &ReadScope<'_>,
 ) -> Result<ReadRoute, Failure> {
     shard.stats.reads.fetch_add(1, Ordering::Relaxed);
     if shard.applied_index.applied() < shard.min_read_index() {
@@ -340,6 +234,14 @@ async fn establish_level(
                 return Ok(ReadRoute::Forward);
             }
             age = local_staleness(shard);
+        }
+    }
+    if shard.has_intents() {
+        if matches!(level, Consistency::Stale) {
+            // The transaction may have committed at any time since its Prepare.
+            age = age.filter(|_| scope.conflicts(shard).is_empty());
+        } else if !Box::pin(scope.wait_for_intents(node_ctx, context, shard, level)).await? {
+            return Ok(ReadRoute::Forward);
         }
     }
     if is_sealed() {

@@ -105,7 +105,7 @@ pub async fn wait_for_children(
     shard: u64,
 ) -> Result<(), Failure> {
     let (mut maps, leader_deadline) =
-        (node_ctx.map.watch(), context.deadline.min(context.started + LEADER_TIMEOUT));
+        (node_ctx.map.watch(), context.deadline.min(Instant::now() + LEADER_TIMEOUT));
     let is_gone = |map: &Map| {
         let keyspace = map.shard(GroupId(shard)).and_then(|it| map.proto().keyspace(it.keyspace));
         keyspace.is_none_or(MapKeyspace::is_dropping)

@@ -4,13 +4,15 @@ use std::sync::Arc;
 
 use futures::{FutureExt, Stream};
 use quorate_proto::v1::{
-    Failure, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse, ScanRequest, ScanResponse,
+    CommitRequest, CommitResponse, Failure, GetRequest, GetResponse, MultiGetRequest,
+    MultiGetResponse, ScanRequest, ScanResponse,
 };
 use quorate_raft::GroupId;
 
 use crate::admission::AdmissionPermit;
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
+use crate::txn::{self, TxnCoordinator};
 use crate::write::{self, Destination, ValidatedWrite, WriteCommand, WriteOutput};
 use crate::{multi_get, read, scan};
 
@@ -62,6 +64,19 @@ impl Store {
         let destination = command.resolve(&self.node_ctx, context).await?;
         let mut validated = ValidatedWrite::new(command, destination, &self.node_ctx.rules)?;
         write::write(&self.node_ctx, context, &mut validated).await
+    }
+
+    /// Executes a transaction over any keys of one keyspace.
+    ///
+    /// # Errors
+    /// The failure's outcome says whether this attempt may have been applied.
+    pub async fn commit(
+        &self,
+        context: &RequestContext,
+        request: CommitRequest,
+        coordinator: &dyn TxnCoordinator,
+    ) -> Result<CommitResponse, Failure> {
+        txn::commit(&self.node_ctx, context, request, coordinator).await
     }
 
     /// Reads one key at the requested level.

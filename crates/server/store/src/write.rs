@@ -7,40 +7,36 @@ mod destination;
 mod forward;
 mod operation;
 mod output;
+mod proposal;
 mod quota;
+mod transaction;
 mod validated;
+mod waiting;
 
 use std::sync::Arc;
 
 use quorate_bugs::Bug;
-use quorate_multiraft::{
-    AckPolicy, CancelFlag, Proposal, ProposalOutcome, ProposalRejection, Shard,
-};
-use quorate_proto::v1::{
-    AckLevel, ClusterMap, Failure, MapKeyspace, MapShard, Outcome, ReadLevel, Reason, Receipt,
-};
-use quorate_raft::{GroupId, LogId};
-use quorate_state_machine::{CommandResponse, Rejection, WriteKey};
+use quorate_multiraft::Shard;
+use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, MapShard, Reason, Receipt};
+use quorate_raft::GroupId;
+use quorate_state_machine::{CommandResponse, Rejection};
 use quorate_storage::{RowKey, RowKind};
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
-use tonic::Code;
+use tokio::time::Instant;
 
 use crate::context::RequestContext;
 use crate::forward::Forwarded;
 use crate::keyspace;
-use crate::metrics::ShedReason;
-use crate::node_context::{NodeContext, duration};
-use crate::outcome::retry_after;
+use crate::node_context::NodeContext;
 use crate::read;
-use crate::routing::{
-    self, LEADER_TIMEOUT, LeaderLocation, forward_to, no_leader, wait_for_change,
-};
+use crate::routing::{self, LeaderLocation, forward_to, no_leader, wait_for_change};
 
 pub use command::{WriteAction, WriteCommand, WriteOptions};
 pub use destination::Destination;
-pub use operation::from_batch_operation;
-pub use output::{WriteOutput, rejected};
+pub(crate) use destination::generated_keys;
+pub use operation::from_batch_operations;
+pub(crate) use operation::program_stores_value;
+pub use output::{WriteOutput, commit_response, rejected};
+pub use proposal::{LocalProposal, propose_exempt, propose_local};
 pub use validated::ValidatedWrite;
 
 /// The result of one attempt to write.
@@ -49,6 +45,8 @@ enum WriteAttempt {
     Local(Receipt, CommandResponse),
     /// This node forwarded the command.
     Remote(WriteOutput),
+    /// This node leads the anchor of a transaction that extends beyond its shard.
+    CrossShard,
 }
 
 /// Routes a write to the leader of its shard, following splits and merges, and awaits the result.
@@ -65,6 +63,7 @@ pub(crate) async fn write(
         }
         command.set_principal(principal);
     }
+    let mut _parked = None;
     loop {
         let (name, id) = (&command.options.keyspace, command.destination.keyspace);
         let have_owners = |map: &ClusterMap, _: &MapKeyspace| command.check_owners(map);
@@ -93,6 +92,11 @@ pub(crate) async fn write(
                 cluster_version: map.cluster_version(),
             };
             let written = write_to(node_ctx, context, target, command).await;
+            if written.as_ref().is_err_and(|it| waiting::should_resend(context, command, it)) {
+                command.mark_blocked(context);
+                _parked = node_ctx.admission.writes.park();
+                continue;
+            }
             if let (Some(cross_shard), Ok(_)) = (cross_shard, &written)
                 && is_misplaced(&written)
                 && !is_sealed()
@@ -109,6 +113,7 @@ pub(crate) async fn write(
                         WriteOutput::new(command, response, node_ctx.token(&receipt), receipt)
                     }
                     WriteAttempt::Remote(output) => Ok(output),
+                    WriteAttempt::CrossShard => Ok(WriteOutput::CrossShard(GroupId(owner.id))),
                 };
             }
         }
@@ -140,7 +145,7 @@ async fn write_to(
     WriteTarget { keyspace, owner, shard, cluster_version }: WriteTarget<'_>,
     command: &mut ValidatedWrite,
 ) -> Result<WriteAttempt, Failure> {
-    let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
+    let mut leader_deadline = command.leader_deadline(context);
     let Some(shard) = shard else {
         let response =
             routing::forward_to_replicas(node_ctx, context, owner, command, leader_deadline)
@@ -163,14 +168,32 @@ async fn write_to(
                         .await?;
                 }
                 node_ctx.check_quorum(owner)?;
-                node_ctx
-                    .check_capacity(command.options.frees_space(), command.options.held_bytes())?;
+                node_ctx.check_capacity(command.may_use_reserve(), command.options.held_bytes())?;
                 shard.stats.accesses.record(command.key());
-                let payload = command.encode(shard.group.0, shard.epoch, cluster_version);
-                let write = ack::LocalWrite { node_ctx, context, shard, command };
-                match write.propose(payload, keyspace.settings()).await? {
+                if command.needs_coordinator(&shard.span) {
+                    return Ok(WriteAttempt::CrossShard);
+                }
+                let settings = keyspace.settings();
+                let proposed = if waiting::may_wait(node_ctx, shard, command) {
+                    let write = waiting::WaitingWrite::new(node_ctx, context, shard);
+                    Box::pin(write.propose(command, cluster_version, settings)).await?
+                } else {
+                    let payload = command.encode(shard.group.0, shard.epoch, cluster_version);
+                    let write = ack::LocalWrite { node_ctx, context, shard, command };
+                    write.propose(payload, settings).await?
+                };
+                match proposed {
+                    // A Prepare was ahead of it in the log.
+                    Some((_, CommandResponse::Rejected(Rejection::KeyLocked(conflict)))) => {
+                        waiting::check_may_repeat(context, shard, &conflict)?;
+                        command.mark_blocked(context);
+                        continue;
+                    }
                     Some((receipt, response)) => return Ok(WriteAttempt::Local(receipt, response)),
-                    None => "its leader has just changed".to_owned(),
+                    None => {
+                        leader_deadline = command.leader_deadline(context);
+                        "its leader has just changed".to_owned()
+                    }
                 }
             }
             LeaderLocation::Remote(node) => {
@@ -197,7 +220,7 @@ async fn write_to(
 }
 
 /// Whether the local replica has a cached response for the write.
-async fn is_replay(
+pub(crate) async fn is_replay(
     node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
@@ -206,121 +229,4 @@ async fn is_replay(
     let Some(key) = write.write_key() else { return false };
     let cached = read::row(node_ctx, context, shard, RowKey::new(RowKind::Session, 0, &key));
     matches!(cached.await, Ok(Some(_)))
-}
-
-/// Cancels a proposal on drop, if it is still queued.
-struct CancelOnDrop(CancelFlag);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        // This fails harmlessly if the event loop has already taken the proposal.
-        let _ = self.0.try_claim();
-    }
-}
-
-/// Proposes an encoded command once on a local replica. Returns `None` if it was definitely not
-/// proposed, so that it is safe to try the new leader.
-///
-/// # Errors
-/// The failure's outcome says whether the command may have been applied.
-pub async fn propose_local(
-    node_ctx: &NodeContext,
-    context: &RequestContext,
-    shard: &Shard,
-    payload: bytes::Bytes,
-    write: Option<WriteKey>,
-    ack: AckPolicy,
-) -> Result<Option<(Receipt, CommandResponse)>, Failure> {
-    let (sender, receiver) = oneshot::channel();
-    let started = Instant::now();
-    // Dropping this future, as a disconnecting client does, cancels the proposal.
-    let cancel_guard = CancelOnDrop(CancelFlag::default());
-    let proposal = Proposal {
-        group: shard.group,
-        payload,
-        write,
-        ack,
-        reply: sender,
-        cancel: cancel_guard.0.clone(),
-    };
-    let proposed = node_ctx.engine.propose(proposal);
-    context.mark_dispatched();
-    if proposed.is_err() {
-        node_ctx.metrics.shed(ShedReason::Proposals).inc();
-        let message = "the proposal queue is full; retry later";
-        return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
-    }
-    let answer = match timeout_at(context.deadline, receiver).await {
-        Ok(Ok(answer)) => answer,
-        // The replica stopped, or the node is shutting down.
-        Ok(Err(_)) => ProposalOutcome::Unknown,
-        Err(_) if cancel_guard.0.try_claim() || node_ctx.config.bugs.is(Bug::SaysNotProposed) => {
-            node_ctx.metrics.shed(ShedReason::Deadline).inc();
-            node_ctx.admission.writes.observe(started.elapsed());
-            let message = "the deadline passed while the write was queued; it was not proposed";
-            return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
-        }
-        Err(_) => return Err(unknown(shard, Code::DeadlineExceeded, "before it committed")),
-    };
-    let acknowledge = |at: LogId, level, ack: AckLevel, copies, replicas| {
-        let elapsed = started.elapsed();
-        node_ctx.admission.writes.observe(elapsed);
-        node_ctx.metrics.calls.proposal_seconds.observe_duration(elapsed);
-        let receipt = node_ctx.receipt(shard, level, at.term, at.index);
-        Receipt { ack: ack.into(), copies, replicas, ..receipt }
-    };
-    match answer {
-        ProposalOutcome::Applied { at, answer, voters, .. } => {
-            let (level, majority) = (ReadLevel::Linearizable, voters / 2 + 1);
-            Ok(Some((acknowledge(at, level, AckLevel::Quorum, majority, voters), answer)))
-        }
-        ProposalOutcome::Synced { at, voters, uncommitted_for } => {
-            let mut receipt = acknowledge(at, ReadLevel::Eventual, AckLevel::Leader, 1, voters);
-            receipt.uncommitted_for = Some(duration(uncommitted_for));
-            Ok(Some((receipt, ack::early_response())))
-        }
-        ProposalOutcome::Rejected(ProposalRejection::VoterUnavailable(node)) => {
-            Err(ack::voter_unavailable(shard, node))
-        }
-        ProposalOutcome::Rejected(
-            ProposalRejection::NotLeader(_)
-            | ProposalRejection::Transferring
-            | ProposalRejection::LocalNotReady
-            | ProposalRejection::NoReplica,
-        ) => Ok(None),
-        ProposalOutcome::Rejected(ProposalRejection::Full) => {
-            node_ctx.metrics.shed(ShedReason::Uncommitted).inc();
-            let message = "the shard has too many uncommitted entries; retry later";
-            Err(retry_after(Failure::of(Reason::Overloaded, message), 100))
-        }
-        ProposalOutcome::Rejected(ProposalRejection::TooLarge) => {
-            Err(Failure::of(Reason::TooLarge, "the write exceeds the maximum size of a log entry"))
-        }
-        ProposalOutcome::Lost => {
-            let message = format!(
-                "the leader of shard {} changed, and the new one does not have the write; it was \
-                 certainly not applied",
-                shard.group.0
-            );
-            let failure =
-                Failure { shard: shard.group.0, ..Failure::of(Reason::NoLeader, message) };
-            Err(failure)
-        }
-        ProposalOutcome::Unknown => {
-            Err(unknown(shard, Code::Unknown, "when this replica stopped following its entry"))
-        }
-    }
-}
-
-fn unknown(shard: &Shard, code: Code, when: &str) -> Failure {
-    let message = format!(
-        "the write was proposed to shard {}, and the wait for it ended {when}; it may be applied",
-        shard.group.0
-    );
-    Failure {
-        code: code as i32,
-        outcome: Outcome::Unknown as i32,
-        shard: shard.group.0,
-        ..Failure::of(Reason::OutcomeUnknown, message)
-    }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_multiraft::AckPolicy;
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::records_client::RecordsClient;
 use quorate_proto::raft::v1::{
@@ -22,7 +21,7 @@ use quorate_store::forward::ConnectionClass;
 use quorate_store::node_context::NodeContext;
 use quorate_store::read::{self, Consistency, ReadRoute};
 use quorate_store::routing::{self, LeaderLocation, RETRY_DELAY};
-use quorate_store::write::{propose_local, rejected};
+use quorate_store::write::{LocalProposal, propose_local, rejected};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
@@ -163,7 +162,7 @@ pub(super) async fn swap_local(
     let SwapRecordRequest { key, revision, value } = request.clone();
     let command = encode_swap(key.into(), revision, value);
     let meta = meta.ok_or_else(no_leader)?;
-    match propose_local(node_ctx, context, &meta, command, None, AckPolicy::Quorum).await? {
+    match propose_local(node_ctx, context, &meta, LocalProposal::new(command)).await? {
         Some((_, CommandResponse::Completed(done))) => Ok(done.applied),
         Some((_, other)) => Err(rejected(other, false)),
         None => Err(no_leader()),

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use prost::Message;
 use quorate_auth::RequiredPermissions;
+use quorate_proto::duration::ttl_ms;
 use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::raft::v1::{CommandOperation, DeleteKey};
@@ -16,7 +17,7 @@ use quorate_store::context::RequestContext;
 use quorate_store::outcome::OutcomeScope;
 use quorate_store::validate::invalid;
 use quorate_store::write::{
-    WriteAction, WriteCommand, WriteOptions, WriteOutput, from_batch_operation,
+    WriteAction, WriteCommand, WriteOptions, WriteOutput, from_batch_operations,
 };
 
 use crate::middleware::{KvOperation, RequestInfo};
@@ -36,9 +37,9 @@ pub trait WriteRequest: MethodRequest {
 /// Moves the fields that all write requests have into [`WriteOptions`].
 macro_rules! options {
     ($request:ident) => {
-        options!($request, $request.session, $request.ack)
+        options!($request, $request.session, $request.ack, $request.after)
     };
-    ($request:ident, $session:expr, $ack:expr) => {
+    ($request:ident, $session:expr, $ack:expr, $after:expr) => {
         WriteOptions {
             method: Self::METHOD,
             request_bytes: $request.encoded_len(),
@@ -46,6 +47,7 @@ macro_rules! options {
             session: $session,
             route: $request.route,
             ack: $ack,
+            after: $after,
             required_features: $request.required_features,
         }
     };
@@ -53,7 +55,8 @@ macro_rules! options {
 
 /// Builds the command of a request with one key.
 macro_rules! single_key_command {
-    ($request:ident, $condition:expr, $kind:expr) => {{
+    ($request:ident, $condition:expr, $kind:expr, $ttl:expr) => {{
+        let (ttl_ms, invalid) = convert_ttl($ttl);
         let options = options!($request);
         let operation = CommandOperation {
             keyspace: 0,
@@ -61,8 +64,9 @@ macro_rules! single_key_command {
             condition: $condition,
             return_previous: $request.return_previous,
             kind: Some($kind),
+            ttl_ms,
         };
-        WriteCommand::new(WriteAction::Operations(vec![operation]), options)
+        WriteCommand { action: WriteAction::Operations(vec![operation]), options, invalid }
     }};
 }
 
@@ -95,7 +99,7 @@ macro_rules! single_key_response {
 
 impl WriteRequest for v1::PutRequest {
     fn into_command(self) -> WriteCommand {
-        single_key_command!(self, self.condition, Kind::Put(self.value))
+        single_key_command!(self, self.condition, Kind::Put(self.value), self.ttl)
     }
 
     single_key_response!();
@@ -103,7 +107,7 @@ impl WriteRequest for v1::PutRequest {
 
 impl WriteRequest for v1::DeleteRequest {
     fn into_command(self) -> WriteCommand {
-        single_key_command!(self, self.condition, Kind::Delete(DeleteKey {}))
+        single_key_command!(self, self.condition, Kind::Delete(DeleteKey {}), None)
     }
 
     single_key_response!();
@@ -116,9 +120,13 @@ impl WriteRequest for v1::CompareAndSetRequest {
             Box::new(invalid(Reason::BadCondition, "expect", message))
         });
         // Always conditional, so that it always requires the read permission.
-        let command =
-            single_key_command!(self, Some(self.expect.unwrap_or_default()), Kind::Put(self.value));
-        WriteCommand { invalid, ..command }
+        let command = single_key_command!(
+            self,
+            Some(self.expect.unwrap_or_default()),
+            Kind::Put(self.value),
+            self.ttl
+        );
+        WriteCommand { invalid: invalid.or(command.invalid), ..command }
     }
 
     single_key_response!();
@@ -126,7 +134,7 @@ impl WriteRequest for v1::CompareAndSetRequest {
 
 impl WriteRequest for v1::IncrementRequest {
     fn into_command(self) -> WriteCommand {
-        single_key_command!(self, self.condition, Kind::Increment(self.delta))
+        single_key_command!(self, self.condition, Kind::Increment(self.delta), self.ttl)
     }
 
     single_key_response!(number);
@@ -135,8 +143,8 @@ impl WriteRequest for v1::IncrementRequest {
 impl WriteRequest for v1::BatchRequest {
     fn into_command(self) -> WriteCommand {
         let options = options!(self);
-        let operations = self.operations.into_iter().map(from_batch_operation).collect();
-        WriteCommand::new(WriteAction::Operations(operations), options)
+        let (operations, invalid) = from_batch_operations(self.operations);
+        WriteCommand { action: WriteAction::Operations(operations), options, invalid }
     }
 
     fn response(output: WriteOutput) -> Option<Self::Response> {
@@ -156,7 +164,9 @@ impl WriteRequest for v1::BatchRequest {
 impl WriteRequest for v1::AppendRequest {
     fn into_command(self) -> WriteCommand {
         let options = options!(self);
-        WriteCommand::new(WriteAction::Append { value: self.value, turn: None }, options)
+        let (ttl_ms, invalid) = convert_ttl(self.ttl);
+        let action = WriteAction::Append { value: self.value, ttl_ms, turn: None };
+        WriteCommand { action, options, invalid }
     }
 
     fn response(output: WriteOutput) -> Option<Self::Response> {
@@ -171,7 +181,7 @@ impl WriteRequest for v1::CancelRequest {
     fn into_command(self) -> WriteCommand {
         let (id, sequence) = (self.session_id.clone(), self.sequence);
         let session = WriteSession { id, sequence, ..Default::default() };
-        let options = options!(self, Some(session), v1::AckLevel::Unspecified.into());
+        let options = options!(self, Some(session), v1::AckLevel::Unspecified.into(), 0);
         WriteCommand::new(WriteAction::Cancel(self.key), options)
     }
 
@@ -182,6 +192,14 @@ impl WriteRequest for v1::CancelRequest {
 
     fn omit_values(response: &mut Self::Response) {
         omit_previous(&mut response.previous);
+    }
+}
+
+/// Returns a TTL in milliseconds, or the error for validation to report.
+fn convert_ttl(ttl: Option<prost_types::Duration>) -> (u64, Option<Box<Failure>>) {
+    match ttl_ms(ttl) {
+        Ok(ttl_ms) => (ttl_ms, None),
+        Err(failure) => (0, Some(Box::new(failure))),
     }
 }
 

@@ -1,12 +1,13 @@
 //! What the middleware needs to know about a request.
 
 use quorate_auth::RequiredPermissions;
-use quorate_proto::limits::REQUEST_BYTES_MAX;
+use quorate_proto::limits::{REQUEST_BYTES_MAX, TXN_DEPTH_MAX};
 use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::v1::{Failure, Feature, ReadOptions, Reason};
 use quorate_store::Store;
 use quorate_store::context::RequestContext;
 use quorate_store::outcome::OutcomeScope;
+use quorate_store::validate::over_limit;
 use quorate_store::write::WriteCommand;
 use tonic::{Code, Status};
 
@@ -106,4 +107,17 @@ pub fn oversized(status: &Status) -> Failure {
     let limit = numbers.next().unwrap_or(u64::MAX).min(REQUEST_BYTES_MAX as u64);
     let message = format!("the request is {bytes} long; the limit is {limit} bytes");
     Failure { code: Code::OutOfRange as i32, limit, ..Failure::of(Reason::TooLarge, message) }
+}
+
+/// Converts the INTERNAL with which tonic rejects a message that it cannot decode.
+#[must_use]
+pub fn undecodable(status: &Status) -> Failure {
+    let cause = status.message();
+    // The decoder gives up on a deeply nested program before validation can name the limit.
+    if cause.ends_with("recursion limit reached") && cause.contains("CommitRequest.program") {
+        let message =
+            format!("the transaction is nested too deeply; the limit is {TXN_DEPTH_MAX} levels");
+        return over_limit(Reason::TooLarge, "program", message, TXN_DEPTH_MAX);
+    }
+    Failure::of(Reason::BadRequest, format!("the request cannot be read: {cause}"))
 }

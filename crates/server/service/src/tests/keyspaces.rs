@@ -10,6 +10,7 @@ use quorate_proto::v1::{
     MapShardState, MultiGetRequest, Partitioner, ReadLevel, ReadOptions, RouteHint,
     SessionTokenPart,
 };
+use quorate_store::write::{LocalProposal, propose_local};
 use tonic::{Response, Status};
 
 use super::*;
@@ -251,16 +252,8 @@ fn a_request_waits_for_a_new_shard_but_not_for_a_dropped_one() {
         // The seal arrives before the map that explains it.
         let shard = shared.engine.shards().get(GroupId(2)).unwrap();
         let seal = quorate_state_machine::command::encode_seal(2);
-        quorate_store::write::propose_local(
-            shared,
-            &context("5S"),
-            &shard,
-            seal,
-            None,
-            AckPolicy::Barrier,
-        )
-        .await
-        .unwrap();
+        let seal = LocalProposal { ack: AckPolicy::Barrier, ..LocalProposal::new(seal) };
+        propose_local(shared, &context("5S"), &shard, seal).await.unwrap();
         let mut write = kv.put(Request::new(put("carts", "k")));
         let mut read = kv.get(Request::new(get("carts", "k")));
         assert!(futures::poll!(&mut write).is_pending() && futures::poll!(&mut read).is_pending());

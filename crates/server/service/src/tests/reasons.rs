@@ -108,6 +108,21 @@ fn row(reason: Reason) -> Row {
             "tests/system/security/users.rs",
             "a_session_is_of_no_use_to_another_principal_at_any_node",
         ),
+        Reason::KeyLocked => elsewhere(
+            "it takes a prepared transaction",
+            "crates/server/service/src/tests/intents.rs",
+            "a_key_that_stays_locked_fails_requests_on_every_path",
+        ),
+        Reason::Contended => elsewhere(
+            "only a transaction across shards gives it",
+            "tests/system/transactions/intents.rs",
+            "kvctl_shows_a_blocked_transaction_and_its_waiter",
+        ),
+        Reason::TimeAhead => elsewhere(
+            "it takes shards with different clocks",
+            "tests/system/transactions/limits.rs",
+            "a_log_time_far_ahead_spreads_only_once_it_is_accepted",
+        ),
         Reason::NotTransferred => elsewhere(
             "TransferLeader alone gives it, about a node that is stopped",
             "tests/system/cluster/leader_transfer.rs",

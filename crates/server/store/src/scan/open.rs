@@ -21,7 +21,7 @@ use crate::forward::{ConnectionClass, SCANS_PER_CONNECTION, is_not_serving};
 use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
-use crate::read::{Consistency, ReadRoute, ready, storage_failure};
+use crate::read::{Consistency, ReadRoute, ReadScope, ready_for, storage_failure};
 use crate::{keyspace, routing};
 
 /// The header that restricts a forwarded scan to one shard. Every response then has the receipt.
@@ -53,7 +53,9 @@ impl OpenedShard {
         })?;
         // The pin may include entries of a later term than the receipt's.
         let term = receipt.term.max(shard.leadership().term.0);
-        let receipt = Receipt { term, index: shard.clamp_to_seal(pin.index()).0, ..receipt };
+        let index = shard.clamp_to_seal(pin.index()).0;
+        let log_time = shard.clamp_time_to_seal(pin.applied_state().log_time);
+        let receipt = Receipt { term, index, log_time, ..receipt };
         shard.stats.accesses.record(shard.span.keys().0.max(&plan.range.start));
         let rows = Box::new(pin.scan(&plan.range, plan.reverse));
         Ok(RowSource::Local { shard, rows, receipt })
@@ -117,7 +119,8 @@ impl ScanOpener<'_> {
     async fn open(&self, remote: &RemoteStreams, owner: &MapShard) -> Result<OpenedShard, Failure> {
         let shards = self.node_ctx.engine.shards();
         if let Some(shard) = shards.get(GroupId(owner.id)).filter(|shard| shard.is_serving()) {
-            match ready(self.node_ctx, self.context, &shard, self.level).await? {
+            let scope = ReadScope::Range(&self.plan.range);
+            match ready_for(self.node_ctx, self.context, &shard, self.level, &scope).await? {
                 ReadRoute::Local(receipt) => return Ok(OpenedShard::Local(shard, receipt)),
                 ReadRoute::Reroute => return Err(not_in_map(owner.id)),
                 ReadRoute::Forward => {}

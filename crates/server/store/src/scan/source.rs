@@ -137,6 +137,7 @@ fn row(shard: &Shard, key: &RowKey, record: Bytes, keys_only: bool) -> Result<Sc
         revision: record.revision,
         create_revision: record.create_revision,
         log_time: record.log_time,
+        expires_at_ms: record.expiry.unwrap_or(0),
     })
 }
 

@@ -6,23 +6,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_multiraft::{AckPolicy, Shard};
 use quorate_proto::method::Method;
-use quorate_proto::v1::{AckLevel, Failure, KeyspaceSettings, NodePhase, Reason, Receipt};
-use quorate_raft::NodeId;
-use quorate_state_machine::{CommandResponse, LogTime, OperationResult, WriteResult};
+use quorate_proto::v1::{AckLevel, Failure, KeyspaceSettings, NodePhase, Reason};
+use quorate_state_machine::{CommandResponse, LogTime};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::{ValidatedWrite, is_replay, propose_local};
+use super::proposal::{LocalProposal, Proposed, propose_local, voter_unavailable};
+use super::{ValidatedWrite, is_replay};
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
-use crate::outcome::retry_after;
 
 /// The wait for all voters ends up to this long before the deadline, so that a distant client still
 /// learns that its write was applied.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(250);
-
-/// The result of [`propose_local`].
-type Proposed = Result<Option<(Receipt, CommandResponse)>, Failure>;
 
 /// A write on the node that leads its shard.
 pub(super) struct LocalWrite<'a> {
@@ -36,19 +32,19 @@ impl LocalWrite<'_> {
     /// Proposes the encoded command, and waits for the level that the request and keyspace select.
     pub(super) async fn propose(&self, payload: Bytes, settings: &KeyspaceSettings) -> Proposed {
         // The rare levels are boxed to keep the future of every write small.
-        match (self.command.ack(), settings.ack()) {
-            // A Cancel must be able to settle a write while a voter is down.
-            (AckLevel::All, _) | (_, AckLevel::All) if !self.command.operations().is_empty() => {
+        match self.command.ack() {
+            _ if self.command.needs_all_voters(settings) => {
                 Box::pin(self.propose_to_all(payload)).await
             }
-            (AckLevel::Leader, _) => Box::pin(self.propose_early(payload, settings)).await,
+            AckLevel::Leader => Box::pin(self.propose_early(payload, settings)).await,
             _ => self.submit(payload, AckPolicy::Quorum).await,
         }
     }
 
     fn submit(&self, payload: Bytes, ack: AckPolicy) -> impl Future<Output = Proposed> {
         let Self { node_ctx, context, shard, command } = *self;
-        propose_local(node_ctx, context, shard, payload, command.write_key(), ack)
+        let (write, after) = (command.write_key(), LogTime(command.options.after));
+        propose_local(node_ctx, context, shard, LocalProposal { payload, write, ack, after })
     }
 
     async fn propose_early(&self, payload: Bytes, settings: &KeyspaceSettings) -> Proposed {
@@ -106,8 +102,11 @@ impl LocalWrite<'_> {
         }
         let (confirm, confirmed) = oneshot::channel();
         let proposed = self.submit(payload, AckPolicy::All { confirm, is_replay }).await?;
-        let Some((mut receipt, CommandResponse::Completed(result))) = proposed else {
-            return Ok(proposed);
+        let Some((mut receipt, response)) = proposed else { return Ok(None) };
+        let applied = match &response {
+            CommandResponse::Completed(result) => result.applied,
+            CommandResponse::Transaction(txn) => txn.outcome.applied,
+            _ => return Ok(Some((receipt, response))),
         };
         context.record_stage("applied");
         let until = context.deadline - RESPONSE_MARGIN.min(context.remaining() / 4);
@@ -118,7 +117,7 @@ impl LocalWrite<'_> {
                 (receipt.copies, receipt.replicas) = (voters, voters);
             }
             // A false condition wrote nothing, so no copy is missing.
-            _ if !result.applied => {}
+            _ if !applied => {}
             Ok(Err(_)) => {
                 return Err(fewer_copies(
                     shard,
@@ -133,31 +132,8 @@ impl LocalWrite<'_> {
                 ));
             }
         }
-        Ok(Some((receipt, CommandResponse::Completed(result))))
+        Ok(Some((receipt, response)))
     }
-}
-
-/// The response to a write that is not committed. It has no revision, because another entry may yet
-/// take its index.
-pub(super) fn early_response() -> CommandResponse {
-    let result = OperationResult { condition_held: true, ..OperationResult::default() };
-    CommandResponse::Completed(WriteResult {
-        applied: true,
-        replayed: false,
-        index: 0,
-        log_time: LogTime(0),
-        results: vec![result],
-    })
-}
-
-/// The failure of a write that needs every voter and was not proposed.
-pub(super) fn voter_unavailable(shard: &Shard, node: NodeId) -> Failure {
-    let (shard, node) = (shard.group.0, node.0);
-    let message = format!(
-        "ack level `all` needs every voter of shard {shard}, but node {node} is down, draining or \
-         catching up; retry when it is back, or use `quorum` if the keyspace allows it"
-    );
-    retry_after(Failure { shard, ..Failure::of(Reason::NoQuorum, message) }, 1_000)
 }
 
 fn fewer_copies(shard: &Shard, cause: &str) -> Failure {

@@ -36,6 +36,8 @@ pub enum WriteAction {
     Append {
         /// The value.
         value: Bytes,
+        /// The time to live; 0 = none.
+        ttl_ms: u64,
         /// Without a session, selects the lane. Set when the write is first routed.
         turn: Option<u32>,
     },
@@ -58,6 +60,8 @@ pub struct WriteOptions {
     pub route: Option<RouteHint>,
     /// The requested [`AckLevel`], as on the wire. It is not part of the logged command.
     pub ack: i32,
+    /// A lower bound for the log time; 0 = none. It is not part of the logged command either.
+    pub after: u64,
     /// The features that every node on the way must support.
     pub required_features: Vec<u32>,
     /// The encoded size of the request.
@@ -93,6 +97,7 @@ impl WriteCommand {
             session: None,
             route: None,
             ack: AckLevel::Unspecified.into(),
+            after: 0,
             required_features: Vec::new(),
             request_bytes: operations.iter().map(Message::encoded_len).sum(),
         };

@@ -116,14 +116,22 @@ impl WriteCommand {
                  put, or `kvctl keyspace create NAME --partition round-robin`",
                 partitioner.name()
             ),
-            (WriteAction::Operations(all), true) if all.iter().any(stores_value) => format!(
-                "the round-robin keyspace \"{name}\" generates its keys, which can only be read \
-                 and deleted; use append to store a value"
-            ),
+            (WriteAction::Operations(all), true) if all.iter().any(stores_value) => {
+                return Err(generated_keys(name));
+            }
             _ => return Ok(()),
         };
         Err(invalid(Reason::WrongKind, "keyspace", message))
     }
+}
+
+/// The failure of a write that stores a value under its own key in a round-robin keyspace.
+pub(crate) fn generated_keys(name: &str) -> Failure {
+    let message = format!(
+        "the round-robin keyspace \"{name}\" generates its keys, which can only be read and \
+         deleted; use append to store a value"
+    );
+    invalid(Reason::WrongKind, "keyspace", message)
 }
 
 fn is_tail(key: &[u8]) -> bool {

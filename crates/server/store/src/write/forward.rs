@@ -4,21 +4,24 @@
 //! accept. Batch can express most operations, so new methods and the node's own writes need nothing
 //! here. The four single-key methods keep their own requests, because a Batch is treated
 //! differently: it has a lower size limit, cannot use the disk reserve, and has its own metrics.
-//! Append has its own too, because a Batch names its keys.
+//! Append has its own too, because a Batch names its keys. A transaction is forwarded as a Commit.
 
 use quorate_pipeline::{Answer, Operation};
+use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::command_operation::Kind;
+use quorate_proto::v1::txn_client::TxnClient;
 use quorate_proto::v1::{
-    AppendRequest, BatchRequest, BatchResponse, BatchResult, CancelRequest, CompareAndSetRequest,
-    DeleteRequest, IncrementRequest, PutRequest, Receipt, RouteHint, WriteSession,
+    AppendRequest, BatchRequest, BatchResponse, BatchResult, CancelRequest, CommitRequest,
+    CompareAndSetRequest, DeleteRequest, IncrementRequest, Program, PutRequest, Receipt, RouteHint,
+    WriteSession,
 };
 use quorate_raft::SMALL_BYTES;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::command::WriteOptions;
-use super::operation::to_batch_operation;
+use super::operation::{to_batch_operation, to_ttl};
 use super::output::WriteOutput;
 use super::validated::ValidatedWrite;
 use crate::forward::{Forward, LostResponse, kv};
@@ -36,7 +39,7 @@ impl ValidatedWrite {
         options
     }
 
-    /// Encodes the operations as a request. Returns `None` for a Cancel, which has none.
+    /// Encodes the operations as a request. Returns `None` for a Cancel and for a transaction.
     fn to_request(&self) -> Option<Operation> {
         let operations = self.operations();
         let first = operations.first()?;
@@ -46,44 +49,68 @@ impl ValidatedWrite {
             session,
             route,
             ack,
+            after,
             required_features,
             request_bytes: _,
         } = self.forwarded_options();
+        let ttl = to_ttl(first.ttl_ms);
         macro_rules! single_key {
-            ($request:ident { $condition:ident $(, $argument:ident)? }) => {
+            ($request:ident { $condition:ident $(, $argument:ident)* }) => {
                 $request {
                     key: first.key.clone(),
                     $condition: first.condition.clone(),
                     return_previous: first.return_previous,
-                    keyspace, session, route, required_features, ack, $($argument)?
+                    keyspace, session, route, required_features, ack, after, $($argument),*
                 }
             };
         }
         Some(match (method, first.kind.clone().filter(|_| operations.len() == 1)) {
             (Method::Put, Some(Kind::Put(value))) => {
-                Operation::Put(single_key!(PutRequest { condition, value }))
+                Operation::Put(single_key!(PutRequest { condition, value, ttl }))
             }
             (Method::CompareAndSet, Some(Kind::Put(value))) => {
-                Operation::CompareAndSet(single_key!(CompareAndSetRequest { expect, value }))
+                Operation::CompareAndSet(single_key!(CompareAndSetRequest { expect, value, ttl }))
             }
             (Method::Delete, Some(Kind::Delete(_))) => {
                 Operation::Delete(single_key!(DeleteRequest { condition }))
             }
             (Method::Increment, Some(Kind::Increment(delta))) => {
-                Operation::Increment(single_key!(IncrementRequest { condition, delta }))
+                Operation::Increment(single_key!(IncrementRequest { condition, delta, ttl }))
             }
             (_, Some(Kind::Append(value))) => {
-                let append =
-                    AppendRequest { value, keyspace, session, route, ack, required_features };
+                let append = AppendRequest {
+                    value,
+                    keyspace,
+                    session,
+                    route,
+                    ack,
+                    after,
+                    ttl,
+                    required_features,
+                };
                 Operation::Append(append)
             }
             _ => {
                 let operations = operations.iter().cloned().map(to_batch_operation).collect();
-                let batch =
-                    BatchRequest { operations, keyspace, session, route, required_features, ack };
+                let batch = BatchRequest {
+                    operations,
+                    keyspace,
+                    session,
+                    route,
+                    required_features,
+                    ack,
+                    after,
+                };
                 Operation::Batch(batch)
             }
         })
+    }
+
+    fn to_commit_request(&self) -> Option<CommitRequest> {
+        let program = Some(self.program()?.clone());
+        let WriteOptions { keyspace, session, route, required_features, ack, after, .. } =
+            self.forwarded_options();
+        Some(CommitRequest { program, keyspace, route, session, required_features, ack, after })
     }
 
     fn to_cancel_request(&self) -> CancelRequest {
@@ -123,7 +150,7 @@ impl Forward for ValidatedWrite {
     const ON_LOSS: LostResponse = LostResponse::Write;
 
     fn is_idempotent(&self) -> bool {
-        self.options.session.is_some()
+        self.options.session.is_some() || self.program().is_some_and(Program::is_read_only)
     }
 
     fn receipt(output: &WriteOutput) -> Option<&Receipt> {
@@ -131,14 +158,17 @@ impl Forward for ValidatedWrite {
             WriteOutput::Operations(response) => response.receipt.as_ref(),
             WriteOutput::Append(response) => response.receipt.as_ref(),
             WriteOutput::Cancel(response) => response.receipt.as_ref(),
+            WriteOutput::Commit(response) => response.receipt.as_ref(),
+            WriteOutput::CrossShard(_) => None,
         }
     }
 
     fn to_pipelined(&self, is_ordered: bool) -> Option<Operation> {
         // The stream is much cheaper than an RPC per write, and preserves order. A large write that
-        // needs no order gets its own RPC, so that it does not block small ones.
+        // needs no order gets its own RPC, so that it does not block small ones. So does one that
+        // has met an intent, because it could not wait in the stream.
         let is_small = self.options.held_bytes() <= SMALL_BYTES;
-        if is_ordered || is_small { self.to_request() } else { None }
+        if is_ordered || (is_small && !self.was_blocked()) { self.to_request() } else { None }
     }
 
     fn decode_response(&self, answer: Answer) -> Option<WriteOutput> {
@@ -155,6 +185,11 @@ impl Forward for ValidatedWrite {
     }
 
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<WriteOutput, Status> {
+        if let Some(request) = self.to_commit_request() {
+            let mut client = TxnClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX);
+            let response = client.commit(head.map(|()| request)).await?;
+            return Ok(WriteOutput::Commit(Box::new(response.into_inner())));
+        }
         let mut client = kv(channel);
         let Some(request) = self.to_request() else {
             let response = client.cancel(head.map(|()| self.to_cancel_request())).await?;

@@ -1,20 +1,40 @@
 //! Everything in the write path that depends on the kind of an operation: its checks, and its
 //! representation in a Batch.
 
+use std::time::Duration;
+
+use quorate_proto::duration::ttl_ms;
+use quorate_proto::program::Step;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::raft::v1::{CheckKey, CommandOperation, DeleteKey, GetKey};
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::{
-    BatchOperation, CheckAction, DeleteAction, Failure, GetAction, IncrementAction, PutAction,
-    Reason,
+    BatchOperation, CheckAction, DeleteAction, Failure, GetAction, IncrementAction, Program,
+    PutAction, Reason,
 };
 
+use crate::node_context::duration;
 use crate::validate::{RequestRules, check_value, invalid};
 
-/// Converts an operation of a Batch request.
+/// Converts the operations of a Batch request. Also returns the error of the first invalid TTL.
 #[must_use]
-pub fn from_batch_operation(operation: BatchOperation) -> CommandOperation {
-    let BatchOperation { key, condition, return_previous, action } = operation;
+pub fn from_batch_operations(
+    operations: Vec<BatchOperation>,
+) -> (Vec<CommandOperation>, Option<Box<Failure>>) {
+    let mut invalid = None;
+    let converted = operations.into_iter().enumerate().map(|(at, operation)| {
+        let ttl_ms = ttl_ms(operation.ttl).unwrap_or_else(|failure| {
+            let field = format!("operations[{at}].ttl");
+            invalid.get_or_insert_with(|| Box::new(Failure { field, ..failure }));
+            0
+        });
+        from_batch_operation(operation, ttl_ms)
+    });
+    (converted.collect(), invalid)
+}
+
+fn from_batch_operation(operation: BatchOperation, ttl_ms: u64) -> CommandOperation {
+    let BatchOperation { key, condition, return_previous, action, ttl: _ } = operation;
     let kind = action.map(|action| match action {
         Action::Put(put) => Kind::Put(put.value),
         Action::Delete(_) => Kind::Delete(DeleteKey {}),
@@ -24,12 +44,12 @@ pub fn from_batch_operation(operation: BatchOperation) -> CommandOperation {
     });
     // A get always returns the value, and equivalent writes must have the same content digest.
     let return_previous = return_previous && !matches!(kind, Some(Kind::Get(_)));
-    CommandOperation { keyspace: 0, key, condition, return_previous, kind }
+    CommandOperation { keyspace: 0, key, condition, return_previous, kind, ttl_ms }
 }
 
 /// The inverse of [`from_batch_operation`].
 pub(super) fn to_batch_operation(operation: CommandOperation) -> BatchOperation {
-    let CommandOperation { keyspace: _, key, condition, return_previous, kind } = operation;
+    let CommandOperation { keyspace: _, key, condition, return_previous, kind, ttl_ms } = operation;
     let action = kind.and_then(|kind| match kind {
         Kind::Put(value) => Some(Action::Put(PutAction { value })),
         Kind::Delete(_) => Some(Action::Delete(DeleteAction {})),
@@ -38,7 +58,12 @@ pub(super) fn to_batch_operation(operation: CommandOperation) -> BatchOperation 
         Kind::Get(_) => Some(Action::Get(GetAction {})),
         Kind::Append(_) => None,
     });
-    BatchOperation { key, condition, return_previous, action }
+    BatchOperation { key, condition, return_previous, action, ttl: to_ttl(ttl_ms) }
+}
+
+/// Converts an operation's TTL to its form in a request.
+pub(super) fn to_ttl(ttl_ms: u64) -> Option<prost_types::Duration> {
+    (ttl_ms != 0).then(|| duration(Duration::from_millis(ttl_ms)))
 }
 
 /// Whether the operation's result can contain a value.
@@ -49,6 +74,13 @@ pub(super) fn returns_value(operation: &CommandOperation) -> bool {
 /// Whether the operation can add to the stored data.
 pub(super) fn stores_value(operation: &CommandOperation) -> bool {
     matches!(operation.kind, Some(Kind::Put(_) | Kind::Increment(_) | Kind::Append(_)))
+}
+
+/// Whether any branch of the program can add to the stored data.
+pub(crate) fn program_stores_value(program: &Program) -> bool {
+    let stores =
+        |it: &BatchOperation| matches!(it.action, Some(Action::Put(_) | Action::Increment(_)));
+    program.steps().iter().any(|step| matches!(step, Step::Key(operation) if stores(operation)))
 }
 
 /// Validates the arguments of an operation. `position` is its index if it came in a Batch.
@@ -63,6 +95,10 @@ pub(super) fn check_kind(
         Some(Kind::Put(value)) if position.is_none() => check_value("value", value, rules),
         Some(Kind::Put(value)) => check_value(&field("put.value"), value, rules),
         Some(Kind::Append(value)) => check_value("value", value, rules),
+        Some(Kind::Delete(_) | Kind::Check(_) | Kind::Get(_)) if operation.ttl_ms != 0 => {
+            let message = "only a put or an increment can have a TTL";
+            Err(invalid(Reason::BadRequest, &field("ttl"), message))
+        }
         Some(Kind::Check(_)) if operation.condition.is_none() => {
             let message = "a check operation requires a condition";
             Err(invalid(Reason::BadCondition, &field("condition"), message))

@@ -2,13 +2,15 @@
 
 use quorate_proto::lane::Lane;
 use quorate_proto::method::Method;
+use quorate_proto::raft::v1::ProgramRefusal;
 use quorate_proto::v1::{
-    AckLevel, AppendResponse, BatchResponse, BatchResult, CancelResponse, CancelResult, Failure,
-    Outcome, Reason, Receipt, SessionToken, StoredValue,
+    AckLevel, AppendResponse, BatchResponse, BatchResult, CancelResponse, CancelResult,
+    CommitResponse, Failure, Outcome, Reason, Receipt, SessionToken, StoredValue,
 };
+use quorate_raft::GroupId;
 use quorate_state_machine::{
     CommandResponse, LogTime, NotANumber, OperationResult, PreviousValue, ReadValue, Rejection,
-    WriteResult,
+    TxnResponse, WriteResult,
 };
 
 use super::validated::ValidatedWrite;
@@ -24,6 +26,10 @@ pub enum WriteOutput {
     Append(AppendResponse),
     /// The fate of the write that a Cancel named.
     Cancel(Box<CancelResponse>),
+    /// The result of a transaction.
+    Commit(Box<CommitResponse>),
+    /// Nothing was proposed: this node must coordinate the transaction, as leader of this shard.
+    CrossShard(GroupId),
 }
 
 impl WriteOutput {
@@ -34,8 +40,11 @@ impl WriteOutput {
         token: SessionToken,
         receipt: Receipt,
     ) -> Result<Self, Failure> {
+        if write.program().is_some() {
+            return Ok(Self::Commit(Box::new(commit_response(response, token, receipt)?)));
+        }
         // A token must not name an index that may never commit.
-        let token = (receipt.ack() != AckLevel::Leader).then_some(token);
+        let mut token = (receipt.ack() != AckLevel::Leader).then_some(token);
         let (operations, receipt) = (write.operations().len(), Some(receipt));
         let cancel = match (response, operations) {
             (CommandResponse::Completed(result), 1..) => {
@@ -54,6 +63,10 @@ impl WriteOutput {
                 let appended_key = lane.map(|lane| lane.key(result.index)).unwrap_or_default();
                 CancelResponse { appended_key, ..cancel_completed(result) }
             }
+            (CommandResponse::Transaction(response), 0) => {
+                token.iter_mut().for_each(|token| add_participants(token, &response));
+                cancel_transaction(&response)
+            }
             (CommandResponse::Cancelled, 0) => cancel_succeeded(),
             (CommandResponse::Rejected(Rejection::NotANumber(reason)), 0) => {
                 cancel_rejected(reason)
@@ -62,6 +75,44 @@ impl WriteOutput {
         };
         Ok(Self::Cancel(Box::new(CancelResponse { token, receipt, ..cancel })))
     }
+}
+
+/// Converts the state machine's result for a transaction, on one shard or across shards.
+///
+/// # Errors
+/// The program was refused, or its command was rejected.
+pub fn commit_response(
+    response: CommandResponse,
+    mut token: SessionToken,
+    receipt: Receipt,
+) -> Result<CommitResponse, Failure> {
+    let CommandResponse::Transaction(response) = response else {
+        return Err(rejected(response, false));
+    };
+    if let Some(refusal) = &response.outcome.refusal {
+        return Err(refusal.failure());
+    }
+    add_participants(&mut token, &response);
+    Ok(CommitResponse {
+        applied: response.outcome.applied,
+        revision: txn_revision(&response),
+        result: response.outcome.result,
+        log_time: response.log_time.0,
+        replayed: response.replayed,
+        receipt: Some(receipt),
+        token: Some(token),
+    })
+}
+
+/// Reads of the other shards must reach the transaction's intents to see its writes.
+fn add_participants(token: &mut SessionToken, response: &TxnResponse) {
+    // Tokens of the same history always merge.
+    let _ = token.merge(&SessionToken { parts: response.prepared.clone(), ..token.clone() });
+}
+
+/// Across shards, each key has the revision of its own shard.
+fn txn_revision(response: &TxnResponse) -> u64 {
+    if response.outcome.applied && response.prepared.is_empty() { response.index } else { 0 }
 }
 
 /// Converts an unsuccessful result. If the command has `several` operations, the failure names the
@@ -153,6 +204,7 @@ fn batch_result(result: OperationResult) -> BatchResult {
         number: result.number.unwrap_or_default(),
         value,
         value_omitted,
+        expires_at_ms: result.expires_at_ms,
     }
 }
 
@@ -166,6 +218,21 @@ fn cancel_rejected(reason: NotANumber) -> CancelResponse {
     CancelResponse {
         result: CancelResult::Answered as i32,
         failure: Some(failure(&Rejection::NotANumber(reason), false)),
+        ..CancelResponse::default()
+    }
+}
+
+/// The response to a Cancel whose transaction was already decided. Resending the transaction
+/// returns its results.
+fn cancel_transaction(response: &TxnResponse) -> CancelResponse {
+    let TxnResponse { outcome, log_time, .. } = response;
+    CancelResponse {
+        result: CancelResult::Answered as i32,
+        applied: outcome.applied,
+        succeeded: outcome.result.as_ref().map(|result| result.succeeded),
+        revision: txn_revision(response),
+        log_time: log_time.0,
+        failure: outcome.refusal.as_ref().map(ProgramRefusal::failure),
         ..CancelResponse::default()
     }
 }
@@ -215,6 +282,7 @@ mod tests {
             }),
             number: Some(-5),
             read: ReadValue::None,
+            expires_at_ms: 80,
         }
     }
 
@@ -242,6 +310,7 @@ mod tests {
             log_time: 70,
             previous: Some(old()),
             number: -5,
+            expires_at_ms: 80,
             ..BatchResult::default()
         };
         let response = batch(done(true, vec![result()]));

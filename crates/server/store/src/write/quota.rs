@@ -4,7 +4,6 @@ use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, MapKeyspace, Reason};
 
 use super::is_replay;
-use super::operation::stores_value;
 use super::validated::ValidatedWrite;
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
@@ -18,9 +17,7 @@ pub(super) async fn check_exempt(
     shard: &Shard,
     write: &ValidatedWrite,
 ) -> Result<(), Failure> {
-    if !write.operations().iter().any(stores_value)
-        || is_replay(node_ctx, context, shard, write).await
-    {
+    if !write.stores_value() || is_replay(node_ctx, context, shard, write).await {
         return Ok(());
     }
     let (name, limit) = (&keyspace.name, keyspace.settings().max_bytes);

@@ -1,5 +1,7 @@
 //! Validation of a write command, and its encoding for the log.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_proto::grant::ShownKey;
 use quorate_proto::hash::hash_tag;
@@ -10,15 +12,19 @@ use quorate_proto::raft::v1::command::Action;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::raft::v1::{Command, CommandOperation, CommandSession};
 use quorate_proto::v1::{
-    AckLevel, ClusterMap, Failure, MapKeyspace, MapShard, Partitioner, Reason, WriteSession,
+    AckLevel, ClusterMap, Failure, KeyspaceSettings, MapKeyspace, MapShard, Partitioner, Program,
+    Reason, WriteSession,
 };
 use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL};
 use quorate_state_machine::{ClientTag, SessionId, WriteKey, command};
+use tokio::time::Instant;
 
 use super::command::{WriteAction, WriteCommand, WriteOptions};
 use super::destination::Destination;
-use super::operation::check_kind;
+use super::operation::{check_kind, program_stores_value, stores_value};
+use crate::context::RequestContext;
 use crate::keyspace;
+use crate::routing::LEADER_TIMEOUT;
 use crate::validate::{
     RequestRules, check_cluster_version, check_condition, check_key, check_keys_once,
     check_sequence, check_session, check_session_id, invalid, over_limit,
@@ -28,13 +34,15 @@ use crate::validate::{
 #[derive(Clone, Debug)]
 pub struct ValidatedWrite {
     /// The log entry's payload. Shard and epoch are 0 until it is encoded.
-    command: Command,
+    pub(super) command: Command,
     /// The routing key.
     pub(super) key: Bytes,
     pub(super) options: WriteOptions,
     pub(super) destination: Destination,
     /// The shard of the current attempt; 0 until it is routed.
     pub(super) shard: u64,
+    /// When it was last blocked by an intent, in milliseconds since its arrival.
+    blocked_ms: Option<u32>,
 }
 
 impl ValidatedWrite {
@@ -64,9 +72,10 @@ impl ValidatedWrite {
                 }?;
                 (operations[0].key.clone(), command::write(operations, session))
             }
-            WriteAction::Append { value, .. } => {
+            WriteAction::Append { value, ttl_ms, .. } => {
                 let (key, kind) = (lane.map(Lane::tail).unwrap_or_default(), Kind::Append(value));
-                let mut append = CommandOperation { key, kind: Some(kind), ..Default::default() };
+                let mut append =
+                    CommandOperation { key, kind: Some(kind), ttl_ms, ..Default::default() };
                 let session = check_single(&mut append, keyspace, &options, rules)?;
                 (append.key.clone(), command::write(vec![append], session))
             }
@@ -77,12 +86,36 @@ impl ValidatedWrite {
                 (key, command::cancel(check_cancel(keyspace, &options, rules)?))
             }
         };
-        Ok(Self { command, key, options, destination, shard: 0 })
+        Ok(Self::unrouted(command, key, options, destination))
+    }
+
+    pub(super) fn unrouted(
+        command: Command,
+        key: Bytes,
+        options: WriteOptions,
+        destination: Destination,
+    ) -> Self {
+        Self { command, key, options, destination, shard: 0, blocked_ms: None }
     }
 
     /// The acknowledgement level that the caller requested.
     pub(super) fn ack(&self) -> AckLevel {
         AckLevel::try_from(self.options.ack).unwrap_or_default()
+    }
+
+    /// Records that an intent has blocked the write until now.
+    pub(crate) fn mark_blocked(&mut self, context: &RequestContext) {
+        self.blocked_ms = Some(context.started.elapsed().as_millis() as u32);
+    }
+
+    pub(super) fn was_blocked(&self) -> bool {
+        self.blocked_ms.is_some()
+    }
+
+    /// When to stop looking for a leader. The time spent waiting for intents does not count.
+    pub(super) fn leader_deadline(&self, context: &RequestContext) -> Instant {
+        let blocked = Duration::from_millis(self.blocked_ms.unwrap_or(0).into());
+        context.deadline.min(context.started + (blocked + LEADER_TIMEOUT))
     }
 
     /// The routing key.
@@ -93,7 +126,7 @@ impl ValidatedWrite {
     /// Identifies the write by session and sequence. `None` without a session, and for a Cancel.
     pub(super) fn write_key(&self) -> Option<WriteKey> {
         let session = self.command.session.as_ref()?;
-        let is_write = matches!(self.command.action, Some(Action::Write(_)));
+        let is_write = matches!(self.command.action, Some(Action::Write(_) | Action::Txn(_)));
         let id = SessionId::from_slice(&session.id).filter(|_| is_write)?;
         Some(id.write_key(session.sequence))
     }
@@ -113,7 +146,33 @@ impl ValidatedWrite {
         self.command.session = None;
     }
 
-    /// The operations; empty for a Cancel.
+    /// The program, if this is a transaction.
+    pub(super) fn program(&self) -> Option<&Program> {
+        match &self.command.action {
+            Some(Action::Txn(txn)) => txn.program.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// Whether it can add to the stored data.
+    pub(super) fn stores_value(&self) -> bool {
+        self.operations().iter().any(stores_value)
+            || self.program().is_some_and(program_stores_value)
+    }
+
+    /// Whether it may use the disk reserve.
+    pub(super) fn may_use_reserve(&self) -> bool {
+        self.options.frees_space() || self.program().is_some_and(|it| !program_stores_value(it))
+    }
+
+    /// Whether every voter must confirm it. A Cancel and a read-only transaction must work while a
+    /// voter is down.
+    pub(crate) fn needs_all_voters(&self, settings: &KeyspaceSettings) -> bool {
+        [self.ack(), settings.ack()].contains(&AckLevel::All)
+            && self.program().map_or(!self.operations().is_empty(), |it| !it.is_read_only())
+    }
+
+    /// The operations; empty for a Cancel and for a transaction.
     pub fn operations(&self) -> &[CommandOperation] {
         match &self.command.action {
             Some(Action::Write(write)) => &write.operations,
@@ -163,6 +222,9 @@ impl ValidatedWrite {
         }
         match self.command.feature_level {
             ..=AUTH_LEVEL => Ok(()),
+            level if command::needs_clock(&self.command) => {
+                check_cluster_version("a TTL", level, cluster_version)
+            }
             level => check_cluster_version("the write", level, cluster_version),
         }
     }
@@ -175,7 +237,7 @@ impl ValidatedWrite {
     }
 }
 
-fn check_ack(ack: i32) -> Result<(), Failure> {
+pub(super) fn check_ack(ack: i32) -> Result<(), Failure> {
     AckLevel::try_from(ack).map(drop).map_err(|_| {
         let message = format!("ack level {ack} is unknown; use leader, quorum or all");
         invalid(Reason::BadRequest, "ack", message)
@@ -282,6 +344,7 @@ mod tests {
                 options,
                 destination: Destination::default(),
                 shard: 0,
+                blocked_ms: None,
             };
             write.check_version(cluster_version).map_err(|failure| failure.reason())
         };

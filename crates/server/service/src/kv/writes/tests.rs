@@ -34,7 +34,7 @@ fn validate<R: WriteRequest + Clone>(
 
 /// The command as it appears in the log.
 fn logged(write: &ValidatedWrite) -> Command {
-    Command::decode(write.clone().encode(3, 4, 2)).unwrap()
+    Command::decode(write.clone().encode(3, 4, quorate_proto::version::FEATURE_LEVEL)).unwrap()
 }
 
 fn put() -> PutRequest {
@@ -416,6 +416,7 @@ fn a_forwarded_command_is_the_request_that_arrived() {
                 session: Some(session(5, 2)),
                 required_features: vec![9],
                 ack: v1::AckLevel::All.into(),
+                after: 77,
                 $($fields)*
             };
             let forwarded = validate(&request, &RULES).unwrap().to_pipelined(true);
@@ -424,18 +425,22 @@ fn a_forwarded_command_is_the_request_that_arrived() {
     }
     let (k, v, when) = (|| "k".into(), || "v".into(), || on(Some(Expect::Revision(4))));
     let return_previous = true;
-    check!(Put, PutRequest { key: k(), value: v(), condition: when(), return_previous });
+    let ttl = Some(prost_types::Duration { seconds: 2, nanos: 5_000_000 });
+    check!(Put, PutRequest { key: k(), value: v(), condition: when(), return_previous, ttl });
     check!(Delete, DeleteRequest { key: k(), condition: when(), return_previous });
-    check!(Increment, IncrementRequest { key: k(), delta: -2, condition: when(), return_previous });
+    check!(
+        Increment,
+        IncrementRequest { key: k(), delta: -2, condition: when(), return_previous, ttl }
+    );
     check!(
         CompareAndSet,
-        CompareAndSetRequest { key: k(), value: v(), expect: when(), return_previous }
+        CompareAndSetRequest { key: k(), value: v(), expect: when(), return_previous, ttl }
     );
     check!(Batch, BatchRequest { operations: vec![step_put("a")] });
     let operations = vec![
         BatchOperation { return_previous, ..step("a", Asked::Delete(DeleteAction {})) },
         BatchOperation { condition: when(), ..step("b", Asked::Check(CheckAction {})) },
-        step("c", Asked::Increment(IncrementAction { delta: 7 })),
+        BatchOperation { ttl, ..step("c", Asked::Increment(IncrementAction { delta: 7 })) },
         step("d", Asked::Get(GetAction {})),
     ];
     check!(Batch, BatchRequest { operations });
@@ -447,12 +452,14 @@ proptest! {
     fn what_is_accepted_is_never_malformed(
         keys in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..3), 0..4),
         action in 0..6u8,
+        ttl in prop::option::of(-1..3i64),
         condition in prop::option::of(prop::option::of(0..3u64)),
     ) {
         let operation = |key: &Vec<u8>| BatchOperation {
             key: Bytes::copy_from_slice(key),
             condition: condition.map(|expect| Condition { expect: expect.map(Expect::Revision) }),
             return_previous: true,
+ttl: ttl.map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
             action: match action {
                 0 => None,
                 1 => Some(Asked::Put(PutAction::default())),

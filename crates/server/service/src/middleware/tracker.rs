@@ -1,0 +1,76 @@
+//! Accounting for the parts of a request's life that no handler sees.
+
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use quorate_proto::method::Method;
+use quorate_store::metrics::ServiceMetrics;
+use quorate_store::node_context::DrainGuard;
+use tonic::Code;
+
+/// Tracks a client request from its arrival. If no handler ever sees the request, because it is
+/// rejected by the listener, malformed, unknown or abandoned, it is counted when this is dropped.
+pub struct RequestTracker {
+    metrics: Arc<ServiceMetrics>,
+    /// `None` if the method is unknown.
+    method: Option<Method>,
+    started: Instant,
+    code: AtomicI32,
+    /// Whether a handler has received the request, and so counts it.
+    handled: AtomicBool,
+    /// The drain guard of an admitted request. The listener holds it until the response is sent.
+    guard: OnceLock<Arc<DrainGuard>>,
+}
+
+impl RequestTracker {
+    /// Starts tracking a request, or returns `None` if `path` is not in the client API. The result
+    /// belongs in the request's extensions.
+    #[must_use]
+    pub fn of(path: &str, metrics: &Arc<ServiceMetrics>) -> Option<Arc<Self>> {
+        let (_, method) = path.strip_prefix("/quorate.v1.")?.split_once('/')?;
+        Some(Arc::new(Self {
+            metrics: metrics.clone(),
+            method: Method::named(method),
+            started: Instant::now(),
+            code: AtomicI32::new(Code::Cancelled as i32),
+            handled: AtomicBool::new(false),
+            guard: OnceLock::new(),
+        }))
+    }
+
+    /// Leaves the counting to the handler.
+    pub(super) fn mark_handled(&self) {
+        self.handled.store(true, Ordering::Relaxed);
+    }
+
+    /// Delays a drain until the response is sent.
+    pub(super) fn hold(&self, guard: Arc<DrainGuard>) {
+        // A request is admitted only once, so the cell is empty.
+        let _ = self.guard.set(guard);
+    }
+
+    /// Whether a handler has received the request.
+    #[must_use]
+    pub fn is_handled(&self) -> bool {
+        self.handled.load(Ordering::Relaxed)
+    }
+
+    /// Records the status code, for a request that no handler counts.
+    pub fn answered(&self, code: i32) {
+        self.code.store(code, Ordering::Relaxed);
+    }
+}
+
+impl Drop for RequestTracker {
+    fn drop(&mut self) {
+        if *self.handled.get_mut() {
+            return;
+        }
+        let (requests, code) = (&self.metrics.requests, *self.code.get_mut());
+        match self.method {
+            Some(method) => requests.observe(method, code, None, self.started.elapsed()),
+            None => requests.observe_unknown(code),
+        }
+    }
+}

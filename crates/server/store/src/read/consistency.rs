@@ -1,0 +1,136 @@
+//! Validation of a request's read level and session token.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_proto::duration::non_negative;
+use quorate_proto::limits::TOKEN_PARTS_MAX;
+use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason, SessionToken};
+
+use crate::node_context::NodeContext;
+
+/// An upper bound on the size of a valid session token, whose parts take at most 24 bytes each.
+const TOKEN_BYTES_MAX: usize = 32 * TOKEN_PARTS_MAX;
+
+/// A validated read level with its parameters.
+#[derive(Clone, Debug)]
+pub enum Consistency {
+    /// Sees every write acknowledged before the read began.
+    Linearizable,
+    /// Linearizable, provided that clock drift is bounded.
+    Lease,
+    /// Sees at least the writes that the token covers.
+    Session(SessionToken),
+    /// Sees every write acknowledged at least this long before the read began.
+    Bounded(Duration),
+    /// Sees whatever this replica has applied.
+    Stale,
+}
+
+impl Consistency {
+    /// Reads and checks the options of a request in the keyspace with this id.
+    ///
+    /// # Errors
+    /// BAD_LEVEL, BAD_TOKEN or TOKEN_FOREIGN.
+    pub fn of(
+        node_ctx: &NodeContext,
+        keyspace: u32,
+        options: Option<&ReadOptions>,
+    ) -> Result<Self, Failure> {
+        let Some(options) = options else { return Ok(Self::Linearizable) };
+        let bad = |field: &str, message: String| {
+            let field = field.to_owned();
+            Err(Failure { field, ..Failure::of(Reason::BadLevel, message) })
+        };
+        let Ok(mut level) = ReadLevel::try_from(options.level) else {
+            return bad("read.level", format!("read level {} is unknown", options.level));
+        };
+        let mut max_staleness = options.max_staleness;
+        if level == ReadLevel::Unspecified
+            && options.keyspace_default
+            && let Some(keyspace) = node_ctx.map()?.proto().keyspace(keyspace)
+        {
+            level = keyspace.settings().default_read();
+            max_staleness = keyspace.settings().default_max_staleness;
+        }
+        if let Some(token) = options.token.as_ref().filter(|_| level != ReadLevel::Session) {
+            check_unused_token(token)?;
+        }
+        match level {
+            ReadLevel::Unspecified | ReadLevel::Linearizable => Ok(Self::Linearizable),
+            ReadLevel::Stale => Ok(Self::Stale),
+            ReadLevel::Eventual => {
+                bad("read.level", "the level `eventual` appears only in receipts".to_owned())
+            }
+            ReadLevel::Session => {
+                let token = options.token.clone().unwrap_or_default();
+                check_token(node_ctx, &token)?;
+                Ok(Self::Session(token))
+            }
+            ReadLevel::Bounded => {
+                let bound = max_staleness.and_then(non_negative);
+                match bound.filter(|bound| !bound.is_zero()) {
+                    Some(bound) => Ok(Self::Bounded(bound)),
+                    None => bad(
+                        "read.max_staleness",
+                        "a bounded read needs a max_staleness above zero".to_owned(),
+                    ),
+                }
+            }
+            ReadLevel::Lease => Ok(Self::Lease),
+        }
+    }
+
+    pub(super) fn delivered(&self) -> ReadLevel {
+        match self {
+            Self::Linearizable => ReadLevel::Linearizable,
+            Self::Lease => ReadLevel::Lease,
+            Self::Session(_) => ReadLevel::Session,
+            Self::Bounded(_) => ReadLevel::Bounded,
+            Self::Stale => ReadLevel::Stale,
+        }
+    }
+}
+
+/// Bounds a token that the read level ignores: it is still forwarded, once for each remote shard.
+fn check_unused_token(token: &SessionToken) -> Result<(), Failure> {
+    let bytes = token.encoded_len();
+    if bytes <= TOKEN_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!("read.token is {bytes} bytes long; the limit is {TOKEN_BYTES_MAX} bytes");
+    let (field, limit) = ("read.token".to_owned(), TOKEN_BYTES_MAX as u64);
+    Err(Failure { field, limit, ..Failure::of(Reason::BadToken, message) })
+}
+
+fn check_token(node_ctx: &NodeContext, token: &SessionToken) -> Result<(), Failure> {
+    let bad = |field: String, message: String| {
+        Err(Failure { field, ..Failure::of(Reason::BadToken, message) })
+    };
+    if token.parts.len() > TOKEN_PARTS_MAX {
+        let message =
+            format!("the token has {} parts; the limit is {TOKEN_PARTS_MAX}", token.parts.len());
+        let limit = TOKEN_PARTS_MAX as u64;
+        return bad("read.token".to_owned(), message).map_err(|bad| Failure { limit, ..bad });
+    }
+    let mut named = BTreeSet::new();
+    for (at, part) in token.parts.iter().enumerate() {
+        let field = || format!("read.token.parts[{at}].shard");
+        if part.shard == 0 {
+            return bad(field(), format!("{} is 0; shards begin with 1", field()));
+        }
+        if !named.insert(part.shard) {
+            return bad(field(), format!("the token names shard {} twice", part.shard));
+        }
+    }
+    let history = node_ctx.map.get().map_or_else(Bytes::new, |map| map.proto().history.clone());
+    let foreign = |ours: &Bytes, theirs: &Bytes| !theirs.is_empty() && theirs != ours;
+    if foreign(&node_ctx.cluster_id, &token.cluster_id) || foreign(&history, &token.history) {
+        let message = "the token belongs to another cluster, or to another history of this one";
+        return Err(Failure::of(Reason::TokenForeign, message));
+    }
+    node_ctx.map.observe_epoch(token.map_epoch);
+    Ok(())
+}

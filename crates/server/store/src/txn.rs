@@ -1,0 +1,167 @@
+//! The entry point of transactions.
+//!
+//! A transaction takes the write path to the leader of its anchor key. If that shard owns all its
+//! keys and ranges, it is one log entry; otherwise a [`TxnCoordinator`] commits it in two phases. A
+//! transaction that only reads one shard usually needs no entry.
+
+mod ack;
+mod anchor;
+mod coordinator;
+mod pinned;
+mod rows;
+mod validate;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_proto::v1::{CommitRequest, CommitResponse, Failure, Outcome, Program, Reason};
+use quorate_proto::version::TXN_LEVEL;
+use quorate_raft::GroupId;
+use quorate_state_machine::Map;
+use tokio::time::timeout;
+
+use crate::context::RequestContext;
+use crate::keyspace;
+use crate::metrics::CommitPath;
+use crate::node_context::NodeContext;
+use crate::routing::RETRY_DELAY;
+use crate::validate::{check_cluster_version, check_session};
+use crate::write::{self, ValidatedWrite, WriteOutput};
+use ack::AllVoters;
+
+pub use coordinator::{CrossShardTxn, TxnCoordinator};
+pub use rows::PinnedRows;
+
+/// A two-phase commit that takes longer is probably blocked. It then stops counting against the
+/// concurrency limit, so that it does not keep out the writes of other keys.
+const PARK_AFTER: Duration = Duration::from_millis(250);
+
+/// Validates and executes a transaction.
+pub(crate) async fn commit(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    request: CommitRequest,
+    coordinator: &dyn TxnCoordinator,
+) -> Result<CommitResponse, Failure> {
+    let program = validate::check_program(request.program.as_ref(), &node_ctx.rules)?.clone();
+    let mut write = resolve(node_ctx, context, &program, request).await?;
+    let commit = Commit { node_ctx, context, coordinator, program };
+    if !commit.program.is_read_only() {
+        return commit.on_leader(&mut write).await;
+    }
+    match pinned::read(node_ctx, context, &write, &commit.program).await? {
+        Some(response) => Ok(commit.counted(CommitPath::ReadOnly, response)),
+        None => commit.on_leader(&mut write).await.map_err(as_read_failure),
+    }
+}
+
+/// Binds a request to its keyspace and anchor.
+async fn resolve(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    program: &Program,
+    mut request: CommitRequest,
+) -> Result<ValidatedWrite, Failure> {
+    let pinned = keyspace::pinned_id(&request.keyspace, request.route.as_ref())?;
+    let query = |map: &Arc<Map>| {
+        check_cluster_version("a transaction", TXN_LEVEL, map.cluster_version())?;
+        let keyspace = keyspace::find(map.proto(), &request.keyspace, pinned)?;
+        let session = request.session.as_ref();
+        let session =
+            session.map(|it| check_session(it, keyspace.id, &node_ctx.rules)).transpose()?;
+        Ok((keyspace.id, anchor::choose(map.proto(), keyspace, program)?, session))
+    };
+    let (keyspace, anchor, mut session) =
+        keyspace::with_current_map(node_ctx, context, query).await?;
+    // A cached response has no values, so the retry of a read must run again.
+    if program.is_read_only() {
+        (request.session, session) = (None, None);
+    }
+    ValidatedWrite::of_transaction(request, keyspace, anchor, session)
+}
+
+/// A transaction that only reads has no outcome that could be unknown.
+fn as_read_failure(failure: Failure) -> Failure {
+    if failure.outcome() != Outcome::Unknown {
+        return failure;
+    }
+    let message = "the read-only transaction got no response from its shard's leader; retry";
+    Failure { shard: failure.shard, ..Failure::of(Reason::NoLeader, message) }
+}
+
+/// A valid transaction on this node.
+struct Commit<'a> {
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
+    coordinator: &'a dyn TxnCoordinator,
+    program: Program,
+}
+
+impl Commit<'_> {
+    /// Executes the transaction on the leader of its anchor.
+    async fn on_leader(&self, write: &mut ValidatedWrite) -> Result<CommitResponse, Failure> {
+        let Self { node_ctx, context, .. } = *self;
+        loop {
+            let group = match write::write(node_ctx, context, write).await? {
+                WriteOutput::Commit(done) => return Ok(self.counted(CommitPath::OneShard, *done)),
+                WriteOutput::CrossShard(group) => group,
+                _ => return Err(Failure::of(Reason::Internal, "unexpected response type")),
+            };
+            if let Some(done) = self.coordinate(group, write).await? {
+                return Ok(self.counted(CommitPath::CrossShard, done));
+            }
+            if context.remaining() <= 2 * RETRY_DELAY {
+                let message = format!("the leader of shard {} has just changed; retry", group.0);
+                return Err(Failure { shard: group.0, ..Failure::of(Reason::NoLeader, message) });
+            }
+            write.mark_blocked(context);
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Runs two-phase commit. Returns `None` if the transaction must be routed again.
+    async fn coordinate(
+        &self,
+        group: GroupId,
+        write: &ValidatedWrite,
+    ) -> Result<Option<CommitResponse>, Failure> {
+        let Self { node_ctx, context, .. } = *self;
+        let Some(shard) = node_ctx.engine.shards().get(group) else { return Ok(None) };
+        let all_voters = AllVoters::if_required(node_ctx, context, write, &self.program)?;
+        // Rejecting the retry of an applied transaction would hide its outcome.
+        if let Some(all_voters) = &all_voters
+            && !write::is_replay(node_ctx, context, &shard, write).await
+        {
+            Box::pin(all_voters.check_available()).await?;
+        }
+        let mut commit = self.coordinator.commit(CrossShardTxn {
+            context: context.clone(),
+            shard,
+            keyspace: write.keyspace(),
+            anchor: write.key().to_vec().into(),
+            program: self.program.clone(),
+            session: write.session().cloned(),
+            after: write.options().after,
+        });
+        let mut response = match timeout(PARK_AFTER, &mut commit).await {
+            Ok(response) => response?,
+            Err(_) => {
+                let _parked = node_ctx.admission.writes.park();
+                commit.await?
+            }
+        };
+        if let (Some(all_voters), Some(response)) = (all_voters, &mut response) {
+            Box::pin(all_voters.confirm(response)).await?;
+        }
+        Ok(response)
+    }
+
+    /// Counts a transaction that this node has executed.
+    fn counted(&self, path: CommitPath, response: CommitResponse) -> CommitResponse {
+        let node = response.receipt.as_ref().map(|receipt| receipt.node_id);
+        if node == Some(self.node_ctx.node.0) && !response.replayed {
+            self.node_ctx.metrics.commits(path).inc();
+        }
+        response
+    }
+}

@@ -1,0 +1,197 @@
+//! Submits one encoded command to a local replica, and interprets the outcome.
+
+use bytes::Bytes;
+use futures::FutureExt;
+use quorate_bugs::Bug;
+use quorate_multiraft::{
+    AckPolicy, CancelFlag, Proposal, ProposalOutcome, ProposalRejection, Shard,
+};
+use quorate_proto::v1::{AckLevel, Failure, Outcome, ReadLevel, Reason, Receipt};
+use quorate_raft::{LogId, NodeId};
+use quorate_state_machine::{CommandResponse, LogTime, OperationResult, WriteKey, WriteResult};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+use tonic::Code;
+
+use crate::context::RequestContext;
+use crate::metrics::ShedReason;
+use crate::node_context::{NodeContext, duration};
+use crate::outcome::retry_after;
+
+/// The result of [`propose_local`].
+pub(super) type Proposed = Result<Option<(Receipt, CommandResponse)>, Failure>;
+
+/// A command for a shard that this node leads.
+#[derive(Debug)]
+pub struct LocalProposal {
+    /// The encoded command.
+    pub payload: Bytes,
+    /// Identifies a session write, so that a retry can share the entry of an attempt in flight.
+    pub write: Option<WriteKey>,
+    /// When to acknowledge it.
+    pub ack: AckPolicy,
+    /// The entry is stamped above this time, which is not checked against the ceiling.
+    pub after: LogTime,
+}
+
+impl LocalProposal {
+    /// Creates a proposal without a session or a lower bound, acknowledged by a quorum.
+    #[must_use]
+    pub fn new(payload: Bytes) -> Self {
+        Self { payload, write: None, ack: AckPolicy::Quorum, after: LogTime(0) }
+    }
+
+    fn bind(
+        self,
+        shard: &Shard,
+        reply: oneshot::Sender<ProposalOutcome>,
+        cancel: CancelFlag,
+    ) -> Proposal {
+        let Self { payload, write, ack, after } = self;
+        Proposal { group: shard.group, payload, write, ack, after, reply, cancel }
+    }
+}
+
+/// Queues a command at once, regardless of admission, quotas and the disk reserve. The future has
+/// no deadline, and dropping it cancels nothing.
+pub fn propose_exempt(
+    node_ctx: &NodeContext,
+    shard: &Shard,
+    proposal: LocalProposal,
+) -> impl Future<Output = ProposalOutcome> + Send + use<> {
+    let (reply, outcome) = oneshot::channel();
+    node_ctx.engine.propose_exempt(proposal.bind(shard, reply, CancelFlag::default()));
+    outcome.map(|outcome| outcome.unwrap_or(ProposalOutcome::Unknown))
+}
+
+/// Cancels a proposal on drop, if it is still queued.
+struct CancelOnDrop(CancelFlag);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        // This fails harmlessly if the event loop has already taken the proposal.
+        let _ = self.0.try_claim();
+    }
+}
+
+/// Proposes an encoded command once on a local replica. Returns `None` if it was definitely not
+/// proposed, so that it is safe to try the new leader.
+///
+/// # Errors
+/// The failure's outcome says whether the command may have been applied.
+pub async fn propose_local(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    shard: &Shard,
+    proposal: LocalProposal,
+) -> Result<Option<(Receipt, CommandResponse)>, Failure> {
+    let (sender, receiver) = oneshot::channel();
+    let started = Instant::now();
+    // Dropping this future, as a disconnecting client does, cancels the proposal.
+    let cancel_guard = CancelOnDrop(CancelFlag::default());
+    let proposal = proposal.bind(shard, sender, cancel_guard.0.clone());
+    let proposed = node_ctx.engine.propose(proposal);
+    context.mark_dispatched();
+    if proposed.is_err() {
+        node_ctx.metrics.shed(ShedReason::Proposals).inc();
+        let message = "the proposal queue is full; retry later";
+        return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
+    }
+    let answer = match timeout_at(context.deadline, receiver).await {
+        Ok(Ok(answer)) => answer,
+        // The replica stopped, or the node is shutting down.
+        Ok(Err(_)) => ProposalOutcome::Unknown,
+        Err(_) if cancel_guard.0.try_claim() || node_ctx.config.bugs.is(Bug::SaysNotProposed) => {
+            node_ctx.metrics.shed(ShedReason::Deadline).inc();
+            node_ctx.admission.writes.observe(started.elapsed());
+            let message = "the deadline passed while the write was queued; it was not proposed";
+            return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
+        }
+        Err(_) => return Err(unknown(shard, Code::DeadlineExceeded, "before it committed")),
+    };
+    let acknowledge = |at: LogId, level, ack: AckLevel, copies, replicas| {
+        let elapsed = started.elapsed();
+        node_ctx.admission.writes.observe(elapsed);
+        node_ctx.metrics.calls.proposal_seconds.observe_duration(elapsed);
+        let receipt = node_ctx.receipt(shard, level, at.term, at.index);
+        Receipt { ack: ack.into(), copies, replicas, ..receipt }
+    };
+    match answer {
+        ProposalOutcome::Applied { at, log_time, answer, voters } => {
+            let (level, majority) = (ReadLevel::Linearizable, voters / 2 + 1);
+            let receipt = acknowledge(at, level, AckLevel::Quorum, majority, voters);
+            Ok(Some((Receipt { log_time, ..receipt }, answer)))
+        }
+        ProposalOutcome::Synced { at, voters, uncommitted_for } => {
+            let mut receipt = acknowledge(at, ReadLevel::Eventual, AckLevel::Leader, 1, voters);
+            receipt.uncommitted_for = Some(duration(uncommitted_for));
+            Ok(Some((receipt, early_response())))
+        }
+        ProposalOutcome::Rejected(ProposalRejection::VoterUnavailable(node)) => {
+            Err(voter_unavailable(shard, node))
+        }
+        ProposalOutcome::Rejected(
+            ProposalRejection::NotLeader(_)
+            | ProposalRejection::Transferring
+            | ProposalRejection::LocalNotReady
+            | ProposalRejection::NoReplica,
+        ) => Ok(None),
+        ProposalOutcome::Rejected(ProposalRejection::Full) => {
+            node_ctx.metrics.shed(ShedReason::Uncommitted).inc();
+            let message = "the shard has too many uncommitted entries; retry later";
+            Err(retry_after(Failure::of(Reason::Overloaded, message), 100))
+        }
+        ProposalOutcome::Rejected(ProposalRejection::TooLarge) => {
+            Err(Failure::of(Reason::TooLarge, "the write exceeds the maximum size of a log entry"))
+        }
+        ProposalOutcome::Lost => {
+            let message = format!(
+                "the leader of shard {} changed, and the new one does not have the write; it was \
+                 certainly not applied",
+                shard.group.0
+            );
+            let failure =
+                Failure { shard: shard.group.0, ..Failure::of(Reason::NoLeader, message) };
+            Err(failure)
+        }
+        ProposalOutcome::Unknown => {
+            Err(unknown(shard, Code::Unknown, "when this replica stopped following its entry"))
+        }
+    }
+}
+
+fn unknown(shard: &Shard, code: Code, when: &str) -> Failure {
+    let message = format!(
+        "the write was proposed to shard {}, and the wait for it ended {when}; it may be applied",
+        shard.group.0
+    );
+    Failure {
+        code: code as i32,
+        outcome: Outcome::Unknown as i32,
+        shard: shard.group.0,
+        ..Failure::of(Reason::OutcomeUnknown, message)
+    }
+}
+
+/// The response to a write that is not committed. It has no revision, because another entry may yet
+/// take its index.
+fn early_response() -> CommandResponse {
+    let result = OperationResult { condition_held: true, ..OperationResult::default() };
+    CommandResponse::Completed(WriteResult {
+        applied: true,
+        replayed: false,
+        index: 0,
+        log_time: LogTime(0),
+        results: vec![result],
+    })
+}
+
+/// The failure of a write that needs every voter and was not proposed.
+pub(super) fn voter_unavailable(shard: &Shard, node: NodeId) -> Failure {
+    let (shard, node) = (shard.group.0, node.0);
+    let message = format!(
+        "ack level `all` needs every voter of shard {shard}, but node {node} is down, draining or \
+         catching up; retry when it is back, or use `quorum` if the keyspace allows it"
+    );
+    retry_after(Failure { shard, ..Failure::of(Reason::NoQuorum, message) }, 1_000)
+}
