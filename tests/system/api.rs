@@ -9,3 +9,4 @@ mod reads;
 mod request_counts;
 mod routing;
 mod smoke;
+mod ttl;
