@@ -10,6 +10,7 @@
 //! | `keyspaces` | every node | List keyspaces, and wait for changes to them |
 //! | `map_fetcher`, `map_updater` | every node | Obtain, persist and install the latest map |
 //! | `reconciler`, `split_merge` | every node | Create and delete local replicas |
+//! | `creation_mark` | every node | Tell missed replicas from lost ones |
 //! | `split_keys`, `split_search` | shard leaders | Offer the meta leader keys to split at |
 //! | `leadership` | every node | Transfer leaderships |
 //! | `consistency_checker` | every node | Detect damaged and divergent replicas |
@@ -23,6 +24,7 @@
 mod admin;
 pub mod consistency_checker;
 mod context;
+mod creation_mark;
 mod grpc;
 mod join;
 mod keyspaces;

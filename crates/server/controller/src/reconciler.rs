@@ -12,11 +12,12 @@ use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, MapShard, NodePh
 use quorate_raft::{GroupId, Membership, NodeId, Replica, ReplicaId};
 use quorate_state_machine::voters_of;
 use quorate_storage::{
-    Database, DiskLevel, OpenHandles, OrphanTree, ShardInit, ShardSpan, StorageError,
+    Database, DiskLevel, NodeRecords, OpenHandles, OrphanTree, ShardInit, ShardSpan, StorageError,
 };
 use quorate_store::node_context::NodeContext;
 use tracing::{error, info};
 
+use crate::creation_mark::CreationMark;
 use crate::split_merge::ChildBuilder;
 
 /// How long to delete rows before checking the map again. Deletion takes a tenth of the time, or
@@ -28,6 +29,7 @@ pub struct ReplicaReconciler {
     node_ctx: Arc<NodeContext>,
     database: Database,
     child_builder: ChildBuilder,
+    created: CreationMark,
     /// Replicas per shard in the initial map, and the first replica id that it did not use.
     initial: (usize, u64),
     /// Stopped replicas whose state may still have readers.
@@ -43,15 +45,18 @@ impl ReplicaReconciler {
     pub fn new(
         node_ctx: Arc<NodeContext>,
         database: Database,
+        records: Arc<NodeRecords>,
         replicas: usize,
         next_replica_id: u64,
     ) -> Self {
         let child_builder = ChildBuilder::new(node_ctx.clone(), database.clone());
+        let created = CreationMark::load(&database, records);
         let initial = (replicas, next_replica_id);
         Self {
             node_ctx,
             database,
             child_builder,
+            created,
             initial,
             stopping: BTreeMap::new(),
             deleting: None,
@@ -76,6 +81,7 @@ impl ReplicaReconciler {
         // Create children before removing parents: a local parent proves that its child never
         // existed on this node.
         create_replicas(&self.database, budget, engine, *node, self.missing(map))?;
+        self.created.advance(map)?;
         let is_electing = self.elect_first_leaders(map);
         let has_ended = self.gc_replicas(map)?;
         Ok(self.delete_orphan_trees(map)?
@@ -168,8 +174,8 @@ impl ReplicaReconciler {
     }
 
     /// Returns the membership of a new replica, or `None` if it must not be created. Only replicas
-    /// of the initial map and of CREATING shards start with members; the others learn them through
-    /// Raft.
+    /// of the initial map and the first voters of new shards start with members; the others learn
+    /// them through Raft.
     fn initial_membership(
         &self,
         map: &ClusterMap,
@@ -180,13 +186,10 @@ impl ReplicaReconciler {
         if !local.is_voter() {
             return (local.role() == MapReplicaRole::Learner).then(Membership::default);
         }
-        if map.shard(group.0).is_some_and(MapShard::is_creating) {
-            // Include lost replicas: all replicas must start with the same membership.
-            let member = |it: &MapReplica| Replica {
-                id: ReplicaId(it.replica_id),
-                node: NodeId(it.node_id),
-            };
-            return Some(Membership::of_voters(all.iter().map(member)));
+        if let Some(shard) = map.shard(group.0)
+            && (shard.is_creating() || self.created.has_missed(map, shard, local))
+        {
+            return Some(first_voters(map, shard));
         }
         let line = map.lineage.iter().find(|line| line.child == group.0);
         let is_here = |id| {
@@ -236,6 +239,17 @@ impl ReplicaReconciler {
         orphan.delete(&self.database, from, || started.elapsed() < slice)?;
         Ok(false)
     }
+}
+
+/// Returns the membership with which a first voter of a new shard starts. Lost voters count, as
+/// all must start with the same one. If the voters have changed since, a majority of them has the
+/// entry that says so: a late voter cannot win an election before it has that entry too.
+fn first_voters(map: &ClusterMap, shard: &MapShard) -> Membership {
+    let learner = map.move_of(shard.id).map(|it| it.add_replica_id);
+    let voters = shard.replicas.iter().filter(|it| !it.reader && Some(it.replica_id) != learner);
+    Membership::of_voters(
+        voters.map(|it| Replica::new(ReplicaId(it.replica_id), NodeId(it.node_id))),
+    )
 }
 
 /// Returns whether `shard` is a child of an unfinished split or merge.
