@@ -73,7 +73,9 @@ async fn each_partitioner_works_from_the_command_line() {
     kvctl(&cluster, "keyspace alter users --clear default-read", 0);
     says(&cluster, "-k users get de/1 -v", 0, "linearizable");
 
-    says(&cluster, "keyspace alter users --replicas eu:1 --dry-run", 0, "fewer failures");
+    let plan = kvctl(&cluster, "keyspace alter users --replicas eu:1 --dry-run", 0);
+    assert!(plan.contains("fewer failures"), "{plan}");
+    assert_eq!(plan.matches("too many replicas").count(), 2, "{plan}");
 
     cluster.kill_together(&[2, 3]);
     says(&cluster, "keyspaces", 0, "logs");
@@ -202,29 +204,34 @@ async fn a_node_with_an_old_map_acknowledges_nothing_for_a_reused_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn a_voter_that_missed_the_creation_or_was_wiped_is_rebuilt_under_a_new_id() {
-    let mut cluster = start(4, 1, &[]).await;
+async fn a_voter_that_missed_the_creation_catches_up_and_a_wiped_one_gets_a_new_id() {
+    let mut cluster = start(4, 1, &["--repair-after=0ms"]).await;
     for id in 2..=4 {
         kvctl(&cluster, &format!("node label {id} site=main"), 0);
     }
     cluster.kill(4);
     kvctl(&cluster, "keyspace create a --shards 1 --place site=main", 0);
     kvctl(&cluster, "-k a put k value", 0);
-    for is_wiped in [false, true] {
-        let first_new_id = cluster.newest_map().await.expect("the map").next_replica_id;
-        if is_wiped {
-            cluster.kill(4);
-            cluster.wipe(4);
-            kvctl(&cluster, "node replace 4", 0);
-        }
-        cluster.start_node(4);
-        map_where(&cluster, "a new replica on n4", |map| {
-            let mut replicas = map.keyspace_shards.iter().flat_map(|shard| &shard.replicas);
-            replicas.any(|it| it.node_id == 4 && it.is_voter() && it.replica_id >= first_new_id)
-        })
-        .await;
-        is_whole(&cluster).await;
-    }
+    let voter_on_4 = |map: &ClusterMap| {
+        let mut replicas = map.keyspace_shards.iter().flat_map(|shard| &shard.replicas);
+        replicas.find(|it| it.node_id == 4 && it.is_voter()).map(|it| it.replica_id)
+    };
+    let first = voter_on_4(&cluster.newest_map().await.expect("the map"));
+    cluster.start_node(4);
+    is_whole(&cluster).await;
+    assert_eq!(voter_on_4(&map_at(&cluster, 4).await), first);
+    assert!(!cluster.log(4).contains("damaged"), "{}", cluster.log(4));
+    // This write needs the late voter.
+    cluster.kill(3);
+    kvctl(&cluster, "-k a put later 1", 0);
+    cluster.start_all().await;
+
+    cluster.kill(4);
+    cluster.wipe(4);
+    kvctl(&cluster, "node replace 4", 0);
+    cluster.start_node(4);
+    map_where(&cluster, "a new replica on n4", |map| voter_on_4(map) > first).await;
+    is_whole(&cluster).await;
     says(&cluster, "-k a get k", 0, "value");
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use prost::Message;
 use quorate_placement::admin;
 use quorate_placement::{
-    NodeReports, ReplicaChange, Schedule, compute_schedule, moves, resharding,
+    NodeReports, ReplicaChange, Schedule, compute_schedule, forecast, moves, resharding,
 };
 use quorate_proto::map::voters;
 use quorate_proto::order::Order;
@@ -15,7 +15,7 @@ use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
 };
-use quorate_proto::version::{KEYSPACE_LEVEL, SHAPE_LEVEL};
+use quorate_proto::version::{KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL};
 use quorate_store::context::RequestContext;
 use quorate_store::routing::LEADER_TIMEOUT;
 use tokio::task::spawn_blocking;
@@ -41,6 +41,8 @@ pub(crate) async fn handle(
     let mut report = route(ctx, context, order).await?;
     if let Some(name) = order.keyspace().filter(|_| !order.is_read_only()) {
         report.map_epoch = keyspaces::await_change(ctx, context, name, report.map_epoch).await?;
+    } else if matches!(order, Order::AcceptTime(_)) {
+        reports::await_epoch(ctx, context, ctx.node_ctx.map()?.proto(), report.map_epoch).await;
     }
     Ok(report)
 }
@@ -76,6 +78,22 @@ fn response_lost(order: &Order) -> Failure {
     if order.is_read_only() { no_leader() } else { outcome_unknown() }
 }
 
+/// Returns the name and level of the request's feature, if it is above [`SHAPE_LEVEL`].
+fn newer_feature(order: &Order) -> Option<(&'static str, u32)> {
+    match order {
+        Order::AcceptTime(_) => Some(("accepted times", TXN_LEVEL)),
+        _ => order.keyspace().map(|_| ("keyspaces", KEYSPACE_LEVEL)),
+    }
+}
+
+fn not_offered((feature, level): (&str, u32)) -> Failure {
+    let message = format!(
+        "{feature} require cluster version {level}, which is reached once every node is upgraded \
+         and running; see `kvctl version`"
+    );
+    Failure::of(Reason::NotOffered, message)
+}
+
 fn too_old(node: u64) -> Failure {
     let message = format!(
         "n{node} is not known to support feature level {SHAPE_LEVEL}, which membership and \
@@ -98,7 +116,7 @@ async fn execute_on(
         Ok(OrderResponse { failure: Some(failure), .. }) => Err(failure),
         Ok(response) => Ok(response.report.unwrap_or_default()),
         Err(error) if error.code() == Code::Unimplemented => {
-            Err(if order.keyspace().is_some() { keyspaces::not_offered() } else { too_old(node) })
+            Err(newer_feature(order).map_or_else(|| too_old(node), not_offered))
         }
         Err(error) if is_unsent(&error) || error.code() == Code::Unauthenticated => {
             Err(no_leader())
@@ -134,11 +152,13 @@ pub(crate) async fn execute(
         sentence = ctx.update_map(|map| apply(map, &reports, order)).await?;
         map = ctx.node_ctx.map()?.proto().clone();
     }
+    let is_dry_run = order.is_read_only() && !matches!(order, Order::ListMoves(_));
+    let plan = if is_dry_run { forecast } else { compute_schedule };
     // Planning thousands of moves is slow, and this thread may also handle heartbeats.
     let guard = ctx.planning.clone().lock_owned().await;
     let planned = spawn_blocking(move || {
         let _guard = guard;
-        (compute_schedule(&map, &reports), map, reports)
+        (plan(&map, &reports), map, reports)
     });
     let (schedule, map, reports) = planned.await.map_err(|_| response_lost(order))?;
     Ok(ShapeReport { sentence, ..report(ctx, &map, &reports, schedule) })
@@ -164,8 +184,8 @@ fn check_version(
     reports: &NodeReports,
     order: &Order,
 ) -> Result<(), Failure> {
-    if order.keyspace().is_some() && map.cluster_version < KEYSPACE_LEVEL {
-        return Err(keyspaces::not_offered());
+    if let Some(feature) = newer_feature(order).filter(|(_, level)| map.cluster_version < *level) {
+        return Err(not_offered(feature));
     }
     if map.cluster_version >= SHAPE_LEVEL {
         return Ok(());

@@ -108,7 +108,7 @@ pub async fn run(ctx: Arc<ControllerContext>) {
         }
     });
     let rows = check_periodically(&ctx.node_ctx.engine, PAUSE_FACTOR, |engine, shard| {
-        if shard.reader.status().counts.bytes <= CHECKED_BYTES_MAX {
+        if shard.reader.status().counts.total_bytes() <= CHECKED_BYTES_MAX {
             verify_rows(engine, shard);
         }
     });

@@ -213,6 +213,7 @@ pub(crate) async fn propose(
         group: META,
         payload,
         write: None,
+        after: Default::default(),
         ack: AckPolicy::Barrier,
         reply,
         cancel: CancelFlag::default(),

@@ -2,7 +2,7 @@
 //! a change to reach every node.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use prost::Message;
 use quorate_placement::{NodeReports, keyspaces};
@@ -10,29 +10,14 @@ use quorate_proto::map::voters;
 use quorate_proto::v1::{
     ClusterMap, Failure, KeyspaceStatus, MapKeyspace, MapReplica, MapShard, Reason,
 };
-use quorate_proto::version::KEYSPACE_LEVEL;
 use quorate_store::context::RequestContext;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::timeout_at;
 
 use crate::context::{ControllerContext, STALL_TIMEOUT};
 use crate::reports;
 
-/// Interval between checks of whether a change has taken effect.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// How long a change waits for connected nodes that do not confirm the new map.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The size beyond which keyspace changes cannot grow the map. It is sent in a single message.
 const MAP_BYTES_MAX: usize = 2 << 20;
-
-pub(crate) fn not_offered() -> Failure {
-    let message = format!(
-        "keyspaces require cluster version {KEYSPACE_LEVEL}, which is reached once every node is \
-         upgraded and running; see `kvctl version`"
-    );
-    Failure::of(Reason::NotOffered, message)
-}
 
 /// Rejects a change that has grown the map from `old_bytes` to beyond its limit.
 pub(crate) fn check_map_size(map: &ClusterMap, old_bytes: usize) -> Result<(), Failure> {
@@ -47,8 +32,8 @@ pub(crate) fn check_map_size(map: &ClusterMap, old_bytes: usize) -> Result<(), F
     Err(Failure::of(Reason::ChangeRefused, message))
 }
 
-/// Returns the CREATING shards that can start serving. A voter that misses its creation has to be
-/// rebuilt, so those on connected nodes get until [`STALL_TIMEOUT`] after the first election.
+/// Returns the CREATING shards that can start serving. Voters on connected nodes are awaited, so
+/// that a new shard tolerates failures, until [`STALL_TIMEOUT`] after the first election.
 pub(crate) fn ready_shards(
     ctx: &ControllerContext,
     reports: &NodeReports,
@@ -100,19 +85,7 @@ pub(crate) async fn await_change(
         return Err(Failure::of(Reason::OutcomeUnknown, message));
     }
     let map = ctx.node_ctx.map()?;
-    let confirmations = map.proto().nodes.iter().map(async |node| {
-        // A survey also makes an outdated node fetch the map.
-        while ctx.peer_request(node.id, ()).is_some()
-            && reports::fetch(ctx, node, map.epoch())
-                .await
-                .is_none_or(|(_, report)| report.map_epoch < map.epoch())
-        {
-            sleep(POLL_INTERVAL).await;
-        }
-    });
-    // The change is complete even if a node is too slow, so leave time for the response.
-    let limit = PROPAGATION_TIMEOUT.min(context.remaining() / 2);
-    let _ = timeout(limit, futures::future::join_all(confirmations)).await;
+    reports::await_epoch(ctx, context, map.proto(), map.epoch()).await;
     Ok(map.epoch())
 }
 

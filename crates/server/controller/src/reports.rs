@@ -5,12 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use quorate_placement::NodeReports;
+use quorate_placement::{NodeReports, total_bytes};
 use quorate_proto::raft::v1::{HeldReplica, SurveyRequest, SurveyResponse};
 use quorate_proto::v1::{ClusterMap, DigestMark, MapMove, MapNode};
 use quorate_proto::version::feature_level;
 use quorate_raft::NodeId;
-use tokio::time::timeout;
+use quorate_store::context::RequestContext;
+use tokio::time::{sleep, timeout};
 
 use crate::context::{ControllerContext, RPC_TIMEOUT};
 
@@ -19,6 +20,12 @@ const LOAD_WINDOW: Duration = Duration::from_secs(60);
 
 /// Number of earlier digests reported, so that replicas under heavy writes have an index in common.
 const RECENT_DIGESTS: usize = 3;
+
+/// Interval between checks of whether a node has a new map.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a change waits for connected nodes that do not confirm the new map.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns this node's report.
 pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
@@ -38,6 +45,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             leads_in: if now.is_leader { now.term.0 } else { 0 },
             applied: state.applied.index.0,
             bytes: state.counts.bytes,
+            other_bytes: state.counts.other_bytes,
             received_bytes: shard.stats.received_bytes.load(Ordering::Relaxed),
             damaged: shard.is_damaged(),
             digests: digests.collect(),
@@ -134,10 +142,30 @@ pub(crate) async fn fetch(
     (response.incarnation == node.incarnation).then_some((node.id, response))
 }
 
+/// Waits briefly until this node and the connected ones report a map of at least `epoch`.
+pub(crate) async fn await_epoch(
+    ctx: &ControllerContext,
+    context: &RequestContext,
+    map: &ClusterMap,
+    epoch: u64,
+) {
+    let confirmations = map.nodes.iter().map(async |node| {
+        // A survey also makes an outdated node fetch the map.
+        while (node.id == ctx.node_id() || ctx.peer_request(node.id, ()).is_some())
+            && fetch(ctx, node, epoch).await.is_none_or(|(_, report)| report.map_epoch < epoch)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    });
+    // The change is complete even if a node is too slow, so leave time for the response.
+    let limit = PROPAGATION_TIMEOUT.min(context.remaining() / 2);
+    let _ = timeout(limit, join_all(confirmations)).await;
+}
+
 /// Returns the bytes that a move's learner has received.
 pub(crate) fn copied(reports: &NodeReports, map: &ClusterMap, replica_move: &MapMove) -> u64 {
     let reported = map
         .replica(replica_move.shard, replica_move.add_replica_id)
         .and_then(|it| reports.replica(replica_move.shard, it));
-    reported.map_or(0, |reported| reported.bytes.max(reported.received_bytes))
+    reported.map_or(0, |reported| total_bytes(reported).max(reported.received_bytes))
 }

@@ -45,6 +45,7 @@ pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
         group,
         payload,
         write: None,
+        after: Default::default(),
         ack: AckPolicy::Barrier,
         reply: answer,
         cancel: CancelFlag::default(),

@@ -138,7 +138,7 @@ impl ChildBuilder {
         parents: &[Arc<Shard>],
         missing: Vec<ShardInit>,
     ) -> Result<(), ApplyError> {
-        let size: u64 = parents.iter().map(|it| it.reader.status().counts.bytes).sum();
+        let size: u64 = parents.iter().map(|it| it.reader.status().counts.total_bytes()).sum();
         let mut entry = match self.copies.entry(id) {
             Entry::Occupied(entry) => entry,
             Entry::Vacant(entry) => {

@@ -21,6 +21,9 @@ use crate::zones::is_in;
 /// The limit on labels per node, and on the bytes of a label's name or value.
 const LABELS_MAX: usize = 64;
 
+/// The end of the year 9999, in Unix milliseconds. Log time must be able to grow beyond it.
+const ACCEPTED_TIME_MAX_MS: u64 = 253_402_300_799_999;
+
 /// A message for the operator, or the reason for rejecting the request.
 type AdminResult = Result<String, Failure>;
 
@@ -59,11 +62,12 @@ pub fn execute(
         Order::CreateKeyspace(it) => keyspaces::create(map, reports, it),
         Order::AlterKeyspace(it) => keyspaces::alter(map, reports, it),
         Order::DropKeyspace(it) => keyspaces::start_drop(map, reports, it),
+        Order::AcceptTime(it) => accept_time(map, it.time_ms),
         Order::VerifyShard(it) => shard_name(map, it.shard),
     }?;
     if !before.changes_to(map).is_empty() {
         map.note(message.clone());
-        if !matches!(order, Order::SetBalance(_) | Order::CancelMove(_)) {
+        if !matches!(order, Order::SetBalance(_) | Order::CancelMove(_) | Order::AcceptTime(_)) {
             rebalance(map);
         }
     }
@@ -393,6 +397,16 @@ fn set_balance(map: &mut ClusterMap, order: BalanceOrder) -> AdminResult {
     };
     (policy.balance_off, policy.balancing) = (is_off, order != BalanceOrder::Off);
     Ok(message.to_owned())
+}
+
+/// Replaces the accepted time. A lower one corrects a mistake, but takes no log time back.
+fn accept_time(map: &mut ClusterMap, time_ms: u64) -> AdminResult {
+    if time_ms > ACCEPTED_TIME_MAX_MS {
+        let limit = format!("{ACCEPTED_TIME_MAX_MS} Unix milliseconds (the year 9999)");
+        return bad_request("time_ms", format!("the time must be at most {limit}, not {time_ms}"));
+    }
+    map.policy.get_or_insert_default().accepted_time_ms = time_ms;
+    Ok(format!("log times up to {time_ms} Unix milliseconds are accepted"))
 }
 
 fn shard_name(map: &ClusterMap, shard: u64) -> AdminResult {

@@ -8,6 +8,7 @@
 //! | [`keyspaces`] | creates, alters and drops keyspaces, and tracks their quotas |
 //! | [`NodeReports`] | the replicas that the nodes report |
 //! | [`plan`], [`compute_schedule()`] | chooses repairs and rebalancing steps |
+//! | [`forecast()`] | predicts all steps that follow a change |
 //! | [`moves`], [`resharding`] | tracks moves, splits and merges in the map |
 //! | [`Tolerance`] | the failures that the cluster survives |
 //!
@@ -20,6 +21,7 @@
 pub mod admin;
 mod constraints;
 mod first_map;
+mod forecast;
 pub mod keyspaces;
 mod matching;
 pub mod moves;
@@ -34,11 +36,12 @@ mod zones;
 
 pub use constraints::{check_satisfiable, count_misplaced_shards};
 pub use first_map::{BootstrapConfig, META_VOTERS_MAX, first_map, meta_replicas};
+pub use forecast::forecast;
 pub use planner::{
     BlockedReason, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PlanStep, PoolModel,
     ReplicaChange, ShardModel, plan,
 };
-pub use reports::NodeReports;
+pub use reports::{NodeReports, total_bytes};
 pub use ring::{Candidate, place};
 pub use schedule::{Schedule, compute_schedule, place_new_shards};
 pub use tolerance::{Faults, Tolerance, groups_at_zone_risk};

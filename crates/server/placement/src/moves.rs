@@ -32,8 +32,8 @@ pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
             .for_each(|node| *busy.entry(node).or_default() += 1);
     }
     for step in &schedule.steps {
-        if let ReplicaChange::TransferLeader(node) = step.change {
-            replicas_mut(map, step.shard).sort_by_key(|replica| replica.node_id != node);
+        if matches!(step.change, ReplicaChange::TransferLeader(_)) {
+            begin(map, step);
             continue;
         }
         let nodes: Vec<u64> = participants(map, step.shard, step.change.endpoints().1).collect();
@@ -57,7 +57,7 @@ pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
 }
 
 /// Cancels the moves whose target no longer fits, because a label or a placement has changed.
-fn cancel_misplaced(map: &mut ClusterMap) {
+pub(crate) fn cancel_misplaced(map: &mut ClusterMap) {
     if map.moves.is_empty() {
         return;
     }
@@ -91,7 +91,12 @@ fn replicas_mut(map: &mut ClusterMap, group: u64) -> &mut Vec<MapReplica> {
     }
 }
 
-fn begin(map: &mut ClusterMap, step: &PlanStep) {
+/// Adds the move for a step. A change of the preferred leader needs none, and is done at once.
+pub(crate) fn begin(map: &mut ClusterMap, step: &PlanStep) {
+    if let ReplicaChange::TransferLeader(node) = step.change {
+        replicas_mut(map, step.shard).sort_by_key(|replica| replica.node_id != node);
+        return;
+    }
     let (shard, (from, to)) = (step.shard, step.change.endpoints());
     let old = map.replicas_of(shard).iter().find(|replica| replica.node_id == from);
     let mut movement = MapMove {

@@ -99,16 +99,24 @@ impl NodeReports {
             .find(|at| *at > 0)
     }
 
-    /// Returns the size of the largest of these replicas.
+    /// Returns the bytes of the keys and values in the largest of these replicas.
+    pub(crate) fn user_bytes(&self, group: u64, replicas: &[MapReplica]) -> u64 {
+        let reported = replicas.iter().filter_map(|it| self.replica(group, it));
+        reported.map(|it| it.bytes).max().unwrap_or(0)
+    }
+
+    /// Returns the bytes that a copy of the largest of these replicas needs.
     #[must_use]
     pub fn bytes(&self, group: u64, replicas: &[MapReplica]) -> u64 {
-        replicas
-            .iter()
-            .filter_map(|it| self.replica(group, it))
-            .map(|it| it.bytes)
-            .max()
-            .unwrap_or(0)
+        let reported = replicas.iter().filter_map(|it| self.replica(group, it));
+        reported.map(total_bytes).max().unwrap_or(0)
     }
+}
+
+/// Returns the size of a replica, including its intents, decisions and expiry index.
+#[must_use]
+pub fn total_bytes(replica: &HeldReplica) -> u64 {
+    replica.bytes.saturating_add(replica.other_bytes)
 }
 
 /// Formats groups as `shard 3` or `the meta group and 7 more shards`.

@@ -80,6 +80,12 @@ pub(crate) fn add(
     message
 }
 
+/// Starts to replace a shard by one child with the same range and a greater id.
+pub fn renew(map: &mut ClusterMap, shard: MapShard, reason: &str) {
+    let message = add(map, &[shard], None);
+    map.note(format!("{message} ({reason})"));
+}
+
 /// Returns `split`, `merge` or `renewal`.
 #[must_use]
 pub fn kind(op: &MapResharding) -> &'static str {
@@ -248,8 +254,7 @@ fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
             && reports.has_majority(it.id, it.replicas.iter())
     };
     for shard in map.all_shards().filter(is_orphan).cloned().collect::<Vec<_>>() {
-        let message = add(map, &[shard], None);
-        map.note(format!("{message} (its split or merge was aborted)"));
+        renew(map, shard, "its split or merge was aborted");
     }
     let due = due_for_split(map, reports).find_map(|shard| {
         let at = match partitioner(map, shard).splits_by_key() {
@@ -302,7 +307,7 @@ pub(crate) fn exceeds_split_threshold(
 }
 
 fn is_too_large(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> bool {
-    exceeds(map, shard, reports.split_bytes, |it| reports.bytes(it.id, &it.replicas))
+    exceeds(map, shard, reports.split_bytes, |it| reports.user_bytes(it.id, &it.replicas))
 }
 
 fn is_too_busy(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> bool {

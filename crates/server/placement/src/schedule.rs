@@ -18,7 +18,7 @@ use crate::planner::{
     ShardModel, plan_within,
 };
 use crate::pools::{Pool, Pools, inactive_shards};
-use crate::reports::NodeReports;
+use crate::reports::{NodeReports, total_bytes};
 use crate::resharding::colocation_step;
 use crate::tolerance::groups_at_zone_risk;
 use crate::zones::is_in;
@@ -68,8 +68,7 @@ fn node_model(node: &MapNode, reports: &NodeReports, zones: &[String]) -> NodeMo
         None if reports.lost.contains(&node.id) => Liveness::Lost,
         None => Liveness::Unreachable,
     };
-    let reported: u64 =
-        report.iter().flat_map(|it| &it.replicas).map(|reported| reported.bytes).sum();
+    let reported: u64 = report.iter().flat_map(|it| &it.replicas).map(total_bytes).sum();
     let capacity = report.map_or(0, |report| report.free_bytes + reported);
     NodeModel { id: node.id, zone: node.labels.get("zone").cloned(), state, capacity }
 }

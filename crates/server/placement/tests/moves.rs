@@ -10,6 +10,8 @@ mod decommission;
 mod frozen;
 #[path = "moves/tolerance.rs"]
 mod tolerance;
+#[path = "moves/transactions.rs"]
+mod transactions;
 #[path = "moves/zones.rs"]
 mod zones;
 

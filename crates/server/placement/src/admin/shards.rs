@@ -144,7 +144,7 @@ pub(super) fn merge(
         return Ok(message);
     }
     let parents = merge_parents(map, id, neighbour)?;
-    let bytes: u64 = parents.iter().map(|it| reports.bytes(it.id, &it.replicas)).sum();
+    let bytes: u64 = parents.iter().map(|it| reports.user_bytes(it.id, &it.replicas)).sum();
     if reports.split_bytes > 0 && bytes > reports.split_bytes {
         return refused(format!(
             "together they have {bytes} bytes, and a shard of more than {} is split again \

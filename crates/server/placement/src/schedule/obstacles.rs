@@ -8,7 +8,7 @@ use super::ScheduleBuilder;
 use crate::constraints::ADD_NODES;
 use crate::planner::{BlockedReason, Liveness, PlanStep};
 use crate::pools::Pool;
-use crate::reports::{group_names, holds_replicas, node_names, nodes_are};
+use crate::reports::{group_names, holds_replicas, node_names, nodes_are, total_bytes};
 use crate::resharding::{copy_blocker, kind, stall_reason};
 use crate::tolerance::{
     Faults, disk_full_hint, domains, unreachable_hint, vacant_hint, zone_blocker,
@@ -125,7 +125,7 @@ impl ScheduleBuilder<'_> {
         let largest = groups.iter().map(|id| self.reports.bytes(*id, self.groups[id])).max();
         let mut faults = Faults { unreachable: self.unreachable().collect(), ..Faults::default() };
         for (node, report) in &self.reports.by_node {
-            let reported = report.replicas.iter().map(|reported| reported.bytes).sum();
+            let reported = report.replicas.iter().map(total_bytes).sum();
             faults.check_disk(*node, reported, report.free_bytes, largest.unwrap_or(0));
         }
         faults

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_placement::admin::{execute, join};
 use quorate_placement::{
-    Faults, Tolerance, check_satisfiable, compute_schedule, count_misplaced_shards,
-    groups_at_zone_risk, moves, place_new_shards, resharding,
+    Faults, ReplicaChange, Tolerance, check_satisfiable, compute_schedule, count_misplaced_shards,
+    forecast, groups_at_zone_risk, moves, place_new_shards, resharding,
 };
 use quorate_proto::order::Order;
 use quorate_proto::v1::{
@@ -190,6 +190,38 @@ fn an_altered_placement_takes_effect_with_balancing_off() {
     assert_eq!((world.settle(), world.voters()), (9, vec![0, 0, 0, 3, 3, 3]));
     world.alter(Placement { leaders: regions("e"), ..pinned("") }).unwrap();
     assert_eq!((world.settle(), world.leaders()), (3, vec![1, 1, 1, 0, 0, 0]));
+}
+
+fn forecast_copies(world: &World) -> usize {
+    let steps = forecast(&world.map, &world.survey()).steps;
+    let changes = steps.iter().filter(|step| step.shard != 0).map(|step| step.change);
+    changes.filter(|it| matches!(it, ReplicaChange::Add(_) | ReplicaChange::Replace(..))).count()
+}
+
+#[test]
+fn a_dry_run_lists_every_copy_that_a_placement_needs() {
+    let mut world = World::in_regions("eeeuuu");
+    world.map.policy.get_or_insert_default().balance_off = true;
+    world.create(3, pinned("e")).unwrap();
+    world.settle();
+    for (placement, copies) in [
+        (pinned("u"), 9),
+        (Placement { required: regions("u"), ..with_readers("e", 2) }, 6),
+        (pinned("e"), 9),
+        (Placement { replicas: 5, ..pinned("") }, 6),
+    ] {
+        world.alter(placement).unwrap();
+        assert_eq!((forecast_copies(&world), world.settle()), (copies, copies));
+        assert_eq!(forecast(&world.map, &world.survey()).steps, []);
+    }
+}
+
+#[test]
+fn a_dry_run_lists_the_read_replicas_of_a_new_keyspace() {
+    let mut world = World::in_regions("eeeuuu");
+    world.create(2, Placement { required: regions("e"), ..with_readers("u", 2) }).unwrap();
+    world.map.keyspace_shards.iter_mut().for_each(|it| it.set_state(MapShardState::Creating));
+    assert_eq!(forecast_copies(&world), 4);
 }
 
 #[test]
