@@ -7,6 +7,7 @@ pub(crate) mod crash_points;
 pub(crate) mod damage;
 mod faults;
 mod kills;
+mod lost_coordinators;
 mod restarts;
 mod silent_corruption;
 mod small_disk;

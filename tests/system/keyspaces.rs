@@ -5,7 +5,7 @@ mod data;
 mod lifecycle;
 mod placement;
 mod ranges;
-mod recovery;
+pub(crate) mod recovery;
 mod replication;
 mod tools;
 mod workloads;

@@ -174,7 +174,9 @@ fn verdict(recovery: &Recovery) -> String {
             .to_owned(),
         count => format!(
             "Acknowledged writes may be missing in {count} of {all} shards, along with their \
-             deduplication records. Undecided entries are applied."
+             deduplication records. Undecided entries are applied.\n\
+             Lost entries void the atomicity of transactions: one that spans shards may be kept \
+             in part. Its locks are released after the start."
         ),
     }
 }

@@ -15,7 +15,7 @@ fn shards<'a>(map: &'a ClusterMap, keyspace: &str) -> &'a [MapShard] {
     map.shards_in(map.keyspace_named(keyspace).expect("the keyspace exists").id)
 }
 
-fn inspect(cluster: &Cluster, node: u64, flag: &str) -> String {
+pub fn inspect(cluster: &Cluster, node: u64, flag: &str) -> String {
     let mut command = Command::new(binaries::path("kvnode"));
     command.args(["inspect", flag, "--data-dir"]).arg(&cluster.node(node).data);
     let output = command.output().expect("kvnode starts");

@@ -1,10 +1,10 @@
 //! Formats an inspection report as text.
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
-use quorate_node::inspect::{Group, Inspection, Keyspace, Problem, Report};
+use quorate_node::inspect::{Group, Inspection, Keyspace, PendingRows, Problem, Report};
 
 /// Renders the report, with a trailing newline.
-pub fn render(Inspection { report, keyspaces, .. }: &Inspection) -> String {
+pub fn render(Inspection { report, keyspaces, pending, .. }: &Inspection) -> String {
     let mut lines = vec![
         row("node", &format!("{}, boot counter {}", report.node_id, report.boot_counter)),
         row("incarnation", &report.incarnation),
@@ -23,6 +23,7 @@ pub fn render(Inspection { report, keyspaces, .. }: &Inspection) -> String {
     if keyspaces.len() > 1 || keyspaces.iter().any(|it| !it.read_replicas.is_empty()) {
         lines.extend(keyspaces.iter().map(|it| row("keyspace", &keyspace(it))));
     }
+    lines.extend(pending.iter().map(|it| row("pending", &pending_rows(it))));
     if !report.groups.is_empty() {
         lines.push(String::new());
         lines.extend(groups(&report.groups));
@@ -61,6 +62,13 @@ fn keyspace(keyspace: &Keyspace) -> String {
     });
     let shards = or_none(shards.reduce(|list, shard| list + ", " + &shard));
     format!("{}, {}, shards here: {shards}", keyspace.name.escape_debug(), keyspace.partitioner)
+}
+
+fn pending_rows(rows: &PendingRows) -> String {
+    let PendingRows { shard, intents, decisions, expiring_keys, .. } = rows;
+    format!(
+        "shard {shard}: intents {intents}, decisions {decisions}, expiring keys {expiring_keys}"
+    )
 }
 
 fn log(report: &Report) -> String {

@@ -192,7 +192,7 @@ async fn the_shapes_are_fixed() {
     assert_eq!(
         names(&report),
         "boot_counter cluster_id cluster_name data_dir formats formed groups incarnation keyspaces \
-         last_run log log_store map_epoch members node_id problems replicas shards sound"
+         last_run log log_store map_epoch members node_id pending problems replicas shards sound"
     );
     assert_eq!(names(&report["keyspaces"][0]), "id name partitioner read_replicas shards");
     assert_eq!(names(&report["log"]), "bytes first_record last_record unfinished_record");

@@ -10,6 +10,7 @@ mod groups;
 mod keyspaces;
 mod read;
 mod report;
+mod transactions;
 
 pub use copy::{CopyPlace, Source};
 pub use entries::EntryLine;
@@ -20,3 +21,4 @@ pub use read::{Inspection, read};
 pub use report::{
     Checkpoint, Group, GroupLog, Health, LogSummary, Member, Problem, ProblemKind, Report, Voter,
 };
+pub use transactions::PendingRows;

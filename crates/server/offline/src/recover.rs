@@ -6,6 +6,7 @@
 
 mod apply;
 mod keyspaces;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -25,7 +25,7 @@ pub struct EntryLine {
     /// The command's sequence number in that session.
     pub sequence: Option<u64>,
     /// The operation: `put`, `delete`, `increment`, `check`, `get`, `append`, `batch`, `cancel`,
-    /// `seal` or `change_map`.
+    /// `seal`, `change_map`, `txn`, `prepare`, `decide`, `resolve` or `tick`.
     pub operation: Option<&'static str>,
     /// The number of operations on keys; 0 if there are none.
     pub operations: u64,
@@ -36,7 +36,7 @@ pub struct EntryLine {
     /// The outcome, if the checkpoint still has the cached response: `applied`, `condition_false`,
     /// `refused`, `barred` (cancelled) or `repeated` (a duplicate without effect).
     pub outcome: Option<&'static str>,
-    /// For `refused`, the API error reason.
+    /// For a `refused` write outside a transaction, the API error reason.
     pub reason: Option<&'static str>,
     /// For `repeated`, the index of the original entry.
     pub decided_at: Option<u64>,
@@ -94,6 +94,11 @@ impl EntryLine {
             ActionSummary::Cancel => "cancel",
             ActionSummary::ChangeMap => "change_map",
             ActionSummary::Seal => "seal",
+            ActionSummary::Txn => "txn",
+            ActionSummary::Prepare => "prepare",
+            ActionSummary::Decide => "decide",
+            ActionSummary::Resolve => "resolve",
+            ActionSummary::Tick => "tick",
             ActionSummary::Write(operations) => {
                 self.operations = operations.len() as u64;
                 self.conditional = operations.iter().any(|operation| operation.conditional);
@@ -120,6 +125,7 @@ impl EntryLine {
         match summary {
             ResponseSummary::Applied { index } => decided(index, "applied"),
             ResponseSummary::ConditionFalse { index } => decided(index, "condition_false"),
+            ResponseSummary::Refused { index } => decided(index, "refused"),
             // The remaining outcomes carry no index, and cannot belong to an unapplied entry.
             _ if self.index > applied.0 => {}
             ResponseSummary::NotANumber => {

@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::mem::take;
 
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::restored;
+use quorate_proto::raft::v1::TxnAttempt;
 use quorate_raft::{Entry, EntryKind, GroupId, Index, LogId, Membership, ReplicaId, Restored};
 use quorate_state_machine::{CommandSummary, LogTime, SessionId, StateMachine};
 use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, StorageError};
 
 use super::report::{Checkpoint, Group, GroupLog, Health, Problem, ProblemKind, Voter};
+use super::transactions::{PendingRows, prepared_by};
 
 /// Runs `read` on possibly damaged data and classifies any error or panic.
 pub(super) fn attempt<T, E: Display>(
@@ -32,6 +35,9 @@ pub(super) struct InspectedGroup {
     pub(super) tip: Option<LogTip>,
     /// Sessions at the checkpoint. They are later moved into `tip`.
     sessions: BTreeMap<SessionId, u64>,
+    /// Likewise, the attempts with intents at the checkpoint.
+    attempts: Vec<TxnAttempt>,
+    pub(super) pending: Option<PendingRows>,
     /// For the meta group, the epoch of the map in its state.
     pub(super) map_epoch: Option<u64>,
 }
@@ -46,25 +52,29 @@ pub(crate) struct LogTip {
     pub members: Membership,
     /// Highest sequence of each session in the checkpoint or in later entries.
     pub sessions: BTreeMap<SessionId, u64>,
+    /// The transaction attempts that may hold intents.
+    pub attempts: Vec<TxnAttempt>,
 }
 
 impl LogTip {
     fn of(
         Restored { entries, applied, stamp, membership, .. }: Restored,
         mut sessions: BTreeMap<SessionId, u64>,
+        mut attempts: Vec<TxnAttempt>,
     ) -> Option<Self> {
         let (last, stamp) = entries.last().map_or((applied, stamp), |last| (last.id(), last.stamp));
         let change = entries.iter().rfind(|entry| entry.kind == EntryKind::Membership);
         let members = change.map_or(Ok(membership), |entry| Membership::decode(&entry.payload));
         let commands =
             entries.iter().filter(|it| it.kind == EntryKind::Command && it.index > applied.index);
+        attempts.extend(commands.clone().filter_map(prepared_by));
         let session =
             |it: &Entry| CommandSummary::read(it.index.0, it.payload.clone()).ok()?.session;
         for (id, sequence) in commands.filter_map(session) {
             let highest = sessions.entry(id).or_default();
             *highest = sequence.max(*highest);
         }
-        Some(Self { last, stamp, members: members.ok()?, sessions })
+        Some(Self { last, stamp, members: members.ok()?, sessions, attempts })
     }
 }
 
@@ -90,6 +100,8 @@ impl RawGroup {
             problems: Vec::new(),
             tip: None,
             sessions: BTreeMap::new(),
+            attempts: Vec::new(),
+            pending: None,
             map_epoch: None,
         };
         let store = match store {
@@ -201,11 +213,15 @@ impl InspectedGroup {
                 self.group.sessions = Some(machine.sessions().map_or(0, |all| all.len() as u64));
                 self.sessions
                     .extend(machine.sessions().into_iter().flat_map(|all| all.highest_sequences()));
+                let intents = machine.watermark(store.applied(), store.log_time()).intents;
+                self.attempts.extend(intents.iter().map(|holder| holder.attempt.clone()));
                 self.map_epoch = machine.map().map(|map| map.epoch);
             }
             _ if is_known => {}
             Err((kind, what)) => self.add_problem(&tree, &what, kind),
         }
+        // An unreadable row is reported above.
+        self.pending = attempt(|| PendingRows::count(store)).ok().flatten();
         self.state = Some(reader);
     }
 
@@ -223,7 +239,10 @@ impl InspectedGroup {
         // Drop entries that conflict with the checkpoint even if the log is damaged.
         if let Some(header) = header {
             match restored(header, &mut recovered) {
-                Ok(restored) => self.tip = LogTip::of(restored, std::mem::take(&mut self.sessions)),
+                Ok(restored) => {
+                    self.tip =
+                        LogTip::of(restored, take(&mut self.sessions), take(&mut self.attempts))
+                }
                 Err(error) if log_is_intact => {
                     self.add_problem(&header.tree_name(), &error, (&error).into());
                 }

@@ -21,6 +21,7 @@ use super::entries::EntryLine;
 use super::groups::{InspectedGroup, LogTip, RawGroup, attempt};
 use super::keyspaces::{self, Keyspace};
 use super::report::{Group, LogSummary, Member, Problem, ProblemKind, Report};
+use super::transactions::PendingRows;
 
 /// A minimal delta budget, since inspection applies no entries.
 const BUDGET_BYTES: u64 = 1 << 20;
@@ -29,8 +30,8 @@ const SLED: &str = "sled";
 /// The problem reported for a database that is consistent but has rolled back.
 pub(crate) const LOST_TAIL: &str = "the database has lost its newest writes";
 
-/// The result of inspecting a data directory. It serializes as the report with one more field,
-/// `keyspaces`.
+/// The result of inspecting a data directory. It serializes as the report with the further fields
+/// `keyspaces` and `pending`.
 #[derive(Serialize)]
 pub struct Inspection {
     /// The findings.
@@ -38,6 +39,8 @@ pub struct Inspection {
     pub report: Report,
     /// The keyspaces, ordered by id; empty if the directory has no readable map.
     pub keyspaces: Vec<Keyspace>,
+    /// The shards with intents, decisions or expiring keys, ordered by id.
+    pub pending: Vec<PendingRows>,
     /// The stored cluster map.
     #[serde(skip)]
     pub(crate) map: Option<ClusterMap>,
@@ -128,7 +131,8 @@ pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
     report.sound = problems.is_empty();
     report.problems = problems;
     let keyspaces = map.iter().flat_map(|map| keyspaces::list(map, &report.groups)).collect();
-    Ok(Inspection { report, keyspaces, map, groups })
+    let pending = groups.values().filter_map(|group| group.pending).collect();
+    Ok(Inspection { report, keyspaces, pending, map, groups })
 }
 
 /// Returns a report with only the identity fields filled in.

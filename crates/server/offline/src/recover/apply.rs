@@ -9,6 +9,7 @@ use quorate_multiraft::clock::Clock;
 use quorate_multiraft::{replica_init, reset_conflicting_logs, restored};
 use quorate_placement::moves::{mark_node_lost, rebalance};
 use quorate_process::Fatal;
+use quorate_proto::raft::v1::TxnAttempt;
 use quorate_proto::v1::{ClusterMap, MapNodeState, MapReplica};
 use quorate_proto::version::SHAPE_LEVEL;
 use quorate_raft::{
@@ -22,7 +23,7 @@ use quorate_storage::{
     log_backend,
 };
 
-use super::{RECOVERED, Recovery, keyspaces};
+use super::{RECOVERED, Recovery, keyspaces, transactions};
 use crate::migrate::fatal;
 
 /// Added to the map epoch and the next replica id. Lost nodes may have advanced further than any
@@ -54,6 +55,12 @@ impl Recovery {
         self.survivors.values().try_for_each(|survivor| superseded::clear(&survivor.path))
     }
 
+    /// Returns the transaction attempts that may hold intents in the kept replicas.
+    fn attempts(&self) -> Vec<&TxnAttempt> {
+        let kept = self.shards.iter().flat_map(|(_, saved)| saved);
+        kept.flat_map(|saved| &saved.tip.attempts).collect()
+    }
+
     fn new_map(&self) -> ClusterMap {
         let mut map = self.map.clone();
         self.lost_nodes()
@@ -80,6 +87,8 @@ impl Recovery {
         }
         map.meta_replicas = new(first);
         map.moves.clear();
+        let empty = self.shards.iter().filter(|(_, saved)| saved.is_none()).map(|(id, _)| *id);
+        transactions::renew_owners(&mut map, &self.attempts(), &empty.collect());
         rebalance(&mut map);
         map.note(RECOVERED.to_owned());
         map.events.last_mut().into_iter().for_each(|event| event.clock_ms = Clock.unix_millis());
@@ -137,6 +146,7 @@ impl Recovery {
         let (mut log, mut logs) =
             RecordLog::open(log_backend(path)?.ok_or_else(changed)?, database, path)?;
         let mut stores = ShardStore::open_all(database, budget)?;
+        let attempts = self.attempts();
         for (shard, saved) in &self.shards {
             let Some(saved) = saved.as_ref().filter(|it| it.node == node.0) else { continue };
             let (group, replica, last) = (GroupId(*shard), saved.replica, saved.tip.last);
@@ -145,7 +155,8 @@ impl Recovery {
             let state = restored(store.header(), logs.entry((group, replica)).or_default())
                 .map_err(|_| changed())?;
             log.purge(group, replica, state.base.index);
-            let (term, index) = (state.hard_state.term.max(last.term).next(), last.index.next());
+            let used = last.term.max(transactions::last_coordinator_term(&attempts, *shard));
+            let (term, index) = (state.hard_state.term.max(used).next(), last.index.next());
             let payload = Membership::of_voters([Replica { id: replica, node }]).encode();
             let entry = Entry {
                 term,
