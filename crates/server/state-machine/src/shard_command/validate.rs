@@ -3,7 +3,7 @@
 
 use prost::Message;
 use quorate_proto::limits::{
-    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, TXN_ROWS_MAX, TXN_STEPS_MAX, VALUE_BYTES_MAX,
+    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, TXN_ROWS_MAX, TXN_STEPS_MAX, VALUE_BYTES_CEILING,
 };
 use quorate_proto::program::Step;
 use quorate_proto::raft::v1::{
@@ -114,7 +114,7 @@ fn bound(bound: &[u8]) -> Result<(), Rejection> {
 }
 
 fn value(value: &[u8]) -> Result<(), Rejection> {
-    at_most(value.len(), VALUE_BYTES_MAX, "bytes in a value")
+    at_most(value.len(), VALUE_BYTES_CEILING, "bytes in a value")
 }
 
 fn id(id: &[u8]) -> Result<(), Rejection> {

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use prost::Message;
 use quorate_proto::limits::{
     CROSS_SHARD_WRITES_MAX, INTENT_BYTES_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PREPARED_TXNS_MAX,
-    TXN_STEPS_MAX, VALUE_BYTES_MAX,
+    TXN_STEPS_MAX, VALUE_BYTES_CEILING, VALUE_BYTES_MAX,
 };
 use quorate_proto::raft::v1::{Command, Decide, Prepare, TxnAttempt};
 use quorate_proto::v1::Reason;
@@ -92,7 +92,8 @@ fn malformed_commands_are_rejected() {
         edit(&mut decide);
         command::decide(decide, None)
     };
-    let (long_key, long_value) = ("k".repeat(KEY_BYTES_MAX + 2), "v".repeat(VALUE_BYTES_MAX + 1));
+    let (long_key, long_value) =
+        ("k".repeat(KEY_BYTES_MAX + 2), "v".repeat(VALUE_BYTES_CEILING + 1));
     let same_id = Prepare {
         attempt: Some(TxnAttempt { coordinator_term: 9, ..attempt(1) }),
         locks: Some(program([reads("c")]).lock_set()),
