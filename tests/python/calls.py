@@ -10,7 +10,7 @@ import uuid
 
 from google.protobuf.message_factory import GetMessageClass
 
-from api import PACKAGE
+from api import PACKAGE, until
 from places import UNKNOWN, Cluster
 
 # One method under two names.
@@ -176,6 +176,54 @@ def batch(at):
     assert [result.condition_held for result in no.results] == [False, True, True, True, True], no
     read = at.node.call("Kv.Get", key=number)
     assert read.value == b"3", "all or nothing"
+
+
+@case("Txn.Commit")
+def commit(at):
+    """Transactions on one shard and on two, and a retry that must get the first branch."""
+    own = at.key("account")
+    far = at.cluster.key(at.shard % len(at.cluster.shards) + 1, f"payee/{at.node.number}")
+    opening = {"key": own, "put": {"value": b"100"}, "ttl": {"seconds": 3600}}
+    opened = at.write("Txn.Commit", program={"then": [{"key": opening}]})
+    assert opened.applied and opened.revision == opened.receipt.index, opened
+    at.holds(own, b"100", opened)
+
+    deltas = ((own, -30), (far, 30))
+    program = {
+        "compares": [{"key": own, "number": 100}],
+        "then": [{"key": {"key": key, "increment": {"delta": by}}} for key, by in deltas],
+        "otherwise": [{"key": {"key": key, "get": {}}} for key in (own, far)],
+    }
+    write_id = {"id": at.node.call("Kv.OpenSession").session_id, "sequence": 1}
+    for node, replayed in ((at.node, False), (next(at.others), True)):
+        done = node.call("Txn.Commit", program=program, session=write_id)
+        assert done.applied and done.result.succeeded and done.replayed == replayed, done
+        assert [result.key.number for result in done.result.results] == [70, 30], done
+    settled = at.node.call("Kv.Cancel", key=own, session_id=write_id["id"], sequence=1)
+    assert settled.applied and settled.succeeded, settled
+
+    again = at.node.call("Txn.Commit", program=program)
+    payer, payee = (result.key for result in again.result.results)
+    assert not again.result.succeeded and (payer.value, payee.value) == (b"70", b"30"), again
+    assert payer.log_time == payee.log_time == done.log_time, again
+    assert 3000 < payer.expires_at_ms / 1000 - time.time() < 3610, "an increment keeps it"
+    assert payee.expires_at_ms == 0, again
+
+
+@case("Txn.ListTransactions", once=True)
+def list_transactions(at):
+    def is_empty():
+        listed = at.node.call("Txn.ListTransactions")
+        return not listed.transactions and not listed.unreachable_shards
+
+    until("all transactions have ended", is_empty)
+    at.node.refused("Txn.ListTransactions", "BAD_REQUEST", id=b"short")
+
+
+@case("Txn.AcceptTime", once=True)
+def accept_time(at):
+    now = int(time.time() * 1000)
+    assert at.node.call("Txn.AcceptTime", time_ms=now).time_ms == now
 
 
 @case("Kv.Pipeline")
@@ -472,7 +520,7 @@ def main():
     places = list(cluster.places())
     calls = itertools.product(places, dict.fromkeys(CASES.values()))
     # The other cases expect the map to stay as it is, so those that change it go last.
-    for place, check in sorted(calls, key=lambda call: call[1] in (keyspaces, appends)):
+    for place, check in sorted(calls, key=lambda call: call[1] in (keyspaces, appends, accept_time)):
         if check in ONCE and place.role != "leads":
             continue
         try:

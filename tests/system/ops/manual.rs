@@ -3,10 +3,15 @@
 
 mod page;
 mod shell;
+#[path = "../../../crates/client/examples/transactions.rs"]
+#[expect(dead_code, reason = "its `main` connects to the default ports")]
+mod transactions_example;
 
 use std::collections::BTreeMap;
 use std::process::Command;
 
+use futures::future::join_all;
+use quorate_client::{Client, ClientConfig};
 use quorate_tests::needs::{Need, met};
 use quorate_tests::{Exit, WatchedProcess, binaries};
 use rustix::process::Signal;
@@ -112,10 +117,45 @@ fn api_from_grpcurl() {
 }
 
 #[test]
-fn rust_example_is_the_compiled_one() {
-    let blocks = page::blocks(&page::read("docs/api.md"));
-    let example = blocks.iter().find(|block| block.language == "rust").expect("an example");
-    assert!(page::read("crates/client/examples/hello.rs").contains(&example.text));
+fn rust_examples_are_the_compiled_ones() {
+    for (path, name) in [("docs/api.md", "hello"), ("docs/transactions.md", "transactions")] {
+        let compiled = page::read(&format!("crates/client/examples/{name}.rs"));
+        let mut blocks = page::blocks(&page::read(path));
+        blocks.retain(|block| block.language == "rust");
+        assert!(!blocks.is_empty(), "{path} has no example");
+        assert!(blocks.iter().all(|block| compiled.contains(&block.text)), "{path}");
+    }
+}
+
+#[test]
+fn transactions_and_expiry() {
+    let has_python = met("transactions_from_python", Need::PythonGrpc);
+    let mut shell = cluster();
+    shell.run_with("docs/transactions.md", |_, heading| has_python || heading != "Python");
+    shell.run("docs/expiry.md");
+}
+
+#[tokio::test]
+async fn transactions_from_rust() {
+    let mut shell = cluster();
+    shell.expect("kvctl put a 100", &["OK"]);
+    let config = ClientConfig::new([shell.with_leased_ports("127.0.0.1:7401")]).unwrap();
+    let client = Client::new(config.timeout(quorate_tests::cluster::TIMEOUT));
+
+    let transfer = |_| transactions_example::transfer(&client, "a".into(), "b".into(), 30);
+    let transfers = join_all((0..5).map(transfer)).await;
+    assert_eq!(transfers.into_iter().map(Result::unwrap).filter(|moved| *moved).count(), 3);
+    shell.expect("kvctl get a b", &["a 10", "b 90"]);
+
+    // The guests write different keys, so only the count of the range prevents overbooking.
+    let reserve = async |guest| match transactions_example::reserve(&client, guest).await {
+        Ok(left) => left.to_string(),
+        Err(error) => error.to_string(),
+    };
+    let mut results = join_all(["a", "b", "c", "d", "e"].map(&reserve)).await;
+    results.sort();
+    assert_eq!(results, ["0", "1", "2", "sold out", "sold out"]);
+    shell.expect("kvctl dump seat/ | grep -c expires_at_ms", &["3"]);
 }
 
 #[test]

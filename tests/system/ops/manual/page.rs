@@ -81,6 +81,7 @@ pub fn inline_code(markdown: &str) -> impl Iterator<Item = String> {
 
 impl Block {
     /// Returns every line of an `sh` block, or the lines after a prompt in a `console` block.
+    /// A command continues while a single quote is open.
     pub fn steps(&self) -> Vec<Step> {
         let prompt = match self.language.as_str() {
             "sh" => "",
@@ -89,7 +90,10 @@ impl Block {
         };
         let mut steps: Vec<Step> = Vec::new();
         for line in self.text.replace("\\\n", "").lines().filter(|line| !line.is_empty()) {
-            if let Some(command) = line.strip_prefix(prompt) {
+            let has_open_quote = |step: &&mut Step| step.command.matches('\'').count() % 2 == 1;
+            if let Some(step) = steps.last_mut().filter(has_open_quote) {
+                step.command.extend(["\n", line]);
+            } else if let Some(command) = line.strip_prefix(prompt) {
                 let command = command.split_once("  # ").map_or(command, |(code, _)| code);
                 steps.push(Step { command: command.trim().to_owned(), output: Vec::new() });
             } else {

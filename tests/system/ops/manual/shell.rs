@@ -40,7 +40,8 @@ impl Shell {
         Shell { jobs: Vec::new(), exports: exports.into(), directory, ports: lease_at(&OFFSETS) }
     }
 
-    fn with_leased_ports(&self, text: &str) -> String {
+    /// Replaces the addresses of the manual with those in use.
+    pub fn with_leased_ports(&self, text: &str) -> String {
         let dev = format!("kvnode dev --base-port {}", self.ports[0].number());
         OFFSETS.iter().zip(&self.ports).fold(
             text.replace("kvnode dev", &dev),
