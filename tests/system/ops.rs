@@ -4,4 +4,5 @@ mod compose;
 mod deploy;
 mod dev;
 mod manual;
+mod mass_expiry;
 mod metrics;

@@ -6,7 +6,7 @@ use std::fs;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use quorate_client::Order;
+use quorate_client::{Order, txn};
 use quorate_proto::raft::v1::AskRequest;
 use quorate_proto::raft::v1::peer_client::PeerClient;
 use quorate_proto::v1::change_auth_request::Change;
@@ -27,9 +27,21 @@ use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
 use crate::cluster::membership::kvctl;
+use crate::durability::crash_points::{arm, disarm, use_seeded};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 21] = [
+const CONSTANT: [(&str, &str); 32] = [
+    ("quorate_txn_prepared", "another test in this file checks it"),
+    ("quorate_txn_decisions", "the same"),
+    ("quorate_txn_waiters", "the same"),
+    ("quorate_txn_recoveries", "the same"),
+    ("quorate_txn_aborts", "the same"),
+    ("quorate_txn_oldest_intent_seconds", "the same"),
+    ("quorate_intent_waits", "the same"),
+    ("quorate_resolved_time_lag_seconds", "the same"),
+    ("quorate_expired_keys", "the same"),
+    ("quorate_expiry_lag_seconds", "the same"),
+    ("quorate_log_time_ahead_seconds", "the same"),
     ("quorate_ack_all", "the suite `keyspaces::replication` checks it"),
     ("quorate_ack_all_failures", "the same"),
     ("quorate_ack_leader", "the same"),
@@ -69,6 +81,7 @@ fn registered() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for file in [
         "crates/server/auth/src/metrics.rs",
+        "crates/server/data/src/metrics.rs",
         "crates/server/multiraft/src/metrics.rs",
         "crates/server/store/src/metrics.rs",
         "crates/server/store/src/metrics/requests.rs",
@@ -182,7 +195,8 @@ impl Seen {
 /// Calls each method once. What becomes of the call does not matter: each is counted.
 async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     let key = || bytes::Bytes::from("method");
-    let put = PutRequest { key: key(), value: "1".into(), ..PutRequest::default() };
+    let put =
+        PutRequest { key: key(), value: "1".into(), after: u64::MAX, ..PutRequest::default() };
     kv.put(put).await.expect("a put");
     kv.get(GetRequest { key: key(), ..GetRequest::default() }).await.expect("a get");
     let many = MultiGetRequest { keys: vec![key(), key()], ..MultiGetRequest::default() };
@@ -202,6 +216,8 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     let client = cluster.client();
     client.info().await.expect("the facts of a node");
     client.map().await.expect("the map");
+    client.txn().then(txn::put(key(), "1")).await.expect("a transaction");
+    let _ = tokio::join!(client.list_transactions(Default::default()), client.accept_time(0));
     let _ = client.transfer_leader(1, 2).await;
     for order in [
         Order::AddNode(Default::default()),
@@ -359,4 +375,62 @@ async fn every_registered_metric_moves() {
     let listed: BTreeMap<_, _> = CONSTANT.into();
     let unknown = listed.keys().find(|name| !seen.registered.contains(**name));
     assert_eq!(unknown, None, "the list of constant metrics names one that does not exist");
+}
+
+/// Returns the sum of a series over all nodes.
+pub fn total(cluster: &Cluster, series: &str) -> f64 {
+    cluster.ids().into_iter().map(|id| cluster.metric(id, series)).sum()
+}
+
+async fn wait_for(cluster: &Cluster, series: &str, holds: impl Fn(f64) -> bool) {
+    let series = format!("quorate_{series}");
+    until_async(&series, TIMEOUT, || async { holds(total(cluster, &series)).then_some(()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_follow_a_transaction_that_blocks_an_expiry() {
+    let mut cluster = Cluster::prepare(ClusterOptions::of(1, SHARDS, &[]));
+    use_seeded(&mut cluster);
+    cluster.start_all().await;
+    let (client, ttl) = (cluster.client(), Duration::from_secs(2));
+    let [anchor, locked, free] =
+        [(1, "anchor"), (2, "locked"), (2, "free")].map(|(shard, it)| key_in(shard, SHARDS, it));
+    let add = |key: &String| txn::increment(key.clone(), 1);
+    let transaction = || client.txn().then(add(&anchor)).then(add(&locked));
+    arm(&cluster, 1, "HoldResolve");
+    client.put(locked.clone(), "0").ttl(ttl).await.expect("a put");
+    transaction().await.expect("a commit");
+    client.put(free.clone(), "0").ttl(ttl).await.expect("a put");
+
+    let commits = r#"txn_commits_total{path="cross_shard"}"#;
+    for series in [commits, "txn_prepared", "txn_decisions", "expired_keys_total", "txn_waiters"] {
+        wait_for(&cluster, series, |value| value == 1.0).await;
+    }
+    assert!(!client.get(free).await.expect("a get").found, "the locked key delays no other");
+    let short = Duration::from_millis(300);
+    client.get(locked.clone()).timeout(short).await.expect_err("the key is locked");
+    transaction().timeout(short).await.expect_err("the key is locked");
+    let ages = ["txn_oldest_intent_seconds", "resolved_time_lag_seconds", "expiry_lag_seconds"];
+    let aborts = r#"txn_aborts_total{cause="conflict"}"#;
+    for series in ages.into_iter().chain([aborts, "intent_waits_total", "txn_recoveries_total"]) {
+        wait_for(&cluster, series, |value| value > 0.0).await;
+    }
+
+    disarm(&cluster, 1, "HoldResolve");
+    wait_for(&cluster, "expired_keys_total", |value| value == 2.0).await;
+    for series in ages.into_iter().chain(["txn_prepared", "txn_decisions", "txn_waiters"]) {
+        wait_for(&cluster, series, |value| value == 0.0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_time_ahead_of_the_clock_is_reported() {
+    let mut cluster = Cluster::prepare(ClusterOptions::of(1, SHARDS, &[]));
+    cluster.start_node_with(1, &["--clock-offset-ms", "3600000"]);
+    cluster.wait_ready().await;
+    cluster.client().put("key", "value").await.expect("a put");
+    assert_eq!(total(&cluster, "quorate_log_time_ahead_seconds"), 0.0);
+    cluster.stop(1);
+    cluster.start_all().await;
+    wait_for(&cluster, "log_time_ahead_seconds", |it| (3_000.0..3_600.0).contains(&it)).await;
 }

@@ -23,8 +23,8 @@ impl Pacer {
         Self(Mutex::new(TokenBucket::full(rate.into(), rate.into(), Instant::now())))
     }
 
-    /// Returns how long to wait before a Tick of `keys`. The limit spares a shard with few due keys,
-    /// and one whose backlog `is_growing`, which would otherwise never catch up.
+    /// Returns how long to wait before a Tick of `keys`. The limit spares a shard with few due
+    /// keys, and one whose backlog `is_growing`, which would otherwise never catch up.
     pub(super) fn delay(&self, keys: usize, is_growing: bool, now: Instant) -> Option<Duration> {
         if keys < TICK_KEYS {
             return None;
