@@ -1,10 +1,12 @@
 //! Collects items for a shard, so that they share one RPC or log entry.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::v1::{Failure, Reason};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// The size above which a batch takes no further items. It is well below that of a log entry.
 const BATCH_BYTES_MAX: usize = 512 << 10;
@@ -14,6 +16,7 @@ pub(crate) struct Batch<T> {
     pub items: Vec<T>,
     pub replies: Replies,
     bytes: usize,
+    opened: Instant,
 }
 
 /// The callers that await the result of a batch.
@@ -41,7 +44,7 @@ impl Completion {
 pub(crate) struct Added<T> {
     /// The previous batch, if it had no room. Submit it now.
     pub full: Option<Batch<T>>,
-    /// Whether the shard had no batch. Arrange for it to be taken.
+    /// Whether the items opened a batch. Arrange for it to be taken.
     pub is_first: bool,
     pub completion: Completion,
 }
@@ -59,17 +62,27 @@ impl<T> Batches<T> {
         let used = open.get(&shard).map(|batch| batch.bytes);
         let full =
             used.filter(|used| used + bytes > BATCH_BYTES_MAX).and_then(|_| open.remove(&shard));
-        let empty = || Batch { items: Vec::new(), replies: Replies(Vec::new()), bytes: 0 };
+        let empty = || Batch {
+            items: Vec::new(),
+            replies: Replies(Vec::new()),
+            bytes: 0,
+            opened: Instant::now(),
+        };
         let batch = open.entry(shard).or_insert_with(empty);
         let (reply, result) = oneshot::channel();
         batch.items.extend(items);
         batch.replies.0.push(reply);
         batch.bytes += bytes;
-        Added { full, is_first: used.is_none(), completion: Completion(result) }
+        Added { is_first: used.is_none() || full.is_some(), full, completion: Completion(result) }
     }
 
     pub fn take(&self, shard: u64) -> Option<Batch<T>> {
         self.0.lock().remove(&shard)
+    }
+
+    pub fn take_if_older(&self, shard: u64, age: Duration) -> Option<Batch<T>> {
+        let mut open = self.0.lock();
+        if open.get(&shard)?.opened.elapsed() >= age { open.remove(&shard) } else { None }
     }
 
     /// Returns the shards that have an open batch.

@@ -37,12 +37,12 @@ pub(crate) async fn commit(
 
 async fn coordinate(node: &Arc<Node>, request: &mut Request) -> Result<Committed, Failure> {
     limit_after(node, &mut request.txn).await?;
-    let deadline = request.txn.deadline;
+    let deadline = request.prepare_deadline;
     let mut backoff = Backoff::default();
-    let (mut obstacle, mut refusal) = (None, None);
+    let (mut previous, mut refusal) = (None, None);
     loop {
         let attempt = Attempt::begin(node, request)?;
-        let Abort { cause, next } = match attempt.run(obstacle, refusal.take()).await {
+        let Abort { cause, next } = match attempt.run(previous.as_ref(), refusal.take()).await {
             Ok(result) => return result,
             Err(abort) => abort,
         };
@@ -52,7 +52,6 @@ async fn coordinate(node: &Arc<Node>, request: &mut Request) -> Result<Committed
             Next::Refuse(found) if request.txn.session.is_some() => refusal.insert(found).failure(),
             Next::Refuse(found) => return Err(found.failure()),
             Next::Retry(failure) => {
-                obstacle = Some(failure.shard);
                 // After a conflict, the next attempt waits in the participant's queue instead.
                 if cause != AbortCause::Conflict {
                     sleep_until(deadline.min(Instant::now() + backoff.next_pause())).await;
@@ -63,6 +62,7 @@ async fn coordinate(node: &Arc<Node>, request: &mut Request) -> Result<Committed
         if request.is_abandoned() {
             return Err(failure);
         }
+        previous = Some(failure);
     }
 }
 

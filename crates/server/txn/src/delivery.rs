@@ -1,5 +1,6 @@
 //! Sends the outcomes of attempts to their participants, and forgets delivered decisions.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::event::Event;
 use crate::node::{Backoff, Node, accepted, timed};
 use crate::routing;
 
-/// How long delivered decisions are collected for one Tick.
+/// How long delivered decisions are collected for one Tick. For as long again, the Tick waits to
+/// share a disk sync with a Decide.
 const FORGET_DELAY: Duration = Duration::from_millis(50);
 
 /// Tells a participant, once, that an attempt was aborted. Recovery covers a lost message.
@@ -90,16 +92,19 @@ async fn writes_by_owner(
     decision: &Decision,
 ) -> Result<BTreeMap<u64, Vec<TxnWrite>>, Failure> {
     let (keyspace, mut map) = (decision.attempt.keyspace, node.env.map());
-    if routing::may_omit_shards(&map, keyspace, &decision.locks) {
+    let mut locks = Cow::Borrowed(&decision.locks);
+    if routing::may_omit_shards(&map, keyspace, &locks)
+        || locks.keys.iter().any(|lock| routing::is_unowned(&map, keyspace, &lock.key))
+    {
         map = timed(0, node.env.current_map()).await?;
+        locks.to_mut().keys.retain(|lock| !routing::is_unowned(&map, keyspace, &lock.key));
     }
-    let owners = routing::participants(&map, keyspace, &decision.locks)?;
+    let owners = routing::participants(&map, keyspace, &locks)?;
     let mut writes: BTreeMap<_, _> = owners.into_keys().map(|shard| (shard, Vec::new())).collect();
     for write in &decision.writes {
-        let Some(owner) = map.proto().shard_in(keyspace, &write.key) else {
-            return Err(Failure::of(Reason::NoPartition, "a written key has no shard"));
-        };
-        writes.entry(owner.id).or_default().push(write.clone());
+        if let Some(owner) = map.proto().shard_in(keyspace, &write.key) {
+            writes.entry(owner.id).or_default().push(write.clone());
+        }
     }
     Ok(writes)
 }
@@ -133,24 +138,34 @@ fn forget(node: &Arc<Node>, shard: u64, id: Bytes) -> Completion {
     let bytes = id.len();
     let added = node.to_forget.add(shard, [id], bytes);
     if let Some(full) = added.full {
-        node.spawn(|node| propose_tick(node, shard, full));
+        propose_tick(node, shard, full);
     }
     if added.is_first {
         node.spawn(|node| async move {
-            sleep(FORGET_DELAY).await;
-            if let Some(batch) = node.to_forget.take(shard) {
-                propose_tick(node, shard, batch).await;
+            sleep(2 * FORGET_DELAY).await;
+            if let Some(batch) = node.to_forget.take_if_older(shard, 2 * FORGET_DELAY) {
+                propose_tick(&node, shard, batch);
             }
         });
     }
     added.completion
 }
 
-async fn propose_tick(node: Arc<Node>, shard: u64, batch: Batch<Bytes>) {
-    let tick = command::tick(Tick { forget: batch.items, ..Tick::default() }, 0);
-    let result = match node.leader(shard) {
-        Ok((replica, _)) => accepted(shard, replica.propose(tick, LogTime(0))).await,
-        Err(failure) => Err(failure),
-    };
-    batch.replies.send(&result);
+/// Proposes a due Tick beside another entry of the shard.
+pub(crate) fn forget_if_due(node: &Arc<Node>, shard: u64) {
+    if let Some(batch) = node.to_forget.take_if_older(shard, FORGET_DELAY) {
+        propose_tick(node, shard, batch);
+    }
+}
+
+fn propose_tick(node: &Arc<Node>, shard: u64, batch: Batch<Bytes>) {
+    let Batch { items: forget, replies, .. } = batch;
+    match node.leader(shard) {
+        Ok((replica, _)) => {
+            let tick = command::tick(Tick { forget, ..Tick::default() }, 0);
+            let proposal = replica.propose(tick, LogTime(0));
+            node.spawn(|_| async move { replies.send(&accepted(shard, proposal).await) });
+        }
+        Err(failure) => replies.send(&Err(failure)),
+    }
 }

@@ -10,6 +10,7 @@ use quorate_bugs::Bugs;
 use quorate_proto::raft::v1::Resolution;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::{CommandResponse, LogTime, Rejection};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::batch::Batches;
@@ -18,6 +19,10 @@ use crate::wait_queue::WaitQueues;
 
 /// The time limit of an RPC, and of any proposal but Decide.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many Prepares with ranges a node's attempts may have outstanding. Each can return megabytes
+/// of rows for a request of a few bytes.
+const RANGE_PREPARES_MAX: usize = 128;
 
 /// How many aborted attempts a node remembers.
 const RECENT_ABORTS_MAX: usize = 4_096;
@@ -47,6 +52,7 @@ pub(crate) struct Node {
     pub sweeping: Claims<u64>,
     /// The shards with a Resolve that is proposed and not applied.
     pub resolving: Claims<u64>,
+    pub range_prepares: Semaphore,
     pub to_send: Batches<Resolution>,
     pub to_propose: Batches<QueuedResolution>,
     pub to_forget: Batches<Bytes>,
@@ -65,6 +71,7 @@ impl Node {
             recovering: Claims::default(),
             sweeping: Claims::default(),
             resolving: Claims::default(),
+            range_prepares: Semaphore::new(RANGE_PREPARES_MAX),
             to_send: Batches::new(),
             to_propose: Batches::new(),
             to_forget: Batches::new(),

@@ -29,7 +29,7 @@ pub(crate) async fn prepare(
     node: &Arc<Node>,
     request: PrepareShardRequest,
 ) -> Result<Vote, Failure> {
-    let PrepareShardRequest { shard, prepare, after, holds_nothing } = request;
+    let PrepareShardRequest { shard, prepare, after, holds_nothing, .. } = request;
     let Some(Prepare { attempt: Some(attempt), locks: Some(locks) }) = prepare else {
         return Err(Failure::of(Reason::BadRequest, "a Prepare needs an attempt and locks"));
     };
@@ -53,9 +53,10 @@ struct Participant<'a> {
 
 impl Participant<'_> {
     async fn vote(&self, after: LogTime) -> Result<Vote, Failure> {
+        let mut rejected_for = None;
         loop {
             let ticket = self.node.waits.enter_prepare(self.shard, &self.attempt, &self.locks);
-            if let Some(conflict) = self.wait_or_die(&ticket).await? {
+            if let Some(conflict) = self.wait_or_die(&ticket, rejected_for.as_ref()).await? {
                 return Ok(Vote::Conflict(conflict));
             }
             resolver::flush_idle(self.node);
@@ -70,8 +71,10 @@ impl Participant<'_> {
                 return self.read(&applied).await;
             };
             match rejection {
-                // The queue does not know the entries of earlier leaders.
-                Rejection::KeyLocked(_) if Instant::now() < self.deadline => {}
+                // An earlier leader proposed the holder, or its release has not happened after all.
+                Rejection::KeyLocked(conflict) if Instant::now() < self.deadline => {
+                    rejected_for = Some(conflict.holder.attempt.id.clone());
+                }
                 Rejection::KeyLocked(conflict) => {
                     let holder = conflict.holder.attempt.id.clone();
                     return Ok(Vote::Conflict(PrepareConflict { key: conflict.key, holder }));
@@ -87,18 +90,20 @@ impl Participant<'_> {
     async fn wait_or_die(
         &self,
         ticket: &PrepareTicket,
+        rejected_for: Option<&Bytes>,
     ) -> Result<Option<PrepareConflict>, Failure> {
         let Self { node, shard, attempt, .. } = self;
         loop {
             let mut follows_release = false;
             let is_released = |id: &Bytes| {
-                let is_released = node.releasing.contains(&(*shard, id.clone()));
+                let is_released =
+                    Some(id) != rejected_for && node.releasing.contains(&(*shard, id.clone()));
                 follows_release |= is_released;
                 is_released
             };
             let holders = || self.replica.watermark().lock_conflicts(&self.locks, &attempt.id);
             let turn = ticket.take_turn(attempt, node.env.now_us(), holders, is_released);
-            // Checked second, so that a concurrent abort is seen here or finds the Prepare proposed.
+            // Checked second, so that a concurrent abort is seen here or sees the proposal.
             if node.aborted.lock().contains(&attempt.id) {
                 return Ok(Some(PrepareConflict::default()));
             }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::event::Event;
 use crate::node::{Node, timed};
-use crate::{delivery, resolver};
+use crate::{delivery, resolver, routing};
 
 /// How long a leader watches an intent before it asks for the outcome.
 const RECOVERY_AGE: Duration = Duration::from_millis(200);
@@ -99,15 +99,26 @@ fn start_recovery(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) {
 
 /// Asks for an attempt's outcome and resolves its intents. Returns `None` if they remain.
 async fn recover(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) -> Option<()> {
-    let owner = node.env.map().proto().shard_in(attempt.keyspace, &attempt.anchor)?.id;
-    let mut resolution = match outcome(node, owner, &attempt) {
-        Some(resolution) => resolution,
-        None => ask(node, owner, attempt).await?,
-    };
+    let mut resolution = find_outcome(node, attempt).await?;
     node.env.observe(Event::OutcomeLearned { committed: resolution.commit_time != 0 });
     let span = node.env.replica(shard)?.ownership().span;
     resolution.writes.retain(|write| span.contains(&write.key));
     resolver::resolve(node, shard, vec![resolution]).await.ok()
+}
+
+async fn find_outcome(node: &Node, attempt: TxnAttempt) -> Option<Resolution> {
+    let (keyspace, mut map) = (attempt.keyspace, node.env.map());
+    if routing::is_unowned(&map, keyspace, &attempt.anchor) {
+        map = timed(0, node.env.current_map()).await.ok()?;
+        if routing::is_unowned(&map, keyspace, &attempt.anchor) {
+            return Some(Resolution { id: attempt.id, ..Resolution::default() });
+        }
+    }
+    let owner = map.proto().shard_in(keyspace, &attempt.anchor)?.id;
+    match outcome(node, owner, &attempt) {
+        Some(resolution) => Some(resolution),
+        None => ask(node, owner, attempt).await,
+    }
 }
 
 /// Asks the leader of the anchor's shard. A paused leader never answers, so the question is asked

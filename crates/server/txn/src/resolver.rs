@@ -94,11 +94,15 @@ fn propose(node: &Arc<Node>, shard: u64, batch: Batch<QueuedResolution>) {
         .iter()
         .filter(|it| !node.bugs.when(Bug::ReaderSkipsCommitTime, || it.writes.is_empty()))
         .fold(0, |after, it| it.commit_time.max(after));
+    let ids: Vec<Bytes> = resolutions.iter().map(|it| it.id.clone()).collect();
     let resolving = node.resolving.claim(shard);
     let proposal = replica.propose(command::resolve(Resolve { resolutions }), LogTime(after));
-    node.spawn(|_| async move {
+    node.spawn(|node| async move {
         let result = accepted(shard, proposal).await;
         drop((releasing, resolving));
+        for id in &ids {
+            node.waits.wake_for(shard, id);
+        }
         replies.send(&result);
     });
 }

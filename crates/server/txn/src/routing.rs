@@ -39,3 +39,11 @@ pub(crate) fn may_omit_shards(map: &Map, keyspace: u32, locks: &LockSet) -> bool
     !locks.ranges.is_empty()
         && map.proto().keyspace(keyspace).is_some_and(|it| it.partitioner() == Partitioner::List)
 }
+
+/// Returns whether a key of a live keyspace has no owner. In a current map, this means that
+/// `kvnode recover` has lost the key's list value, together with its intents and decisions.
+pub(crate) fn is_unowned(map: &Map, keyspace: u32, key: &[u8]) -> bool {
+    let map = map.proto();
+    map.keyspace(keyspace).is_some_and(|keyspace| !keyspace.is_dropping())
+        && map.shard_in(keyspace, key).is_none()
+}

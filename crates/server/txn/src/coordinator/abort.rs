@@ -45,6 +45,15 @@ impl Abort {
         )
     }
 
+    /// The deadline passed while `shard` had not answered. That is put down to locked keys, unless
+    /// the previous attempt failed there for another reason.
+    pub fn timed_out(shard: u64, previous: Option<&Failure>) -> Self {
+        match previous.filter(|it| it.shard == shard && it.reason() != Reason::Contended) {
+            Some(failure) => Self::retry(AbortCause::Unavailable, failure.clone()),
+            None => Self::contended(shard),
+        }
+    }
+
     /// Classifies the failure of a step in `shard`. Even if the step's own outcome is unknown, the
     /// transaction is not applied.
     pub fn failed(shard: u64, failure: Failure) -> Self {

@@ -11,7 +11,7 @@ use quorate_proto::content::program_digest;
 use quorate_proto::limits::{CROSS_SHARD_WRITES_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::program::PENDING_TIME;
 use quorate_proto::raft::v1::{
-    Command, Decide, LockSet, ProgramOutcome, ProgramRefusal, RefusalCause, TxnAttempt,
+    Command, Decide, LockSet, ProgramOutcome, ProgramRefusal, RefusalCause, Tick, TxnAttempt,
 };
 use quorate_proto::v1::{Failure, Outcome, ProgramResult, Reason};
 use quorate_state_machine::program::{CommitStamp, Evaluation, collect_rows, evaluate};
@@ -33,8 +33,8 @@ const CEILING_MARGIN_MS: u64 = 5_000;
 /// The size limit of a Decide. A log entry has 32 KiB more, which leaves room for the session.
 const DECISION_BYTES_MAX: usize = REQUEST_BYTES_MAX + (32 << 10);
 
-/// How often an attempt whose Decide has an unknown outcome checks whether its term is over.
-const TERM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often an attempt whose Decide has an unknown outcome tries to settle it.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The client's answer after an attempt that has committed, or may have.
 type Answer = Result<Committed, Failure>;
@@ -64,7 +64,7 @@ impl<'a> Attempt<'a> {
         };
         node.running.lock().insert(id);
         node.env.observe(Event::Begun);
-        let prepares = Prepares::new(node, identity.clone(), txn.after);
+        let prepares = Prepares::new(node, identity.clone(), request);
         Ok(Self { node, request, replica, identity, prepares })
     }
 
@@ -72,12 +72,12 @@ impl<'a> Attempt<'a> {
     /// and only records that in the session.
     pub async fn run(
         mut self,
-        obstacle: Option<u64>,
+        previous: Option<&Failure>,
         refusal: Option<ProgramRefusal>,
     ) -> Result<Answer, Abort> {
         let result = match refusal {
             Some(refusal) => self.decide(LockSet::default(), refused(refusal), LogTime(0)).await,
-            None => self.commit(obstacle).await,
+            None => self.commit(previous).await,
         };
         self.node.running.lock().remove(&self.identity.id);
         if let Err(abort) = &result {
@@ -87,11 +87,17 @@ impl<'a> Attempt<'a> {
         result
     }
 
-    async fn commit(&mut self, obstacle: Option<u64>) -> Result<Answer, Abort> {
-        let Transaction { shard, deadline, .. } = self.request.txn;
+    async fn commit(&mut self, previous: Option<&Failure>) -> Result<Answer, Abort> {
+        let (shard, deadline) = (self.request.txn.shard, self.request.prepare_deadline);
+        let obstacle = previous.map(|failure| failure.shard);
         let not_after = match timeout_at(deadline, self.prepare(obstacle)).await {
             Ok(prepared) => prepared?,
-            Err(_) => return Err(Abort::contended(self.prepares.unanswered().unwrap_or(shard))),
+            Err(_) => {
+                return Err(Abort::timed_out(
+                    self.prepares.unanswered().unwrap_or(shard),
+                    previous,
+                ));
+            }
         };
         self.node.env.observe(Event::Prepared);
         let evaluation = self.evaluate().map_err(|failure| Abort::failed(shard, failure))?;
@@ -159,6 +165,7 @@ impl<'a> Attempt<'a> {
         let mut proposal = self.replica.propose(command, self.prepares.latest);
         let releasing = node.releasing.claim((shard, id.clone()));
         node.waits.wake_for(shard, id);
+        delivery::forget_if_due(node, shard);
         node.env.observe(Event::DecideProposed);
         let applied = match timeout_at(deadline, &mut proposal).await {
             Ok(applied) => applied,
@@ -172,11 +179,12 @@ impl<'a> Attempt<'a> {
             }
         };
         drop(releasing);
+        node.waits.wake_for(shard, id);
         match applied {
             Ok(applied) => self.interpret(applied, result).map(Ok),
             Err(failure) if failure.outcome() == Outcome::Unknown => {
                 self.request.answer(Err(failure.clone()));
-                until_term_is_over(node, &self.identity).await;
+                settle(node, &*self.replica, &self.identity).await;
                 Ok(Err(failure))
             }
             Err(failure) => Err(Abort::failed(shard, failure)),
@@ -260,12 +268,21 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// Waits until the running set no longer determines the attempt's outcome.
-async fn until_term_is_over(node: &Node, attempt: &TxnAttempt) {
-    let is_in_term =
-        |replica: Arc<dyn Replica>| replica.watermark().term <= attempt.coordinator_term;
-    while node.env.replica(attempt.coordinator_shard).is_some_and(is_in_term) {
-        sleep(TERM_CHECK_INTERVAL).await;
+/// Waits until a Decide of unknown outcome is applied or never can be, or until the replica is gone
+/// and so answers no questions about it.
+async fn settle(node: &Node, replica: &dyn Replica, attempt: &TxnAttempt) {
+    let (shard, term) = (attempt.coordinator_shard, attempt.coordinator_term);
+    while replica.watermark().term <= term {
+        if replica.leader_term() == Some(term) {
+            // The term may last forever, but any later entry settles the Decide too.
+            let barrier = replica.propose(command::tick(Tick::default(), 0), LogTime(0));
+            if timed(shard, barrier).await.is_ok() {
+                return;
+            }
+        } else if node.env.replica(shard).is_none_or(|it| it.watermark().term > term) {
+            return;
+        }
+        sleep(SETTLE_INTERVAL).await;
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quorate_proto::limits::CROSS_SHARD_READ_BYTES_MAX;
+use quorate_proto::limits::{CROSS_SHARD_READ_BYTES_MAX, TXN_ROWS_MAX};
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{
     LockSet, Prepare, PrepareShardRequest, Prepared, ProgramRefusal, RefusalCause, TxnAttempt,
@@ -15,6 +15,7 @@ use quorate_proto::v1::{Reason, ScanRow, SessionTokenPart};
 use quorate_state_machine::LogTime;
 
 use super::abort::Abort;
+use super::request::Request;
 use crate::delivery;
 use crate::event::Event;
 use crate::node::{Node, shard_failure, timed};
@@ -22,11 +23,15 @@ use crate::node::{Node, shard_failure, timed};
 /// The number of concurrent Prepares of one attempt, which bounds the rows in transit.
 const CALLS_MAX: usize = 64;
 
+/// The same for an attempt that locks ranges.
+const RANGE_CALLS_MAX: usize = 16;
+
 /// The Prepares of one attempt, and what they have returned.
 pub(super) struct Prepares<'a> {
     node: &'a Arc<Node>,
     attempt: TxnAttempt,
     after: LogTime,
+    stores_values: bool,
     calls: FuturesUnordered<BoxFuture<'static, (u64, Vote)>>,
     /// The shards that may hold intents.
     asked: BTreeSet<u64>,
@@ -39,11 +44,13 @@ pub(super) struct Prepares<'a> {
 }
 
 impl<'a> Prepares<'a> {
-    pub fn new(node: &'a Arc<Node>, attempt: TxnAttempt, after: LogTime) -> Self {
+    pub fn new(node: &'a Arc<Node>, attempt: TxnAttempt, request: &Request) -> Self {
+        let after = request.txn.after;
         Self {
             node,
             attempt,
             after,
+            stores_values: request.stores_values,
             calls: FuturesUnordered::new(),
             asked: BTreeSet::new(),
             row_bytes: 0,
@@ -61,12 +68,20 @@ impl<'a> Prepares<'a> {
         mut parts: BTreeMap<u64, LockSet>,
         obstacle: Option<u64>,
     ) -> Result<(), Abort> {
+        let has_ranges = parts.values().any(|locks| !locks.ranges.is_empty());
+        let width = parts.len().min(if has_ranges { RANGE_CALLS_MAX } else { CALLS_MAX });
+        // Taken before any intent, so that this wait cannot be part of a deadlock.
+        let _permits = if has_ranges {
+            self.node.range_prepares.acquire_many(width as u32).await.ok()
+        } else {
+            None
+        };
         if let Some((shard, locks)) = obstacle.and_then(|shard| parts.remove_entry(&shard)) {
             self.send(shard, locks, true);
             self.receive_until(0).await?;
         }
         for (shard, locks) in parts {
-            self.receive_until(CALLS_MAX - 1).await?;
+            self.receive_until(width - 1).await?;
             self.send(shard, locks, false);
         }
         self.receive_until(0).await
@@ -74,7 +89,13 @@ impl<'a> Prepares<'a> {
 
     fn send(&mut self, shard: u64, locks: LockSet, holds_nothing: bool) {
         let prepare = Some(Prepare { attempt: Some(self.attempt.clone()), locks: Some(locks) });
-        let request = PrepareShardRequest { shard, prepare, after: self.after.0, holds_nothing };
+        let request = PrepareShardRequest {
+            shard,
+            prepare,
+            after: self.after.0,
+            holds_nothing,
+            stores_values: self.stores_values,
+        };
         let env = self.node.env.clone();
         self.asked.insert(shard);
         self.calls.push(Box::pin(async move {
@@ -111,6 +132,9 @@ impl<'a> Prepares<'a> {
                 RefusalCause::ReadBytes,
                 CROSS_SHARD_READ_BYTES_MAX,
             )));
+        }
+        if self.rows.len() + rows.len() > TXN_ROWS_MAX {
+            return Err(Abort::refuse(ProgramRefusal::of(RefusalCause::RowsVisited, TXN_ROWS_MAX)));
         }
         self.rows.extend(rows);
         self.indexes.push(SessionTokenPart { shard, index });

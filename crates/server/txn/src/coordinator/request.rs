@@ -1,7 +1,11 @@
 //! A client's transaction, and what stays the same over its attempts.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use quorate_proto::program::Step;
 use quorate_proto::raft::v1::{CommandSession, LockSet};
+use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::{Failure, Program, SessionTokenPart};
 use quorate_state_machine::command::PrincipalTag;
 use quorate_state_machine::{CommandResponse, LogTime};
@@ -9,6 +13,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::node::Node;
+
+/// The most time that is set aside for Decide and the response.
+const DECIDE_RESERVE_MAX: Duration = Duration::from_millis(100);
 
 /// A validated and authorized transaction.
 #[derive(Clone, Debug)]
@@ -49,6 +56,10 @@ type Reply = oneshot::Sender<Result<Committed, Failure>>;
 pub(super) struct Request {
     pub txn: Transaction,
     pub locks: LockSet,
+    pub stores_values: bool,
+    /// When to stop trying for the keys. A Decide just before the deadline would leave the client
+    /// with an unknown outcome instead of a definite failure.
+    pub prepare_deadline: Instant,
     /// With `first_id`, the priority. It is kept, so that the request eventually is the oldest.
     pub arrived_us: u64,
     pub first_id: Option<Bytes>,
@@ -58,7 +69,21 @@ pub(super) struct Request {
 impl Request {
     pub fn new(node: &Node, txn: Transaction, reply: Reply) -> Self {
         let (locks, arrived_us) = (txn.program.lock_set(), node.env.now_us());
-        Self { txn, locks, arrived_us, first_id: None, reply: Some(reply) }
+        let stores_values = txn.program.steps().into_iter().any(|step| {
+            let Step::Key(operation) = step else { return false };
+            matches!(operation.action, Some(Action::Put(_) | Action::Increment(_)))
+        });
+        let remaining = txn.deadline.saturating_duration_since(Instant::now());
+        let prepare_deadline = txn.deadline - DECIDE_RESERVE_MAX.min(remaining / 10);
+        Self {
+            txn,
+            locks,
+            prepare_deadline,
+            stores_values,
+            arrived_us,
+            first_id: None,
+            reply: Some(reply),
+        }
     }
 
     /// Answers the caller, unless it has been answered or has gone away.
@@ -69,6 +94,6 @@ impl Request {
     }
 
     pub fn is_abandoned(&self) -> bool {
-        Instant::now() >= self.txn.deadline || self.reply.as_ref().is_none_or(Reply::is_closed)
+        Instant::now() >= self.prepare_deadline || self.reply.as_ref().is_none_or(Reply::is_closed)
     }
 }
