@@ -241,7 +241,7 @@ impl InspectedGroup {
             match restored(header, &mut recovered) {
                 Ok(restored) => {
                     self.tip =
-                        LogTip::of(restored, take(&mut self.sessions), take(&mut self.attempts))
+                        LogTip::of(restored, take(&mut self.sessions), take(&mut self.attempts));
                 }
                 Err(error) if log_is_intact => {
                     self.add_problem(&header.tree_name(), &error, (&error).into());

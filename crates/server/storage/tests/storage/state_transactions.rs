@@ -180,7 +180,7 @@ fn start_copy(
 
 fn finish_copy(mut copy: ReshardCopy) -> Result<Vec<ShardStore>, StorageError> {
     copy.copy(|_| true)?;
-    let inherited: State = copy.broadcast_rows().iter().cloned().flatten().collect();
+    let inherited: State = copy.broadcast_rows().iter().flat_map(State::clone).collect();
     copy.finish((log_id(2), stamp(2)), &Vec::from_iter(inherited), &Arc::default())
 }
 
