@@ -58,6 +58,7 @@ fn statuses_stay_at_the_edge() {
         "bench",
         "client",
         "controller",
+        "data",
         "fake-cluster",
         "harness",
         "kvnode",
