@@ -234,7 +234,9 @@ impl AuditLog {
                 return *more_keys.get_or_insert(0) += 1;
             }
             let key = match permission {
-                RequiredPermission::Key(_, key) => log.format_key(key),
+                RequiredPermission::Key(_, key) | RequiredPermission::Anchor(key) => {
+                    log.format_key(key)
+                }
                 RequiredPermission::Range(it) => {
                     format!("{}..{}", log.format_key(&it.start), log.format_key(&it.end))
                 }

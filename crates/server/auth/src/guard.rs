@@ -476,6 +476,9 @@ fn require_all(
                     require_key(principal, right, request.keyspace(), key)
                 }
                 RequiredPermission::Range(range) => require(principal, &range),
+                RequiredPermission::Anchor(key) => {
+                    require_anchor(principal, request.keyspace(), key)
+                }
             };
         }
     });
@@ -496,6 +499,15 @@ fn require_key(
         return Ok(());
     }
     Err(denied(principal, &Grant::of_key(right, key).in_keyspace(keyspace)))
+}
+
+fn require_anchor(principal: &Principal, keyspace: &str, key: &[u8]) -> Result<(), Failure> {
+    let rights = &principal.rights;
+    if rights.allow_key(Right::Read, keyspace, key) && rights.allow_some_key(Right::Write, keyspace)
+    {
+        return Ok(());
+    }
+    require_key(principal, Right::Write, keyspace, key)
 }
 
 /// The error never depends on stored data, so it cannot leak any.

@@ -21,6 +21,9 @@ pub enum RequiredPermission<'a> {
     Key(Right, &'a [u8]),
     /// For all keys of a range, or for the cluster.
     Range(Grant),
+    /// For settling a write that was routed by this key. A transaction that only deletes ranges is
+    /// routed by a key that it reads, so reading suffices for one who writes in the keyspace.
+    Anchor(&'a [u8]),
 }
 
 /// A request as seen by authorization and the audit log.

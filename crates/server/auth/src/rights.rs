@@ -102,10 +102,15 @@ impl Rights {
 
     /// Returns whether any right applies to any key of a named keyspace.
     pub fn allow_any_in(&self, keyspace: &str) -> bool {
-        [Right::Read, Right::Write, Right::Watch, Right::Admin].into_iter().any(|right| {
-            let has_grant = |name: &str| !self.ending_after((right.into(), name), b"").is_empty();
-            has_grant(keyspace) || has_grant(ALL_KEYSPACES)
-        })
+        [Right::Read, Right::Write, Right::Watch, Right::Admin]
+            .into_iter()
+            .any(|right| self.allow_some_key(right, keyspace))
+    }
+
+    /// Returns whether `right` applies to at least one key of a keyspace.
+    pub fn allow_some_key(&self, right: Right, keyspace: &str) -> bool {
+        let has_grant = |name: &str| !self.ending_after((right.into(), name), b"").is_empty();
+        has_grant(if is_default(keyspace) { "" } else { keyspace }) || has_grant(ALL_KEYSPACES)
     }
 
     /// Returns a grant for all keyspaces that overlaps `range`.

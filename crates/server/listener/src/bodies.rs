@@ -29,7 +29,7 @@ use hyper::http::{HeaderMap, HeaderValue, Request};
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::limit_for;
-use quorate_service::middleware::oversized;
+use quorate_service::middleware::{oversized, undecodable};
 use quorate_store::context::{REQUEST_ID, RequestContext as CallContext};
 use quorate_store::node_context::ResponseBudget;
 use quorate_store::outcome::OutcomeScope;
@@ -243,10 +243,7 @@ impl RequestInfo {
     pub(crate) fn unreadable(&self, headers: &HeaderMap) -> Option<Status> {
         let status = Status::from_header_map(headers)?;
         let failure = match status.code() {
-            Code::Internal => {
-                let message = format!("the request cannot be read: {}", status.message());
-                Failure::of(Reason::BadRequest, message)
-            }
+            Code::Internal => undecodable(&status),
             Code::OutOfRange => oversized(&status),
             _ => return None,
         };

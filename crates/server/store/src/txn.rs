@@ -14,11 +14,12 @@ mod validate;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_multiraft::Shard;
 use quorate_proto::v1::{CommitRequest, CommitResponse, Failure, Outcome, Program, Reason};
 use quorate_proto::version::TXN_LEVEL;
 use quorate_raft::GroupId;
 use quorate_state_machine::Map;
-use tokio::time::timeout;
+use tokio::time::sleep;
 
 use crate::context::RequestContext;
 use crate::keyspace;
@@ -32,9 +33,8 @@ use ack::AllVoters;
 pub use coordinator::{CrossShardTxn, TxnCoordinator};
 pub use rows::PinnedRows;
 
-/// A two-phase commit that takes longer is probably blocked. It then stops counting against the
-/// concurrency limit, so that it does not keep out the writes of other keys.
-const PARK_AFTER: Duration = Duration::from_millis(250);
+/// A two-phase commit that takes longer is probably blocked.
+const BLOCKED_AFTER: Duration = Duration::from_millis(250);
 
 /// Validates and executes a transaction.
 pub(crate) async fn commit(
@@ -115,7 +115,7 @@ impl Commit<'_> {
                 return Err(Failure { shard: group.0, ..Failure::of(Reason::NoLeader, message) });
             }
             write.mark_blocked(context);
-            tokio::time::sleep(RETRY_DELAY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -134,26 +134,44 @@ impl Commit<'_> {
         {
             Box::pin(all_voters.check_available()).await?;
         }
-        let mut commit = self.coordinator.commit(CrossShardTxn {
+        let commit = self.coordinator.commit(CrossShardTxn {
             context: context.clone(),
-            shard,
+            shard: shard.clone(),
             keyspace: write.keyspace(),
             anchor: write.key().to_vec().into(),
             program: self.program.clone(),
             session: write.session().cloned(),
             after: write.options().after,
         });
-        let mut response = match timeout(PARK_AFTER, &mut commit).await {
-            Ok(response) => response?,
-            Err(_) => {
-                let _parked = node_ctx.admission.writes.park();
-                commit.await?
-            }
+        let mut response = tokio::select! {
+            biased;
+            response = commit => response?,
+            cached = self.while_blocked(&shard, write) => Some(cached?),
         };
         if let (Some(all_voters), Some(response)) = (all_voters, &mut response) {
             Box::pin(all_voters.confirm(response)).await?;
         }
         Ok(response)
+    }
+
+    /// Runs beside a two-phase commit, and ends only if an earlier attempt of the session has
+    /// committed. A retry thus gets its response even if it cannot lock its keys again.
+    async fn while_blocked(
+        &self,
+        shard: &Shard,
+        write: &ValidatedWrite,
+    ) -> Result<CommitResponse, Failure> {
+        let Self { node_ctx, context, .. } = *self;
+        sleep(BLOCKED_AFTER).await;
+        // Blocked transactions must not use up the concurrency limit of other writes.
+        let _parked = node_ctx.admission.writes.park();
+        loop {
+            if let Some((receipt, cached)) = Box::pin(write.replay(node_ctx, context, shard)).await
+            {
+                return write::commit_response(cached, node_ctx.token(&receipt), receipt);
+            }
+            sleep(BLOCKED_AFTER).await;
+        }
     }
 
     /// Counts a transaction that this node has executed.

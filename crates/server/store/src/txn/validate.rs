@@ -15,6 +15,10 @@ use crate::validate::{RequestRules, check_condition, check_key, check_value, inv
 /// One byte more than a key, so that a range can start or end just after any key.
 const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
+/// The most steps on ranges. Each may skip many deleted rows, which the limit on visited rows cannot
+/// count, because their number differs between replicas.
+const RANGES_MAX: usize = 128;
+
 /// Checks everything that depends on neither the map nor the stored data.
 pub(super) fn check_program<'p>(
     program: Option<&'p Program>,
@@ -24,6 +28,7 @@ pub(super) fn check_program<'p>(
     program.into_iter().for_each(|program| size.add(program, 1));
     check_limit(size.depth, TXN_DEPTH_MAX, "levels of nesting")?;
     check_limit(size.steps, TXN_STEPS_MAX, "compares and operations")?;
+    check_limit(size.ranges, RANGES_MAX, "ranges")?;
     let Some(program) = program.filter(|_| size.steps > size.nested) else {
         return bad("program", "must name at least one key or range");
     };
@@ -37,6 +42,7 @@ pub(super) fn check_program<'p>(
 struct Size {
     depth: usize,
     steps: usize,
+    ranges: usize,
     /// The steps that are programs.
     nested: usize,
 }
@@ -45,10 +51,16 @@ impl Size {
     fn add(&mut self, Program { compares, then, otherwise }: &Program, depth: usize) {
         self.depth = self.depth.max(depth);
         self.steps += compares.len() + then.len() + otherwise.len();
+        self.ranges +=
+            compares.iter().filter(|it| matches!(it.subject, Some(Subject::Range(_)))).count();
         for operation in then.iter().chain(otherwise) {
-            if let Some(Kind::Nested(nested)) = &operation.kind {
-                self.nested += 1;
-                self.add(nested, depth + 1);
+            match &operation.kind {
+                Some(Kind::Nested(nested)) => {
+                    self.nested += 1;
+                    self.add(nested, depth + 1);
+                }
+                Some(Kind::Scan(_) | Kind::DeleteRange(_)) => self.ranges += 1,
+                Some(Kind::Key(_)) | None => {}
             }
         }
     }

@@ -151,7 +151,7 @@ impl RequiredPermissions for WriteCommand {
                 each(whole_keyspace());
             }
             // It reveals only the result of a write by the same principal.
-            WriteAction::Cancel(key) => each(RequiredPermission::Key(Right::Write, key)),
+            WriteAction::Cancel(key) => each(RequiredPermission::Anchor(key)),
         }
     }
 }

@@ -370,6 +370,7 @@ fn a_write_that_can_reveal_a_value_requires_the_read_permission() {
         let mut rights = Vec::new();
         request.into_command().for_each_permission(&mut |need| match need {
             quorate_auth::RequiredPermission::Key(right, _) => rights.push(right),
+            quorate_auth::RequiredPermission::Anchor(_) => rights.push(Write),
             other => panic!("{other:?}"),
         });
         rights
