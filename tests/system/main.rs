@@ -9,3 +9,4 @@ mod durability;
 mod keyspaces;
 mod ops;
 mod security;
+mod transactions;

@@ -124,12 +124,13 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
                 "Append",
                 "Pipeline",
                 "Cancel",
+                "Commit",
             ];
             let is_order = method.starts_with("Set")
                 || method.starts_with("Change")
                 || method.ends_with("Node")
                 || method.ends_with("Keyspace")
-                || ["Decommission", "CancelMove", "SplitShard", "MergeShards"]
+                || ["Decommission", "CancelMove", "SplitShard", "MergeShards", "AcceptTime"]
                     .contains(&method.as_str());
             let outcome = match writes.contains(&method.as_str()) {
                 true => Outcome::AttemptNotApplied,

@@ -50,6 +50,11 @@ pub fn arm(cluster: &Cluster, id: u64, step: &str) {
     fs::write(points(cluster, id).join(step), "").expect("written");
 }
 
+/// Undoes [`arm`], if the node is still armed.
+pub fn disarm(cluster: &Cluster, id: u64, step: &str) {
+    let _ = fs::remove_file(points(cluster, id).join(step));
+}
+
 /// Starts the nodes that have ended. A mover that has made one change ends at the next one too.
 fn revive(cluster: &mut Cluster, hit: &mut BTreeSet<&str>) {
     for id in cluster.ids() {
