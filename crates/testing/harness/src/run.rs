@@ -33,7 +33,7 @@ const MAX_ATTEMPTS: u32 = 5;
 const RESPONSES_BETWEEN_FAULTS: u64 = 100;
 
 /// The minimum number of commits across shards between two faults, if the workload has any.
-const COMMITS_BETWEEN_FAULTS: u64 = 20;
+const COMMITS_BETWEEN_FAULTS: u64 = 10;
 
 /// The maximum duration of a fault in a short run.
 const SHORT_FAULT: Duration = Duration::from_secs(2);

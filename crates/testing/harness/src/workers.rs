@@ -335,8 +335,8 @@ impl Workers {
         Ok(Recorded { history, violations: shared.violations.into_inner() })
     }
 
-    /// Performs the final reads: a full scan, then gets for at least the keys that it did not
-    /// return.
+    /// Performs the final reads: an audit of a bank, a full scan, then gets for at least the keys
+    /// that the scan did not return.
     async fn read_all(&self) {
         let tls = self.load.tls.as_ref();
         let client = native(
@@ -353,6 +353,15 @@ impl Workers {
             )),
             shared: self.shared.clone(),
         };
+        if self.load.workload == Workload::Bank {
+            let audit = || async {
+                let end = reader(0).execute(self.load.generator(0).audit()).await;
+                matches!(end, Completion::Ok(_)).then_some(())
+            };
+            if try_until(UNREADABLE, audit).await.is_none() {
+                self.shared.violations.lock().push("the final audit failed".to_owned());
+            }
+        }
         let mut left = std::mem::take(&mut *self.shared.keys.lock());
         let few = left.len() <= READ_AGAIN;
         let (mut scanner, mut after, mut answered) = (reader(0), None, Instant::now());

@@ -28,6 +28,9 @@ use crate::values;
 /// The timeout of an attempt, often shorter than an election.
 const TIMEOUT_MS: std::ops::Range<u64> = 30..400;
 
+/// The timeout of most attempts of a transaction, which takes several rounds and may wait for keys.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The maximum number of attempts per write, if retries are enabled.
 const ATTEMPTS_MAX: u32 = 12;
 
@@ -188,7 +191,11 @@ impl Plain {
         let (keyspace, ack) = (self.keyspace.clone(), wire_ack(request).into());
         let program = Some(program::build(request, lists));
         let commit = CommitRequest { program, keyspace, session, ack, ..Default::default() };
-        let done = TxnClient::new(self.any_channel()).commit(self.with_timeout(commit)).await?;
+        let mut commit = self.with_timeout(commit);
+        if self.random.random_ratio(2, 3) {
+            commit.set_timeout(COMMIT_TIMEOUT);
+        }
+        let done = TxnClient::new(self.any_channel()).commit(commit).await?;
         Ok(program::response(request, lists, done.get_ref()))
     }
 

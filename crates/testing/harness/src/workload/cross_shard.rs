@@ -22,19 +22,23 @@ impl Generator {
     /// Generates a transfer, an audit of all accounts, or a plain operation on one. Accounts start
     /// at 0 and may be overdrawn.
     pub(super) fn bank(&mut self) -> Request {
-        let request = match self.random.random_range(0..40) {
-            0..10 => return Step::get(self.key()).into(),
-            10..14 => return Step::new(self.key(), Action::Add(DEPOSIT)).into(),
-            14 => return self.scan("k", None),
-            15 | 16 => Scan { prefix: self.prefix_of_all("k"), ..Scan::default() }.into(),
-            17 => Request::from(Vec::from_iter((0..KEYS).map(|it| Step::get(self.nth_key(it))))),
-            _ => {
-                let transfer = Request::from(self.transfer());
-                return transfer.in_transaction(self.transaction_kind());
+        match self.random.random_range(0..40) {
+            0..10 => Step::get(self.key()).into(),
+            10..14 => Step::new(self.key(), Action::Add(DEPOSIT)).into(),
+            14 => self.scan("k", None),
+            15 | 16 => {
+                let all = Scan { prefix: self.prefix_of_all("k"), ..Scan::default() };
+                Request::from(all).in_transaction(TxnKind::OneShot)
             }
-        };
-        // An optimistic read of every account would rarely succeed.
-        request.in_transaction(TxnKind::OneShot)
+            17 => self.audit(),
+            _ => Request::from(self.transfer()).in_transaction(self.transaction_kind()),
+        }
+    }
+
+    /// Reads every account by key. An interactive transaction would rarely succeed at that.
+    pub(crate) fn audit(&self) -> Request {
+        let gets: Vec<Step> = (0..KEYS).map(|account| Step::get(self.nth_key(account))).collect();
+        Request::from(gets).in_transaction(TxnKind::OneShot)
     }
 
     /// Moves money from one account to one or two others.
