@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use futures::TryFutureExt;
 use quorate_proto::limits::{DECODE_BYTES_MAX, REQUEST_BYTES_MAX};
-use quorate_proto::v1::{AckLevel, Outcome, Reason};
+use quorate_proto::v1::{AckLevel, GetMapRequest, Outcome, Reason};
 
 use self::write_session::SESSIONS_REPLACED_MAX;
 use crate::attempt::{AttemptError, Effect};
 use crate::channel::Channel;
 use crate::error::{Detail, Error, Result};
 use crate::flow::FlowPermit;
-use crate::inner::ClientInner;
+use crate::inner::{ClientInner, get_map};
 use crate::pool::{Connection, ConnectionHealth};
 use crate::retry::{self, Backoff, RetryAction, RetryClass};
 use crate::router::{Route, RoutingTable};
@@ -35,6 +35,9 @@ const SHED_TIME_DIVISOR: u32 = 10;
 
 /// How often an attempt that has exceeded its soft timeout checks for a better node.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a node may take to confirm that it leads a shard.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The largest request that the client sends: the nodes' decoding limit, less space for the route
 /// and session. Nodes enforce their lower request limit themselves.
@@ -305,20 +308,23 @@ impl Call<'_> {
             deadline: self.options.deadline,
         };
         let (started, mut wait) = (Instant::now(), soft_timeout);
+        let mut may_be_queued = R::TAKES_LOCKS || was_locked;
         let mut sent = std::pin::pin!(sender.send(&connection, channel, request));
         loop {
-            let remaining = self.remaining();
-            let response = tokio::time::timeout(wait.min(remaining), &mut sent).await;
+            let response = match std::mem::take(&mut may_be_queued) {
+                true => Box::pin(self.while_leader(&connection, wait, &mut sent)).await,
+                false => tokio::time::timeout(wait.min(self.remaining()), &mut sent).await.ok(),
+            };
             match response {
-                Ok(Ok(response)) => {
+                Some(Ok(response)) => {
                     connection.record_response();
                     connection.flow().record_response();
                     return Ok(response);
                 }
-                Ok(Err(error)) => {
+                Some(Err(error)) => {
                     return Err(record_failure(error, &connection, (started, generation)));
                 }
-                Err(_) => {}
+                None => {}
             }
             let silent = connection.is_unresponsive_since(started);
             // Abandon the attempt only if another node has a free permit. That node may be a last
@@ -326,7 +332,7 @@ impl Call<'_> {
             let other = inner.router.pick(&table, self.shard, self.options.route, &self.tried);
             let has_alternative = other.is_some_and(|other| other.flow().has_capacity())
                 && !self.needs_all_voters(request);
-            let in_time = wait < remaining;
+            let in_time = !self.remaining().is_zero();
             if in_time && !(has_alternative && (silent || inner.retries.take())) {
                 wait = RECHECK_INTERVAL;
                 continue;
@@ -336,6 +342,37 @@ impl Call<'_> {
             }
             return Err(AttemptError::timed_out(connection.address(), started.elapsed()));
         }
+    }
+
+    /// Awaits `response` for as long as `node` confirms, after each `interval`, that it leads the
+    /// shard. A request that is queued behind a transaction would lose its place in a retry.
+    async fn while_leader<T>(
+        &self,
+        node: &Arc<Connection>,
+        interval: Duration,
+        response: impl Future<Output = T>,
+    ) -> Option<T> {
+        let leads = async {
+            loop {
+                tokio::time::sleep(interval).await;
+                if !self.confirms_leadership(node).await {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            response = response => Some(response),
+            _ = tokio::time::timeout(self.remaining(), leads) => None,
+        }
+    }
+
+    async fn confirms_leadership(&self, node: &Arc<Connection>) -> bool {
+        let Some(shard) = self.shard.map(|p| self.table.shard(p).id) else { return false };
+        let request = GetMapRequest { newer_than: self.inner.router.epoch(), ..Default::default() };
+        get_map(node, request, Instant::now() + PROBE_TIMEOUT).await.is_ok_and(|response| {
+            response.leaders.iter().any(|it| (it.shard, it.node_id) == (shard, response.node_id))
+        })
     }
 
     /// Returns whether a write waits for every voter. No other node would be faster, and only this

@@ -242,7 +242,7 @@ async fn get_full_map(
     Ok(response)
 }
 
-async fn get_map(
+pub(crate) async fn get_map(
     connection: &Arc<Connection>,
     request: GetMapRequest,
     deadline: Instant,

@@ -34,6 +34,9 @@ pub(crate) trait Rpc: prost::Message + Clone {
     /// Whether the request is subject to the node's admission control.
     const IS_WORK: bool = true;
 
+    /// Whether the request competes with transactions for its keys.
+    const TAKES_LOCKS: bool = false;
+
     fn send(
         channel: Channel,
         request: Request<Self>,
@@ -301,6 +304,8 @@ impl Answer for Streaming<MultiGetResponse> {}
 
 impl Rpc for CommitRequest {
     type Answer = CommitResponse;
+
+    const TAKES_LOCKS: bool = true;
 
     async fn send(
         channel: Channel,

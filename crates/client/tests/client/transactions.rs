@@ -56,6 +56,19 @@ async fn a_commit_goes_to_the_leader_of_its_anchor_and_is_retried_in_its_session
 }
 
 #[tokio::test]
+async fn a_slow_commit_stays_with_its_node_while_that_leads() {
+    let attempts = async |leader| {
+        let fake = FakeCluster::start(3);
+        let client = client(&fake).await;
+        fake.state().leader = leader;
+        fake.script(1, [Step::Hang]);
+        let result = client.txn().then(txn::delete("a")).timeout(Duration::from_secs(3)).await;
+        (programs(&fake).len(), result.is_ok())
+    };
+    assert_eq!(tokio::join!(attempts(1), attempts(2)), ((1, false), (2, true)));
+}
+
+#[tokio::test]
 async fn a_read_only_program_is_retried_without_a_session() {
     let (fake, client) = with_keys(&[]).await;
     fake.script(1, [Step::Refuse(Reason::OutcomeUnknown)]);

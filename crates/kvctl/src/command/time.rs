@@ -49,7 +49,7 @@ pub async fn run(context: &mut Context, TimeCommand::Accept { time }: TimeComman
         Format::Json => context.output.json(&json!({ "time_ms": time_ms }))?,
         _ if time_ms == 0 => context.output.line("no time ahead of the clocks is accepted")?,
         _ => {
-            context.output.line(format!("log times may advance to {}", describe::time(time_ms)))?
+            context.output.line(format!("log times may advance to {}", describe::time(time_ms)))?;
         }
     }
     Ok(Exit::Done)

@@ -19,7 +19,7 @@ use crate::wire::{
 };
 
 const HEADING: &str = "RESULT";
-const OMITTED: &str = "omitted, because this is the cached response to an earlier attempt";
+const OMITTED: &str = "omitted: the response was cached, or the node was short of memory";
 
 /// An operation that ran, with its result.
 enum Step<'a> {
