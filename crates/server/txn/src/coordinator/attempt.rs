@@ -17,7 +17,6 @@ use quorate_proto::v1::{Failure, Outcome, ProgramResult, Reason};
 use quorate_state_machine::program::{CommitStamp, Evaluation, collect_rows, evaluate};
 use quorate_state_machine::{CommandResponse, LogTime, Rejection, command};
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::Code;
 
 use super::abort::{Abort, unknown};
 use super::prepare::Prepares;
@@ -170,7 +169,8 @@ impl<'a> Attempt<'a> {
         let applied = match timeout_at(deadline, &mut proposal).await {
             Ok(applied) => applied,
             Err(_) => {
-                let code = Code::DeadlineExceeded as i32;
+                // Every timeout has the same status code, whatever its outcome.
+                let code = Reason::ReadTimeout.code() as i32;
                 self.request.answer(Err(Failure { code, ..unknown(shard, "the deadline passed") }));
                 if node.bugs.is(Bug::TimeoutEndsAttempt) {
                     node.running.lock().remove(id);
