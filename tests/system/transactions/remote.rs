@@ -49,3 +49,18 @@ async fn a_lost_anchor_is_listed_and_blocks_only_its_keys_until_it_returns() {
     wait_resolved(&cluster).await;
     assert_eq!(balances(&client, &keys).await, [-1, 1]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_list_without_a_quorum_names_the_shards_that_may_be_stale() {
+    let mut cluster = start(3).await;
+    let client = cluster.client();
+    wait_resolved(&cluster).await;
+    cluster.kill(2);
+    cluster.kill(3);
+    until_async("no shard has a leader or counts as reported", TIMEOUT, || async {
+        let listed = client.list_transactions(ListTransactionsRequest::default()).await.ok()?;
+        listed.unreachable_shards.into_iter().eq(1..=SHARDS).then_some(())
+    })
+    .await;
+}

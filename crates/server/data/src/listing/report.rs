@@ -47,7 +47,7 @@ pub(super) fn report(
         // A follower may lag, so it reports only its waiters unless the shard has no leader.
         let covers = leadership.leader.is_none_or(|leader| leader == node_ctx.node)
             && !leadership.is_outside_group();
-        shards.extend(covers.then_some(shard));
+        shards.extend(leadership.is_leader.then_some(shard));
         let holders = watermark.intents.iter().filter(|it| is_selected(&it.attempt.id));
         parts.extend(holders.map(|it| Part { keyspace, shard, covers, holder: it.clone() }));
         let ids = watermark.decisions.iter().map(|it| it.attempt.id.clone());
