@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::cluster::attempt;
 use crate::error::{Error, Result};
 use crate::inner::cluster;
-use crate::rpc;
+use crate::stub;
 
 impl Client {
     /// Sends an administrative request, such as removing a node, splitting a shard or listing
@@ -133,5 +133,5 @@ pub(crate) async fn accept_time(
 ) -> Result<Response<AcceptTimeResponse>, Status> {
     let mut request = Request::new(message);
     request.set_timeout(time);
-    rpc::txn(channel).accept_time(request).await.map_err(explain_unknown_method)
+    stub::txn(channel).accept_time(request).await.map_err(explain_unknown_method)
 }

@@ -125,6 +125,7 @@ mod rpc;
 mod seed;
 mod sender;
 mod session;
+mod stub;
 #[cfg(test)]
 mod tests;
 mod token;

@@ -16,7 +16,7 @@ use tonic::transport::{Endpoint, Uri};
 use crate::channel::{BearerToken, Channel};
 use crate::config::ClientConfig;
 use crate::flow::FlowControl;
-use crate::rpc;
+use crate::stub;
 
 /// The initial delay before reconnecting. It doubles up to [`RECONNECT_BACKOFF_MAX`].
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -240,7 +240,7 @@ impl Connection {
         if let Some((_, pipeline)) = known {
             return Some(pipeline.clone());
         }
-        let pipeline = PipelineSender::open(rpc::kv(channel.bare.clone()), self.bearer.metadata());
+        let pipeline = PipelineSender::open(stub::kv(channel.bare.clone()), self.bearer.metadata());
         state.pipeline = Some((generation, pipeline.clone()));
         Some(pipeline)
     }

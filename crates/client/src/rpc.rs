@@ -6,22 +6,19 @@ use std::future::Future;
 use bytes::Bytes;
 use quorate_pipeline::{Answer as StreamAnswer, Operation};
 use quorate_proto::hash::key_hash;
-use quorate_proto::limits::{DECODE_BYTES_MAX, TXN_DEPTH_MAX};
-use quorate_proto::v1::kv_client::KvClient;
-use quorate_proto::v1::txn_client::TxnClient;
+use quorate_proto::limits::TXN_DEPTH_MAX;
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{
     self, AckLevel, CommitRequest, CommitResponse, MultiGetRequest, MultiGetResponse,
     OpenSessionRequest, OpenSessionResponse, Program, Receipt, RouteHint, ScanRequest,
     ScanResponse, SessionToken, WriteSession,
 };
-use tonic::body::Body;
-use tonic::client::GrpcService;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::attempt::explain_unknown_method;
 use crate::channel::Channel;
 use crate::router::{RoutingTable, after_prefix};
+use crate::stub::{kv, txn};
 
 /// The deepest program that the client sends, which is well within the recursion limit of the
 /// nodes' decoder. Nodes enforce their lower limit themselves.
@@ -93,21 +90,6 @@ pub(crate) trait Answer: Send {
     fn token(&self) -> Option<&SessionToken> {
         None
     }
-}
-
-/// Creates a `Kv` stub with this crate's limits.
-pub(crate) fn kv<C>(channel: C) -> KvClient<C>
-where
-    C: GrpcService<Body, ResponseBody = Body, Error = tonic::transport::Error>,
-{
-    // Request sizes are checked before sending. If tonic rejected a request while encoding it, the
-    // broken stream would look like a lost response.
-    KvClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
-}
-
-/// Creates a `Txn` stub with this crate's limits.
-pub(crate) fn txn(channel: Channel) -> TxnClient<Channel> {
-    TxnClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
 /// The key by which a request is routed.

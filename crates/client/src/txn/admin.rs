@@ -6,7 +6,7 @@ use tonic::Request;
 use crate::attempt::explain_unknown_method;
 use crate::client::Client;
 use crate::error::Result;
-use crate::{admin, rpc};
+use crate::{admin, stub};
 
 impl Client {
     /// Lists the prepared transactions, oldest first, and the requests that wait for them.
@@ -21,7 +21,7 @@ impl Client {
         let send = |channel, time| async move {
             let mut request = Request::new(filter.clone());
             request.set_timeout(time);
-            rpc::txn(channel).list_transactions(request).await.map_err(explain_unknown_method)
+            stub::txn(channel).list_transactions(request).await.map_err(explain_unknown_method)
         };
         self.call_any_node(false, send).await
     }
