@@ -320,3 +320,20 @@ fn invalid_arguments_give_a_message_and_an_exit_code() {
     assert!(error.contains("expected sled or file"), "{error}");
     assert_nothing_is_left(directory.path());
 }
+
+#[test]
+#[ignore = "full tier"]
+fn transactions_are_compared_with_puts() {
+    let directory = directory();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+    command.args(["txn", "--rounds=1", "--clients=4", "--accounts=100", "--duration=1s", "-ojson"]);
+    command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
+    let report = json(&command.output().unwrap());
+    let rows = report["rows"].as_array().unwrap();
+    assert_eq!(rows.len(), 10);
+    for row in rows {
+        let is_zero = row["median"].as_f64().unwrap() == 0.0;
+        assert_eq!(is_zero, row["name"] == "failed operations", "{row}");
+    }
+    assert_nothing_is_left(directory.path());
+}

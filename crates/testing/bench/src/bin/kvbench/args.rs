@@ -140,7 +140,11 @@ impl CommonArgs {
     ///
     /// # Errors
     /// The `kvnode` binary is missing.
-    fn setup(&self, shards: u32, log_store: Option<String>) -> Result<ClusterSetup, KvbenchError> {
+    pub(super) fn setup(
+        &self,
+        shards: u32,
+        log_store: Option<String>,
+    ) -> Result<ClusterSetup, KvbenchError> {
         let kvnode = kvnode(self.kvnode.as_ref())?;
         let directory = self.dir.clone().unwrap_or_else(std::env::temp_dir);
         Ok(ClusterSetup { kvnode, shards, log_store, directory, ..ClusterSetup::default() })
@@ -151,12 +155,55 @@ impl CommonArgs {
 pub(super) enum Command {
     /// Run the full benchmark suite, which takes more than an hour
     Table(TableArgs),
+    /// Compare transactions across shards with puts, on one Quorate cluster
+    ///
+    /// A transfer is a one-shot transaction that increments two accounts. Each round measures, with
+    /// the native client: one client's puts of 256 bytes and transfers between two shards; all
+    /// clients' puts and transfers between random accounts; and transfers among a few hot accounts.
+    /// The run fails unless the balances add up at the end.
+    Txn(TxnArgs),
     /// Run a no-op server until standard input is closed
     #[command(hide = true)]
     Noop {
         /// Address to listen on
         listen: SocketAddr,
     },
+}
+
+/// The command line of `kvbench txn`.
+#[derive(Debug, clap::Args)]
+pub(super) struct TxnArgs {
+    #[command(flatten)]
+    pub(super) common: CommonArgs,
+
+    /// Number of shards, each with three replicas
+    #[arg(long, value_name = "N", default_value_t = SHARDS)]
+    #[arg(value_parser = clap::value_parser!(u32).range(2..=4096))]
+    pub(super) shards: u32,
+
+    /// Number of concurrent clients
+    #[arg(long, value_name = "N", default_value_t = 64)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(CALLS_PER_CONNECTION)))]
+    pub(super) clients: u32,
+
+    /// Number of accounts, and of keys for puts
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
+    pub(super) accounts: u32,
+
+    /// Number of accounts in the contended trial
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    #[arg(value_parser = clap::value_parser!(u32).range(2..=100))]
+    pub(super) hot_accounts: u32,
+
+    /// Number of rounds; ratios are taken within each
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub(super) rounds: u32,
+
+    /// Measured duration of each trial, after a warm-up of a quarter of that
+    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = duration)]
+    pub(super) duration: Duration,
 }
 
 /// The command line of `kvbench table`.

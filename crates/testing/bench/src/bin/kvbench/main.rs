@@ -7,6 +7,7 @@
 //! | `rounds` | The order of measurements |
 //! | `testbed` | A fresh cluster and its client connections |
 //! | `table` | The full benchmark suite |
+//! | `transactions` | Transfers across shards, compared with puts |
 //! | `versus`, `interleave` | Comparing two `kvnode` binaries under alternating load |
 //! | `trial` | One closed-loop measurement |
 //! | `store` | One trait over the three kinds of client |
@@ -42,6 +43,7 @@ mod stats;
 mod store;
 mod table;
 mod testbed;
+mod transactions;
 mod trial;
 mod usage;
 mod versus;
@@ -54,7 +56,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use args::{Args, Command, Output, TableArgs};
+use args::{Args, Command, Output, TableArgs, TxnArgs};
 use cluster::ClusterSetup;
 use error::KvbenchError;
 use report::{BenchReport, MachineInfo};
@@ -79,6 +81,7 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
     match &args.command {
         None => compare(args),
         Some(Command::Table(args)) => make_table(args),
+        Some(Command::Txn(args)) => measure_transactions(args),
         Some(Command::Noop { listen }) => {
             run_interruptible(noop::serve(*listen, table::VALUE_SIZE))
         }
@@ -101,6 +104,22 @@ fn make_table(args: &TableArgs) -> Result<(), KvbenchError> {
     print(match args.common.output {
         Output::Json => summary.json(),
         Output::Table => Ok(summary.markdown()),
+    })
+}
+
+/// Runs `kvbench txn`.
+fn measure_transactions(args: &TxnArgs) -> Result<(), KvbenchError> {
+    let setup = args.common.setup(args.shards, None)?;
+    let machine = machine(&setup)?;
+    for note in notes(&setup.directory) {
+        eprintln!("note: {note}");
+    }
+    let rows = run_interruptible(transactions::run(args, &setup))?;
+    print(match args.common.output {
+        Output::Json => {
+            serde_json::to_string(&serde_json::json!({"machine": machine, "rows": rows}))
+        }
+        Output::Table => Ok(transactions::table(&rows)),
     })
 }
 

@@ -1,0 +1,92 @@
+//! `kvbench txn`: the latency, throughput and fairness of transfers, relative to puts.
+
+mod bank;
+
+use comfy_table::{CellAlignment, Table, presets};
+use serde::Serialize;
+
+use super::args::TxnArgs;
+use super::cluster::{Cluster, ClusterSetup, StoreKind};
+use super::error::KvbenchError;
+use super::stats::Quartiles;
+use super::trial::Servers;
+use bank::{Bank, Load};
+
+/// One quantity over all rounds.
+#[derive(Debug, Serialize)]
+pub(super) struct Row {
+    name: String,
+    #[serde(flatten)]
+    quartiles: Quartiles,
+    rounds: Vec<f64>,
+}
+
+/// Runs all rounds on a new cluster.
+///
+/// # Errors
+/// A server exits, a trial completes no operation, or the balances do not add up.
+pub(super) async fn run(args: &TxnArgs, setup: &ClusterSetup) -> Result<Vec<Row>, KvbenchError> {
+    let mut cluster = Cluster::start(StoreKind::Quorate, setup).await?;
+    let rounds = rounds(args, &cluster.endpoints()).await;
+    cluster.check_alive()?;
+    let rounds = rounds.map_err(|why| KvbenchError::Trial { trial: "transactions".into(), why })?;
+    let rows = rounds.first().into_iter().flatten().enumerate().filter_map(|(at, (name, _))| {
+        let rounds: Vec<f64> = rounds.iter().map(|round| round[at].1).collect();
+        Some(Row { name: name.clone(), quartiles: Quartiles::of(rounds.clone())?, rounds })
+    });
+    Ok(rows.collect())
+}
+
+/// The name and value of each quantity in one round.
+type Round = Vec<(String, f64)>;
+
+async fn rounds(args: &TxnArgs, endpoints: &[String]) -> Result<Vec<Round>, String> {
+    let bank = Bank::open(endpoints, args.accounts).await.map_err(|error| error.to_string())?;
+    let mut rounds = Vec::new();
+    for number in 1..=args.rounds {
+        eprintln!("round {number} of {}", args.rounds);
+        rounds.push(round(&bank, args).await?);
+    }
+    bank.audit().await?;
+    Ok(rounds)
+}
+
+async fn round(bank: &Bank, args: &TxnArgs) -> Result<Round, String> {
+    let TxnArgs { clients, accounts, hot_accounts, duration, .. } = *args;
+    let put = bank.measure(Load::Put, 1, duration).await?;
+    let transfer = bank.measure(Load::TwoShards, 1, duration).await?;
+    let puts = bank.measure(Load::Put, clients, duration).await?;
+    let transfers = bank.measure(Load::Among(accounts), clients, duration).await?;
+    let hot = bank.measure(Load::Among(hot_accounts), clients, duration).await?;
+    let failed: u64 = [&put, &transfer, &puts, &transfers, &hot].map(|it| it.failed).iter().sum();
+    let many = format!("{clients} clients, {accounts} accounts");
+    let few = format!("{clients} clients, {hot_accounts} accounts");
+    Ok(vec![
+        ("1 client: put p50, ms".into(), put.p50_ms),
+        ("1 client: two-shard transfer p50, ms".into(), transfer.p50_ms),
+        ("1 client: transfer / put latency".into(), transfer.p50_ms / put.p50_ms),
+        (format!("{many}: puts per second"), puts.per_second),
+        (format!("{many}: transfers per second"), transfers.per_second),
+        (format!("{many}: transfer / put rate"), transfers.per_second / puts.per_second),
+        (format!("{few}: transfers per second"), hot.per_second),
+        (format!("{few}: least commits of a client"), hot.least_per_client as f64),
+        (format!("{few}: median commits of a client"), hot.median_per_client as f64),
+        ("failed operations".into(), failed as f64),
+    ])
+}
+
+/// Formats the rows with their extremes, since one round with a starved client matters.
+pub(super) fn table(rows: &[Row]) -> String {
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING).set_header(["", "median", "lowest", "highest"]);
+    for Row { name, quartiles, rounds } in rows {
+        let extreme =
+            |pick: fn(f64, f64) -> f64| rounds.iter().copied().fold(quartiles.median, pick);
+        let values = [quartiles.median, extreme(f64::min), extreme(f64::max)];
+        table.add_row([name.clone()].into_iter().chain(values.map(|value| format!("{value:.2}"))));
+    }
+    for column in table.column_iter_mut().skip(1) {
+        column.set_cell_alignment(CellAlignment::Right);
+    }
+    table.to_string()
+}
