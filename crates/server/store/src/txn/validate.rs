@@ -15,7 +15,7 @@ use crate::validate::{RequestRules, check_condition, check_key, check_value, inv
 /// One byte more than a key, so that a range can start or end just after any key.
 const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
-/// The most steps on ranges. Each may skip many deleted rows, which the limit on visited rows cannot
+/// The most steps on ranges. Each may skip many deleted rows, which the row limit cannot
 /// count, because their number differs between replicas.
 const RANGES_MAX: usize = 128;
 
