@@ -11,6 +11,7 @@ const KEPT: &[(&str, &str)] = &[
     ("check_state", "the Raft simulator checks each step with it"),
     ("assert_golden", "its module is compiled only for tests"),
     ("cache_used", "the storage benchmark prints it"),
+    ("child_of", "the transaction simulator splits and merges with it"),
 ];
 
 /// The name of the function that a line declares as public.

@@ -60,7 +60,7 @@ async fn a_list_without_a_quorum_names_the_shards_that_may_be_stale() {
     cluster.kill(3);
     until_async("no shard has a leader or counts as reported", TIMEOUT, || async {
         let listed = client.list_transactions(ListTransactionsRequest::default()).await.ok()?;
-        listed.unreachable_shards.into_iter().eq(1..=SHARDS).then_some(())
+        listed.unreachable_shards.into_iter().eq(1..=u64::from(SHARDS)).then_some(())
     })
     .await;
 }
