@@ -239,7 +239,7 @@ async fn establish_level(
     if shard.has_intents() {
         if matches!(level, Consistency::Stale) {
             // The transaction may have committed at any time since its Prepare.
-            age = age.filter(|_| scope.conflicts(shard).is_empty());
+            age = age.filter(|_| scope.conflicts(&shard.watermark()).is_empty());
         } else if !Box::pin(scope.wait_for_intents(node_ctx, context, shard, level)).await? {
             return Ok(ReadRoute::Forward);
         }

@@ -6,6 +6,7 @@
 mod merge;
 mod open;
 mod page_token;
+mod pin;
 mod plan;
 mod route;
 mod source;

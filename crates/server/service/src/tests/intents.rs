@@ -14,7 +14,7 @@ use quorate_proto::v1::{
 };
 use quorate_state_machine::{CommandResponse, command};
 use quorate_store::write::{LocalProposal, propose_exempt};
-use quorate_txn::key_locks;
+use quorate_txn::{WaitKind, key_locks};
 
 use super::paths::{Common, Ended, Sent, one, session, writes};
 use super::*;
@@ -57,7 +57,16 @@ fn encode(mut command: Command) -> Bytes {
 
 /// Locks the key `k` for transaction `id`.
 fn lock(node: &Node, id: u8, exclusive: bool) -> impl Future<Output = u64> + use<> {
-    let locks = Some(key_locks([("k".into(), exclusive)]));
+    lock_key(node, id, "k", exclusive)
+}
+
+fn lock_key(
+    node: &Node,
+    id: u8,
+    key: &'static str,
+    exclusive: bool,
+) -> impl Future<Output = u64> + use<> {
+    let locks = Some(key_locks([(key.into(), exclusive)]));
     submit(node, encode(command::prepare(Prepare { attempt: Some(attempt(id)), locks })), 0)
 }
 
@@ -121,11 +130,39 @@ fn a_get_waits_for_an_intent() {
         let reads = reads.flat_map(|level| [&node, &asked].map(|node| read_all(node, level)));
         let (values, _) = tokio::join!(join_all(reads), async {
             until_waiting(&node, 4 * 2 * 3).await;
-            // The second transaction began after the reads, so it must not delay them.
-            tokio::join!(commit(&node, 1, prepared_at), lock(&node, 2, true))
+            // The second transaction began after the reads, so it may delay only scans.
+            let (_, second) = tokio::join!(commit(&node, 1, prepared_at), lock(&node, 2, true));
+            let only_scans = || node.shared.admission.reads.in_flight() == 0;
+            until("the Gets and MultiGets are answered", only_scans).await;
+            commit(&node, 2, second).await
         });
         assert_eq!(values.concat(), ["new"; 24]);
         until_waiting(&node, 0).await;
+    });
+}
+
+#[test]
+fn a_scan_shows_no_write_without_the_transaction_that_preceded_it() {
+    run(|node| async move {
+        node.put("k", "old".into()).await;
+        let first = lock_key(&node, 1, "a", true).await;
+        let scan = async {
+            let message = node.scan("30S", ScanRequest::default()).await.next().await;
+            let values: Vec<_> =
+                message.unwrap().unwrap().rows.into_iter().map(|it| it.value).collect();
+            assert_eq!(values, ["new", "later"]);
+        };
+        tokio::join!(scan, async {
+            until_waiting(&node, 1).await;
+            // The second transaction commits in another shard, and its client writes again.
+            let second = lock(&node, 2, true).await;
+            node.put("z", "later".into()).await;
+            commit(&node, 1, first).await;
+            let waiters = || node.shared.waits.waiters(SHARD.0);
+            let has_priority = || waiters().iter().any(|it| it.kind == WaitKind::Transaction);
+            until("younger Prepares give way to the scan", has_priority).await;
+            commit(&node, 2, second).await
+        });
     });
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A client learns of a commit before all shards have applied its writes, so a read must not pass
 //! an exclusive intent. It can ignore intents that appear after it has reached its level: it is
-//! ordered before those transactions, and so cannot be starved.
+//! ordered before those transactions, and so cannot be starved. A scan also checks its pin.
 
 use std::sync::OnceLock;
 
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_multiraft::Shard;
 use quorate_proto::raft::v1::{LockSet, RangeLock};
 use quorate_proto::v1::Failure;
-use quorate_state_machine::Conflict;
+use quorate_state_machine::{Conflict, Watermark};
 use quorate_storage::ScanRange;
 use quorate_txn::{WaitKind, key_locks};
 use tokio::time::Instant;
@@ -41,9 +41,8 @@ pub(crate) struct KeySelection<'a> {
 }
 
 impl ReadScope<'_> {
-    /// The exclusive intents that are now in the scope.
-    pub(super) fn conflicts(self, shard: &Shard) -> Vec<Conflict> {
-        let watermark = shard.watermark();
+    /// The exclusive intents in the scope.
+    pub(crate) fn conflicts(self, watermark: &Watermark) -> Vec<Conflict> {
         match self {
             Self::Unchecked => Vec::new(),
             Self::Key(key) => watermark.read_conflict(key).into_iter().collect(),
@@ -67,7 +66,7 @@ impl ReadScope<'_> {
         shard: &Shard,
         level: &Consistency,
     ) -> Result<bool, Failure> {
-        let conflicts = self.conflicts(shard);
+        let conflicts = self.conflicts(&shard.watermark());
         if conflicts.is_empty() {
             return Ok(true);
         }
@@ -106,7 +105,7 @@ impl ReadScope<'_> {
     }
 
     /// What the read is listed as waiting for.
-    fn locks(self, conflicts: &[Conflict]) -> LockSet {
+    pub(crate) fn locks(self, conflicts: &[Conflict]) -> LockSet {
         let Self::Range(range) = self else {
             return key_locks(conflicts.iter().map(|conflict| (conflict.key.clone(), false)));
         };

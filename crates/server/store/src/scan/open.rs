@@ -14,6 +14,7 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 use tokio::time::timeout_at;
 use tonic::Request;
 
+use super::pin::{Pinned, pin, pin_unlocked};
 use super::plan::ScanPlan;
 use super::source::{RemoteScan, RowSource};
 use crate::context::RequestContext;
@@ -21,7 +22,7 @@ use crate::forward::{ConnectionClass, SCANS_PER_CONNECTION, is_not_serving};
 use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
-use crate::read::{Consistency, ReadRoute, ReadScope, ready_for, storage_failure};
+use crate::read::{Consistency, ReadRoute, ReadScope, ready_for};
 use crate::{keyspace, routing};
 
 /// The header that restricts a forwarded scan to one shard. Every response then has the receipt.
@@ -32,34 +33,6 @@ enum OpenedShard {
     /// A local shard, and its receipt without the final index.
     Local(Arc<Shard>, Receipt),
     Remote(RemoteScan),
-}
-
-impl OpenedShard {
-    /// Pins a local shard. A remote one is already pinned by its node.
-    fn pin(self, node_ctx: &NodeContext, plan: &ScanPlan) -> Result<RowSource, Failure> {
-        let (shard, receipt) = match self {
-            Self::Local(shard, receipt) => (shard, receipt),
-            Self::Remote(remote) => return Ok(RowSource::Remote(remote)),
-        };
-        let group = shard.group.0;
-        let pin = shard.reader.pin().map_err(|error| match error {
-            quorate_storage::StorageError::TooManyPins { .. } => {
-                node_ctx.metrics.shed(ShedReason::ScanPins).inc();
-                let message =
-                    format!("too many scans of shard {group} are in progress; retry later");
-                retry_after(Failure::of(Reason::Overloaded, message), 1_000)
-            }
-            error => storage_failure(node_ctx, &shard, &error),
-        })?;
-        // The pin may include entries of a later term than the receipt's.
-        let term = receipt.term.max(shard.leadership().term.0);
-        let index = shard.clamp_to_seal(pin.index()).0;
-        let log_time = shard.clamp_time_to_seal(pin.applied_state().log_time);
-        let receipt = Receipt { term, index, log_time, ..receipt };
-        shard.stats.accesses.record(shard.span.keys().0.max(&plan.range.start));
-        let rows = Box::new(pin.scan(&plan.range, plan.reverse));
-        Ok(RowSource::Local { shard, rows, receipt })
-    }
 }
 
 /// The state that a scan's remote streams share.
@@ -109,11 +82,48 @@ impl ScanOpener<'_> {
         let skips = |shard: &MapShard| {
             node_ctx.config.bugs.when(Bug::ScanSkipsShard, || has_no_leader(shard))
         };
-        let owners = owners.into_iter().filter(|shard| !skips(shard));
+        let owners: Vec<_> = owners.into_iter().filter(|shard| !skips(shard)).collect();
         let remote = RemoteStreams::default();
-        let opened = try_join_all(owners.map(|owner| self.open(&remote, owner))).await?;
-        // Pin only once all shards are ready, so that no pin is held while waiting.
-        opened.into_iter().map(|opened| opened.pin(node_ctx, self.plan)).collect()
+        let opened = try_join_all(owners.iter().map(|owner| self.open(&remote, owner))).await?;
+        // Pin only once all shards are ready, so that pins are rarely held while waiting.
+        let opened = owners.into_iter().zip(opened);
+        try_join_all(opened.map(|(owner, opened)| self.pin(&remote, owner, opened))).await
+    }
+
+    /// Pins a local shard. A remote one is already pinned by its node.
+    async fn pin(
+        &self,
+        remote: &RemoteStreams,
+        owner: &MapShard,
+        opened: OpenedShard,
+    ) -> Result<RowSource, Failure> {
+        let ScanOpener { node_ctx, context, level, plan, .. } = *self;
+        let (shard, receipt) = match opened {
+            OpenedShard::Local(shard, receipt) => (shard, receipt),
+            OpenedShard::Remote(scan) => return Ok(RowSource::Remote(scan)),
+        };
+        let pinned = match level {
+            Consistency::Stale => Pinned::Local(pin(node_ctx, &shard)?),
+            _ => pin_unlocked(node_ctx, context, &shard, &plan.range).await?,
+        };
+        let pin = match pinned {
+            Pinned::Local(pin) => pin,
+            Pinned::Forward => {
+                return Box::pin(self.open_remote(remote, owner)).await.map(RowSource::Remote);
+            }
+            Pinned::Sealed => {
+                routing::wait_for_children(node_ctx, context, owner.id).await?;
+                return Err(not_in_map(owner.id));
+            }
+        };
+        // The pin may include entries of a later term than the receipt's.
+        let term = receipt.term.max(shard.leadership().term.0);
+        let index = shard.clamp_to_seal(pin.index()).0;
+        let log_time = shard.clamp_time_to_seal(pin.applied_state().log_time);
+        let receipt = Receipt { term, index, log_time, ..receipt };
+        shard.stats.accesses.record(shard.span.keys().0.max(&plan.range.start));
+        let rows = Box::new(pin.scan(&plan.range, plan.reverse));
+        Ok(RowSource::Local { shard, rows, receipt })
     }
 
     async fn open(&self, remote: &RemoteStreams, owner: &MapShard) -> Result<OpenedShard, Failure> {
@@ -126,7 +136,7 @@ impl ScanOpener<'_> {
                 ReadRoute::Forward => {}
             }
         }
-        self.open_remote(remote, owner).await
+        self.open_remote(remote, owner).await.map(OpenedShard::Remote)
     }
 
     async fn permit(&self, remote: &RemoteStreams) -> Result<Arc<OwnedSemaphorePermit>, Failure> {
@@ -152,7 +162,7 @@ impl ScanOpener<'_> {
         &self,
         remote: &RemoteStreams,
         owner: &MapShard,
-    ) -> Result<OpenedShard, Failure> {
+    ) -> Result<RemoteScan, Failure> {
         let ScanOpener { node_ctx, context, request, plan, .. } = *self;
         let permit = match self.is_forwarded {
             true => None,
@@ -193,7 +203,7 @@ impl ScanOpener<'_> {
             match client.scan(call).await {
                 Ok(response) => {
                     let responses = Box::pin(response.into_inner());
-                    return Ok(OpenedShard::Remote(RemoteScan::new(responses, permit)));
+                    return Ok(RemoteScan::new(responses, permit));
                 }
                 Err(status) => match Failure::from_details(status.details()) {
                     Some((failure, _)) if is_not_serving(&failure) => last = failure.message,
