@@ -52,6 +52,11 @@ pub trait Forward: Sync {
         true
     }
 
+    /// The connection for a separate RPC.
+    fn connection(&self) -> ConnectionClass {
+        ConnectionClass::Unary
+    }
+
     /// The receipt of a response, if it has one.
     fn receipt(_response: &Self::Response) -> Option<&Receipt> {
         None
@@ -146,6 +151,8 @@ pub type AddCredentials = Box<dyn Fn(NodeId, &mut MetadataMap) -> bool + Send + 
 pub enum ConnectionClass {
     /// Unary RPCs.
     Unary,
+    /// Writes and transactions that may wait for intents, and so could occupy every stream.
+    Waiting,
     /// Pipelines.
     Operations,
     /// The nth connection for shard scans, each with [`SCANS_PER_CONNECTION`] streams per scan.
@@ -297,7 +304,7 @@ impl Forwarder {
         context.forward_into(request.metadata_mut()).map_err(Forwarded::Failed)?;
         self.add_credentials(node, request.metadata_mut()).map_err(Forwarded::NotSent)?;
         let channel =
-            self.channel(node, ConnectionClass::Unary, address).map_err(Forwarded::NotSent)?;
+            self.channel(node, message.connection(), address).map_err(Forwarded::NotSent)?;
         let left = context.remaining();
         request.set_timeout(left);
         // Also enforce the timeout locally, because a paused node never responds.
@@ -428,7 +435,9 @@ fn lost(loss: LostResponse, timed_out: bool, node: NodeId, why: &str) -> Failure
 
 fn endpoint(class: ConnectionClass, address: &str) -> Result<Endpoint, Failure> {
     let (stream_window, connection_window) = match class {
-        ConnectionClass::Unary | ConnectionClass::Operations => (1 << 20, 8 << 20),
+        ConnectionClass::Unary | ConnectionClass::Waiting | ConnectionClass::Operations => {
+            (1 << 20, 8 << 20)
+        }
         ConnectionClass::Scans(_) => {
             (SCAN_WINDOW_BYTES, SCAN_WINDOW_BYTES * (SCANS_MAX * SCANS_PER_CONNECTION) as u32)
         }

@@ -24,7 +24,7 @@ use super::command::WriteOptions;
 use super::operation::{to_batch_operation, to_ttl};
 use super::output::WriteOutput;
 use super::validated::ValidatedWrite;
-use crate::forward::{Forward, LostResponse, kv};
+use crate::forward::{ConnectionClass, Forward, LostResponse, kv};
 use crate::keyspace;
 
 impl ValidatedWrite {
@@ -151,6 +151,11 @@ impl Forward for ValidatedWrite {
 
     fn is_idempotent(&self) -> bool {
         self.options.session.is_some() || self.program().is_some_and(Program::is_read_only)
+    }
+
+    fn connection(&self) -> ConnectionClass {
+        let may_wait = self.was_blocked() || self.program().is_some();
+        if may_wait { ConnectionClass::Waiting } else { ConnectionClass::Unary }
     }
 
     fn receipt(output: &WriteOutput) -> Option<&Receipt> {
