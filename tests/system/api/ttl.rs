@@ -202,6 +202,25 @@ async fn one_wrong_clock_expires_nothing_early() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn the_wrong_clock_of_a_shards_only_voter_expires_nothing_early() {
+    let mut cluster = Cluster::start(ClusterOptions::of(6, 6, &["--replicas=1"])).await;
+    let map = map_where(&cluster, "the first map", |_| true).await;
+    // This node shares no group with another one, so it gets no heartbeats.
+    let is_alone = |id: &u64| map.meta_replicas.iter().all(|replica| replica.node_id != *id);
+    let id = cluster.ids().into_iter().find(is_alone).unwrap();
+    let shard = map.shards.iter().find(|shard| shard.has_voter_on(id)).unwrap().id;
+    let client = cluster.client();
+    let long = Expiring::put(&client, &key_in(shard, 6, "long"), 600).await;
+    let short = Expiring::put(&client, &key_in(shard, 6, "short"), 5).await;
+    cluster.kill(id);
+    start_with_offset(&mut cluster, id, 24 * HOUR_MS);
+    cluster.wait_ready().await;
+    short.expires(&cluster).await;
+    long.remains(&cluster, id).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn log_time_a_year_ahead_expires_no_key_and_lifts_no_other_shard() {
     let (mut cluster, shards) = unreplicated(YEAR_MS).await;
     let [wrong, other] = shards.map(|shard| key_in(shard, 3, "key"));

@@ -7,12 +7,18 @@
 use std::time::Duration;
 
 use quorate_multiraft::Shard;
+use quorate_multiraft::clock::Moment;
 pub use quorate_multiraft::clock::offsets::ExpiryClocks;
-use quorate_proto::v1::{Failure, Reason};
+use quorate_proto::v1::cluster_client::ClusterClient;
+use quorate_proto::v1::{Failure, GetStatusRequest, MapNode, Reason};
+use quorate_raft::NodeId;
 use quorate_state_machine::LogTime;
-use tokio::time::{Instant, sleep, sleep_until};
+use rand::seq::SliceRandom;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Request;
 
 use crate::context::RequestContext;
+use crate::forward::ConnectionClass;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 
@@ -22,6 +28,8 @@ const CEILING_ROOM_MS: u64 = 2_000;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often a write with a TTL checks whether the voters have reported their clocks.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
+/// How many other clocks a shard with one voter seeks: enough to outvote a wrong one.
+const WITNESSES: usize = 2;
 
 /// The latest log time to which this node's leaders advance on request.
 #[must_use]
@@ -72,11 +80,44 @@ pub(crate) async fn client_after(
 }
 
 /// The clocks that set and fire the deadlines of a shard's keys. Returns `None` unless this node
-/// knows the clocks of a majority of its voters.
+/// knows the clocks of a majority of its voters and, if the cluster has other nodes, of one of them.
 #[must_use]
 pub fn expiry_clocks(node_ctx: &NodeContext, shard: &Shard) -> Option<ExpiryClocks> {
     let voters: Vec<_> = shard.members().voters().map(|voter| voter.node).collect();
-    node_ctx.clocks.for_expiry(node_ctx.clock.moment(), node_ctx.node, &voters)
+    let now = node_ctx.clock.moment();
+    if voters.len() == 1 && !has_witness(node_ctx, now) {
+        return None;
+    }
+    node_ctx.clocks.for_expiry(now, node_ctx.node, &voters)
+}
+
+/// Whether another node's clock is known, or there is no other node. A node whose shards are not
+/// replicated gets no heartbeats, so it asks for clocks while it needs them.
+fn has_witness(node_ctx: &NodeContext, now: Moment) -> bool {
+    let Some(map) = node_ctx.map.get() else { return false };
+    let nodes = map.proto().nodes.iter();
+    let mut others: Vec<_> = nodes.filter(|it| it.id != node_ctx.node.0 && !it.is_gone()).collect();
+    if node_ctx.clocks.claim_probe(now, others.len().min(WITNESSES)) {
+        others.shuffle(&mut rand::rng());
+        others.iter().take(WITNESSES).for_each(|node| request_clock(node_ctx, node));
+    }
+    others.is_empty() || !node_ctx.clocks.recent_ms(now).is_empty()
+}
+
+/// Records a node's clock in the background, if it answers.
+fn request_clock(node_ctx: &NodeContext, node: &MapNode) {
+    let (id, forwarder) = (NodeId(node.id), &node_ctx.forwarder);
+    let mut request = Request::new(GetStatusRequest::default());
+    let channel = forwarder
+        .add_credentials(id, request.metadata_mut())
+        .and_then(|()| forwarder.channel(id, ConnectionClass::Unary, &node.peer_address));
+    let Ok(mut client) = channel.map(ClusterClient::new) else { return };
+    let (clock, clocks) = (node_ctx.clock, node_ctx.clocks.clone());
+    tokio::spawn(async move {
+        if let Ok(Ok(status)) = timeout(WAIT_MAX, client.get_status(request)).await {
+            clocks.record(id, status.get_ref().clock_ms, clock.moment());
+        }
+    });
 }
 
 /// The time from which a TTL counts, in Unix milliseconds. A new leader may have to wait for its
@@ -98,8 +139,8 @@ pub(crate) async fn ttl_clock(
         if Instant::now() >= until {
             let shard = shard.group.0;
             let message = format!(
-                "a TTL needs the clocks of a majority of the voters of shard {shard}, and too few \
-                 have reported theirs; retry later"
+                "a TTL needs the clocks of a majority of the voters of shard {shard}, and of at \
+                 least two nodes; too few have reported theirs, so retry later"
             );
             let failure = Failure { shard, ..Failure::of(Reason::NoQuorum, message) };
             return Err(retry_after(failure, 100));

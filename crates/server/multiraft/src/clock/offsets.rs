@@ -19,6 +19,9 @@ const RECENT_MS: u64 = 10_000;
 /// a second, and a median of few clocks benefits from it.
 const KNOWN_MS: u64 = 3_600_000;
 
+/// The minimum interval between requests for clock reports.
+const PROBE_INTERVAL_MS: u64 = 250;
+
 /// Tracks the wall clocks of other nodes.
 ///
 /// A report underestimates the sender's clock by its transit time, so the largest reading in each
@@ -29,6 +32,8 @@ pub struct ClockOffsets {
     nodes: Mutex<BTreeMap<NodeId, PeerClock>>,
     /// The last result of [`Self::median_ms`], or 0 if a report has arrived since.
     cached_median_ms: AtomicU64,
+    /// When reports may next be requested, in milliseconds since boot.
+    next_probe_ms: AtomicU64,
 }
 
 /// The clocks for keys that expire, in Unix milliseconds. They differ if the number of known clocks
@@ -132,6 +137,17 @@ impl ClockOffsets {
     /// Returns a recent result of [`Self::median_ms`], or 0, without taking a lock.
     pub fn cached_median_ms(&self) -> u64 {
         self.cached_median_ms.load(Ordering::Relaxed)
+    }
+
+    /// Whether the caller should ask for reports now, to keep `wanted` of them recent.
+    pub fn claim_probe(&self, now: Moment, wanted: usize) -> bool {
+        let nodes = self.nodes.lock();
+        let fresh = nodes.values().filter(|it| now.boot_ms < it.at_ms + RECENT_MS / 2).count();
+        let is_due = fresh < wanted && now.boot_ms >= self.next_probe_ms.load(Ordering::Relaxed);
+        if is_due {
+            self.next_probe_ms.store(now.boot_ms + PROBE_INTERVAL_MS, Ordering::Relaxed);
+        }
+        is_due
     }
 
     /// Returns the medians of the local clock, which belongs to node `me`, and all recently
