@@ -189,7 +189,7 @@ pub const CASES: [Case; 32] = {
             &[KillInCheckpoint, KillAll],
             &["not linearizable", "value from nowhere"],
         ),
-        case("read-ignores-intent", ListAppend, &[Slow], &["G-single-realtime", "G-single"]),
+        case("read-ignores-intent", ListAppend, &[Slow], &["G-single-realtime", "stale read"]),
         case("ignores-range-intents", Bank, &[Slow], &["wrong total"]),
         case(
             "decides-duplicate",

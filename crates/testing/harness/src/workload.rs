@@ -192,6 +192,8 @@ pub(crate) struct Generator {
     appended: Vec<String>,
     /// How often each range of lists has been replaced.
     generations: [u32; cross_shard::RANGES],
+    /// A key of the last commit across shards, whose intent may not be resolved yet.
+    just_written: Option<String>,
 }
 
 impl Generator {
@@ -209,6 +211,7 @@ impl Generator {
             after: None,
             appended: Vec::new(),
             generations: Default::default(),
+            just_written: None,
         }
     }
 
@@ -264,6 +267,9 @@ impl Generator {
     }
 
     fn request(&mut self) -> Request {
+        if let Some(key) = self.just_written.take().filter(|_| self.random.random()) {
+            return Step::get(key).into();
+        }
         let (key, reads) = (self.key(), self.random.random_ratio(2, 5));
         match self.workload {
             Workload::Register if reads => Step::get(key).into(),
@@ -417,6 +423,10 @@ impl Generator {
         if self.workload == Workload::Stream {
             let created = answer.rows().filter(|_| request.append.is_some());
             return self.appended.extend(created.map(|row| row.key.clone()));
+        }
+        if answer.cross_shard {
+            let write = request.steps.iter().rfind(|step| step.action != Action::Get);
+            self.just_written = write.map(|step| step.key.clone());
         }
         let mut last = None;
         for Row { key, revision, value, .. } in answer.rows() {
