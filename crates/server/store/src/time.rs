@@ -80,7 +80,7 @@ pub(crate) async fn client_after(
 }
 
 /// The clocks that set and fire the deadlines of a shard's keys. Returns `None` unless this node
-/// knows the clocks of a majority of its voters and, if the cluster has other nodes, of one of them.
+/// knows the clocks of a majority of its voters and, if there are other nodes, of one of them.
 #[must_use]
 pub fn expiry_clocks(node_ctx: &NodeContext, shard: &Shard) -> Option<ExpiryClocks> {
     let voters: Vec<_> = shard.members().voters().map(|voter| voter.node).collect();
