@@ -37,7 +37,7 @@ pub async fn run(context: &mut Context, args: TxnsArgs) -> Result<Exit> {
     }
     let unreachable: Vec<_> = list.unreachable_shards.iter().map(u64::to_string).collect();
     if !unreachable.is_empty() {
-        context.explain(format!("these shards did not report: {}", unreachable.join(", ")));
+        context.explain(format!("no leader reported for shards: {}", unreachable.join(", ")));
     } else if list.transactions.is_empty() {
         let such = if is_single { " such" } else { "" };
         context.explain(format!("no{such} transaction is prepared"));
