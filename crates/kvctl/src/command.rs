@@ -284,7 +284,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Incr(args) => incr::run(context, args).await,
         Command::Append(args) => append::run(context, args).await,
         Command::Batch(_) => batch::run(context).await,
-        Command::Txn(_) => txn::run(context).await,
+        Command::Txn(args) => txn::run(context, args).await,
         Command::Txns(args) => txns::run(context, args).await,
         Command::Time(command) => time::run(context, command).await,
         Command::Scan(args) => scan::run(context, args).await,

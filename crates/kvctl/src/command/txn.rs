@@ -44,12 +44,23 @@ pub struct TxnArgs {
     #[arg(default_value = "-")]
     pub file: PathBuf,
 
+    /// Allow a delete_range of all keys
+    #[arg(short, long)]
+    pub yes: bool,
+
     #[command(flatten)]
     pub write: WriteArgs,
 }
 
-pub async fn run(context: &mut Context) -> Result<Exit> {
+pub async fn run(context: &mut Context, args: TxnArgs) -> Result<Exit> {
     let program = parse::document(&context.input).map_err(Failure::usage)?;
+    // Unset shell variables leave both bounds empty.
+    let mut ranges = program.lock_set().ranges.into_iter();
+    if !args.yes && ranges.any(|it| it.deletes && it.start.is_empty() && it.end.is_empty()) {
+        return Err(Failure::usage(
+            "a delete_range with empty bounds removes every key; pass --yes",
+        ));
+    }
     let call = context.client.commit(program.clone());
     let response = match program.is_read_only() {
         true => context.wait_for("a response", call.into_future()).await?,

@@ -65,6 +65,15 @@ fn the_else_branch_and_a_false_condition_exit_with_1() {
 }
 
 #[test]
+fn deleting_every_key_needs_yes() {
+    let fake = responding(true, branch(true, vec![Kind::DeleteRange(3)]));
+    let program = br#"{"then": [{"op": "delete_range", "start": "", "end": ""}]}"#;
+    call_with(&fake, &["txn"], program).ends(2);
+    assert!(fake.state().commits.is_empty());
+    call_with(&fake, &["txn", "--yes"], program).ends(0);
+}
+
+#[test]
 fn an_unknown_outcome_is_retried_with_its_write_id() {
     let fake = FakeCluster::single();
     fake.script(1, [Step::Refuse(Reason::OutcomeUnknown), Step::Refuse(Reason::TimeAhead)]);

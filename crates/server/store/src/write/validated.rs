@@ -326,7 +326,9 @@ fn colocation_advice(partitioner: Partitioner, first: &[u8], other: &[u8]) -> St
                 .to_owned();
         }
     };
-    format!("Keys that belong together share a shard when they {rule}")
+    format!(
+        "Keys that belong together share a shard when they {rule}. A transaction can span shards"
+    )
 }
 
 #[cfg(test)]
