@@ -521,7 +521,8 @@ mod tests {
     fn every_kind_is_dealt_and_none_twice_to_one_run() {
         const EACH: usize = 6;
         let mut random = StdRng::seed_from_u64(crate::seed::from_env());
-        let hands = distribute(FaultKind::ALL, 8, EACH, &mut random);
+        let runs = FaultKind::ALL.len().div_ceil(EACH);
+        let hands = distribute(FaultKind::ALL, runs, EACH, &mut random);
         for kind in FaultKind::ALL {
             assert!(hands.iter().any(|hand| hand.contains(kind)), "{kind}");
         }

@@ -181,7 +181,13 @@ fn stale_reads_other_keys_and_shared_intents_do_not_wait() {
         let before = ScanRequest { end: "k".into(), ..Default::default() };
         assert_eq!(page(node.scan("30S", before).await).await.0, ["a"]);
         let shard = node.shared.engine.shards().get(SHARD).unwrap();
-        until("the replica knows its age", || shard.age().is_some()).await;
+        // A single voter publishes the age from its last heartbeat with its next write.
+        let write_until_known = async {
+            while shard.age().is_none() {
+                node.put("a", "free".into()).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(10), write_until_known).await.unwrap();
         for (key, has_age) in [("a", true), ("k", false)] {
             let receipt = get(&node, key, ReadLevel::Stale).await.receipt.unwrap();
             assert_eq!(receipt.age_bound.is_some(), has_age, "{key}");
