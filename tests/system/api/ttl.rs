@@ -221,6 +221,7 @@ async fn the_wrong_clock_of_a_shards_only_voter_expires_nothing_early() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn log_time_a_year_ahead_expires_no_key_and_lifts_no_other_shard() {
     let (mut cluster, shards) = unreplicated(YEAR_MS).await;
     let [wrong, other] = shards.map(|shard| key_in(shard, 3, "key"));
@@ -241,6 +242,7 @@ async fn log_time_a_year_ahead_expires_no_key_and_lifts_no_other_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_token_orders_writes_under_skew() {
     let (cluster, shards) = unreplicated(1_500).await;
     let [fast, slow] = shards.map(|shard| key_in(shard, 3, "key"));

@@ -106,6 +106,7 @@ fn with_crashes(workload: Workload, faults: Vec<FaultKind>) -> Plan {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn transfers_stay_atomic_when_their_coordinator_crashes_after_deciding() {
     assert_all_valid([with_crashes(Workload::Bank, vec![FaultKind::CrashDecided])]).await;
 }

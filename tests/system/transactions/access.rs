@@ -52,6 +52,7 @@ async fn rights_cover_nested_branches_previous_values_and_open_ranges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_transaction_stays_private_and_outlives_its_user() {
     let (mut cluster, keys) = (prepare(1), accounts("a/"));
     cluster.secure();

@@ -70,6 +70,7 @@ async fn kvctl_shows_a_blocked_transaction_and_its_waiter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_cancel_bars_a_prepared_transaction() {
     let (cluster, keys) = (start(1).await, accounts("barred"));
     let sent = in_session(&cluster, request("", transfer(&keys))).await;

@@ -114,6 +114,7 @@ async fn ranges_and_nested_programs_span_shards_in_every_kind_of_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn every_client_makes_progress_on_ten_accounts() {
     const CLIENTS: usize = 16;
     const ROUNDS: usize = 6;

@@ -56,6 +56,7 @@ async fn ack_all_is_delivered_refused_or_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_node_without_a_replica_forwards_every_kind_of_transaction() {
     let (cluster, keys) = (start(3).await, accounts("far"));
     kvctl(&cluster, "keyspace create thin --shards 2 --replicas 1", 0);

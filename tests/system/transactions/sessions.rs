@@ -84,6 +84,7 @@ async fn a_retry_gets_the_first_branch_after_a_merge_or_split() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_retry_gets_its_response_while_its_keys_are_locked() {
     let (cluster, keys) = (start(1).await, accounts("locked"));
     let sent = in_session(&cluster, request("", claim(&keys))).await;
