@@ -7,13 +7,14 @@ use std::{env, fs};
 use prost::Message;
 
 /// The client API; reflection shows only these files.
-const CLIENT_FILES: [&str; 6] = [
+const CLIENT_FILES: [&str; 7] = [
     "quorate/v1/common.proto",
     "quorate/v1/kv.proto",
     "quorate/v1/cluster.proto",
     "quorate/v1/auth.proto",
     "quorate/v1/keyspaces.proto",
     "quorate/v1/txn.proto",
+    "quorate/v1/crdt.proto",
 ];
 
 /// The peer protocol and the log entry format.

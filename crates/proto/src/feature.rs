@@ -3,8 +3,8 @@
 use crate::v1::Feature;
 
 /// The features that this version supports.
-pub const FEATURES: [Feature; 4] =
-    [Feature::Ttl, Feature::Transaction, Feature::Keyspaces, Feature::AckLevels];
+pub const FEATURES: [Feature; 5] =
+    [Feature::Ttl, Feature::Transaction, Feature::Keyspaces, Feature::AckLevels, Feature::Crdt];
 
 impl Feature {
     /// Returns the display name, such as `ttl` for `FEATURE_TTL`.

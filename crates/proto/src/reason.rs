@@ -26,7 +26,7 @@ const fn row(reason: Reason, code: Code, outcome: Outcome) -> ReasonRow {
 ///
 /// An unknown outcome never maps to UNAVAILABLE, which clients and service meshes retry
 /// automatically.
-pub const REASONS: [ReasonRow; 45] = [
+pub const REASONS: [ReasonRow; 52] = [
     row(Reason::NoLeader, Code::Unavailable, Outcome::NotApplied),
     row(Reason::NoQuorum, Code::Unavailable, Outcome::NotApplied),
     row(Reason::Starting, Code::Unavailable, Outcome::NotApplied),
@@ -72,6 +72,13 @@ pub const REASONS: [ReasonRow; 45] = [
     row(Reason::KeyLocked, Code::Unavailable, Outcome::NotApplied),
     row(Reason::Contended, Code::Aborted, Outcome::NotApplied),
     row(Reason::TimeAhead, Code::FailedPrecondition, Outcome::NotApplied),
+    row(Reason::BadContext, Code::InvalidArgument, Outcome::NotApplied),
+    row(Reason::Sealed, Code::FailedPrecondition, Outcome::NotApplied),
+    row(Reason::TooManySiblings, Code::FailedPrecondition, Outcome::NotApplied),
+    row(Reason::JournalFull, Code::ResourceExhausted, Outcome::NotApplied),
+    row(Reason::NoRights, Code::Unavailable, Outcome::NotApplied),
+    row(Reason::WriterSilent, Code::Unavailable, Outcome::NotApplied),
+    row(Reason::BelowBound, Code::FailedPrecondition, Outcome::NotApplied),
 ];
 
 impl Reason {

@@ -1,0 +1,1 @@
+//! The data types and replication protocol of CRDT keyspaces.

@@ -1,0 +1,1 @@
+//! The SWIM failure detector.

@@ -1,0 +1,1 @@
+//! Durable storage for CRDT updates that are not settled.
