@@ -4,6 +4,7 @@
 pub mod code;
 pub mod codec;
 pub mod content;
+mod crdt;
 pub mod duration;
 pub mod escape;
 pub mod failure;

@@ -142,3 +142,36 @@ pub const PREPARED_TXNS_MAX: usize = 1_024;
 
 /// Maximum total size of the intents in a shard.
 pub const INTENT_BYTES_MAX: usize = 16 << 20;
+
+/// Maximum size of a key in a CRDT keyspace.
+pub const CRDT_KEY_BYTES_MAX: usize = 1 << 10;
+
+/// Maximum size of a set member or map field.
+pub const CRDT_MEMBER_BYTES_MAX: usize = 1 << 10;
+
+/// Maximum size of a value in a CRDT keyspace.
+pub const CRDT_VALUE_BYTES_MAX: usize = 32 << 10;
+
+/// Maximum number of members that one CRDT update changes.
+pub const CRDT_CHANGES_MAX: usize = 256;
+
+/// Maximum number of siblings that a write may leave, as its replica sees them.
+pub const CRDT_SIBLINGS_MAX: usize = 16;
+
+/// Maximum total size of those siblings.
+pub const CRDT_CELL_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum number of open writers of a CRDT shard.
+pub const CRDT_WRITERS_MAX: usize = 32;
+
+/// Maximum number of `seen` values in a request, for each shard.
+pub const CRDT_SEEN_MAX: usize = 64;
+
+/// Default number of keys or members in a page. Also the most members per key in a listing.
+pub const CRDT_PAGE_DEFAULT: usize = 1_000;
+
+/// Maximum number of keys or members in a page.
+pub const CRDT_PAGE_MAX: usize = 10_000;
+
+/// The size at which a page of keys or members ends.
+pub const CRDT_PAGE_BYTES: usize = 1 << 20;

@@ -94,6 +94,22 @@ macro_rules! methods {
             custom (Txn, MetaWrite, Admin, Right(Cluster)) {
                 AcceptTime: accept_time(AcceptTimeRequest) -> AcceptTimeResponse;
             }
+            custom (Crdt, KeyWrite, Write, CrdtKeys) {
+                Update: update(UpdateRequest) -> UpdateResponse;
+                Seal: seal(SealRequest) -> SealResponse;
+                Erase: erase(EraseRequest) -> EraseResponse;
+            }
+            custom (Crdt, KeyRead, Read, CrdtKeys) {
+                Read: read(ReadRequest) -> ReadResponse;
+                ListKeys: list_keys(ListKeysRequest) -> ListKeysResponse;
+                AwaitThreshold: await_threshold(AwaitThresholdRequest) -> AwaitThresholdResponse;
+            }
+            custom (Crdt, Idempotent, Read, AllowStale(Discover)) {
+                Explain: explain(ExplainRequest) -> ExplainResponse;
+            }
+            custom (Crdt, KeyWrite, Admin, Right(Cluster)) {
+                ReclaimRights: reclaim_rights(ReclaimRightsRequest) -> ReclaimRightsResponse;
+            }
             admin (Cluster, Idempotent, Read, Right(Monitor)) {
                 ListMoves: list_moves(ListMovesRequest) -> ListMovesResponse;
             }
@@ -143,7 +159,7 @@ macro_rules! select_methods {
 pub enum MethodClass {
     /// Reads the keys that it names.
     KeyRead,
-    /// Proposes a command to a shard.
+    /// Changes the keys that it names.
     KeyWrite,
     /// Carries reads and writes, each of which is admitted separately.
     Multiplexed,
@@ -166,7 +182,7 @@ pub trait MethodRequest: prost::Message + Default + 'static {
 }
 
 macro_rules! define_methods {
-    ($(($_service:ident, $class:ident, $($_rule:tt)+) {
+    ($(($service:ident, $class:ident, $($_rule:tt)+) {
         $($method:ident: $_function:ident($request:ident) -> $response:ident;)+
     })+) => {
         /// A method of the client API. Its discriminant is its position in the table.
@@ -190,6 +206,12 @@ macro_rules! define_methods {
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $($(Self::$method => stringify!($method),)+)+ }
+            }
+
+            /// The name of the method's service, such as `Kv`.
+            #[must_use]
+            pub const fn service(self) -> &'static str {
+                match self { $($(Self::$method)|+ => stringify!($service),)+ }
             }
 
             /// The method's class.

@@ -25,6 +25,9 @@ pub const TXN_LEVEL: u32 = 5;
 /// The feature level that introduces CRDT keyspaces.
 pub const CRDT_LEVEL: u32 = 5;
 
+/// The feature level from which all nodes gossip.
+pub const GOSSIP_LEVEL: u32 = 5;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

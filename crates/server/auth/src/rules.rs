@@ -18,6 +18,9 @@ pub enum Access {
     /// A principal with at least one permission, and with all that the request
     /// [requires](crate::RequiredPermissions).
     Keys,
+    /// Like [`Self::Keys`], but a stale auth state suffices if the keyspace
+    /// [allows it](crate::RequiredPermissions::serves_unconfirmed).
+    CrdtKeys,
     /// Only other nodes, on the peer listener.
     Nodes,
 }
@@ -65,6 +68,8 @@ macro_rules! rules {
             "quorate.raft.v1.Records", Admin, Nodes => ReadRecord | SwapRecord | ConfirmAuth;
             "quorate.raft.v1.Data", Admin, Nodes
                 => PrepareShard | ResolveShard | GetOutcome | ListIntents;
+            "quorate.raft.v1.Journal", Admin, Nodes
+                => Exchange | GetHeads | TransferRights | ProposeCrdt;
         }
     };
     (@list $($service:expr, $verb:ident, $access:expr => $($method:ident)|+;)+) => {
@@ -78,7 +83,7 @@ macro_rules! rules {
 
 /// All rules. Those of the client API come first, in the order of [`Method`].
 pub static RULES: &[AccessRule] = {
-    use Access::{AllowStale, Everyone, Keys, Nodes, Password, Right};
+    use Access::{AllowStale, CrdtKeys, Everyone, Keys, Nodes, Password, Right};
     use quorate_proto::v1::Right::{Cluster, Discover, Monitor, Security};
     quorate_proto::methods!(all => rules)
 };
