@@ -1,0 +1,131 @@
+//! The methods of the `Journal` service: how each is sent, and how it is served.
+
+use quorate_crdt::{Command, Malformed, Schema, dots_to_proto};
+use quorate_proto::raft::v1::journal_client::JournalClient;
+use quorate_proto::raft::v1::{
+    ExchangeRequest, ExchangeResponse, GetHeadsRequest, GetHeadsResponse, ProposeCrdtRequest,
+    ProposeCrdtResponse, TransferRightsRequest, TransferRightsResponse,
+};
+use quorate_proto::v1::CrdtType;
+use quorate_storage::DiskLevel;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use crate::context::EventualContext;
+use crate::outbox::Urgency;
+use crate::{access, proposal, wire};
+
+type Client = JournalClient<Channel>;
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
+
+/// A request to a node, which may be this one.
+pub(crate) trait Call: Sized + Send + 'static {
+    type Response: Send + 'static;
+
+    fn send(
+        client: Client,
+        request: Request<Self>,
+    ) -> impl Future<Output = RpcResult<Self::Response>> + Send;
+
+    fn serve(
+        self,
+        ctx: &EventualContext,
+    ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
+}
+
+impl Call for ExchangeRequest {
+    type Response = ExchangeResponse;
+
+    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
+        client.exchange(request).await
+    }
+
+    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Status> {
+        // All writes start before the first wait, so that they can share a sync.
+        let mut received = Vec::new();
+        for push in self.pushes {
+            let writer = ctx.find(push.shard, push.receiver);
+            let push = wire::decode_push(push).map_err(invalid)?;
+            received.push(writer.map(|writer| {
+                let end = writer.replica.receive(&push, writer.room(), ctx.host.now_ms());
+                writer.flush();
+                (writer, push, end)
+            }));
+        }
+        for (writer, _, end) in received.iter().flatten() {
+            writer.wait_until(|replica| replica.is_synced(*end) || writer.is_stopped()).await;
+        }
+        let acks = received.into_iter().map(|received| {
+            wire::encode_ack(received.map(|(writer, push, _)| writer.replica.ack(&push)))
+        });
+        Ok(ExchangeResponse { acks: acks.collect() })
+    }
+}
+
+impl Call for GetHeadsRequest {
+    type Response = GetHeadsResponse;
+
+    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
+        client.get_heads(request).await
+    }
+
+    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Status> {
+        let Some(writer) = ctx.find(self.shard, self.writer) else {
+            let map = ctx.node_ctx.map.stored();
+            return match map.is_some_and(|map| map.proto().is_tombstoned(self.shard, self.writer)) {
+                true => Ok(GetHeadsResponse { heads: Vec::new(), gone: true }),
+                false => Err(no_writer()),
+            };
+        };
+        let (heads, end) = writer.wait_for(|replica| replica.report(self.min_index)).await;
+        writer.wait_synced(end).await;
+        // The caller will wait for these updates.
+        ctx.outboxes.schedule(&writer, Urgency::Immediate);
+        Ok(GetHeadsResponse { heads: dots_to_proto(heads), gone: false })
+    }
+}
+
+impl Call for TransferRightsRequest {
+    type Response = TransferRightsResponse;
+
+    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
+        client.transfer_rights(request).await
+    }
+
+    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Status> {
+        let Self { shard, key, to, wanted } = self;
+        let has_space = ctx.node_ctx.disk.level() != DiskLevel::Critical;
+        let writer = ctx.writer(shard).filter(|_| has_space).ok_or_else(no_writer)?;
+        let keyspace = writer.local_shard().ok_or_else(no_writer)?.span.keyspace();
+        // The cells of other types have no rights to give.
+        let schema = Schema { keyspace, crdt_type: CrdtType::Bounded };
+        let transfer = access::transfer(&writer, schema, key, to, wanted).await;
+        ctx.outboxes.schedule(&writer, Urgency::Immediate);
+        Ok(TransferRightsResponse { transfer: transfer.map_err(|_| no_writer())?.map(Into::into) })
+    }
+}
+
+impl Call for ProposeCrdtRequest {
+    type Response = ProposeCrdtResponse;
+
+    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
+        client.propose_crdt(request).await
+    }
+
+    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Status> {
+        let command = Command::from_proto(self.command.unwrap_or_default()).map_err(invalid)?;
+        let crdt_type = ctx.node_ctx.map.get().and_then(|it| it.proto().crdt_type_of(self.shard));
+        Ok(wire::encode_outcome(match crdt_type {
+            Some(_) => proposal::propose(&ctx.node_ctx, self.shard, &command).await,
+            None => Err(proposal::no_leader(self.shard)),
+        }))
+    }
+}
+
+fn invalid(error: Malformed) -> Status {
+    Status::invalid_argument(error.to_string())
+}
+
+fn no_writer() -> Status {
+    Status::unavailable("the writer is not available")
+}

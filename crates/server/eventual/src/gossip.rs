@@ -1,0 +1,229 @@
+//! Sends updates to the other writers, with or without a leader.
+//!
+//! Each node has one sender with one request in flight, which carries the updates of all shards.
+//! New updates are pushed. Probes compare version vectors, after which a writer also relays the
+//! updates of other origins. Writers that have nothing to compare send nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_crdt::Dot;
+use quorate_crdt::replica::{Ack, Phase, Push};
+use quorate_proto::raft::v1::ExchangeRequest;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::backoff::Backoff;
+use crate::context::EventualContext;
+use crate::outbox::{Outbox, Pair, Urgency};
+use crate::writer::Writer;
+use crate::{peers, wire};
+
+/// The pause after a small request, in which updates accumulate unless a client waits for them.
+const LINGER: Duration = Duration::from_millis(20);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Replaces [`PROBE_INTERVAL`] during a handover, and while an unreachable node may lack updates.
+const FAST_PROBE_INTERVAL: Duration = Duration::from_millis(200);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size at which a request takes no further push.
+const REQUEST_BYTES: usize = 1 << 20;
+const PUSH_BYTES: usize = 512 << 10;
+
+/// Waits until `count` writers, including this one, have synced an update.
+pub(crate) async fn wait_for_copies(
+    ctx: &EventualContext,
+    writer: &Arc<Writer>,
+    dot: Dot,
+    count: usize,
+) {
+    if count > 1 {
+        ctx.outboxes.schedule(writer, Urgency::Immediate);
+        writer.wait_until(|replica| replica.copies(dot) >= count).await;
+    }
+}
+
+/// Waits until updates are settled.
+pub(crate) async fn wait_settled(ctx: &EventualContext, writer: &Arc<Writer>, dots: &[Dot]) {
+    ctx.outboxes.schedule(writer, Urgency::Immediate);
+    writer.wait_until(|replica| replica.is_settled(dots)).await;
+}
+
+/// Runs a sender for each outbox, until it is dropped.
+pub(crate) async fn run(ctx: Arc<EventualContext>) {
+    let (mut started, mut tasks) = (BTreeSet::new(), JoinSet::new());
+    loop {
+        ctx.outboxes.added.notified().await;
+        for (&node, outbox) in ctx.outboxes.by_node.lock().iter() {
+            if started.insert(node) {
+                tasks.spawn(Sender::new(ctx.clone(), node).run(outbox.clone()));
+            }
+        }
+    }
+}
+
+/// The traffic from a local writer to one peer. It ends when they have nothing to compare.
+struct Session {
+    writer: Arc<Writer>,
+    needs_probe: bool,
+    /// Whether the last message was a successful probe, with no chance to push since.
+    is_probed: bool,
+    /// Set while the peer accepts nothing.
+    paused_until: Option<Instant>,
+    backoff: Backoff,
+}
+
+impl Session {
+    fn new(writer: Arc<Writer>) -> Self {
+        Self {
+            writer,
+            needs_probe: false,
+            is_probed: false,
+            paused_until: None,
+            backoff: Backoff::default(),
+        }
+    }
+
+    fn acknowledge(&mut self, peer: u64, push: &Push, ack: Option<Ack>) {
+        let is_accepted = ack.is_some_and(|ack| self.writer.replica.acknowledge(peer, push, &ack));
+        self.needs_probe = !is_accepted;
+        self.is_probed = is_accepted && push.updates.is_empty();
+        if !is_accepted {
+            self.paused_until = Some(Instant::now() + self.backoff.next_delay());
+        } else if !push.updates.is_empty() {
+            self.backoff.reset();
+        }
+        self.writer.notify();
+    }
+}
+
+/// The content of one request.
+#[derive(Default)]
+struct Batch {
+    pushes: Vec<(Pair, Push)>,
+    bytes: usize,
+}
+
+impl Batch {
+    fn add(&mut self, pair: Pair, push: Push) {
+        self.bytes += push.updates.iter().map(|update| update.size()).sum::<usize>();
+        self.bytes += size_of_val(push.held.as_slice());
+        self.pushes.push((pair, push));
+    }
+
+    /// Returns whether updates may have been left out, for their size or in favour of a probe.
+    fn has_backlog(&self) -> bool {
+        self.bytes >= PUSH_BYTES / 2 || self.pushes.iter().any(|(_, it)| it.updates.is_empty())
+    }
+}
+
+struct Sender {
+    ctx: Arc<EventualContext>,
+    node: u64,
+    sessions: BTreeMap<Pair, Session>,
+    /// The session that goes first in the next request, so that a backlog starves no other.
+    first: Pair,
+    probed_at: Instant,
+}
+
+impl Sender {
+    fn new(ctx: Arc<EventualContext>, node: u64) -> Self {
+        Self { ctx, node, sessions: BTreeMap::new(), first: (0, 0), probed_at: Instant::now() }
+    }
+
+    async fn run(mut self, outbox: Arc<Outbox>) {
+        loop {
+            if self.sessions.is_empty() {
+                outbox.wake.notified().await;
+                self.probed_at = Instant::now();
+            }
+            let scheduled = std::mem::take(&mut *outbox.scheduled.lock());
+            for (pair, writer) in scheduled {
+                self.sessions.entry(pair).or_insert_with(|| Session::new(writer));
+            }
+            let batch = self.next_batch();
+            if batch.pushes.is_empty() {
+                self.wait_for_work(&outbox).await;
+            } else if self.exchange(&batch).await.is_none() {
+                self.probe_all();
+                sleep(self.interval(|writer| writer.replica.status().unsettled > 0)).await;
+            } else if !batch.has_backlog() {
+                let _ = timeout(LINGER, outbox.hurry.notified()).await;
+            }
+        }
+    }
+
+    async fn wait_for_work(&self, outbox: &Outbox) {
+        if !self.sessions.is_empty() {
+            let pauses = self.sessions.values().filter_map(|session| session.paused_until);
+            let due = pauses.fold(self.next_probe(), Instant::min);
+            let _ = timeout_at(due, outbox.wake.notified()).await;
+        }
+    }
+
+    fn interval(&self, is_pressing: impl Fn(&Writer) -> bool) -> Duration {
+        match self.sessions.values().any(|session| is_pressing(&session.writer)) {
+            true => FAST_PROBE_INTERVAL,
+            false => PROBE_INTERVAL,
+        }
+    }
+
+    fn next_probe(&self) -> Instant {
+        self.probed_at + self.interval(|writer| writer.replica.phase() == Phase::HandingOver)
+    }
+
+    fn probe_all(&mut self) {
+        self.probed_at = Instant::now();
+        self.sessions.retain(|(_, peer), session| session.writer.peers().contains_key(peer));
+        // On a link that is slower than the interval, probes must leave room for pushes.
+        self.sessions.values_mut().for_each(|session| session.needs_probe = !session.is_probed);
+    }
+
+    fn next_batch(&mut self) -> Batch {
+        let (now, mut batch, mut ended) = (Instant::now(), Batch::default(), Vec::new());
+        if now >= self.next_probe() {
+            self.probe_all();
+        }
+        let (early, late): (Vec<_>, Vec<_>) =
+            self.sessions.iter_mut().partition(|(pair, _)| **pair >= self.first);
+        for (&pair, session) in early.into_iter().chain(late) {
+            let (_, peer) = pair;
+            if batch.bytes >= REQUEST_BYTES {
+                self.first = pair;
+                break;
+            }
+            session.paused_until.take_if(|until| *until <= now);
+            let message = match session.needs_probe {
+                _ if session.paused_until.is_some() => continue,
+                true => session.writer.replica.probe(peer),
+                false => session.writer.replica.push(peer, PUSH_BYTES),
+            };
+            session.is_probed = false;
+            match message {
+                Some(push) => batch.add(pair, push),
+                None if session.needs_probe => ended.push(pair),
+                None => {}
+            }
+        }
+        for pair in ended {
+            self.sessions.remove(&pair);
+        }
+        batch
+    }
+
+    /// Sends a batch, and returns `None` if the node did not respond.
+    async fn exchange(&mut self, batch: &Batch) -> Option<()> {
+        let pushes = batch.pushes.iter().map(|(pair @ (_, peer), push)| {
+            wire::encode_push(self.sessions[pair].writer.shard, *peer, push)
+        });
+        let request = ExchangeRequest { pushes: pushes.collect() };
+        self.ctx.host.metrics.counts.journal_exchanges.inc();
+        let response = peers::call(&self.ctx, self.node, request);
+        let acks = timeout(EXCHANGE_TIMEOUT, response).await.ok()?.ok()?.acks;
+        for (position, (pair @ (_, peer), push)) in batch.pushes.iter().enumerate() {
+            let ack = acks.get(position).and_then(wire::decode_ack);
+            self.sessions.get_mut(pair)?.acknowledge(*peer, push, ack);
+        }
+        Some(())
+    }
+}
