@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use quorate_proto::v1::keyspaces_client::KeyspacesClient;
-use quorate_proto::v1::{AcceptTimeRequest, AcceptTimeResponse, GetInfoRequest, ShapeReport};
+use quorate_proto::v1::{
+    AcceptTimeRequest, AcceptTimeResponse, Feature, GetInfoRequest, ShapeReport,
+};
 use tonic::{Code, Request, Response, Status};
 
 use crate::AdminRequest;
@@ -26,7 +28,13 @@ impl Client {
     /// - [`Error::Refused`] if the change would be unsafe.
     /// - [`Error::NotApplied`] while the meta group has no leader.
     /// - [`Error::Unknown`] if the response was lost. The request can then be sent again.
-    pub async fn admin(&self, request: AdminRequest) -> Result<ShapeReport> {
+    pub async fn admin(&self, mut request: AdminRequest) -> Result<ShapeReport> {
+        // An older node would ignore the type, and create a plain keyspace.
+        if let AdminRequest::CreateKeyspace(create) = &mut request
+            && create.crdt_type != 0
+        {
+            create.required_features.push(Feature::Crdt as u32);
+        }
         let send = |channel, time| Box::pin(send(channel, request.clone(), time));
         let report = self.call_any_node(!request.is_read_only(), send).await?.unwrap_or_default();
         if request.keyspace().is_some() && report.map_epoch > self.inner.router.epoch() {

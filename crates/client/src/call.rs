@@ -3,6 +3,7 @@
 //! The loop routes each attempt, attaches the write session, and determines the outcome of the call
 //! from the effects of all its attempts.
 
+mod failover;
 mod write_session;
 
 use std::future::Future;
@@ -267,7 +268,10 @@ impl Call<'_> {
     async fn attempt<R: Rpc>(&mut self, request: &R) -> Result<R::Answer, AttemptError> {
         let inner = self.inner;
         let table = Arc::clone(&self.table);
-        let picked = inner.router.pick(&table, self.shard, self.options.route, &self.tried);
+        let picked = match self.options.route {
+            Route::Sticky => Box::pin(self.sticky_node()).await,
+            route => inner.router.pick(&table, self.shard, route, &self.tried),
+        };
         let Some(connection) = picked else {
             // Every node has been tried in this round.
             self.tried.clear();
@@ -308,11 +312,13 @@ impl Call<'_> {
             deadline: self.options.deadline,
         };
         let (started, mut wait) = (Instant::now(), soft_timeout);
-        let mut may_be_queued = R::TAKES_LOCKS || was_locked;
+        let may_await_updates =
+            self.options.route == Route::Sticky && self.options.class == RetryClass::Read;
+        let mut may_be_queued = R::TAKES_LOCKS || was_locked || may_await_updates;
         let mut sent = std::pin::pin!(sender.send(&connection, channel, request));
         loop {
             let response = match std::mem::take(&mut may_be_queued) {
-                true => Box::pin(self.while_leader(&connection, wait, &mut sent)).await,
+                true => Box::pin(self.while_serving(&connection, wait, &mut sent)).await,
                 false => tokio::time::timeout(wait.min(self.remaining()), &mut sent).await.ok(),
             };
             match response {
@@ -344,18 +350,18 @@ impl Call<'_> {
         }
     }
 
-    /// Awaits `response` for as long as `node` confirms, after each `interval`, that it leads the
+    /// Awaits `response` for as long as `node` confirms, after each `interval`, that it serves the
     /// shard. A request that is queued behind a transaction would lose its place in a retry.
-    async fn while_leader<T>(
+    async fn while_serving<T>(
         &self,
         node: &Arc<Connection>,
         interval: Duration,
         response: impl Future<Output = T>,
     ) -> Option<T> {
-        let leads = async {
+        let serves = async {
             loop {
                 tokio::time::sleep(interval).await;
-                if !self.confirms_leadership(node).await {
+                if !self.still_serves(node).await {
                     break;
                 }
             }
@@ -363,14 +369,19 @@ impl Call<'_> {
         tokio::select! {
             biased;
             response = response => Some(response),
-            _ = tokio::time::timeout(self.remaining(), leads) => None,
+            _ = tokio::time::timeout(self.remaining(), serves) => None,
         }
     }
 
-    async fn confirms_leadership(&self, node: &Arc<Connection>) -> bool {
+    /// Returns whether `node` leads the shard or, for a CRDT shard, whether it responds at all.
+    async fn still_serves(&self, node: &Arc<Connection>) -> bool {
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        if self.options.route == Route::Sticky {
+            return failover::probe(self.inner, Arc::clone(node), deadline).await.is_ok();
+        }
         let Some(shard) = self.shard.map(|p| self.table.shard(p).id) else { return false };
         let request = GetMapRequest { newer_than: self.inner.router.epoch(), ..Default::default() };
-        get_map(node, request, Instant::now() + PROBE_TIMEOUT).await.is_ok_and(|response| {
+        get_map(node, request, deadline).await.is_ok_and(|response| {
             response.leaders.iter().any(|it| (it.shard, it.node_id) == (shard, response.node_id))
         })
     }
@@ -497,6 +508,9 @@ impl Call<'_> {
 
     /// Applies the retry policy, with the exceptions that depend on how the attempt was routed.
     fn next_action(&mut self, error: &AttemptError) -> RetryAction {
+        if let Some(action) = self.failover_action(error) {
+            return action;
+        }
         let was_near = self.options.route == Route::Replica && self.table.has_near_nodes();
         if was_near && retry::may_succeed_farther(error) {
             self.options.route = if self.shard.is_some() { Route::Leader } else { Route::Any };

@@ -10,6 +10,7 @@ use quorate_proto::map::CHANGES_KNOWN;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{ClusterMap, GetMapRequest, GetMapResponse};
 
+use crate::affinity::Affinity;
 use crate::attempt::AttemptError;
 use crate::budget::RetryBudget;
 use crate::channel::Channel;
@@ -38,6 +39,7 @@ pub(crate) struct ClientInner {
     pub config: ClientConfig,
     pub pool: Arc<Pool>,
     pub router: Router,
+    pub affinity: Affinity,
     pub sessions: Sessions,
     pub tokens: TokenTracker,
     pub early_writes: EarlyWrites,
@@ -64,6 +66,7 @@ impl ClientInner {
             config,
             pool,
             router,
+            affinity: Affinity::default(),
             sessions: Sessions::default(),
             tokens: TokenTracker::default(),
             early_writes: EarlyWrites::default(),

@@ -71,6 +71,11 @@
 //!
 //! [`Client::txn`] and [`Client::transact`] change any keys of a keyspace atomically; see [`txn`].
 //!
+//! # CRDT keyspaces
+//!
+//! [`Client::crdt`] returns a handle for a keyspace that stays writable in a partition; see
+//! [`crdt`].
+//!
 //! # Routing
 //!
 //! The client fetches the cluster map from any endpoint. It sends writes and linearizable reads to
@@ -100,6 +105,7 @@
 #![warn(clippy::must_use_candidate)]
 
 mod admin;
+mod affinity;
 mod attempt;
 mod auth;
 mod budget;
@@ -109,6 +115,7 @@ mod client;
 mod cluster;
 mod cluster_check;
 mod config;
+pub mod crdt;
 mod deprecated;
 mod early_writes;
 mod error;

@@ -118,8 +118,8 @@ struct ConnectionState {
     suspect_until: Option<Instant>,
     /// When the node last responded.
     last_response: Option<Instant>,
-    /// Whether `GetMap` has ever succeeded on this address.
-    served_map: bool,
+    /// When the map was last fetched from this address.
+    served_map: Option<Instant>,
 }
 
 #[derive(Clone, Debug)]
@@ -173,12 +173,12 @@ impl Connection {
 
     /// Returns whether `GetMap` has ever succeeded on this address.
     pub fn has_served_map(&self) -> bool {
-        self.state.lock().served_map
+        self.state.lock().served_map.is_some()
     }
 
     /// Records a successful `GetMap`.
     pub fn record_map_served(&self) {
-        self.state.lock().served_map = true;
+        self.state.lock().served_map = Some(Instant::now());
     }
 
     /// Returns the timeout for opening the connection.
@@ -264,6 +264,13 @@ impl Connection {
     /// unresponsive node from a slow one.
     pub fn is_unresponsive_since(&self, since: Instant) -> bool {
         self.state.lock().last_response.is_none_or(|last_response| last_response < since)
+    }
+
+    /// Returns whether the connection is open, and the node has responded within `time`.
+    pub fn has_responded_within(&self, time: Duration) -> bool {
+        let state = self.state.lock();
+        let last = state.last_response.max(state.served_map);
+        state.channel.is_some() && last.is_some_and(|at| at.elapsed() < time)
     }
 
     /// Records a response from the node.

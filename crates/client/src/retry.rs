@@ -115,6 +115,13 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> RetryAction {
         | Reason::PermissionDenied
         | Reason::SessionForeign
         | Reason::TimeAhead
+        | Reason::BadContext
+        | Reason::Sealed
+        | Reason::TooManySiblings
+        | Reason::JournalFull
+        | Reason::NoRights
+        | Reason::WriterSilent
+        | Reason::BelowBound
         | Reason::Internal => RetryAction::GiveUp,
         Reason::Unspecified => next_without_reason(error),
     }

@@ -32,6 +32,10 @@ pub(crate) enum Route {
     Any,
     /// The route of the keyspace's default read level.
     KeyspaceLevel,
+    /// The nearest responsive replica of a CRDT shard, and the same one each time.
+    Sticky,
+    /// This node and no other.
+    Node(u64),
 }
 
 impl Route {
@@ -102,6 +106,16 @@ impl RoutingTable {
     pub fn shard(&self, position: usize) -> &MapShard {
         let ClusterMap { shards, keyspace_shards, .. } = &self.map;
         shards.get(position).unwrap_or_else(|| &keyspace_shards[position - shards.len()])
+    }
+
+    /// Returns the position of the shard with this id, if the map has it.
+    pub fn position(&self, shard: u64) -> Option<usize> {
+        self.positions.get(&shard).copied()
+    }
+
+    /// Returns the number of leading labels that a node shares with the client.
+    pub fn proximity(&self, node: u64) -> usize {
+        self.proximity.get(&node).copied().unwrap_or(0)
     }
 
     /// Returns whether any node shares the client's locality.
@@ -226,7 +240,8 @@ impl Router {
         tried: &[Arc<Connection>],
     ) -> Option<Arc<Connection>> {
         let turn = match route {
-            Route::Leader => 0,
+            Route::Node(id) => return table.nodes.get(&id).filter(|_| tried.is_empty()).cloned(),
+            Route::Leader | Route::Sticky => 0,
             Route::Replica | Route::Any | Route::KeyspaceLevel => {
                 self.turn.fetch_add(1, Ordering::Relaxed)
             }

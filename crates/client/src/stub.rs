@@ -1,6 +1,7 @@
 //! Constructors for the gRPC stubs of the data services.
 
 use quorate_proto::limits::DECODE_BYTES_MAX;
+use quorate_proto::v1::crdt_client::CrdtClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::txn_client::TxnClient;
 use tonic::body::Body;
@@ -21,4 +22,9 @@ where
 /// Creates a `Txn` stub with this crate's limits.
 pub(crate) fn txn(channel: Channel) -> TxnClient<Channel> {
     TxnClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
+}
+
+/// Creates a `Crdt` stub with this crate's limits.
+pub(crate) fn crdt(channel: Channel) -> CrdtClient<Channel> {
+    CrdtClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
 }

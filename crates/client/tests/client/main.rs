@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod ack_levels;
+mod crdt;
 mod deprecated;
 mod keyspaces;
 mod locality;

@@ -1,5 +1,6 @@
 //! The Kv and Cluster services of a fake node.
 
+mod crdt;
 mod txn;
 
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -13,6 +14,7 @@ use parking_lot::Mutex;
 use quorate_proto::lane::Lane;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::v1::cluster_server::{Cluster, ClusterServer};
+use quorate_proto::v1::crdt_server::CrdtServer;
 use quorate_proto::v1::kv_server::{Kv, KvServer};
 use quorate_proto::v1::txn_server::TxnServer;
 use quorate_proto::v1::*;
@@ -60,6 +62,7 @@ pub(crate) async fn serve(id: u64, listener: TcpListener, shared: Arc<Shared>) {
     let server = tonic::transport::Server::builder()
         .add_service(KvServer::from_arc(Arc::clone(&node)))
         .add_service(TxnServer::from_arc(Arc::clone(&node)))
+        .add_service(CrdtServer::from_arc(Arc::clone(&node)))
         .add_service(ClusterServer::from_arc(node))
         .serve_with_incoming(incoming);
     server.await.expect("a node of the test serves");

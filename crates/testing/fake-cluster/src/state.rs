@@ -8,7 +8,7 @@ use quorate_proto::hash::even_range;
 use quorate_proto::v1::{
     ClusterMap, CommitRequest, CommitResponse, Failure, ListTransactionsResponse, MapNode,
     MapReplica, MapShard, MultiGetResult, OpenSessionRequest, ReadOptions, Reason, ReplicaCheck,
-    ReplicaVerdict, RouteHint, ShapeReport, WriteSession,
+    ReplicaVerdict, RouteHint, ShapeReport, UpdateRequest, WriteSession,
 };
 use tonic::Code;
 
@@ -122,6 +122,8 @@ pub struct State {
     pub put_ttls: HashMap<Bytes, Duration>,
     /// Each Commit request, with the node that received it.
     pub commits: Vec<(u64, CommitRequest)>,
+    /// Each CRDT update, with the node that received it.
+    pub updates: Vec<(u64, UpdateRequest)>,
     /// The responses to the next commits. Later ones succeed without results.
     pub commit_responses: VecDeque<CommitResponse>,
     /// The transactions to list.
@@ -172,6 +174,7 @@ impl State {
             writes: Vec::new(),
             put_ttls: HashMap::new(),
             commits: Vec::new(),
+            updates: Vec::new(),
             commit_responses: VecDeque::new(),
             prepared: ListTransactionsResponse::default(),
             reads: Vec::new(),
