@@ -21,24 +21,33 @@ const LAYERS: &[(&str, &str)] = &[
         "bugs datadir multiraft placement platform process proto raft state-machine storage store \
          token-bucket transport",
     ),
+    ("crdt", "bugs proto"),
     ("data", "bugs metrics multiraft proto raft state-machine storage store token-bucket txn"),
-    ("datadir", "bugs config multiraft process proto raft storage tls transport"),
+    ("datadir", "bugs config journal multiraft process proto raft storage tls transport"),
+    ("eventual", "crdt journal metrics multiraft proto raft state-machine storage store"),
     ("fake-cluster", "proto"),
+    ("gossip", "proto"),
     ("harness", "checker client ports proto tls units"),
-    ("kvctl", "auth client loadgen placement tls units"),
+    ("journal", "raft storage"),
+    ("kvctl", "auth client loadgen placement records tls units"),
     ("kvnode", "bugs config node platform proto tls"),
-    ("listener", "auth config controller data multiraft proto raft service store tls transport"),
+    (
+        "listener",
+        "auth config controller data eventual multiraft proto raft service store tls transport",
+    ),
     ("loadgen", "client"),
     ("metrics", "platform"),
     ("multiraft", "bugs metrics platform raft state-machine storage"),
     (
         "node",
-        "auth bugs config controller data datadir listener metrics multiraft offline placement \
-         platform process proto raft service state-machine storage store tls transport",
+        "auth bugs config controller data datadir eventual listener metrics multiraft offline \
+         placement platform process proto raft service state-machine storage store tls transport \
+         gossip",
     ),
     (
         "offline",
-        "config datadir multiraft placement process proto raft service state-machine storage",
+        "config crdt datadir journal multiraft placement process proto raft service state-machine \
+         storage",
     ),
     ("pipeline", "proto"),
     ("placement", "proto"),
@@ -47,8 +56,12 @@ const LAYERS: &[(&str, &str)] = &[
     ("process", "multiraft storage token-bucket"),
     ("proto", ""),
     ("raft", "bugs"),
-    ("service", "auth bugs config multiraft platform proto raft state-machine storage store"),
-    ("state-machine", "bugs proto raft storage"),
+    ("records", "client tls units"),
+    (
+        "service",
+        "auth bugs config eventual multiraft platform proto raft state-machine storage store",
+    ),
+    ("state-machine", "bugs crdt proto raft storage"),
     ("storage", "bugs proto raft"),
     (
         "store",

@@ -1,13 +1,17 @@
 //! Global options, and the argument types and parsers that several commands share.
 
+pub mod crdt;
+
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValue};
-use clap::{Args, ValueEnum};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, ValueEnum};
 use quorate_client::WriteId;
 use quorate_client::level::{LEVELS, LevelRow};
+pub use quorate_records::RecordFormat;
 
 use crate::duration;
 use crate::encoding::Encoding;
@@ -41,12 +45,16 @@ pub struct GlobalArgs {
     #[arg(skip)]
     pub keyspace_is_inherited: bool,
 
+    /// The names of the arguments on the command line, including those of subcommands.
+    #[arg(skip)]
+    given: Vec<String>,
+
     /// Consistency level for reads [default: the keyspace's level, or linearizable]
     #[arg(long, global = true, value_enum, value_name = "LEVEL", hide_possible_values = false)]
     pub consistency: Option<Consistency>,
 
-    #[arg(help = "Prefer replicas with these labels for session, bounded and stale reads; \
-        broadest first, as in region=eu,zone=a [env: KVCTL_LOCALITY]")]
+    #[arg(help = "Prefer replicas with these labels for CRDT keyspaces and for session, bounded \
+        and stale reads; broadest first, as in region=eu,zone=a [env: KVCTL_LOCALITY]")]
     #[arg(long, global = true, value_name = "LABELS", hide_short_help = true)]
     locality: Option<String>,
 
@@ -156,6 +164,21 @@ impl GlobalArgs {
         }
     }
 
+    /// Records which arguments are on the command line.
+    pub fn record_given(&mut self, matches: &ArgMatches) {
+        let ids = matches.ids().map(clap::Id::as_str);
+        let given = ids.filter(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
+        self.given.extend(given.map(|id| id.replace('_', "-")));
+        if let Some((_, matches)) = matches.subcommand() {
+            self.record_given(matches);
+        }
+    }
+
+    /// Returns whether the command line has the option `--name`.
+    pub fn has_option(&self, name: &str) -> bool {
+        self.given.iter().any(|given| given == name)
+    }
+
     /// Returns the read level, or `None` for the keyspace's default.
     pub fn level(&self) -> Option<ReadLevel> {
         self.consistency.map(Consistency::level)
@@ -262,28 +285,6 @@ impl ValueEnum for Consistency {
     }
 }
 
-/// File formats of records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum RecordFormat {
-    /// One record per line, fields separated by tabs
-    Tsv,
-    /// Comma-separated values, quoted as in RFC 4180
-    Csv,
-    /// One JSON object per line
-    Jsonl,
-}
-
-impl RecordFormat {
-    /// Infers the format from a file extension, defaulting to TSV.
-    pub fn from_path(path: &Path) -> RecordFormat {
-        match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
-            Some("csv") => RecordFormat::Csv,
-            Some("jsonl" | "ndjson" | "json") => RecordFormat::Jsonl,
-            _ => RecordFormat::Tsv,
-        }
-    }
-}
-
 /// Output formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
@@ -349,6 +350,20 @@ impl Encodings {
         let key = self.key_encoding.decode(argument.as_bytes());
         let key = key.map_err(|error| format!("the key {} {error}", argument.display()))?;
         if key.is_empty() { Err("the key must not be empty".into()) } else { Ok(key) }
+    }
+
+    /// Decodes several key arguments.
+    pub fn keys(&self, arguments: &[OsString]) -> Result<Vec<bytes::Bytes>, String> {
+        arguments.iter().map(|key| self.key(key)).collect()
+    }
+
+    /// Decodes a member or field, which is encoded like a value. Only an absent one is empty.
+    pub fn member(&self, argument: Option<&OsString>) -> Result<bytes::Bytes, String> {
+        if argument.is_some_and(|member| member.is_empty()) {
+            return Err("a member or field must not be empty".into());
+        }
+        let text = argument.map(|member| member.as_encoded_bytes()).unwrap_or_default();
+        self.value_encoding.decode(text).map_err(|error| format!("the member or field {error}"))
     }
 
     /// Decodes a value from an argument or a file.

@@ -14,6 +14,8 @@ use clap::{Parser, Subcommand};
 
 use self::admin::AdminCommand;
 use self::auth::AuthCommand;
+use self::crdt::delete::Deletion;
+use self::crdt::{CrdtCommand, CrdtKeyspace};
 use crate::cli::{Format, GlobalArgs, WatchArgs, node_id, shard_id};
 use crate::context::{Context, Properties};
 use crate::encoding::Encoding;
@@ -30,8 +32,10 @@ mod batch;
 mod bench;
 mod cas;
 mod cluster;
+mod crdt;
 mod del;
 mod dump;
+mod explain;
 mod get;
 mod incr;
 mod keyspace;
@@ -56,7 +60,7 @@ Exit codes:
   1    negative result: an absent key, a false condition, an unhealthy cluster
   2    invalid usage
   3    unavailable or overloaded; certainly not applied, safe to retry
-  4    the outcome of a write is unknown, or it lacks copies; a safe retry command is printed
+  4    the outcome of a write is unknown, or it lacks copies; any safe retry command is printed
   5    rejected; a retry will be rejected too
   70   internal error (a bug)
   130  interrupted";
@@ -100,6 +104,13 @@ pub enum Command {
     Txn(txn::TxnArgs),
     /// Print keys and values in byte order
     Scan(scan::ScanArgs),
+    #[command(flatten)]
+    Crdt(CrdtCommand),
+    /// Recover the rights to a bounded counter that were lost with a disk
+    Reclaim(crdt::calm::ReclaimArgs),
+    /// Show which nodes a command needs and why, without executing it
+    #[command(subcommand)]
+    Explain(explain::Explained),
     /// Import records from a file
     Load(load::LoadArgs),
     /// Export records in a format that load can import
@@ -225,6 +236,9 @@ impl Command {
             | Command::Scan(_)
             | Command::Load(_)
             | Command::Dump(_)
+            | Command::Crdt(_)
+            | Command::Reclaim(_)
+            | Command::Explain(_)
             | Command::Locate(_)
             | Command::Status(_)
             | Command::Shards(_)
@@ -276,18 +290,39 @@ pub fn input(command: &Command) -> Result<Vec<u8>> {
 
 /// Runs a command.
 pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
+    if let Command::Cas(_) | Command::Append(_) | Command::Batch(_) | Command::Txn(_) = command {
+        CrdtKeyspace::forbid(context).await?;
+    }
     match command {
-        Command::Put(args) => put::run(context, args).await,
-        Command::Get(args) => get::run(context, args).await,
-        Command::Del(args) => del::run(context, args).await,
+        Command::Put(args) => match CrdtKeyspace::find(context, args.crdt.update.replica).await? {
+            Some(keyspace) => crdt::update::put(context, &keyspace, &args)?.send(context).await,
+            None => put::run(context, args).await,
+        },
+        Command::Get(args) => match CrdtKeyspace::find(context, args.crdt.replica).await? {
+            Some(keyspace) => crdt::read::get(context, &keyspace, &args).await,
+            None => get::run(context, args).await,
+        },
+        Command::Del(args) => match CrdtKeyspace::find(context, args.crdt.update.replica).await? {
+            Some(keyspace) => Deletion::new(&keyspace, &args)?.run(context).await,
+            None => del::run(context, args).await,
+        },
         Command::Cas(args) => cas::run(context, args).await,
-        Command::Incr(args) => incr::run(context, args).await,
+        Command::Incr(args) => match CrdtKeyspace::find(context, args.crdt.replica).await? {
+            Some(keyspace) => crdt::update::incr(&keyspace, &args)?.send(context).await,
+            None => incr::run(context, args).await,
+        },
         Command::Append(args) => append::run(context, args).await,
         Command::Batch(_) => batch::run(context).await,
         Command::Txn(args) => txn::run(context, args).await,
         Command::Txns(args) => txns::run(context, args).await,
         Command::Time(command) => time::run(context, command).await,
-        Command::Scan(args) => scan::run(context, args).await,
+        Command::Scan(args) => match CrdtKeyspace::find(context, args.crdt.replica).await? {
+            Some(keyspace) => crdt::read::scan(context, &keyspace, &args).await,
+            None => scan::run(context, args).await,
+        },
+        Command::Crdt(command) => crdt::run(context, command).await,
+        Command::Reclaim(args) => crdt::calm::reclaim(context, args).await,
+        Command::Explain(command) => explain::run(context, &command).await,
         Command::Load(args) => load::run(context, args).await,
         Command::Dump(args) => dump::run(context, args).await,
         Command::Locate(args) => cluster::locate(context, args).await,

@@ -3,8 +3,10 @@
 use std::cell::{Cell, OnceCell};
 use std::future::Future;
 use std::io::{self, IsTerminal as _};
+use std::rc::Rc;
 use std::time::Duration;
 
+use quorate_client::crdt::CausalSession;
 use quorate_client::{Client, ClientConfig, TlsFiles, WriteId};
 
 use crate::cli::{Format, GlobalArgs};
@@ -55,6 +57,8 @@ pub struct Context {
     pub global: GlobalArgs,
     /// Timeout of the whole command, or `None` if the timeout applies to each request.
     pub total_timeout: Option<Duration>,
+    /// Set to lift `total_timeout` while the command runs.
+    pub times_each_request: Rc<Cell<bool>>,
     /// The acknowledgement level that `--ack` requests.
     pub ack: AckLevel,
     /// Whether the user has been told that another level was delivered.
@@ -81,8 +85,8 @@ impl Context {
         };
         let config = config.timeout(timeout).ack(command.ack);
         let client = new_client(global, if long { config } else { config.unary() })?;
-        let token_file = global.session_token_file.as_deref().map(TokenFile::new);
-        if let Some(file) = &token_file {
+        let mut token_file = global.session_token_file.as_deref().map(TokenFile::new);
+        if let Some(file) = &mut token_file {
             file.check()?;
             if let Some(token) = file.read()? {
                 client.absorb_token(&token);
@@ -95,6 +99,7 @@ impl Context {
             input,
             global: global.clone(),
             total_timeout: (!long).then_some(timeout),
+            times_each_request: Rc::default(),
             ack: command.ack,
             reported_ack: Cell::new(false),
             token_file,
@@ -188,6 +193,13 @@ impl Context {
         }
     }
 
+    /// With `--verbose`, prints a causal context, if there is one.
+    pub fn report_context(&self, context: &[u8]) {
+        if self.global.verbose && !context.is_empty() {
+            self.explain(format!("context {}", hex::encode(context)));
+        }
+    }
+
     /// With `--verbose`, says when a key expires, if it does.
     pub fn report_deadline(&self, key: &[u8], expires_at_ms: u64) {
         if self.global.verbose && expires_at_ms != 0 {
@@ -242,21 +254,35 @@ impl Context {
         }
     }
 
+    /// Returns the causal session of the token file, if there is one for this cluster.
+    pub fn causal_session(&self) -> Option<&CausalSession> {
+        self.token_file.as_ref().filter(|_| !self.has_foreign_token()).map(|file| &file.session)
+    }
+
+    fn has_foreign_token(&self) -> bool {
+        let token = self.client.session_token();
+        let map = self.client.known_map().filter(|_| !token.cluster_id.is_empty());
+        map.is_some_and(|map| token.cluster_id != map.cluster_id || token.history != map.history)
+    }
+
     /// Saves the session token for the next command.
     pub fn save_session_token(&self) -> Result<()> {
         let Some(file) = &self.token_file else { return Ok(()) };
-        let token = self.client.session_token();
-        if let Some(map) = self.client.known_map()
-            && !token.cluster_id.is_empty()
-            && (token.cluster_id != map.cluster_id || token.history != map.history)
-        {
+        if self.has_foreign_token() {
             self.remark(
                 "the token file holds the token of another cluster, or of this one before a \
                  restore; it was neither used nor changed",
             );
             return Ok(());
         }
-        if token.parts.is_empty() { Ok(()) } else { file.merge(&token) }
+        let mut token = self.client.session_token();
+        if token.parts.is_empty() {
+            // The responses of CRDT keyspaces carry no token that would name the cluster.
+            let map = self.client.known_map().filter(|_| !file.session.seen().is_empty());
+            let Some(map) = map else { return Ok(()) };
+            (token.cluster_id, token.history) = (map.cluster_id, map.history);
+        }
+        file.merge(&token)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::limits::{TTL_MAX, TTL_MIN};
+pub use quorate_records::batch::parse_ttl;
 
 /// The cap on parsed durations, so that adding one to an `Instant` cannot overflow.
 const WAIT_MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3_600);
@@ -18,12 +18,6 @@ pub fn parse_positive(text: &str) -> Result<Duration, String> {
         Duration::ZERO => Err("must be longer than 0".into()),
         duration => Ok(duration),
     }
-}
-
-/// Parses the time to live of a key.
-pub fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let ttl = Some(parse(text)?).filter(|ttl| (TTL_MIN..=TTL_MAX).contains(ttl));
-    ttl.ok_or_else(|| "must be from 1s to 10 years".into())
 }
 
 /// Formats a duration roughly: `4 s`, `350 ms`, `2 min 30 s`.

@@ -257,6 +257,9 @@ mod tests {
             PermissionDenied,
             SessionForeign,
             TimeAhead,
+            Sealed,
+            TooManySiblings,
+            BelowBound,
         ];
         let usage = [
             SequenceReused,
@@ -272,6 +275,7 @@ mod tests {
             BadRequest,
             NoPartition,
             WrongKind,
+            BadContext,
         ];
         let unavailable = [
             NoLeader,
@@ -288,6 +292,9 @@ mod tests {
             AuthUnconfirmed,
             KeyLocked,
             Contended,
+            JournalFull,
+            NoRights,
+            WriterSilent,
         ];
         let expected = [
             (Exit::Refused, &refused[..]),

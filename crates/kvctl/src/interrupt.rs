@@ -1,7 +1,7 @@
 //! Handling of Ctrl-C and SIGTERM, which are treated alike. Writes in flight are tracked, because
 //! interrupting one leaves its outcome unknown.
 
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_client::{WriteId, WriteIdSlot};
@@ -21,6 +21,7 @@ pub struct Interrupt {
 #[derive(Default)]
 struct InFlight {
     writes: AtomicUsize,
+    counting: AtomicBool,
     single: Mutex<Option<SingleWrite>>,
 }
 
@@ -81,6 +82,16 @@ impl Interrupt {
     pub fn write_in_flight(&self) -> WriteInFlight {
         self.in_flight.writes.fetch_add(1, Ordering::Relaxed);
         WriteInFlight(Arc::clone(&self.in_flight))
+    }
+
+    /// Records that the command's writes are increments without ids, which are unsafe to repeat.
+    pub fn mark_counting(&self) {
+        self.in_flight.counting.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether [`Self::mark_counting`] was called.
+    pub fn is_counting(&self) -> bool {
+        self.in_flight.counting.load(Ordering::Relaxed)
     }
 
     /// Tracks the command's only write, which is in flight from when `slot` has its id until the

@@ -7,14 +7,12 @@ mod cli;
 mod command;
 mod context;
 mod duration;
-mod encoding;
 mod exit;
 mod failure;
 mod interrupt;
 mod login;
 mod output;
 mod password;
-mod records;
 mod token_file;
 mod view;
 mod wire;
@@ -24,6 +22,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{CommandFactory as _, FromArgMatches as _};
+use quorate_records::encoding;
 
 use crate::cli::Format;
 use crate::command::{Cli, retry};
@@ -80,7 +79,9 @@ fn main() -> ExitCode {
 fn parse(words: &[OsString]) -> Result<(Cli, String), clap::Error> {
     let matches = Cli::command().try_get_matches_from(words)?;
     let name = matches.subcommand_name().unwrap_or_default().to_owned();
-    Ok((Cli::from_arg_matches(&matches)?, name))
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    cli.global.record_given(&matches);
+    Ok((cli, name))
 }
 
 /// Runs the command within its timeout, unless Ctrl-C ends it.
@@ -91,10 +92,10 @@ async fn run(cli: Cli, name: &str) -> Result<Exit> {
     let interrupt = Interrupt::listen();
     let properties = cli.command.properties(name);
     let mut context = Context::new(&cli.global, properties, input, interrupt.clone())?;
-    let time = context.total_timeout;
+    let (time, times_each_request) = (context.total_timeout, context.times_each_request.clone());
     let reports_nodes = cli.command.reports_nodes();
     let done = async {
-        let done = command::run(&mut context, cli.command).await;
+        let done = Box::pin(command::run(&mut context, cli.command)).await;
         // Flush the output and save the session token even after a failure. The command's own error
         // takes precedence.
         let flushed = context.output.flush();
@@ -126,6 +127,9 @@ async fn run(cli: Cli, name: &str) -> Result<Exit> {
             Some(time) => tokio::time::sleep(time + GRACE).await,
             None => std::future::pending().await,
         }
+        if times_each_request.get() {
+            std::future::pending::<()>().await;
+        }
         ended(&interrupt, Exit::Unavailable, "timed out (--timeout)")
     };
     tokio::select! {
@@ -144,6 +148,10 @@ fn ended(interrupt: &Interrupt, otherwise: Exit, what: &str) -> Failure {
     }
     let message = match &write {
         Some(_) => format!("{what} while a write was in flight; its outcome is unknown"),
+        None if interrupt.is_counting() => format!(
+            "{what} while an increment was in flight; its outcome is unknown, and repeating the \
+             command can count twice"
+        ),
         // Multi-key commands are idempotent.
         None => format!(
             "{what} while writes were in flight; their outcomes are unknown until the same command \

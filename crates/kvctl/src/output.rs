@@ -9,6 +9,7 @@ use crate::output::table::{Align, Column, Severity, Table};
 
 mod auth;
 pub mod cluster;
+pub mod crdt;
 pub mod describe;
 pub mod json;
 mod keyspaces;
@@ -100,6 +101,12 @@ impl Output {
             &encodings.key_encoding.field(key),
             &encodings.value_encoding.field(value),
         )
+    }
+
+    /// Prints a value exactly, and adds a newline only on a terminal.
+    pub fn bare_value(&mut self, value: &[u8], encodings: &Encodings) -> io::Result<()> {
+        self.bytes(&encodings.value_encoding.encode(value))?;
+        if self.terminal { self.bytes(b"\n") } else { Ok(()) }
     }
 
     /// Prints the buffered rows.

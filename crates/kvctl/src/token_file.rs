@@ -4,13 +4,18 @@
 //! {"cluster_id":"…","history":"…","map_epoch":3,"parts":[{"shard":1,"index":812}]}
 //! ```
 //!
+//! After a command in a CRDT keyspace, it also has `"seen":[[SHARD,"HEX"]]`.
+//!
 //! The file is locked while it is read, merged and written, so that concurrent commands do not
 //! overwrite each other's entries.
 
+use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
+use quorate_client::crdt::CausalSession;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +27,13 @@ use crate::wire::{SessionToken, SessionTokenPart};
 #[derive(Debug)]
 pub struct TokenFile {
     path: PathBuf,
+    /// The session for CRDT keyspaces, which is read and saved with the token.
+    pub session: CausalSession,
+    /// The `seen` values that the session started with.
+    loaded: Seen,
 }
+
+type Seen = BTreeSet<(u64, Bytes)>;
 
 #[derive(Deserialize, Serialize)]
 struct StoredToken {
@@ -32,6 +43,8 @@ struct StoredToken {
     parts: Vec<StoredPart>,
     #[serde(skip_serializing_if = "Option::is_none")]
     log_time: Option<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    seen: Vec<(u64, String)>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -43,18 +56,21 @@ struct StoredPart {
 impl TokenFile {
     /// Creates a handle for `path`. [`TokenFile::check`] creates the file if necessary.
     pub fn new(path: &Path) -> TokenFile {
-        TokenFile { path: path.to_owned() }
+        TokenFile { path: path.to_owned(), session: CausalSession::default(), loaded: Seen::new() }
     }
 
     /// Reads the saved token. Returns `None` if the file is missing or empty.
-    pub fn read(&self) -> Result<Option<SessionToken>> {
+    pub fn read(&mut self) -> Result<Option<SessionToken>> {
         let mut file = match File::open(&self.path) {
             Ok(file) => file,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(Failure::file(&self.path, &error)),
         };
         flock(&file, FlockOperation::LockShared).map_err(|error| self.failed(&error.into()))?;
-        self.parse(&mut file)
+        let Some((token, loaded)) = self.parse(&mut file)? else { return Ok(None) };
+        loaded.iter().for_each(|(shard, seen)| self.session.absorb(*shard, seen.clone()));
+        self.loaded = loaded;
+        Ok(Some(token))
     }
 
     /// Checks that the file can be written. Called before the first request, so that a failure
@@ -74,7 +90,11 @@ impl TokenFile {
         let failed = |error| self.failed(&error);
         let mut file = self.open()?;
         flock(&file, FlockOperation::LockExclusive).map_err(|error| failed(error.into()))?;
-        let mut token = self.parse(&mut file)?.unwrap_or_default();
+        let (mut token, mut saved) = self.parse(&mut file)?.unwrap_or_default();
+        // Apply only this command's changes, because others may have saved theirs meanwhile.
+        let current = Seen::from_iter(self.session.seen());
+        saved.retain(|value| current.contains(value) || !self.loaded.contains(value));
+        saved.extend(current.difference(&self.loaded).cloned());
         token.merge(seen).map_err(|_| {
             let path = self.path.display();
             Failure::new(
@@ -90,6 +110,7 @@ impl TokenFile {
             history: hex::encode(&token.history),
             map_epoch: token.map_epoch,
             log_time: Some(token.log_time).filter(|time| *time != 0),
+            seen: saved.iter().map(|(shard, seen)| (*shard, hex::encode(seen))).collect(),
             parts: (token.parts.iter())
                 .map(|part| StoredPart { shard: part.shard, index: part.index })
                 .collect(),
@@ -102,7 +123,7 @@ impl TokenFile {
         file.set_len(text.len() as u64).map_err(failed)
     }
 
-    fn parse(&self, file: &mut File) -> Result<Option<SessionToken>> {
+    fn parse(&self, file: &mut File) -> Result<Option<(SessionToken, Seen)>> {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(|error| self.failed(&error))?;
         let text = quorate_tls::text::decode(&bytes).map_err(|error| self.failed(&error))?;
@@ -117,10 +138,14 @@ impl TokenFile {
         let stored: StoredToken =
             serde_json::from_str(text).map_err(|error| wrong(error.to_string()))?;
         let id = |name: &str, text: &str| match hex::decode(text) {
-            Ok(id) if id.len() == 16 => Ok(bytes::Bytes::from(id)),
+            Ok(id) if id.len() == 16 => Ok(Bytes::from(id)),
             _ => Err(wrong(format!("{name} is not 32 hexadecimal digits"))),
         };
-        Ok(Some(SessionToken {
+        let seen = stored.seen.iter().map(|(shard, text)| match hex::decode(text) {
+            Ok(seen) => Ok((*shard, seen.into())),
+            Err(_) => Err(wrong("seen is not hexadecimal".into())),
+        });
+        let token = SessionToken {
             cluster_id: id("cluster_id", &stored.cluster_id)?,
             history: id("history", &stored.history)?,
             map_epoch: stored.map_epoch,
@@ -128,7 +153,8 @@ impl TokenFile {
             parts: (stored.parts.iter())
                 .map(|part| SessionTokenPart { shard: part.shard, index: part.index })
                 .collect(),
-        }))
+        };
+        Ok(Some((token, seen.collect::<Result<_>>()?)))
     }
 
     fn failed(&self, error: &std::io::Error) -> Failure {
@@ -155,7 +181,7 @@ mod tests {
     #[test]
     fn the_greatest_log_time_is_kept() {
         let directory = tempfile::tempdir().unwrap();
-        let file = TokenFile::new(&directory.path().join("token"));
+        let mut file = TokenFile::new(&directory.path().join("token"));
         for log_time in [0, 9, 4] {
             file.merge(&SessionToken { log_time, ..token(1, &[(1, 1)]) }).unwrap();
         }
@@ -165,7 +191,7 @@ mod tests {
     #[test]
     fn a_merge_keeps_the_greatest_index_of_each_shard() {
         let directory = tempfile::tempdir().unwrap();
-        let file = TokenFile::new(&directory.path().join("token"));
+        let mut file = TokenFile::new(&directory.path().join("token"));
         assert_eq!(file.read().unwrap(), None);
         file.merge(&token(1, &[(1, 1_000_000), (2, 5)])).unwrap();
         file.merge(&token(1, &[(1, 9), (3, 4)])).unwrap();
@@ -179,7 +205,7 @@ mod tests {
     fn the_text_is_fixed() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("token");
-        let file = TokenFile::new(&path);
+        let mut file = TokenFile::new(&path);
         file.merge(&token(1, &[(1, 812), (2, 5)])).unwrap();
         let text = concat!(
             r#"{"cluster_id":"01010101010101010101010101010101","#,
@@ -196,7 +222,7 @@ mod tests {
     fn a_foreign_token_and_a_malformed_file_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("token");
-        let file = TokenFile::new(&path);
+        let mut file = TokenFile::new(&path);
         file.merge(&token(1, &[(1, 1)])).unwrap();
         let before = std::fs::read(&path).unwrap();
         let foreign = file.merge(&token(2, &[(1, 2)])).unwrap_err();

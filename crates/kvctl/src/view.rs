@@ -13,6 +13,7 @@ use crate::wire::{
 use crate::wire::{ReplicaStatus, std_duration};
 
 mod clocks;
+mod journals;
 mod summary;
 mod tolerance;
 

@@ -8,12 +8,10 @@
 
 use std::sync::LazyLock;
 
-use kvctl::{encoding, records};
-
 mod bodies {
     use {
-        quorate_auth as auth, quorate_config as config, quorate_service as service,
-        quorate_storage as storage, quorate_transport as transport,
+        quorate_auth as auth, quorate_config as config, quorate_records as records,
+        quorate_service as service, quorate_storage as storage, quorate_transport as transport,
     };
 
     use crate::private::{convert, peer_auth};
@@ -23,8 +21,8 @@ mod bodies {
     pub mod of_auth;
     #[path = "config.rs"]
     pub mod of_config;
-    #[path = "kvctl.rs"]
-    pub mod of_kvctl;
+    #[path = "records.rs"]
+    pub mod of_records;
     #[path = "service.rs"]
     pub mod of_service;
     #[path = "storage.rs"]
@@ -38,20 +36,6 @@ mod private {
     pub mod convert;
     pub mod peer_auth;
 }
-#[path = "../../../crates/kvctl/src"]
-mod kvctl {
-    pub mod encoding;
-    pub mod records;
-}
-/// What `records` needs of kvctl's command line.
-mod cli {
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum RecordFormat {
-        Tsv,
-        Csv,
-        Jsonl,
-    }
-}
 #[path = "../../../crates/raft/tests/core/steps.rs"]
 mod steps;
 #[path = "../../../crates/raft/tests/core/support.rs"]
@@ -63,7 +47,7 @@ static BODY: LazyLock<fn(&[u8])> = LazyLock::new(|| {
         "config" => of_config::config,
         "jwt" => of_auth::jwt,
         "link" => of_transport::link,
-        "load_file" => of_kvctl::load_file,
+        "load_file" => of_records::load_file,
         "message" => of_transport::message,
         "page_token" => of_service::page_token,
         "request" => of_service::request,

@@ -9,12 +9,14 @@
 //!   omission. Operations skipped at the in-flight limit are counted.
 //! - Throughput includes only operations that finish within the measurement window.
 
+mod crdt;
 mod keys;
 mod latency;
 mod plan;
 mod report;
 mod run;
 
+pub use crdt::CrdtPlan;
 pub use keys::{Distribution, KeyChooser, VALUE_SIZE_MIN, ValueGenerator};
 pub use latency::{Latencies, LatencySummary};
 pub use plan::{LoadPlan, OperationMix};

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_client::api::ReadLevel;
 
+use crate::crdt::CrdtPlan;
 use crate::keys::Distribution;
 
 /// The operation mix.
@@ -54,6 +55,8 @@ pub struct LoadPlan {
     pub key_prefixes: Vec<String>,
     /// Whether writes are appends. Reads then use the keys that preloading created.
     pub appends: bool,
+    /// Set if the keyspace has a CRDT type.
+    pub crdt: Option<CrdtPlan>,
     /// If set, runs an open loop that starts this many operations per second.
     pub rate: Option<u32>,
     /// The open loop's limit on operations in flight, at least 1. Operations beyond it are skipped

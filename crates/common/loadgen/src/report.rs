@@ -51,7 +51,7 @@ pub struct LoadReport {
     pub elapsed: Duration,
     /// Writes.
     pub put: OperationReport,
-    /// The name of the writes: `put`, `append` or `transfer`.
+    /// The name of the writes: `put`, `append`, `update` or `transfer`.
     pub write_name: &'static str,
     /// Reads.
     pub get: OperationReport,

@@ -178,6 +178,7 @@ pub async fn run(
     let write_name = match shared.plan.kind {
         OperationMix::Transfer => "transfer",
         _ if shared.plan.appends => "append",
+        _ if shared.plan.crdt.is_some() => "update",
         _ => "put",
     };
     let mut report = LoadReport { write_name, ..LoadReport::default() };
@@ -364,6 +365,9 @@ fn joined<T>(ended: Result<T, tokio::task::JoinError>) -> T {
 }
 
 async fn read(client: &Client, plan: &LoadPlan, key: String) -> Result<(), Error> {
+    if let Some(crdt) = plan.crdt {
+        return Box::pin(crdt.read(client, key, plan.timeout)).await;
+    }
     let mut get = client.get(key).keyspace_level().timeout(plan.timeout);
     if let Some(level) = plan.level {
         get = get.level(level);
@@ -381,6 +385,9 @@ async fn write(
     key: String,
     value: Vec<u8>,
 ) -> Result<Option<String>, Error> {
+    if let Some(crdt) = plan.crdt {
+        return Box::pin(crdt.write(client, key, value, plan.timeout)).await.map(|()| None);
+    }
     if !plan.appends {
         return client.put(key, value).timeout(plan.timeout).await.map(|_| None);
     }

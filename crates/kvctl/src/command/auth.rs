@@ -272,7 +272,17 @@ async fn mode(context: &mut Context, command: ModeCommand) -> Result<Exit> {
             return Ok(if is_enabled { Exit::Done } else { Exit::No });
         }
     };
-    change(context, (message.to_owned(), wanted)).await.map(|()| Exit::Done)
+    let enables = wanted == Change::Enable(true);
+    change(context, (message.to_owned(), wanted)).await?;
+    let keyspaces = context.client.known_map().filter(|_| enables).unwrap_or_default().keyspaces;
+    for keyspace in keyspaces.iter().filter(|it| it.is_crdt() && !it.serves_unconfirmed()) {
+        context.remark(format!(
+            "a node that is cut off now stops serving the CRDT keyspace {0}, unless you run \
+             `kvctl keyspace alter {0} --serve-unconfirmed`",
+            keyspace.name.escape_debug()
+        ));
+    }
+    Ok(Exit::Done)
 }
 
 async fn verify(context: &mut Context, directory: &Path, node: Option<u64>) -> Result<Exit> {

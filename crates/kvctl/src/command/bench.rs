@@ -4,9 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use quorate_loadgen::{LoadPlan, LoadProgress, LoadReport, OperationMix, OperationReport};
+use quorate_loadgen::{
+    CrdtPlan, LoadPlan, LoadProgress, LoadReport, OperationMix, OperationReport,
+};
 use serde_json::Value;
 
+use super::crdt::CrdtKeyspace;
+use crate::cli::crdt::UpdateArgs;
 use crate::cli::{Format, WriteArgs};
 use crate::context::{Context, client_config, new_client};
 use crate::duration;
@@ -44,7 +48,7 @@ pub struct BenchArgs {
 /// The workloads.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
-    /// Benchmark writes, each with a new value
+    /// Benchmark writes, each with a new value, or the updates of a CRDT keyspace
     Put(WorkloadArgs),
     /// Benchmark appends to a round-robin keyspace
     Append(WorkloadArgs),
@@ -55,7 +59,7 @@ pub enum BenchCommand {
     /// Benchmark a mix of reads and writes
     Mixed {
         /// Percentage of operations that are reads
-        #[arg(long, value_name = "PERCENT", default_value_t = 50)]
+        #[arg(long = "reads", id = "read_percent", value_name = "PERCENT", default_value_t = 50)]
         #[arg(value_parser = clap::value_parser!(u8).range(0..=100))]
         reads: u8,
 
@@ -127,6 +131,9 @@ pub struct WorkloadArgs {
 
     #[command(flatten)]
     pub write: WriteArgs,
+
+    #[command(flatten)]
+    pub crdt: UpdateArgs,
 }
 
 /// Distributions of the keys.
@@ -169,6 +176,15 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     if kind == OperationMix::Transfer && keyspace.partitioner() == Partitioner::RoundRobin {
         return Err(Failure::usage("bench transfer cannot use a round-robin keyspace"));
     }
+    if kind == OperationMix::Transfer {
+        CrdtKeyspace::forbid(context).await?;
+    }
+    let UpdateArgs { copies, replica } = workload.crdt;
+    let crdt = CrdtKeyspace::find(context, replica).await?.map(|keyspace| CrdtPlan {
+        kind: keyspace.kind,
+        copies: copies.unwrap_or(1.into()),
+        node: replica.node,
+    });
     let plan = LoadPlan {
         kind,
         clients: workload.clients,
@@ -182,6 +198,7 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
         },
         key_prefixes: key_prefixes(&keyspace, workload.key_prefix),
         appends: keyspace.partitioner() == Partitioner::RoundRobin,
+        crdt,
         rate: workload.rate,
         in_flight: workload.in_flight,
         seed: workload.seed,
@@ -313,6 +330,9 @@ fn print(
             };
             let data = match plan.kind {
                 OperationMix::Transfer => plural(plan.keys, "account"),
+                _ if plan.crdt.is_some_and(|it| it.kind.is_counter()) => {
+                    plural(plan.keys, "counter")
+                }
                 _ => format!("values of {}", plural(plan.value_size as u64, "byte")),
             };
             note(format!(

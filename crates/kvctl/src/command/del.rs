@@ -12,6 +12,7 @@ use super::write::{
     single_write,
 };
 use super::{decode, report_item, retry};
+use crate::cli::crdt::{HEADING, ReplaceArgs};
 use crate::cli::{Encodings, Format, WriteArgs};
 use crate::context::Context;
 use crate::exit::Exit;
@@ -54,6 +55,13 @@ pub struct DelArgs {
 
     #[command(flatten)]
     pub write: WriteArgs,
+
+    /// Remove only this field of a map
+    #[arg(long, value_name = "FIELD", help_heading = HEADING, conflicts_with = "prefix")]
+    pub field: Option<OsString>,
+
+    #[command(flatten)]
+    pub crdt: ReplaceArgs,
 }
 
 impl_write_output!(DeleteResponse);
@@ -65,11 +73,7 @@ pub async fn run(context: &mut Context, args: DelArgs) -> Result<Exit> {
         let prefix = decode(encodings.key_encoding, prefix)?;
         return del_prefix(context, prefix, args.yes, &encodings).await;
     }
-    let keys: Vec<Bytes> = args
-        .keys
-        .iter()
-        .map(|key| encodings.key(key).map_err(Failure::usage))
-        .collect::<Result<_>>()?;
+    let keys = encodings.keys(&args.keys).map_err(Failure::usage)?;
     let condition = condition_from_flags(args.if_absent, args.if_revision);
     if let [key] = &keys[..] {
         let mut call = context.client.delete(key.clone());
@@ -100,25 +104,8 @@ async fn del_prefix(
     let level = context.global.level().unwrap_or(ReadLevel::Linearizable);
     let scan = context.client.scan().level(level).prefix(prefix.clone());
     let count = context.wait_for("the number of keys", scan.count()).await?;
-    let mut what = describe_keys(count, &encodings.key_encoding.field(&prefix));
-    if let Some(keyspace) = &context.global.keyspace {
-        what = format!("{what} (keyspace {keyspace})");
-    }
-    let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
-    if prefix.is_empty() && !confirmed && !asks {
-        return Err(Failure::usage(format!(
-            "an empty prefix means every key, {what}; --yes removes them"
-        )));
-    }
-    if count > 0 && !confirmed && asks {
-        let asked =
-            tokio::task::spawn_blocking(move || confirm(&format!("Remove {what}? [y/N] "))).await;
-        if !asked.unwrap_or(false) {
-            context.remark("nothing was removed");
-            return Ok(Exit::No);
-        }
-    } else {
-        context.remark(format!("removing {what}"));
+    if !confirm_prefix(context, &prefix, count, confirmed, encodings).await? {
+        return Ok(Exit::No);
     }
     let rows = context.client.scan().level(level).prefix(prefix).keys_only().rows();
     let failed = std::sync::Mutex::new(None);
@@ -143,6 +130,37 @@ async fn del_prefix(
         }
         None => Ok(exit),
     }
+}
+
+/// Announces the removal of `count` keys. Returns false if the user declines it.
+pub async fn confirm_prefix(
+    context: &Context,
+    prefix: &[u8],
+    count: u64,
+    confirmed: bool,
+    encodings: &Encodings,
+) -> Result<bool> {
+    let mut what = describe_keys(count, &encodings.key_encoding.field(prefix));
+    if let Some(keyspace) = &context.global.keyspace {
+        what = format!("{what} (keyspace {keyspace})");
+    }
+    let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
+    if prefix.is_empty() && !confirmed && !asks {
+        return Err(Failure::usage(format!(
+            "an empty prefix means every key, {what}; --yes removes them"
+        )));
+    }
+    if count > 0 && !confirmed && asks {
+        let asked =
+            tokio::task::spawn_blocking(move || confirm(&format!("Remove {what}? [y/N] "))).await;
+        if !asked.unwrap_or(false) {
+            context.remark("nothing was removed");
+            return Ok(false);
+        }
+    } else {
+        context.remark(format!("removing {what}"));
+    }
+    Ok(true)
 }
 
 /// Describes the keys to delete, such as `2 keys that begin with a/`.
@@ -231,7 +249,7 @@ pub fn print_deleted(
 }
 
 /// Prints the number of deleted keys in the raw format, which has no per-key output.
-fn print_count(context: &mut Context, removed: u64) -> Result<()> {
+pub fn print_count(context: &mut Context, removed: u64) -> Result<()> {
     if context.output.format_or(Format::Raw) == Format::Raw {
         context.output.line(removed.to_string())?;
     }

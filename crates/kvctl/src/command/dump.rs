@@ -3,17 +3,21 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use clap::Args;
-use quorate_client::Rows;
+use quorate_records::write_record;
 
 use self::file::DumpFile;
+use super::crdt::CrdtKeyspace;
+use super::crdt::read::{Listing, list_request};
+use super::crdt::records::record_values;
 use super::decode;
 use crate::cli::RecordFormat;
+use crate::cli::crdt::ReadArgs;
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::describe::plural;
-use crate::records::write_record;
 use crate::wire::Receipt;
 
 mod file;
@@ -22,7 +26,8 @@ mod file;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 A dump is not a point-in-time snapshot: each page reads each shard at its own log index.
-Keys that expire are written with their deadlines, which load restores.")]
+Keys that expire are written with their deadlines, which load restores.
+A CRDT key has a record for each member, sibling or field (FIELD=VALUE). Seals are not written.")]
 pub struct DumpArgs {
     /// Only keys that begin with PREFIX
     pub prefix: Option<OsString>,
@@ -38,55 +43,79 @@ pub struct DumpArgs {
     /// Encoding of PREFIX
     #[arg(long, value_enum, value_name = "ENCODING", default_value_t)]
     pub key_encoding: crate::encoding::Encoding,
+
+    #[command(flatten)]
+    pub crdt: ReadArgs,
 }
 
 pub async fn run(context: &mut Context, args: DumpArgs) -> Result<Exit> {
     let by_name = args.file.as_deref().map(RecordFormat::from_path);
     let format = args.format.or(by_name).unwrap_or(RecordFormat::Tsv);
-    let mut scan = context.client.scan();
-    if let Some(staleness) = context.global.max_staleness {
-        scan = scan.max_staleness(staleness);
-    }
-    if let Some(prefix) = &args.prefix {
-        scan = scan.prefix(decode(args.key_encoding, prefix)?);
-    }
-    let mut rows = scan.rows();
-    let dumped = match &args.file {
-        None => {
-            let dumped = copy(context, &mut rows, format, None).await;
-            context.output.flush()?;
-            dumped?
+    let prefix = decode(args.key_encoding, args.prefix.as_deref().unwrap_or_default())?;
+    let create = |path| DumpFile::create(path).map_err(|error| Failure::file(path, &error));
+    let mut dump = Dump { format, file: args.file.as_deref().map(create).transpose()?, count: 0 };
+    let receipts = match CrdtKeyspace::find(context, args.crdt.replica).await? {
+        Some(keyspace) => {
+            let list = list_request(&keyspace, args.crdt).prefix(prefix);
+            dump.copy_crdt(context, Listing::of_entries(list, &keyspace, args.crdt)).await?
         }
-        Some(path) => {
-            let failed = |error| Failure::file(path, &error);
-            let mut file = DumpFile::create(path).map_err(failed)?;
-            let dumped = copy(context, &mut rows, format, Some(&mut file)).await?;
-            file.commit().map_err(failed)?;
-            dumped
-        }
+        None => dump.copy_rows(context, prefix).await?,
     };
-    let receipts: Vec<Receipt> = rows.receipts().to_vec();
+    context.output.flush()?;
+    if let Some(file) = dump.file {
+        let path = file.path;
+        file.commit().map_err(|error| Failure::file(path, &error))?;
+    }
     context.report_receipts(&receipts);
-    context.remark(plural(dumped, "record"));
+    context.remark(plural(dump.count, "record"));
     Ok(Exit::Done)
 }
 
-/// Writes every row to the file, or to standard output, and returns their number.
-async fn copy(
-    context: &mut Context,
-    rows: &mut Rows,
+/// Writes records to a file or to standard output, and counts them.
+struct Dump<'a> {
     format: RecordFormat,
-    mut file: Option<&mut DumpFile<'_>>,
-) -> Result<u64> {
-    let mut count = 0;
-    while let Some(row) = context.wait_for("the next rows", rows.next()).await? {
-        let (key, value, deadline) = (&row.key, &row.value, row.expires_at_ms);
-        match &mut file {
+    file: Option<DumpFile<'a>>,
+    count: u64,
+}
+
+impl Dump<'_> {
+    async fn copy_rows(&mut self, context: &mut Context, prefix: Bytes) -> Result<Vec<Receipt>> {
+        let mut scan = context.client.scan().prefix(prefix);
+        if let Some(staleness) = context.global.max_staleness {
+            scan = scan.max_staleness(staleness);
+        }
+        let mut rows = scan.rows();
+        while let Some(row) = context.wait_for("the next rows", rows.next()).await? {
+            self.write(context, &row.key, &row.value, row.expires_at_ms)?;
+        }
+        Ok(rows.receipts().to_vec())
+    }
+
+    async fn copy_crdt(
+        &mut self,
+        context: &mut Context,
+        mut keys: Listing,
+    ) -> Result<Vec<Receipt>> {
+        while let Some(part) = context.wait_for("the next keys", keys.next()).await? {
+            record_values(&part).try_for_each(|value| self.write(context, &part.key, &value, 0))?;
+        }
+        Ok(keys.receipts.into_values().collect())
+    }
+
+    fn write(
+        &mut self,
+        context: &mut Context,
+        key: &[u8],
+        value: &[u8],
+        deadline: u64,
+    ) -> Result<()> {
+        let format = self.format;
+        match &mut self.file {
             None => write_record(&mut context.output.writer(), format, key, value, deadline)?,
             Some(DumpFile { writer, path }) => write_record(writer, format, key, value, deadline)
                 .map_err(|error| Failure::file(path, &error))?,
         }
-        count += 1;
+        self.count += 1;
+        Ok(())
     }
-    Ok(count)
 }

@@ -8,6 +8,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::report_item;
+use crate::cli::crdt::{HEADING, ReadArgs};
 use crate::cli::{Encodings, Format};
 use crate::context::Context;
 use crate::encoding::Encoding;
@@ -26,15 +27,22 @@ pub struct GetArgs {
 
     #[command(flatten)]
     pub encodings: Encodings,
+
+    /// Read only this field of a map
+    #[arg(long, value_name = "FIELD", help_heading = HEADING)]
+    pub field: Option<OsString>,
+
+    /// Read only this member of a set
+    #[arg(long, value_name = "MEMBER", help_heading = HEADING, conflicts_with = "field")]
+    pub member: Option<OsString>,
+
+    #[command(flatten)]
+    pub crdt: ReadArgs,
 }
 
 pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
     let encodings = args.encodings;
-    let keys: Vec<Bytes> = args
-        .keys
-        .iter()
-        .map(|key| encodings.key(key).map_err(Failure::usage))
-        .collect::<Result<_>>()?;
+    let keys = encodings.keys(&args.keys).map_err(Failure::usage)?;
     if let [key] = &keys[..] {
         let response = context.wait_for("a response", read(context, key.clone())).await?;
         context.report_receipts(&response.receipt);
@@ -92,10 +100,7 @@ pub fn print_single(
     match output.format_or(Format::Raw) {
         Format::Json => output.json(&response_json(key, response)),
         _ if !response.found => Ok(()),
-        Format::Raw => {
-            output.bytes(&encodings.value_encoding.encode(&response.value))?;
-            if output.terminal { output.bytes(b"\n") } else { Ok(()) }
-        }
+        Format::Raw => output.bare_value(&response.value, encodings),
         Format::Tsv | Format::Table => output.pair(key, &response.value, encodings),
     }
 }

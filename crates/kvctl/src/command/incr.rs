@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::write::{WriteOutput, impl_write_output, report_write, single_write};
+use crate::cli::crdt::UpdateArgs;
 use crate::cli::{Encodings, Format, WriteArgs};
 use crate::context::Context;
 use crate::duration;
@@ -34,6 +35,9 @@ pub struct IncrArgs {
 
     #[command(flatten)]
     pub write: WriteArgs,
+
+    #[command(flatten)]
+    pub crdt: UpdateArgs,
 }
 
 impl_write_output!(IncrementResponse, |response| response.applied.then_some(response.number));

@@ -16,14 +16,17 @@ use crate::encoding::Encoding;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::describe::bytes;
-use crate::wire::{AlterKeyspaceRequest, CreateKeyspaceRequest, DropKeyspaceRequest, Partitioner};
+use crate::wire::{
+    AlterKeyspaceRequest, CrdtType, CreateKeyspaceRequest, DropKeyspaceRequest, Partitioner,
+};
 
 const CREATE_EXAMPLES: &str = "\
 Examples:
   kvctl keyspace create tenant --max-bytes 50GiB --replicas 5
   kvctl keyspace create logs --partition range --split-at g,p --default-read bounded:5s
   kvctl keyspace create users --partition list --list eu=de,fr --place eu:region=eu
-  kvctl keyspace create events --partition round-robin --lanes 8";
+  kvctl keyspace create events --partition round-robin --lanes 8
+  kvctl keyspace create votes --type counter";
 
 const ALTER_NOTES: &str = "\
 Each option replaces that setting and leaves the others. --list adds values to a partition, or
@@ -64,6 +67,12 @@ struct Target {
 pub struct CreateArgs {
     #[command(flatten)]
     target: Target,
+    /// Make it a CRDT keyspace, which stays writable in a partition; cannot be changed later
+    #[arg(long = "type", value_enum, value_name = "TYPE")]
+    crdt_type: Option<Type>,
+    /// Reject the decrements of a counter, or the removes of a set
+    #[arg(long, requires = "crdt_type")]
+    grow_only: bool,
     /// How keys are assigned to shards; cannot be changed later
     #[arg(long, value_enum, value_name = "KIND", default_value = "hash")]
     partition: Partitioning,
@@ -93,6 +102,42 @@ enum Partitioning {
     List,
     /// Let append generate the keys, and spread them over lanes
     RoundRobin,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Type {
+    /// All increments and decrements count
+    Counter,
+    /// A counter without decrements
+    GrowCounter,
+    /// A counter that never falls below 0
+    Bounded,
+    /// An add wins over a concurrent remove
+    Set,
+    /// A set without removes
+    GrowSet,
+    /// Concurrent values are all kept
+    Register,
+    /// The last of concurrent values wins
+    Lww,
+    /// Fields, each of which is like lww
+    Map,
+}
+
+impl Type {
+    fn resolve(self, grow_only: bool) -> Result<CrdtType> {
+        Ok(match (self, grow_only) {
+            (Self::GrowCounter, _) | (Self::Counter, true) => CrdtType::GrowCounter,
+            (Self::GrowSet, _) | (Self::Set, true) => CrdtType::GrowSet,
+            (_, true) => return Err(Failure::usage("--grow-only needs --type counter or set")),
+            (Self::Counter, _) => CrdtType::Counter,
+            (Self::Bounded, _) => CrdtType::Bounded,
+            (Self::Set, _) => CrdtType::Set,
+            (Self::Register, _) => CrdtType::Register,
+            (Self::Lww, _) => CrdtType::Lww,
+            (Self::Map, _) => CrdtType::Map,
+        })
+    }
 }
 
 /// Arguments of `keyspace alter`.
@@ -163,6 +208,7 @@ fn create_request(args: CreateArgs) -> Result<CreateKeyspaceRequest> {
         Partitioning::List => Partitioner::List,
         Partitioning::RoundRobin => Partitioner::RoundRobin,
     };
+    let crdt_type = args.crdt_type.map(|it| it.resolve(args.grow_only)).transpose()?;
     Ok(CreateKeyspaceRequest {
         name: args.target.name,
         partitioner: partitioner.into(),
@@ -171,6 +217,7 @@ fn create_request(args: CreateArgs) -> Result<CreateKeyspaceRequest> {
         lanes: args.lanes.unwrap_or(0),
         partitions,
         settings,
+        crdt_type: crdt_type.unwrap_or_default().into(),
         dry_run: args.target.dry_run,
         required_features: Vec::new(),
     })

@@ -6,12 +6,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use quorate_records::Layout;
 use serde_json::json;
 
 use self::loader::{Journal, LoadCounts, LoadLimits, Loader, read_records};
 use self::progress::LoadProgress;
 use self::writer::{RecordWriter, WriteMode};
+use super::crdt::CrdtKeyspace;
+use super::crdt::records::CrdtImporter;
 use super::{decode, open_input, retry};
+use crate::cli::crdt::{HEADING, UpdateArgs};
 use crate::cli::{Format, RecordFormat, WriteArgs};
 use crate::context::Context;
 use crate::encoding::Encoding;
@@ -19,8 +23,7 @@ use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::describe::{self, plural};
 use crate::output::{Output, note};
-use crate::records::Layout;
-use crate::wire::{AckLevel, Partitioner};
+use crate::wire::{AckLevel, CrdtType, Partitioner};
 
 mod loader;
 mod progress;
@@ -45,7 +48,9 @@ unless the file is sorted and formatted exactly like a dump.
 Records with the same key are stored in the order of the file.
 A key that already has the value of its record is not written again and counts as unchanged.
 With --ack leader every record is written, and lines that a failover may have lost are reported.
-In a round-robin keyspace every value is appended under a new key, also when a load is repeated.")]
+In a round-robin keyspace every value is appended under a new key, also when a load is repeated.
+In a CRDT keyspace a value is a number, a member, a register's value, or FIELD=VALUE for a map.
+Without --add, a counter is loaded only if an exact read shows that it is 0.")]
 pub struct LoadArgs {
     /// File to read, or - for standard input
     pub file: PathBuf,
@@ -97,6 +102,13 @@ pub struct LoadArgs {
 
     #[command(flatten)]
     pub write: WriteArgs,
+
+    /// Add each number to its counter; repeating the load then counts twice
+    #[arg(long, help_heading = HEADING)]
+    pub add: bool,
+
+    #[command(flatten)]
+    pub crdt: UpdateArgs,
 }
 
 fn delimiter(text: &str) -> Result<u8, String> {
@@ -108,7 +120,7 @@ fn delimiter(text: &str) -> Result<u8, String> {
 }
 
 pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
-    let layout = layout_of(&args)?;
+    let mut layout = layout_of(&args)?;
     let (input, size) = open_input(&args.file)?;
     // Report a cluster mismatch once, not for every record. Other failures to fetch the map may be
     // transient, and are left to the retries.
@@ -116,6 +128,9 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
         context.client.check_endpoints()?;
     }
     let mode = write_mode(context).await?;
+    let importer = crdt_importer(context, &args).await?;
+    let kind = importer.as_ref().map(|importer| importer.keyspace.kind);
+    layout.repeats_keys = kind.is_some();
     let journal = args.journal.as_deref().map(Journal::create).transpose()?;
     let limits = LoadLimits {
         in_flight: args.in_flight as usize,
@@ -124,7 +139,7 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     };
     context.interrupt.defer_first_signal();
     let interrupt = context.interrupt.clone();
-    let writer = RecordWriter::new(context.client.clone(), mode);
+    let writer = RecordWriter::new(context.client.clone(), mode, importer);
     let store = |key, value, expires_at_ms| {
         let in_flight = interrupt.write_in_flight();
         let stored = writer.store(key, value, expires_at_ms);
@@ -139,7 +154,8 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     let progress = LoadProgress::begin(size, json);
     let records = read_records(input, layout, progress.clone());
     let loader = Loader::new(store, limits, journal, progress).flushing(context.client.clone());
-    let loaded = loader.run(records, &interrupt).await;
+    let is_set = matches!(kind, Some(CrdtType::Set | CrdtType::GrowSet));
+    let loaded = loader.ordered(!is_set).run(records, &interrupt).await;
     let took = started.elapsed();
 
     let counts = loaded.counts;
@@ -159,7 +175,7 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     if counts.expired > 0 {
         context.remark(format!("skipped {} that had expired", plural(counts.expired, "record")));
     }
-    if counts.unknown > 0 && mode != WriteMode::Append {
+    if counts.unknown > 0 && mode != WriteMode::Append && !args.add {
         print_retry_command(context, &args.file);
     }
     match loaded.stopped {
@@ -179,6 +195,19 @@ async fn write_mode(context: &Context) -> Result<WriteMode> {
     Ok(if context.ack == AckLevel::Leader { WriteMode::Overwrite } else { WriteMode::IfChanged })
 }
 
+async fn crdt_importer(context: &Context, args: &LoadArgs) -> Result<Option<CrdtImporter>> {
+    let Some(keyspace) = CrdtKeyspace::find(context, args.crdt.replica).await? else {
+        return Ok(None);
+    };
+    if args.add {
+        if !keyspace.kind.is_counter() {
+            return Err(Failure::usage("--add needs a keyspace of counters"));
+        }
+        context.interrupt.mark_counting();
+    }
+    Ok(Some(CrdtImporter { keyspace, args: args.crdt, adds: args.add }))
+}
+
 fn layout_of(args: &LoadArgs) -> Result<Layout> {
     let format = args.format.unwrap_or_else(|| RecordFormat::from_path(&args.file));
     let upper_case = args.file.extension().is_some_and(|it| it != it.to_ascii_lowercase());
@@ -189,6 +218,7 @@ fn layout_of(args: &LoadArgs) -> Result<Layout> {
         key_prefix: decode(Encoding::Utf8, &args.key_prefix)?,
         value_field: args.value_field.map(|number| number as usize),
         header: (args.header || args.no_header).then_some(args.header),
+        repeats_keys: false,
         may_be_tsv_dump: upper_case && args.format.is_none() && format != RecordFormat::Tsv,
     };
     if format == RecordFormat::Jsonl && (!layout.has_pairs() || args.header) {

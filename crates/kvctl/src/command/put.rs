@@ -10,6 +10,7 @@ use super::write::{
     WriteOutput, condition_from_flags, impl_write_output, print_stored, report_write, single_write,
     value_from,
 };
+use crate::cli::crdt::{HEADING, ReplaceArgs};
 use crate::cli::{Encodings, WriteArgs};
 use crate::context::Context;
 use crate::duration;
@@ -54,6 +55,13 @@ pub struct PutArgs {
 
     #[command(flatten)]
     pub write: WriteArgs,
+
+    /// Field of the map to write
+    #[arg(long, value_name = "FIELD", help_heading = HEADING)]
+    pub field: Option<OsString>,
+
+    #[command(flatten)]
+    pub crdt: ReplaceArgs,
 }
 
 impl_write_output!(PutResponse);

@@ -2,18 +2,20 @@
 
 use std::ffi::OsString;
 
+use bytes::Bytes;
 use clap::Args;
 use quorate_client::Rows;
 use serde_json::Value;
 
 use super::decode;
+use crate::cli::crdt::ReadArgs;
 use crate::cli::{Encodings, Format};
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::Result;
 use crate::output::json::Object;
 use crate::output::table::{Align, Column, Severity, Table};
-use crate::wire::ScanRow;
+use crate::wire::{ScanRow, TxnRange};
 
 /// The number of rows buffered per table, to compute its column widths.
 const TABLE_ROWS: usize = 1_000;
@@ -52,6 +54,23 @@ pub struct ScanArgs {
 
     #[command(flatten)]
     pub encodings: Encodings,
+
+    #[command(flatten)]
+    pub crdt: ReadArgs,
+}
+
+impl ScanArgs {
+    /// Returns the lower and the upper bound. An empty one is unbounded.
+    pub fn bounds(&self) -> Result<(Bytes, Bytes)> {
+        let key = |key: &Option<OsString>| {
+            decode(self.encodings.key_encoding, key.as_deref().unwrap_or_default())
+        };
+        if self.prefix.is_none() {
+            return Ok((key(&self.start)?, key(&self.end)?));
+        }
+        let range = TxnRange::from(quorate_client::txn::prefix(key(&self.prefix)?));
+        Ok((range.start, range.end))
+    }
 }
 
 pub async fn run(context: &mut Context, args: ScanArgs) -> Result<Exit> {

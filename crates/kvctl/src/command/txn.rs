@@ -11,8 +11,6 @@ use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 
-mod fields;
-mod parse;
 mod results;
 
 const SYNTAX: &str = r#"The input is one JSON object; each of its lists is optional:
@@ -53,7 +51,7 @@ pub struct TxnArgs {
 }
 
 pub async fn run(context: &mut Context, args: TxnArgs) -> Result<Exit> {
-    let program = parse::document(&context.input).map_err(Failure::usage)?;
+    let program = quorate_records::txn::document(&context.input).map_err(Failure::usage)?;
     // Unset shell variables leave both bounds empty.
     let mut ranges = program.lock_set().ranges.into_iter();
     if !args.yes && ranges.any(|it| it.deletes && it.start.is_empty() && it.end.is_empty()) {

@@ -14,6 +14,9 @@ const CLOCK_MS_MAX: u64 = 253_402_300_799_000;
 
 /// Formats a receipt in one line: `stale · at most 37 ms old · shard 3 · term 4 · index 812 · n2`.
 pub fn receipt(receipt: &Receipt) -> String {
+    if json::is_crdt(receipt) {
+        return crdt_receipt(receipt);
+    }
     let mut parts = vec![json::level(receipt.level).to_owned()];
     match &receipt.age_bound {
         Some(age) => {
@@ -31,6 +34,19 @@ pub fn receipt(receipt: &Receipt) -> String {
     parts.push(format!("index {}", receipt.index));
     parts.push(format!("n{}", receipt.node_id));
     parts.join(" · ")
+}
+
+/// Formats a receipt of a CRDT keyspace: `eventual · 2 of 3 copies · 1 unsettled · shard 9 · n2`.
+fn crdt_receipt(it: &Receipt) -> String {
+    let parts = [
+        Some(if it.exact { "exact" } else { "eventual" }.to_owned()),
+        it.is_final.then(|| "final".to_owned()),
+        it.settled.then(|| "settled".to_owned()),
+        (it.copies > 0).then(|| format!("{} of {} copies", it.copies, it.replicas)),
+        (it.consulted > 0).then(|| format!("read {} of {} replicas", it.consulted, it.replicas)),
+        Some(format!("{} unsettled · shard {} · n{}", it.unsettled, it.shard, it.node_id)),
+    ];
+    Vec::from_iter(parts.into_iter().flatten()).join(" · ")
 }
 
 /// Like [`receipt`], but adds how a write was acknowledged: `· ack all · 3 of 3 copies`.

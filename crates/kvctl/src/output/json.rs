@@ -67,6 +67,22 @@ impl Object {
         self.with_some("expires_at_ms", (expires_at_ms != 0).then_some(expires_at_ms))
     }
 
+    /// Adds a CRDT counter. `number` is null beyond 64 bits, and the other fields are exact.
+    #[must_use]
+    pub fn with_counter(self, counter: Option<&wire::CounterValue>) -> Self {
+        let Some(counter) = counter else { return self };
+        self.with("value", &*counter.decimal)
+            .with("number", counter.value)
+            .with("increments", &*counter.increments)
+            .with("decrements", &*counter.decrements)
+    }
+
+    /// Adds a causal context, unless it is empty.
+    #[must_use]
+    pub fn with_context(self, context: &[u8]) -> Self {
+        self.with_some("context", (!context.is_empty()).then(|| hex::encode(context)))
+    }
+
     /// Adds the receipt of a response, if there is one.
     #[must_use]
     pub fn with_receipt(self, receipt: Option<&wire::Receipt>) -> Self {
@@ -83,7 +99,7 @@ impl From<Object> for Value {
 /// Converts a receipt. `age_bound_ms` is rounded up, so that it remains an upper bound.
 pub fn receipt(receipt: &wire::Receipt) -> Value {
     let ack = ack(receipt.ack());
-    Object::new()
+    let object = Object::new()
         .with("level", level(receipt.level))
         .with("shard", receipt.shard)
         .with("term", receipt.term)
@@ -102,8 +118,24 @@ pub fn receipt(receipt: &wire::Receipt) -> Value {
         .with_some(
             "uncommitted_for_ms",
             receipt.uncommitted_for.as_ref().map(|age| millis_up(std_duration(age))),
-        )
+        );
+    if !is_crdt(receipt) {
+        return object.into();
+    }
+    object
+        .with("copies", receipt.copies)
+        .with("replicas", receipt.replicas)
+        .with("consulted", receipt.consulted)
+        .with("unsettled", receipt.unsettled)
+        .with("final", receipt.is_final)
+        .with("exact", receipt.exact)
+        .with("settled", receipt.settled)
         .into()
+}
+
+/// Returns whether a receipt is from a CRDT keyspace.
+pub fn is_crdt(receipt: &wire::Receipt) -> bool {
+    receipt.level() == ReadLevel::Eventual && receipt.ack() != AckLevel::Leader
 }
 
 /// Converts a key's previous value.

@@ -15,7 +15,7 @@ use crate::wire::{
     Placement, ReaderPlacement, std_duration,
 };
 
-const KEYSPACES: [Column; 7] = [
+const KEYSPACES: [Column; 8] = [
     Column("KEYSPACE", Align::Left),
     Column("PARTITIONER", Align::Left),
     Column("SHARDS", Align::Right),
@@ -23,6 +23,7 @@ const KEYSPACES: [Column; 7] = [
     Column("SIZE", Align::Right),
     Column("QUOTA", Align::Right),
     Column("STATE", Align::Left),
+    Column("TYPE", Align::Left),
 ];
 
 const SHARDS: [Column; 5] = [
@@ -61,7 +62,7 @@ impl Output {
             }
             Format::Table => {
                 for (name, value) in view.facts(bytes) {
-                    self.line(format!("{name:<14}{value}"))?;
+                    self.line(format!("{name:<19}{value}"))?;
                 }
                 let mut table = Table::new(&SHARDS);
                 for shard in &status.shards {
@@ -120,6 +121,7 @@ impl<'a> View<'a> {
             self.status.bytes.map_or("unknown".to_owned(), size),
             self.quota().map_or("none".to_owned(), size),
             self.state().0.to_owned(),
+            self.keyspace.crdt_type().name().to_owned(),
         ]
     }
 
@@ -133,13 +135,17 @@ impl<'a> View<'a> {
         if keyspace.lanes > 0 {
             add("lanes", &keyspace.lanes.to_string());
         }
-        let bound = settings.default_max_staleness.map(|bound| format!(":{}", time(bound)));
-        add(
-            "default-read",
-            &[settings.default_read().row().name, &bound.unwrap_or_default()].concat(),
-        );
-        add("ack", self.ack());
-        add("async-lag", &time(settings.async_lag.unwrap_or_default()));
+        if keyspace.is_crdt() {
+            add("serve-unconfirmed", &keyspace.serves_unconfirmed().to_string());
+        } else {
+            let bound = settings.default_max_staleness.map(|bound| format!(":{}", time(bound)));
+            add(
+                "default-read",
+                &[settings.default_read().row().name, &bound.unwrap_or_default()].concat(),
+            );
+            add("ack", self.ack());
+            add("async-lag", &time(settings.async_lag.unwrap_or_default()));
+        }
         // The summary already has the replica count.
         placement_facts(&self.placement).skip(1).for_each(|(name, value)| add(name, &value));
         for partition in &keyspace.partitions {
@@ -162,6 +168,8 @@ impl<'a> View<'a> {
             "name": keyspace.name,
             "id": keyspace.id,
             "partitioner": keyspace.partitioner().name(),
+            "type": keyspace.crdt_type().name(),
+            "serve_unconfirmed": keyspace.serves_unconfirmed(),
             "state": self.state().0,
             "bytes": self.status.bytes,
             "max_bytes": self.quota(),

@@ -36,6 +36,11 @@ impl ClusterView {
             parts.push(self.nodes_summary());
         }
         parts.extend(self.storage_summary());
+        match self.writable_without_quorum() {
+            0 => {}
+            1 => parts.push("1 CRDT shard accepts updates without a quorum".into()),
+            count => parts.push(format!("{count} CRDT shards accept updates without a quorum")),
+        }
         parts.join("; ")
     }
 
@@ -106,6 +111,7 @@ impl ClusterView {
                     .push(format!("the replica of {} on n{node} {health_problem}", shard.name()));
             }
         }
+        problems.extend(self.journal_problems());
         problems.extend(self.changes());
         problems.extend(self.keyspace_problems());
         let mut by_factor: BTreeMap<usize, Vec<u64>> = BTreeMap::new();

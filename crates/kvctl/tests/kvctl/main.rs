@@ -7,6 +7,7 @@ mod ack_levels;
 mod batch;
 mod bulk;
 mod cluster;
+mod crdt;
 mod exits;
 mod expiry;
 mod failures;

@@ -48,6 +48,11 @@ pub struct SettingsArgs {
     /// Allow writes with --ack leader, of which a failover can lose this much (0: never)
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     async_lag: Option<Duration>,
+    /// With authentication on, let a cut-off node serve this CRDT keyspace with the users and roles
+    /// that it last knew
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    serve_unconfirmed: Option<bool>,
 }
 
 /// A setting, named like its option.
@@ -62,6 +67,7 @@ pub enum Setting {
     DefaultRead,
     Ack,
     AsyncLag,
+    ServeUnconfirmed,
 }
 
 impl Setting {
@@ -77,6 +83,7 @@ impl Setting {
             Self::DefaultRead => "default_read",
             Self::Ack => "ack",
             Self::AsyncLag => "async_lag",
+            Self::ServeUnconfirmed => "serve_unconfirmed",
         };
         partition.map_or(field.to_owned(), |name| format!("partitions.{name}.{field}"))
     }
@@ -118,6 +125,9 @@ impl SettingsArgs {
         }
         if let Some(lag) = self.async_lag {
             changes.settings(Setting::AsyncLag).async_lag = lag.try_into().ok();
+        }
+        if let Some(serves) = self.serve_unconfirmed {
+            changes.settings(Setting::ServeUnconfirmed).serve_unconfirmed = Some(serves);
         }
         let is_set = |(scope, setting): &Scoped<Setting>| {
             changes.0.fields.contains(&setting.path(scope.as_deref()))
@@ -243,7 +253,7 @@ pub fn setting(text: &str) -> Result<Scoped<Setting>, &'static str> {
     match Setting::from_str(name, false) {
         Ok(it) if scope.is_none() || it.path(None).starts_with("placement") => Ok((scope, it)),
         _ => Err("expected replicas, place, leaders, spread or readers, or, for the whole \
-                  keyspace, max-bytes, default-read, ack or async-lag"),
+                  keyspace, max-bytes, default-read, ack, async-lag or serve-unconfirmed"),
     }
 }
 

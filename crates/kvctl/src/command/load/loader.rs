@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_client::Client;
+use quorate_records::{Layout, Record, RecordError, RecordReader};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -19,7 +20,6 @@ use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::interrupt::Interrupt;
 use crate::output::describe::plural;
-use crate::records::{Layout, Record, RecordError, RecordReader};
 use crate::wire::Receipt;
 
 /// Number of records that are read ahead of those in flight.
@@ -142,6 +142,7 @@ pub struct Loader<S> {
     stopped: Option<Failure>,
     /// Keys with a record in flight; the next record of such a key waits for it.
     busy: HashSet<Bytes>,
+    is_ordered: bool,
     /// Earliest start of the next record.
     next_begin: Option<Instant>,
     /// The number of failed requests, for `max_failures`.
@@ -178,6 +179,7 @@ where
             exit: Exit::Done,
             stopped: None,
             busy: HashSet::new(),
+            is_ordered: true,
             next_begin: None,
             failures: 0,
             limit_reached_at: None,
@@ -190,6 +192,11 @@ where
     /// Confirms the records that are acknowledged early by flushing `client`.
     pub fn flushing(self, client: Client) -> Self {
         Loader { flusher: Some(client), ..self }
+    }
+
+    /// Sets whether the records of one key are stored one after another, which is the default.
+    pub fn ordered(self, is_ordered: bool) -> Self {
+        Loader { is_ordered, ..self }
     }
 
     /// Stores all records. Stops early at a malformed record, after too many failures and on
@@ -263,7 +270,9 @@ where
     }
 
     fn begin(&mut self, record: Record) -> impl Future<Output = Completion> + use<S, F> {
-        self.busy.insert(record.key.clone());
+        if self.is_ordered {
+            self.busy.insert(record.key.clone());
+        }
         self.progress.at(record.end);
         let stored = (self.store)(record.key.clone(), record.value, record.expires_at_ms);
         async move { (record.line, record.key, stored.await) }

@@ -9,6 +9,7 @@ use quorate_client::limits::TTL_MIN;
 use quorate_client::{Client, Error};
 
 use super::loader::StoredRecord;
+use crate::command::crdt::records::CrdtImporter;
 use crate::failure::{Failure, Result};
 use crate::wire::{AckLevel, ReadLevel, Receipt};
 
@@ -28,13 +29,15 @@ pub enum WriteMode {
 pub struct RecordWriter {
     client: Client,
     mode: WriteMode,
+    /// Replaces `mode` in a CRDT keyspace.
+    crdt: Option<CrdtImporter>,
     /// Only each shard's last receipt. One per record would flood the output.
     receipts: RefCell<BTreeMap<u64, Receipt>>,
 }
 
 impl RecordWriter {
-    pub fn new(client: Client, mode: WriteMode) -> RecordWriter {
-        RecordWriter { client, mode, receipts: RefCell::default() }
+    pub fn new(client: Client, mode: WriteMode, crdt: Option<CrdtImporter>) -> RecordWriter {
+        RecordWriter { client, mode, crdt, receipts: RefCell::default() }
     }
 
     pub async fn store(
@@ -43,6 +46,13 @@ impl RecordWriter {
         value: Bytes,
         expires_at_ms: u64,
     ) -> Result<StoredRecord> {
+        if let Some(crdt) = &self.crdt {
+            if expires_at_ms != 0 {
+                return Err(Failure::usage("the keys of a CRDT keyspace cannot expire"));
+            }
+            let receipt = Box::pin(crdt.store(&key, value)).await?;
+            return Ok(StoredRecord { unchanged: receipt.is_none(), ..self.stored(0, receipt) });
+        }
         if expires_at_ms == 0 {
             return self.write(key, value, None).await;
         }

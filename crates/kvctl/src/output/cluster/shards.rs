@@ -30,7 +30,7 @@ const SHARDS: [Column; 10] = [
 type OptionalCell = fn(&ClusterView, &ShardView) -> Option<String>;
 
 /// A column is shown if any shard has a value for it.
-const OPTIONAL_COLUMNS: [(&str, OptionalCell); 4] = [
+const OPTIONAL_COLUMNS: [(&str, OptionalCell); 5] = [
     ("FROM HASH", |view, shard| {
         // Until a shard is split or merged, the ranges are even and in the order of the ids.
         let map = view.map.as_ref().filter(|map| !map.lineage.is_empty())?;
@@ -42,6 +42,9 @@ const OPTIONAL_COLUMNS: [(&str, OptionalCell); 4] = [
     }),
     ("READERS", |_, shard| {
         (!shard.readers.is_empty()).then(|| replica_names(shard, &shard.readers))
+    }),
+    ("UNSETTLED", |view, shard| {
+        Some(view.journals(shard.id).map(|(_, journal)| journal.unsettled).max()?.to_string())
     }),
 ];
 
@@ -181,7 +184,21 @@ fn shard_json(view: &ClusterView, shard: &ShardView) -> Value {
         .with_some("reader_node_ids", Some(&shard.readers[..]).filter(|it| !it.is_empty()))
         .with_some("keyspace", keyspace_of(view, shard).map(|keyspace| &*keyspace.name))
         .with("replicas", replicas)
+        .with_some("journals", Some(journals_json(view, shard)).filter(|it| !it.is_empty()))
         .into()
+}
+
+fn journals_json(view: &ClusterView, shard: &ShardView) -> Vec<Value> {
+    let journals = view.journals(shard.id).map(|(node, journal)| {
+        Object::new()
+            .with("node_id", node)
+            .with("replica_id", journal.replica_id)
+            .with("state", lower_name(journal.state().as_str_name(), "WRITER_STATE_"))
+            .with("bytes", journal.bytes)
+            .with("unsettled", journal.unsettled)
+            .with_some("oldest_age_ms", journal.oldest_age.map(|age| millis(std_duration(&age))))
+    });
+    journals.map(Value::from).collect()
 }
 
 /// Returns the digests of a replica at the indexes at which replicas are compared.

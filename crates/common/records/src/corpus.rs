@@ -1,6 +1,8 @@
 //! Replays the fuzzing corpus and mutations of it. See docs/internals/testing.md#fuzzing.
 
-#[path = "../../../../tests/fuzz/src/bodies/kvctl.rs"]
+use crate as records;
+
+#[path = "../../../../tests/fuzz/src/bodies/records.rs"]
 mod bodies;
 #[path = "../../../../tests/fuzz/src/replay.rs"]
 mod replay;

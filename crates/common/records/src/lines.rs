@@ -4,7 +4,7 @@ use std::io::{self, BufRead};
 
 use super::csv_text::Quotes;
 use super::{RecordError, bom};
-use crate::cli::RecordFormat;
+use crate::RecordFormat;
 
 /// Maximum length of the text of one record: a value of 1 MiB and a key of 4 KiB fit with every
 /// byte escaped.

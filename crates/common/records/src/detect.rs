@@ -9,7 +9,7 @@ use super::columns::{Columns, DELIMITERS, ValueSource, fields};
 use super::lines::{Dialect, Line, Lines};
 use super::notices::Notices;
 use super::{Layout, RecordError, bom, csv_text, write_record};
-use crate::cli::RecordFormat::{self, Csv, Jsonl, Tsv};
+use crate::RecordFormat::{self, Csv, Jsonl, Tsv};
 use crate::encoding::escape;
 
 /// Adjusts `columns` to a file, and consumes the lines before its first record.
@@ -56,7 +56,7 @@ impl<R: BufRead> Detector<'_, R> {
             // The first release quoted fewer keys that begin like a byte order mark.
             let same = same || bom::is_present(&key);
             offset += (line.text.len() + line.ending.len()) as u64;
-            let ascending = previous < key;
+            let ascending = previous < key || (self.layout.repeats_keys && previous == key);
             previous = key;
             same && ascending && offset == line.end
         })

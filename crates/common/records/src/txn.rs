@@ -1,16 +1,18 @@
 //! Converts the JSON form of a transaction into a program.
 
+mod fields;
+
+use quorate_client::api::compare::{Subject, Target};
+use quorate_client::api::txn_operation::Kind;
+use quorate_client::api::{Compare, Program, Relation, TxnOperation, TxnRange, TxnScan};
 use quorate_client::limits::TXN_DEPTH_MAX;
 use quorate_client::txn;
 use quorate_tls::text;
 use serde_json::Value;
 
-use super::fields::{Fields, parse_json};
-use crate::command::batch;
+use self::fields::{Fields, parse_json};
+use crate::batch;
 use crate::encoding::escape_json_controls;
-use crate::wire::compare::{Subject, Target};
-use crate::wire::txn_operation::Kind;
-use crate::wire::{Compare, Program, Relation, TxnOperation, TxnRange, TxnScan};
 
 const NO_RANGE: &str = r#"expected prefix, start or end; "prefix": "" selects all keys"#;
 

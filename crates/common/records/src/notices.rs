@@ -2,7 +2,7 @@
 
 use super::columns::{Columns, ValueSource};
 use super::lines::Line;
-use crate::cli::RecordFormat::{Csv, Jsonl, Tsv};
+use crate::RecordFormat::{Csv, Jsonl, Tsv};
 
 /// Collects the notices of one file. Each is given once.
 #[derive(Default)]

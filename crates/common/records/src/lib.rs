@@ -1,31 +1,56 @@
-//! The file formats that `load` reads and `dump` writes.
+//! The file formats that `kvctl load` reads and `kvctl dump` writes. The modules [`batch`] and
+//! [`txn`] parse the input of those commands.
 //!
 //! A file contains either *pairs*, which encode arbitrary keys and values, or *records* from other
 //! programs. In a record, one field is the key, and the value is another field or the whole text.
 //! The reader tracks line numbers for error messages.
 
 use std::io::{self, Write};
+use std::path::Path;
 
 use bytes::Bytes;
+use clap::ValueEnum;
 
-use crate::cli::RecordFormat;
 use crate::encoding::{escape, from_base64, to_base64};
 
+pub mod batch;
 mod bom;
 mod columns;
 mod csv_text;
 mod detect;
+pub mod encoding;
 mod jsonl;
 mod lines;
 mod notices;
 mod reader;
+pub mod txn;
 
-pub use bom::length as bom_length;
-pub use jsonl::{object, one_of};
 pub use reader::RecordReader;
 
 /// The start of the third TSV or CSV field, which only a key that expires has.
 const DEADLINE_PREFIX: &str = "expires_at_ms=";
+
+/// File formats of records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum RecordFormat {
+    /// One record per line, fields separated by tabs
+    Tsv,
+    /// Comma-separated values, quoted as in RFC 4180
+    Csv,
+    /// One JSON object per line
+    Jsonl,
+}
+
+impl RecordFormat {
+    /// Infers the format from a file extension, defaulting to TSV.
+    pub fn from_path(path: &Path) -> RecordFormat {
+        match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
+            Some("csv") => RecordFormat::Csv,
+            Some("jsonl" | "ndjson" | "json") => RecordFormat::Jsonl,
+            _ => RecordFormat::Tsv,
+        }
+    }
+}
 
 /// One record of a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -80,6 +105,8 @@ pub struct Layout {
     pub header: Option<bool>,
     /// Whether earlier releases dumped TSV to a file of this name, which now implies `format`.
     pub may_be_tsv_dump: bool,
+    /// Whether a dump can have several records for one key, as that of a CRDT keyspace does.
+    pub repeats_keys: bool,
 }
 
 impl Layout {
@@ -93,6 +120,7 @@ impl Layout {
             value_field: None,
             header: None,
             may_be_tsv_dump: false,
+            repeats_keys: false,
         }
     }
 

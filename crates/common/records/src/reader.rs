@@ -9,7 +9,7 @@ use super::detect::Detector;
 use super::lines::Lines;
 use super::notices::Notices;
 use super::{Layout, Record, RecordError, jsonl};
-use crate::cli::RecordFormat;
+use crate::RecordFormat;
 
 /// An iterator over the records of a file.
 pub struct RecordReader<R> {

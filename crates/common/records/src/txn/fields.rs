@@ -8,7 +8,7 @@ use serde::de::{self, DeserializeOwned, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
-use crate::records::one_of;
+use crate::jsonl::one_of;
 
 /// Parses JSON. Rejects duplicate fields, of which `Value` would silently keep the last.
 pub fn parse_json(text: &str) -> serde_json::Result<Value> {

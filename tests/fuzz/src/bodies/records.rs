@@ -1,7 +1,7 @@
 //! The fuzz target for the input of `kvctl load`.
 
-use crate::cli::RecordFormat::{Csv, Jsonl, Tsv};
-use crate::records::{Layout, RecordReader, write_pair};
+use super::records::RecordFormat::{Csv, Jsonl, Tsv};
+use super::records::{Layout, RecordReader, write_pair};
 
 /// A byte for the layout, and a file. Each record of it is the same after a dump and another load.
 pub fn load_file(data: &[u8]) {

@@ -2,7 +2,7 @@
 
 use super::lines::Dialect;
 use super::{DEADLINE_PREFIX, Layout, csv_text};
-use crate::cli::RecordFormat;
+use crate::RecordFormat;
 use crate::encoding::{escape, unescape};
 
 /// Delimiters that spreadsheets and databases export.
