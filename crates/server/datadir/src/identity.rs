@@ -38,7 +38,15 @@ pub const SUPERSEDED_FILE: &str = "SUPERSEDED";
 pub const FORMAT: u32 = 2;
 
 /// Directory entries that are created only after `IDENTITY`.
-const DATA_NAMES: [&str; 5] = ["sled", "log", "MARK", "snapshots", SUPERSEDED_FILE];
+const DATA_NAMES: [&str; 7] = [
+    "sled",
+    "log",
+    "MARK",
+    "snapshots",
+    quorate_journal::DIRECTORY,
+    quorate_journal::REPLACEMENT,
+    SUPERSEDED_FILE,
+];
 const README_FILE: &str = "README";
 const README_TEXT: &str = include_str!("identity/README.txt");
 /// The first line of the `README` of the first release. No later version may write it.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_config::{Config, LogStore};
+use quorate_journal::{Journal, RecoveredJournals};
 use quorate_multiraft::panic_guard::guarded_open;
 use quorate_multiraft::reset_conflicting_logs;
 use quorate_multiraft::scrub::{self, LastRun};
@@ -44,6 +45,10 @@ pub struct NodeStorage {
     pub log: RecordLog,
     /// Hard state and entries of each replica, as read from the log.
     pub recovered: BTreeMap<ReplicaKey, RecoveredGroup>,
+    /// The journals of CRDT shards.
+    pub journal: Journal,
+    /// Their records, including those of tombstoned replicas.
+    pub journals: RecoveredJournals,
     /// Checkpointed state of each replica.
     pub stores: Vec<ShardStore>,
     /// Replicas whose state cannot be opened.
@@ -238,6 +243,7 @@ fn open_all(
         }
     }
     reset_conflicting_logs(&mut log, stores.iter().map(ShardStore::header), &mut recovered)?;
+    let (journal, journals) = Journal::open(&sled, records.clone(), dir.path())?;
     let last_run = scrub::begin_run(&records)?;
     let last_run = if sled.loss().is_some() { LastRun::MayHaveLost } else { last_run };
     if last_run != LastRun::Clean {
@@ -250,6 +256,8 @@ fn open_all(
         records,
         log,
         recovered,
+        journal,
+        journals,
         stores,
         damaged,
         map,

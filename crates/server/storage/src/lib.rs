@@ -64,7 +64,7 @@ pub use error::{Result, StorageError};
 pub use keys::{ROW_KEY_BYTES_MAX, RowKey, RowKind};
 pub use log::{
     LogBackend, LogContents, LogProblem, LogTuning, Migrated, RecordLog, RecoveredGroup,
-    ReplicaKey, Section, SectionKind, log_backend, migrate_log, read_log,
+    ReplicaKey, Section, SectionKind, log_backend, migrate_log, read_log, salvage_log,
 };
 pub use node_records::NodeRecords;
 pub use space::{Disk, DiskLevel, Space, SpaceProbe};

@@ -40,7 +40,7 @@ use std::path::Path;
 
 use quorate_raft::{Entry, GroupId, HardState, Index, LogId, ReplicaId};
 
-pub use self::inspect::{LogContents, LogProblem, log_backend, read_log};
+pub use self::inspect::{LogContents, LogProblem, log_backend, read_log, salvage_log};
 pub use self::migrate::{Migrated, migrate_log};
 
 use self::file_store::FileStore;

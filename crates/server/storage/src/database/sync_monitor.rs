@@ -102,7 +102,10 @@ impl SyncMonitor {
     }
 
     /// Opens and syncs a file or directory.
-    pub(crate) fn path(&self, path: &Path) -> Result<()> {
+    ///
+    /// # Errors
+    /// It cannot be opened or synced.
+    pub fn path(&self, path: &Path) -> Result<()> {
         crash::point("path.sync");
         File::open(path)
             .and_then(|file| self.all(path, &file))

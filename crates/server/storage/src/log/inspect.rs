@@ -7,7 +7,7 @@ use super::file_store::FileStore;
 use super::recovery::{self, Readable};
 use super::store::LogStore;
 use super::tree_store::TreeStore;
-use super::{LogBackend, LogTuning, RecoveredGroup, ReplicaKey};
+use super::{LogBackend, LogTuning, RecoveredGroup, ReplicaKey, Section, record};
 use crate::database::Database;
 use crate::error::{Result, StorageError};
 use crate::watermark::LogWatermark;
@@ -85,6 +85,23 @@ pub fn read_log(backend: LogBackend, database: &Database, dir: &Path) -> Result<
     }));
     let bytes = store.stored_bytes();
     Ok(LogContents { first, last, bytes, has_tail, groups, problems })
+}
+
+/// Visits the sections of every intact record of a file log, also those after damage. This is
+/// meaningful only for a log whose entries are never replaced.
+///
+/// # Errors
+/// A file has a newer format or cannot be read.
+pub fn salvage_log(database: &Database, dir: &Path, mut visit: impl FnMut(Section)) -> Result<()> {
+    let mut skip_damage = |error: StorageError| if error.is_damage() { Ok(()) } else { Err(error) };
+    let file_bytes = LogTuning::default().file_bytes;
+    let mut store = FileStore::open_with(database, dir, file_bytes, &mut skip_damage)?;
+    store.scan(&mut |sequence, found| {
+        let Ok(bytes) = found else { return Ok(()) };
+        record::decode_sections(recovery::open_record(bytes, sequence)?, sequence)
+            .map(|sections| sections.into_iter().for_each(|decoded| visit(decoded.section)))
+            .or_else(skip_damage)
+    })
 }
 
 fn open_watermark(dir: &Path) -> Result<Option<LogWatermark>> {
