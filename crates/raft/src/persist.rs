@@ -24,11 +24,20 @@ pub(crate) struct Persistence {
     hard_state_dirty: bool,
     /// The number of pending writes that contain a hard state.
     hard_states_pending: usize,
+    /// Set if every advance of the commit index is written.
+    commit: Option<CommitProgress>,
     reset: Option<LogId>,
     send_after: Vec<Envelope>,
     /// Write latency: a decaying maximum, and the latest sample.
     write_time: Ticks,
     last_write_time: Ticks,
+}
+
+/// The highest commit index that was submitted for writing, and that is durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct CommitProgress {
+    submitted: Index,
+    durable: Index,
 }
 
 /// The last sequence number issued. It is excluded from equality and hashing, because the number of
@@ -55,6 +64,8 @@ struct PendingWrite {
     /// entries in it: the completion of this write no longer covers those.
     last: Index,
     hard_state: bool,
+    /// The commit index that this write makes durable, if that is tracked.
+    commit: Option<Index>,
     /// When it was submitted.
     begun: Ticks,
     done: bool,
@@ -70,6 +81,7 @@ impl Persistence {
             submitted: last,
             hard_state_dirty: false,
             hard_states_pending: 0,
+            commit: None,
             reset: None,
             send_after: Vec::new(),
             write_time: Ticks(0),
@@ -80,6 +92,21 @@ impl Persistence {
     /// The last index that is durable here.
     pub(crate) fn durable(&self) -> Index {
         self.durable
+    }
+
+    /// Starts to write every commit index above `durable`.
+    pub(crate) fn track_commit(&mut self, durable: Index) {
+        self.commit = Some(CommitProgress { submitted: durable, durable });
+    }
+
+    /// Whether `commit` needs a write of its own.
+    pub(crate) fn must_write_commit(&self, commit: Index) -> bool {
+        self.commit.is_some_and(|progress| progress.submitted < commit)
+    }
+
+    /// The last index that is durable enough to be applied, if it is committed.
+    pub(crate) fn appliable(&self) -> Index {
+        self.commit.map_or(self.durable, |commit| commit.durable.min(self.durable))
     }
 
     /// Whether the current term and vote are durable.
@@ -164,7 +191,7 @@ impl Persistence {
         max_bytes: u64,
         now: Ticks,
     ) -> Option<Persist> {
-        if !self.is_ready(log) {
+        if !self.is_ready(log) && !self.must_write_commit(hard_state.commit) {
             return None;
         }
         self.issued.0 += 1;
@@ -180,16 +207,22 @@ impl Persistence {
         // A crash may lose all later writes, so the commit index must not point beyond this one.
         let commit = hard_state.commit.min(last.index);
         let hard_state = HardState { commit, ..hard_state };
+        // Unlike a new term or vote, a new commit index holds back no message.
+        let writes_commit = self.must_write_commit(commit);
+        if let Some(progress) = self.commit.as_mut().filter(|_| writes_commit) {
+            progress.submitted = commit;
+        }
         self.pending.push_back(PendingWrite {
             sequence,
             last: last.index,
             hard_state: dirty,
+            commit: writes_commit.then_some(commit),
             begun: now,
             done: false,
         });
         Some(Persist {
             token: PersistToken { sequence, last },
-            hard_state: dirty.then_some(hard_state),
+            hard_state: (dirty || writes_commit).then_some(hard_state),
             reset: self.reset.take(),
             entries,
             send_after,
@@ -214,6 +247,9 @@ impl Persistence {
         while let Some(done) = self.pending.pop_front_if(|pending| pending.done) {
             self.durable = self.durable.max(done.last);
             self.hard_states_pending -= usize::from(done.hard_state);
+            if let Some((commit, written)) = self.commit.as_mut().zip(done.commit) {
+                commit.durable = written;
+            }
             progress = true;
         }
         progress

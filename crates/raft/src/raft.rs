@@ -164,6 +164,15 @@ impl Raft {
         })
     }
 
+    /// Makes a newly created replica write each advance of its commit index, and output committed
+    /// entries only after that write. After a restart, it then applies at least as far as before
+    /// without a leader. This costs up to one more write per commit.
+    #[must_use]
+    pub fn with_durable_commit(mut self) -> Self {
+        self.persistence.track_commit(self.commit);
+        self
+    }
+
     /// Raises the commit index; a lower one is ignored.
     pub(crate) fn advance_commit(&mut self, to: Index) {
         let last = self.log.last().index;

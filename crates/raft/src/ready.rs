@@ -22,6 +22,7 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
         due || self.persistence.is_ready(&self.log)
+            || self.persistence.must_write_commit(self.commit)
             || self.apply_limit().is_some()
             || !self.out.is_empty()
     }
@@ -47,7 +48,7 @@ impl Raft {
     /// Returns the last index that is both committed and locally durable, if there are entries to
     /// submit. Returns `None` during a snapshot install or while the apply quota is used up.
     fn apply_limit(&self) -> Option<Index> {
-        let limit = self.commit.min(self.persistence.durable());
+        let limit = self.commit.min(self.persistence.appliable());
         let installing = self.installing.is_some();
         let has_capacity = self.applying.bytes < self.config.max_committed_bytes;
         (!installing && has_capacity && limit > self.applying.submitted).then_some(limit)

@@ -52,6 +52,32 @@ fn issue(raft: &mut Raft, disk: &mut Disk) -> usize {
     disk.writes.len() - before
 }
 
+#[test]
+fn only_a_replica_with_a_durable_commit_index_writes_it_before_it_applies() {
+    for is_durable in [false, true] {
+        let mut disk = disk_in_term(1);
+        let raft = start(&disk).unwrap();
+        let mut raft = if is_durable { raft.with_durable_commit() } else { raft };
+        deliver(&mut raft, 1, 1, append(1, LogId::ZERO, 0, vec![entry(1, 1)]));
+        let persist = raft.take_output().persist.unwrap();
+        raft.on_persisted(Ticks(1_001), persist.token);
+        disk.writes.push_back(Write { persist, void: false });
+
+        let (session, commit, timing) = (session(1), Index(1), Timing::default());
+        deliver(&mut raft, 1, 1, Message::Heartbeat { session, commit, timing });
+        let output = raft.take_output();
+        assert_eq!(output.send.len(), 1, "the response waits for no write");
+        assert_eq!([output.persist.is_some(), output.committed.is_empty()], [is_durable; 2]);
+        if let Some(persist) = output.persist {
+            raft.on_persisted(Ticks(1_001), persist.token);
+            assert_eq!(raft.take_output().committed.len(), 1);
+            disk.writes.push_back(Write { persist, void: false });
+        }
+        while disk.complete_one().is_some() {}
+        assert_eq!(start(&disk).unwrap().take_output().committed.len(), usize::from(is_durable));
+    }
+}
+
 /// A stopped follower finds in its inbox a full window of a leader's appends, all committed by the
 /// others, and a heartbeat of the next leader: more than one write, and a hard state with the first
 /// of them.

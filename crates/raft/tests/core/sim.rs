@@ -110,6 +110,13 @@ fn a_seed_replays_bit_for_bit() {
 }
 
 #[test]
+fn a_durable_commit_index_covers_all_that_was_applied() {
+    let seeds = (Cluster::FIRST_DURABLE_COMMIT_SEED..).take(20);
+    let crashes = |seed| play(&Plan::of(seed), Bugs::default()).tally.count(Situation::Crashed);
+    assert!(seeds.map(crashes).sum::<u64>() > 0);
+}
+
+#[test]
 fn one_seed() {
     let plan = Plan::of(number("QUORATE_SIM_SEED").unwrap_or(1));
     assert!(play(&plan, Bugs::default()).tally.count(Situation::Applied) > 0);

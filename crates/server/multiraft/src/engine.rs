@@ -91,6 +91,7 @@ pub struct Engine {
     apply: Arc<ApplyPool>,
     checkpoints: Arc<CheckpointControl>,
     shards: Arc<Shards>,
+    map: MapCell,
     staged: Arc<StagedSnapshots>,
     early_acks: EarlyAckBudget,
     threads: Mutex<Threads>,
@@ -155,6 +156,7 @@ impl Engine {
             apply,
             checkpoints: Arc::default(),
             shards: Arc::default(),
+            map: parts.map.clone(),
             staged: Arc::default(),
             early_acks: EarlyAckBudget::new(parts.limits.log_node as usize / 4),
             threads: Mutex::default(),
@@ -268,10 +270,17 @@ impl Engine {
         let now = self.clock.now();
         // Groups of one node must not all draw the same timeouts.
         let seed = self.seed ^ group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let raft = Raft::new(self.raft.clone(), group, replica, seed, restored, now)?;
+        let mut raft = Raft::new(self.raft.clone(), group, replica, seed, restored, now)?;
+        // A CRDT replica drops the updates that it has applied from its journal, and serves without
+        // a leader, which could tell it again what is committed.
+        if self.is_crdt(header.span.keyspace()) {
+            raft = raft.with_durable_commit();
+        }
         let (span, epoch) = (header.span.clone(), header.shard_epoch);
         let changes = self.shards.changes.clone();
-        let shard = Arc::new(Shard::new(group, replica, span, epoch, store.reader(), changes));
+        let mut shard = Shard::new(group, replica, span, epoch, store.reader(), changes);
+        shard.restored_commit = raft.commit();
+        let shard = Arc::new(shard);
         shard.set_seal(machine.seal());
         let event_loop = self.event_loop(group).clone();
         let applier = Applier {
@@ -292,6 +301,11 @@ impl Engine {
         self.shards.insert(&shard);
         info!(shard = group.0, replica = replica.id.0, "replica: opened");
         Ok(shard)
+    }
+
+    fn is_crdt(&self, keyspace: u32) -> bool {
+        let Some(map) = self.map.get() else { return false };
+        map.proto().keyspace(keyspace).is_some_and(|keyspace| keyspace.is_crdt())
     }
 
     /// Removes a replica, running or not, and frees its log. The removal must already be durable

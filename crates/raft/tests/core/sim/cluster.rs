@@ -102,6 +102,9 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// From this seed on, replicas use [`Raft::with_durable_commit`].
+    pub const FIRST_DURABLE_COMMIT_SEED: u64 = 1 << 50;
+
     pub fn new(seed: u64, world: World, weather: Weather) -> Self {
         let (size, membership) = (world.size(), world.members());
         let node = |node: usize| Node {
@@ -299,7 +302,7 @@ impl Cluster {
         let state = &mut self.nodes[node];
         state.boot += 1;
         state.queue.clear();
-        state.position = restored.applied.index;
+        let applied_before = std::mem::replace(&mut state.position, restored.applied.index);
         state.membership = restored.membership.clone();
         state.touched = true;
         state.heard = None;
@@ -307,7 +310,11 @@ impl Cluster {
         state.resting = None;
         let seed = self.seed.wrapping_mul(1_000) + (node as u64) * 100 + state.boot;
         let raft = Raft::new(config, GROUP, state.replica, seed, restored, now);
-        let raft = raft.expect("the durable state is consistent");
+        let mut raft = raft.expect("the durable state is consistent");
+        if self.seed >= Self::FIRST_DURABLE_COMMIT_SEED {
+            assert!(raft.commit() >= applied_before, "{} forgot what it had applied", raft.me());
+            raft = raft.with_durable_commit();
+        }
         state.restarted_in = (state.boot > 1).then(|| raft.term());
         self.rafts[node] = Some(raft);
     }
@@ -396,6 +403,7 @@ impl Cluster {
         state.replica = replica(node, state.generation);
         self.disks[node] = Disk::new(self.world.members());
         self.tally.add(Situation::Retired, 1);
+        self.nodes[node].position = Index(0);
         self.start(node);
     }
 

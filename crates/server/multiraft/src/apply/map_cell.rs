@@ -14,6 +14,7 @@ const EARLIER_MAX: usize = 8;
 #[derive(Clone, Debug)]
 pub struct MapCell {
     sender: Arc<watch::Sender<Option<Arc<Map>>>>,
+    stored: watch::Sender<Option<Arc<Map>>>,
     newer: Arc<Notify>,
     earlier: Arc<Mutex<VecDeque<Arc<Map>>>>,
 }
@@ -22,6 +23,7 @@ impl Default for MapCell {
     fn default() -> Self {
         Self {
             sender: Arc::new(watch::Sender::new(None)),
+            stored: watch::Sender::new(None),
             newer: Arc::default(),
             earlier: Arc::default(),
         }
@@ -54,6 +56,36 @@ impl MapCell {
             }
             newer
         })
+    }
+
+    /// The newest map that is known to be durable on this node.
+    #[must_use]
+    pub fn stored(&self) -> Option<Arc<Map>> {
+        self.stored.borrow().clone()
+    }
+
+    /// Subscribes to the durable map.
+    #[must_use]
+    pub fn watch_stored(&self) -> watch::Receiver<Option<Arc<Map>>> {
+        self.stored.subscribe()
+    }
+
+    /// Reports that `map` is durable on this node.
+    pub fn set_stored(&self, map: Arc<Map>) {
+        self.stored.send_replace(Some(map));
+    }
+
+    /// Waits until the durable map is past the creation of a keyspace, so that the node can still
+    /// serve it after a restart without the meta group.
+    pub async fn wait_until_stored(&self, keyspace: u32) {
+        let epoch = self.epoch();
+        let is_past = |map: &Arc<Map>| {
+            let shards = || map.proto().shards_in(keyspace);
+            map.epoch() >= epoch
+                || !shards().is_empty() && !shards().iter().any(|shard| shard.is_creating())
+        };
+        // `self` keeps the channel open.
+        let _ = self.stored.subscribe().wait_for(|map| map.as_ref().is_some_and(is_past)).await;
     }
 
     /// Returns a recently replaced map by its epoch.

@@ -87,6 +87,8 @@ pub struct Shard {
     /// A lower bound, in Unix milliseconds, on the deadlines of the keys written since the sweeper
     /// last raised this value. It is 0 after a load or an install.
     pub earliest_deadline: AtomicU64,
+    /// The commit index with which the replica was opened.
+    pub(crate) restored_commit: Index,
     watermark: watch::Sender<Watermark>,
     /// Mirrors the watermark, so that requests to a shard without intents take no lock.
     has_intents: AtomicBool,
@@ -129,6 +131,7 @@ impl Shard {
             applied_index,
             stats: ShardStats::default(),
             earliest_deadline: AtomicU64::new(0),
+            restored_commit: Index(0),
             watermark: watch::Sender::default(),
             has_intents: AtomicBool::new(false),
             changes,
@@ -312,6 +315,13 @@ impl Shard {
         !self.is_damaged() && !self.is_scrubbing()
     }
 
+    /// Whether this replica is serving and has applied the commit index that it read from disk. In
+    /// a CRDT keyspace, that covers everything it had applied before the restart.
+    #[must_use]
+    pub fn is_restored(&self) -> bool {
+        self.is_serving() && self.applied_index.applied() >= self.restored_commit
+    }
+
     /// The number of sessions in the shard's state.
     #[must_use]
     pub fn sessions(&self) -> u64 {
@@ -354,6 +364,7 @@ impl Shard {
 pub struct Shards {
     by_group: ArcSwap<BTreeMap<GroupId, Arc<Shard>>>,
     pub(crate) changes: Arc<ChangedShards>,
+    opened_or_removed: watch::Sender<()>,
 }
 
 impl Shards {
@@ -377,6 +388,12 @@ impl Shards {
         self.changes.take().await
     }
 
+    /// Subscribes to the opening and removal of replicas.
+    #[must_use]
+    pub fn watch(&self) -> watch::Receiver<()> {
+        self.opened_or_removed.subscribe()
+    }
+
     pub(crate) fn remove(&self, group: GroupId) {
         self.by_group.rcu(|current| {
             let mut next = BTreeMap::clone(current);
@@ -384,6 +401,7 @@ impl Shards {
             next
         });
         self.changes.mark(group);
+        self.opened_or_removed.send_replace(());
     }
 
     pub(crate) fn insert(&self, shard: &Arc<Shard>) {
@@ -393,5 +411,6 @@ impl Shards {
             next
         });
         self.changes.mark(shard.group);
+        self.opened_or_removed.send_replace(());
     }
 }
