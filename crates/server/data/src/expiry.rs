@@ -24,7 +24,7 @@ use crate::metrics::DataMetrics;
 use crate::replica::{LocalReplica, is_led};
 use cursor::Cursor;
 pub(crate) use pacer::Pacer;
-use pacer::{Backlog, TICK_KEYS};
+use pacer::{Backlog, Pace, TICK_KEYS};
 pub(crate) use page::NEVER;
 use page::{Page, Position};
 
@@ -147,11 +147,10 @@ impl ExpiryPass {
 
     async fn pace(&mut self, keys: usize) {
         let index_bytes = self.replica.shard.reader.status().counts.other_bytes;
-        let is_growing = self.backlog.is_growing(index_bytes);
-        if let Some(delay) = self.pacer.delay(keys, is_growing, std::time::Instant::now()) {
-            // Deletions take memory until a checkpoint, like other writes.
-            let has_room = self.replica.node_ctx.budget.has_room(0, 0);
-            sleep(if has_room { delay } else { delay.max(RETRY_DELAY) }).await;
+        let budget = &self.replica.node_ctx.budget;
+        let pace = Pace::of(self.backlog.is_growing(index_bytes), budget.used(), budget.limit());
+        if let Some(delay) = self.pacer.delay(keys, pace, std::time::Instant::now()) {
+            sleep(delay).await;
         }
     }
 }
