@@ -149,3 +149,35 @@ async fn every_client_makes_progress_on_ten_accounts() {
     wait_resolved(&cluster).await;
     cluster.wait_converged().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn every_interactive_client_commits_while_the_others_keep_competing() {
+    const CLIENTS: usize = 8;
+    const ROUNDS: i64 = 10;
+    let cluster = start(3).await;
+    let (client, keys) = (cluster.client(), &accounts("contended"));
+    let increment = |tx: txn::Transaction| async move {
+        for key in keys {
+            let stored = tx.get(key.clone()).await?;
+            let count: i64 = stored.map_or(0, |it| String::from_utf8_lossy(&it).parse().unwrap());
+            tx.put(key.clone(), (count + 1).to_string());
+        }
+        Ok::<_, quorate_client::Error>(())
+    };
+    let finished = std::cell::Cell::new(0);
+    let commits = join_all((0..CLIENTS).map(async |_| {
+        let mut commits = 0;
+        while finished.get() < CLIENTS {
+            client.transact(increment).timeout(TIMEOUT).await.unwrap();
+            commits += 1;
+            finished.set(finished.get() + usize::from(commits == ROUNDS));
+        }
+        commits
+    }))
+    .await;
+    eprintln!("commits by client: {commits:?}");
+    for key in keys {
+        assert_eq!(balance(&client, key).await, commits.iter().sum::<i64>());
+    }
+}

@@ -7,6 +7,7 @@ use std::{fmt, mem};
 
 use parking_lot::Mutex;
 use quorate_proto::v1::{AckLevel, CommitResponse, ProgramResult, Reason};
+use rand::Rng;
 
 use super::buffer::Buffer;
 use super::commit::CommitResponseExt;
@@ -15,8 +16,10 @@ use crate::attempt::AttemptError;
 use crate::call::RETRY_TIME_MIN;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::retry::Backoff;
 use crate::write_id::WriteIdSlot;
+
+/// The longest pause between two runs.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 impl Client {
     /// Runs `body` as an interactive transaction in this handle's keyspace.
@@ -119,8 +122,8 @@ where
     fn into_future(self) -> Self::IntoFuture {
         let Transact { client, mut body, timeout, ack, slot } = self;
         let deadline = client.inner.deadline(timeout);
-        let mut runs =
-            Runs { client, deadline, ack, slot, backoff: Backoff::default(), attempts: 1 };
+        let margin = RETRY_TIME_MIN.max(deadline.saturating_duration_since(Instant::now()) / 10);
+        let mut runs = Runs { client, deadline, margin, ack, slot, attempts: 1 };
         Box::pin(async move {
             runs.slot.clear();
             loop {
@@ -146,9 +149,10 @@ where
 struct Runs<'a> {
     client: &'a Client,
     deadline: Instant,
+    /// The time that a run is expected to leave unused.
+    margin: Duration,
     ack: AckLevel,
     slot: WriteIdSlot,
-    backoff: Backoff,
     attempts: u32,
 }
 
@@ -168,8 +172,10 @@ impl Runs<'_> {
     /// deadline cuts short would have an unknown outcome.
     async fn back_off(&mut self, last_run: Duration) -> Result<()> {
         self.slot.clear();
-        let wait = self.backoff.wait(None);
-        let needed = wait + last_run + RETRY_TIME_MIN;
+        // The pause follows the cluster's latency and not the number of conflicts. Exponential
+        // backoff would give a transaction fewer chances the longer it has waited.
+        let wait = (last_run * 2).min(PAUSE_MAX).mul_f64(rand::rng().random());
+        let needed = wait + last_run + self.margin;
         if !self.client.inner.config.retries || needed >= self.remaining() {
             let message = format!(
                 "other writes changed what the transaction had read; gave up after attempt {}",

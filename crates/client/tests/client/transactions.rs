@@ -185,7 +185,11 @@ async fn conflicts_are_retried_until_the_timeout() {
     assert_eq!(client.transact(body).await.unwrap().attempts, 3);
     script_conflicts(&fake, 100);
     let slot = WriteIdSlot::default();
-    let run = client.transact(body).timeout(Duration::from_secs(1)).note_write_id(&slot);
+    let slow_body = |tx| async move {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        body(tx).await
+    };
+    let run = client.transact(slow_body).timeout(Duration::from_secs(3)).note_write_id(&slot);
     let error = run.await.unwrap_err();
     assert!(matches!(error, Error::NotApplied(_)), "{error}");
     assert_eq!((error.reason(), slot.get()), (Some(Reason::Contended), None));
