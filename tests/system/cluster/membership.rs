@@ -46,7 +46,13 @@ pub fn says(cluster: &Cluster, command: &str, code: i32, words: &str) {
 }
 
 pub fn will_say(cluster: &Cluster, command: &str, words: &str) {
-    until(words, TIMEOUT, || kvctl(cluster, command, 0).contains(words).then_some(()));
+    let began = Instant::now();
+    until(words, Duration::MAX, || {
+        let output = kvctl(cluster, command, 0);
+        let is_found = output.contains(words);
+        assert!(is_found || began.elapsed() < TIMEOUT, "no {words:?} in {output:?}");
+        is_found.then_some(())
+    });
 }
 
 fn will_log(cluster: &Cluster, id: u64, words: &str) {

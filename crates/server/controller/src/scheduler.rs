@@ -39,6 +39,10 @@ const MOVE_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval of the periodic balance check.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(300);
 
+/// Interval of that check while a group would not survive the loss of a zone. A balancing round
+/// skips a group without a healthy majority, as in a new cluster whose shards are still starting.
+const ZONE_RISK_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Runs the scheduler until the node exits.
 pub async fn run(ctx: Arc<ControllerContext>) {
     let mut maps = ctx.node_ctx.map.watch();
@@ -53,7 +57,8 @@ pub async fn run(ctx: Arc<ControllerContext>) {
                 // Neither the initial map nor a changed `--locality` requests a rebalance.
                 let zones: Vec<_> =
                     map.nodes.iter().map(|it| it.labels.get("zone").cloned()).collect();
-                let spreads = zones != known_zones && !groups_at_zone_risk(map).is_empty();
+                let is_due = zones != known_zones || balanced.elapsed() >= ZONE_RISK_INTERVAL;
+                let spreads = is_due && !groups_at_zone_risk(map).is_empty();
                 let balances = is_back || spreads || balanced.elapsed() >= BALANCE_INTERVAL;
                 if balances {
                     balanced = started;
