@@ -43,7 +43,7 @@ pub(crate) fn ready_shards(
     let (before, mut ready) = (std::mem::take(&mut observed.started), BTreeSet::new());
     for shard in map.keyspace_shards.iter().filter(|shard| shard.is_creating()) {
         let (started, late): (Vec<&MapReplica>, _) =
-            voters(&shard.replicas).partition(|it| keyspaces::has_started(reports, shard.id, it));
+            voters(&shard.replicas).partition(|it| keyspaces::has_started(map, reports, shard, it));
         if started.len() <= late.len() {
             continue;
         }

@@ -11,6 +11,7 @@ use quorate_proto::v1::{
 };
 
 use crate::constraints::{Shortage, new_shortage};
+use crate::journals::loss_warning;
 use crate::keyspaces;
 use crate::moves::{cancel, groups_on, mark_node_lost, rebalance};
 use crate::pools::is_dropping;
@@ -253,8 +254,15 @@ fn remove(map: &mut ClusterMap, reports: &NodeReports, id: u64, even_so: bool) -
     let cost =
         shortage(map, reports).map(|shortage| format!("{shortage}, and tolerate fewer failures"));
     let cost = cost.or_else(|| Some(new_shortage(&before, map, reports)?.cause));
-    match cost {
-        _ if groups.is_empty() => Ok(format!("n{id} is removed; it held nothing")),
+    let loss = loss_warning(map, reports, id);
+    let message = match cost {
+        _ if groups.is_empty() && loss.is_empty() => {
+            Ok(format!("n{id} is removed; it held nothing"))
+        }
+        _ if groups.is_empty() && reports.by_node.contains_key(&id) && !even_so => {
+            refused(format!("n{id} is still handing over CRDT updates; wait, or pass --even-so"))
+        }
+        _ if groups.is_empty() => Ok(format!("n{id} is removed")),
         Some(cost) if even_so => Ok(format!("n{id} is removed; until a node joins, {cost}")),
         Some(cost) => refused(format!(
             "without n{id} {cost}; start another node with --join first, give this one a new disk \
@@ -267,7 +275,8 @@ fn remove(map: &mut ClusterMap, reports: &NodeReports, id: u64, even_so: bool) -
         None => {
             Ok(format!("n{id} is removed; its replicas of {} are rebuilt", group_names(&groups)))
         }
-    }
+    }?;
+    Ok(message + &loss)
 }
 
 fn replace(map: &mut ClusterMap, reports: &NodeReports, id: u64, even_so: bool) -> AdminResult {
@@ -281,7 +290,10 @@ fn replace(map: &mut ClusterMap, reports: &NodeReports, id: u64, even_so: bool) 
         mark_node_lost(map, id, MapNodeState::Vacant);
         check_majorities(map, reports, id)?;
     }
-    Ok(format!("the data directory of n{id} is marked as lost; start the node with an empty one"))
+    Ok(format!(
+        "the data directory of n{id} is marked as lost; start the node with an empty one{}",
+        loss_warning(map, reports, id)
+    ))
 }
 
 fn label(

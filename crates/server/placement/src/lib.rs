@@ -22,6 +22,7 @@ pub mod admin;
 mod constraints;
 mod first_map;
 mod forecast;
+mod journals;
 pub mod keyspaces;
 mod matching;
 pub mod moves;

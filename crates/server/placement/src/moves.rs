@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1::{ClusterMap, MapMove, MapNodeState, MapReplica, MapReplicaRole};
 
+use crate::journals;
 use crate::planner::{MoveReason, PlanStep, ReplicaChange};
 use crate::pools::Pools;
 use crate::reports::{NodeReports, group_names};
@@ -204,7 +205,8 @@ fn end_decommissions(map: &mut ClusterMap, reports: &NodeReports) {
     let leaving = map.nodes.iter().filter(|node| node.state() == MapNodeState::Leaving);
     for id in leaving.map(|node| node.id).collect::<Vec<_>>() {
         let is_empty = reports.by_node.get(&id).is_none_or(|report| report.replicas.is_empty());
-        if is_empty && groups_on(map, id).is_empty() {
+        let has_handed_over = || journals::held_by(map, reports, id).is_empty();
+        if is_empty && groups_on(map, id).is_empty() && has_handed_over() {
             mark_node_lost(map, id, MapNodeState::Removed);
             map.note(format!("n{id} is decommissioned"));
         }

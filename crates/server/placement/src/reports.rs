@@ -12,6 +12,8 @@ pub struct NodeReports {
     pub by_node: BTreeMap<u64, SurveyResponse>,
     /// The nodes that have been unreachable for `--repair-after`, whose replicas are rebuilt.
     pub lost: BTreeSet<u64>,
+    /// The nodes that would be lost but for gossip, and whether each is alive now.
+    pub repair_deferred: BTreeMap<u64, bool>,
     /// Whether damaged replicas are rebuilt.
     pub repair_enabled: bool,
     /// Reads and writes per second, by shard.

@@ -23,6 +23,7 @@ use quorate_proto::v1::{
     ShardLineage,
 };
 
+use crate::journals::is_crdt;
 use crate::planner::ReplicaChange;
 use crate::reports::{NodeReports, group_names};
 
@@ -303,6 +304,7 @@ pub(crate) fn exceeds_split_threshold(
     shard: &MapShard,
 ) -> bool {
     shard.first < shard.last
+        && !is_crdt(map, shard)
         && (is_too_large(map, reports, shard) || is_too_busy(map, reports, shard))
 }
 

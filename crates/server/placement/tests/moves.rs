@@ -4,6 +4,8 @@
 
 #[path = "moves/constraints.rs"]
 mod constraints;
+#[path = "moves/crdt.rs"]
+mod crdt;
 #[path = "moves/decommission.rs"]
 mod decommission;
 #[path = "moves/frozen.rs"]

@@ -9,6 +9,7 @@ use quorate_proto::v1::{
 };
 
 use super::{AdminResult, bad_request, refused};
+use crate::journals::is_crdt;
 use crate::moves::cancel;
 use crate::reports::{NodeReports, group_names};
 use crate::resharding::{
@@ -232,6 +233,10 @@ fn repeated_response(map: &ClusterMap, id: u64, wanted: &str) -> Option<String> 
 
 fn find<'a>(map: &'a ClusterMap, field: &str, id: u64) -> Result<&'a MapShard, Failure> {
     match (map.all_shards().find(|shard| shard.id == id), &map.children_of(id)[..]) {
+        (Some(shard), _) if is_crdt(map, shard) => refused(format!(
+            "shard {id} is in a CRDT keyspace, whose shards neither split nor merge; choose their \
+             number with `kvctl keyspace create --shards`"
+        )),
         (Some(shard), _) if is_in_use(map, shard) => Ok(shard),
         (Some(_), _) => {
             refused(format!("shard {id} is being created or dropped; see `kvctl keyspaces`"))

@@ -93,7 +93,7 @@ fn altered(old: &MapKeyspace, request: &AlterKeyspaceRequest) -> Result<MapKeysp
         fields.is_empty(),
         "fields",
         "{} is not a field that can be altered; use max_bytes, ack, async_lag, default_read, \
-         placement, or a part of it such as placement.replicas",
+         serve_unconfirmed, placement, or a part of it such as placement.replicas",
         quoted(fields.first().unwrap_or(&""))
     );
     validate::keyspace(&new)?;
@@ -150,6 +150,7 @@ fn copy_settings(fields: &mut BTreeSet<&str>, to: &mut KeyspaceSettings, from: &
         match *field {
             "ack" => to.ack = from.ack,
             "async_lag" => to.async_lag = from.async_lag,
+            "serve_unconfirmed" => to.serve_unconfirmed = from.serve_unconfirmed,
             "max_bytes" => to.max_bytes = from.max_bytes,
             "default_max_staleness" => to.default_max_staleness = from.default_max_staleness,
             "default_read" => {

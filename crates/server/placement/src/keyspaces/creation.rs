@@ -15,7 +15,7 @@ use super::validate::{self, invalid, require};
 use super::{put, refused, shard_count};
 use crate::reports::NodeReports;
 use crate::resharding::check_boundary;
-use crate::{check_satisfiable, place_new_shards};
+use crate::{check_satisfiable, journals, place_new_shards};
 
 /// The default number of hash shards, and of lanes.
 const SHARDS_DEFAULT: u32 = 4;
@@ -60,6 +60,7 @@ fn define(id: u32, request: &CreateKeyspaceRequest) -> Result<MapKeyspace, Failu
         lanes,
         partitions,
         settings: request.settings.clone(),
+        crdt_type: request.crdt_type,
         ..MapKeyspace::default()
     };
     validate::keyspace(&keyspace)?;
@@ -196,10 +197,17 @@ fn check_reachable(shard: &MapShard, reports: &NodeReports) -> Result<(), Failur
     ))
 }
 
-/// Returns whether a replica of a new shard has applied its leader's first entry.
+/// Returns whether a replica of a new shard has applied its leader's first entry and, in a CRDT
+/// keyspace, accepts updates. From then on it serves even if it is cut off.
 #[must_use]
-pub fn has_started(reports: &NodeReports, shard: u64, replica: &MapReplica) -> bool {
-    reports.replica(shard, replica).is_some_and(|reported| reported.applied > 0)
+pub fn has_started(
+    map: &ClusterMap,
+    reports: &NodeReports,
+    shard: &MapShard,
+    replica: &MapReplica,
+) -> bool {
+    reports.replica(shard.id, replica).is_some_and(|reported| reported.applied > 0)
+        && (!journals::is_crdt(map, shard) || journals::is_open(reports, replica))
 }
 
 /// Ends the creation of `shards`, which makes them available to requests.

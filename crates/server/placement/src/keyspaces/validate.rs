@@ -10,8 +10,8 @@ use quorate_proto::limits::{
     BOUNDARY_BYTES_MAX, KEYSPACE_NAME_BYTES_MAX, LIST_VALUES_MAX, READERS_MAX, REPLICAS_MAX,
 };
 use quorate_proto::v1::{
-    AckLevel, Failure, KeyspaceSettings, LabelMatch, ListPartition, MapKeyspace, Placement,
-    ReadLevel, Reason,
+    AckLevel, CrdtType, Failure, KeyspaceSettings, LabelMatch, ListPartition, MapKeyspace,
+    Partitioner, Placement, ReadLevel, Reason,
 };
 
 /// The limit on labels per constraint, on values per label, and on the bytes of either.
@@ -58,6 +58,7 @@ pub(super) fn keyspace_name(name: &str) -> Result<(), Failure> {
 
 /// Checks the settings and partitions that a keyspace would have after a request.
 pub(super) fn keyspace(keyspace: &MapKeyspace) -> Result<(), Failure> {
+    crdt(keyspace)?;
     acknowledgement(keyspace.settings())?;
     default_read(keyspace.settings())?;
     partitions(&keyspace.partitions)?;
@@ -100,6 +101,42 @@ pub(super) fn partitions(partitions: &[ListPartition]) -> Result<(), Failure> {
                 quoted(value)
             );
         }
+    }
+    Ok(())
+}
+
+/// Rejects the options that the keyspace would ignore because it has a CRDT type, or lacks one.
+fn crdt(keyspace: &MapKeyspace) -> Result<(), Failure> {
+    let (number, settings) = (keyspace.crdt_type, keyspace.settings());
+    require!(
+        CrdtType::try_from(number).is_ok(),
+        "crdt_type",
+        "{number} is not a CRDT type; see `kvctl keyspace create --help`"
+    );
+    if keyspace.crdt_type() == CrdtType::Unspecified {
+        require!(
+            !settings.serve_unconfirmed(),
+            "serve_unconfirmed",
+            "--serve-unconfirmed applies only to CRDT keyspaces, which are created with --type"
+        );
+        return Ok(());
+    }
+    require!(
+        keyspace.partitioner() == Partitioner::Hash,
+        "partitioner",
+        "a CRDT keyspace is partitioned by hash; omit --partition or --type"
+    );
+    let has_lag = settings.async_lag.is_some_and(|lag| non_negative(lag) != Some(Duration::ZERO));
+    for (field, option, is_set, alternative) in [
+        ("ack", "--ack", settings.ack != 0, "--copies"),
+        ("async_lag", "--async-lag", has_lag, "--copies"),
+        ("default_read", "--default-read", settings.default_read != 0, "--reads or --exact"),
+    ] {
+        require!(
+            !is_set,
+            field,
+            "{option} does not apply to a CRDT keyspace; give {alternative} with each request"
+        );
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ use quorate_proto::v1::{MapNode, MapNodeState};
 
 use super::ScheduleBuilder;
 use crate::constraints::ADD_NODES;
+use crate::journals::blocked_handovers;
 use crate::planner::{BlockedReason, Liveness, PlanStep};
 use crate::pools::Pool;
 use crate::reports::{group_names, holds_replicas, node_names, nodes_are, total_bytes};
@@ -33,12 +34,8 @@ impl ScheduleBuilder<'_> {
             Some(format!("the {} of {} is blocked: {why}", kind(one), group_names(&one.parents)))
         }));
         let holds = |id| holds_replicas(self.map, id);
-        all.extend(self.unreachable().filter(|id| holds(*id)).map(|id| {
-            format!(
-                "n{id} holds replicas and is unreachable; start it, or run `kvctl node remove \
-                 {id}`"
-            )
-        }));
+        all.extend(self.unreachable().filter(|id| holds(*id)).map(|id| self.absent_holder(id)));
+        all.extend(blocked_handovers(self.map, self.reports));
         let vacant = self.map.nodes.iter().filter(|node| node.state() == MapNodeState::Vacant);
         all.extend(vacant.filter(|node| holds(node.id)).map(|MapNode { id, .. }| {
             format!("n{id} waits to be started with an empty data directory")
@@ -54,6 +51,23 @@ impl ScheduleBuilder<'_> {
             all.extend(self.zone_risk());
         }
         all
+    }
+
+    /// Describes an unreachable node that holds replicas, and why its repair is late, if it is.
+    fn absent_holder(&self, id: u64) -> String {
+        let absent = format!(
+            "n{id} holds replicas and is unreachable; start it, or run `kvctl node remove {id}`"
+        );
+        match self.reports.repair_deferred.get(&id) {
+            None => absent,
+            Some(false) => {
+                format!("{absent}; its repair waits until no node has seen it for --repair-after")
+            }
+            Some(true) => format!(
+                "the repair of n{id} waits: other nodes reach it, but the meta leader cannot; see \
+                 `kvctl nodes`"
+            ),
+        }
     }
 
     fn unreachable(&self) -> impl Iterator<Item = u64> {
