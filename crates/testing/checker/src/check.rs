@@ -2,6 +2,7 @@
 
 mod copies;
 mod counters;
+mod crdt;
 mod early_writes;
 mod lanes;
 mod linearizable;
@@ -61,6 +62,9 @@ const CHECKS: [Check; 12] = [
 /// Runs every check on a history. Each one ignores the operations that it does not apply to.
 #[must_use]
 pub fn check(history: &History, options: &Options) -> Report {
+    if let Some(kind) = history.header.crdt {
+        return crdt::check(history, kind);
+    }
     let view = IndexedHistory::of(history);
     // The search takes about half as long as all other checks together.
     let (mut findings, searched) = thread::scope(|scope| {

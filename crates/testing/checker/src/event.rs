@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::crdt::CrdtKind;
 use crate::request::{Request, is_default};
 use crate::response::Response;
 
@@ -31,6 +32,9 @@ pub struct Header {
     /// The configured loss window in nanoseconds. Without one, no write may be acknowledged early.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub async_lag_ns: Option<u64>,
+    /// The type of the keyspace, if it is a CRDT keyspace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub crdt: Option<CrdtKind>,
 }
 
 /// The minimum that a run must exercise for a valid verdict.
@@ -66,6 +70,7 @@ impl Header {
             asked: Coverage::default(),
             replicas: None,
             async_lag_ns: None,
+            crdt: None,
         }
     }
 
@@ -122,6 +127,13 @@ pub struct Connectivity {
     /// The running nodes that may hold voters, in groups between which no data passes. Empty if
     /// nothing is known.
     pub sides: Vec<Vec<u64>>,
+}
+
+impl Connectivity {
+    /// Returns the side of a node, which is empty if the node is not running.
+    pub(crate) fn side_of(&self, node: u64) -> &[u64] {
+        self.sides.iter().find(|side| side.contains(&node)).map_or(&[], |side| side)
+    }
 }
 
 /// A line of a history after the header. The operation types are Jepsen's.

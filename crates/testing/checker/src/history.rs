@@ -140,6 +140,13 @@ impl History {
         Ok(decisions.len())
     }
 
+    /// Returns the separation of the nodes, if one is known for the whole of an operation.
+    pub(crate) fn separation_during(&self, operation: &Operation) -> Option<&Connectivity> {
+        let changes = &self.connectivity;
+        let last = changes[..changes.partition_point(|change| change.at <= operation.ended)].last();
+        last.filter(|last| last.at < operation.begun && !last.sides.is_empty())
+    }
+
     /// Returns the events in time order.
     #[must_use]
     pub fn events(&self) -> Vec<Event> {
@@ -216,12 +223,12 @@ impl HistoryBuilder {
 
     fn begin(&mut self, process: u64, mut request: Request) -> Result<(), String> {
         request.steps.shrink_to_fit();
-        let Request { steps, scan, append, flush, transaction, .. } = &request;
+        let Request { steps, scan, append, flush, transaction, crdt, .. } = &request;
         // A transaction may combine steps with a scan.
         let only_scans = scan.is_some() && (transaction.is_none() || steps.is_empty());
-        let kinds = [!steps.is_empty(), only_scans, append.is_some(), *flush];
+        let kinds = [!steps.is_empty(), only_scans, append.is_some(), *flush, crdt.is_some()];
         if kinds.into_iter().filter(|is_set| *is_set).count() != 1 {
-            return Err("a request has one of steps, scan, append and flush".into());
+            return Err("a request has one of steps, scan, append, flush and crdt".into());
         }
         if self.pending.insert(process, self.history.operations.len()).is_some() {
             return Err(format!("process {process} begins before its last operation has ended"));

@@ -22,6 +22,7 @@
 //! | A write claims too few copies for its level, or more than it can have | `copies` |
 //! | A failover loses more than the loss window, or a flushed write | `early_writes` |
 //! | An append is duplicated or out of order | `lanes` |
+//! | A CRDT keyspace breaks any of its guarantees | `crdt` |
 //!
 //! # History format
 //!
@@ -61,6 +62,7 @@
 //!   shards. It may have both `steps` and a `scan`, which runs last and reads its whole range. The
 //!   response has one part without a receipt, and omits the range if it is replayed. Across shards
 //!   a written row has no revision, so its `log_time` orders the versions of the key.
+//! - If the header names a `crdt` type, requests and responses have only a [`crdt`] field.
 //! - A **fault** is recorded when it is `installed`, `skipped` or `undone`. `restarts` lists the
 //!   nodes that it terminated, and must be recorded before they respond again.
 //! - A **connectivity** event lists the `sides` between which no data passes; see [`Connectivity`].
@@ -71,6 +73,7 @@ mod access;
 mod ack;
 mod attribution;
 mod check;
+pub mod crdt;
 mod entries;
 mod event;
 mod export;
@@ -94,7 +97,7 @@ pub use history::{History, ReadError};
 pub use level::Level;
 pub use operation::{Decision, NEVER, Operation, Outcome};
 pub use recorder::{Pending, Recorder};
-pub use report::{AckCounts, Counts, Finding, Report, Verdict};
+pub use report::{AckCounts, Counts, CrdtCounts, Finding, Report, Verdict};
 pub use request::{Action, Expect, Request, Scan, Step, TxnKind};
 pub use response::{Part, Receipt, Response, Row};
 pub use value::{Content, Value};

@@ -147,6 +147,21 @@ impl fmt::Display for AckCounts {
     }
 }
 
+/// How far a history exercises a CRDT keyspace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct CrdtCounts {
+    /// Acknowledged updates.
+    pub updates: usize,
+    /// Those whose node, according to the nemesis, could not reach a majority.
+    pub in_minority: usize,
+    /// Responses to requests in a session.
+    pub in_session: usize,
+    /// Exact reads.
+    pub exact: usize,
+    /// Final answers.
+    pub finals: usize,
+}
+
 /// The combined result of all checks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Report {
@@ -156,6 +171,8 @@ pub struct Report {
     pub counts: Counts,
     /// Counts of writes by their durability.
     pub acks: AckCounts,
+    /// Counts for a CRDT keyspace.
+    pub crdt: Option<CrdtCounts>,
     /// The violations.
     pub findings: Vec<Finding>,
     /// The reasons why the run is inconclusive.
@@ -173,6 +190,7 @@ impl Report {
             verdict,
             counts: Counts::of(history),
             acks: AckCounts::default(),
+            crdt: None,
             findings,
             undecided,
         }
@@ -193,6 +211,13 @@ impl fmt::Display for Report {
             writeln!(f, "undecided: {why}")?;
         }
         write!(f, "{}", self.acks)?;
+        if let Some(CrdtCounts { updates, in_minority, in_session, exact, finals }) = self.crdt {
+            writeln!(
+                f,
+                "crdt: {updates} updates, {in_minority} of them without a majority; {in_session} \
+                 responses in sessions, {exact} exact, {finals} final"
+            )?;
+        }
         let Counts { answered, failed, unknown, .. } = self.counts;
         let verdict = match self.verdict {
             Verdict::Valid => "valid",

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ack::Ack;
+use crate::crdt::CrdtRequest;
 use crate::level::Level;
 
 /// What a step does to its key.
@@ -146,6 +147,9 @@ pub struct Request {
     /// The staleness bound of a bounded read, in nanoseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_age_ns: Option<u64>,
+    /// The whole request, if it goes to a CRDT keyspace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub crdt: Option<Box<CrdtRequest>>,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -168,7 +172,9 @@ impl Request {
     /// Whether the request contains a write.
     #[must_use]
     pub fn writes(&self) -> bool {
-        self.append.is_some() || self.steps.iter().any(|step| step.action != Action::Get)
+        self.append.is_some()
+            || self.steps.iter().any(|step| step.action != Action::Get)
+            || self.crdt.as_ref().is_some_and(|request| request.update().is_some())
     }
 
     /// Makes the request a transaction over any shards.
@@ -202,8 +208,17 @@ impl From<Scan> for Request {
     }
 }
 
+impl From<CrdtRequest> for Request {
+    fn from(request: CrdtRequest) -> Request {
+        Request { crdt: Some(Box::new(request)), ..Request::default() }
+    }
+}
+
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(request) = &self.crdt {
+            return request.fmt(f);
+        }
         for (number, step) in self.steps.iter().enumerate() {
             let separator = if number == 0 { "" } else { ", " };
             write!(f, "{separator}{step}")?;

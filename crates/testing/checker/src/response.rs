@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ack::{Durability, EarlyEntry};
+use crate::crdt::CrdtResponse;
 use crate::level::Level;
 use crate::value::{Content, Value};
 
@@ -115,6 +116,9 @@ pub struct Response {
     /// For a flush: the keys of the early writes that it proved committed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub confirmed: Vec<String>,
+    /// The whole response, if it comes from a CRDT keyspace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub crdt: Option<Box<CrdtResponse>>,
 }
 
 fn yes() -> bool {
@@ -138,7 +142,14 @@ impl Default for Response {
             durability: None,
             early: None,
             confirmed: Vec::new(),
+            crdt: None,
         }
+    }
+}
+
+impl From<CrdtResponse> for Response {
+    fn from(response: CrdtResponse) -> Response {
+        Response { crdt: Some(Box::new(response)), ..Response::default() }
     }
 }
 
@@ -187,6 +198,9 @@ impl fmt::Display for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// A scan page may have a thousand rows.
         const SHOWN: usize = 8;
+        if let Some(response) = &self.crdt {
+            return response.fmt(f);
+        }
         if let Some(EarlyEntry { shard, term, index, .. }) = self.early {
             return write!(f, "uncommitted entry {index} of shard {shard} in term {term}");
         }

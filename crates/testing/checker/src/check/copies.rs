@@ -55,12 +55,10 @@ fn delivered(answer: &Response) -> Option<Ack> {
 
 /// Returns how many nodes a write could reach, if that is known for its whole duration.
 fn reachable_nodes(history: &History, write: &Operation) -> Option<u32> {
-    let changes = &history.connectivity;
-    let last = changes[..changes.partition_point(|change| change.at <= write.ended)].last();
-    let known = last.filter(|last| last.at < write.begun && !last.sides.is_empty())?;
+    let known = history.separation_during(write)?;
     let leader = match write.early() {
         Some(entry) => entry.node,
         None => write.receipts().next()?.node,
     };
-    Some(known.sides.iter().find(|side| side.contains(&leader)).map_or(0, |side| side.len() as u32))
+    Some(known.side_of(leader).len() as u32)
 }
