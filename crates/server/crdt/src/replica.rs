@@ -14,6 +14,9 @@ mod round;
 mod state;
 mod version;
 
+#[cfg(test)]
+mod tests;
+
 pub use access::{Error, Observed, Pinned, Staged};
 pub use exchange::{Ack, Push, RETAINED_BYTES};
 pub use round::{Round, Step};

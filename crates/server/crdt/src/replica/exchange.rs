@@ -1,5 +1,6 @@
 //! Gossip between writers, and the collection of records that none of them needs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_bugs::Bug;
@@ -67,14 +68,15 @@ impl Replica {
     /// Returns the next batch for `peer`, if one is due.
     ///
     /// Local updates are due at once. Those of other origins normally reach the peer directly, so
-    /// they only accompany local ones, which may depend on them, or follow a probe.
+    /// they only accompany local ones, or follow a probe, a report or a restart.
     pub fn push(&self, peer: u64, max_bytes: usize) -> Option<Push> {
         let state = self.state.lock();
         let is_durable = |record: &&Record| {
             record.position <= state.durable.position || self.bugs.is(Bug::GossipsBeforeSync)
         };
         let mut lacking = state.lacking(peer).take_while(is_durable).peekable();
-        let relay_through = state.peers.get(&peer).map(|it| it.relay_through).unwrap_or_default();
+        let probed = state.peers.get(&peer).map(|it| it.relay_through).unwrap_or_default();
+        let relay_through = probed.max(state.relay_through);
         let relays = lacking.peek().is_some_and(|record| record.position <= relay_through);
         (relays || state.owes(peer))
             .then(|| state.push_of(self.identity.writer, batch(lacking, max_bytes)))
@@ -143,11 +145,13 @@ impl Replica {
         }
     }
 
-    /// Returns how many writers, including this one, are known to have a local update on disk.
+    /// Returns how many nodes, including this one, are known to have a local update on disk.
     pub fn copies(&self, dot: Dot) -> usize {
         let state = self.state.lock();
-        let peers = self.other_writers(&state).filter(|peer| state.is_held_by(*peer, dot));
-        usize::from(state.durable.frontier.contains(dot)) + peers.count()
+        let own = state.durable.frontier.contains(dot).then_some(self.identity.node);
+        let peers = state.ledger.writers.iter().filter(|(id, _)| state.is_held_by(**id, dot));
+        // A writer that is handing over can share a disk with its successor.
+        peers.map(|(_, peer)| peer.node).chain(own).collect::<BTreeSet<_>>().len()
     }
 
     /// Drops settled records from the front of the journal, and returns their number. Up to

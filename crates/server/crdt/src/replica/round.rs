@@ -115,7 +115,9 @@ impl Replica {
     /// Returns the heads for a round, to be sent once the position is synced. Returns `None` while
     /// the writer could still accept an update without having applied `min_index`.
     pub fn report(&self, min_index: u64) -> Option<(Vec<Dot>, Position)> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        // The caller will wait for these updates, and their origins may be gone.
+        state.relay_through = state.staged.position;
         let is_ready = matches!(state.phase(), Phase::HandingOver | Phase::Closed)
             || state.index >= min_index.max(1)
             || self.bugs.is(Bug::ReportsBeforeFreeze);

@@ -90,6 +90,8 @@ pub(super) struct State {
     pub readers: Vec<Position>,
     /// The origin of local updates. It is chosen at the first one.
     pub origin: Option<Origin>,
+    /// Records up to here are sent to every peer whatever their origin.
+    pub relay_through: Position,
     pub peers: BTreeMap<u64, Peer>,
     pub handover: Option<Handover>,
     pub is_open: bool,
@@ -181,6 +183,7 @@ impl Replica {
             state.stage(Arc::new(update), now_ms);
         }
         state.flushed = state.staged.position;
+        state.relay_through = state.flushed;
         state.sync(state.flushed);
         Self { identity, bugs, writing: Mutex::new(()), state: Mutex::new(state) }
     }
