@@ -16,7 +16,9 @@ use quorate_proto::span::ShardSpan;
 use quorate_proto::v1::{
     ClusterMap, Condition, MapChange, Program, condition::Expect, map_change::Change,
 };
-use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL, feature_level};
+use quorate_proto::version::{
+    AUTH_LEVEL, CRDT_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL, feature_level,
+};
 
 use crate::error::{ApplyError, DecodeError};
 use crate::execute::has_ttl;
@@ -103,6 +105,12 @@ pub fn resolve(resolve: Resolve) -> Command {
 #[must_use]
 pub fn tick(tick: Tick, clock_ms: u64) -> Command {
     Command { clock_ms, ..at_txn_level(Action::Tick(tick), None) }
+}
+
+/// Creates a command for a CRDT shard.
+#[must_use]
+pub fn crdt(command: &quorate_crdt::Command) -> Command {
+    Command { feature_level: CRDT_LEVEL, ..new_command(Action::Crdt(command.to_proto()), None) }
 }
 
 /// Returns whether the command has a TTL, so that the proposer must set `clock_ms`.

@@ -1,5 +1,6 @@
 //! Errors that stop a replica.
 
+use quorate_crdt::Malformed;
 use quorate_storage::StorageError;
 use thiserror::Error;
 
@@ -45,6 +46,18 @@ pub enum ApplyError {
 impl ApplyError {
     pub(crate) fn unknown(index: u64, detail: impl Into<String>) -> Self {
         Self::UnknownFeature { index, detail: detail.into() }
+    }
+}
+
+impl From<Malformed> for DecodeError {
+    fn from(error: Malformed) -> Self {
+        Self::new("the state of a CRDT shard", error.0)
+    }
+}
+
+impl From<Malformed> for ApplyError {
+    fn from(error: Malformed) -> Self {
+        Self::Damaged(error.into())
     }
 }
 

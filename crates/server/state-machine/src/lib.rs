@@ -15,6 +15,7 @@
 //! | `change`, `expiry` | Every change to a user row, and the index of deadlines |
 //! | `intents`, `conflict`, `range_set` | The locks of prepared transactions |
 //! | `decisions` | Commits that other shards have yet to resolve |
+//! | `crdt_rows` | The rows of CRDT shards, whose rules are in [`quorate_crdt`] |
 //! | `watermark`, `txn_table` | The state that apply publishes: [`Watermark`] |
 //! | `row_kind` | How rows are loaded, split and merged, one file per kind |
 //! | `sessions` | Deduplication of retried writes |
@@ -33,6 +34,7 @@ mod change;
 mod codec;
 pub mod command;
 mod conflict;
+mod crdt_rows;
 mod decisions;
 mod error;
 mod execute;
@@ -64,6 +66,7 @@ mod watermark;
 mod tests;
 
 pub use conflict::Conflict;
+pub use crdt_rows::{CrdtRows, ledger_key};
 pub use decisions::{Decision, DecisionTable};
 pub use error::{ApplyError, DecodeError};
 pub use execute::check_write;

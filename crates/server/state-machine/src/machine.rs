@@ -7,7 +7,7 @@ use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
     raft::v1::{Command, Write, command::Action},
     v1::ClusterMap,
-    version::{AUTH_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
+    version::{AUTH_LEVEL, CRDT_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
 };
 use quorate_raft::{Entry, EntryKind, GroupId, LogId, Membership};
 use quorate_storage::{RowKey, RowKind, ShardStore, StorageError};
@@ -121,6 +121,7 @@ impl StateMachine {
             sealed: state.seal.is_some(),
             intents: state.intents.clone(),
             decisions: state.decisions.clone(),
+            crdt: state.crdt.clone(),
             ..empty
         }
     }
@@ -269,20 +270,25 @@ impl StateMachine {
             rows,
             bugs,
         };
-        match &action {
+        match action {
             Action::ChangeMap(_) => wrong_shard("only the meta group stores the map"),
             _ if shard != ownership.shard => {
                 wrong_shard(&format!("the command is for shard {shard}"))
             }
             Action::Seal(_) => Ok(ownership.sealed()),
             _ if is_sealed && !bugs.is(Bug::SealedTakesWrites) => Ok(ownership.sealed()),
-            Action::Write(write) => command.write(write),
+            Action::Crdt(crdt) => command.crdt(crdt),
+            // Cells and plain values would each look corrupt to the other's commands.
+            _ if command.state.crdt.is_some() => {
+                Err(Rejection::malformed("the shard belongs to a CRDT keyspace").into())
+            }
+            Action::Write(write) => command.write(&write),
             Action::Cancel(_) => command.cancel(),
-            Action::Txn(txn) => command.txn(txn),
-            Action::Prepare(prepare) => command.prepare(prepare),
-            Action::Decide(decide) => command.decide(decide),
-            Action::Resolve(resolve) => command.resolve(resolve),
-            Action::Tick(tick) => command.tick(tick),
+            Action::Txn(txn) => command.txn(&txn),
+            Action::Prepare(prepare) => command.prepare(&prepare),
+            Action::Decide(decide) => command.decide(&decide),
+            Action::Resolve(resolve) => command.resolve(&resolve),
+            Action::Tick(tick) => command.tick(&tick),
         }
     }
 }
@@ -300,6 +306,7 @@ fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError
             (level >= TXN_LEVEL, "transactions")
         }
         Action::Tick(_) => (level >= TXN_LEVEL, "ticks"),
+        Action::Crdt(crdt) => (level >= CRDT_LEVEL && crdt.action.is_some(), "this CRDT command"),
     };
     if is_supported {
         return Ok(());

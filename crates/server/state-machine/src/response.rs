@@ -26,6 +26,8 @@ pub enum CommandResponse {
         /// The number of keys that it deleted.
         expired: usize,
     },
+    /// The command of a CRDT shard was applied.
+    Crdt(quorate_crdt::Applied),
     /// The cancelled sequence was not applied and never will be.
     Cancelled,
     /// The command was rejected and changed nothing.
@@ -174,6 +176,8 @@ pub enum Rejection {
     },
     /// The rows that a Prepare would lock exceed a limit.
     Refused(Box<ProgramRefusal>),
+    /// The state of a CRDT shard does not allow the command.
+    Crdt(quorate_crdt::Rejected),
     /// The command is invalid; a correct node never proposes it.
     Malformed {
         /// What is wrong.
@@ -210,6 +214,7 @@ impl Rejection {
             Rejection::TimeAhead { .. } => Reason::TimeAhead,
             Rejection::TxnsFull { .. } => Reason::Overloaded,
             Rejection::TxnTooLarge { .. } | Rejection::Refused(_) => Reason::TooLarge,
+            Rejection::Crdt(rejected) => rejected.reason(),
             Rejection::Malformed { .. } | Rejection::BadMap { .. } => Reason::BadRequest,
         }
     }
@@ -333,6 +338,7 @@ impl fmt::Display for Rejection {
                 write!(f, "the transaction needs more than the limit of {limit} {what}; split it")
             }
             Rejection::Refused(refusal) => f.write_str(&refusal.failure().message),
+            Rejection::Crdt(rejected) => write!(f, "{rejected}"),
             Rejection::Malformed { detail } => write!(f, "the command is malformed: {detail}"),
             Rejection::BadMap { detail } => write!(f, "invalid cluster map: {detail}"),
         }

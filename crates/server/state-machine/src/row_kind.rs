@@ -11,8 +11,10 @@ pub(crate) mod session;
 mod user;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_crdt::Ledger;
 use quorate_storage::{Destination, RowKey, RowKind, ShardSpan, ShardStore, StorageError};
 
 use crate::decisions::DecisionTable;
@@ -85,6 +87,7 @@ pub(crate) struct ShardState {
     pub intents: IntentTable,
     pub decisions: DecisionTable,
     pub deadline_hint: DeadlineHint,
+    pub crdt: Option<Arc<Ledger>>,
 }
 
 impl ShardState {
@@ -98,6 +101,7 @@ impl ShardState {
             intents: IntentTable::default(),
             decisions: DecisionTable::default(),
             deadline_hint: DeadlineHint::default(),
+            crdt: None,
         };
         for row in rows {
             let (key, value) = row?;

@@ -41,6 +41,8 @@ pub enum ActionSummary {
     Resolve,
     /// Expires keys and forgets decisions.
     Tick,
+    /// A command of a CRDT shard, by name.
+    Crdt(&'static str),
 }
 
 /// One operation of a write.
@@ -85,6 +87,10 @@ impl CommandSummary {
             Some(Action::Decide(_)) => ActionSummary::Decide,
             Some(Action::Resolve(_)) => ActionSummary::Resolve,
             Some(Action::Tick(_)) => ActionSummary::Tick,
+            Some(Action::Crdt(crdt)) => {
+                let command = quorate_crdt::Command::from_proto(crdt);
+                ActionSummary::Crdt(command.map_or("malformed", |it| it.name()))
+            }
             None => return Err(ApplyError::unknown(index, "its action is unknown")),
         };
         Ok(CommandSummary { session: session.transpose()?, action })

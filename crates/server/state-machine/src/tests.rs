@@ -3,6 +3,7 @@
 mod appends;
 mod build;
 mod build_txn;
+mod crdt;
 mod determinism;
 mod expiry;
 mod formats;

@@ -1,7 +1,10 @@
 //! What apply publishes for readers, proposers and the recovery of transactions.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_bugs::{Bug, Bugs};
+use quorate_crdt::Ledger;
 use quorate_proto::raft::v1::{Command, LockSet, command::Action};
 
 use crate::conflict::{self, Conflict};
@@ -25,6 +28,8 @@ pub struct Watermark {
     pub intents: IntentTable,
     /// The decisions that have not been forgotten.
     pub decisions: DecisionTable,
+    /// The ledger of a CRDT shard, from its first command on.
+    pub crdt: Option<Arc<Ledger>>,
     /// The seeded bug, if any.
     pub bugs: Bugs,
 }

@@ -62,6 +62,11 @@ pub(super) fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
 fn check_partitioning(keyspace: &MapKeyspace) -> Result<(), InvalidMap> {
     let MapKeyspace { id, lanes, partitions, .. } = keyspace;
     rule!(keyspace.partitioner != 0, "keyspace {id} has no partitioner");
+    rule!(
+        keyspace.crdt_type == 0
+            || *id != DEFAULT_KEYSPACE_ID && keyspace.partitioner() == Partitioner::Hash,
+        "keyspace {id} cannot have a CRDT type"
+    );
     let (lane_counts, value_counts) = match keyspace.partitioner() {
         // The partitioner of a newer version.
         Partitioner::Unspecified => return Ok(()),
@@ -101,6 +106,10 @@ fn check_placement(id: u32, placement: &Placement) -> Result<(), InvalidMap> {
 }
 
 fn check_shards(map: &ClusterMap) -> Result<(), InvalidMap> {
+    for MapShard { keyspace, .. } in map.standby() {
+        let is_crdt = map.keyspace(*keyspace).is_some_and(|it| it.crdt_type != 0);
+        rule!(!is_crdt, "the shards of CRDT keyspace {keyspace} cannot split or merge");
+    }
     for (shards, is_default) in [(&map.shards, true), (&map.keyspace_shards, false)] {
         for MapShard { id, keyspace, .. } in shards {
             let is_in_place = (*keyspace == DEFAULT_KEYSPACE_ID) == is_default;
@@ -152,6 +161,7 @@ fn check_alteration(before: &MapKeyspace, after: &MapKeyspace) -> Result<(), Inv
             == (&after.name, after.partitioner, after.lanes),
         "the name, partitioner or lanes of keyspace {id} change"
     );
+    rule!(before.crdt_type == after.crdt_type, "the CRDT type of keyspace {id} changes");
     rule!(after.is_dropping() || !before.is_dropping(), "the drop of keyspace {id} is undone");
     let listed: BTreeSet<&String> = values(after).collect();
     rule!(values(before).all(|it| listed.contains(it)), "keyspace {id} loses a listed value");

@@ -1,11 +1,13 @@
-//! Meta rows. A shard's only meta row is its seal; see `map_state` for those of the meta group.
+//! Meta rows: a shard's seal and CRDT ledger. See `map_state` for those of the meta group.
 
 use bytes::Bytes;
+use quorate_crdt::Ledger;
 use quorate_raft::{Index, LogId, Term};
 use quorate_storage::{Destination, RowKey, RowKind};
 
 use super::{LoadFrom, RowPolicy, ShardState};
 use crate::codec::RowReader;
+use crate::crdt_rows::ledger_key;
 use crate::error::DecodeError;
 
 const FORMAT: u8 = 1;
@@ -24,6 +26,8 @@ impl RowPolicy for MetaRows {
     fn load(&self, state: &mut ShardState, key: &RowKey, row: Bytes) -> Result<(), DecodeError> {
         if *key == Seal::key() {
             state.seal = Some(Seal::decode(row)?);
+        } else if *key == ledger_key() {
+            state.crdt = Some(Ledger::decode(row)?.into());
         }
         Ok(())
     }

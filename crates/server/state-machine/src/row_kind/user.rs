@@ -1,4 +1,5 @@
-//! User rows: one [`Record`](crate::Record) per key.
+//! User rows: one [`Record`](crate::Record) per key, or the cells of a CRDT shard, which never
+//! splits or merges.
 
 use quorate_storage::{Destination, RowKey};
 

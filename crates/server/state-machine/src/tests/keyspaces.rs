@@ -314,3 +314,20 @@ fn an_accepted_time_needs_the_level_of_transactions() {
     meta.accepts(accept);
     Meta::at_version(AUTH_LEVEL).rejects("has no accepted time", accept);
 }
+
+#[test]
+fn a_crdt_keyspace_is_hashed_and_keeps_its_type_and_shards() {
+    let mut meta = Meta::with_keyspaces();
+    meta.rejects("CRDT type of keyspace 1 changes", |map| map.keyspaces[0].crdt_type = 1);
+    meta.rejects("keyspace 2 cannot have a CRDT type", |map| map.keyspaces[1].crdt_type = 1);
+    meta.rejects("keyspace 0 cannot have a CRDT type", |map| {
+        map.keyspaces = map.all_keyspaces().cloned().collect();
+        map.keyspaces[0].crdt_type = 1;
+    });
+    meta.accepts(|map| {
+        create_keyspace(map, 5, Partitioner::Hash, &[("", "")]);
+        map.keyspaces[4].crdt_type = 1;
+    });
+    meta.accepts(|map| shard(map, 12).state = 0);
+    meta.rejects("cannot split or merge", |map| reshard(map, &[12], 5, &[("", "")]));
+}

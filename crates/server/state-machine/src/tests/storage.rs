@@ -6,6 +6,7 @@ use std::{path::Path, sync::Arc};
 use proptest::prelude::*;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::{Command, Decide, TxnAttempt};
+use quorate_proto::span::ShardSpan;
 use quorate_raft::{Entry, GroupId, LogId, Membership, NodeId, Replica, ReplicaId};
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, RowKind, ShardInit, ShardStore};
 
@@ -16,10 +17,10 @@ use crate::{AppliedEntry, CommandResponse, MemoryRows, StateMachine, command};
 
 const GROUP: GroupId = GroupId(5);
 
-struct Replicated {
+pub struct Replicated {
     /// Declared before the database, so that it is dropped first.
-    store: ShardStore,
-    machine: StateMachine,
+    pub store: ShardStore,
+    pub machine: StateMachine,
     database: Database,
 }
 
@@ -39,19 +40,23 @@ fn machine_of(store: &ShardStore) -> StateMachine {
 
 impl Replicated {
     fn create(dir: &Path) -> Self {
+        Self::owning(OWNERSHIP.span, dir)
+    }
+
+    pub fn owning(span: ShardSpan, dir: &Path) -> Self {
         let database = Database::open(dir, DatabaseOptions::default()).unwrap();
         let init = ShardInit {
             group: GROUP,
             replica: ReplicaId(1),
             membership: Membership::of_voters([Replica { id: ReplicaId(1), node: NodeId(1) }]),
-            span: OWNERSHIP.span,
+            span,
             shard_epoch: OWNERSHIP.shard_epoch,
         };
         let store = ShardStore::create(&database, init, budget()).unwrap();
         Self { machine: machine_of(&store), store, database }
     }
 
-    fn restart(self, dir: &Path) -> Self {
+    pub fn restart(self, dir: &Path) -> Self {
         let Self { store, database, .. } = self;
         drop(store);
         drop(database);
@@ -61,7 +66,7 @@ impl Replicated {
         Self { machine: machine_of(&store), store, database }
     }
 
-    fn apply(&mut self, entry: &Entry) -> Option<CommandResponse> {
+    pub fn apply(&mut self, entry: &Entry) -> Option<CommandResponse> {
         let at = LogId { term: entry.term, index: entry.index };
         let mut rows = self.store.begin(at, entry.stamp);
         let applied = self.machine.apply_entry(entry, &mut rows).unwrap();
@@ -72,7 +77,7 @@ impl Replicated {
         }
     }
 
-    fn checkpoint(&mut self) {
+    pub fn checkpoint(&mut self) {
         if let Some(job) = self.store.freeze() {
             let finished = job.run().unwrap();
             self.store.finish(finished);
