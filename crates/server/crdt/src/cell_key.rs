@@ -21,12 +21,6 @@ pub fn encode(key: &[u8], member: &[u8]) -> Vec<u8> {
     tagged(key, CELL, member)
 }
 
-/// Returns the key that a row belongs to, or `None` if the row key is invalid.
-#[must_use]
-pub fn user_key(row_key: &[u8]) -> Option<Vec<u8>> {
-    decode(row_key).map(|(key, _)| key)
-}
-
 pub(crate) fn erase_cursor(key: &[u8]) -> Vec<u8> {
     tagged(key, ERASE_CURSOR, &[])
 }

@@ -141,7 +141,7 @@ fn the_bytes_of_crdt_commands_and_rows_are_fixed() {
     ];
     let origin = "0801 1002 190300000000000000";
     let expected = format!(
-        "0801 1005 1805 2002 9a0125 1223 0a21 0a0f {origin} 2001 1a026b00 220a 0a016d 3a0510091a0176"
+        "0801 1005 1805 2002 9a0125 12230a21 0a0f {origin} 2001 1a026b00 220a 0a016d 3a0510091a0176"
     );
     assert_eq!(hex::encode(commands[0].encode_to_vec()), expected.replace(' ', ""));
 
