@@ -1,5 +1,6 @@
 //! `kvnode recover`: plans and applies a forced recovery after a permanent loss of quorum.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -78,8 +79,9 @@ pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
     let lost = if lost.is_empty() { "none".to_owned() } else { lost.join(" ") };
     let sessions = if survivors.sessions { sessions(&recovery) } else { String::new() };
     Ok(format!(
-        "{}\n\n{sessions}{}\n{}{}Nodes that are given up: {lost}.\n{next}\n",
+        "{}\n\n{}{sessions}{}\n{}{}Nodes that are given up: {lost}.\n{next}\n",
         shards(&recovery),
+        unsettled(&recovery),
         verdict(&recovery),
         warnings.collect::<String>(),
         recovery.auth.as_ref().filter(|auth| auth.revision > 0).map(users).unwrap_or_default()
@@ -113,6 +115,33 @@ fn shards(recovery: &Recovery) -> String {
         table.add_row(cells);
     }
     table.trim_fmt()
+}
+
+/// Formats the table of CRDT shards, if there are any.
+fn unsettled(recovery: &Recovery) -> String {
+    if recovery.unsettled.is_empty() {
+        return String::new();
+    }
+    let header = ["SHARD", "KEYSPACE", "UNSETTLED UPDATES KEPT", "SET ASIDE", "JOURNALS LOST"];
+    let mut table = Table::new();
+    table.load_preset(presets::NOTHING).set_header(header);
+    for updates in &recovery.unsettled {
+        let nodes: BTreeSet<_> = updates.lost_journals.values().collect();
+        let nodes: Vec<_> = nodes.iter().map(|id| format!("n{id}")).collect();
+        table.add_row([
+            updates.shard.to_string(),
+            recovery.keyspace_of(updates.shard).unwrap_or_default().to_owned(),
+            updates.kept().to_string(),
+            updates.set_aside.to_string(),
+            if nodes.is_empty() { "none".to_owned() } else { nodes.join(" ") },
+        ]);
+    }
+    let note = if recovery.unsettled.iter().any(|updates| updates.set_aside > 0) {
+        "Updates that depend on lost ones are moved to aside/ in their data directories.\n"
+    } else {
+        ""
+    };
+    format!("{}\n{note}\n", table.trim_fmt())
 }
 
 /// Names the shards whose required labels the recovery breaks.

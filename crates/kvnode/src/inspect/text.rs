@@ -1,10 +1,10 @@
 //! Formats an inspection report as text.
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
-use quorate_node::inspect::{Group, Inspection, Keyspace, PendingRows, Problem, Report};
+use quorate_node::inspect::{Group, Inspection, Journal, Keyspace, PendingRows, Problem, Report};
 
 /// Renders the report, with a trailing newline.
-pub fn render(Inspection { report, keyspaces, pending, .. }: &Inspection) -> String {
+pub fn render(Inspection { report, keyspaces, pending, journals, .. }: &Inspection) -> String {
     let mut lines = vec![
         row("node", &format!("{}, boot counter {}", report.node_id, report.boot_counter)),
         row("incarnation", &report.incarnation),
@@ -24,6 +24,7 @@ pub fn render(Inspection { report, keyspaces, pending, .. }: &Inspection) -> Str
         lines.extend(keyspaces.iter().map(|it| row("keyspace", &keyspace(it))));
     }
     lines.extend(pending.iter().map(|it| row("pending", &pending_rows(it))));
+    lines.extend(journals.iter().map(|it| row("journal", &journal(it))));
     if !report.groups.is_empty() {
         lines.push(String::new());
         lines.extend(groups(&report.groups));
@@ -61,7 +62,18 @@ fn keyspace(keyspace: &Keyspace) -> String {
         format!("{shard}{role}")
     });
     let shards = or_none(shards.reduce(|list, shard| list + ", " + &shard));
-    format!("{}, {}, shards here: {shards}", keyspace.name.escape_debug(), keyspace.partitioner)
+    let kind = keyspace.crdt_type.unwrap_or(keyspace.partitioner);
+    format!("{}, {kind}, shards here: {shards}", keyspace.name.escape_debug())
+}
+
+fn journal(journal: &Journal) -> String {
+    let Journal { shard, replica_id, updates, bytes, .. } = journal;
+    let unsettled = journal.unsettled.map_or_else(|| "unknown".to_owned(), |it| it.to_string());
+    let damaged = if journal.damaged { ", damaged" } else { "" };
+    format!(
+        "shard {shard}, replica {replica_id}: updates {updates}, unsettled {unsettled}, \
+         bytes {bytes}{damaged}"
+    )
 }
 
 fn pending_rows(rows: &PendingRows) -> String {

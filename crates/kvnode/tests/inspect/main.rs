@@ -191,8 +191,9 @@ async fn the_shapes_are_fixed() {
     let report = report_of(home.path(), 0);
     assert_eq!(
         names(&report),
-        "boot_counter cluster_id cluster_name data_dir formats formed groups incarnation keyspaces \
-         last_run log log_store map_epoch members node_id pending problems replicas shards sound"
+        "boot_counter cluster_id cluster_name data_dir formats formed groups incarnation journals \
+         keyspaces last_run log log_store map_epoch members node_id pending problems replicas \
+         shards sound"
     );
     assert_eq!(names(&report["keyspaces"][0]), "id name partitioner read_replicas shards");
     assert_eq!(names(&report["log"]), "bytes first_record last_record unfinished_record");

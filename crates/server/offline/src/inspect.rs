@@ -7,6 +7,7 @@
 mod copy;
 mod entries;
 mod groups;
+mod journals;
 mod keyspaces;
 mod read;
 mod report;
@@ -15,6 +16,7 @@ mod transactions;
 pub use copy::{CopyPlace, Source};
 pub use entries::EntryLine;
 pub(crate) use groups::LogTip;
+pub use journals::Journal;
 pub use keyspaces::Keyspace;
 pub(crate) use read::LOST_TAIL;
 pub use read::{Inspection, read};

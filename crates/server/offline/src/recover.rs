@@ -5,6 +5,7 @@
 //! as vacant. Normal repair then restores replication.
 
 mod apply;
+mod journals;
 mod keyspaces;
 mod transactions;
 
@@ -19,7 +20,8 @@ use quorate_proto::v1::{AuthMode, AuthState, ClusterMap, MapShard};
 use quorate_raft::ReplicaId;
 use quorate_state_machine::{LogTime, SessionId};
 
-use crate::inspect::{self, CopyPlace, Health, LOST_TAIL, LogTip, Report, Source};
+pub use self::journals::UnsettledUpdates;
+use crate::inspect::{self, CopyPlace, Health, Journal, LOST_TAIL, LogTip, Report, Source};
 
 /// The map event that marks a recovery. Later recoveries match on this text.
 const RECOVERED: &str = "the cluster was recovered from its survivors, with a new history";
@@ -30,6 +32,8 @@ pub struct Recovery {
     pub shards: Vec<(u64, Option<Saved>)>,
     /// The users and roles to keep, or `None` if no survivor has any.
     pub auth: Option<AuthState>,
+    /// The unsettled updates of each CRDT shard.
+    pub unsettled: Vec<UnsettledUpdates>,
     survivors: BTreeMap<u64, Survivor>,
     /// The newest map among the survivors.
     map: ClusterMap,
@@ -67,6 +71,7 @@ struct Survivor {
     path: PathBuf,
     report: Report,
     tips: BTreeMap<u64, LogTip>,
+    journals: Vec<Journal>,
 }
 
 impl Recovery {
@@ -104,10 +109,11 @@ impl Recovery {
             .collect();
         let parents = shards.iter_mut().filter(|(id, _)| undecided.contains(id));
         parents.flat_map(|(_, saved)| saved).for_each(|saved| saved.is_complete = false);
+        let unsettled = merge_journals(&survivors, &map, &mut shards);
         let copies = survivors.values().map(|survivor| auth_file::read(&survivor.path));
         let copies: Vec<_> = copies.collect::<Result<_, _>>().map_err(Fatal::Storage)?;
         let auth = auth_to_keep(copies.into_iter().filter_map(|copy| copy?.state));
-        Ok(Self { shards, auth, survivors, map })
+        Ok(Self { shards, auth, unsettled, survivors, map })
     }
 
     /// Returns the members that are not survivors. Their directories cannot rejoin the cluster.
@@ -140,6 +146,28 @@ impl Recovery {
             .min_by_key(|node| !keyspaces::may_vote_on(&self.map, shard, *node))
             .unwrap_or_default()
     }
+}
+
+/// Merges the journals of each CRDT shard. A complete log does not make such a shard complete,
+/// because an update is acknowledged before it is in the log.
+fn merge_journals(
+    survivors: &BTreeMap<u64, Survivor>,
+    map: &ClusterMap,
+    shards: &mut [(u64, Option<Saved>)],
+) -> Vec<UnsettledUpdates> {
+    let is_crdt = |shard: &MapShard| map.keyspace(shard.keyspace).is_some_and(|it| it.is_crdt());
+    let mut all = Vec::new();
+    for (shard, (_, saved)) in map.all_shards().zip(shards).filter(|(shard, _)| is_crdt(shard)) {
+        let journals = survivors.values().flat_map(|survivor| &survivor.journals);
+        let journals: Vec<_> = journals.filter(|journal| journal.shard == shard.id).collect();
+        let ledger = saved.as_ref().and_then(|it| it.tip.ledger.clone()).unwrap_or_default();
+        let updates = UnsettledUpdates::merge(shard.id, &ledger, &journals);
+        if let Some(saved) = saved {
+            saved.is_complete &= updates.is_complete();
+        }
+        all.push(updates);
+    }
+    all
 }
 
 /// The newest of the survivors' copies of the users and roles.
@@ -178,11 +206,12 @@ fn read(path: &Path, copy_dir: Option<&Path>) -> Result<(Survivor, ClusterMap), 
     let mut found = inspect::read(source, place.path())?;
     let tips = found.shards().filter_map(|shard| Some((shard, found.tip(shard)?))).collect();
     let (report, map) = (found.report.clone(), found.map.take());
+    let journals = std::mem::take(&mut found.journals);
     drop(found);
     place.remove();
     let node_problem = report.problems.iter().find(|it| it.shard.is_none() && it.what != LOST_TAIL);
     match (map, node_problem.map(|problem| problem.what.as_str())) {
-        (Some(map), None) => Ok((Survivor { path: path.to_owned(), report, tips }, map)),
+        (Some(map), None) => Ok((Survivor { path: path.to_owned(), report, tips, journals }, map)),
         (_, what) => {
             let (path, what) = (path.display(), what.unwrap_or("it has no cluster map"));
             Err(Fatal::Storage(format!("{path} cannot be used: {what}; leave it out")))

@@ -99,6 +99,7 @@ impl EntryLine {
             ActionSummary::Decide => "decide",
             ActionSummary::Resolve => "resolve",
             ActionSummary::Tick => "tick",
+            ActionSummary::Crdt(name) => name,
             ActionSummary::Write(operations) => {
                 self.operations = operations.len() as u64;
                 self.conditional = operations.iter().any(|operation| operation.conditional);

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::mem::take;
+use std::sync::Arc;
 
+use quorate_crdt::Ledger;
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::restored;
 use quorate_proto::raft::v1::TxnAttempt;
@@ -11,6 +13,7 @@ use quorate_raft::{Entry, EntryKind, GroupId, Index, LogId, Membership, ReplicaI
 use quorate_state_machine::{CommandSummary, LogTime, SessionId, StateMachine};
 use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, StorageError};
 
+use super::journals::replay;
 use super::report::{Checkpoint, Group, GroupLog, Health, Problem, ProblemKind, Voter};
 use super::transactions::{PendingRows, prepared_by};
 
@@ -54,6 +57,8 @@ pub(crate) struct LogTip {
     pub sessions: BTreeMap<SessionId, u64>,
     /// The transaction attempts that may hold intents.
     pub attempts: Vec<TxnAttempt>,
+    /// The settled state of a CRDT shard.
+    pub ledger: Option<Arc<Ledger>>,
 }
 
 impl LogTip {
@@ -61,6 +66,7 @@ impl LogTip {
         Restored { entries, applied, stamp, membership, .. }: Restored,
         mut sessions: BTreeMap<SessionId, u64>,
         mut attempts: Vec<TxnAttempt>,
+        ledger: Option<Arc<Ledger>>,
     ) -> Option<Self> {
         let (last, stamp) = entries.last().map_or((applied, stamp), |last| (last.id(), last.stamp));
         let change = entries.iter().rfind(|entry| entry.kind == EntryKind::Membership);
@@ -74,7 +80,7 @@ impl LogTip {
             let highest = sessions.entry(id).or_default();
             *highest = sequence.max(*highest);
         }
-        Some(Self { last, stamp, members: members.ok()?, sessions, attempts })
+        Some(Self { last, stamp, members: members.ok()?, sessions, attempts, ledger })
     }
 }
 
@@ -91,7 +97,7 @@ pub(super) struct RawGroup {
 
 impl RawGroup {
     /// Inspects the group.
-    pub(super) fn read(self) -> InspectedGroup {
+    pub(super) fn read(self, is_crdt: bool) -> InspectedGroup {
         let RawGroup { id, store, recovered, log_is_intact } = self;
         let mut parts = InspectedGroup {
             group: empty(id),
@@ -125,7 +131,8 @@ impl RawGroup {
         if let Some(store) = &store {
             parts.read_state(store);
         }
-        parts.take_log(header.as_ref(), recovered, log_is_intact);
+        let to_replay = store.filter(|_| is_crdt && parts.problems.is_empty());
+        parts.take_log(header.as_ref(), to_replay, recovered, log_is_intact);
         parts.group.health = match (parts.problems.is_empty(), log_is_intact) {
             (false, _) => Health::Damaged,
             (true, false) => Health::LogIncomplete,
@@ -225,9 +232,16 @@ impl InspectedGroup {
         self.state = Some(reader);
     }
 
+    fn replay(&mut self, mut store: ShardStore, entries: &[Entry]) -> Option<Arc<Ledger>> {
+        attempt(|| replay(&mut store, entries))
+            .inspect_err(|(kind, what)| self.add_problem(&store.header().tree_name(), what, *kind))
+            .ok()
+    }
+
     fn take_log(
         &mut self,
         header: Option<&ShardHeader>,
+        to_replay: Option<ShardStore>,
         recovered: Option<(ReplicaId, RecoveredGroup)>,
         log_is_intact: bool,
     ) {
@@ -240,8 +254,9 @@ impl InspectedGroup {
         if let Some(header) = header {
             match restored(header, &mut recovered) {
                 Ok(restored) => {
-                    self.tip =
-                        LogTip::of(restored, take(&mut self.sessions), take(&mut self.attempts));
+                    let ledger = to_replay.and_then(|store| self.replay(store, &restored.entries));
+                    let (sessions, attempts) = (take(&mut self.sessions), take(&mut self.attempts));
+                    self.tip = LogTip::of(restored, sessions, attempts, ledger);
                 }
                 Err(error) if log_is_intact => {
                     self.add_problem(&header.tree_name(), &error, (&error).into());

@@ -15,6 +15,9 @@ pub struct Keyspace {
     pub name: String,
     /// `hash`, `range`, `list` or `round-robin`.
     pub partitioner: &'static str,
+    /// The type of a CRDT keyspace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub crdt_type: Option<&'static str>,
     /// The shards that have a replica here.
     pub shards: Vec<u64>,
     /// Those of `shards` whose replica is a read replica.
@@ -29,6 +32,7 @@ pub(super) fn list(map: &ClusterMap, groups: &[Group]) -> Vec<Keyspace> {
             id: keyspace.id,
             name: keyspace.name.clone(),
             partitioner: keyspace.partitioner().name(),
+            crdt_type: keyspace.is_crdt().then(|| keyspace.crdt_type().name()),
             shards: Vec::new(),
             read_replicas: Vec::new(),
         })

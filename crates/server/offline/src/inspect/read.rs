@@ -5,6 +5,7 @@ use std::path::Path;
 
 use prost::Message;
 use quorate_datadir::{IdentityRecord, MAP_RECORD, peer_watermarks};
+use quorate_journal::read_journals;
 use quorate_multiraft::panic_guard::guarded_open;
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_process::Fatal;
@@ -19,11 +20,12 @@ use serde::Serialize;
 use super::copy::Source;
 use super::entries::EntryLine;
 use super::groups::{InspectedGroup, LogTip, RawGroup, attempt};
+use super::journals::Journal;
 use super::keyspaces::{self, Keyspace};
 use super::report::{Group, LogSummary, Member, Problem, ProblemKind, Report};
 use super::transactions::PendingRows;
 
-/// A minimal delta budget, since inspection applies no entries.
+/// A minimal delta budget. Replaying the log of a CRDT shard may exceed it.
 const BUDGET_BYTES: u64 = 1 << 20;
 /// The name of the database in a data directory.
 const SLED: &str = "sled";
@@ -31,7 +33,7 @@ const SLED: &str = "sled";
 pub(crate) const LOST_TAIL: &str = "the database has lost its newest writes";
 
 /// The result of inspecting a data directory. It serializes as the report with the further fields
-/// `keyspaces` and `pending`.
+/// `keyspaces`, `pending` and `journals`.
 #[derive(Serialize)]
 pub struct Inspection {
     /// The findings.
@@ -41,6 +43,8 @@ pub struct Inspection {
     pub keyspaces: Vec<Keyspace>,
     /// The shards with intents, decisions or expiring keys, ordered by id.
     pub pending: Vec<PendingRows>,
+    /// The journals of CRDT shards, ordered by shard and replica.
+    pub journals: Vec<Journal>,
     /// The stored cluster map.
     #[serde(skip)]
     pub(crate) map: Option<ClusterMap>,
@@ -124,15 +128,16 @@ pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
         problems,
         report: identity_report(&source),
         groups: BTreeMap::new(),
+        journals: Vec::new(),
     };
     let map = reading.read_all(&source.identity);
-    let Inspector { mut report, groups, problems, .. } = reading;
+    let Inspector { mut report, groups, problems, journals, .. } = reading;
     report.groups = groups.values().map(|parts| parts.group.clone()).collect::<Vec<Group>>();
     report.sound = problems.is_empty();
     report.problems = problems;
     let keyspaces = map.iter().flat_map(|map| keyspaces::list(map, &report.groups)).collect();
     let pending = groups.values().filter_map(|group| group.pending).collect();
-    Ok(Inspection { report, keyspaces, pending, map, groups })
+    Ok(Inspection { report, keyspaces, pending, journals, map, groups })
 }
 
 /// Returns a report with only the identity fields filled in.
@@ -175,6 +180,7 @@ struct Inspector<'a> {
     report: Report,
     problems: Vec<Problem>,
     groups: BTreeMap<u64, InspectedGroup>,
+    journals: Vec<Journal>,
 }
 
 impl Inspector<'_> {
@@ -190,7 +196,29 @@ impl Inspector<'_> {
         }
         let map = database.as_ref().and_then(|it| self.read_node_records(it, identity));
         self.read_groups(database.as_ref(), log, &map.clone().unwrap_or_default());
+        // No journal is created before a map is stored.
+        if let Some(database) = database.filter(|_| map.is_some()) {
+            self.read_journals(&database);
+        }
         map
+    }
+
+    fn read_journals(&mut self, database: &Database) {
+        let dir = self.copy.join(quorate_journal::DIRECTORY);
+        let (journals, damage) = match attempt(|| read_journals(database, self.copy)) {
+            Ok(read) => read,
+            Err((kind, what)) => return self.add_problem(self.problem(&dir, kind, &what)),
+        };
+        let what = damage.map_or_else(|| "it may have lost updates".into(), |it| it.to_string());
+        for (key, recovered) in journals {
+            let tip = self.groups.get(&key.0.0).and_then(|group| group.tip.as_ref());
+            let journal = Journal::decode(key, recovered, tip.and_then(|it| it.ledger.as_deref()));
+            if journal.damaged {
+                let problem = self.problem(&dir, ProblemKind::Damaged, &what);
+                self.add_problem(Problem { shard: Some(journal.shard), ..problem });
+            }
+            self.journals.push(journal);
+        }
     }
 
     fn add_problem(&mut self, problem: Problem) {
@@ -412,7 +440,8 @@ impl Inspector<'_> {
             found.insert(id, RawGroup { id, store: None, recovered, log_is_intact });
         }
         for (id, group) in found {
-            let mut parts = group.read();
+            let keyspace = map.shard(id.0).and_then(|shard| map.keyspace(shard.keyspace));
+            let mut parts = group.read(keyspace.is_some_and(|it| it.is_crdt()));
             for problem in std::mem::take(&mut parts.problems) {
                 self.add_problem(problem);
             }

@@ -23,7 +23,7 @@ use quorate_storage::{
     log_backend,
 };
 
-use super::{RECOVERED, Recovery, keyspaces, transactions};
+use super::{RECOVERED, Recovery, journals, keyspaces, transactions};
 use crate::migrate::fatal;
 
 /// Added to the map epoch and the next replica id. Lost nodes may have advanced further than any
@@ -114,6 +114,9 @@ impl Recovery {
                 create_empty(&database, init, keyspaces::initial_index(map, shard), &budget)?;
             }
         }
+        // This drops the updates that the log settles, so the log must be committed first.
+        let local = &self.survivors[&node.0].journals;
+        journals::write(&self.unsettled, map, node.0, local, &database, path)?;
         let voters = voters_of(&map.meta_replicas);
         if let Some(init) = replica_init(GroupId(0), &voters, node, ShardSpan::ALL, 1) {
             OrphanTree::detach(&database, init.group)?;
