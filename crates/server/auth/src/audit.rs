@@ -124,6 +124,8 @@ struct AuditLine {
     request_id: String,
     map_epoch: u64,
     auth_revision: u64,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    unconfirmed: bool,
 }
 
 impl AuditLog {
@@ -273,6 +275,7 @@ impl AuditLog {
             request_id: auth.request_id.to_owned(),
             map_epoch: auth.map_epoch,
             auth_revision,
+            unconfirmed: false,
         };
         Some(AuditEntry { log: log.clone(), line, rule: auth.rule, permits })
     }
@@ -300,6 +303,11 @@ impl AuditState {
 }
 
 impl AuditEntry {
+    /// Records that the request was authorized without a lease on the auth state.
+    pub(crate) fn mark_unconfirmed(&mut self) {
+        self.line.unconfirmed = true;
+    }
+
     pub(crate) fn end(mut self, code: i32, reason: Reason) {
         let is_denied = matches!(reason, Reason::Unauthenticated | Reason::PermissionDenied);
         if self.log.level(self.rule) != Level::All && !is_denied {

@@ -2,7 +2,8 @@
 //!
 //! While authentication is enabled, a node serves under a lease. The lease lasts for `--auth-lease`
 //! from the moment the node asked the meta group for the auth state. Every change therefore takes
-//! effect within that time, even on a partitioned node.
+//! effect within that time, even on a partitioned node. The exception is a CRDT keyspace with
+//! `serve_unconfirmed`, which is served by the last stored state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,7 +24,7 @@ use crate::password::{MEMORY_KIB, PasswordHasher};
 use crate::policy::{Policy, Principal};
 use crate::quota::{QuotaPermit, Quotas};
 use crate::request::{AuthRequest, Caller};
-use crate::rules::Access;
+use crate::rules::{Access, AccessRule};
 
 /// The permit of an admitted request. It counts against the principal's quota until dropped.
 #[derive(Default)]
@@ -217,6 +218,10 @@ impl Authorizer {
         permit: &mut AuthPermit,
     ) -> Result<(), Failure> {
         self.check_caller(policy, auth, &mut permit.principal)?;
+        let is_unconfirmed = defers_lease_check(auth.rule, policy) && !self.has_lease();
+        if is_unconfirmed && !auth.request.serves_unconfirmed() {
+            return Err(self.unconfirmed(", and the keyspace lacks --serve-unconfirmed"));
+        }
         if let Some(principal) = &permit.principal {
             // Charge first, so that denied requests count too.
             if let Some(quota) = &principal.quota {
@@ -228,6 +233,9 @@ impl Authorizer {
         }
         if let Some(audit) = &self.audit {
             permit.entry = audit.begin(auth, permit.principal.as_deref(), policy.state.revision)?;
+        }
+        if is_unconfirmed && let Some(entry) = &mut permit.entry {
+            entry.mark_unconfirmed();
         }
         Ok(())
     }
@@ -255,13 +263,9 @@ impl Authorizer {
             let message = "the node is starting: waiting for the cluster's users and roles";
             return Err(Failure::of(Reason::Starting, message));
         }
-        if mode != AuthMode::Unspecified && !is_fact && !self.has_lease() {
-            let message = format!(
-                "the meta group has not confirmed this node's users and roles for {:?} \
-                 (--auth-lease); ask another node",
-                self.lease
-            );
-            return Err(Failure::of(Reason::AuthUnconfirmed, message));
+        let needs_lease = mode != AuthMode::Unspecified && !is_fact;
+        if needs_lease && !defers_lease_check(rule, policy) && !self.has_lease() {
+            return Err(self.unconfirmed(""));
         }
         if mode != AuthMode::Enabled || rule.access == Access::Password {
             return Ok(());
@@ -273,6 +277,15 @@ impl Authorizer {
             }
             _ => Ok(()),
         }
+    }
+
+    fn unconfirmed(&self, detail: &str) -> Failure {
+        let message = format!(
+            "the meta group has not confirmed this node's users and roles for {:?} \
+             (--auth-lease){detail}; ask another node",
+            self.lease
+        );
+        Failure::of(Reason::AuthUnconfirmed, message)
     }
 
     fn check_connection(&self, caller: &Caller, mode: AuthMode) -> Result<(), Failure> {
@@ -461,6 +474,12 @@ impl Authorizer {
         let token = self.policy.load().sign(user, SystemTime::now(), ttl);
         token.ok_or_else(|| Failure::of(Reason::Internal, "there is no key to sign tokens with"))
     }
+}
+
+/// Whether the request's keyspace decides if a lease is needed. A state that is still enabling
+/// always needs one: it admits anyone, and the cluster may have finished enabling since.
+fn defers_lease_check(rule: &AccessRule, policy: &Policy) -> bool {
+    rule.access == Access::CrdtKeys && policy.state.mode() == AuthMode::Enabled
 }
 
 fn require_all(

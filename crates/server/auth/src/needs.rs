@@ -5,6 +5,7 @@
 //! reveals the stored value, so each also requires the read permission. A TTL requires nothing
 //! more, because whoever may write a key may also delete it.
 
+mod crdt;
 mod txn;
 
 use quorate_proto::raft::v1::CommandOperation;
@@ -34,6 +35,11 @@ pub trait RequiredPermissions {
     /// The keyspace of its keys, as the request names it.
     fn keyspace(&self) -> &str {
         ""
+    }
+
+    /// Whether that keyspace may be served with a stale auth state.
+    fn serves_unconfirmed(&self) -> bool {
+        false
     }
 
     /// Describes a request that its keys do not explain. Must never include a secret.
@@ -182,6 +188,49 @@ macro_rules! change {
     };
 }
 
+impl RequiredPermissions for wire::CreateKeyspaceRequest {
+    fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
+        if self.settings.as_ref().is_some_and(|it| it.serve_unconfirmed()) {
+            each(RequiredPermission::Range(Grant::of(Right::Security)));
+        }
+    }
+
+    fn audit_description(&self) -> Option<String> {
+        let kind = match self.crdt_type() {
+            wire::CrdtType::Unspecified => self.partitioner().name(),
+            crdt_type => crdt_type.name(),
+        };
+        let choice =
+            describe_unconfirmed(self.settings.as_ref().and_then(|it| it.serve_unconfirmed));
+        change!(self, "keyspace {}, {kind}{choice}", self.name)
+    }
+}
+
+impl RequiredPermissions for wire::AlterKeyspaceRequest {
+    fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
+        if altered_unconfirmed(self) == Some(true) {
+            each(RequiredPermission::Range(Grant::of(Right::Security)));
+        }
+    }
+
+    fn audit_description(&self) -> Option<String> {
+        let names: Vec<_> = self.partitions.iter().map(|it| it.name.clone()).collect();
+        let (fields, partitions) = (list(&self.fields), list(&names));
+        let choice = describe_unconfirmed(altered_unconfirmed(self));
+        change!(self, "keyspace {}{choice}, fields {fields}, partitions {partitions}", self.name)
+    }
+}
+
+/// The new value of `serve_unconfirmed`, if the request sets one.
+fn altered_unconfirmed(request: &wire::AlterKeyspaceRequest) -> Option<bool> {
+    let is_altered = request.fields.iter().any(|field| field == "serve_unconfirmed");
+    is_altered.then(|| request.settings.as_ref().is_some_and(|it| it.serve_unconfirmed()))
+}
+
+fn describe_unconfirmed(choice: Option<bool>) -> String {
+    choice.map_or_else(String::new, |choice| format!(", serve_unconfirmed {choice}"))
+}
+
 macro_rules! about {
     ($($($request:ident)|+ => |$it:ident| $about:expr;)+) => {$($(
         impl RequiredPermissions for wire::$request {
@@ -226,12 +275,6 @@ about! {
         other => change!(it, "shard {} with shard {other}", it.shard),
     };
     CancelMoveRequest => |it| change!(it, "shard {}", it.shard);
-    CreateKeyspaceRequest => |it| change!(it, "keyspace {}, {}", it.name, it.partitioner().name());
-    AlterKeyspaceRequest => |it| {
-        let names: Vec<_> = it.partitions.iter().map(|partition| partition.name.clone()).collect();
-        let (fields, partitions) = (list(&it.fields), list(&names));
-        change!(it, "keyspace {}, fields {fields}, partitions {partitions}", it.name)
-    };
     DropKeyspaceRequest => |it| {
         change!(it, "keyspace {}{}", it.name, if it.even_so { ", forced" } else { "" })
     };

@@ -4,6 +4,7 @@ mod capacity;
 mod corpus;
 mod providers;
 mod transactions;
+mod unconfirmed;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};

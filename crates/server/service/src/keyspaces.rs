@@ -5,11 +5,12 @@ use quorate_proto::grant::ShownKey;
 use quorate_proto::order::Order;
 use quorate_proto::v1::keyspaces_server::Keyspaces;
 use quorate_proto::v1::{
-    AlterKeyspaceRequest, AlterKeyspaceResponse, CreateKeyspaceRequest, CreateKeyspaceResponse,
-    DropKeyspaceRequest, DropKeyspaceResponse, Failure, ListKeyspacesRequest,
-    ListKeyspacesResponse, Reason, ShapeReport,
+    AlterKeyspaceRequest, AlterKeyspaceResponse, AuthMode, CrdtType, CreateKeyspaceRequest,
+    CreateKeyspaceResponse, DropKeyspaceRequest, DropKeyspaceResponse, Failure,
+    ListKeyspacesRequest, ListKeyspacesResponse, Reason, ShapeReport,
 };
 use quorate_store::admin::{AdminHandler, KeyspaceLister};
+use quorate_store::validate::invalid;
 use tonic::{Request, Response, Status};
 
 use crate::middleware::{Middleware, RequestInfo};
@@ -31,6 +32,22 @@ impl KeyspacesService {
         Self { middleware, admin, list }
     }
 
+    /// With authentication on, neither default is safe: one gives up availability in a partition,
+    /// and the other timely revocation.
+    fn check_unconfirmed_choice(&self, request: &CreateKeyspaceRequest) -> Result<(), Failure> {
+        let auth = self.middleware.guard().state();
+        if request.crdt_type() == CrdtType::Unspecified
+            || auth.is_none_or(|state| state.mode() == AuthMode::Unspecified)
+            || request.settings.as_ref().is_some_and(|it| it.serve_unconfirmed.is_some())
+        {
+            return Ok(());
+        }
+        let message = "authentication is on, so choose what a node does while it cannot reach the \
+                       meta group: with --serve-unconfirmed it serves this keyspace and misses \
+                       revocations; with --serve-unconfirmed=false it rejects all requests";
+        Err(invalid(Reason::BadRequest, "settings.serve_unconfirmed", message))
+    }
+
     async fn change<R: RequestInfo>(
         &self,
         request: Request<R>,
@@ -47,7 +64,11 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<CreateKeyspaceRequest>,
     ) -> RpcResult<CreateKeyspaceResponse> {
-        let response = self.change(request, Order::CreateKeyspace).await?;
+        let create = |_, context, request| async move {
+            self.check_unconfirmed_choice(&request)?;
+            (self.admin)(context, Order::CreateKeyspace(request)).await
+        };
+        let response = self.middleware.unary(request, create).await?;
         Ok(response.map(|report| CreateKeyspaceResponse { report: Some(report) }))
     }
 
