@@ -12,8 +12,7 @@ use hyper::http::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
 use hyper::http::{HeaderMap, HeaderValue, Request, Response};
 use quorate_auth::Caller;
-use quorate_service::kv::KvService;
-use quorate_service::kv::direct;
+use quorate_service::direct::{self, DirectServices};
 use quorate_service::middleware::{CallerConnection, Connection, RequestOrigin, RequestTracker};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
@@ -53,8 +52,8 @@ pub(crate) struct RouteTable {
     pub(crate) routes: Routes,
     /// Peer routes, if peers share the listener with clients.
     pub(crate) peers: Option<Routes>,
-    /// The service for the fast path, which lets admitted clients bypass `routes`.
-    pub(crate) direct: Option<KvService>,
+    /// The services for the fast path, which lets admitted clients bypass `routes`.
+    pub(crate) direct: Option<DirectServices>,
 }
 
 /// Dispatches the requests of one connection.
@@ -136,15 +135,13 @@ impl Dispatcher {
     ) -> Result<Response<Payload>, Body> {
         // Only the normal routes assign slots and reject compressed requests.
         let is_usual = self.slot.is_client() && !head.headers.contains_key("grpc-encoding");
-        let service = self.table.direct.as_ref().filter(|_| is_usual);
-        let Some((service, begin)) = service.zip(direct::of_path(head.uri.path())) else {
+        let services = self.table.direct.as_ref().filter(|_| is_usual);
+        let Some((services, begin)) = services.zip(direct::of_path(head.uri.path())) else {
             return Err(Body::new(body));
         };
         let metadata = MetadataMap::from_headers(std::mem::take(&mut head.headers));
         let origin = RequestOrigin { metadata: &metadata, caller: Some(caller), tracker };
-        if let Some(pending) =
-            body.decode_single_frame(|it| begin(service.middleware(), origin, it)).await
-        {
+        if let Some(pending) = body.decode_single_frame(|it| begin(services, origin, it)).await {
             drop(body);
             return Ok(pending.await.map_or_else(Status::into_http, unary_response));
         }

@@ -20,12 +20,15 @@ use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::limits::{BEARER_TOKEN_BYTES_MAX, DECODE_BYTES_MAX};
 use quorate_proto::v1::auth_server::AuthServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
+use quorate_proto::v1::crdt_server::CrdtServer;
 use quorate_proto::v1::keyspaces_server::KeyspacesServer;
 use quorate_proto::v1::kv_server::KvServer;
 use quorate_proto::v1::txn_server::TxnServer;
 use quorate_service::auth::AuthService;
 use quorate_service::auth::cache::AuthCache;
 use quorate_service::cluster::ClusterService;
+use quorate_service::crdt::CrdtService;
+use quorate_service::direct::DirectServices;
 use quorate_service::keyspaces::KeyspacesService;
 use quorate_service::kv::KvService;
 use quorate_service::txn::TxnService;
@@ -76,6 +79,8 @@ pub struct Services {
     pub kv: KvService,
     /// Transactions.
     pub txn: TxnService,
+    /// Reads and updates of CRDT keyspaces.
+    pub crdt: CrdtService,
     /// Map and status of the cluster.
     pub cluster: ClusterService,
     /// Management of keyspaces.
@@ -90,6 +95,8 @@ pub struct Services {
     pub controller: quorate_controller::ControllerService,
     /// Two-phase commit requests from peers.
     pub data: quorate_data::DataService,
+    /// CRDT replication requests from peers.
+    pub eventual: quorate_eventual::EventualService,
     /// The state of the gRPC health service.
     pub health: tonic_health::server::HealthReporter,
 }
@@ -105,12 +112,14 @@ pub async fn serve_clients(
     metrics: Arc<ListenerMetrics>,
     stop: CancellationToken,
 ) {
-    let limiter = Arc::new(ConnectionLimiter::new(ConnectionLimits::of(config), metrics));
+    let (limits, peer) = (ConnectionLimits::of(config), services.peer.clone());
+    let limiter = Arc::new(ConnectionLimiter::new(limits, move || peer.peer_count(), metrics));
     let peers = acceptor.is_shared().then(|| peer_routes(services.clone()));
     let mut routes = Routes::builder();
     routes
         .add_service(limited_as(CallerKind::Client, kv(services.kv.clone())))
         .add_service(limited_as(CallerKind::Client, txn(services.txn)))
+        .add_service(limited_as(CallerKind::Client, crdt(services.crdt.clone())))
         .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
         .add_service(limited_as(CallerKind::Client, keyspaces(services.keyspaces)))
         .add_service(limited_as(CallerKind::Client, auth(services.auth)))
@@ -120,7 +129,8 @@ pub async fn serve_clients(
             .add_service(limited_as(CallerKind::Client, reflection_v1()))
             .add_service(limited_as(CallerKind::Client, reflection_v1alpha()));
     }
-    let table = RouteTable { routes: routes.routes().prepare(), peers, direct: Some(services.kv) };
+    let direct = Some(DirectServices { kv: services.kv, crdt: services.crdt });
+    let table = RouteTable { routes: routes.routes().prepare(), peers, direct };
     serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop).await;
 }
 
@@ -136,7 +146,8 @@ pub async fn serve_peers(
 ) {
     // Every caller of this listener counts as a peer.
     let limits = ConnectionLimits { clients: 0, ..ConnectionLimits::of(config) };
-    let limiter = Arc::new(ConnectionLimiter::new(limits, metrics));
+    let peer = services.peer.clone();
+    let limiter = Arc::new(ConnectionLimiter::new(limits, move || peer.peer_count(), metrics));
     let table = RouteTable { routes: peer_routes(services), peers: None, direct: None };
     serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop).await;
 }
@@ -153,7 +164,9 @@ fn peer_routes(services: Services) -> Routes {
         .add_service(InterceptedService::new(services.records.into_server(), forwarded.clone()))
         .add_service(InterceptedService::new(kv(services.kv), forwarded.clone()))
         .add_service(InterceptedService::new(txn(services.txn), forwarded.clone()))
+        .add_service(InterceptedService::new(crdt(services.crdt), forwarded.clone()))
         .add_service(InterceptedService::new(services.data.into_server(), forwarded.clone()))
+        .add_service(InterceptedService::new(services.eventual.into_server(), forwarded.clone()))
         .add_service(InterceptedService::new(cluster(services.cluster), forwarded));
     routes.routes().prepare()
 }
@@ -174,6 +187,12 @@ fn kv(service: KvService) -> KvServer<KvService> {
 
 fn txn(service: TxnService) -> TxnServer<TxnService> {
     TxnServer::new(service)
+        .max_decoding_message_size(DECODE_BYTES_MAX)
+        .max_encoding_message_size(DECODE_BYTES_MAX)
+}
+
+fn crdt(service: CrdtService) -> CrdtServer<CrdtService> {
+    CrdtServer::new(service)
         .max_decoding_message_size(DECODE_BYTES_MAX)
         .max_encoding_message_size(DECODE_BYTES_MAX)
 }

@@ -101,7 +101,14 @@ impl ClusterService {
         };
         if let Some(node_ctx) = node_ctx {
             describe(node_ctx, &mut status, omit_replicas).await;
+            if !omit_replicas {
+                status.journals = node_ctx.journal_statuses();
+            }
             let clocks = node_ctx.clocks.recent_ms(node_ctx.clock.moment());
+            if let Some(map) = node_ctx.map.get() {
+                let nodes = map.proto().nodes.iter().filter(|node| !node.is_gone());
+                status.members = nodes.map(|it| node_ctx.members.status(NodeId(it.id))).collect();
+            }
             status.peers = self.health.peers();
             for peer in &mut status.peers {
                 peer.clock_offset_ms = clocks.get(&NodeId(peer.node_id)).copied();

@@ -1,6 +1,5 @@
 //! The Kv service.
 
-pub mod direct;
 mod pipeline;
 pub mod writes;
 
@@ -45,7 +44,7 @@ impl KvService {
         Self { middleware }
     }
 
-    /// The service's middleware, for the [`direct`] fast path.
+    /// The service's middleware, for the [fast path](crate::direct).
     #[must_use]
     pub fn middleware(&self) -> &Middleware {
         &self.middleware

@@ -5,6 +5,8 @@
 //! | [`middleware`] | What every request passes: authorization, admission, metrics, error mapping |
 //! | [`kv`] | The Kv service, which converts requests and calls [`quorate_store::Store`] |
 //! | [`txn`] | The Txn service |
+//! | [`crdt`] | The Crdt service |
+//! | [`direct`] | The fast path for frequent unary requests |
 //! | [`cluster`] | The Cluster service: node status, leader transfer, administrative requests |
 //! | [`keyspaces`] | The Keyspaces service |
 //! | [`auth`] | The Auth service, and each node's cache of the auth state |
@@ -15,6 +17,8 @@
 
 pub mod auth;
 pub mod cluster;
+pub mod crdt;
+pub mod direct;
 pub mod health;
 pub mod keyspaces;
 pub mod kv;

@@ -85,7 +85,7 @@ impl<'a> RequestOrigin<'a> {
         Self::of_parts(request.metadata(), request.extensions())
     }
 
-    fn of_parts(metadata: &'a MetadataMap, extensions: &'a Extensions) -> Self {
+    pub(crate) fn of_parts(metadata: &'a MetadataMap, extensions: &'a Extensions) -> Self {
         let is_peer = extensions.get().is_some_and(|it: &CallerConnection| it.0.is_peer());
         let caller = (!is_peer).then(|| extensions.get::<Arc<Caller>>().unwrap_or(&ANONYMOUS));
         Self { metadata, caller, tracker: extensions.get::<Arc<RequestTracker>>().map(Arc::as_ref) }
@@ -133,13 +133,28 @@ impl Middleware {
         T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
-        let origin = RequestOrigin::of(&request);
-        let mut call = self.begin(None, origin, request.get_ref());
-        let (node_ctx, _in_flight) = match self.admit(&mut call, origin, request.get_ref()) {
+        let (metadata, extensions, request) = request.into_parts();
+        self.unary_from(RequestOrigin::of_parts(&metadata, &extensions), request, run).await
+    }
+
+    /// Like [`Self::unary`], for a request that is already taken apart.
+    pub(crate) async fn unary_from<R, T, F>(
+        &self,
+        origin: RequestOrigin<'_>,
+        request: R,
+        run: impl FnOnce(Arc<NodeContext>, RequestContext, R) -> F,
+    ) -> Result<Response<T>, Status>
+    where
+        R: RequestInfo,
+        T: Message,
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let mut call = self.begin(None, origin, &request);
+        let (node_ctx, _in_flight) = match self.admit(&mut call, origin, &request) {
             Ok(admitted) => admitted,
             Err(failure) => return Err(call.reject(request, failure).await),
         };
-        match run(node_ctx, call.context.clone(), request.into_inner()).await {
+        match run(node_ctx, call.context.clone(), request).await {
             Ok(response) => Ok(call.respond(response)),
             Err(failure) => Err(call.fail(failure)),
         }
@@ -427,7 +442,8 @@ impl Middleware {
         self.authorize(call, request)?;
         let ActiveRequest { method, level, ref context, .. } = *call;
         let guard = Arc::new(self.cell.lifecycle.call());
-        let node_ctx = self.check_phase(level)?;
+        let needs_leader = level != Some(ReadLevel::Stale) && R::METHOD.service() != "Crdt";
+        let node_ctx = self.check_phase(needs_leader)?;
         check_features(request.required_features())?;
         match node_ctx.admission.admit(method, context, request.held_bytes()) {
             Ok(permit) => Ok((node_ctx, (guard, permit))),
@@ -438,10 +454,10 @@ impl Middleware {
         }
     }
 
-    fn check_phase(&self, level: Option<ReadLevel>) -> Result<Arc<NodeContext>, Failure> {
-        match level {
+    fn check_phase(&self, needs_leader: bool) -> Result<Arc<NodeContext>, Failure> {
+        match needs_leader {
             // A draining node rejects even stale reads, which would delay it and then be cut off.
-            Some(ReadLevel::Stale) if !self.cell.lifecycle.refuses() => self.cell.open(),
+            false if !self.cell.lifecycle.refuses() => self.cell.open(),
             _ => self.cell.serving(),
         }
     }
@@ -515,8 +531,8 @@ impl Drop for ActiveRequest {
         let took = self.context.started.elapsed();
         let Self { method, level, .. } = *self;
         self.middleware.metrics.requests.observe(method, self.code, level, took);
-        // A Pipeline lives as long as its client.
-        if took >= SLOW_THRESHOLD && method != Method::Pipeline {
+        // A Pipeline lives as long as its client, and a threshold query is meant to wait.
+        if took >= SLOW_THRESHOLD && !matches!(method, Method::Pipeline | Method::AwaitThreshold) {
             let (method, code, hops) = (method.name(), self.code, self.context.hops);
             let request_id = escape::controls(&self.context.request_id);
             let stages = self.context.stages.lock();

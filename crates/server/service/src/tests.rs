@@ -222,7 +222,9 @@ impl Node {
             map,
             append_turns: AppendTurns::default(),
             forwarder: Forwarder::new(Box::new(|_, _| true), Default::default()),
+            is_connected: Box::new(|_| true),
             is_draining: Box::new(|_| false),
+            members: Default::default(),
             read_threads: Arc::new(Semaphore::new(16)),
             scan_threads: Arc::new(Semaphore::new(SCAN_THREADS)),
             sessions: SessionIdGenerator::new(id),
@@ -241,6 +243,7 @@ impl Node {
             clock: Clock,
             clocks: Arc::default(),
             waits: Arc::default(),
+            journals: Default::default(),
             config,
         });
         shared.lifecycle.enter(NodePhase::Ready, "");
@@ -283,7 +286,9 @@ fn changed(node: &Node, change: impl FnOnce(&mut NodeContext)) -> KvService {
         map_sync: shared.map_sync.clone(),
         append_turns: AppendTurns::default(),
         forwarder: Forwarder::new(Box::new(|_, _| true), Default::default()),
+        is_connected: Box::new(|_| true),
         is_draining: Box::new(|_| false),
+        members: Default::default(),
         read_threads: shared.read_threads.clone(),
         scan_threads: shared.scan_threads.clone(),
         sessions: SessionIdGenerator::new(shared.node.0),
@@ -299,6 +304,7 @@ fn changed(node: &Node, change: impl FnOnce(&mut NodeContext)) -> KvService {
         clock: Clock,
         clocks: shared.clocks.clone(),
         waits: shared.waits.clone(),
+        journals: Default::default(),
     };
     changed.lifecycle.enter(NodePhase::Ready, "");
     change(&mut changed);
@@ -567,6 +573,14 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
         let order = routing::other_replicas(&asked.shared, &with_learner);
         let nodes = owner.replicas.iter().map(|replica| NodeId(replica.node_id));
         assert_eq!(order, nodes.rev().collect::<Vec<_>>(), "a learner is asked after the voter");
+        for (state, load) in [(quorate_proto::v1::MemberState::Down.into(), 0), (1, 90)] {
+            use quorate_proto::raft::v1::GossipRecord;
+            let node_id = owner.replicas[0].node_id;
+            let record = GossipRecord { node_id, state, load, ..GossipRecord::default() };
+            asked.shared.members.publish([&record]);
+            assert_eq!(routing::other_replicas(&asked.shared, &owner), order, "{record:?}");
+            asked.shared.members.publish([]);
+        }
         if routing::other_replicas(&asked.shared, &owner)[0] == NodeId(4) {
             asked.stop();
             asked = Node::with(9, holders(&address, &silent), |_| {});

@@ -102,6 +102,12 @@ impl AdmissionControl {
     ) -> Result<Option<AdmissionPermit>, Failure> {
         self.of(method).map(|admission| admission.admit(context, bytes)).transpose()
     }
+
+    /// [Parks](ConcurrencyLimiter::park) an admitted request of this method.
+    #[must_use]
+    pub fn park(&self, method: Method) -> Option<Parked> {
+        self.of(method)?.park()
+    }
 }
 
 /// The permit of one request in flight, released on drop.

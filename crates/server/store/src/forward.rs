@@ -1,5 +1,6 @@
 //! Forwarding of requests to other nodes, and the connections used for it.
 
+mod crdt;
 mod leader_cache;
 
 use std::collections::BTreeMap;
@@ -151,8 +152,10 @@ pub type AddCredentials = Box<dyn Fn(NodeId, &mut MetadataMap) -> bool + Send + 
 pub enum ConnectionClass {
     /// Unary RPCs.
     Unary,
-    /// Writes and transactions that may wait for intents, and so could occupy every stream.
+    /// Requests that may wait for intents or for CRDT updates, and so could occupy every stream.
     Waiting,
+    /// CRDT requests that need several replicas, and so last until their deadline in a partition.
+    Coordinated,
     /// Pipelines.
     Operations,
     /// The nth connection for shard scans, each with [`SCANS_PER_CONNECTION`] streams per scan.
@@ -435,9 +438,10 @@ fn lost(loss: LostResponse, timed_out: bool, node: NodeId, why: &str) -> Failure
 
 fn endpoint(class: ConnectionClass, address: &str) -> Result<Endpoint, Failure> {
     let (stream_window, connection_window) = match class {
-        ConnectionClass::Unary | ConnectionClass::Waiting | ConnectionClass::Operations => {
-            (1 << 20, 8 << 20)
-        }
+        ConnectionClass::Unary
+        | ConnectionClass::Waiting
+        | ConnectionClass::Coordinated
+        | ConnectionClass::Operations => (1 << 20, 8 << 20),
         ConnectionClass::Scans(_) => {
             (SCAN_WINDOW_BYTES, SCAN_WINDOW_BYTES * (SCANS_MAX * SCANS_PER_CONNECTION) as u32)
         }

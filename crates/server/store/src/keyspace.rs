@@ -28,7 +28,7 @@ use crate::validate::invalid;
 ///
 /// # Errors
 /// BAD_KEYSPACE if it does not exist, NO_LEADER if that cannot be confirmed, or WRONG_SHARD if the
-/// hint is for an earlier keyspace of this name.
+/// hint is for an earlier keyspace of this name. WRONG_KIND if it has a CRDT type.
 pub async fn resolve(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
@@ -40,6 +40,22 @@ pub async fn resolve(
     }
     let pinned = pinned_id(name, hint)?;
     with_current_map(node_ctx, context, |map| Ok(find(map.proto(), name, pinned)?.id)).await
+}
+
+/// Runs a query on the named keyspace, of either kind. It contacts the meta group only if the query
+/// fails or the keyspace is unknown.
+///
+/// # Errors
+/// The query's failure, BAD_KEYSPACE, or NO_LEADER if the failure cannot be confirmed.
+pub async fn query<T>(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    name: &str,
+    query: impl Fn(&Arc<Map>, &MapKeyspace) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    pinned_id(name, None)?;
+    let query = move |map: &Arc<Map>| query(map, find_any(map.proto(), name, None)?);
+    with_current_map(node_ctx, context, query).await
 }
 
 /// Returns the map for one attempt to route a request. In a named keyspace, the map still has the
@@ -87,6 +103,8 @@ async fn sync_and_repeat<T>(
         let map = node_ctx.map()?;
         let failure = match query(&map) {
             Err(failure) if failure.reason() == Reason::NoLeader => failure,
+            // CRDT keyspaces are used in partitions, where NO_LEADER would hide the mistake.
+            Err(failure) if failure.reason() == Reason::WrongKind => return Err(failure),
             // Nodes of older versions may be unable to confirm a map, and have no keyspaces.
             Err(_) if is_current != Ok(true) && map.cluster_version() >= KEYSPACE_LEVEL => {
                 let message = "this node's map lacks the keyspace or partition of the request, \
@@ -124,8 +142,26 @@ pub(crate) fn pinned_id(name: &str, hint: Option<&RouteHint>) -> Result<Option<u
     }
 }
 
-/// Looks up a keyspace that is in use. It must have the `pinned` id, if there is one.
+/// Like [`find_any`], for a keyspace of plain values.
 pub(crate) fn find<'m>(
+    map: &'m ClusterMap,
+    name: &str,
+    pinned: Option<u32>,
+) -> Result<&'m MapKeyspace, Failure> {
+    let keyspace = find_any(map, name, pinned)?;
+    if !keyspace.is_crdt() {
+        return Ok(keyspace);
+    }
+    let message = format!(
+        "the keyspace \"{name}\" has the CRDT type {}, so it has no linearizable operations, \
+         sessions or transactions; use the Crdt service",
+        keyspace.crdt_type().name()
+    );
+    Err(invalid(Reason::WrongKind, "keyspace", message))
+}
+
+/// Looks up a keyspace that is in use. It must have the `pinned` id, if there is one.
+fn find_any<'m>(
     map: &'m ClusterMap,
     name: &str,
     pinned: Option<u32>,
@@ -156,11 +192,7 @@ fn bad_keyspace(name: &str, problem: &str) -> Failure {
 ///
 /// # Errors
 /// NO_PARTITION for the field `key` if no shard owns it, or the failure of [`check_created`].
-pub(crate) fn owner<'m>(
-    map: &'m ClusterMap,
-    keyspace: u32,
-    key: &[u8],
-) -> Result<&'m MapShard, Failure> {
+pub fn owner<'m>(map: &'m ClusterMap, keyspace: u32, key: &[u8]) -> Result<&'m MapShard, Failure> {
     let shard = map.shard_in(keyspace, key).ok_or_else(|| no_partition(map, keyspace, key))?;
     check_created(shard)?;
     Ok(shard)
@@ -183,12 +215,23 @@ pub(crate) fn check_owners(
 }
 
 /// Fails with NO_LEADER while a shard's replicas are being created.
-pub(crate) fn check_created(shard: &MapShard) -> Result<(), Failure> {
+pub fn check_created(shard: &MapShard) -> Result<(), Failure> {
     if shard.state() != MapShardState::Creating {
         return Ok(());
     }
     let message = format!("shard {} is still being created; retry later", shard.id);
     Err(retry_after(Failure { shard: shard.id, ..Failure::of(Reason::NoLeader, message) }, 100))
+}
+
+/// The failure of a write that would add to a keyspace over its quota.
+#[must_use]
+pub fn over_quota(keyspace: &MapKeyspace) -> Failure {
+    let (name, limit) = (&keyspace.name, keyspace.settings().max_bytes);
+    let message = format!(
+        "the keyspace \"{name}\" has used up its quota of {limit} bytes; delete keys, or raise \
+         the quota with `kvctl keyspace alter {name} --max-bytes SIZE`"
+    );
+    Failure { limit, ..Failure::of(Reason::Quota, message) }
 }
 
 #[cold]

@@ -14,6 +14,7 @@
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
 //! | [`keyspace`], [`map_sync`], [`append_turns`] | Finding the keyspace, shard and lane |
 //! | [`routing`], [`forward`] | Locating a leader, and sending requests to other nodes |
+//! | [`members`] | Liveness and load of other nodes, from gossip |
 //! | [`context`], [`stream`] | Per-request state: deadline, identity, position in a Pipeline |
 //! | [`outcome`] | What a failure says about whether a write was applied |
 //! | [`admission`] | Adaptive concurrency limits |
@@ -31,6 +32,7 @@ pub mod forward;
 mod intents;
 pub mod keyspace;
 pub mod map_sync;
+pub mod members;
 pub mod metrics;
 mod multi_get;
 pub mod node_context;

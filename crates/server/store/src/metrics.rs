@@ -120,6 +120,7 @@ pub struct ServiceMetrics {
     pub calls: CallMetrics,
     shed: Family<ReasonLabel, Counter>,
     commits: [Counter; CommitPath::LABELS.len()],
+    coordination: Family<[(&'static str, &'static str); 2], Counter>,
 }
 
 impl ServiceMetrics {
@@ -135,7 +136,9 @@ impl ServiceMetrics {
         let help = "Transactions executed by this node, by path";
         let commits: Family<_, Counter> =
             registered(registry, "txn_commits", help, Family::default());
+        let help = "CRDT requests executed by this node, by the replicas that they need";
         Self {
+            coordination: registered(registry, "coordination", help, Family::default()),
             commits: CommitPath::LABELS.map(|path| commits.get_or_create_owned(&[("path", path)])),
             requests: Requests::register(registry),
             calls: CallMetrics::register(registry),
@@ -152,6 +155,12 @@ impl ServiceMetrics {
 
     pub(crate) fn commits(&self, path: CommitPath) -> &Counter {
         &self.commits[path as usize]
+    }
+
+    /// Counts a CRDT request under its row of the CALM table.
+    pub fn count_coordination(&self, operation: &'static str, coordination: &'static str) {
+        let labels = [("operation", operation), ("coordination", coordination)];
+        self.coordination.get_or_create(&labels).inc();
     }
 
     /// The counter of requests refused for this reason.

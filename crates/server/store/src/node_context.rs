@@ -1,8 +1,8 @@
 //! The node's lifecycle, and the state that its services and background tasks share.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -17,7 +17,8 @@ use quorate_multiraft::clock::offsets::ClockOffsets;
 use quorate_multiraft::{Engine, Shard};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{
-    Failure, MapReplica, MapShard, NodePhase, ReadLevel, Reason, Receipt, SessionToken,
+    Failure, JournalStatus, MapReplica, MapShard, NodePhase, ReadLevel, Reason, Receipt,
+    SessionToken,
 };
 use quorate_raft::{GroupId, Index, NodeId, ReplicaId, Term};
 use quorate_state_machine::Map;
@@ -29,6 +30,7 @@ use tokio::sync::{Notify, Semaphore};
 use crate::admission::AdmissionControl;
 use crate::append_turns::AppendTurns;
 use crate::forward::Forwarder;
+use crate::members::MemberHints;
 use crate::metrics::{ServiceMetrics, ShedReason};
 use crate::outcome::retry_after;
 use crate::pinned_leaders::PinnedLeaders;
@@ -54,6 +56,10 @@ pub struct NodeContext {
     pub forwarder: Forwarder,
     /// Whether another node is draining, or has drained and not yet returned.
     pub is_draining: IsDraining,
+    /// Whether the control link to another node is up.
+    pub is_connected: Box<dyn Fn(NodeId) -> bool + Send + Sync>,
+    /// What gossip says about each node.
+    pub members: MemberHints,
     /// Limits the blocking threads of point reads. They have their own quota, because other
     /// blocking work, notably DNS resolution, can hang indefinitely.
     pub read_threads: Arc<Semaphore>,
@@ -85,7 +91,12 @@ pub struct NodeContext {
     pub clocks: Arc<ClockOffsets>,
     /// The requests that wait for intents, by shard.
     pub waits: Arc<WaitQueues>,
+    /// Set once the journals of CRDT shards are loaded.
+    pub journals: OnceLock<ListJournals>,
 }
+
+/// Describes every journal on this node.
+pub type ListJournals = Box<dyn Fn() -> Vec<JournalStatus> + Send + Sync>;
 
 /// Returns whether a node is draining.
 pub type IsDraining = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
@@ -257,6 +268,12 @@ impl NodeContext {
         self.map.get().ok_or_else(|| {
             self.failure(Reason::Starting, "the cluster has no map yet; it is being formed")
         })
+    }
+
+    /// Describes the journals of CRDT shards.
+    #[must_use]
+    pub fn journal_statuses(&self) -> Vec<JournalStatus> {
+        self.journals.get().map_or_else(Vec::new, |list| list())
     }
 
     /// Creates a failure with this node's id and map epoch.

@@ -28,6 +28,8 @@ impl OutcomeScope {
     #[must_use]
     pub fn of_method(method: Method) -> Self {
         match method.class() {
+            // These writes never have a session.
+            MethodClass::KeyWrite if method.service() == "Crdt" => Self::Write,
             MethodClass::KeyWrite | MethodClass::Multiplexed => Self::Attempt,
             MethodClass::KeyRead | MethodClass::Idempotent => Self::Read,
             MethodClass::MetaWrite => Self::Write,

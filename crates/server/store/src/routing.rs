@@ -137,7 +137,8 @@ pub async fn wait_for_change(
 }
 
 /// The other nodes with a replica of the shard, in the order in which to try them: the known
-/// leader, voters in map order (preferred leader first), learners, and recently unreachable nodes.
+/// leader, voters in map order (preferred leader first), learners, and nodes that are down or were
+/// recently unreachable. Within each class, loaded nodes come last.
 #[must_use]
 pub fn other_replicas(node_ctx: &NodeContext, owner: &MapShard) -> Vec<NodeId> {
     let shard = node_ctx.engine.shards().get(GroupId(owner.id));
@@ -149,8 +150,11 @@ pub fn other_replicas(node_ctx: &NodeContext, owner: &MapShard) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> =
         owner.replicas.iter().filter(|r| !r.is_lost()).map(|r| NodeId(r.node_id)).collect();
     nodes.retain(|node| *node != node_ctx.node);
-    nodes.sort_by_key(|node| {
-        (known.is_unreachable(*node), Some(*node) != leader, !owner.has_voter_on(node.0))
+    // Cached, because the hints may change during the sort.
+    nodes.sort_by_cached_key(|&node| {
+        let is_down = known.is_unreachable(node) || node_ctx.members.is_down(node);
+        let is_loaded = node_ctx.members.is_loaded(node);
+        (is_down, Some(node) != leader, !owner.has_voter_on(node.0), is_loaded)
     });
     nodes
 }

@@ -202,10 +202,11 @@ impl TestServer {
             Default::default(),
             metrics.service.clone(),
         );
-        let service = KvService::new(calls);
-        let table =
-            RouteTable { routes: routes(service.clone()), peers: None, direct: Some(service) };
-        let limiter = Arc::new(ConnectionLimiter::new(limits, metrics.clone()));
+        let kv = KvService::new(calls.clone());
+        let crdt = CrdtService::new(calls, Default::default());
+        let direct = Some(DirectServices { kv: kv.clone(), crdt });
+        let table = RouteTable { routes: routes(kv), peers: None, direct };
+        let limiter = Arc::new(ConnectionLimiter::new(limits, || 0, metrics.clone()));
         let bodies = Arc::new(BodyBudget::with(budget, timeouts, &metrics));
         let stop = CancellationToken::new();
         tokio::spawn(super::serve(
@@ -290,7 +291,7 @@ async fn with_hops(channel: &Channel) -> Result<(), tonic::Status> {
 async fn a_client_that_says_it_passes_calls_on_is_a_client_like_any_other() {
     let (address, metrics) = serve(LIMITS).await;
     let mut liars = Vec::new();
-    for _ in 0..limiter::PEERS_MAX + 10 {
+    for _ in 0..limiter::peer_connections_max(0) + 10 {
         let liar = channel(address).await;
         with_hops(&liar).await.unwrap();
         liars.push(liar);

@@ -123,6 +123,26 @@ fn row(reason: Reason) -> Row {
             "tests/system/transactions/limits.rs",
             "a_log_time_far_ahead_spreads_only_once_it_is_accepted",
         ),
+        Reason::BadContext | Reason::Sealed | Reason::TooManySiblings => elsewhere(
+            "it takes a CRDT keyspace",
+            "tests/system/crdt/errors.rs",
+            "bad_input_changes_nothing",
+        ),
+        Reason::JournalFull => elsewhere(
+            "a CRDT shard has to lose its leader",
+            "tests/system/crdt/errors.rs",
+            "an_update_that_a_full_journal_rejects_is_not_applied",
+        ),
+        Reason::NoRights | Reason::BelowBound => elsewhere(
+            "it takes several writers",
+            "tests/system/crdt/calm.rs",
+            "a_bounded_counter_spends_each_right_once",
+        ),
+        Reason::WriterSilent => elsewhere(
+            "a writer has to be cut off from the others",
+            "tests/system/crdt/calm.rs",
+            "explain_predicts_what_a_partition_does_to_each_operation",
+        ),
         Reason::NotTransferred => elsewhere(
             "TransferLeader alone gives it, about a node that is stopped",
             "tests/system/cluster/leader_transfer.rs",

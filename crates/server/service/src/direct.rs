@@ -1,4 +1,4 @@
-//! A fast path for unary Kv requests whose body has fully arrived: bytes in, bytes out.
+//! A fast path for frequent unary requests whose body has fully arrived: bytes in, bytes out.
 //!
 //! tonic's routing and streaming cost more than reading a key. Anything unusual falls back to
 //! tonic, so this path has no errors of its own.
@@ -9,11 +9,22 @@ use prost::Message;
 use quorate_proto::v1;
 use tonic::{Response, Status};
 
-use super::writes::ConvertedWrite;
-use crate::middleware::{KvOperation, Middleware, RequestOrigin};
+use crate::crdt::CrdtService;
+use crate::kv::KvService;
+use crate::kv::writes::ConvertedWrite;
+use crate::middleware::{KvOperation, RequestOrigin};
 
 /// The size of a gRPC message's prefix: a compression flag and a length.
 pub const PREFIX_BYTES: usize = 5;
+
+/// The services that have methods on the fast path.
+#[derive(Clone)]
+pub struct DirectServices {
+    /// Serves gets and writes.
+    pub kv: KvService,
+    /// Serves CRDT updates and reads.
+    pub crdt: CrdtService,
+}
 
 /// A request in flight, which resolves to the whole response body.
 pub type DirectResponse<'a> = BoxFuture<'a, Result<Response<Bytes>, Status>>;
@@ -21,16 +32,18 @@ pub type DirectResponse<'a> = BoxFuture<'a, Result<Response<Bytes>, Status>>;
 /// Starts a request from its whole body. Returns `None`, having done nothing, unless the body is
 /// exactly one valid, uncompressed message.
 pub type DirectHandler =
-    for<'a> fn(&'a Middleware, RequestOrigin<'a>, &Bytes) -> Option<DirectResponse<'a>>;
+    for<'a> fn(&'a DirectServices, RequestOrigin<'a>, &Bytes) -> Option<DirectResponse<'a>>;
 
 /// Returns the fast-path handler for a request path, if it has one.
 #[must_use]
 pub fn of_path(path: &str) -> Option<DirectHandler> {
     macro_rules! dispatch {
         ($($method:ident: $_function:ident($request:ident) -> $_response:ident;)+) => {
-            match path.strip_prefix("/quorate.v1.Kv/")? {
-                "Get" => Some(begin::<v1::GetRequest>),
-                $(stringify!($method) => Some(begin::<ConvertedWrite<v1::$request>>),)+
+            match path.strip_prefix("/quorate.v1.")?.split_once('/')? {
+                ("Kv", "Get") => Some(begin::<v1::GetRequest>),
+                $(("Kv", stringify!($method)) => Some(begin::<ConvertedWrite<v1::$request>>),)+
+                ("Crdt", "Update") => Some(begin_update),
+                ("Crdt", "Read") => Some(begin_read),
                 _ => None,
             }
         };
@@ -39,13 +52,35 @@ pub fn of_path(path: &str) -> Option<DirectHandler> {
 }
 
 fn begin<'a, R: KvOperation>(
-    middleware: &'a Middleware,
+    services: &'a DirectServices,
     origin: RequestOrigin<'a>,
     body: &Bytes,
 ) -> Option<DirectResponse<'a>> {
-    let request = R::from(decode::<R::Request>(body)?);
+    let (middleware, request) = (services.kv.middleware(), R::from(decode::<R::Request>(body)?));
     Some(Box::pin(async move {
         Ok(middleware.execute(origin, request).await?.map(|response| encode(&response)))
+    }))
+}
+
+fn begin_update<'a>(
+    services: &'a DirectServices,
+    origin: RequestOrigin<'a>,
+    body: &Bytes,
+) -> Option<DirectResponse<'a>> {
+    let request = decode(body)?;
+    Some(Box::pin(async move {
+        Ok(services.crdt.serve_update(origin, request).await?.map(|response| encode(&response)))
+    }))
+}
+
+fn begin_read<'a>(
+    services: &'a DirectServices,
+    origin: RequestOrigin<'a>,
+    body: &Bytes,
+) -> Option<DirectResponse<'a>> {
+    let request = decode(body)?;
+    Some(Box::pin(async move {
+        Ok(services.crdt.serve_read(origin, request).await?.map(|response| encode(&response)))
     }))
 }
 

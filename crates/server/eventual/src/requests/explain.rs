@@ -1,0 +1,289 @@
+//! Predicts which nodes an operation needs, and whether it would succeed now.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_crdt::calm::Operation;
+use quorate_crdt::{Changes, Schema, Seen};
+use quorate_proto::method::Method;
+use quorate_proto::v1::explain_request::Operation as Explained;
+use quorate_proto::v1::{
+    AckLevel, Coordination, Copies, CrdtType, ExplainRequest, ExplainResponse, Failure,
+    MapKeyspace, ReadLevel, Reason,
+};
+use quorate_store::context::RequestContext;
+use quorate_store::keyspace;
+use quorate_store::validate::{check_key, invalid};
+use tokio::time::{Instant, timeout_at};
+
+use super::escrow::{obtainable, subtracted};
+use super::list::shards_of;
+use super::local::Local;
+use super::route::route;
+use super::target::{Target, not_crdt, replica_count};
+use super::update::check_quota;
+use crate::service::EventualService;
+
+/// How long to look for a writer, before the map alone has to do.
+const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Explains an operation. For a CRDT key, the writer that would serve it responds if it can,
+/// because it knows the key's seal and escrow rights.
+///
+/// # Errors
+/// The operation is invalid.
+pub async fn explain(
+    service: &EventualService,
+    context: &RequestContext,
+    request: ExplainRequest,
+) -> Result<ExplainResponse, Failure> {
+    let from_map = explain_from_map(service, context, &request).await?;
+    let key = key_of(operation_of(&request)?);
+    let is_crdt = from_map.crdt_type() != CrdtType::Unspecified;
+    let Some(key) = key.filter(|_| is_crdt && from_map.unreachable != from_map.nodes) else {
+        return Ok(from_map);
+    };
+    let target = Target::of_key(service, context, &request.keyspace, key).await?;
+    let (required, deadline) = (Seen::default(), Instant::now() + WRITER_TIMEOUT);
+    let at_writer = route(&target, &request, &required, |local| serve(local, &request, key));
+    match timeout_at(deadline.min(target.deadline()), at_writer).await {
+        Ok(result) if result.is_ok() || target.is_forwarded() => result,
+        _ => Ok(ruled_out(from_map, "no writer has responded")),
+    }
+}
+
+/// Explains an operation without looking at stored data. A listing is described by its first
+/// unavailable shard, or else by its last one.
+///
+/// # Errors
+/// The operation is invalid.
+pub async fn explain_from_map(
+    service: &EventualService,
+    context: &RequestContext,
+    request: &ExplainRequest,
+) -> Result<ExplainResponse, Failure> {
+    let (ctx, explained) = (service.ctx()?, operation_of(request)?);
+    let key = key_of(explained);
+    key.map_or(Ok(()), |key| check_key("key", key))?;
+    let (map, keyspace, shards) =
+        keyspace::query(&ctx.node_ctx, context, &request.keyspace, |map, keyspace| {
+            let shards = match explained {
+                Explained::ListKeys(list) => shards_of(map.proto(), keyspace, list)?,
+                _ => vec![keyspace::owner(map.proto(), keyspace.id, key.map_or(&[], |it| it))?.id],
+            };
+            Ok((map.clone(), keyspace.clone(), shards))
+        })
+        .await?;
+    let schema = Schema { keyspace: keyspace.id, crdt_type: keyspace.crdt_type() };
+    let mut response = ExplainResponse {
+        coordination: Coordination::None.into(),
+        reason: "no shard holds keys in this range".to_owned(),
+        available: true,
+        node_id: ctx.node_ctx.node.0,
+        ..ExplainResponse::default()
+    };
+    for shard in shards {
+        let target = Target { ctx, context, map: map.clone(), schema, shard };
+        response = match keyspace.is_crdt() {
+            true => describe_crdt(&target, explained, false)?,
+            false => describe_plain(&target, &keyspace, request)?,
+        };
+        if !response.available {
+            break;
+        }
+    }
+    Ok(ExplainResponse { shard: key.map_or(0, |_| response.shard), ..response })
+}
+
+async fn serve(
+    local: Local<'_>,
+    request: &ExplainRequest,
+    key: &Bytes,
+) -> Result<ExplainResponse, Failure> {
+    let (target, explained) = (local.target, operation_of(request)?);
+    let is_sealed = local.is_sealed(key).await?;
+    let is_frozen = local.writer.replica.ledger().frozen.contains_key(key);
+    let is_bounded = target.schema.crdt_type == CrdtType::Bounded;
+    let mut response = describe_crdt(target, explained, is_sealed)?;
+    let obstacle = match explained {
+        Explained::Update(_) if is_sealed || is_frozen => Some("the key is sealed"),
+        Explained::Update(update)
+            if check_quota(target, &Changes::parse(target.schema, update)?).is_err() =>
+        {
+            Some("the keyspace is over its quota")
+        }
+        Explained::Update(update) if is_bounded && subtracted(update) > 0 => {
+            let (counter, amount) = (local.counter(key).await?, i128::from(subtracted(update)));
+            if counter.rights(local.writer.id) < amount && response.nodes.len() > 1 {
+                response.needed = response.needed.max(2);
+            }
+            (obtainable(&local, &counter) < amount).then_some("too few rights are within reach")
+        }
+        Explained::Erase(_) if is_bounded && !is_sealed => Some("the key must be sealed first"),
+        Explained::AwaitThreshold(_) if response.coordination() != Coordination::None => {
+            Some("the key must be sealed first")
+        }
+        _ => None,
+    };
+    Ok(obstacle.into_iter().fold(response, ruled_out))
+}
+
+fn ruled_out(response: ExplainResponse, obstacle: &str) -> ExplainResponse {
+    let reason = format!("{}; {obstacle}", response.reason);
+    ExplainResponse { available: false, reason, ..response }
+}
+
+fn operation_of(request: &ExplainRequest) -> Result<&Explained, Failure> {
+    let missing = || invalid(Reason::BadRequest, "operation", "there is no operation to explain");
+    request.operation.as_ref().ok_or_else(missing)
+}
+
+fn key_of(explained: &Explained) -> Option<&Bytes> {
+    match explained {
+        Explained::Update(request) => Some(&request.key),
+        Explained::Read(request) => Some(&request.key),
+        Explained::AwaitThreshold(request) => Some(&request.key),
+        Explained::Seal(request) => Some(&request.key),
+        Explained::Erase(request) => Some(&request.key),
+        Explained::ListKeys(_) => None,
+    }
+}
+
+/// Validates an operation, and returns its row in the CALM table and the replicas that it asks for.
+fn validate(schema: Schema, explained: &Explained) -> Result<(Operation, Option<Copies>), Failure> {
+    Ok(match explained {
+        Explained::Update(request) => {
+            Changes::parse(schema, request)?;
+            (Operation::update(request), request.copies)
+        }
+        Explained::Read(request) => {
+            quorate_crdt::check_read(schema.crdt_type, request)?;
+            (Operation::read(request.reads.as_ref(), request.exact), request.reads)
+        }
+        Explained::ListKeys(request) => {
+            quorate_crdt::check_list(request)?;
+            (Operation::read(request.reads.as_ref(), request.exact), request.reads)
+        }
+        Explained::AwaitThreshold(request) => {
+            let threshold = request.threshold.clone().unwrap_or_default();
+            quorate_crdt::check_threshold(schema.crdt_type, &threshold)?;
+            (Operation::threshold(&threshold), None)
+        }
+        Explained::Seal(_) => (Operation::Seal, None),
+        Explained::Erase(_) => (Operation::Erase, None),
+    })
+}
+
+fn describe_crdt(
+    target: &Target<'_>,
+    explained: &Explained,
+    is_sealed: bool,
+) -> Result<ExplainResponse, Failure> {
+    let (operation, copies) = validate(target.schema, explained)?;
+    let class = target.classify(operation, is_sealed);
+    let replicas = replica_nodes(target);
+    let mut writers = Local::find(target, Method::Explain)
+        .map_or_else(|| replicas.clone(), |local| local.writer_nodes());
+    // A replaced writer matters only until it has handed over its updates, and only to this path.
+    if class.coordination != Coordination::AllWriters {
+        writers.retain(|node| replicas.contains(node));
+    }
+    let field = if matches!(explained, Explained::Update(_)) { "copies" } else { "reads" };
+    let requested = replica_count(field, copies, writers.len())?;
+    Ok(ExplainResponse {
+        reason: class.reason.to_owned(),
+        finality: class.finality.text().to_owned(),
+        ..predict(target, class.coordination, writers, requested)
+    })
+}
+
+fn describe_plain(
+    target: &Target<'_>,
+    keyspace: &MapKeyspace,
+    request: &ExplainRequest,
+) -> Result<ExplainResponse, Failure> {
+    let settings = keyspace.settings();
+    let ((coordination, reason), finality) = match operation_of(request)? {
+        Explained::Update(_) => {
+            let unknown = |_| invalid(Reason::BadRequest, "ack", "the ack level is unknown");
+            let ack = AckLevel::try_from(request.ack).map_err(unknown)?;
+            (plain_write(if settings.ack() == AckLevel::All { AckLevel::All } else { ack }), "")
+        }
+        Explained::Read(_) | Explained::ListKeys(_) => {
+            let level = match ReadLevel::try_from(request.level) {
+                Ok(ReadLevel::Unspecified) => settings.default_read(),
+                Ok(ReadLevel::Eventual) | Err(_) => {
+                    return Err(invalid(Reason::BadLevel, "level", "no read has this level"));
+                }
+                Ok(level) => level,
+            };
+            (plain_read(level), "a later write can change the result")
+        }
+        _ => return Err(not_crdt(keyspace)),
+    };
+    let nodes = match coordination {
+        Coordination::None => replica_nodes(target),
+        _ => target.voters().collect(),
+    };
+    let (reason, finality) = (reason.to_owned(), finality.to_owned());
+    Ok(ExplainResponse { reason, finality, ..predict(target, coordination, nodes, 1) })
+}
+
+fn plain_write(ack: AckLevel) -> (Coordination, &'static str) {
+    match ack {
+        AckLevel::All => (Coordination::AllWriters, "the write waits for every voter's disk"),
+        AckLevel::Leader => (
+            Coordination::Majority,
+            "the leader may respond alone, but only while a majority keeps up with it",
+        ),
+        _ => (Coordination::Majority, "writes do not commute, so the Raft log orders them"),
+    }
+}
+
+fn plain_read(level: ReadLevel) -> (Coordination, &'static str) {
+    match level {
+        ReadLevel::Stale => (Coordination::None, "a stale read returns what any replica has"),
+        ReadLevel::Session => {
+            (Coordination::None, "any replica that has the writes of the session token responds")
+        }
+        ReadLevel::Bounded | ReadLevel::Lease => (
+            Coordination::Majority,
+            "one replica responds, but only if a majority has recently confirmed the leader",
+        ),
+        _ => (Coordination::Majority, "the leader must confirm that no newer write exists"),
+    }
+}
+
+fn replica_nodes(target: &Target<'_>) -> Vec<u64> {
+    let replicas = target.map.proto().replicas_of(target.shard).iter();
+    replicas.filter(|replica| !replica.is_lost()).map(|replica| replica.node_id).collect()
+}
+
+/// Compares what a path needs with the nodes that this one can reach.
+fn predict(
+    target: &Target<'_>,
+    coordination: Coordination,
+    writers: Vec<u64>,
+    requested: usize,
+) -> ExplainResponse {
+    let (needed, mut nodes) = match coordination {
+        Coordination::Unspecified | Coordination::None => (1, writers),
+        Coordination::Requested | Coordination::Escrow => (requested, writers),
+        Coordination::Majority => (target.voters().count() / 2 + 1, target.voters().collect()),
+        Coordination::AllWriters => (writers.len(), writers),
+    };
+    nodes.sort_unstable();
+    let unreachable: Vec<u64> = nodes.iter().copied().filter(|it| !target.can_reach(*it)).collect();
+    let lacks_leader = coordination == Coordination::AllWriters && !target.reaches_majority();
+    ExplainResponse {
+        coordination: coordination.into(),
+        shard: target.shard,
+        needed: needed as u32,
+        available: nodes.len() - unreachable.len() >= needed && !lacks_leader,
+        nodes,
+        unreachable,
+        node_id: target.node_ctx().node.0,
+        crdt_type: target.schema.crdt_type.into(),
+        ..ExplainResponse::default()
+    }
+}

@@ -1,0 +1,259 @@
+//! A request at the local writer: its reads, waits, proposals and receipt.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt};
+use quorate_crdt::replica::{Observed, Round};
+use quorate_crdt::{Applied, Cell, Command, Rejected, Seen};
+use quorate_proto::map::voters;
+use quorate_proto::method::Method;
+use quorate_proto::v1::{Coordination, Copies, Failure, Outcome, ReadLevel, Reason, Receipt};
+use quorate_store::admission::Parked;
+use quorate_store::context::read_timeout;
+use quorate_store::routing::{LEADER_TIMEOUT, RETRY_DELAY};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::target::{Target, node_names, replica_count};
+use crate::access::{self, AccessError, ShardView};
+use crate::proposal::Committed;
+use crate::rows::RowsError;
+use crate::writer::Writer;
+use crate::{peers, rounds};
+
+/// A request on a node that has an open writer of its shard.
+pub(super) struct Local<'a> {
+    pub target: &'a Target<'a>,
+    pub writer: Arc<Writer>,
+    method: Method,
+}
+
+impl<'a> Local<'a> {
+    pub fn find(target: &'a Target<'a>, method: Method) -> Option<Self> {
+        target.ctx.writer(target.shard).map(|writer| Self { target, writer, method })
+    }
+
+    /// Frees the request's place in admission control while it waits for other nodes. Otherwise, a
+    /// partition would let coordinated requests crowd out those that need no coordination.
+    pub fn park(&self) -> Option<Parked> {
+        self.target.node_ctx().admission.park(self.method)
+    }
+
+    /// Waits for the `required` updates, leaving time to try other writers. Returns whether they
+    /// have arrived.
+    pub async fn catch_up(&self, required: &Seen) -> bool {
+        if self.writer.replica.has_seen(required) {
+            return true;
+        }
+        let _parked = self.park();
+        let arrived = self.writer.wait_until(|replica| replica.has_seen(required));
+        timeout_at(self.target.halfway(), arrived).await.is_ok()
+    }
+
+    /// The number of writers for `copies` and `reads`. It includes voters that this replica has not
+    /// yet seen open, and excludes replaced writers, which receive no more updates.
+    pub fn writer_count(&self) -> usize {
+        let (current, shard) = (self.target.node_ctx().map.get(), self.target.shard);
+        let map = current.as_ref().unwrap_or(&self.target.map).proto();
+        let voters = voters(map.replicas_of(shard)).filter(|voter| !voter.is_lost()).count();
+        let ledger = self.writer.replica.ledger();
+        ledger.writers.keys().filter(|id| !map.is_tombstoned(shard, **id)).count().max(voters)
+    }
+
+    /// Runs `wait` with the number of replicas that `copies` stands for, and restarts it whenever
+    /// that changes. Otherwise, `all` would keep waiting for a writer that has closed.
+    pub async fn wait_for_replicas<F: Future>(
+        &self,
+        copies: Copies,
+        wait: impl Fn(usize) -> F,
+    ) -> F::Output {
+        loop {
+            let count = copies.among(self.writer_count());
+            tokio::select! {
+                biased;
+                output = wait(count) => return output,
+                () = self.writer.wait_until(|_| copies.among(self.writer_count()) != count) => {}
+            }
+        }
+    }
+
+    /// The nodes of the open writers.
+    pub fn writer_nodes(&self) -> Vec<u64> {
+        self.writer.replica.ledger().writers.values().map(|writer| writer.node).collect()
+    }
+
+    /// Runs a query on the rows and the journal.
+    pub async fn query<T: Send + 'static>(
+        &self,
+        query: impl Fn(&mut ShardView<'_, '_>) -> Result<T, RowsError> + Send + Sync + 'static,
+    ) -> Result<Observed<T>, Failure> {
+        let node_ctx = self.target.node_ctx();
+        let threads = match self.method {
+            Method::ListKeys | Method::AwaitThreshold => &node_ctx.scan_threads,
+            _ => &node_ctx.read_threads,
+        };
+        let read = access::read(&self.writer, self.target.schema, threads, query);
+        match timeout_at(self.target.context.deadline, read).await {
+            Ok(result) => result.map_err(|error| self.access_failure(error)),
+            Err(_) => Err(not_applied(read_timeout("the disk"))),
+        }
+    }
+
+    pub async fn counter(&self, key: &Bytes) -> Result<Cell, Failure> {
+        let key = key.clone();
+        Ok(self.query(move |view| view.cell(&key, b"")).await?.value)
+    }
+
+    pub async fn is_sealed(&self, key: &Bytes) -> Result<bool, Failure> {
+        let key = key.clone();
+        Ok(self.query(move |view| view.is_sealed(&key)).await?.value)
+    }
+
+    pub fn access_failure(&self, error: AccessError) -> Failure {
+        match error {
+            AccessError::NotOpen => self.target.no_writer(),
+            AccessError::UnseenContext => self.target.token_ahead(),
+            AccessError::NeedsRights { missing } => {
+                self.target.failure(Reason::NoRights, format!("{missing} rights are missing"))
+            }
+            AccessError::Failed(failure) => {
+                not_applied(Failure { shard: self.target.shard, ..failure })
+            }
+        }
+    }
+
+    /// Fetches the updates that a read must include. Returns the number of writers consulted.
+    pub async fn gather(
+        &self,
+        coordination: Coordination,
+        reads: Option<Copies>,
+    ) -> Result<usize, Failure> {
+        replica_count("reads", reads, self.writer_count())?;
+        if coordination == Coordination::None {
+            return Ok(1);
+        }
+        let (_parked, deadline) = (self.park(), self.target.deadline());
+        if coordination == Coordination::Requested {
+            let consult = |count| self.consult(count, deadline);
+            return self.wait_for_replicas(reads.unwrap_or_default(), consult).await;
+        }
+        self.consult_all(deadline).await?;
+        Ok(self.writer_nodes().len())
+    }
+
+    /// Waits until this replica has every update that was acknowledged so far.
+    pub async fn consult_all(&self, deadline: Instant) -> Result<(), Failure> {
+        let round = rounds::run(self.target.ctx, &self.writer, Round::exact_read(), deadline);
+        Box::pin(round).await.map(drop).map_err(not_applied)
+    }
+
+    /// Waits until this replica has the updates of the `count` fastest writers, including itself.
+    pub async fn consult(&self, count: usize, deadline: Instant) -> Result<usize, Failure> {
+        let mut silent = BTreeSet::new();
+        let fetch_enough = async {
+            self.writer.wait_until(|replica| replica.ledger().writers.len() >= count).await;
+            let mut fetches = FuturesUnordered::new();
+            for (&id, writer) in &self.writer.replica.ledger().writers {
+                let is_replaced = self.target.map.proto().is_tombstoned(self.target.shard, id);
+                if id != self.writer.id && !is_replaced {
+                    silent.insert(writer.node);
+                    fetches.push(self.fetch_from(id, writer.node));
+                }
+            }
+            for _ in 1..count {
+                silent.remove(&fetches.next().await?);
+            }
+            Some(())
+        };
+        if let Ok(Some(())) = timeout_at(deadline, fetch_enough).await {
+            return Ok(count);
+        }
+        let cause = match silent.is_empty() {
+            true => "too few are open".to_owned(),
+            false => format!("those of {} did not arrive", node_names(silent)),
+        };
+        let shard = self.target.shard;
+        let message =
+            format!("the read needs the updates of {count} writers of shard {shard}, but {cause}");
+        Err(self.target.failure(Reason::WriterSilent, message))
+    }
+
+    /// Waits until this replica has what another writer has now, and returns that writer's node.
+    async fn fetch_from(&self, writer: u64, node: u64) -> u64 {
+        loop {
+            let heads = peers::heads(self.target.ctx, node, self.target.shard, writer, 0).await;
+            if let Ok(heads) = heads {
+                self.writer.wait_until(|replica| replica.contains(&heads)).await;
+                return node;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Commits a command at most once, and returns its index and result. Also waits until it is
+    /// applied here, if time allows.
+    pub async fn commit(&self, command: &Command) -> Result<(u64, Applied), Failure> {
+        let (target, deadline) = (self.target, self.target.deadline());
+        let give_up = deadline.min(Instant::now() + LEADER_TIMEOUT);
+        loop {
+            let failure = match timeout_at(deadline, self.propose(command)).await {
+                Ok(Ok(Committed { index, result: Ok(applied) })) => {
+                    let _ = timeout_at(deadline, self.writer.wait_applied(index)).await;
+                    return Ok((index, applied));
+                }
+                Ok(Ok(Committed { result: Err(rejected), .. })) => {
+                    let failure = target.failure(rejected.reason(), rejected.to_string());
+                    if !matches!(rejected, Rejected::Erasing | Rejected::Unsettled) {
+                        return Err(failure);
+                    }
+                    failure
+                }
+                Ok(Err(failure)) if failure.reason() == Reason::NoLeader => failure,
+                Ok(Err(failure)) => return Err(failure),
+                Err(_) => return Err(self.timed_out("a majority of the shard")),
+            };
+            if Instant::now() + 2 * RETRY_DELAY >= give_up {
+                return Err(failure);
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn propose(&self, command: &Command) -> Result<Committed, Failure> {
+        let target = self.target;
+        // A proposal from the minority side of a partition would only make the outcome unknown.
+        if !target.reaches_majority() {
+            let message = format!("this node cannot reach a majority of shard {}", target.shard);
+            return Err(target.failure(Reason::NoLeader, message));
+        }
+        Box::pin(peers::propose(target.ctx, target.shard, command)).await
+    }
+
+    /// The failure of a write that is still in flight at its deadline.
+    pub fn timed_out(&self, waited_for: &str) -> Failure {
+        let message = format!("deadline exceeded while the write waited for {waited_for}");
+        let failure = self.target.failure(Reason::OutcomeUnknown, message);
+        Failure { code: tonic::Code::DeadlineExceeded as i32, ..failure }
+    }
+
+    /// The fields that all receipts have.
+    pub fn receipt(&self, unsettled: u64) -> Receipt {
+        let Target { map, shard, .. } = self.target;
+        Receipt {
+            level: ReadLevel::Eventual.into(),
+            shard: *shard,
+            node_id: self.target.node_ctx().node.0,
+            map_epoch: map.epoch(),
+            history: map.proto().history.clone(),
+            replicas: self.writer_count() as u32,
+            unsettled,
+            ..Receipt::default()
+        }
+    }
+}
+
+/// Marks the failure of a read, which has no outcome, for a write that it precedes.
+fn not_applied(failure: Failure) -> Failure {
+    Failure { outcome: Outcome::NotApplied.into(), ..failure }
+}

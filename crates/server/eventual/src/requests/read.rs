@@ -1,0 +1,58 @@
+//! Reads of one key.
+
+use std::sync::Arc;
+
+use quorate_crdt::calm::{Finality, Operation};
+use quorate_crdt::replica::Observed;
+use quorate_proto::v1::{Coordination, CrdtValue, Failure, ReadRequest, ReadResponse, Receipt};
+use quorate_store::context::RequestContext;
+
+use super::local::Local;
+use super::route::route;
+use super::target::Target;
+use crate::service::EventualService;
+
+/// Reads a key, with one page of its members.
+///
+/// # Errors
+/// The request is invalid, or the writers that it needs cannot be reached.
+pub async fn read(
+    service: &EventualService,
+    context: &RequestContext,
+    request: ReadRequest,
+) -> Result<ReadResponse, Failure> {
+    let target = Target::of_key(service, context, &request.keyspace, &request.key).await?;
+    quorate_crdt::check_read(target.schema.crdt_type, &request)?;
+    let (required, request) = (target.decode_seen(&request.seen)?, Arc::new(request));
+    route(&target, &*request, &required, |local| serve(local, &request)).await
+}
+
+async fn serve(local: Local<'_>, request: &Arc<ReadRequest>) -> Result<ReadResponse, Failure> {
+    let (target, operation) =
+        (local.target, Operation::read(request.reads.as_ref(), request.exact));
+    // The path depends on whether the key is sealed.
+    let mut observed = page(&local, request.clone()).await?;
+    let coordination = target.choose_path(operation, observed.value.sealed);
+    let consulted = local.gather(coordination, request.reads).await?;
+    if coordination != Coordination::None {
+        observed = page(&local, request.clone()).await?;
+    }
+    let Observed { value, seen, unsettled } = observed;
+    let is_final = target.classify(operation, value.sealed).finality == Finality::Always;
+    // A replica that takes a key for sealed may have missed its erase.
+    let exact = coordination == Coordination::AllWriters;
+    let consulted = consulted as u32;
+    Ok(ReadResponse {
+        crdt_type: target.schema.crdt_type.into(),
+        value: Some(value),
+        receipt: Some(Receipt { consulted, is_final, exact, ..local.receipt(unsettled) }),
+        seen: target.encode_seen(&seen),
+    })
+}
+
+async fn page(
+    local: &Local<'_>,
+    request: Arc<ReadRequest>,
+) -> Result<Observed<CrdtValue>, Failure> {
+    local.query(move |view| view.read(&request)).await
+}

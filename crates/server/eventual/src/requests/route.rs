@@ -1,0 +1,124 @@
+//! Routes a request to the local writer, or else to the nearest one that can serve it.
+//!
+//! Only the node that received a request from its client forwards it. An update moves on to another
+//! writer only if it was certainly not applied.
+
+use std::cmp::Reverse;
+
+use quorate_crdt::Seen;
+use quorate_proto::method::MethodRequest;
+use quorate_proto::v1::{Failure, MapNode, Reason};
+use quorate_raft::NodeId;
+use quorate_store::context::RequestContext;
+use quorate_store::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
+use quorate_store::outcome::retry_after;
+use quorate_store::routing::{LEADER_TIMEOUT, RETRY_DELAY, forward_to};
+use tokio::time::{Instant, sleep};
+
+use super::local::Local;
+use super::target::Target;
+
+/// Runs `serve` at the local writer once that has the `required` updates, or forwards the request.
+pub(super) async fn route<'a, R, T, F>(
+    target: &'a Target<'a>,
+    request: &R,
+    required: &Seen,
+    serve: impl Fn(Local<'a>) -> F,
+) -> Result<T, Failure>
+where
+    R: Forward<Response = T> + MethodRequest,
+    F: Future<Output = Result<T, Failure>>,
+{
+    let give_up = target.deadline().min(Instant::now() + LEADER_TIMEOUT);
+    loop {
+        let result = match Local::find(target, R::METHOD) {
+            None => Err(target.no_writer()),
+            Some(local) if local.catch_up(required).await => serve(local).await,
+            Some(_) => Err(target.token_ahead()),
+        };
+        let failure = match result {
+            Err(failure) if needs_another_writer(&failure) && !target.is_forwarded() => failure,
+            result => return result,
+        };
+        // Boxed to keep the futures of local requests small.
+        match Box::pin(forward(target, request, failure)).await {
+            Err(failure) if is_no_writer(&failure) => {}
+            result => return result,
+        }
+        // A writer may be opening, or a link reconnecting.
+        if Instant::now() + RETRY_DELAY >= give_up {
+            let message = format!("this node cannot reach any writer of shard {}", target.shard);
+            return Err(retry_after(target.failure(Reason::NoLeader, message), 100));
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+fn is_no_writer(failure: &Failure) -> bool {
+    failure.reason() == Reason::NoLeader && failure.only_this_node
+}
+
+fn needs_another_writer(failure: &Failure) -> bool {
+    is_no_writer(failure) || matches!(failure.reason(), Reason::TokenAhead | Reason::ReplicaDamaged)
+}
+
+/// Tries each other replica once. Returns the last rejection by a writer if none serves.
+async fn forward<R, T>(
+    target: &Target<'_>,
+    request: &R,
+    mut rejection: Failure,
+) -> Result<T, Failure>
+where
+    R: Forward<Response = T> + MethodRequest,
+{
+    let node_ctx = target.node_ctx();
+    let may_wait = request.connection() != ConnectionClass::Unary;
+    let _parked = may_wait.then(|| node_ctx.admission.park(R::METHOD));
+    let is_read = R::ON_LOSS == LostResponse::Read;
+    let mut nodes = nearest_replicas(target).into_iter().peekable();
+    while let Some(node) = nodes.next().filter(|_| Instant::now() < target.deadline()) {
+        let has_fallback = is_read && nodes.peek().is_some();
+        let deadline = if has_fallback { target.halfway() } else { target.context.deadline };
+        let attempt = RequestContext { deadline, ..target.context.clone() };
+        match forward_to(node_ctx, &attempt, node, request).await {
+            Forwarded::Ok(response) => return Ok(response),
+            Forwarded::NotSent(_) => {}
+            Forwarded::Lost(_) if is_read => {}
+            Forwarded::Failed(failure) if is_no_writer(&failure) => {}
+            Forwarded::Failed(failure)
+                if needs_another_writer(&failure)
+                    || matches!(failure.reason(), Reason::JournalFull | Reason::DiskFull) =>
+            {
+                rejection = failure;
+            }
+            Forwarded::Failed(failure) | Forwarded::Lost(failure) => return Err(failure),
+        }
+    }
+    Err(rejection)
+}
+
+/// The connected nodes with a replica: healthy before suspect ones, then the nearest, then those
+/// with spare CPU. Sending to a disconnected node would only make the outcome unknown.
+fn nearest_replicas(target: &Target<'_>) -> Vec<NodeId> {
+    let node_ctx = target.node_ctx();
+    let map = node_ctx.map.get().unwrap_or_else(|| target.map.clone());
+    let mut nodes: Vec<NodeId> = (map.proto().replicas_of(target.shard).iter())
+        .filter(|replica| !replica.is_lost() && target.can_reach(replica.node_id))
+        .map(|replica| NodeId(replica.node_id))
+        .filter(|node| *node != node_ctx.node)
+        .collect();
+    nodes.sort_by_cached_key(|&node| {
+        let is_suspect = node_ctx.members.is_down(node)
+            || node_ctx.forwarder.leaders.is_unreachable(node)
+            || (node_ctx.is_draining)(node);
+        let pair = map.node(node_ctx.node).zip(map.node(node));
+        let closeness = pair.map(|(own, other)| closeness(own, other));
+        (is_suspect, Reverse(closeness), node_ctx.members.is_loaded(node))
+    });
+    nodes
+}
+
+/// Whether two nodes share their region, and their zone. Greater is closer.
+fn closeness(own: &MapNode, other: &MapNode) -> [bool; 2] {
+    ["region", "zone"].map(|label| own.labels.get(label) == other.labels.get(label))
+}

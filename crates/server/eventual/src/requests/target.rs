@@ -1,0 +1,169 @@
+//! The shard that a request addresses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_crdt::calm::{self, Class, Operation};
+use quorate_crdt::{Schema, Seen};
+use quorate_proto::map::voters;
+use quorate_proto::v1::{Coordination, Copies, CopiesRule, Failure, MapKeyspace, Outcome, Reason};
+use quorate_raft::NodeId;
+use quorate_state_machine::Map;
+use quorate_store::context::RequestContext;
+use quorate_store::keyspace;
+use quorate_store::node_context::NodeContext;
+use quorate_store::validate::{invalid, over_limit};
+use tokio::time::Instant;
+
+use crate::context::EventualContext;
+use crate::service::EventualService;
+
+/// Waits for other nodes end up to this long before the deadline, so that a distant client still
+/// learns the outcome.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(250);
+
+/// A request's shard, and the map by which it was found.
+pub(super) struct Target<'a> {
+    pub ctx: &'a Arc<EventualContext>,
+    pub context: &'a RequestContext,
+    pub map: Arc<Map>,
+    pub schema: Schema,
+    pub shard: u64,
+}
+
+impl<'a> Target<'a> {
+    /// Finds the shard of a key in the CRDT keyspace `name`.
+    pub async fn of_key(
+        service: &'a EventualService,
+        context: &'a RequestContext,
+        name: &str,
+        key: &[u8],
+    ) -> Result<Self, Failure> {
+        quorate_crdt::check_key(key)?;
+        let ctx = service.ctx()?;
+        keyspace::query(&ctx.node_ctx, context, name, |map, keyspace| {
+            let schema = schema_of(keyspace)?;
+            let shard = keyspace::owner(map.proto(), keyspace.id, key)?.id;
+            Ok(Self { ctx, context, map: map.clone(), schema, shard })
+        })
+        .await
+    }
+
+    pub fn node_ctx(&self) -> &NodeContext {
+        &self.ctx.node_ctx
+    }
+
+    /// When to stop waiting for other nodes.
+    pub fn deadline(&self) -> Instant {
+        let RequestContext { deadline, started, .. } = *self.context;
+        deadline - RESPONSE_MARGIN.min((deadline - started) / 10)
+    }
+
+    /// The end of half of the remaining time.
+    pub fn halfway(&self) -> Instant {
+        Instant::now() + self.deadline().saturating_duration_since(Instant::now()) / 2
+    }
+
+    pub fn is_forwarded(&self) -> bool {
+        self.context.caller.is_none()
+    }
+
+    /// Whether `node` is this node, or is connected to it.
+    pub fn can_reach(&self, node: u64) -> bool {
+        node == self.node_ctx().node.0 || (self.node_ctx().is_connected)(NodeId(node))
+    }
+
+    /// The nodes of the shard's voters.
+    pub fn voters(&self) -> impl Iterator<Item = u64> {
+        voters(self.map.proto().replicas_of(self.shard)).map(|voter| voter.node_id)
+    }
+
+    pub fn reaches_majority(&self) -> bool {
+        self.voters().filter(|node| self.can_reach(*node)).count() * 2 > self.voters().count()
+    }
+
+    pub fn decode_seen(&self, seen: &[Bytes]) -> Result<Seen, Failure> {
+        Seen::decode(seen, self.schema.keyspace, self.shard)
+    }
+
+    pub fn encode_seen(&self, seen: &Seen) -> Bytes {
+        seen.encode(self.schema.keyspace, self.shard)
+    }
+
+    pub fn classify(&self, operation: Operation, is_sealed: bool) -> Class {
+        calm::classify(self.schema.crdt_type, operation, is_sealed)
+    }
+
+    /// Looks up the path of an operation that is about to execute, and counts it.
+    pub fn choose_path(&self, operation: Operation, is_sealed: bool) -> Coordination {
+        let coordination = self.classify(operation, is_sealed).coordination;
+        self.node_ctx().metrics.count_coordination(operation.label(), calm::label(coordination));
+        coordination
+    }
+
+    pub fn failure(&self, reason: Reason, message: impl Into<String>) -> Failure {
+        Failure { shard: self.shard, ..Failure::of(reason, message) }
+    }
+
+    /// The failure that sends a request on to another writer.
+    pub fn no_writer(&self) -> Failure {
+        let (node, shard) = (self.node_ctx().node.0, self.shard);
+        let message = format!("node {node} has no open writer of shard {shard}");
+        Failure { only_this_node: true, ..self.failure(Reason::NoLeader, message) }
+    }
+
+    pub fn token_ahead(&self) -> Failure {
+        let message = format!(
+            "a context or `seen` value names updates of shard {} that no reachable replica has \
+             received; retry later, or read again for a new one",
+            self.shard
+        );
+        Failure { outcome: Outcome::NotApplied.into(), ..self.failure(Reason::TokenAhead, message) }
+    }
+}
+
+/// Fails with WRONG_KIND unless the keyspace has a CRDT type.
+pub(super) fn schema_of(keyspace: &MapKeyspace) -> Result<Schema, Failure> {
+    if keyspace.is_crdt() {
+        return Ok(Schema { keyspace: keyspace.id, crdt_type: keyspace.crdt_type() });
+    }
+    Err(not_crdt(keyspace))
+}
+
+pub(super) fn not_crdt(keyspace: &MapKeyspace) -> Failure {
+    let message = format!(
+        "the keyspace \"{}\" has no CRDT type; use the Kv service, or create a keyspace with \
+         `kvctl keyspace create NAME --type TYPE`",
+        keyspace.name
+    );
+    invalid(Reason::WrongKind, "keyspace", message)
+}
+
+/// Returns how many of the shard's `writers` the request's `field` asks for.
+pub(super) fn replica_count(
+    field: &str,
+    copies: Option<Copies>,
+    writers: usize,
+) -> Result<usize, Failure> {
+    let Some(copies) = copies else { return Ok(1) };
+    let bad = |problem| Err(invalid(Reason::BadRequest, field, format!("{field} {problem}")));
+    match CopiesRule::try_from(copies.rule) {
+        Err(_) => return bad("has an unknown rule"),
+        Ok(CopiesRule::Unspecified) => {}
+        Ok(_) if copies.count != 0 => return bad("has both a count and a rule"),
+        Ok(CopiesRule::Settled) if field == "reads" => return bad("cannot be `settled`"),
+        Ok(_) => {}
+    }
+    let count = copies.among(writers);
+    if count > writers {
+        let message = format!("{field} asks for {count} replicas, but the shard has {writers}");
+        return Err(over_limit(Reason::BadRequest, field, message, writers));
+    }
+    Ok(count)
+}
+
+/// Lists nodes as `n1, n3`.
+pub(super) fn node_names(nodes: impl IntoIterator<Item = u64>) -> String {
+    nodes.into_iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(", ")
+}

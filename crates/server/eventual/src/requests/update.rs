@@ -1,0 +1,124 @@
+//! Updates, and the wait for their copies.
+
+use std::sync::Arc;
+
+use prost::Message;
+use quorate_crdt::calm::{Demand, Operation};
+use quorate_crdt::replica::{Observed, Staged};
+use quorate_crdt::{Changes, Dot};
+use quorate_proto::v1::{
+    Coordination, Copies, Failure, Reason, Receipt, UpdateRequest, UpdateResponse,
+};
+use quorate_store::context::RequestContext;
+use quorate_store::keyspace::over_quota;
+use tokio::time::{Instant, timeout_at};
+
+use super::escrow::{self, Subtraction};
+use super::local::Local;
+use super::route::route;
+use super::target::{Target, replica_count};
+use crate::access::{self, AccessError};
+use crate::gossip;
+use crate::service::EventualService;
+
+/// Applies an update at one writer.
+///
+/// # Errors
+/// The failure's outcome says whether the update may have been applied.
+pub async fn update(
+    service: &EventualService,
+    context: &RequestContext,
+    request: UpdateRequest,
+) -> Result<UpdateResponse, Failure> {
+    let target = Target::of_key(service, context, &request.keyspace, &request.key).await?;
+    let changes = Arc::new(Changes::parse(target.schema, &request)?);
+    let mut required = target.decode_seen(&request.seen)?;
+    required.dots.extend(changes.context_dots());
+    route(&target, &request, &required, |local| serve(local, &request, &changes)).await
+}
+
+async fn serve(
+    local: Local<'_>,
+    request: &UpdateRequest,
+    changes: &Arc<Changes>,
+) -> Result<UpdateResponse, Failure> {
+    let (target, operation) = (local.target, Operation::update(request));
+    let wanted = replica_count("copies", request.copies, local.writer_count())?;
+    check_quota(target, changes)?;
+    target.node_ctx().check_capacity(changes.only_removes(), request.encoded_len() as u64)?;
+    let coordination = target.choose_path(operation, false);
+
+    let Observed { value: staged, seen, unsettled } = append(&local, request, changes).await?;
+    let mut receipt = Receipt { copies: 1, ..local.receipt(unsettled) };
+    if coordination != Coordination::None {
+        let (dot, replica) = (staged.update.dot, &local.writer.replica);
+        match operation {
+            Operation::Update { copies: Demand::Settled, .. } => settle(&local, dot).await?,
+            _ if wanted > 1 => replicate(&local, dot, request.copies.unwrap_or_default()).await?,
+            _ => {}
+        }
+        receipt.copies = replica.copies(dot) as u32;
+        receipt.settled = replica.is_settled(&[dot]);
+    }
+    Ok(UpdateResponse {
+        context: target.schema.context_of(&staged.update),
+        counter: staged.counter,
+        receipt: Some(receipt),
+        seen: target.encode_seen(&seen),
+    })
+}
+
+pub(super) fn check_quota(target: &Target<'_>, changes: &Changes) -> Result<(), Failure> {
+    match target.map.proto().keyspace(target.schema.keyspace) {
+        Some(keyspace) if keyspace.over_quota && !changes.only_removes() => {
+            Err(over_quota(keyspace))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Makes the update durable in the local journal, acquiring escrow rights as needed.
+async fn append(
+    local: &Local<'_>,
+    request: &UpdateRequest,
+    changes: &Arc<Changes>,
+) -> Result<Observed<Staged>, Failure> {
+    let target = local.target;
+    let mut subtraction = Subtraction::new(local, &request.key, escrow::subtracted(request));
+    loop {
+        let started = Instant::now();
+        let update = access::update(&local.writer, target.schema, changes);
+        match timeout_at(target.context.deadline, update).await {
+            Ok(Ok(staged)) => {
+                target.node_ctx().admission.writes.observe(started.elapsed());
+                return Ok(staged);
+            }
+            Ok(Err(AccessError::NeedsRights { missing })) => {
+                Box::pin(subtraction.acquire(missing)).await?;
+            }
+            Ok(Err(error)) => return Err(local.access_failure(error)),
+            Err(_) => return Err(local.timed_out("the disk")),
+        }
+    }
+}
+
+async fn replicate(local: &Local<'_>, dot: Dot, copies: Copies) -> Result<(), Failure> {
+    let (target, _parked) = (local.target, local.park());
+    let copied = |count| gossip::wait_for_copies(target.ctx, &local.writer, dot, count);
+    timeout_at(target.deadline(), local.wait_for_replicas(copies, copied)).await.map_err(|_| {
+        let (held, wanted) = (local.writer.replica.copies(dot), copies.among(local.writer_count()));
+        fewer_copies(target, &format!("only {held} of {wanted} copies were confirmed"))
+    })
+}
+
+async fn settle(local: &Local<'_>, dot: Dot) -> Result<(), Failure> {
+    let (target, dots, _parked) = (local.target, [dot], local.park());
+    let settled = gossip::wait_settled(target.ctx, &local.writer, &dots);
+    let settled = timeout_at(target.deadline(), settled).await;
+    settled.map_err(|_| fewer_copies(target, "a majority did not settle it"))
+}
+
+fn fewer_copies(target: &Target<'_>, problem: &str) -> Failure {
+    let message = format!("the update is applied, but {problem} in time; do not repeat it");
+    target.failure(Reason::FewerCopies, message)
+}
