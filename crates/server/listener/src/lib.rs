@@ -24,6 +24,6 @@ mod server;
 
 pub use acceptor::ConnectionAcceptor;
 pub use bodies::BodyBudget;
-pub use limiter::{EVICTED_MAX, PEERS_MAX, PENDING_MAX};
+pub use limiter::{EVICTED_MAX, PENDING_MAX, peer_connections_max};
 pub use metrics::ListenerMetrics;
 pub use server::{HEALTH_SERVICES, Services, serve_clients, serve_peers};

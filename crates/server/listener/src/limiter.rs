@@ -26,7 +26,7 @@ use quorate_store::metrics::ServiceMetrics;
 use quorate_store::outcome::OutcomeScope;
 use quorate_transport::{FORWARD_PROOF_HEADER, OnAuthenticated, PeerService};
 use rand::Rng;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -36,9 +36,11 @@ use tracing::{debug, warn};
 
 use crate::metrics::ListenerMetrics;
 
-/// Maximum peer connections. Each peer uses five (control, bulk, snapshot, forwarded requests and
-/// forwarded pipelines), and twice as many while reconnecting.
-pub const PEERS_MAX: usize = 192;
+/// Connections per peer: three lanes and about five for requests, pipelines and scans, and twice as
+/// many while reconnecting.
+const SLOTS_PER_PEER: usize = 16;
+/// Peer connections in a small cluster, which leaves room for joining nodes.
+const PEER_SLOTS_MIN: usize = 192;
 /// Maximum connections per listener that have not yet been admitted.
 pub const PENDING_MAX: usize = 256;
 /// Maximum evicted connections that have not yet closed.
@@ -55,6 +57,12 @@ const EVICT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Relative jitter of the idle timeout and maximum age, so that clients that connected together do
 /// not reconnect together.
 const JITTER: f64 = 0.1;
+
+/// Returns the limit on peer connections for a node with this many peers.
+#[must_use]
+pub fn peer_connections_max(peers: usize) -> usize {
+    PEER_SLOTS_MIN.max(peers * SLOTS_PER_PEER)
+}
 
 /// The limits of a listener.
 #[derive(Clone, Debug)]
@@ -86,7 +94,10 @@ pub(crate) struct ConnectionLimiter {
     limits: ConnectionLimits,
     /// Admitted clients, by slot id.
     clients: Mutex<HashMap<u64, Arc<ConnectionSlot>>>,
-    peers: Arc<Semaphore>,
+    /// The peer slots in use. Lock order: after `ConnectionSlot::state`.
+    peers: Mutex<usize>,
+    /// Returns the current number of other nodes.
+    peer_count: Box<dyn Fn() -> usize + Send + Sync>,
     /// The next slot id.
     next: AtomicU64,
     evicted: AtomicU64,
@@ -94,11 +105,16 @@ pub(crate) struct ConnectionLimiter {
 }
 
 impl ConnectionLimiter {
-    pub(crate) fn new(limits: ConnectionLimits, metrics: Arc<ListenerMetrics>) -> Self {
+    pub(crate) fn new(
+        limits: ConnectionLimits,
+        peer_count: impl Fn() -> usize + Send + Sync + 'static,
+        metrics: Arc<ListenerMetrics>,
+    ) -> Self {
         Self {
             limits,
             clients: Mutex::default(),
-            peers: Arc::new(Semaphore::new(PEERS_MAX)),
+            peers: Mutex::new(0),
+            peer_count: Box::new(peer_count),
             next: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
             metrics,
@@ -124,6 +140,10 @@ impl ConnectionLimiter {
             closed: CancellationToken::new(),
             verified_proof: OnceLock::new(),
         })
+    }
+
+    fn peers_max(&self) -> usize {
+        peer_connections_max((self.peer_count)())
     }
 
     fn refused(&self, message: &str) {
@@ -156,7 +176,7 @@ impl ConnectionLimiter {
                 Key::MaxConnections
             ),
             CallerKind::Peer => {
-                format!("this node already serves {PEERS_MAX} peer connections")
+                format!("this node already serves {} peer connections", self.peers_max())
             }
         }
     }
@@ -216,9 +236,7 @@ enum SlotState {
     Client,
     /// A former client whose slot was given to another.
     Evicted,
-    Peer {
-        _permit: OwnedSemaphorePermit,
-    },
+    Peer,
     Ended,
 }
 
@@ -258,7 +276,7 @@ impl ConnectionSlot {
 
     /// Returns whether the connection holds a peer slot.
     pub(crate) fn is_peer(&self) -> bool {
-        matches!(*self.state.lock(), SlotState::Peer { .. })
+        matches!(*self.state.lock(), SlotState::Peer)
     }
 
     /// Returns a token that is cancelled to close the connection forcibly.
@@ -372,7 +390,8 @@ impl ConnectionSlot {
             SlotState::Ended => return,
             SlotState::Client => drop(self.limiter.clients.lock().remove(&self.id)),
             SlotState::Evicted => drop(self.limiter.evicted.fetch_sub(1, Ordering::Relaxed)),
-            SlotState::Pending | SlotState::Peer { .. } => {}
+            SlotState::Peer => *self.limiter.peers.lock() -= 1,
+            SlotState::Pending => {}
         }
         self.limiter.metrics.connections.dec();
         self.leaving.cancel();
@@ -439,10 +458,14 @@ impl ConnectionSlot {
     }
 
     fn take_peer_slot(&self) -> bool {
-        let Ok(permit) = self.limiter.peers.clone().try_acquire_owned() else { return false };
         let mut state = self.state.lock();
         if matches!(*state, SlotState::Pending) {
-            *state = SlotState::Peer { _permit: permit };
+            let mut peers = self.limiter.peers.lock();
+            if *peers >= self.limiter.peers_max() {
+                return false;
+            }
+            *peers += 1;
+            *state = SlotState::Peer;
         }
         true
     }

@@ -1,9 +1,13 @@
-//! Operating system resource limits, set at startup.
+//! Operating system resource limits.
+
+use std::sync::Arc;
 
 use quorate_config::{Config, Key, LogStore};
-use quorate_listener::{EVICTED_MAX, PEERS_MAX, PENDING_MAX};
+use quorate_listener::{EVICTED_MAX, PENDING_MAX, peer_connections_max};
+use quorate_multiraft::MapCell;
 use quorate_process::Fatal;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tracing::warn;
 
 use crate::metrics::http;
 
@@ -17,18 +21,17 @@ const BYTES_PER_LOG_FILE: u64 = 8 << 20;
 /// Standard streams, listeners, timers and the directory lock.
 const PROCESS_FILES: u64 = 32;
 
-/// Returns the maximum number of files that the node may have open.
-fn needed(config: &Config) -> u64 {
-    let peers = config.peer_listen.map_or(0, |_| PENDING_MAX + PEERS_MAX);
+/// Returns the maximum number of files that a node with `others` peers may have open.
+fn needed(config: &Config, others: usize, peer_connections: usize) -> u64 {
+    let peers = config.peer_listen.map_or(0, |_| PENDING_MAX + peer_connections);
     let metrics = config.metrics_listen.map_or(0, |_| http::CONNECTIONS);
     let inbound = config.max_connections + PENDING_MAX + peers + metrics;
     let log = match config.log_store {
         Some(LogStore::Sled) => 0,
         Some(LogStore::File) | None => config.memory.log_node / BYTES_PER_LOG_FILE,
     };
-    let others = config.initial_cluster.len().saturating_sub(1) as u64;
     let own = STORAGE_FILES + log + PROCESS_FILES;
-    inbound as u64 + EVICTED_MAX + others * FILES_PER_PEER + own
+    inbound as u64 + EVICTED_MAX + others as u64 * FILES_PER_PEER + own
 }
 
 /// Raises the open file limit to what the configuration needs.
@@ -36,7 +39,8 @@ fn needed(config: &Config) -> u64 {
 /// # Errors
 /// The hard limit is too low. Failing now avoids failing to accept connections under load.
 pub fn raise_open_files(config: &Config) -> Result<(), Fatal> {
-    let needed = needed(config);
+    let others = config.initial_cluster.len().saturating_sub(1);
+    let needed = needed(config, others, peer_connections_max(0));
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current.is_none_or(|current| current >= needed) {
         return Ok(());
@@ -54,6 +58,34 @@ pub fn raise_open_files(config: &Config) -> Result<(), Fatal> {
     limit.current = Some(needed);
     setrlimit(Resource::Nofile, limit)
         .map_err(|error| Fatal::Usage(format!("cannot raise the limit of open files: {error}")))
+}
+
+/// Raises the open file limit as the cluster grows. If the hard limit is too low, the node keeps
+/// running and warns once for each new size.
+pub async fn follow_map(config: Arc<Config>, map: MapCell) {
+    let (mut maps, mut largest) = (map.watch(), 0);
+    maps.mark_changed();
+    while maps.changed().await.is_ok() {
+        let Some(map) = map.get() else { continue };
+        let nodes = map.proto().nodes.iter().filter(|node| !node.is_gone()).count();
+        if nodes <= largest {
+            continue;
+        }
+        largest = nodes;
+        let needed = needed(&config, nodes - 1, peer_connections_max(nodes - 1));
+        let limit = getrlimit(Resource::Nofile);
+        if limit.current.is_none_or(|current| current >= needed) {
+            continue;
+        }
+        let allowed = limit.maximum.map_or(needed, |most| most.min(needed));
+        let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(allowed), ..limit });
+        if raised.is_err() || allowed < needed {
+            warn!(
+                nodes,
+                needed, allowed, "open files: limit too low; raise it or lower --max-connections"
+            );
+        }
+    }
 }
 
 /// Disables core dumps unless `--core-dumps` is set, because they would expose the secret, private

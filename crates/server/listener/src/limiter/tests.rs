@@ -9,7 +9,7 @@ fn limiter(clients: usize) -> (Arc<ConnectionLimiter>, Arc<ListenerMetrics>) {
     let metrics = ListenerMetrics::unregistered();
     let limits =
         ConnectionLimits { clients, idle: IDLE, age: AGE, first_request: FIRST_REQUEST_TIMEOUT };
-    (Arc::new(ConnectionLimiter::new(limits, metrics.clone())), metrics)
+    (Arc::new(ConnectionLimiter::new(limits, || 0, metrics.clone())), metrics)
 }
 
 /// A connection after its first request.
@@ -133,4 +133,23 @@ async fn peers_stay_and_ended_connections_are_not_waited_for() {
     let closed = [&metrics.closed_idle, &metrics.closed_aged, &metrics.closed_yielded];
     assert_eq!(closed.map(|counter| counter.get()), [0; 3]);
     assert_eq!(metrics.connections.get(), 0);
+}
+
+#[tokio::test]
+async fn the_limit_on_peer_connections_follows_the_map() {
+    let (base, metrics) = limiter(0);
+    let (peers, count) = tokio::sync::watch::channel(2);
+    let limiter = ConnectionLimiter::new(base.limits.clone(), move || *count.borrow(), metrics);
+    let limiter = Arc::new(limiter);
+    let fill = || -> Vec<_> {
+        let slots = (0..2000).map(|_| limiter.register());
+        slots.take_while(|slot| slot.take(CallerKind::Peer).is_ok()).collect()
+    };
+    let first = fill();
+    peers.send_replace(49);
+    let second = fill();
+    assert_eq!((first.len(), first.len() + second.len()), (192, 784));
+    peers.send_replace(2);
+    second.iter().chain(&first[..1]).for_each(|slot| slot.release());
+    assert_eq!(fill().len(), 1);
 }
