@@ -4,6 +4,7 @@ mod address_change;
 mod bootstrap;
 mod clocks;
 mod dns;
+mod gossip;
 mod labs;
 mod leader_transfer;
 pub(crate) mod membership;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use self::gossip::Gossip;
 use super::describe;
 use super::json::Object;
 use super::table::{Align, Column, Severity, Table, painted};
@@ -16,6 +17,7 @@ use crate::view::{ClusterView, META, NodeView, node_names};
 use crate::wire::std_duration;
 use crate::wire::{DiskLevel, DiskStatus, GetStatusResponse, NodePhase, ReplicaRole};
 
+mod gossip;
 mod shards;
 mod tolerance;
 
@@ -46,7 +48,7 @@ impl Output {
                     .with("shards", view.user_shards().count())
                     .with("serving", view.serving())
                     .with("problems", problems)
-                    .with("nodes", view.nodes.iter().map(node_json).collect::<Vec<_>>())
+                    .with("nodes", nodes_json(view))
                     .with_some("fault_tolerance", tolerance::json(view));
                 self.json(&value.into())
             }
@@ -66,7 +68,7 @@ impl Output {
                     self.line(painted(Severity::Warning, &line, color))?;
                 }
                 self.line("")?;
-                self.table(&nodes_table(view))?;
+                self.table(&nodes_table(view, None))?;
                 tolerance::lines(view)
                     .iter()
                     .try_for_each(|line| self.line(escape(line.as_bytes())))
@@ -77,12 +79,17 @@ impl Output {
     /// Prints `nodes`: one row or object per node.
     pub fn nodes(&mut self, view: &ClusterView) -> io::Result<()> {
         match self.format_or(Format::Table) {
-            Format::Json => view.nodes.iter().try_for_each(|node| self.json(&node_json(node))),
+            Format::Json => nodes_json(view).iter().try_for_each(|node| self.json(node)),
             Format::Raw | Format::Tsv => view
                 .nodes
                 .iter()
                 .try_for_each(|node| self.cells(&node_cells(node, NumberFormat::Exact))),
-            Format::Table => self.table(&nodes_table(view)),
+            Format::Table => {
+                let (gossip, color) = (Gossip::of(view), self.color);
+                self.table(&nodes_table(view, Some(&gossip)))?;
+                let mut lines = gossip.broken_links();
+                lines.try_for_each(|line| self.line(painted(Severity::Warning, &line, color)))
+            }
         }
     }
 
@@ -101,8 +108,9 @@ impl Output {
     }
 }
 
-fn nodes_table(view: &ClusterView) -> Table {
-    let mut table = Table::new(&NODES);
+fn nodes_table(view: &ClusterView, gossip: Option<&Gossip<'_>>) -> Table {
+    let extra = gossip.iter().flat_map(|_| gossip::COLUMNS);
+    let mut table = Table::new(&NODES.into_iter().chain(extra).collect::<Vec<_>>());
     for node in &view.nodes {
         let severity = match (&node.problem, &node.status) {
             (None, _) => Severity::Plain,
@@ -112,7 +120,9 @@ fn nodes_table(view: &ClusterView) -> Table {
                 _ => Severity::Warning,
             },
         };
-        table.row(severity, node_cells(node, NumberFormat::Rounded));
+        let mut cells = node_cells(node, NumberFormat::Rounded);
+        cells.extend(gossip.iter().flat_map(|gossip| gossip.cells(node)));
+        table.row(severity, cells);
     }
     table
 }
@@ -224,12 +234,18 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn node_json(node: &NodeView) -> Value {
+fn nodes_json(view: &ClusterView) -> Vec<Value> {
+    let gossip = Gossip::of(view);
+    view.nodes.iter().map(|node| node_json(node, &gossip)).collect()
+}
+
+fn node_json(node: &NodeView, gossip: &Gossip<'_>) -> Value {
     let object = Object::new()
         .with("node_id", node.id)
         .with("address", node.address.as_str())
         .with("answers", node.status.is_ok())
-        .with("problem", node.problem.as_deref());
+        .with("problem", node.problem.as_deref())
+        .with_some("gossip", gossip.json(node));
     let Ok(status) = &node.status else { return object.into() };
     let total = totals(status);
     let mut object = object

@@ -14,6 +14,7 @@ use quorate_proto::v1::{ClusterMap, GetMapRequest};
 use quorate_state_machine::{Map, map_rules};
 use quorate_store::forward::ConnectionClass;
 use quorate_transport::PeerView;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Request;
 use tracing::warn;
@@ -26,15 +27,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Fetch interval at other times.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The address of the last node seen with a newer map. It is needed when all nodes in the local map
-/// have left the cluster.
+/// Fetch interval while all peers are connected and gossip their epochs.
+const GOSSIP_ASK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Signs that another node has a newer map.
 #[derive(Debug, Default)]
-pub struct MapSourceHint(Mutex<Option<String>>);
+pub struct MapSourceHint {
+    /// The address of the last such node. It is needed when all nodes in the local map have left
+    /// the cluster.
+    address: Mutex<Option<String>>,
+    gossiped: Notify,
+}
 
 impl MapSourceHint {
     /// Records the peer address of such a node.
     pub fn set(&self, address: &str) {
-        *self.0.lock() = Some(address.to_owned());
+        *self.address.lock() = Some(address.to_owned());
+    }
+
+    /// Reports that the member hints show a newer epoch.
+    pub fn notify_gossiped(&self) {
+        self.gossiped.notify_one();
     }
 }
 
@@ -49,6 +62,35 @@ pub struct MapFetcher {
 impl MapFetcher {
     /// Runs until the node exits.
     pub async fn run(self) {
+        tokio::join!(self.follow_gossip(), self.poll());
+    }
+
+    /// Fetches from one node that gossips a newer epoch. This is separate from [`Self::poll`], so
+    /// that a slow source does not delay a fetch for which a request waits.
+    async fn follow_gossip(&self) {
+        let node_ctx = &self.ctx.node_ctx;
+        // Different nodes and attempts use different sources.
+        let mut turn = node_ctx.node.0 as usize;
+        loop {
+            let (mut sources, epoch) = (self.ctx.transport.peers(), node_ctx.map.epoch());
+            sources.retain(|it| it.connected && node_ctx.members.map_epoch(it.node) > Some(epoch));
+            if sources.is_empty() || self.ctx.meta_leader().is_some() {
+                self.map_source.gossiped.notified().await;
+                continue;
+            }
+            turn = turn.wrapping_add(1);
+            let source = &sources[turn % sources.len()];
+            if let Ok(Some((_, map))) = timeout(RPC_TIMEOUT, self.fetch_from_peer(source)).await
+                && check_fetched(&map, &node_ctx.cluster_id).is_ok()
+            {
+                node_ctx.map.offer(Map::new(map));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Fetches periodically, and when a request reveals a newer epoch.
+    async fn poll(&self) {
         let (ctx, cell) = (&self.ctx, &self.ctx.node_ctx.map);
         let (mut asked, mut heard, mut refused) = (Instant::now(), false, BTreeMap::new());
         loop {
@@ -68,7 +110,12 @@ impl MapFetcher {
             }
             // A node without any connected peer may have been removed.
             let is_alone = peers.iter().all(|peer| !peer.connected);
-            if map_outdated || is_due(heard || is_alone || cell.epoch() == 0, asked.elapsed()) {
+            let is_suspect = heard || is_alone || cell.epoch() == 0;
+            let members = &ctx.node_ctx.members;
+            let trusts_gossip = !is_suspect
+                && asked.elapsed() < GOSSIP_ASK_INTERVAL
+                && peers.iter().all(|it| it.connected && members.map_epoch(it.node).is_some());
+            if map_outdated || (is_due(is_suspect, asked.elapsed()) && !trusts_gossip) {
                 self.fetch(&mut refused).await;
                 (asked, heard) = (Instant::now(), false);
             }
@@ -80,7 +127,7 @@ impl MapFetcher {
     /// so that it is logged once.
     async fn fetch(&self, refused: &mut BTreeMap<String, String>) {
         let (node_ctx, mut peers) = (&self.ctx.node_ctx, self.ctx.transport.peers());
-        let mut others = BTreeSet::from_iter(self.map_source.0.lock().take());
+        let mut others = BTreeSet::from_iter(self.map_source.address.lock().take());
         let map = node_ctx.map.get();
         let voters = map.as_ref().map_or(&[][..], |map| &map.proto().meta_replicas);
         let votes = |peer: &PeerView| voters.iter().any(|voter| voter.node_id == peer.node.0);

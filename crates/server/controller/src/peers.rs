@@ -36,7 +36,7 @@ impl ConnectedPeers {
     }
 
     /// Returns a receiver that is notified when a peer connects or disconnects.
-    pub(crate) fn watch(&self) -> watch::Receiver<()> {
+    pub fn watch(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 }

@@ -1,13 +1,13 @@
 //! Node reports: the state of each node's replicas, collected by the meta leader.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_placement::{NodeReports, total_bytes};
 use quorate_proto::raft::v1::{HeldReplica, SurveyRequest, SurveyResponse};
-use quorate_proto::v1::{ClusterMap, DigestMark, MapMove, MapNode};
+use quorate_proto::v1::{ClusterMap, DigestMark, MapMove, MapNode, MemberState};
 use quorate_proto::version::feature_level;
 use quorate_raft::NodeId;
 use quorate_store::context::RequestContext;
@@ -70,6 +70,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
         map_epoch: node_ctx.map.epoch(),
         free_bytes: space.map_or(0, |space| (space.free + room).saturating_sub(space.reserve())),
         replicas,
+        journals: node_ctx.journal_statuses(),
     }
 }
 
@@ -91,19 +92,24 @@ pub(crate) fn track_disconnects(ctx: &ControllerContext, map: &ClusterMap) -> bo
 
 /// Collects the reports of all nodes concurrently.
 pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> NodeReports {
-    let asked = map.nodes.iter().map(|node| fetch(ctx, node, map.epoch));
+    let asked = map.nodes.iter().filter(|node| may_respond(ctx, node.id));
+    let asked = asked.map(|node| fetch(ctx, node, map.epoch));
     let responses: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
     let (after, mut observed) = (ctx.node_ctx.config.repair_after, ctx.observed.lock());
     let repairs = !after.is_zero();
-    let lost =
+    let overdue =
         observed.disconnected_since.iter().filter(|(_, since)| repairs && since.elapsed() >= after);
-    let lost = lost.map(|(id, _)| *id).collect();
+    let members = &ctx.node_ctx.members;
+    let (lost, deferred): (BTreeSet<u64>, _) =
+        overdue.map(|(id, _)| *id).partition(|id| members.allows_repair(NodeId(*id), after));
+    let is_alive = |id| members.state(NodeId(id)) == Some(MemberState::Alive);
     let config = &ctx.node_ctx.config;
     let (split_bytes, split_load) =
         (config.shard_split_bytes.0 as u64, config.shard_split_load.into());
     let mut reports = NodeReports {
         by_node: responses,
         lost,
+        repair_deferred: deferred.into_iter().map(|id| (id, is_alive(id))).collect(),
         repair_enabled: repairs,
         split_bytes,
         split_load,
@@ -126,6 +132,16 @@ pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> NodeRe
         reports.load.insert(shard, known.2);
     }
     reports
+}
+
+/// Returns whether a node is worth waiting for. One that has just returned may still be down in
+/// gossip, but is not silent.
+fn may_respond(ctx: &ControllerContext, node: u64) -> bool {
+    node == ctx.node_id()
+        || ctx.transport.peer(NodeId(node)).is_some_and(|peer| {
+            let is_silent = peer.silent_for.is_none_or(|silence| silence >= RPC_TIMEOUT);
+            peer.connected && !(is_silent && ctx.node_ctx.members.is_down(peer.node))
+        })
 }
 
 /// Returns a node's id and report, if it responds.
@@ -151,7 +167,7 @@ pub(crate) async fn await_epoch(
 ) {
     let confirmations = map.nodes.iter().map(async |node| {
         // A survey also makes an outdated node fetch the map.
-        while (node.id == ctx.node_id() || ctx.peer_request(node.id, ()).is_some())
+        while may_respond(ctx, node.id)
             && fetch(ctx, node, epoch).await.is_none_or(|(_, report)| report.map_epoch < epoch)
         {
             sleep(POLL_INTERVAL).await;

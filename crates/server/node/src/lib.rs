@@ -6,9 +6,10 @@
 //! | Thread | Work | Blocks on |
 //! |---|---|---|
 //! | `clients`, one per core | Client listener, services, controller, sweeper | Nothing |
-//! | `peers`, half as many | Peer listener, transport | Nothing |
+//! | `peers`, half as many | Peer listener, transport, gossip | Nothing |
 //! | `engine-N` | Raft cores; a thread that enqueues input may also run them | Its inbox |
 //! | `log-writer` | The Raft log | Disk |
+//! | `journal` | The journals of CRDT shards | Disk |
 //! | `apply-N` | State machines | Reading old rows, syncing an installed header |
 //! | `checkpointer` | Writing frozen deltas | Disk |
 //! | `peer-memory` | Persisting peers' log positions | Disk |
@@ -33,6 +34,7 @@
 //! | Engine inbox: completions | Outstanding tokens | – |
 //! | Writes acknowledged early | A quarter of the log's share | Wait for a quorum |
 //! | Log writer | `max_uncommitted_bytes` per group | – |
+//! | Journal thread | `--journal-bytes` | `JOURNAL_FULL` |
 //! | Apply pool | `max_committed_bytes` per group | Entries wait in the log |
 //! | Delta | The `delta` share | Writes are rejected; apply pauses at twice the bound |
 //! | Control lane, per peer | One message per group, replica and kind | The latest wins |
@@ -43,10 +45,13 @@
 //! | Scan responses | 2 per scan | Waits; ends on timeout or if `delta` is half full |
 //! | Prepares in flight, per peer | Three quarters of a connection's streams | Waits up to 2 s |
 //! | Expired keys in flight, per shard | 1,024 | They wait in the rows |
+//! | CRDT journals | `--journal-bytes` | `JOURNAL_FULL`; peers retry |
+//! | CRDT updates in flight, per peer | One request of about 1 MiB | They wait in the journal |
 //! | Disk reads | 16 threads | Waits until its deadline |
 //! | Disk scans | 8 threads | Waits, then is rejected |
 //! | Client connections | `--max-connections` | Rejected |
-//! | Peer connections, per listener | 192 | Rejected |
+//! | Peer connections, per listener | 16 per peer, at least 192 | Rejected |
+//! | Gossip | 1,024 messages received; 32 to each peer | Dropped |
 //! | Pending connections, per listener | 256, for 10 s each | The oldest is closed |
 //! | Audit log | 16 MiB, half of it for denials | Set by `--audit-full` |
 //! | Password hashing | One running, using 19 MiB; 64 waiting | Rejected |

@@ -1,5 +1,6 @@
 //! The node's metrics registry, and the metrics that no lower crate registers.
 
+mod gossip;
 pub(crate) mod http;
 mod keyspaces;
 
@@ -16,6 +17,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quorate_auth::AuthMetrics;
 use quorate_data::DataMetrics;
+use quorate_eventual::EventualMetrics;
 use quorate_listener::ListenerMetrics;
 use quorate_metrics::{metrics, process, registered};
 use quorate_multiraft::EngineMetrics;
@@ -23,6 +25,7 @@ use quorate_process::log;
 use quorate_proto::version::VERSION;
 use quorate_store::metrics::ServiceMetrics;
 
+use self::gossip::GossipMetrics;
 use self::keyspaces::KeyspaceMetrics;
 
 /// A floating-point gauge.
@@ -98,6 +101,9 @@ pub struct Metrics {
     /// Metrics that the node itself sets.
     pub node: NodeMetrics,
     pub(crate) data: Arc<DataMetrics>,
+    /// Metrics of CRDT replication.
+    pub(crate) eventual: Arc<EventualMetrics>,
+    pub(crate) gossip: GossipMetrics,
     pub(crate) keyspaces: KeyspaceMetrics,
     expiries: Family<FileLabel, Gauge>,
     connections_closed: Family<ReasonLabel, Counter>,
@@ -169,6 +175,8 @@ impl Metrics {
             auth: AuthMetrics::register(r),
             node: NodeMetrics::register(r),
             data: Arc::new(DataMetrics::register(r)),
+            eventual: Arc::new(EventualMetrics::register(r)),
+            gossip: GossipMetrics::register(r),
             keyspaces: KeyspaceMetrics::register(r),
             expiries: registered(r, "certificate_expiry_seconds", expiry, Family::default()),
             connections_closed: registered(r, "connections_closed", closed, Family::default()),

@@ -19,6 +19,8 @@ use quorate_datadir::{
     ClusterIdentity, Identity, NodeStorage, OpenFailure, open_storage, peer_watermarks, secret,
     secret_policy,
 };
+use quorate_eventual::EventualService;
+use quorate_journal::Journal;
 use quorate_listener::{
     BodyBudget, ConnectionAcceptor, HEALTH_SERVICES, Services, serve_clients, serve_peers,
 };
@@ -33,6 +35,7 @@ use quorate_proto::version::feature_level;
 use quorate_service::auth::cache::AuthCache;
 use quorate_service::auth::{AuthService, anchor};
 use quorate_service::cluster::ClusterService;
+use quorate_service::crdt::CrdtService;
 use quorate_service::health::Health;
 use quorate_service::keyspaces::KeyspacesService;
 use quorate_service::kv::KvService;
@@ -44,6 +47,7 @@ use quorate_store::admission::AdmissionControl;
 use quorate_store::append_turns::AppendTurns;
 use quorate_store::forward::Forwarder;
 use quorate_store::map_sync::MetaGroupSync;
+use quorate_store::members::MemberHints;
 use quorate_store::node_context::{NodeContext, NodeContextCell};
 use quorate_store::pinned_leaders::PinnedLeaders;
 use quorate_store::validate::RequestRules;
@@ -122,6 +126,7 @@ struct Node {
     peer_service: PeerService,
     controller: ControllerService,
     data: DataService,
+    eventual: EventualService,
     /// Memory budget for the request and response bodies of all listeners.
     bodies: Arc<BodyBudget>,
     /// The runtime for peer traffic.
@@ -168,6 +173,7 @@ impl Node {
             peers,
             controller,
             data: DataService::default(),
+            eventual: EventualService::default(),
             stop: CancellationToken::new(),
             removed: CancellationToken::new(),
             cell,
@@ -222,6 +228,7 @@ impl Node {
                 self.controller.admin_handler(),
                 Arc::new(self.data.clone()),
             ),
+            crdt: CrdtService::new(middleware.clone(), self.eventual.clone()),
             keyspaces: KeyspacesService::new(
                 middleware.clone(),
                 self.controller.admin_handler(),
@@ -233,6 +240,7 @@ impl Node {
             peer: self.peer_service.clone(),
             controller: self.controller.clone(),
             data: self.data.clone(),
+            eventual: self.eventual.clone(),
             health: reporter.clone(),
         };
         let bodies = self.bodies.clone();
@@ -376,7 +384,12 @@ impl Node {
                 warn!("map: not equal to the flags; {mismatch_warning}");
             }
             map_cell.offer(Map::new(map));
+            // A node with journals has not just joined, so this map came from its disk.
+            if let Some(stored) = map_cell.get().filter(|_| !storage.journals.is_empty()) {
+                map_cell.set_stored(stored);
+            }
         }
+        let (gossip, gossip_inbox) = mpsc::channel(peers::GOSSIP_QUEUE_MAX);
         let inbound = Arc::new(EngineInbound {
             engine: engine.clone(),
             peers: peers.clone(),
@@ -384,6 +397,7 @@ impl Node {
             clocks: Arc::default(),
             map: map_cell.clone(),
             map_source: Arc::default(),
+            gossip,
             copy_limiter: Arc::new(CopyRateLimiter::new(
                 config.move_rate.0,
                 config.move_rate_busy.0,
@@ -427,6 +441,7 @@ impl Node {
             last_run,
             damaged,
         )?;
+        replicas::stop_with_damaged_journal(&engine, &storage.journals);
         if last_run == scrub::LastRun::MayHaveLost {
             let (engine, database) = (engine.clone(), sled.clone());
             tokio::task::spawn_blocking(move || {
@@ -437,6 +452,15 @@ impl Node {
         }
         let sweeper = self.data.attach(node_ctx.clone(), self.metrics.data.clone());
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(sweeper));
+        // Before the controller starts, so that its first report lists every journal.
+        let writers = self.eventual.attach(
+            node_ctx.clone(),
+            self.identity.incarnation(),
+            storage.journal.clone(),
+            storage.journals,
+            self.metrics.eventual.clone(),
+        );
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(writers));
         tokio::spawn(scrub::run(engine.clone(), last_run));
         let metrics = self.metrics.clone();
         tokio::spawn(send_snapshots(
@@ -465,9 +489,20 @@ impl Node {
         tokio::spawn(MapFetcher { ctx: ctx.clone(), map_source: inbound.map_source.clone() }.run());
         tokio::spawn(consistency_checker::run(ctx.clone()));
         tokio::spawn(scheduler::run(ctx));
+        let gossip = peers::GossipDriver {
+            node_ctx: node_ctx.clone(),
+            identity: self.identity.clone(),
+            transport: transport.clone(),
+            peers: peers.clone(),
+            map_source: inbound.map_source.clone(),
+            metrics: self.metrics.clone(),
+        };
+        self.peers.spawn(gossip.run(gossip_inbox));
+        tokio::spawn(limits::follow_map(config.clone(), map_cell.clone()));
         tokio::spawn(leadership::run(node_ctx.clone(), peers));
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
-        tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service));
+        let eventual = self.eventual.clone();
+        tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service, eventual));
         let database = sled.clone();
         tokio::spawn(disk::run(node_ctx.clone(), self.metrics.clone(), self.health.clone(), sled));
         tokio::spawn(self.auth.clone().run(node_ctx.clone()));
@@ -475,7 +510,7 @@ impl Node {
             tokio::spawn(anchor::run(node_ctx.clone(), audit.clone()));
         }
         tokio::spawn(readiness::become_ready(node_ctx.clone(), self.cell.authorizer.clone()));
-        Ok(RunningNode { node_ctx, transport, records, database })
+        Ok(RunningNode { node_ctx, transport, records, database, journal: storage.journal })
     }
 
     fn build_context(
@@ -486,7 +521,7 @@ impl Node {
         formed: &ClusterIdentity,
         transport: Transport,
     ) -> Arc<NodeContext> {
-        let peers = transport.clone();
+        let (peers, links) = (transport.clone(), transport.clone());
         Arc::new(NodeContext {
             config: Config::clone(&self.config),
             node: self.config.node_id,
@@ -500,6 +535,8 @@ impl Node {
                 self.tls.dialer(),
             ),
             is_draining: Box::new(move |node| peers.is_shutting_down(node)),
+            is_connected: Box::new(move |node| links.is_connected(node)),
+            members: MemberHints::default(),
             read_threads: Arc::new(Semaphore::new(READ_THREADS)),
             scan_threads: Arc::new(Semaphore::new(SCAN_THREADS)),
             sessions: SessionIdGenerator::new(self.config.node_id.0),
@@ -518,13 +555,14 @@ impl Node {
             clock: Clock,
             clocks: inbound.clocks.clone(),
             waits: Arc::default(),
+            journals: Default::default(),
         })
     }
 
     /// Drains the node: stops reporting ready, transfers leaderships, rejects new requests,
     /// finishes those in flight and checkpoints all replicas.
     async fn drain(&self, serving: RunningNode, clients: JoinHandle<()>) -> Result<(), Fatal> {
-        let RunningNode { node_ctx, transport, records, database } = serving;
+        let RunningNode { node_ctx, transport, records, database, journal } = serving;
         node_ctx.lifecycle.enter(NodePhase::Draining, "the node is going down");
         // Keep accepting and forwarding requests while leaderships move, so that none fails.
         leadership::drain_leaders(&node_ctx, &transport).await;
@@ -536,6 +574,7 @@ impl Node {
         while is_busy() && started.elapsed() < FINISH_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+        self.eventual.drain().await;
         leadership::wait_for_draining_peers(&transport, started + FINISH_TIMEOUT).await;
         self.stop.cancel();
         let engine = node_ctx.engine.clone();
@@ -544,6 +583,7 @@ impl Node {
         let (end, ended) = oneshot::channel();
         let memory = transport.clone();
         let stop = move || {
+            journal.close();
             engine.stop();
             memory.close_watermarks();
             // If a clean stop were recorded, the next start would treat an unverified loss as
@@ -582,6 +622,7 @@ struct RunningNode {
     transport: Transport,
     records: Arc<NodeRecords>,
     database: Database,
+    journal: Journal,
 }
 
 async fn bind(address: SocketAddr, flag: &str) -> Result<TcpListener, Fatal> {

@@ -12,6 +12,8 @@
 //! outbox and wakes its connection once. When HTTP/2 has capacity, the connection takes the queued
 //! messages as one frame. A peer that stops reading therefore costs only its outbox and one frame.
 //!
+//! **Gossip** travels in the frames of the control lane, and shares its authentication and fencing.
+//!
 //! **Handshake.** Each stream opens with a Hello. Both sides prove that they know the cluster
 //! secret (`peer_auth`), and check the cluster id, node id, incarnation and wire versions. A
 //! rejection is logged on both sides whenever its message changes, and the connection is retried
@@ -64,7 +66,7 @@ use tonic::metadata::MetadataMap;
 use tracing::error;
 
 use quorate_proto::ids::{ClusterId, Incarnation};
-use quorate_proto::raft::v1::{AskRequest, AskResponse, Departure};
+use quorate_proto::raft::v1::{AskRequest, AskResponse, Departure, GossipMessage};
 
 pub use ask::ask;
 pub use forward_auth::FORWARD_PROOF_HEADER;
@@ -122,6 +124,9 @@ pub trait Inbound: Send + Sync + 'static {
 
     /// Delivers the messages of one frame from an accepted peer.
     fn deliver(&self, from: NodeId, lane: Lane, messages: Vec<Envelope>);
+
+    /// Delivers a gossip message from an accepted peer.
+    fn deliver_gossip(&self, _from: NodeId, _message: GossipMessage) {}
 
     /// Returns a future to await before the next bulk frame is read, if the node's inbox is full.
     /// This applies backpressure to peers, while frames are still acknowledged. The control lane
@@ -421,6 +426,11 @@ impl Transport {
         self.shared.announce.notify_one();
     }
 
+    /// Returns whether the control link to a peer is up.
+    pub fn is_connected(&self, node: NodeId) -> bool {
+        self.shared.peer(node).is_some_and(|peer| peer.state.lock().connected)
+    }
+
     /// Returns whether a peer has announced its shutdown and has not restarted since.
     pub fn is_shutting_down(&self, node: NodeId) -> bool {
         let peer = self.shared.peer(node);
@@ -456,6 +466,12 @@ impl Transport {
         for (group, to) in dropped {
             self.shared.inbound.bulk_dropped(group, to);
         }
+    }
+
+    /// Sends a gossip message without blocking. Returns `false` if it was dropped, because the peer
+    /// is not connected or not reading.
+    pub fn send_gossip(&self, to: NodeId, message: GossipMessage) -> bool {
+        self.shared.peer(to).is_some_and(|peer| peer.control.send_gossip(message))
     }
 
     /// Waits for the permit to send a snapshot to a peer, of which each peer has one. Pin the state

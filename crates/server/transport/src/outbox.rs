@@ -21,6 +21,9 @@ use super::{TransportState, convert};
 /// to a peer that addresses nonexistent replicas.
 const SLOTS_MAX: usize = 65_536;
 
+/// The limit on queued gossip messages per peer. More are dropped, which gossip tolerates.
+const GOSSIP_MAX: usize = 32;
+
 /// A replica whose messages were lost.
 pub(super) type Destination = (GroupId, ReplicaId);
 
@@ -195,6 +198,8 @@ struct OutboxState<Q> {
     waker: Option<Waker>,
     /// Whether to send an announcement, even if no message is queued.
     announcement_due: bool,
+    /// Gossip for the next frame.
+    gossip: Vec<wire::GossipMessage>,
     /// Frames sent on the current connection.
     frames: u64,
     acknowledged: u64,
@@ -213,7 +218,7 @@ pub(super) struct OutboxCounts {
 
 impl<Q: LaneQueue> OutboxState<Q> {
     fn has_frame(&self) -> bool {
-        self.announcement_due || !self.queue.is_empty()
+        self.announcement_due || !self.queue.is_empty() || !self.gossip.is_empty()
     }
 }
 
@@ -253,6 +258,19 @@ impl<Q: LaneQueue> Outbox<Q> {
         self.wake();
     }
 
+    /// Sends a gossip message. Returns `false` if it was dropped.
+    pub fn send_gossip(&self, message: wire::GossipMessage) -> bool {
+        {
+            let mut inner = self.inner.lock();
+            if !inner.open || inner.gossip.len() >= GOSSIP_MAX {
+                return false;
+            }
+            inner.gossip.push(message);
+        }
+        self.wake();
+        true
+    }
+
     /// Registers a new connection and returns its generation. Frames wait for [`Self::open`].
     pub fn begin(&self) -> u64 {
         let mut inner = self.inner.lock();
@@ -282,6 +300,7 @@ impl<Q: LaneQueue> Outbox<Q> {
             inner.generation += 1;
             inner.open = false;
             inner.waiting_since = None;
+            inner.gossip.clear();
             (inner.waker.take(), inner.queue.disconnect())
         };
         self.progress.notify_waiters();
@@ -363,13 +382,14 @@ impl<Q: LaneQueue> Outbox<Q> {
             return Poll::Pending;
         }
         let announces = std::mem::take(&mut inner.announcement_due);
+        let gossip = std::mem::take(&mut inner.gossip);
         inner.frames += 1;
         let number = inner.frames;
         let messages = inner.queue.take(number, self.frame_bytes_max);
         inner.counts.frames += 1;
         inner.counts.messages += messages.len() as u64;
         inner.waiting_since.get_or_insert_with(Instant::now);
-        Poll::Ready(Some(OutgoingFrame { number, messages, announces }))
+        Poll::Ready(Some(OutgoingFrame { number, messages, gossip, announces }))
     }
 }
 
@@ -377,6 +397,7 @@ impl<Q: LaneQueue> Outbox<Q> {
 struct OutgoingFrame {
     number: u64,
     messages: Vec<Envelope>,
+    gossip: Vec<wire::GossipMessage>,
     /// Whether the frame includes the list of live processes.
     announces: bool,
 }
@@ -416,13 +437,14 @@ impl<Q: LaneQueue> Stream for FrameStream<Q> {
             }
         }
         self.outbox.poll_frame(self.generation, cx).map(|frame| {
-            frame.map(|OutgoingFrame { number, messages, announces }| {
+            frame.map(|OutgoingFrame { number, messages, gossip, announces }| {
                 // Read after taking the messages, so that it covers the syncs that they depend on.
                 let log_sequence = self.shared.inbound.log_sequence();
                 let live = announces.then(|| self.shared.live_processes());
                 // Convert outside the lock, so that senders do not wait for it.
                 let messages = messages.into_iter().map(convert::to_wire).collect();
-                request(Content::Frame(wire::Frame { number, messages, log_sequence, live }))
+                let frame = wire::Frame { number, messages, log_sequence, live, gossip };
+                request(Content::Frame(frame))
             })
         })
     }

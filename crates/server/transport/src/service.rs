@@ -66,6 +66,11 @@ impl PeerService {
         self.inner.handshake.failure_count()
     }
 
+    /// Returns the number of other nodes in the cluster, or 0 before [`Self::attach`].
+    pub fn peer_count(&self) -> usize {
+        self.inner.transport.load().as_ref().map_or(0, |shared| shared.peers.load().len())
+    }
+
     /// Counts and logs a client whose certificate the listener has rejected.
     pub fn record_auth_failure(&self, message: &str) {
         self.inner.handshake.record_failure(message);
@@ -339,7 +344,7 @@ impl LinkReader {
                 message = next => message?,
             };
             let Some(wire::LinkRequest { content }) = message else { return Ok(()) };
-            let Some(wire::link_request::Content::Frame(frame)) = content else {
+            let Some(wire::link_request::Content::Frame(mut frame)) = content else {
                 return Err(Status::invalid_argument("expected a frame after the handshake"));
             };
             if frame.number != read + 1 {
@@ -353,6 +358,9 @@ impl LinkReader {
             self.connection.record_sequence(frame.log_sequence);
             if let Some(live) = &frame.live {
                 self.shared.record_report(self.peer.node, live);
+            }
+            for message in frame.gossip.drain(..) {
+                self.shared.inbound.deliver_gossip(self.peer.node, message);
             }
             let messages =
                 self.convert(frame).map_err(|error| Status::invalid_argument(error.0))?;

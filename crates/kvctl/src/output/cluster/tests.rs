@@ -1,6 +1,6 @@
 use super::*;
 use crate::view::tests::{healthy_three, map, silent};
-use crate::wire::DiskStatus;
+use crate::wire::{DiskStatus, MemberState, MemberStatus};
 
 fn printed(format: Option<Format>, print: impl Fn(&mut Output) -> io::Result<()>) -> String {
     let (mut output, written) = Output::captured(format);
@@ -137,4 +137,28 @@ fn nodes_show_the_room_on_their_disks() {
         r#""reserve_bytes":33554432,"writes_refused":false,"reusable_bytes":5242880,"level":"ok"}"#
     );
     assert!(json.lines().next().unwrap().contains(disk), "{json}");
+}
+
+#[test]
+fn gossip_describes_a_node_that_kvctl_cannot_reach() {
+    let member = |node_id, cannot_reach| MemberStatus {
+        node_id,
+        state: MemberState::Alive.into(),
+        load: 42,
+        map_epoch: 7,
+        cannot_reach,
+        ..MemberStatus::default()
+    };
+    let mut responses = healthy_three();
+    responses[2] = silent(3);
+    responses[1].status.as_mut().unwrap().members = vec![member(1, vec![3]), member(3, vec![])];
+    let view = ClusterView::new(responses, Some(map(2)));
+    let table = printed(None, |output| output.nodes(&view));
+    let row = table.lines().find(|line| line.starts_with("n3")).unwrap();
+    assert!(Vec::from_iter(row.split_whitespace()).ends_with(&["alive", "42%", "7"]), "{table}");
+    assert!(table.ends_with("\nn3 is alive, but n1 cannot reach it\n"), "{table}");
+    let json = printed(Some(Format::Json), |output| output.nodes(&view));
+    assert!(json.contains(r#""cannot_reach_node_ids":[3]"#), "{json}");
+    let tsv = printed(Some(Format::Tsv), |output| output.nodes(&view));
+    assert!(tsv.lines().all(|line| line.split('\t').count() == 12), "{tsv}");
 }

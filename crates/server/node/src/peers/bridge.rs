@@ -10,13 +10,14 @@ use quorate_controller::{ConnectedPeers, CopyRateLimiter, MapSourceHint};
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock::offsets::{self, ClockOffsets};
 use quorate_multiraft::{Engine, InstallError, MapCell, Outbox};
+use quorate_proto::raft::v1::GossipMessage;
 use quorate_proto::v1::{NodePhase, PeerStatus};
 use quorate_raft::{Envelope, GroupId, Message, NodeId, ReplicaId};
 use quorate_service::health::PeerSource;
 use quorate_storage::{Disk, DiskLevel, Installer};
 use quorate_store::node_context::{Lifecycle, duration};
 use quorate_transport::{Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, Transport};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, error, info};
 
 /// The engine's outbox. The transport starts after the engine, and messages sent before it is
@@ -77,6 +78,8 @@ pub struct EngineInbound {
     pub map: MapCell,
     /// The last peer seen with a newer map.
     pub map_source: Arc<MapSourceHint>,
+    /// The inbox of the gossip driver.
+    pub gossip: mpsc::Sender<(NodeId, GossipMessage)>,
     /// Limits the snapshot rate of new replicas.
     pub copy_limiter: Arc<CopyRateLimiter>,
 }
@@ -108,6 +111,11 @@ impl Inbound for EngineInbound {
             _ => true,
         });
         self.engine.deliver(messages);
+    }
+
+    fn deliver_gossip(&self, from: NodeId, message: GossipMessage) {
+        // Gossip tolerates loss.
+        let _ = self.gossip.try_send((from, message));
     }
 
     fn bulk_backpressure(&self) -> Option<BoxFuture<'static, ()>> {
@@ -239,6 +247,7 @@ mod tests {
         EngineInbound {
             map: MapCell::default(),
             map_source: Arc::default(),
+            gossip: mpsc::channel(1).0,
             copy_limiter: Arc::new(CopyRateLimiter::new(1 << 20, 1 << 20)),
             engine: node.engine.clone(),
             peers: Arc::default(),

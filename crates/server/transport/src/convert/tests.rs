@@ -143,7 +143,7 @@ proptest! {
             number: u64::MAX,
             messages: vec![to_wire(envelope.clone())],
             log_sequence: u64::MAX,
-            live: None,
+            ..wire::Frame::default()
         };
         prop_assert!(frame.encoded_len() <= size_bound(&envelope));
     }

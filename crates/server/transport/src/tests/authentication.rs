@@ -117,6 +117,24 @@ fn an_unauthenticated_client_has_no_effect() {
     assert_eq!(nodes[0].service.auth_failures(), 82);
 }
 
+#[test]
+fn gossip_with_a_wrong_secret_is_not_delivered() {
+    let (fixture, nodes) = cluster(2);
+    let gossip = |probe| wire::GossipMessage { probe, ..wire::GossipMessage::default() };
+    let hello = hello(&fixture, wire::Lane::Control);
+    let proof = wire::Proof { proof: Transcript::of_hello(&hello).challenge(&other_key()).0.proof };
+    let frame = wire::Frame { number: 1, gossip: vec![gossip(1)], ..wire::Frame::default() };
+    let requests = [Content::Hello(hello), Content::Proof(proof), Content::Frame(frame)];
+    let caller = Caller::new(&nodes[0]);
+    let (_sender, mut responses) = caller.link_unproven(requests.map(request).into()).unwrap();
+    while let Ok(Some(_)) = caller.next(&mut responses) {}
+    assert_eq!(nodes[0].service.auth_failures(), 1);
+
+    assert!(nodes[1].transport.send_gossip(NodeId(1), gossip(2)));
+    nodes[0].recorder.wait_for(&Event::Gossip(NodeId(2), 2));
+    assert!(!nodes[0].recorder.all().contains(&Event::Gossip(NodeId(2), 1)));
+}
+
 /// All that the true node 2 has ever sent, sent again.
 #[test]
 fn a_replayed_handshake_is_rejected() {

@@ -28,6 +28,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     Delivered(NodeId, Lane, Envelope),
+    Gossip(NodeId, u64),
     Dropped(GroupId, ReplicaId),
     Connected(NodeId, PeerHello),
     Disconnected(NodeId, String),
@@ -144,6 +145,10 @@ impl Inbound for RecordingInbound {
         let mut heard = self.0.heard.lock();
         heard.extend(messages.into_iter().map(|message| Event::Delivered(from, lane, message)));
         self.0.changed.notify_all();
+    }
+
+    fn deliver_gossip(&self, from: NodeId, message: wire::GossipMessage) {
+        self.0.push(Event::Gossip(from, message.probe));
     }
 
     fn bulk_backpressure(&self) -> Option<BoxFuture<'static, ()>> {

@@ -1,0 +1,179 @@
+//! Drives the failure detector, and publishes its view as the node's member hints.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+use quorate_controller::{ConnectedPeers, MapSourceHint, peer_targets};
+use quorate_datadir::Identity;
+use quorate_gossip::{Detector, TICKS_PER_PROBE};
+use quorate_platform::process_cpu_seconds;
+use quorate_proto::raft::v1::{GossipMessage, GossipRecord};
+use quorate_proto::v1::MemberState;
+use quorate_proto::version::GOSSIP_LEVEL;
+use quorate_raft::NodeId;
+use quorate_state_machine::Map;
+use quorate_store::node_context::NodeContext;
+use quorate_transport::Transport;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tracing::info;
+
+use crate::metrics::Metrics;
+
+/// The limit on received messages that wait for the driver. More are dropped.
+pub(crate) const GOSSIP_QUEUE_MAX: usize = 1024;
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// The probe intervals from a broken connection to the verdict, with up to ten nodes.
+const INTERVALS_TO_DOWN: u32 = 8;
+/// How often CPU use and free space are measured.
+const USAGE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The task that gossips.
+pub(crate) struct GossipDriver {
+    pub node_ctx: Arc<NodeContext>,
+    pub identity: Arc<Identity>,
+    pub transport: Transport,
+    pub peers: Arc<ConnectedPeers>,
+    pub map_source: Arc<MapSourceHint>,
+    pub metrics: Arc<Metrics>,
+}
+
+impl GossipDriver {
+    /// Runs until the node exits.
+    pub async fn run(self, mut inbox: mpsc::Receiver<(NodeId, GossipMessage)>) {
+        let node_ctx = &self.node_ctx;
+        let (mut maps, mut connections) = (node_ctx.map.watch(), self.peers.watch());
+        // An older node would not respond, and be called down.
+        let all_gossip = |map: &Map| map.cluster_version() >= GOSSIP_LEVEL;
+        if maps.wait_for(|map| map.as_deref().is_some_and(all_gossip)).await.is_err() {
+            return;
+        }
+        let (incarnation, boots) = (self.identity.incarnation().0, self.identity.boot_counter());
+        let mut detector =
+            Detector::new(node_ctx.node.0, incarnation as u64, boots, rand::random());
+        self.apply_map(&mut detector);
+        let probe_interval = probe_interval(node_ctx.config.repair_after);
+        let mut ticks = interval(probe_interval / TICKS_PER_PROBE as u32);
+        let (mut measurements, mut cpu) = (interval(USAGE_INTERVAL), CpuMeter::default());
+        let (mut published, mut has_left) = (0, false);
+        loop {
+            tokio::select! {
+                Some((from, message)) = inbox.recv() => detector.receive(from.0, message),
+                Ok(()) = maps.changed() => self.apply_map(&mut detector),
+                Ok(()) = connections.changed() => self.apply_connections(&mut detector),
+                due = ticks.tick() => {
+                    if due.elapsed() >= probe_interval {
+                        detector.degrade();
+                    }
+                    detector.tick();
+                }
+                _ = measurements.tick() => {
+                    let free_bytes = node_ctx.disk.space().map_or(0, |space| space.free);
+                    detector.set_usage(cpu.measure().unwrap_or(0), free_bytes);
+                }
+                () = node_ctx.lifecycle.wait_until_rejecting(), if !has_left => {
+                    has_left = true;
+                    detector.leave();
+                }
+            }
+            self.send(&mut detector);
+            if published != detector.changes() {
+                published = detector.changes();
+                self.publish(&detector);
+            }
+        }
+    }
+
+    fn apply_map(&self, detector: &mut Detector) {
+        let Some(map) = self.node_ctx.map.get() else { return };
+        let mut targets = peer_targets(map.proto());
+        targets.retain(|node, _| map.node(*node).is_some_and(|node| !node.is_gone()));
+        let members = targets.iter().map(|(node, it)| (node.0, it.incarnation.0 as u64));
+        detector.set_map(map.epoch(), &members.collect());
+        self.apply_connections(detector);
+    }
+
+    fn apply_connections(&self, detector: &mut Detector) {
+        let mut nodes: Vec<u64> = detector.records().map(|record| record.node_id).collect();
+        nodes.retain(|node| *node != self.node_ctx.node.0);
+        for node in nodes {
+            detector.set_connected(node, self.transport.is_connected(NodeId(node)));
+        }
+    }
+
+    fn send(&self, detector: &mut Detector) {
+        for (to, message) in detector.take_messages() {
+            let bytes = message.encoded_len() as u64;
+            if self.transport.send_gossip(NodeId(to), message) {
+                self.metrics.gossip.gossip_sent_bytes.inc_by(bytes);
+            }
+        }
+    }
+
+    fn publish(&self, detector: &Detector) {
+        let (node_ctx, metrics) = (&self.node_ctx, &self.metrics.gossip);
+        let (mut alive, mut down) = (0, 0);
+        for record in detector.records() {
+            alive += i64::from(record.state() == MemberState::Alive);
+            down += i64::from(matches!(record.state(), MemberState::Down | MemberState::Left));
+            if record.node_id == node_ctx.node.0 {
+                metrics.gossip_members_unreachable.set(record.cannot_reach.len() as i64);
+            } else {
+                self.report_change(record);
+            }
+        }
+        metrics.gossip_members_alive.set(alive);
+        metrics.gossip_members_down.set(down);
+        node_ctx.members.publish(detector.records());
+        let epoch = node_ctx.map.epoch();
+        if detector.records().any(|record| record.map_epoch > epoch) {
+            self.map_source.notify_gossiped();
+        }
+    }
+
+    /// Logs or counts a state that differs from the published one.
+    fn report_change(&self, record: &GossipRecord) {
+        let (hints, peer) = (&self.node_ctx.members, record.node_id);
+        match record.state() {
+            state if hints.state(NodeId(peer)) == Some(state) => {}
+            MemberState::Suspect => drop(self.metrics.gossip.gossip_suspicions.inc()),
+            MemberState::Down => info!(peer, "gossip: down"),
+            MemberState::Left => info!(peer, "gossip: left"),
+            MemberState::Alive if hints.is_down(NodeId(peer)) => info!(peer, "gossip: alive again"),
+            MemberState::Alive | MemberState::Unspecified => {}
+        }
+    }
+}
+
+/// Shortens the interval if the verdict would otherwise take longer than `--repair-after`.
+fn probe_interval(repair_after: Duration) -> Duration {
+    if repair_after.is_zero() {
+        return PROBE_INTERVAL;
+    }
+    (repair_after / INTERVALS_TO_DOWN).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL)
+}
+
+/// Returns a timer that does not catch up after a pause, which would expire every probe at once.
+fn interval(period: Duration) -> Interval {
+    let mut interval = tokio::time::interval(period);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    interval
+}
+
+/// The time and the process's CPU seconds at the last measurement.
+#[derive(Default)]
+struct CpuMeter(Option<(Instant, f64)>);
+
+impl CpuMeter {
+    /// Returns the CPU use since the last call, in percent of the available cores.
+    fn measure(&mut self) -> Option<u32> {
+        let used = process_cpu_seconds()?;
+        let (since, before) = self.0.replace((Instant::now(), used))?;
+        let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+        let share = (used - before) / since.elapsed().as_secs_f64() / cores as f64;
+        Some(((share * 100.0).round() as u32).min(100))
+    }
+}
