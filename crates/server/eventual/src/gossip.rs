@@ -11,6 +11,8 @@ use std::time::Duration;
 use quorate_crdt::Dot;
 use quorate_crdt::replica::{Ack, Phase, Push};
 use quorate_proto::raft::v1::ExchangeRequest;
+use quorate_raft::NodeId;
+use quorate_store::forward::ConnectionClass;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -211,6 +213,18 @@ impl Sender {
         batch
     }
 
+    /// Replaces the connection once the node's control link has gone down and come back. The old
+    /// one would resume only at TCP's next retransmission, which can take seconds.
+    async fn reconnect_after_partition(&self) {
+        let (node_ctx, node) = (&self.ctx.node_ctx, NodeId(self.node));
+        for awaited in [false, true] {
+            while (node_ctx.is_connected)(node) != awaited {
+                sleep(FAST_PROBE_INTERVAL).await;
+            }
+        }
+        node_ctx.forwarder.reconnect(node, ConnectionClass::Operations);
+    }
+
     /// Sends a batch, and returns `None` if the node did not respond.
     async fn exchange(&mut self, batch: &Batch) -> Option<()> {
         let pushes = batch.pushes.iter().map(|(pair @ (_, peer), push)| {
@@ -219,7 +233,11 @@ impl Sender {
         let request = ExchangeRequest { pushes: pushes.collect() };
         self.ctx.host.metrics.counts.journal_exchanges.inc();
         let response = peers::call(&self.ctx, self.node, request);
-        let acks = timeout(EXCHANGE_TIMEOUT, response).await.ok()?.ok()?.acks;
+        let acks = tokio::select! {
+            biased;
+            response = timeout(EXCHANGE_TIMEOUT, response) => response.ok()?.ok()?.acks,
+            () = self.reconnect_after_partition() => return None,
+        };
         for (position, (pair @ (_, peer), push)) in batch.pushes.iter().enumerate() {
             let ack = acks.get(position).and_then(wire::decode_ack);
             self.sessions.get_mut(pair)?.acknowledge(*peer, push, ack);

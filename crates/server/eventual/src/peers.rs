@@ -106,6 +106,10 @@ fn possible_leaders(node_ctx: &NodeContext, shard: u64) -> Result<Vec<u64>, Fail
 pub(crate) fn silent(shard: u64, nodes: impl IntoIterator<Item = u64>) -> Failure {
     let nodes: Vec<_> = nodes.into_iter().map(|node| format!("n{node}")).collect();
     let noun = if nodes.len() == 1 { "writer" } else { "writers" };
-    let predicate = format!("got no response from its {noun} on {}", nodes.join(" "));
+    let predicate = format!(
+        "got no response from its {noun} on {}; a node that is lost for good must be given up with \
+         `kvctl node remove` or `kvctl node replace`",
+        nodes.join(" ")
+    );
     failure(Reason::WriterSilent, shard, &predicate)
 }

@@ -13,8 +13,8 @@ use quorate_proto::ids::Incarnation;
 use quorate_raft::{GroupId, Index, ReplicaId};
 use quorate_storage::{DiskLevel, ReplicaKey};
 use quorate_store::node_context::NodeContext;
-use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::sync::{Notify, oneshot};
 
 use crate::budget::Budget;
 use crate::metrics::EventualMetrics;
@@ -48,6 +48,8 @@ pub(crate) struct Writer {
     charged: Mutex<u64>,
     is_stopped: AtomicBool,
     changes: Notify,
+    /// Separate from `changes`, so that a sync of many updates wakes each request only once.
+    sync_waiters: Mutex<BTreeMap<Position, Vec<oneshot::Sender<()>>>>,
 }
 
 impl Writer {
@@ -71,6 +73,7 @@ impl Writer {
             charged: Mutex::new(0),
             is_stopped: AtomicBool::new(false),
             changes: Notify::new(),
+            sync_waiters: Mutex::default(),
         };
         if writer.is_damaged {
             writer.replica.hand_over(true);
@@ -151,12 +154,20 @@ impl Writer {
     pub fn flush(self: &Arc<Self>) {
         self.replica.flush(|records, end| {
             let writer = self.clone();
-            self.host.journal.append(self.key(), records, move || {
-                writer.replica.synced(end);
-                writer.notify();
-            });
+            self.host.journal.append(self.key(), records, move || writer.synced(end));
         });
         self.recharge();
+    }
+
+    fn synced(&self, end: Position) {
+        self.replica.synced(end);
+        for (_, waiters) in self.sync_waiters.lock().extract_if(..=end, |_, _| true) {
+            for waiter in waiters {
+                // The request may have been cancelled.
+                let _ = waiter.send(());
+            }
+        }
+        self.notify();
     }
 
     /// Drops the updates that neither this replica nor its peers need any longer.
@@ -211,7 +222,16 @@ impl Writer {
     }
 
     pub async fn wait_synced(&self, position: Position) {
-        self.wait_until(|replica| replica.is_synced(position)).await;
+        let (waiter, synced) = oneshot::channel();
+        {
+            let mut waiters = self.sync_waiters.lock();
+            if self.replica.is_synced(position) {
+                return;
+            }
+            waiters.entry(position).or_default().push(waiter);
+        }
+        // `self` keeps the sender until the sync.
+        let _ = synced.await;
     }
 
     /// Waits until the protocol has observed the entry at `index`.

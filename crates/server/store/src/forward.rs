@@ -269,6 +269,11 @@ impl Forwarder {
         Ok(channel)
     }
 
+    /// Makes later requests open a new connection. Those in flight keep the old one.
+    pub fn reconnect(&self, node: NodeId, class: ConnectionClass) {
+        self.channels.lock().remove(&(node, class));
+    }
+
     /// Forwards a request to `node`.
     pub async fn forward<R: Forward>(
         &self,
