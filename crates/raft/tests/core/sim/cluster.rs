@@ -382,6 +382,7 @@ impl Cluster {
         let lost = lost.take_while(|id| id.index > applied && others_hold(*id)).count();
         let lost = self.rng.below(lost as u64 + 1) as usize;
         self.disks[node].go_back(lost);
+        self.nodes[node].position = self.position(node).min(self.disks[node].last().index);
         self.nodes[node].went_back |= lost > 0;
         self.could_start(node);
     }
