@@ -83,6 +83,7 @@ impl MapUpdater {
             if let Some(map) = newest.filter(|map| map.epoch() >= self.identity.joined_epoch()) {
                 if map.epoch() > stored_epoch {
                     self.install(&map).await?;
+                    self.node_ctx.map.set_stored(map.clone());
                     (stored_epoch, is_done) = (map.epoch(), false);
                 }
                 if !is_done {

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use quorate_controller::{META, ReplicaReconciler};
 use quorate_datadir::ClusterIdentity;
+use quorate_journal::RecoveredJournals;
 use quorate_multiraft::scrub::LastRun;
-use quorate_multiraft::{Shard, create_replicas, replica_init};
+use quorate_multiraft::{Engine, Shard, create_replicas, replica_init};
 use quorate_placement::meta_replicas;
 use quorate_process::Fatal;
 use quorate_raft::{GroupId, ReplicaId};
@@ -69,6 +70,15 @@ pub(crate) fn open_replicas(
             .map_err(|error| Fatal::from(&error))?;
     }
     Ok(waiting)
+}
+
+/// Marks the replicas whose journal is damaged, so that they are rebuilt.
+pub(crate) fn stop_with_damaged_journal(engine: &Engine, journals: &RecoveredJournals) {
+    for shard in engine.shards().all().values() {
+        if journals.get(&(shard.group, shard.replica.id)).is_some_and(|it| it.is_damaged) {
+            shard.set_damaged("its journal is damaged");
+        }
+    }
 }
 
 /// Returns the reconciler that creates and deletes replicas after startup.
