@@ -65,6 +65,9 @@ struct StartArgs {
     /// Exit when standard input is closed, which indicates that the parent process has exited
     #[arg(long, hide = true)]
     exit_with_parent: bool,
+    /// For `kvnode dev` only: a file that lists the ports that this node cannot reach
+    #[arg(long, hide = true, requires = "exit_with_parent")]
+    dev_firewall: Option<PathBuf>,
     /// For tests only: offset the wall clock by this many milliseconds
     #[arg(long, hide = true, default_value_t = 0, allow_negative_numbers = true)]
     clock_offset_ms: i64,
@@ -211,6 +214,9 @@ fn start(args: StartArgs) -> Result<(), Fatal> {
         );
         quorate_node::pretend_feature_level(level);
     }
+    if let Some(file) = args.dev_firewall {
+        quorate_tls::firewall::enable(file);
+    }
     if args.exit_with_parent {
         dev::exit_with_parent();
     }
@@ -342,7 +348,7 @@ mod tests {
         let command = Cli::command();
         let start = command.find_subcommand("start").unwrap();
         let for_tests = ["exit-with-parent", "clock-offset-ms", "clock-drift-ppm", "feature-level"];
-        let no_settings = [&for_tests[..], &["config", "help"]].concat();
+        let no_settings = [&for_tests[..], &["dev-firewall", "config", "help"]].concat();
         let flags: Vec<_> = start
             .get_arguments()
             .filter_map(|argument| argument.get_long())

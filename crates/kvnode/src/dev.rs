@@ -9,6 +9,7 @@ mod child;
 mod console;
 mod directory;
 mod log;
+mod network;
 mod probe;
 mod supervisor;
 mod tls;
@@ -85,6 +86,8 @@ struct NodeSpec {
     arguments: Vec<String>,
     /// The node's log file.
     log: PathBuf,
+    /// The file that lists the ports that the node cannot reach.
+    firewall: PathBuf,
     /// Whether the whole log is also printed to the terminal.
     shows_log: bool,
 }
@@ -179,6 +182,8 @@ fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec
         let settings = settings.into_iter().chain(tls.into_iter().flat_map(|tls| tls.settings(id)));
         let flags = settings.chain(log).map(|(key, value)| format!("--{key}={value}"));
         let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
+        let firewall = dir.firewall(id);
+        let flags = flags.chain([format!("--dev-firewall={}", firewall.display())]);
         NodeSpec {
             id,
             client,
@@ -186,6 +191,7 @@ fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec
             metrics,
             arguments: first.into_iter().chain(flags).collect(),
             log: dir.log(id),
+            firewall,
             shows_log: args.logs,
         }
     };

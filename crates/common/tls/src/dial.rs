@@ -13,9 +13,9 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::certificates::Certificates;
-use crate::explain;
 use crate::name::CertIdentity;
 use crate::stream::{MaybeTlsStream, Validity};
+use crate::{explain, firewall};
 
 /// Opens connections. The default has no TLS.
 #[derive(Clone, Debug, Default)]
@@ -94,8 +94,8 @@ impl Dialer {
     /// # Errors
     /// The connection or the handshake failed. The root cause has a readable message.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
-        match &self.0 {
-            Some(connector) => endpoint.connect_with_connector(connector.clone()).await,
+        match self.service() {
+            Some(service) => endpoint.connect_with_connector(service).await,
             None => endpoint.connect().await,
         }
     }
@@ -103,20 +103,21 @@ impl Dialer {
     /// Returns a channel that connects on first use.
     #[must_use]
     pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
-        match &self.0 {
-            Some(connector) => endpoint.connect_with_connector_lazy(connector.clone()),
+        match self.service() {
+            Some(service) => endpoint.connect_with_connector_lazy(service),
             None => endpoint.connect_lazy(),
         }
+    }
+
+    /// Returns `None` if tonic's own connector suffices.
+    fn service(&self) -> Option<DialService> {
+        (self.has_tls() || firewall::is_enabled()).then(|| DialService(self.0.clone()))
     }
 }
 
 impl Connector {
-    async fn open(self, address: Uri) -> io::Result<MaybeTlsStream> {
-        let host = address.host().unwrap_or_default().trim_matches(['[', ']']);
-        let dial = async || {
-            let stream = crate::tcp::connect(host, address.port_u16().unwrap_or(443)).await?;
-            stream.set_nodelay(true).map(|()| stream)
-        };
+    async fn open(self, host: &str, port: u16) -> io::Result<MaybeTlsStream> {
+        let dial = || open_tcp(host, port);
         let (id, plain_until) = match &self.expected {
             ExpectedServer::Host(name) => {
                 return self.to_host(dial().await?, name.as_ref(), host).await;
@@ -159,7 +160,10 @@ impl Connector {
     }
 }
 
-impl Service<Uri> for Connector {
+/// Opens tonic's connections, with TLS if there is a connector.
+struct DialService(Option<Connector>);
+
+impl Service<Uri> for DialService {
     type Response = TokioIo<MaybeTlsStream>;
     type Error = io::Error;
     type Future = BoxFuture<Self::Response, io::Error>;
@@ -169,9 +173,23 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, address: Uri) -> Self::Future {
-        let connector = self.clone();
-        Box::pin(async move { connector.open(address).await.map(TokioIo::new) })
+        let connector = self.0.clone();
+        Box::pin(async move {
+            let host = address.host().unwrap_or_default().trim_matches(['[', ']']);
+            let port = address.port_u16().unwrap_or(443);
+            firewall::check(port)?;
+            let stream = match connector {
+                Some(connector) => connector.open(host, port).await?,
+                None => MaybeTlsStream::plain(open_tcp(host, port).await?, Validity::Unlimited),
+            };
+            Ok(TokioIo::new(stream.filtered(port)))
+        })
     }
+}
+
+async fn open_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+    let stream = crate::tcp::connect(host, port).await?;
+    stream.set_nodelay(true).map(|()| stream)
 }
 
 fn server(name: &str) -> Result<ServerName<'static>, String> {

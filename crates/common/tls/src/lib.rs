@@ -21,6 +21,8 @@ mod crl;
 mod dial;
 mod expiry;
 mod explain;
+#[doc(hidden)]
+pub mod firewall;
 mod identity;
 pub mod issue;
 mod name;

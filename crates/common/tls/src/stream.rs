@@ -11,9 +11,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
 use crate::certificates::Certificates;
-use crate::explain;
 use crate::name::CertIdentity;
 use crate::verify::Chain;
+use crate::{explain, firewall};
 
 /// A connection. Once the remote certificate expires, is revoked or loses its trusted CA, the
 /// connection fails before another byte is read or written.
@@ -21,6 +21,8 @@ use crate::verify::Chain;
 pub struct MaybeTlsStream {
     socket: Socket,
     validity: Validity,
+    /// The remote port, if the connection is subject to the firewall.
+    filtered_port: Option<u16>,
 }
 
 #[derive(Debug)]
@@ -80,11 +82,21 @@ impl Validity {
 
 impl MaybeTlsStream {
     pub(crate) fn plain(stream: TcpStream, validity: Validity) -> Self {
-        Self { socket: Socket::Plain(stream), validity }
+        Self { socket: Socket::Plain(stream), validity, filtered_port: None }
     }
 
     pub(crate) fn tls(stream: impl Into<TlsStream<TcpStream>>, validity: Validity) -> Self {
-        Self { socket: Socket::Tls(Box::new(stream.into())), validity }
+        Self { socket: Socket::Tls(Box::new(stream.into())), validity, filtered_port: None }
+    }
+
+    /// Makes the connection fail once the firewall blocks `port`.
+    pub(crate) fn filtered(self, port: u16) -> Self {
+        Self { filtered_port: Some(port), ..self }
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        self.filtered_port.map_or(Ok(()), firewall::check)?;
+        self.validity.check()
     }
 }
 
@@ -104,7 +116,7 @@ impl AsyncRead for MaybeTlsStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.validity.check()?;
+        self.check()?;
         delegate!(self.poll_read(context, buffer)).map_err(explain::connection)
     }
 }
@@ -115,7 +127,7 @@ impl AsyncWrite for MaybeTlsStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.validity.check()?;
+        self.check()?;
         delegate!(self.poll_write(context, bytes))
     }
 
@@ -124,7 +136,7 @@ impl AsyncWrite for MaybeTlsStream {
         context: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.validity.check()?;
+        self.check()?;
         delegate!(self.poll_write_vectored(context, bytes))
     }
 

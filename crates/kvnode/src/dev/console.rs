@@ -5,7 +5,7 @@ use std::io::BufRead;
 use tokio::sync::mpsc;
 
 /// A console command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ConsoleCommand {
     /// `kill 2`: sends SIGKILL to the node.
     Kill(u16),
@@ -13,6 +13,12 @@ pub(super) enum ConsoleCommand {
     Pause(u16),
     /// `start 2`: restarts or resumes the node.
     Start(u16),
+    /// `partition 1 2`: cuts the links between these nodes and all others.
+    Partition(Vec<u16>),
+    /// `cut 1 2`: cuts the link between two nodes.
+    Cut(u16, u16),
+    /// `heal`: restores all links.
+    Heal,
     /// `status`: prints the state of each node.
     Status,
     /// `help`.
@@ -22,15 +28,18 @@ pub(super) enum ConsoleCommand {
 }
 
 /// The output of `help`.
-pub(super) const HELP: &str = "  kill N    kill node N with SIGKILL
-  pause N   suspend node N with SIGSTOP; its connections stay open
-  start N   restart or resume node N
-  status    print the state of each node
-  quit      stop all nodes and exit (also Ctrl-C)";
+pub(super) const HELP: &str = "  kill N          kill node N with SIGKILL
+  pause N         suspend node N with SIGSTOP; its connections stay open
+  start N         restart or resume node N
+  partition N...  cut these nodes off from the others; clients still reach every node
+  cut N M         cut only the link between nodes N and M
+  heal            restore all links
+  status          print the state of each node
+  quit            stop all nodes and exit (also Ctrl-C)";
 
 /// Parses a line. Returns `None` if it is blank.
 pub(super) fn parse(line: &str) -> Result<Option<ConsoleCommand>, String> {
-    let words: Vec<&str> = line.split_whitespace().collect();
+    let words: Vec<&str> = line.split(',').flat_map(str::split_whitespace).collect();
     let node = |verb: &str, text: &str| {
         text.trim_start_matches('n')
             .parse::<u16>()
@@ -44,6 +53,20 @@ pub(super) fn parse(line: &str) -> Result<Option<ConsoleCommand>, String> {
         ["kill" | "pause" | "start", ..] => {
             return Err(format!("{0} expects exactly one node id, for example: {0} 2", words[0]));
         }
+        ["partition"] => return Err("partition expects node ids, for example: partition 1".into()),
+        ["partition", ref ids @ ..] => {
+            let ids = ids.iter().map(|id| node("partition", id));
+            ConsoleCommand::Partition(ids.collect::<Result<_, _>>()?)
+        }
+        ["cut", ref ids @ ..] => {
+            let ids: Vec<_> = ids.iter().map(|id| node("cut", id).ok()).collect();
+            match ids[..] {
+                [Some(one), Some(other)] if one != other => ConsoleCommand::Cut(one, other),
+                _ => return Err("cut expects two different node ids, for example: cut 1 2".into()),
+            }
+        }
+        ["heal"] => ConsoleCommand::Heal,
+        ["heal", ..] => return Err("heal takes no node id; it restores all links".into()),
         ["status"] => ConsoleCommand::Status,
         ["help" | "?"] => ConsoleCommand::Help,
         ["quit" | "exit" | "q"] => ConsoleCommand::Quit,
@@ -85,6 +108,9 @@ mod tests {
         assert_eq!(parse("kill 2"), Ok(Some(ConsoleCommand::Kill(2))));
         assert_eq!(parse("  pause   n3 "), Ok(Some(ConsoleCommand::Pause(3))));
         assert_eq!(parse("start 1"), Ok(Some(ConsoleCommand::Start(1))));
+        assert_eq!(parse("partition 1,2 n4"), Ok(Some(ConsoleCommand::Partition(vec![1, 2, 4]))));
+        assert_eq!(parse("cut 3 1"), Ok(Some(ConsoleCommand::Cut(3, 1))));
+        assert_eq!(parse("heal"), Ok(Some(ConsoleCommand::Heal)));
         assert_eq!(parse("quit"), Ok(Some(ConsoleCommand::Quit)));
         assert_eq!(parse(" "), Ok(None));
     }
@@ -95,6 +121,11 @@ mod tests {
             ("kill", "kill expects exactly one node id, for example: kill 2"),
             ("start 1 2", "start expects exactly one node id, for example: start 2"),
             ("pause two", "pause expects a node id, for example: pause 2"),
+            ("partition", "partition expects node ids, for example: partition 1"),
+            ("partition 1 x", "partition expects a node id, for example: partition 2"),
+            ("cut 1", "cut expects two different node ids, for example: cut 1 2"),
+            ("cut 1 n1", "cut expects two different node ids, for example: cut 1 2"),
+            ("heal 1", "heal takes no node id; it restores all links"),
             ("dance now", "unknown command \"dance now\"; type help for a list"),
         ] {
             assert_eq!(parse(line), Err(message.to_owned()));

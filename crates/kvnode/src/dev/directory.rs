@@ -90,6 +90,11 @@ impl ClusterDir {
         self.directory.join(format!("n{id}.log"))
     }
 
+    /// The path of a node's firewall file, which exists while it has cut links.
+    pub(super) fn firewall(&self, id: u16) -> PathBuf {
+        self.directory.join(format!("n{id}.firewall"))
+    }
+
     /// Releases the directory, deleting it if it is ephemeral.
     pub(super) fn close(self) {
         if self.ephemeral
@@ -115,7 +120,7 @@ impl ClusterDir {
             let is_directory = entry.file_type()?.is_dir();
             match (kind, is_directory) {
                 ("", true) => fs::remove_dir_all(entry.path())?,
-                ("log" | "log.old", false) => fs::remove_file(entry.path())?,
+                ("log" | "log.old" | "firewall", false) => fs::remove_file(entry.path())?,
                 _ => {}
             }
         }

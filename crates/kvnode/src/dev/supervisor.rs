@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 use super::child::{DevNode, ProcessState};
 use super::console::{ConsoleCommand, HELP};
 use super::directory::ClusterDir;
+use super::network::Cuts;
 use super::tls::DevTls;
 use super::{NodeSpec, console, print_line, probe};
 
@@ -31,6 +32,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Supervisor {
     binary: PathBuf,
     nodes: Vec<DevNode>,
+    cuts: Cuts,
     shows_logs: bool,
     tls: Option<DevTls>,
 }
@@ -43,7 +45,7 @@ impl Supervisor {
         tls: Option<DevTls>,
     ) -> Self {
         let nodes = specs.into_iter().map(DevNode::new).collect();
-        Self { binary, nodes, shows_logs, tls }
+        Self { binary, nodes, cuts: Cuts::default(), shows_logs, tls }
     }
 
     /// Starts all nodes, runs until `quit`, a signal or the end of console input, and stops them.
@@ -56,6 +58,8 @@ impl Supervisor {
         mut commands: Option<mpsc::Receiver<ConsoleCommand>>,
     ) -> Result<u8, Fatal> {
         let mut stop = StopSignals::new()?;
+        // An earlier run may have ended during a partition.
+        self.cuts.write(&self.specs()).map_err(|error| Fatal::Usage(error.to_string()))?;
         for index in 0..self.nodes.len() {
             if let Err(error) = self.nodes[index].spawn(&self.binary) {
                 let binary = self.binary.display().to_string();
@@ -97,6 +101,14 @@ impl Supervisor {
 
     fn dialer(&self) -> Dialer {
         self.tls.as_ref().map(|tls| tls.dialer.clone()).unwrap_or_default()
+    }
+
+    fn specs(&self) -> Vec<&NodeSpec> {
+        self.nodes.iter().map(|node| &node.spec).collect()
+    }
+
+    fn ids(&self) -> impl Iterator<Item = u16> {
+        self.nodes.iter().map(|node| node.spec.id)
     }
 
     fn all_stopped(&self) -> bool {
@@ -169,6 +181,33 @@ impl Supervisor {
                 }
             }
             ConsoleCommand::Start(id) => self.start(id),
+            ConsoleCommand::Partition(group) => {
+                let others: Vec<_> = self.ids().filter(|id| !group.contains(id)).collect();
+                self.cut(&group, &others).await;
+            }
+            ConsoleCommand::Cut(one, other) => self.cut(&[one], &[other]).await,
+            ConsoleCommand::Heal => self.set_cuts(Cuts::default()).await,
+        }
+    }
+
+    /// Cuts the links between two groups of nodes.
+    async fn cut(&mut self, one: &[u16], other: &[u16]) {
+        if one.iter().chain(other).any(|id| self.find(*id).is_none()) {
+            return;
+        }
+        if other.is_empty() {
+            return print_line("no node is left for the other side; name only one side's nodes");
+        }
+        self.set_cuts(self.cuts.and_between(one, other)).await;
+    }
+
+    async fn set_cuts(&mut self, cuts: Cuts) {
+        match cuts.enforce(&self.specs()).await {
+            Ok(()) => {
+                print_line(&cuts.to_string());
+                self.cuts = cuts;
+            }
+            Err(error) => print_line(&format!("{error}; some links may be cut until heal")),
         }
     }
 
@@ -227,7 +266,11 @@ impl Supervisor {
                 Some(report) => format!("{}, leads {} shards", report.phase, report.leads.len()),
                 None => "no response".to_owned(),
             };
-            print_line(&format!("n{}  {}  {state}  {status}", node.spec.id, node.spec.client));
+            let NodeSpec { id, client, .. } = node.spec;
+            let cut = self.ids().filter(|other| self.cuts.separates(id, *other));
+            let cut: String = cut.map(|other| format!(" n{other}")).collect();
+            let label = if cut.is_empty() { "" } else { "  cut off from" };
+            print_line(&format!("n{id}  {client}  {state}  {status}{label}{cut}"));
         }
         print_line(&match probe::led_shards(&reports) {
             (_, 0) => "no node reports which shards have leaders".to_owned(),
