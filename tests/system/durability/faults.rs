@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use quorate_checker::crdt::CrdtKind;
 use quorate_checker::{Ack, Verdict};
 use quorate_harness::faults::{FaultKind, distribute};
 use quorate_harness::keyspace::Keyspace;
@@ -64,6 +65,7 @@ async fn every_workload_and_every_fault_runs() {
     let mut kinds = FaultKind::ALL.to_vec();
     kinds.retain(|kind| !kind.name().starts_with("kill-in") && *kind != FaultKind::Rotate);
     kinds.retain(|kind| kind.is_supported_by(Network::Proxies) && kind.crash_point().is_none());
+    kinds.retain(|kind| kind.suits(Workload::Register));
     for (need, dependent) in [
         (Need::ControlGroups, &[FaultKind::Memory, FaultKind::Cpu][..]),
         (Need::LoopMount, &[FaultKind::DiskFull]),
@@ -75,7 +77,7 @@ async fn every_workload_and_every_fault_runs() {
     }
     // The tests below run the workloads that an older release does not support.
     let mut workloads = Workload::ALL.to_vec();
-    workloads.retain(|workload| *workload != Workload::Stream && !workload.crosses_shards());
+    workloads.retain(|workload| workload.partitioner().is_none() && !workload.crosses_shards());
     let each = kinds.len().div_ceil(workloads.len());
     let faults = distribute(&kinds, workloads.len(), each, &mut StdRng::seed_from_u64(seed()));
     let runs = workloads.into_iter().zip(faults);
@@ -98,6 +100,17 @@ async fn every_partitioner_and_ack_level_survives_failovers_and_resharding() {
         Plan { keyspace, ack, processes: 12, ..plan(workload, faults.to_vec()) }
     });
     assert_all_valid(plans).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn crdts_stay_writable_in_partitions_and_survive_wipes_and_repair() {
+    let runs = [
+        (CrdtKind::Set, vec![FaultKind::Repair]),
+        (CrdtKind::Bounded, vec![FaultKind::PartitionRestart, FaultKind::Wipe]),
+    ];
+    let plans = runs.map(|(kind, faults)| plan(Workload::Crdt(kind), faults));
+    assert_all_valid(plans.map(|plan| Plan { processes: 12, shards: 2, ..plan })).await;
 }
 
 /// Plans a run on nodes that have crash points.

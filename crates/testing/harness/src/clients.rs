@@ -4,6 +4,7 @@
 //! record exactly the outcome that the node reported, so the checker catches a false report.
 
 mod convert;
+mod crdt;
 mod interactive;
 mod native;
 mod pages;
@@ -12,11 +13,13 @@ mod program;
 
 use std::time::Duration;
 
+use quorate_checker::crdt::CrdtResponse;
 use quorate_checker::{Request, Response, TxnKind};
 use quorate_client::{Client, ClientConfig, TlsFiles};
 use quorate_tls::{Certificates, Dialer};
 use tonic::transport::{Channel, Endpoint};
 
+pub(crate) use crdt::CrdtWorker;
 pub(crate) use native::Native;
 pub(crate) use plain::Plain;
 use program::Lists;
@@ -53,10 +56,21 @@ pub(crate) enum Completion {
     Malformed(String),
 }
 
+impl Completion {
+    /// Returns the response, if it is from a CRDT keyspace.
+    pub(crate) fn crdt(&self) -> Option<&CrdtResponse> {
+        match self {
+            Completion::Ok(answer) => answer.crdt.as_deref(),
+            _ => None,
+        }
+    }
+}
+
 /// The client of one process.
 pub(crate) enum WorkerClient {
     Native(Native),
     Plain(Box<Plain>),
+    Crdt(Box<CrdtWorker>),
 }
 
 impl WorkerClient {
@@ -69,6 +83,9 @@ impl WorkerClient {
             _ if request.transaction == Some(TxnKind::OneShot) => self.commit(request).await,
             WorkerClient::Native(native) => native.execute(request).await,
             WorkerClient::Plain(plain) => plain.execute(request).await,
+            WorkerClient::Crdt(crdt) => {
+                crdt.execute(request.crdt.as_ref().expect("a CRDT request")).await
+            }
         }
     }
 
@@ -79,6 +96,7 @@ impl WorkerClient {
             let end = match self {
                 WorkerClient::Native(native) => native.commit(request, &lists).await,
                 WorkerClient::Plain(plain) => plain.write(request, &lists).await,
+                WorkerClient::Crdt(_) => unreachable!("CRDT keyspaces have no transactions"),
             };
             match end {
                 Completion::Ok(answer) if !answer.applied => {

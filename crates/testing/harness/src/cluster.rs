@@ -1,6 +1,7 @@
 //! A local cluster of `kvnode` processes that tests can start, stop, pause, partition and inspect.
 
 mod access;
+mod journals;
 mod members;
 mod secure;
 mod status;

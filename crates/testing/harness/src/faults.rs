@@ -8,233 +8,30 @@ mod cgroups;
 mod clocks;
 mod crashes;
 mod host;
+mod kind;
 mod members;
 mod network;
 mod processes;
 mod shards;
 mod timed_kills;
 
-use std::fmt;
 use std::time::Duration;
 
 use quorate_checker::FaultState;
 use rand::Rng;
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
 
-use crate::cluster::{Cluster, Network};
+use crate::cluster::Cluster;
 use crate::links::Link;
 use crate::workers::Workers;
 
 pub use host::FaultResources;
+pub use kind::{FaultKind, distribute};
 pub use shards::Reshardings;
 pub(crate) use timed_kills::LOG_LEVEL;
 
 /// How long to wait for a fault's effect.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-macro_rules! kinds {
-    ($($(#[doc = $about:literal])+ $variant:ident $name:literal,)+) => {
-        /// A kind of fault.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum FaultKind {
-            $($(#[doc = $about])+ $variant,)+
-        }
-
-        impl FaultKind {
-            /// All fault kinds.
-            pub const ALL: &[FaultKind] = &[$(FaultKind::$variant,)+];
-
-            /// Returns the command-line name.
-            #[must_use]
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(FaultKind::$variant => $name,)+
-                }
-            }
-
-            /// Returns the description for the help text.
-            #[must_use]
-            pub fn about(self) -> &'static str {
-                match self {
-                    $(FaultKind::$variant => concat!($($about,)+).trim_ascii(),)+
-                }
-            }
-        }
-    };
-}
-
-kinds! {
-    /// Kills one node with SIGKILL and restarts it.
-    KillOne "kill-one",
-    /// Kills a shard's leader.
-    KillLeader "kill-leader",
-    /// Kills a shard's leader while one follower lacks committed entries.
-    KillAhead "kill-ahead",
-    /// Kills the largest minority of the nodes at once.
-    KillMinority "kill-minority",
-    /// Kills a majority of the nodes at once.
-    KillMajority "kill-majority",
-    /// Kills all nodes at once.
-    KillAll "kill-all",
-    /// Kills a node during a checkpoint.
-    KillInCheckpoint "kill-in-checkpoint",
-    /// Kills the sender or receiver during a snapshot transfer.
-    KillInSnapshot "kill-in-snapshot",
-    /// Kills a node during startup.
-    KillInStart "kill-in-start",
-    /// Crashes a coordinator before any Prepare. Each crash needs bank or list-append, and a
-    /// --kvnode with the seeded-bugs feature.
-    CrashBegun "crash-begun",
-    /// Crashes a coordinator when one shard is prepared.
-    CrashPreparing "crash-preparing",
-    /// Crashes a coordinator when all shards are prepared.
-    CrashPrepared "crash-prepared",
-    /// Crashes a coordinator that has proposed its decision.
-    CrashDeciding "crash-deciding",
-    /// Crashes a coordinator between its decision and its response.
-    CrashDecided "crash-decided",
-    /// Crashes a coordinator when one shard is resolved.
-    CrashResolving "crash-resolving",
-    /// Crashes a coordinator before it forgets a resolved transaction.
-    CrashResolved "crash-resolved",
-    /// Crashes a coordinator before it releases the intents of a failed attempt.
-    CrashAborting "crash-aborting",
-    /// Crashes a coordinator, and then a participant that has learned an outcome.
-    CrashRecovering "crash-recovering",
-    /// Pauses nodes, often a leader, with SIGSTOP for 0.1 to 30 s.
-    Pause "pause",
-    /// Pauses a shard's leader for longer than the election timeout.
-    PauseLeader "pause-leader",
-    /// Performs a rolling restart with SIGTERM.
-    Restart "restart",
-    /// Transfers leadership repeatedly.
-    Transfer "transfer",
-    /// Isolates one node.
-    PartitionOne "partition-one",
-    /// Isolates the leader of a busy shard until another is elected.
-    PartitionLeader "partition-leader",
-    /// Partitions the nodes into two halves.
-    PartitionHalves "partition-halves",
-    /// Lets each node reach a different majority; needs five or more nodes.
-    PartitionRing "partition-ring",
-    /// Partitions the nodes into two halves, with one node that reaches both.
-    PartitionBridge "partition-bridge",
-    /// Blocks either the inbound or the outbound traffic of a node.
-    PartitionOneWay "partition-one-way",
-    /// Isolates and reconnects one node repeatedly.
-    PartitionFlapping "partition-flapping",
-    /// Partitions the clients from some of the nodes.
-    PartitionClients "partition-clients",
-    /// Adds latency and limits bandwidth on all links.
-    Slow "slow",
-    /// Resets all connections of a node repeatedly.
-    Resets "resets",
-    /// Drops some packets between one node and its peers; needs --network namespaces.
-    Loss "loss",
-    /// Shifts the wall clock of one or all nodes by 3 s, an hour or a year.
-    Clock "clock",
-    /// Makes the wall clock of one or all nodes run 10% fast or slow.
-    ClockDrift "clock-drift",
-    /// Performs a rolling upgrade from --older, with a rollback before the last node.
-    Upgrade "upgrade",
-    /// Adds a node. This and the next seven faults also kill or isolate nodes meanwhile.
-    Add "add",
-    /// Adds a node and decommissions it.
-    Drain "drain",
-    /// Adds a node, kills and removes it, and waits for its replicas to be rebuilt.
-    Remove "remove",
-    /// Deletes a node's data and replaces the node.
-    Replace "replace",
-    /// Starts a node with an empty disk, expects it to be rejected, and replaces it.
-    Wipe "wipe",
-    /// Starts a node from an older copy of its disk, expects it to be fenced, and replaces it.
-    Rollback "rollback",
-    /// Splits a shard.
-    Split "split",
-    /// Merges two shards.
-    Merge "merge",
-    /// Rotates the CA and all certificates. Enables TLS and restricts clients to their key prefix;
-    /// cannot be combined with upgrade.
-    Rotate "rotate",
-    /// Fills a node's disk.
-    DiskFull "disk-full",
-    /// Delays every sync of a node's disk by half a second.
-    DiskSlow "disk-slow",
-    /// Limits a node to almost no additional memory.
-    Memory "memory",
-    /// Limits a node to 5% of a CPU.
-    Cpu "cpu",
-    /// Combines a host fault, a network fault, a process fault and leadership transfers.
-    Storm "storm",
-}
-
-impl FaultKind {
-    /// Parses a fault name, a prefix such as `kill`, or `all`.
-    ///
-    /// # Errors
-    /// Fails if no fault matches.
-    pub fn named(word: &str) -> Result<Vec<FaultKind>, String> {
-        if let Some(kind) = FaultKind::ALL.iter().find(|kind| kind.name() == word) {
-            return Ok(vec![*kind]);
-        }
-        let begins = |kind: &&FaultKind| {
-            let rest = kind.name().strip_prefix(word);
-            word == "all" || rest.is_some_and(|rest| rest.starts_with('-'))
-        };
-        let found: Vec<FaultKind> = FaultKind::ALL.iter().filter(begins).copied().collect();
-        if found.is_empty() {
-            let names: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
-            return Err(format!(
-                "there is no fault {word}; expected all, kill, crash, partition, or one of {}",
-                names.join(", ")
-            ));
-        }
-        Ok(found)
-    }
-}
-
-impl FaultKind {
-    /// Whether this network supports the fault.
-    #[must_use]
-    pub fn is_supported_by(self, network: Network) -> bool {
-        match self {
-            FaultKind::Loss => network == Network::Namespaces,
-            FaultKind::Slow | FaultKind::Add | FaultKind::Drain | FaultKind::Remove => {
-                network == Network::Proxies
-            }
-            _ => true,
-        }
-    }
-}
-
-impl fmt::Display for FaultKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.name())
-    }
-}
-
-/// Distributes the kinds randomly over `runs` runs, `each` per run and none twice in one run.
-#[must_use]
-pub fn distribute(
-    kinds: &[FaultKind],
-    runs: usize,
-    each: usize,
-    random: &mut impl Rng,
-) -> Vec<Vec<FaultKind>> {
-    let mut left: Vec<FaultKind> = Vec::new();
-    let hands = (0..runs).map(|_| {
-        let mut hand: Vec<FaultKind> = Vec::new();
-        while hand.len() < each.min(kinds.len()) {
-            match left.iter().position(|kind| !hand.contains(kind)) {
-                Some(at) => hand.push(left.remove(at)),
-                None => left.extend(kinds.choose_multiple(random, kinds.len())),
-            }
-        }
-        hand
-    });
-    hands.collect()
-}
 
 /// An active fault.
 #[derive(Debug)]
@@ -247,8 +44,8 @@ pub struct ActiveFault {
     pub nodes: Vec<u64>,
     /// The nodes that it killed and has not restarted.
     ended: Vec<u64>,
-    /// The nodes that it cuts off from all others, in both directions and until it is healed.
-    isolated: Vec<u64>,
+    /// The groups that it cuts off from all other nodes, in both directions and until it is healed.
+    isolated: Vec<Vec<u64>>,
     undo: Vec<Undo>,
     repeat: Vec<Repeat>,
 }
@@ -338,12 +135,16 @@ impl Nemesis<'_> {
     }
 
     /// Records which voters can exchange data, as evidence for the copies that writes claim.
-    fn record_separation(&self, isolated: &[u64]) {
+    fn record_separation(&self, isolated: &[Vec<u64>]) {
         let is_up = |id: u64| self.cluster.is_running(id) && !self.cluster.is_paused(id);
         let mut voters = self.cluster.ids();
         voters.retain(|id| is_up(*id) && !self.readers.contains(id));
-        let (inside, outside) = voters.into_iter().partition(|id| isolated.contains(id));
-        self.workers.record_connectivity(vec![inside, outside]);
+        let mut sides = vec![Vec::new(); isolated.len() + 1];
+        for id in voters {
+            let side = isolated.iter().position(|group| group.contains(&id));
+            sides[side.unwrap_or(isolated.len())].push(id);
+        }
+        self.workers.record_connectivity(sides);
     }
 
     /// Ends the recorded separation. Call it before reconnecting or starting a node.
@@ -378,6 +179,7 @@ impl Nemesis<'_> {
             FaultKind::Transfer => self.transfer().await,
             FaultKind::PartitionOne
             | FaultKind::PartitionHalves
+            | FaultKind::PartitionThree
             | FaultKind::PartitionRing
             | FaultKind::PartitionBridge
             | FaultKind::PartitionOneWay
@@ -386,6 +188,7 @@ impl Nemesis<'_> {
             | FaultKind::Slow
             | FaultKind::Resets
             | FaultKind::Loss => self.disturb_links(kind).await,
+            FaultKind::PartitionRestart => self.restart_in_partition().await,
             FaultKind::PartitionLeader => self.depose_leader().await,
             FaultKind::Clock => self.move_clocks().await,
             FaultKind::ClockDrift => self.let_clocks_drift().await,
@@ -395,6 +198,7 @@ impl Nemesis<'_> {
             | FaultKind::Remove
             | FaultKind::Replace
             | FaultKind::Wipe
+            | FaultKind::Repair
             | FaultKind::Rollback => self.change_members(kind).await,
             FaultKind::Split | FaultKind::Merge => self.reshard(kind).await,
             FaultKind::Rotate => self.rotate().await,
@@ -463,6 +267,12 @@ impl Nemesis<'_> {
         if fault.kind.crash_point().is_some() {
             self.require_release(fault).await;
         }
+        let separates = !fault.isolated.is_empty() || fault.kind == FaultKind::KillMajority;
+        if separates && self.workers.is_crdt() {
+            let mut running = self.cluster.ids();
+            running.retain(|id| self.cluster.is_running(*id));
+            self.workers.wait_for_updates_at(&running).await;
+        }
         if fault.repeat.is_empty() {
             return tokio::time::sleep_until(end).await;
         }
@@ -508,46 +318,5 @@ impl Nemesis<'_> {
                 Undo::Cgroup(group) => drop(group),
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rand::SeedableRng;
-
-    use super::*;
-
-    #[test]
-    fn every_kind_is_dealt_and_none_twice_to_one_run() {
-        const EACH: usize = 6;
-        let mut random = StdRng::seed_from_u64(crate::seed::from_env());
-        let runs = FaultKind::ALL.len().div_ceil(EACH);
-        let hands = distribute(FaultKind::ALL, runs, EACH, &mut random);
-        for kind in FaultKind::ALL {
-            assert!(hands.iter().any(|hand| hand.contains(kind)), "{kind}");
-        }
-        for hand in &hands {
-            let mut kinds = hand.clone();
-            kinds.sort_unstable();
-            kinds.dedup();
-            assert_eq!(kinds.len(), EACH, "{hand:?}");
-        }
-        assert_eq!(
-            distribute(&[FaultKind::Pause], 2, EACH, &mut random),
-            [[FaultKind::Pause], [FaultKind::Pause]]
-        );
-    }
-
-    #[test]
-    fn kinds_are_found_by_their_names() {
-        for kind in FaultKind::ALL {
-            assert_eq!(FaultKind::named(kind.name()), Ok(vec![*kind]));
-            assert!(kind.about().ends_with('.'), "{kind}");
-        }
-        assert_eq!(FaultKind::named("kill").map(|kinds| kinds.len()), Ok(9));
-        assert_eq!(FaultKind::named("all").map(|kinds| kinds.len()), Ok(FaultKind::ALL.len()));
-        assert!(
-            FaultKind::named("kil").is_err_and(|reason| reason.contains("there is no fault kil;"))
-        );
     }
 }

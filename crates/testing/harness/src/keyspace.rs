@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_checker::crdt::CrdtKind;
 use quorate_proto::v1::{
-    CreateKeyspaceRequest, KeyspaceSettings, LabelMatch, ListPartition, Partitioner, Placement,
-    ReaderPlacement,
+    CrdtType, CreateKeyspaceRequest, Feature, KeyspaceSettings, LabelMatch, ListPartition,
+    Partitioner, Placement, ReaderPlacement,
 };
 
 use crate::workload::{Generator, LIST_VALUES, Workload};
@@ -61,6 +62,18 @@ impl Keyspace {
             }),
             ..CreateKeyspaceRequest::default()
         };
+        if let Some(kind) = workload.crdt() {
+            request.set_crdt_type(match kind {
+                CrdtKind::Counter => CrdtType::Counter,
+                CrdtKind::Bounded => CrdtType::Bounded,
+                CrdtKind::Set => CrdtType::Set,
+                CrdtKind::Register => CrdtType::Register,
+                CrdtKind::Lww => CrdtType::Lww,
+            });
+            request.required_features.push(Feature::Crdt as u32);
+            request.settings =
+                Some(KeyspaceSettings { serve_unconfirmed: Some(true), ..Default::default() });
+        }
         match self.partitioner {
             Partitioner::Unspecified | Partitioner::Hash => request.shards = shards,
             Partitioner::Range => request.split_at = self.boundaries(workload, shards as usize),

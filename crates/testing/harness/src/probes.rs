@@ -3,14 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_client::crdt::Replicas;
 use quorate_client::{Client, TlsFiles};
 use quorate_proto::lane::Lane;
 use quorate_proto::v1::cluster_client::ClusterClient;
-use quorate_proto::v1::{ClusterMap, GetStatusRequest, MapShard, ReplicaHealth, ReplicaRole};
+use quorate_proto::v1::{
+    ClusterMap, CrdtType, GetStatusRequest, MapShard, ReplicaHealth, ReplicaRole,
+};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
@@ -41,6 +45,7 @@ struct ProbeState {
     /// The node that claimed leadership, by shard and term.
     leaders: Mutex<BTreeMap<(u64, u64), u64>>,
     violations: Mutex<BTreeSet<String>>,
+    writes_stopped: AtomicBool,
 }
 
 impl Probes {
@@ -58,7 +63,8 @@ impl Probes {
             for shard in map.shards_in(keyspace.id) {
                 shared.acknowledged.lock().insert(shard.id, Vec::new());
                 let client = client.keyspace(&keyspace.name);
-                tasks.push(tokio::spawn(write(client, key_in(shard), shard.id, shared.clone())));
+                let (key, crdt_type) = (key_in(shard), keyspace.crdt_type());
+                tasks.push(tokio::spawn(write(client, crdt_type, key, shard.id, shared.clone())));
             }
         }
         for (id, channel) in (1..).zip(channels(endpoints, tls)) {
@@ -89,6 +95,11 @@ impl Probes {
         wanted.filter_map(|(_, times)| of_shard(times)).max().unwrap_or_default()
     }
 
+    /// Stops the writers, but not the observers.
+    pub(crate) fn stop_writes(&self) {
+        self.shared.writes_stopped.store(true, Ordering::Relaxed);
+    }
+
     /// Stops the probes and returns the violations that they observed.
     #[must_use]
     pub fn stop(self) -> Vec<String> {
@@ -111,10 +122,23 @@ fn key_in(shard: &MapShard) -> Bytes {
     (0..u32::MAX).map(key).find(|key| shard.span().contains(key)).expect("a key").into()
 }
 
-async fn write(client: Client, key: Bytes, shard: u64, shared: Arc<ProbeState>) {
-    for number in 0_u64.. {
+async fn write(
+    client: Client,
+    crdt_type: CrdtType,
+    key: Bytes,
+    shard: u64,
+    shared: Arc<ProbeState>,
+) {
+    for number in (0_u64..).take_while(|_| !shared.writes_stopped.load(Ordering::Relaxed)) {
         let is_acknowledged = match client.keyspace_name() {
             "" => client.put(key.clone(), number.to_string()).await.is_ok(),
+            name if crdt_type != CrdtType::Unspecified => {
+                let update = client.crdt(name).update(key.clone());
+                let update =
+                    if crdt_type.is_counter() { update.increment(1) } else { update.clear() };
+                // A shard has recovered only when its updates settle again.
+                update.copies(Replicas::Settled).await.is_ok()
+            }
             // Every partitioner accepts a delete, and it leaves nothing for scans to find.
             _ => client.delete(key.clone()).await.is_ok(),
         };

@@ -2,6 +2,8 @@
 //!
 //! As in Jepsen, a *process* is a logical client with at most one request in flight.
 
+mod crdt;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter};
@@ -11,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorate_checker::crdt::Demand;
 use quorate_checker::{Ack, FaultState, Header, History, Recorder, Request, Response, Scan, Step};
 use quorate_client::TlsFiles;
 use quorate_proto::v1::Partitioner;
@@ -84,6 +87,8 @@ pub struct LoadConfig {
     pub keyspace: Option<Keyspace>,
     /// The acknowledgement level that most processes request.
     pub ack: Ack,
+    /// In a CRDT keyspace, the fewest copies that most processes request.
+    pub min_copies: Demand,
 }
 
 impl LoadConfig {
@@ -101,6 +106,7 @@ impl LoadConfig {
             tls: None,
             keyspace: None,
             ack: Ack::Quorum,
+            min_copies: Demand::One,
         }
     }
 
@@ -136,11 +142,26 @@ struct WorkerState {
     last_early_writes: Mutex<BTreeMap<(u64, u64), Instant>>,
     tally: Arc<OpCounters>,
     transactions: Mutex<TxnCounts>,
+    /// The number of acknowledged CRDT updates, by serving node.
+    updates: Mutex<BTreeMap<u64, u64>>,
     /// Descriptions of malformed responses.
     violations: Mutex<Vec<String>>,
     /// Every key accessed so far.
     keys: Mutex<BTreeSet<String>>,
     ticker: Option<tokio::sync::Mutex<Interval>>,
+}
+
+impl WorkerState {
+    /// Waits until a process may send its next request. Returns `false` if it must stop.
+    async fn next_turn(&self) -> bool {
+        if self.stop.load(Ordering::SeqCst) {
+            return false;
+        }
+        if let Some(ticker) = &self.ticker {
+            ticker.lock().await.tick().await;
+        }
+        true
+    }
 }
 
 /// Operation counts by outcome.
@@ -206,18 +227,26 @@ impl Workers {
             last_early_writes: Mutex::default(),
             tally: Arc::default(),
             transactions: Mutex::default(),
+            updates: Mutex::default(),
             violations: Mutex::default(),
             keys: Mutex::default(),
             ticker: ticker.map(tokio::sync::Mutex::new),
         });
         let mut workers =
             Workers { shared, tasks: Vec::new(), endpoints, load, path: history.to_owned() };
+        match workers.load.workload.crdt() {
+            Some(kind) => workers.spawn_crdt(kind),
+            None => workers.spawn(),
+        }
+        Ok(workers)
+    }
+
+    fn spawn(&mut self) {
         let (clients, nodes) =
-            (workers.load.clients.clone(), channels(&workers.endpoints, workers.load.tls.as_ref()));
-        let config =
-            config(&workers.endpoints, workers.load.tls.as_ref()).timeout(workers.load.timeout);
-        let name = workers.keyspace();
-        let has_readers = workers.load.keyspace.is_some_and(|keyspace| keyspace.readers > 0);
+            (self.load.clients.clone(), channels(&self.endpoints, self.load.tls.as_ref()));
+        let config = config(&self.endpoints, self.load.tls.as_ref()).timeout(self.load.timeout);
+        let name = self.keyspace();
+        let has_readers = self.load.keyspace.is_some_and(|keyspace| keyspace.readers > 0);
         let connect = |kind| {
             // Half of the native clients prefer the read replicas.
             let locality = (has_readers && kind == ClientKind::Unary).then_some(keyspace::READER);
@@ -225,12 +254,12 @@ impl Workers {
         };
         let stream = connect(ClientKind::Pipeline);
         // Session tokens and flushes belong to a client, so they need one client per process.
-        let alone = workers.load.workload == Workload::Session || workers.load.ack == Ack::Leader;
+        let alone = self.load.workload == Workload::Session || self.load.ack == Ack::Leader;
         // Otherwise processes share clients, to keep an open loop from exhausting connections.
         let mut unary = BTreeMap::new();
-        for process in 0..workers.load.processes {
+        for process in 0..self.load.processes {
             let kind = clients[process as usize % clients.len()];
-            let (nodes, seed) = (nodes.clone(), workers.load.seed ^ process);
+            let (nodes, seed) = (nodes.clone(), self.load.seed ^ process);
             let sender = match kind {
                 ClientKind::Retrying | ClientKind::Once => {
                     let retries = kind == ClientKind::Retrying;
@@ -248,11 +277,10 @@ impl Workers {
                     WorkerClient::Native(Native::new(client, nodes, process % 4 < 2))
                 }
             };
-            let generator = workers.load.generator(process);
-            let process = Process { number: process, sender, shared: workers.shared.clone() };
-            workers.tasks.push(tokio::spawn(process.run(generator, workers.load.pace)));
+            let generator = self.load.generator(process);
+            let process = Process { number: process, sender, shared: self.shared.clone() };
+            self.tasks.push(tokio::spawn(process.run(generator, self.load.pace)));
         }
-        Ok(workers)
     }
 
     /// Returns the name of the workload's keyspace, which is empty for the default one.
@@ -312,8 +340,15 @@ impl Workers {
         self.shared.recorder.connectivity(sides);
     }
 
-    /// Stops the processes after their current requests, performs the final reads, and returns the
-    /// history.
+    /// Stops the processes after their current requests.
+    pub(crate) async fn stop(&mut self) {
+        self.shared.stop.store(true, Ordering::SeqCst);
+        for task in std::mem::take(&mut self.tasks) {
+            task.await.expect("a process does not panic");
+        }
+    }
+
+    /// Stops the processes, performs the final reads, and returns the history.
     ///
     /// # Errors
     /// Fails if the history cannot be written or read back.
@@ -321,11 +356,11 @@ impl Workers {
     /// # Panics
     /// If a process panicked.
     pub async fn finish(mut self) -> io::Result<Recorded> {
-        self.shared.stop.store(true, Ordering::SeqCst);
-        for task in std::mem::take(&mut self.tasks) {
-            task.await.expect("a process does not panic");
+        self.stop().await;
+        match self.load.workload.crdt() {
+            Some(kind) => self.read_replicas(kind).await,
+            None => self.read_all().await,
         }
-        self.read_all().await;
         let Ok(shared) = Arc::try_unwrap(self.shared) else {
             unreachable!("the processes that shared it have ended");
         };
@@ -417,10 +452,7 @@ struct Process {
 impl Process {
     async fn run(mut self, mut generator: Generator, pace: Pace) {
         let fills = self.number % 4 < 2 && matches!(self.sender, WorkerClient::Native(_));
-        while !self.shared.stop.load(Ordering::SeqCst) {
-            if let Some(ticker) = &self.shared.ticker {
-                ticker.lock().await.tick().await;
-            }
+        while self.shared.next_turn().await {
             let heavy = fills && self.shared.heavy.load(Ordering::SeqCst);
             let request = generator.next(heavy);
             if !self.sender.supports(&request) {

@@ -2,19 +2,24 @@
 //!
 //! A process's requests depend only on the seed and on the responses that it has seen.
 
+mod crdt;
 mod cross_shard;
 
 use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
+use quorate_checker::crdt::CrdtKind;
 use quorate_checker::{Ack, Action, Content, Expect, Level, Request, Row, Scan, Step, Value};
+use quorate_proto::v1::Partitioner;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, index};
 use rand::{Rng, SeedableRng};
 
 use crate::clients::{ClientKind, Completion};
 use crate::values::LARGE;
+
+pub(crate) use crdt::{CrdtGenerator, KeyPool};
 
 /// The number of contended keys.
 const KEYS: u64 = 24;
@@ -67,11 +72,13 @@ pub enum Workload {
     Bank,
     /// Transactions across shards that read lists and append to them, and plain operations.
     ListAppend,
+    /// Updates, reads and seals in a CRDT keyspace, at every node.
+    Crdt(CrdtKind),
 }
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Workload; 13] = [
+    pub const ALL: [Workload; 18] = [
         Workload::Register,
         Workload::Append,
         Workload::Transactions,
@@ -85,7 +92,31 @@ impl Workload {
         Workload::Stream,
         Workload::Bank,
         Workload::ListAppend,
+        Workload::Crdt(CrdtKind::Counter),
+        Workload::Crdt(CrdtKind::Bounded),
+        Workload::Crdt(CrdtKind::Set),
+        Workload::Crdt(CrdtKind::Register),
+        Workload::Crdt(CrdtKind::Lww),
     ];
+
+    /// Returns the type of the keyspace, if the workload needs a CRDT keyspace.
+    #[must_use]
+    pub fn crdt(self) -> Option<CrdtKind> {
+        match self {
+            Workload::Crdt(kind) => Some(kind),
+            _ => None,
+        }
+    }
+
+    /// Returns the partitioner, if the workload needs its own keyspace.
+    #[must_use]
+    pub fn partitioner(self) -> Option<Partitioner> {
+        match self {
+            Workload::Stream => Some(Partitioner::RoundRobin),
+            Workload::Crdt(_) => Some(Partitioner::Hash),
+            _ => None,
+        }
+    }
 
     /// Whether the workload has transactions across shards.
     #[must_use]
@@ -110,6 +141,11 @@ impl Workload {
             Workload::Stream => "stream",
             Workload::Bank => "bank",
             Workload::ListAppend => "list-append",
+            Workload::Crdt(CrdtKind::Counter) => "crdt-counter",
+            Workload::Crdt(CrdtKind::Bounded) => "crdt-bounded",
+            Workload::Crdt(CrdtKind::Set) => "crdt-set",
+            Workload::Crdt(CrdtKind::Register) => "crdt-register",
+            Workload::Crdt(CrdtKind::Lww) => "crdt-lww",
         }
     }
 
@@ -130,6 +166,17 @@ impl Workload {
             Workload::Stream => "appends to a round-robin keyspace, each stored once and in order",
             Workload::Bank => "transfers across shards, audits of the total, and plain operations",
             Workload::ListAppend => "appends and range reads across shards, and plain operations",
+            Workload::Crdt(CrdtKind::Counter) => {
+                "CRDT counters: increments, decrements and thresholds"
+            }
+            Workload::Crdt(CrdtKind::Bounded) => {
+                "bounded counters, with subtractions that compete for rights"
+            }
+            Workload::Crdt(CrdtKind::Set) => "add-wins sets: adds and removes of the same members",
+            Workload::Crdt(CrdtKind::Register) => {
+                "multi-value registers, with and without contexts"
+            }
+            Workload::Crdt(CrdtKind::Lww) => "last-writer-wins registers",
         }
     }
 
@@ -318,6 +365,7 @@ impl Generator {
             Workload::Stream => self.stream(),
             Workload::Bank => self.bank(),
             Workload::ListAppend => self.list_append(),
+            Workload::Crdt(_) => unreachable!("it has a generator of its own"),
         }
     }
 
@@ -466,7 +514,7 @@ mod tests {
 
     #[test]
     fn a_seed_gives_the_same_requests_and_no_value_twice() {
-        for workload in Workload::ALL {
+        for workload in Workload::ALL.into_iter().filter(|it| it.crdt().is_none()) {
             let mut written = HashSet::new();
             for process in 0..4 {
                 let mut scripts = [0, 0].map(|_| Generator::new(workload, "p/", process, 7));

@@ -40,7 +40,10 @@ impl Cluster {
     }
 
     /// The newest map of these nodes.
-    async fn map_of(&self, statuses: &BTreeMap<u64, GetStatusResponse>) -> Option<ClusterMap> {
+    pub(crate) async fn map_of(
+        &self,
+        statuses: &BTreeMap<u64, GetStatusResponse>,
+    ) -> Option<ClusterMap> {
         let (id, _) = statuses.iter().max_by_key(|(_, status)| status.map_epoch)?;
         let mut client = ClusterClient::new(self.node(*id).status_channel.get()?.clone());
         let asked =

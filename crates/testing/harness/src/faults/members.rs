@@ -8,8 +8,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_checker::FaultState;
+use quorate_checker::crdt::DISK_LOSS;
 use quorate_client::Order;
-use quorate_proto::v1::{DecommissionRequest, NodePhase, RemoveNodeRequest, ReplaceNodeRequest};
+use quorate_proto::v1::{
+    ClusterMap, DecommissionRequest, NodePhase, RemoveNodeRequest, ReplaceNodeRequest,
+};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;
@@ -23,7 +26,11 @@ impl Nemesis<'_> {
         if self.cluster.ids().len() < 3 || !kind.is_supported_by(self.cluster.network()) {
             return Err("needs three nodes, and proxies to add another".into());
         }
-        let (id, done) = if matches!(kind, FaultKind::Add | FaultKind::Drain | FaultKind::Remove) {
+        let adds_node = matches!(
+            kind,
+            FaultKind::Add | FaultKind::Drain | FaultKind::Remove | FaultKind::Repair
+        );
+        let (id, done) = if adds_node {
             let id = self.cluster.add_node();
             let done = self.join_and_leave(kind, id).await;
             self.cluster.forget(id);
@@ -49,8 +56,11 @@ impl Nemesis<'_> {
         }
         self.wait_for_phase(node_id, NodePhase::Ready).await?;
         self.cluster.settle().await?;
+        if kind == FaultKind::Repair {
+            self.isolate_until_repaired(node_id).await?;
+        }
         if kind == FaultKind::Remove {
-            self.kill_node(node_id);
+            self.kill_for_good(node_id);
             self.order(Order::RemoveNode(RemoveNodeRequest { node_id, ..Default::default() }))
                 .await?;
         } else {
@@ -67,8 +77,45 @@ impl Nemesis<'_> {
         self.cluster.settle().await
     }
 
+    /// Isolates a node other than `spare` until the map has replaced its replicas. It keeps
+    /// acknowledging updates, which it must hand over afterwards.
+    async fn isolate_until_repaired(&mut self, spare: u64) -> Result<(), String> {
+        self.cluster.wait_writers_open().await?;
+        let mut holders = self.holders(&self.cluster.newest_map().await?);
+        holders.retain(|id| *id != spare);
+        let id = *holders.choose(self.random).ok_or("no other node has a replica")?;
+        self.cluster.isolate(id);
+        self.record_separation(&[vec![id]]);
+        let repaired = try_until(TIMEOUT, || async {
+            let map = self.cluster.map_of(&self.cluster.statuses().await).await?;
+            (!self.holders(&map).contains(&id)).then_some(())
+        });
+        let repaired = repaired.await;
+        self.workers.wait_for_updates_at(&[id]).await;
+        self.record_reunion();
+        self.cluster.reconnect(id);
+        repaired.ok_or_else(|| format!("the replicas of n{id} were not rebuilt"))?;
+        self.cluster.settle().await
+    }
+
+    /// Returns the node of each replica of the workload's keyspace.
+    fn holders(&self, map: &ClusterMap) -> Vec<u64> {
+        let keyspace = map.keyspace_named(self.workers.keyspace());
+        let shards = keyspace.iter().flat_map(|keyspace| map.shards_in(keyspace.id));
+        shards.flat_map(|shard| &shard.replicas).map(|replica| replica.node_id).collect()
+    }
+
+    /// Kills a node whose data is then given up.
+    fn kill_for_good(&mut self, id: u64) {
+        self.kill_node(id);
+        if self.workers.is_crdt() {
+            self.workers.record_fault(DISK_LOSS, &names(&[id]), FaultState::Installed, &[id]);
+            self.workers.record_fault(DISK_LOSS, &names(&[id]), FaultState::Undone, &[]);
+        }
+    }
+
     async fn lose_disk(&mut self, kind: FaultKind, node_id: u64) -> Result<(), String> {
-        self.kill_node(node_id);
+        self.kill_for_good(node_id);
         if kind == FaultKind::Rollback {
             self.roll_back(node_id).await?;
         }
@@ -118,7 +165,7 @@ impl Nemesis<'_> {
                 self.cluster.start_node(id);
             } else {
                 self.cluster.isolate(id);
-                self.record_separation(&[id]);
+                self.record_separation(&[vec![id]]);
                 sleep(Duration::from_millis(self.random.random_range(100..2_000))).await;
                 self.record_reunion();
                 self.cluster.reconnect(id);
@@ -126,7 +173,7 @@ impl Nemesis<'_> {
         }
     }
 
-    fn kill_node(&mut self, id: u64) {
+    pub(super) fn kill_node(&mut self, id: u64) {
         self.cluster.kill(id);
         let (kind, target) = (FaultKind::KillOne.name(), names(&[id]));
         self.workers.record_fault(kind, &target, FaultState::Installed, &[id]);

@@ -14,6 +14,11 @@ fn between(one: &[u64], other: &[u64]) -> Vec<(u64, u64)> {
     one.iter().flat_map(|a| other.iter().flat_map(move |b| [(*a, *b), (*b, *a)])).collect()
 }
 
+/// Divides the nodes into three groups of nearly equal size.
+fn thirds(nodes: &[u64]) -> [Vec<u64>; 3] {
+    [0, 1, 2].map(|first| nodes.iter().copied().skip(first).step_by(3).collect())
+}
+
 /// Returns the links to cut so that each node reaches just enough ring neighbours for a majority.
 fn ring(nodes: &[u64]) -> Vec<(u64, u64)> {
     let count = nodes.len();
@@ -46,7 +51,7 @@ impl Nemesis<'_> {
         others.retain(|id| *id != leader);
         let closed = self.closed_link();
         self.set_links(&between(&[leader], &others), closed);
-        self.record_separation(&[leader]);
+        self.record_separation(&[vec![leader]]);
         let isolated = Instant::now();
         let successor = try_until(3 * EFFECT_TIMEOUT, || async {
             self.cluster.leaders().await.remove(&shard).filter(|new| *new != leader)
@@ -65,7 +70,20 @@ impl Nemesis<'_> {
         }
         let target = format!("n{leader}, the leader of shard {shard}");
         let fault = ActiveFault::new(FaultKind::PartitionLeader, target, Undo::Heal).on(&[leader]);
-        Ok(ActiveFault { isolated: vec![leader], ..fault })
+        Ok(ActiveFault { isolated: vec![vec![leader]], ..fault })
+    }
+
+    /// Kills nodes that hold the only copy of updates, and restarts them without a majority.
+    pub(super) async fn restart_in_partition(&mut self) -> Result<ActiveFault, String> {
+        let fault = self.disturb_links(FaultKind::PartitionThree).await?;
+        self.record_separation(&fault.isolated);
+        let count = self.random.random_range(1..=self.cluster.ids().len());
+        let victims = self.some_nodes(count);
+        self.workers.wait_for_updates_at(&victims).await;
+        victims.iter().for_each(|id| self.kill_node(*id));
+        self.cluster.start_missing();
+        let target = format!("{}, restarting {}", fault.target, names(&victims));
+        Ok(ActiveFault { kind: FaultKind::PartitionRestart, target, ..fault })
     }
 
     pub(super) async fn disturb_links(&mut self, kind: FaultKind) -> Result<ActiveFault, String> {
@@ -80,6 +98,11 @@ impl Nemesis<'_> {
             FaultKind::PartitionHalves => {
                 links = between(&nodes[..half], &nodes[half..]);
                 target = format!("{} | {}", names(&nodes[..half]), names(&nodes[half..]));
+            }
+            FaultKind::PartitionThree => {
+                let [a, b, c] = &thirds(&nodes);
+                links = [between(a, b), between(a, c), between(b, c)].concat();
+                target = format!("{} | {} | {}", names(a), names(b), names(c));
             }
             FaultKind::PartitionRing => {
                 links = ring(&nodes);
@@ -145,8 +168,9 @@ impl Nemesis<'_> {
         }
         let mut fault = ActiveFault::new(kind, target, Undo::Heal);
         match kind {
-            FaultKind::PartitionOne => fault.isolated = one.to_vec(),
-            FaultKind::PartitionHalves => fault.isolated = nodes[..half].to_vec(),
+            FaultKind::PartitionOne => fault.isolated = vec![one.to_vec()],
+            FaultKind::PartitionHalves => fault.isolated = vec![nodes[..half].to_vec()],
+            FaultKind::PartitionThree => fault.isolated = thirds(&nodes)[..2].to_vec(),
             _ => {}
         }
         if let Some((for_ms, open_ms)) = repeat {

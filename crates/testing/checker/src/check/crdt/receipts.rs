@@ -48,7 +48,7 @@ fn meets_demand(key: &Key, op: &Op, response: &CrdtResponse) -> bool {
     match op.request.demand {
         Demand::One => response.is_final || response.shown != Shown::Reached(true),
         Demand::Settled => response.settled,
-        Demand::Exact => response.exact,
+        Demand::Exact => response.exact || response.is_final,
         // One replica has everything of a sealed key.
         _ if response.is_final && op.request.action == CrdtAction::Read => true,
         Demand::Two => response.involved >= 2,

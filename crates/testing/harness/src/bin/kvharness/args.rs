@@ -31,6 +31,7 @@ Examples:
   kvharness demo
   kvharness run --workload register --faults kill,partition --time 60s
   kvharness run --workload scan --partition range --faults split,merge
+  kvharness run --workload crdt-set --faults partition-three,kill,wipe
   kvharness attach --endpoints 10.0.0.1:7401,10.0.0.2:7401 --time 10m
   kvharness check history.jsonl --html report.html";
 
@@ -81,7 +82,9 @@ impl Faults {
         let has = |kind: &&FaultKind| match kind {
             FaultKind::Upgrade => older,
             FaultKind::PartitionRing => nodes >= 5,
-            FaultKind::KillAhead | FaultKind::PartitionLeader => nodes >= 3,
+            FaultKind::KillAhead | FaultKind::PartitionLeader | FaultKind::PartitionThree => {
+                nodes >= 3
+            }
             FaultKind::DiskSlow => nodes >= 2,
             kind => kind.is_supported_by(network),
         };
@@ -92,9 +95,11 @@ impl Faults {
             Some(FaultKind::PartitionRing) => {
                 Err("partition-ring needs --nodes 5 or more".to_owned())
             }
-            Some(kind @ (FaultKind::KillAhead | FaultKind::PartitionLeader)) => {
-                Err(format!("{kind} needs --nodes 3 or more"))
-            }
+            Some(
+                kind @ (FaultKind::KillAhead
+                | FaultKind::PartitionLeader
+                | FaultKind::PartitionThree),
+            ) => Err(format!("{kind} needs --nodes 3 or more")),
             Some(FaultKind::DiskSlow) => Err("disk-slow needs --nodes 2 or more".to_owned()),
             Some(FaultKind::Loss) => Err("loss needs --network namespaces".to_owned()),
             Some(kind) => Err(format!("{kind} needs --network proxies")),
@@ -122,7 +127,7 @@ impl From<NetworkArg> for Network {
 }
 
 fn list_of_workloads() -> String {
-    let rows = Workload::ALL.map(|one| format!("  {one:14}{}", one.about()));
+    let rows = Workload::ALL.map(|one| format!("  {one:15}{}", one.about()));
     format!("Workloads:\n{}", rows.join("\n"))
 }
 
@@ -216,7 +221,10 @@ impl RunArgs {
     /// Returns the keyspace to create, or the reason why the flags do not fit together.
     fn keyspace(&self) -> Result<Option<Keyspace>, &'static str> {
         let is_stream = self.workload == Workload::Stream;
-        let partition = self.partition.or(is_stream.then_some(Partitioner::RoundRobin));
+        let partition = self.partition.or(self.workload.partitioner());
+        if self.workload.crdt().is_some() {
+            self.check_crdt()?;
+        }
         if is_stream != (partition == Some(Partitioner::RoundRobin)) {
             Err("--workload stream and --partition round-robin work only with each other")
         } else if self.ack == Ack::Leader && self.workload != Workload::Set {
@@ -232,9 +240,28 @@ impl RunArgs {
         }
     }
 
+    fn check_crdt(&self) -> Result<(), &'static str> {
+        let is_hashed = self.partition.is_none_or(|it| it == Partitioner::Hash);
+        if !is_hashed || self.readers > 0 || self.ack != Ack::Quorum {
+            Err("CRDT workloads need --partition hash, and support neither --readers nor --ack")
+        } else if self.nodes < 3 || self.nodes.is_multiple_of(2) {
+            Err("CRDT workloads need --nodes 3, 5, 7 or 9, so that every node has every shard")
+        } else if self.processes.is_some_and(|processes| processes < self.nodes) {
+            Err("CRDT workloads need at least as many --processes as nodes")
+        } else if self.shards > 64 {
+            Err("CRDT workloads need --shards 64 or fewer, the most `seen` values of a request")
+        } else {
+            Ok(())
+        }
+    }
+
     /// Returns the faults to inject. `all` includes crashes only where they are possible.
     fn faults(&self) -> Result<Vec<FaultKind>, String> {
         let mut faults = self.faults.of(self.nodes, self.network.into(), self.older.is_some())?;
+        if let Some(kind) = self.faults.named.iter().find(|kind| !kind.suits(self.workload)) {
+            return Err(format!("{kind} does not work with --workload {}", self.workload));
+        }
+        faults.retain(|kind| kind.suits(self.workload));
         if !self.workload.crosses_shards() || self.kvnode.is_none() {
             let crash = faults.iter().find(|kind| kind.crash_point().is_some());
             if let Some(kind) = crash.filter(|_| self.faults.kinds != FaultKind::ALL) {
@@ -448,6 +475,10 @@ mod tests {
             ("--partition round-robin", "--workload stream"),
             ("--workload stream --partition hash", "round-robin"),
             ("--partition hash --ack leader", "--workload set"),
+            ("--workload crdt-set --partition range", "--partition hash"),
+            ("--workload crdt-set --nodes 4", "--nodes 3"),
+            ("--workload crdt-set --faults split", "split does not work"),
+            ("--faults repair", "repair does not work"),
             ("--readers 1", "--partition"),
             ("--workload stream --older kvnode", "default keyspace"),
             ("--workload bank --shards 1", "--shards 2"),

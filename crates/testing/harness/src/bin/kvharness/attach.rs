@@ -5,7 +5,6 @@ use quorate_client::{Client, ClientConfig};
 use quorate_harness::containers::Containers;
 use quorate_harness::progress::Progress;
 use quorate_harness::workers::{LoadConfig, Pace, Workers, processes_for_rate};
-use quorate_harness::workload::Workload;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -13,8 +12,9 @@ use super::args::AttachArgs;
 use super::{Fatal, summary};
 
 pub(crate) async fn run(args: &AttachArgs) -> Result<Verdict, Fatal> {
-    if args.workload == Workload::Stream {
-        return Err(Fatal::Usage("stream needs its own keyspace; use `kvharness run`".to_owned()));
+    if args.workload.partitioner().is_some() {
+        let name = args.workload;
+        return Err(Fatal::Usage(format!("{name} needs its own keyspace; use `kvharness run`")));
     }
     let kinds = args.kinds().map_err(Fatal::Usage)?;
     let containers = Containers::new(args.containers.clone()).map_err(Fatal::Usage)?;

@@ -63,7 +63,11 @@ struct Schedule(BTreeMap<(Workload, FaultKind), Duration>);
 impl Schedule {
     fn new(args: &CampaignArgs) -> Schedule {
         let pairs = Workload::ALL.into_iter().flat_map(|workload| {
-            let kinds = args.faults.kinds.iter().filter(|kind| args.has(**kind));
+            let kinds = args
+                .faults
+                .kinds
+                .iter()
+                .filter(move |kind| args.has(**kind) && kind.suits(workload));
             kinds.map(move |kind| ((workload, *kind), Duration::ZERO))
         });
         // The older release may not have keyspaces or transactions.

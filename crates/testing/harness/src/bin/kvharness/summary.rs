@@ -43,7 +43,7 @@ pub(crate) fn print_outcome(plan: &Plan, outcome: &Outcome, directory: &Path) ->
         println!("{}", table(&outcome.episodes));
     }
     let Reshardings { splits, merges } = outcome.reshardings;
-    if let Some(keyspace) = plan.keyspace {
+    if let Some(keyspace) = plan.keyspace.filter(|_| plan.workload.crdt().is_none()) {
         let (name, reads) = (keyspace.partitioner.name(), outcome.served_by_readers);
         println!(
             "{name} keyspace: {splits} splits, {merges} merges, {reads} reads at read replicas"
