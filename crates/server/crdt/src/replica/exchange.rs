@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_bugs::Bug;
 
 use super::journal::{Record, batch, cost};
-use super::state::{Phase, Replica, State};
+use super::state::{Peer, Phase, Replica, State};
 use super::version::Position;
 use crate::{Dot, Frontier, Origin, Update};
 
@@ -149,7 +149,11 @@ impl Replica {
     pub fn copies(&self, dot: Dot) -> usize {
         let state = self.state.lock();
         let own = state.durable.frontier.contains(dot).then_some(self.identity.node);
-        let peers = state.ledger.writers.iter().filter(|(id, _)| state.is_held_by(**id, dot));
+        // The maximum means that the origin is retired, so the peer has ignored the update.
+        let holds =
+            |peer: &Peer| (dot.sequence..u64::MAX).contains(&peer.held.sequence(dot.origin));
+        let writers = state.ledger.writers.iter();
+        let peers = writers.filter(|(id, _)| state.peers.get(id).is_some_and(holds));
         // A writer that is handing over can share a disk with its successor.
         peers.map(|(_, peer)| peer.node).chain(own).collect::<BTreeSet<_>>().len()
     }

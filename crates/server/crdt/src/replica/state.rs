@@ -188,7 +188,7 @@ impl Replica {
         Self { identity, bugs, writing: Mutex::new(()), state: Mutex::new(state) }
     }
 
-    /// Adopts the settled state at `index`, after an entry or a snapshot, unless it has a newer one.
+    /// Adopts the settled state at `index`, after an entry or snapshot, unless it is outdated.
     ///
     /// Records are collected on the strength of it. So after a restart, the first index that is
     /// observed must be at least the last one before.

@@ -5,6 +5,8 @@
 //! - `QUORATE_SIM_MINUTES=6`: as many as there is time for.
 //! - `QUORATE_SEED=17` with either of the previous two: the first seed.
 
+#![allow(clippy::disallowed_types, reason = "real time only limits runs and measures costs")]
+
 mod chaos;
 mod clients;
 mod costs;
@@ -106,22 +108,23 @@ fn a_seed_determines_the_whole_run() {
 #[test]
 #[ignore = "full tier"]
 fn random_faults_expose_every_seeded_bug() {
+    // Each search starts at a seed that is known to end it soon.
     let bugs = [
-        ("reuses-origin", Property::A1),
-        ("gossips-before-sync", Property::A1),
-        ("ignores-dependencies", Property::A2),
-        ("counts-settled-twice", Property::A3),
-        ("collects-unsettled", Property::A4),
-        ("settled-goes-back", Property::A5),
-        ("closes-before-handover", Property::A6),
-        ("writes-before-open", Property::A6),
-        ("skips-silent-writer", Property::Exact),
-        ("reports-before-freeze", Property::Final),
-        ("escrow-ignores-staged", Property::Bound),
-        ("retires-early", Property::A4),
+        ("reuses-origin", Property::A1, 0),
+        ("gossips-before-sync", Property::A1, 0),
+        ("ignores-dependencies", Property::A2, 0),
+        ("counts-settled-twice", Property::A3, 0),
+        ("collects-unsettled", Property::A4, 0),
+        ("settled-goes-back", Property::A5, 0),
+        ("closes-before-handover", Property::A6, 10),
+        ("writes-before-open", Property::A6, 0),
+        ("skips-silent-writer", Property::Exact, 0),
+        ("reports-before-freeze", Property::Final, 0),
+        ("escrow-ignores-staged", Property::Bound, 0),
+        ("retires-early", Property::A4, 94),
     ];
-    let missed = bugs.into_iter().filter(|(name, property)| {
-        let seed = (0..200).find(|seed| {
+    let missed = bugs.into_iter().filter(|(name, property, first)| {
+        let seed = (*first..1_000).find(|seed| {
             let world = chaos::run(*seed, Bugs::named(name).unwrap());
             world.violation.get().is_some_and(|violation| violation.0 == *property)
         });

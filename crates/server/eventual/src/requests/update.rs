@@ -115,7 +115,10 @@ async fn settle(local: &Local<'_>, dot: Dot) -> Result<(), Failure> {
     let (target, dots, _parked) = (local.target, [dot], local.park());
     let settled = gossip::wait_settled(target.ctx, &local.writer, &dots);
     let settled = timeout_at(target.deadline(), settled).await;
-    settled.map_err(|_| fewer_copies(target, "a majority did not settle it"))
+    // The dots of a retired origin count as settled, even if the log has skipped them.
+    let settled =
+        settled.ok().filter(|()| !local.writer.replica.ledger().frontier.is_retired(dot.origin));
+    settled.ok_or_else(|| fewer_copies(target, "a majority did not settle it"))
 }
 
 fn fewer_copies(target: &Target<'_>, problem: &str) -> Failure {

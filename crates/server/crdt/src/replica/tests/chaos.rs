@@ -123,7 +123,7 @@ impl Chaos {
         let (choice, world) = (self.below(24), &mut self.world);
         match (choice, self.hazard) {
             (0..2, _) => {
-                world.hosts.values_mut().for_each(|it| it.side = world.rng.random_range(0..3))
+                world.hosts.values_mut().for_each(|it| it.side = world.rng.random_range(0..3));
             }
             (2, _) => world.isolate(writer),
             (3, _) => world.leader = None,
@@ -151,9 +151,11 @@ impl Chaos {
         let key = Bytes::from(self.pick(&KEYS));
         let only_sealed = self.world.schema.crdt_type == CrdtType::Bounded;
         let is_sealed = self.world.latest().sealed.contains(&key);
+        // The oracle cannot model a restored writer that transfers rights of an erased counter.
+        let may_erase = !only_sealed || self.hazard != Hazard::Restores;
         match self.below(100) {
             0 => self.world.propose(writer, [Command::Freeze { key }]),
-            choice @ 1..10 if choice == 1 || is_sealed => {
+            choice @ 1..10 if may_erase && (choice == 1 || is_sealed) => {
                 let erase = Command::Erase { key, only_sealed, after: Vec::new() };
                 self.world.propose(writer, [erase]);
             }

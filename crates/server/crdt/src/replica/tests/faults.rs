@@ -83,8 +83,9 @@ impl World {
         self.start(writer);
         self.excuse_losses();
         self.time_out_rounds();
-        self.network.retain(|message| {
-            !matches!(message, Message::Push { to, push, .. } if [*to, push.sender].contains(&writer))
+        self.network.retain(|message| match message {
+            Message::Push { to, push, .. } => *to != writer && push.sender != writer,
+            Message::Ack { .. } | Message::Proposal(_) => true,
         });
     }
 

@@ -109,8 +109,7 @@ impl World {
             let cells = self.expected(writer).values().map(|it| it.entries.len().max(1));
             let needed = cells.sum::<usize>() + self.latest().sealed.len();
             let rows = self.latest().rows.len();
-            // A restored writer can give away rights of a counter that was erased.
-            let holds = rows == needed || self.has_restored && self.schema.is_counter();
+            let holds = rows == needed;
             self.require(Property::Metadata, holds, format_args!("{rows} rows for {needed} cells"));
             self.promises.iter().for_each(|promise| self.check_promise(writer, promise));
         }

@@ -95,6 +95,19 @@ fn a_restored_journal_of_a_retired_origin_does_not_count_again() {
 }
 
 #[test]
+fn an_update_of_a_retired_origin_gets_no_copies() {
+    let mut world = World::of(CrdtType::Counter);
+    world.commit(&Command::CloseWriter { writer: 3, lost: true, after: Vec::new() });
+    world.isolate(3);
+    world.quiesce();
+    let dot = world.update(3, increment(1));
+    assert!(world.applied(1).ledger.frontier.is_retired(dot.origin));
+    world.heal();
+    world.gossip(3, 1);
+    assert_eq!((world.replica(3).copies(dot), world.value(1)), (1, 0));
+}
+
+#[test]
 fn a_restored_writer_with_a_slow_clock_overtakes_its_forgotten_origins() {
     let mut world = World::of(CrdtType::Counter);
     world.back_up(2);
