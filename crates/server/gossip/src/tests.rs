@@ -59,6 +59,16 @@ fn a_slow_node_condemns_no_healthy_one() {
 }
 
 #[test]
+fn without_lifeguard_a_slow_node_misjudges_others_but_convinces_nobody() {
+    let mut sim = Simulator::new(12, 0);
+    sim.slow.insert(1, 10_000);
+    sim.hides_slowness = true;
+    sim.run(120);
+    assert!(sim.condemned.iter().any(|&(observer, _)| observer == 1));
+    assert!(sim.condemned.iter().all(|&(observer, node)| observer == 1 || node == 1));
+}
+
+#[test]
 fn a_healed_partition_condemns_no_node_on_its_own_side() {
     for mut sim in clusters(&[18]) {
         sim.is_cut = Box::new(|from, to| from % 3 != to % 3);

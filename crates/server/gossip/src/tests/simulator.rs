@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
-use quorate_proto::raft::v1::{GossipMessage, GossipRecord};
+use quorate_proto::raft::v1::{GossipKind, GossipMessage, GossipRecord};
 use quorate_proto::v1::MemberState;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -27,6 +27,8 @@ pub struct Simulator {
     pub is_cut: Box<dyn Fn(u64, u64) -> bool>,
     /// How long each slow node takes to handle a message, in milliseconds.
     pub slow: BTreeMap<u64, u64>,
+    /// Whether responses of relays bypass that delay, which disables Lifeguard.
+    pub hides_slowness: bool,
     /// Each observer and running node that it has called down.
     pub condemned: BTreeSet<(u64, u64)>,
     /// Each suspicion of a running node, as the node and its version.
@@ -51,6 +53,7 @@ impl Simulator {
             loss: 0.0,
             is_cut: Box::new(|_, _| false),
             slow: BTreeMap::new(),
+            hides_slowness: false,
             condemned: BTreeSet::new(),
             suspected: BTreeSet::new(),
             bytes_sent: 0,
@@ -89,7 +92,9 @@ impl Simulator {
         for (to, message) in detector.take_messages() {
             self.bytes_sent += message.encoded_len() as u64;
             if !(self.is_cut)(node, to) && !self.rng.random_bool(self.loss) {
-                let delay = self.rng.random_range(1..=50) + self.slow.get(&to).unwrap_or(&0);
+                let bypasses = self.hides_slowness && message.kind() == GossipKind::Relayed;
+                let backlog = self.slow.get(&to).filter(|_| !bypasses).unwrap_or(&0);
+                let delay = self.rng.random_range(1..=50) + backlog;
                 self.schedule(delay, to, Event::Message(node, message));
             }
         }
