@@ -19,6 +19,7 @@ REFLECTION = [
     for version in ("v1", "v1alpha")
 ]
 AUTH = "Login ChangePassword WhoAmI GetAuth ChangeAuth ChangeGrant GetAuditAnchor".split()
+CRDT = "Update Read ListKeys AwaitThreshold Seal Erase Explain ReclaimRights".split()
 # Of a service that is well, in answers of the health service.
 SERVING = 1
 
@@ -491,6 +492,31 @@ def appends(at):
     other.refused("Kv.Append", "BAD_KEYSPACE", **append)
 
 
+@case(*(f"Crdt.{name}" for name in CRDT), once=True)
+def crdts(at):
+    """The life of a bounded counter."""
+    node, other, name = at.node, next(at.others), f"stock-{uuid.uuid4()}"
+    node.call("Keyspaces.CreateKeyspace", name=name, crdt_type="CRDT_TYPE_BOUNDED", shards=1)
+    key = {"keyspace": name, "key": b"tea"}
+    added = node.call("Crdt.Update", changes=[{"increment": 5}], copies={"count": 2}, **key)
+    assert added.counter.value == 5 and added.receipt.copies >= 2, added
+    taken = other.call("Crdt.Update", changes=[{"increment": -2}], seen=[added.seen], **key)
+    assert taken.counter.value == 3, taken
+    node.refused("Crdt.Update", "BELOW_BOUND", changes=[{"increment": -4}], **key)
+    assert node.call("Crdt.AwaitThreshold", threshold={"increments_at_least": 5}, **key).reached
+    assert node.call("Crdt.ReclaimRights", **key).reclaimed == "0"
+    plan = node.call("Crdt.Explain", keyspace=name, seal={"key": b"tea"})
+    assert plan.available and plan.needed == 3, plan
+
+    read = other.call("Crdt.Read", seen=[node.call("Crdt.Seal", **key).seen], **key)
+    assert read.value.counter.value == 3 and read.receipt.is_final, read
+    assert list(node.call("Crdt.ListKeys", keyspace=name, exact=True).values) == [read.value]
+    erased = node.call("Crdt.Erase", **key)
+    assert not other.call("Crdt.ListKeys", keyspace=name, seen=[erased.seen]).values
+    node.refused("Kv.Get", "WRONG_KIND", **key)
+    node.call("Keyspaces.DropKeyspace", name=name)
+
+
 def lacking_features(cluster):
     """Every request of ours that requires what its node lacks is refused, whatever else it says."""
     features = cluster.api.enum("Feature")
@@ -520,7 +546,8 @@ def main():
     places = list(cluster.places())
     calls = itertools.product(places, dict.fromkeys(CASES.values()))
     # The other cases expect the map to stay as it is, so those that change it go last.
-    for place, check in sorted(calls, key=lambda call: call[1] in (keyspaces, appends, accept_time)):
+    last = (keyspaces, appends, accept_time, crdts)
+    for place, check in sorted(calls, key=lambda call: call[1] in last):
         if check in ONCE and place.role != "leads":
             continue
         try:
