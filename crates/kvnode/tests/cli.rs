@@ -70,6 +70,7 @@ replicas 3 default
 log-store - default: file, or the data directory's store
 locality - default
 memory 1GiB node.toml:2
+journal-bytes 128MiB default: an eighth of memory
 max-value-size 1MiB default
 max-connections 1024 default
 max-calls-per-connection 256 default

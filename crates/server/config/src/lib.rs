@@ -144,6 +144,13 @@ macros::settings! {
             (MemoryPlan::new(resolver.default_memory), "a quarter of the memory, at most 2GiB"),
             check enough_memory;
 
+        /// Memory for CRDT updates that are not settled yet [default: an eighth of --memory]
+        ///
+        /// It limits how much a node accepts during a partition, and is in addition to `memory`.
+        JournalBytes "journal-bytes" journal_bytes: Size =>
+            (Size((memory.total.max(MEMORY_MIN) / 8) as usize), "an eighth of memory"),
+            check at_least_one_mib;
+
         /// Maximum size of a value
         MaxValueSize "max-value-size" max_value_size: Size = Size(1 << 20), check value_size;
 
