@@ -64,6 +64,18 @@ groups:
             A shard with three replicas keeps serving, but another failure would cost it its quorum.
             Writes are under-replicated in the meantime.
           runbook: "docs/monitoring.md#quoratepeerunreachable"
+      - alert: QuoratePartialPartition
+        expr: quorate_gossip_members_unreachable > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.instance }} cannot reach nodes that are alive
+          description: >-
+            Other nodes reach them, so no repair starts. Replicas that depend on the broken link
+            fall behind until it is restored.
+          runbook: "docs/monitoring.md#quoratepartialpartition"
       - alert: QuorateFollowerBehind
         expr: quorate_replication_lag_entries > 10000
         for: 10m
@@ -330,3 +342,38 @@ groups:
             Transactions across shards may fail with TIME_AHEAD, and log times may not follow the
             order of a client's writes.
           runbook: "docs/monitoring.md#quoratelogtimeahead"
+      - alert: QuorateJournalFilling
+        expr: quorate_journal_bytes / quorate_journal_limit_bytes > 0.8
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The CRDT journals on {{ $labels.instance }} are almost full
+          description: >-
+            At journal-bytes, the node rejects updates with JOURNAL_FULL.
+          runbook: "docs/monitoring.md#quoratejournalfilling"
+      - alert: QuorateUpdatesUnsettled
+        expr: quorate_journal_oldest_seconds > 60
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            CRDT updates on {{ $labels.instance }} are not settling
+          description: >-
+            This node may have their only copy.
+          runbook: "docs/monitoring.md#quorateupdatesunsettled"
+      - alert: QuorateEscrowOverspent
+        expr: >-
+          sum by (job) (quorate_escrow_overspends)
+          > max_over_time(sum by (job) (quorate_escrow_overspends)[1h:1m] offset 30m)
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A bounded counter has spent rights twice
+          description: >-
+            Its value may be below zero.
+          runbook: "docs/monitoring.md#quorateescrowoverspent"

@@ -90,6 +90,23 @@ tests:
               ALERTS{alertname="QuoratePeerUnreachable", alertstate="firing",
               instance="bad", job="quorate", peer="3", severity="warning"}
             value: 1
+  - name: QuoratePartialPartition
+    interval: 1m
+    input_series:
+      - series: 'quorate_gossip_members_unreachable{job="quorate", instance="bad"}'
+        values: '1+0x60'
+      - series: 'quorate_gossip_members_unreachable{job="quorate", instance="good"}'
+        values: '0+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuoratePartialPartition", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
   - name: QuorateFollowerBehind
     interval: 1m
     input_series:
@@ -505,4 +522,59 @@ tests:
           - labels: >-
               ALERTS{alertname="QuorateLogTimeAhead", alertstate="firing",
               instance="ignoring", job="quorate", severity="warning"}
+            value: 1
+  - name: QuorateJournalFilling
+    interval: 1m
+    input_series:
+      - series: 'quorate_journal_bytes{job="quorate", instance="bad"}'
+        values: '90+0x60'
+      - series: 'quorate_journal_limit_bytes{job="quorate", instance="bad"}'
+        values: '100+0x60'
+      - series: 'quorate_journal_bytes{job="quorate", instance="good"}'
+        values: '50+0x60'
+      - series: 'quorate_journal_limit_bytes{job="quorate", instance="good"}'
+        values: '100+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 1m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 3m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateJournalFilling", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
+  - name: QuorateUpdatesUnsettled
+    interval: 1m
+    input_series:
+      - series: 'quorate_journal_oldest_seconds{job="quorate", instance="bad"}'
+        values: '61+60x60'
+      - series: 'quorate_journal_oldest_seconds{job="quorate", instance="good"}'
+        values: '30 90 0+0x58'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateUpdatesUnsettled", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
+  - name: QuorateEscrowOverspent
+    interval: 1m
+    input_series:
+      - series: 'quorate_escrow_overspends{job="quorate", instance="bad"}'
+        values: '0+0x39 1+0x20'
+      - series: 'quorate_escrow_overspends{job="quorate", instance="good"}'
+        values: '3+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 39m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 45m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateEscrowOverspent", alertstate="firing",
+              job="quorate", severity="warning"}
             value: 1

@@ -5,4 +5,4 @@ mod deploy;
 mod dev;
 mod manual;
 mod mass_expiry;
-mod metrics;
+pub(crate) mod metrics;

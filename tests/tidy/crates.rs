@@ -42,7 +42,7 @@ const LAYERS: &[(&str, &str)] = &[
         "node",
         "auth bugs config controller data datadir eventual listener metrics multiraft offline \
          placement platform process proto raft service state-machine storage store tls transport \
-         gossip",
+         gossip journal",
     ),
     (
         "offline",

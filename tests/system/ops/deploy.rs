@@ -189,6 +189,9 @@ async fn every_metric_of_rules_alerts_and_dashboard_is_on_a_nodes_page() {
     let cluster = Cluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await;
     let client = cluster.client();
     client.put(key_in(1, 2, "a"), "b").await.expect("a put");
+    for command in ["keyspace create votes --shards 1 --type counter", "-k votes incr yes 1"] {
+        crate::cluster::membership::kvctl(&cluster, command, 0);
+    }
     let recorded: BTreeSet<String> =
         rules(RULES).iter().map(|rule| text(rule, "record").to_owned()).collect();
     // Only a node with TLS has this one; the suite `security` looks for it there.

@@ -30,7 +30,13 @@ use crate::cluster::membership::kvctl;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 32] = [
+const CONSTANT: [(&str, &str); 41] = [
+    ("quorate_journal_bytes", "the suite `crdt::replication` checks it"),
+    ("quorate_journal_unsettled", "the same"),
+    ("quorate_journal_oldest_seconds", "the same"),
+    ("quorate_journal_full", "the same"),
+    ("quorate_journal_handovers", "the same"),
+    ("quorate_escrow_overspends", "no directory is restored from a copy here"),
     ("quorate_txn_prepared", "another test in this file checks it"),
     ("quorate_txn_decisions", "the same"),
     ("quorate_txn_waiters", "the same"),
@@ -59,6 +65,9 @@ const CONSTANT: [(&str, &str); 32] = [
     ("quorate_shards_misplaced", "there are no labels here; `keyspaces::placement` checks it"),
     ("quorate_node_failures_tolerated", "no replica moves here; the suite `placement` checks it"),
     ("quorate_groups_at_zone_risk", "there are no zones here; the suite `placement` checks it"),
+    ("quorate_gossip_members_down", "the suite `cluster::gossip` checks it"),
+    ("quorate_gossip_members_unreachable", "the same"),
+    ("quorate_gossip_suspicions", "the same"),
     ("quorate_build", "the version of the program"),
     ("quorate_disk_level", "the disk has room; the suite `small_disk` looks at others"),
     ("quorate_replicas_damaged", "no replica is damaged here; the suite `damage` looks at it"),
@@ -82,10 +91,12 @@ fn registered() -> BTreeSet<String> {
     for file in [
         "crates/server/auth/src/metrics.rs",
         "crates/server/data/src/metrics.rs",
+        "crates/server/eventual/src/metrics.rs",
         "crates/server/multiraft/src/metrics.rs",
         "crates/server/store/src/metrics.rs",
         "crates/server/store/src/metrics/requests.rs",
         "crates/server/node/src/metrics.rs",
+        "crates/server/node/src/metrics/gossip.rs",
         "crates/server/node/src/metrics/keyspaces.rs",
     ] {
         let text = read(file);
@@ -241,6 +252,16 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     kvctl(cluster, "keyspace create full --shards 1 --max-bytes 1", 0);
     kvctl(cluster, "-k full put key value", 0);
     kvctl(cluster, "keyspaces", 0);
+    kvctl(cluster, "keyspace create votes --shards 1 --type counter", 0);
+    kvctl(cluster, "-k votes incr yes 1 --copies 2", 0);
+    let mut crdt = crate::crdt::stub(cluster, 1);
+    let _ = crdt.read(Request::new(Default::default())).await;
+    let _ = crdt.list_keys(Request::new(Default::default())).await;
+    let _ = crdt.await_threshold(Request::new(Default::default())).await;
+    let _ = crdt.seal(Request::new(Default::default())).await;
+    let _ = crdt.erase(Request::new(Default::default())).await;
+    let _ = crdt.explain(Request::new(Default::default())).await;
+    let _ = crdt.reclaim_rights(Request::new(Default::default())).await;
     cluster.change_auth(Change::AddRole("role".into())).await;
     let _ = client.change_grant(Default::default()).await;
     let _ = client.change_password(Default::default()).await;
@@ -382,7 +403,8 @@ pub fn total(cluster: &Cluster, series: &str) -> f64 {
     cluster.ids().into_iter().map(|id| cluster.metric(id, series)).sum()
 }
 
-async fn wait_for(cluster: &Cluster, series: &str, holds: impl Fn(f64) -> bool) {
+/// Waits until the sum of `quorate_SERIES` satisfies `holds`.
+pub async fn wait_for(cluster: &Cluster, series: &str, holds: impl Fn(f64) -> bool) {
     let series = format!("quorate_{series}");
     until_async(&series, TIMEOUT, || async { holds(total(cluster, &series)).then_some(()) }).await;
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_eventual::EventualService;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock::offsets::ClockOffsets;
 use quorate_placement::{Faults, Tolerance, count_misplaced_shards, groups_at_zone_risk};
@@ -23,6 +24,7 @@ pub async fn run(
     metrics: Arc<Metrics>,
     transport: Transport,
     service: PeerService,
+    eventual: EventualService,
 ) {
     let mut interval = tokio::time::interval(POLL_INTERVAL);
     let mut watch = ClockWatch::default();
@@ -32,6 +34,7 @@ pub async fn run(
         groups(&node_ctx, &metrics.node).await;
         peers(&metrics, &transport);
         keyspaces(&node_ctx, &metrics);
+        eventual.update_gauges();
         node_ctx.map.get().iter().for_each(|map| placement(&metrics, map.proto()));
         if let Some(map) = node_ctx.map.get().filter(|map| map.epoch() != assessed_epoch) {
             assessed_epoch = map.epoch();
