@@ -5,6 +5,7 @@
 mod api;
 mod cluster;
 mod compat;
+mod crdt;
 mod durability;
 mod keyspaces;
 mod ops;
