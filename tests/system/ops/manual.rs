@@ -1,6 +1,9 @@
 //! Executes the commands of the README and the manual, and compares the output that they show.
 //! docs/internals/contributing.md describes the conventions for code blocks.
 
+#[path = "../../../crates/client/examples/crdt.rs"]
+#[expect(dead_code, reason = "its `main` connects to the default ports")]
+mod crdt_example;
 mod page;
 mod shell;
 #[path = "../../../crates/client/examples/transactions.rs"]
@@ -12,8 +15,9 @@ use std::process::Command;
 
 use futures::future::join_all;
 use quorate_client::{Client, ClientConfig};
+use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
-use quorate_tests::{Exit, WatchedProcess, binaries};
+use quorate_tests::{Exit, WatchedProcess, binaries, until};
 use rustix::process::Signal;
 
 use shell::Shell;
@@ -118,7 +122,11 @@ fn api_from_grpcurl() {
 
 #[test]
 fn rust_examples_are_the_compiled_ones() {
-    for (path, name) in [("docs/api.md", "hello"), ("docs/transactions.md", "transactions")] {
+    for (path, name) in [
+        ("docs/api.md", "hello"),
+        ("docs/transactions.md", "transactions"),
+        ("docs/crdt.md", "crdt"),
+    ] {
         let compiled = page::read(&format!("crates/client/examples/{name}.rs"));
         let mut blocks = page::blocks(&page::read(path));
         blocks.retain(|block| block.language == "rust");
@@ -140,7 +148,7 @@ async fn transactions_from_rust() {
     let mut shell = cluster();
     shell.expect("kvctl put a 100", &["OK"]);
     let config = ClientConfig::new([shell.with_leased_ports("127.0.0.1:7401")]).unwrap();
-    let client = Client::new(config.timeout(quorate_tests::cluster::TIMEOUT));
+    let client = Client::new(config.timeout(TIMEOUT));
 
     let transfer = |_| transactions_example::transfer(&client, "a".into(), "b".into(), 30);
     let transfers = join_all((0..5).map(transfer)).await;
@@ -156,6 +164,33 @@ async fn transactions_from_rust() {
     results.sort();
     assert_eq!(results, ["0", "1", "2", "sold out", "sold out"]);
     shell.expect("kvctl dump seat/ | grep -c expires_at_ms", &["3"]);
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn crdt() {
+    let has_python = met("crdt_from_python", Need::PythonGrpc);
+    let mut shell = Shell::new();
+    let mut dev = WatchedProcess::spawn_on_terminal(&mut shell.server("kvnode dev"));
+    dev.line(&["ready: 8 of 8 shards have leaders"]);
+    shell.run_with("docs/crdt.md", |shell, heading| {
+        let (command, confirmation, condition) = match heading {
+            "Cut the links" => ("partition 1\n", "n1-n3", "true"),
+            "Lose the majority" => {
+                ("partition 2\n", "n2-n3", "! kvctl shards | grep -v 'SHARD\\|no leader'")
+            }
+            "Heal" => ("heal\n", "all links are up", "kvctl health && kvctl -k votes scan --exact"),
+            _ => return has_python || heading != "Python",
+        };
+        dev.type_in(command);
+        dev.line(&[confirmation]);
+        until(condition, TIMEOUT, || (shell.output(condition).0 == Some(0)).then_some(()));
+        true
+    });
+    let config = ClientConfig::new([shell.with_leased_ports("127.0.0.1:7401")]).unwrap();
+    assert_eq!(crdt_example::shop(&Client::new(config.timeout(TIMEOUT))).await.unwrap(), ["tea"]);
+    dev.signal(Signal::INT);
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
 }
 
 #[test]
