@@ -153,5 +153,6 @@ async fn a_cut_off_node_serves_ap_with_authentication_on() {
     }
     // A new client connects to the only node that is up.
     let ada = cluster.certificates().of_user("ada");
-    assert_eq!(kvctl(&cluster, &ada, "--timeout 30s -k counter get own", "", 0).trim(), "4");
+    let said = kvctl(&cluster, &ada, "--timeout 30s -k counter get own", "", 0);
+    assert_eq!(said.lines().next(), Some("4"), "{said}");
 }
