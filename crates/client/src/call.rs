@@ -293,7 +293,7 @@ impl Call<'_> {
                 self.remaining()
             }
         };
-        let _permit = match R::IS_WORK {
+        let _permit = match R::IS_WORK && !request.may_wait() {
             true => Some(self.acquire_permit(&connection).await?),
             false => None,
         };

@@ -47,6 +47,12 @@ pub(crate) trait Rpc: prost::Message + Clone {
         table.shard_of(self.keyspace(), self.key()?)
     }
 
+    /// Whether the node may hold the request until its deadline, waiting for other replicas or
+    /// clients. Such a request must not take a permit that other requests need.
+    fn may_wait(&self) -> bool {
+        false
+    }
+
     /// Why no node could decode the request. A decoding error would leave its outcome unknown.
     fn undecodable(&self) -> Option<String> {
         None

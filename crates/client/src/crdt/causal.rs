@@ -13,17 +13,20 @@ const IN_FLIGHT_MAX: usize = 32;
 /// Gives read-your-writes and monotonic reads within each shard, also across a failover.
 ///
 /// This costs availability: a request fails with `TOKEN_AHEAD` if no reachable replica has the
-/// updates that the session has seen. Clones share one session, which runs at most 32 requests at a
-/// time. See [`Crdt::causal`](super::Crdt::causal).
+/// updates that the session has seen. Clones share one session, which runs at most 32 threshold
+/// queries and 32 other requests at a time. See [`Crdt::causal`](super::Crdt::causal).
 #[derive(Clone, Debug)]
 pub struct CausalSession {
     seen: Arc<Mutex<BTreeMap<u64, Vec<Bytes>>>>,
     permits: Arc<Semaphore>,
+    /// Separate, so that threshold queries cannot block the update that they wait for.
+    threshold_permits: Arc<Semaphore>,
 }
 
 impl Default for CausalSession {
     fn default() -> Self {
-        CausalSession { seen: Arc::default(), permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)) }
+        let permits = || Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+        CausalSession { seen: Arc::default(), permits: permits(), threshold_permits: permits() }
     }
 }
 
@@ -55,8 +58,9 @@ impl CausalSession {
         }
     }
 
-    pub(super) async fn permit(&self) -> Option<SemaphorePermit<'_>> {
-        self.permits.acquire().await.ok()
+    pub(super) async fn permit(&self, is_threshold: bool) -> Option<SemaphorePermit<'_>> {
+        let permits = if is_threshold { &self.threshold_permits } else { &self.permits };
+        permits.acquire().await.ok()
     }
 }
 

@@ -93,7 +93,8 @@ impl Crdt {
         let session = SessionMode::None;
         let options = CallOptions { route, class: R::CLASS, session, slot: None, deadline };
         let Some(session) = &self.session else { return inner.execute(request, options).await };
-        let Ok(_permit) = tokio::time::timeout_at(deadline.into(), session.permit()).await else {
+        let permit = session.permit(R::IS_THRESHOLD);
+        let Ok(_permit) = tokio::time::timeout_at(deadline.into(), permit).await else {
             let message = "too many requests in flight in the causal session";
             return Err(AttemptError::local(Reason::Overloaded, message).into_error(""));
         };

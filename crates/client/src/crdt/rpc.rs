@@ -4,7 +4,7 @@ use std::slice;
 
 use bytes::Bytes;
 use quorate_proto::v1::explain_request::Operation;
-use quorate_proto::v1::{self, Receipt, RouteHint};
+use quorate_proto::v1::{self, Copies, Receipt, RouteHint};
 use tonic::{Request, Response, Status};
 
 use crate::attempt::explain_unknown_method;
@@ -16,6 +16,7 @@ use crate::stub;
 /// A request of the `Crdt` service.
 pub(super) trait CrdtRpc: Rpc<Answer: Observed> {
     const CLASS: RetryClass;
+    const IS_THRESHOLD: bool;
 
     fn seen_mut(&mut self) -> Option<&mut Vec<Bytes>> {
         None
@@ -45,7 +46,9 @@ macro_rules! rpc {
         impl Rpc for v1::$request {
             type Answer = v1::$response;
 
-            const IS_WORK: bool = is_work!($method);
+            fn may_wait(&self) -> bool {
+                may_wait!($method, self)
+            }
 
             async fn send(
                 channel: Channel,
@@ -68,6 +71,7 @@ macro_rules! rpc {
 
         impl CrdtRpc for v1::$request {
             const CLASS: RetryClass = RetryClass::$class;
+            const IS_THRESHOLD: bool = matches!(stringify!($method).as_bytes(), b"await_threshold");
 
             $(fn seen_mut(&mut self) -> Option<&mut Vec<Bytes>> {
                 Some(&mut self.$seen)
@@ -82,14 +86,26 @@ macro_rules! rpc {
     };
 }
 
-/// A threshold query must not hold a flow-control permit that the awaited update needs.
-macro_rules! is_work {
-    (await_threshold) => {
+macro_rules! may_wait {
+    (update, $request:ident) => {
+        needs_others($request.copies)
+    };
+    (read, $request:ident) => {
+        $request.exact || needs_others($request.reads)
+    };
+    (list_keys, $request:ident) => {
+        may_wait!(read, $request)
+    };
+    (explain, $request:ident) => {
         false
     };
-    ($_method:ident) => {
+    ($_method:ident, $request:ident) => {
         true
     };
+}
+
+fn needs_others(copies: Option<Copies>) -> bool {
+    copies.is_some_and(|copies| copies.count > 1 || copies.rule != 0)
 }
 
 rpc!(update(UpdateRequest) -> UpdateResponse, SessionlessWrite, seen);

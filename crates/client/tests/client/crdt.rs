@@ -3,10 +3,11 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
+use futures::FutureExt;
 use quorate_client::api::{CrdtType, Outcome, Partitioner, Reason};
 use quorate_client::crdt::{CausalSession, Crdt};
 use quorate_client::{Client, ClientConfig, Error};
-use quorate_fake_cluster::{FakeCluster, Step};
+use quorate_fake_cluster::{Calls, FakeCluster, Step};
 
 fn cluster() -> FakeCluster {
     let fake = FakeCluster::start(3);
@@ -102,4 +103,16 @@ async fn only_a_causal_session_sends_what_it_has_seen_of_the_shard() {
     }
     let sent: Vec<_> = fake.state().updates.iter().map(|(_, it)| it.seen.concat()).collect();
     assert_eq!(sent, ["", "", "1", "", "3"].map(str::as_bytes));
+}
+
+#[tokio::test]
+async fn reads_that_wait_for_other_replicas_do_not_block_updates() {
+    let fake = cluster();
+    let votes = votes(crate::config(&fake)).pinned(1);
+    votes.increment("a", 1).await.unwrap();
+    fake.always_on(1, Calls::Reads, Step::Hang);
+    // More than the flow-control window.
+    let mut reads = Vec::from_iter((0..100).map(|_| votes.get("a").exact().into_future()));
+    assert!(reads.iter_mut().all(|read| read.now_or_never().is_none()));
+    votes.increment("a", 1).await.unwrap();
 }
