@@ -53,7 +53,7 @@ async fn explain_predicts_what_a_partition_does_to_each_operation() {
         (AwaitThreshold(threshold("at1", IncrementsAtLeast(10))), Local, [None, None]),
         (AwaitThreshold(threshold("at1", ValueAtLeast(1))), AllWriters, [Some(WrongKind); 2]),
         (AwaitThreshold(threshold("sealed", ValueAtLeast(11))), Local, [None, None]),
-        (seal("open"), AllWriters, [Some(NoLeader), Some(WriterSilent)]),
+        (seal("open"), AllWriters, [Some(NoLeader), Some(Reason::OutcomeUnknown)]),
         (seal("sealed"), Majority, [Some(NoLeader), None]),
         (erase("old"), Majority, [Some(NoLeader), None]),
     ];

@@ -234,7 +234,7 @@ impl<'a> Local<'a> {
     pub fn timed_out(&self, waited_for: &str) -> Failure {
         let message = format!("deadline exceeded while the write waited for {waited_for}");
         let failure = self.target.failure(Reason::OutcomeUnknown, message);
-        Failure { code: tonic::Code::DeadlineExceeded as i32, ..failure }
+        Failure { code: Reason::ReadTimeout.code() as i32, ..failure }
     }
 
     /// The fields that all receipts have.

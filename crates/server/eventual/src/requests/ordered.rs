@@ -20,7 +20,7 @@ use crate::service::EventualService;
 /// Ends all updates of a key.
 ///
 /// # Errors
-/// After WRITER_SILENT the key stays frozen, and the shard's leader completes the seal when it can.
+/// OUTCOME_UNKNOWN if the key is frozen but a writer is silent. The leader completes such a seal.
 pub async fn seal(
     service: &EventualService,
     context: &RequestContext,
@@ -44,7 +44,7 @@ async fn serve_seal(local: Local<'_>, key: &Bytes) -> Result<SealResponse, Failu
                 "the seal has begun, and completes once every writer responds: {}",
                 cause.message
             );
-            target.failure(Reason::WriterSilent, message)
+            target.failure(Reason::OutcomeUnknown, message)
         })?;
     }
     let (receipt, seen) = acknowledge(&local, 0);

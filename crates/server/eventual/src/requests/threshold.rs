@@ -74,7 +74,7 @@ async fn check_until_final(
         let changed = writer.as_deref().map(Writer::changed);
         match check(target, request, required).await {
             Ok(response) if is_final(&response) => return Ok(response),
-            Err(failure) if failure.code == tonic::Code::InvalidArgument as i32 => {
+            Err(failure) if failure.code == Reason::BadRequest.code() as i32 => {
                 return Err(failure);
             }
             // "Not yet" remains true while no writer responds.
