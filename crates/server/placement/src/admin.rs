@@ -13,9 +13,9 @@ use quorate_proto::v1::{
 use crate::constraints::{Shortage, new_shortage};
 use crate::journals::loss_warning;
 use crate::keyspaces;
-use crate::moves::{cancel, groups_on, mark_node_lost, rebalance};
+use crate::moves::{cancel, mark_node_lost, rebalance};
 use crate::pools::is_dropping;
-use crate::reports::{NodeReports, group_names, node_names};
+use crate::reports::{NodeReports, group_names, groups_on, node_names};
 use crate::tolerance::{unreachable_hint, usable_nodes};
 use crate::zones::is_in;
 

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 
 use quorate_proto::v1::{ClusterMap, CrdtType, MapNodeState, MapReplica, MapShard, WriterState};
 
-use crate::moves::groups_on;
-use crate::reports::{NodeReports, group_names, holds_replicas};
+use crate::reports::{NodeReports, group_names, groups_on, holds_replicas};
 
 pub(crate) fn is_crdt(map: &ClusterMap, shard: &MapShard) -> bool {
     map.keyspace(shard.keyspace).is_some_and(|it| it.crdt_type() != CrdtType::Unspecified)

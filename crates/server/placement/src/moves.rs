@@ -12,7 +12,7 @@ use quorate_proto::v1::{ClusterMap, MapMove, MapNodeState, MapReplica, MapReplic
 use crate::journals;
 use crate::planner::{MoveReason, PlanStep, ReplicaChange};
 use crate::pools::Pools;
-use crate::reports::{NodeReports, group_names};
+use crate::reports::{NodeReports, group_names, groups_on};
 use crate::schedule::schedule_within;
 
 /// The limit on concurrent moves per node, as the receiver or as the sending leader.
@@ -177,12 +177,6 @@ pub fn end(map: &mut ClusterMap, movement: &MapMove, succeeded: bool) {
         _ => format!("{kind} moved from n{from} to n{to}"),
     };
     map.note(format!("{}: {what} ({})", group_names(&[movement.shard]), movement.why));
-}
-
-/// Returns the groups that have a replica on `node`.
-pub(crate) fn groups_on(map: &ClusterMap, node: u64) -> Vec<u64> {
-    let there = map.groups().filter(|(_, of)| of.iter().any(|replica| replica.node_id == node));
-    there.map(|(group, _)| group).collect()
 }
 
 /// Marks a node's data directory and all its replicas as lost, and sets the node's state.

@@ -143,6 +143,12 @@ pub(crate) fn nodes_are(nodes: &BTreeSet<u64>) -> Option<String> {
     (!nodes.is_empty()).then(|| format!("{} {verb}", node_names(nodes)))
 }
 
+/// Returns the groups that have a replica on `node`.
+pub(crate) fn groups_on(map: &ClusterMap, node: u64) -> Vec<u64> {
+    let there = map.groups().filter(|(_, of)| of.iter().any(|replica| replica.node_id == node));
+    there.map(|(group, _)| group).collect()
+}
+
 /// Returns whether the map places any replica on the node.
 pub(crate) fn holds_replicas(map: &ClusterMap, node: u64) -> bool {
     map.groups().flat_map(|(_, replicas)| replicas).any(|replica| replica.node_id == node)
