@@ -337,3 +337,19 @@ fn transactions_are_compared_with_puts() {
     }
     assert_nothing_is_left(directory.path());
 }
+
+#[test]
+#[ignore = "full tier"]
+fn crdt_updates_are_compared_with_puts() {
+    let directory = directory();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+    command.args(["crdt", "--rounds=1", "--clients=4", "--shards=2", "--duration=1s", "-ojson"]);
+    command.args(["--updates=100", "--members=500"]);
+    command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
+    let report = json(&command.output().unwrap());
+    let rows = report["rows"].as_array().unwrap();
+    assert_eq!(rows.len(), 7);
+    assert!(rows.iter().all(|row| row["ratio"].as_f64().unwrap() > 0.0), "{report}");
+    assert!(rows[0]["baseline"].as_f64().unwrap() >= 50.0, "a put takes a round trip: {report}");
+    assert_nothing_is_left(directory.path());
+}

@@ -162,6 +162,12 @@ pub(super) enum Command {
     /// clients' puts and transfers between random accounts; and transfers among a few hot accounts.
     /// The run fails unless the balances add up at the end.
     Txn(TxnArgs),
+    /// Measure CRDT keyspaces: latency, throughput, convergence and large sets
+    ///
+    /// Each trial has a new cluster, uses the native client, and prints its results when it ends.
+    /// Updates ask for one copy, and values have 256 bytes. Filling the partition and the large set
+    /// stops after 35 s each; the results give the sizes that were reached.
+    Crdt(CrdtArgs),
     /// Run a no-op server until standard input is closed
     #[command(hide = true)]
     Noop {
@@ -204,6 +210,64 @@ pub(super) struct TxnArgs {
     /// Measured duration of each trial, after a warm-up of a quarter of that
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = duration)]
     pub(super) duration: Duration,
+}
+
+/// The command line of `kvbench crdt`.
+#[derive(Debug, clap::Args)]
+pub(super) struct CrdtArgs {
+    #[command(flatten)]
+    pub(super) common: CommonArgs,
+
+    /// Trials to run
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    #[arg(default_value = "latency,throughput,convergence,large-set")]
+    pub(super) only: Vec<CrdtTrial>,
+
+    /// Number of shards of each keyspace, each with three replicas
+    #[arg(long, value_name = "N", default_value_t = SHARDS)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=256))]
+    pub(super) shards: u32,
+
+    /// Number of concurrent clients
+    #[arg(long, value_name = "N", default_value_t = 64)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(CALLS_PER_CONNECTION)))]
+    pub(super) clients: u32,
+
+    /// Round-trip time between nodes in the latency trial
+    #[arg(long, value_name = "DURATION", default_value = "50ms", value_parser = duration)]
+    pub(super) round_trip: Duration,
+
+    /// Number of updates during the partition
+    #[arg(long, value_name = "N", default_value_t = 100_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    pub(super) updates: u64,
+
+    /// Number of members of the large set
+    #[arg(long, value_name = "N", default_value_t = 1_000_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    pub(super) members: u64,
+
+    /// Number of rounds of the throughput trial; ratios are taken within each
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub(super) rounds: u32,
+
+    /// Measured duration of each load
+    #[arg(long, value_name = "DURATION", default_value = "1500ms", value_parser = duration)]
+    pub(super) duration: Duration,
+}
+
+/// A trial of `kvbench crdt`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum CrdtTrial {
+    /// One client's updates and quorum puts, with a delay between nodes
+    Latency,
+    /// Updates, which are unary RPCs, against unary puts and against pipelined ones, the default
+    Throughput,
+    /// The time from healing a three-way partition until every node has every update
+    Convergence,
+    /// Adds to a large set and to small ones
+    LargeSet,
 }
 
 /// The command line of `kvbench table`.

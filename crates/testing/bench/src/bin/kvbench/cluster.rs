@@ -153,6 +153,12 @@ impl Cluster {
         self.nodes[node].process.kill();
     }
 
+    /// Cuts or restores all links between nodes. The cluster needs a delay, which may be zero.
+    pub(super) fn set_partitioned(&self, is_cut: bool) {
+        let proxies = self.nodes.iter().flat_map(|node| &node.addresses.proxy);
+        proxies.for_each(|proxy| proxy.set_cut(is_cut));
+    }
+
     /// Restarts a stopped node with its existing data.
     ///
     /// # Errors

@@ -8,6 +8,7 @@
 //! | `testbed` | A fresh cluster and its client connections |
 //! | `table` | The full benchmark suite |
 //! | `transactions` | Transfers across shards, compared with puts |
+//! | `crdt` | Updates of CRDT keyspaces, compared with puts |
 //! | `versus`, `interleave` | Comparing two `kvnode` binaries under alternating load |
 //! | `trial` | One closed-loop measurement |
 //! | `store` | One trait over the three kinds of client |
@@ -31,6 +32,7 @@
 
 mod args;
 mod cluster;
+mod crdt;
 mod error;
 mod etcd_api;
 mod http;
@@ -56,7 +58,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use args::{Args, Command, Output, TableArgs, TxnArgs};
+use args::{Args, Command, CrdtArgs, Output, TableArgs, TxnArgs};
 use cluster::ClusterSetup;
 use error::KvbenchError;
 use report::{BenchReport, MachineInfo};
@@ -82,6 +84,7 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
         None => compare(args),
         Some(Command::Table(args)) => make_table(args),
         Some(Command::Txn(args)) => measure_transactions(args),
+        Some(Command::Crdt(args)) => measure_crdts(args),
         Some(Command::Noop { listen }) => {
             run_interruptible(noop::serve(*listen, table::VALUE_SIZE))
         }
@@ -121,6 +124,29 @@ fn measure_transactions(args: &TxnArgs) -> Result<(), KvbenchError> {
         }
         Output::Table => Ok(transactions::table(&rows)),
     })
+}
+
+/// Runs `kvbench crdt`.
+fn measure_crdts(args: &CrdtArgs) -> Result<(), KvbenchError> {
+    let setup = args.common.setup(args.shards, None)?;
+    let machine = machine(&setup)?;
+    for note in notes(&setup.directory) {
+        eprintln!("note: {note}");
+    }
+    let mut rows = Vec::new();
+    for trial in &args.only {
+        for row in run_interruptible(crdt::run(*trial, args, &setup))? {
+            match args.common.output {
+                Output::Json => eprintln!("{}", row.line()),
+                Output::Table => print(Ok(row.line()))?,
+            }
+            rows.push(row);
+        }
+    }
+    if args.common.output == Output::Json {
+        print(serde_json::to_string(&serde_json::json!({"machine": machine, "rows": rows})))?;
+    }
+    Ok(())
 }
 
 /// Runs the comparison specified by the flags.

@@ -20,6 +20,7 @@ pub(super) struct DelayProxy {
     /// The listen address.
     pub(super) address: SocketAddr,
     stopped: Arc<AtomicBool>,
+    cut: Arc<AtomicBool>,
 }
 
 impl DelayProxy {
@@ -29,19 +30,25 @@ impl DelayProxy {
     /// No port is free.
     pub(super) fn start(to: String, delay: Duration) -> io::Result<DelayProxy> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let proxy = DelayProxy { address: listener.local_addr()?, stopped: Arc::default() };
-        let stopped = proxy.stopped.clone();
+        let address = listener.local_addr()?;
+        let proxy = DelayProxy { address, stopped: Arc::default(), cut: Arc::default() };
+        let (stopped, cut) = (proxy.stopped.clone(), proxy.cut.clone());
         thread::spawn(move || {
             let callers = listener.incoming().take_while(|_| !stopped.load(Ordering::Acquire));
-            for caller in callers.flatten() {
+            for caller in callers.flatten().filter(|_| !cut.load(Ordering::Acquire)) {
                 // The server may not be listening yet. The caller will retry.
                 let _ = TcpStream::connect(&to).and_then(|server| {
-                    forward(caller.try_clone()?, server.try_clone()?, delay)?;
-                    forward(server, caller, delay)
+                    forward(caller.try_clone()?, server.try_clone()?, delay, cut.clone())?;
+                    forward(server, caller, delay, cut.clone())
                 });
             }
         });
         Ok(proxy)
+    }
+
+    /// While the proxy is cut, it closes connections instead of forwarding their data.
+    pub(super) fn set_cut(&self, is_cut: bool) {
+        self.cut.store(is_cut, Ordering::Release);
     }
 }
 
@@ -54,12 +61,18 @@ impl Drop for DelayProxy {
 }
 
 /// Forwards one direction. A separate thread keeps reading, so that delays do not accumulate.
-fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
+fn forward(
+    mut from: TcpStream,
+    mut to: TcpStream,
+    delay: Duration,
+    cut: Arc<AtomicBool>,
+) -> io::Result<()> {
     to.set_nodelay(true)?;
     let (chunks, in_flight) = mpsc::sync_channel(CHUNKS_MAX);
     thread::spawn(move || {
         let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(length @ 1..) = from.read(&mut buffer)
+            && !cut.load(Ordering::Acquire)
             && chunks.send((Instant::now() + delay, buffer[..length].to_vec())).is_ok()
         {}
     });

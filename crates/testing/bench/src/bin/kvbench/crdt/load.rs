@@ -1,0 +1,113 @@
+//! The loops that drive the CRDT trials.
+
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt, stream};
+use quorate_client::Error;
+use quorate_client::crdt::Update;
+use quorate_loadgen::Latencies;
+use tokio::task::JoinSet;
+
+/// The number of keys of puts and updates.
+const KEYS: u32 = 10_000;
+
+/// The size of a value, as in the other benchmarks.
+const VALUE_BYTES: usize = 256;
+
+/// The limit on each wait, and on the time to fill a journal or a set.
+const TIME_LIMIT: Duration = Duration::from_secs(35);
+
+/// The resolution of the convergence time.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Why a trial failed.
+pub(super) type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// Returns a random key.
+pub(super) fn key() -> String {
+    format!("key/{:07}", rand::random_range(0..KEYS))
+}
+
+/// Returns a random value.
+pub(super) fn value() -> Vec<u8> {
+    let mut value = vec![0; VALUE_BYTES];
+    rand::fill(&mut value[..]);
+    value
+}
+
+pub(super) fn p50_ms(latencies: &Latencies) -> f64 {
+    latencies.summary().p50.as_secs_f64() * 1e3
+}
+
+/// Repeats an operation from each client. Returns the latencies of those that complete within
+/// `duration`, after a warm-up.
+pub(super) async fn closed_loop<C, F, T>(
+    clients: u32,
+    duration: Duration,
+    client: &C,
+    operation: impl Fn(C) -> F + Copy + Send + 'static,
+) -> Result<Latencies, Failure>
+where
+    C: Clone + Send + 'static,
+    F: Future<Output = Result<T, Error>> + Send + 'static,
+{
+    let start = Instant::now() + duration / 4;
+    let end = start + duration;
+    let repeat = |client: C| async move {
+        let (mut latencies, mut begun) = (Latencies::default(), Instant::now());
+        while begun < end {
+            operation(client.clone()).await?;
+            let now = Instant::now();
+            if (start..end).contains(&now) {
+                latencies.record(now - begun);
+            }
+            begun = now;
+        }
+        Ok::<_, Error>(latencies)
+    };
+    let tasks: JoinSet<_> = (0..clients).map(|_| repeat(client.clone())).collect();
+    let mut all = Latencies::default();
+    for latencies in tasks.join_all().await {
+        all.merge(&latencies?);
+    }
+    if all.count() == 0 {
+        return Err(format!("no operation succeeded in {duration:?} (--duration)").into());
+    }
+    Ok(all)
+}
+
+/// Sends `count` updates, or as many as the time limit allows. Returns how many it sent.
+pub(super) async fn fill(
+    count: u64,
+    clients: u32,
+    update: impl Fn(u64) -> Update,
+) -> Result<u64, Failure> {
+    let end = Instant::now() + TIME_LIMIT;
+    let numbers = (0..count).take_while(|_| Instant::now() < end);
+    let updates = stream::iter(numbers.map(|number| update(number).into_future()));
+    let (mut responses, mut sent) = (updates.buffer_unordered(clients as usize), 0);
+    while let Some(response) = responses.next().await {
+        response?;
+        sent += 1;
+    }
+    if sent < count {
+        eprintln!("note: only {sent} of {count} updates were sent within {TIME_LIMIT:?}");
+    }
+    Ok(sent)
+}
+
+/// Polls until a condition holds. Errors count only at the time limit.
+pub(super) async fn until(
+    what: &str,
+    condition: impl AsyncFn() -> Result<bool, Error>,
+) -> Result<(), Failure> {
+    let end = Instant::now() + TIME_LIMIT;
+    loop {
+        match condition().await {
+            Ok(true) => return Ok(()),
+            _ if Instant::now() < end => tokio::time::sleep(POLL_INTERVAL).await,
+            Ok(false) => return Err(format!("waited {TIME_LIMIT:?} until {what}").into()),
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
