@@ -26,6 +26,9 @@ const INTERVAL: Duration = Duration::from_millis(20);
 /// The timeout of a probe request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The timeout of a CRDT update, which takes several more syncs and round trips to settle.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// The interval between status requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -137,7 +140,7 @@ async fn write(
                 let update =
                     if crdt_type.is_counter() { update.increment(1) } else { update.clear() };
                 // A shard has recovered only when its updates settle again.
-                update.copies(Replicas::Settled).await.is_ok()
+                update.copies(Replicas::Settled).timeout(SETTLE_TIMEOUT).await.is_ok()
             }
             // Every partitioner accepts a delete, and it leaves nothing for scans to find.
             _ => client.delete(key.clone()).await.is_ok(),
