@@ -57,6 +57,8 @@ async fn serve(
             _ if wanted > 1 => replicate(&local, dot, request.copies.unwrap_or_default()).await?,
             _ => {}
         }
+        // A writer may have been replaced during the wait.
+        receipt.replicas = local.writer_count() as u32;
         receipt.copies = replica.copies(dot) as u32;
         receipt.settled = replica.is_settled(&[dot]);
     }
