@@ -3,9 +3,9 @@
 mod access;
 mod calm;
 mod dev;
+mod durability;
 mod errors;
 mod operations;
-mod durability;
 mod replication;
 
 use quorate_harness::links::Link;

@@ -29,6 +29,8 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a local cluster for development
+    ///
+    /// On a terminal, type `help` for the commands that kill nodes and cut the links between them.
     Dev(DevArgs),
     /// Run a node
     Start(Box<StartArgs>),

@@ -121,7 +121,7 @@ pub fn classify(crdt_type: CrdtType, operation: Operation, sealed: bool) -> Clas
             AllWriters,
             Never,
             "the threshold is not monotone for this type, because a decrement or remove could \
-             retract it; seal the key first, or use an exact read",
+             retract it; seal the key first, use an exact read, or await a counter's increments",
         ),
         (Seal, _) if sealed => write(Majority, "the key is sealed, which the leader confirms"),
         (Seal, _) => write(AllWriters, "every writer must stop and report its updates of the key"),

@@ -107,8 +107,8 @@ pub(crate) fn silent(shard: u64, nodes: impl IntoIterator<Item = u64>) -> Failur
     let nodes: Vec<_> = nodes.into_iter().map(|node| format!("n{node}")).collect();
     let noun = if nodes.len() == 1 { "writer" } else { "writers" };
     let predicate = format!(
-        "got no response from its {noun} on {}; a node that is lost for good must be given up with \
-         `kvctl node remove` or `kvctl node replace`",
+        "got no response from its {noun} on {}; retry when it is reachable. Only if a node is \
+         permanently lost, run `kvctl node remove` or `kvctl node replace`",
         nodes.join(" ")
     );
     failure(Reason::WriterSilent, shard, &predicate)

@@ -80,7 +80,9 @@ async fn get_key(
     }
     if !found {
         context.explain(match member {
-            Some(member) => format!("{} has no {}", escape(key), escape(member.as_encoded_bytes())),
+            Some(member) => {
+                format!("{} does not contain {}", escape(key), escape(member.as_encoded_bytes()))
+            }
             None => format!("there is no key {}", escape(key)),
         });
     }

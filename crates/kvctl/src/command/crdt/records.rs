@@ -82,8 +82,9 @@ impl CrdtImporter {
             false => self.keyspace.handle.get(key.clone()).exact().count().await?,
         };
         match current {
-            _ if current == i128::from(number) => Ok(None),
+            // Adding 0 creates a counter that was dumped with that value.
             0 => Ok(Some(self.keyspace.update(key, self.args).increment(number))),
+            _ if current == i128::from(number) => Ok(None),
             _ => Err(Failure::new(
                 Exit::Refused,
                 format!("the counter is already {current}; delete it first, or pass --add"),

@@ -106,7 +106,8 @@ async fn serve(
     let is_bounded = target.schema.crdt_type == CrdtType::Bounded;
     let mut response = describe_crdt(target, explained, is_sealed)?;
     let obstacle = match explained {
-        Explained::Update(_) if is_sealed || is_frozen => Some("the key is sealed"),
+        Explained::Update(_) if is_sealed => Some("only an erase ends a seal"),
+        Explained::Update(_) if is_frozen => Some("the key is being sealed"),
         Explained::Update(update)
             if check_quota(target, &Changes::parse(target.schema, update)?).is_err() =>
         {
@@ -117,7 +118,10 @@ async fn serve(
             if counter.rights(local.writer.id) < amount && response.nodes.len() > 1 {
                 response.needed = response.needed.max(2);
             }
-            (obtainable(&local, &counter) < amount).then_some("too few rights are within reach")
+            (obtainable(&local, &counter) < amount).then_some(match counter.value() < amount {
+                true => "at this replica, the value would fall below 0",
+                false => "the reachable replicas have too few rights",
+            })
         }
         Explained::Erase(_) if is_bounded && !is_sealed => Some("the key must be sealed first"),
         Explained::AwaitThreshold(_) if response.coordination() != Coordination::None => {
