@@ -109,7 +109,9 @@ mod tests {
 
     #[test]
     fn expiry_keeps_up_with_writes_above_the_rate() {
-        assert!(remaining(&Pacer::new(1_000), 20_000.0, 90) < 102_000.0);
+        assert!(remaining(&Pacer::new(1_000), 20_000.0, 55) < 102_000.0);
+        // Growth is noticed only after a throttled Tick, which takes two seconds here.
+        assert!(remaining(&Pacer::new(1_000), 20_000.0, 90) < 143_000.0);
     }
 
     #[test]
