@@ -15,7 +15,7 @@ use super::cluster::{Cluster, ClusterSetup, NODES, StoreKind};
 use super::error::KvbenchError;
 use super::stats::Quartiles;
 use super::trial::Servers;
-use load::{Failure, closed_loop, fill, key, p50_ms, until, value};
+use load::{FILL_LIMIT, Failure, closed_loop, fill, key, p50_ms, until, value};
 
 /// The number of members that each update adds while the large set is filled.
 const MEMBERS_PER_UPDATE: u64 = 250;
@@ -230,14 +230,14 @@ async fn large_set(args: &CrdtArgs, client: &Client) -> Result<Row, Failure> {
     let (mut to_large, mut to_small) = (Latencies::default(), Latencies::default());
     let end = Instant::now() + 2 * args.duration;
     // Alternate, so that background work affects both alike.
-    for number in (0..).take_while(|number| *number == 0 || Instant::now() < end) {
+    for number in (0..).take_while(|number| *number < 100 || Instant::now() < end) {
         let member = format!("{:09}-{number}", rand::random_range(0..members));
         for (add, latencies) in [
             (large.add("set", member.clone()), &mut to_large),
             (small.add(format!("set/{}", number / SMALL_SET), member), &mut to_small),
         ] {
             let begun = Instant::now();
-            add.await?;
+            add.timeout(FILL_LIMIT).await?;
             latencies.record(begun.elapsed());
         }
     }

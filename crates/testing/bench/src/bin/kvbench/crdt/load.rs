@@ -14,8 +14,12 @@ const KEYS: u32 = 10_000;
 /// The size of a value, as in the other benchmarks.
 const VALUE_BYTES: usize = 256;
 
-/// The limit on each wait, and on the time to fill a journal or a set.
+/// The limit on each wait.
 const TIME_LIMIT: Duration = Duration::from_secs(35);
+
+/// The limit on the time to fill a journal or a set. Requests may use all of it, because nodes
+/// reject them while checkpoints catch up.
+pub(super) const FILL_LIMIT: Duration = Duration::from_secs(300);
 
 /// The resolution of the convergence time.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -82,16 +86,17 @@ pub(super) async fn fill(
     clients: u32,
     update: impl Fn(u64) -> Update,
 ) -> Result<u64, Failure> {
-    let end = Instant::now() + TIME_LIMIT;
+    let end = Instant::now() + FILL_LIMIT;
     let numbers = (0..count).take_while(|_| Instant::now() < end);
-    let updates = stream::iter(numbers.map(|number| update(number).into_future()));
+    let updates =
+        stream::iter(numbers.map(|number| update(number).timeout(FILL_LIMIT).into_future()));
     let (mut responses, mut sent) = (updates.buffer_unordered(clients as usize), 0);
     while let Some(response) = responses.next().await {
         response?;
         sent += 1;
     }
     if sent < count {
-        eprintln!("note: only {sent} of {count} updates were sent within {TIME_LIMIT:?}");
+        eprintln!("note: only {sent} of {count} updates were sent within {FILL_LIMIT:?}");
     }
     Ok(sent)
 }
