@@ -91,7 +91,7 @@ async fn serve(
     let (target, operation) =
         (local.target, Operation::read(request.reads.as_ref(), request.exact));
     let coordination = target.choose_path(operation, false);
-    let consulted = local.gather(coordination, request.reads).await? as u32;
+    let (consulted, replicas) = local.gather(coordination, request.reads).await?;
     let Observed { value: (values, next_start), seen, unsettled } =
         local.query(move |view| view.list(&request)).await?;
     let exact = coordination == Coordination::AllWriters;
@@ -99,7 +99,7 @@ async fn serve(
         crdt_type: target.schema.crdt_type.into(),
         values,
         next_start,
-        receipts: vec![Receipt { consulted, exact, ..local.receipt(unsettled) }],
+        receipts: vec![Receipt { consulted, replicas, exact, ..local.receipt(unsettled) }],
         seen: vec![target.encode_seen(&seen)],
     })
 }

@@ -63,16 +63,18 @@ impl<'a> Local<'a> {
 
     /// Runs `wait` with the number of replicas that `copies` stands for, and restarts it whenever
     /// that changes. Otherwise, `all` would keep waiting for a writer that has closed.
+    /// Also returns the number of writers that `copies` referred to, which belongs in the receipt.
     pub async fn wait_for_replicas<F: Future>(
         &self,
         copies: Copies,
         wait: impl Fn(usize) -> F,
-    ) -> F::Output {
+    ) -> (F::Output, usize) {
         loop {
-            let count = copies.among(self.writer_count());
+            let writers = self.writer_count();
+            let count = copies.among(writers);
             tokio::select! {
                 biased;
-                output = wait(count) => return output,
+                output = wait(count) => return (output, writers),
                 () = self.writer.wait_until(|_| copies.among(self.writer_count()) != count) => {}
             }
         }
@@ -123,23 +125,27 @@ impl<'a> Local<'a> {
         }
     }
 
-    /// Fetches the updates that a read must include. Returns the number of writers consulted.
+    /// Fetches the updates that a read must include. Returns how many writers were consulted, and
+    /// how many there were at that time.
     pub async fn gather(
         &self,
         coordination: Coordination,
         reads: Option<Copies>,
-    ) -> Result<usize, Failure> {
-        replica_count("reads", reads, self.writer_count())?;
+    ) -> Result<(u32, u32), Failure> {
+        let writers = self.writer_count();
+        replica_count("reads", reads, writers)?;
         if coordination == Coordination::None {
-            return Ok(1);
+            return Ok((1, writers as u32));
         }
         let (_parked, deadline) = (self.park(), self.target.deadline());
         if coordination == Coordination::Requested {
             let consult = |count| self.consult(count, deadline);
-            return self.wait_for_replicas(reads.unwrap_or_default(), consult).await;
+            let (consulted, writers) =
+                self.wait_for_replicas(reads.unwrap_or_default(), consult).await;
+            return Ok((consulted? as u32, writers as u32));
         }
         self.consult_all(deadline).await?;
-        Ok(self.writer_nodes().len())
+        Ok((self.writer_nodes().len() as u32, self.writer_count() as u32))
     }
 
     /// Waits until this replica has every update that was acknowledged so far.

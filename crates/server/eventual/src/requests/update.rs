@@ -43,7 +43,8 @@ async fn serve(
     changes: &Arc<Changes>,
 ) -> Result<UpdateResponse, Failure> {
     let (target, operation) = (local.target, Operation::update(request));
-    let wanted = replica_count("copies", request.copies, local.writer_count())?;
+    let mut writers = local.writer_count();
+    let wanted = replica_count("copies", request.copies, writers)?;
     check_quota(target, changes)?;
     target.node_ctx().check_capacity(changes.only_removes(), request.encoded_len() as u64)?;
     let coordination = target.choose_path(operation, false);
@@ -54,12 +55,13 @@ async fn serve(
         let (dot, replica) = (staged.update.dot, &local.writer.replica);
         match operation {
             Operation::Update { copies: Demand::Settled, .. } => settle(&local, dot).await?,
-            _ if wanted > 1 => replicate(&local, dot, request.copies.unwrap_or_default()).await?,
+            _ if wanted > 1 => {
+                writers = replicate(&local, dot, request.copies.unwrap_or_default()).await?;
+            }
             _ => {}
         }
-        // A writer may have been replaced during the wait.
-        receipt.replicas = local.writer_count() as u32;
         receipt.copies = replica.copies(dot) as u32;
+        receipt.replicas = receipt.copies.max(writers as u32);
         receipt.settled = replica.is_settled(&[dot]);
     }
     Ok(UpdateResponse {
@@ -104,10 +106,12 @@ async fn append(
     }
 }
 
-async fn replicate(local: &Local<'_>, dot: Dot, copies: Copies) -> Result<(), Failure> {
+/// Waits for the copies, and returns the number of writers among which they count.
+async fn replicate(local: &Local<'_>, dot: Dot, copies: Copies) -> Result<usize, Failure> {
     let (target, _parked) = (local.target, local.park());
     let copied = |count| gossip::wait_for_copies(target.ctx, &local.writer, dot, count);
-    timeout_at(target.deadline(), local.wait_for_replicas(copies, copied)).await.map_err(|_| {
+    let result = timeout_at(target.deadline(), local.wait_for_replicas(copies, copied)).await;
+    result.map(|((), writers)| writers).map_err(|_| {
         let (held, wanted) = (local.writer.replica.copies(dot), copies.among(local.writer_count()));
         fewer_copies(target, &format!("only {held} of {wanted} copies were confirmed"))
     })
