@@ -145,7 +145,9 @@ impl<'a> Local<'a> {
             return Ok((consulted? as u32, writers as u32));
         }
         self.consult_all(deadline).await?;
-        Ok((self.writer_nodes().len() as u32, self.writer_count() as u32))
+        // This includes replaced writers that are still handing over.
+        let open = self.writer_nodes().len() as u32;
+        Ok((open, open))
     }
 
     /// Waits until this replica has every update that was acknowledged so far.
