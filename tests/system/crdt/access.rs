@@ -151,6 +151,7 @@ async fn a_cut_off_node_serves_ap_with_authentication_on() {
         cluster.kill_all();
         cluster.start_node(1);
     }
+    until_async("the node listens again", TIMEOUT, || cluster.status(1)).await;
     // A new client connects to the only node that is up.
     let ada = cluster.certificates().of_user("ada");
     let said = kvctl(&cluster, &ada, "--timeout 30s -k counter get own", "", 0);
