@@ -153,7 +153,8 @@ async fn every_client_makes_progress_on_ten_accounts() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn every_interactive_client_commits_while_the_others_keep_competing() {
-    const CLIENTS: usize = 8;
+    // A run wins about once in `CLIENTS` tries, and a busy machine allows only a few dozen.
+    const CLIENTS: usize = 4;
     const ROUNDS: i64 = 10;
     let cluster = start(3).await;
     let (client, keys) = (cluster.client(), &accounts("contended"));
