@@ -46,7 +46,7 @@ const ZONE_RISK_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs the scheduler until the node exits.
 pub async fn run(ctx: Arc<ControllerContext>) {
     let mut maps = ctx.node_ctx.map.watch();
-    let mut balanced = Instant::now();
+    let (mut balanced, mut zones_checked) = (Instant::now(), Instant::now());
     let mut known_zones = Vec::new();
     loop {
         let (map, mut pause) = (maps.borrow_and_update().clone(), POLL_INTERVAL);
@@ -57,7 +57,10 @@ pub async fn run(ctx: Arc<ControllerContext>) {
                 // Neither the initial map nor a changed `--locality` requests a rebalance.
                 let zones: Vec<_> =
                     map.nodes.iter().map(|it| it.labels.get("zone").cloned()).collect();
-                let is_due = zones != known_zones || balanced.elapsed() >= ZONE_RISK_INTERVAL;
+                let is_due = zones != known_zones || zones_checked.elapsed() >= ZONE_RISK_INTERVAL;
+                if is_due {
+                    zones_checked = started;
+                }
                 let spreads = is_due && !groups_at_zone_risk(map).is_empty();
                 let balances = is_back || spreads || balanced.elapsed() >= BALANCE_INTERVAL;
                 if balances {

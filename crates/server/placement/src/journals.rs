@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use quorate_proto::v1::{ClusterMap, CrdtType, MapNodeState, MapReplica, MapShard, WriterState};
+use quorate_proto::v1::{ClusterMap, MapKeyspace, MapNodeState, MapReplica, MapShard, WriterState};
 
 use crate::reports::{NodeReports, group_names, groups_on, holds_replicas};
 
 pub(crate) fn is_crdt(map: &ClusterMap, shard: &MapShard) -> bool {
-    map.keyspace(shard.keyspace).is_some_and(|it| it.crdt_type() != CrdtType::Unspecified)
+    map.keyspace(shard.keyspace).is_some_and(MapKeyspace::is_crdt)
 }
 
 /// Returns whether the replica accepts updates.
