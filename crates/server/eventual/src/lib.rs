@@ -11,7 +11,7 @@
 //! | `writer`, `budget` | One replica's journal, and the memory of all journals |
 //! | `access`, `rows` | Reading and updating at a local writer |
 //! | `registry`, `lifecycle` | Creating, opening, handing over and deleting journals |
-//! | `gossip`, `outbox` | Sending updates to other writers |
+//! | `exchange`, `outbox` | Sending updates to other writers |
 //! | `leader`, `proposal` | Settling, sealing, erasing, and closing lost writers |
 //! | `rounds` | Asking every writer for its heads |
 //! | `peers`, `calls`, `wire` | Requests between nodes |
@@ -25,7 +25,7 @@ mod backoff;
 mod budget;
 mod calls;
 mod context;
-mod gossip;
+mod exchange;
 mod leader;
 mod lifecycle;
 mod metrics;

@@ -26,7 +26,7 @@ use crate::context::EventualContext;
 use crate::metrics::EventualMetrics;
 use crate::outbox::Urgency;
 use crate::writer::{Host, Writer};
-use crate::{gossip, registry, status};
+use crate::{exchange, registry, status};
 
 /// How long a node that shuts down tries to send the updates that only it has.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ impl EventualService {
         let source = ctx.clone();
         ctx.node_ctx.journals.get_or_init(|| Box::new(move || status::journals(&source)));
         async move {
-            tokio::join!(registry::run(ctx.clone()), gossip::run(ctx));
+            tokio::join!(registry::run(ctx.clone()), exchange::run(ctx));
         }
     }
 
@@ -88,7 +88,9 @@ impl EventualService {
         let copied = writers.map(|writer| async move {
             ctx.outboxes.schedule(&writer, Urgency::Immediate);
             for dot in writer.replica.heads() {
-                writer.wait_until(|it| it.is_settled(&[dot]) || it.copies(dot) > 1).await;
+                writer
+                    .wait_until(|it| it.is_settled(&[dot]) || it.copies(dot, |_| false) > 1)
+                    .await;
             }
         });
         // The updates are durable either way.

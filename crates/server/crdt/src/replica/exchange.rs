@@ -146,13 +146,14 @@ impl Replica {
     }
 
     /// Returns how many nodes, including this one, are known to have a local update on disk.
-    pub fn copies(&self, dot: Dot) -> usize {
+    /// Peers for which `is_replaced` holds do not count, because no read consults them.
+    pub fn copies(&self, dot: Dot, is_replaced: impl Fn(u64) -> bool) -> usize {
         let state = self.state.lock();
         let own = state.durable.frontier.contains(dot).then_some(self.identity.node);
         // The maximum means that the origin is retired, so the peer has ignored the update.
         let holds =
             |peer: &Peer| (dot.sequence..u64::MAX).contains(&peer.held.sequence(dot.origin));
-        let writers = state.ledger.writers.iter();
+        let writers = state.ledger.writers.iter().filter(|(id, _)| !is_replaced(**id));
         let peers = writers.filter(|(id, _)| state.peers.get(id).is_some_and(holds));
         // A writer that is handing over can share a disk with its successor.
         peers.map(|(_, peer)| peer.node).chain(own).collect::<BTreeSet<_>>().len()

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_crdt::replica::{Observed, Round};
-use quorate_crdt::{Applied, Cell, Command, Rejected, Seen};
+use quorate_crdt::{Applied, Cell, Command, Dot, Rejected, Seen};
 use quorate_proto::map::voters;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Coordination, Copies, Failure, Outcome, ReadLevel, Reason, Receipt};
@@ -31,7 +31,20 @@ pub(super) struct Local<'a> {
 
 impl<'a> Local<'a> {
     pub fn find(target: &'a Target<'a>, method: Method) -> Option<Self> {
-        target.ctx.writer(target.shard).map(|writer| Self { target, writer, method })
+        let local = Self { target, writer: target.ctx.writer(target.shard)?, method };
+        (!local.is_replaced(local.writer.id)).then_some(local)
+    }
+
+    /// Whether the latest map has removed a writer, which may still be open to hand over.
+    fn is_replaced(&self, writer: u64) -> bool {
+        let current = self.target.node_ctx().map.get();
+        let map = current.as_ref().unwrap_or(&self.target.map).proto();
+        map.is_tombstoned(self.target.shard, writer)
+    }
+
+    /// How many of the writers in [`Self::writer_count`] have a local update on disk.
+    pub fn copies(&self, dot: Dot) -> usize {
+        self.writer.replica.copies(dot, |writer| self.is_replaced(writer))
     }
 
     /// Frees the request's place in admission control while it waits for other nodes. Otherwise, a
@@ -52,13 +65,14 @@ impl<'a> Local<'a> {
     }
 
     /// The number of writers for `copies` and `reads`. It includes voters that this replica has not
-    /// yet seen open, and excludes replaced writers, which receive no more updates.
+    /// yet seen open, and excludes replaced peers, which receive no more updates.
     pub fn writer_count(&self) -> usize {
         let (current, shard) = (self.target.node_ctx().map.get(), self.target.shard);
         let map = current.as_ref().unwrap_or(&self.target.map).proto();
         let voters = voters(map.replicas_of(shard)).filter(|voter| !voter.is_lost()).count();
         let ledger = self.writer.replica.ledger();
-        ledger.writers.keys().filter(|id| !map.is_tombstoned(shard, **id)).count().max(voters)
+        let counts = |id: &&u64| **id == self.writer.id || !map.is_tombstoned(shard, **id);
+        ledger.writers.keys().filter(counts).count().max(voters)
     }
 
     /// Runs `wait` with the number of replicas that `copies` stands for, and restarts it whenever
@@ -163,8 +177,7 @@ impl<'a> Local<'a> {
             self.writer.wait_until(|replica| replica.ledger().writers.len() >= count).await;
             let mut fetches = FuturesUnordered::new();
             for (&id, writer) in &self.writer.replica.ledger().writers {
-                let is_replaced = self.target.map.proto().is_tombstoned(self.target.shard, id);
-                if id != self.writer.id && !is_replaced {
+                if id != self.writer.id && !self.is_replaced(id) {
                     silent.insert(writer.node);
                     fetches.push(self.fetch_from(id, writer.node));
                 }

@@ -14,7 +14,7 @@ use tokio::time::timeout_at;
 use super::local::Local;
 use super::route::route;
 use super::target::Target;
-use crate::gossip;
+use crate::exchange;
 use crate::service::EventualService;
 
 /// Ends all updates of a key.
@@ -131,7 +131,7 @@ async fn settle_before(local: &Local<'_>, operation: Operation) -> Result<Vec<Do
         local.consult_all(target.deadline()).await?;
     }
     let heads = local.writer.replica.heads();
-    let settled = gossip::wait_settled(target.ctx, &local.writer, &heads);
+    let settled = exchange::wait_settled(target.ctx, &local.writer, &heads);
     if timeout_at(target.halfway(), settled).await.is_err() {
         let message =
             format!("no leader of shard {} has settled the earlier updates", target.shard);

@@ -18,7 +18,7 @@ use super::local::Local;
 use super::route::route;
 use super::target::{Target, replica_count};
 use crate::access::{self, AccessError};
-use crate::gossip;
+use crate::exchange;
 use crate::service::EventualService;
 
 /// Applies an update at one writer.
@@ -60,7 +60,7 @@ async fn serve(
             }
             _ => {}
         }
-        receipt.copies = replica.copies(dot) as u32;
+        receipt.copies = local.copies(dot) as u32;
         receipt.replicas = receipt.copies.max(writers as u32);
         receipt.settled = replica.is_settled(&[dot]);
     }
@@ -109,17 +109,19 @@ async fn append(
 /// Waits for the copies, and returns the number of writers among which they count.
 async fn replicate(local: &Local<'_>, dot: Dot, copies: Copies) -> Result<usize, Failure> {
     let (target, _parked) = (local.target, local.park());
-    let copied = |count| gossip::wait_for_copies(target.ctx, &local.writer, dot, count);
+    let copied = |count| {
+        exchange::wait_for_copies(target.ctx, &local.writer, move || local.copies(dot) >= count)
+    };
     let result = timeout_at(target.deadline(), local.wait_for_replicas(copies, copied)).await;
     result.map(|((), writers)| writers).map_err(|_| {
-        let (held, wanted) = (local.writer.replica.copies(dot), copies.among(local.writer_count()));
+        let (held, wanted) = (local.copies(dot), copies.among(local.writer_count()));
         fewer_copies(target, &format!("only {held} of {wanted} copies were confirmed"))
     })
 }
 
 async fn settle(local: &Local<'_>, dot: Dot) -> Result<(), Failure> {
     let (target, dots, _parked) = (local.target, [dot], local.park());
-    let settled = gossip::wait_settled(target.ctx, &local.writer, &dots);
+    let settled = exchange::wait_settled(target.ctx, &local.writer, &dots);
     let settled = timeout_at(target.deadline(), settled).await;
     // The dots of a retired origin count as settled, even if the log has skipped them.
     let settled =

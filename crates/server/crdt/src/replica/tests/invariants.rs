@@ -70,7 +70,7 @@ impl World {
         }
         if let Some(id) = self.hosts[&writer].disk.journal().last() {
             let (dot, holders) = (self.facts[*id].update.dot, self.facts[*id].holders.len());
-            let holds = replica.copies(dot) <= holders || !self.pending.contains(id);
+            let holds = replica.copies(dot, |_| false) <= holders || !self.pending.contains(id);
             self.require(Property::Copies, holds, format_args!("{dot} has only {holders} copies"));
         }
 

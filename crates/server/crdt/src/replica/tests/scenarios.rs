@@ -11,13 +11,21 @@ use crate::limits::{CHANGES_MAX, ORIGINS_KEPT};
 use crate::replica::{Error, RETAINED_BYTES};
 
 #[test]
+fn a_replaced_writer_is_not_a_copy() {
+    let mut world = World::of(CrdtType::Counter);
+    let dot = world.update(1, increment(1));
+    world.gossip(1, 2);
+    assert_eq!([2, 3].map(|replaced| world.replica(1).copies(dot, |id| id == replaced)), [1, 2]);
+}
+
+#[test]
 fn writers_converge_without_a_leader_or_the_origin() {
     let mut world = World::of(CrdtType::Counter);
     world.leader = None;
     let dot = world.update(1, increment(1));
-    assert_eq!(world.replica(1).copies(dot), 1);
+    assert_eq!(world.replica(1).copies(dot, |_| false), 1);
     world.gossip(1, 2);
-    assert_eq!(world.replica(1).copies(dot), 2);
+    assert_eq!(world.replica(1).copies(dot, |_| false), 2);
     assert_eq!(world.replica(2).push(3, usize::MAX), None, "the origin normally sends it");
     world.isolate(1);
     world.update(3, increment(10));
@@ -25,7 +33,7 @@ fn writers_converge_without_a_leader_or_the_origin() {
     assert_eq!([1, 2, 3].map(|writer| world.value(writer)), [1, 11, 11]);
     assert_eq!(world.replica(2).status().unsettled, 2);
     world.finish();
-    assert_eq!(world.replica(1).copies(dot), 3);
+    assert_eq!(world.replica(1).copies(dot, |_| false), 3);
     assert_eq!((world.replica(1).probe(2), world.replica(1).push(2, 1)), (None, None));
 }
 
@@ -41,9 +49,9 @@ fn settled_records_wait_for_an_absent_writer_only_while_there_is_room() {
     world.collect(1, bytes - 1);
     assert_eq!((replica.status().bytes, world.hosts[&1].disk.collected), (bytes / 2, 1));
     world.collect(1, 0);
-    assert_eq!(replica.copies(dot), 2);
+    assert_eq!(replica.copies(dot, |_| false), 2);
     world.finish();
-    assert_eq!(replica.copies(dot), 3);
+    assert_eq!(replica.copies(dot, |_| false), 3);
 }
 
 #[test]
@@ -56,7 +64,7 @@ fn a_full_journal_takes_a_prefix_and_makes_the_sender_back_off() {
         receiver.synced(receiver.receive(&push, room, 0));
         assert_eq!(sender.acknowledge(2, &push, &receiver.ack(&push)), progresses);
     }
-    assert_eq!(dots.map(|dot| sender.copies(dot)), [2, 1]);
+    assert_eq!(dots.map(|dot| sender.copies(dot, |_| false)), [2, 1]);
 }
 
 #[test]
@@ -104,7 +112,7 @@ fn an_update_of_a_retired_origin_gets_no_copies() {
     assert!(world.applied(1).ledger.frontier.is_retired(dot.origin));
     world.heal();
     world.gossip(3, 1);
-    assert_eq!((world.replica(3).copies(dot), world.value(1)), (1, 0));
+    assert_eq!((world.replica(3).copies(dot, |_| false), world.value(1)), (1, 0));
 }
 
 #[test]

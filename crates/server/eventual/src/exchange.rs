@@ -32,16 +32,15 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_BYTES: usize = 1 << 20;
 const PUSH_BYTES: usize = 512 << 10;
 
-/// Waits until `count` writers, including this one, have synced an update.
+/// Sends a writer's updates without delay, and waits until `is_copied` holds.
 pub(crate) async fn wait_for_copies(
     ctx: &EventualContext,
     writer: &Arc<Writer>,
-    dot: Dot,
-    count: usize,
+    is_copied: impl Fn() -> bool,
 ) {
-    if count > 1 {
+    if !is_copied() {
         ctx.outboxes.schedule(writer, Urgency::Immediate);
-        writer.wait_until(|replica| replica.copies(dot) >= count).await;
+        writer.wait_until(|_| is_copied()).await;
     }
 }
 
