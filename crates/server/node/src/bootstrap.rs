@@ -46,7 +46,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which a node reports that its storage did not open.
 const FAILED_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Delay between polling rounds. Bootstrap adds up to 50% jitter.
+/// Delay between polling rounds. Bootstrap scales it by the cluster size and adds jitter.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The bootstrap settings, which must be equal on all initial members.
@@ -283,7 +283,8 @@ pub async fn run(
                 }
             }
         }
-        tokio::time::sleep(ROUND_INTERVAL.mul_f64(1.0 + rand::random::<f64>() / 2.0)).await;
+        let interval = ROUND_INTERVAL * plan.initial_cluster.len().div_ceil(5) as u32;
+        tokio::time::sleep(interval.mul_f64(1.0 + rand::random::<f64>() / 2.0)).await;
     }
 }
 

@@ -19,6 +19,10 @@ use super::watermarks::{PeerWatermark, StartId};
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest time between announcements. Must be well below [`REPORT_LIFETIME`].
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// An announcement lists all peers and goes to all peers. With more peers than this, changes are
+/// batched for [`BATCH_INTERVAL`], or those of a starting cluster would saturate its nodes.
+const BATCH_ABOVE_PEERS: usize = 16;
+const BATCH_INTERVAL: Duration = Duration::from_millis(750);
 
 impl TransportState {
     /// Sends announcements even when there are no messages: immediately when a peer connects or
@@ -37,6 +41,10 @@ impl TransportState {
                 announced = sequence;
                 announced_at = tokio::time::Instant::now();
                 self.peers.load().values().for_each(|peer| peer.request_announcement());
+                let peers = self.peers.load().len();
+                if peers > BATCH_ABOVE_PEERS {
+                    tokio::time::sleep(BATCH_INTERVAL).await;
+                }
             }
         }
     }

@@ -12,11 +12,14 @@ use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::NodeId;
 use quorate_transport::{AskHandler, PeerCredentials};
+use tokio::sync::Semaphore;
 
 use super::{BootstrapPlan, PeerState};
 
 /// Timeout for one peer, including name resolution.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Every node polls every other one. Without a limit, a large cluster's requests would time out.
+const ASKS_IN_FLIGHT: usize = 4;
 
 /// Responds to `Ask` requests, both before and after bootstrap.
 #[derive(Clone)]
@@ -65,7 +68,9 @@ pub(super) async fn ask_all(
     credentials: &PeerCredentials,
 ) -> BTreeMap<NodeId, PeerState> {
     let peers = plan.initial_cluster.iter().filter(|(node, _)| **node != plan.me);
+    let permits = &Semaphore::new(ASKS_IN_FLIGHT);
     join_all(peers.map(|(&node, address)| async move {
+        let _permit = permits.acquire().await;
         let reply =
             match tokio::time::timeout(ASK_TIMEOUT, ask(identity, plan, node, credentials)).await {
                 Ok(Ok(response)) => parse_response(node, address, &response),
