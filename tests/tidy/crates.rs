@@ -29,7 +29,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("gossip", "proto"),
     ("harness", "checker client ports proto tls units"),
     ("journal", "raft storage"),
-    ("kvctl", "auth client loadgen placement records tls units"),
+    ("kvctl", "auth client loadgen output records tls units"),
     ("kvnode", "bugs config node platform proto tls"),
     (
         "listener",
@@ -49,6 +49,7 @@ const LAYERS: &[(&str, &str)] = &[
         "config crdt datadir journal multiraft placement process proto raft service state-machine \
          storage",
     ),
+    ("output", "client loadgen placement records units"),
     ("pipeline", "proto"),
     ("placement", "proto"),
     ("platform", ""),

@@ -5,11 +5,11 @@ use std::io;
 use serde_json::Value;
 
 use super::{NumberFormat, millis, unknown};
-use crate::cli::Format;
+use crate::Output;
 use crate::encoding::escape;
-use crate::output::Output;
-use crate::output::json::Object;
-use crate::output::table::{Align, Column, Severity, Table};
+use crate::format::Format;
+use crate::json::Object;
+use crate::table::{Align, Column, Severity, Table};
 use crate::view::{ClusterView, META, ShardView, Unavailability};
 use crate::wire::{MapKeyspace, MapShard, ReplicaStatus, std_duration};
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::Output;
 use super::json::Object;
 use super::table::{Align, Column, Severity, Table};
-use crate::cli::Format;
+use crate::format::Format;
 
 impl Output {
     /// Prints a confirmation. JSON output also includes `fields`.

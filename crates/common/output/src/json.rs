@@ -86,7 +86,7 @@ impl Object {
     /// Adds the receipt of a response, if there is one.
     #[must_use]
     pub fn with_receipt(self, receipt: Option<&wire::Receipt>) -> Self {
-        self.with_some("receipt", receipt.map(crate::output::json::receipt))
+        self.with_some("receipt", receipt.map(crate::json::receipt))
     }
 }
 

@@ -8,8 +8,8 @@ use super::Output;
 use super::describe::bytes;
 use super::json::{Object, millis_up};
 use super::table::{Align, Column, Severity, Table};
-use crate::cli::Format;
 use crate::encoding::escape;
+use crate::format::Format;
 use crate::wire::{
     AckLevel, KeyspaceStatus, LabelMatch, MapKeyspace, MapReplica, MapShard, Partitioner,
     Placement, ReaderPlacement, std_duration,

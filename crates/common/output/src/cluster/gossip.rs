@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 
 use serde_json::Value;
 
-use crate::output::json::Object;
-use crate::output::table::{Align, Column};
+use crate::json::Object;
+use crate::table::{Align, Column};
 use crate::view::{ClusterView, NodeView, node_names};
 use crate::wire::{GetStatusResponse, MemberState, MemberStatus};
 

@@ -1,22 +1,32 @@
-//! Output: data on standard output, everything else on standard error.
+//! The output of `kvctl`: data on standard output, everything else on standard error.
+//!
+//! [`Output`] prints responses as text, tables or JSON. [`view`] combines the reports of the nodes
+//! into one view of the cluster. Nothing here sends a request.
 
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 
+use quorate_records::encoding;
 use serde_json::Value;
 
-use crate::cli::{Encodings, Format};
-use crate::output::table::{Align, Column, Severity, Table};
+use crate::format::{Encodings, Format};
+use crate::table::{Align, Column, Severity, Table};
 
 mod auth;
+#[cfg(any(test, feature = "testing"))]
+mod captured;
 pub mod cluster;
 pub mod crdt;
 pub mod describe;
+pub mod duration;
+pub mod format;
 pub mod json;
 mod keyspaces;
 pub mod moves;
 pub mod table;
 mod transactions;
+pub mod view;
 pub mod waiting;
+pub mod wire;
 
 /// Standard output, for the data of a command only.
 pub struct Output {
@@ -158,44 +168,3 @@ pub fn color_wanted() -> bool {
         && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
-#[cfg(test)]
-mod captured {
-    use std::io;
-    use std::sync::{Arc, Mutex};
-
-    use super::{Format, Output};
-
-    /// Captured output, for tests.
-    #[derive(Clone, Default)]
-    pub struct Captured(Arc<Mutex<Vec<u8>>>);
-
-    impl Captured {
-        pub fn bytes(&self) -> Vec<u8> {
-            self.0.lock().unwrap().clone()
-        }
-
-        pub fn text(&self) -> String {
-            String::from_utf8_lossy(&self.bytes()).into_owned()
-        }
-    }
-
-    impl io::Write for Captured {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().extend_from_slice(bytes);
-            Ok(bytes.len())
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
-    impl Output {
-        /// An output that is not a terminal, and its captured bytes.
-        pub fn captured(format: Option<Format>) -> (Output, Captured) {
-            let captured = Captured::default();
-            let writer = Box::new(captured.clone());
-            (Output { writer, terminal: false, color: false, format, entries: None }, captured)
-        }
-    }
-}

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use super::json::{Object, millis_up};
 use super::table::{Align, Column, Severity, Table};
 use super::{Output, describe};
-use crate::cli::Format;
 use crate::duration::format_rounded;
 use crate::encoding::escape;
+use crate::format::Format;
 use crate::wire::{
     ListTransactionsResponse, PreparedTransaction, TxnIntent, TxnWaiter, std_duration,
 };

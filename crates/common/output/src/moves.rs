@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use super::Output;
 use super::describe::{self, bytes, plural};
 use super::table::{Align, Column, Severity, Table};
-use crate::cli::Format;
 use crate::duration::format_rounded;
 use crate::encoding::escape;
+use crate::format::Format;
 use crate::wire::{MapEvent, MoveStage, MoveStatus, ReplicaCheck, ShapeReport};
 
 const MOVES: [Column; 8] = [

@@ -456,4 +456,4 @@ fn leader_if_available(
 }
 
 #[cfg(test)]
-pub mod tests;
+pub(crate) mod tests;

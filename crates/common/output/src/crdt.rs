@@ -7,16 +7,20 @@ use serde_json::{Value, json};
 
 use super::Output;
 use super::json::Object;
-use crate::cli::{Encodings, Format};
 use crate::encoding::escape;
+use crate::format::{Encodings, Format};
 use crate::view::node_names;
 use crate::wire::{Coordination, CrdtEntry, CrdtType, CrdtValue, ExplainResponse, Receipt};
 
 /// A key with one page of its entries.
 pub struct CrdtPage<'a> {
+    /// The type of the keyspace.
     pub kind: CrdtType,
+    /// The key and its contents.
     pub value: &'a CrdtValue,
+    /// The receipt of the read.
     pub receipt: Option<&'a Receipt>,
+    /// How to encode keys and values.
     pub encodings: Encodings,
 }
 
