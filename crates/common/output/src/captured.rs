@@ -35,6 +35,16 @@ impl Output {
     pub fn captured(format: Option<Format>) -> (Output, Captured) {
         let captured = Captured::default();
         let writer = Box::new(captured.clone());
-        (Output { writer, terminal: false, color: false, format, entries: None }, captured)
+        (
+            Output {
+                writer,
+                terminal: false,
+                color: false,
+                format,
+                entries: None,
+                widths: Vec::new(),
+            },
+            captured,
+        )
     }
 }

@@ -19,6 +19,9 @@ pub fn receipt(receipt: &Receipt) -> String {
     }
     let mut parts = vec![json::level(receipt.level).to_owned()];
     match &receipt.age_bound {
+        _ if receipt.level() == ReadLevel::Snapshot => {
+            parts.push(format!("at {}", receipt.log_time));
+        }
         Some(age) => {
             let age = Duration::from_millis(json::millis_up(std_duration(age)));
             parts.push(format!("at most {} old", duration::format_rounded(age)));
@@ -68,6 +71,12 @@ pub fn is_current(receipt: &Receipt) -> bool {
 pub fn time(unix_ms: u64) -> String {
     let time = UNIX_EPOCH + Duration::from_millis(unix_ms.min(CLOCK_MS_MAX));
     humantime::format_rfc3339_seconds(time).to_string()
+}
+
+/// Formats the physical part of a log time: `2031-05-01T12:00:00.250Z`.
+pub fn log_time(time: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis((time >> 16).min(CLOCK_MS_MAX));
+    humantime::format_rfc3339_millis(time).to_string()
 }
 
 /// Formats a range of keys as `start..end`.

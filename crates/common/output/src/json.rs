@@ -1,11 +1,11 @@
 //! JSON output. Field names follow the `.proto` files and are a stable interface.
 //!
 //! Integers are numbers and ids are hexadecimal. Bytes are strings if they are valid UTF-8, and
-//! otherwise go into a field with the suffix `_base64`.
+//! otherwise go into a field with the suffix `_base64`. Cuts and lease ids are decimal strings,
+//! because they exceed the 53 bits that many JSON parsers keep.
 
 use std::time::Duration;
 
-use quorate_client::level::LevelRow;
 use serde_json::{Map, Value};
 
 use crate::encoding::to_base64;
@@ -67,6 +67,18 @@ impl Object {
         self.with_some("expires_at_ms", (expires_at_ms != 0).then_some(expires_at_ms))
     }
 
+    /// Adds the id of a lease, unless it is 0.
+    #[must_use]
+    pub fn with_lease(self, id: u64) -> Self {
+        self.with_some("lease_id", (id != 0).then(|| id.to_string()))
+    }
+
+    /// Adds a log time in the form that `--at` and `--after` accept.
+    #[must_use]
+    pub fn with_time(self, time: u64) -> Self {
+        self.with("time", time.to_string())
+    }
+
     /// Adds a CRDT counter. `number` is null beyond 64 bits, and the other fields are exact.
     #[must_use]
     pub fn with_counter(self, counter: Option<&wire::CounterValue>) -> Self {
@@ -119,6 +131,9 @@ pub fn receipt(receipt: &wire::Receipt) -> Value {
             "uncommitted_for_ms",
             receipt.uncommitted_for.as_ref().map(|age| millis_up(std_duration(age))),
         );
+    if receipt.level() == ReadLevel::Snapshot {
+        return object.with_time(receipt.log_time).into();
+    }
     if !is_crdt(receipt) {
         return object.into();
     }
@@ -150,10 +165,10 @@ pub fn stored_value(stored: &wire::StoredValue) -> Value {
 
 /// Returns the name of a read level.
 pub fn level(level: i32) -> &'static str {
-    if level == ReadLevel::Eventual as i32 {
-        return "eventual";
+    match ReadLevel::try_from(level) {
+        Ok(ReadLevel::Unspecified) | Err(_) => "unknown",
+        Ok(level) => level.row().name,
     }
-    LevelRow::of_number(level).map_or("unknown", |row| row.name)
 }
 
 /// Returns the name of an acknowledgement level, as `--ack` accepts it.

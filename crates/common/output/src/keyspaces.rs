@@ -145,6 +145,8 @@ impl<'a> View<'a> {
             );
             add("ack", self.ack());
             add("async-lag", &time(settings.async_lag.unwrap_or_default()));
+            add("retention", &time(settings.retention.unwrap_or_default()));
+            add("retention-bytes", &size(settings.history_bytes_max()));
         }
         // The summary already has the replica count.
         placement_facts(&self.placement).skip(1).for_each(|(name, value)| add(name, &value));
@@ -179,6 +181,8 @@ impl<'a> View<'a> {
             "default_max_staleness_ms": settings.default_max_staleness.map(millis),
             "ack": self.ack(),
             "async_lag_ms": settings.async_lag.map_or(0, millis),
+            "retention_ms": settings.retention.map_or(0, millis),
+            "retention_bytes": settings.history_bytes_max(),
             "placement": placement_json(&self.placement),
             "partitions": Value::from_iter(partitions),
             "shards": Value::from_iter(self.status.shards.iter().map(shard_json)),

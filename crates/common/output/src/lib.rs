@@ -19,8 +19,10 @@ pub mod crdt;
 pub mod describe;
 pub mod duration;
 pub mod format;
+pub mod history;
 pub mod json;
 mod keyspaces;
+pub mod leases;
 pub mod moves;
 pub mod table;
 mod transactions;
@@ -38,6 +40,8 @@ pub struct Output {
     format: Option<Format>,
     /// Buffered rows of a table, whose column widths depend on all of them.
     entries: Option<Entries>,
+    /// The column widths of a table that is printed row by row; empty before its first row.
+    widths: Vec<usize>,
 }
 
 /// The rows of a table with a key and one more column.
@@ -50,6 +54,9 @@ struct Entries {
 /// Maximum number of rows of one table; further rows start a new one.
 const ENTRIES_MAX: usize = 1_000;
 
+/// A longer cell of a stream does not widen the rows after it.
+const STREAM_WIDTH_MAX: usize = 40;
+
 impl Output {
     /// Creates an output that writes to standard output.
     pub fn stdout(format: Option<Format>) -> Output {
@@ -60,6 +67,7 @@ impl Output {
             color: terminal && color_wanted(),
             format,
             entries: None,
+            widths: Vec::new(),
         }
     }
 
@@ -119,6 +127,36 @@ impl Output {
         if self.terminal { self.bytes(b"\n") } else { Ok(()) }
     }
 
+    /// Prints a TSV line, or the next row of a table that has no end. Its columns widen as needed.
+    fn stream_row(&mut self, headings: &[&str], cells: &[String]) -> io::Result<()> {
+        if self.format != Some(Format::Table) {
+            return self.line(cells.join("\t"));
+        }
+        let is_first = self.widths.is_empty();
+        if is_first {
+            self.widths = headings.iter().map(|heading| heading.len()).collect();
+        }
+        for (width, cell) in self.widths.iter_mut().zip(cells) {
+            *width = cell.chars().count().min(STREAM_WIDTH_MAX).max(*width);
+        }
+        if is_first {
+            self.padded_line(headings)?;
+        }
+        self.padded_line(cells)
+    }
+
+    fn padded_line(&mut self, cells: &[impl AsRef<str>]) -> io::Result<()> {
+        let cells = cells.iter().map(AsRef::as_ref).zip(self.widths.iter().copied());
+        let padded = Vec::from_iter(cells.map(|(cell, width)| format!("{cell:<width$}")));
+        self.line(padded.join("  ").trim_end())
+    }
+
+    /// Prints a value exactly, followed by a newline.
+    fn value_line(&mut self, value: &[u8], encodings: &Encodings) -> io::Result<()> {
+        self.bytes(&encodings.value_encoding.encode(value))?;
+        self.bytes(b"\n")
+    }
+
     /// Prints the buffered rows.
     fn end_table(&mut self) -> io::Result<()> {
         match self.entries.take() {
@@ -167,4 +205,3 @@ pub fn color_wanted() -> bool {
     std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
         && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
-
