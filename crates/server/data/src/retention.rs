@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use quorate_proto::raft::v1::{HistorySettings, Tick, TrimHistory};
-use quorate_proto::v1::Partitioner;
+use quorate_proto::v1::{MapShard, Partitioner};
 use quorate_raft::GroupId;
 use quorate_state_machine::{LogTime, command};
 use quorate_storage::DiskLevel;
@@ -103,7 +103,8 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
             recording: retention.is_some(),
             map_epoch: map.epoch(),
             // A newly listed value gets a shard, which must not end watches or earlier snapshots.
-            backdate: keyspace.partitioner() == Partitioner::List,
+            backdate: keyspace.partitioner() == Partitioner::List
+                && map.shard(replica.shard.group).is_some_and(MapShard::is_creating),
         }));
     }
     let retained = Retained {
@@ -168,7 +169,10 @@ async fn run_trim(
 
 /// Proposes copies of a Tick without waiting in between.
 async fn propose(replica: &LocalReplica, tick: Tick, copies: u64) -> Option<()> {
+    // A backdated shard claims to be empty at all earlier cuts, which can be ahead of its clock.
+    let is_backdated = tick.settings.as_ref().is_some_and(|settings| settings.backdate);
+    let after = if is_backdated { replica.ceiling() } else { LogTime(0) };
     let tick = command::tick(tick, 0);
-    try_join_all((0..copies).map(|_| replica.propose(tick.clone(), LogTime(0)))).await.ok()?;
+    try_join_all((0..copies).map(|_| replica.propose(tick.clone(), after))).await.ok()?;
     Some(())
 }
