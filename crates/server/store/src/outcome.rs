@@ -29,9 +29,9 @@ impl OutcomeScope {
     pub fn of_method(method: Method) -> Self {
         match method.class() {
             // These writes never have a session.
-            MethodClass::KeyWrite if method.service() == "Crdt" => Self::Write,
+            MethodClass::KeyWrite if matches!(method.service(), "Crdt" | "Leases") => Self::Write,
             MethodClass::KeyWrite | MethodClass::Multiplexed => Self::Attempt,
-            MethodClass::KeyRead | MethodClass::Idempotent => Self::Read,
+            MethodClass::KeyRead | MethodClass::LongPoll | MethodClass::Idempotent => Self::Read,
             MethodClass::MetaWrite => Self::Write,
         }
     }
@@ -73,7 +73,10 @@ mod tests {
         for row in &REASONS {
             let failure = Failure::of(row.reason, "why");
             let of_attempt = match row.outcome {
-                Outcome::NotApplied if row.reason != Reason::NotANumber => {
+                Outcome::NotApplied
+                    if ![Reason::NotANumber, Reason::Fenced, Reason::NoLease]
+                        .contains(&row.reason) =>
+                {
                     Outcome::AttemptNotApplied
                 }
                 outcome => outcome,
