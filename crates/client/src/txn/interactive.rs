@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, mem};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::v1::{AckLevel, CommitResponse, ProgramResult, Reason};
 use rand::Rng;
+use tokio::sync::OnceCell;
 
 use super::buffer::Buffer;
 use super::commit::CommitResponseExt;
@@ -16,6 +18,7 @@ use crate::attempt::AttemptError;
 use crate::call::RETRY_TIME_MIN;
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::lock::Lock;
 use crate::write_id::WriteIdSlot;
 
 /// The longest pause between two runs.
@@ -25,7 +28,8 @@ impl Client {
     /// Runs `body` as an interactive transaction in this handle's keyspace.
     ///
     /// Its writes are committed only if nothing that it read has changed. Otherwise it runs again,
-    /// so it should have no other effects. A run that is going to be repeated may see inconsistent
+    /// so it should have no other effects. In a keyspace with a retention, each run reads at one
+    /// fresh [cut](Client::cut). Elsewhere, a run that is going to be repeated may see inconsistent
     /// values. It should then return an error, and neither panic nor loop.
     ///
     /// ```no_run
@@ -58,6 +62,8 @@ impl Client {
             timeout: None,
             ack: self.inner.config.ack,
             slot: WriteIdSlot::default(),
+            snapshot: true,
+            fence: None,
         }
     }
 }
@@ -70,6 +76,8 @@ pub struct Transact<'a, F> {
     timeout: Option<Duration>,
     ack: AckLevel,
     slot: WriteIdSlot,
+    snapshot: bool,
+    fence: Option<(Bytes, u64)>,
 }
 
 /// The result of an interactive transaction.
@@ -93,6 +101,23 @@ impl<F> Transact<'_, F> {
     /// Sets when the commit is acknowledged; see [`Txn::ack`](super::Txn::ack).
     pub fn ack(self, ack: AckLevel) -> Self {
         Self { ack, ..self }
+    }
+
+    /// Reads the latest values even in a keyspace with a retention. This saves the cut, which
+    /// involves every shard of the keyspace, but lets a failing run see inconsistent values.
+    pub fn without_snapshot(self) -> Self {
+        Self { snapshot: false, ..self }
+    }
+
+    /// Commits only while `lock` is held. Otherwise the transaction fails with `FENCED`.
+    pub fn guarded_by(self, lock: &Lock) -> Self {
+        self.fence(lock.name().clone(), lock.fence())
+    }
+
+    /// Like [`guarded_by`](Self::guarded_by), given the name and fence of a lock in the same
+    /// keyspace.
+    pub fn fence(self, lock: impl Into<Bytes>, fence: u64) -> Self {
+        Self { fence: Some((lock.into(), fence)), ..self }
     }
 
     /// Stores the id and [anchor key](WriteIdSlot::anchor) of each commit in `slot` before it is
@@ -120,16 +145,18 @@ where
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Transact { client, mut body, timeout, ack, slot } = self;
+        let Transact { client, mut body, timeout, ack, slot, snapshot, fence } = self;
         let deadline = client.inner.deadline(timeout);
         let margin = RETRY_TIME_MIN.max(deadline.saturating_duration_since(Instant::now()) / 10);
-        let mut runs = Runs { client, deadline, margin, ack, slot, attempts: 1 };
+        let mut runs = Runs { client, deadline, margin, ack, slot, fence, attempts: 1 };
         Box::pin(async move {
             runs.slot.clear();
             loop {
                 let (started, shared) = (Instant::now(), Arc::<Mutex<Buffer>>::default());
                 let buffer = Arc::clone(&shared);
-                let result = body(Transaction { client: client.clone(), deadline, buffer }).await;
+                let cut = if snapshot { OnceCell::new() } else { OnceCell::from(None) };
+                let txn = Transaction { client: client.clone(), deadline, buffer, cut };
+                let result = body(txn).await;
                 let mut buffer = mem::take(&mut *shared.lock());
                 // An error may stem from inconsistent reads, so those are still validated.
                 if result.is_err() {
@@ -153,6 +180,7 @@ struct Runs<'a> {
     margin: Duration,
     ack: AckLevel,
     slot: WriteIdSlot,
+    fence: Option<(Bytes, u64)>,
     attempts: u32,
 }
 
@@ -164,7 +192,10 @@ impl Runs<'_> {
             let result = Some(ProgramResult { succeeded: true, results: Vec::new() });
             return Ok(Some(CommitResponse { applied: true, result, ..Default::default() }));
         }
-        let commit = self.client.commit(program).ack(self.ack).timeout(self.remaining());
+        let mut commit = self.client.commit(program).ack(self.ack).timeout(self.remaining());
+        if let Some((lock, fence)) = self.fence.clone() {
+            commit = commit.fence(lock, fence);
+        }
         Ok(Some(commit.note_write_id(&self.slot).await?).filter(CommitResponse::succeeded))
     }
 
