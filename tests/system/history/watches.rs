@@ -149,7 +149,7 @@ async fn a_stalled_watcher_delays_nobody_and_catches_up() {
         Watcher::open(&cluster, 1, WatchRequest { ordered: true, ..request.clone() }).await;
     let mut live = Watcher::open(&cluster, 1, request).await;
     for i in 0..10 {
-        client.put(key_in(1 + i % 2, 2, "large"), vec![0; 1 << 20]).await.unwrap();
+        client.put(key_in(1 + i % 2, 2, "large"), vec![0; 1 << 20]).timeout(TIMEOUT).await.unwrap();
         live.take(1).await;
     }
     until("the rings are freed", TIMEOUT, || {

@@ -36,6 +36,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_DELAY: Duration = Duration::from_millis(50);
 /// How long a watch outlasts failed reads of the rows before their shard counts as unavailable.
 const FETCH_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a watch continues without some of its shards, which another node might reach.
+const DEGRADED_MAX: Duration = Duration::from_secs(30);
 
 /// Where a cursor gets its pages.
 struct Input {
@@ -82,6 +84,8 @@ pub(crate) struct Watch {
     timer: Pin<Box<Sleep>>,
     refresh_at: Instant,
     batch_until: Option<Instant>,
+    /// Since when any of its shards has been unavailable.
+    degraded_since: Option<Instant>,
 }
 
 impl Watch {
@@ -122,6 +126,7 @@ impl Watch {
             timer: Box::pin(sleep(Duration::ZERO)),
             refresh_at: Instant::now(),
             batch_until: None,
+            degraded_since: None,
             plan,
             hub,
         });
@@ -333,13 +338,23 @@ impl Watch {
     }
 
     /// Heartbeats would keep the client at a node that is cut off.
-    fn check_available(&self) -> Result<(), Failure> {
-        if self.inputs.is_empty() || !self.inputs.iter().all(Input::is_unavailable) {
+    fn check_available(&mut self) -> Result<(), Failure> {
+        let until = self.plan.until;
+        let inputs = self.inputs.iter().zip(self.merge.cursors());
+        let mut needed = inputs.filter(|(_, cursor)| cursor.read.time <= until).map(|it| it.0);
+        let Some(shard) = needed.clone().find(|it| it.is_unavailable()).map(|it| it.shard) else {
+            self.degraded_since = None;
+            return Ok(());
+        };
+        let degraded_for = self.degraded_since.get_or_insert_with(Instant::now).elapsed();
+        if degraded_for < DEGRADED_MAX && !needed.all(Input::is_unavailable) {
             return Ok(());
         }
-        let message = "this node reaches no current replica of any watched shard; resume the \
-                       watch at another node";
-        Err(retry_after(Failure::of(Reason::NoLeader, message), 100))
+        let message = format!(
+            "this node reaches no current replica of shard {shard}; resume the watch at another \
+             node"
+        );
+        Err(retry_after(Failure { shard, ..Failure::of(Reason::NoLeader, message) }, 100))
     }
 
     pub fn respond(&mut self, mut events: Vec<WatchEvent>) -> WatchResponse {
