@@ -125,6 +125,8 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
                 "Pipeline",
                 "Cancel",
                 "Commit",
+                "RevokeLease",
+                "ReleaseLock",
             ];
             let is_order = method.starts_with("Set")
                 || method.starts_with("Change")

@@ -272,7 +272,7 @@ impl RequestInfo {
     /// Returns the status for a response that cannot be sent. A write may have been applied.
     fn response_dropped(&self, message: String) -> Status {
         let reason = match self.scope {
-            OutcomeScope::Read => Reason::Overloaded,
+            OutcomeScope::Read | OutcomeScope::Repeatable => Reason::Overloaded,
             OutcomeScope::Write | OutcomeScope::Attempt => Reason::OutcomeUnknown,
         };
         self.status(&self.scope.report(Failure::of(reason, message)))
