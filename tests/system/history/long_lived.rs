@@ -135,7 +135,13 @@ async fn metrics_follow_a_stalled_watch_and_a_contended_lock() {
     client.put("key", "value").await.unwrap();
     let mut behind = client.watch().after(after).await.unwrap();
     behind.next().await.unwrap();
-    moved("watch_buffer_bytes").await;
+    // Changes stay in memory only briefly, and only while a watch keeps up.
+    let started = Instant::now();
+    while total(&cluster, "quorate_watch_buffer_bytes") == 0.0 {
+        assert!(started.elapsed() < TIMEOUT, "no change is buffered");
+        client.put("key", "value").await.unwrap();
+        behind.next().await.unwrap();
+    }
     for _ in 0..10 {
         stalled.next().await.unwrap();
     }
