@@ -179,7 +179,7 @@ impl Table {
             let expected = match asked.subject {
                 OutcomeScope::Read => Outcome::Unspecified,
                 OutcomeScope::Write => outcomes[0],
-                OutcomeScope::Attempt => outcomes[1],
+                OutcomeScope::Attempt | OutcomeScope::Repeatable => outcomes[1],
             };
             let is_true = match &ended {
                 Ended::Failed(failure) => is(failure, reason, code, expected),
