@@ -79,8 +79,9 @@ impl Client {
 
 /// A lease that is renewed three times per TTL, in batches with the client's other leases.
 ///
-/// Renewals stop when it is lost or its last clone is dropped. It then expires, unless it is
-/// [revoked](Self::revoke) first.
+/// Renewals stop when it ends, is [revoked](Self::revoke), or its last clone is dropped, which
+/// leaves it to expire. They continue after it is [lost](Self::lost), so that its keys can outlast
+/// an election. Drop or revoke a lost lease, or it may keep its keys and locks indefinitely.
 #[derive(Clone)]
 #[must_use = "the lease is no longer renewed once it is dropped"]
 pub struct Lease {

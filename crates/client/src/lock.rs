@@ -71,6 +71,10 @@ impl Lock {
         self.lease_id
     }
 
+    pub(crate) fn keyspace_name(&self) -> &str {
+        self.client.keyspace_name()
+    }
+
     /// Replaces the value that observers see. The fence stays the same.
     ///
     /// # Errors
@@ -91,7 +95,8 @@ impl Lock {
     /// Waits until the lock may no longer be held, and returns the cause: its lease is
     /// [lost](crate::Lease::lost), it was freed (`FENCED`), or it can no longer be observed.
     ///
-    /// During an outage, this completes only if the same client keeps the lease alive.
+    /// During an outage, this completes only if the same client keeps the lease alive. A lost
+    /// lease is still renewed, so drop or revoke it to let others take the lock.
     pub async fn lost(&self) -> Error {
         tokio::select! {
             biased;

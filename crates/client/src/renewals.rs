@@ -100,8 +100,9 @@ struct Entry {
 }
 
 impl Entry {
+    /// A lost lease stays active, because the cluster extends leases after an election.
     fn is_active(&self) -> bool {
-        self.owner.strong_count() > 0 && !self.validity.remaining().is_zero()
+        self.owner.strong_count() > 0 && !self.validity.has_ended()
     }
 
     fn patience(&self) -> Duration {
@@ -123,18 +124,23 @@ impl Schedule {
 
     /// Returns the TTLs and ids of the leases to renew now, and schedules their retries.
     ///
+    /// First attempts and retries are returned separately, and must not share a request: once one
+    /// shard has answered, a node waits only briefly for slower ones.
+    ///
     /// A *turn* is the period in which one node is used. This advances `turn` if that node has left
     /// a renewal unconfirmed.
-    pub fn take_due(&self, now: Instant, turn: &mut u64) -> Vec<(Duration, u64)> {
+    pub fn take_due(&self, now: Instant, turn: &mut u64) -> [Vec<(Duration, u64)>; 2] {
         let mut entries = self.entries.lock();
         let due = entries.values_mut().filter(|it| it.due <= now + it.slack() && it.is_active());
         let due: Vec<_> = due.collect();
         *turn += u64::from(due.iter().any(|entry| entry.turn == Some(*turn)));
-        let take = |entry: &mut Entry| {
+        let (mut fresh, mut retries) = (Vec::new(), Vec::new());
+        for entry in due {
+            let group = if entry.turn.is_some() { &mut retries } else { &mut fresh };
+            group.push((entry.validity.ttl, entry.validity.id));
             (entry.due, entry.turn) = (now + entry.patience(), Some(*turn));
-            (entry.validity.ttl, entry.validity.id)
-        };
-        due.into_iter().map(take).collect()
+        }
+        [fresh, retries]
     }
 
     pub fn record_response(&self, sent: Instant, response: &KeepAliveResponse) {
@@ -165,5 +171,37 @@ impl Schedule {
             }
         }
         self.changed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(3);
+
+    fn register(keepers: &Keepers, id: u64, sent: Instant) -> (Arc<Registration>, Arc<Schedule>) {
+        let spawn = |_: Arc<Schedule>| Task::spawn(std::future::pending::<()>());
+        let lease = keepers.register("", Validity::new(id, TTL, sent), sent, spawn);
+        let keeper = keepers.0.lock()[""].upgrade().unwrap();
+        (lease, Arc::clone(&keeper.schedule))
+    }
+
+    #[tokio::test]
+    async fn retries_are_separate_from_first_attempts() {
+        let (keepers, now, mut turn) = (Keepers::default(), Instant::now(), 0);
+        let (_slow, schedule) = register(&keepers, 1, now);
+        assert_eq!(schedule.take_due(now + TTL / 3, &mut turn), [vec![(TTL, 1)], vec![]]);
+        let _fresh = register(&keepers, 2, now);
+        assert_eq!(schedule.take_due(now + TTL, &mut turn), [vec![(TTL, 2)], vec![(TTL, 1)]]);
+    }
+
+    #[tokio::test]
+    async fn a_lost_lease_is_renewed_until_it_ends() {
+        let (keepers, now) = (Keepers::default(), Instant::now());
+        let (lease, schedule) = register(&keepers, 1, now - TTL);
+        assert!(lease.validity.remaining().is_zero() && schedule.next_due().is_some());
+        schedule.record_response(now, &KeepAliveResponse { ended: vec![1], ..Default::default() });
+        assert_eq!(schedule.next_due(), None);
     }
 }

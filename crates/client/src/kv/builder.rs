@@ -4,10 +4,10 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_proto::v1::{AckLevel, Feature, ReadLevel, ReadOptions, SessionToken};
+use quorate_proto::v1::{AckLevel, Feature, ReadLevel, ReadOptions, Reason, SessionToken};
 
 use crate::call::{CallOptions, SessionMode};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::inner::ClientInner;
 use crate::retry::RetryClass;
 use crate::router::Route;
@@ -154,6 +154,7 @@ macro_rules! write_builder {
             session: $crate::call::SessionMode,
             slot: Option<$crate::WriteIdSlot>,
             timeout: Option<std::time::Duration>,
+            lock_keyspace: Option<String>,
         }
 
         impl<'a> $name<'a> {
@@ -162,7 +163,7 @@ macro_rules! write_builder {
                 let client = &*client.inner;
                 request.set_ack(client.config.ack);
                 let session = $crate::kv::builder::default_session(client);
-                Self { client, request, session, slot: None, timeout: None }
+                Self { client, request, session, slot: None, timeout: None, lock_keyspace: None }
             }
 
             $crate::kv::builder::common_methods!();
@@ -216,13 +217,17 @@ macro_rules! write_builder {
             type IntoFuture = $crate::ResponseFuture<'a, $response>;
 
             fn into_future(self) -> Self::IntoFuture {
-                let Self { client, mut request, session, slot, timeout } = self;
+                let Self { client, mut request, session, slot, timeout, lock_keyspace } = self;
                 let ack = request.ack();
                 $crate::kv::builder::require_ack(&mut request.required_features, ack);
                 request.after = client.tokens.log_time();
                 $(let session = $crate::kv::builder::session_for(ack, $early(&request), session);)?
                 let options = $crate::kv::builder::write_options(client, session, slot, timeout);
                 $(let options = $adjust(&mut request, options);)?
+                let lock = lock_keyspace.as_deref();
+                if let Some(error) = $crate::kv::builder::foreign_lock(lock, &request.keyspace) {
+                    return Box::pin(std::future::ready(Err::<$response, _>(error)));
+                }
                 Box::pin(client.execute(request, options))
             }
         }
@@ -297,8 +302,11 @@ macro_rules! lease_method {
 macro_rules! fence_methods {
     () => {
         /// Applies the write only while `lock` is held. Otherwise it fails with `FENCED`.
+        /// A lock of another keyspace is [invalid](crate::Error::Invalid).
         pub fn guarded_by(self, lock: &$crate::Lock) -> Self {
-            self.fence(lock.name().clone(), lock.fence())
+            let mut fenced = self.fence(lock.name().clone(), lock.fence());
+            fenced.lock_keyspace = Some(lock.keyspace_name().to_owned());
+            fenced
         }
 
         /// Like [`guarded_by`](Self::guarded_by), given the name and fence of a lock in the same
@@ -307,6 +315,7 @@ macro_rules! fence_methods {
             let features = &mut self.request.required_features;
             $crate::kv::builder::require(features, $crate::api::Feature::Fence);
             (self.request.lock, self.request.fence) = (lock.into(), fence);
+            self.lock_keyspace = None;
             self
         }
     };
@@ -316,6 +325,15 @@ pub(crate) use {
     common_methods, condition_methods, fence_methods, lease_method, read_methods, ttl_method,
     write_builder,
 };
+
+/// Returns an error if a write's lock is in another keyspace. The node would check the fence
+/// against an unrelated key of the same name.
+pub(crate) fn foreign_lock(lock_keyspace: Option<&str>, keyspace: &str) -> Option<Error> {
+    let other = lock_keyspace.filter(|name| *name != keyspace)?;
+    let [other, own] = [other, keyspace].map(|name| if name.is_empty() { "default" } else { name });
+    let message = format!("a lock in keyspace {other:?} cannot guard a write in keyspace {own:?}");
+    Some(Error::invalid(Reason::BadRequest, message))
+}
 
 /// Returns the session mode of writes that do not set one.
 pub(crate) fn default_session(client: &ClientInner) -> SessionMode {

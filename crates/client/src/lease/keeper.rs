@@ -36,8 +36,8 @@ pub(super) async fn run(client: Client, schedule: Arc<Schedule>) {
             node = next_node();
         }
         let Ok(node) = &node else { continue };
-        due.sort_unstable();
-        for batch in due.chunks(KEEP_ALIVE_IDS_MAX) {
+        due.iter_mut().for_each(|group| group.sort_unstable());
+        for batch in due.iter().flat_map(|group| group.chunks(KEEP_ALIVE_IDS_MAX)) {
             // A later response would be of no use to the shortest lease.
             let timeout = (batch[0].0 * 2 / 3).min(TIMEOUT_DEFAULT);
             let ids = batch.iter().map(|(_, id)| *id).collect();

@@ -41,6 +41,11 @@ impl Validity {
         self.remaining_in(&self.state.lock())
     }
 
+    /// Returns whether the lease was revoked or reported as ended.
+    pub fn has_ended(&self) -> bool {
+        self.state.lock().has_ended
+    }
+
     pub fn confirm(&self, sent: Instant) {
         let mut state = self.state.lock();
         if !self.remaining_in(&state).is_zero() {

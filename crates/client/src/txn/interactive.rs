@@ -13,11 +13,13 @@ use tokio::sync::OnceCell;
 
 use super::buffer::Buffer;
 use super::commit::CommitResponseExt;
+use super::compare;
 use super::transaction::Transaction;
 use crate::attempt::AttemptError;
 use crate::call::RETRY_TIME_MIN;
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::kv::builder::foreign_lock;
 use crate::lock::Lock;
 use crate::write_id::WriteIdSlot;
 
@@ -64,6 +66,7 @@ impl Client {
             slot: WriteIdSlot::default(),
             snapshot: true,
             fence: None,
+            lock_keyspace: None,
         }
     }
 }
@@ -78,6 +81,7 @@ pub struct Transact<'a, F> {
     slot: WriteIdSlot,
     snapshot: bool,
     fence: Option<(Bytes, u64)>,
+    lock_keyspace: Option<String>,
 }
 
 /// The result of an interactive transaction.
@@ -88,7 +92,7 @@ pub struct Committed<T> {
     pub value: T,
     /// The number of runs, at least 1.
     pub attempts: u32,
-    /// The response to the commit. It has no receipt if the run neither read nor wrote.
+    /// The response to the commit. It has no receipt if an unfenced run neither read nor wrote.
     pub response: CommitResponse,
 }
 
@@ -110,14 +114,16 @@ impl<F> Transact<'_, F> {
     }
 
     /// Commits only while `lock` is held. Otherwise the transaction fails with `FENCED`.
+    /// A lock of another keyspace is [invalid](Error::Invalid).
     pub fn guarded_by(self, lock: &Lock) -> Self {
-        self.fence(lock.name().clone(), lock.fence())
+        let lock_keyspace = Some(lock.keyspace_name().to_owned());
+        Self { lock_keyspace, ..self.fence(lock.name().clone(), lock.fence()) }
     }
 
     /// Like [`guarded_by`](Self::guarded_by), given the name and fence of a lock in the same
     /// keyspace.
     pub fn fence(self, lock: impl Into<Bytes>, fence: u64) -> Self {
-        Self { fence: Some((lock.into(), fence)), ..self }
+        Self { fence: Some((lock.into(), fence)), lock_keyspace: None, ..self }
     }
 
     /// Stores the id and [anchor key](WriteIdSlot::anchor) of each commit in `slot` before it is
@@ -145,12 +151,16 @@ where
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Transact { client, mut body, timeout, ack, slot, snapshot, fence } = self;
+        let Transact { client, mut body, timeout, ack, slot, snapshot, fence, lock_keyspace } =
+            self;
         let deadline = client.inner.deadline(timeout);
         let margin = RETRY_TIME_MIN.max(deadline.saturating_duration_since(Instant::now()) / 10);
         let mut runs = Runs { client, deadline, margin, ack, slot, fence, attempts: 1 };
         Box::pin(async move {
             runs.slot.clear();
+            if let Some(error) = foreign_lock(lock_keyspace.as_deref(), client.keyspace_name()) {
+                return Err(E::from(error));
+            }
             loop {
                 let (started, shared) = (Instant::now(), Arc::<Mutex<Buffer>>::default());
                 let buffer = Arc::clone(&shared);
@@ -159,10 +169,11 @@ where
                 let result = body(txn).await;
                 let mut buffer = mem::take(&mut *shared.lock());
                 // An error may stem from inconsistent reads, so those are still validated.
-                if result.is_err() {
+                let has_failed = result.is_err();
+                if has_failed {
                     buffer.discard_writes();
                 }
-                if let Some(response) = runs.commit(buffer).await? {
+                if let Some(response) = runs.commit(buffer, has_failed).await? {
                     return Ok(Committed { value: result?, attempts: runs.attempts, response });
                 }
                 drop(result);
@@ -186,11 +197,15 @@ struct Runs<'a> {
 
 impl Runs<'_> {
     /// Commits a run. Returns `None` if it had a conflict, and so certainly wrote nothing.
-    async fn commit(&self, buffer: Buffer) -> Result<Option<CommitResponse>> {
-        let Some(program) = buffer.into_program() else { return Ok(None) };
+    async fn commit(&self, buffer: Buffer, has_failed: bool) -> Result<Option<CommitResponse>> {
+        let Some(mut program) = buffer.into_program() else { return Ok(None) };
         if program.compares.is_empty() && program.then.is_empty() {
-            let result = Some(ProgramResult { succeeded: true, results: Vec::new() });
-            return Ok(Some(CommitResponse { applied: true, result, ..Default::default() }));
+            let Some((lock, _)) = self.fence.as_ref().filter(|_| !has_failed) else {
+                let result = Some(ProgramResult { succeeded: true, results: Vec::new() });
+                return Ok(Some(CommitResponse { applied: true, result, ..Default::default() }));
+            };
+            // The fence still needs a program to check it. This one succeeds if the fence holds.
+            program.compares.push(compare::key(lock.clone()).exists());
         }
         let mut commit = self.client.commit(program).ack(self.ack).timeout(self.remaining());
         if let Some((lock, fence)) = self.fence.clone() {

@@ -22,6 +22,9 @@ use crate::wire::LockHolder;
 mod job;
 mod signals;
 
+/// How long to wait for the revocation, which needs every shard, once the lock is released.
+const REVOKE_WAIT: Duration = Duration::from_secs(2);
+
 const NOTES: &str = "\
 COMMAND gets the fence in QUORATE_FENCE and the lease in QUORATE_LEASE, and a kvctl within it uses
 the same cluster, keyspace and credentials. kvctl passes signals on and exits with COMMAND's code.
@@ -159,14 +162,28 @@ impl Contender {
             _ = signals.next() => Err(interrupted()),
             lock = context.wait_for("the lock", self.acquire(context, &lease)) => lock,
         };
-        let exit = match acquired {
-            Ok(lock) => self.hold(context, &lock, &mut signals).await,
-            Err(failure) => Err(failure),
+        // Only timeouts cut the cleanup short, because signals often come twice, as from `timeout`.
+        let (exit, is_brief) = match acquired {
+            Ok(lock) => {
+                let exit = self.hold(context, &lock, &mut signals).await;
+                let released = context.wait_for("the release", lock.release()).await;
+                // An outage that has cost the lease is not worth a second full timeout.
+                (exit, released.is_ok() || lease.is_lost())
+            }
+            Err(failure) => (Err(failure), false),
         };
-        // Revoking frees the lock, even one that an abandoned request has acquired. Only the
-        // timeout cuts it short, because signals often come twice, as from `timeout`.
-        if let Err(error) = context.wait_for("the release", lease.revoke()).await {
-            context.remark(format!("lease {} is left to expire: {error}", lease.id()));
+        // Revoking also frees a lock that an abandoned request has acquired.
+        let cause = tokio::select! {
+            biased;
+            revoked = context.wait_for("the release", lease.revoke()) => {
+                revoked.err().map(|error| error.to_string())
+            }
+            () = tokio::time::sleep(REVOKE_WAIT), if is_brief => {
+                Some(format!("its revocation was not confirmed within {REVOKE_WAIT:?}"))
+            }
+        };
+        if let Some(cause) = cause {
+            context.remark(format!("lease {} is left to expire: {cause}", lease.id()));
         }
         exit
     }

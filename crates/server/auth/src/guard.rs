@@ -257,8 +257,13 @@ impl Authorizer {
         if let Some(principal) = &permit.principal {
             // Charge first, so that denied requests count too.
             if let Some(quota) = &principal.quota {
-                let lifetime =
-                    if auth.request.is_long_lived() { Lifetime::Long } else { Lifetime::Short };
+                let lifetime = if auth.request.is_renewal() {
+                    Lifetime::Renewal
+                } else if auth.request.is_long_lived() {
+                    Lifetime::Long
+                } else {
+                    Lifetime::Short
+                };
                 let quota_permit = quota.take(&principal.name, lifetime, Instant::now());
                 permit.quota_permit =
                     Some(quota_permit.inspect_err(|_| _ = self.metrics.auth_limited.inc())?);

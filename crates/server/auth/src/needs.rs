@@ -64,6 +64,11 @@ pub trait RequiredPermissions {
         false
     }
 
+    /// Whether the request renews leases, which exempts it from the request and byte limits.
+    fn is_renewal(&self) -> bool {
+        false
+    }
+
     /// The audit category, if it differs from that of the method.
     fn audit_verb(&self) -> Option<AuditVerb> {
         None

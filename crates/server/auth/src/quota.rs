@@ -24,15 +24,17 @@ struct QuotaUsage {
     requests: Option<TokenBucket>,
     bytes: Option<TokenBucket>,
     /// By [`Lifetime`].
-    in_flight: [u64; 2],
+    in_flight: [u64; 3],
 }
 
 /// The kinds of request to which the in-flight limit applies separately. Otherwise the waiters for
 /// a lock could keep its holder from releasing it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifetime {
     Short,
     Long,
+    /// Exempt from the request and byte limits, so that a holder's traffic cannot end its leases.
+    Renewal,
 }
 
 /// Counts a request as in flight until dropped.
@@ -49,11 +51,15 @@ impl PrincipalQuota {
     ) -> Result<QuotaPermit, Failure> {
         let mut used = self.used.lock();
         let PrincipalLimits { requests_per_second, bytes_per_second, in_flight } = self.limits;
-        let wait = |bucket: &mut Option<TokenBucket>| bucket.as_mut()?.time_until(1.0, now);
+        let is_metered = lifetime != Lifetime::Renewal;
+        let wait = |bucket: &mut Option<TokenBucket>| {
+            bucket.as_mut().filter(|_| is_metered)?.time_until(1.0, now)
+        };
         let is_full = in_flight > 0 && used.in_flight[lifetime as usize] >= in_flight;
         let counted = match lifetime {
             Lifetime::Short => "requests in flight",
             Lifetime::Long => "watches and lock waits",
+            Lifetime::Renewal => "keep-alives in flight",
         };
         let waits = [
             (wait(&mut used.requests), requests_per_second, "requests a second"),
@@ -68,7 +74,9 @@ impl PrincipalQuota {
             let retry_after = wait.try_into().ok();
             return Err(Failure { limit, retry_after, ..Failure::of(Reason::Overloaded, message) });
         }
-        used.requests.iter_mut().for_each(|bucket| bucket.take(1.0, now));
+        if is_metered {
+            used.requests.iter_mut().for_each(|bucket| bucket.take(1.0, now));
+        }
         used.in_flight[lifetime as usize] += 1;
         Ok(QuotaPermit(self.clone(), lifetime))
     }
@@ -86,6 +94,9 @@ impl PrincipalQuota {
 impl QuotaPermit {
     /// Charges bytes to the quota. Any excess becomes a debt that delays later requests.
     pub fn charge(&self, bytes: u64, now: Instant) {
+        if self.1 == Lifetime::Renewal {
+            return;
+        }
         self.0.used.lock().bytes.iter_mut().for_each(|bucket| bucket.take(bytes as f64, now));
     }
 }
@@ -120,7 +131,7 @@ impl Quotas {
             |rate| (rate > 0).then(|| TokenBucket::full(rate as f64, rate as f64, Instant::now()));
         let (requests, bytes) =
             (bucket(limits.requests_per_second), bucket(limits.bytes_per_second));
-        let used = Mutex::new(QuotaUsage { requests, bytes, in_flight: [0; 2] });
+        let used = Mutex::new(QuotaUsage { requests, bytes, in_flight: [0; 3] });
         let quota = Arc::new(PrincipalQuota { limits, used });
         all.insert(principal.to_owned(), quota.clone());
         Some(quota)
@@ -129,7 +140,7 @@ impl Quotas {
 
 #[cfg(test)]
 mod tests {
-    use super::Lifetime::{Long, Short};
+    use super::Lifetime::{Long, Renewal, Short};
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -177,6 +188,17 @@ mod tests {
         let refused = quota.take("ada", Long, now).unwrap_err();
         assert!(refused.message.contains("1 watches and lock waits"), "{refused:?}");
         assert!(quota.take("ada", Short, now).is_ok());
+    }
+
+    #[test]
+    fn renewals_are_limited_only_by_their_own_places() {
+        let (quota, now) = (quota(1, 1_000, 1), Instant::now());
+        quota.take("ada", Renewal, now).unwrap().charge(5_000, now);
+        let request = quota.take("ada", Short, now).unwrap();
+        request.charge(5_000, now);
+        let _renewal = quota.take("ada", Renewal, now).unwrap();
+        let refused = quota.take("ada", Renewal, now).unwrap_err();
+        assert!(refused.message.contains("1 keep-alives in flight"), "{refused:?}");
     }
 
     #[test]

@@ -112,6 +112,15 @@ async fn lock_handle(client: &Client) {
         (lock.fence(), lock.lease_id(), "new".into())
     );
 
+    let empty = |_| std::future::ready(Ok::<_, quorate_client::Error>(()));
+    client.transact(empty).guarded_by(&lock).await.unwrap();
+    let stale = client.transact(empty).fence("lock", lock.fence() + 1).await;
+    assert_eq!(stale.unwrap_err().reason(), Some(Reason::Fenced));
+    let foreign = client.put("k", "v").guarded_by(&lock).keyspace("other").await;
+    assert_eq!(foreign.unwrap_err().reason(), Some(Reason::BadRequest));
+    let foreign = client.keyspace("other").transact(empty).guarded_by(&lock).await;
+    assert_eq!(foreign.unwrap_err().reason(), Some(Reason::BadRequest));
+
     let (lost, released) = tokio::join!(lock.lost(), lock.release());
     assert_eq!((lost.reason(), released.unwrap()), (Some(Reason::Fenced), true));
     assert_eq!(lock.proclaim("late").await.unwrap_err().reason(), Some(Reason::Fenced));

@@ -25,12 +25,29 @@ macro_rules! lease_requests {
 
 lease_requests! {
     GrantLeaseRequest => |it| it.ttl.map(|ttl| format!("ttl {} s", ttl.seconds));
-    KeepAliveRequest => |it| Some(match &it.ids[..] {
-        [id] => format!("lease {id}"),
-        ids => format!("{} leases", ids.len()),
-    });
     RevokeLeaseRequest | GetLeaseRequest => |it| Some(format!("lease {}", it.id));
     ListLeasesRequest => |_it| None;
+}
+
+impl RequiredPermissions for wire::KeepAliveRequest {
+    fn keyspace(&self) -> &str {
+        &self.keyspace
+    }
+
+    fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
+        each(RequiredPermission::Keyspace(KeyspaceUse::Leases));
+    }
+
+    fn is_renewal(&self) -> bool {
+        true
+    }
+
+    fn audit_description(&self) -> Option<String> {
+        Some(match &self.ids[..] {
+            [id] => format!("lease {id}"),
+            ids => format!("{} leases", ids.len()),
+        })
+    }
 }
 
 /// The response shows the holder and its value.

@@ -16,7 +16,6 @@ use quorate_store::context::RequestContext;
 use quorate_store::write::{WriteCommand, WriteGuards, WriteOutput};
 use tokio::time::Instant;
 
-use super::queue::LINGER;
 use super::waits::{LockState, LockWaits, Subscription};
 use crate::metrics::Counts;
 use crate::replica::LedShard;
@@ -34,10 +33,9 @@ impl LockCall<'_> {
         request: AcquireLockRequest,
     ) -> Result<AcquireLockResponse, Failure> {
         let (lease, until) = (request.lease_id, self.end_of(request.wait));
-        // A single try does not give way to waiters that may have given up.
+        // A single try ignores the queue, because the calls ahead may never take the lock.
         let waits = request.wait.is_some();
-        let ahead = if waits { Duration::ZERO } else { LINGER };
-        let is_first = |state: &LockState| state.queue.is_first(lease, Instant::now() + ahead);
+        let is_first = |state: &LockState| state.queue.is_first(lease, Instant::now());
         let mut waiter =
             Waiter::new(self.waits.subscribe(self.led, &request.key), lease, self.counts);
         loop {
@@ -46,7 +44,7 @@ impl LockCall<'_> {
             if found.holder.as_ref().is_some_and(|holder| holder.lease_id == lease) {
                 return Ok(AcquireLockResponse { acquired: true, ..found });
             }
-            if revision == 0 && is_first(&waiter.lock.state.borrow()) {
+            if revision == 0 && (!waits || is_first(&waiter.lock.state.borrow())) {
                 let Some(taken) = self.take(&request).await? else { continue };
                 waiter.lock.report(revision_of(&taken));
                 return Ok(taken);
