@@ -1,7 +1,5 @@
 //! Waiting for a lock and taking it, on the leader of its key.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use quorate_proto::duration::non_negative;
 use quorate_proto::raft::v1::CommandOperation;
