@@ -62,7 +62,6 @@ fn statuses_stay_at_the_edge() {
         "fake-cluster",
         "harness",
         "kvnode",
-        "lease",
         "listener",
         "proto",
         "service",

@@ -27,7 +27,7 @@ use crate::write_id::WriteId;
 pub struct Client {
     pub(crate) inner: Arc<ClientInner>,
     /// The keyspace of this handle; empty for the default keyspace.
-    pub(crate) keyspace: Arc<str>,
+    keyspace: Arc<str>,
 }
 
 impl Client {

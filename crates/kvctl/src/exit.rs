@@ -4,25 +4,24 @@ use std::process::ExitCode;
 
 /// The exit code of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[repr(u8)]
 pub enum Exit {
     /// The command succeeded.
-    Done,
+    Done = 0,
     /// A negative result: an absent key, a false condition or an unhealthy cluster.
-    No,
+    No = 1,
     /// Invalid usage: the command line, its input or an argument of the request is wrong.
-    Usage,
+    Usage = 2,
     /// Unavailable or overloaded, and certainly not applied: a retry is safe.
-    Unavailable,
+    Unavailable = 3,
     /// The outcome of a write is unknown.
-    Unknown,
+    Unknown = 4,
     /// Rejected: the same request will be rejected again.
-    Refused,
+    Refused = 5,
     /// An internal error in kvctl or a node.
-    Bug,
+    Bug = 70,
     /// Interrupted with Ctrl-C while no write was in flight.
-    Interrupted,
-    /// The code of the program that `lock` or `elect` ran.
-    Child(u8),
+    Interrupted = 130,
 }
 
 impl Exit {
@@ -49,17 +48,7 @@ impl Exit {
 
     /// Returns the numeric exit code.
     pub fn code(self) -> u8 {
-        match self {
-            Exit::Done => 0,
-            Exit::No => 1,
-            Exit::Usage => 2,
-            Exit::Unavailable => 3,
-            Exit::Unknown => 4,
-            Exit::Refused => 5,
-            Exit::Bug => 70,
-            Exit::Interrupted => 130,
-            Exit::Child(code) => code,
-        }
+        self as u8
     }
 }
 

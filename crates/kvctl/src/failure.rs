@@ -260,10 +260,6 @@ mod tests {
             Sealed,
             TooManySiblings,
             BelowBound,
-            Compacted,
-            NotRecording,
-            NoLease,
-            Fenced,
         ];
         let usage = [
             SequenceReused,

@@ -5,7 +5,6 @@ mod ack_levels;
 mod crdt;
 mod deprecated;
 mod keyspaces;
-mod leases;
 mod locality;
 mod multi_get;
 mod outcomes;
@@ -13,9 +12,7 @@ mod pipelined;
 mod routing;
 mod scans;
 mod sessions;
-mod snapshots;
 mod transactions;
-mod watches;
 
 use quorate_client::{Client, ClientConfig};
 use quorate_fake_cluster::FakeCluster;

@@ -2,7 +2,6 @@
 
 mod capacity;
 mod corpus;
-mod history;
 mod providers;
 mod transactions;
 mod unconfirmed;

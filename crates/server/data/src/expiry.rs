@@ -146,9 +146,7 @@ impl ExpiryPass {
     }
 
     async fn pace(&mut self, keys: usize) {
-        // Expiry itself adds to the change history.
-        let counts = self.replica.shard.reader.status().counts;
-        let index_bytes = counts.other_bytes.saturating_sub(counts.history_bytes);
+        let index_bytes = self.replica.shard.reader.status().counts.other_bytes;
         let budget = &self.replica.node_ctx.budget;
         let pace = Pace::of(self.backlog.is_growing(index_bytes), budget.used(), budget.limit());
         if let Some(delay) = self.pacer.delay(keys, pace, std::time::Instant::now()) {

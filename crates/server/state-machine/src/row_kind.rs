@@ -5,9 +5,7 @@
 
 mod decision;
 mod expiry;
-mod history;
 mod intent;
-mod lease;
 pub(crate) mod meta;
 pub(crate) mod session;
 mod user;
@@ -16,14 +14,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::Bugs;
 use quorate_crdt::Ledger;
 use quorate_storage::{Destination, RowKey, RowKind, ShardSpan, ShardStore, StorageError};
 
-use crate::change::Derived;
 use crate::decisions::DecisionTable;
 use crate::error::{ApplyError, DecodeError};
-use crate::history::HistoryState;
+use crate::expiry::DeadlineHint;
 use crate::intents::IntentTable;
 use crate::rows::MemoryRows;
 use crate::sessions::{SessionLimits, SessionTable};
@@ -38,11 +34,6 @@ fn policy(kind: RowKind) -> &'static dyn RowPolicy {
         RowKind::Intent => &intent::IntentRows,
         RowKind::Decision => &decision::DecisionRows,
         RowKind::Expiry => &expiry::ExpiryRows,
-        RowKind::Lease => &lease::LeaseRows,
-        RowKind::Attachment => &lease::AttachmentRows,
-        RowKind::Change => &history::ChangeRows,
-        RowKind::Deletion => &history::DeletionRows,
-        RowKind::Recording => &history::RecordingRows,
     }
 }
 
@@ -95,7 +86,7 @@ pub(crate) struct ShardState {
     pub seal: Option<meta::Seal>,
     pub intents: IntentTable,
     pub decisions: DecisionTable,
-    pub derived: Derived,
+    pub deadline_hint: DeadlineHint,
     pub crdt: Option<Arc<Ledger>>,
 }
 
@@ -109,7 +100,7 @@ impl ShardState {
             seal: None,
             intents: IntentTable::default(),
             decisions: DecisionTable::default(),
-            derived: Derived::default(),
+            deadline_hint: DeadlineHint::default(),
             crdt: None,
         };
         for row in rows {
@@ -146,10 +137,7 @@ pub fn row_destination(key: &RowKey) -> Destination<'_> {
 ///
 /// # Errors
 /// A row that has to be reconciled is corrupt.
-pub fn inherited_rows(
-    parents: &[BTreeMap<RowKey, Bytes>],
-    bugs: Bugs,
-) -> Result<Vec<Row>, ApplyError> {
+pub fn inherited_rows(parents: &[BTreeMap<RowKey, Bytes>]) -> Result<Vec<Row>, ApplyError> {
     let mut rows = Vec::new();
     for (parent, broadcast) in parents.iter().enumerate() {
         rows.extend(broadcast.iter().map(|(key, value)| ParentRow { parent, key, value }));
@@ -160,8 +148,6 @@ pub fn inherited_rows(
     for rows in rows.chunk_by(|a, b| a.key.kind() == b.key.kind()) {
         policy(rows[0].key.kind()).merge(rows, &mut merged)?;
     }
-    // This row has the last kind.
-    merged.extend(HistoryState::inherited_row(parents, bugs)?);
     Ok(merged)
 }
 
@@ -182,6 +168,6 @@ impl MemoryRows {
                 }
             }
         }
-        Ok(owned.into_iter().chain(inherited_rows(&broadcast, Bugs::default())?).collect())
+        Ok(owned.into_iter().chain(inherited_rows(&broadcast)?).collect())
     }
 }

@@ -124,12 +124,7 @@ impl Participant<'_> {
     }
 
     async fn read(&self, applied: &Applied) -> Result<Vote, Failure> {
-        // A strict cut has no anchor, and needs only the stamp.
-        let read = match self.attempt.anchor.is_empty() {
-            true => Ok(Vec::new()),
-            false => self.replica.read_locked(self.locks.clone()).await?,
-        };
-        let rows = match read {
+        let rows = match self.replica.read_locked(self.locks.clone()).await? {
             Ok(rows) => rows,
             Err(refusal) => return Ok(Vote::Refusal(refusal)),
         };

@@ -9,7 +9,6 @@ use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
-use quorate_checker::coordination::Subject;
 use quorate_checker::crdt::CrdtKind;
 use quorate_checker::{Ack, Action, Content, Expect, Level, Request, Row, Scan, Step, Value};
 use quorate_proto::v1::Partitioner;
@@ -23,7 +22,7 @@ use crate::values::LARGE;
 pub(crate) use crdt::{CrdtGenerator, KeyPool};
 
 /// The number of contended keys.
-pub(crate) const KEYS: u64 = 24;
+const KEYS: u64 = 24;
 
 /// The number of key groups, each within one shard, and the keys per group.
 const GROUPS: u64 = 6;
@@ -75,13 +74,11 @@ pub enum Workload {
     ListAppend,
     /// Updates, reads and seals in a CRDT keyspace, at every node.
     Crdt(CrdtKind),
-    /// Watches, cuts, or leases and locks.
-    Coordination(Subject),
 }
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Workload; 21] = [
+    pub const ALL: [Workload; 18] = [
         Workload::Register,
         Workload::Append,
         Workload::Transactions,
@@ -100,9 +97,6 @@ impl Workload {
         Workload::Crdt(CrdtKind::Set),
         Workload::Crdt(CrdtKind::Register),
         Workload::Crdt(CrdtKind::Lww),
-        Workload::Coordination(Subject::Watch),
-        Workload::Coordination(Subject::Snapshot),
-        Workload::Coordination(Subject::Lock),
     ];
 
     /// Returns the type of the keyspace, if the workload needs a CRDT keyspace.
@@ -114,21 +108,12 @@ impl Workload {
         }
     }
 
-    /// Returns what the workload tests, if that is watches, cuts or locks.
-    #[must_use]
-    pub fn subject(self) -> Option<Subject> {
-        match self {
-            Workload::Coordination(subject) => Some(subject),
-            _ => None,
-        }
-    }
-
     /// Returns the partitioner, if the workload needs its own keyspace.
     #[must_use]
     pub fn partitioner(self) -> Option<Partitioner> {
         match self {
             Workload::Stream => Some(Partitioner::RoundRobin),
-            Workload::Crdt(_) | Workload::Coordination(_) => Some(Partitioner::Hash),
+            Workload::Crdt(_) => Some(Partitioner::Hash),
             _ => None,
         }
     }
@@ -136,7 +121,7 @@ impl Workload {
     /// Whether the workload has transactions across shards.
     #[must_use]
     pub fn crosses_shards(self) -> bool {
-        matches!(self, Workload::Bank | Workload::ListAppend | Workload::Coordination(_))
+        matches!(self, Workload::Bank | Workload::ListAppend)
     }
 
     /// Returns the command-line name.
@@ -161,9 +146,6 @@ impl Workload {
             Workload::Crdt(CrdtKind::Set) => "crdt-set",
             Workload::Crdt(CrdtKind::Register) => "crdt-register",
             Workload::Crdt(CrdtKind::Lww) => "crdt-lww",
-            Workload::Coordination(Subject::Watch) => "watch",
-            Workload::Coordination(Subject::Snapshot) => "snapshot",
-            Workload::Coordination(Subject::Lock) => "lock",
         }
     }
 
@@ -195,15 +177,6 @@ impl Workload {
                 "multi-value registers, with and without contexts"
             }
             Workload::Crdt(CrdtKind::Lww) => "last-writer-wins registers",
-            Workload::Coordination(Subject::Watch) => {
-                "watchers that resume, checked against the writes and against scans"
-            }
-            Workload::Coordination(Subject::Snapshot) => {
-                "transfers across shards, audited at fresh, strict and past cuts"
-            }
-            Workload::Coordination(Subject::Lock) => {
-                "leased keys, and fenced counters whose lock holders pause"
-            }
         }
     }
 
@@ -392,8 +365,6 @@ impl Generator {
             Workload::Stream => self.stream(),
             Workload::Bank => self.bank(),
             Workload::ListAppend => self.list_append(),
-            // Its processes make their own requests. This one shows where their keys lie.
-            Workload::Coordination(_) => Step::get(key).into(),
             Workload::Crdt(_) => unreachable!("it has a generator of its own"),
         }
     }

@@ -98,7 +98,6 @@ impl EntryLine {
             ActionSummary::Prepare => "prepare",
             ActionSummary::Decide => "decide",
             ActionSummary::Resolve => "resolve",
-            ActionSummary::Lease => "lease",
             ActionSummary::Tick => "tick",
             ActionSummary::Crdt(name) => name,
             ActionSummary::Write(operations) => {

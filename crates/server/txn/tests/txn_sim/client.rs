@@ -77,7 +77,6 @@ impl Client {
             keyspace: 0,
             anchor,
             program: operation.program.clone(),
-            guards: Default::default(),
             session: operation.session.clone(),
             principal: None,
             after: self.token,

@@ -1,5 +1,0 @@
-//! Leases, locks and elections.
-
-mod commands;
-mod node;
-mod workloads;
