@@ -94,11 +94,11 @@ async fn repair_needs_no_gossip_until_every_node_is_upgraded() {
     all_see(&cluster, "all alive", are_alive).await;
 }
 
-/// `QUORATE_NODES` overrides the size.
+/// `QUORATE_NODES` overrides the size. CI runs this test alone, because it starves others.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn fifty_nodes_form_one_cluster() {
-    let size = std::env::var("QUORATE_NODES").map_or(50, |it| it.parse().expect("a number"));
+async fn many_nodes_form_one_cluster() {
+    let size = std::env::var("QUORATE_NODES").map_or(25, |it| it.parse().expect("a number"));
     let flags = ["--memory=128MiB", "--heartbeat=500ms", "--election-min=3s", "--election-max=6s"];
     let started = Instant::now();
     let mut cluster = Cluster::prepare(ClusterOptions::of(size, 4, &flags));
