@@ -7,7 +7,7 @@ use std::{env, fs};
 use prost::Message;
 
 /// The client API; reflection shows only these files.
-const CLIENT_FILES: [&str; 7] = [
+const CLIENT_FILES: [&str; 9] = [
     "quorate/v1/common.proto",
     "quorate/v1/kv.proto",
     "quorate/v1/cluster.proto",
@@ -15,6 +15,8 @@ const CLIENT_FILES: [&str; 7] = [
     "quorate/v1/keyspaces.proto",
     "quorate/v1/txn.proto",
     "quorate/v1/crdt.proto",
+    "quorate/v1/history.proto",
+    "quorate/v1/lease.proto",
 ];
 
 /// The peer protocol and the log entry format.

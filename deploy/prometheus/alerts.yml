@@ -377,3 +377,36 @@ groups:
           description: >-
             Its value may be below zero.
           runbook: "docs/monitoring.md#quorateescrowoverspent"
+      - alert: QuorateHistoryTrimmedEarly
+        expr: rate(quorate_history_early_trims_total[5m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.instance }} drops changes before their retention ends
+          description: >-
+            Slow watchers and reads in the past fail with COMPACTED sooner than planned.
+          runbook: "docs/monitoring.md#quoratehistorytrimmedearly"
+      - alert: QuorateWatchLag
+        expr: quorate_watch_lag_seconds > 60
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A watcher on {{ $labels.instance }} is behind
+          description: >-
+            It fails with COMPACTED once its position is no longer retained.
+          runbook: "docs/monitoring.md#quoratewatchlag"
+      - alert: QuorateLeaseExpiryLag
+        expr: quorate_lease_expiry_lag_seconds > 10
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Leases on {{ $labels.instance }} outlive their deadlines
+          description: >-
+            Their keys remain, and their locks do not pass to the next waiter.
+          runbook: "docs/monitoring.md#quorateleaseexpirylag"

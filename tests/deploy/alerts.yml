@@ -578,3 +578,54 @@ tests:
               ALERTS{alertname="QuorateEscrowOverspent", alertstate="firing",
               job="quorate", severity="warning"}
             value: 1
+  - name: QuorateHistoryTrimmedEarly
+    interval: 1m
+    input_series:
+      - series: 'quorate_history_early_trims_total{job="quorate", instance="bad"}'
+        values: '0+10x60'
+      - series: 'quorate_history_early_trims_total{job="quorate", instance="good"}'
+        values: '0 10+0x59'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 14m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 17m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateHistoryTrimmedEarly", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
+  - name: QuorateWatchLag
+    interval: 1m
+    input_series:
+      - series: 'quorate_watch_lag_seconds{job="quorate", instance="bad"}'
+        values: '61+60x60'
+      - series: 'quorate_watch_lag_seconds{job="quorate", instance="good"}'
+        values: '90 150 0+0x58'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 7m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateWatchLag", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
+  - name: QuorateLeaseExpiryLag
+    interval: 1m
+    input_series:
+      - series: 'quorate_lease_expiry_lag_seconds{job="quorate", instance="bad"}'
+        values: '11+60x60'
+      - series: 'quorate_lease_expiry_lag_seconds{job="quorate", instance="good"}'
+        values: '30 0+0x59'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 1m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateLeaseExpiryLag", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1

@@ -20,6 +20,7 @@ REFLECTION = [
 ]
 AUTH = "Login ChangePassword WhoAmI GetAuth ChangeAuth ChangeGrant GetAuditAnchor".split()
 CRDT = "Update Read ListKeys AwaitThreshold Seal Erase Explain ReclaimRights".split()
+LEASES = "GrantLease KeepAlive RevokeLease GetLease ListLeases".split()
 # Of a service that is well, in answers of the health service.
 SERVING = 1
 
@@ -517,6 +518,71 @@ def crdts(at):
     node.call("Keyspaces.DropKeyspace", name=name)
 
 
+@case("History.Cut", "History.Watch", once=True)
+def history(at):
+    """A watch between two cuts has exactly the changes by which their snapshots differ."""
+    node, other, name = at.node, next(at.others), f"history-{uuid.uuid4()}"
+    node.refused("History.Cut", "NOT_RECORDING")
+    node.refused("History.Watch", "NOT_RECORDING")
+    settings = {"retention": {"seconds": 600}}
+    node.call("Keyspaces.CreateKeyspace", name=name, shards=4, settings=settings)
+    keys, cuts = [b"%d" % number for number in range(8)], {}
+    for value, strict in ((b"old", False), (b"new", True)):
+        for key in keys:
+            other.call("Kv.Put", keyspace=name, key=key, value=value)
+        cuts[value] = node.call("History.Cut", keyspace=name, strict=strict).time
+    for value, cut in cuts.items():
+        snapshot = {"keyspace": name, "read": {"level": "READ_LEVEL_SNAPSHOT", "at": cut}}
+        found = node.call("Kv.Get", key=keys[0], **snapshot)
+        assert (found.value, found.receipt.log_time) == (value, cut), found
+        rows = [row for part in node.call("Kv.Scan", **snapshot) for row in part.rows]
+        for part in node.call("Kv.MultiGet", keys=keys, **snapshot):
+            rows += part.results
+        assert [row.value for row in rows] == [value] * 2 * len(keys), rows
+
+    watch = {"keyspace": name, "until": cuts[b"new"], "previous": True}
+    first, *rest = node.call("History.Watch", after=cuts[b"old"], **watch)
+    for responses in (rest, other.call("History.Watch", resume_token=first.resume_token, **watch)):
+        events = [event for response in responses for event in response.events]
+        changes = sorted((it.row.key, it.previous.value, it.row.value) for it in events)
+        assert changes == [(key, b"old", b"new") for key in keys], changes
+        assert responses[-1].progress == cuts[b"new"], responses
+    node.call("Keyspaces.DropKeyspace", name=name)
+
+
+@case(*(f"Leases.{name}" for name in LEASES))
+def leases(at):
+    node, other, key = at.node, next(at.others), at.key("leased")
+    lease = node.call("Leases.GrantLease", ttl={"seconds": 600}).lease.id
+    node.call("Kv.Put", key=key, lease_id=lease)
+    assert other.call("Kv.Get", key=key).lease_id == lease
+    assert [it.id for it in node.call("Leases.KeepAlive", ids=[lease]).renewed] == [lease]
+    assert node.call("Leases.GetLease", id=lease, keys=True).keys == [key]
+    assert [it.id for it in node.call("Leases.ListLeases").leases] == [lease]
+    assert node.call("Leases.RevokeLease", id=lease).found
+    assert not other.call("Kv.Get", key=key).found
+    assert node.call("Leases.KeepAlive", ids=[lease]).ended == [lease]
+    node.refused("Kv.Put", "NO_LEASE", key=key, lease_id=lease)
+
+
+@case("Locks.AcquireLock", "Locks.ReleaseLock", "Locks.ObserveLock")
+def locks(at):
+    node, other, key = at.node, next(at.others), at.key("lock")
+    ids = [node.call("Leases.GrantLease", ttl={"seconds": 600}).lease.id for _ in range(2)]
+    won, lost = (node.call("Locks.AcquireLock", key=key, lease_id=lease) for lease in ids)
+    assert won.acquired and not lost.acquired, (won, lost)
+    assert node.call("Locks.ObserveLock", key=key).holder == won.holder == lost.holder
+    elsewhere = at.cluster.key(at.shard % len(at.cluster.shards) + 1, "guarded")
+    guarded = {"key": elsewhere, "lock": key, "fence": won.holder.fence}
+    assert node.call("Kv.Put", **guarded).applied and node.call("Kv.Delete", **guarded).found
+    assert node.call("Locks.ReleaseLock", key=key, fence=won.holder.fence).released
+    node.refused("Kv.Put", "FENCED", **guarded)
+    assert other.call("Locks.AcquireLock", key=key, lease_id=ids[1]).holder.fence > won.holder.fence
+    for lease in ids:
+        other.call("Leases.RevokeLease", id=lease)
+    assert not node.call("Locks.ObserveLock", key=key).HasField("holder")
+
+
 def lacking_features(cluster):
     """Every request of ours that requires what its node lacks is refused, whatever else it says."""
     features = cluster.api.enum("Feature")
@@ -546,7 +612,7 @@ def main():
     places = list(cluster.places())
     calls = itertools.product(places, dict.fromkeys(CASES.values()))
     # The other cases expect the map to stay as it is, so those that change it go last.
-    last = (keyspaces, appends, accept_time, crdts)
+    last = (keyspaces, appends, accept_time, crdts, history)
     for place, check in sorted(calls, key=lambda call: call[1] in last):
         if check in ONCE and place.role != "leads":
             continue

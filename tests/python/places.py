@@ -171,6 +171,9 @@ class Place:
             is_invalid = level in (UNKNOWN, self.cluster.levels["EVENTUAL"])
             refusal = "BAD_LEVEL" if is_invalid else "NOT_OFFERED"
             served = level == 0 or level in self.cluster.info.levels
+            if level == self.cluster.levels["SNAPSHOT"]:
+                # It needs a retention, so it has a case and a keyspace of its own.
+                continue
             # Level 0 is the default.
             yield level or self.cluster.levels["LINEARIZABLE"], options, None if served else refusal
 

@@ -7,6 +7,7 @@ pub mod needs;
 pub mod programs;
 pub mod python;
 pub mod raw;
+pub mod runs;
 pub mod watched;
 
 pub use quorate_harness::seed::from_env as seed;

@@ -28,7 +28,7 @@ async fn start(arguments: &[&str]) -> Cluster {
     start_with(ClusterOptions::of(3, SHARDS, arguments)).await
 }
 
-async fn start_with(options: ClusterOptions) -> Cluster {
+pub async fn start_with(options: ClusterOptions) -> Cluster {
     let mut cluster = Cluster::prepare(options);
     cluster.secure();
     cluster.start_all().await;
@@ -45,17 +45,17 @@ pub fn anonymous(cluster: &Cluster) -> TlsFiles {
     TlsFiles { identity: None, ..cluster.admin().expect("the cluster has TLS") }
 }
 
-fn client_of(cluster: &Cluster, user: &str) -> Client {
+pub fn client_of(cluster: &Cluster, user: &str) -> Client {
     cluster.client_with(Some(&cluster.certificates().of_user(user)))
 }
 
-async fn token(cluster: &Cluster, user: &str, name: &str, ttl: Duration) -> String {
+pub async fn token(cluster: &Cluster, user: &str, name: &str, ttl: Duration) -> String {
     let new = ChangeToken { user: user.into(), name: name.into(), ttl: ttl.try_into().ok() };
     cluster.change_auth(Change::CreateToken(new)).await
 }
 
 /// A request with a token.
-fn bearing<T>(token: Option<&str>, message: T) -> tonic::Request<T> {
+pub fn bearing<T>(token: Option<&str>, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     if let Some(token) = token {
         let value = format!("Bearer {token}").parse().expect("a header");

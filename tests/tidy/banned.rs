@@ -62,6 +62,7 @@ fn statuses_stay_at_the_edge() {
         "fake-cluster",
         "harness",
         "kvnode",
+        "lease",
         "listener",
         "proto",
         "service",

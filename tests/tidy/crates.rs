@@ -29,11 +29,13 @@ const LAYERS: &[(&str, &str)] = &[
     ("gossip", "proto"),
     ("harness", "checker client ports proto tls units"),
     ("journal", "raft storage"),
-    ("kvctl", "auth client loadgen placement records tls units"),
+    ("kvctl", "auth client loadgen output platform records tls units"),
     ("kvnode", "bugs config node platform proto tls"),
+    ("lease", "metrics multiraft proto raft state-machine storage store txn"),
     (
         "listener",
-        "auth config controller data eventual multiraft proto raft service store tls transport",
+        "auth config controller data eventual multiraft proto raft service store tls transport \
+         lease watch",
     ),
     ("loadgen", "client"),
     ("metrics", "platform"),
@@ -42,13 +44,14 @@ const LAYERS: &[(&str, &str)] = &[
         "node",
         "auth bugs config controller data datadir eventual listener metrics multiraft offline \
          placement platform process proto raft service state-machine storage store tls transport \
-         gossip journal",
+         gossip journal lease watch",
     ),
     (
         "offline",
         "config crdt datadir journal multiraft placement process proto raft service state-machine \
          storage",
     ),
+    ("output", "client loadgen placement records units"),
     ("pipeline", "proto"),
     ("placement", "proto"),
     ("platform", ""),
@@ -59,7 +62,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("records", "client tls units"),
     (
         "service",
-        "auth bugs config eventual multiraft platform proto raft state-machine storage store",
+        "auth bugs config eventual lease multiraft platform proto raft state-machine storage \
+         store watch",
     ),
     ("state-machine", "bugs crdt proto raft storage"),
     ("storage", "bugs proto raft"),
@@ -73,6 +77,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("transport", "proto raft tls"),
     ("txn", "bugs proto state-machine"),
     ("units", ""),
+    ("watch", "metrics multiraft proto raft state-machine store token-bucket"),
 ];
 
 #[test]

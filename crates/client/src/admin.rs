@@ -15,6 +15,7 @@ use crate::client::Client;
 use crate::cluster::attempt;
 use crate::error::{Error, Result};
 use crate::inner::cluster;
+use crate::kv::builder::require;
 use crate::stub;
 
 impl Client {
@@ -29,12 +30,7 @@ impl Client {
     /// - [`Error::NotApplied`] while the meta group has no leader.
     /// - [`Error::Unknown`] if the response was lost. The request can then be sent again.
     pub async fn admin(&self, mut request: AdminRequest) -> Result<ShapeReport> {
-        // An older node would ignore the type, and create a plain keyspace.
-        if let AdminRequest::CreateKeyspace(create) = &mut request
-            && create.crdt_type != 0
-        {
-            create.required_features.push(Feature::Crdt as u32);
-        }
+        require_features(&mut request);
         let send = |channel, time| Box::pin(send(channel, request.clone(), time));
         let report = self.call_any_node(!request.is_read_only(), send).await?.unwrap_or_default();
         if request.keyspace().is_some() && report.map_epoch > self.inner.router.epoch() {
@@ -94,6 +90,27 @@ impl Client {
             }
             last = Some(error);
         }
+    }
+}
+
+/// Makes older nodes reject the settings that they would ignore.
+fn require_features(request: &mut AdminRequest) {
+    match request {
+        AdminRequest::CreateKeyspace(create) => {
+            if create.crdt_type != 0 {
+                require(&mut create.required_features, Feature::Crdt);
+            }
+            let settings = create.settings.as_ref();
+            if settings.is_some_and(|it| it.retention.is_some() || it.retention_bytes != 0) {
+                require(&mut create.required_features, Feature::Watch);
+            }
+        }
+        AdminRequest::AlterKeyspace(alter)
+            if alter.fields.iter().any(|field| field.starts_with("retention")) =>
+        {
+            require(&mut alter.required_features, Feature::Watch);
+        }
+        _ => {}
     }
 }
 

@@ -292,7 +292,11 @@ mod tests {
             let error = of(&Failure::of(row.reason, "why"));
             let expected = match row.outcome {
                 Outcome::Unknown | Outcome::Applied => Effect::Maybe,
-                _ if row.reason == Reason::NotANumber => Effect::Final,
+                _ if [Reason::NotANumber, Reason::NoLease, Reason::Fenced]
+                    .contains(&row.reason) =>
+                {
+                    Effect::Final
+                }
                 _ => Effect::None,
             };
             assert_eq!(error.effect, expected, "{:?}", row.reason);

@@ -1,5 +1,7 @@
 //! Authentication, and management of users and roles.
 
+use std::sync::Arc;
+
 use quorate_proto::v1::auth_client::AuthClient;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{
@@ -32,11 +34,13 @@ impl Client {
     /// [`Error::Invalid`](crate::Error::Invalid) if the token is longer than 16 KiB or contains
     /// characters that are not allowed in an HTTP header.
     pub fn set_bearer_token(&self, token: &str) -> Result<()> {
+        self.inner.login.stop();
         self.inner.pool.set_bearer_token(quorate_tls::text::trim(token))
     }
 
     /// Logs in, and authenticates all later requests as `user`. The login is not renewed
-    /// automatically: call this again before the response's `ttl` expires.
+    /// automatically: call this again before the response's `ttl` expires, or use
+    /// [`Client::stay_logged_in`].
     ///
     /// # Errors
     /// [`Error::Refused`](crate::Error::Refused) if the user name or password is wrong.
@@ -45,6 +49,24 @@ impl Client {
         let request = LoginRequest { user, password, ..LoginRequest::default() };
         let response = call!(self.login(request), changes: false)?;
         self.set_bearer_token(&response.token).map(|()| response)
+    }
+
+    /// Like [`Client::login`], but keeps the password in memory and renews the login in the
+    /// background, until the password is rejected or other credentials are set.
+    ///
+    /// # Errors
+    /// See [`Client::login`].
+    pub async fn stay_logged_in(&self, user: &str, password: &str) -> Result<LoginResponse> {
+        let response = self.login(user, password).await?;
+        let (user, password) = (user.to_owned(), password.to_owned());
+        let request = LoginRequest { user, password, ..LoginRequest::default() };
+        let inner = Arc::downgrade(&self.inner);
+        self.inner.login.start(&response, Arc::clone(&self.inner.pool), move || {
+            let client = Client { inner: inner.upgrade()?, keyspace: Arc::default() };
+            let request = request.clone();
+            Some(Box::pin(async move { call!(client.login(request), changes: false) }))
+        });
+        Ok(response)
     }
 
     /// Changes a password, given the current one, and invalidates the user's logins.

@@ -27,7 +27,7 @@ use crate::write_id::WriteId;
 pub struct Client {
     pub(crate) inner: Arc<ClientInner>,
     /// The keyspace of this handle; empty for the default keyspace.
-    keyspace: Arc<str>,
+    pub(crate) keyspace: Arc<str>,
 }
 
 impl Client {

@@ -68,7 +68,8 @@ pub struct Detail {
     pub limit: u64,
     /// The setting that controls the limit, or an empty string if the limit is fixed.
     pub config_key: String,
-    /// The shard's log time for `SESSION_EXPIRED`, `SESSION_FROM_FUTURE` and `TIME_AHEAD`.
+    /// The shard's log time for `SESSION_EXPIRED`, `SESSION_FROM_FUTURE` and `TIME_AHEAD`. For
+    /// `COMPACTED`, the time at which the change history starts.
     pub log_time: u64,
 }
 

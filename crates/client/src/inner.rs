@@ -18,7 +18,9 @@ use crate::cluster_check::ClusterCheck;
 use crate::config::ClientConfig;
 use crate::early_writes::EarlyWrites;
 use crate::error::{Detail, Error, Result};
+use crate::login::LoginRenewal;
 use crate::pool::{Connection, Pool};
+use crate::renewals::Keepers;
 use crate::request_id::RequestIds;
 use crate::router::{Router, supersedes};
 use crate::session::Sessions;
@@ -46,6 +48,8 @@ pub(crate) struct ClientInner {
     pub request_ids: RequestIds,
     pub clusters: ClusterCheck,
     pub retries: RetryBudget,
+    pub keepers: Keepers,
+    pub login: LoginRenewal,
     /// Held while one task fetches the map, so that others wait for it. The value is the time of
     /// the last attempt.
     fetching: tokio::sync::Mutex<Option<Instant>>,
@@ -73,6 +77,8 @@ impl ClientInner {
             request_ids: RequestIds::new(),
             clusters: ClusterCheck::default(),
             retries: RetryBudget::new(),
+            keepers: Keepers::default(),
+            login: LoginRenewal::default(),
             fetching: tokio::sync::Mutex::default(),
             refreshing: AtomicBool::new(false),
             me: me.clone(),
@@ -134,9 +140,8 @@ impl ClientInner {
         }
     }
 
-    /// Fetches the map in the background after a request named a keyspace that the partial map
-    /// lacks. It may have been granted since, which no epoch would reveal.
-    pub fn observe_hidden_keyspace(&self) {
+    /// Fetches the map in the background, unless that was tried recently.
+    pub fn refresh_if_due(&self) {
         let is_due =
             |last: &Option<Instant>| last.is_none_or(|at| at.elapsed() >= MAP_RETRY_INTERVAL);
         if self.fetching.try_lock().is_ok_and(|last| is_due(&last)) {

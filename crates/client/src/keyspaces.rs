@@ -1,10 +1,12 @@
 //! Creating, altering, dropping and listing keyspaces.
 
+use std::time::Duration;
+
 use quorate_proto::keyspace::DEFAULT_KEYSPACE;
 use quorate_proto::v1::keyspaces_client::KeyspacesClient;
 use quorate_proto::v1::{
-    AlterKeyspaceRequest, CreateKeyspaceRequest, DropKeyspaceRequest, KeyspaceStatus,
-    ListKeyspacesRequest, ShapeReport,
+    AlterKeyspaceRequest, CreateKeyspaceRequest, DropKeyspaceRequest, KeyspaceSettings,
+    KeyspaceStatus, ListKeyspacesRequest, ShapeReport,
 };
 use tonic::Request;
 
@@ -12,6 +14,7 @@ use crate::AdminRequest;
 use crate::attempt::explain_unknown_method;
 use crate::client::Client;
 use crate::error::Result;
+use crate::kv::builder::wire_ttl;
 
 impl Client {
     /// Creates a keyspace, and waits until it can be used through every connected node.
@@ -28,6 +31,23 @@ impl Client {
     /// See [`Client::admin`].
     pub async fn alter_keyspace(&self, request: AlterKeyspaceRequest) -> Result<ShapeReport> {
         self.admin(AdminRequest::AlterKeyspace(request)).await
+    }
+
+    /// Sets how long this handle's keyspace keeps changes for watches and snapshot reads. Zero
+    /// turns the change history off.
+    ///
+    /// # Errors
+    /// See [`Client::admin`].
+    pub async fn set_retention(&self, retention: Duration) -> Result<ShapeReport> {
+        let name = if self.keyspace.is_empty() { DEFAULT_KEYSPACE } else { &self.keyspace };
+        let settings = KeyspaceSettings { retention: wire_ttl(retention), ..Default::default() };
+        let request = AlterKeyspaceRequest {
+            name: name.to_owned(),
+            fields: vec!["retention".to_owned()],
+            settings: Some(settings),
+            ..Default::default()
+        };
+        self.alter_keyspace(request).await
     }
 
     /// Permanently deletes a keyspace and its data, and waits until the name can be reused.

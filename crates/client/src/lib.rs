@@ -71,6 +71,16 @@
 //!
 //! [`Client::txn`] and [`Client::transact`] change any keys of a keyspace atomically; see [`txn`].
 //!
+//! # Watches and snapshots
+//!
+//! In a keyspace with a [retention](Client::set_retention), [`Client::watch`] streams changes, and
+//! reads can see all shards at one [cut](Client::cut).
+//!
+//! # Leases, locks and elections
+//!
+//! [`Client::lease`] ties keys to the life of a process. [`Client::lock`] and [`Client::campaign`]
+//! build on it, and [`Put::guarded_by`] makes a write depend on still holding the lock.
+//!
 //! # CRDT keyspaces
 //!
 //! [`Client::crdt`] returns a handle for a keyspace that stays writable in a partition; see
@@ -124,7 +134,12 @@ mod flush;
 mod inner;
 mod keyspaces;
 mod kv;
+mod lease;
+mod lock;
+mod login;
+mod long_call;
 mod pool;
+mod renewals;
 mod request_id;
 mod retry;
 mod router;
@@ -132,11 +147,14 @@ mod rpc;
 mod seed;
 mod sender;
 mod session;
+mod stream_pool;
 mod stub;
+mod task;
 #[cfg(test)]
 mod tests;
 mod token;
 pub mod txn;
+mod watch;
 mod write_id;
 
 pub use client::Client;
@@ -148,6 +166,9 @@ pub use early_writes::WriteRange;
 pub use error::{Detail, Error, Result};
 pub use flush::FlushReport;
 pub use kv::*;
+pub use lease::Lease;
+pub use lock::{Acquire, Lock, Observer};
+pub use watch::{Watch, Watcher};
 pub use write_id::{InvalidWriteId, WriteId, WriteIdSlot};
 
 /// The protobuf messages of the API.

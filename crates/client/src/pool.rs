@@ -16,6 +16,7 @@ use tonic::transport::{Endpoint, Uri};
 use crate::channel::{BearerToken, Channel};
 use crate::config::ClientConfig;
 use crate::flow::FlowControl;
+use crate::stream_pool::{StreamPool, StreamSlot};
 use crate::stub;
 
 /// The initial delay before reconnecting. It doubles up to [`RECONNECT_BACKOFF_MAX`].
@@ -104,6 +105,7 @@ pub(crate) struct Connection {
     /// Set if the node does not implement `Pipeline`.
     pipeline_unsupported: AtomicBool,
     flow: FlowControl,
+    streams: StreamPool,
 }
 
 #[derive(Debug, Default)]
@@ -159,6 +161,7 @@ impl Connection {
             probing: AtomicBool::new(false),
             pipeline_unsupported: AtomicBool::new(false),
             flow: FlowControl::default(),
+            streams: StreamPool::default(),
         }
     }
 
@@ -224,6 +227,14 @@ impl Connection {
             Ok(bare) => Ok(self.connected(Channel { bare, bearer: self.bearer.clone() })),
             Err(error) => Err(self.connect_failed(&error)),
         }
+    }
+
+    /// Like [`Self::channel`], for a long-lived request, which must keep the slot until it ends.
+    pub async fn stream_channel(&self) -> Result<(Channel, StreamSlot), String> {
+        let (endpoint, dialer) = self.endpoint.as_ref().map_err(String::clone)?;
+        let slot = self.streams.reserve();
+        let bare = slot.connect(endpoint, dialer).await.map_err(|error| self.describe(&*error))?;
+        Ok((Channel { bare, bearer: self.bearer.clone() }, slot))
     }
 
     /// Returns the channel's pipeline, opening it if necessary, or `None` if the node does not
@@ -327,12 +338,16 @@ impl Connection {
         (channel, state.generation)
     }
 
-    fn connect_failed(&self, error: &dyn std::error::Error) -> String {
+    fn describe(&self, error: &dyn std::error::Error) -> String {
         let mut cause = error;
         while let Some(source) = cause.source() {
             cause = source;
         }
-        let error = format!("{} cannot be reached: {cause}", self.name().unwrap_or(&self.address));
+        format!("{} cannot be reached: {cause}", self.name().unwrap_or(&self.address))
+    }
+
+    fn connect_failed(&self, error: &dyn std::error::Error) -> String {
+        let error = self.describe(error);
         let mut state = self.state.lock();
         let backoff = match &state.failed {
             Some(failed) => (failed.backoff * 2).min(RECONNECT_BACKOFF_MAX),

@@ -22,7 +22,7 @@ const SOFT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 pub(crate) enum RetryClass {
     /// A read: may always be retried.
     Read,
-    /// A write in a session: may always be retried, with the same sequence.
+    /// A write that is idempotent, or keeps its sequence in a session: may always be retried.
     SessionWrite,
     /// A write without a session: may be retried only if it was certainly not applied.
     SessionlessWrite,
@@ -122,6 +122,10 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> RetryAction {
         | Reason::NoRights
         | Reason::WriterSilent
         | Reason::BelowBound
+        | Reason::Compacted
+        | Reason::NotRecording
+        | Reason::NoLease
+        | Reason::Fenced
         | Reason::Internal => RetryAction::GiveUp,
         Reason::Unspecified => next_without_reason(error),
     }

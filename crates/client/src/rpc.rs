@@ -9,7 +9,7 @@ use quorate_proto::hash::key_hash;
 use quorate_proto::limits::TXN_DEPTH_MAX;
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{
-    self, AckLevel, CommitRequest, CommitResponse, MultiGetRequest, MultiGetResponse,
+    self, AckLevel, CommitRequest, CommitResponse, Feature, MultiGetRequest, MultiGetResponse,
     OpenSessionRequest, OpenSessionResponse, Program, Receipt, RouteHint, ScanRequest,
     ScanResponse, SessionToken, WriteSession,
 };
@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::attempt::explain_unknown_method;
 use crate::channel::Channel;
 use crate::router::{RoutingTable, after_prefix};
-use crate::stub::{kv, txn};
+use crate::stub::{history, kv, leases, locks, txn};
 
 /// The deepest program that the client sends, which is well within the recursion limit of the
 /// nodes' decoder. Nodes enforce their lower limit themselves.
@@ -98,6 +98,12 @@ pub(crate) trait Answer: Send {
     }
 }
 
+/// Returns whether a write has a lease or a fence. It may then wait for another shard, which would
+/// hold up the later writes of a pipeline.
+fn is_guarded(features: &[u32]) -> bool {
+    [Feature::Lease, Feature::Fence].iter().any(|feature| features.contains(&(*feature as u32)))
+}
+
 /// The key by which a request is routed.
 macro_rules! routing_key {
     (batch, $request:ident) => {
@@ -144,7 +150,7 @@ macro_rules! rpc {
             }
 
             $(fn operation(&self) -> Option<Operation> {
-                Some(Operation::$kind(self.clone()))
+                (!is_guarded(&self.required_features)).then(|| Operation::$kind(self.clone()))
             }
 
             fn in_answer(answer: StreamAnswer) -> Option<$answer> {
@@ -190,6 +196,44 @@ macro_rules! unary_writes {
 rpc!(v1::GetRequest, v1::GetResponse, get[Get]);
 quorate_proto::methods!(pipelined_writes => pipelined_writes);
 quorate_proto::methods!(unary_writes => unary_writes);
+
+/// Implements [`Rpc`] for a unary method without a route hint or session.
+macro_rules! plain_rpc {
+    ($stub:ident.$method:ident($request:ident) -> $response:ident $(, $key:ident)?) => {
+        impl Rpc for v1::$request {
+            type Answer = v1::$response;
+
+            async fn send(
+                channel: Channel,
+                request: Request<Self>,
+            ) -> Result<Response<Self::Answer>, Status> {
+                $stub(channel).$method(request).await.map_err(explain_unknown_method)
+            }
+
+            fn key(&self) -> Option<&Bytes> {
+                None$(.or(Some(&self.$key)))?
+            }
+
+            fn keyspace(&self) -> &str {
+                &self.keyspace
+            }
+
+            fn set_route(&mut self, _route: Option<RouteHint>) {}
+        }
+
+        impl Answer for v1::$response {}
+    };
+}
+
+plain_rpc!(history.cut(CutRequest) -> CutResponse);
+plain_rpc!(leases.grant_lease(GrantLeaseRequest) -> GrantLeaseResponse);
+plain_rpc!(leases.keep_alive(KeepAliveRequest) -> KeepAliveResponse);
+plain_rpc!(leases.revoke_lease(RevokeLeaseRequest) -> RevokeLeaseResponse);
+plain_rpc!(leases.get_lease(GetLeaseRequest) -> GetLeaseResponse);
+plain_rpc!(leases.list_leases(ListLeasesRequest) -> ListLeasesResponse);
+plain_rpc!(locks.acquire_lock(AcquireLockRequest) -> AcquireLockResponse, key);
+plain_rpc!(locks.release_lock(ReleaseLockRequest) -> ReleaseLockResponse, key);
+plain_rpc!(locks.observe_lock(ObserveLockRequest) -> ObserveLockResponse, key);
 
 impl Rpc for OpenSessionRequest {
     type Answer = OpenSessionResponse;

@@ -2,7 +2,10 @@
 
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::crdt_client::CrdtClient;
+use quorate_proto::v1::history_client::HistoryClient;
 use quorate_proto::v1::kv_client::KvClient;
+use quorate_proto::v1::leases_client::LeasesClient;
+use quorate_proto::v1::locks_client::LocksClient;
 use quorate_proto::v1::txn_client::TxnClient;
 use tonic::body::Body;
 use tonic::client::GrpcService;
@@ -27,4 +30,19 @@ pub(crate) fn txn(channel: Channel) -> TxnClient<Channel> {
 /// Creates a `Crdt` stub with this crate's limits.
 pub(crate) fn crdt(channel: Channel) -> CrdtClient<Channel> {
     CrdtClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
+}
+
+/// Creates a `History` stub with this crate's limits.
+pub(crate) fn history(channel: Channel) -> HistoryClient<Channel> {
+    HistoryClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
+}
+
+/// Creates a `Leases` stub with this crate's limits.
+pub(crate) fn leases(channel: Channel) -> LeasesClient<Channel> {
+    LeasesClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
+}
+
+/// Creates a `Locks` stub with this crate's limits.
+pub(crate) fn locks(channel: Channel) -> LocksClient<Channel> {
+    LocksClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
 }

@@ -11,7 +11,7 @@ use quorate_proto::v1::{ClusterMap, SessionToken, SessionTokenPart};
 #[derive(Debug, Default)]
 pub(crate) struct TokenTracker {
     seen: Mutex<SessionToken>,
-    /// A copy of `seen.log_time`, which every write reads without the lock.
+    /// At least `seen.log_time`. Every write reads it without the lock.
     log_time: AtomicU64,
 }
 
@@ -25,7 +25,12 @@ impl TokenTracker {
                 "session token: cluster history changed; session reads fail until it is reset"
             );
         }
-        self.log_time.store(seen.log_time, Ordering::Relaxed);
+        self.observe_time(seen.log_time);
+    }
+
+    /// Orders later writes after `time`.
+    pub fn observe_time(&self, time: u64) {
+        self.log_time.fetch_max(time, Ordering::Relaxed);
     }
 
     /// Returns the greatest log time seen, or 0.

@@ -1,6 +1,8 @@
 //! Global options, and the argument types and parsers that several commands share.
 
 pub mod crdt;
+pub mod history;
+pub mod lease;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -11,10 +13,10 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
 use quorate_client::WriteId;
 use quorate_client::level::{LEVELS, LevelRow};
+pub use quorate_output::format::{Encodings, Format};
 pub use quorate_records::RecordFormat;
 
 use crate::duration;
-use crate::encoding::Encoding;
 use crate::wire::{AckLevel, ReadLevel};
 
 /// The default endpoints, on which `kvnode dev` listens.
@@ -22,6 +24,10 @@ pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:740
 
 /// Environment variable with the endpoints, used when `--endpoints` is absent.
 const ENDPOINTS_VARIABLE: &str = "KVCTL_ENDPOINTS";
+
+/// The environment variables for the bearer token, in order of precedence. The second is the former
+/// name.
+pub const TOKEN_VARIABLES: [&str; 2] = ["KVCTL_BEARER_TOKEN", "KVCTL_TOKEN"];
 
 /// Options that apply to every command.
 #[derive(Clone, Debug, Args)]
@@ -93,8 +99,8 @@ pub struct GlobalArgs {
     #[arg(short, long, global = true)]
     pub verbose: bool,
 
-    /// Timeout for the whole command [default: 5s], or for each request of scan, load, dump and
-    /// bench [default: 30s]
+    /// Timeout for the whole command, or for each request of one that keeps running [default: 5s;
+    /// 30s for scan, load, dump, bench and cut --strict]
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse_positive)]
     pub timeout: Option<Duration>,
 
@@ -125,12 +131,13 @@ pub struct GlobalArgs {
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub crl: Option<PathBuf>,
 
-    /// Verify node certificates against NAME instead of the endpoint's host
+    #[arg(help = "Verify node certificates against NAME instead of the endpoint's host \
+        [env: KVCTL_SERVER_NAME]")]
     #[arg(long, global = true, value_name = "NAME", hide_short_help = true)]
     pub server_name: Option<String>,
 
     #[arg(help = "Read a bearer token or JWT from FILE; overrides a login or certificate \
-        [env: KVCTL_BEARER_TOKEN or KVCTL_TOKEN, holding the token itself]")]
+        [env: KVCTL_BEARER_FILE; or KVCTL_BEARER_TOKEN or KVCTL_TOKEN, holding the token itself]")]
     #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
     pub bearer_file: Option<PathBuf>,
 }
@@ -157,10 +164,40 @@ impl GlobalArgs {
             self.keyspace_is_inherited = self.keyspace.is_some();
         }
         self.locality = self.locality.take().or_else(|| variable("KVCTL_LOCALITY"));
+        self.server_name = self.server_name.take().or_else(|| variable("KVCTL_SERVER_NAME"));
+        if self.bearer_file.is_none()
+            && TOKEN_VARIABLES.into_iter().all(|it| variable(it).is_none())
+        {
+            self.bearer_file = variable("KVCTL_BEARER_FILE").map(PathBuf::from);
+        }
         if self.endpoints.is_empty() {
             let named = variable(ENDPOINTS_VARIABLE);
             let named = named.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
             self.endpoints = named.split(',').map(str::to_owned).collect();
+        }
+    }
+
+    /// Sets the environment in which a nested kvctl has the same cluster, keyspace and user.
+    pub fn export_to(&self, command: &mut std::process::Command) {
+        // The command may change its directory.
+        let path = |file: &Option<PathBuf>| Some(std::path::absolute(file.as_ref()?).ok()?.into());
+        let text = |text: &Option<String>| text.as_ref().map(OsString::from);
+        let variables: [(&str, Option<OsString>); _] = [
+            (ENDPOINTS_VARIABLE, Some(self.endpoints.join(",").into())),
+            ("KVCTL_KEYSPACE", text(&self.keyspace)),
+            ("KVCTL_LOCALITY", text(&self.locality)),
+            ("KVCTL_SERVER_NAME", text(&self.server_name)),
+            ("KVCTL_CACERT", path(&self.cacert)),
+            ("KVCTL_CERT", path(&self.cert)),
+            ("KVCTL_KEY", path(&self.tls_key)),
+            ("KVCTL_CRL", path(&self.crl)),
+            ("KVCTL_BEARER_FILE", path(&self.bearer_file)),
+        ];
+        command.envs(variables.into_iter().filter_map(|(name, value)| Some((name, value?))));
+        if self.bearer_file.is_some() {
+            for name in TOKEN_VARIABLES {
+                command.env_remove(name);
+            }
         }
     }
 
@@ -285,19 +322,6 @@ impl ValueEnum for Consistency {
     }
 }
 
-/// Output formats.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Format {
-    /// Raw bytes
-    Raw,
-    /// One line per result, fields separated by tabs, with \t \n \r \\ \xHH escapes
-    Tsv,
-    /// A table with headings
-    Table,
-    /// One JSON object per line
-    Json,
-}
-
 /// Parses a shard id. `meta` yields 0.
 pub fn shard_id(text: &str) -> Result<u64, String> {
     match text {
@@ -329,45 +353,4 @@ pub struct WatchArgs {
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1s")]
     #[arg(value_parser = duration::parse_positive)]
     pub watch: Option<Duration>,
-}
-
-/// Encodings of keys and values in arguments and in output.
-#[derive(Clone, Copy, Debug, Args)]
-pub struct Encodings {
-    /// Encoding of keys in arguments and in raw, tsv and table output
-    #[arg(long, value_enum, value_name = "ENCODING", default_value_t)]
-    pub key_encoding: Encoding,
-
-    /// Encoding of values in arguments and in raw, tsv and table output
-    #[arg(long, value_enum, value_name = "ENCODING", default_value_t)]
-    pub value_encoding: Encoding,
-}
-
-impl Encodings {
-    /// Decodes a key argument.
-    pub fn key(&self, argument: &OsString) -> Result<bytes::Bytes, String> {
-        use std::os::unix::ffi::OsStrExt as _;
-        let key = self.key_encoding.decode(argument.as_bytes());
-        let key = key.map_err(|error| format!("the key {} {error}", argument.display()))?;
-        if key.is_empty() { Err("the key must not be empty".into()) } else { Ok(key) }
-    }
-
-    /// Decodes several key arguments.
-    pub fn keys(&self, arguments: &[OsString]) -> Result<Vec<bytes::Bytes>, String> {
-        arguments.iter().map(|key| self.key(key)).collect()
-    }
-
-    /// Decodes a member or field, which is encoded like a value. Only an absent one is empty.
-    pub fn member(&self, argument: Option<&OsString>) -> Result<bytes::Bytes, String> {
-        if argument.is_some_and(|member| member.is_empty()) {
-            return Err("a member or field must not be empty".into());
-        }
-        let text = argument.map(|member| member.as_encoded_bytes()).unwrap_or_default();
-        self.value_encoding.decode(text).map_err(|error| format!("the member or field {error}"))
-    }
-
-    /// Decodes a value from an argument or a file.
-    pub fn value(&self, argument: &[u8]) -> Result<bytes::Bytes, String> {
-        self.value_encoding.decode(argument).map_err(|error| format!("the value {error}"))
-    }
 }

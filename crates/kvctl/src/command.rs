@@ -33,14 +33,17 @@ mod bench;
 mod cas;
 mod cluster;
 mod crdt;
+mod cut;
 mod del;
 mod dump;
 mod explain;
 mod get;
 mod incr;
 mod keyspace;
+mod lease;
 mod limits;
 mod load;
+mod lock;
 mod put;
 pub mod retry;
 mod scan;
@@ -48,6 +51,7 @@ mod time;
 mod txn;
 mod txns;
 mod verify;
+mod watch;
 mod write;
 
 /// The maximum input for one request. It exceeds the request limit, so that the cluster reports
@@ -104,6 +108,19 @@ pub enum Command {
     Txn(txn::TxnArgs),
     /// Print keys and values in byte order
     Scan(scan::ScanArgs),
+    /// Print the changes of a key, prefix or range as they happen
+    Watch(watch::WatchKeysArgs),
+    /// Print a time at which all shards can be read consistently
+    Cut(cut::CutArgs),
+    /// Grant, renew, revoke or show a lease
+    #[command(subcommand)]
+    Lease(lease::LeaseCommand),
+    /// List the leases: id, time to live, time remaining
+    Leases,
+    /// Hold a lock while a command runs, or until interrupted
+    Lock(lock::LockArgs),
+    /// Become the leader of an election, or observe its leaders
+    Elect(lock::ElectArgs),
     #[command(flatten)]
     Crdt(CrdtCommand),
     /// Recover the rights to a bounded counter that were lost with a disk
@@ -196,6 +213,7 @@ impl Command {
         match self {
             Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
             Command::Del(args) => args.prefix.is_some(),
+            Command::Cut(args) => args.strict,
             Command::Admin(command) => command.is_long_running(),
             Command::Keyspace(command) => command.is_long_running(),
             Command::Auth(AuthCommand::Audit(_)) => true,
@@ -234,6 +252,12 @@ impl Command {
             // retry command.
             Command::Get(_)
             | Command::Scan(_)
+            | Command::Watch(_)
+            | Command::Cut(_)
+            | Command::Lease(_)
+            | Command::Leases
+            | Command::Lock(_)
+            | Command::Elect(_)
             | Command::Load(_)
             | Command::Dump(_)
             | Command::Crdt(_)
@@ -312,7 +336,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
             None => incr::run(context, args).await,
         },
         Command::Append(args) => append::run(context, args).await,
-        Command::Batch(_) => batch::run(context).await,
+        Command::Batch(args) => batch::run(context, args).await,
         Command::Txn(args) => txn::run(context, args).await,
         Command::Txns(args) => txns::run(context, args).await,
         Command::Time(command) => time::run(context, command).await,
@@ -320,6 +344,12 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
             Some(keyspace) => crdt::read::scan(context, &keyspace, &args).await,
             None => scan::run(context, args).await,
         },
+        Command::Watch(args) => watch::run(context, args).await,
+        Command::Cut(args) => cut::run(context, args).await,
+        Command::Lease(command) => lease::run(context, command).await,
+        Command::Leases => lease::list(context).await,
+        Command::Lock(args) => Box::pin(lock::lock(context, args)).await,
+        Command::Elect(args) => Box::pin(lock::elect(context, args)).await,
         Command::Crdt(command) => crdt::run(context, command).await,
         Command::Reclaim(args) => crdt::calm::reclaim(context, args).await,
         Command::Explain(command) => explain::run(context, &command).await,

@@ -107,6 +107,12 @@ impl Context {
         })
     }
 
+    /// Prepares for a command that runs until it is stopped.
+    pub fn run_indefinitely(&self) {
+        self.times_each_request.set(true);
+        tokio::spawn(login::reload(self.global.clone(), self.client.clone()));
+    }
+
     /// Awaits `future`. If that is slow, shows on the terminal what the command is waiting for.
     pub async fn wait_for<T>(
         &self,
@@ -179,7 +185,8 @@ impl Context {
     pub fn report_receipts<'a>(&self, receipts: impl IntoIterator<Item = &'a Receipt>) {
         for receipt in receipts {
             self.report_delivered_ack(receipt.ack());
-            let must = !describe::is_current(receipt) && io::stderr().is_terminal();
+            let is_exact = describe::is_current(receipt) || receipt.level() == ReadLevel::Snapshot;
+            let must = !is_exact && io::stderr().is_terminal();
             if !self.global.verbose && !must {
                 continue;
             }
@@ -201,7 +208,10 @@ impl Context {
     }
 
     /// With `--verbose`, says when a key expires, if it does.
-    pub fn report_deadline(&self, key: &[u8], expires_at_ms: u64) {
+    pub fn report_deadline(&self, key: &[u8], expires_at_ms: u64, lease: u64) {
+        if self.global.verbose && lease != 0 {
+            self.explain(format!("{} expires with lease {lease}", escape(key)));
+        }
         if self.global.verbose && expires_at_ms != 0 {
             self.explain(format!("{} expires at {}", escape(key), describe::time(expires_at_ms)));
         }
@@ -318,6 +328,9 @@ pub fn new_client(global: &GlobalArgs, config: ClientConfig) -> Result<Client> {
 fn check(global: &GlobalArgs, command: Properties<'_>) -> Result<()> {
     if global.cert.is_some() != global.tls_key.is_some() {
         return Err(Failure::usage("--cert and --key must be used together"));
+    }
+    if global.consistency.is_some() && (global.has_option("snapshot") || global.has_option("at")) {
+        return Err(Failure::usage("--consistency cannot be used with --snapshot or --at"));
     }
     let bounded = global.level() == Some(ReadLevel::Bounded);
     if bounded && global.max_staleness.is_none() {

@@ -4,24 +4,25 @@ use std::process::ExitCode;
 
 /// The exit code of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[repr(u8)]
 pub enum Exit {
     /// The command succeeded.
-    Done = 0,
+    Done,
     /// A negative result: an absent key, a false condition or an unhealthy cluster.
-    No = 1,
+    No,
     /// Invalid usage: the command line, its input or an argument of the request is wrong.
-    Usage = 2,
+    Usage,
     /// Unavailable or overloaded, and certainly not applied: a retry is safe.
-    Unavailable = 3,
+    Unavailable,
     /// The outcome of a write is unknown.
-    Unknown = 4,
+    Unknown,
     /// Rejected: the same request will be rejected again.
-    Refused = 5,
+    Refused,
     /// An internal error in kvctl or a node.
-    Bug = 70,
+    Bug,
     /// Interrupted with Ctrl-C while no write was in flight.
-    Interrupted = 130,
+    Interrupted,
+    /// The code of the program that `lock` or `elect` ran.
+    Child(u8),
 }
 
 impl Exit {
@@ -48,7 +49,17 @@ impl Exit {
 
     /// Returns the numeric exit code.
     pub fn code(self) -> u8 {
-        self as u8
+        match self {
+            Exit::Done => 0,
+            Exit::No => 1,
+            Exit::Usage => 2,
+            Exit::Unavailable => 3,
+            Exit::Unknown => 4,
+            Exit::Refused => 5,
+            Exit::Bug => 70,
+            Exit::Interrupted => 130,
+            Exit::Child(code) => code,
+        }
     }
 }
 

@@ -260,6 +260,10 @@ mod tests {
             Sealed,
             TooManySiblings,
             BelowBound,
+            Compacted,
+            NotRecording,
+            NoLease,
+            Fenced,
         ];
         let usage = [
             SequenceReused,

@@ -1,13 +1,21 @@
 //! Handling of Ctrl-C and SIGTERM, which are treated alike. Writes in flight are tracked, because
 //! interrupting one leaves its outcome unknown.
 
+use std::io;
+use std::os::fd::AsFd as _;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use quorate_client::{WriteId, WriteIdSlot};
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
 use crate::exit::Exit;
+
+/// How long an interrupted stream may take to write its last lines.
+const STREAM_GRACE: Duration = Duration::from_secs(5);
 
 /// Listens for Ctrl-C and tracks the writes in flight. Clones share one state.
 #[derive(Clone)]
@@ -59,6 +67,28 @@ impl Interrupt {
     /// Lets the command handle the first Ctrl-C itself; only the second one ends the process.
     pub fn defer_first_signal(&self) {
         self.ends_at.store(2, Ordering::Relaxed);
+    }
+
+    /// Leaves all signals to the command.
+    pub fn defer_all_signals(&self) {
+        self.ends_at.store(u32::MAX, Ordering::Relaxed);
+    }
+
+    /// Waits until a command that streams its output should end: at Ctrl-C, or as soon as its
+    /// reader has gone, since the next write may be hours away.
+    pub async fn end_of_stream(self) -> Exit {
+        self.defer_first_signal();
+        let watchdog = self.clone();
+        tokio::spawn(async move {
+            // The command cannot see the signal while it is blocked on a full pipe.
+            watchdog.first().await;
+            tokio::time::sleep(STREAM_GRACE).await;
+            std::process::exit(Exit::Interrupted.code().into());
+        });
+        tokio::select! {
+            () = self.first() => Exit::Interrupted,
+            Ok(()) = stdout_closed() => Exit::Done,
+        }
     }
 
     /// Waits for the first Ctrl-C.
@@ -119,6 +149,14 @@ impl Interrupt {
     fn single(&self) -> MutexGuard<'_, Option<SingleWrite>> {
         self.in_flight.single.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Waits until standard output has no reader. Fails if it cannot be polled, as for a file.
+async fn stdout_closed() -> io::Result<()> {
+    // The checked constructor would make the shared pipe non-blocking.
+    let pipe = pipe::Sender::from_owned_fd_unchecked(io::stdout().as_fd().try_clone_to_owned()?)?;
+    while !pipe.ready(Interest::ERROR).await?.is_error() {}
+    Ok(())
 }
 
 /// A guard that counts a write as in flight.

@@ -11,15 +11,14 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use etcetera::BaseStrategy;
-use quorate_client::Endpoint;
+use quorate_client::{Client, Endpoint};
 
-use crate::cli::GlobalArgs;
+use crate::cli::{GlobalArgs, TOKEN_VARIABLES};
 use crate::failure::{Failure, Result};
 use crate::output::remark;
 
-/// The environment variables for the bearer token, in order of precedence. The second is the former
-/// name.
-const TOKEN_VARIABLES: [&str; 2] = ["KVCTL_BEARER_TOKEN", "KVCTL_TOKEN"];
+/// How often a command that keeps running looks for a new token.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 fn files(global: &GlobalArgs) -> Result<Vec<PathBuf>> {
     let home = etcetera::choose_base_strategy();
@@ -59,6 +58,21 @@ pub fn token(global: &GlobalArgs) -> Result<Option<String>> {
         (is_valid && texts.all(|other| other.as_ref() == Some(&text))).then(|| token.to_owned())
     };
     Ok(saved())
+}
+
+/// Follows a rotated token file or a new login, so that a command can outlast its first token.
+pub async fn reload(global: GlobalArgs, client: Client) {
+    // A pipe can be read only once, and an empty file is being rewritten.
+    let is_readable = |file: &PathBuf| file.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
+    loop {
+        tokio::time::sleep(RELOAD_INTERVAL).await;
+        if global.bearer_file.as_ref().is_none_or(is_readable)
+            && let Ok(Some(token)) = token(&global)
+        {
+            // A malformed token leaves the previous one in use.
+            let _ = client.set_bearer_token(&token);
+        }
+    }
 }
 
 /// Saves a login token in files that only their owner can read.

@@ -6,22 +6,19 @@
 mod cli;
 mod command;
 mod context;
-mod duration;
 mod exit;
 mod failure;
 mod interrupt;
 mod login;
-mod output;
 mod password;
 mod token_file;
-mod view;
-mod wire;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{CommandFactory as _, FromArgMatches as _};
+use quorate_output::{self as output, duration, view, wire};
 use quorate_records::encoding;
 
 use crate::cli::Format;

@@ -37,6 +37,8 @@ const METRICS_OFFSET: u16 = 50;
 const PEERS_OFFSET: u16 = 100;
 /// The default filter with `--logs`. It hides role changes, which would drown out everything else.
 const QUIET_FILTER: &str = "info,quorate_multiraft::replica::group=warn";
+/// The default retention, so that watches and snapshots need no setup.
+const RETENTION: &str = "10m";
 /// Keeps the client, metrics and peer port ranges from overlapping.
 const NODES_MAX: u16 = 15;
 
@@ -157,8 +159,12 @@ fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec
     // The nodes share one machine, so they split one node's default budget.
     let memory = (config::default_memory() / u64::from(args.nodes)).max(MEMORY_MIN);
     let replicas = if args.nodes >= 3 { 3 } else { 1 };
-    // Passing the flag would override a filter set in the environment.
-    let unfiltered = std::env::var_os(Key::LogLevel.env()).is_none_or(|filter| filter.is_empty());
+    // Passing a flag would override the environment.
+    let unless_set = |key: Key, value: &str| {
+        std::env::var_os(key.env())
+            .is_none_or(|set| set.is_empty())
+            .then(|| (key, value.to_owned()))
+    };
     let spec = |id| {
         let [client, metrics, peers] = addresses(args, id);
         let settings = [
@@ -178,9 +184,10 @@ fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec
             (Key::MaxConnections, "448".to_owned()),
             (Key::LogFormat, "text".to_owned()),
         ];
-        let log = (args.logs && unfiltered).then(|| (Key::LogLevel, QUIET_FILTER.to_owned()));
+        let log = unless_set(Key::LogLevel, QUIET_FILTER).filter(|_| args.logs);
+        let optional = unless_set(Key::DefaultRetention, RETENTION).into_iter().chain(log);
         let settings = settings.into_iter().chain(tls.into_iter().flat_map(|tls| tls.settings(id)));
-        let flags = settings.chain(log).map(|(key, value)| format!("--{key}={value}"));
+        let flags = settings.chain(optional).map(|(key, value)| format!("--{key}={value}"));
         let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
         let firewall = dir.firewall(id);
         let flags = flags.chain([format!("--dev-firewall={}", firewall.display())]);

@@ -74,6 +74,7 @@ journal-bytes 128MiB default: an eighth of memory
 max-value-size 1MiB default
 max-connections 1024 default
 max-calls-per-connection 256 default
+max-watches 10000 default
 max-connection-idle 5m default
 max-connection-age 1h default
 heartbeat 100ms default
@@ -122,6 +123,7 @@ value cache 128MiB 12%
 transport queues 64MiB 6%
 request queues 64MiB 6%
 bodies 64MiB 6%
+watches 64MiB 6%
 beside these 100MiB 9%";
     assert_eq!(squeezed(&shown), squeezed(golden), "{shown}");
     assert_eq!((code, err.as_str()), (0, ""));

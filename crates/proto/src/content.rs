@@ -66,6 +66,17 @@ pub fn program_digest(
     finish(form.0, principal)
 }
 
+/// Extends a [`program_digest`] to cover the program's lock and fence.
+#[must_use]
+pub fn fenced_digest(
+    program: &[u8; CONTENT_DIGEST_BYTES],
+    lock: &[u8],
+    fence: u64,
+) -> [u8; CONTENT_DIGEST_BYTES] {
+    let form = Sha256::new_with_prefix([5]).chain_update(program);
+    finish(form.chain_update(fence.to_le_bytes()).chain_update(lock), None)
+}
+
 fn finish(
     mut form: Sha256,
     principal: Option<&[u8; PRINCIPAL_TAG_BYTES]>,

@@ -37,12 +37,14 @@ impl Failure {
     }
 
     /// Returns whether the session caches this failure as the write's response: the sequence was
-    /// cancelled, or an increment found a non-numeric value. Such a failure holds for every
-    /// attempt. Other rejections say nothing about earlier attempts.
+    /// cancelled, an increment found a non-numeric value, or its lease or lock had ended. Such a
+    /// failure holds for every attempt. Other rejections say nothing about earlier attempts.
     #[must_use]
     pub fn is_cached(&self) -> bool {
-        matches!(self.reason(), Reason::SequencePast | Reason::NotANumber)
-            && self.outcome() == Outcome::NotApplied
+        matches!(
+            self.reason(),
+            Reason::SequencePast | Reason::NotANumber | Reason::Fenced | Reason::NoLease
+        ) && self.outcome() == Outcome::NotApplied
     }
 
     /// Alias of [`Self::is_cached`].

@@ -3,8 +3,16 @@
 use crate::v1::Feature;
 
 /// The features that this version supports.
-pub const FEATURES: [Feature; 5] =
-    [Feature::Ttl, Feature::Transaction, Feature::Keyspaces, Feature::AckLevels, Feature::Crdt];
+pub const FEATURES: [Feature; 8] = [
+    Feature::Ttl,
+    Feature::Lease,
+    Feature::Fence,
+    Feature::Transaction,
+    Feature::Watch,
+    Feature::Keyspaces,
+    Feature::AckLevels,
+    Feature::Crdt,
+];
 
 impl Feature {
     /// Returns the display name, such as `ttl` for `FEATURE_TTL`.
@@ -31,7 +39,7 @@ mod tests {
     #[test]
     fn a_feature_that_this_version_lacks_is_found_whether_it_has_a_name_or_not() {
         assert_eq!(Feature::first_lacking(&[]), None);
-        assert_eq!(Feature::first_lacking(&[2]), Some((2, Some(Feature::Lease))));
+        assert_eq!(Feature::first_lacking(&[2, 99]), Some((99, None)));
         assert_eq!(Feature::first_lacking(&[4_000_000_000]), Some((4_000_000_000, None)));
         assert_eq!(Feature::first_lacking(&[0]), Some((0, Some(Feature::Unspecified))));
         for feature in FEATURES {

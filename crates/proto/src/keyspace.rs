@@ -1,10 +1,12 @@
 //! Keyspace names, and queries on the keyspaces of the cluster map.
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::limits::KEYSPACE_NAME_BYTES_MAX;
+use crate::duration::non_negative;
+use crate::limits::{KEYSPACE_NAME_BYTES_MAX, RETENTION_BYTES_DEFAULT};
 use crate::v1::{
     ClusterMap, KeyspaceSettings, LabelMatch, ListPartition, MapKeyspace, MapKeyspaceState,
     MapNode, MapShard, Partitioner, Placement,
@@ -103,6 +105,20 @@ impl MapKeyspace {
         self.partitions.iter().find(|partition| {
             partition.values.binary_search_by(|listed| listed.as_bytes().cmp(value)).is_ok()
         })
+    }
+}
+
+impl KeyspaceSettings {
+    /// Returns how long changes are kept, or `None` if the keyspace has no change history.
+    #[must_use]
+    pub fn history_retention(&self) -> Option<Duration> {
+        self.retention.and_then(non_negative).filter(|retention| !retention.is_zero())
+    }
+
+    /// Returns the maximum size of each shard's change history.
+    #[must_use]
+    pub fn history_bytes_max(&self) -> u64 {
+        if self.retention_bytes == 0 { RETENTION_BYTES_DEFAULT } else { self.retention_bytes }
     }
 }
 

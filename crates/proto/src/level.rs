@@ -15,7 +15,7 @@ pub struct LevelRow {
     pub needs_leader: bool,
 }
 
-/// All levels, strongest first.
+/// The levels at which every Raft keyspace can be read, strongest first.
 pub const LEVELS: [LevelRow; 5] = [
     LevelRow {
         level: ReadLevel::Linearizable,
@@ -49,6 +49,14 @@ pub const LEVELS: [LevelRow; 5] = [
     },
 ];
 
+/// Needs a change history, so it is not among the [`LEVELS`] and cannot be a keyspace's default.
+const SNAPSHOT: LevelRow = LevelRow {
+    level: ReadLevel::Snapshot,
+    name: "snapshot",
+    guarantee: "Sees all shards at one cut",
+    needs_leader: false,
+};
+
 /// Appears only in receipts, so it is not among the [`LEVELS`] that a request can name.
 const EVENTUAL: LevelRow = LevelRow {
     level: ReadLevel::Eventual,
@@ -62,6 +70,7 @@ impl ReadLevel {
     #[must_use]
     pub const fn row(self) -> &'static LevelRow {
         &LEVELS[match self {
+            Self::Snapshot => return &SNAPSHOT,
             Self::Eventual => return &EVENTUAL,
             Self::Unspecified | Self::Linearizable => 0,
             Self::Lease => 1,
@@ -73,7 +82,7 @@ impl ReadLevel {
 }
 
 impl LevelRow {
-    /// Looks up a level by wire value. Returns `None` for 0 and for unknown values.
+    /// Looks up one of the [`LEVELS`] by wire value. Returns `None` for 0 and for other values.
     #[must_use]
     pub fn of_number(number: i32) -> Option<&'static LevelRow> {
         LEVELS.iter().find(|row| row.level as i32 == number)

@@ -143,6 +143,21 @@ pub const PREPARED_TXNS_MAX: usize = 1_024;
 /// Maximum total size of the intents in a shard.
 pub const INTENT_BYTES_MAX: usize = 16 << 20;
 
+/// Default maximum size of a shard's change history.
+pub const RETENTION_BYTES_DEFAULT: u64 = 64 << 20;
+
+/// Maximum time between two responses of a watch.
+pub const WATCH_HEARTBEAT: Duration = Duration::from_secs(10);
+
+/// Minimum progress interval of a watch.
+pub const PROGRESS_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// The greatest lease id.
+pub const LEASE_ID_MAX: u64 = i64::MAX as u64;
+
+/// Maximum number of leases in a KeepAlive request.
+pub const KEEP_ALIVE_IDS_MAX: usize = 4_096;
+
 /// Maximum size of a key in a CRDT keyspace.
 pub const CRDT_KEY_BYTES_MAX: usize = 1 << 10;
 

@@ -110,6 +110,34 @@ macro_rules! methods {
             custom (Crdt, KeyWrite, Admin, Right(Cluster)) {
                 ReclaimRights: reclaim_rights(ReclaimRightsRequest) -> ReclaimRightsResponse;
             }
+            custom (History, KeyRead, Read, Keys) {
+                Cut: cut(CutRequest) -> CutResponse;
+            }
+            custom (History, Idempotent, Read, Keys) {
+                Watch: watch(WatchRequest) -> WatchResponse;
+            }
+            custom (Leases, KeyWrite, Write, Keys) {
+                GrantLease: grant_lease(GrantLeaseRequest) -> GrantLeaseResponse;
+            }
+            custom (Leases, Idempotent, Read, Keys) {
+                KeepAlive: keep_alive(KeepAliveRequest) -> KeepAliveResponse;
+            }
+            custom (Leases, Idempotent, Write, Keys) {
+                RevokeLease: revoke_lease(RevokeLeaseRequest) -> RevokeLeaseResponse;
+            }
+            custom (Leases, KeyRead, Read, Keys) {
+                GetLease: get_lease(GetLeaseRequest) -> GetLeaseResponse;
+                ListLeases: list_leases(ListLeasesRequest) -> ListLeasesResponse;
+            }
+            custom (Locks, LongPoll, Write, Keys) {
+                AcquireLock: acquire_lock(AcquireLockRequest) -> AcquireLockResponse;
+            }
+            custom (Locks, Idempotent, Write, Keys) {
+                ReleaseLock: release_lock(ReleaseLockRequest) -> ReleaseLockResponse;
+            }
+            custom (Locks, LongPoll, Read, Keys) {
+                ObserveLock: observe_lock(ObserveLockRequest) -> ObserveLockResponse;
+            }
             admin (Cluster, Idempotent, Read, Right(Monitor)) {
                 ListMoves: list_moves(ListMovesRequest) -> ListMovesResponse;
             }
@@ -165,6 +193,8 @@ pub enum MethodClass {
     Multiplexed,
     /// Changes the cluster map or the auth state.
     MetaWrite,
+    /// Waits for another client. It is safe to repeat.
+    LongPoll,
     /// Any other method. It is safe to repeat, so its failures report no outcome.
     Idempotent,
 }

@@ -1,6 +1,6 @@
 //! What clients and servers derive from a transaction's program without running it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -119,6 +119,16 @@ impl Program {
         self.steps().iter().any(|step| matches!(step, Step::Key(it) if it.ttl.is_some()))
     }
 
+    /// Returns the leases to which any branch attaches a key.
+    #[must_use]
+    pub fn lease_ids(&self) -> BTreeSet<u64> {
+        let lease_of = |step| match step {
+            Step::Key(operation) if operation.lease_id != 0 => Some(operation.lease_id),
+            _ => None,
+        };
+        self.steps().into_iter().filter_map(lease_of).collect()
+    }
+
     /// Returns the key whose shard decides the transaction and caches its response.
     ///
     /// A retry must find that response, so this rule can never change.
@@ -234,7 +244,7 @@ impl ProgramRefusal {
     /// Creates the refusal for an exceeded limit.
     #[must_use]
     pub fn of(cause: RefusalCause, limit: usize) -> Self {
-        Self { cause: cause.into(), key: Bytes::new(), limit: limit as u64 }
+        Self { cause: cause.into(), key: Bytes::new(), limit: limit as u64, lease_id: 0 }
     }
 
     /// Returns the failure to report to the client.
@@ -262,6 +272,14 @@ impl ProgramRefusal {
             RefusalCause::ResultBytes => too_large("returns", "bytes"),
             RefusalCause::WrittenKeys => too_large("writes", "keys across shards"),
             RefusalCause::DecisionBytes => too_large("locks and writes", "bytes across shards"),
+            RefusalCause::Fenced => Failure::of(
+                Reason::Fenced,
+                format!("the lock {key} is free or has another fence; acquire it again"),
+            ),
+            RefusalCause::NoLease => Failure::of(
+                Reason::NoLease,
+                format!("lease {} has ended or never existed; grant a new one", self.lease_id),
+            ),
             RefusalCause::Unspecified => {
                 Failure::of(Reason::Internal, "the transaction was refused for an unknown cause")
             }

@@ -26,7 +26,7 @@ const fn row(reason: Reason, code: Code, outcome: Outcome) -> ReasonRow {
 ///
 /// An unknown outcome never maps to UNAVAILABLE, which clients and service meshes retry
 /// automatically.
-pub const REASONS: [ReasonRow; 52] = [
+pub const REASONS: [ReasonRow; 56] = [
     row(Reason::NoLeader, Code::Unavailable, Outcome::NotApplied),
     row(Reason::NoQuorum, Code::Unavailable, Outcome::NotApplied),
     row(Reason::Starting, Code::Unavailable, Outcome::NotApplied),
@@ -79,6 +79,10 @@ pub const REASONS: [ReasonRow; 52] = [
     row(Reason::NoRights, Code::Unavailable, Outcome::NotApplied),
     row(Reason::WriterSilent, Code::Unavailable, Outcome::NotApplied),
     row(Reason::BelowBound, Code::FailedPrecondition, Outcome::NotApplied),
+    row(Reason::Compacted, Code::FailedPrecondition, Outcome::NotApplied),
+    row(Reason::NotRecording, Code::FailedPrecondition, Outcome::NotApplied),
+    row(Reason::NoLease, Code::FailedPrecondition, Outcome::NotApplied),
+    row(Reason::Fenced, Code::FailedPrecondition, Outcome::NotApplied),
 ];
 
 impl Reason {

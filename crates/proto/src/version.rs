@@ -25,6 +25,12 @@ pub const TXN_LEVEL: u32 = 5;
 /// The feature level that introduces CRDT keyspaces.
 pub const CRDT_LEVEL: u32 = 5;
 
+/// The feature level that introduces change history, cuts and watches.
+pub const HISTORY_LEVEL: u32 = 5;
+
+/// The feature level that introduces leases, locks and fences.
+pub const LEASE_LEVEL: u32 = 5;
+
 /// The feature level from which all nodes gossip.
 pub const GOSSIP_LEVEL: u32 = 5;
 

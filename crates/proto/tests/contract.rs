@@ -257,8 +257,11 @@ fn fields_of_one_meaning_have_one_number_in_kv() {
         ("token", 15),
         ("ttl", 16),
         ("expires_at_ms", 16),
+        ("lease_id", 17),
+        ("fence", 18),
         ("required_features", 20),
         ("ack", 21),
+        ("lock", 22),
         ("after", 23),
     ]);
     let files = ours(FILE_DESCRIPTOR_SET);
@@ -280,14 +283,15 @@ fn fields_of_one_meaning_have_one_number_in_kv() {
         }
         let writes = message.field.iter().any(|f| f.name() == "session");
         if writes || message.name() == "BatchOperation" {
-            let first = if message.field.iter().any(|f| f.name() == "ttl") { 17 } else { 16 };
-            let later = |r: &prost_types::descriptor_proto::ReservedRange| {
-                (r.start(), r.end()) == (first, 20)
-            };
-            assert!(message.reserved_range.iter().any(later), "{}", message.name());
-            let names = ["lease_id", "fence", "transaction_id"];
-            let kept = |name: &&str| message.reserved_name.iter().any(|kept| kept == name);
-            assert!(names.iter().all(kept), "{}: {:?}", message.name(), message.reserved_name);
+            for (number, name) in (16..).zip(["ttl", "lease_id", "fence", "transaction_id"]) {
+                let is_used = message.field.iter().any(|field| field.name() == name);
+                let is_reserved = message.reserved_name.iter().any(|kept| kept == name)
+                    && message
+                        .reserved_range
+                        .iter()
+                        .any(|r| (r.start()..r.end()).contains(&number));
+                assert!(is_used || is_reserved, "{}.{name}", message.name());
+            }
         }
     }
 }

@@ -100,8 +100,8 @@ fn values_for_later_versions_stay_where_they_are() {
         ("MapReplicaRole", "UNSPECIFIED = 0, LEARNER = 1, LOST = 2"),
         (
             "Feature",
-            "UNSPECIFIED = 0, TTL = 1, LEASE = 2, FENCE = 3, TRANSACTION = 4, KEYSPACES = 6, \
-             ACK_LEVELS = 7, CRDT = 8",
+            "UNSPECIFIED = 0, TTL = 1, LEASE = 2, FENCE = 3, TRANSACTION = 4, WATCH = 5, \
+             KEYSPACES = 6, ACK_LEVELS = 7, CRDT = 8",
         ),
     ];
     let set = descriptors();
@@ -120,7 +120,6 @@ fn values_for_later_versions_stay_where_they_are() {
 #[test]
 fn reserved_numbers_and_names_stay() {
     let golden: &[(&str, (i32, i32), &[&str])] = &[
-        ("Command", (14, 14), &[]),
         ("CommandOperation", (11, 15), &["lease_id", "fence"]),
         ("DeleteRequest", (2, 2), &["value"]),
         ("BatchRequest", (13, 13), &["return_previous"]),

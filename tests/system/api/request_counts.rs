@@ -125,6 +125,8 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
                 "Pipeline",
                 "Cancel",
                 "Commit",
+                "RevokeLease",
+                "ReleaseLock",
             ];
             let is_order = method.starts_with("Set")
                 || method.starts_with("Change")
@@ -132,10 +134,11 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
                 || method.ends_with("Keyspace")
                 || ["Decommission", "CancelMove", "SplitShard", "MergeShards", "AcceptTime"]
                     .contains(&method.as_str());
-            let is_crdt_write = ["Update", "Seal", "Erase", "ReclaimRights"].contains(&&*method);
+            let has_no_session =
+                ["Update", "Seal", "Erase", "ReclaimRights", "GrantLease"].contains(&&*method);
             let outcome = match writes.contains(&method.as_str()) {
                 true => Outcome::AttemptNotApplied,
-                false if is_order || is_crdt_write => Outcome::NotApplied,
+                false if is_order || has_no_session => Outcome::NotApplied,
                 false => Outcome::Unspecified,
             };
             assert_eq!(failure.outcome(), outcome, "{method}");

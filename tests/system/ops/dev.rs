@@ -75,6 +75,9 @@ fn a_restart_after_a_split_counts_the_new_shards() {
         let put = copied(&mut dev, &["put greeting hello"]);
         dev.line(&[&format!("ready: {shards} of {shards} shards have leaders")]);
         if shards == 8 {
+            // The change history needs no setup.
+            let cut = put.replace("put greeting hello", "cut");
+            until("a cut", TIMEOUT, || sh(&cut).status.success().then_some(()));
             let split = put.replace("put greeting hello", "shard split 1");
             until("the split", TIMEOUT, || sh(&split).status.success().then_some(()));
         }

@@ -5,6 +5,9 @@
 #[expect(dead_code, reason = "its `main` connects to the default ports")]
 mod crdt_example;
 mod page;
+mod recipes;
+#[path = "../../../crates/client/examples/recipes.rs"]
+mod recipes_example;
 mod shell;
 #[path = "../../../crates/client/examples/transactions.rs"]
 #[expect(dead_code, reason = "its `main` connects to the default ports")]
@@ -126,6 +129,7 @@ fn rust_examples_are_the_compiled_ones() {
         ("docs/api.md", "hello"),
         ("docs/transactions.md", "transactions"),
         ("docs/crdt.md", "crdt"),
+        ("docs/recipes.md", "recipes"),
     ] {
         let compiled = page::read(&format!("crates/client/examples/{name}.rs"));
         let mut blocks = page::blocks(&page::read(path));
@@ -141,6 +145,14 @@ fn transactions_and_expiry() {
     let mut shell = cluster();
     shell.run_with("docs/transactions.md", |_, heading| has_python || heading != "Python");
     shell.run("docs/expiry.md");
+}
+
+#[test]
+#[ignore = "full tier"]
+fn leases_and_watch() {
+    let mut shell = cluster();
+    shell.run("docs/leases.md");
+    shell.run("docs/watch.md");
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use quorate_proto::v1::{
 };
 use quorate_tests::binaries::repository;
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::raw::{failure, key_in, methods, within};
+use quorate_tests::raw::{failure, key_in, methods, send_raw, within};
 use quorate_tests::{Cluster, ClusterOptions, frozen, until_async};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -30,7 +30,30 @@ use crate::cluster::membership::kvctl;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 41] = [
+const CONSTANT: [(&str, &str); 64] = [
+    ("quorate_watches", "the suite `history::long_lived` checks it"),
+    ("quorate_watch_feeds", "the same"),
+    ("quorate_watch_events", "the same"),
+    ("quorate_watch_lag_seconds", "the same"),
+    ("quorate_watch_buffer_bytes", "the same"),
+    ("quorate_watch_catch_up_pages", "the same"),
+    ("quorate_fresh_cuts", "the same"),
+    ("quorate_closing_ticks", "the same"),
+    ("quorate_history_bytes", "the same"),
+    ("quorate_history_oldest_seconds", "the same"),
+    ("quorate_history_trims", "the same"),
+    ("quorate_history_early_trims", "the same"),
+    ("quorate_leases", "the same"),
+    ("quorate_leases_granted", "the same"),
+    ("quorate_lease_renewals", "the same"),
+    ("quorate_leases_revoked", "the same"),
+    ("quorate_leases_expired", "the same"),
+    ("quorate_locks_acquired", "the same"),
+    ("quorate_lock_waiters", "the same"),
+    ("quorate_watch_remote_pages", "no keyspace has a change history here"),
+    ("quorate_watch_compacted", "the same"),
+    ("quorate_strict_cut_aborts", "the same"),
+    ("quorate_lease_expiry_lag_seconds", "there are no leases here"),
     ("quorate_journal_bytes", "the suite `crdt::replication` checks it"),
     ("quorate_journal_unsettled", "the same"),
     ("quorate_journal_oldest_seconds", "the same"),
@@ -92,6 +115,8 @@ fn registered() -> BTreeSet<String> {
         "crates/server/auth/src/metrics.rs",
         "crates/server/data/src/metrics.rs",
         "crates/server/eventual/src/metrics.rs",
+        "crates/server/lease/src/metrics.rs",
+        "crates/server/watch/src/metrics.rs",
         "crates/server/multiraft/src/metrics.rs",
         "crates/server/store/src/metrics.rs",
         "crates/server/store/src/metrics/requests.rs",
@@ -254,14 +279,11 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     kvctl(cluster, "keyspaces", 0);
     kvctl(cluster, "keyspace create votes --shards 1 --type counter", 0);
     kvctl(cluster, "-k votes incr yes 1 --copies 2", 0);
-    let mut crdt = crate::crdt::stub(cluster, 1);
-    let _ = crdt.read(Request::new(Default::default())).await;
-    let _ = crdt.list_keys(Request::new(Default::default())).await;
-    let _ = crdt.await_threshold(Request::new(Default::default())).await;
-    let _ = crdt.seal(Request::new(Default::default())).await;
-    let _ = crdt.erase(Request::new(Default::default())).await;
-    let _ = crdt.explain(Request::new(Default::default())).await;
-    let _ = crdt.reclaim_rights(Request::new(Default::default())).await;
+    for (_, path) in methods() {
+        if ["Crdt/", "History/", "Leases/", "Locks/"].iter().any(|service| path.contains(service)) {
+            let _ = send_raw(&cluster.channel(1), &path, vec![b""]).await;
+        }
+    }
     cluster.change_auth(Change::AddRole("role".into())).await;
     let _ = client.change_grant(Default::default()).await;
     let _ = client.change_password(Default::default()).await;

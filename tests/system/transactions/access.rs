@@ -5,10 +5,10 @@ use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{CancelRequest, Grant, PrincipalLimits, Reason, Right, SetLimits};
 
 use super::*;
-use crate::security::owns;
+use crate::security::{client_of, owns};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rights_cover_nested_branches_previous_values_and_open_ranges() {
+async fn rights_cover_nested_branches_previous_values_leases_and_open_ranges() {
     let mut cluster = prepare(1);
     let audit = cluster.directory().join("audit");
     cluster.secure();
@@ -49,6 +49,42 @@ async fn rights_cover_nested_branches_previous_values_and_open_ranges() {
         (lines.count() == 5).then_some(())
     })
     .await;
+    check_leases_and_fences(&cluster).await;
+}
+
+async fn check_leases_and_fences(cluster: &Cluster) {
+    const DENIED: Option<Reason> = Some(Reason::PermissionDenied);
+    const TTL: Duration = Duration::from_secs(600);
+    cluster
+        .add_user("bob", [owns("b/"), vec![Grant::of_prefix(Right::Write, b"w/")]].concat())
+        .await;
+    let (root, bob) = (cluster.client(), client_of(cluster, "bob"));
+    let (foreign, own) = (
+        root.grant_lease(TTL).await.expect("allowed").id,
+        bob.grant_lease(TTL).await.expect("allowed").id,
+    );
+
+    assert_eq!(bob.put("b/1", "x").lease(foreign).await.expect_err("denied").reason(), DENIED);
+    let unreached = txn::program().then(txn::put("b/1", "x").lease(foreign));
+    assert_eq!(bob.txn().otherwise(unreached).await.expect_err("denied").reason(), DENIED);
+    assert_eq!(bob.lock("b/lock", foreign).await.map(drop).expect_err("denied").reason(), DENIED);
+    assert_eq!(bob.describe_lease(foreign, true).await.expect_err("denied").reason(), DENIED);
+    assert_eq!(bob.revoke_lease(foreign).await.expect_err("denied").reason(), DENIED);
+    assert_eq!(bob.renew_leases([foreign, own]).await.expect("allowed").ended, [foreign]);
+    assert!(matches!(&bob.leases().await.expect("allowed")[..], [only] if only.id == own));
+    assert_eq!(root.leases().await.expect("allowed").len(), 2);
+
+    // The outcome of a fenced write would tell who holds the lock.
+    let lock = root.lock("w/lock", foreign).await.expect("allowed");
+    assert_eq!(bob.put("b/1", "x").guarded_by(&lock).await.expect_err("denied").reason(), DENIED);
+    let fenced = bob.txn().then(txn::delete("b/1")).guarded_by(&lock);
+    assert_eq!(fenced.await.expect_err("denied").reason(), DENIED);
+
+    bob.put("b/1", "x").lease(own).await.expect("allowed");
+    root.put("secret", "x").lease(own).await.expect("allowed");
+    assert_eq!(bob.describe_lease(own, true).await.expect("allowed").keys, ["b/1"]);
+    assert_eq!(root.describe_lease(own, true).await.expect("allowed").keys, ["b/1", "secret"]);
+    assert!(root.revoke_lease(own).await.expect("allowed"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,7 +10,7 @@ use quorate_proto::v1::{
     GetAction, IncrementAction, PutAction,
 };
 
-use super::builder::{require, wire_ttl, write_builder};
+use super::builder::{fence_methods, require, wire_ttl, write_builder};
 use crate::client::Client;
 
 impl Client {
@@ -27,6 +27,8 @@ write_builder! {
 }
 
 impl Batch<'_> {
+    fence_methods!();
+
     /// Adds a put.
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         let value = value.into();
@@ -44,6 +46,16 @@ impl Batch<'_> {
             key: key.into(),
             action: Some(Action::Put(PutAction { value: value.into() })),
             ttl: wire_ttl(ttl),
+            ..BatchOperation::default()
+        })
+    }
+
+    /// Adds a put of a key that is deleted when the lease ends.
+    pub fn put_with_lease(self, key: impl Into<Bytes>, value: impl Into<Bytes>, id: u64) -> Self {
+        self.operation(BatchOperation {
+            key: key.into(),
+            action: Some(Action::Put(PutAction { value: value.into() })),
+            lease_id: id,
             ..BatchOperation::default()
         })
     }
@@ -73,10 +85,13 @@ impl Batch<'_> {
         self.act(key, Action::Get(GetAction {}))
     }
 
-    /// Adds an arbitrary operation, which may have a condition and a TTL.
+    /// Adds an arbitrary operation, which may have a condition and a TTL or lease.
     pub fn operation(mut self, operation: BatchOperation) -> Self {
         if operation.ttl.is_some() {
             require(&mut self.request.required_features, Feature::Ttl);
+        }
+        if operation.lease_id != 0 {
+            require(&mut self.request.required_features, Feature::Lease);
         }
         self.request.operations.push(operation);
         self

@@ -4,10 +4,10 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_proto::v1::{AckLevel, Feature, ReadLevel, ReadOptions, SessionToken};
+use quorate_proto::v1::{AckLevel, Feature, ReadLevel, ReadOptions, Reason, SessionToken};
 
 use crate::call::{CallOptions, SessionMode};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::inner::ClientInner;
 use crate::retry::RetryClass;
 use crate::router::Route;
@@ -23,12 +23,14 @@ pub(crate) struct ReadConsistency {
     pub level: Option<ReadLevel>,
     pub token: Option<SessionToken>,
     pub max_staleness: Option<Duration>,
+    /// The cut of a snapshot read; 0 = a fresh one.
+    pub at: u64,
 }
 
 impl ReadConsistency {
     pub fn new(client: &ClientInner) -> ReadConsistency {
         let level = (!client.config.keyspace_level).then_some(client.config.level);
-        ReadConsistency { level, token: None, max_staleness: None }
+        ReadConsistency { level, token: None, max_staleness: None, at: 0 }
     }
 
     /// Returns the preferred destination of the read.
@@ -66,6 +68,7 @@ impl ReadConsistency {
             token: self.token.or_else(|| session.then(seen).flatten()),
             max_staleness: self.max_staleness.and_then(|d| d.try_into().ok()),
             keyspace_default: self.level.is_none(),
+            at: if self.level == Some(ReadLevel::Snapshot) { self.at } else { 0 },
         })
     }
 }
@@ -110,6 +113,21 @@ macro_rules! read_methods {
             self
         }
 
+        /// Reads all shards at one fresh [cut](crate::Client::cut), which receipts report as their
+        /// `log_time`. The keyspace must have a retention. For a scan or a multi-get, all of its
+        /// shards must be available, including those that are not read.
+        pub fn snapshot(self) -> Self {
+            self.at(0)
+        }
+
+        /// Like [`snapshot`](Self::snapshot), at the cut with this time. The read fails with
+        /// `COMPACTED` if the change history starts later.
+        pub fn at(mut self, time: u64) -> Self {
+            self.consistency.level = Some(ReadLevel::Snapshot);
+            self.consistency.at = time;
+            self
+        }
+
         /// Selects a bounded-staleness read of data that is at most `age` old.
         pub fn max_staleness(mut self, age: Duration) -> Self {
             self.consistency.level = Some(ReadLevel::Bounded);
@@ -136,6 +154,7 @@ macro_rules! write_builder {
             session: $crate::call::SessionMode,
             slot: Option<$crate::WriteIdSlot>,
             timeout: Option<std::time::Duration>,
+            lock_keyspace: Option<String>,
         }
 
         impl<'a> $name<'a> {
@@ -144,7 +163,7 @@ macro_rules! write_builder {
                 let client = &*client.inner;
                 request.set_ack(client.config.ack);
                 let session = $crate::kv::builder::default_session(client);
-                Self { client, request, session, slot: None, timeout: None }
+                Self { client, request, session, slot: None, timeout: None, lock_keyspace: None }
             }
 
             $crate::kv::builder::common_methods!();
@@ -154,9 +173,10 @@ macro_rules! write_builder {
             ///
             /// - `All` waits for every voter. If the write commits but a voter does not confirm it,
             ///   the error is [`Error::Unknown`](crate::Error::Unknown) with the outcome `Applied`.
-            /// - `Leader` affects only a put or delete without a condition, `return_previous` or
-            ///   `write_id`. That write has no session, and a failover can lose it until it is
-            ///   [flushed](crate::Client::flush). The keyspace must have an `async_lag`.
+            /// - `Leader` affects only a put or delete without a condition, lease, fence,
+            ///   `return_previous` or `write_id`. That write has no session, and a failover can
+            ///   lose it until it is [flushed](crate::Client::flush). The keyspace must have an
+            ///   `async_lag`.
             pub fn ack(mut self, level: $crate::api::AckLevel) -> Self {
                 self.request.set_ack(level);
                 self
@@ -197,13 +217,17 @@ macro_rules! write_builder {
             type IntoFuture = $crate::ResponseFuture<'a, $response>;
 
             fn into_future(self) -> Self::IntoFuture {
-                let Self { client, mut request, session, slot, timeout } = self;
+                let Self { client, mut request, session, slot, timeout, lock_keyspace } = self;
                 let ack = request.ack();
                 $crate::kv::builder::require_ack(&mut request.required_features, ack);
                 request.after = client.tokens.log_time();
                 $(let session = $crate::kv::builder::session_for(ack, $early(&request), session);)?
                 let options = $crate::kv::builder::write_options(client, session, slot, timeout);
                 $(let options = $adjust(&mut request, options);)?
+                let lock = lock_keyspace.as_deref();
+                if let Some(error) = $crate::kv::builder::foreign_lock(lock, &request.keyspace) {
+                    return Box::pin(std::future::ready(Err::<$response, _>(error)));
+                }
                 Box::pin(client.execute(request, options))
             }
         }
@@ -260,7 +284,56 @@ macro_rules! ttl_method {
     };
 }
 
-pub(crate) use {common_methods, condition_methods, read_methods, ttl_method, write_builder};
+/// Defines the `lease` method of a write.
+macro_rules! lease_method {
+    () => {
+        /// Deletes the key when this [lease](crate::Client::lease) ends. If it has ended already,
+        /// the write fails with `NO_LEASE`. Cannot be combined with a TTL.
+        pub fn lease(mut self, id: u64) -> Self {
+            let features = &mut self.request.required_features;
+            $crate::kv::builder::require(features, $crate::api::Feature::Lease);
+            self.request.lease_id = id;
+            self
+        }
+    };
+}
+
+/// Defines the methods that make a write depend on a lock.
+macro_rules! fence_methods {
+    () => {
+        /// Applies the write only while `lock` is held. Otherwise it fails with `FENCED`.
+        /// A lock of another keyspace is [invalid](crate::Error::Invalid).
+        pub fn guarded_by(self, lock: &$crate::Lock) -> Self {
+            let mut fenced = self.fence(lock.name().clone(), lock.fence());
+            fenced.lock_keyspace = Some(lock.keyspace_name().to_owned());
+            fenced
+        }
+
+        /// Like [`guarded_by`](Self::guarded_by), given the name and fence of a lock in the same
+        /// keyspace.
+        pub fn fence(mut self, lock: impl Into<bytes::Bytes>, fence: u64) -> Self {
+            let features = &mut self.request.required_features;
+            $crate::kv::builder::require(features, $crate::api::Feature::Fence);
+            (self.request.lock, self.request.fence) = (lock.into(), fence);
+            self.lock_keyspace = None;
+            self
+        }
+    };
+}
+
+pub(crate) use {
+    common_methods, condition_methods, fence_methods, lease_method, read_methods, ttl_method,
+    write_builder,
+};
+
+/// Returns an error if a write's lock is in another keyspace. The node would check the fence
+/// against an unrelated key of the same name.
+pub(crate) fn foreign_lock(lock_keyspace: Option<&str>, keyspace: &str) -> Option<Error> {
+    let other = lock_keyspace.filter(|name| *name != keyspace)?;
+    let [other, own] = [other, keyspace].map(|name| if name.is_empty() { "default" } else { name });
+    let message = format!("a lock in keyspace {other:?} cannot guard a write in keyspace {own:?}");
+    Some(Error::invalid(Reason::BadRequest, message))
+}
 
 /// Returns the session mode of writes that do not set one.
 pub(crate) fn default_session(client: &ClientInner) -> SessionMode {
@@ -320,4 +393,9 @@ pub(crate) fn write_options(
 
 pub(crate) fn read_options(route: Route, deadline: Instant) -> CallOptions {
     CallOptions { route, class: RetryClass::Read, session: SessionMode::None, slot: None, deadline }
+}
+
+/// Returns the options of a write that is safe to repeat without a session.
+pub(crate) fn idempotent_options(route: Route, deadline: Instant) -> CallOptions {
+    CallOptions { class: RetryClass::SessionWrite, ..read_options(route, deadline) }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::v1::{DeleteRequest, DeleteResponse};
 
-use super::builder::{condition_methods, write_builder};
+use super::builder::{condition_methods, fence_methods, write_builder};
 use crate::client::Client;
 
 impl Client {
@@ -17,9 +17,12 @@ impl Client {
 write_builder! {
     /// A request to delete a key, created by [`Client::delete`].
     Delete(DeleteRequest) -> DeleteResponse,
-    early_if |delete: &DeleteRequest| delete.condition.is_none() && !delete.return_previous
+    early_if |delete: &DeleteRequest| {
+        delete.condition.is_none() && !delete.return_previous && delete.fence == 0
+    }
 }
 
 impl Delete<'_> {
     condition_methods!(condition);
+    fence_methods!();
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::v1::{IncrementRequest, IncrementResponse};
 
-use super::builder::{condition_methods, ttl_method, write_builder};
+use super::builder::{condition_methods, fence_methods, lease_method, ttl_method, write_builder};
 use crate::client::Client;
 
 impl Client {
@@ -22,4 +22,6 @@ write_builder! {
 impl Increment<'_> {
     condition_methods!(condition);
     ttl_method!("By default, the key keeps its deadline.");
+    lease_method!();
+    fence_methods!();
 }

@@ -17,6 +17,7 @@ use quorate_proto::v1::{
 use tonic::{Code, Streaming};
 
 use super::builder::{ReadConsistency, common_methods, read_methods, read_options};
+use super::cut::fresh_cut;
 use super::get::Get;
 use crate::attempt::AttemptError;
 use crate::client::Client;
@@ -80,8 +81,15 @@ impl<'a> MultiGet<'a> {
     read_methods!();
 
     /// Reads all keys, splitting them across requests if necessary.
-    async fn run(self) -> Vec<Result<GetResponse>> {
+    async fn run(mut self) -> Vec<Result<GetResponse>> {
         let deadline = self.client.deadline(self.timeout);
+        // All parts and retries must read at the same cut.
+        if self.consistency.level == Some(ReadLevel::Snapshot) && self.consistency.at == 0 {
+            match fresh_cut(self.client, &self.request.keyspace, deadline).await {
+                Ok(cut) => self.consistency.at = cut.time,
+                Err(error) => return vec![Err(error); self.keys.len()],
+            }
+        }
         let mut results: Results = vec![None; self.keys.len()];
         for part in parts(&self.keys) {
             self.read(part.collect(), deadline, &mut results).await;
@@ -337,6 +345,7 @@ fn key_response(
         create_revision: result.create_revision,
         log_time: result.log_time,
         expires_at_ms: result.expires_at_ms,
+        lease_id: result.lease_id,
         receipt,
         token,
     }

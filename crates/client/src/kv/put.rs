@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::v1::{PutRequest, PutResponse};
 
-use super::builder::{condition_methods, ttl_method, write_builder};
+use super::builder::{condition_methods, fence_methods, lease_method, ttl_method, write_builder};
 use crate::client::Client;
 
 impl Client {
@@ -17,10 +17,14 @@ impl Client {
 write_builder! {
     /// A request to write a key, created by [`Client::put`].
     Put(PutRequest) -> PutResponse,
-    early_if |put: &PutRequest| put.condition.is_none() && !put.return_previous
+    early_if |put: &PutRequest| {
+        put.condition.is_none() && !put.return_previous && put.lease_id == 0 && put.fence == 0
+    }
 }
 
 impl Put<'_> {
     condition_methods!(condition);
     ttl_method!("By default, the write removes any deadline.");
+    lease_method!();
+    fence_methods!();
 }

@@ -11,6 +11,7 @@ use quorate_proto::v1::{
 use tonic::Streaming;
 
 use super::builder::{ReadConsistency, common_methods, read_methods, read_options};
+use super::cut::fresh_cut;
 use crate::attempt::AttemptError;
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -28,8 +29,8 @@ impl Client {
 
 /// A request to read keys in byte order across all shards, created by [`Client::scan`].
 ///
-/// A scan is not a snapshot. Each page reads each shard at a single log index, but a later page, or
-/// the rest of a resumed page, may see newer data.
+/// Without [`snapshot`](Self::snapshot) or [`at`](Self::at), each page reads each shard at a single
+/// log index, but a later page, or the rest of a resumed page, may see newer data.
 #[derive(Debug)]
 #[must_use = "a scan is started with `rows`, `count` or `collect`"]
 pub struct Scan<'a> {
@@ -207,6 +208,13 @@ impl Rows {
         &self.receipts
     }
 
+    /// Returns the cut of a snapshot scan. A fresh cut is known after the first call to
+    /// [`next`](Self::next).
+    #[must_use]
+    pub fn cut(&self) -> Option<u64> {
+        self.request.read.as_ref().map(|read| read.at).filter(|at| *at != 0)
+    }
+
     /// Converts the cursor into a stream, which ends after its first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<ScanRow>> + Send {
         futures::stream::unfold(Some(self), |rows| async {
@@ -227,6 +235,13 @@ impl Rows {
     async fn open(&mut self) -> Result<()> {
         let deadline = self.wait_until();
         self.client.ensure_map(deadline).await;
+        // A page reports its cut only at its end, which is too late to resume a broken one.
+        if let Some(read) = &mut self.request.read
+            && read.level() == ReadLevel::Snapshot
+            && read.at == 0
+        {
+            read.at = fresh_cut(&self.client, &self.request.keyspace, deadline).await?.time;
+        }
         let route = match self.request.shard(&self.client.router.table()) {
             // After a failure, do not insist on the same node.
             _ if self.last_error.is_some() => Route::Any,

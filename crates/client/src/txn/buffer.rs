@@ -31,13 +31,14 @@ struct Read {
 #[derive(Clone, Debug)]
 pub(super) enum Write {
     Put { value: Bytes, ttl: Option<Duration> },
+    PutWithLease { value: Bytes, id: u64 },
     Delete,
 }
 
 impl Write {
     pub fn value(&self) -> Option<Bytes> {
         match self {
-            Write::Put { value, .. } => Some(value.clone()),
+            Write::Put { value, .. } | Write::PutWithLease { value, .. } => Some(value.clone()),
             Write::Delete => None,
         }
     }
@@ -46,6 +47,7 @@ impl Write {
         match self {
             Write::Put { value, ttl: None } => operation::put(key, value).into(),
             Write::Put { value, ttl: Some(ttl) } => operation::put(key, value).ttl(ttl).into(),
+            Write::PutWithLease { value, id } => operation::put(key, value).lease(id).into(),
             Write::Delete => operation::delete(key).into(),
         }
     }

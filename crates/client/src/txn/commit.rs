@@ -10,7 +10,7 @@ use quorate_proto::v1::{
 use super::operation::program_methods;
 use crate::call::CallOptions;
 use crate::client::Client;
-use crate::kv::builder::{read_options, require, write_builder};
+use crate::kv::builder::{fence_methods, read_options, require, write_builder};
 
 impl Client {
     /// Starts a one-shot [transaction](crate::txn) over any keys of this handle's keyspace.
@@ -36,6 +36,7 @@ write_builder! {
 
 impl Txn<'_> {
     program_methods!();
+    fence_methods!();
 
     /// Returns the key with which [`Client::cancel`] resolves an unknown outcome.
     #[must_use]
@@ -54,6 +55,9 @@ fn prepare(request: &mut CommitRequest, options: CallOptions) -> CallOptions {
     require(&mut request.required_features, Feature::Transaction);
     if program.has_ttl() {
         require(&mut request.required_features, Feature::Ttl);
+    }
+    if !program.lease_ids().is_empty() {
+        require(&mut request.required_features, Feature::Lease);
     }
     if program.is_read_only() {
         return read_options(options.route, options.deadline);

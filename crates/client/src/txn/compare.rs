@@ -67,6 +67,11 @@ macro_rules! quantities {
             Quantity { subject: $subject(self.0), target: Target::LogTime }
         }
 
+        /// Compares the lease id, which is 0 for a key that has no lease or is absent.
+        pub fn lease(self) -> Quantity<u64> {
+            Quantity { subject: $subject(self.0), target: Target::LeaseId }
+        }
+
         /// Compares the number of keys that are present.
         pub fn count(self) -> Quantity<u64> {
             Quantity { subject: $subject(self.0), target: Target::Count }

@@ -5,17 +5,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, mem};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::v1::{AckLevel, CommitResponse, ProgramResult, Reason};
 use rand::Rng;
+use tokio::sync::OnceCell;
 
 use super::buffer::Buffer;
 use super::commit::CommitResponseExt;
+use super::compare;
 use super::transaction::Transaction;
 use crate::attempt::AttemptError;
 use crate::call::RETRY_TIME_MIN;
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::kv::builder::foreign_lock;
+use crate::lock::Lock;
 use crate::write_id::WriteIdSlot;
 
 /// The longest pause between two runs.
@@ -25,7 +30,8 @@ impl Client {
     /// Runs `body` as an interactive transaction in this handle's keyspace.
     ///
     /// Its writes are committed only if nothing that it read has changed. Otherwise it runs again,
-    /// so it should have no other effects. A run that is going to be repeated may see inconsistent
+    /// so it should have no other effects. In a keyspace with a retention, each run reads at one
+    /// fresh [cut](Client::cut). Elsewhere, a run that is going to be repeated may see inconsistent
     /// values. It should then return an error, and neither panic nor loop.
     ///
     /// ```no_run
@@ -58,6 +64,9 @@ impl Client {
             timeout: None,
             ack: self.inner.config.ack,
             slot: WriteIdSlot::default(),
+            snapshot: true,
+            fence: None,
+            lock_keyspace: None,
         }
     }
 }
@@ -70,6 +79,9 @@ pub struct Transact<'a, F> {
     timeout: Option<Duration>,
     ack: AckLevel,
     slot: WriteIdSlot,
+    snapshot: bool,
+    fence: Option<(Bytes, u64)>,
+    lock_keyspace: Option<String>,
 }
 
 /// The result of an interactive transaction.
@@ -80,7 +92,7 @@ pub struct Committed<T> {
     pub value: T,
     /// The number of runs, at least 1.
     pub attempts: u32,
-    /// The response to the commit. It has no receipt if the run neither read nor wrote.
+    /// The response to the commit. It has no receipt if an unfenced run neither read nor wrote.
     pub response: CommitResponse,
 }
 
@@ -93,6 +105,25 @@ impl<F> Transact<'_, F> {
     /// Sets when the commit is acknowledged; see [`Txn::ack`](super::Txn::ack).
     pub fn ack(self, ack: AckLevel) -> Self {
         Self { ack, ..self }
+    }
+
+    /// Reads the latest values even in a keyspace with a retention. This saves the cut, which
+    /// involves every shard of the keyspace, but lets a failing run see inconsistent values.
+    pub fn without_snapshot(self) -> Self {
+        Self { snapshot: false, ..self }
+    }
+
+    /// Commits only while `lock` is held. Otherwise the transaction fails with `FENCED`.
+    /// A lock of another keyspace is [invalid](Error::Invalid).
+    pub fn guarded_by(self, lock: &Lock) -> Self {
+        let lock_keyspace = Some(lock.keyspace_name().to_owned());
+        Self { lock_keyspace, ..self.fence(lock.name().clone(), lock.fence()) }
+    }
+
+    /// Like [`guarded_by`](Self::guarded_by), given the name and fence of a lock in the same
+    /// keyspace.
+    pub fn fence(self, lock: impl Into<Bytes>, fence: u64) -> Self {
+        Self { fence: Some((lock.into(), fence)), lock_keyspace: None, ..self }
     }
 
     /// Stores the id and [anchor key](WriteIdSlot::anchor) of each commit in `slot` before it is
@@ -120,22 +151,29 @@ where
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Transact { client, mut body, timeout, ack, slot } = self;
+        let Transact { client, mut body, timeout, ack, slot, snapshot, fence, lock_keyspace } =
+            self;
         let deadline = client.inner.deadline(timeout);
         let margin = RETRY_TIME_MIN.max(deadline.saturating_duration_since(Instant::now()) / 10);
-        let mut runs = Runs { client, deadline, margin, ack, slot, attempts: 1 };
+        let mut runs = Runs { client, deadline, margin, ack, slot, fence, attempts: 1 };
         Box::pin(async move {
             runs.slot.clear();
+            if let Some(error) = foreign_lock(lock_keyspace.as_deref(), client.keyspace_name()) {
+                return Err(E::from(error));
+            }
             loop {
                 let (started, shared) = (Instant::now(), Arc::<Mutex<Buffer>>::default());
                 let buffer = Arc::clone(&shared);
-                let result = body(Transaction { client: client.clone(), deadline, buffer }).await;
+                let cut = if snapshot { OnceCell::new() } else { OnceCell::from(None) };
+                let txn = Transaction { client: client.clone(), deadline, buffer, cut };
+                let result = body(txn).await;
                 let mut buffer = mem::take(&mut *shared.lock());
                 // An error may stem from inconsistent reads, so those are still validated.
-                if result.is_err() {
+                let has_failed = result.is_err();
+                if has_failed {
                     buffer.discard_writes();
                 }
-                if let Some(response) = runs.commit(buffer).await? {
+                if let Some(response) = runs.commit(buffer, has_failed).await? {
                     return Ok(Committed { value: result?, attempts: runs.attempts, response });
                 }
                 drop(result);
@@ -153,18 +191,26 @@ struct Runs<'a> {
     margin: Duration,
     ack: AckLevel,
     slot: WriteIdSlot,
+    fence: Option<(Bytes, u64)>,
     attempts: u32,
 }
 
 impl Runs<'_> {
     /// Commits a run. Returns `None` if it had a conflict, and so certainly wrote nothing.
-    async fn commit(&self, buffer: Buffer) -> Result<Option<CommitResponse>> {
-        let Some(program) = buffer.into_program() else { return Ok(None) };
+    async fn commit(&self, buffer: Buffer, has_failed: bool) -> Result<Option<CommitResponse>> {
+        let Some(mut program) = buffer.into_program() else { return Ok(None) };
         if program.compares.is_empty() && program.then.is_empty() {
-            let result = Some(ProgramResult { succeeded: true, results: Vec::new() });
-            return Ok(Some(CommitResponse { applied: true, result, ..Default::default() }));
+            let Some((lock, _)) = self.fence.as_ref().filter(|_| !has_failed) else {
+                let result = Some(ProgramResult { succeeded: true, results: Vec::new() });
+                return Ok(Some(CommitResponse { applied: true, result, ..Default::default() }));
+            };
+            // The fence still needs a program to check it. This one succeeds if the fence holds.
+            program.compares.push(compare::key(lock.clone()).exists());
         }
-        let commit = self.client.commit(program).ack(self.ack).timeout(self.remaining());
+        let mut commit = self.client.commit(program).ack(self.ack).timeout(self.remaining());
+        if let Some((lock, fence)) = self.fence.clone() {
+            commit = commit.fence(lock, fence);
+        }
         Ok(Some(commit.note_write_id(&self.slot).await?).filter(CommitResponse::succeeded))
     }
 

@@ -68,6 +68,12 @@ impl KeyOperation {
         self.request.ttl = wire_ttl(ttl);
         self
     }
+
+    /// Deletes the key when this lease ends. Valid only for a put or increment without a TTL.
+    pub fn lease(mut self, id: u64) -> Self {
+        self.request.lease_id = id;
+        self
+    }
 }
 
 impl From<KeyOperation> for TxnOperation {

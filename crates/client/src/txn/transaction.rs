@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use quorate_proto::limits::TXN_STEPS_MAX;
 use quorate_proto::span::is_before;
 use quorate_proto::v1::{ReadLevel, Reason, ScanRow, TxnRange};
+use tokio::sync::OnceCell;
 
 use super::buffer::{Buffer, Write};
 use crate::client::Client;
@@ -24,19 +25,25 @@ pub struct Transaction {
     pub(super) client: Client,
     pub(super) deadline: Instant,
     pub(super) buffer: Arc<Mutex<Buffer>>,
+    /// The cut of all reads, or `None` if they are linearizable. The first read sets it.
+    pub(super) cut: OnceCell<Option<u64>>,
 }
 
 impl Transaction {
     /// Returns the value of a key, or `None` if it is absent.
     ///
     /// # Errors
-    /// Fails like a linearizable [`Client::get`].
+    /// Fails like [`Client::get`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         let key = key.into();
         if let Some(known) = self.buffer.lock().lookup(&key) {
             return Ok(known);
         }
         let get = self.client.get(key.clone()).level(ReadLevel::Linearizable);
+        let get = match self.cut().await? {
+            Some(time) => get.at(time),
+            None => get,
+        };
         let response = get.timeout(self.remaining()).await?;
         let value = response.found.then_some(response.value);
         self.buffer.lock().record_read(key, value.clone(), response.revision);
@@ -58,9 +65,32 @@ impl Transaction {
         self.buffer.lock().write(key.into(), Write::Put { value: value.into(), ttl: Some(ttl) });
     }
 
+    /// Writes a key that is deleted when the lease ends.
+    pub fn put_with_lease(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, id: u64) {
+        self.buffer.lock().write(key.into(), Write::PutWithLease { value: value.into(), id });
+    }
+
     /// Deletes a key.
     pub fn delete(&self, key: impl Into<Bytes>) {
         self.buffer.lock().write(key.into(), Write::Delete);
+    }
+
+    async fn cut(&self) -> Result<Option<u64>> {
+        self.cut.get_or_try_init(|| self.take_cut()).await.copied()
+    }
+
+    async fn take_cut(&self) -> Result<Option<u64>> {
+        self.client.inner.ensure_map(self.deadline).await;
+        let table = self.client.inner.router.table();
+        let keyspace = table.keyspace(self.client.keyspace_name());
+        if keyspace.and_then(|keyspace| keyspace.settings().history_retention()).is_none() {
+            return Ok(None);
+        }
+        match self.client.cut().timeout(self.remaining()).await {
+            // The cached map is outdated.
+            Err(error) if error.reason() == Some(Reason::NotRecording) => Ok(None),
+            cut => Ok(Some(cut?.time)),
+        }
     }
 
     fn remaining(&self) -> Duration {
@@ -116,7 +146,11 @@ impl TransactionScan<'_> {
     async fn read_stored(&self, limit: usize) -> Result<Vec<ScanRow>> {
         let mut range = self.range.clone();
         let scan = self.txn.client.scan().start(range.start.clone()).end(range.end.clone());
-        let scan = scan.level(ReadLevel::Linearizable).timeout(self.txn.remaining());
+        let scan = match self.txn.cut().await? {
+            Some(time) => scan.at(time),
+            None => scan.level(ReadLevel::Linearizable),
+        };
+        let scan = scan.timeout(self.txn.remaining());
         let scan = if self.reverse { scan.reverse() } else { scan };
         let rows = scan.limit(limit.min(TXN_STEPS_MAX) as u64).collect().await?;
         if rows.len() >= TXN_STEPS_MAX {

@@ -5,6 +5,7 @@ mod ack_levels;
 mod crdt;
 mod deprecated;
 mod keyspaces;
+mod leases;
 mod locality;
 mod multi_get;
 mod outcomes;
@@ -12,7 +13,9 @@ mod pipelined;
 mod routing;
 mod scans;
 mod sessions;
+mod snapshots;
 mod transactions;
+mod watches;
 
 use quorate_client::{Client, ClientConfig};
 use quorate_fake_cluster::FakeCluster;

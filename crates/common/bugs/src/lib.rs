@@ -149,6 +149,12 @@ bugs! {
     /// A Prepare waits for an older transaction instead of aborting.
     YoungerWaits = "younger-waits",
 
+    // --- Change history ----------------------------------------------------------------------
+    /// A merged shard takes the earlier of its parents' compaction points.
+    MergeTakesEarlierPoint = "merge-takes-earlier-point",
+    /// Trimming a deletion removes the marker of a later deletion of the same key.
+    TrimsNewerMarker = "trims-newer-marker",
+
     // --- CRDT keyspaces ----------------------------------------------------------------------
     /// A restarted writer continues its previous origin.
     ReusesOrigin = "reuses-origin",

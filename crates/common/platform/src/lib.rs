@@ -1,6 +1,7 @@
 //! Linux-specific system interfaces, each with a fallback for other Unix systems. The rest of
 //! `kvnode` and `kvctl` uses only portable interfaces.
 
+mod children;
 mod memory;
 mod proc;
 
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
+pub use children::{adopt_orphans, ignores_hangups, process_parents};
 pub use memory::memory_limit;
 pub use proc::{boot_id, machine_cpu_seconds, open_files, process_cpu_seconds, resident_bytes};
 

@@ -7,7 +7,7 @@ use quorate_client::api::condition::Expect;
 use quorate_client::api::{
     BatchOperation, CheckAction, Condition, DeleteAction, GetAction, IncrementAction, PutAction,
 };
-use quorate_client::limits::{TTL_MAX, TTL_MIN};
+use quorate_client::limits::{LEASE_ID_MAX, TTL_MAX, TTL_MIN};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -25,6 +25,7 @@ struct BatchLine {
     value_base64: Option<String>,
     by: Option<i64>,
     ttl: Option<Value>,
+    lease_id: Option<Value>,
     if_absent: Option<bool>,
     if_revision: Option<u64>,
     if_value: Option<String>,
@@ -98,8 +99,12 @@ fn convert(line: BatchLine, json: &Value) -> Result<BatchOperation, String> {
     }
     let takes_ttl = matches!(line.op, Op::Put | Op::Increment);
     given("ttl", line.ttl.is_some(), takes_ttl)?;
+    given("lease_id", line.lease_id.is_some(), takes_ttl)?;
     if takes_ttl {
-        reject_null(json, &["ttl"])?;
+        reject_null(json, &["ttl", "lease_id"])?;
+    }
+    if line.ttl.is_some() && line.lease_id.is_some() {
+        return Err("expected only one of ttl and lease_id".into());
     }
     let ttl = line.ttl.as_ref().map(ttl).transpose()?;
     let action = match line.op {
@@ -118,12 +123,25 @@ fn convert(line: BatchLine, json: &Value) -> Result<BatchOperation, String> {
         return_previous: false,
         action: Some(action),
         ttl: ttl.and_then(|ttl| ttl.try_into().ok()),
+        lease_id: line.lease_id.as_ref().map_or(Ok(0), lease_id)?,
     })
 }
 
 fn ttl(json: &Value) -> Result<Duration, String> {
     let text = json.as_str().ok_or(r#"ttl needs a unit and quotes, as in "30s""#)?;
     parse_ttl(text).map_err(|error| format!("ttl: {error}"))
+}
+
+/// Reads a lease id. Output has it as a string, because many JSON tools round such numbers.
+pub(crate) fn lease_id(json: &Value) -> Result<u64, String> {
+    let text = json.as_str().map_or_else(|| json.to_string(), str::to_owned);
+    parse_lease_id(&text).map_err(|error| format!("lease_id: {error}"))
+}
+
+/// Parses the id of a lease.
+pub fn parse_lease_id(text: &str) -> Result<u64, &'static str> {
+    let id = text.trim().parse().ok().filter(|id| (1..=LEASE_ID_MAX).contains(id));
+    id.ok_or("expected the decimal id that kvctl lease grant prints")
 }
 
 /// Rejects `null` where omitting the field changes the operation. In a script, `null` usually comes

@@ -60,6 +60,7 @@ fn compare(mut fields: Fields) -> Result<Compare, String> {
         fields.take("create_revision")?.map(Target::CreateRevision),
         log_time(&mut fields)?.map(Target::LogTime),
         fields.take("count")?.map(Target::Count),
+        lease_id(&mut fields)?.map(Target::LeaseId),
         exists.map(|_| Target::Count(0)),
     ];
     fields.reject_unknown()?;
@@ -71,8 +72,8 @@ fn compare(mut fields: Fields) -> Result<Compare, String> {
     match (exactly_one(subjects), exactly_one(targets)) {
         (None, _) => Err(fields.error("expected either a key or a range (prefix, start, end)")),
         (_, None) => Err(fields.error(
-            "expected exactly one of value, number, revision, create_revision, log_time_ms, count \
-             and exists",
+            "expected exactly one of value, number, revision, create_revision, log_time_ms, \
+             lease_id, count and exists",
         )),
         (subject, target) => Ok(Compare { subject, relation: relation.into(), target }),
     }
@@ -97,6 +98,15 @@ fn relation(fields: &mut Fields) -> Result<Option<Relation>, String> {
             return Err(fields.error(message));
         }
     }))
+}
+
+/// Reads the lease of a compare, where 0 stands for none.
+fn lease_id(fields: &mut Fields) -> Result<Option<u64>, String> {
+    match fields.take::<Value>("lease_id")? {
+        None => Ok(None),
+        Some(id) if id == 0 || id == "0" => Ok(Some(0)),
+        Some(id) => batch::lease_id(&id).map(Some).map_err(|error| fields.error(error)),
+    }
 }
 
 /// Reads a log time in the two parts that JSON output has.
@@ -173,8 +183,11 @@ mod tests {
                {"start": "a", "relation": ">", "create_revision": 3},
                {"end": "b", "relation": ">=", "log_time_ms": 1, "log_time_logical": 2},
                {"start": "a", "end": "b", "count": 4},
+               {"key": "a", "lease_id": 0},
+               {"key": "a", "lease_id": "9007199254740993"},
                {"key": "a", "exists": true}],
         "then": [{"op": "put", "key": "a", "value": "", "ttl": "1m", "if_absent": true},
+                 {"op": "put", "key": "b", "value": "", "lease_id": 9007199254740993},
                  {"op": "scan", "prefix": "", "limit": 2, "reverse": true, "keys_only": true},
                  {"op": "txn", "if": [{"key": "a", "exists": false}]}],
         "else": [{"else": [{"op": "delete_range", "prefix": "p"}]}]
@@ -190,8 +203,11 @@ mod tests {
             .when(txn::range("a", "").create_revision().gt(3))
             .when(txn::range("", "b").log_time().ge(65_538))
             .when(txn::range("a", "b").count().eq(4))
+            .when(txn::key("a").lease().eq(0))
+            .when(txn::key("a").lease().eq((1 << 53) + 1))
             .when(txn::key("a").count().gt(0))
             .then(txn::put("a", "").ttl(Duration::from_secs(60)).if_absent())
+            .then(txn::put("b", "").lease((1 << 53) + 1))
             .then(txn::scan(txn::range("", "")).limit(2).reverse().keys_only())
             .then(txn::program().when(txn::key("a").is_absent()))
             .otherwise(txn::program().otherwise(txn::delete_range(txn::range("p", "q"))));
@@ -232,6 +248,9 @@ mod tests {
             (r#"{"then": [{"op": "del", "key": "a", "ttl": "1s"}]}"#, "ttl is not allowed"),
             (r#"{"then": [{"op": "incr", "key": "a", "ttl": null}]}"#, "then[0]: ttl is null"),
             (r#"{"then": [{"op": "incr", "key": "a", "ttl": 30}]}"#, "ttl needs a unit"),
+            (r#"{"then": [{"op": "incr", "key": "a", "lease_id": null}]}"#, "lease_id is null"),
+            (r#"{"then": [{"op": "incr", "key": "a", "lease_id": 1e18}]}"#, "the decimal id"),
+            (r#"{"then": [{"op": "incr", "key": "a", "lease_id": 1, "ttl": "1s"}]}"#, "only one"),
             (&deep, "the limit is 8 levels"),
         ] {
             let error = document(text.as_bytes()).unwrap_err();

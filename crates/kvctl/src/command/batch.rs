@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_records::batch::operations;
 
-use super::write::single_write;
+use super::write::{fenced, single_write};
+use crate::cli::lease::{FenceArgs, LeaseArgs};
 use crate::cli::{Format, WriteArgs};
 use crate::context::Context;
 use crate::encoding::{Encoding, escape};
@@ -27,7 +28,7 @@ Each line is one operation, a JSON object:
   {\"op\": \"get\", \"key\": K}
 put, delete and increment take a CONDITION too: \"if_absent\": true, \"if_revision\": N or
 \"if_value\": V. Instead of key, value and if_value: key_base64, value_base64, if_value_base64.
-With \"ttl\": \"30s\", put and increment make the key expire.
+With \"ttl\": \"30s\" or \"lease_id\": \"ID\", put and increment make the key expire.
 
 Example; the keys share the hash tag 42 and therefore the shard:
 kvctl batch <<'END'
@@ -42,12 +43,19 @@ pub struct BatchArgs {
 
     #[command(flatten)]
     pub write: WriteArgs,
+
+    #[command(flatten)]
+    pub lease: LeaseArgs,
+
+    #[command(flatten)]
+    pub fence: FenceArgs,
 }
 
-pub async fn run(context: &mut Context) -> Result<Exit> {
-    let operations = operations(&context.input).map_err(Failure::usage)?;
-    let mut call = context.client.batch();
-    for operation in &operations {
+pub async fn run(context: &mut Context, args: BatchArgs) -> Result<Exit> {
+    let mut operations = operations(&context.input).map_err(Failure::usage)?;
+    let mut call = fenced!(context.client.batch(), args.fence.decode(Encoding::Utf8)?);
+    for operation in &mut operations {
+        args.lease.attach(operation);
         call = call.operation(operation.clone());
     }
     let response = single_write!(context, call)?;
@@ -126,4 +134,5 @@ pub fn result_json(operation: &BatchOperation, result: &BatchResult, applied: bo
         .with_version(result.revision, result.create_revision, result.log_time)
         .with_some("previous", result.previous.as_ref().map(json::stored_value))
         .with_deadline(result.expires_at_ms)
+        .with_lease(result.lease_id)
 }

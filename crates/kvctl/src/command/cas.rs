@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 
-use super::write::{WriteOutput, impl_write_output, print_stored, report_write, single_write};
+use super::write::{
+    WriteOutput, fenced, impl_write_output, print_stored, report_write, single_write,
+};
+use crate::cli::lease::{FenceArgs, LeaseArgs};
 use crate::cli::{Encodings, WriteArgs};
 use crate::context::Context;
 use crate::duration;
@@ -42,6 +45,7 @@ pub struct CasArgs {
 
     /// Delete the key after this time, such as 30s [default: never]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    #[arg(conflicts_with = "lease")]
     pub ttl: Option<Duration>,
 
     #[command(flatten)]
@@ -49,6 +53,12 @@ pub struct CasArgs {
 
     #[command(flatten)]
     pub write: WriteArgs,
+
+    #[command(flatten)]
+    pub lease: LeaseArgs,
+
+    #[command(flatten)]
+    pub fence: FenceArgs,
 }
 
 impl_write_output!(CompareAndSetResponse);
@@ -68,6 +78,10 @@ pub async fn run(context: &mut Context, args: CasArgs) -> Result<Exit> {
     if let Some(ttl) = args.ttl {
         call = call.ttl(ttl);
     }
+    if let Some(lease) = args.lease.id {
+        call = call.lease(lease);
+    }
+    let call = fenced!(call, args.fence.decode(args.encodings.key_encoding)?);
     let written: WriteOutput = single_write!(context, call)?.into();
     print_stored(&mut context.output, &key, &written, &encodings)?;
     Ok(report_write(context, &written))

@@ -8,11 +8,12 @@ use clap::{ArgGroup, Args};
 use futures::stream::{self, StreamExt as _};
 
 use super::write::{
-    WriteOutput, condition_from_flags, impl_write_output, print_conflict, report_write,
+    WriteOutput, condition_from_flags, fenced, impl_write_output, print_conflict, report_write,
     single_write,
 };
 use super::{decode, report_item, retry};
 use crate::cli::crdt::{HEADING, ReplaceArgs};
+use crate::cli::lease::{Fence, FenceArgs};
 use crate::cli::{Encodings, Format, WriteArgs};
 use crate::context::Context;
 use crate::exit::Exit;
@@ -56,6 +57,9 @@ pub struct DelArgs {
     #[command(flatten)]
     pub write: WriteArgs,
 
+    #[command(flatten)]
+    pub fence: FenceArgs,
+
     /// Remove only this field of a map
     #[arg(long, value_name = "FIELD", help_heading = HEADING, conflicts_with = "prefix")]
     pub field: Option<OsString>,
@@ -68,15 +72,16 @@ impl_write_output!(DeleteResponse);
 
 pub async fn run(context: &mut Context, args: DelArgs) -> Result<Exit> {
     let encodings = args.encodings;
+    let fence = args.fence.decode(encodings.key_encoding)?;
     if let Some(prefix) = &args.prefix {
         // An empty prefix is valid: every key begins with it.
         let prefix = decode(encodings.key_encoding, prefix)?;
-        return del_prefix(context, prefix, args.yes, &encodings).await;
+        return del_prefix(context, prefix, args.yes, fence, &encodings).await;
     }
     let keys = encodings.keys(&args.keys).map_err(Failure::usage)?;
     let condition = condition_from_flags(args.if_absent, args.if_revision);
     if let [key] = &keys[..] {
-        let mut call = context.client.delete(key.clone());
+        let mut call = fenced!(context.client.delete(key.clone()), fence);
         if let Some(condition) = condition {
             call = call.condition(condition).return_previous();
         }
@@ -87,7 +92,7 @@ pub async fn run(context: &mut Context, args: DelArgs) -> Result<Exit> {
         }
         return Ok(report_write(context, &written));
     }
-    let (removed, exit) = remove(context, stream::iter(keys), condition, &encodings).await?;
+    let (removed, exit) = remove(context, stream::iter(keys), condition, fence, &encodings).await?;
     print_count(context, removed)?;
     Ok(exit)
 }
@@ -98,6 +103,7 @@ async fn del_prefix(
     context: &mut Context,
     prefix: Bytes,
     confirmed: bool,
+    fence: Option<Fence>,
     encodings: &Encodings,
 ) -> Result<Exit> {
     // The keyspace's default level might miss recent keys.
@@ -120,7 +126,7 @@ async fn del_prefix(
         };
         std::future::ready(key)
     });
-    let (removed, exit) = remove(context, keys, None, encodings).await?;
+    let (removed, exit) = remove(context, keys, None, fence, encodings).await?;
     print_count(context, removed)?;
     match failed.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner) {
         Some(error) => {
@@ -178,12 +184,13 @@ async fn remove(
     context: &mut Context,
     keys: impl stream::Stream<Item = Bytes>,
     condition: Option<Condition>,
+    fence: Option<Fence>,
     encodings: &Encodings,
 ) -> Result<(u64, Exit)> {
     let client = context.client.clone();
     let interrupt = context.interrupt.clone();
     let responses = keys.map(|key| {
-        let mut call = client.delete(key.clone());
+        let mut call = fenced!(client.delete(key.clone()), fence.clone());
         if let Some(condition) = &condition {
             call = call.condition(condition.clone()).return_previous();
         }

@@ -14,6 +14,7 @@ use super::crdt::records::record_values;
 use super::decode;
 use crate::cli::RecordFormat;
 use crate::cli::crdt::ReadArgs;
+use crate::cli::history::SnapshotArgs;
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
@@ -25,8 +26,9 @@ mod file;
 /// Arguments of `dump`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A dump is not a point-in-time snapshot: each page reads each shard at its own log index.
+Without --snapshot or --at, each page reads each shard at its own log index.
 Keys that expire are written with their deadlines, which load restores.
+Keys with a lease, such as locks, are left out with a notice, because load cannot restore leases.
 A CRDT key has a record for each member, sibling or field (FIELD=VALUE). Seals are not written.")]
 pub struct DumpArgs {
     /// Only keys that begin with PREFIX
@@ -40,9 +42,16 @@ pub struct DumpArgs {
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
 
+    /// Also write the keys that have a lease, as keys that never expire
+    #[arg(long)]
+    pub include_leased: bool,
+
     /// Encoding of PREFIX
     #[arg(long, value_enum, value_name = "ENCODING", default_value_t)]
     pub key_encoding: crate::encoding::Encoding,
+
+    #[command(flatten)]
+    pub snapshot: SnapshotArgs,
 
     #[command(flatten)]
     pub crdt: ReadArgs,
@@ -59,7 +68,7 @@ pub async fn run(context: &mut Context, args: DumpArgs) -> Result<Exit> {
             let list = list_request(&keyspace, args.crdt).prefix(prefix);
             dump.copy_crdt(context, Listing::of_entries(list, &keyspace, args.crdt)).await?
         }
-        None => dump.copy_rows(context, prefix).await?,
+        None => dump.copy_rows(context, prefix, &args).await?,
     };
     context.output.flush()?;
     if let Some(file) = dump.file {
@@ -79,14 +88,33 @@ struct Dump<'a> {
 }
 
 impl Dump<'_> {
-    async fn copy_rows(&mut self, context: &mut Context, prefix: Bytes) -> Result<Vec<Receipt>> {
+    async fn copy_rows(
+        &mut self,
+        context: &mut Context,
+        prefix: Bytes,
+        args: &DumpArgs,
+    ) -> Result<Vec<Receipt>> {
         let mut scan = context.client.scan().prefix(prefix);
         if let Some(staleness) = context.global.max_staleness {
             scan = scan.max_staleness(staleness);
         }
-        let mut rows = scan.rows();
+        if let Some(time) = args.snapshot.time() {
+            scan = scan.at(time);
+        }
+        let (mut rows, mut leased) = (scan.rows(), 0);
         while let Some(row) = context.wait_for("the next rows", rows.next()).await? {
+            if row.lease_id != 0 && !args.include_leased {
+                leased += 1;
+                continue;
+            }
             self.write(context, &row.key, &row.value, row.expires_at_ms)?;
+        }
+        if leased > 0 {
+            let keys = plural(leased, "key");
+            context.remark(format!("left out {keys} with a lease; see --include-leased"));
+        }
+        if let Some(cut) = rows.cut() {
+            context.remark(format!("read at cut {cut}"));
         }
         Ok(rows.receipts().to_vec())
     }

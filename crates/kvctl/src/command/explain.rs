@@ -13,7 +13,8 @@ use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::wire::explain_request::Operation;
 use crate::wire::{
-    AckLevel, ExplainRequest, ExplainResponse, ListKeysRequest, ReadRequest, UpdateRequest,
+    AckLevel, ExplainRequest, ExplainResponse, ListKeysRequest, ReadLevel, ReadRequest,
+    UpdateRequest,
 };
 
 /// The commands that can be explained, with their usual arguments.
@@ -64,6 +65,18 @@ impl Explained {
         }
     }
 
+    /// Returns the lock that fences the write.
+    fn lock(&self) -> Result<Option<Bytes>> {
+        let (fence, encodings) = match self {
+            Self::Put(args) => (&args.fence, args.encodings),
+            Self::Del(args) => (&args.fence, args.encodings),
+            Self::Cas(args) => (&args.fence, args.encodings),
+            Self::Incr(args) => (&args.fence, args.encodings),
+            Self::Get(_) | Self::Scan(_) | Self::Crdt(_) => return Ok(None),
+        };
+        Ok(fence.decode(encodings.key_encoding)?.map(|(lock, _)| lock))
+    }
+
     async fn explain(
         &self,
         context: &Context,
@@ -97,6 +110,9 @@ impl Explained {
             Self::Incr(it) => (it.write.ack(), false),
             Self::Get(_) | Self::Scan(_) | Self::Crdt(_) => (AckLevel::Unspecified, false),
         };
+        let has = |option| context.global.has_option(option);
+        let may_be_early = may_be_early && !has("lease") && !has("lock");
+        let snapshot = (has("snapshot") || has("at")).then_some(ReadLevel::Snapshot);
         let ack = if ack == AckLevel::Leader && !may_be_early { AckLevel::Quorum } else { ack };
         let operation = match self {
             Self::Get(_) => Operation::Read(ReadRequest { key, ..Default::default() }),
@@ -108,7 +124,7 @@ impl Explained {
         };
         Ok(ExplainRequest {
             operation: Some(operation),
-            level: context.global.level().unwrap_or_default().into(),
+            level: snapshot.or(context.global.level()).unwrap_or_default().into(),
             ack: ack.into(),
             ..Default::default()
         })
@@ -121,6 +137,15 @@ pub async fn run(context: &mut Context, command: &Explained) -> Result<Exit> {
         let explained = Box::pin(command.explain(context, keyspace.as_ref(), key));
         let explanation = context.wait_for("a response", explained).await?;
         context.output.explanation(&explanation)?;
+    }
+    if let Some(lock) = command.lock()? {
+        let explained = Box::pin(command.explain(context, None, lock));
+        let mut explanation = context.wait_for("a response", explained).await?;
+        explanation.reason = "the shard of the lock checks the fence".to_owned();
+        context.output.explanation(&explanation)?;
+    }
+    if context.global.has_option("lease") {
+        context.remark("the write also needs a majority of the shard that stores the lease");
     }
     Ok(Exit::Done)
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::report_item;
 use crate::cli::crdt::{HEADING, ReadArgs};
+use crate::cli::history::SnapshotArgs;
 use crate::cli::{Encodings, Format};
 use crate::context::Context;
 use crate::encoding::Encoding;
@@ -24,6 +25,9 @@ pub struct GetArgs {
     /// Keys to read; several keys print one line each (key, tab, value)
     #[arg(required = true, value_name = "KEY")]
     pub keys: Vec<OsString>,
+
+    #[command(flatten)]
+    pub snapshot: SnapshotArgs,
 
     #[command(flatten)]
     pub encodings: Encodings,
@@ -44,9 +48,10 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
     let encodings = args.encodings;
     let keys = encodings.keys(&args.keys).map_err(Failure::usage)?;
     if let [key] = &keys[..] {
-        let response = context.wait_for("a response", read(context, key.clone())).await?;
+        let response =
+            context.wait_for("a response", read(context, key.clone(), args.snapshot)).await?;
         context.report_receipts(&response.receipt);
-        context.report_deadline(key, response.expires_at_ms);
+        context.report_deadline(key, response.expires_at_ms, response.lease_id);
         print_single(&mut context.output, key, &response, &encodings)?;
         return Ok(report_absent(context, key, response.found));
     }
@@ -54,13 +59,16 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
     if let Some(staleness) = context.global.max_staleness {
         call = call.max_staleness(staleness);
     }
+    if let Some(time) = args.snapshot.time() {
+        call = call.at(time);
+    }
     let responses = context.wait_for("a response", call.into_future()).await;
     let mut exit = Exit::Done;
     for (key, response) in keys.iter().zip(responses) {
         match response.map_err(Failure::from) {
             Ok(response) => {
                 context.report_receipts(&response.receipt);
-                context.report_deadline(key, response.expires_at_ms);
+                context.report_deadline(key, response.expires_at_ms, response.lease_id);
                 print_item(&mut context.output, key, &response, &encodings)?;
                 exit = exit.and(report_absent(context, key, response.found));
             }
@@ -73,11 +81,14 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
     Ok(exit)
 }
 
-/// Reads a key at the `--consistency` level.
-async fn read(context: &Context, key: Bytes) -> Result<GetResponse> {
+/// Reads a key at the `--consistency` level, or at a cut.
+async fn read(context: &Context, key: Bytes, snapshot: SnapshotArgs) -> Result<GetResponse> {
     let mut get = context.client.get(key);
     if let Some(staleness) = context.global.max_staleness {
         get = get.max_staleness(staleness);
+    }
+    if let Some(time) = snapshot.time() {
+        get = get.at(time);
     }
     Ok(get.await?)
 }
@@ -133,5 +144,9 @@ fn response_json(key: &[u8], response: &GetResponse) -> Value {
         ),
         false => object,
     };
-    object.with_deadline(response.expires_at_ms).with_receipt(response.receipt.as_ref()).into()
+    object
+        .with_deadline(response.expires_at_ms)
+        .with_lease(response.lease_id)
+        .with_receipt(response.receipt.as_ref())
+        .into()
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::write::{WriteOutput, impl_write_output, report_write, single_write};
+use super::write::{WriteOutput, fenced, impl_write_output, report_write, single_write};
 use crate::cli::crdt::UpdateArgs;
+use crate::cli::lease::{FenceArgs, LeaseArgs};
 use crate::cli::{Encodings, Format, WriteArgs};
 use crate::context::Context;
 use crate::duration;
@@ -28,6 +29,7 @@ pub struct IncrArgs {
 
     /// Delete the key after this time, such as 30s [default: keep its deadline]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    #[arg(conflicts_with = "lease")]
     pub ttl: Option<Duration>,
 
     #[command(flatten)]
@@ -35,6 +37,12 @@ pub struct IncrArgs {
 
     #[command(flatten)]
     pub write: WriteArgs,
+
+    #[command(flatten)]
+    pub lease: LeaseArgs,
+
+    #[command(flatten)]
+    pub fence: FenceArgs,
 
     #[command(flatten)]
     pub crdt: UpdateArgs,
@@ -48,6 +56,10 @@ pub async fn run(context: &mut Context, args: IncrArgs) -> Result<Exit> {
     if let Some(ttl) = args.ttl {
         call = call.ttl(ttl);
     }
+    if let Some(lease) = args.lease.id {
+        call = call.lease(lease);
+    }
+    let call = fenced!(call, args.fence.decode(args.encodings.key_encoding)?);
     let written: WriteOutput = single_write!(context, call)?.into();
     print_sum(&mut context.output, &key, &written, &args.encodings)?;
     Ok(report_write(context, &written))

@@ -16,6 +16,7 @@ use super::crdt::CrdtKeyspace;
 use super::crdt::records::CrdtImporter;
 use super::{decode, open_input, retry};
 use crate::cli::crdt::{HEADING, UpdateArgs};
+use crate::cli::lease::{FenceArgs, LeaseArgs};
 use crate::cli::{Format, RecordFormat, WriteArgs};
 use crate::context::Context;
 use crate::encoding::Encoding;
@@ -103,6 +104,12 @@ pub struct LoadArgs {
     #[command(flatten)]
     pub write: WriteArgs,
 
+    #[command(flatten)]
+    pub lease: LeaseArgs,
+
+    #[command(flatten)]
+    pub fence: FenceArgs,
+
     /// Add each number to its counter; repeating the load then counts twice
     #[arg(long, help_heading = HEADING)]
     pub add: bool,
@@ -128,6 +135,10 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
         context.client.check_endpoints()?;
     }
     let mode = write_mode(context).await?;
+    let (lease, fence) = (args.lease.id, args.fence.decode(Encoding::Utf8)?);
+    if mode == WriteMode::Append && (lease.is_some() || fence.is_some()) {
+        return Err(Failure::usage("a round-robin keyspace has no leases or locks"));
+    }
     let importer = crdt_importer(context, &args).await?;
     let kind = importer.as_ref().map(|importer| importer.keyspace.kind);
     layout.repeats_keys = kind.is_some();
@@ -139,7 +150,7 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     };
     context.interrupt.defer_first_signal();
     let interrupt = context.interrupt.clone();
-    let writer = RecordWriter::new(context.client.clone(), mode, importer);
+    let writer = RecordWriter::new(context.client.clone(), mode, importer, lease, fence);
     let store = |key, value, expires_at_ms| {
         let in_flight = interrupt.write_in_flight();
         let stored = writer.store(key, value, expires_at_ms);

@@ -7,10 +7,11 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 
 use super::write::{
-    WriteOutput, condition_from_flags, impl_write_output, print_stored, report_write, single_write,
-    value_from,
+    WriteOutput, condition_from_flags, fenced, impl_write_output, print_stored, report_write,
+    single_write, value_from,
 };
 use crate::cli::crdt::{HEADING, ReplaceArgs};
+use crate::cli::lease::{FenceArgs, LeaseArgs};
 use crate::cli::{Encodings, WriteArgs};
 use crate::context::Context;
 use crate::duration;
@@ -48,6 +49,7 @@ pub struct PutArgs {
 
     /// Delete the key after this time, such as 30s [default: never]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    #[arg(conflicts_with = "lease")]
     pub ttl: Option<Duration>,
 
     #[command(flatten)]
@@ -55,6 +57,12 @@ pub struct PutArgs {
 
     #[command(flatten)]
     pub write: WriteArgs,
+
+    #[command(flatten)]
+    pub lease: LeaseArgs,
+
+    #[command(flatten)]
+    pub fence: FenceArgs,
 
     /// Field of the map to write
     #[arg(long, value_name = "FIELD", help_heading = HEADING)]
@@ -77,6 +85,10 @@ pub async fn run(context: &mut Context, args: PutArgs) -> Result<Exit> {
     if let Some(ttl) = args.ttl {
         call = call.ttl(ttl);
     }
+    if let Some(lease) = args.lease.id {
+        call = call.lease(lease);
+    }
+    let call = fenced!(call, args.fence.decode(args.encodings.key_encoding)?);
     let written: WriteOutput = single_write!(context, call)?.into();
     print_stored(&mut context.output, &key, &written, &encodings)?;
     Ok(report_write(context, &written))

@@ -50,7 +50,14 @@ pub fn delete_line(
         }
     }
     // An argument cannot contain NUL.
-    let encoding = if encoding.encode(key).contains(&0) { Encoding::Hex } else { encoding };
+    let needs_hex = encoding.encode(key).contains(&0);
+    let encoding = if needs_hex { Encoding::Hex } else { encoding };
+    for word in line.iter_mut().filter(|_| needs_hex) {
+        // The name of a lock is encoded like the key.
+        if let Some(name) = word.as_bytes().strip_prefix(b"--lock=") {
+            *word = format!("--lock={}", hex::encode(name)).into();
+        }
+    }
     if let Some(name) = encoding.to_possible_value().filter(|_| encoding != Encoding::Utf8) {
         line.extend(["--key-encoding".into(), name.get_name().into()]);
     }

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::decode;
 use crate::cli::crdt::ReadArgs;
+use crate::cli::history::SnapshotArgs;
 use crate::cli::{Encodings, Format};
 use crate::context::Context;
 use crate::exit::Exit;
@@ -53,6 +54,9 @@ pub struct ScanArgs {
     pub count: bool,
 
     #[command(flatten)]
+    pub snapshot: SnapshotArgs,
+
+    #[command(flatten)]
     pub encodings: Encodings,
 
     #[command(flatten)]
@@ -87,6 +91,9 @@ pub async fn run(context: &mut Context, args: ScanArgs) -> Result<Exit> {
     }
     if let Some(end) = &args.end {
         scan = scan.end(decode(encodings.key_encoding, end)?);
+    }
+    if let Some(time) = args.snapshot.time() {
+        scan = scan.at(time);
     }
     if args.reverse {
         scan = scan.reverse();
@@ -128,7 +135,7 @@ async fn print(context: &mut Context, args: &ScanArgs, rows: &mut Rows) -> Resul
     let mut table = new_table(args.keys_only);
     let mut in_table = 0;
     while let Some(row) = context.wait_for("the next rows", rows.next()).await? {
-        context.report_deadline(&row.key, row.expires_at_ms);
+        context.report_deadline(&row.key, row.expires_at_ms, row.lease_id);
         let output = &mut context.output;
         match output.format_or(Format::Tsv) {
             Format::Json => output.json(&row_json(&row, !args.keys_only))?,
@@ -176,5 +183,6 @@ pub fn row_json(row: &ScanRow, with_value: bool) -> Value {
     object
         .with_version(row.revision, row.create_revision, row.log_time)
         .with_deadline(row.expires_at_ms)
+        .with_lease(row.lease_id)
         .into()
 }

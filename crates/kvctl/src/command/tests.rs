@@ -1,6 +1,7 @@
 //! The output of the key-value commands in each format.
 
 use std::io;
+use std::time::Duration;
 
 use super::del::print_deleted;
 use super::get::{print_item, print_single};
@@ -10,8 +11,11 @@ use super::write::{WriteOutput, print_stored};
 use crate::cli::{Encodings, Format};
 use crate::encoding::Encoding;
 use crate::output::Output;
+use crate::output::history::EventPrinter;
+use crate::output::leases::LockKind;
 use crate::wire::{
-    GetResponse, IncrementResponse, PutResponse, ReadLevel, Receipt, ScanRow, StoredValue,
+    ChangeCause, CutResponse, GetLeaseResponse, GetResponse, IncrementResponse, LeaseStatus,
+    LockHolder, PutResponse, ReadLevel, Receipt, ScanRow, StoredValue, WatchEvent,
 };
 
 const TEXT: Encodings = Encodings { key_encoding: Encoding::Utf8, value_encoding: Encoding::Utf8 };
@@ -27,7 +31,7 @@ fn receipt() -> Receipt {
         node_id: 2,
         map_epoch: 1,
         history: vec![0xab; 16].into(),
-        age_bound: std::time::Duration::from_micros(36_500).try_into().ok(),
+        age_bound: Duration::from_micros(36_500).try_into().ok(),
         leader_node_id: 1,
         ..Default::default()
     }
@@ -51,6 +55,7 @@ fn printed(print: impl Fn(&mut Output) -> io::Result<()>) -> [String; 5] {
 fn got(value: &'static [u8]) -> GetResponse {
     GetResponse {
         expires_at_ms: 0,
+        lease_id: 0,
         found: true,
         value: bytes::Bytes::from_static(value),
         revision: 812,
@@ -189,6 +194,7 @@ fn an_increment_prints_the_sum_and_a_removal_the_revision() {
 fn a_row_of_a_scan_is_one_json_object() {
     let row = ScanRow {
         expires_at_ms: 0,
+        lease_id: 0,
         key: bytes::Bytes::from_static(b"k"),
         value: bytes::Bytes::from_static(b"\xff"),
         revision: 3,
@@ -205,5 +211,83 @@ fn a_row_of_a_scan_is_one_json_object() {
     assert_eq!(
         row_json(&row, false).to_string(),
         r#"{"key":"k","revision":3,"create_revision":2,"log_time_ms":1,"log_time_logical":0}"#
+    );
+}
+
+#[test]
+fn an_event_is_one_line() {
+    let row = ScanRow { key: "k".into(), revision: 3, log_time: 1 << 16, ..Default::default() };
+    let put = WatchEvent {
+        row: Some(ScanRow { value: "a\nb".into(), ..row.clone() }),
+        ..Default::default()
+    };
+    let previous = Some(StoredValue { value: "old".into(), ..Default::default() });
+    let delete =
+        WatchEvent { row: Some(row), deleted: true, cause: ChangeCause::Lease.into(), previous };
+    let printer = EventPrinter { encodings: TEXT, previous: true };
+    let [default, raw, _, table, json] = printed(|output| {
+        printer.event(output, &put)?;
+        printer.event(output, &delete)?;
+        printer.progress(output, 1 << 16)
+    });
+    assert_eq!(default, "put\tk\ta\\nb\t\ndelete\tk\t\told\nprogress\t65536\n");
+    assert_eq!(raw, "a\nb\n\n");
+    assert_eq!(
+        Vec::from_iter(table.lines()),
+        [
+            "TIME                      CHANGE  KEY  VALUE  PREVIOUS",
+            "1970-01-01T00:00:00.001Z  put     k    a\\nb",
+            "1970-01-01T00:00:00.001Z  delete  k           old",
+            "1970-01-01T00:00:00.001Z  progress",
+        ]
+    );
+    assert_eq!(
+        Vec::from_iter(json.lines())[1..],
+        [
+            concat!(
+                r#"{"type":"delete","key":"k","cause":"lease","revision":3,"create_revision":0,"#,
+                r#""log_time_ms":1,"log_time_logical":0,"time":"65536","previous":{"value":"old","#,
+                r#""revision":0,"create_revision":0,"log_time_ms":0,"log_time_logical":0}}"#
+            ),
+            r#"{"type":"progress","log_time_ms":1,"log_time_logical":0,"time":"65536"}"#
+        ]
+    );
+}
+
+#[test]
+fn cuts_and_lease_ids_are_strings_in_json() {
+    let text = printed(|output| output.cut(&CutResponse { time: 65_538, strict: true }));
+    assert_eq!(text[..3], ["65538\n", "65538\n", "65538\t1970-01-01T00:00:00.001Z\ttrue\n"]);
+    assert_eq!(
+        text[4].trim(),
+        r#"{"time":"65538","log_time_ms":1,"log_time_logical":2,"strict":true}"#
+    );
+
+    let [ttl, remaining] = [10, 4].map(|seconds| Duration::from_secs(seconds).try_into().ok());
+    let lease = Some(LeaseStatus { id: 7, ttl, remaining });
+    let shown = GetLeaseResponse { lease, keys: vec!["k".into()], more: false };
+    let text = printed(|output| output.lease(&shown, &TEXT));
+    assert_eq!(text[0], "LEASE   TTL  REMAINING\n7      10 s      4.0 s\n\nKEYS\nk\n");
+    assert_eq!(text[1..3], ["7\nk\n", "7\t10000\t4000\nk\n"]);
+    assert_eq!(
+        text[4].trim(),
+        r#"{"lease_id":"7","ttl_ms":10000,"remaining_ms":4000,"keys":[{"key":"k"}],"more":false}"#
+    );
+}
+
+#[test]
+fn an_election_without_a_leader_has_empty_fields() {
+    let holder = LockHolder { fence: 5, lease_id: 7, value: "a".into(), revision: 6 };
+    let text = printed(|output| {
+        output.holder(LockKind::Election, b"e", Some(&holder), &TEXT)?;
+        output.holder(LockKind::Election, b"e", None, &TEXT)
+    });
+    assert_eq!(text[..2], ["e\ta\t5\t7\ne\t\t\t\n", "a\n\n"]);
+    assert_eq!(
+        Vec::from_iter(text[4].lines()),
+        [
+            r#"{"key":"e","held":true,"value":"a","fence":5,"lease_id":"7"}"#,
+            r#"{"key":"e","held":false}"#
+        ]
     );
 }

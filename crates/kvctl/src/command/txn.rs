@@ -5,9 +5,11 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_client::txn::CommitResponseExt as _;
 
-use super::write::single_write;
+use super::write::{fenced, single_write};
 use crate::cli::WriteArgs;
+use crate::cli::lease::{FenceArgs, LeaseArgs};
 use crate::context::Context;
+use crate::encoding::Encoding;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 
@@ -18,7 +20,8 @@ const SYNTAX: &str = r#"The input is one JSON object; each of its lists is optio
 A COMPARE has a subject, one target and optionally a relation:
   subject   "key": K, or a RANGE
   target    "value": V, "number": N, "revision": N, "create_revision": N, "count": N,
-            "exists": true or false, or "log_time_ms": N with "log_time_logical": N
+            "exists": true or false, "lease_id": "ID" (0: none),
+            or "log_time_ms": N with "log_time_logical": N
   relation  "relation": "=" (the default), "!=", "<", "<=", ">" or ">="
 An OPERATION is one that kvctl batch takes, or:
   {"op": "scan", RANGE}          also "limit": N; "reverse", "keys_only", "count_only": true
@@ -48,10 +51,16 @@ pub struct TxnArgs {
 
     #[command(flatten)]
     pub write: WriteArgs,
+
+    #[command(flatten)]
+    pub lease: LeaseArgs,
+
+    #[command(flatten)]
+    pub fence: FenceArgs,
 }
 
 pub async fn run(context: &mut Context, args: TxnArgs) -> Result<Exit> {
-    let program = quorate_records::txn::document(&context.input).map_err(Failure::usage)?;
+    let mut program = quorate_records::txn::document(&context.input).map_err(Failure::usage)?;
     // Unset shell variables leave both bounds empty.
     let mut ranges = program.lock_set().ranges.into_iter();
     if !args.yes && ranges.any(|it| it.deletes && it.start.is_empty() && it.end.is_empty()) {
@@ -59,7 +68,8 @@ pub async fn run(context: &mut Context, args: TxnArgs) -> Result<Exit> {
             "a delete_range with empty bounds removes every key; pass --yes",
         ));
     }
-    let call = context.client.commit(program.clone());
+    args.lease.attach_all(&mut program);
+    let call = fenced!(context.client.commit(program.clone()), args.fence.decode(Encoding::Utf8)?);
     let response = match program.is_read_only() {
         true => context.wait_for("a response", call.into_future()).await?,
         false => single_write!(context, call)?,

@@ -42,6 +42,16 @@ macro_rules! single_write {
     }};
 }
 
+/// Adds an optional fence to a request.
+macro_rules! fenced {
+    ($call:expr, $fence:expr) => {
+        match $fence {
+            Some((lock, fence)) => $call.fence(lock, fence),
+            None => $call,
+        }
+    };
+}
+
 /// The fields common to the responses of all single-key writes.
 #[derive(Clone, Debug, Default)]
 pub struct WriteOutput {
@@ -89,7 +99,7 @@ macro_rules! impl_write_output {
     };
 }
 
-pub(super) use {impl_write_output, single_write};
+pub(super) use {fenced, impl_write_output, single_write};
 
 impl WriteOutput {
     pub fn json(&self, key: &[u8]) -> Value {

@@ -78,8 +78,10 @@ fn journal(journal: &Journal) -> String {
 
 fn pending_rows(rows: &PendingRows) -> String {
     let PendingRows { shard, intents, decisions, expiring_keys, .. } = rows;
+    let PendingRows { leases, leased_keys, history_bytes, .. } = rows;
     format!(
-        "shard {shard}: intents {intents}, decisions {decisions}, expiring keys {expiring_keys}"
+        "shard {shard}: intents {intents}, decisions {decisions}, expiring keys {expiring_keys}, \
+         leases {leases}, leased keys {leased_keys}, history bytes {history_bytes}"
     )
 }
 

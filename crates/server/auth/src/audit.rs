@@ -102,6 +102,7 @@ pub(crate) struct AuditEntry {
     log: Arc<AuditState>,
     line: AuditLine,
     rule: &'static AccessRule,
+    level: Level,
     permits: OwnedSemaphorePermit,
 }
 
@@ -189,7 +190,7 @@ impl AuditLog {
         revision: u64,
     ) -> Result<Option<Box<AuditEntry>>, Failure> {
         // After admission, a request can be denied only for a wrong password.
-        let (level, has_password) = (self.0.level(auth.rule), auth.rule.access == Access::Password);
+        let (level, has_password) = (self.0.level(auth), auth.rule.access == Access::Password);
         if level == Level::None || (level == Level::Denied && !has_password) {
             return Ok(None);
         }
@@ -211,7 +212,7 @@ impl AuditLog {
         revision: u64,
         reason: &Failure,
     ) {
-        if self.0.level(auth.rule) != Level::None
+        if self.0.level(auth) != Level::None
             && let Some(entry) = self.entry(auth, principal, revision, true)
         {
             entry.end(reason.code, reason.reason());
@@ -239,6 +240,7 @@ impl AuditLog {
                 RequiredPermission::Key(_, key) | RequiredPermission::Anchor(key) => {
                     log.format_key(key)
                 }
+                RequiredPermission::Keyspace(_) => return,
                 RequiredPermission::Range(it) => {
                     format!("{}..{}", log.format_key(&it.start), log.format_key(&it.end))
                 }
@@ -277,13 +279,19 @@ impl AuditLog {
             auth_revision,
             unconfirmed: false,
         };
-        Some(AuditEntry { log: log.clone(), line, rule: auth.rule, permits })
+        Some(AuditEntry {
+            log: log.clone(),
+            line,
+            rule: auth.rule,
+            level: log.level(auth),
+            permits,
+        })
     }
 }
 
 impl AuditState {
-    fn level(&self, rule: &AccessRule) -> Level {
-        self.settings.levels[rule.verb as usize]
+    fn level(&self, auth: AuthRequest<'_>) -> Level {
+        self.settings.levels[auth.request.audit_verb().unwrap_or(auth.rule.verb) as usize]
     }
 
     fn format_key(&self, key: &[u8]) -> String {
@@ -310,7 +318,7 @@ impl AuditEntry {
 
     pub(crate) fn end(mut self, code: i32, reason: Reason) {
         let is_denied = matches!(reason, Reason::Unauthenticated | Reason::PermissionDenied);
-        if self.log.level(self.rule) != Level::All && !is_denied {
+        if self.level != Level::All && !is_denied {
             return;
         }
         let is_refusal =

@@ -11,19 +11,20 @@ use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use quorate_proto::escape;
 use quorate_proto::v1::{AuthMode, AuthState, Failure, Grant, PasswordHash, Reason, Right, User};
 use quorate_tls::{CertIdentity, TlsStatus};
+use tokio::sync::watch;
 
 use crate::attempts::{LoginAttempt, LoginThrottle};
 use crate::audit::{AuditEntry, AuditLog};
 use crate::jwt::JwtValidator;
 use crate::metrics::AuthMetrics;
-use crate::needs::{RequiredPermission, RequiredPermissions};
+use crate::needs::RequiredPermissions;
 use crate::password::{MEMORY_KIB, PasswordHasher};
 use crate::policy::{Policy, Principal};
-use crate::quota::{QuotaPermit, Quotas};
+use crate::quota::{Lifetime, QuotaPermit, Quotas};
 use crate::request::{AuthRequest, Caller};
+use crate::require::{require, require_all};
 use crate::rules::{Access, AccessRule};
 
 /// The permit of an admitted request. It counts against the principal's quota until dropped.
@@ -41,6 +42,12 @@ impl AuthPermit {
         if let Some(quota_permit) = &self.quota_permit {
             quota_permit.charge(bytes() as u64, Instant::now());
         }
+    }
+
+    /// Moves the place in the quota to a new permit, for a stream that is audited when it starts.
+    #[must_use]
+    pub fn split_quota(&mut self) -> Self {
+        Self { quota_permit: self.quota_permit.take(), ..Self::default() }
     }
 
     /// Completes the request, and audits its gRPC code and failure reason.
@@ -68,6 +75,7 @@ pub struct AuthorizerConfig {
 /// Authenticates and authorizes a node's client requests.
 pub struct Authorizer {
     policy: ArcSwap<Policy>,
+    policy_changed: watch::Sender<()>,
     is_known: AtomicBool,
     lease: Duration,
     /// The lease's expiry, in milliseconds after `created_at`.
@@ -109,6 +117,7 @@ impl Authorizer {
         metrics.auth_revision.set(state.revision.cast_signed());
         Self {
             policy: ArcSwap::from_pointee(Policy::new(state, quotas.clone())),
+            policy_changed: watch::Sender::new(()),
             is_known,
             lease,
             confirmed_until: AtomicU64::new(0),
@@ -141,6 +150,13 @@ impl Authorizer {
         let quotas = self.quotas.lock();
         self.policy.store(Arc::new(Policy::new(Arc::new(state), quotas.clone())));
         self.is_known.store(true, Ordering::Release);
+        self.policy_changed.send_replace(());
+    }
+
+    /// Returns a receiver that is notified when the auth state or the JWKS changes.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.policy_changed.subscribe()
     }
 
     /// Renews the lease. The state must include every change committed before `asked`.
@@ -178,6 +194,7 @@ impl Authorizer {
             let quotas = self.quotas.lock();
             let state = self.policy.load().state.clone();
             self.policy.store(Arc::new(Policy::new(state, quotas.clone())));
+            self.policy_changed.send_replace(());
         }
         Ok(has_changed)
     }
@@ -211,6 +228,21 @@ impl Authorizer {
         }
     }
 
+    /// Checks that an admitted request is still permitted, and returns its current principal. This
+    /// uses no quota, and is audited only if it is denied.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, PERMISSION_DENIED or AUTH_UNCONFIRMED.
+    pub fn recheck(&self, auth: AuthRequest<'_>) -> Result<Option<Arc<Principal>>, Failure> {
+        let (policy, mut principal) = (self.policy.load(), None);
+        self.check_caller(&policy, auth, &mut principal)
+            .and_then(|()| {
+                principal.iter().try_for_each(|it| require_all(it, Right::Discover, auth.request))
+            })
+            .inspect_err(|it| self.record_rejection(&policy, auth, principal.as_deref(), it))?;
+        Ok(principal)
+    }
+
     fn decide(
         &self,
         policy: &Policy,
@@ -225,7 +257,14 @@ impl Authorizer {
         if let Some(principal) = &permit.principal {
             // Charge first, so that denied requests count too.
             if let Some(quota) = &principal.quota {
-                let quota_permit = quota.take(&principal.name, Instant::now());
+                let lifetime = if auth.request.is_renewal() {
+                    Lifetime::Renewal
+                } else if auth.request.is_long_lived() {
+                    Lifetime::Long
+                } else {
+                    Lifetime::Short
+                };
+                let quota_permit = quota.take(&principal.name, lifetime, Instant::now());
                 permit.quota_permit =
                     Some(quota_permit.inspect_err(|_| _ = self.metrics.auth_limited.inc())?);
             }
@@ -480,60 +519,6 @@ impl Authorizer {
 /// always needs one: it admits anyone, and the cluster may have finished enabling since.
 fn defers_lease_check(rule: &AccessRule, policy: &Policy) -> bool {
     rule.access == Access::CrdtKeys && policy.state.mode() == AuthMode::Enabled
-}
-
-fn require_all(
-    principal: &Principal,
-    right: Right,
-    request: &dyn RequiredPermissions,
-) -> Result<(), Failure> {
-    let mut allowed = Ok(());
-    request.for_each_permission(&mut |permission| {
-        if allowed.is_ok() {
-            allowed = match permission {
-                RequiredPermission::Key(right, key) => {
-                    require_key(principal, right, request.keyspace(), key)
-                }
-                RequiredPermission::Range(range) => require(principal, &range),
-                RequiredPermission::Anchor(key) => {
-                    require_anchor(principal, request.keyspace(), key)
-                }
-            };
-        }
-    });
-    allowed.and_then(|()| require(principal, &Grant::of(right)))
-}
-
-fn require(principal: &Principal, range: &Grant) -> Result<(), Failure> {
-    if principal.rights.allow_range(range) { Ok(()) } else { Err(denied(principal, range)) }
-}
-
-fn require_key(
-    principal: &Principal,
-    right: Right,
-    keyspace: &str,
-    key: &[u8],
-) -> Result<(), Failure> {
-    if principal.rights.allow_key(right, keyspace, key) {
-        return Ok(());
-    }
-    Err(denied(principal, &Grant::of_key(right, key).in_keyspace(keyspace)))
-}
-
-fn require_anchor(principal: &Principal, keyspace: &str, key: &[u8]) -> Result<(), Failure> {
-    let rights = &principal.rights;
-    if rights.allow_key(Right::Read, keyspace, key) && rights.allow_some_key(Right::Write, keyspace)
-    {
-        return Ok(());
-    }
-    require_key(principal, Right::Write, keyspace, key)
-}
-
-/// The error never depends on stored data, so it cannot leak any.
-fn denied(principal: &Principal, missing: &Grant) -> Failure {
-    let name = escape::controls(&principal.name);
-    let message = format!("{name} lacks the permission {missing} (kvctl grant)");
-    Failure::of(Reason::PermissionDenied, message)
 }
 
 fn unauthenticated(message: impl Into<String>) -> Failure {

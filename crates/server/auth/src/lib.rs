@@ -8,7 +8,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `request`, `guard` | a request, its checks, and the lease on the auth state |
-//! | `rules`, `needs` | the permissions that methods and requests require |
+//! | `rules`, `needs`, `require` | the permissions that methods and requests require |
 //! | `rights` | sets of permissions over key ranges |
 //! | `policy` | the auth state, indexed for lookups |
 //! | [`change`], `capacity` | edits to that state, and its size limits |
@@ -30,6 +30,7 @@ mod password;
 mod policy;
 mod quota;
 mod request;
+mod require;
 mod rights;
 mod rules;
 #[cfg(test)]
@@ -39,7 +40,9 @@ mod token;
 pub use guard::{AuthPermit, Authorizer, AuthorizerConfig};
 pub use jwt::{JwtSettings, JwtValidator};
 pub use metrics::AuthMetrics;
-pub use needs::{RequiredPermission, RequiredPermissions, program_permissions, scan_range};
+pub use needs::{
+    KeyspaceUse, RequiredPermission, RequiredPermissions, program_permissions, scan_range,
+};
 pub use policy::Principal;
 pub use request::{AuthRequest, Caller};
 pub use rules::{Access, AccessRule, AuditVerb, RULES};

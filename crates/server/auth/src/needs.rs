@@ -6,13 +6,17 @@
 //! more, because whoever may write a key may also delete it.
 
 mod crdt;
+mod history;
+mod leases;
 mod txn;
 
+use bytes::Bytes;
 use quorate_proto::raft::v1::CommandOperation;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, Grant, Right};
 
+use crate::rules::AuditVerb;
 pub use txn::program_permissions;
 
 /// One required permission.
@@ -25,6 +29,19 @@ pub enum RequiredPermission<'a> {
     /// For settling a write that was routed by this key. A transaction that only deletes ranges is
     /// routed by a key that it reads, so reading suffices for one who writes in the keyspace.
     Anchor(&'a [u8]),
+    /// For a use of the request's keyspace that names no keys.
+    Keyspace(KeyspaceUse),
+}
+
+/// A use of a keyspace that names no keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyspaceUse {
+    /// Taking a cut, which whoever reads some key may do.
+    Cut,
+    /// Blocking all writers, which one who writes all keys can also do with a transaction.
+    StrictCut,
+    /// Managing leases, which are of use only to one who writes some key or administers all.
+    Leases,
 }
 
 /// A request as seen by authorization and the audit log.
@@ -40,6 +57,21 @@ pub trait RequiredPermissions {
     /// Whether that keyspace may be served with a stale auth state.
     fn serves_unconfirmed(&self) -> bool {
         false
+    }
+
+    /// Whether the request lasts until others act, as a watch or a wait for a lock does.
+    fn is_long_lived(&self) -> bool {
+        false
+    }
+
+    /// Whether the request renews leases, which exempts it from the request and byte limits.
+    fn is_renewal(&self) -> bool {
+        false
+    }
+
+    /// The audit category, if it differs from that of the method.
+    fn audit_verb(&self) -> Option<AuditVerb> {
+        None
     }
 
     /// Describes a request that its keys do not explain. Must never include a secret.
@@ -82,12 +114,14 @@ fn require_key(
 /// The keys that a scan may return, whatever its page token says.
 #[must_use]
 pub fn scan_range(request: &wire::ScanRequest) -> Grant {
-    match request.prefix.is_empty() {
-        true => {
-            let (start, end) = (request.start.clone(), request.end.clone());
-            Grant { right: Right::Read.into(), start, end, ..Default::default() }
-        }
-        false => Grant::of_prefix(Right::Read, &request.prefix),
+    range_grant(Right::Read, &request.prefix, &request.start, &request.end)
+}
+
+/// A request with both a prefix and bounds is rejected later, as invalid.
+fn range_grant(right: Right, prefix: &[u8], start: &Bytes, end: &Bytes) -> Grant {
+    match prefix {
+        [] => Grant { start: start.clone(), end: end.clone(), ..Grant::of(right) },
+        _ => Grant::of_prefix(right, prefix),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use quorate_proto::grant::{ALL_KEYSPACES, ROOT, root_grants};
@@ -50,6 +50,20 @@ impl Principal {
     #[must_use]
     pub fn is_granted(&self, grant: &Grant) -> bool {
         self.rights.allow_range(grant)
+    }
+
+    /// Returns whether it has the admin permission on all keys of a keyspace.
+    #[must_use]
+    pub fn administers(&self, keyspace: &str) -> bool {
+        // The first check spares most requests the allocation.
+        self.rights.allow_some_key(Right::Admin, keyspace)
+            && self.is_granted(&Grant::of(Right::Admin).in_keyspace(keyspace))
+    }
+
+    /// Charges a streamed message to its byte limit, and returns how long the stream must pause.
+    /// `bytes` is called only if there is a quota.
+    pub fn pace(&self, bytes: impl FnOnce() -> usize) -> Option<Duration> {
+        self.quota.as_ref()?.pace(bytes() as u64, Instant::now())
     }
 
     /// Returns whether it may see a keyspace's definition and shard boundaries.

@@ -43,7 +43,12 @@ impl Rights {
 
     /// The union of these grants and the grants that they imply.
     pub fn with_implied(grants: impl IntoIterator<Item = Grant>) -> Self {
-        Self::of(grants.into_iter().flat_map(|grant| {
+        let grants = grants.into_iter().flat_map(|grant| {
+            let watch = (grant.right() == Right::Backup)
+                .then(|| Grant::of(Right::Watch).in_keyspace(ALL_KEYSPACES));
+            watch.into_iter().chain([grant])
+        });
+        Self::of(grants.flat_map(|grant| {
             let implied = match grant.right() {
                 Right::Cluster => Grant::of(Right::Monitor),
                 Right::Security => Grant::of(Right::Admin).in_keyspace(ALL_KEYSPACES),

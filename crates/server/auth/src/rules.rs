@@ -67,7 +67,10 @@ macro_rules! rules {
                 => Survey | Reshape | Order | Audit | Outvote | Seal | FindSplitKey;
             "quorate.raft.v1.Records", Admin, Nodes => ReadRecord | SwapRecord | ConfirmAuth;
             "quorate.raft.v1.Data", Admin, Nodes
-                => PrepareShard | ResolveShard | GetOutcome | ListIntents;
+                => PrepareShard | ResolveShard | GetOutcome | ListIntents | CloseTime
+                    | ReleaseBarrier;
+            "quorate.raft.v1.Changes", Admin, Nodes => ReadChanges;
+            "quorate.raft.v1.LeaseShards", Admin, Nodes => CallShard;
             "quorate.raft.v1.Journal", Admin, Nodes
                 => Exchange | GetHeads | TransferRights | ProposeCrdt;
         }

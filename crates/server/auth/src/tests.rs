@@ -2,6 +2,7 @@
 
 mod capacity;
 mod corpus;
+mod history;
 mod providers;
 mod transactions;
 mod unconfirmed;

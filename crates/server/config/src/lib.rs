@@ -37,7 +37,8 @@ use quorate_raft::NodeId;
 
 use resolve::Resolver;
 use validate::{
-    CONNECTION_LIFETIME, at_least_one_mib, enough_memory, replica_count, value_size, within,
+    CONNECTION_LIFETIME, at_least_one_mib, enough_memory, replica_count, retention, value_size,
+    within,
 };
 
 pub use args::ConfigArgs;
@@ -161,6 +162,9 @@ macros::settings! {
         MaxCallsPerConnection "max-calls-per-connection" max_calls_per_connection: u32 = 256,
             check within(1..=1 << 16);
 
+        /// Maximum number of watches that this node serves
+        MaxWatches "max-watches" max_watches: usize = 10_000, check within(1..=1 << 20);
+
         /// Close client connections that have been idle for this long, with ±10% jitter
         MaxConnectionIdle "max-connection-idle" max_connection_idle: Duration
             = Duration::from_secs(5 * 60), check within(CONNECTION_LIFETIME);
@@ -213,6 +217,13 @@ macros::settings! {
         /// A higher rate removes them sooner, and slows other writes more. It is exceeded while
         /// clients write keys with a TTL faster than this.
         ExpiryRate "expiry-rate" expiry_rate: u32 = 4_000, check within(100..=10_000_000);
+
+        /// How long keyspaces that set no retention keep their changes; 0ms = not at all
+        ///
+        /// Use the same value on all nodes. It is stored in the settings of each such keyspace, so
+        /// changing it later does not affect them.
+        DefaultRetention "default-retention" default_retention: Duration = Duration::ZERO,
+            check retention;
 
         /// Split a shard when its keys and values exceed this size; 0B = never
         ShardSplitBytes "shard-split-bytes" shard_split_bytes: Size = Size(512 << 20);

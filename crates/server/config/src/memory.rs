@@ -74,6 +74,8 @@ pub struct MemoryPlan {
     pub request_queue: u64,
     /// Partly received requests and unconsumed responses, across all connections.
     pub bodies: u64,
+    /// Watches: half for the recent changes that they share, and half for their unread responses.
+    pub watch: u64,
 }
 
 impl MemoryPlan {
@@ -93,6 +95,7 @@ impl MemoryPlan {
             transport_queue: (total / 16).min(64 << 20),
             request_queue: (total / 16).min(128 << 20),
             bodies: (total / 16).min(128 << 20),
+            watch: (total / 16).min(128 << 20),
         }
     }
 
@@ -108,6 +111,18 @@ impl MemoryPlan {
         self.request_queue / 2
     }
 
+    /// Returns the part of `watch` for recent changes.
+    #[must_use]
+    pub const fn watch_buffer_budget(&self) -> u64 {
+        self.watch / 2
+    }
+
+    /// Returns the part of `watch` for unread responses.
+    #[must_use]
+    pub const fn watch_response_budget(&self) -> u64 {
+        self.watch / 2
+    }
+
     /// Estimates peak memory use, including overhead, in a cluster of `nodes` nodes with `calls`
     /// unread responses.
     #[must_use]
@@ -119,7 +134,7 @@ impl MemoryPlan {
 
     /// Returns the shares with their display names.
     #[must_use]
-    pub fn shares(&self) -> [(&'static str, u64); 8] {
+    pub fn shares(&self) -> [(&'static str, u64); 9] {
         [
             ("engine cache", self.sled_cache),
             ("delta", self.delta),
@@ -129,6 +144,7 @@ impl MemoryPlan {
             ("transport queues", self.transport_queue),
             ("request queues", self.request_queue),
             ("bodies", self.bodies),
+            ("watches", self.watch),
         ]
     }
 
@@ -143,6 +159,7 @@ impl MemoryPlan {
             + self.transport_queue
             + self.request_queue
             + self.bodies
+            + self.watch
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::memory::{MEMORY_MIN, MemoryPlan};
 use super::setting_value::SettingValue;
 use super::value::{self, HostPort, Size};
-use quorate_proto::limits::{REPLICAS_MAX, VALUE_BYTES_CEILING};
+use quorate_proto::limits::{REPLICAS_MAX, TTL_MAX, TTL_MIN, VALUE_BYTES_CEILING};
 
 use super::{Config, ConfigError, Key};
 
@@ -27,6 +27,10 @@ pub(super) fn within<T: SettingValue + PartialOrd>(
         let [given, min, max] = [value, range.start(), range.end()].map(SettingValue::format);
         reject(key, given, &format!("must be from {min} to {max}"))
     }
+}
+
+pub(super) fn retention(key: Key, retention: &Duration) -> Result<(), ConfigError> {
+    if retention.is_zero() { Ok(()) } else { within(TTL_MIN..=TTL_MAX)(key, retention) }
 }
 
 pub(super) fn replica_count(key: Key, replicas: &u32) -> Result<(), ConfigError> {

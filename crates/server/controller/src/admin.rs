@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_placement::admin;
+use quorate_placement::keyspaces::apply_default_retention;
 use quorate_placement::{
     NodeReports, ReplicaChange, Schedule, compute_schedule, forecast, moves, resharding,
 };
@@ -136,7 +137,7 @@ pub(crate) async fn execute(
         split_keys::collect_requested(ctx, &map, &mut reports, split).await;
     }
     check_version(ctx, &map, &reports, order)?;
-    let mut sentence = apply(&mut map, &reports, order)?;
+    let mut sentence = apply(ctx, &mut map, &reports, order)?;
     if let Order::VerifyShard(it) = order {
         let checks =
             consistency_checker::verify(ctx, &map, AuditRequest { shard: it.shard, run: it.run })
@@ -149,7 +150,7 @@ pub(crate) async fn execute(
             Ok(())
         };
         ctx.update_map(raise).await?;
-        sentence = ctx.update_map(|map| apply(map, &reports, order)).await?;
+        sentence = ctx.update_map(|map| apply(ctx, map, &reports, order)).await?;
         map = ctx.node_ctx.map()?.proto().clone();
     }
     let is_dry_run = order.is_read_only() && !matches!(order, Order::ListMoves(_));
@@ -164,10 +165,16 @@ pub(crate) async fn execute(
     Ok(ShapeReport { sentence, ..report(ctx, &map, &reports, schedule) })
 }
 
-fn apply(map: &mut ClusterMap, reports: &NodeReports, order: &Order) -> Result<String, Failure> {
+fn apply(
+    ctx: &ControllerContext,
+    map: &mut ClusterMap,
+    reports: &NodeReports,
+    order: &Order,
+) -> Result<String, Failure> {
     let old_bytes = map.encoded_len();
     let sentence = admin::execute(map, reports, order)?;
     if matches!(order, Order::CreateKeyspace(_) | Order::AlterKeyspace(_)) {
+        apply_default_retention(map, ctx.node_ctx.config.default_retention);
         keyspaces::check_map_size(map, old_bytes)?;
     }
     Ok(sentence)

@@ -2,7 +2,7 @@
 //! a change to reach every node.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use prost::Message;
 use quorate_placement::{NodeReports, keyspaces};
@@ -11,13 +11,17 @@ use quorate_proto::v1::{
     ClusterMap, Failure, KeyspaceStatus, MapKeyspace, MapReplica, MapShard, Reason,
 };
 use quorate_store::context::RequestContext;
-use tokio::time::timeout_at;
+use quorate_store::cut;
+use tokio::time::{timeout, timeout_at};
 
 use crate::context::{ControllerContext, STALL_TIMEOUT};
 use crate::reports;
 
 /// The size beyond which keyspace changes cannot grow the map. It is sent in a single message.
 const MAP_BYTES_MAX: usize = 2 << 20;
+
+/// How long a change waits for unavailable shards to start recording.
+const RECORDING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Rejects a change that has grown the map from `old_bytes` to beyond its limit.
 pub(crate) fn check_map_size(map: &ClusterMap, old_bytes: usize) -> Result<(), Failure> {
@@ -86,6 +90,12 @@ pub(crate) async fn await_change(
     }
     let map = ctx.node_ctx.map()?;
     reports::await_epoch(ctx, context, map.proto(), map.epoch()).await;
+    let keyspace = map.proto().keyspace_named(name);
+    if let Some(keyspace) = keyspace.filter(|it| it.settings().history_retention().is_some()) {
+        // The caller expects its next write to be recorded. The change stands even if this fails.
+        let recording = cut::wait_for_keyspace(&ctx.node_ctx, context, keyspace.id);
+        let _ = timeout(RECORDING_TIMEOUT.min(context.remaining() / 2), Box::pin(recording)).await;
+    }
     Ok(map.epoch())
 }
 

@@ -3,7 +3,7 @@
 //! Every node passes the map to the transport, persists it so that it can serve its shards without
 //! the meta group, and reconciles its replicas. The meta leader also proposes the initial map, and
 //! an update whenever a node announces new addresses or labels or all nodes reach a higher feature
-//! level.
+//! level. It gives the default retention to the keyspaces that have none.
 
 mod version;
 
@@ -16,10 +16,12 @@ use quorate_datadir::{
     ClusterIdentity, Identity, MAP_RECORD, RemovalReason, local_map_node, superseded,
     unsupported_version,
 };
+use quorate_placement::keyspaces::apply_default_retention;
 use quorate_placement::{BootstrapConfig, first_map};
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::v1::{ClusterMap, MapNode, Reason};
+use quorate_proto::version::HISTORY_LEVEL;
 use quorate_raft::NodeId;
 use quorate_state_machine::Map;
 use quorate_storage::{NodeRecords, StorageError};
@@ -207,6 +209,9 @@ impl MapUpdater {
                 node.labels.clone_from(&hello.labels);
             }
             node.labels.extend(node.given_labels.clone());
+        }
+        if next.cluster_version >= HISTORY_LEVEL {
+            apply_default_retention(&mut next, self.node_ctx.config.default_retention);
         }
         let level = min_feature_level(&next.nodes, self.node_ctx.config.node_id, &connected);
         next.cluster_version = next.cluster_version.max(level);

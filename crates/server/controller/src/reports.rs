@@ -46,6 +46,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             applied: state.applied.index.0,
             bytes: state.counts.bytes,
             other_bytes: state.counts.other_bytes,
+            recording: shard.watermark().history.recording,
             received_bytes: shard.stats.received_bytes.load(Ordering::Relaxed),
             damaged: shard.is_damaged(),
             digests: digests.collect(),

@@ -205,7 +205,7 @@ impl ChildBuilder {
         if config.bugs.is(loses) {
             rows = &rows[..rows.len() - 1];
         }
-        let inherited = inherited_rows(rows)?;
+        let inherited = inherited_rows(rows, config.bugs)?;
         for store in copy.finish((at, log_time), &inherited, budget)? {
             let (group, replica) = (store.header().group, store.header().replica);
             if let Err(error) = engine.add_child(store, &inherited) {

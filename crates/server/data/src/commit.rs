@@ -1,12 +1,11 @@
-//! Runs a client's transaction through the commit protocol, and builds its response.
+//! Runs a client's transaction through the commit protocol, and builds its receipt.
 
 use quorate_multiraft::Shard;
-use quorate_proto::v1::{AckLevel, CommitResponse, Failure, ReadLevel, Reason, Receipt};
+use quorate_proto::v1::{AckLevel, Failure, ReadLevel, Reason, Receipt};
 use quorate_raft::{Index, Term};
 use quorate_state_machine::{CommandResponse, LogTime};
 use quorate_store::node_context::NodeContext;
-use quorate_store::txn::CrossShardTxn;
-use quorate_store::write::commit_response;
+use quorate_store::txn::{CrossShardTxn, Decided};
 use quorate_txn::{Committed, Transaction};
 
 use crate::environment::DataContext;
@@ -15,13 +14,14 @@ use crate::environment::DataContext;
 pub(crate) async fn commit(
     ctx: &DataContext,
     txn: CrossShardTxn,
-) -> Result<Option<CommitResponse>, Failure> {
-    let CrossShardTxn { context, shard, keyspace, anchor, program, session, after } = txn;
+) -> Result<Option<Decided>, Failure> {
+    let CrossShardTxn { context, shard, keyspace, anchor, program, guards, session, after } = txn;
     let transaction = Transaction {
         shard: shard.group.0,
         keyspace,
         anchor,
         program,
+        guards,
         session,
         principal: context.principal,
         after: LogTime(after),
@@ -29,7 +29,7 @@ pub(crate) async fn commit(
     };
     context.mark_dispatched();
     match ctx.protocol.commit(transaction).await {
-        Ok(committed) => respond(&ctx.node_ctx, &shard, committed).map(Some),
+        Ok(committed) => Ok(Some(respond(&ctx.node_ctx, &shard, committed))),
         Err(moved) if matches!(moved.reason(), Reason::NoLeader | Reason::WrongShard) => Ok(None),
         Err(failure) => Err(failure),
     }
@@ -39,7 +39,7 @@ fn respond(
     node_ctx: &NodeContext,
     shard: &Shard,
     Committed { index, term, response, .. }: Committed,
-) -> Result<CommitResponse, Failure> {
+) -> Decided {
     let log_time = match &response {
         CommandResponse::Transaction(decided) => decided.log_time.0,
         _ => 0,
@@ -52,5 +52,5 @@ fn respond(
         log_time,
         ..node_ctx.receipt(shard, ReadLevel::Linearizable, Term(term), Index(index))
     };
-    commit_response(response, node_ctx.token(&receipt), receipt)
+    (receipt, response)
 }

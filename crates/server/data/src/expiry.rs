@@ -146,7 +146,9 @@ impl ExpiryPass {
     }
 
     async fn pace(&mut self, keys: usize) {
-        let index_bytes = self.replica.shard.reader.status().counts.other_bytes;
+        // Expiry itself adds to the change history.
+        let counts = self.replica.shard.reader.status().counts;
+        let index_bytes = counts.other_bytes.saturating_sub(counts.history_bytes);
         let budget = &self.replica.node_ctx.budget;
         let pace = Pace::of(self.backlog.is_growing(index_bytes), budget.used(), budget.limit());
         if let Some(delay) = self.pacer.delay(keys, pace, std::time::Instant::now()) {

@@ -1,4 +1,4 @@
-//! Samples the gauges of transactions and log time.
+//! Samples the gauges of transactions, log time and the change history.
 
 use quorate_store::node_context::NodeContext;
 use quorate_store::time;
@@ -25,6 +25,14 @@ pub(crate) fn update(node_ctx: &NodeContext, metrics: &DataMetrics) {
     metrics.resolved_lag.set(max_seconds(lags));
     let ahead = led.iter().map(|it| it.log_time.millis().saturating_sub(ceiling_ms));
     metrics.time_ahead.set(max_seconds(ahead));
+
+    // Even an empty history has a row for its settings.
+    let retaining =
+        shards.values().filter(|it| is_led(it) && it.watermark().history.oldest.is_some());
+    let statuses = retaining.map(|it| it.reader.status());
+    counts.history_bytes.set(statuses.map(|it| it.counts.history_bytes as i64).sum());
+    let oldest = led.iter().filter_map(|it| it.history.oldest);
+    metrics.history_oldest.set(max_seconds(oldest.map(|it| now_ms.saturating_sub(it.millis()))));
 }
 
 /// Returns the longest of the durations, or 0 if there is none.

@@ -1,4 +1,4 @@
-//! Runs transactions across shards and the expiry of keys on a node.
+//! Runs transactions across shards, the expiry of keys and the retention of changes on a node.
 //!
 //! The rules of two-phase commit are in `quorate-txn`, which does no I/O. This crate connects them
 //! to the node's replicas, clocks and peers. The node creates one [`DataService`], serves it to its
@@ -10,13 +10,16 @@
 //! | `environment`, `replica` | The node and its replicas, as the commit protocol sees them |
 //! | `peers` | Finding and calling the leader of any shard |
 //! | `commit` | Turning the protocol's result into a response |
-//! | `sweeper` | Starting recovery and expiry in the shards that need them |
+//! | `barrier` | Stopping the writers of all shards for a strict cut |
+//! | `sweeper` | Starting recovery, expiry and retention in the shards that need them |
 //! | `expiry` | Finding due keys, and deleting them at a limited rate |
+//! | `retention` | Starting, stopping and trimming the change history |
 //! | `listing` | The prepared transactions of a node and of the cluster |
 //! | `metrics`, `gauges` | Metrics |
 //!
 //! Nothing here is durable. A new leader finds all unfinished work in the shard's rows.
 
+mod barrier;
 mod commit;
 mod environment;
 mod expiry;
@@ -25,6 +28,7 @@ mod listing;
 mod metrics;
 mod peers;
 mod replica;
+mod retention;
 mod service;
 mod sweeper;
 

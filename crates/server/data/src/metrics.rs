@@ -1,4 +1,4 @@
-//! Metrics of transactions and expiry.
+//! Metrics of transactions, expiry and the change history.
 
 use std::sync::atomic::AtomicU64;
 
@@ -24,10 +24,18 @@ metrics! {
         txn_recoveries: counter,
         /// Keys that the shards led here have deleted because their TTL ended.
         expired_keys: counter,
+        /// Bytes of change history in the shards led here.
+        history_bytes: gauge,
+        /// Log entries that trimmed the change history of the shards led here.
+        history_trims: counter,
+        /// Trims that dropped changes before their time, for the size limit or the disk reserve.
+        history_early_trims: counter,
+        /// Attempts of strict cuts that this node gave up.
+        strict_cut_aborts: counter,
     }
 }
 
-/// Metrics of transactions and expiry.
+/// Metrics of transactions, expiry and the change history.
 #[derive(Debug)]
 pub struct DataMetrics {
     pub(crate) counts: Counts,
@@ -35,6 +43,7 @@ pub struct DataMetrics {
     pub(crate) resolved_lag: Seconds,
     pub(crate) time_ahead: Seconds,
     pub(crate) expiry_lag: Seconds,
+    pub(crate) history_oldest: Seconds,
     aborts: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
@@ -46,6 +55,7 @@ impl DataMetrics {
         let resolved = "Largest gap between log time and resolved time in the shards led here";
         let ahead = "How far the log time of a shard led here is beyond what other shards follow";
         let expiry = "How long the most overdue key in the shards led here is past its deadline";
+        let history = "Age of the oldest change that the shards led here retain";
         let aborts = "Attempts of transactions across shards that this node aborted, by cause";
         let metrics = Self {
             counts: Counts::register(r),
@@ -53,6 +63,7 @@ impl DataMetrics {
             resolved_lag: registered(r, "resolved_time_lag_seconds", resolved, Gauge::default()),
             time_ahead: registered(r, "log_time_ahead_seconds", ahead, Gauge::default()),
             expiry_lag: registered(r, "expiry_lag_seconds", expiry, Gauge::default()),
+            history_oldest: registered(r, "history_oldest_seconds", history, Gauge::default()),
             aborts: registered(r, "txn_aborts", aborts, Family::default()),
         };
         // Export zeros, or `rate()` would miss the first increment of a series.

@@ -28,7 +28,7 @@ use tokio::sync::Semaphore;
 const INLINE_KEYS_MAX: usize = 64;
 
 /// How often a command that a test holds back checks for its release.
-const HOLD_INTERVAL: Duration = Duration::from_millis(5);
+pub(crate) const HOLD_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns whether this node leads a replica that has user keys and can still change them.
 pub(crate) fn is_led(shard: &Shard) -> bool {

@@ -7,21 +7,22 @@ use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::data_server::{Data, DataServer};
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{
-    GetOutcomeRequest, GetOutcomeResponse, ListIntentsRequest, ListIntentsResponse,
-    PrepareShardRequest, PrepareShardResponse, ResolveShardRequest, ResolveShardResponse,
+    CloseTimeRequest, CloseTimeResponse, GetOutcomeRequest, GetOutcomeResponse, ListIntentsRequest,
+    ListIntentsResponse, PrepareShardRequest, PrepareShardResponse, ReleaseBarrierRequest,
+    ReleaseBarrierResponse, ResolveShardRequest, ResolveShardResponse,
 };
-use quorate_proto::v1::{
-    CommitResponse, Failure, ListTransactionsRequest, ListTransactionsResponse, Reason,
-};
+use quorate_proto::v1::{Failure, ListTransactionsRequest, ListTransactionsResponse, Reason};
+use quorate_state_machine::LogTime;
 use quorate_store::context::RequestContext;
+use quorate_store::cut::{self, Barrier, StrictCuts};
 use quorate_store::node_context::NodeContext;
-use quorate_store::txn::{CrossShardTxn, TxnCoordinator};
+use quorate_store::txn::{CrossShardTxn, Decided, TxnCoordinator};
 use tonic::{Request, Response, Status};
 
 use crate::environment::DataContext;
 use crate::metrics::DataMetrics;
 use crate::peers::RpcResult;
-use crate::{commit, listing, sweeper};
+use crate::{barrier, commit, listing, sweeper};
 
 /// Transactions and expiry on one node. It can be served before storage is open, but requests
 /// succeed only after [`attach`](Self::attach).
@@ -55,7 +56,7 @@ impl DataService {
 }
 
 impl TxnCoordinator for DataService {
-    fn commit(&self, txn: CrossShardTxn) -> BoxFuture<'_, Result<Option<CommitResponse>, Failure>> {
+    fn commit(&self, txn: CrossShardTxn) -> BoxFuture<'_, Result<Option<Decided>, Failure>> {
         Box::pin(async move { commit::commit(self.ctx()?, txn).await })
     }
 
@@ -65,6 +66,15 @@ impl TxnCoordinator for DataService {
         request: ListTransactionsRequest,
     ) -> BoxFuture<'_, Result<ListTransactionsResponse, Failure>> {
         Box::pin(async move { listing::of_cluster(self.ctx()?, &context, &request).await })
+    }
+}
+
+impl StrictCuts for DataService {
+    fn run_barrier(&self, barrier: Barrier) -> BoxFuture<'_, Result<LogTime, Failure>> {
+        Box::pin(async move {
+            let ctx = self.ctx()?.clone();
+            barrier::run(ctx, barrier).await
+        })
     }
 }
 
@@ -112,6 +122,23 @@ impl Data for DataService {
         let ctx = self.ctx().map_err(unavailable)?;
         let filter = request.into_inner().filter.unwrap_or_default();
         listing::of_node(&ctx.node_ctx, filter).await.map(Response::new).map_err(unavailable)
+    }
+
+    async fn close_time(&self, request: Request<CloseTimeRequest>) -> RpcResult<CloseTimeResponse> {
+        let context = RequestContext::of_caller(request.metadata(), None);
+        let node_ctx = &self.ctx().map_err(|failure| context.status(&failure))?.node_ctx;
+        let response = cut::close_time(node_ctx, &context, request.get_ref()).await;
+        response.map(Response::new).map_err(|failure| context.status(&node_ctx.complete(failure)))
+    }
+
+    async fn release_barrier(
+        &self,
+        request: Request<ReleaseBarrierRequest>,
+    ) -> RpcResult<ReleaseBarrierResponse> {
+        let ctx = self.ctx().map_err(unavailable)?;
+        let response = ctx.protocol.release_barrier(request.into_inner()).await;
+        let failure = response.failure.map(|failure| ctx.node_ctx.complete(failure));
+        Ok(Response::new(ReleaseBarrierResponse { failure }))
     }
 }
 

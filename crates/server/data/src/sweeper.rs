@@ -1,4 +1,4 @@
-//! The node's sweeper: starts recovery and expiry in the shards that it leads.
+//! The node's sweeper: starts recovery, expiry and retention in the shards that it leads.
 //!
 //! It wakes when the engine reports a change or a deadline is due, and sends nothing to the other
 //! shards, so they stay quiescent. The work runs in separate tasks, so that a shard which cannot
@@ -17,6 +17,7 @@ use crate::environment::DataContext;
 use crate::expiry::{ExpiryPass, NEVER, OldestDue, Pacer, clock_ms};
 use crate::gauges;
 use crate::replica::{LocalReplica, is_led};
+use crate::retention::Retention;
 
 /// The longest sleep before a deadline. Timers are monotonic, so they miss clock corrections.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -29,8 +30,9 @@ const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs until it is dropped.
 pub(crate) async fn run(ctx: Arc<DataContext>) {
     let node_ctx = ctx.node_ctx.clone();
+    let mut maps = node_ctx.map.watch();
     // The sender lives as long as the node.
-    let _ = node_ctx.map.watch().wait_for(Option::is_some).await;
+    let _ = maps.wait_for(Option::is_some).await;
     let (shards, mut sweeper) = (node_ctx.engine.shards(), Sweeper::new(ctx));
     let mut samples = interval(GAUGE_INTERVAL);
     samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -43,6 +45,10 @@ pub(crate) async fn run(ctx: Arc<DataContext>) {
             }
             Some(Ok(group)) = sweeper.tasks.join_next() => sweeper.finish_pass(group),
             () = sleep(next.unwrap_or_default()), if next.is_some() => {}
+            () = sweeper.retention.advance() => {}
+            Ok(()) = maps.changed() => {
+                shards.all().keys().for_each(|group| sweeper.retention.examine(*group));
+            }
             _ = samples.tick() => {
                 sweeper.update_gauges();
                 // A replica that starts serving after a scrub reports no change.
@@ -63,13 +69,14 @@ struct Sweeper {
     /// The shards with a pass in `tasks`.
     passes: BTreeMap<GroupId, OldestDue>,
     tasks: JoinSet<GroupId>,
+    retention: Retention,
 }
 
 impl Sweeper {
     fn new(ctx: Arc<DataContext>) -> Self {
         let pacer = Arc::new(Pacer::new(ctx.node_ctx.config.expiry_rate));
         let (timers, passes, tasks) = Default::default();
-        Self { ctx, pacer, timers, passes, tasks }
+        Self { retention: Retention::new(ctx.clone()), ctx, pacer, timers, passes, tasks }
     }
 
     fn led_replica(&self, group: GroupId) -> Option<LocalReplica> {
@@ -79,6 +86,7 @@ impl Sweeper {
     fn examine(&mut self, group: GroupId) {
         let Some(replica) = self.led_replica(group) else { return self.timers.set(group, NEVER) };
         self.ctx.protocol.sweep(group.0);
+        self.retention.examine(group);
         if !self.passes.contains_key(&group) {
             self.timers.set(group, replica.shard.earliest_deadline.load(Ordering::Acquire));
         }

@@ -13,6 +13,8 @@
 //! Requests and responses are subject to [`BodyTimeouts`]. A timed-out response is reset by
 //! dropping its task, which makes HTTP/2 discard its queued bytes.
 //!
+//! The responses of watches have a budget and rules of their own; see [`watches`].
+//!
 //! The `quorate.raft` services are exempt, because the transport has its own queues,
 //! acknowledgements and timeouts.
 
@@ -20,6 +22,7 @@ mod drained;
 mod request;
 mod response;
 mod timer;
+mod watches;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,6 +42,8 @@ use tonic::{Code, Status};
 
 pub(crate) use self::request::RequestBody;
 pub(crate) use self::response::{ResponseBody, with_response_timeout};
+use self::watches::WatchBudget;
+use crate::history::WATCH;
 use crate::metrics::ListenerMetrics;
 
 /// The most that a waiting stream leaves unread in its flow-control window. Waiters are limited so
@@ -53,11 +58,16 @@ pub(crate) struct BodyTimeouts {
     pub(crate) request: Duration,
     /// Between two chunks of a response.
     pub(crate) response: Duration,
+    /// For a whole response of a watch, but only while their budget is scarce.
+    pub(crate) watch: Duration,
 }
 
 impl BodyTimeouts {
-    pub(crate) const DEFAULT: Self =
-        Self { request: Duration::from_secs(10), response: Duration::from_secs(30) };
+    pub(crate) const DEFAULT: Self = Self {
+        request: Duration::from_secs(10),
+        response: Duration::from_secs(30),
+        watch: Duration::from_secs(2),
+    };
 }
 
 /// A node-wide limit on the bytes of buffered request and response bodies.
@@ -68,24 +78,31 @@ pub struct BodyBudget {
     waiting: Arc<Semaphore>,
     /// The single permit to exceed the budget with a streamed message.
     overdraft: Arc<Semaphore>,
+    watches: Arc<WatchBudget>,
     timeouts: BodyTimeouts,
     metrics: Arc<ListenerMetrics>,
 }
 
 impl BodyBudget {
-    /// Creates a budget of `limit` bytes.
+    /// Creates a budget of `limit` bytes, and one of `watch_limit` for the responses of watches.
     #[must_use]
-    pub fn new(limit: u64, metrics: &Arc<ListenerMetrics>) -> Self {
-        Self::with(limit, BodyTimeouts::DEFAULT, metrics)
+    pub fn new(limit: u64, watch_limit: u64, metrics: &Arc<ListenerMetrics>) -> Self {
+        Self::with(limit, watch_limit, BodyTimeouts::DEFAULT, metrics)
     }
 
     /// Creates a budget with custom timeouts.
-    pub(crate) fn with(limit: u64, timeouts: BodyTimeouts, metrics: &Arc<ListenerMetrics>) -> Self {
+    pub(crate) fn with(
+        limit: u64,
+        watch_limit: u64,
+        timeouts: BodyTimeouts,
+        metrics: &Arc<ListenerMetrics>,
+    ) -> Self {
         Self {
             limit,
             used: AtomicU64::new(0),
             waiting: Arc::new(Semaphore::new((limit / STREAM_WINDOW) as usize)),
             overdraft: Arc::new(Semaphore::new(1)),
+            watches: Arc::new(WatchBudget::new(watch_limit)),
             timeouts,
             metrics: metrics.clone(),
         }
@@ -205,6 +222,7 @@ pub(crate) struct RequestInfo {
     streams: bool,
     /// Whether responses were already admitted by the budget, as a Pipeline's are.
     prepaid: bool,
+    is_watch: bool,
     scope: OutcomeScope,
 }
 
@@ -221,6 +239,7 @@ impl RequestInfo {
             request_id: request.headers().get(REQUEST_ID).cloned(),
             streams: matches!(name, "Pipeline" | "ServerReflectionInfo"),
             prepaid: method == Some(Method::Pipeline),
+            is_watch: path == WATCH,
             scope: method.map_or(OutcomeScope::Read, OutcomeScope::of_method),
         })
     }
@@ -253,7 +272,7 @@ impl RequestInfo {
     /// Returns the status for a response that cannot be sent. A write may have been applied.
     fn response_dropped(&self, message: String) -> Status {
         let reason = match self.scope {
-            OutcomeScope::Read => Reason::Overloaded,
+            OutcomeScope::Read | OutcomeScope::Repeatable => Reason::Overloaded,
             OutcomeScope::Write | OutcomeScope::Attempt => Reason::OutcomeUnknown,
         };
         self.status(&self.scope.report(Failure::of(reason, message)))

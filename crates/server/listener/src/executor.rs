@@ -86,6 +86,7 @@ mod tests {
         const CALLS: usize = 1_000;
         let executor = ConnectionExecutor::new(Arc::new(BodyBudget::new(
             1 << 20,
+            1 << 20,
             &ListenerMetrics::unregistered(),
         )));
         let (answers, mut to_write) = mpsc::channel(CALLS);

@@ -6,7 +6,7 @@
 //! | Limit the number and lifetime of connections | `limiter` |
 //! | Complete the TLS handshake and check request headers | `acceptor`, `protocol` |
 //! | Limit the memory and time that bodies use | `bodies` |
-//! | Pass each request to its service | `dispatch` |
+//! | Pass each request to its service | `dispatch`, `history` |
 //! | Run a connection's requests on one task and coalesce its writes | `executor`, `cork` |
 
 mod acceptor;
@@ -15,6 +15,7 @@ mod cork;
 mod dispatch;
 mod executor;
 mod health;
+mod history;
 mod limiter;
 mod metrics;
 mod protocol;

@@ -23,14 +23,18 @@ use quorate_proto::v1::cluster_server::ClusterServer;
 use quorate_proto::v1::crdt_server::CrdtServer;
 use quorate_proto::v1::keyspaces_server::KeyspacesServer;
 use quorate_proto::v1::kv_server::KvServer;
+use quorate_proto::v1::leases_server::LeasesServer;
+use quorate_proto::v1::locks_server::LocksServer;
 use quorate_proto::v1::txn_server::TxnServer;
 use quorate_service::auth::AuthService;
 use quorate_service::auth::cache::AuthCache;
 use quorate_service::cluster::ClusterService;
 use quorate_service::crdt::CrdtService;
 use quorate_service::direct::DirectServices;
+use quorate_service::history::HistoryService;
 use quorate_service::keyspaces::KeyspacesService;
 use quorate_service::kv::KvService;
+use quorate_service::leases::LeasesService;
 use quorate_service::txn::TxnService;
 use quorate_tls::MaybeTlsStream;
 use quorate_transport::PeerService;
@@ -49,6 +53,7 @@ use crate::cork::Corked;
 use crate::dispatch::{Dispatcher, RouteTable};
 use crate::executor::ConnectionExecutor;
 use crate::health;
+use crate::history::HistoryRoutes;
 use crate::limiter::{self, CallerKind, ConnectionLimiter, ConnectionLimits, ConnectionSlot};
 use crate::metrics::ListenerMetrics;
 use crate::reflection::{reflection_v1, reflection_v1alpha};
@@ -79,6 +84,10 @@ pub struct Services {
     pub kv: KvService,
     /// Transactions.
     pub txn: TxnService,
+    /// Cuts and watches.
+    pub history: HistoryService,
+    /// Leases and locks.
+    pub leases: LeasesService,
     /// Reads and updates of CRDT keyspaces.
     pub crdt: CrdtService,
     /// Map and status of the cluster.
@@ -95,6 +104,10 @@ pub struct Services {
     pub controller: quorate_controller::ControllerService,
     /// Two-phase commit requests from peers.
     pub data: quorate_data::DataService,
+    /// Requests for changes from peers.
+    pub changes: quorate_watch::WatchService,
+    /// Lease and lock requests from peers.
+    pub lease_shards: quorate_lease::LeaseService,
     /// CRDT replication requests from peers.
     pub eventual: quorate_eventual::EventualService,
     /// The state of the gRPC health service.
@@ -119,6 +132,9 @@ pub async fn serve_clients(
     routes
         .add_service(limited_as(CallerKind::Client, kv(services.kv.clone())))
         .add_service(limited_as(CallerKind::Client, txn(services.txn)))
+        .add_service(limited_as(CallerKind::Client, HistoryRoutes::new(services.history)))
+        .add_service(limited_as(CallerKind::Client, leases(services.leases.clone())))
+        .add_service(limited_as(CallerKind::Client, locks(services.leases)))
         .add_service(limited_as(CallerKind::Client, crdt(services.crdt.clone())))
         .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
         .add_service(limited_as(CallerKind::Client, keyspaces(services.keyspaces)))
@@ -166,6 +182,11 @@ fn peer_routes(services: Services) -> Routes {
         .add_service(InterceptedService::new(txn(services.txn), forwarded.clone()))
         .add_service(InterceptedService::new(crdt(services.crdt), forwarded.clone()))
         .add_service(InterceptedService::new(services.data.into_server(), forwarded.clone()))
+        .add_service(InterceptedService::new(services.changes.into_server(), forwarded.clone()))
+        .add_service(InterceptedService::new(
+            services.lease_shards.into_server(),
+            forwarded.clone(),
+        ))
         .add_service(InterceptedService::new(services.eventual.into_server(), forwarded.clone()))
         .add_service(InterceptedService::new(cluster(services.cluster), forwarded));
     routes.routes().prepare()
@@ -189,6 +210,14 @@ fn txn(service: TxnService) -> TxnServer<TxnService> {
     TxnServer::new(service)
         .max_decoding_message_size(DECODE_BYTES_MAX)
         .max_encoding_message_size(DECODE_BYTES_MAX)
+}
+
+fn leases(service: LeasesService) -> LeasesServer<LeasesService> {
+    LeasesServer::new(service).max_decoding_message_size(DECODE_BYTES_MAX)
+}
+
+fn locks(service: LeasesService) -> LocksServer<LeasesService> {
+    LocksServer::new(service).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
 fn crdt(service: CrdtService) -> CrdtServer<CrdtService> {

@@ -57,6 +57,10 @@
 //! | Password hashing | One running, using 19 MiB; 64 waiting | Rejected |
 //! | Log output | 1 MiB, plus 64 KiB for errors | Dropped, counted and reported |
 //! | Request and response bodies | The `bodies` share; 10 s and 30 s | Rejected; a stream waits |
+//! | Watches | `--max-watches` | Rejected |
+//! | Recent changes for watches | Half the `watches` share | Watches read the rows instead |
+//! | Unread responses of watches | The other half | Watches pause; stalled ones are reset |
+//! | Lock requests in flight | As many bytes as writes, at 8 KiB more each | Rejected |
 //! | Send buffer, per connection | 64 KiB plus one frame | The connection waits |
 //! | Streams, per connection | `--max-calls-per-connection` | The client waits |
 

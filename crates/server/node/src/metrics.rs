@@ -18,12 +18,14 @@ use prometheus_client::registry::Registry;
 use quorate_auth::AuthMetrics;
 use quorate_data::DataMetrics;
 use quorate_eventual::EventualMetrics;
+use quorate_lease::LeaseMetrics;
 use quorate_listener::ListenerMetrics;
 use quorate_metrics::{metrics, process, registered};
 use quorate_multiraft::EngineMetrics;
 use quorate_process::log;
 use quorate_proto::version::VERSION;
 use quorate_store::metrics::ServiceMetrics;
+use quorate_watch::WatchMetrics;
 
 use self::gossip::GossipMetrics;
 use self::keyspaces::KeyspaceMetrics;
@@ -101,6 +103,8 @@ pub struct Metrics {
     /// Metrics that the node itself sets.
     pub node: NodeMetrics,
     pub(crate) data: Arc<DataMetrics>,
+    pub(crate) watch: Arc<WatchMetrics>,
+    pub(crate) lease: Arc<LeaseMetrics>,
     /// Metrics of CRDT replication.
     pub(crate) eventual: Arc<EventualMetrics>,
     pub(crate) gossip: GossipMetrics,
@@ -175,6 +179,8 @@ impl Metrics {
             auth: AuthMetrics::register(r),
             node: NodeMetrics::register(r),
             data: Arc::new(DataMetrics::register(r)),
+            watch: Arc::new(WatchMetrics::register(r)),
+            lease: Arc::new(LeaseMetrics::register(r)),
             eventual: Arc::new(EventualMetrics::register(r)),
             gossip: GossipMetrics::register(r),
             keyspaces: KeyspaceMetrics::register(r),

@@ -11,6 +11,7 @@ mod alteration;
 mod creation;
 mod quota;
 mod removal;
+mod retention;
 #[cfg(test)]
 mod tests;
 mod validate;
@@ -23,6 +24,7 @@ pub use self::creation::{activate, has_started};
 pub use self::quota::usage;
 pub(crate) use self::removal::start_drop;
 pub use self::removal::to_seal;
+pub use self::retention::apply_default_retention;
 use crate::reports::NodeReports;
 
 /// Returns whether any shard is being created, or any keyspace dropped.

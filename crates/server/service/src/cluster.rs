@@ -66,7 +66,11 @@ impl ClusterService {
             version: VERSION.to_owned(),
             cluster_version: map.as_ref().map_or(0, |map| map.cluster_version()),
             features: FEATURES.iter().map(|feature| feature.name()).collect(),
-            levels: LEVELS.iter().map(|row| row.level as i32).collect(),
+            levels: LEVELS
+                .iter()
+                .map(|row| row.level as i32)
+                .chain([ReadLevel::Snapshot as i32])
+                .collect(),
             limits: Some(limits_of(&self.config)),
             defaults: Some(Defaults {
                 timeout: Some(duration(limits::TIMEOUT_DEFAULT)),

@@ -92,7 +92,8 @@ fn decode<M: Message + Default>(body: &Bytes) -> Option<M> {
     M::decode(body.slice(PREFIX_BYTES..)).ok()
 }
 
-fn encode(message: &impl Message) -> Bytes {
+/// Encodes a message with its gRPC prefix.
+pub fn encode(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut body = Vec::with_capacity(PREFIX_BYTES + length);
     body.put_u8(0);

@@ -5,6 +5,8 @@
 //! | [`middleware`] | What every request passes: authorization, admission, metrics, error mapping |
 //! | [`kv`] | The Kv service, which converts requests and calls [`quorate_store::Store`] |
 //! | [`txn`] | The Txn service |
+//! | [`history`] | The History service: cuts and watches |
+//! | [`leases`] | The Leases and Locks services |
 //! | [`crdt`] | The Crdt service |
 //! | [`direct`] | The fast path for frequent unary requests |
 //! | [`cluster`] | The Cluster service: node status, leader transfer, administrative requests |
@@ -20,8 +22,10 @@ pub mod cluster;
 pub mod crdt;
 pub mod direct;
 pub mod health;
+pub mod history;
 pub mod keyspaces;
 pub mod kv;
+pub mod leases;
 pub mod middleware;
 pub mod txn;
 

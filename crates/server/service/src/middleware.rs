@@ -5,6 +5,7 @@
 //! it is counted once and logged if slow. Handlers return plain failures; the middleware adds
 //! routing details and the write's outcome, and converts them to a gRPC status.
 
+mod long_lived;
 mod request;
 mod tracker;
 
@@ -61,7 +62,7 @@ pub trait Connection: Send + Sync {
     /// Whether the other end has authenticated as a node of the cluster.
     fn is_peer(&self) -> bool;
 
-    /// Cancelled when the connection should close, which asks its Pipelines to end.
+    /// Cancelled when the connection should close, which asks its Pipelines and watches to end.
     fn closing(&self) -> &CancellationToken;
 }
 
@@ -394,6 +395,7 @@ impl Middleware {
             reason,
             permit,
             is_limited: false,
+            is_timed: true,
         }
     }
 
@@ -414,7 +416,10 @@ impl Middleware {
         call.permit =
             permit.inspect_err(|it| call.is_limited = it.reason() == Reason::Overloaded)?;
         call.permit.charge(|| request.charged_bytes() + call.context.metadata_bytes);
-        call.context.principal = call.permit.principal.as_ref().map(|principal| principal.tag);
+        let principal = call.permit.principal.as_ref();
+        call.context.principal = principal.map(|principal| principal.tag);
+        call.context.own_leases_only =
+            principal.is_some_and(|it| !it.administers(request.permissions().keyspace()));
         Ok(())
     }
 
@@ -478,6 +483,8 @@ struct ActiveRequest {
     permit: AuthPermit,
     /// Whether a principal's limit or the audit log rejected the request.
     is_limited: bool,
+    /// Whether its duration is a latency, rather than a wait for other clients.
+    is_timed: bool,
 }
 
 impl ActiveRequest {
@@ -530,6 +537,9 @@ impl Drop for ActiveRequest {
         std::mem::take(&mut self.permit).end(self.code, self.reason);
         let took = self.context.started.elapsed();
         let Self { method, level, .. } = *self;
+        if !self.is_timed {
+            return self.middleware.metrics.requests.observe_untimed(method, self.code, level);
+        }
         self.middleware.metrics.requests.observe(method, self.code, level, took);
         // A Pipeline lives as long as its client, and a threshold query is meant to wait.
         if took >= SLOW_THRESHOLD && !matches!(method, Method::Pipeline | Method::AwaitThreshold) {

@@ -48,6 +48,7 @@ use quorate_storage::{Database, DatabaseOptions, DeltaBudget, LogBackend, Record
 use quorate_store::Store;
 use quorate_store::admission::AdmissionControl;
 use quorate_store::append_turns::AppendTurns;
+use quorate_store::closers::Closers;
 use quorate_store::context::{HOPS_MAX, RequestContext};
 use quorate_store::forward::Forwarder;
 use quorate_store::metrics::ServiceMetrics;
@@ -221,6 +222,8 @@ impl Node {
             map_sync: Arc::new(FakeMetaGroup(map.clone())),
             map,
             append_turns: AppendTurns::default(),
+            closers: Closers::default(),
+            guards: Default::default(),
             forwarder: Forwarder::new(Box::new(|_, _| true), Default::default()),
             is_connected: Box::new(|_| true),
             is_draining: Box::new(|_| false),
@@ -285,6 +288,8 @@ fn changed(node: &Node, change: impl FnOnce(&mut NodeContext)) -> KvService {
         map: shared.map.clone(),
         map_sync: shared.map_sync.clone(),
         append_turns: AppendTurns::default(),
+        closers: Closers::default(),
+        guards: Default::default(),
         forwarder: Forwarder::new(Box::new(|_, _| true), Default::default()),
         is_connected: Box::new(|_| true),
         is_draining: Box::new(|_| false),

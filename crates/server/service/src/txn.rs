@@ -145,6 +145,9 @@ impl RequiredPermissions for Commit {
         if let Some(program) = &self.request.program {
             program_permissions(program, self.keyspace(), each);
         }
+        if !self.request.lock.is_empty() {
+            each(RequiredPermission::Key(Right::Read, &self.request.lock));
+        }
     }
 }
 

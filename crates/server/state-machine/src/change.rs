@@ -1,10 +1,13 @@
 //! The only code that changes user rows. It keeps the rows that are derived from them consistent.
 
 use bytes::Bytes;
+use quorate_proto::v1::ChangeCause;
 use quorate_storage::RowKey;
 
 use crate::error::ApplyError;
 use crate::expiry::{DeadlineHint, expiry_key};
+use crate::history::{HistoryState, row::ChangeRow};
+use crate::leases::{LeaseHints, attachment_key, lease_key};
 use crate::log_time::LogTime;
 use crate::record::Record;
 use crate::rows::RowTransaction;
@@ -16,39 +19,109 @@ pub(crate) struct Change<'a> {
     pub current: Option<&'a Record>,
     /// The new value; `None` deletes the key.
     pub value: Option<Bytes>,
-    /// The deadline of the new value, in Unix milliseconds.
-    pub expiry: Option<u64>,
+    pub lifetime: Lifetime,
     /// The index of the entry being applied.
     pub revision: u64,
     /// The entry's log time, or the commit time of the transaction that it resolves.
     pub commit_time: LogTime,
+    pub cause: ChangeCause,
+}
+
+/// What deletes a value, other than a write.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Lifetime {
+    /// The deadline, in Unix milliseconds.
+    pub expiry: Option<u64>,
+    pub lease: Option<u64>,
+}
+
+impl Lifetime {
+    /// Creates a lifetime from fields in which 0 means none.
+    pub fn new(expires_at_ms: u64, lease_id: u64) -> Self {
+        let [expiry, lease] = [expires_at_ms, lease_id].map(|it| (it != 0).then_some(it));
+        Self { expiry, lease }
+    }
+
+    /// Returns the lifetime after an increment, which keeps the current one unless it sets its own.
+    pub fn or_kept(self, current: Option<&Record>) -> Self {
+        if self == Self::default() { Self::of(current) } else { self }
+    }
+
+    fn of(record: Option<&Record>) -> Self {
+        record.map(|it| Self { expiry: it.expiry, lease: it.lease }).unwrap_or_default()
+    }
+}
+
+/// The in-memory state of the derived rows.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Derived {
+    pub history: HistoryState,
+    pub deadline_hint: DeadlineHint,
+    pub lease_hints: LeaseHints,
+}
+
+/// Hints are an output of apply and not replicated state, so comparisons of states ignore them.
+impl PartialEq for Derived {
+    fn eq(&self, other: &Self) -> bool {
+        self.history == other.history
+    }
 }
 
 /// Makes a change, and returns the key's create revision afterwards; 0 if it is absent.
 pub(crate) fn change(
-    Change { key, current, value, expiry, revision, commit_time }: Change<'_>,
+    Change { key, current, value, lifetime, revision, commit_time, cause }: Change<'_>,
     rows: &mut impl RowTransaction,
-    hint: &mut DeadlineHint,
+    derived: &mut Derived,
 ) -> Result<u64, ApplyError> {
-    let old_expiry = current.and_then(|record| record.expiry);
-    let expiry = expiry.filter(|_| value.is_some());
-    if old_expiry != expiry {
-        if let Some(deadline) = old_expiry {
+    let record = value.map(|value| Record {
+        create_revision: current.map_or(revision, |record| record.create_revision),
+        revision,
+        log_time: commit_time.0,
+        expiry: lifetime.expiry,
+        lease: lifetime.lease,
+        value,
+    });
+    let record = record.as_ref();
+    match (record, current) {
+        (Some(record), _) => rows.put(key, record.encode())?,
+        (None, Some(_)) => rows.delete(key)?,
+        (None, None) => return Ok(0),
+    }
+    reindex(key, Lifetime::of(current), Lifetime::of(record), rows, derived)?;
+    if derived.history.records(commit_time) {
+        let row = ChangeRow { cause, revision, record, previous: current };
+        derived.history.append(key, commit_time, &row, rows)?;
+    }
+    Ok(record.map_or(0, |record| record.create_revision))
+}
+
+/// Updates the expiry and attachment rows of a key.
+fn reindex(
+    key: &RowKey,
+    old: Lifetime,
+    new: Lifetime,
+    rows: &mut impl RowTransaction,
+    derived: &mut Derived,
+) -> Result<(), ApplyError> {
+    if old.expiry != new.expiry {
+        if let Some(deadline) = old.expiry {
             rows.delete(&expiry_key(key.keyspace(), deadline, key.key()))?;
         }
-        if let Some(deadline) = expiry {
+        if let Some(deadline) = new.expiry {
             rows.insert_new(&expiry_key(key.keyspace(), deadline, key.key()), &[])?;
-            hint.note(deadline);
+            derived.deadline_hint.note(deadline);
         }
     }
-    let Some(value) = value else {
-        if current.is_some() {
-            rows.delete(key)?;
+    if old.lease != new.lease {
+        if let Some(id) = old.lease {
+            rows.delete(&attachment_key(key.keyspace(), id, key.key()))?;
         }
-        return Ok(0);
-    };
-    let create_revision = current.map_or(revision, |record| record.create_revision);
-    let record = Record { create_revision, revision, log_time: commit_time.0, expiry, value };
-    rows.put(key, record.encode())?;
-    Ok(create_revision)
+        if let Some(id) = new.lease {
+            rows.insert_new(&attachment_key(key.keyspace(), id, key.key()), &[])?;
+            if rows.get(&lease_key(key.keyspace(), id))?.is_none() {
+                derived.lease_hints.note_attached(id);
+            }
+        }
+    }
+    Ok(())
 }

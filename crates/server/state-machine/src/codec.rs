@@ -4,6 +4,7 @@
 //! LEB128 length prefix.
 
 use bytes::Bytes;
+use quorate_storage::RowKey;
 
 use super::error::DecodeError;
 
@@ -20,6 +21,13 @@ pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
 pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
+}
+
+/// Splits a row key into its leading big-endian number and the rest.
+pub(super) fn split_number(key: &RowKey) -> Result<(u64, &[u8]), DecodeError> {
+    let parts = key.key().split_first_chunk();
+    let (number, rest) = parts.ok_or_else(|| DecodeError::new("a row key", "it is truncated"))?;
+    Ok((u64::from_be_bytes(*number), rest))
 }
 
 /// A bounds-checked cursor over a stored row.

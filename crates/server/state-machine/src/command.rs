@@ -5,12 +5,12 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::content::{content_digest, content_hash, program_digest};
+use quorate_proto::content::{content_digest, content_hash};
 use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
 use quorate_proto::raft::v1::{
-    CancelWrite, ChangeMap, Command, CommandSession, Decide, LockSet, Prepare, RangeLock, Resolve,
-    RunProgram, SealShard, Tick, Write, command::Action,
+    CancelWrite, ChangeMap, Command, CommandSession, Decide, LeaseChange, LockSet, Prepare,
+    RangeLock, Resolve, RunProgram, SealShard, Tick, Write, command::Action,
 };
 use quorate_proto::span::ShardSpan;
 use quorate_proto::v1::{
@@ -24,6 +24,7 @@ use crate::error::{ApplyError, DecodeError};
 use crate::execute::has_ttl;
 use crate::map_rules::keyspaces::requires_keyspace_level;
 use crate::operation::dispatch;
+use crate::program::{self, Guards};
 use crate::range_set::ends_within;
 
 pub use quorate_proto::raft::v1::{CommandOperation, command_operation::Kind};
@@ -64,11 +65,23 @@ fn level_of_operation(operation: &CommandOperation) -> u32 {
 /// Creates a transaction for a shard that the program [fits in](fits_in).
 #[must_use]
 pub fn txn(keyspace: u32, program: Program, session: Option<CommandSession>) -> Command {
+    guarded_txn(keyspace, program, Guards::default(), session)
+}
+
+/// Like [`txn`], with guards. The shard must also own the key of the fence.
+#[must_use]
+pub fn guarded_txn(
+    keyspace: u32,
+    program: Program,
+    guards: Guards,
+    session: Option<CommandSession>,
+) -> Command {
+    let Guards { fence, ended_leases } = guards;
     let content_digest = match session {
-        Some(_) => Bytes::copy_from_slice(&program_digest(keyspace, &program, None)),
+        Some(_) => program::digest(keyspace, &program, fence.as_ref(), None),
         None => Bytes::new(),
     };
-    let txn = RunProgram { keyspace, program: Some(program), content_digest };
+    let txn = RunProgram { keyspace, program: Some(program), content_digest, fence, ended_leases };
     at_txn_level(Action::Txn(txn), session)
 }
 
@@ -101,7 +114,13 @@ pub fn resolve(resolve: Resolve) -> Command {
     at_txn_level(Action::Resolve(resolve), None)
 }
 
-/// Creates a command that forgets decisions and deletes keys that are due at `clock_ms`.
+/// Creates a command that changes leases. `clock_ms` sets and fires their deadlines.
+#[must_use]
+pub fn lease(change: LeaseChange, clock_ms: u64) -> Command {
+    Command { clock_ms, ..at_txn_level(Action::Lease(change), None) }
+}
+
+/// Creates a command for background work. It deletes only keys that are due at `clock_ms`.
 #[must_use]
 pub fn tick(tick: Tick, clock_ms: u64) -> Command {
     Command { clock_ms, ..at_txn_level(Action::Tick(tick), None) }
@@ -119,6 +138,7 @@ pub fn needs_clock(command: &Command) -> bool {
     match &command.action {
         Some(Action::Write(write)) => has_ttl(write),
         Some(Action::Txn(txn)) => txn.program.as_ref().is_some_and(Program::has_ttl),
+        Some(Action::Lease(change)) => !change.grant.is_empty() || !change.renew.is_empty(),
         _ => false,
     }
 }
@@ -186,16 +206,22 @@ pub fn set_principal(command: &mut Command, principal: &PrincipalTag) {
     }
     command.feature_level = command.feature_level.max(AUTH_LEVEL);
     command.principal = Bytes::copy_from_slice(principal);
-    let (digest, field) = match &mut command.action {
+    match &mut command.action {
         Some(Action::Write(write)) => {
-            (content_digest(&write.operations, Some(principal)), &mut write.content_digest)
+            let digest = content_digest(&write.operations, Some(principal));
+            write.content_digest = Bytes::copy_from_slice(&digest);
         }
-        Some(Action::Txn(RunProgram { keyspace, program: Some(program), content_digest })) => {
-            (program_digest(*keyspace, program, Some(principal)), content_digest)
+        Some(Action::Txn(RunProgram {
+            keyspace,
+            program: Some(it),
+            fence,
+            content_digest,
+            ..
+        })) => {
+            *content_digest = program::digest(*keyspace, it, fence.as_ref(), Some(principal));
         }
-        _ => return,
-    };
-    *field = Bytes::copy_from_slice(&digest);
+        _ => {}
+    }
 }
 
 /// Downgrades a command to a feature level that all nodes at `cluster_version` can apply.

@@ -7,13 +7,13 @@ use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
     limits::{BATCH_ANSWER_BYTES_MAX, KEY_BYTES_MAX},
     raft::v1::{CommandOperation, Write, command_operation::Kind},
+    v1::ChangeCause,
 };
 use quorate_storage::{RowKey, RowKind};
 
 use super::{
-    change::{Change, change},
+    change::{Change, Derived, Lifetime, change},
     error::ApplyError,
-    expiry::DeadlineHint,
     log_time::LogTime,
     operation::{
         EvalContext, Mutation, NotANumber, OperationResult, PreviousValue, ReadValue,
@@ -96,7 +96,7 @@ pub(crate) fn execute(
     write: &Write,
     entry: EntryPosition,
     rows: &mut impl RowTransaction,
-    hint: &mut DeadlineHint,
+    derived: &mut Derived,
     bugs: Bugs,
 ) -> Result<Result<WriteResult, NotANumber>, ApplyError> {
     let mut steps = Vec::with_capacity(write.operations.len());
@@ -131,7 +131,7 @@ pub(crate) fn execute(
         results.push(result);
     }
     for (step, result) in steps.into_iter().zip(&mut results) {
-        step.apply(entry, result, rows, hint)?;
+        step.apply(entry, result, rows, derived)?;
     }
     Ok(Ok(WriteResult {
         applied,
@@ -186,6 +186,7 @@ impl<'a> PendingOperation<'a> {
         if self.operation.kind.as_ref().is_some_and(|kind| dispatch(kind, |op| op.is_read())) {
             result.read = ReadValue::Omitted;
             result.expires_at_ms = record.expiry.unwrap_or(0);
+            result.lease_id = record.lease.unwrap_or(0);
         } else if self.operation.return_previous {
             result.previous = Some(PreviousValue {
                 value: budget.take(&record.value),
@@ -203,19 +204,21 @@ impl<'a> PendingOperation<'a> {
         entry: EntryPosition,
         result: &mut OperationResult,
         rows: &mut impl RowTransaction,
-        hint: &mut DeadlineHint,
+        derived: &mut Derived,
     ) -> Result<(), ApplyError> {
         let EntryPosition { index: revision, log_time, clock_ms, .. } = entry;
         let (key, current, ttl_ms) = (&self.row_key, self.current.as_ref(), self.operation.ttl_ms);
         let deadline = (ttl_ms != 0).then(|| clock_ms.saturating_add(ttl_ms));
-        let (value, expiry) = match (self.mutation, current) {
+        let own = Lifetime { expiry: deadline, lease: None };
+        let (value, lifetime) = match (self.mutation, current) {
             (Mutation::None, _) | (Mutation::Delete, None) => return Ok(()),
-            (Mutation::Delete, Some(_)) => (None, None),
-            (Mutation::Put(value), _) => (Some(value), deadline),
-            (Mutation::Update(value), _) => (Some(value), deadline.or_else(|| current?.expiry)),
+            (Mutation::Delete, Some(_)) => (None, own),
+            (Mutation::Put(value), _) => (Some(value), own),
+            (Mutation::Update(value), _) => (Some(value), own.or_kept(current)),
         };
-        let written = Change { key, current, value, expiry, revision, commit_time: log_time };
-        result.create_revision = change(written, rows, hint)?;
+        let (commit_time, cause) = (log_time, ChangeCause::Write);
+        let written = Change { key, current, value, lifetime, revision, commit_time, cause };
+        result.create_revision = change(written, rows, derived)?;
         (result.revision, result.log_time) = (revision, log_time);
         Ok(())
     }

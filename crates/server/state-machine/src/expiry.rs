@@ -40,10 +40,3 @@ impl DeadlineHint {
         self.0.take()
     }
 }
-
-/// The hint is an output of apply and not replicated state, so comparisons of states ignore it.
-impl PartialEq for DeadlineHint {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}

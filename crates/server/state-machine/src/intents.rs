@@ -50,6 +50,13 @@ impl Holder {
         of_keys.chain(self.range_rows.values().copied()).min().unwrap_or_default()
     }
 
+    /// Returns whether the attempt is a strict cut. It has no anchor and never has a decision, so
+    /// any leader may abort it.
+    #[must_use]
+    pub fn is_cut(&self) -> bool {
+        self.attempt.anchor.is_empty()
+    }
+
     /// Returns the locked keys in order, and for each whether its intent is exclusive.
     pub fn keys(&self) -> impl Iterator<Item = (&Bytes, bool)> {
         self.keys.iter().map(|(key, grant)| (key, grant.exclusive))
@@ -168,6 +175,15 @@ impl IntentTable {
             table.load_row(&key, value)?;
         }
         Ok(table)
+    }
+
+    /// Returns the stamps of the exclusive intents in `start..end`, which bound its resolved time.
+    pub(crate) fn exclusive_stamps(
+        &self,
+        start: &[u8],
+        end: &[u8],
+    ) -> impl Iterator<Item = LogTime> {
+        self.iter().flat_map(move |holder| holder.exclusive_in(start, end)).map(|(_, stamp)| stamp)
     }
 
     pub(crate) fn load_row(&mut self, key: &RowKey, value: Bytes) -> Result<(), DecodeError> {

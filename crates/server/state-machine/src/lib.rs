@@ -13,6 +13,8 @@
 //! | `operation` | Put, delete and the other operations, one file each |
 //! | [`program`], `user_rows` | The evaluator of transactions, and its rows during apply |
 //! | `change`, `expiry` | Every change to a user row, and the index of deadlines |
+//! | [`history`] | Change rows, and reads in the past |
+//! | [`leases`] | Leases, and the keys that are attached to them |
 //! | `intents`, `conflict`, `range_set` | The locks of prepared transactions |
 //! | `decisions` | Commits that other shards have yet to resolve |
 //! | `crdt_rows` | The rows of CRDT shards, whose rules are in [`quorate_crdt`] |
@@ -39,7 +41,9 @@ mod decisions;
 mod error;
 mod execute;
 mod expiry;
+pub mod history;
 mod intents;
+pub mod leases;
 mod log_time;
 mod machine;
 mod map;
@@ -81,7 +85,7 @@ pub use ownership::Ownership;
 pub use record::Record;
 pub use response::{CommandResponse, Rejection, SessionLimitExceeded, TxnResponse, WriteResult};
 pub use row_kind::{inherited_rows, meta::Seal, row_destination, session::ResponseSummary};
-pub use rows::{MemoryRows, RowTransaction};
+pub use rows::{MemoryRows, RowTransaction, RowView};
 pub use session_id::{CreationBounds, SessionId, SessionIdGenerator, WriteKey};
 pub use session_key::{ClientTag, SessionKey};
 pub use sessions::SessionLimits;

@@ -14,10 +14,11 @@ use quorate_storage::{RowKey, RowKind, ShardStore, StorageError};
 
 use super::{
     cached_response::CachedOutcome,
+    change::Derived,
     command::{self, PrincipalTag},
     error::{ApplyError, DecodeError},
     execute::{self, EntryPosition},
-    expiry::DeadlineHint,
+    leases::LeaseHints,
     log_time::LogTime,
     map_state::MapState,
     ownership::Ownership,
@@ -122,6 +123,7 @@ impl StateMachine {
             intents: state.intents.clone(),
             decisions: state.decisions.clone(),
             crdt: state.crdt.clone(),
+            history: state.derived.history,
             ..empty
         }
     }
@@ -130,8 +132,16 @@ impl StateMachine {
     /// sweeper that has read the first expiry row can rely on this until that row is due.
     pub fn take_earliest_deadline(&mut self) -> Option<u64> {
         match &mut self.group {
-            GroupState::Shard { state, .. } => state.deadline_hint.take(),
+            GroupState::Shard { state, .. } => state.derived.deadline_hint.take(),
             GroupState::Meta(_) => None,
+        }
+    }
+
+    /// Returns what has happened to leases since the last call.
+    pub fn take_lease_hints(&mut self) -> LeaseHints {
+        match &mut self.group {
+            GroupState::Shard { state, .. } => std::mem::take(&mut state.derived.lease_hints),
+            GroupState::Meta(_) => LeaseHints::default(),
         }
     }
 
@@ -288,6 +298,7 @@ impl StateMachine {
             Action::Prepare(prepare) => command.prepare(&prepare),
             Action::Decide(decide) => command.decide(&decide),
             Action::Resolve(resolve) => command.resolve(&resolve),
+            Action::Lease(change) => command.lease(&change),
             Action::Tick(tick) => command.tick(&tick),
         }
     }
@@ -305,6 +316,7 @@ fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError
         Action::Txn(_) | Action::Prepare(_) | Action::Decide(_) | Action::Resolve(_) => {
             (level >= TXN_LEVEL, "transactions")
         }
+        Action::Lease(_) => (level >= TXN_LEVEL, "leases"),
         Action::Tick(_) => (level >= TXN_LEVEL, "ticks"),
         Action::Crdt(crdt) => (level >= CRDT_LEVEL && crdt.action.is_some(), "this CRDT command"),
     };
@@ -325,6 +337,6 @@ fn write_meta(
     if execute::has_ttl(write) {
         return Err(Rejection::malformed("the keys of the meta group do not expire").into());
     }
-    let result = execute::execute(write, position, rows, &mut DeadlineHint::default(), bugs)?;
+    let result = execute::execute(write, position, rows, &mut Derived::default(), bugs)?;
     Ok(CachedOutcome::from(result).into())
 }

@@ -66,9 +66,9 @@ pub(crate) struct EvalContext<'a> {
 /// An operation's change to its key.
 pub(crate) enum Mutation {
     None,
-    /// Replaces the value and the deadline.
+    /// Replaces the value, the deadline and the lease.
     Put(Bytes),
-    /// Replaces the value, and keeps the deadline unless the operation has a TTL.
+    /// Replaces the value, and keeps the deadline or lease unless the operation sets one.
     Update(Bytes),
     Delete,
 }
@@ -106,6 +106,8 @@ pub struct OperationResult {
     pub read: ReadValue,
     /// The deadline that a get read, in Unix milliseconds; 0 means none, or a cached response.
     pub expires_at_ms: u64,
+    /// The lease that a get read; 0 means none, or a cached response.
+    pub lease_id: u64,
 }
 
 /// The value of a key before a write.
@@ -244,6 +246,7 @@ impl OperationResult {
             number: if is(flag::NUMBER) { Some(reader.u64()? as i64) } else { None },
             read: if is(flag::READ) { ReadValue::Omitted } else { ReadValue::None },
             expires_at_ms: 0,
+            lease_id: 0,
         })
     }
 }

@@ -6,6 +6,7 @@
 
 mod buffer;
 mod compare;
+mod guards;
 mod locked;
 mod source;
 #[cfg(test)]
@@ -24,11 +25,13 @@ use quorate_proto::v1::{
     TxnScanResult, txn_operation, txn_result,
 };
 
+use crate::change::Lifetime;
 use crate::operation::increment::parse_number;
 use crate::record::Record;
 use buffer::{Halt, WriteBuffer};
 
 pub(crate) use compare::holds;
+pub use guards::{Guards, digest, lock_set};
 pub use locked::{collect_rows, read_locked};
 pub use source::RowSource;
 
@@ -64,9 +67,23 @@ pub fn evaluate<S: RowSource>(
     source: &mut S,
     stamp: CommitStamp,
 ) -> Result<Evaluation, S::Error> {
+    evaluate_guarded(program, &Guards::default(), source, stamp)
+}
+
+/// Like [`evaluate`], but refuses the program if one of its guards fails.
+///
+/// # Errors
+/// A failed read.
+pub fn evaluate_guarded<S: RowSource>(
+    program: &Program,
+    guards: &Guards,
+    source: &mut S,
+    stamp: CommitStamp,
+) -> Result<Evaluation, S::Error> {
     let mut evaluator =
-        Evaluator { rows: WriteBuffer::new(source), stamp, applied: true, result_bytes: 0 };
-    match evaluator.select(program).and_then(|branch| evaluator.run(branch)) {
+        Evaluator { rows: WriteBuffer::new(source), guards, stamp, applied: true, result_bytes: 0 };
+    let branch = guards.check_fence(&mut evaluator.rows).and_then(|()| evaluator.select(program));
+    match branch.and_then(|branch| evaluator.run(branch)) {
         Ok(result) => {
             let outcome =
                 ProgramOutcome { applied: evaluator.applied, result: Some(result), refusal: None };
@@ -95,6 +112,7 @@ enum Selected<'p> {
 
 struct Evaluator<'s, S> {
     rows: WriteBuffer<'s, S>,
+    guards: &'s Guards,
     stamp: CommitStamp,
     /// Whether all conditions hold. If not, operations only read.
     applied: bool,
@@ -159,28 +177,30 @@ impl<S: RowSource> Evaluator<'_, S> {
         let current = self.rows.get(key)?;
         let mut result = current.as_ref().map(|it| read_result(operation, it)).unwrap_or_default();
         let ttl = ttl_ms(operation.ttl).ok().filter(|ttl| *ttl > 0);
-        let deadline = ttl.map(|ttl| self.stamp.clock_ms.saturating_add(ttl));
-        let content: Option<(Bytes, Option<u64>)> = match &operation.action {
+        let deadline = ttl.map_or(0, |ttl| self.stamp.clock_ms.saturating_add(ttl));
+        let own = Lifetime::new(deadline, operation.lease_id);
+        let content: Option<(Bytes, Lifetime)> = match &operation.action {
             _ if !self.applied => return Ok(result),
-            Some(Action::Put(put)) => Some((put.value.clone(), deadline)),
+            Some(Action::Put(put)) => Some((put.value.clone(), own)),
             Some(Action::Increment(increment)) => {
                 result.number = add(key, current.as_ref(), increment.delta)?;
-                let kept = current.as_ref().and_then(|record| record.expiry);
-                Some((result.number.to_string().into(), deadline.or(kept)))
+                Some((result.number.to_string().into(), own.or_kept(current.as_ref())))
             }
             Some(Action::Delete(_)) if current.is_some() => None,
             Some(Action::Delete(_) | Action::Check(_) | Action::Get(_)) | None => {
                 return Ok(result);
             }
         };
+        self.guards.check_lease(operation.lease_id)?;
         let CommitStamp { revision, log_time, .. } = self.stamp;
         let change = self.rows.change(key.clone(), current.map(|record| record.create_revision));
         let create_revision = change.stored_create_revision.unwrap_or(revision);
-        change.record = content.map(|(value, expiry)| Record {
+        change.record = content.map(|(value, Lifetime { expiry, lease })| Record {
             create_revision,
             revision,
             log_time,
             expiry,
+            lease,
             value,
         });
         let create_revision = if change.record.is_some() { create_revision } else { 0 };
@@ -224,11 +244,12 @@ impl<S: RowSource> Evaluator<'_, S> {
 
 /// Returns the result of an operation that leaves a present key unchanged.
 fn read_result(operation: &BatchOperation, record: &Record) -> BatchResult {
-    let Record { revision, create_revision, log_time, expiry, value } = record.clone();
+    let Record { revision, create_revision, log_time, expiry, lease, value } = record.clone();
     let result =
         BatchResult { found: true, revision, create_revision, log_time, ..BatchResult::default() };
     if matches!(operation.action, Some(Action::Get(_))) {
-        return BatchResult { value, expires_at_ms: expiry.unwrap_or(0), ..result };
+        let (expires_at_ms, lease_id) = (expiry.unwrap_or(0), lease.unwrap_or(0));
+        return BatchResult { value, expires_at_ms, lease_id, ..result };
     }
     let previous = StoredValue { value, value_omitted: false, revision, create_revision, log_time };
     BatchResult { previous: operation.return_previous.then_some(previous), ..result }
@@ -236,7 +257,7 @@ fn read_result(operation: &BatchOperation, record: &Record) -> BatchResult {
 
 fn add<E>(key: &Bytes, current: Option<&Record>, delta: i64) -> Result<i64, Halt<E>> {
     let refuse = |cause: RefusalCause| {
-        Halt::Refused(ProgramRefusal { cause: cause.into(), key: key.clone(), limit: 0 })
+        Halt::Refused(ProgramRefusal { key: key.clone(), ..ProgramRefusal::of(cause, 0) })
     };
     let before = current.map_or(Some(0), |record| parse_number(&record.value));
     let before = before.ok_or_else(|| refuse(RefusalCause::NotANumber))?;

@@ -5,21 +5,24 @@
 //! | bytes | field |
 //! |---|---|
 //! | 1 | format = 1 |
-//! | 1 | flags: bit 0 = an expiry follows; the others are 0 |
+//! | 1 | flags: bit 0 = an expiry follows; bit 1 = a lease follows; the others are 0 |
 //! | 8 | create revision |
 //! | 8 | revision |
 //! | 8 | log time |
 //! | 8 | expiry in Unix milliseconds, only with flag bit 0 |
+//! | 8 | lease id, only with flag bit 1 |
 //! | rest | the value |
 //!
 //! A row that fails to decode is treated as corrupt even if its storage checksum is valid.
 
 use bytes::Bytes;
+use quorate_proto::v1::ScanRow;
 
 use super::{codec::RowReader, error::DecodeError};
 
 const FORMAT: u8 = 1;
 const FLAG_EXPIRY: u8 = 1;
+const FLAG_LEASE: u8 = 2;
 const HEADER_BYTES: usize = 26;
 
 /// A key's current value and its revisions.
@@ -34,6 +37,8 @@ pub struct Record {
     /// The deadline in Unix milliseconds; `None` means never. The key remains present until a Tick
     /// deletes it.
     pub expiry: Option<u64>,
+    /// The lease whose end deletes the key, if any.
+    pub lease: Option<u64>,
     /// The value.
     pub value: Bytes,
 }
@@ -42,18 +47,37 @@ impl Record {
     /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let expiry_bytes = if self.expiry.is_some() { 8 } else { 0 };
-        let mut out = Vec::with_capacity(HEADER_BYTES + expiry_bytes + self.value.len());
+        let mut out = Vec::with_capacity(self.encoded_len());
+        self.encode_into(&mut out);
+        out
+    }
+
+    pub(crate) fn encoded_len(&self) -> usize {
+        let optional = usize::from(self.expiry.is_some()) + usize::from(self.lease.is_some());
+        HEADER_BYTES + 8 * optional + self.value.len()
+    }
+
+    pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         out.push(FORMAT);
-        out.push(if self.expiry.is_some() { FLAG_EXPIRY } else { 0 });
+        out.push(self.expiry.map_or(0, |_| FLAG_EXPIRY) | self.lease.map_or(0, |_| FLAG_LEASE));
         out.extend_from_slice(&self.create_revision.to_le_bytes());
         out.extend_from_slice(&self.revision.to_le_bytes());
         out.extend_from_slice(&self.log_time.to_le_bytes());
         if let Some(expiry) = self.expiry {
             out.extend_from_slice(&expiry.to_le_bytes());
         }
+        if let Some(lease) = self.lease {
+            out.extend_from_slice(&lease.to_le_bytes());
+        }
         out.extend_from_slice(&self.value);
-        out
+    }
+
+    /// Converts the record of `key` to its form in the API.
+    #[must_use]
+    pub fn into_row(self, key: Bytes) -> ScanRow {
+        let Self { create_revision, revision, log_time, expiry, lease, value } = self;
+        let (expires_at_ms, lease_id) = (expiry.unwrap_or(0), lease.unwrap_or(0));
+        ScanRow { key, value, revision, create_revision, log_time, expires_at_ms, lease_id }
     }
 
     /// Decodes a record without copying its value.
@@ -66,7 +90,7 @@ impl Record {
             return Err(reader.damaged("its format is not 1"));
         }
         let flags = reader.u8()?;
-        if flags & !FLAG_EXPIRY != 0 {
+        if flags & !(FLAG_EXPIRY | FLAG_LEASE) != 0 {
             return Err(reader.damaged("it has unknown flags"));
         }
         let create_revision = reader.u64()?;
@@ -76,7 +100,8 @@ impl Record {
         }
         let log_time = reader.u64()?;
         let expiry = if flags & FLAG_EXPIRY != 0 { Some(reader.u64()?) } else { None };
-        Ok(Self { create_revision, revision, log_time, expiry, value: reader.rest() })
+        let lease = if flags & FLAG_LEASE != 0 { Some(reader.u64()?) } else { None };
+        Ok(Self { create_revision, revision, log_time, expiry, lease, value: reader.rest() })
     }
 }
 
@@ -87,12 +112,19 @@ mod tests {
     use super::*;
 
     fn record() -> impl Strategy<Value = Record> {
-        (1..u64::MAX / 2, 0..u64::MAX / 2, any::<u64>(), any::<Option<u64>>(), any::<Vec<u8>>())
-            .prop_map(|(create_revision, more, log_time, expiry, value)| Record {
+        (
+            1..u64::MAX / 2,
+            0..u64::MAX / 2,
+            any::<u64>(),
+            any::<[Option<u64>; 2]>(),
+            any::<Vec<u8>>(),
+        )
+            .prop_map(|(create_revision, more, log_time, [expiry, lease], value)| Record {
                 create_revision,
                 revision: create_revision + more,
                 log_time,
                 expiry,
+                lease,
                 value: Bytes::from(value),
             })
     }
@@ -119,6 +151,7 @@ mod tests {
             revision: 0x0102,
             log_time: 7,
             expiry: None,
+            lease: None,
             value: Bytes::from_static(b"v"),
         };
         assert_eq!(
@@ -149,6 +182,7 @@ mod tests {
             revision: 6,
             log_time: 7,
             expiry: None,
+            lease: None,
             value: Bytes::new(),
         }
         .encode();

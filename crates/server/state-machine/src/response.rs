@@ -6,6 +6,7 @@ use quorate_proto::raft::v1::{ProgramOutcome, ProgramRefusal};
 use quorate_proto::v1::{Outcome, Reason, SessionTokenPart};
 
 use crate::conflict::Conflict;
+use crate::leases::LeaseResponse;
 use crate::log_time::LogTime;
 use crate::operation::{NotANumber, OperationResult};
 
@@ -21,6 +22,13 @@ pub enum CommandResponse {
     Prepared,
     /// The attempts of the Resolve hold no intents in this shard.
     Resolved,
+    /// The only resolution of the Resolve removed the intent of a strict cut.
+    CutReleased {
+        /// The log time since which that intent was held without interruption.
+        prepared_at: LogTime,
+    },
+    /// The LeaseChange was applied.
+    Leases(Box<LeaseResponse>),
     /// The Tick was applied.
     Ticked {
         /// The number of keys that it deleted.

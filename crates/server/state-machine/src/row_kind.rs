@@ -5,7 +5,9 @@
 
 mod decision;
 mod expiry;
+mod history;
 mod intent;
+mod lease;
 pub(crate) mod meta;
 pub(crate) mod session;
 mod user;
@@ -14,12 +16,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_bugs::Bugs;
 use quorate_crdt::Ledger;
 use quorate_storage::{Destination, RowKey, RowKind, ShardSpan, ShardStore, StorageError};
 
+use crate::change::Derived;
 use crate::decisions::DecisionTable;
 use crate::error::{ApplyError, DecodeError};
-use crate::expiry::DeadlineHint;
+use crate::history::HistoryState;
 use crate::intents::IntentTable;
 use crate::rows::MemoryRows;
 use crate::sessions::{SessionLimits, SessionTable};
@@ -34,6 +38,11 @@ fn policy(kind: RowKind) -> &'static dyn RowPolicy {
         RowKind::Intent => &intent::IntentRows,
         RowKind::Decision => &decision::DecisionRows,
         RowKind::Expiry => &expiry::ExpiryRows,
+        RowKind::Lease => &lease::LeaseRows,
+        RowKind::Attachment => &lease::AttachmentRows,
+        RowKind::Change => &history::ChangeRows,
+        RowKind::Deletion => &history::DeletionRows,
+        RowKind::Recording => &history::RecordingRows,
     }
 }
 
@@ -86,7 +95,7 @@ pub(crate) struct ShardState {
     pub seal: Option<meta::Seal>,
     pub intents: IntentTable,
     pub decisions: DecisionTable,
-    pub deadline_hint: DeadlineHint,
+    pub derived: Derived,
     pub crdt: Option<Arc<Ledger>>,
 }
 
@@ -100,7 +109,7 @@ impl ShardState {
             seal: None,
             intents: IntentTable::default(),
             decisions: DecisionTable::default(),
-            deadline_hint: DeadlineHint::default(),
+            derived: Derived::default(),
             crdt: None,
         };
         for row in rows {
@@ -137,7 +146,10 @@ pub fn row_destination(key: &RowKey) -> Destination<'_> {
 ///
 /// # Errors
 /// A row that has to be reconciled is corrupt.
-pub fn inherited_rows(parents: &[BTreeMap<RowKey, Bytes>]) -> Result<Vec<Row>, ApplyError> {
+pub fn inherited_rows(
+    parents: &[BTreeMap<RowKey, Bytes>],
+    bugs: Bugs,
+) -> Result<Vec<Row>, ApplyError> {
     let mut rows = Vec::new();
     for (parent, broadcast) in parents.iter().enumerate() {
         rows.extend(broadcast.iter().map(|(key, value)| ParentRow { parent, key, value }));
@@ -148,6 +160,8 @@ pub fn inherited_rows(parents: &[BTreeMap<RowKey, Bytes>]) -> Result<Vec<Row>, A
     for rows in rows.chunk_by(|a, b| a.key.kind() == b.key.kind()) {
         policy(rows[0].key.kind()).merge(rows, &mut merged)?;
     }
+    // This row has the last kind.
+    merged.extend(HistoryState::inherited_row(parents, bugs)?);
     Ok(merged)
 }
 
@@ -168,6 +182,6 @@ impl MemoryRows {
                 }
             }
         }
-        Ok(owned.into_iter().chain(inherited_rows(&broadcast)?).collect())
+        Ok(owned.into_iter().chain(inherited_rows(&broadcast, Bugs::default())?).collect())
     }
 }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_proto::span::is_before;
-use quorate_storage::{RowKey, RowKind, ScanRange, StorageError, Transaction};
+use quorate_storage::{RowKey, RowKind, Scan, ScanPin, ScanRange, StorageError, Transaction};
 
 /// Access to a group's rows while one entry is applied. The entry sees its own writes immediately;
 /// readers see them atomically at commit.
@@ -44,6 +44,46 @@ pub trait RowTransaction {
     /// # Errors
     /// A failed read of the existing row.
     fn delete(&mut self, key: &RowKey) -> Result<(), StorageError>;
+    /// Removes a row whose current value is `row`, skipping the lookup of that value.
+    fn delete_known(&mut self, key: &RowKey, row: Bytes);
+}
+
+/// Read access to a group's rows at one index.
+pub trait RowView {
+    /// The iterator of [`Self::range`].
+    type Range: Iterator<Item = Result<(RowKey, Bytes), StorageError>>;
+
+    /// Returns the row's bytes, or `None` if there is no such row.
+    ///
+    /// # Errors
+    /// A failed read.
+    fn row(&self, key: &RowKey) -> Result<Option<Bytes>, StorageError>;
+    /// Returns the rows in `start..end`, like [`RowTransaction::scan`].
+    fn range(
+        &self,
+        kind: RowKind,
+        keyspace: u32,
+        start: &[u8],
+        end: &[u8],
+        reverse: bool,
+    ) -> Self::Range;
+}
+
+impl RowView for ScanPin {
+    type Range = Scan;
+
+    fn row(&self, key: &RowKey) -> Result<Option<Bytes>, StorageError> {
+        self.get(key)
+    }
+
+    fn range(&self, kind: RowKind, keyspace: u32, start: &[u8], end: &[u8], reverse: bool) -> Scan {
+        self.scan(&scan_range(kind, keyspace, start, end), reverse)
+    }
+}
+
+fn scan_range(kind: RowKind, keyspace: u32, start: &[u8], end: &[u8]) -> ScanRange {
+    let end = (!end.is_empty()).then(|| Bytes::copy_from_slice(end));
+    ScanRange { kind, keyspace, start: Bytes::copy_from_slice(start), end }
 }
 
 impl RowTransaction for Transaction<'_> {
@@ -60,8 +100,7 @@ impl RowTransaction for Transaction<'_> {
         reverse: bool,
         visit: &mut dyn FnMut(&RowKey, Bytes) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        let end = (!end.is_empty()).then(|| Bytes::copy_from_slice(end));
-        let range = ScanRange { kind, keyspace, start: Bytes::copy_from_slice(start), end };
+        let range = scan_range(kind, keyspace, start, end);
         Transaction::scan(self, &range, reverse, |key, row| visit(&key, row))
     }
 
@@ -75,6 +114,10 @@ impl RowTransaction for Transaction<'_> {
 
     fn delete(&mut self, key: &RowKey) -> Result<(), StorageError> {
         Transaction::delete(self, key)
+    }
+
+    fn delete_known(&mut self, key: &RowKey, row: Bytes) {
+        Transaction::delete_known(self, key, row);
     }
 }
 
@@ -106,6 +149,32 @@ impl MemoryRows {
     }
 }
 
+impl RowView for MemoryRows {
+    type Range = std::vec::IntoIter<Result<(RowKey, Bytes), StorageError>>;
+
+    fn row(&self, key: &RowKey) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.0.get(key).cloned())
+    }
+
+    fn range(
+        &self,
+        kind: RowKind,
+        keyspace: u32,
+        start: &[u8],
+        end: &[u8],
+        reverse: bool,
+    ) -> Self::Range {
+        let in_range = self.0.range(RowKey::new(kind, keyspace, start)..).take_while(|(key, _)| {
+            (key.kind(), key.keyspace()) == (kind, keyspace) && is_before(key.key(), end)
+        });
+        let mut rows: Vec<_> = in_range.map(|(key, row)| Ok((key.clone(), row.clone()))).collect();
+        if reverse {
+            rows.reverse();
+        }
+        rows.into_iter()
+    }
+}
+
 impl RowTransaction for MemoryRows {
     fn get(&mut self, key: &RowKey) -> Result<Option<Bytes>, StorageError> {
         Ok(self.0.get(key).cloned())
@@ -120,14 +189,8 @@ impl RowTransaction for MemoryRows {
         reverse: bool,
         visit: &mut dyn FnMut(&RowKey, Bytes) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        let in_range = self.0.range(RowKey::new(kind, keyspace, start)..).take_while(|(key, _)| {
-            (key.kind(), key.keyspace()) == (kind, keyspace) && is_before(key.key(), end)
-        });
-        let mut rows: Vec<_> = in_range.collect();
-        if reverse {
-            rows.reverse();
-        }
-        let _ = rows.into_iter().try_for_each(|(key, row)| visit(key, row.clone()));
+        let mut rows = self.range(kind, keyspace, start, end, reverse).flatten();
+        let _ = rows.try_for_each(|(key, row)| visit(&key, row));
         Ok(())
     }
 
@@ -145,5 +208,9 @@ impl RowTransaction for MemoryRows {
     fn delete(&mut self, key: &RowKey) -> Result<(), StorageError> {
         self.0.remove(key);
         Ok(())
+    }
+
+    fn delete_known(&mut self, key: &RowKey, row: Bytes) {
+        assert_eq!(self.0.remove(key), Some(row), "{key:?} has another value");
     }
 }

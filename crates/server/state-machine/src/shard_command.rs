@@ -4,6 +4,7 @@
 //! session's limits, and last the shard's intents. All checks precede the first change.
 
 mod crdt;
+mod leases;
 mod tick;
 mod transactions;
 mod validate;
@@ -72,11 +73,11 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let session = self.session_request(content, write.content_hash, &write.content_digest)?;
         let owned = self.ownership.check_write(write, position.index);
         self.run_once(session.as_ref(), owned, Bug::AppliesRetryAgain, |this| {
-            let ShardState { intents, deadline_hint, .. } = &mut *this.state;
+            let ShardState { intents, derived, .. } = &mut *this.state;
             if let Some(conflict) = conflict::of_write(intents, write, position.index, bugs) {
                 return Err(Rejection::KeyLocked(conflict).into());
             }
-            Ok(execute::execute(write, position, this.rows, deadline_hint, bugs)?.into())
+            Ok(execute::execute(write, position, this.rows, derived, bugs)?.into())
         })
     }
 

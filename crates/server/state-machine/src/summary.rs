@@ -39,7 +39,9 @@ pub enum ActionSummary {
     Decide,
     /// Removes the intents of finished transactions.
     Resolve,
-    /// Expires keys and forgets decisions.
+    /// Grants, renews or ends leases.
+    Lease,
+    /// Expires keys, forgets decisions and maintains the change history.
     Tick,
     /// A command of a CRDT shard, by name.
     Crdt(&'static str),
@@ -86,6 +88,7 @@ impl CommandSummary {
             Some(Action::Prepare(_)) => ActionSummary::Prepare,
             Some(Action::Decide(_)) => ActionSummary::Decide,
             Some(Action::Resolve(_)) => ActionSummary::Resolve,
+            Some(Action::Lease(_)) => ActionSummary::Lease,
             Some(Action::Tick(_)) => ActionSummary::Tick,
             Some(Action::Crdt(crdt)) => {
                 let command = quorate_crdt::Command::from_proto(crdt);

@@ -2,14 +2,18 @@
 
 mod appends;
 mod build;
+mod build_history;
 mod build_txn;
 mod crdt;
 mod determinism;
 mod expiry;
 mod formats;
+mod history;
 mod keyspaces;
+mod leases;
 mod map;
 mod model;
+mod random_history;
 mod random_logs;
 mod reshard;
 mod seal;

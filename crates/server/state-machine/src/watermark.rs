@@ -9,8 +9,10 @@ use quorate_proto::raft::v1::{Command, LockSet, command::Action};
 
 use crate::conflict::{self, Conflict};
 use crate::decisions::DecisionTable;
+use crate::history::HistoryState;
 use crate::intents::{Holder, IntentTable};
 use crate::log_time::LogTime;
+use crate::program::lock_set;
 
 /// A shard's intents and decisions as of one applied entry. Readers take the watermark first and
 /// read rows afterwards, so that the rows are at least as new.
@@ -28,6 +30,8 @@ pub struct Watermark {
     pub intents: IntentTable,
     /// The decisions that have not been forgotten.
     pub decisions: DecisionTable,
+    /// The state of the change history.
+    pub history: HistoryState,
     /// The ledger of a CRDT shard, from its first command on.
     pub crdt: Option<Arc<Ledger>>,
     /// The seeded bug, if any.
@@ -39,8 +43,7 @@ impl Watermark {
     /// of the range has a greater commit time.
     #[must_use]
     pub fn resolved_time(&self, start: &[u8], end: &[u8]) -> LogTime {
-        let intents = self.intents.iter().flat_map(|holder| holder.exclusive_in(start, end));
-        let stamps = intents.map(|(_, stamp)| stamp);
+        let stamps = self.intents.exclusive_stamps(start, end);
         stamps.filter(|_| !self.bugs.is(Bug::IntentHoldsNoTime)).fold(self.log_time, LogTime::min)
     }
 
@@ -71,7 +74,9 @@ impl Watermark {
             Action::Write(write) => {
                 conflict::of_write(&self.intents, write, self.index + 1, self.bugs)
             }
-            Action::Txn(txn) => self.lock_conflict(&txn.program.as_ref()?.lock_set(), &[]),
+            Action::Txn(txn) => {
+                self.lock_conflict(&lock_set(txn.program.as_ref()?, txn.fence.as_ref()), &[])
+            }
             Action::Prepare(prepare) => {
                 self.lock_conflict(prepare.locks.as_ref()?, &prepare.attempt.as_ref()?.id)
             }

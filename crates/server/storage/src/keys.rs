@@ -53,18 +53,39 @@ pub enum RowKind {
     Session = 2,
     /// Part of the cluster map in the meta group, or a shard's seal.
     Meta = 3,
+    /// A lease whose home is this shard.
+    Lease = 4,
     /// A prepared transaction's lock on a key or range.
     Intent = 6,
     /// A committed transaction whose intents may not all be resolved yet.
     Decision = 7,
     /// An entry in the index of expiring keys, which is ordered by deadline.
     Expiry = 8,
+    /// A past change of a key.
+    Change = 10,
+    /// The time at which a key was last deleted.
+    Deletion = 11,
+    /// An entry in the index of keys by lease.
+    Attachment = 12,
+    /// The settings and the extent of the change history.
+    Recording = 13,
 }
 
 impl RowKind {
     /// All kinds, in key order.
-    pub const ALL: &[RowKind] =
-        &[Self::User, Self::Session, Self::Meta, Self::Intent, Self::Decision, Self::Expiry];
+    pub const ALL: &[RowKind] = &[
+        Self::User,
+        Self::Session,
+        Self::Meta,
+        Self::Lease,
+        Self::Intent,
+        Self::Decision,
+        Self::Expiry,
+        Self::Change,
+        Self::Deletion,
+        Self::Attachment,
+        Self::Recording,
+    ];
 
     /// Returns the kind with this number, if there is one.
     #[must_use]
@@ -306,10 +327,10 @@ mod tests {
         }
     }
 
-    /// Lease, lock, grant.
+    /// Lock, grant.
     #[test]
     fn the_numbers_that_are_kept_are_of_no_kind() {
-        for number in [4, 5, 9] {
+        for number in [5, 9] {
             assert_eq!(RowKind::from_u8(number), None, "{number}");
             let key = [&[number], &b"\0\0\0\0key"[..]].concat();
             assert_eq!(RowKey::from_bytes(&key), None, "{number}");

@@ -69,15 +69,19 @@ pub struct AdmissionControl {
     pub writes: Arc<ConcurrencyLimiter>,
     /// The limit for point reads. Scans are limited separately.
     pub reads: Arc<ConcurrencyLimiter>,
+    /// The limit for long polls. Their delay says nothing about load, so only their bytes count.
+    long_polls: Arc<ConcurrencyLimiter>,
 }
 
 impl AdmissionControl {
-    /// Allows `held_max` bytes of write requests in flight, and a quarter of that for MultiGet. A
-    /// Get is small and counts only towards the concurrency.
+    /// Allows `held_max` bytes of write requests in flight, as much for long polls, and a quarter
+    /// of that for MultiGet. A Get is small and counts only towards the concurrency.
     #[must_use]
     pub fn new(held_max: u64) -> Self {
         let reads = ConcurrencyLimiter::of("reads", held_max / 4);
-        Self { writes: ConcurrencyLimiter::of("writes", held_max), reads }
+        let long_polls = ConcurrencyLimiter::of("lock requests", held_max);
+        long_polls.limit.store(u32::MAX as usize, Ordering::Release);
+        Self { writes: ConcurrencyLimiter::of("writes", held_max), reads, long_polls }
     }
 
     /// The limit for a method. Those without one are cheap, limited elsewhere, or needed to
@@ -86,6 +90,7 @@ impl AdmissionControl {
         match method.class() {
             MethodClass::KeyWrite => Some(&self.writes),
             MethodClass::KeyRead => Some(&self.reads),
+            MethodClass::LongPoll => Some(&self.long_polls),
             MethodClass::Multiplexed | MethodClass::MetaWrite | MethodClass::Idempotent => None,
         }
     }
@@ -254,10 +259,10 @@ impl ConcurrencyLimiter {
                 (fits as usize).clamp(FLOOR, limit)
             }
             // Grow only a limit that was actually reached.
-            Some(_) if window.peak >= limit => limit + limit / 8,
+            Some(_) if window.peak >= limit => (limit + limit / 8).min(CEILING),
             _ => limit,
         };
-        self.limit.store(next.min(CEILING), Ordering::Release);
+        self.limit.store(next, Ordering::Release);
         // Delays from before an idle period are obsolete.
         let recent = now < window.ends + WINDOW;
         *window = DelayWindow {
@@ -429,5 +434,17 @@ mod tests {
         let permits = admitted(&admission, large);
         assert_eq!(permits.len(), FLOOR / 4 * 3);
         assert_eq!(admitted(&admission, 1).len(), FLOOR / 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lock_waits_are_limited_by_bytes_and_shed_nothing_else() {
+        let (control, context) = (AdmissionControl::new(5_000 << 10), context("5S"));
+        tokio::time::advance(WINDOW).await;
+        let admit = |method| control.admit(method, &context, 1 << 10).ok();
+        let waits: Vec<_> = (0..6_000).map_while(|_| admit(Method::AcquireLock)).collect();
+        assert_eq!(waits.len(), 5_000);
+        for method in [Method::Put, Method::Get, Method::KeepAlive, Method::ReleaseLock] {
+            assert!(admit(method).is_some(), "{method:?}");
+        }
     }
 }

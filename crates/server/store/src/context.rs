@@ -67,6 +67,9 @@ pub struct RequestContext {
     pub caller: Option<Arc<Caller>>,
     /// The principal whose sessions the request may use; `None` if authentication is disabled.
     pub principal: Option<PrincipalTag>,
+    /// Whether the caller may use only the leases of `principal`. It is not forwarded, so ownership
+    /// must be checked on behalf of the node that the client called.
+    pub own_leases_only: bool,
     /// The operation's share of its Pipeline; `None` for a separate RPC.
     pub stream_slot: Option<Arc<StreamSlot>>,
     /// The stages passed so far and their times since arrival, for the slow-request log.
@@ -100,6 +103,7 @@ impl RequestContext {
             hops: text(HOPS).and_then(|hops| hops.parse().ok()).unwrap_or(0).min(HOPS_MAX),
             caller: Some(ANONYMOUS.clone()),
             principal: None,
+            own_leases_only: false,
             stream_slot: None,
             stages: Arc::default(),
         }
@@ -141,6 +145,7 @@ impl RequestContext {
             hops: self.hops,
             caller: self.caller.clone(),
             principal: operation.principal[..].try_into().ok().filter(|_| self.caller.is_none()),
+            own_leases_only: false,
             stream_slot: Some(stream_slot),
             stages: Arc::default(),
         }

@@ -160,6 +160,10 @@ pub enum ConnectionClass {
     Operations,
     /// The nth connection for shard scans, each with [`SCANS_PER_CONNECTION`] streams per scan.
     Scans(u32),
+    /// The nth connection for long polls of change history.
+    Changes(u32),
+    /// The nth connection for the calls of leases and locks.
+    Leases(u32),
 }
 
 /// The limit on concurrent scans that read remote shards.
@@ -446,6 +450,8 @@ fn endpoint(class: ConnectionClass, address: &str) -> Result<Endpoint, Failure> 
         ConnectionClass::Unary
         | ConnectionClass::Waiting
         | ConnectionClass::Coordinated
+        | ConnectionClass::Changes(_)
+        | ConnectionClass::Leases(_)
         | ConnectionClass::Operations => (1 << 20, 8 << 20),
         ConnectionClass::Scans(_) => {
             (SCAN_WINDOW_BYTES, SCAN_WINDOW_BYTES * (SCANS_MAX * SCANS_PER_CONNECTION) as u32)

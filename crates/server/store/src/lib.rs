@@ -8,7 +8,10 @@
 //! |---|---|
 //! | [`write`](mod@write) | The write command, its validation, and its path to the leader |
 //! | [`read`], `multi_get`, [`scan`] | Reads at each consistency level |
+//! | [`cut`], `recording` | Consistent cuts across shards, and the change history that they need |
+//! | `closing`, [`closers`] | Closing a time in one shard |
 //! | [`txn`] | Transactions: validation, and the choice between one entry and two phases |
+//! | [`leases`], [`coordinator`] | Who may use a lease; hooks for leases and two-phase commit |
 //! | `intents` | Waiting for keys that a transaction holds |
 //! | [`time`] | The ceiling of log time, and the clocks for TTLs |
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
@@ -27,10 +30,15 @@
 pub mod admin;
 pub mod admission;
 pub mod append_turns;
+pub mod closers;
+mod closing;
 pub mod context;
+pub mod coordinator;
+pub mod cut;
 pub mod forward;
 mod intents;
 pub mod keyspace;
+pub mod leases;
 pub mod map_sync;
 pub mod members;
 pub mod metrics;
@@ -39,6 +47,7 @@ pub mod node_context;
 pub mod outcome;
 pub mod pinned_leaders;
 pub mod read;
+mod recording;
 pub mod routing;
 pub mod scan;
 mod store;

@@ -33,6 +33,10 @@ metrics! {
         after_ignored: counter,
         /// Reads and writes that waited for a key that a prepared transaction held.
         intent_waits: counter,
+        /// Fresh cuts that this node has taken for snapshot reads, watches and Cut requests.
+        fresh_cuts: counter,
+        /// Log entries proposed only to close a time for a cut or a watch.
+        closing_ticks: counter,
     }
 }
 

@@ -19,19 +19,20 @@ use quorate_proto::v1::{
     Reason, Receipt, SessionToken,
 };
 use quorate_raft::GroupId;
-use quorate_state_machine::Record;
+use quorate_state_machine::{LogTime, Record};
 use quorate_storage::{Lookup, RowKey, RowKind};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::admission::AdmissionPermit;
 use crate::context::{RequestContext, read_timeout};
+use crate::cut::{self, CutScope};
 use crate::keyspace;
 use crate::node_context::NodeContext;
 use crate::outcome::OutcomeScope;
 use crate::read::{
-    Consistency, KeySelection, ReadRoute, ReadScope, damaged_failure, from_disk, ready_for,
-    storage_failure,
+    Consistency, KeySelection, ReadRoute, ReadScope, damaged_failure, from_disk, history_failure,
+    ready_for, record_at, storage_failure,
 };
 use crate::routing::{self, LEADER_TIMEOUT};
 use crate::validate::{check_key, over_limit};
@@ -185,7 +186,8 @@ impl MultiGetState {
         for (at, key) in request.keys.iter().enumerate() {
             check_key(&format!("keys[{at}]"), key)?;
         }
-        let level = Consistency::of(node_ctx, keyspace, request.read.as_ref())?;
+        let scope = CutScope::Keys(&request.keys);
+        let level = cut::fix_level(node_ctx, context, keyspace, scope, &mut request.read).await?;
         let map = node_ctx.map()?;
         let keys = std::mem::take(&mut request.keys);
         let (parts, part_of) = group_by_shard(node_ctx, context, &request, keyspace, &keys).await?;
@@ -301,8 +303,12 @@ impl MultiGetState {
             if let KeySource::Local(shard) = &part.source
                 && let Some(receipt) = self.receipts.get_mut(&part.owner.id)
             {
+                let token = match self.level {
+                    Consistency::Snapshot(_) => self.node_ctx.token(receipt),
+                    _ => self.node_ctx.token_of_rows(shard, receipt),
+                };
                 // A token from another history is not merged; the receipt reveals the mismatch.
-                let _ = self.token.merge(&self.node_ctx.token_of_rows(shard, receipt));
+                let _ = self.token.merge(&token);
             }
         }
     }
@@ -361,6 +367,9 @@ impl MultiGetState {
 
     /// Reads a run of local keys: from memory while possible, then as a batch on a blocking thread.
     async fn read_local(&mut self) -> Result<(), Failure> {
+        if let Consistency::Snapshot(cut) = self.level {
+            return self.read_past(cut).await;
+        }
         let (mut bytes, mut on_disk) = (0, Vec::new());
         while bytes <= self.bytes_max && on_disk.len() < ROWS_AT_ONCE {
             let at = self.at + on_disk.len();
@@ -416,18 +425,40 @@ impl MultiGetState {
         Ok(())
     }
 
+    /// Reads a run of local keys at a cut.
+    async fn read_past(&mut self, cut: LogTime) -> Result<(), Failure> {
+        let local = |at| Some((self.local_shard(at)?.clone(), self.keys[at].clone()));
+        let run: Vec<_> = (self.at..self.at + ROWS_AT_ONCE).map_while(local).collect();
+        let (node_ctx, bytes_max) = (self.node_ctx.clone(), self.bytes_max);
+        let read = move || {
+            let (mut bytes, mut results) = (0, Vec::new());
+            for (shard, key) in run {
+                shard.stats.accesses.record(&key);
+                let result = match record_at(&shard, &key, cut) {
+                    Ok(record) => record.map(found).unwrap_or_default(),
+                    Err(error) => {
+                        let failure = history_failure(&node_ctx, &shard, cut, error);
+                        failed(OutcomeScope::Read.report(node_ctx.complete(failure)))
+                    }
+                };
+                bytes += charged_bytes(&result);
+                results.push(result);
+                if bytes > bytes_max {
+                    break;
+                }
+            }
+            results
+        };
+        let results = from_disk(&self.context, &self.node_ctx.read_threads, read).await?;
+        self.at += results.len();
+        self.pending.extend(results);
+        Ok(())
+    }
+
     fn result(&self, shard: &Shard, row: Option<Bytes>) -> MultiGetResult {
         let Some(row) = row else { return MultiGetResult::default() };
         match Record::decode(row) {
-            Ok(record) => MultiGetResult {
-                found: true,
-                value: record.value,
-                revision: record.revision,
-                create_revision: record.create_revision,
-                log_time: record.log_time,
-                expires_at_ms: record.expiry.unwrap_or(0),
-                failure: None,
-            },
+            Ok(record) => found(record),
             Err(damaged) => {
                 shard.set_damaged(&damaged.to_string());
                 failed(OutcomeScope::Read.report(self.node_ctx.complete(damaged_failure(shard))))
@@ -509,6 +540,19 @@ impl MultiGetState {
 /// The bytes that a result counts towards the size of a message.
 fn charged_bytes(result: &MultiGetResult) -> usize {
     (result.encoded_len() + FIELD_BYTES).max(RESULT_BYTES_MIN)
+}
+
+fn found(record: Record) -> MultiGetResult {
+    MultiGetResult {
+        found: true,
+        value: record.value,
+        revision: record.revision,
+        create_revision: record.create_revision,
+        log_time: record.log_time,
+        expires_at_ms: record.expiry.unwrap_or(0),
+        lease_id: record.lease.unwrap_or(0),
+        failure: None,
+    }
 }
 
 fn failed(failure: Failure) -> MultiGetResult {

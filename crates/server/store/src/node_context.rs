@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -29,6 +29,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::admission::AdmissionControl;
 use crate::append_turns::AppendTurns;
+use crate::closers::Closers;
 use crate::forward::Forwarder;
 use crate::members::MemberHints;
 use crate::metrics::{ServiceMetrics, ShedReason};
@@ -52,6 +53,8 @@ pub struct NodeContext {
     pub map_sync: Arc<dyn MapSync>,
     /// Chooses the lanes of appends without a session.
     pub append_turns: AppendTurns,
+    /// The Ticks that close a time for cuts and watches.
+    pub closers: Closers,
     /// Forwards requests to other nodes.
     pub forwarder: Forwarder,
     /// Whether another node is draining, or has drained and not yet returned.
@@ -93,6 +96,8 @@ pub struct NodeContext {
     pub waits: Arc<WaitQueues>,
     /// Set once the journals of CRDT shards are loaded.
     pub journals: OnceLock<ListJournals>,
+    /// Serves writes that have a lease or a fence. Set once the lease service is attached.
+    pub guards: OnceLock<Weak<dyn crate::coordinator::GuardServices>>,
 }
 
 /// Describes every journal on this node.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::{Failure, Outcome};
+use tonic::Code;
 
 /// What the outcome of a failure refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +21,8 @@ pub enum OutcomeScope {
     Write,
     /// One attempt of a write that may be retried, or a Cancel of such a write.
     Attempt,
+    /// A write that is safe to repeat, and may fail halfway. Only its rejections have an outcome.
+    Repeatable,
 }
 
 impl OutcomeScope {
@@ -28,10 +31,11 @@ impl OutcomeScope {
     #[must_use]
     pub fn of_method(method: Method) -> Self {
         match method.class() {
+            _ if matches!(method, Method::RevokeLease | Method::ReleaseLock) => Self::Repeatable,
             // These writes never have a session.
-            MethodClass::KeyWrite if method.service() == "Crdt" => Self::Write,
+            MethodClass::KeyWrite if matches!(method.service(), "Crdt" | "Leases") => Self::Write,
             MethodClass::KeyWrite | MethodClass::Multiplexed => Self::Attempt,
-            MethodClass::KeyRead | MethodClass::Idempotent => Self::Read,
+            MethodClass::KeyRead | MethodClass::LongPoll | MethodClass::Idempotent => Self::Read,
             MethodClass::MetaWrite => Self::Write,
         }
     }
@@ -44,11 +48,23 @@ impl OutcomeScope {
                 Outcome::AttemptNotApplied
             }
             (OutcomeScope::Write, Outcome::AttemptNotApplied) => Outcome::NotApplied,
-            (OutcomeScope::Read, _) => Outcome::Unspecified,
+            (OutcomeScope::Repeatable, _) if is_rejection(&failure) => Outcome::AttemptNotApplied,
+            (OutcomeScope::Read | OutcomeScope::Repeatable, _) => Outcome::Unspecified,
             _ => return failure,
         };
         Failure { outcome: outcome as i32, ..failure }
     }
+}
+
+/// Whether a request failed for what it is or who sent it, and so before its first step.
+fn is_rejection(failure: &Failure) -> bool {
+    matches!(
+        failure.reason().code(),
+        Code::InvalidArgument
+            | Code::Unauthenticated
+            | Code::PermissionDenied
+            | Code::Unimplemented
+    )
 }
 
 /// Adds the delay after which a retry may succeed.
@@ -73,7 +89,10 @@ mod tests {
         for row in &REASONS {
             let failure = Failure::of(row.reason, "why");
             let of_attempt = match row.outcome {
-                Outcome::NotApplied if row.reason != Reason::NotANumber => {
+                Outcome::NotApplied
+                    if ![Reason::NotANumber, Reason::Fenced, Reason::NoLease]
+                        .contains(&row.reason) =>
+                {
                     Outcome::AttemptNotApplied
                 }
                 outcome => outcome,

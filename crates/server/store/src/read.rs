@@ -2,6 +2,7 @@
 
 mod consistency;
 mod scope;
+mod snapshot;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,6 +31,7 @@ use crate::validate::check_key;
 
 pub use consistency::Consistency;
 pub(crate) use scope::{KeySelection, ReadScope};
+pub(crate) use snapshot::{history_failure, record_at};
 
 /// The error detail for a replica that has left its group.
 const LEFT_GROUP: &str = "this node's replica has left the group";
@@ -76,6 +78,12 @@ pub(crate) async fn get(
             ReadRoute::Local(receipt) => {
                 reserve_response(node_ctx, context).await?;
                 shard.stats.accesses.record(&request.key);
+                if let Consistency::Snapshot(at) = level {
+                    let key = request.key.clone();
+                    let record =
+                        Box::pin(snapshot::get(node_ctx, context, &shard, key, at)).await?;
+                    return Ok(response(node_ctx.token(&receipt), receipt, record));
+                }
                 let key = RowKey::new(RowKind::User, keyspace, &request.key);
                 let row = row(node_ctx, context, &shard, key).await?;
                 respond(node_ctx, &shard, receipt, row)
@@ -123,25 +131,30 @@ pub fn respond(
     mut receipt: Receipt,
     row: Option<Bytes>,
 ) -> Result<GetResponse, Failure> {
-    let token = Some(node_ctx.token_of_rows(shard, &mut receipt));
-    let receipt = Some(receipt);
-    let Some(row) = row else {
-        return Ok(GetResponse { found: false, receipt, token, ..GetResponse::default() });
-    };
-    let record = Record::decode(row).map_err(|damaged| {
+    let token = node_ctx.token_of_rows(shard, &mut receipt);
+    let record = row.map(Record::decode).transpose().map_err(|damaged| {
         shard.set_damaged(&damaged.to_string());
         damaged_failure(shard)
     })?;
-    Ok(GetResponse {
+    Ok(response(token, receipt, record))
+}
+
+fn response(token: SessionToken, receipt: Receipt, record: Option<Record>) -> GetResponse {
+    let (token, receipt) = (Some(token), Some(receipt));
+    let Some(record) = record else {
+        return GetResponse { found: false, receipt, token, ..GetResponse::default() };
+    };
+    GetResponse {
         found: true,
         value: record.value,
         revision: record.revision,
         create_revision: record.create_revision,
         log_time: record.log_time,
         expires_at_ms: record.expiry.unwrap_or(0),
+        lease_id: record.lease.unwrap_or(0),
         receipt,
         token,
-    })
+    }
 }
 
 /// Waits until the local replica can serve a read at `level`, regardless of intents.
@@ -189,7 +202,7 @@ fn is_reader(node_ctx: &NodeContext, shard: &Shard) -> bool {
 
 /// Nothing waits for a read replica, so it may lag indefinitely. It leaves time to ask a voter.
 async fn ready_at_reader(
-    node_ctx: &NodeContext,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     shard: &Shard,
     level: &Consistency,
@@ -205,7 +218,7 @@ async fn ready_at_reader(
 }
 
 async fn establish_level(
-    node_ctx: &NodeContext,
+    node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     shard: &Shard,
     level: &Consistency,
@@ -216,12 +229,18 @@ async fn establish_level(
         wait_applied(context, shard, shard.min_read_index()).await?;
     }
     let is_sealed = || shard.seal().is_some() && !node_ctx.config.bugs.is(Bug::SealedAnswersReads);
-    let mut age = None;
+    let (mut age, mut log_time) = (None, 0);
     match level {
         Consistency::Stale => age = local_staleness(shard),
         _ if is_sealed() => {}
         Consistency::Linearizable => wait_for_read_index(node_ctx, context, shard, false).await?,
         Consistency::Lease => wait_for_read_index(node_ctx, context, shard, true).await?,
+        Consistency::Snapshot(at) => {
+            if !Box::pin(snapshot::wait_for_cut(node_ctx, context, shard, *scope, *at)).await? {
+                return Ok(ReadRoute::Forward);
+            }
+            log_time = at.0;
+        }
         Consistency::Bounded(bound) => {
             age = Some(Box::pin(wait_until_fresh(node_ctx, context, shard, *bound)).await?);
         }
@@ -236,7 +255,7 @@ async fn establish_level(
             age = local_staleness(shard);
         }
     }
-    if shard.has_intents() {
+    if shard.has_intents() && !matches!(level, Consistency::Snapshot(_)) {
         if matches!(level, Consistency::Stale) {
             // The transaction may have committed at any time since its Prepare.
             age = age.filter(|_| scope.conflicts(&shard.watermark()).is_empty());
@@ -258,7 +277,7 @@ async fn establish_level(
     // proves that whatever this term's leader appended up to the index is committed.
     let term = shard.leadership().term;
     let receipt = node_ctx.receipt(shard, level.delivered(), term, index);
-    Ok(ReadRoute::Local(Receipt { age_bound: age.map(duration), ..receipt }))
+    Ok(ReadRoute::Local(Receipt { age_bound: age.map(duration), log_time, ..receipt }))
 }
 
 /// Whether the token may name a child of this shard, which only the leader can rule out. A token

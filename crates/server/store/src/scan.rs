@@ -37,7 +37,7 @@ const RESPONSES_BUFFERED: usize = 2;
 pub(crate) async fn scan(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
-    request: ScanRequest,
+    mut request: ScanRequest,
     only: Option<GroupId>,
 ) -> Result<impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<>, Failure> {
     // Required first, because the page token is checked against the map's history.
@@ -45,8 +45,9 @@ pub(crate) async fn scan(
     // A scan may cover many shards, so the hint's shard is ignored.
     let hint = request.route.clone().map(|hint| RouteHint { shard: 0, ..hint });
     let keyspace = keyspace::resolve(node_ctx, context, &request.keyspace, hint.as_ref()).await?;
-    let plan = ScanPlan::of(node_ctx, keyspace, &request)?;
-    let mut route = ScanRoute::new(node_ctx, keyspace, request, only)?;
+    let mut plan = ScanPlan::of(node_ctx, keyspace, &request)?;
+    let level = plan.fix_level(node_ctx, context, &mut request.read).await?;
+    let mut route = ScanRoute::new(node_ctx, request, level, only);
     if let Some(first) = node_ctx.map()?.proto().shards_in(keyspace).first() {
         routing::check_hint(node_ctx, hint.as_ref(), first)?;
     }
@@ -93,6 +94,6 @@ pub fn merge_scripted(
     let plan = ScanPlan::of(node_ctx, 0, request).expect("the request is valid");
     let sources =
         shards.into_iter().map(|it| RowSource::Remote(source::RemoteScan::new(it, None))).collect();
-    let route = ScanRoute::new(node_ctx, 0, request.clone(), None).expect("the level is valid");
+    let route = ScanRoute::new(node_ctx, request.clone(), crate::read::Consistency::Stale, None);
     spawn_merge(node_ctx, context, plan, sources, route)
 }

@@ -5,16 +5,18 @@ use std::sync::Arc;
 use futures::{FutureExt, Stream};
 use quorate_proto::v1::{
     CommitRequest, CommitResponse, Failure, GetRequest, GetResponse, MultiGetRequest,
-    MultiGetResponse, ScanRequest, ScanResponse,
+    MultiGetResponse, ReadLevel, ScanRequest, ScanResponse,
 };
 use quorate_raft::GroupId;
 
 use crate::admission::AdmissionPermit;
 use crate::context::RequestContext;
+use crate::cut::{self, CutScope};
 use crate::node_context::NodeContext;
 use crate::txn::{self, TxnCoordinator};
+use crate::validate::check_key;
 use crate::write::{self, Destination, ValidatedWrite, WriteCommand, WriteOutput};
-use crate::{multi_get, read, scan};
+use crate::{keyspace, multi_get, read, scan};
 
 /// A handle to all keys of the cluster, whichever nodes hold them. Cheap to clone.
 ///
@@ -43,7 +45,7 @@ impl Store {
         context: &RequestContext,
         command: WriteCommand,
     ) -> impl Future<Output = Result<WriteOutput, Failure>> + Send {
-        if !command.has_default_destination() {
+        if !command.has_default_destination() || command.options.guards.is_some() {
             return Box::pin(self.resolve_and_propose(context, command)).left_future();
         }
         // Validated outside the future, which then holds only one copy of the command.
@@ -63,6 +65,9 @@ impl Store {
     ) -> Result<WriteOutput, Failure> {
         let destination = command.resolve(&self.node_ctx, context).await?;
         let mut validated = ValidatedWrite::new(command, destination, &self.node_ctx.rules)?;
+        if validated.options().guards.is_some() {
+            return Box::pin(txn::guarded_write(&self.node_ctx, context, validated)).await;
+        }
         write::write(&self.node_ctx, context, &mut validated).await
     }
 
@@ -88,7 +93,24 @@ impl Store {
         context: &RequestContext,
         request: &GetRequest,
     ) -> impl Future<Output = Result<GetResponse, Failure>> + Send {
-        read::get(&self.node_ctx, context, request)
+        match request.read.as_ref().is_some_and(|read| read.level() == ReadLevel::Snapshot) {
+            true => Box::pin(self.read_snapshot(context, request.clone())).left_future(),
+            false => read::get(&self.node_ctx, context, request).right_future(),
+        }
+    }
+
+    async fn read_snapshot(
+        &self,
+        context: &RequestContext,
+        mut request: GetRequest,
+    ) -> Result<GetResponse, Failure> {
+        check_key("key", &request.key)?;
+        let (node_ctx, scope) =
+            (&self.node_ctx, CutScope::Keys(std::slice::from_ref(&request.key)));
+        let id =
+            keyspace::resolve(node_ctx, context, &request.keyspace, request.route.as_ref()).await?;
+        cut::fix_level(node_ctx, context, id, scope, &mut request.read).await?;
+        read::get(node_ctx, context, &request).await
     }
 
     /// Reads keys from any shards, and returns the results in request order.

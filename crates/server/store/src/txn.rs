@@ -2,11 +2,11 @@
 //!
 //! A transaction takes the write path to the leader of its anchor key. If that shard owns all its
 //! keys and ranges, it is one log entry; otherwise a [`TxnCoordinator`] commits it in two phases. A
-//! transaction that only reads one shard usually needs no entry.
+//! transaction that only reads one shard usually needs no entry. A write with a lease or a fence
+//! takes the same path.
 
 mod ack;
 mod anchor;
-mod coordinator;
 mod pinned;
 mod rows;
 mod validate;
@@ -22,15 +22,15 @@ use quorate_state_machine::Map;
 use tokio::time::sleep;
 
 use crate::context::RequestContext;
-use crate::keyspace;
 use crate::metrics::CommitPath;
 use crate::node_context::NodeContext;
 use crate::routing::RETRY_DELAY;
 use crate::validate::{check_cluster_version, check_session};
 use crate::write::{self, ValidatedWrite, WriteOutput};
+use crate::{keyspace, leases};
 use ack::AllVoters;
 
-pub use coordinator::{CrossShardTxn, TxnCoordinator};
+pub use crate::coordinator::{CrossShardTxn, Decided, TxnCoordinator};
 pub use rows::PinnedRows;
 
 /// A two-phase commit that takes longer is probably blocked.
@@ -46,13 +46,34 @@ pub(crate) async fn commit(
     let program = validate::check_program(request.program.as_ref(), &node_ctx.rules)?.clone();
     let mut write = resolve(node_ctx, context, &program, request).await?;
     let commit = Commit { node_ctx, context, coordinator, program };
-    if !commit.program.is_read_only() {
-        return commit.on_leader(&mut write).await;
+    let is_read_only = commit.program.is_read_only();
+    if is_read_only
+        && write.program_guards().fence.is_none()
+        && let Some(response) = pinned::read(node_ctx, context, &write, &commit.program).await?
+    {
+        commit.count(CommitPath::ReadOnly, &response);
+        return Ok(response);
     }
-    match pinned::read(node_ctx, context, &write, &commit.program).await? {
-        Some(response) => Ok(commit.counted(CommitPath::ReadOnly, response)),
-        None => commit.on_leader(&mut write).await.map_err(as_read_failure),
+    match commit.on_leader(&mut write).await {
+        Ok((path, WriteOutput::Commit(response))) => {
+            commit.count(path, &response);
+            Ok(*response)
+        }
+        Ok(_) => Err(Failure::of(Reason::Internal, "unexpected response type")),
+        Err(failure) if is_read_only => Err(as_read_failure(failure)),
+        Err(failure) => Err(failure),
     }
+}
+
+/// Executes a write with a lease or a fence, whose other fields are validated.
+pub(crate) async fn guarded_write(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    mut write: ValidatedWrite,
+) -> Result<WriteOutput, Failure> {
+    let (program, services) = (write.convert_to_program()?, leases::services(node_ctx)?);
+    let commit = Commit { node_ctx, context, coordinator: services.coordinator(), program };
+    Ok(commit.on_leader(&mut write).await?.1)
 }
 
 /// Binds a request to its keyspace and anchor.
@@ -99,16 +120,19 @@ struct Commit<'a> {
 
 impl Commit<'_> {
     /// Executes the transaction on the leader of its anchor.
-    async fn on_leader(&self, write: &mut ValidatedWrite) -> Result<CommitResponse, Failure> {
+    async fn on_leader(
+        &self,
+        write: &mut ValidatedWrite,
+    ) -> Result<(CommitPath, WriteOutput), Failure> {
         let Self { node_ctx, context, .. } = *self;
+        write.check_lease_access(node_ctx, context).await?;
         loop {
             let group = match write::write(node_ctx, context, write).await? {
-                WriteOutput::Commit(done) => return Ok(self.counted(CommitPath::OneShard, *done)),
                 WriteOutput::CrossShard(group) => group,
-                _ => return Err(Failure::of(Reason::Internal, "unexpected response type")),
+                done => return Ok((CommitPath::OneShard, done)),
             };
             if let Some(done) = self.coordinate(group, write).await? {
-                return Ok(self.counted(CommitPath::CrossShard, done));
+                return Ok((CommitPath::CrossShard, done));
             }
             if context.remaining() <= 2 * RETRY_DELAY {
                 let message = format!("the leader of shard {} has just changed; retry", group.0);
@@ -124,7 +148,7 @@ impl Commit<'_> {
         &self,
         group: GroupId,
         write: &ValidatedWrite,
-    ) -> Result<Option<CommitResponse>, Failure> {
+    ) -> Result<Option<WriteOutput>, Failure> {
         let Self { node_ctx, context, .. } = *self;
         let Some(shard) = node_ctx.engine.shards().get(group) else { return Ok(None) };
         let all_voters = AllVoters::if_required(node_ctx, context, write, &self.program)?;
@@ -135,51 +159,49 @@ impl Commit<'_> {
             Box::pin(all_voters.check_available()).await?;
         }
         let commit = self.coordinator.commit(CrossShardTxn {
-            context: context.clone(),
+            context: leases::for_other_shards(context),
             shard: shard.clone(),
             keyspace: write.keyspace(),
             anchor: write.key().to_vec().into(),
             program: self.program.clone(),
+            guards: write.program_guards(),
             session: write.session().cloned(),
             after: write.options().after,
         });
-        let mut response = tokio::select! {
+        let decided = tokio::select! {
             biased;
-            response = commit => response?,
-            cached = self.while_blocked(&shard, write) => Some(cached?),
+            decided = commit => decided?,
+            cached = self.while_blocked(&shard, write) => Some(cached),
         };
-        if let (Some(all_voters), Some(response)) = (all_voters, &mut response) {
-            Box::pin(all_voters.confirm(response)).await?;
+        let Some((receipt, response)) = decided else { return Ok(None) };
+        context.mark_dispatched();
+        let mut output = WriteOutput::new(write, response, node_ctx.token(&receipt), receipt)?;
+        if let Some(all_voters) = all_voters {
+            Box::pin(all_voters.confirm(&mut output)).await?;
         }
-        Ok(response)
+        Ok(Some(output))
     }
 
     /// Runs beside a two-phase commit, and ends only if an earlier attempt of the session has
     /// committed. A retry thus gets its response even if it cannot lock its keys again.
-    async fn while_blocked(
-        &self,
-        shard: &Shard,
-        write: &ValidatedWrite,
-    ) -> Result<CommitResponse, Failure> {
+    async fn while_blocked(&self, shard: &Shard, write: &ValidatedWrite) -> Decided {
         let Self { node_ctx, context, .. } = *self;
         sleep(BLOCKED_AFTER).await;
         // Blocked transactions must not use up the concurrency limit of other writes.
         let _parked = node_ctx.admission.writes.park();
         loop {
-            if let Some((receipt, cached)) = Box::pin(write.replay(node_ctx, context, shard)).await
-            {
-                return write::commit_response(cached, node_ctx.token(&receipt), receipt);
+            if let Some(cached) = Box::pin(write.replay(node_ctx, context, shard)).await {
+                return cached;
             }
             sleep(BLOCKED_AFTER).await;
         }
     }
 
     /// Counts a transaction that this node has executed.
-    fn counted(&self, path: CommitPath, response: CommitResponse) -> CommitResponse {
+    fn count(&self, path: CommitPath, response: &CommitResponse) {
         let node = response.receipt.as_ref().map(|receipt| receipt.node_id);
         if node == Some(self.node_ctx.node.0) && !response.replayed {
             self.node_ctx.metrics.commits(path).inc();
         }
-        response
     }
 }

@@ -10,7 +10,10 @@ use quorate_proto::{
     keyspace::DEFAULT_KEYSPACE_ID,
     limits::{KEY_BYTES_MAX, SESSION_UNANSWERED_MAX, SESSION_WIRE_BYTES},
     raft::v1::{CommandOperation, CommandSession},
-    v1::{Condition, Failure, Reason, WriteSession, condition::Expect},
+    v1::{
+        BatchOperation, Condition, Failure, Reason, WriteSession, batch_operation::Action,
+        condition::Expect,
+    },
 };
 use quorate_state_machine::SessionKey;
 
@@ -66,7 +69,8 @@ pub(crate) fn check_cluster_version(what: &str, level: u32, version: u32) -> Res
     Err(Failure::of(Reason::NotOffered, message))
 }
 
-pub(crate) fn check_value(field: &str, value: &[u8], rules: &RequestRules) -> Result<(), Failure> {
+/// Checks a value against the size limit.
+pub fn check_value(field: &str, value: &[u8], rules: &RequestRules) -> Result<(), Failure> {
     too_long(Reason::BadValue, field, value, rules)
 }
 
@@ -106,6 +110,24 @@ pub(crate) fn check_condition(
             too_long(Reason::BadCondition, &format!("{field}.value"), value, rules)
         }
     }
+}
+
+/// Checks that an operation can have its lease, if it names one.
+pub(crate) fn check_lease(operation: &BatchOperation) -> Result<(), Failure> {
+    let message = match operation.action {
+        _ if operation.lease_id == 0 => return Ok(()),
+        _ if operation.ttl.is_some() => "lease_id excludes ttl; the key expires with its lease",
+        Some(Action::Put(_) | Action::Increment(_)) => return Ok(()),
+        _ => "lease_id is only for a put or an increment",
+    };
+    Err(invalid(Reason::BadRequest, "lease_id", message))
+}
+
+/// Extends the path of a failure's field, with which its message also starts. Valid requests thus
+/// format no paths.
+pub(crate) fn within(parent: &str, failure: Failure) -> Failure {
+    let [field, message] = [&failure.field, &failure.message].map(|it| format!("{parent}.{it}"));
+    Failure { field, message, ..failure }
 }
 
 pub(crate) fn check_session(

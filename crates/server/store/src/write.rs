@@ -5,6 +5,9 @@ mod ack;
 mod command;
 mod destination;
 mod forward;
+mod guarded;
+mod guards;
+mod leases;
 mod operation;
 mod output;
 mod proposal;
@@ -33,9 +36,10 @@ use crate::routing::{self, LeaderLocation, forward_to, no_leader, wait_for_chang
 pub use command::{WriteAction, WriteCommand, WriteOptions};
 pub use destination::Destination;
 pub(crate) use destination::generated_keys;
+pub use guards::WriteGuards;
 pub use operation::from_batch_operations;
 pub(crate) use operation::program_stores_value;
-pub use output::{WriteOutput, commit_response, rejected};
+pub use output::{WriteOutput, rejected};
 pub use proposal::{LocalProposal, propose_exempt, propose_local};
 pub use validated::ValidatedWrite;
 
@@ -170,6 +174,9 @@ async fn write_to(
                 node_ctx.check_quorum(owner)?;
                 node_ctx.check_capacity(command.may_use_reserve(), command.options.held_bytes())?;
                 shard.stats.accesses.record(command.key());
+                if command.program().is_some() {
+                    Box::pin(command.find_ended_leases(node_ctx, context, shard)).await?;
+                }
                 if command.needs_coordinator(&shard.span) {
                     return Ok(WriteAttempt::CrossShard);
                 }

@@ -14,8 +14,10 @@
 //! | `wait_queue`, `locks` | Who waits for whom, and who gives way |
 //! | `delivery`, `resolver` | Sending Resolve to the participants, and proposing it there |
 //! | `recovery` | Finishing the work of a lost coordinator |
+//! | `barrier` | Releasing the intent of a strict cut |
 //! | `batch`, `routing`, `ceiling` | Batching, finding participants, bounding log time |
 
+mod barrier;
 mod batch;
 mod ceiling;
 mod coordinator;

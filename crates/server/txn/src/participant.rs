@@ -124,7 +124,12 @@ impl Participant<'_> {
     }
 
     async fn read(&self, applied: &Applied) -> Result<Vote, Failure> {
-        let rows = match self.replica.read_locked(self.locks.clone()).await? {
+        // A strict cut has no anchor, and needs only the stamp.
+        let read = match self.attempt.anchor.is_empty() {
+            true => Ok(Vec::new()),
+            false => self.replica.read_locked(self.locks.clone()).await?,
+        };
+        let rows = match read {
             Ok(rows) => rows,
             Err(refusal) => return Ok(Vote::Refusal(refusal)),
         };

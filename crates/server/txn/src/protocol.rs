@@ -6,7 +6,7 @@ use quorate_bugs::Bugs;
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{
     GetOutcomeRequest, GetOutcomeResponse, PrepareShardRequest, PrepareShardResponse,
-    ResolveShardRequest, ResolveShardResponse,
+    ReleaseBarrierRequest, ReleaseBarrierResponse, ResolveShardRequest, ResolveShardResponse,
 };
 use quorate_proto::v1::Failure;
 
@@ -14,7 +14,7 @@ use crate::coordinator::{self, Committed, Transaction};
 use crate::environment::Environment;
 use crate::node::Node;
 use crate::wait_queue::WaitQueues;
-use crate::{participant, recovery, resolver};
+use crate::{barrier, participant, recovery, resolver};
 
 /// The commit protocol on one node. All of its futures may be dropped at any time.
 #[derive(Clone)]
@@ -48,6 +48,11 @@ impl Protocol {
         let resolutions = request.resolve.unwrap_or_default().resolutions;
         let result = resolver::resolve(&self.0, request.shard, resolutions).await;
         ResolveShardResponse { failure: result.err() }
+    }
+
+    /// Handles `Data.ReleaseBarrier`.
+    pub async fn release_barrier(&self, request: ReleaseBarrierRequest) -> ReleaseBarrierResponse {
+        ReleaseBarrierResponse { failure: barrier::release(&self.0, request).await.err() }
     }
 
     /// Handles `Data.GetOutcome`.

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::event::Event;
 use crate::node::{Node, timed};
-use crate::{delivery, resolver, routing};
+use crate::{barrier, delivery, resolver, routing};
 
 /// How long a leader watches an intent before it asks for the outcome.
 const RECOVERY_AGE: Duration = Duration::from_millis(200);
@@ -77,7 +77,8 @@ async fn sweep_until_finished(node: &Arc<Node>, shard: u64) {
         }
         let now = Instant::now();
         for holder in watermark.intents.iter() {
-            if now - *first_seen.entry(holder.attempt.id.clone()).or_insert(now) >= RECOVERY_AGE {
+            let age_max = if holder.is_cut() { barrier::LIFETIME } else { RECOVERY_AGE };
+            if now - *first_seen.entry(holder.attempt.id.clone()).or_insert(now) >= age_max {
                 start_recovery(node, shard, holder.attempt.clone());
             }
         }
@@ -99,6 +100,11 @@ fn start_recovery(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) {
 
 /// Asks for an attempt's outcome and resolves its intents. Returns `None` if they remain.
 async fn recover(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) -> Option<()> {
+    if attempt.anchor.is_empty() {
+        // A strict cut has no outcome.
+        let abort = Resolution { id: attempt.id, ..Resolution::default() };
+        return resolver::resolve(node, shard, vec![abort]).await.ok();
+    }
     let mut resolution = find_outcome(node, attempt).await?;
     node.env.observe(Event::OutcomeLearned { committed: resolution.commit_time != 0 });
     let span = node.env.replica(shard)?.ownership().span;

@@ -340,6 +340,33 @@ fn transactions_are_compared_with_puts() {
 
 #[test]
 #[ignore = "full tier"]
+fn watches_and_leases_are_measured() {
+    let directory = directory();
+    let with_etcd = needs::met("watches_and_leases_are_measured", Need::Etcd);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+    command.args([
+        "watch",
+        "--rounds=1",
+        "--clients=4",
+        "--shards=2",
+        "--duration=300ms",
+        "-ojson",
+    ]);
+    command.args(["--watchers=5", "--events=20", "--leases=20", "--ttl=3", "--hold=4s"]);
+    command.args((!with_etcd).then_some("--without-etcd"));
+    command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
+    let report = json(&command.output().unwrap());
+    let rows = report["rows"].as_array().unwrap();
+    assert_eq!(rows.len(), if with_etcd { 23 } else { 12 }, "{report}");
+    for row in rows {
+        let is_zero = row["median"].as_f64().unwrap() == 0.0;
+        assert_eq!(is_zero, row["name"].as_str().unwrap().starts_with("leases "), "{row}");
+    }
+    assert_nothing_is_left(directory.path());
+}
+
+#[test]
+#[ignore = "full tier"]
 fn crdt_updates_are_compared_with_puts() {
     let directory = directory();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));

@@ -160,7 +160,8 @@ impl<'a> EntryMatcher<'a> {
 
     /// Returns the indeterminate writes. No single entry shows what a transaction wrote.
     fn indeterminate(&self) -> impl Iterator<Item = (usize, &'a Operation)> {
-        let all = self.operations.iter().enumerate().filter(|(_, one)| one.request.crdt.is_none());
+        let all = self.operations.iter().enumerate();
+        let all = all.filter(|(_, one)| one.request.crdt.is_none() && one.request.call.is_none());
         all.filter(|(_, one)| one.is_indeterminate() && one.writes() && !one.is_transaction())
     }
 

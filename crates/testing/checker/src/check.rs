@@ -1,5 +1,6 @@
 //! Runs all checks and combines their findings into a verdict.
 
+mod coordination;
 mod copies;
 mod counters;
 mod crdt;
@@ -64,6 +65,9 @@ const CHECKS: [Check; 12] = [
 pub fn check(history: &History, options: &Options) -> Report {
     if let Some(kind) = history.header.crdt {
         return crdt::check(history, kind);
+    }
+    if let Some(subject) = history.header.subject {
+        return coordination::check(history, subject);
     }
     let view = IndexedHistory::of(history);
     // The search takes about half as long as all other checks together.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::coordination::Subject;
 use crate::crdt::CrdtKind;
 use crate::request::{Request, is_default};
 use crate::response::Response;
@@ -35,6 +36,9 @@ pub struct Header {
     /// The type of the keyspace, if it is a CRDT keyspace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub crdt: Option<CrdtKind>,
+    /// What the workload tests, if that is watches, cuts or locks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<Subject>,
 }
 
 /// The minimum that a run must exercise for a valid verdict.
@@ -71,6 +75,7 @@ impl Header {
             replicas: None,
             async_lag_ns: None,
             crdt: None,
+            subject: None,
         }
     }
 

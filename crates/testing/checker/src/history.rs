@@ -223,12 +223,19 @@ impl HistoryBuilder {
 
     fn begin(&mut self, process: u64, mut request: Request) -> Result<(), String> {
         request.steps.shrink_to_fit();
-        let Request { steps, scan, append, flush, transaction, crdt, .. } = &request;
+        let Request { steps, scan, append, flush, transaction, crdt, call, .. } = &request;
         // A transaction may combine steps with a scan.
         let only_scans = scan.is_some() && (transaction.is_none() || steps.is_empty());
-        let kinds = [!steps.is_empty(), only_scans, append.is_some(), *flush, crdt.is_some()];
+        let kinds = [
+            !steps.is_empty(),
+            only_scans,
+            append.is_some(),
+            *flush,
+            crdt.is_some(),
+            call.is_some(),
+        ];
         if kinds.into_iter().filter(|is_set| *is_set).count() != 1 {
-            return Err("a request has one of steps, scan, append, flush and crdt".into());
+            return Err("a request has one of steps, scan, append, flush, crdt and call".into());
         }
         if self.pending.insert(process, self.history.operations.len()).is_some() {
             return Err(format!("process {process} begins before its last operation has ended"));

@@ -23,6 +23,7 @@
 //! | A failover loses more than the loss window, or a flushed write | `early_writes` |
 //! | An append is duplicated or out of order | `lanes` |
 //! | A CRDT keyspace breaks any of its guarantees | `crdt` |
+//! | A watch, cut, lease or lock breaks any of its guarantees | `coordination` |
 //!
 //! # History format
 //!
@@ -63,6 +64,7 @@
 //!   response has one part without a receipt, and omits the range if it is replayed. Across shards
 //!   a written row has no revision, so its `log_time` orders the versions of the key.
 //! - If the header names a `crdt` type, requests and responses have only a [`crdt`] field.
+//! - If it names a `subject`, they have only a `call` and a `reply`; see [`coordination`].
 //! - A **fault** is recorded when it is `installed`, `skipped` or `undone`. `restarts` lists the
 //!   nodes that it terminated, and must be recorded before they respond again.
 //! - A **connectivity** event lists the `sides` between which no data passes; see [`Connectivity`].
@@ -73,6 +75,7 @@ mod access;
 mod ack;
 mod attribution;
 mod check;
+pub mod coordination;
 pub mod crdt;
 mod entries;
 mod event;

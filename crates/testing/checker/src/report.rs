@@ -173,6 +173,8 @@ pub struct Report {
     pub acks: AckCounts,
     /// Counts for a CRDT keyspace.
     pub crdt: Option<CrdtCounts>,
+    /// Named counts for a workload of watches, cuts or locks.
+    pub totals: Vec<(&'static str, usize)>,
     /// The violations.
     pub findings: Vec<Finding>,
     /// The reasons why the run is inconclusive.
@@ -191,6 +193,7 @@ impl Report {
             counts: Counts::of(history),
             acks: AckCounts::default(),
             crdt: None,
+            totals: Vec::new(),
             findings,
             undecided,
         }
@@ -217,6 +220,10 @@ impl fmt::Display for Report {
                 "crdt: {updates} updates, {in_minority} of them without a majority; {in_session} \
                  responses in sessions, {exact} exact, {finals} final"
             )?;
+        }
+        if !self.totals.is_empty() {
+            let totals = self.totals.iter().map(|(name, count)| format!("{count} {name}"));
+            writeln!(f, "totals: {}", totals.collect::<Vec<_>>().join(", "))?;
         }
         let Counts { answered, failed, unknown, .. } = self.counts;
         let verdict = match self.verdict {

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ack::Ack;
+use crate::coordination::Call;
 use crate::crdt::CrdtRequest;
 use crate::level::Level;
 
@@ -150,6 +151,9 @@ pub struct Request {
     /// The whole request, if it goes to a CRDT keyspace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub crdt: Option<Box<CrdtRequest>>,
+    /// The whole request, in a workload for watches, cuts or locks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub call: Option<Box<Call>>,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -175,6 +179,7 @@ impl Request {
         self.append.is_some()
             || self.steps.iter().any(|step| step.action != Action::Get)
             || self.crdt.as_ref().is_some_and(|request| request.update().is_some())
+            || matches!(self.call.as_deref(), Some(Call::Write(_)))
     }
 
     /// Makes the request a transaction over any shards.
@@ -208,6 +213,12 @@ impl From<Scan> for Request {
     }
 }
 
+impl From<Call> for Request {
+    fn from(call: Call) -> Request {
+        Request { call: Some(Box::new(call)), ..Request::default() }
+    }
+}
+
 impl From<CrdtRequest> for Request {
     fn from(request: CrdtRequest) -> Request {
         Request { crdt: Some(Box::new(request)), ..Request::default() }
@@ -216,6 +227,9 @@ impl From<CrdtRequest> for Request {
 
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(call) = &self.call {
+            return call.fmt(f);
+        }
         if let Some(request) = &self.crdt {
             return request.fmt(f);
         }

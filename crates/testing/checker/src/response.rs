@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ack::{Durability, EarlyEntry};
+use crate::coordination::Reply;
 use crate::crdt::CrdtResponse;
 use crate::level::Level;
 use crate::value::{Content, Value};
@@ -119,6 +120,9 @@ pub struct Response {
     /// The whole response, if it comes from a CRDT keyspace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub crdt: Option<Box<CrdtResponse>>,
+    /// The whole response, if the request is a `call`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reply: Option<Box<Reply>>,
 }
 
 fn yes() -> bool {
@@ -143,7 +147,14 @@ impl Default for Response {
             early: None,
             confirmed: Vec::new(),
             crdt: None,
+            reply: None,
         }
+    }
+}
+
+impl From<Reply> for Response {
+    fn from(reply: Reply) -> Response {
+        Response { reply: Some(Box::new(reply)), ..Response::default() }
     }
 }
 
@@ -198,6 +209,9 @@ impl fmt::Display for Response {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// A scan page may have a thousand rows.
         const SHOWN: usize = 8;
+        if let Some(reply) = &self.reply {
+            return reply.fmt(f);
+        }
         if let Some(response) = &self.crdt {
             return response.fmt(f);
         }

@@ -1,6 +1,8 @@
 //! The Kv and Cluster services of a fake node.
 
 mod crdt;
+mod history;
+mod leases;
 mod txn;
 
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -15,7 +17,9 @@ use quorate_proto::lane::Lane;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::v1::cluster_server::{Cluster, ClusterServer};
 use quorate_proto::v1::crdt_server::CrdtServer;
+use quorate_proto::v1::history_server::HistoryServer;
 use quorate_proto::v1::kv_server::{Kv, KvServer};
+use quorate_proto::v1::leases_server::LeasesServer;
 use quorate_proto::v1::txn_server::TxnServer;
 use quorate_proto::v1::*;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -31,6 +35,9 @@ pub const NOT_SERVED: &str = "the nodes of this test do not serve this call";
 
 /// The `leaderless_for` reported for a shard without a leader.
 const LEADERLESS_FOR: Duration = Duration::from_secs(4);
+
+/// The default limit of a real node.
+const CALLS_PER_CONNECTION: u32 = 256;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -60,9 +67,12 @@ pub(crate) async fn serve(id: u64, listener: TcpListener, shared: Arc<Shared>) {
     });
     let node = Arc::new(Node { id, shared });
     let server = tonic::transport::Server::builder()
+        .max_concurrent_streams(CALLS_PER_CONNECTION)
         .add_service(KvServer::from_arc(Arc::clone(&node)))
         .add_service(TxnServer::from_arc(Arc::clone(&node)))
         .add_service(CrdtServer::from_arc(Arc::clone(&node)))
+        .add_service(HistoryServer::from_arc(Arc::clone(&node)))
+        .add_service(LeasesServer::from_arc(Arc::clone(&node)))
         .add_service(ClusterServer::from_arc(node))
         .serve_with_incoming(incoming);
     server.await.expect("a node of the test serves");

@@ -1,14 +1,14 @@
 //! The state that tests configure and inspect.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::hash::even_range;
 use quorate_proto::v1::{
-    ClusterMap, CommitRequest, CommitResponse, Failure, ListTransactionsResponse, MapNode,
-    MapReplica, MapShard, MultiGetResult, OpenSessionRequest, ReadOptions, Reason, ReplicaCheck,
-    ReplicaVerdict, RouteHint, ShapeReport, UpdateRequest, WriteSession,
+    ClusterMap, CommitRequest, CommitResponse, Failure, LeaseStatus, ListTransactionsResponse,
+    MapNode, MapReplica, MapShard, MultiGetResult, OpenSessionRequest, ReadOptions, Reason,
+    ReplicaCheck, ReplicaVerdict, RouteHint, ShapeReport, UpdateRequest, WriteSession,
 };
 use tonic::Code;
 
@@ -150,6 +150,19 @@ pub struct State {
     pub read_term: u64,
     /// How far the index in the receipts of reads is behind the last write.
     pub uncommitted: u64,
+    /// The number of cuts taken, which is also the time of the last one.
+    pub cuts: u64,
+    /// The values of the events that every watch sends. Their times count from 1.
+    pub events: Vec<Bytes>,
+    /// For each of the next watches, the number of responses after which it is interrupted, and
+    /// how: `Refuse` fails it, `Hang` silences it, and any other step closes it.
+    pub watch_ends: VecDeque<(usize, Step)>,
+    /// The node of each watch started.
+    pub watches: Vec<u64>,
+    /// The leases by id. They never expire.
+    pub leases: BTreeMap<u64, LeaseStatus>,
+    /// The node and lease count of each KeepAlive received.
+    pub keep_alives: Vec<(u64, usize)>,
     /// The keyspace in which each session was opened.
     pub(crate) session_keyspaces: HashMap<Bytes, u32>,
 }
@@ -188,6 +201,12 @@ impl State {
             opened: Vec::new(),
             read_term: TERM,
             uncommitted: 0,
+            cuts: 0,
+            events: Vec::new(),
+            watch_ends: VecDeque::new(),
+            watches: Vec::new(),
+            leases: BTreeMap::new(),
+            keep_alives: Vec::new(),
             session_keyspaces: HashMap::new(),
         }
     }
@@ -213,6 +232,7 @@ impl State {
                 create_revision: row.create_revision,
                 log_time: LOG_TIME,
                 expires_at_ms: self.store.deadline(key),
+                lease_id: 0,
                 failure,
             },
             _ => MultiGetResult { failure, ..MultiGetResult::default() },

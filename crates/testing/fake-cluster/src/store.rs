@@ -222,6 +222,7 @@ impl Store {
                 create_revision: row.create_revision,
                 log_time: LOG_TIME,
                 expires_at_ms: self.deadline(key),
+                lease_id: 0,
             });
         }
         if scan.reverse {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_checker::coordination::Subject;
 use quorate_checker::crdt::CrdtKind;
 use quorate_proto::v1::{
     CrdtType, CreateKeyspaceRequest, Feature, KeyspaceSettings, LabelMatch, ListPartition,
@@ -18,6 +19,9 @@ pub(crate) const NAME: &str = "harness";
 /// The loss window. It is far shorter than the time that an isolated leader takes to step down, so
 /// a leader that ignored it would be caught.
 pub(crate) const ASYNC_LAG: Duration = Duration::from_millis(200);
+
+/// How long changes are kept: longer than most faults, but so short that a run sees them trimmed.
+const RETENTION: Duration = Duration::from_secs(20);
 
 /// The label of the nodes that hold voters.
 pub(crate) const VOTER: (&str, &str) = ("role", "voter");
@@ -52,12 +56,14 @@ impl Keyspace {
 
     /// Returns the request that creates the keyspace with about `shards` shards.
     pub(crate) fn definition(self, workload: Workload, shards: u32) -> CreateKeyspaceRequest {
+        let records = matches!(workload.subject(), Some(Subject::Watch | Subject::Snapshot));
         let mut request = CreateKeyspaceRequest {
             name: NAME.to_owned(),
             partitioner: self.partitioner.into(),
             settings: Some(KeyspaceSettings {
                 placement: self.placement(),
                 async_lag: ASYNC_LAG.try_into().ok(),
+                retention: RETENTION.try_into().ok().filter(|_| records),
                 ..KeyspaceSettings::default()
             }),
             ..CreateKeyspaceRequest::default()

@@ -69,7 +69,7 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     let linked = ids.iter().map(|id| testbed.cluster.linked_endpoint(*id)).collect();
     let mut load = plan.load();
     if plan.is_secure() {
-        let rights = [Right::Read, Right::Write].map(|right| Grant {
+        let rights = [Right::Read, Right::Write, Right::Watch].map(|right| Grant {
             keyspace: load.keyspace_name().to_owned(),
             ..Grant::of_prefix(right, load.prefix.as_bytes())
         });

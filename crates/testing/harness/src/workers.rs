@@ -2,6 +2,7 @@
 //!
 //! As in Jepsen, a *process* is a logical client with at most one request in flight.
 
+mod coordination;
 mod crdt;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,6 +90,8 @@ pub struct LoadConfig {
     pub ack: Ack,
     /// In a CRDT keyspace, the fewest copies that most processes request.
     pub min_copies: Demand,
+    /// Whether lock holders omit their fences, which must lead to a violation.
+    pub unfenced: bool,
 }
 
 impl LoadConfig {
@@ -107,6 +110,7 @@ impl LoadConfig {
             keyspace: None,
             ack: Ack::Quorum,
             min_copies: Demand::One,
+            unfenced: false,
         }
     }
 
@@ -128,6 +132,8 @@ type Out = Recorder<BufWriter<File>>;
 pub struct Workers {
     shared: Arc<WorkerState>,
     tasks: Vec<JoinHandle<()>>,
+    /// The processes that run until the final reads.
+    watchers: Vec<JoinHandle<()>>,
     endpoints: Vec<String>,
     load: LoadConfig,
     path: PathBuf,
@@ -142,6 +148,7 @@ struct WorkerState {
     last_early_writes: Mutex<BTreeMap<(u64, u64), Instant>>,
     tally: Arc<OpCounters>,
     transactions: Mutex<TxnCounts>,
+    frontier: Mutex<coordination::Frontier>,
     /// The number of acknowledged CRDT updates, by serving node.
     updates: Mutex<BTreeMap<u64, u64>>,
     /// Descriptions of malformed responses.
@@ -227,16 +234,24 @@ impl Workers {
             last_early_writes: Mutex::default(),
             tally: Arc::default(),
             transactions: Mutex::default(),
+            frontier: Mutex::default(),
             updates: Mutex::default(),
             violations: Mutex::default(),
             keys: Mutex::default(),
             ticker: ticker.map(tokio::sync::Mutex::new),
         });
-        let mut workers =
-            Workers { shared, tasks: Vec::new(), endpoints, load, path: history.to_owned() };
-        match workers.load.workload.crdt() {
-            Some(kind) => workers.spawn_crdt(kind),
-            None => workers.spawn(),
+        let mut workers = Workers {
+            shared,
+            tasks: Vec::new(),
+            watchers: Vec::new(),
+            endpoints,
+            load,
+            path: history.to_owned(),
+        };
+        match workers.load.workload {
+            Workload::Crdt(kind) => workers.spawn_crdt(kind),
+            Workload::Coordination(subject) => workers.spawn_coordination(subject),
+            _ => workers.spawn(),
         }
         Ok(workers)
     }
@@ -357,9 +372,10 @@ impl Workers {
     /// If a process panicked.
     pub async fn finish(mut self) -> io::Result<Recorded> {
         self.stop().await;
-        match self.load.workload.crdt() {
-            Some(kind) => self.read_replicas(kind).await,
-            None => self.read_all().await,
+        match self.load.workload {
+            Workload::Crdt(kind) => self.read_replicas(kind).await,
+            Workload::Coordination(subject) => self.finish_coordination(subject).await,
+            _ => self.read_all().await,
         }
         let Ok(shared) = Arc::try_unwrap(self.shared) else {
             unreachable!("the processes that shared it have ended");

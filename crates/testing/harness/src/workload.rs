@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
+use quorate_checker::coordination::Subject;
 use quorate_checker::crdt::CrdtKind;
 use quorate_checker::{Ack, Action, Content, Expect, Level, Request, Row, Scan, Step, Value};
 use quorate_proto::v1::Partitioner;
@@ -22,7 +23,7 @@ use crate::values::LARGE;
 pub(crate) use crdt::{CrdtGenerator, KeyPool};
 
 /// The number of contended keys.
-const KEYS: u64 = 24;
+pub(crate) const KEYS: u64 = 24;
 
 /// The number of key groups, each within one shard, and the keys per group.
 const GROUPS: u64 = 6;
@@ -74,11 +75,13 @@ pub enum Workload {
     ListAppend,
     /// Updates, reads and seals in a CRDT keyspace, at every node.
     Crdt(CrdtKind),
+    /// Watches, cuts, or leases and locks.
+    Coordination(Subject),
 }
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Workload; 18] = [
+    pub const ALL: [Workload; 21] = [
         Workload::Register,
         Workload::Append,
         Workload::Transactions,
@@ -97,6 +100,9 @@ impl Workload {
         Workload::Crdt(CrdtKind::Set),
         Workload::Crdt(CrdtKind::Register),
         Workload::Crdt(CrdtKind::Lww),
+        Workload::Coordination(Subject::Watch),
+        Workload::Coordination(Subject::Snapshot),
+        Workload::Coordination(Subject::Lock),
     ];
 
     /// Returns the type of the keyspace, if the workload needs a CRDT keyspace.
@@ -108,12 +114,21 @@ impl Workload {
         }
     }
 
+    /// Returns what the workload tests, if that is watches, cuts or locks.
+    #[must_use]
+    pub fn subject(self) -> Option<Subject> {
+        match self {
+            Workload::Coordination(subject) => Some(subject),
+            _ => None,
+        }
+    }
+
     /// Returns the partitioner, if the workload needs its own keyspace.
     #[must_use]
     pub fn partitioner(self) -> Option<Partitioner> {
         match self {
             Workload::Stream => Some(Partitioner::RoundRobin),
-            Workload::Crdt(_) => Some(Partitioner::Hash),
+            Workload::Crdt(_) | Workload::Coordination(_) => Some(Partitioner::Hash),
             _ => None,
         }
     }
@@ -121,7 +136,7 @@ impl Workload {
     /// Whether the workload has transactions across shards.
     #[must_use]
     pub fn crosses_shards(self) -> bool {
-        matches!(self, Workload::Bank | Workload::ListAppend)
+        matches!(self, Workload::Bank | Workload::ListAppend | Workload::Coordination(_))
     }
 
     /// Returns the command-line name.
@@ -146,6 +161,9 @@ impl Workload {
             Workload::Crdt(CrdtKind::Set) => "crdt-set",
             Workload::Crdt(CrdtKind::Register) => "crdt-register",
             Workload::Crdt(CrdtKind::Lww) => "crdt-lww",
+            Workload::Coordination(Subject::Watch) => "watch",
+            Workload::Coordination(Subject::Snapshot) => "snapshot",
+            Workload::Coordination(Subject::Lock) => "lock",
         }
     }
 
@@ -177,6 +195,15 @@ impl Workload {
                 "multi-value registers, with and without contexts"
             }
             Workload::Crdt(CrdtKind::Lww) => "last-writer-wins registers",
+            Workload::Coordination(Subject::Watch) => {
+                "watchers that resume, checked against the writes and against scans"
+            }
+            Workload::Coordination(Subject::Snapshot) => {
+                "transfers across shards, audited at fresh, strict and past cuts"
+            }
+            Workload::Coordination(Subject::Lock) => {
+                "leased keys, and fenced counters whose lock holders pause"
+            }
         }
     }
 
@@ -365,6 +392,8 @@ impl Generator {
             Workload::Stream => self.stream(),
             Workload::Bank => self.bank(),
             Workload::ListAppend => self.list_append(),
+            // Its processes make their own requests. This one shows where their keys lie.
+            Workload::Coordination(_) => Step::get(key).into(),
             Workload::Crdt(_) => unreachable!("it has a generator of its own"),
         }
     }

@@ -48,6 +48,12 @@ pub struct SettingsArgs {
     /// Allow writes with --ack leader, of which a failover can lose this much (0: never)
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     async_lag: Option<Duration>,
+    /// Keep changes for this long, for watches and snapshot reads (0, the default: not at all)
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    retention: Option<Duration>,
+    /// Limit on each shard's change history, which overrides --retention (default: 64MiB)
+    #[arg(long, value_name = "SIZE", value_parser = quorate_units::parse_size)]
+    retention_bytes: Option<u64>,
     /// With authentication on, let a cut-off node serve this CRDT keyspace with the users and roles
     /// that it last knew
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
@@ -67,6 +73,8 @@ pub enum Setting {
     DefaultRead,
     Ack,
     AsyncLag,
+    Retention,
+    RetentionBytes,
     ServeUnconfirmed,
 }
 
@@ -83,6 +91,8 @@ impl Setting {
             Self::DefaultRead => "default_read",
             Self::Ack => "ack",
             Self::AsyncLag => "async_lag",
+            Self::Retention => "retention",
+            Self::RetentionBytes => "retention_bytes",
             Self::ServeUnconfirmed => "serve_unconfirmed",
         };
         partition.map_or(field.to_owned(), |name| format!("partitions.{name}.{field}"))
@@ -125,6 +135,12 @@ impl SettingsArgs {
         }
         if let Some(lag) = self.async_lag {
             changes.settings(Setting::AsyncLag).async_lag = lag.try_into().ok();
+        }
+        if let Some(retention) = self.retention {
+            changes.settings(Setting::Retention).retention = retention.try_into().ok();
+        }
+        if let Some(limit) = self.retention_bytes {
+            changes.settings(Setting::RetentionBytes).retention_bytes = limit;
         }
         if let Some(serves) = self.serve_unconfirmed {
             changes.settings(Setting::ServeUnconfirmed).serve_unconfirmed = Some(serves);
@@ -253,7 +269,8 @@ pub fn setting(text: &str) -> Result<Scoped<Setting>, &'static str> {
     match Setting::from_str(name, false) {
         Ok(it) if scope.is_none() || it.path(None).starts_with("placement") => Ok((scope, it)),
         _ => Err("expected replicas, place, leaders, spread or readers, or, for the whole \
-                  keyspace, max-bytes, default-read, ack, async-lag or serve-unconfirmed"),
+                  keyspace, max-bytes, default-read, ack, async-lag, retention, retention-bytes \
+                  or serve-unconfirmed"),
     }
 }
 

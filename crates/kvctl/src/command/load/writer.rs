@@ -9,7 +9,9 @@ use quorate_client::limits::TTL_MIN;
 use quorate_client::{Client, Error};
 
 use super::loader::StoredRecord;
+use crate::cli::lease::Fence;
 use crate::command::crdt::records::CrdtImporter;
+use crate::command::write::fenced;
 use crate::failure::{Failure, Result};
 use crate::wire::{AckLevel, ReadLevel, Receipt};
 
@@ -31,13 +33,22 @@ pub struct RecordWriter {
     mode: WriteMode,
     /// Replaces `mode` in a CRDT keyspace.
     crdt: Option<CrdtImporter>,
+    /// The lease of the records that have no deadline.
+    lease: Option<u64>,
+    fence: Option<Fence>,
     /// Only each shard's last receipt. One per record would flood the output.
     receipts: RefCell<BTreeMap<u64, Receipt>>,
 }
 
 impl RecordWriter {
-    pub fn new(client: Client, mode: WriteMode, crdt: Option<CrdtImporter>) -> RecordWriter {
-        RecordWriter { client, mode, crdt, receipts: RefCell::default() }
+    pub fn new(
+        client: Client,
+        mode: WriteMode,
+        crdt: Option<CrdtImporter>,
+        lease: Option<u64>,
+        fence: Option<Fence>,
+    ) -> RecordWriter {
+        RecordWriter { client, mode, crdt, lease, fence, receipts: RefCell::default() }
     }
 
     pub async fn store(
@@ -73,8 +84,8 @@ impl RecordWriter {
             let stored = self.stored(appended.revision, appended.receipt);
             return Ok(StoredRecord { appended_key: Some(appended.key), ..stored });
         }
-        if self.mode == WriteMode::IfChanged && ttl.is_none() {
-            let put = self.client.put(key.clone(), value.clone());
+        if self.mode == WriteMode::IfChanged && ttl.is_none() && self.lease.is_none() {
+            let put = fenced!(self.client.put(key.clone(), value.clone()), self.fence.clone());
             let first = put.if_absent().return_previous().await?;
             let is_same = first.previous.is_some_and(|it| !it.value_omitted && it.value == value);
             let unchanged = is_same && self.is_permanent(&key).await?;
@@ -85,18 +96,20 @@ impl RecordWriter {
                 });
             }
         }
-        let mut put = self.client.put(key, value);
+        let mut put = fenced!(self.client.put(key, value), self.fence.clone());
         if let Some(ttl) = ttl {
             put = put.ttl(ttl);
+        } else if let Some(lease) = self.lease {
+            put = put.lease(lease);
         }
         let put = put.await?;
         Ok(self.stored(put.revision, put.receipt))
     }
 
-    /// Returns whether a key exists without a deadline, which a write's response does not tell.
+    /// Returns whether a key exists and does not expire, which a write's response does not tell.
     async fn is_permanent(&self, key: &Bytes) -> Result<bool> {
         let stored = self.client.get(key.clone()).level(ReadLevel::Linearizable).await?;
-        Ok(stored.found && stored.expires_at_ms == 0)
+        Ok(stored.found && stored.expires_at_ms == 0 && stored.lease_id == 0)
     }
 
     /// Returns each shard's last receipt.

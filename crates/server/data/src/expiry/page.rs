@@ -48,7 +48,8 @@ impl Page {
     pub fn read(shard: &Shard, start: &Position, now_ms: u64) -> Result<Self, ApplyError> {
         let (watermark, pin) = (shard.watermark(), shard.reader.pin_internal());
         let mut page = Self { free: Vec::new(), locked: Vec::new(), next: Position::before(NEVER) };
-        if pin.applied_state().counts.other_bytes == 0 {
+        let counts = pin.applied_state().counts;
+        if counts.other_bytes == counts.history_bytes {
             return Ok(page);
         }
         page.next = Position::before(now_ms.saturating_add(LOOKAHEAD_MS));

@@ -4,7 +4,8 @@ use quorate_proto::raft::v1::data_client::DataClient;
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{
     GetOutcomeRequest, GetOutcomeResponse, ListIntentsRequest, ListIntentsResponse,
-    PrepareShardRequest, PrepareShardResponse, ResolveShardRequest, ResolveShardResponse,
+    PrepareShardRequest, PrepareShardResponse, ReleaseBarrierRequest, ReleaseBarrierResponse,
+    ResolveShardRequest, ResolveShardResponse,
 };
 use quorate_proto::v1::Failure;
 use tonic::transport::Channel;
@@ -51,6 +52,18 @@ impl Call for ResolveShardRequest {
 
     async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
         client.resolve_shard(request).await
+    }
+
+    fn failure(response: &Self::Response) -> Option<&Failure> {
+        response.failure.as_ref()
+    }
+}
+
+impl Call for ReleaseBarrierRequest {
+    type Response = ReleaseBarrierResponse;
+
+    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
+        client.release_barrier(request).await
     }
 
     fn failure(response: &Self::Response) -> Option<&Failure> {

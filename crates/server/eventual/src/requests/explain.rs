@@ -230,7 +230,11 @@ fn describe_plain(
         _ => target.voters().collect(),
     };
     let (reason, finality) = (reason.to_owned(), finality.to_owned());
-    Ok(ExplainResponse { reason, finality, ..predict(target, coordination, nodes, 1) })
+    let response = ExplainResponse { reason, finality, ..predict(target, coordination, nodes, 1) };
+    if request.level() == ReadLevel::Snapshot && settings.history_retention().is_none() {
+        return Ok(ruled_out(response, "the keyspace has no retention"));
+    }
+    Ok(response)
 }
 
 fn plain_write(ack: AckLevel) -> (Coordination, &'static str) {
@@ -253,6 +257,10 @@ fn plain_read(level: ReadLevel) -> (Coordination, &'static str) {
         ReadLevel::Bounded | ReadLevel::Lease => (
             Coordination::Majority,
             "one replica responds, but only if a majority has recently confirmed the leader",
+        ),
+        ReadLevel::Snapshot => (
+            Coordination::Majority,
+            "the log of each shard must have passed the cut; then any replica responds",
         ),
         _ => (Coordination::Majority, "the leader must confirm that no newer write exists"),
     }

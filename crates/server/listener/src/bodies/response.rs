@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::timer::LazyTimer;
+use super::watches::WatchShare;
 use super::{BodyBudget, RequestInfo, Reservation};
 
 /// Bytes passed to HTTP/2 at a time. It buffers them if the client's window is full.
@@ -27,6 +28,8 @@ pub(crate) struct ResponseBody<B> {
     /// `None` if the request is exempt from body limits.
     call: Option<RequestInfo>,
     reservation: Reservation,
+    /// Takes the place of `reservation` in a watch.
+    watch: Option<Box<WatchShare>>,
     /// The part of the current frame not yet passed to HTTP/2.
     rest: Bytes,
     /// Budget held for the previous chunk.
@@ -37,8 +40,10 @@ pub(crate) struct ResponseBody<B> {
 impl<B> ResponseBody<B> {
     /// Wraps a response body. It must be polled inside [`with_response_timeout`].
     pub(crate) fn new(body: B, call: Option<RequestInfo>, budget: Arc<BodyBudget>) -> Self {
+        let is_watch = call.as_ref().is_some_and(|call| call.is_watch);
+        let watch = is_watch.then(|| Box::new(WatchShare::new(budget.watches.clone())));
         let (reservation, rest) = (Reservation::new(budget), Bytes::new());
-        Self { body, call, reservation, rest, given: 0, ended: false }
+        Self { body, call, reservation, watch, rest, given: 0, ended: false }
     }
 
     fn chunk(&mut self) -> Frame<Bytes> {
@@ -49,7 +54,14 @@ impl<B> ResponseBody<B> {
         let chunk = self.rest.split_to(length);
         // A tiny response has no reservation.
         self.given = (length as u64).min(self.reservation.bytes);
-        waits_since(Some(Instant::now()));
+        match &mut self.watch {
+            None => set_wait(Some(Wait::Chunk(Instant::now()))),
+            Some(watch) if self.rest.is_empty() => {
+                watch.hold(0);
+                set_wait(None);
+            }
+            Some(_) => {}
+        }
         Frame::data(if self.rest.is_empty() { Bytes::copy_from_slice(&chunk) } else { chunk })
     }
 }
@@ -65,13 +77,18 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
         let me = &mut *self;
         let Some(call) = &me.call else { return Pin::new(&mut me.body).poll_frame(context) };
         // HTTP/2 polls again only once it had capacity for the previous chunk.
-        waits_since(None);
+        if me.watch.is_none() {
+            set_wait(None);
+        }
         me.reservation.release(std::mem::take(&mut me.given));
         if !me.rest.is_empty() {
             return Poll::Ready(Some(Ok(me.chunk())));
         }
         if me.ended {
             return Poll::Ready(None);
+        }
+        if let Some(watch) = &mut me.watch {
+            ready!(watch.poll_ready(context));
         }
         let frame = ready!(Pin::new(&mut me.body).poll_frame(context));
         let data = match frame {
@@ -81,6 +98,15 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
             },
             other => return Poll::Ready(other),
         };
+        if let Some(watch) = &mut me.watch {
+            if data.len() <= TAIL_BYTES {
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
+            watch.hold(data.len() as u64);
+            set_wait(Some(Wait::WatchResponse(Instant::now())));
+            me.rest = data;
+            return Poll::Ready(Some(Ok(me.chunk())));
+        }
         // Tiny responses are exempt: the stream limit bounds them, and they may acknowledge writes.
         let fits = data.len() <= TAIL_BYTES || me.reservation.take(data.len(), data.len());
         if !fits && call.prepaid {
@@ -105,13 +131,39 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
     }
 }
 
-tokio::task_local! {
-    /// When the current request started waiting for its client to accept a chunk.
-    static WAITS_SINCE: Cell<Option<Instant>>;
+/// What a request waits for its client to accept, and since when.
+#[derive(Clone, Copy)]
+enum Wait {
+    Chunk(Instant),
+    WatchResponse(Instant),
 }
 
-fn waits_since(since: Option<Instant>) {
-    WAITS_SINCE.with(|known| known.set(since));
+tokio::task_local! {
+    /// The wait of the current request.
+    static WAIT: Cell<Option<Wait>>;
+}
+
+fn set_wait(wait: Option<Wait>) {
+    WAIT.with(|known| known.set(wait));
+}
+
+/// Waits until the current request's client has taken too long.
+fn poll_overdue(timer: &mut LazyTimer, budget: &BodyBudget, context: &mut Context<'_>) -> Poll<()> {
+    loop {
+        match WAIT.with(Cell::get) {
+            None => return Poll::Pending,
+            Some(Wait::Chunk(since)) => {
+                return timer.poll_until(since + budget.timeouts.response, context);
+            }
+            Some(Wait::WatchResponse(since)) => {
+                ready!(timer.poll_until(since + budget.timeouts.watch, context));
+                if budget.watches.is_scarce() {
+                    return Poll::Ready(());
+                }
+                set_wait(Some(Wait::WatchResponse(Instant::now())));
+            }
+        }
+    }
 }
 
 /// Runs a request and cancels it if its response stays unread. Starts a timer only if the client
@@ -123,11 +175,10 @@ pub(crate) fn with_response_timeout(
     let mut timer = LazyTimer::default();
     let watched = poll_fn(move |context| {
         if Pin::new(&mut call).poll(context).is_pending() {
-            let Some(since) = WAITS_SINCE.with(Cell::get) else { return Poll::Pending };
-            ready!(timer.poll_until(since + budget.timeouts.response, context));
+            ready!(poll_overdue(&mut timer, &budget, context));
             budget.metrics.answers_unread.inc();
         }
         Poll::Ready(())
     });
-    WAITS_SINCE.scope(Cell::new(None), watched)
+    WAIT.scope(Cell::new(None), watched)
 }

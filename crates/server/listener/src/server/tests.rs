@@ -189,6 +189,7 @@ impl TestServer {
                     .add_service(limited_as(CallerKind::Client, reflection_v1()))
                     .add_service(limited_as(CallerKind::Client, Slow))
                     .add_service(limited_as(CallerKind::Client, bodies::Large))
+                    .add_service(limited_as(CallerKind::Client, bodies::Watches))
                     .add_service(limited_as(CallerKind::Client, bodies::Streams))
             },
         }
@@ -207,7 +208,7 @@ impl TestServer {
         let direct = Some(DirectServices { kv: kv.clone(), crdt });
         let table = RouteTable { routes: routes(kv), peers: None, direct };
         let limiter = Arc::new(ConnectionLimiter::new(limits, || 0, metrics.clone()));
-        let bodies = Arc::new(BodyBudget::with(budget, timeouts, &metrics));
+        let bodies = Arc::new(BodyBudget::with(budget, budget, timeouts, &metrics));
         let stop = CancellationToken::new();
         tokio::spawn(super::serve(
             listener,

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use fnv::FnvHashMap;
 use quorate_bugs::{CrashPoint, crash_point};
 use quorate_raft::{GroupId, Index, Install, LogId, Membership, ReplicationSession, SnapshotMeta};
+use quorate_state_machine::leases::LeaseHints;
 use quorate_state_machine::{AppliedEntry, ApplyError, Map, StateMachine};
 use quorate_storage::{
     CheckpointJob, DeltaBudget, DeltaLevel, FinishedCheckpoint, Installer, ShardStore,
@@ -415,10 +416,12 @@ impl Applier {
         let status = self.shard.reader.status();
         self.shard.set_watermark(self.machine.watermark(status.applied, status.log_time));
         self.shard.lower_earliest_deadline(0);
+        self.shard.add_lease_hints(LeaseHints { rescan: true, ..LeaseHints::default() });
     }
 
     fn publish_watermark(&mut self, applied: LogId, log_time: u64) {
         self.shard.set_watermark(self.machine.watermark(applied, log_time));
+        self.shard.add_lease_hints(self.machine.take_lease_hints());
         if let Some(deadline_ms) = self.machine.take_earliest_deadline() {
             self.shard.lower_earliest_deadline(deadline_ms);
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, Term, Ticks};
-use quorate_state_machine::{Seal, Watermark};
+use quorate_state_machine::{Seal, Watermark, leases::LeaseHints};
 use quorate_storage::{ShardReader, ShardSpan};
 use tokio::sync::{oneshot, watch};
 use tracing::error;
@@ -92,6 +92,7 @@ pub struct Shard {
     watermark: watch::Sender<Watermark>,
     /// Mirrors the watermark, so that requests to a shard without intents take no lock.
     has_intents: AtomicBool,
+    lease_hints: Mutex<LeaseHints>,
     changes: Arc<ChangedShards>,
     leadership: watch::Sender<Leadership>,
     members: Mutex<Membership>,
@@ -134,6 +135,7 @@ impl Shard {
             restored_commit: Index(0),
             watermark: watch::Sender::default(),
             has_intents: AtomicBool::new(false),
+            lease_hints: Mutex::default(),
             changes,
             leadership,
             members: Mutex::default(),
@@ -155,7 +157,7 @@ impl Shard {
     }
 
     /// Subscribes to the watermark. The value is always current, but only a change of the intents,
-    /// decisions, term or seal wakes the receiver.
+    /// decisions, history state, term or seal wakes the receiver.
     #[must_use]
     pub fn watch_watermark(&self) -> watch::Receiver<Watermark> {
         self.watermark.subscribe()
@@ -172,6 +174,7 @@ impl Shard {
             // Swapped, so that the old tables are freed outside the lock.
             std::mem::swap(current, &mut watermark);
             let changed = (current.term, current.sealed) != (watermark.term, watermark.sealed)
+                || current.history != watermark.history
                 || !current.intents.ptr_eq(&watermark.intents)
                 || !current.decisions.ptr_eq(&watermark.decisions);
             if changed {
@@ -186,6 +189,18 @@ impl Shard {
 
     pub(crate) fn lower_earliest_deadline(&self, deadline_ms: u64) {
         if self.earliest_deadline.fetch_min(deadline_ms, Ordering::AcqRel) > deadline_ms {
+            self.changes.mark(self.group);
+        }
+    }
+
+    /// Returns what has happened to leases since the last call. The rows already reflect it.
+    #[must_use]
+    pub fn take_lease_hints(&self) -> LeaseHints {
+        std::mem::take(&mut self.lease_hints.lock())
+    }
+
+    pub(crate) fn add_lease_hints(&self, hints: LeaseHints) {
+        if hints != LeaseHints::default() && self.lease_hints.lock().merge(hints) {
             self.changes.mark(self.group);
         }
     }
@@ -381,7 +396,7 @@ impl Shards {
     }
 
     /// Waits for replicas that were opened or removed, or whose leadership, intents, decisions,
-    /// seal or earliest deadline changed. Writes without a TTL are not reported.
+    /// history state, seal, lease hints or earliest deadline changed. Most writes change none.
     ///
     /// Each change is returned to only one caller. Cancelling the wait loses none.
     pub async fn changed(&self) -> BTreeSet<GroupId> {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use quorate_proto::raft::v1::{
-    Command, KeyLock, LockSet, Prepare, Resolution, Resolve, TxnAttempt,
+    Command, HistorySettings, KeyLock, LeaseChange, LeaseGrant, LockSet, Prepare, Resolution,
+    Resolve, Tick, TxnAttempt,
 };
 
 use super::*;
@@ -66,6 +67,26 @@ fn intents_and_earlier_deadlines_wake_the_sweeper_and_plain_puts_do_not() {
     assert_eq!(shard.earliest_deadline.swap(u64::MAX, Ordering::AcqRel), 0);
     assert_eq!([5_000, 6_000, 4_000].map(put_until).map(notifies), [true, false, true]);
     assert_eq!(shard.earliest_deadline.load(Ordering::Acquire), 4_000);
+    node.engine.stop();
+}
+
+#[test]
+fn the_start_of_a_history_and_new_leases_wake_the_sweeper() {
+    let node = Node::start();
+    let shard = node.lead(GROUP, 1);
+    let notifies = |payload| apply(&node, &shard, payload);
+    let settings = Some(HistorySettings { recording: true, map_epoch: 1, backdate: true });
+    assert!(notifies(encode(command::tick(Tick { settings, ..Tick::default() }, 0))));
+    assert_eq!(shard.watermark().history.compacted.0, 0, "it was the first command");
+    assert_eq!([1, 2].map(|len| notifies(put(GROUP, "key", len))), [true, false]);
+
+    assert!(shard.take_lease_hints().rescan);
+    let grant = |ttl_ms| {
+        let grant = vec![LeaseGrant { id: ttl_ms, ttl_ms, ..Default::default() }];
+        encode(command::lease(LeaseChange { grant, ..Default::default() }, 1))
+    };
+    assert_eq!([5_000, 6_000, 4_000].map(grant).map(notifies), [true, false, true]);
+    assert_eq!(shard.take_lease_hints().earliest_deadline_ms, Some(4_001));
     node.engine.stop();
 }
 

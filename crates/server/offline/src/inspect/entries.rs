@@ -98,6 +98,7 @@ impl EntryLine {
             ActionSummary::Prepare => "prepare",
             ActionSummary::Decide => "decide",
             ActionSummary::Resolve => "resolve",
+            ActionSummary::Lease => "lease",
             ActionSummary::Tick => "tick",
             ActionSummary::Crdt(name) => name,
             ActionSummary::Write(operations) => {

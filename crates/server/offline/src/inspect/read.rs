@@ -41,7 +41,7 @@ pub struct Inspection {
     pub report: Report,
     /// The keyspaces, ordered by id; empty if the directory has no readable map.
     pub keyspaces: Vec<Keyspace>,
-    /// The shards with intents, decisions or expiring keys, ordered by id.
+    /// The shards with intents, decisions, expiring keys, leases or history, ordered by id.
     pub pending: Vec<PendingRows>,
     /// The journals of CRDT shards, ordered by shard and replica.
     pub journals: Vec<Journal>,

@@ -1,13 +1,13 @@
-//! The state of transactions and expiry in a replica.
+//! The state of transactions, expiry, leases and change history in a replica.
 
 use prost::Message;
 use quorate_proto::raft::v1::{Command, TxnAttempt, command::Action};
 use quorate_raft::Entry;
-use quorate_storage::{RowKind, ShardStore, StorageError};
+use quorate_storage::{RowCounts, RowKind, ShardStore, StorageError};
 use serde::Serialize;
 
-/// The rows of transactions and expiry in a checkpoint. Field names are part of the stable JSON
-/// output.
+/// The rows of transactions, expiry, leases and change history in a checkpoint. Field names are
+/// part of the stable JSON output.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct PendingRows {
     /// The shard.
@@ -18,23 +18,33 @@ pub struct PendingRows {
     pub decisions: u64,
     /// Keys with a time to live.
     pub expiring_keys: u64,
-    /// The bytes of all these rows, without the expiring keys' values.
+    /// Leases whose home is this shard.
+    pub leases: u64,
+    /// Keys with a lease.
+    pub leased_keys: u64,
+    /// The bytes of the change history.
+    pub history_bytes: u64,
+    /// The bytes of all these rows, without the current values of keys.
     pub bytes: u64,
 }
 
 impl PendingRows {
     /// Counts the rows. Returns `None` if there are none.
     pub(super) fn count(store: &ShardStore) -> Result<Option<Self>, StorageError> {
-        let bytes = store.applied_state().counts.other_bytes;
+        let RowCounts { other_bytes: bytes, history_bytes, .. } = store.applied_state().counts;
         if bytes == 0 {
             return Ok(None);
         }
-        let count = |kind| store.rows(kind)?.try_fold(0, |count, row| row.map(|_| count + 1));
+        let count = |kind| store.rows(kind)?.try_fold(0_u64, |count, row| row.map(|_| count + 1));
         Ok(Some(Self {
             shard: store.header().group.0,
             intents: count(RowKind::Intent)?,
             decisions: count(RowKind::Decision)?,
             expiring_keys: count(RowKind::Expiry)?,
+            // Each lease has a second row for its deadline.
+            leases: count(RowKind::Lease)? / 2,
+            leased_keys: count(RowKind::Attachment)?,
+            history_bytes,
             bytes,
         }))
     }

@@ -58,7 +58,8 @@ impl Recovery {
     /// Returns the transaction attempts that may hold intents in the kept replicas.
     fn attempts(&self) -> Vec<&TxnAttempt> {
         let kept = self.shards.iter().flat_map(|(_, saved)| saved);
-        kept.flat_map(|saved| &saved.tip.attempts).collect()
+        // A strict cut has no anchor, and each leader aborts it without asking for its outcome.
+        kept.flat_map(|saved| &saved.tip.attempts).filter(|it| !it.anchor.is_empty()).collect()
     }
 
     fn new_map(&self) -> ClusterMap {
@@ -125,8 +126,14 @@ impl Recovery {
             rows_of_map(map).iter().try_for_each(|(key, row)| rows.put(key, row.to_vec()))?;
             if let Some(auth) = &self.auth {
                 let value = auth.encode_to_vec().into();
-                let record =
-                    Record { create_revision: 1, revision: 1, log_time: 1, expiry: None, value };
+                let record = Record {
+                    create_revision: 1,
+                    revision: 1,
+                    log_time: 1,
+                    expiry: None,
+                    lease: None,
+                    value,
+                };
                 rows.put(&RowKey::new(RowKind::User, 0, AUTH_KEY.as_bytes()), record.encode())?;
             }
             rows.commit();

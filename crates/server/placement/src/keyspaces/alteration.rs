@@ -41,6 +41,10 @@ pub(crate) fn alter(
     if new.over_quota {
         message += "; it is over its quota";
     }
+    if old.settings().history_retention().is_some() && new.settings().history_retention().is_none()
+    {
+        message += "; its change history is deleted, which ends its watches";
+    }
     // Other settings can change even while the placement cannot be satisfied.
     let changes_placement =
         new.settings().placement != old.settings().placement || new.partitions != old.partitions;
@@ -93,7 +97,8 @@ fn altered(old: &MapKeyspace, request: &AlterKeyspaceRequest) -> Result<MapKeysp
         fields.is_empty(),
         "fields",
         "{} is not a field that can be altered; use max_bytes, ack, async_lag, default_read, \
-         serve_unconfirmed, placement, or a part of it such as placement.replicas",
+         retention, retention_bytes, serve_unconfirmed, placement, or a part of it such as \
+         placement.replicas",
         quoted(fields.first().unwrap_or(&""))
     );
     validate::keyspace(&new)?;
@@ -152,6 +157,9 @@ fn copy_settings(fields: &mut BTreeSet<&str>, to: &mut KeyspaceSettings, from: &
             "async_lag" => to.async_lag = from.async_lag,
             "serve_unconfirmed" => to.serve_unconfirmed = from.serve_unconfirmed,
             "max_bytes" => to.max_bytes = from.max_bytes,
+            // Never absent, or the default retention would turn the history on again.
+            "retention" => to.retention = Some(from.retention.unwrap_or_default()),
+            "retention_bytes" => to.retention_bytes = from.retention_bytes,
             "default_max_staleness" => to.default_max_staleness = from.default_max_staleness,
             "default_read" => {
                 to.default_read = from.default_read;

@@ -198,7 +198,8 @@ fn check_reachable(shard: &MapShard, reports: &NodeReports) -> Result<(), Failur
 }
 
 /// Returns whether a replica of a new shard has applied its leader's first entry and, in a CRDT
-/// keyspace, accepts updates. From then on it serves even if it is cut off.
+/// keyspace, accepts updates. From then on it serves even if it is cut off. With a retention it
+/// must also be recording, so that the change history has the shard's first write.
 #[must_use]
 pub fn has_started(
     map: &ClusterMap,
@@ -206,7 +207,9 @@ pub fn has_started(
     shard: &MapShard,
     replica: &MapReplica,
 ) -> bool {
-    reports.replica(shard.id, replica).is_some_and(|reported| reported.applied > 0)
+    let retention = map.keyspace(shard.keyspace).and_then(|it| it.settings().history_retention());
+    let reported = reports.replica(shard.id, replica);
+    reported.is_some_and(|it| it.applied > 0 && (it.recording || retention.is_none()))
         && (!journals::is_crdt(map, shard) || journals::is_open(reports, replica))
 }
 

@@ -1,12 +1,13 @@
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate_proto::lane::Lane;
 use quorate_proto::order::Order;
 use quorate_proto::raft::v1::HeldReplica;
 use quorate_proto::v1::{
-    AckLevel, AlterKeyspaceRequest, CreateKeyspaceRequest, DropKeyspaceRequest, KeyspaceSettings,
-    LabelMatch, ListPartition, MapMove, MapNode, Partitioner, Placement, ReadLevel,
-    ReaderPlacement, ShardLineage, SplitShardRequest,
+    AckLevel, AlterKeyspaceRequest, CrdtType, CreateKeyspaceRequest, DropKeyspaceRequest,
+    KeyspaceSettings, LabelMatch, ListPartition, MapMove, MapNode, Partitioner, Placement,
+    ReadLevel, ReaderPlacement, ShardLineage, SplitShardRequest,
 };
 
 use super::*;
@@ -269,4 +270,54 @@ fn a_value_is_unpinned_only_on_request() {
     let failure = run(&mut map, &order(&[])).unwrap_err();
     assert!(failure.message.contains("pinned partition eu to ue"), "{failure:?}");
     run(&mut map, &order(&["partitions.ue.placement.required"])).unwrap();
+}
+
+fn retaining(millis: u64, retention_bytes: u64) -> Order {
+    let retention = Duration::from_millis(millis).try_into().ok();
+    let settings = Some(KeyspaceSettings { retention, retention_bytes, ..Default::default() });
+    let request = alteration(&["retention", "retention_bytes"]);
+    Order::AlterKeyspace(AlterKeyspaceRequest { settings, ..request })
+}
+
+fn counters() -> ClusterMap {
+    created(Partitioner::Hash, |it| it.set_crdt_type(CrdtType::Counter))
+}
+
+#[test]
+fn a_retention_must_be_in_range_and_needs_plain_values() {
+    let plain = || created(Partitioner::Hash, |_| {});
+    for (mut map, order, field) in [
+        (plain(), retaining(999, 0), "retention"),
+        (plain(), retaining(u64::MAX, 0), "retention"),
+        (plain(), retaining(1_000, 4_095), "retention_bytes"),
+        (counters(), retaining(1_000, 0), "retention"),
+        (counters(), retaining(0, 4_096), "retention_bytes"),
+    ] {
+        assert_eq!(run(&mut map, &order).unwrap_err().field, field);
+    }
+}
+
+#[test]
+fn a_shard_with_a_retention_starts_once_it_records() {
+    let mut map = created(Partitioner::Hash, |_| {});
+    run(&mut map, &retaining(1_000, 4_096)).unwrap();
+    let shard = &map.shards_in(1)[0];
+    for recording in [false, true] {
+        let reports = reports(&map, |_, held| held.recording = recording);
+        assert_eq!(has_started(&map, &reports, shard, &shard.replicas[0]), recording);
+    }
+}
+
+#[test]
+fn the_default_retention_spares_crdts_and_keyspaces_that_turned_it_off() {
+    let recorded = |map: &mut ClusterMap| {
+        apply_default_retention(map, Duration::from_secs(600));
+        [0, 1].map(|id| map.keyspace(id).unwrap().settings().history_retention().is_some())
+    };
+    assert_eq!(recorded(&mut counters()), [true, false]);
+    let mut map = created(Partitioner::Hash, |_| {});
+    assert_eq!(recorded(&mut map), [true, true]);
+    let message = run(&mut map, &Order::AlterKeyspace(alteration(&["retention"]))).unwrap();
+    assert!(message.contains("history is deleted"), "{message}");
+    assert_eq!(recorded(&mut map), [true, false]);
 }

@@ -8,6 +8,7 @@ use quorate_proto::keyspace::is_valid_name;
 use quorate_proto::level::LevelRow;
 use quorate_proto::limits::{
     BOUNDARY_BYTES_MAX, KEYSPACE_NAME_BYTES_MAX, LIST_VALUES_MAX, READERS_MAX, REPLICAS_MAX,
+    TTL_MAX, TTL_MIN,
 };
 use quorate_proto::v1::{
     AckLevel, CrdtType, Failure, KeyspaceSettings, LabelMatch, ListPartition, MapKeyspace,
@@ -19,6 +20,9 @@ const LABELS_MAX: usize = 64;
 
 /// The widest loss window of asynchronous writes.
 const ASYNC_LAG_MAX: Duration = Duration::from_secs(60);
+
+/// The lowest limit on a change history. A smaller number probably lacks its unit.
+const RETENTION_BYTES_MIN: u64 = 4 << 10;
 
 /// Returns BAD_REQUEST for `field` unless the condition holds.
 macro_rules! require {
@@ -61,6 +65,7 @@ pub(super) fn keyspace(keyspace: &MapKeyspace) -> Result<(), Failure> {
     crdt(keyspace)?;
     acknowledgement(keyspace.settings())?;
     default_read(keyspace.settings())?;
+    retention(keyspace)?;
     partitions(&keyspace.partitions)?;
     for ListPartition { name, values, .. } in &keyspace.partitions {
         require!(
@@ -168,6 +173,11 @@ fn acknowledgement(settings: &KeyspaceSettings) -> Result<(), Failure> {
 fn default_read(settings: &KeyspaceSettings) -> Result<(), Failure> {
     let (level, bound) = (settings.default_read, settings.default_max_staleness);
     require!(
+        settings.default_read() != ReadLevel::Snapshot,
+        "default_read",
+        "snapshot cannot be a default read level; request it with each read"
+    );
+    require!(
         level == 0 || LevelRow::of_number(level).is_some(),
         "default_read",
         "{level} is not a read level; use linearizable, lease, session, bounded or stale"
@@ -185,6 +195,28 @@ fn default_read(settings: &KeyspaceSettings) -> Result<(), Failure> {
             "only bounded reads have a maximum staleness; omit it, or use the level bounded"
         );
     }
+    Ok(())
+}
+
+fn retention(keyspace: &MapKeyspace) -> Result<(), Failure> {
+    let KeyspaceSettings { retention, retention_bytes: bytes, .. } = *keyspace.settings();
+    let age = non_negative(retention.unwrap_or_default()).unwrap_or(Duration::MAX);
+    require!(
+        !keyspace.is_crdt() || age.is_zero() && bytes == 0,
+        if age.is_zero() { "retention_bytes" } else { "retention" },
+        "--retention and --retention-bytes do not apply to a CRDT keyspace, which has no watches \
+         or snapshots"
+    );
+    require!(
+        age.is_zero() || (TTL_MIN..=TTL_MAX).contains(&age),
+        "retention",
+        "--retention must be from 1 s to 10 years, or 0 to keep no change history"
+    );
+    require!(
+        bytes == 0 || bytes >= RETENTION_BYTES_MIN,
+        "retention_bytes",
+        "--retention-bytes must be at least {RETENTION_BYTES_MIN} bytes, not {bytes}"
+    );
     Ok(())
 }
 

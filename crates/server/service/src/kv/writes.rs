@@ -17,7 +17,7 @@ use quorate_store::context::RequestContext;
 use quorate_store::outcome::OutcomeScope;
 use quorate_store::validate::invalid;
 use quorate_store::write::{
-    WriteAction, WriteCommand, WriteOptions, WriteOutput, from_batch_operations,
+    WriteAction, WriteCommand, WriteGuards, WriteOptions, WriteOutput, from_batch_operations,
 };
 
 use crate::middleware::{KvOperation, RequestInfo};
@@ -36,10 +36,10 @@ pub trait WriteRequest: MethodRequest {
 
 /// Moves the fields that all write requests have into [`WriteOptions`].
 macro_rules! options {
-    ($request:ident) => {
-        options!($request, $request.session, $request.ack, $request.after)
+    ($request:ident, $guards:expr) => {
+        options!($request, $guards, $request.session, $request.ack, $request.after)
     };
-    ($request:ident, $session:expr, $ack:expr, $after:expr) => {
+    ($request:ident, $guards:expr, $session:expr, $ack:expr, $after:expr) => {
         WriteOptions {
             method: Self::METHOD,
             request_bytes: $request.encoded_len(),
@@ -48,6 +48,7 @@ macro_rules! options {
             route: $request.route,
             ack: $ack,
             after: $after,
+            guards: $guards,
             required_features: $request.required_features,
         }
     };
@@ -55,9 +56,10 @@ macro_rules! options {
 
 /// Builds the command of a request with one key.
 macro_rules! single_key_command {
-    ($request:ident, $condition:expr, $kind:expr, $ttl:expr) => {{
+    ($request:ident, $condition:expr, $kind:expr, $ttl:expr, $lease_id:expr) => {{
         let (ttl_ms, invalid) = convert_ttl($ttl);
-        let options = options!($request);
+        let options =
+            options!($request, WriteGuards::of([$lease_id], $request.lock, $request.fence));
         let operation = CommandOperation {
             keyspace: 0,
             key: $request.key,
@@ -99,7 +101,7 @@ macro_rules! single_key_response {
 
 impl WriteRequest for v1::PutRequest {
     fn into_command(self) -> WriteCommand {
-        single_key_command!(self, self.condition, Kind::Put(self.value), self.ttl)
+        single_key_command!(self, self.condition, Kind::Put(self.value), self.ttl, self.lease_id)
     }
 
     single_key_response!();
@@ -107,7 +109,7 @@ impl WriteRequest for v1::PutRequest {
 
 impl WriteRequest for v1::DeleteRequest {
     fn into_command(self) -> WriteCommand {
-        single_key_command!(self, self.condition, Kind::Delete(DeleteKey {}), None)
+        single_key_command!(self, self.condition, Kind::Delete(DeleteKey {}), None, 0)
     }
 
     single_key_response!();
@@ -124,7 +126,8 @@ impl WriteRequest for v1::CompareAndSetRequest {
             self,
             Some(self.expect.unwrap_or_default()),
             Kind::Put(self.value),
-            self.ttl
+            self.ttl,
+            self.lease_id
         );
         WriteCommand { invalid: invalid.or(command.invalid), ..command }
     }
@@ -134,7 +137,13 @@ impl WriteRequest for v1::CompareAndSetRequest {
 
 impl WriteRequest for v1::IncrementRequest {
     fn into_command(self) -> WriteCommand {
-        single_key_command!(self, self.condition, Kind::Increment(self.delta), self.ttl)
+        single_key_command!(
+            self,
+            self.condition,
+            Kind::Increment(self.delta),
+            self.ttl,
+            self.lease_id
+        )
     }
 
     single_key_response!(number);
@@ -142,7 +151,8 @@ impl WriteRequest for v1::IncrementRequest {
 
 impl WriteRequest for v1::BatchRequest {
     fn into_command(self) -> WriteCommand {
-        let options = options!(self);
+        let lease_ids = self.operations.iter().map(|operation| operation.lease_id);
+        let options = options!(self, WriteGuards::of(lease_ids, self.lock, self.fence));
         let (operations, invalid) = from_batch_operations(self.operations);
         WriteCommand { action: WriteAction::Operations(operations), options, invalid }
     }
@@ -163,7 +173,7 @@ impl WriteRequest for v1::BatchRequest {
 
 impl WriteRequest for v1::AppendRequest {
     fn into_command(self) -> WriteCommand {
-        let options = options!(self);
+        let options = options!(self, None);
         let (ttl_ms, invalid) = convert_ttl(self.ttl);
         let action = WriteAction::Append { value: self.value, ttl_ms, turn: None };
         WriteCommand { action, options, invalid }
@@ -181,7 +191,7 @@ impl WriteRequest for v1::CancelRequest {
     fn into_command(self) -> WriteCommand {
         let (id, sequence) = (self.session_id.clone(), self.sequence);
         let session = WriteSession { id, sequence, ..Default::default() };
-        let options = options!(self, Some(session), v1::AckLevel::Unspecified.into(), 0);
+        let options = options!(self, None, Some(session), v1::AckLevel::Unspecified.into(), 0);
         WriteCommand::new(WriteAction::Cancel(self.key), options)
     }
 

@@ -11,6 +11,9 @@ use quorate_store::validate::over_limit;
 use quorate_store::write::WriteCommand;
 use tonic::{Code, Status};
 
+/// What a request for a lock is charged beyond its message, which bounds the number of waiters.
+const WAITER_BYTES: u64 = 8 << 10;
+
 /// The inputs of authorization and admission.
 ///
 /// Write requests do not implement this trait: they must be converted to a command first.
@@ -42,8 +45,12 @@ impl<R: MethodRequest + RequiredPermissions> RequestInfo for R {
     }
 
     fn held_bytes(&self) -> u64 {
-        // The other requests carry neither values nor many keys.
-        if <R as MethodRequest>::METHOD == Method::MultiGet { self.encoded_len() as u64 } else { 0 }
+        match <R as MethodRequest>::METHOD {
+            Method::MultiGet => self.encoded_len() as u64,
+            Method::AcquireLock | Method::ObserveLock => self.encoded_len() as u64 + WAITER_BYTES,
+            // The other requests carry neither values nor many keys.
+            _ => 0,
+        }
     }
 
     fn charged_bytes(&self) -> usize {

@@ -72,7 +72,8 @@ fn lock_key(
 
 /// Commits `k` = `new` for the transaction that was prepared at the given log time.
 fn commit(node: &Node, id: u8, prepared_at: u64) -> impl Future<Output = u64> + use<> {
-    let writes = vec![TxnWrite { key: "k".into(), value: Some("new".into()), expires_at_ms: 0 }];
+    let writes =
+        vec![TxnWrite { key: "k".into(), value: Some("new".into()), ..Default::default() }];
     let commit_time = prepared_at + 1;
     let resolutions = vec![Resolution { id: attempt(id).id, commit_time, writes }];
     submit(node, encode(command::resolve(Resolve { resolutions })), commit_time)

@@ -266,7 +266,7 @@ fn each_operation_is_answered_by_its_kind_and_refused_by_itself() {
 
         // A frame may require features of all its operations.
         let operations = vec![put(7, "other", vec![1])];
-        stream.frame(PipelineRequest { operations, required_features: vec![2] }).await;
+        stream.frame(PipelineRequest { operations, required_features: vec![4_000] }).await;
         let refused = stream.failures(1).await;
         assert_eq!(refused[&7].reason(), Reason::NotOffered);
         stream.send(vec![get(8, "other")]).await;

@@ -143,6 +143,11 @@ fn row(reason: Reason) -> Row {
             "tests/system/crdt/calm.rs",
             "explain_predicts_what_a_partition_does_to_each_operation",
         ),
+        Reason::Compacted | Reason::NotRecording | Reason::NoLease | Reason::Fenced => elsewhere(
+            "it takes the sweeper and the lease service",
+            "tests/system/history/bad_input.rs",
+            "invalid_requests_are_rejected_with_their_reason",
+        ),
         Reason::NotTransferred => elsewhere(
             "TransferLeader alone gives it, about a node that is stopped",
             "tests/system/cluster/leader_transfer.rs",
@@ -174,7 +179,7 @@ impl Table {
             let expected = match asked.subject {
                 OutcomeScope::Read => Outcome::Unspecified,
                 OutcomeScope::Write => outcomes[0],
-                OutcomeScope::Attempt => outcomes[1],
+                OutcomeScope::Attempt | OutcomeScope::Repeatable => outcomes[1],
             };
             let is_true = match &ended {
                 Ended::Failed(failure) => is(failure, reason, code, expected),

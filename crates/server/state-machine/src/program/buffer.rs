@@ -124,6 +124,7 @@ impl<'s, S: RowSource> WriteBuffer<'s, S> {
             .map(|(key, Change { record, .. })| TxnWrite {
                 key,
                 expires_at_ms: record.as_ref().and_then(|record| record.expiry).unwrap_or(0),
+                lease_id: record.as_ref().and_then(|record| record.lease).unwrap_or(0),
                 value: record.map(|record| record.value),
             })
             .collect()

@@ -63,6 +63,7 @@ fn order(record: Option<&Record>, target: &Target) -> Option<Ordering> {
         Target::Revision(revision) => record.map_or(0, |it| it.revision).cmp(revision),
         Target::CreateRevision(revision) => record.map_or(0, |it| it.create_revision).cmp(revision),
         Target::LogTime(time) => record.map_or(0, |it| it.log_time).cmp(time),
+        Target::LeaseId(id) => record.and_then(|it| it.lease).unwrap_or(0).cmp(id),
         Target::Count(count) => u64::from(record.is_some()).cmp(count),
     })
 }

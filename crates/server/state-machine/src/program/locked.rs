@@ -11,6 +11,7 @@ use quorate_proto::v1::{ScanRow, TxnRange};
 
 use super::buffer::{Halt, WriteBuffer};
 use super::source::RowSource;
+use crate::change::Lifetime;
 use crate::record::Record;
 
 /// Reads what a program needs of the rows under `locks`, in key order.
@@ -61,15 +62,15 @@ fn read<S: RowSource>(
 
 /// Combines the rows of all participants into a source for the evaluator.
 pub fn collect_rows(rows: impl IntoIterator<Item = ScanRow>) -> BTreeMap<Bytes, Record> {
-    let entry = |ScanRow { key, value, revision, create_revision, log_time, expires_at_ms }| {
-        let expiry = (expires_at_ms > 0).then_some(expires_at_ms);
-        (key, Record { create_revision, revision, log_time, expiry, value })
+    let entry = |row: ScanRow| {
+        let Lifetime { expiry, lease } = Lifetime::new(row.expires_at_ms, row.lease_id);
+        let ScanRow { key, value, revision, create_revision, log_time, .. } = row;
+        (key, Record { create_revision, revision, log_time, expiry, lease, value })
     };
     rows.into_iter().map(entry).collect()
 }
 
 pub(super) fn scan_row(key: Bytes, record: Record, with_value: bool) -> ScanRow {
-    let Record { create_revision, revision, log_time, expiry, value } = record;
-    let value = if with_value { value } else { Bytes::new() };
-    ScanRow { key, value, revision, create_revision, log_time, expires_at_ms: expiry.unwrap_or(0) }
+    let row = record.into_row(key);
+    if with_value { row } else { ScanRow { value: Bytes::new(), ..row } }
 }

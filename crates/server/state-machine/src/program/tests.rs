@@ -20,7 +20,14 @@ type Rows = BTreeMap<Bytes, Record>;
 const STAMP: CommitStamp = CommitStamp { revision: 9, log_time: 90, clock_ms: 5_000 };
 
 fn record(value: impl Into<Bytes>) -> Record {
-    Record { create_revision: 1, revision: 2, log_time: 3, expiry: Some(4), value: value.into() }
+    Record {
+        create_revision: 1,
+        revision: 2,
+        log_time: 3,
+        expiry: Some(4),
+        lease: None,
+        value: value.into(),
+    }
 }
 
 fn stored() -> Rows {
@@ -62,7 +69,7 @@ fn run(program: &Program, mut rows: Rows) -> Evaluation {
 }
 
 fn write(key: &'static str, value: Option<&'static str>, expires_at_ms: u64) -> TxnWrite {
-    TxnWrite { key: key.into(), value: value.map(Bytes::from), expires_at_ms }
+    TxnWrite { key: key.into(), value: value.map(Bytes::from), expires_at_ms, lease_id: 0 }
 }
 
 #[test]

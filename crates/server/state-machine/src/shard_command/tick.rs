@@ -1,50 +1,89 @@
-//! Tick: expires keys and forgets decisions.
+//! Tick: expires keys, forgets decisions and maintains the change history.
 
+use bytes::Bytes;
+use quorate_proto::limits::TXN_VISITED_BYTES_MAX;
 use quorate_proto::raft::v1::Tick;
+use quorate_proto::v1::ChangeCause;
 use quorate_storage::{RowKey, RowKind};
 
 use super::{CommandResult, ShardCommand, validate};
-use crate::change::{Change, change};
+use crate::change::{Change, Lifetime, change};
 use crate::conflict;
 use crate::error::ApplyError;
+use crate::log_time::LogTime;
 use crate::record::Record;
 use crate::response::CommandResponse;
 use crate::rows::RowTransaction;
+
+/// The index of a new shard's first command, which follows its first leader's empty entry.
+const FIRST_COMMAND_INDEX: u64 = 2;
 
 impl<R: RowTransaction> ShardCommand<'_, R> {
     pub fn tick(&mut self, tick: &Tick) -> CommandResult {
         validate::tick(tick)?;
         self.check_epoch()?;
-        let mut expired = 0;
-        for key in &tick.expire {
-            expired += usize::from(self.expire(key)?);
-        }
+        self.maintain_history(tick)?;
+        let expired = self.expire(&tick.expire)?;
         for id in &tick.forget {
             self.state.decisions.forget(id, self.rows)?;
         }
         Ok(CommandResponse::Ticked { expired })
     }
 
-    /// Deletes a key if it is due. It may have been rewritten or locked since it was proposed.
-    fn expire(&mut self, key: &[u8]) -> Result<bool, ApplyError> {
-        if conflict::is_locked(&self.state.intents, key, self.bugs) {
-            return Ok(false);
+    fn maintain_history(&mut self, tick: &Tick) -> Result<(), ApplyError> {
+        let (history, now) = (&mut self.state.derived.history, self.position.log_time);
+        if let Some(settings) = &tick.settings {
+            let has_no_past = settings.backdate && self.position.index <= FIRST_COMMAND_INDEX;
+            history.configure(settings, if has_no_past { LogTime(0) } else { now }, self.rows)?;
         }
-        let key = RowKey::new(RowKind::User, self.ownership.span.keyspace(), key);
-        let current = self.rows.get(&key)?.map(Record::decode).transpose()?;
-        let deadline = current.as_ref().and_then(|record| record.expiry);
-        if deadline.is_none_or(|deadline| deadline > self.position.clock_ms) {
-            return Ok(false);
+        if let Some(trim) = &tick.trim {
+            let resolved = self.state.intents.exclusive_stamps(b"", b"").fold(now, LogTime::min);
+            history.trim(trim, self.ownership.span.keyspace(), resolved, self.rows, self.bugs)?;
         }
+        Ok(())
+    }
+
+    /// Deletes the keys that are due, and returns their number. They may have been rewritten or
+    /// locked since they were proposed.
+    fn expire(&mut self, keys: &[Bytes]) -> Result<usize, ApplyError> {
+        let clock_ms = self.position.clock_ms;
+        let is_due = |record: &Record| record.expiry.is_some_and(|deadline| deadline <= clock_ms);
+        let (mut expired, mut bytes) = (0, 0);
+        for key in keys {
+            // Change rows copy the deleted values. The sweeper proposes the other keys again.
+            if bytes >= TXN_VISITED_BYTES_MAX && self.state.derived.history.recording {
+                break;
+            }
+            if !conflict::is_locked(&self.state.intents, key, self.bugs)
+                && let Some(deleted) = self.delete_if(key, ChangeCause::Ttl, is_due)?
+            {
+                expired += 1;
+                bytes += deleted;
+            }
+        }
+        Ok(expired)
+    }
+
+    /// Deletes a key if its record `qualifies`, and returns the size of key and value.
+    pub(super) fn delete_if(
+        &mut self,
+        key: &[u8],
+        cause: ChangeCause,
+        qualifies: impl FnOnce(&Record) -> bool,
+    ) -> Result<Option<usize>, ApplyError> {
+        let row_key = RowKey::new(RowKind::User, self.ownership.span.keyspace(), key);
+        let current = self.rows.get(&row_key)?.map(Record::decode).transpose()?;
+        let Some(current) = current.filter(qualifies) else { return Ok(None) };
         let deletion = Change {
-            key: &key,
-            current: current.as_ref(),
+            key: &row_key,
+            current: Some(&current),
             value: None,
-            expiry: None,
+            lifetime: Lifetime::default(),
             revision: self.position.index,
             commit_time: self.position.log_time,
+            cause,
         };
-        change(deletion, self.rows, &mut self.state.deadline_hint)?;
-        Ok(true)
+        change(deletion, self.rows, &mut self.state.derived)?;
+        Ok(Some(key.len() + current.value.len()))
     }
 }

@@ -12,11 +12,12 @@ use quorate_proto::raft::v1::{
     Decide, LockSet, Prepare, ProgramRefusal, RefusalCause, Resolve, RunProgram, TxnAttempt,
     TxnWrite,
 };
+use quorate_proto::v1::ChangeCause;
 use quorate_storage::{RowKey, RowKind};
 
 use super::{CommandResult, ShardCommand, validate};
 use crate::cached_response::CachedOutcome;
-use crate::change::{Change, change};
+use crate::change::{Change, Lifetime, change};
 use crate::command::fits_in;
 use crate::conflict;
 use crate::decisions::{DECISIONS_BYTES_MAX, Decision};
@@ -24,7 +25,7 @@ use crate::error::ApplyError;
 use crate::execute::EntryPosition;
 use crate::intents::IntentRequest;
 use crate::log_time::LogTime;
-use crate::program::{CommitStamp, Evaluation, RowSource, evaluate};
+use crate::program::{CommitStamp, Evaluation, Guards, RowSource, evaluate_guarded};
 use crate::range_set::RangeSet;
 use crate::record::Record;
 use crate::response::{CommandResponse, Rejection, TxnResponse};
@@ -44,7 +45,11 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         self.run_once(session.as_ref(), owned, Bug::AppliesRetryAgain, |this| {
             this.check_unlocked(&locks, &[])?;
             let stamp = CommitStamp { revision: index, log_time: log_time.0, clock_ms };
-            let Evaluation { outcome, writes } = evaluate(program, &mut this.user_rows(), stamp)?;
+            let mut ended_leases = this.ended_here(program.lease_ids())?;
+            ended_leases.extend(&txn.ended_leases);
+            let guards = Guards { fence: txn.fence.clone(), ended_leases };
+            let Evaluation { outcome, writes } =
+                evaluate_guarded(program, &guards, &mut this.user_rows(), stamp)?;
             for write in &writes {
                 this.apply_write(write, log_time)?;
             }
@@ -105,11 +110,18 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     pub fn resolve(&mut self, resolve: &Resolve) -> CommandResult {
         validate::resolve(resolve)?;
         self.check_epoch()?;
+        let cut = match &resolve.resolutions[..] {
+            [only] => self.state.intents.get(&only.id).filter(|holder| holder.is_cut()),
+            _ => None,
+        };
+        let response = cut.map_or(CommandResponse::Resolved, |holder| {
+            CommandResponse::CutReleased { prepared_at: holder.prepared_at() }
+        });
         for resolution in &resolve.resolutions {
             let commit_time = LogTime(resolution.commit_time);
             self.resolve_attempt(&resolution.id, commit_time, &resolution.writes)?;
         }
-        Ok(CommandResponse::Resolved)
+        Ok(response)
     }
 
     fn check_unlocked(&self, locks: &LockSet, own_id: &[u8]) -> Result<(), Rejection> {
@@ -215,11 +227,12 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             key: &key,
             current: current.as_ref(),
             value: write.value.clone(),
-            expiry: (write.expires_at_ms != 0).then_some(write.expires_at_ms),
+            lifetime: Lifetime::new(write.expires_at_ms, write.lease_id),
             revision: self.position.index,
             commit_time,
+            cause: ChangeCause::Write,
         };
-        change(written, self.rows, &mut self.state.deadline_hint)?;
+        change(written, self.rows, &mut self.state.derived)?;
         Ok(())
     }
 

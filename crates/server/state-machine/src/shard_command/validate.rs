@@ -1,18 +1,21 @@
-//! Checks the form of the commands for transactions and expiry. Proposers do so too, but a row that
-//! storage refuses, or that does not decode, would stop every replica.
+//! Checks the form of the commands for transactions, expiry and leases. Proposers do so too, but a
+//! row that storage refuses, or that does not decode, would stop every replica.
 
 use prost::Message;
 use quorate_proto::limits::{
-    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, TXN_ROWS_MAX, TXN_STEPS_MAX, VALUE_BYTES_CEILING,
+    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PRINCIPAL_TAG_BYTES, TXN_ROWS_MAX, TXN_STEPS_MAX,
+    VALUE_BYTES_CEILING,
 };
 use quorate_proto::program::Step;
 use quorate_proto::raft::v1::{
-    Decide, LockSet, Prepare, Resolve, RunProgram, Tick, TxnAttempt, TxnWrite,
+    Decide, LeaseChange, LockSet, Prepare, Resolve, RunProgram, Tick, TxnAttempt, TxnWrite,
 };
 use quorate_proto::span::is_before;
 use quorate_proto::v1::{BatchOperation, Program, batch_operation::Action};
 use quorate_proto::version::TXN_LEVEL;
 
+use crate::leases::LEASES_PER_ENTRY_MAX;
+use crate::program::lock_set;
 use crate::range_set::RangeSet;
 use crate::response::Rejection;
 use crate::txn_table::TXN_ID_BYTES;
@@ -26,20 +29,25 @@ pub(super) fn ttl(level: u32, clock_ms: u64) -> Result<(), Rejection> {
 pub(super) fn txn(txn: &RunProgram) -> Result<(&Program, LockSet), Rejection> {
     let program = txn.program.as_ref().ok_or_else(|| Rejection::malformed("it has no program"))?;
     let steps = program.steps();
-    at_most(steps.len(), TXN_STEPS_MAX, "compares and operations")?;
+    // The program of a Batch with a lease or fence has one more step, which marks it.
+    let marker = usize::from(matches!(steps.last(), Some(Step::Nested)));
+    at_most(steps.len() - marker, TXN_STEPS_MAX, "compares and operations")?;
     for step in steps {
         if let Step::Key(BatchOperation { action: Some(Action::Put(put)), .. }) = step {
             value(&put.value)?;
         }
     }
-    let lock_set = program.lock_set();
+    let lock_set = lock_set(program, txn.fence.as_ref());
     locks(Some(&lock_set))?;
     Ok((program, lock_set))
 }
 
 pub(super) fn prepare(prepare: &Prepare) -> Result<(&TxnAttempt, &LockSet), Rejection> {
     fits_in_row(prepare, "bytes of locks")?;
-    Ok((attempt(prepare.attempt.as_ref())?, locks(prepare.locks.as_ref())?))
+    let locks = locks(prepare.locks.as_ref())?;
+    // A strict cut has no anchor, and locks only shared ranges.
+    let needs_anchor = !locks.keys.is_empty() || locks.ranges.iter().any(|range| range.deletes);
+    Ok((attempt(prepare.attempt.as_ref(), needs_anchor)?, locks))
 }
 
 pub(super) fn decide(decide: &Decide) -> Result<(&TxnAttempt, &LockSet), Rejection> {
@@ -49,7 +57,6 @@ pub(super) fn decide(decide: &Decide) -> Result<(&TxnAttempt, &LockSet), Rejecti
     let applied = decide.outcome.as_ref().is_some_and(|outcome| outcome.applied);
     require(applied || decide.writes.is_empty(), "it has writes but is not applied")?;
     writes(&decide.writes)?;
-    require(decide.writes.is_sorted_by(|a, b| a.key < b.key), "its writes are out of order")?;
     // A participant would skip such a write, and the commit would not be atomic.
     let deleted = RangeSet::of_locks(locks.ranges.iter().filter(|range| range.deletes));
     let is_locked = |write: &TxnWrite| {
@@ -58,7 +65,7 @@ pub(super) fn decide(decide: &Decide) -> Result<(&TxnAttempt, &LockSet), Rejecti
             || write.value.is_none() && deleted.contains(&write.key)
     };
     require(decide.writes.iter().all(is_locked), "it writes a key without an exclusive lock")?;
-    Ok((attempt(decide.attempt.as_ref())?, locks))
+    Ok((attempt(decide.attempt.as_ref(), true)?, locks))
 }
 
 pub(super) fn resolve(resolve: &Resolve) -> Result<(), Rejection> {
@@ -71,20 +78,32 @@ pub(super) fn tick(tick: &Tick) -> Result<(), Rejection> {
     tick.forget.iter().try_for_each(|it| id(it))
 }
 
-fn attempt(attempt: Option<&TxnAttempt>) -> Result<&TxnAttempt, Rejection> {
+pub(super) fn lease(change: &LeaseChange, clock_ms: u64) -> Result<(), Rejection> {
+    let LeaseChange { grant, renew, revoke, expire, detach } = change;
+    let count = grant.len() + renew.len() + revoke.len() + expire.len() + detach.len();
+    at_most(count, LEASES_PER_ENTRY_MAX, "leases")?;
+    require(clock_ms != 0 || grant.is_empty() && renew.is_empty(), "it has a TTL but no clock")?;
+    grant.iter().try_for_each(|it| {
+        require(it.id != 0 && it.ttl_ms != 0, "it grants a lease without an id or a TTL")?;
+        at_most(it.owner.len(), PRINCIPAL_TAG_BYTES, "bytes in the owner of a lease")
+    })
+}
+
+fn attempt(attempt: Option<&TxnAttempt>, needs_anchor: bool) -> Result<&TxnAttempt, Rejection> {
     let attempt = attempt.ok_or_else(|| Rejection::malformed("it has no attempt"))?;
     id(&attempt.id)?;
     id(&attempt.first_id)?;
     // The anchor can be the start of a range.
     bound(&attempt.anchor)?;
-    require(!attempt.anchor.is_empty(), "it has no anchor")?;
+    require(!needs_anchor || !attempt.anchor.is_empty(), "it has no anchor")?;
     Ok(attempt)
 }
 
 fn locks(locks: Option<&LockSet>) -> Result<&LockSet, Rejection> {
     let locks = locks.ok_or_else(|| Rejection::malformed("it has no lock set"))?;
     let LockSet { keys, ranges } = locks;
-    at_most(keys.len().max(ranges.len()), TXN_STEPS_MAX, "locked keys or ranges")?;
+    // A fence adds one key.
+    at_most(keys.len().max(ranges.len()), TXN_STEPS_MAX + 1, "locked keys or ranges")?;
     keys.iter().try_for_each(|lock| key(&lock.key))?;
     require(keys.is_sorted_by(|a, b| a.key < b.key), "its locked keys are out of order")?;
     ranges.iter().try_for_each(|it| bound(&it.start).and_then(|()| bound(&it.end)))?;
@@ -93,6 +112,8 @@ fn locks(locks: Option<&LockSet>) -> Result<&LockSet, Rejection> {
 }
 
 fn writes(writes: &[TxnWrite]) -> Result<(), Rejection> {
+    // A key changes at most once per commit time, which identifies its change row.
+    require(writes.is_sorted_by(|a, b| a.key < b.key), "its writes are out of order")?;
     writes.iter().try_for_each(|write| key(&write.key).and_then(|()| value(write.value())))
 }
 

@@ -88,7 +88,12 @@ pub fn program(steps: impl IntoIterator<Item = Kind>) -> Program {
 /// A Txn with a digest, so that a session can be added.
 pub fn txn(program: &Program) -> Command {
     let content_digest = program_digest(0, program, None).to_vec().into();
-    let txn = RunProgram { keyspace: 0, program: Some(program.clone()), content_digest };
+    let txn = RunProgram {
+        keyspace: 0,
+        program: Some(program.clone()),
+        content_digest,
+        ..Default::default()
+    };
     Command { feature_level: TXN_LEVEL, ..super::build::command(Action::Txn(txn)) }
 }
 
@@ -120,7 +125,7 @@ pub fn resolve(number: u64, commit_time: LogTime, writes: &[(&str, Option<&str>)
     let writes = writes.iter().map(|(key, value)| TxnWrite {
         key: bytes(key),
         value: value.map(bytes),
-        expires_at_ms: 0,
+        ..TxnWrite::default()
     });
     let one = Resolution { id: id(number), commit_time: commit_time.0, writes: writes.collect() };
     command::resolve(Resolve { resolutions: vec![one] })
@@ -131,11 +136,11 @@ pub fn abort(number: u64) -> Command {
 }
 
 pub fn expire(key: &str, clock_ms: u64) -> Command {
-    command::tick(Tick { expire: vec![bytes(key)], forget: Vec::new() }, clock_ms)
+    command::tick(Tick { expire: vec![bytes(key)], ..Tick::default() }, clock_ms)
 }
 
 pub fn forget(number: u64) -> Command {
-    command::tick(Tick { expire: Vec::new(), forget: vec![id(number)] }, 0)
+    command::tick(Tick { forget: vec![id(number)], ..Tick::default() }, 0)
 }
 
 pub fn with_ttl(operation: CommandOperation, ttl_ms: u64, clock_ms: u64) -> Command {
@@ -230,7 +235,8 @@ pub fn txn_log(steps: usize) -> impl Strategy<Value = Vec<Step>> {
             }
         ),
     ];
-    let writes = prop::collection::vec((random_key(), prop::option::of(Just("5"))), 0..4);
+    let writes = prop::collection::vec((random_key(), prop::option::of(Just("5"))), 0..4)
+        .prop_map(|writes| Vec::from_iter(BTreeMap::from_iter(writes)));
     let others = prop_oneof![
         3 => (0..3u64, random_steps()).prop_map(|(number, steps)| prepare(number, steps)),
         3 => (0..3u64, time(), writes).prop_map(|(number, at, it)| resolve(number, at, &it)),

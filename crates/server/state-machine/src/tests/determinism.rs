@@ -62,6 +62,10 @@ impl RowTransaction for Batched {
         self.put(key, row.to_vec())
     }
 
+    fn delete_known(&mut self, key: &RowKey, _: Bytes) {
+        self.delete(key).unwrap();
+    }
+
     fn delete(&mut self, key: &RowKey) -> Result<(), StorageError> {
         self.pending.insert(key.clone(), None);
         Ok(())

@@ -1,5 +1,6 @@
 //! A reference model of the state machine, which keeps its full history in plain lists.
 
+pub mod history;
 pub mod transactions;
 
 use std::collections::BTreeMap;
@@ -75,6 +76,7 @@ impl Model {
             revision,
             log_time,
             expiry,
+            lease: None,
             value: value.into(),
         };
         self.cells.iter().map(|(key, cell)| (key.clone().into(), record(cell.clone()))).collect()

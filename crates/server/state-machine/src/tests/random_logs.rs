@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use proptest::prelude::*;
-use quorate_storage::RowKind;
+use quorate_proto::raft::v1::command::Action;
 
 use super::{
     build::{SMALL, Shard, Step, lane_log, lane_span, log},
+    build_history::record,
     build_txn::txn_log,
-    model::{Model, transactions::locked_by},
+    model::{Model, history::History, transactions::locked_by},
 };
-use crate::{CommandResponse, Record, Rejection};
+use crate::{CommandResponse, LogTime, Rejection};
 
 fn without_message(response: CommandResponse) -> CommandResponse {
     match response {
@@ -27,21 +27,37 @@ fn without_message(response: CommandResponse) -> CommandResponse {
 
 fn run(mut shard: Shard, steps: &[Step]) -> Result<(), TestCaseError> {
     let mut model = Model::new(SMALL);
+    let mut history = History::default();
     for step in steps {
         shard.now_ms += step.after_ms;
         let Some(command) = &step.command else { continue };
+        let before = shard.watermark().history.recording.then(|| shard.records());
         let response = without_message(shard.apply(command));
         (model.index, model.now_ms) = (shard.index, shard.now_ms);
         prop_assert_eq!(&response, &model.apply(command), "at {} to {:?}", shard.index, command);
         compare_state(&shard, &model)?;
+        if let Some(before) = before {
+            history.observe(&before, command, &shard);
+        }
     }
+    history.check(&shard);
     Ok(())
 }
 
+/// Makes times increase and puts each commit before its Resolve, as leaders do.
+fn order_times(steps: &mut [Step], mut now_ms: u64) {
+    for step in steps {
+        step.after_ms += 2;
+        now_ms += step.after_ms;
+        if let Some(Action::Resolve(it)) = step.command.as_mut().and_then(|it| it.action.as_mut()) {
+            let time = &mut it.resolutions[0].commit_time;
+            *time = LogTime::from_millis(now_ms - 1).0.min(*time);
+        }
+    }
+}
+
 fn compare_state(shard: &Shard, model: &Model) -> Result<(), TestCaseError> {
-    let rows = shard.rows.of_kind(RowKind::User).map(Result::unwrap);
-    let rows: BTreeMap<Bytes, _> =
-        rows.map(|(key, row)| (key.key().to_vec().into(), Record::decode(row).unwrap())).collect();
+    let rows = shard.records();
     prop_assert_eq!(&rows, &model.records());
     let deadlines = rows.into_iter().filter_map(|(key, record)| Some((record.expiry?, key)));
     prop_assert_eq!(BTreeSet::from_iter(shard.deadlines()), BTreeSet::from_iter(deadlines));
@@ -64,8 +80,16 @@ proptest! {
     }
 
     #[test]
-    fn transactions_and_expiry_match_the_model(steps in txn_log(80)) {
-        run(Shard::new(SMALL), &steps)?;
+    fn transactions_and_expiry_match_the_model(
+        mut steps in txn_log(80),
+        recording in any::<bool>(),
+    ) {
+        let mut shard = Shard::new(SMALL);
+        if recording {
+            shard.accepts(record(true, 1));
+            order_times(&mut steps, shard.now_ms);
+        }
+        run(shard, &steps)?;
     }
 
     #[test]

@@ -13,6 +13,7 @@ use quorate_storage::{
 use super::build::{
     KEYSPACE, LANE, START_MS, Shard, append, entry, lane_span, put, session, within, write,
 };
+use super::build_history::{HIGH, LOW, attach, grant, record, revoke};
 use super::sessions::add_in;
 use crate::{
     AppliedEntry, CommandResponse, Seal, SessionLimits, StateMachine, inherited_rows,
@@ -56,7 +57,7 @@ fn reshard(
         assert_eq!(StateMachine::load(parent, None).unwrap().seal(), Some(seal));
     }
     while !copy.copy(|_| false).unwrap() {}
-    let inherited = inherited_rows(copy.broadcast_rows()).unwrap();
+    let inherited = inherited_rows(copy.broadcast_rows(), Default::default()).unwrap();
     let children = copy.finish((seal.at, seal.log_time), &inherited, &Arc::default()).unwrap();
     for child in &children {
         child.reader().verify().unwrap();
@@ -74,6 +75,12 @@ fn a_split_and_a_merge_restore_the_original_rows() {
     let mut shard = Shard::new(SessionLimits::LEVEL_1);
     shard.apply(&add_in(1, 0));
     shard.apply(&write(["a", "b", "c", "d", "e", "f", "g", "h"].map(|key| put(key, "v")).into()));
+    shard.accepts(record(true, 1));
+    for (id, key) in [(LOW, "a"), (HIGH, "b")] {
+        shard.accepts(grant(id, 1));
+        shard.accepts(attach(key, id));
+    }
+    shard.accepts(revoke(LOW, ""));
     for online in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
@@ -137,6 +144,6 @@ fn an_append_is_applied_once_through_a_split_and_a_merge() {
 fn the_default_merge_prefers_the_first_parent() {
     let row = |key: &[u8], value| (RowKey::new(RowKind::Meta, 0, key), Bytes::from_static(value));
     let parents = [[row(b"b", b"1"), row(b"c", b"1")], [row(b"a", b"2"), row(b"b", b"2")]];
-    let merged = inherited_rows(&parents.map(BTreeMap::from)).unwrap();
+    let merged = inherited_rows(&parents.map(BTreeMap::from), Default::default()).unwrap();
     assert_eq!(merged, [row(b"a", b"2"), row(b"b", b"1"), row(b"c", b"1")]);
 }

@@ -10,8 +10,9 @@ use quorate_proto::span::ShardSpan;
 use quorate_raft::{Entry, GroupId, LogId, Membership, NodeId, Replica, ReplicaId};
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, RowKind, ShardInit, ShardStore};
 
-use super::build::{OWNERSHIP, SMALL, START_MS, Step, log, put};
+use super::build::{OWNERSHIP, SMALL, START_MS, Step, log, log_of, put};
 use super::build_txn::{attempt, clears, decision, prepare, program, reads, txn_log, with_ttl};
+use super::random_history::random_command;
 use crate::row_kind::rows_to_load;
 use crate::{AppliedEntry, CommandResponse, MemoryRows, StateMachine, command};
 
@@ -106,6 +107,13 @@ fn entries_of(steps: &[Step]) -> Vec<Entry> {
     entries.collect()
 }
 
+fn history_log(steps: usize) -> impl Strategy<Value = Vec<Step>> {
+    let bind = |it| Command { shard: GROUP.0, shard_epoch: OWNERSHIP.shard_epoch, ..it };
+    let delay = |step: Step| Step { after_ms: step.after_ms + 1, ..step };
+    let log = log_of(steps, random_command().prop_map(bind));
+    log.prop_map(move |steps| steps.into_iter().map(delay).collect())
+}
+
 #[test]
 fn the_rows_of_a_longest_key_survive_a_restart() {
     let key = "k".repeat(KEY_BYTES_MAX);
@@ -130,11 +138,11 @@ fn the_rows_of_a_longest_key_survive_a_restart() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 6, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 9, ..ProptestConfig::default() })]
 
     #[test]
     fn checkpoints_and_restarts_on_disk_change_nothing(
-        steps in prop_oneof![log(120), txn_log(120)],
+        steps in prop_oneof![log(120), txn_log(120), history_log(120)],
         events in prop::collection::vec((1..30usize, 0..3u8), 1..8),
     ) {
         let entries = entries_of(&steps);

@@ -1,10 +1,11 @@
-//! Golden bytes of the commands and rows for transactions and expiry.
+//! Golden bytes of the commands and rows for transactions, expiry, change history and leases.
 
 use prost::Message;
 use quorate_proto::raft::v1::{Command, CommandOperation, Decide};
 use quorate_storage::RowKind;
 
 use super::build::{OWNERSHIP, SMALL, Shard, put, session, within};
+use super::build_history::{attach, detach, expire_lease, grant, record, renew, revoke, trim};
 use super::build_txn::{
     clears, decision, expire, forget, prepare, program, reads, resolve, scans, sets, span, with_ttl,
 };
@@ -35,7 +36,11 @@ fn shard_after(command: Command) -> Shard {
 
 #[track_caller]
 fn assert_rows(command: Command, kind: RowKind, expected: &[&str]) {
-    let shard = shard_after(command);
+    assert_stored(&shard_after(command), kind, expected);
+}
+
+#[track_caller]
+fn assert_stored(shard: &Shard, kind: RowKind, expected: &[&str]) {
     let rows = shard.rows.of_kind(kind).map(Result::unwrap);
     let rows = rows.map(|(key, row)| hex::encode(key.as_bytes()) + "=" + &hex::encode(row));
     assert_eq!(Vec::from_iter(rows), Vec::from_iter(expected.iter().map(|row| expand(row))));
@@ -62,6 +67,13 @@ fn the_bytes_of_commands_are_fixed() {
         (resolve(1, LogTime(7), &[("k", None)]), "6a22 0a20 0a10ID 110700000000000000 1a03 0a016b"),
         (expire("k", 7), "7a03 0a016b 900107"),
         (forget(1), "7a12 1210ID"),
+        (record(true, 7), "7a06 1a04 0801 1007"),
+        (trim(LogTime(7), 9), "7a0d 220b 090700000000000000 1009"),
+        (grant(1, 7), "720c 0a0a 0801 10e807 1a03616e6e 900107"),
+        (renew(1, "a", 7), "7207 1205 0801 120161 900107"),
+        (revoke(1, ""), "7204 1a02 0801"),
+        (expire_lease(1, 7), "7203 220101 900107"),
+        (detach(1), "7203 2a0101"),
     ] {
         assert_eq!(hex::encode(command.encode_to_vec()), expand(&format!("0801 1005 {expected}")));
     }
@@ -87,6 +99,29 @@ fn the_bytes_of_intent_decision_and_expiry_rows_are_fixed() {
 }
 
 #[test]
+fn the_bytes_of_lease_and_history_rows_are_fixed() {
+    let mut shard = shard_after(record(true, 7));
+    shard.accepts(grant(9, 1));
+    shard.accepts(attach("k", 9));
+    let lease = [
+        "04 00000000 00 0000000000000009 = 01 e803000000000000 e903000000000000 03616e6e",
+        "04 00000000 01 00000000000003e9 0000000000000009 =",
+    ];
+    assert_stored(&shard, RowKind::Lease, &lease);
+    assert_stored(&shard, RowKind::Attachment, &["0c 00000000 0000000000000009 6b ="]);
+
+    shard.accepts(revoke(9, ""));
+    let (none, written) = ("0000000000000000", "000046420f000000");
+    let value = format!("01 02 0300000000000000 0300000000000000 {written} 0900000000000000 31");
+    let put = format!("0a 00000000 0000000f42460000 6b = 01 01 03 {none} {none} 23 {value}");
+    let delete = format!("0a 00000000 0000000f42480000 6b = 01 03 04 {written} {none} 00 {value}");
+    assert_stored(&shard, RowKind::Change, &[&put, &delete]);
+    assert_stored(&shard, RowKind::Deletion, &["0b 00000000 6b = 01 000048420f000000"]);
+    let state = format!("0d 00000000 64617461 = 01 01 0700000000000000 TIME {written}");
+    assert_stored(&shard, RowKind::Recording, &[&state]);
+}
+
+#[test]
 fn the_bytes_of_a_cached_transaction_are_fixed() {
     let key = "02 00000000 0000000f42400000 00000001 00000002 0000000000000003 0000000000000005";
     let (client, principal) = ("01".repeat(16), "ef".repeat(16));
@@ -104,7 +139,8 @@ fn a_cut_longer_or_newer_row_is_damaged() {
     let read_only = command::decide(decision(2, &program([reads("x")])), None);
     let mut shard = shard_after(within(read_only, session(0), 1, 0));
     shard.accepts(prepare(1, [sets("k", "v"), scans("b", "")]));
-    assert_eq!(shard.rows.all().count(), 4);
+    shard.accepts(record(true, 1));
+    assert_eq!(shard.rows.all().count(), 5);
     for (key, row) in shard.rows.all().map(Result::unwrap) {
         let cuts = (0..row.len()).map(|len| row[..len].to_vec());
         for broken in cuts.chain([[&row[..], &[0]].concat(), [&[9], &row[1..]].concat()]) {

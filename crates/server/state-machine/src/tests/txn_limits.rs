@@ -119,6 +119,7 @@ fn malformed_commands_are_rejected() {
         (txn(&program(vec![reads("c"); TXN_STEPS_MAX + 1])), "compares and operations"),
         (command::txn(0, program([sets("c", &long_value)]), None), "bytes in a value"),
         (resolve(1, LogTime(u64::MAX), &[("a", Some(&long_value))]), "bytes in a value"),
+        (resolve(1, LogTime(u64::MAX), &[("a", None), ("a", None)]), "writes are out of order"),
         (expire(&long_key, 1), "bytes in a key"),
     ] {
         let rejection = shard.rejects(command);

@@ -18,8 +18,8 @@ use crate::keys::{RowKey, RowKind};
 pub(crate) const FORMAT: u8 = 1;
 /// The format in a named keyspace, which appends a [`KeyRange`].
 const KEYSPACE_FORMAT: u8 = 2;
-/// The format while a shard has intents, decisions or expiring keys. It appends a [`KeyRange`] and
-/// [`RowCounts::other_bytes`].
+/// The format while a shard has rows of transactions, expiry, leases or change history. It appends
+/// a [`KeyRange`], [`RowCounts::other_bytes`] and [`RowCounts::history_bytes`].
 pub(super) const TXN_FORMAT: u8 = 3;
 
 /// The size of a state.
@@ -31,9 +31,11 @@ pub struct RowCounts {
     pub keys: u64,
     /// The bytes of the keys and records of the live user rows.
     pub bytes: u64,
-    /// The bytes of the keys and records of the live intent, decision and expiry rows. Session and
-    /// meta rows are excluded, because older headers do not record their size.
+    /// The bytes of the keys and records of all other live rows. Session and meta rows are
+    /// excluded, because older headers do not record their size.
     pub other_bytes: u64,
+    /// The part of `other_bytes` that is in the change history, including the row of its state.
+    pub history_bytes: u64,
 }
 
 impl RowCounts {
@@ -52,7 +54,15 @@ impl RowCounts {
                 self.keys = self.keys.wrapping_add(1);
                 self.bytes = self.bytes.wrapping_add(bytes);
             }
-            RowKind::Intent | RowKind::Decision | RowKind::Expiry => {
+            RowKind::Change | RowKind::Deletion | RowKind::Recording => {
+                self.other_bytes = self.other_bytes.wrapping_add(bytes);
+                self.history_bytes = self.history_bytes.wrapping_add(bytes);
+            }
+            RowKind::Lease
+            | RowKind::Intent
+            | RowKind::Decision
+            | RowKind::Expiry
+            | RowKind::Attachment => {
                 self.other_bytes = self.other_bytes.wrapping_add(bytes);
             }
             RowKind::Session | RowKind::Meta => {}
@@ -69,7 +79,15 @@ impl RowCounts {
                 self.keys = self.keys.wrapping_sub(1);
                 self.bytes = self.bytes.wrapping_sub(bytes);
             }
-            RowKind::Intent | RowKind::Decision | RowKind::Expiry => {
+            RowKind::Change | RowKind::Deletion | RowKind::Recording => {
+                self.other_bytes = self.other_bytes.wrapping_sub(bytes);
+                self.history_bytes = self.history_bytes.wrapping_sub(bytes);
+            }
+            RowKind::Lease
+            | RowKind::Intent
+            | RowKind::Decision
+            | RowKind::Expiry
+            | RowKind::Attachment => {
                 self.other_bytes = self.other_bytes.wrapping_sub(bytes);
             }
             RowKind::Session | RowKind::Meta => {}
@@ -154,6 +172,7 @@ struct KeyRange {
 pub(super) struct Extension {
     keys: KeyRange,
     other_bytes: u64,
+    history_bytes: u64,
 }
 
 impl Extension {
@@ -161,11 +180,11 @@ impl Extension {
     pub fn append(header: &ShardHeader, out: &mut Vec<u8>) -> Result<()> {
         let (keyspace, (start, end)) = (header.span.keyspace(), header.span.keys());
         let keys = KeyRange { keyspace, start: start.to_vec(), end: end.to_vec() };
-        let other_bytes = header.applied_state.counts.other_bytes;
+        let RowCounts { other_bytes, history_bytes, .. } = header.applied_state.counts;
         match header.format() {
             FORMAT => Ok(()),
             KEYSPACE_FORMAT => codec::encode_body(out, &keys),
-            _ => codec::encode_body(out, &Self { keys, other_bytes }),
+            _ => codec::encode_body(out, &Self { keys, other_bytes, history_bytes }),
         }
     }
 
@@ -179,7 +198,7 @@ impl Extension {
             FORMAT => Ok((codec::decode_body(body, what)?, Self::default())),
             KEYSPACE_FORMAT => {
                 let (base, keys) = codec::decode_body(body, what)?;
-                Ok((base, Self { keys, other_bytes: 0 }))
+                Ok((base, Self { keys, ..Self::default() }))
             }
             _ => codec::decode_body(body, what),
         }
@@ -211,7 +230,8 @@ impl ReplicatedFields {
 
     pub fn applied_state(&self, extension: &Extension) -> AppliedState {
         let Self { rows, keys, bytes, .. } = *self;
-        let counts = RowCounts { rows, keys, bytes, other_bytes: extension.other_bytes };
+        let Extension { other_bytes, history_bytes, .. } = *extension;
+        let counts = RowCounts { rows, keys, bytes, other_bytes, history_bytes };
         let applied = LogId::new(Term(self.applied_term), Index(self.applied_index));
         AppliedState { applied, log_time: self.log_time, counts, digest: self.digest }
     }
@@ -309,7 +329,7 @@ mod tests {
             applied_state: AppliedState {
                 applied: LogId { term: Term(5), index: Index(300) },
                 log_time: 6,
-                counts: RowCounts { rows: 9, keys: 8, bytes: 10, other_bytes: 0 },
+                counts: RowCounts { rows: 9, keys: 8, bytes: 10, ..RowCounts::default() },
                 digest: 0x0102 << 64,
             },
             membership: Membership::of_voters([replica]),
@@ -348,12 +368,13 @@ mod tests {
         assert_eq!(ShardHeader::decode(GroupId(7), &bytes).unwrap(), named);
 
         for (mut header, frame, keys) in [
-            (header(), "03 aea8008e 45000000", "00 00 00"),
-            (named, "03 e7cc3118 4a000000", expected[2]),
+            (header(), "03 7c99f46f 46000000", "00 00 00"),
+            (named, "03 f8e16345 4b000000", expected[2]),
         ] {
             header.applied_state.counts.other_bytes = 14;
+            header.applied_state.counts.history_bytes = 5;
             let bytes = header.encode().unwrap();
-            assert_golden(&bytes, &[frame, expected[1], keys, "0e"].concat());
+            assert_golden(&bytes, &[frame, expected[1], keys, "0e 05"].concat());
             assert_eq!(ShardHeader::decode(GroupId(7), &bytes).unwrap(), header);
         }
     }

@@ -153,6 +153,13 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
+    /// Deletes a row that is known to hold `record`, without reading it or adding it to the cache.
+    /// Any other record would corrupt the counts and digest.
+    pub fn delete_known(&mut self, key: &RowKey, record: Bytes) {
+        let slot = self.slots.entry(key.clone()).or_insert(Slot { old: Some(record), new: None });
+        slot.new = Some(None);
+    }
+
     /// Sets the membership of the group, as a membership entry does.
     pub fn set_membership(&mut self, membership: Membership) {
         self.membership = Some(membership);

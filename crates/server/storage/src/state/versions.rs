@@ -15,7 +15,7 @@ use crate::error::{Result, StorageError};
 use crate::keys::{self, RowKey};
 use crate::pieces::{self, PieceJoiner};
 
-/// The longest record, in bytes: a value of the largest size, with room for its metadata.
+/// The longest record, in bytes: a change row with two values of the largest size.
 pub const RECORD_BYTES_MAX: usize = 4 << 20;
 
 /// The format of a version's frame.

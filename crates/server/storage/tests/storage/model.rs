@@ -234,6 +234,10 @@ pub fn assert_state(store: &ShardStore, index: u64, state: &State) {
     let others = state.iter().filter(|(key, _)| key.kind() > RowKind::Meta);
     let bytes: usize = others.map(|(key, record)| key.key().len() + record.len()).sum();
     assert_eq!(counts.other_bytes, bytes as u64);
+    let kinds = [RowKind::Change, RowKind::Deletion, RowKind::Recording];
+    let past = state.iter().filter(|(key, _)| kinds.contains(&key.kind()));
+    let bytes: usize = past.map(|(key, record)| key.key().len() + record.len()).sum();
+    assert_eq!(counts.history_bytes, bytes as u64);
     let pin = store.reader().pin().unwrap();
     assert_eq!(pin.index().0, index);
     let expected: Vec<_> = state.iter().map(|(k, v)| (k.clone(), v.clone())).collect();

@@ -130,7 +130,7 @@ fn a_pin_uses_the_cache_only_while_it_holds_the_pinned_rows() {
 fn a_shard_has_the_new_formats_only_while_it_has_new_rows() {
     let (mut shard, mut receiver) = (Shard::new(), Shard::new());
     shard.apply([Write::Put(RowKey::new(RowKind::Session, 0, b"s"), "response".into())]);
-    for kind in [RowKind::Intent, RowKind::Decision, RowKind::Expiry] {
+    for &kind in RowKind::ALL.iter().filter(|kind| **kind > RowKind::Meta) {
         let key = RowKey::new(kind, 0, &[0xff; ROW_KEY_BYTES_MAX]);
         for (write, format) in [(Write::Put(key.clone(), Bytes::new()), 3), (Write::Delete(key), 1)]
         {

@@ -9,7 +9,6 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use quorate_metrics::Histogram;
 use quorate_proto::code::{CODES, code_name};
-use quorate_proto::level::LEVELS;
 use quorate_proto::method::Method;
 use quorate_proto::v1::ReadLevel;
 use tonic::Code;
@@ -25,8 +24,8 @@ fn level_label(level: Option<ReadLevel>) -> (usize, &'static str) {
     }
 }
 
-/// The levels, and one label for none.
-const LEVEL_LABELS: usize = LEVELS.len() + 1;
+/// All levels, including those that a request is rejected for, and one label for none.
+const LEVEL_LABELS: usize = ReadLevel::Eventual as usize + 1;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RequestLabels {
@@ -84,6 +83,12 @@ impl Requests {
 
     /// Counts a finished request. An invalid gRPC `code` counts as UNKNOWN.
     pub fn observe(&self, method: Method, code: i32, level: Option<ReadLevel>, elapsed: Duration) {
+        self.observe_untimed(method, code, level);
+        self.seconds[method as usize].observe_duration(elapsed);
+    }
+
+    /// Counts a finished request whose duration depends on other clients.
+    pub fn observe_untimed(&self, method: Method, code: i32, level: Option<ReadLevel>) {
         let code = Code::from(code);
         let (level, name) = level_label(level);
         let index = (method as usize * CODES + code as usize) * LEVEL_LABELS + level;
@@ -95,7 +100,6 @@ impl Requests {
             })
         });
         counter.inc();
-        self.seconds[method as usize].observe_duration(elapsed);
     }
 
     /// The number of finished requests with this method and code and no read level.
@@ -116,7 +120,8 @@ mod tests {
             assert_eq!(*method as usize, index, "{method:?}");
             assert_eq!(quorate_auth::AccessRule::of(*method).method(), method.name());
         }
-        let levels = LEVELS.iter().map(|row| level_label(Some(row.level)).0);
+        let levels = (1..).map_while(|number| ReadLevel::try_from(number).ok());
+        let levels = levels.map(|level| level_label(Some(level)).0);
         let mut indexes: Vec<usize> = levels.chain([level_label(None).0]).collect();
         indexes.sort_unstable();
         assert_eq!(indexes, (0..LEVEL_LABELS).collect::<Vec<_>>());

@@ -8,6 +8,7 @@ use prost::Message;
 use quorate_proto::duration::non_negative;
 use quorate_proto::limits::TOKEN_PARTS_MAX;
 use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason, SessionToken};
+use quorate_state_machine::LogTime;
 
 use crate::node_context::NodeContext;
 
@@ -27,6 +28,8 @@ pub enum Consistency {
     Bounded(Duration),
     /// Sees whatever this replica has applied.
     Stale,
+    /// Sees exactly the changes up to this time, which is 0 until a fresh cut has been taken.
+    Snapshot(LogTime),
 }
 
 impl Consistency {
@@ -58,7 +61,11 @@ impl Consistency {
         if let Some(token) = options.token.as_ref().filter(|_| level != ReadLevel::Session) {
             check_unused_token(token)?;
         }
+        if options.at != 0 && level != ReadLevel::Snapshot {
+            return bad("read.at", "read.at applies only to the level `snapshot`".to_owned());
+        }
         match level {
+            ReadLevel::Snapshot => Ok(Self::Snapshot(LogTime(options.at))),
             ReadLevel::Unspecified | ReadLevel::Linearizable => Ok(Self::Linearizable),
             ReadLevel::Stale => Ok(Self::Stale),
             ReadLevel::Eventual => {
@@ -90,6 +97,7 @@ impl Consistency {
             Self::Session(_) => ReadLevel::Session,
             Self::Bounded(_) => ReadLevel::Bounded,
             Self::Stale => ReadLevel::Stale,
+            Self::Snapshot(_) => ReadLevel::Snapshot,
         }
     }
 }

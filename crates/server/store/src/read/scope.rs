@@ -7,10 +7,11 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
+use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
 use quorate_proto::raft::v1::{LockSet, RangeLock};
 use quorate_proto::v1::Failure;
-use quorate_state_machine::{Conflict, Watermark};
+use quorate_state_machine::{Conflict, LogTime, Watermark};
 use quorate_storage::ScanRange;
 use quorate_txn::{WaitKind, key_locks};
 use tokio::time::Instant;
@@ -57,6 +58,13 @@ impl ReadScope<'_> {
         }
     }
 
+    /// An exclusive intent in the scope whose transaction may commit at or before `time`.
+    pub(super) fn conflict_at(self, watermark: &Watermark, time: LogTime) -> Option<Conflict> {
+        let conflict =
+            self.conflicts(watermark).into_iter().find(|it| it.holder.prepared_at() < time);
+        conflict.filter(|_| !watermark.bugs.is(Bug::IntentHoldsNoTime))
+    }
+
     /// Waits until the exclusive intents now in the scope are resolved, or the shard is sealed.
     /// Returns `false` if the read should be forwarded instead.
     pub(super) async fn wait_for_intents(
@@ -92,7 +100,7 @@ impl ReadScope<'_> {
         Ok(true)
     }
 
-    fn park(self, node_ctx: &NodeContext) -> Option<Parked> {
+    pub(super) fn park(self, node_ctx: &NodeContext) -> Option<Parked> {
         match self {
             Self::Key(_) => node_ctx.admission.reads.park(),
             Self::Keys(selection) => {

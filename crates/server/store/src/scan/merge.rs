@@ -27,6 +27,9 @@ use crate::routing::RETRY_DELAY;
 const ROW_OVERHEAD: usize = 40;
 /// The number of rows after which a scan yields its thread, even if the message is not full.
 const STEP_ROWS: usize = 4_096;
+/// How many keys that were absent at its cut end a page, even one without rows. A snapshot scan
+/// thus advances however many keys were created or deleted.
+const PASSED_KEYS_MAX: u64 = 16_384;
 /// How long before the deadline a page ends, so that its last message arrives in time.
 const TIME_TO_END: Duration = Duration::from_millis(50);
 
@@ -36,6 +39,8 @@ const PRESSURE_INTERVAL: Duration = Duration::from_millis(20);
 /// The head of a source in the merge.
 struct MergeHead {
     row: ScanRow,
+    /// Whether the row has only a key, which advances the scan and is not returned.
+    is_passed: bool,
     source: usize,
     reverse: bool,
 }
@@ -83,6 +88,7 @@ pub(super) struct ScanMerge {
     response: ScanResponse,
     response_bytes: usize,
     count: u64,
+    passed: u64,
     bytes: u64,
 }
 
@@ -119,6 +125,7 @@ impl ScanMerge {
             response: ScanResponse::default(),
             response_bytes: 0,
             count: 0,
+            passed: 0,
             bytes: 0,
             node_ctx,
             context,
@@ -142,7 +149,7 @@ impl ScanMerge {
 
     async fn messages(mut self) -> Result<Option<ScanResponse>, Failure> {
         while !self.responses.is_closed() {
-            let deadline = if self.count > 0 { self.page_until } else { self.pinned_until };
+            let deadline = if self.has_advanced() { self.page_until } else { self.pinned_until };
             let threads = self.node_ctx.scan_threads.clone();
             let Ok(Ok(thread)) = timeout_at(deadline, threads.acquire_owned()).await else {
                 self.node_ctx.metrics.shed(ShedReason::ScanThreads).inc();
@@ -201,7 +208,7 @@ impl ScanMerge {
         // Each key range gets the full time to find its leaders.
         let context = RequestContext { started: Instant::now(), ..self.context.clone() };
         self.sources = match self.route.open_next(&context, &self.plan).await {
-            Err(failure) if failure.reason() == Reason::WrongShard && self.count == 0 => {
+            Err(failure) if failure.reason() == Reason::WrongShard && !self.has_advanced() => {
                 self.earlier_receipts.clear();
                 sleep(RETRY_DELAY).await;
                 self.route.open_first(&context, &self.plan).await?
@@ -214,12 +221,17 @@ impl ScanMerge {
 
     /// Continues until it has to wait for something other than the disk.
     fn step(&mut self) -> Result<MergeStep, Failure> {
+        let reverse = self.plan.reverse;
         for _ in 0..STEP_ROWS {
             // The next row is known only when the heap has a row from every source.
             while let Some(&source) = self.behind.last() {
                 match self.sources[source].next(&self.node_ctx, self.plan.keys_only)? {
                     NextRow::Row(row) => {
-                        self.heap.push(MergeHead { row, source, reverse: self.plan.reverse });
+                        self.heap.push(MergeHead { row, is_passed: false, source, reverse });
+                    }
+                    NextRow::Passed(key) => {
+                        let row = ScanRow { key, ..ScanRow::default() };
+                        self.heap.push(MergeHead { row, is_passed: true, source, reverse });
                     }
                     NextRow::Pending => return Ok(MergeStep::Receive(source)),
                     NextRow::Truncated => {
@@ -232,7 +244,7 @@ impl ScanMerge {
             if self.plan.rows_left == 0 || self.heap.is_empty() && !self.route.has_next() {
                 return Ok(MergeStep::End { at_end: true });
             }
-            if self.count > 0 && self.over_a_cap() {
+            if self.has_advanced() && self.over_a_cap() {
                 return Ok(MergeStep::End { at_end: false });
             }
             let Some(head) = self.heap.peek() else { return Ok(MergeStep::NextRange) };
@@ -240,10 +252,14 @@ impl ScanMerge {
             if self.response_bytes > 0 && self.response_bytes + row_bytes > SCAN_MESSAGE_BYTES_MAX {
                 return Ok(MergeStep::Full);
             }
-            let Some(MergeHead { row, source, .. }) = self.heap.pop() else { continue };
+            let Some(MergeHead { row, is_passed, source, .. }) = self.heap.pop() else { continue };
             self.behind.push(source);
-            self.plan.rows_left -= 1;
             self.plan.token.last_key = row.key.clone();
+            if is_passed {
+                self.passed += 1;
+                continue;
+            }
+            self.plan.rows_left -= 1;
             self.count += 1;
             self.bytes += row_bytes as u64;
             if !self.plan.count_only {
@@ -254,10 +270,17 @@ impl ScanMerge {
         Ok(MergeStep::Yield)
     }
 
+    /// Whether the next page would begin after this one.
+    fn has_advanced(&self) -> bool {
+        self.count > 0 || self.passed > 0
+    }
+
     fn over_a_cap(&self) -> bool {
         // Counting sends nothing, so bytes do not bound it.
         let sent = !self.plan.count_only && self.bytes >= SCAN_BYTES_MAX;
-        sent || self.count >= self.plan.page_rows || Instant::now() >= self.page_until
+        sent || self.count >= self.plan.page_rows
+            || self.passed >= PASSED_KEYS_MAX
+            || Instant::now() >= self.page_until
     }
 
     fn take_message(&mut self) -> ScanResponse {
@@ -273,7 +296,7 @@ impl ScanMerge {
     /// Ends a scan that cannot continue: with a short page if it has rows, otherwise with
     /// `failure`.
     fn end_early(&mut self, failure: Failure) -> Result<Option<ScanResponse>, Failure> {
-        if self.count == 0 { Err(failure) } else { self.finish(false).map(Some) }
+        if self.has_advanced() { self.finish(false).map(Some) } else { Err(failure) }
     }
 
     fn finish(&mut self, at_end: bool) -> Result<ScanResponse, Failure> {
@@ -329,6 +352,7 @@ mod tests {
                 .into_iter()
                 .map(|key| MergeHead {
                     row: ScanRow { key: Bytes::from_static(key), ..ScanRow::default() },
+                    is_passed: false,
                     source: 0,
                     reverse,
                 })

@@ -10,6 +10,8 @@ use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest};
 use quorate_raft::{GroupId, NodeId};
+use quorate_state_machine::history::PastRows;
+use quorate_storage::ScanRange;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 use tokio::time::timeout_at;
 use tonic::Request;
@@ -22,7 +24,7 @@ use crate::forward::{ConnectionClass, SCANS_PER_CONNECTION, is_not_serving};
 use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
-use crate::read::{Consistency, ReadRoute, ReadScope, ready_for};
+use crate::read::{Consistency, ReadRoute, ReadScope, from_disk, history_failure, ready_for};
 use crate::{keyspace, routing};
 
 /// The header that restricts a forwarded scan to one shard. Every response then has the receipt.
@@ -103,7 +105,7 @@ impl ScanOpener<'_> {
             OpenedShard::Remote(scan) => return Ok(RowSource::Remote(scan)),
         };
         let pinned = match level {
-            Consistency::Stale => Pinned::Local(pin(node_ctx, &shard)?),
+            Consistency::Stale | Consistency::Snapshot(_) => Pinned::Local(pin(node_ctx, &shard)?),
             _ => pin_unlocked(node_ctx, context, &shard, &plan.range).await?,
         };
         let pin = match pinned {
@@ -119,9 +121,19 @@ impl ScanOpener<'_> {
         // The pin may include entries of a later term than the receipt's.
         let term = receipt.term.max(shard.leadership().term.0);
         let index = shard.clamp_to_seal(pin.index()).0;
-        let log_time = shard.clamp_time_to_seal(pin.applied_state().log_time);
-        let receipt = Receipt { term, index, log_time, ..receipt };
+        let mut receipt = Receipt { term, index, ..receipt };
         shard.stats.accesses.record(shard.span.keys().0.max(&plan.range.start));
+        if let Consistency::Snapshot(at) = *level {
+            let (ScanRange { keyspace, start, end, .. }, reverse) =
+                (plan.range.clone(), plan.reverse);
+            let end = end.unwrap_or_default();
+            let open = move || Ok(PastRows::new(pin, keyspace, at)?.scan(&start, &end, reverse));
+            let rows = from_disk(context, &node_ctx.scan_threads, open).await?;
+            let rows =
+                Box::new(rows.map_err(|error| history_failure(node_ctx, &shard, at, error))?);
+            return Ok(RowSource::Past { shard, rows, receipt });
+        }
+        receipt.log_time = shard.clamp_time_to_seal(pin.applied_state().log_time);
         let rows = Box::new(pin.scan(&plan.range, plan.reverse));
         Ok(RowSource::Local { shard, rows, receipt })
     }

@@ -3,13 +3,13 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::{ID_BYTES, KEY_BYTES_MAX};
-use quorate_proto::v1::ScanRequest;
+use quorate_proto::v1::{ReadLevel, ScanRequest};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The first byte of a token.
 const FORMAT: u8 = 2;
-/// Format, cluster id, history, map epoch, level, rows left, fingerprint; then the key, then the
-/// checksum.
+/// Format, cluster id, history, map epoch, level, rows left, fingerprint; then the cut of a
+/// snapshot scan, the key and the checksum. Nodes without snapshots reject that level.
 const FIXED_BYTES: usize = 1 + 2 * ID_BYTES + 8 + 4 + 8 + 8;
 const CHECKSUM_BYTES: usize = 8;
 
@@ -31,11 +31,13 @@ pub struct PageToken {
     pub map_epoch: u64,
     /// The read level, which must be the same for all pages.
     pub level: i32,
+    /// The cut of a snapshot scan; otherwise 0.
+    pub at: u64,
     /// The rows remaining over all pages; `u64::MAX` if unlimited.
     pub rows_left: u64,
     /// Fingerprint of the scan that the token belongs to.
     fingerprint: u64,
-    /// The last key that was sent or counted.
+    /// The last key that was sent, counted, or found absent at the cut.
     pub last_key: Bytes,
 }
 
@@ -58,6 +60,7 @@ impl PageToken {
             origin,
             map_epoch: 0,
             level: request.read.as_ref().map_or(0, |read| read.level),
+            at: request.read.as_ref().map_or(0, |read| read.at),
             rows_left: if request.limit == 0 { u64::MAX } else { request.limit },
             fingerprint: xxh3_64(&of),
             last_key: Bytes::new(),
@@ -88,6 +91,9 @@ impl PageToken {
                     .to_owned(),
             );
         }
+        if self.at != 0 && self.at != token.at {
+            return Err("the page token is from a scan at another time".to_owned());
+        }
         Ok(token)
     }
 
@@ -102,13 +108,16 @@ impl PageToken {
         out.put_i32(self.level);
         out.put_u64(self.rows_left);
         out.put_u64(self.fingerprint);
+        if self.level == ReadLevel::Snapshot as i32 {
+            out.put_u64(self.at);
+        }
         out.put_slice(&self.last_key);
         let checksum = xxh3_64(&out);
         out.put_u64(checksum);
         out.freeze()
     }
 
-    fn decode(bytes: &Bytes) -> Result<Self, String> {
+    pub(super) fn decode(bytes: &Bytes) -> Result<Self, String> {
         let damaged = || "the page token is malformed".to_owned();
         let content_bytes = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or_else(damaged)?;
         let (content, mut checksum) = bytes.split_at(content_bytes);
@@ -126,7 +135,7 @@ impl PageToken {
             }
             None => return Err(damaged()),
         }
-        if !(FIXED_BYTES..=FIXED_BYTES + KEY_BYTES_MAX).contains(&content_bytes) {
+        if content_bytes < FIXED_BYTES {
             return Err(damaged());
         }
         let mut rest = bytes.slice(1..content_bytes);
@@ -135,7 +144,12 @@ impl PageToken {
         rest.copy_to_slice(&mut origin.history);
         let (map_epoch, level) = (rest.get_u64(), rest.get_i32());
         let (rows_left, fingerprint) = (rest.get_u64(), rest.get_u64());
-        Ok(Self { origin, map_epoch, level, rows_left, fingerprint, last_key: rest })
+        let has_cut = level == ReadLevel::Snapshot as i32;
+        let at = if has_cut { rest.try_get_u64().map_err(|_| damaged())? } else { 0 };
+        if rest.len() > KEY_BYTES_MAX {
+            return Err(damaged());
+        }
+        Ok(Self { origin, map_epoch, level, at, rows_left, fingerprint, last_key: rest })
     }
 }
 
@@ -167,6 +181,17 @@ mod tests {
     #[test]
     fn a_token_comes_back_as_it_was() {
         assert_eq!(first().resume(&token().encode()), Ok(token()));
+    }
+
+    #[test]
+    fn a_snapshot_token_keeps_its_cut() {
+        let level = ReadLevel::Snapshot as i32;
+        let token = PageToken { level, at: 77, ..token() };
+        let resume = |at, bytes| PageToken { level, at, ..first() }.resume(&bytes);
+        assert_eq!(resume(0, token.encode()).as_ref(), Ok(&token));
+        assert_eq!(resume(77, token.encode()).as_ref(), Ok(&token));
+        assert!(resume(78, token.encode()).unwrap_err().contains("another time"));
+        assert!(resume(0, sealed(token.encode()[..FIXED_BYTES + 7].to_vec())).is_err());
     }
 
     /// A client may keep a token while the nodes are replaced: a change is a new format.

@@ -2,7 +2,7 @@
 //!
 //! A Get ignores intents that appear after it has reached its level. A scan cannot: the transaction
 //! may have committed, and on another key the pin may show a write that followed it. Unless it is
-//! stale, a scan therefore needs a pin without exclusive intents in its range.
+//! stale or reads a cut, a scan therefore needs a pin without exclusive intents in its range.
 
 use bytes::Bytes;
 use quorate_multiraft::Shard;
@@ -90,7 +90,8 @@ async fn conflicts(
     pin: &ScanPin,
     range: &ScanRange,
 ) -> Result<Vec<Conflict>, Failure> {
-    if pin.applied_state().counts.other_bytes == 0 {
+    let counts = pin.applied_state().counts;
+    if counts.other_bytes == counts.history_bytes {
         return Ok(Vec::new());
     }
     let mut watermark = shard.watermark();

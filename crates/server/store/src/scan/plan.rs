@@ -1,12 +1,17 @@
 //! Validation of a scan request and its page token.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_proto::limits::{KEY_BYTES_MAX, SCAN_ROWS_MAX};
-use quorate_proto::v1::{Failure, Grant, Reason, ScanRequest};
+use quorate_proto::v1::{Failure, Grant, ReadOptions, Reason, ScanRequest, TxnRange};
 use quorate_storage::{RowKind, ScanRange};
 
 use super::page_token::{PageToken, TokenOrigin};
+use crate::context::RequestContext;
+use crate::cut::{self, CutScope};
 use crate::node_context::NodeContext;
+use crate::read::Consistency;
 
 /// A validated scan and its position.
 #[derive(Clone, Debug)]
@@ -82,6 +87,24 @@ impl ScanPlan {
             },
             token,
         })
+    }
+
+    /// Validates the read options. All pages of a snapshot scan get the cut of the first.
+    pub(super) async fn fix_level(
+        &mut self,
+        node_ctx: &Arc<NodeContext>,
+        context: &RequestContext,
+        options: &mut Option<ReadOptions>,
+    ) -> Result<Consistency, Failure> {
+        if let Some(options) = options {
+            options.at = self.token.at;
+        }
+        let ScanRange { keyspace, start, end, .. } = self.range.clone();
+        let range = TxnRange { start, end: end.unwrap_or_default() };
+        let scope = CutScope::Range(&range);
+        let level = cut::fix_level(node_ctx, context, keyspace, scope, options).await?;
+        self.token.at = options.as_ref().map_or(0, |options| options.at);
+        Ok(level)
     }
 }
 

@@ -46,13 +46,12 @@ pub(super) struct ScanRoute {
 impl ScanRoute {
     pub(super) fn new(
         node_ctx: &Arc<NodeContext>,
-        keyspace: u32,
         request: ScanRequest,
+        level: Consistency,
         only: Option<GroupId>,
-    ) -> Result<Self, Failure> {
-        let level = Consistency::of(node_ctx, keyspace, request.read.as_ref())?;
+    ) -> Self {
         let (node_ctx, ranges) = (node_ctx.clone(), VecDeque::new());
-        Ok(Self { node_ctx, request, level, only, ranges, empty_ranges: 0, rows_left: 0 })
+        Self { node_ctx, request, level, only, ranges, empty_ranges: 0, rows_left: 0 }
     }
 
     /// Whether another node merges this scan with those of other shards.

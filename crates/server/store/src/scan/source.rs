@@ -7,18 +7,22 @@ use futures::StreamExt;
 use quorate_multiraft::Shard;
 use quorate_proto::code::code_name;
 use quorate_proto::v1::{Failure, Reason, Receipt, ScanResponse, ScanRow};
-use quorate_state_machine::Record;
-use quorate_storage::{RowKey, Scan};
+use quorate_state_machine::history::PastScan;
+use quorate_state_machine::{LogTime, Record};
+use quorate_storage::{RowKey, Scan, ScanPin};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::page_token::PageToken;
 use crate::context::ResponseStream;
 use crate::node_context::NodeContext;
-use crate::read::storage_failure;
+use crate::read::{history_failure, storage_failure};
 
 /// One shard's rows, in the order of the scan.
 pub(crate) enum RowSource {
     /// A shard of this node, pinned.
     Local { shard: Arc<Shard>, rows: Box<Scan>, receipt: Receipt },
+    /// A shard of this node, at the cut in its receipt.
+    Past { shard: Arc<Shard>, rows: Box<PastScan<ScanPin>>, receipt: Receipt },
     /// A shard that another node reads.
     Remote(RemoteScan),
 }
@@ -30,6 +34,8 @@ pub(crate) struct RemoteScan {
     buffer: Vec<ScanRow>,
     receipts: Vec<Receipt>,
     rest: RemoteState,
+    /// Where a truncated page of a snapshot ended, which can be beyond its last row.
+    passed: Option<Bytes>,
     /// The scan's permit for remote streams.
     _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
@@ -45,6 +51,8 @@ enum RemoteState {
 
 pub(crate) enum NextRow {
     Row(ScanRow),
+    /// A snapshot has no further row up to this key.
+    Passed(Bytes),
     /// The next row has yet to arrive from another node.
     Pending,
     /// More rows exist, but the remote page has ended.
@@ -64,10 +72,20 @@ impl RowSource {
                 Some(Ok((key, record))) => row(shard, &key, record, keys_only).map(NextRow::Row),
                 Some(Err(error)) => Err(storage_failure(node_ctx, shard, &error)),
             },
+            Self::Past { shard, rows, receipt } => match rows.next() {
+                None => Ok(NextRow::End),
+                Some(Ok((key, None))) => Ok(NextRow::Passed(key)),
+                Some(Ok((key, Some(record)))) => Ok(NextRow::Row(to_row(key, record, keys_only))),
+                Some(Err(error)) => {
+                    Err(history_failure(node_ctx, shard, LogTime(receipt.log_time), error.into()))
+                }
+            },
             Self::Remote(remote) => Ok(match (remote.buffer.pop(), remote.rest) {
                 (Some(row), _) => NextRow::Row(row),
                 (None, RemoteState::Streaming) => NextRow::Pending,
-                (None, RemoteState::Truncated) => NextRow::Truncated,
+                (None, RemoteState::Truncated) => {
+                    remote.passed.take().map_or(NextRow::Truncated, NextRow::Passed)
+                }
                 (None, RemoteState::Exhausted) => NextRow::End,
             }),
         }
@@ -76,7 +94,9 @@ impl RowSource {
     /// The receipts known so far.
     pub(crate) fn receipts(&self) -> &[Receipt] {
         match self {
-            Self::Local { receipt, .. } => std::slice::from_ref(receipt),
+            Self::Local { receipt, .. } | Self::Past { receipt, .. } => {
+                std::slice::from_ref(receipt)
+            }
             Self::Remote(remote) => &remote.receipts,
         }
     }
@@ -84,7 +104,7 @@ impl RowSource {
     /// Waits for the next message of a remote scan.
     pub(crate) async fn receive(&mut self) -> Result<(), Failure> {
         match self {
-            Self::Local { .. } => Ok(()),
+            Self::Local { .. } | Self::Past { .. } => Ok(()),
             Self::Remote(remote) => remote.receive().await,
         }
     }
@@ -97,7 +117,14 @@ impl RemoteScan {
         permit: Option<Arc<OwnedSemaphorePermit>>,
     ) -> Self {
         let (buffer, receipts) = (Vec::new(), Vec::new());
-        Self { responses, buffer, receipts, rest: RemoteState::Streaming, _permit: permit }
+        Self {
+            responses,
+            buffer,
+            receipts,
+            rest: RemoteState::Streaming,
+            passed: None,
+            _permit: permit,
+        }
     }
 
     async fn receive(&mut self) -> Result<(), Failure> {
@@ -111,6 +138,8 @@ impl RemoteScan {
                 if response.token.is_some() {
                     let whole = response.next_page_token.is_empty();
                     self.rest = if whole { RemoteState::Exhausted } else { RemoteState::Truncated };
+                    let next = PageToken::decode(&response.next_page_token).ok();
+                    self.passed = next.filter(|next| next.at != 0).map(|next| next.last_key);
                 }
                 Ok(())
             }
@@ -131,14 +160,14 @@ fn row(shard: &Shard, key: &RowKey, record: Bytes, keys_only: bool) -> Result<Sc
         shard.set_damaged(&damaged.to_string());
         Failure::of(Reason::ReplicaDamaged, damaged.to_string())
     })?;
-    Ok(ScanRow {
-        key: Bytes::copy_from_slice(key.key()),
-        value: if keys_only { Bytes::new() } else { record.value },
-        revision: record.revision,
-        create_revision: record.create_revision,
-        log_time: record.log_time,
-        expires_at_ms: record.expiry.unwrap_or(0),
-    })
+    Ok(to_row(Bytes::copy_from_slice(key.key()), record, keys_only))
+}
+
+fn to_row(key: Bytes, mut record: Record, keys_only: bool) -> ScanRow {
+    if keys_only {
+        record.value = Bytes::new();
+    }
+    record.into_row(key)
 }
 
 #[cfg(test)]

@@ -12,9 +12,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::raft::v1::{CommandOperation, GetKey};
-use quorate_proto::v1::{
-    AckLevel, BatchResponse, CommitResponse, Failure, Outcome, Program, Reason,
-};
+use quorate_proto::v1::{AckLevel, BatchResponse, Failure, Outcome, Program, Reason};
 
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
@@ -73,8 +71,8 @@ impl<'a> AllVoters<'a> {
     }
 
     /// Waits until every voter has the transaction's writes, and records that in the receipt.
-    pub(super) async fn confirm(&self, response: &mut CommitResponse) -> Result<(), Failure> {
-        let Some(receipt) = response.receipt.as_mut().filter(|_| response.applied) else {
+    pub(super) async fn confirm(&self, output: &mut WriteOutput) -> Result<(), Failure> {
+        let Some(receipt) = output.applied_receipt() else {
             return Ok(());
         };
         self.probe_all().await.map_err(|Failure { shard, .. }| {
@@ -105,7 +103,8 @@ impl<'a> AllVoters<'a> {
     /// Returns `false` if the shard has been replaced, so that one key no longer stands for all.
     async fn probe(&self, shard: u64, key: Bytes) -> Result<bool, Failure> {
         let (node_ctx, started) = (self.node_ctx, tokio::time::Instant::now());
-        let context = &RequestContext { hops: 0, started, ..self.context.clone() };
+        let context =
+            &RequestContext { hops: 0, started, stream_slot: None, ..self.context.clone() };
         let get = CommandOperation { key, kind: Some(Kind::Get(GetKey {})), ..Default::default() };
         let mut probe = WriteCommand::batch(vec![get]);
         probe.options.keyspace.clone_from(&self.write.options().keyspace);

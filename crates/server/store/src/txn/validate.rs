@@ -10,7 +10,9 @@ use quorate_proto::v1::{
     BatchOperation, Compare, Failure, Program, Reason, Relation, TxnOperation, TxnRange,
 };
 
-use crate::validate::{RequestRules, check_condition, check_key, check_value, invalid, over_limit};
+use crate::validate::{
+    RequestRules, check_condition, check_key, check_lease, check_value, invalid, over_limit, within,
+};
 
 /// One byte more than a key, so that a range can start or end just after any key.
 const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
@@ -98,9 +100,10 @@ fn check_compare(compare: &Compare, rules: &RequestRules) -> Result<(), Failure>
     match &compare.target {
         Some(Target::Value(value)) => check_value("value", value, rules),
         Some(_) => Ok(()),
-        None => {
-            bad("target", "must be value, number, revision, create_revision, log_time or count")
-        }
+        None => bad(
+            "target",
+            "must be value, number, revision, create_revision, log_time, count or lease_id",
+        ),
     }
 }
 
@@ -119,6 +122,7 @@ fn check_key_operation(operation: &BatchOperation, rules: &RequestRules) -> Resu
     check_key("key", &operation.key)?;
     operation.condition.iter().try_for_each(|it| check_condition("condition", it, rules))?;
     ttl_ms(operation.ttl)?;
+    check_lease(operation)?;
     match &operation.action {
         None => bad("action", "must be put, delete, increment, check or get"),
         Some(Action::Put(put)) => check_value("put.value", &put.value, rules),
@@ -144,13 +148,6 @@ fn check_range(TxnRange { start, end }: &TxnRange) -> Result<(), Failure> {
 
 fn bad<T>(field: &str, problem: &str) -> Result<T, Failure> {
     Err(invalid(Reason::BadRequest, field, format!("{field} {problem}")))
-}
-
-/// Extends the path of a failure's field, with which its message also starts. Valid programs thus
-/// format no paths.
-fn within(parent: &str, failure: Failure) -> Failure {
-    let [field, message] = [&failure.field, &failure.message].map(|it| format!("{parent}.{it}"));
-    Failure { field, message, ..failure }
 }
 
 #[cfg(test)]
@@ -217,6 +214,7 @@ mod tests {
                 "then[0].key.ttl",
             ),
             (on_key(put(""), |it| it.ttl = Some(Default::default())), "then[0].key.ttl"),
+            (on_key(get(), |it| it.lease_id = 1), "then[0].key.lease_id"),
             (on_key(put("long"), |_| ()), "then[0].key.put.value"),
             (on_key(Action::Check(CheckAction {}), |_| ()), "then[0].key.condition"),
         ] {

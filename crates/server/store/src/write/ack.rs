@@ -70,6 +70,7 @@ impl LocalWrite<'_> {
         let (options, operations) = (&self.command.options, self.command.operations());
         matches!(options.method, Method::Put | Method::Delete)
             && options.session.is_none()
+            && options.guards.is_none()
             && operations.iter().all(|it| it.condition.is_none() && !it.return_previous)
     }
 

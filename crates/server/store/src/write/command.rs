@@ -13,6 +13,7 @@ use quorate_proto::method::Method;
 use quorate_proto::raft::v1::CommandOperation;
 use quorate_proto::v1::{AckLevel, Failure, Grant, Right, RouteHint, WriteSession};
 
+use super::guards::WriteGuards;
 use super::operation::returns_value;
 use crate::outcome::OutcomeScope;
 
@@ -62,6 +63,8 @@ pub struct WriteOptions {
     pub ack: i32,
     /// A lower bound for the log time; 0 = none. It is not part of the logged command either.
     pub after: u64,
+    /// The leases and the fence, if there are any. Those of a transaction are in its command.
+    pub guards: Option<Box<WriteGuards>>,
     /// The features that every node on the way must support.
     pub required_features: Vec<u32>,
     /// The encoded size of the request.
@@ -98,6 +101,7 @@ impl WriteCommand {
             route: None,
             ack: AckLevel::Unspecified.into(),
             after: 0,
+            guards: None,
             required_features: Vec::new(),
             request_bytes: operations.iter().map(Message::encoded_len).sum(),
         };
@@ -152,6 +156,9 @@ impl RequiredPermissions for WriteCommand {
             }
             // It reveals only the result of a write by the same principal.
             WriteAction::Cancel(key) => each(RequiredPermission::Anchor(key)),
+        }
+        if let Some(guards) = self.options.guards.as_ref().filter(|it| !it.lock.is_empty()) {
+            each(RequiredPermission::Key(Right::Read, &guards.lock));
         }
     }
 }

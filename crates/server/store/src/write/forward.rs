@@ -9,6 +9,7 @@
 use quorate_pipeline::{Answer, Operation};
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::method::Method;
+use quorate_proto::raft::v1::Fence;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::txn_client::TxnClient;
 use quorate_proto::v1::{
@@ -21,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::command::WriteOptions;
-use super::operation::{to_batch_operation, to_ttl};
+use super::operation::to_ttl;
 use super::output::WriteOutput;
 use super::validated::ValidatedWrite;
 use crate::forward::{ConnectionClass, Forward, LostResponse, kv};
@@ -51,31 +52,45 @@ impl ValidatedWrite {
             ack,
             after,
             required_features,
+            guards,
             request_bytes: _,
         } = self.forwarded_options();
         let ttl = to_ttl(first.ttl_ms);
+        let lease_id = guards.as_ref().map_or(0, |guards| guards.lease_of(0));
+        let (lock, fence) = guards.map(|it| (it.lock, it.fence)).unwrap_or_default();
         macro_rules! single_key {
             ($request:ident { $condition:ident $(, $argument:ident)* }) => {
                 $request {
                     key: first.key.clone(),
                     $condition: first.condition.clone(),
                     return_previous: first.return_previous,
-                    keyspace, session, route, required_features, ack, after, $($argument),*
+                    keyspace, session, route, required_features, ack, after, lock, fence,
+                    $($argument),*
                 }
             };
         }
         Some(match (method, first.kind.clone().filter(|_| operations.len() == 1)) {
             (Method::Put, Some(Kind::Put(value))) => {
-                Operation::Put(single_key!(PutRequest { condition, value, ttl }))
+                Operation::Put(single_key!(PutRequest { condition, value, ttl, lease_id }))
             }
             (Method::CompareAndSet, Some(Kind::Put(value))) => {
-                Operation::CompareAndSet(single_key!(CompareAndSetRequest { expect, value, ttl }))
+                Operation::CompareAndSet(single_key!(CompareAndSetRequest {
+                    expect,
+                    value,
+                    ttl,
+                    lease_id
+                }))
             }
             (Method::Delete, Some(Kind::Delete(_))) => {
                 Operation::Delete(single_key!(DeleteRequest { condition }))
             }
             (Method::Increment, Some(Kind::Increment(delta))) => {
-                Operation::Increment(single_key!(IncrementRequest { condition, delta, ttl }))
+                Operation::Increment(single_key!(IncrementRequest {
+                    condition,
+                    delta,
+                    ttl,
+                    lease_id
+                }))
             }
             (_, Some(Kind::Append(value))) => {
                 let append = AppendRequest {
@@ -91,7 +106,7 @@ impl ValidatedWrite {
                 Operation::Append(append)
             }
             _ => {
-                let operations = operations.iter().cloned().map(to_batch_operation).collect();
+                let operations = self.batch_operations();
                 let batch = BatchRequest {
                     operations,
                     keyspace,
@@ -100,6 +115,8 @@ impl ValidatedWrite {
                     required_features,
                     ack,
                     after,
+                    lock,
+                    fence,
                 };
                 Operation::Batch(batch)
             }
@@ -107,10 +124,21 @@ impl ValidatedWrite {
     }
 
     fn to_commit_request(&self) -> Option<CommitRequest> {
-        let program = Some(self.program()?.clone());
+        let program = Some(self.program().filter(|_| self.options.guards.is_none())?.clone());
+        let Fence { lock, fence } = self.program_guards().fence.unwrap_or_default();
         let WriteOptions { keyspace, session, route, required_features, ack, after, .. } =
             self.forwarded_options();
-        Some(CommitRequest { program, keyspace, route, session, required_features, ack, after })
+        Some(CommitRequest {
+            program,
+            keyspace,
+            route,
+            session,
+            required_features,
+            ack,
+            after,
+            lock,
+            fence,
+        })
     }
 
     fn to_cancel_request(&self) -> CancelRequest {
@@ -171,9 +199,10 @@ impl Forward for ValidatedWrite {
     fn to_pipelined(&self, is_ordered: bool) -> Option<Operation> {
         // The stream is much cheaper than an RPC per write, and preserves order. A large write that
         // needs no order gets its own RPC, so that it does not block small ones. So does one that
-        // has met an intent, because it could not wait in the stream.
+        // has met an intent or has a guard, because it could not wait in the stream.
         let is_small = self.options.held_bytes() <= SMALL_BYTES;
-        if is_ordered || (is_small && !self.was_blocked()) { self.to_request() } else { None }
+        let may_wait = self.was_blocked() || self.options.guards.is_some();
+        if is_ordered || (is_small && !may_wait) { self.to_request() } else { None }
     }
 
     fn decode_response(&self, answer: Answer) -> Option<WriteOutput> {

@@ -34,7 +34,7 @@ pub fn from_batch_operations(
 }
 
 fn from_batch_operation(operation: BatchOperation, ttl_ms: u64) -> CommandOperation {
-    let BatchOperation { key, condition, return_previous, action, ttl: _ } = operation;
+    let BatchOperation { key, condition, return_previous, action, ttl: _, lease_id: _ } = operation;
     let kind = action.map(|action| match action {
         Action::Put(put) => Kind::Put(put.value),
         Action::Delete(_) => Kind::Delete(DeleteKey {}),
@@ -48,7 +48,7 @@ fn from_batch_operation(operation: BatchOperation, ttl_ms: u64) -> CommandOperat
 }
 
 /// The inverse of [`from_batch_operation`].
-pub(super) fn to_batch_operation(operation: CommandOperation) -> BatchOperation {
+pub(super) fn to_batch_operation(operation: CommandOperation, lease_id: u64) -> BatchOperation {
     let CommandOperation { keyspace: _, key, condition, return_previous, kind, ttl_ms } = operation;
     let action = kind.and_then(|kind| match kind {
         Kind::Put(value) => Some(Action::Put(PutAction { value })),
@@ -58,7 +58,7 @@ pub(super) fn to_batch_operation(operation: CommandOperation) -> BatchOperation 
         Kind::Get(_) => Some(Action::Get(GetAction {})),
         Kind::Append(_) => None,
     });
-    BatchOperation { key, condition, return_previous, action, ttl: to_ttl(ttl_ms) }
+    BatchOperation { key, condition, return_previous, action, ttl: to_ttl(ttl_ms), lease_id }
 }
 
 /// Converts an operation's TTL to its form in a request.

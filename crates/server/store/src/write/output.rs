@@ -13,6 +13,7 @@ use quorate_state_machine::{
     TxnResponse, WriteResult,
 };
 
+use super::guarded;
 use super::validated::ValidatedWrite;
 use crate::outcome::retry_after;
 
@@ -34,12 +35,20 @@ pub enum WriteOutput {
 
 impl WriteOutput {
     /// Converts the state machine's result for `write`.
-    pub(super) fn new(
+    pub(crate) fn new(
         write: &ValidatedWrite,
         response: CommandResponse,
         token: SessionToken,
         receipt: Receipt,
     ) -> Result<Self, Failure> {
+        if write.options.guards.is_some() {
+            let (token, receipt) = (Some(token), Some(receipt));
+            return Ok(Self::Operations(BatchResponse {
+                token,
+                receipt,
+                ..guarded_batch(response)?
+            }));
+        }
         if write.program().is_some() {
             return Ok(Self::Commit(Box::new(commit_response(response, token, receipt)?)));
         }
@@ -75,13 +84,32 @@ impl WriteOutput {
         };
         Ok(Self::Cancel(Box::new(CancelResponse { token, receipt, ..cancel })))
     }
+
+    /// The receipt of a program that was applied.
+    pub(crate) fn applied_receipt(&mut self) -> Option<&mut Receipt> {
+        match self {
+            Self::Operations(response) if response.applied => response.receipt.as_mut(),
+            Self::Commit(response) if response.applied => response.receipt.as_mut(),
+            _ => None,
+        }
+    }
+}
+
+/// Converts the state machine's result for a write with a lease or fence.
+fn guarded_batch(response: CommandResponse) -> Result<BatchResponse, Failure> {
+    if let CommandResponse::Transaction(program) = &response {
+        if let Some(refusal) = &program.outcome.refusal {
+            return Err(refusal.failure());
+        }
+        if let Some(batch) = guarded::to_response(program) {
+            return Ok(batch);
+        }
+    }
+    Err(rejected(response, false))
 }
 
 /// Converts the state machine's result for a transaction, on one shard or across shards.
-///
-/// # Errors
-/// The program was refused, or its command was rejected.
-pub fn commit_response(
+fn commit_response(
     response: CommandResponse,
     mut token: SessionToken,
     receipt: Receipt,
@@ -205,6 +233,7 @@ fn batch_result(result: OperationResult) -> BatchResult {
         value,
         value_omitted,
         expires_at_ms: result.expires_at_ms,
+        lease_id: result.lease_id,
     }
 }
 
@@ -226,7 +255,7 @@ fn cancel_rejected(reason: NotANumber) -> CancelResponse {
 /// returns its results.
 fn cancel_transaction(response: &TxnResponse) -> CancelResponse {
     let TxnResponse { outcome, log_time, .. } = response;
-    CancelResponse {
+    let answered = CancelResponse {
         result: CancelResult::Answered as i32,
         applied: outcome.applied,
         succeeded: outcome.result.as_ref().map(|result| result.succeeded),
@@ -234,29 +263,38 @@ fn cancel_transaction(response: &TxnResponse) -> CancelResponse {
         log_time: log_time.0,
         failure: outcome.refusal.as_ref().map(ProgramRefusal::failure),
         ..CancelResponse::default()
+    };
+    match guarded::to_response(response) {
+        Some(batch) => with_results(answered, batch),
+        None => answered,
     }
 }
 
 /// The response to a Cancel whose write was already decided. For several operations it reports only
 /// whether and at which revision they were applied; resending the Batch returns their results.
 fn cancel_completed(write_result: WriteResult) -> CancelResponse {
-    let WriteResult { applied, index, log_time, mut results, .. } = write_result;
+    let WriteResult { applied, log_time, .. } = write_result;
     let answered = CancelResponse {
         result: CancelResult::Answered as i32,
         applied,
         log_time: log_time.0,
         ..CancelResponse::default()
     };
+    with_results(answered, batch(write_result))
+}
+
+fn with_results(answered: CancelResponse, batch: BatchResponse) -> CancelResponse {
+    let BatchResponse { mut results, revision, .. } = batch;
     match (results.len(), results.pop()) {
         (1, Some(result)) => CancelResponse {
             revision: result.revision,
             found: result.found,
-            previous: result.previous.map(stored_value),
-            number: result.number.unwrap_or_default(),
+            previous: result.previous,
+            number: result.number,
             create_revision: result.create_revision,
             ..answered
         },
-        _ => CancelResponse { revision: if applied { index } else { 0 }, ..answered },
+        _ => CancelResponse { revision, ..answered },
     }
 }
 
@@ -283,6 +321,7 @@ mod tests {
             number: Some(-5),
             read: ReadValue::None,
             expires_at_ms: 80,
+            lease_id: 4,
         }
     }
 
@@ -311,6 +350,7 @@ mod tests {
             previous: Some(old()),
             number: -5,
             expires_at_ms: 80,
+            lease_id: 4,
             ..BatchResult::default()
         };
         let response = batch(done(true, vec![result()]));

@@ -1,4 +1,5 @@
-//! What the write path does differently for a transaction.
+//! What the write path does differently for a program: a transaction, or a write with a lease or
+//! fence.
 
 use bytes::Bytes;
 use prost::Message;
@@ -6,17 +7,20 @@ use quorate_multiraft::Shard;
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::CommandSession;
 use quorate_proto::span::ShardSpan;
-use quorate_proto::v1::{CommitRequest, Failure, Receipt};
+use quorate_proto::v1::{CommitRequest, Failure, Program, Reason, Receipt};
+use quorate_state_machine::program::Guards;
 use quorate_state_machine::{CommandResponse, command};
 
 use super::command::WriteOptions;
 use super::destination::Destination;
-use super::is_replay;
+use super::guards::check_fence;
 use super::proposal::{LocalProposal, propose_local};
 use super::validated::{ValidatedWrite, check_ack};
+use super::{guarded, is_replay};
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
 use crate::time;
+use crate::validate::{check_lease, within};
 
 impl ValidatedWrite {
     /// Wraps a transaction whose program and session are already validated.
@@ -35,15 +39,43 @@ impl ValidatedWrite {
             route: request.route,
             ack: request.ack,
             after: request.after,
+            guards: None,
             required_features: request.required_features,
         };
-        let command = command::txn(keyspace, request.program.unwrap_or_default(), session);
+        let guards =
+            Guards { fence: check_fence(request.lock, request.fence)?, ..Guards::default() };
+        let program = request.program.unwrap_or_default();
+        let command = command::guarded_txn(keyspace, program, guards, session);
         Ok(Self::unrouted(command, anchor, options, Destination { keyspace, lane: None }))
     }
 
-    /// Whether this is a transaction with keys or ranges outside `span`.
+    /// Validates the leases and the fence of a write, and replaces its command with a program.
+    pub(crate) fn convert_to_program(&mut self) -> Result<Program, Failure> {
+        let (plain, operations) = (self.operations().to_vec(), self.batch_operations());
+        if plain.is_empty() || self.destination.lane.is_some() {
+            let message = "an append or a Cancel cannot have a lease or a fence";
+            return Err(Failure::of(Reason::BadRequest, message));
+        }
+        for (at, operation) in operations.iter().enumerate() {
+            check_lease(operation).map_err(|failure| match self.options.method {
+                Method::Batch => within(&format!("operations[{at}]"), failure),
+                _ => failure,
+            })?;
+        }
+        let given = self.options.guards.get_or_insert_default();
+        given.operations = plain;
+        let fence = check_fence(given.lock.clone(), given.fence)?;
+        let guards = Guards { fence, ..Guards::default() };
+        let (program, session) = (guarded::to_program(operations), self.command.session.take());
+        self.command = command::guarded_txn(self.keyspace(), program.clone(), guards, session);
+        Ok(program)
+    }
+
+    /// Whether this is a program that extends beyond `span`. A Batch may do so only with its lock;
+    /// otherwise apply replays or rejects it.
     pub(super) fn needs_coordinator(&self, span: &ShardSpan) -> bool {
-        self.program().is_some_and(|program| !command::fits_in(&program.lock_set(), span))
+        self.lock_set().is_some_and(|locks| !command::fits_in(&locks, span))
+            && self.operations().iter().all(|operation| span.contains(&operation.key))
     }
 
     /// Returns the cached response of a transaction across shards, if the leader has one. Apply

@@ -10,18 +10,19 @@ use quorate_proto::limits::{BATCH_OPERATIONS_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::raft::v1::command_operation::Kind;
-use quorate_proto::raft::v1::{Command, CommandOperation, CommandSession};
+use quorate_proto::raft::v1::{Command, CommandOperation, CommandSession, LockSet};
 use quorate_proto::v1::{
-    AckLevel, ClusterMap, Failure, KeyspaceSettings, MapKeyspace, MapShard, Partitioner, Program,
-    Reason, WriteSession,
+    AckLevel, BatchOperation, ClusterMap, Failure, KeyspaceSettings, MapKeyspace, MapShard,
+    Partitioner, Program, Reason, WriteSession,
 };
 use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL};
+use quorate_state_machine::program::{Guards, lock_set};
 use quorate_state_machine::{ClientTag, SessionId, WriteKey, command};
 use tokio::time::Instant;
 
 use super::command::{WriteAction, WriteCommand, WriteOptions};
 use super::destination::Destination;
-use super::operation::{check_kind, program_stores_value, stores_value};
+use super::operation::{check_kind, program_stores_value, stores_value, to_batch_operation};
 use crate::context::RequestContext;
 use crate::keyspace;
 use crate::routing::LEADER_TIMEOUT;
@@ -146,7 +147,7 @@ impl ValidatedWrite {
         self.command.session = None;
     }
 
-    /// The program, if this is a transaction.
+    /// The program, if this is a transaction or has a lease or fence.
     pub(super) fn program(&self) -> Option<&Program> {
         match &self.command.action {
             Some(Action::Txn(txn)) => txn.program.as_ref(),
@@ -176,8 +177,27 @@ impl ValidatedWrite {
     pub fn operations(&self) -> &[CommandOperation] {
         match &self.command.action {
             Some(Action::Write(write)) => &write.operations,
-            _ => &[],
+            _ => self.options.guards.as_ref().map_or(&[], |guards| &guards.operations),
         }
+    }
+
+    /// The operations as a Batch has them, with their leases.
+    pub(super) fn batch_operations(&self) -> Vec<BatchOperation> {
+        let lease_of = |at| self.options.guards.as_ref().map_or(0, |guards| guards.lease_of(at));
+        let operations = self.operations().iter().cloned().enumerate();
+        operations.map(|(at, operation)| to_batch_operation(operation, lease_of(at))).collect()
+    }
+
+    /// The fence and the ended leases of the program.
+    pub(crate) fn program_guards(&self) -> Guards {
+        let Some(Action::Txn(txn)) = &self.command.action else { return Guards::default() };
+        Guards { fence: txn.fence.clone(), ended_leases: txn.ended_leases.clone() }
+    }
+
+    /// What the program touches, including its lock.
+    pub(super) fn lock_set(&self) -> Option<LockSet> {
+        let Some(Action::Txn(txn)) = &self.command.action else { return None };
+        Some(lock_set(txn.program.as_ref()?, txn.fence.as_ref()))
     }
 
     /// Checks that every key has a shard that serves it.

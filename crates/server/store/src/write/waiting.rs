@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use quorate_multiraft::Shard;
-use quorate_proto::raft::v1::command::Action;
+use quorate_proto::raft::v1::LockSet;
 use quorate_proto::raft::v1::command_operation::Kind;
-use quorate_proto::raft::v1::{LockSet, RunProgram};
 use quorate_proto::v1::{Failure, KeyspaceSettings, Reason};
 use quorate_state_machine::command::needs_clock;
 use quorate_state_machine::{CommandResponse, Conflict, LogTime, Rejection};
@@ -153,8 +152,8 @@ impl<'a> WaitingWrite<'a> {
 }
 
 fn wanted_locks(write: &ValidatedWrite) -> (WaitKind, LockSet) {
-    if let Some(Action::Txn(RunProgram { program: Some(program), .. })) = &write.command.action {
-        return (WaitKind::Transaction, program.lock_set());
+    if let Some(locks) = write.lock_set() {
+        return (WaitKind::Transaction, locks);
     }
     let keys = write.operations().iter().map(|operation| {
         let only_reads = matches!(operation.kind, Some(Kind::Get(_) | Kind::Check(_)));

@@ -7,14 +7,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use quorate_bugs::Bug;
-use quorate_proto::content::program_digest;
 use quorate_proto::limits::{CROSS_SHARD_WRITES_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::program::PENDING_TIME;
 use quorate_proto::raft::v1::{
     Command, Decide, LockSet, ProgramOutcome, ProgramRefusal, RefusalCause, Tick, TxnAttempt,
 };
 use quorate_proto::v1::{Failure, Outcome, ProgramResult, Reason};
-use quorate_state_machine::program::{CommitStamp, Evaluation, collect_rows, evaluate};
+use quorate_state_machine::program::{
+    CommitStamp, Evaluation, collect_rows, digest, evaluate_guarded,
+};
 use quorate_state_machine::{CommandResponse, LogTime, Rejection, command};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -136,11 +137,11 @@ impl<'a> Attempt<'a> {
     }
 
     fn evaluate(&mut self) -> Result<Evaluation, Failure> {
-        let program = &self.request.txn.program;
+        let Transaction { program, guards, .. } = &self.request.txn;
         let clock_ms = if program.has_ttl() { self.replica.deadline_clock_ms()? } else { 0 };
         let stamp = CommitStamp { revision: 0, log_time: PENDING_TIME, clock_ms };
         let mut rows = collect_rows(take(&mut self.prepares.rows));
-        let Ok(evaluation) = evaluate(program, &mut rows, stamp);
+        let Ok(evaluation) = evaluate_guarded(program, guards, &mut rows, stamp);
         if evaluation.writes.len() > CROSS_SHARD_WRITES_MAX {
             return Ok(refused(ProgramRefusal::of(
                 RefusalCause::WrittenKeys,
@@ -198,16 +199,14 @@ impl<'a> Attempt<'a> {
         evaluation: Evaluation,
         not_after: LogTime,
     ) -> (Command, Option<ProgramResult>) {
-        let Transaction { keyspace, program, session, principal, .. } = &self.request.txn;
+        let Transaction { keyspace, program, guards, session, principal, .. } = &self.request.txn;
         let Evaluation { mut outcome, writes } = evaluation;
         let mut result = outcome.result.clone();
         if let Some(cached) = &mut outcome.result {
             cached.omit_values();
         }
         let content_digest = match session {
-            Some(_) => {
-                Bytes::copy_from_slice(&program_digest(*keyspace, program, principal.as_ref()))
-            }
+            Some(_) => digest(*keyspace, program, guards.fence.as_ref(), principal.as_ref()),
             None => Bytes::new(),
         };
         let mut decide = Decide {

@@ -8,6 +8,7 @@ use quorate_proto::raft::v1::{CommandSession, LockSet};
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::{Failure, Program, SessionTokenPart};
 use quorate_state_machine::command::PrincipalTag;
+use quorate_state_machine::program::{Guards, lock_set};
 use quorate_state_machine::{CommandResponse, LogTime};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -28,6 +29,8 @@ pub struct Transaction {
     pub anchor: Bytes,
     /// The program.
     pub program: Program,
+    /// Its fence, and those of its leases that have ended.
+    pub guards: Guards,
     /// Makes the transaction exactly-once.
     pub session: Option<CommandSession>,
     /// The owner of the session.
@@ -68,7 +71,8 @@ pub(super) struct Request {
 
 impl Request {
     pub fn new(node: &Node, txn: Transaction, reply: Reply) -> Self {
-        let (locks, arrived_us) = (txn.program.lock_set(), node.env.now_us());
+        let locks = lock_set(&txn.program, txn.guards.fence.as_ref());
+        let arrived_us = node.env.now_us();
         let stores_values = txn.program.steps().into_iter().any(|step| {
             let Step::Key(operation) = step else { return false };
             matches!(operation.action, Some(Action::Put(_) | Action::Increment(_)))

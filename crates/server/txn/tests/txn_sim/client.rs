@@ -77,6 +77,7 @@ impl Client {
             keyspace: 0,
             anchor,
             program: operation.program.clone(),
+            guards: Default::default(),
             session: operation.session.clone(),
             principal: None,
             after: self.token,

@@ -130,8 +130,14 @@ impl Oracle {
         let locks = operation.program.lock_set();
         for write in evaluation.writes {
             let expiry = Some(write.expires_at_ms).filter(|deadline| *deadline != 0);
-            let record =
-                |value| Record { create_revision: 0, revision: 0, log_time: time.0, expiry, value };
+            let record = |value| Record {
+                create_revision: 0,
+                revision: 0,
+                log_time: time.0,
+                expiry,
+                lease: None,
+                value,
+            };
             self.change(write.key, time, write.value.map(record));
         }
         for (key, history) in &mut self.keys {

@@ -87,7 +87,7 @@ pub async fn expire_keys(host: Host) {
             let due = rows.iter().filter(|(_, record)| record.expiry.is_some_and(|it| it <= now));
             let expire: Vec<_> = due.map(|(key, _)| key.clone()).collect();
             if !expire.is_empty() && !replica.watermark().sealed {
-                let tick = command::tick(Tick { expire, forget: Vec::new() }, now);
+                let tick = command::tick(Tick { expire, ..Tick::default() }, now);
                 drop(replica.propose(tick, LogTime(0)));
             }
         }

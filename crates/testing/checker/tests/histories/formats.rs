@@ -53,7 +53,7 @@ fn what_is_wrong_with_a_file_is_a_sentence_with_the_line() {
         (HEAD[..30].into(), "line 1: a history begins with"),
         (
             format!("{HEAD}{}", invoke(5, "")),
-            "line 2: a request has one of steps, scan, append, flush and crdt",
+            "line 2: a request has one of steps, scan, append, flush, crdt and call",
         ),
         (
             format!("{HEAD}{}{}", invoke(5, get), invoke(6, get)),

@@ -7,6 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use quorate_checker::FaultState;
+use quorate_checker::coordination::WRONG_CLOCKS;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -132,6 +134,7 @@ impl Nemesis<'_> {
             0 => self.cluster.ids(),
             _ => self.some_nodes(1),
         };
+        self.record_wrong_clocks(&victims, FaultState::Installed);
         for id in &victims {
             match &self.resources.clocks {
                 Some(clocks) => clocks.set(*id, skew),
@@ -185,6 +188,14 @@ impl Nemesis<'_> {
                 }
                 None => {}
             }
+        }
+        self.record_wrong_clocks(nodes, FaultState::Undone);
+    }
+
+    /// Tells the checker when leases are not bound by their TTL. One wrong clock is outvoted.
+    fn record_wrong_clocks(&self, nodes: &[u64], state: FaultState) {
+        if 2 * nodes.len() >= self.cluster.ids().len() {
+            self.workers.record_fault(WRONG_CLOCKS, &names(nodes), state, &[]);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use quorate_checker::coordination::Subject;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -58,7 +59,7 @@ kinds! {
     KillInSnapshot "kill-in-snapshot",
     /// Kills a node during startup.
     KillInStart "kill-in-start",
-    /// Crashes a coordinator before any Prepare. Each crash needs bank or list-append, and a
+    /// Crashes a coordinator before any Prepare. Each crash needs a workload across shards, and a
     /// --kvnode with the seeded-bugs feature.
     CrashBegun "crash-begun",
     /// Crashes a coordinator when one shard is prepared.
@@ -185,6 +186,8 @@ impl FaultKind {
             FaultKind::KillInCheckpoint | FaultKind::KillInSnapshot => !is_crdt,
             // Until it is fenced, the copy may serve old data and spend escrow rights again.
             FaultKind::Rollback => !is_crdt,
+            // The holder of a lock has no rivals that would make it abort.
+            FaultKind::CrashAborting => workload.subject() != Some(Subject::Lock),
             _ => true,
         }
     }

@@ -203,18 +203,21 @@ impl ActiveRun<'_> {
     async fn work_continues(&mut self, plan: &Plan) {
         if !self.workers.wait_for_responses(RESPONSES_BETWEEN_FAULTS).await {
             self.violations.push("clients stopped making progress".to_owned());
-        } else if plan.workload.crosses_shards() && !self.transactions_continue(plan).await {
-            self.violations.push("transactions across shards do not commit".to_owned());
+        } else if plan.workload.crosses_shards() {
+            let continued = self.transactions_continue(plan).await;
+            self.violations.extend(continued.err().map(str::to_owned));
         }
     }
 
-    /// Waits for commits across shards. Wrong clocks on a majority leave log times ahead, which an
-    /// operator must accept. In a run without clock faults, that must never be necessary.
-    async fn transactions_continue(&self, plan: &Plan) -> bool {
+    /// Waits for commits across shards, and for any watches and cuts to catch up. Wrong clocks on a
+    /// majority leave log times ahead, which an operator must accept. In a run without clock
+    /// faults, that must never be necessary.
+    async fn transactions_continue(&self, plan: &Plan) -> Result<(), &'static str> {
         let clock_faults = [FaultKind::Clock, FaultKind::ClockDrift, FaultKind::Storm];
         let may_accept = clock_faults.iter().any(|kind| plan.faults.contains(kind));
         let TxnCounts { cross_shard, mut time_ahead, .. } = self.workers.transactions();
         let late = Instant::now() + TIMEOUT;
+        let caught_up = self.workers.observers_caught_up();
         while Instant::now() < late {
             let now = self.workers.transactions();
             if may_accept
@@ -223,12 +226,15 @@ impl ActiveRun<'_> {
             {
                 time_ahead = self.workers.transactions().time_ahead;
             }
-            if now.cross_shard >= cross_shard + COMMITS_BETWEEN_FAULTS {
-                return true;
+            if now.cross_shard >= cross_shard + COMMITS_BETWEEN_FAULTS && caught_up() {
+                return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        false
+        Err(match caught_up() {
+            true => "transactions across shards do not commit",
+            false => "watches or cuts do not catch up",
+        })
     }
 }
 

@@ -54,6 +54,8 @@ pub struct Plan {
     pub program: Option<PathBuf>,
     /// The seeded bug to enable. Needs a `kvnode` with the feature `seeded-bugs`.
     pub bug: Option<String>,
+    /// Whether lock holders omit their fences, which must lead to a violation.
+    pub unfenced: bool,
 }
 
 impl Plan {
@@ -85,6 +87,7 @@ impl Plan {
             older: None,
             program: None,
             bug: None,
+            unfenced: false,
         }
     }
 
@@ -114,6 +117,7 @@ impl Plan {
         };
         let [program, older] = [program, older].map(Option::unwrap_or_default);
         let defaults = if self.defaults { " --defaults" } else { "" };
+        let unfenced = if self.unfenced { " --unfenced" } else { "" };
         let keyspace =
             self.keyspace.map_or_else(String::new, |Keyspace { partitioner, readers }| {
                 format!(" --partition {} --readers {readers}", partitioner.name())
@@ -126,7 +130,7 @@ impl Plan {
             format!("{keyspace}{ack}{rate}{timeout}{defaults}{network}{older}{program}{bug}");
         format!(
             "kvharness run --workload {} --faults {faults} --time {}s --seed {} --nodes {} \
-             --shards {} --processes {}{rest}",
+             --shards {} --processes {}{rest}{unfenced}",
             self.workload,
             self.time.as_secs(),
             self.seed,
@@ -139,6 +143,7 @@ impl Plan {
     pub(super) fn header(&self) -> Header {
         let mut header = Header::new(self.workload.name()).about("command", &self.command());
         header.crdt = self.workload.crdt();
+        header.subject = self.workload.subject();
         // A CRDT shard has fewer writers than voters until a new replica opens.
         let varies = header.crdt.is_some() && self.faults.iter().any(|kind| kind.moves_replicas());
         header.replicas = (!varies).then(|| self.replicas());
@@ -190,7 +195,7 @@ impl Plan {
 
     pub(super) fn load(&self) -> LoadConfig {
         let mut load = LoadConfig::new(self.workload, self.seed);
-        (load.keyspace, load.ack) = (self.keyspace, self.ack);
+        (load.keyspace, load.ack, load.unfenced) = (self.keyspace, self.ack, self.unfenced);
         if let Some(keyspace) = self.keyspace {
             load.prefix = self.workload.crdt().map_or(keyspace.prefix(), |_| "").into();
         }

@@ -42,7 +42,7 @@ impl Generator {
     }
 
     /// Moves money from one account to one or two others.
-    fn transfer(&mut self) -> Vec<Step> {
+    pub(crate) fn transfer(&mut self) -> Vec<Step> {
         let payees = if self.random.random_ratio(1, 4) { 2 } else { 1 };
         let mut amounts: Vec<i64> =
             (0..payees).map(|_| self.random.random_range(1..=TRANSFER_MAX)).collect();

@@ -6,7 +6,7 @@ use quorate_store::node_context::ResponseBudget;
 
 use super::*;
 
-const TIMEOUTS: BodyTimeouts = BodyTimeouts { request: TIMEOUT, response: TIMEOUT };
+const TIMEOUTS: BodyTimeouts = BodyTimeouts { request: TIMEOUT, response: TIMEOUT, watch: TIMEOUT };
 const BUDGET: u64 = 4 << 20;
 const ANSWER_BYTES: usize = 1 << 20;
 
@@ -20,6 +20,12 @@ service!(Large, "test.Large", |_| {
         Ok(Response::new(Body::new(response)))
     })
 });
+
+/// Like [`Large`], at the path of a watch.
+#[derive(Clone)]
+pub(super) struct Watches;
+
+service!(Watches, "quorate.v1.History", |request| Large.call(request));
 
 /// Takes a stream of requests whole, and answers with as much as a Pipeline does. The streams of
 /// [`STANDS`] it keeps open after the first message, and reads no more of them.
@@ -89,6 +95,7 @@ async fn post(sender: &Sender, path: &str, body: Body) -> Result<Response<Incomi
 }
 
 const CHECK: &str = "grpc.health.v1.Health/Check";
+const WATCH: &str = "quorate.v1.History/Watch";
 const PIPELINE: &str = "quorate.v1.Kv/Pipeline";
 const REFLECTION: &str = "grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
 const STANDS: &str = "quorate.v1.Kv/ServerReflectionInfo";
@@ -176,6 +183,33 @@ async fn answers_that_are_not_read_stay_within_the_budget_and_are_reset_in_time(
     // And the connection still serves.
     let response = post(&sender, "test.Large/Call", Body::empty()).await.unwrap();
     assert_eq!(read_slowly(response.into_body()).await, ANSWER_BYTES);
+}
+
+#[tokio::test]
+async fn a_stalled_watch_outlives_the_timeout_and_holds_none_of_the_budget() {
+    let (address, metrics, bodies) = limited(TIMEOUTS).await;
+    let sender = plain_connection_of_small_windows(address).await;
+    let watch = post(&sender, WATCH, Body::empty()).await.unwrap();
+    let _unread = post(&sender, "test.Large/Call", Body::empty()).await.unwrap();
+    until("the later call is reset", || metrics.answers_unread.get() > 0).await;
+    assert_eq!(bodies.used(), 0);
+    assert_eq!(read_slowly(watch.into_body()).await, ANSWER_BYTES);
+}
+
+#[tokio::test]
+async fn stalled_watches_make_room_for_one_that_reads() {
+    let (address, metrics, _) = limited(TIMEOUTS).await;
+    let sender = plain_connection_of_small_windows(address).await;
+    let mut stalled = Vec::new();
+    for _ in 0..BUDGET as usize / ANSWER_BYTES {
+        stalled.push(post(&sender, WATCH, Body::empty()).await.unwrap());
+    }
+    // Its window takes the whole response.
+    let reader = plain_connection(address).await;
+    let watch = post(&reader, WATCH, Body::empty()).await.unwrap();
+    assert_eq!(read_slowly(watch.into_body()).await, ANSWER_BYTES);
+    assert!(metrics.answers_unread.get() >= 2);
+    assert_eq!(metrics.bodies_refused.get(), 0);
 }
 
 /// A reader that is slower than the limit as a whole, and never stands still for as long.

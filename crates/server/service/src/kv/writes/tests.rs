@@ -418,6 +418,8 @@ fn a_forwarded_command_is_the_request_that_arrived() {
                 required_features: vec![9],
                 ack: v1::AckLevel::All.into(),
                 after: 77,
+                lock: Bytes::new(),
+                fence: 0,
                 $($fields)*
             };
             let forwarded = validate(&request, &RULES).unwrap().to_pipelined(true);
@@ -425,17 +427,27 @@ fn a_forwarded_command_is_the_request_that_arrived() {
         };
     }
     let (k, v, when) = (|| "k".into(), || "v".into(), || on(Some(Expect::Revision(4))));
-    let return_previous = true;
+    let (return_previous, lease_id) = (true, 0);
     let ttl = Some(prost_types::Duration { seconds: 2, nanos: 5_000_000 });
-    check!(Put, PutRequest { key: k(), value: v(), condition: when(), return_previous, ttl });
+    check!(
+        Put,
+        PutRequest { key: k(), value: v(), condition: when(), return_previous, ttl, lease_id }
+    );
     check!(Delete, DeleteRequest { key: k(), condition: when(), return_previous });
     check!(
         Increment,
-        IncrementRequest { key: k(), delta: -2, condition: when(), return_previous, ttl }
+        IncrementRequest { key: k(), delta: -2, condition: when(), return_previous, ttl, lease_id }
     );
     check!(
         CompareAndSet,
-        CompareAndSetRequest { key: k(), value: v(), expect: when(), return_previous, ttl }
+        CompareAndSetRequest {
+            key: k(),
+            value: v(),
+            expect: when(),
+            return_previous,
+            ttl,
+            lease_id
+        }
     );
     check!(Batch, BatchRequest { operations: vec![step_put("a")] });
     let operations = vec![
@@ -460,7 +472,8 @@ proptest! {
             key: Bytes::copy_from_slice(key),
             condition: condition.map(|expect| Condition { expect: expect.map(Expect::Revision) }),
             return_previous: true,
-ttl: ttl.map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
+            lease_id: 0,
+            ttl: ttl.map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
             action: match action {
                 0 => None,
                 1 => Some(Asked::Put(PutAction::default())),

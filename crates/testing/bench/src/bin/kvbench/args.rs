@@ -1,5 +1,7 @@
 //! Argument parsing and validation.
 
+mod watch;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,6 +9,7 @@ use std::time::Duration;
 use clap::{Parser, Subcommand, ValueEnum};
 use quorate_loadgen::VALUE_SIZE_MIN;
 
+pub(super) use self::watch::{WatchArgs, WatchTrial};
 use super::cluster::{ClusterSetup, NODES};
 use super::error::KvbenchError;
 use super::rounds::BenchPlan;
@@ -168,6 +171,12 @@ pub(super) enum Command {
     /// Updates ask for one copy, and values have 256 bytes. Filling the partition and the large set
     /// stops after 35 s each; the results give the sizes that were reached.
     Crdt(CrdtArgs),
+    /// Compare watches and leases with etcd's, and measure the cost of the change history
+    ///
+    /// Each round has a new cluster of each store, in alternating order, and values have 256 bytes.
+    /// Quorate uses the native client. etcd's puts and keep-alives go to its leader, and up to 128
+    /// of its watchers share a stream, as with its own client. Watchers are spread over the nodes.
+    Watch(WatchArgs),
     /// Run a no-op server until standard input is closed
     #[command(hide = true)]
     Noop {

@@ -9,13 +9,14 @@
 //! | `table` | The full benchmark suite |
 //! | `transactions` | Transfers across shards, compared with puts |
 //! | `crdt` | Updates of CRDT keyspaces, compared with puts |
+//! | `watch` | Watches, leases and the cost of the change history |
 //! | `versus`, `interleave` | Comparing two `kvnode` binaries under alternating load |
 //! | `trial` | One closed-loop measurement |
 //! | `store` | One trait over the three kinds of client |
 //! | `cluster`, `process` | Starting, monitoring and stopping servers |
 //! | `noop` | A server that shows the cost of gRPC alone |
 //! | `usage`, `http` | CPU, memory and disk usage; scraping metrics |
-//! | `stats`, `report` | Medians, quartiles and paired ratios; text and JSON output |
+//! | `stats`, `quantities`, `report` | Medians, quartiles and paired ratios; text and JSON output |
 //!
 //! # Fairness
 //!
@@ -39,6 +40,7 @@ mod http;
 mod interleave;
 mod noop;
 mod process;
+mod quantities;
 mod report;
 mod rounds;
 mod stats;
@@ -49,6 +51,7 @@ mod transactions;
 mod trial;
 mod usage;
 mod versus;
+mod watch;
 
 use std::fs;
 use std::io::Write as _;
@@ -58,7 +61,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use args::{Args, Command, CrdtArgs, Output, TableArgs, TxnArgs};
+use args::{Args, Command, CrdtArgs, Output, TableArgs};
 use cluster::ClusterSetup;
 use error::KvbenchError;
 use report::{BenchReport, MachineInfo};
@@ -83,7 +86,14 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
     match &args.command {
         None => compare(args),
         Some(Command::Table(args)) => make_table(args),
-        Some(Command::Txn(args)) => measure_transactions(args),
+        Some(Command::Txn(args)) => {
+            let setup = args.common.setup(args.shards, None)?;
+            measure_quantities(&setup, args.common.output, transactions::run(args, &setup))
+        }
+        Some(Command::Watch(args)) => {
+            let setup = args.setup()?;
+            measure_quantities(&setup, args.common.output, watch::run(args, &setup))
+        }
         Some(Command::Crdt(args)) => measure_crdts(args),
         Some(Command::Noop { listen }) => {
             run_interruptible(noop::serve(*listen, table::VALUE_SIZE))
@@ -110,19 +120,22 @@ fn make_table(args: &TableArgs) -> Result<(), KvbenchError> {
     })
 }
 
-/// Runs `kvbench txn`.
-fn measure_transactions(args: &TxnArgs) -> Result<(), KvbenchError> {
-    let setup = args.common.setup(args.shards, None)?;
-    let machine = machine(&setup)?;
+/// Runs `kvbench txn` or `kvbench watch`.
+fn measure_quantities(
+    setup: &ClusterSetup,
+    output: Output,
+    run: impl Future<Output = Result<Vec<quantities::Row>, KvbenchError>>,
+) -> Result<(), KvbenchError> {
+    let machine = machine(setup)?;
     for note in notes(&setup.directory) {
         eprintln!("note: {note}");
     }
-    let rows = run_interruptible(transactions::run(args, &setup))?;
-    print(match args.common.output {
+    let rows = run_interruptible(run)?;
+    print(match output {
         Output::Json => {
             serde_json::to_string(&serde_json::json!({"machine": machine, "rows": rows}))
         }
-        Output::Table => Ok(transactions::table(&rows)),
+        Output::Table => Ok(quantities::table(&rows)),
     })
 }
 

@@ -2,24 +2,12 @@
 
 mod bank;
 
-use comfy_table::{CellAlignment, Table, presets};
-use serde::Serialize;
-
 use super::args::TxnArgs;
 use super::cluster::{Cluster, ClusterSetup, StoreKind};
 use super::error::KvbenchError;
-use super::stats::Quartiles;
+use super::quantities::{self, Round, Row};
 use super::trial::Servers;
 use bank::{Bank, Load};
-
-/// One quantity over all rounds.
-#[derive(Debug, Serialize)]
-pub(super) struct Row {
-    name: String,
-    #[serde(flatten)]
-    quartiles: Quartiles,
-    rounds: Vec<f64>,
-}
 
 /// Runs all rounds on a new cluster.
 ///
@@ -30,15 +18,8 @@ pub(super) async fn run(args: &TxnArgs, setup: &ClusterSetup) -> Result<Vec<Row>
     let rounds = rounds(args, &cluster.endpoints()).await;
     cluster.check_alive()?;
     let rounds = rounds.map_err(|why| KvbenchError::Trial { trial: "transactions".into(), why })?;
-    let rows = rounds.first().into_iter().flatten().enumerate().filter_map(|(at, (name, _))| {
-        let rounds: Vec<f64> = rounds.iter().map(|round| round[at].1).collect();
-        Some(Row { name: name.clone(), quartiles: Quartiles::of(rounds.clone())?, rounds })
-    });
-    Ok(rows.collect())
+    Ok(quantities::rows(&rounds))
 }
-
-/// The name and value of each quantity in one round.
-type Round = Vec<(String, f64)>;
 
 async fn rounds(args: &TxnArgs, endpoints: &[String]) -> Result<Vec<Round>, String> {
     let bank = Bank::open(endpoints, args.accounts).await.map_err(|error| error.to_string())?;
@@ -73,20 +54,4 @@ async fn round(bank: &Bank, args: &TxnArgs) -> Result<Round, String> {
         (format!("{few}: median commits of a client"), hot.median_per_client as f64),
         ("failed operations".into(), failed as f64),
     ])
-}
-
-/// Formats the rows with their extremes, since one round with a starved client matters.
-pub(super) fn table(rows: &[Row]) -> String {
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["", "median", "lowest", "highest"]);
-    for Row { name, quartiles, rounds } in rows {
-        let extreme =
-            |pick: fn(f64, f64) -> f64| rounds.iter().copied().fold(quartiles.median, pick);
-        let values = [quartiles.median, extreme(f64::min), extreme(f64::max)];
-        table.add_row([name.clone()].into_iter().chain(values.map(|value| format!("{value:.2}"))));
-    }
-    for column in table.column_iter_mut().skip(1) {
-        column.set_cell_alignment(CellAlignment::Right);
-    }
-    table.to_string()
 }

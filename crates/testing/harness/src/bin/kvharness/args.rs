@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use quorate_checker::Ack;
+use quorate_checker::coordination::Subject;
 use quorate_harness::containers::Containers;
 use quorate_harness::faults::FaultKind;
 use quorate_harness::keyspace::Keyspace;
@@ -161,7 +162,7 @@ pub(crate) struct RunArgs {
           value_parser = clap::value_parser!(u32).range(1..=256))]
     shards: u32,
     /// Run in a new keyspace: hash, range, list or round-robin [default: the default keyspace, or
-    /// round-robin for the stream workload]
+    /// the kind that the workload needs]
     #[arg(long, value_name = "KIND", value_parser = partitioner)]
     partition: Option<Partitioner>,
     /// Number of extra nodes that hold read replicas of the new keyspace, 0 to 4
@@ -197,6 +198,9 @@ pub(crate) struct RunArgs {
     /// Seeded bug to enable; needs a kvnode built with the seeded-bugs feature
     #[arg(long, value_name = "NAME", requires = "kvnode")]
     bug: Option<String>,
+    /// Omit the fences of the lock workload, which then ends in a violation
+    #[arg(long)]
+    unfenced: bool,
     /// Directory for the report, the history and the logs [default: a new temporary one]
     #[arg(long, value_name = "DIR")]
     pub(crate) out: Option<PathBuf>,
@@ -225,6 +229,7 @@ impl RunArgs {
         if self.workload.crdt().is_some() {
             self.check_crdt()?;
         }
+        self.check_coordination()?;
         if is_stream != (partition == Some(Partitioner::RoundRobin)) {
             Err("--workload stream and --partition round-robin work only with each other")
         } else if self.ack == Ack::Leader && self.workload != Workload::Set {
@@ -234,9 +239,21 @@ impl RunArgs {
         } else if self.older.is_some() && (partition.is_some() || self.ack != Ack::Quorum) {
             Err("--older needs the default keyspace and --ack quorum")
         } else if self.workload.crosses_shards() && (self.shards < 2 || self.older.is_some()) {
-            Err("bank and list-append need --shards 2 or more, and do not support --older")
+            Err("workloads across shards need --shards 2 or more, and do not support --older")
         } else {
             Ok(partition.map(|partitioner| Keyspace { partitioner, readers: self.readers }))
+        }
+    }
+
+    fn check_coordination(&self) -> Result<(), &'static str> {
+        let (subject, is_listed) =
+            (self.workload.subject(), self.partition == Some(Partitioner::List));
+        if self.unfenced && subject != Some(Subject::Lock) {
+            Err("--unfenced needs --workload lock")
+        } else if subject.is_some() && (is_listed || self.ack != Ack::Quorum) {
+            Err("watch, snapshot and lock need --partition hash or range, and --ack quorum")
+        } else {
+            Ok(())
         }
     }
 
@@ -266,8 +283,8 @@ impl RunArgs {
             let crash = faults.iter().find(|kind| kind.crash_point().is_some());
             if let Some(kind) = crash.filter(|_| self.faults.kinds != FaultKind::ALL) {
                 return Err(format!(
-                    "{kind} needs --workload bank or list-append, and a --kvnode built with the \
-                     seeded-bugs feature"
+                    "{kind} needs --workload bank, list-append, watch, snapshot or lock, and a \
+                     --kvnode built with the seeded-bugs feature"
                 ));
             }
             faults.retain(|kind| kind.crash_point().is_none());
@@ -301,6 +318,7 @@ impl RunArgs {
             older: self.older.clone(),
             program: self.kvnode.clone(),
             bug: self.bug.clone(),
+            unfenced: self.unfenced,
             ..usual
         })
     }
@@ -479,6 +497,8 @@ mod tests {
             ("--workload crdt-set --nodes 4", "--nodes 3"),
             ("--workload crdt-set --faults split", "split does not work"),
             ("--faults repair", "repair does not work"),
+            ("--workload watch --unfenced", "--workload lock"),
+            ("--workload lock --partition list", "hash or range"),
             ("--readers 1", "--partition"),
             ("--workload stream --older kvnode", "default keyspace"),
             ("--workload bank --shards 1", "--shards 2"),

@@ -49,7 +49,7 @@ pub(crate) fn print_outcome(plan: &Plan, outcome: &Outcome, directory: &Path) ->
             "{name} keyspace: {splits} splits, {merges} merges, {reads} reads at read replicas"
         );
     }
-    if plan.workload.crosses_shards() {
+    if plan.workload.crosses_shards() && plan.workload.subject().is_none() {
         println!("{}", outcome.transactions);
     }
     println!("{}", outcome.report);

@@ -50,12 +50,14 @@ impl StoreClient for Etcd {
     }
 
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
-        let response = self.keys.next().put(PutRequest { key, value }).await;
+        let response = self.keys.next().put(PutRequest { key, value, lease: 0 }).await;
         response.map(drop).map_err(OperationError::from)
     }
 
     async fn put_all(&mut self, bundle: Vec<(Bytes, Bytes)>) -> Result<(), OperationError> {
-        let put = |(key, value)| Some(request_op::Request::RequestPut(PutRequest { key, value }));
+        let put = |(key, value)| {
+            Some(request_op::Request::RequestPut(PutRequest { key, value, lease: 0 }))
+        };
         let success = bundle.into_iter().map(|pair| RequestOp { request: put(pair) }).collect();
         let response = self.keys.next().txn(TxnRequest { compare: Vec::new(), success }).await;
         response.map(drop).map_err(OperationError::from)
@@ -83,7 +85,7 @@ impl StoreClient for Etcd {
         let is_at = compare::TargetUnion::ModRevision(revision.cast_signed());
         let target = compare::CompareTarget::Mod as i32;
         let compare = vec![Compare { target, key: key.clone(), target_union: Some(is_at) }];
-        let put = request_op::Request::RequestPut(PutRequest { key: key.clone(), value });
+        let put = request_op::Request::RequestPut(PutRequest { key: key.clone(), value, lease: 0 });
         let request = TxnRequest { compare, success: vec![RequestOp { request: Some(put) }] };
         let response = self.keys.next().txn(request).await;
         let response = response.map_err(OperationError::from)?.into_inner();

@@ -1,0 +1,122 @@
+//! Decides when a shard's change history is trimmed, how far, and with how many Ticks.
+
+use std::time::Duration;
+
+use quorate_state_machine::LogTime;
+
+/// Changes are kept for an extra tenth of the retention, up to this long. They then share Ticks,
+/// and a shard that has become idle is rarely woken.
+const GRACE_MAX: Duration = Duration::from_secs(60);
+
+/// A history over its size limit is trimmed to this fraction below it.
+const HEADROOM_DIVISOR: u64 = 16;
+
+/// The most trimming Ticks that a shard has in flight.
+const WINDOW_MAX: u64 = 64;
+
+/// A change history that is not empty.
+pub(super) struct Retained {
+    /// A lower bound on the time of its oldest change.
+    pub oldest: LogTime,
+    /// The compaction point, or `None` if the shard no longer records.
+    pub readable_after: Option<LogTime>,
+    /// The resolved time. No watcher can have seen the changes after it.
+    pub resolved: LogTime,
+    pub bytes: u64,
+}
+
+/// How much history a shard may keep.
+pub(super) struct Limits {
+    pub age: Duration,
+    pub bytes: u64,
+}
+
+/// Removes the changes up to a time, and later ones until enough bytes are freed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Trim {
+    pub up_to: LogTime,
+    pub free_bytes: u64,
+}
+
+impl Limits {
+    /// Returns the trim that is due, if any.
+    pub fn trim(&self, retained: &Retained, now_ms: u64) -> Option<Trim> {
+        let Retained { oldest, readable_after, resolved, bytes } = *retained;
+        let ago =
+            |age: Duration| LogTime::from_millis(now_ms.saturating_sub(age.as_millis() as u64));
+        let target = self.bytes - self.bytes / HEADROOM_DIVISOR;
+        let free_bytes = if bytes > self.bytes { bytes - target } else { 0 };
+        let is_unreadable = readable_after.is_none_or(|point| oldest <= point);
+        let is_old = oldest <= ago(self.age + (self.age / 10).min(GRACE_MAX));
+        let is_due = is_unreadable || oldest <= resolved && (is_old || free_bytes > 0);
+        is_due.then(|| Trim { up_to: ago(self.age), free_bytes })
+    }
+}
+
+/// The number of Ticks in each round of a pass. A Tick removes a limited number of changes, and
+/// clients can add more than that during one commit.
+#[derive(Default)]
+pub(super) struct Window {
+    /// The size of the history at the last round, and that round's Ticks.
+    last: Option<(u64, u64)>,
+}
+
+impl Window {
+    /// Takes the current size of the history, and doubles the window unless it has shrunk.
+    pub fn ticks(&mut self, bytes: u64) -> u64 {
+        let ticks = match self.last {
+            None => 1,
+            Some((before, ticks)) if bytes < before => ticks,
+            Some((_, ticks)) => (ticks * 2).min(WINDOW_MAX),
+        };
+        self.last = Some((bytes, ticks));
+        ticks
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: Limits = Limits { age: Duration::from_secs(10), bytes: 1_600 };
+
+    fn at(seconds: u64) -> LogTime {
+        LogTime::from_millis(seconds * 1_000)
+    }
+
+    fn retained(bytes: u64) -> Retained {
+        Retained { oldest: at(100), readable_after: Some(at(50)), resolved: at(105), bytes }
+    }
+
+    #[test]
+    fn changes_are_kept_for_the_retention_and_a_grace_period() {
+        assert_eq!(LIMITS.trim(&retained(1_600), 110_999), None);
+        let trim = Trim { up_to: at(101), free_bytes: 0 };
+        assert_eq!(LIMITS.trim(&retained(1_600), 111_000), Some(trim));
+    }
+
+    #[test]
+    fn the_size_limit_overrides_the_retention() {
+        let freed = |limits: Limits| limits.trim(&retained(1_601), 105_000).unwrap().free_bytes;
+        assert_eq!([LIMITS, Limits { bytes: 0, ..LIMITS }].map(freed), [101, 1_601]);
+    }
+
+    #[test]
+    fn an_intent_stops_the_trimming_of_readable_changes_only() {
+        let held =
+            |readable_after| Retained { resolved: at(99), readable_after, ..retained(9_999) };
+        let is_due = |point| LIMITS.trim(&held(point), 500_000).is_some();
+        assert_eq!([Some(at(50)), Some(at(100)), None].map(is_due), [false, true, true]);
+    }
+
+    #[test]
+    fn the_window_grows_until_trimming_outpaces_the_writers() {
+        let (mut window, mut bytes) = (Window::default(), 100);
+        let rounds = [(); 7].map(|()| {
+            let ticks = window.ticks(bytes);
+            bytes = bytes + 10 - ticks;
+            ticks
+        });
+        assert_eq!(rounds, [1, 2, 4, 8, 16, 16, 16]);
+    }
+}

@@ -1,0 +1,161 @@
+//! Waiting for a lock and taking it, on the leader of its key.
+
+use bytes::Bytes;
+use quorate_proto::duration::non_negative;
+use quorate_proto::raft::v1::CommandOperation;
+use quorate_proto::raft::v1::command_operation::Kind;
+use quorate_proto::v1::condition::Expect;
+use quorate_proto::v1::{
+    AcquireLockRequest, AcquireLockResponse, Condition, Failure, GetRequest, GetResponse,
+    LockHolder, ObserveLockRequest, RouteHint,
+};
+use quorate_store::Store;
+use quorate_store::context::RequestContext;
+use quorate_store::write::{WriteCommand, WriteGuards, WriteOutput};
+use tokio::time::Instant;
+
+use super::waits::{LockState, LockWaits, Subscription};
+use crate::metrics::Counts;
+use crate::replica::LedShard;
+
+pub(super) struct LockCall<'a> {
+    pub context: &'a RequestContext,
+    pub led: &'a LedShard,
+    pub counts: &'a Counts,
+    pub waits: &'a LockWaits,
+}
+
+impl LockCall<'_> {
+    pub async fn acquire(
+        &self,
+        request: AcquireLockRequest,
+    ) -> Result<AcquireLockResponse, Failure> {
+        let (lease, until) = (request.lease_id, self.end_of(request.wait));
+        // A single try ignores the queue, because the calls ahead may never take the lock.
+        let waits = request.wait.is_some();
+        let is_first = |state: &LockState| state.queue.is_first(lease, Instant::now());
+        let mut waiter =
+            Waiter::new(self.waits.subscribe(self.led, &request.key), lease, self.counts);
+        loop {
+            let found = self.read(&waiter.lock, &request.keyspace, &request.key).await?;
+            let revision = revision_of(&found);
+            if found.holder.as_ref().is_some_and(|holder| holder.lease_id == lease) {
+                return Ok(AcquireLockResponse { acquired: true, ..found });
+            }
+            if revision == 0 && (!waits || is_first(&waiter.lock.state.borrow())) {
+                let Some(taken) = self.take(&request).await? else { continue };
+                waiter.lock.report(revision_of(&taken));
+                return Ok(taken);
+            }
+            if Instant::now() >= until {
+                waiter.may_return = waits;
+                return Ok(found);
+            }
+            let is_news = |state: &LockState| state.revision == 0 || state.revision != revision;
+            waiter.lock.wait(until, |state| is_news(state) && is_first(state)).await;
+        }
+    }
+
+    pub async fn observe(
+        &self,
+        request: ObserveLockRequest,
+    ) -> Result<AcquireLockResponse, Failure> {
+        let (known, until) = (request.known_revision, self.end_of(request.wait));
+        let mut lock = self.waits.subscribe(self.led, &request.key);
+        loop {
+            let found = self.read(&lock, &request.keyspace, &request.key).await?;
+            if revision_of(&found) != known || Instant::now() >= until {
+                return Ok(found);
+            }
+            lock.wait(until, |state| state.revision != known).await;
+        }
+    }
+
+    fn end_of(&self, wait: Option<prost_types::Duration>) -> Instant {
+        Instant::now()
+            + wait.and_then(non_negative).unwrap_or_default().min(self.context.remaining())
+    }
+
+    /// Reads the holder linearizably.
+    async fn read(
+        &self,
+        lock: &Subscription,
+        keyspace: &str,
+        key: &Bytes,
+    ) -> Result<AcquireLockResponse, Failure> {
+        self.led.check_led()?;
+        let (store, context, route) = self.store();
+        let (key, keyspace) = (key.clone(), keyspace.to_owned());
+        let get = GetRequest { key, keyspace, route, ..GetRequest::default() };
+        let GetResponse { found, value, revision, create_revision, lease_id, log_time, .. } =
+            store.read(&context, &get).await?;
+        lock.report(revision);
+        let holder =
+            found.then_some(LockHolder { fence: create_revision, lease_id, value, revision });
+        Ok(AcquireLockResponse { acquired: false, holder, log_time })
+    }
+
+    /// Creates the key, or returns `None` if it exists.
+    async fn take(
+        &self,
+        request: &AcquireLockRequest,
+    ) -> Result<Option<AcquireLockResponse>, Failure> {
+        let AcquireLockRequest { key, lease_id, value, keyspace, .. } = request.clone();
+        let (store, context, route) = self.store();
+        let mut put = WriteCommand::batch(vec![CommandOperation {
+            key,
+            condition: Some(Condition { expect: Some(Expect::Absent(true)) }),
+            kind: Some(Kind::Put(value.clone())),
+            ..CommandOperation::default()
+        }]);
+        put.options.guards = WriteGuards::of([lease_id], Bytes::new(), 0);
+        (put.options.keyspace, put.options.route) = (keyspace, route);
+        let (revision, log_time) = match store.propose(&context, put).await? {
+            WriteOutput::Operations(done) if done.applied => (done.revision, done.log_time),
+            _ => return Ok(None),
+        };
+        self.counts.locks_acquired.inc();
+        let holder = Some(LockHolder { fence: revision, lease_id, value, revision });
+        Ok(Some(AcquireLockResponse { acquired: true, holder, log_time }))
+    }
+
+    /// Prepares a request to the store, whose timeouts must not include the wait so far.
+    fn store(&self) -> (Store, RequestContext, Option<RouteHint>) {
+        let context = RequestContext { started: Instant::now(), ..self.context.clone() };
+        let route = RouteHint { keyspace_id: self.led.keyspace(), ..RouteHint::default() };
+        (Store::new(self.led.node_ctx.clone()), context, Some(route))
+    }
+}
+
+fn revision_of(lock: &AcquireLockResponse) -> u64 {
+    lock.holder.as_ref().map_or(0, |holder| holder.revision)
+}
+
+/// A call in a lock's queue, which it leaves on drop.
+struct Waiter<'a> {
+    lock: Subscription,
+    lease: u64,
+    counts: &'a Counts,
+    may_return: bool,
+}
+
+impl<'a> Waiter<'a> {
+    fn new(lock: Subscription, lease: u64, counts: &'a Counts) -> Self {
+        lock.state.send_if_modified(|state| {
+            state.queue.enter(lease, Instant::now());
+            false
+        });
+        counts.lock_waiters.inc();
+        Self { lock, lease, counts, may_return: false }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.counts.lock_waiters.dec();
+        self.lock.state.send_if_modified(|state| {
+            state.queue.leave(self.lease, self.may_return, Instant::now());
+            state.revision == 0
+        });
+    }
+}

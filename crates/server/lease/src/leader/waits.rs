@@ -1,0 +1,136 @@
+//! Wakes the calls that wait for a lock to change.
+//!
+//! Any command can change a lock's key, and locks work without change history. One monitor per
+//! shard therefore rereads the awaited keys after the shard has applied something.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_raft::{GroupId, Index, Term};
+use quorate_state_machine::Record;
+use quorate_storage::{RowKey, RowKind};
+use quorate_store::context::RequestContext;
+use quorate_store::read;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
+
+use super::queue::Queue;
+use crate::replica::LedShard;
+
+/// How often a monitor checks its leadership and drops what nobody waits for.
+const PRUNE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// After a round, a monitor pauses this many times as long, which bounds its share of a core.
+const PAUSE_FACTOR: u32 = 10;
+
+/// What the waiters of one lock share.
+#[derive(Default)]
+pub(super) struct LockState {
+    /// The key's revision when it was last read; 0 = the lock was free.
+    pub revision: u64,
+    pub queue: Queue,
+    /// Whether the monitor has stopped.
+    is_closed: bool,
+}
+
+#[derive(Default)]
+struct ShardWaits {
+    locks: BTreeMap<Bytes, watch::Sender<LockState>>,
+    reread: Arc<Notify>,
+}
+
+/// The awaited locks of each leadership. Every entry has a running monitor.
+#[derive(Clone, Default)]
+pub(super) struct LockWaits(Arc<Mutex<BTreeMap<(GroupId, Term), ShardWaits>>>);
+
+impl LockWaits {
+    pub fn subscribe(&self, led: &LedShard, key: &[u8]) -> Subscription {
+        let mut shards = self.0.lock();
+        let waits = shards.entry(led.id()).or_insert_with(|| {
+            let waits = ShardWaits::default();
+            tokio::spawn(self.clone().monitor(led.clone(), waits.reread.clone()));
+            waits
+        });
+        let state = waits.locks.entry(Bytes::copy_from_slice(key)).or_default().clone();
+        Subscription { changes: state.subscribe(), state, reread: waits.reread.clone() }
+    }
+
+    async fn monitor(self, led: LedShard, reread: Arc<Notify>) {
+        let (applied, mut next) = (&led.shard.applied_index, Index(0));
+        let mut prunes = interval(PRUNE_INTERVAL);
+        prunes.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                _ = prunes.tick() => if self.prune(&led) { continue } else { return },
+                () = reread.notified() => {}
+                () = applied.wait(next) => {}
+            }
+            next = Index(applied.applied().0 + 1);
+            let started = Instant::now();
+            self.read_all(&led).await;
+            sleep(PRUNE_INTERVAL.min(started.elapsed() * PAUSE_FACTOR)).await;
+        }
+    }
+
+    /// Returns whether the monitor is still needed.
+    fn prune(&self, led: &LedShard) -> bool {
+        let (is_closed, now, mut shards) = (!led.is_led(), Instant::now(), self.0.lock());
+        let Some(waits) = shards.get_mut(&led.id()) else { return false };
+        waits.locks.retain(|_, lock| {
+            lock.send_if_modified(|state| {
+                state.is_closed = is_closed;
+                is_closed || (state.queue.prune(now) && state.revision == 0)
+            });
+            !is_closed && (lock.receiver_count() > 0 || !lock.borrow().queue.is_empty())
+        });
+        let is_needed = !waits.locks.is_empty();
+        if !is_needed {
+            shards.remove(&led.id());
+        }
+        is_needed
+    }
+
+    /// Ignores a failed read, because each waiter reads the key itself when its wait ends.
+    async fn read_all(&self, led: &LedShard) {
+        let locks = self.0.lock().get(&led.id()).map(|it| it.locks.clone()).unwrap_or_default();
+        let context = RequestContext::internal();
+        for (key, lock) in locks {
+            let key = RowKey::new(RowKind::User, led.keyspace(), &key);
+            if let Ok(row) = read::row(&led.node_ctx, &context, &led.shard, key).await
+                && let Ok(record) = row.map(Record::decode).transpose()
+            {
+                publish(&lock, record.map_or(0, |record| record.revision));
+            }
+        }
+    }
+}
+
+fn publish(lock: &watch::Sender<LockState>, revision: u64) -> bool {
+    lock.send_if_modified(|state| std::mem::replace(&mut state.revision, revision) != revision)
+}
+
+/// One call's interest in a lock.
+pub(super) struct Subscription {
+    pub state: watch::Sender<LockState>,
+    changes: watch::Receiver<LockState>,
+    reread: Arc<Notify>,
+}
+
+impl Subscription {
+    /// Publishes the revision that the call has seen. It may be older or newer than the monitor's,
+    /// so the monitor reads again if they differ.
+    pub fn report(&self, revision: u64) {
+        if publish(&self.state, revision) {
+            self.reread.notify_one();
+        }
+    }
+
+    /// Waits for a state, for the end of the leadership, or at most `until`.
+    pub async fn wait(&mut self, until: Instant, is_awaited: impl Fn(&LockState) -> bool) {
+        let _ = timeout_at(until, self.changes.wait_for(|it| it.is_closed || is_awaited(it))).await;
+    }
+}

@@ -1,0 +1,252 @@
+//! Brings calls to the leaders of their shards. Every attempt is routed by the newest map, so calls
+//! follow splits and merges.
+
+mod peers;
+mod retry;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream, select_all};
+use futures::{FutureExt, StreamExt};
+use quorate_multiraft::Leadership;
+use quorate_proto::duration::non_negative;
+use quorate_proto::raft::v1::call_shard_request::Call;
+use quorate_proto::raft::v1::{CallShardRequest, CallShardResponse, LeaseIds, LiveLease};
+use quorate_proto::v1::{Failure, MapShard, Reason};
+use quorate_raft::GroupId;
+use quorate_state_machine::leases::home_key;
+use quorate_store::context::RequestContext;
+use quorate_store::leases::LeaseUser;
+use quorate_store::node_context::NodeContext;
+use quorate_store::routing::other_replicas;
+use quorate_store::txn::TxnCoordinator;
+use tokio::time::Instant;
+
+use crate::leader::Leaders;
+use crate::replica::LedShard;
+use peers::Peers;
+use retry::Retry;
+
+/// How long a node that does not observe a shard's elections first waits for the presumed leader.
+const GUESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The most shards that a call to a whole keyspace asks at once.
+const SHARDS_AT_ONCE: usize = 32;
+
+type Answer = Result<CallShardResponse, Failure>;
+
+/// Leases with one home, and those of them that are alive.
+type HomeAnswer = (Vec<u64>, Result<Vec<LiveLease>, Failure>);
+
+/// A node's access to all shards.
+pub(crate) struct Router {
+    pub node_ctx: Arc<NodeContext>,
+    pub leaders: Leaders,
+    pub coordinator: Arc<dyn TxnCoordinator>,
+    peers: Peers,
+}
+
+impl Router {
+    pub fn new(
+        node_ctx: Arc<NodeContext>,
+        leaders: Leaders,
+        coordinator: Arc<dyn TxnCoordinator>,
+    ) -> Self {
+        Self { node_ctx, leaders, coordinator, peers: Peers::default() }
+    }
+
+    /// Prepares the calls of a client's request.
+    pub async fn for_client<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        name: &str,
+    ) -> Result<Calls<'a>, Failure> {
+        let keyspace = quorate_store::leases::resolve(&self.node_ctx, context, name).await?;
+        Ok(Calls { user: LeaseUser::of(context), ..self.calls(context, keyspace) })
+    }
+
+    /// Prepares calls that may use any lease.
+    pub fn calls<'a>(&'a self, context: &'a RequestContext, keyspace: u32) -> Calls<'a> {
+        Calls { router: self, context, keyspace, user: LeaseUser::default() }
+    }
+
+    /// Returns the shard that owns a key, or 0 if the keyspace is gone.
+    pub fn owner(&self, keyspace: u32, key: &[u8]) -> u64 {
+        let map = self.node_ctx.map.get();
+        map.and_then(|map| Some(map.proto().shard_in(keyspace, key)?.id)).unwrap_or(0)
+    }
+
+    /// Sends a request once, to the other node that most likely leads its shard.
+    async fn send(
+        &self,
+        mut context: RequestContext,
+        owner: &MapShard,
+        request: CallShardRequest,
+        retry: Retry,
+    ) -> Answer {
+        let node_ctx = &*self.node_ctx;
+        let local = node_ctx.engine.shards().get(GroupId(owner.id));
+        let Some(local) = local.filter(|it| !it.leadership().is_non_voter) else {
+            // The likeliest node may respond and yet know no leader, so the others get a turn.
+            let turn = if retry.count.is_multiple_of(2) { retry.count as usize / 2 } else { 0 };
+            let node = other_replicas(node_ctx, owner).into_iter().cycle().nth(turn);
+            let timeout = wait_of(&request) + GUESS_TIMEOUT * (1 + retry.count.min(1));
+            context.deadline = context.deadline.min(Instant::now() + timeout);
+            return self
+                .peers
+                .call(node_ctx, &context, node.ok_or_else(|| not_led(owner.id))?, request)
+                .await;
+        };
+        let mut changes = local.watch_leadership();
+        let leader = changes.borrow().leader.filter(|node| *node != node_ctx.node);
+        let node = leader.ok_or_else(|| not_led(owner.id))?;
+        tokio::select! {
+            biased;
+            answer = self.peers.call(node_ctx, &context, node, request) => answer,
+            // A paused leader does not respond at all.
+            _ = changes.wait_for(|now: &Leadership| now.leader != leader) => Err(not_led(owner.id)),
+        }
+    }
+}
+
+/// The calls of one request in one keyspace.
+pub(crate) struct Calls<'a> {
+    pub router: &'a Router,
+    pub context: &'a RequestContext,
+    pub keyspace: u32,
+    pub user: LeaseUser,
+}
+
+impl Calls<'_> {
+    /// Calls the owner of a key. `next` returns the key and the call of each attempt.
+    pub async fn to_key<K: AsRef<[u8]>>(&self, mut next: impl FnMut() -> (K, Call)) -> Answer {
+        let mut retry = Retry::default();
+        loop {
+            let (key, call) = next();
+            match self.attempt(self.router.owner(self.keyspace, key.as_ref()), call, retry).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => retry.pause(self.context, failure).await?,
+            }
+        }
+    }
+
+    /// Calls the homes of leases independently, and yields each answer as it arrives.
+    pub fn to_homes(&self, ids: Vec<u64>, call: fn(LeaseIds) -> Call) -> BoxStream<'_, HomeAnswer> {
+        self.scatter(ids, call, Retry::default())
+    }
+
+    fn scatter(
+        &self,
+        ids: Vec<u64>,
+        call: fn(LeaseIds) -> Call,
+        retry: Retry,
+    ) -> BoxStream<'_, HomeAnswer> {
+        let mut homes: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        for id in ids {
+            homes.entry(self.home(id)).or_default().push(id);
+        }
+        let ask = |(home, ids)| self.ask_home(home, ids, call, retry).flatten_stream().boxed();
+        select_all(homes.into_iter().map(ask)).boxed()
+    }
+
+    async fn ask_home(
+        &self,
+        home: u64,
+        ids: Vec<u64>,
+        call: fn(LeaseIds) -> Call,
+        mut retry: Retry,
+    ) -> BoxStream<'_, HomeAnswer> {
+        let answer = loop {
+            let failure = match self.attempt(home, call(LeaseIds { ids: ids.clone() }), retry).await
+            {
+                Ok(response) => break Ok(response.leases),
+                Err(failure) => failure,
+            };
+            if let Err(failure) = retry.pause(self.context, failure).await {
+                break Err(failure);
+            }
+            if ids.first().is_some_and(|id| self.home(*id) != home) {
+                return self.scatter(ids, call, retry);
+            }
+        };
+        stream::iter([(ids, answer)]).boxed()
+    }
+
+    fn home(&self, id: u64) -> u64 {
+        self.router.owner(self.keyspace, &home_key(id))
+    }
+
+    /// Reads leases linearizably, and returns those that are alive, in id order.
+    pub async fn live_leases(&self, ids: Vec<u64>) -> Result<Vec<LiveLease>, Failure> {
+        let (mut answers, mut alive) = (self.to_homes(ids, Call::Read), Vec::new());
+        while let Some((_, answer)) = answers.next().await {
+            alive.extend(answer?);
+        }
+        alive.sort_unstable_by_key(|lease| lease.id);
+        Ok(alive)
+    }
+
+    /// Calls every shard, even if some fail. A split or merge can make responses overlap.
+    pub async fn to_all(
+        &self,
+        call: Call,
+        mut each: impl FnMut(CallShardResponse),
+    ) -> Result<(), Failure> {
+        let (mut done, mut retry) = (BTreeSet::new(), Retry::default());
+        loop {
+            let map = self.router.node_ctx.map()?;
+            let mut attempts = Vec::new();
+            for &MapShard { id, .. } in map.proto().shards_in(self.keyspace) {
+                if !done.contains(&id) {
+                    attempts.push(self.attempt(id, call.clone(), retry).map(move |it| (id, it)));
+                }
+            }
+            let (mut answers, mut failed) =
+                (stream::iter(attempts).buffer_unordered(SHARDS_AT_ONCE), None);
+            while let Some((shard, answer)) = answers.next().await {
+                match answer {
+                    Ok(response) => {
+                        done.insert(shard);
+                        each(response);
+                    }
+                    Err(failure) => failed = Some(failure),
+                }
+            }
+            let Some(failure) = failed else { return Ok(()) };
+            retry.pause(self.context, failure).await?;
+        }
+    }
+
+    async fn attempt(&self, shard: u64, call: Call, retry: Retry) -> Answer {
+        let Router { node_ctx, leaders, .. } = self.router;
+        let map = node_ctx.map()?;
+        if map.proto().keyspace(self.keyspace).is_none_or(|it| it.is_dropping()) {
+            return Err(Failure::of(Reason::BadKeyspace, "the keyspace was dropped"));
+        }
+        let owner = map.shard(GroupId(shard)).ok_or_else(|| not_led(shard))?;
+        let request = CallShardRequest { shard, owner: self.user.0.clone(), call: Some(call) };
+        let (started, context) = (Instant::now(), self.context.clone());
+        let context = RequestContext { started, hops: 0, own_leases_only: false, ..context };
+        match LedShard::find(node_ctx, GroupId(shard)) {
+            Some(led) => Box::pin(leaders.serve(&context, &led, request)).await,
+            None => Box::pin(self.router.send(context, owner, request, retry)).await,
+        }
+    }
+}
+
+/// How long the leader may keep the request waiting.
+fn wait_of(request: &CallShardRequest) -> Duration {
+    let wait = match &request.call {
+        Some(Call::Acquire(acquire)) => acquire.wait,
+        Some(Call::Observe(observe)) => observe.wait,
+        _ => None,
+    };
+    wait.and_then(non_negative).unwrap_or_default()
+}
+
+pub(crate) fn not_led(shard: u64) -> Failure {
+    let message = format!("shard {shard} is unavailable: it has no known leader");
+    Failure { shard, ..Failure::of(Reason::NoLeader, message) }
+}

@@ -1,0 +1,68 @@
+//! Deletes keys whose lease has ended. A home does not know which shards have keys of its leases,
+//! so those shards ask it. Without an answer they delete nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use quorate_state_machine::leases;
+use quorate_store::context::RequestContext;
+use tokio::time::Instant;
+
+use super::tracked::Tracked;
+use crate::router::Router;
+
+/// The longest time between two checks of a lease. It bounds the life of a key that a revocation
+/// did not reach.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// A local shard, and leases whose checks it has started.
+pub(super) type Checks = (Arc<Tracked>, Vec<u64>);
+
+/// Runs checks of leases that have the same home.
+pub(super) async fn check(router: Arc<Router>, keyspace: u32, checks: Vec<Checks>) {
+    let ids: BTreeSet<u64> = checks.iter().flat_map(|(_, ids)| ids).copied().collect();
+    let context = RequestContext::internal();
+    let answer = router.calls(&context, keyspace).live_leases(ids.into_iter().collect()).await;
+    let Ok(alive) = answer else {
+        return checks.iter().for_each(|(shard, ids)| finish(shard, ids, |_| Some(Instant::now())));
+    };
+    let due = |millis| context.started + CHECK_INTERVAL_MAX.min(Duration::from_millis(millis));
+    let next: BTreeMap<_, _> = alive.iter().map(|it| (it.id, due(it.remaining_ms))).collect();
+    let mut work = Vec::new();
+    for (shard, ids) in &checks {
+        let (alive, ended) = ids.iter().partition(|id| next.contains_key(id));
+        work.push(join(reschedule(shard, alive, &next), purge(shard, ended)));
+    }
+    join_all(work).await;
+}
+
+/// Schedules the next check of those leases that still have keys in the shard.
+async fn reschedule(shard: &Tracked, alive: Vec<u64>, next: &BTreeMap<u64, Instant>) {
+    if alive.is_empty() {
+        return;
+    }
+    let ids = alive.clone();
+    let read = move |pin: &_, keyspace| {
+        let mut unused = BTreeSet::new();
+        for id in ids {
+            if leases::attached_keys(pin, keyspace, id, 1)?.is_empty() {
+                unused.insert(id);
+            }
+        }
+        Ok(unused)
+    };
+    let unused = shard.led.read(&RequestContext::internal(), read).await.unwrap_or_default();
+    finish(shard, &alive, |id| next.get(&id).copied().filter(|_| !unused.contains(&id)));
+}
+
+async fn purge(shard: &Tracked, ended: Vec<u64>) {
+    let purged = shard.led.purge(&RequestContext::internal(), ended.clone()).await;
+    finish(shard, &ended, |_| purged.is_err().then(Instant::now));
+}
+
+fn finish(shard: &Tracked, ids: &[u64], again: impl Fn(u64) -> Option<Instant>) {
+    let mut checks = shard.checks.lock();
+    ids.iter().for_each(|&id| checks.finish(id, again(id)));
+}

@@ -1,0 +1,99 @@
+//! What the sweeper knows about a shard during one term as its leader.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_proto::v1::Failure;
+use quorate_state_machine::leases;
+use quorate_store::context::RequestContext;
+use tokio::time::Instant;
+
+use super::schedule::Schedule;
+use crate::replica::LedShard;
+
+/// How long a new leader expires no lease, so that holders can renew after an outage. With the
+/// delays of the sweeper, keys are deleted within 3 s.
+const GRACE: Duration = Duration::from_millis(2_500);
+
+/// Stands for the absence of a deadline.
+pub(super) const NEVER: u64 = u64::MAX;
+
+const PAGE_LEASES: usize = 1_024;
+
+pub(super) struct Tracked {
+    pub led: LedShard,
+    /// A lower bound on the deadlines of the shard's leases, unless an expiry pass has taken it.
+    pub earliest_ms: AtomicU64,
+    /// The deadline of the most overdue lease, or [`NEVER`].
+    pub overdue_ms: AtomicU64,
+    /// The number of leases at the last count.
+    pub count: AtomicU64,
+    pub checks: Mutex<Schedule>,
+    grace_until: Mutex<Instant>,
+}
+
+impl Tracked {
+    pub fn new(led: LedShard) -> Self {
+        Self {
+            led,
+            earliest_ms: AtomicU64::new(NEVER),
+            overdue_ms: AtomicU64::new(NEVER),
+            count: AtomicU64::new(0),
+            checks: Mutex::default(),
+            grace_until: Mutex::new(Instant::now() + GRACE),
+        }
+    }
+
+    pub fn restart_grace(&self) {
+        *self.grace_until.lock() = Instant::now() + GRACE;
+    }
+
+    pub fn is_in_grace(&self) -> bool {
+        Instant::now() < *self.grace_until.lock()
+    }
+
+    /// Whether the shard has any rows of the kinds that include leases and attachments.
+    pub fn may_have_leases(&self) -> bool {
+        let counts = self.led.shard.reader.status().counts;
+        counts.other_bytes > counts.history_bytes
+    }
+
+    pub fn check_soon(&self, leases: impl IntoIterator<Item = u64>) {
+        let (mut checks, now) = (self.checks.lock(), Instant::now());
+        leases.into_iter().for_each(|lease| checks.add(lease, now));
+    }
+
+    /// Schedules a check of every lease that has keys here and is not alive here.
+    pub async fn load_attached(&self) -> Result<(), Failure> {
+        let mut next = Some(0);
+        while let Some(after) = next {
+            let read = move |pin: &_, keyspace| {
+                let ids = leases::attached_leases(pin, keyspace, after, PAGE_LEASES)?;
+                let mut unknown = Vec::new();
+                for &id in &ids {
+                    if !leases::get(pin, keyspace, id)?.is_some_and(|it| it.is_alive()) {
+                        unknown.push(id);
+                    }
+                }
+                Ok((unknown, ids.last().copied()))
+            };
+            let (unknown, last) = self.led.read(&RequestContext::internal(), read).await?;
+            self.check_soon(unknown);
+            next = last;
+        }
+        Ok(())
+    }
+
+    /// Updates `count`, unless a read fails.
+    pub async fn count_leases(&self) {
+        let (mut next, mut count) = (self.may_have_leases().then_some(0), 0);
+        while let Some(after) = next {
+            let read = move |pin: &_, keyspace| leases::list(pin, keyspace, after, PAGE_LEASES);
+            let Ok(page) = self.led.read(&RequestContext::internal(), read).await else { return };
+            count += page.iter().filter(|lease| lease.is_alive()).count() as u64;
+            next = page.last().map(|lease| lease.id);
+        }
+        self.count.store(count, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,111 @@
+//! The routes of the History service.
+//!
+//! tonic keeps a stream's encoding buffer at the size of its largest message. Thousands of idle
+//! watches would each hold that much, so their responses are encoded here instead.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::body::{Body as HttpBody, Frame};
+use hyper::http::header::CONTENT_TYPE;
+use hyper::http::{HeaderMap, Request, Response};
+use quorate_proto::codec::Codec;
+use quorate_proto::limits::DECODE_BYTES_MAX;
+use quorate_proto::v1::history_server::{self, History, HistoryServer};
+use quorate_proto::v1::{WatchRequest, WatchResponse};
+use quorate_service::direct;
+use quorate_service::history::HistoryService;
+use quorate_store::context::ResponseStream;
+use tonic::body::Body;
+use tonic::codec::Codec as _;
+use tonic::codegen::{BoxFuture, Service};
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::server::NamedService;
+use tonic::{Status, Streaming};
+
+/// The path of the Watch method.
+pub(crate) const WATCH: &str = "/quorate.v1.History/Watch";
+
+#[derive(Clone)]
+pub(crate) struct HistoryRoutes {
+    service: HistoryService,
+    generated: HistoryServer<HistoryService>,
+}
+
+impl HistoryRoutes {
+    pub(crate) fn new(service: HistoryService) -> Self {
+        let generated =
+            HistoryServer::new(service.clone()).max_decoding_message_size(DECODE_BYTES_MAX);
+        Self { service, generated }
+    }
+}
+
+impl NamedService for HistoryRoutes {
+    const NAME: &'static str = history_server::SERVICE_NAME;
+}
+
+impl Service<Request<Body>> for HistoryRoutes {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        // The generated server has the standard rejection of compressed requests.
+        let is_compressed =
+            request.headers().get("grpc-encoding").is_some_and(|it| it != "identity");
+        if request.uri().path() != WATCH || is_compressed {
+            return self.generated.call(request);
+        }
+        let service = self.service.clone();
+        Box::pin(async move { Ok(watch(service, request).await.unwrap_or_else(Status::into_http)) })
+    }
+}
+
+async fn watch(service: HistoryService, request: Request<Body>) -> Result<Response<Body>, Status> {
+    let (head, body) = request.into_parts();
+    let request = tonic::Request::from_http(Request::from_parts(head, decode(body).await?));
+    let (metadata, responses, _) = service.watch(request).await?.into_parts();
+    let mut response = Response::new(Body::new(WatchBody(Some(responses))));
+    *response.headers_mut() = metadata.into_headers();
+    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    Ok(response)
+}
+
+async fn decode(body: Body) -> Result<WatchRequest, Status> {
+    let decoder = Codec::<WatchResponse, WatchRequest>::default().decoder();
+    let mut messages = Streaming::new_request(decoder, body, None, Some(DECODE_BYTES_MAX));
+    let message = messages.message().await?;
+    messages.trailers().await?;
+    message.ok_or_else(|| Status::internal("it has no message"))
+}
+
+/// One frame for each response, and then the status. `None` after that.
+struct WatchBody(Option<ResponseStream<WatchResponse>>);
+
+impl HttpBody for WatchBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(responses) = &mut self.0 else { return Poll::Ready(None) };
+        let status = match ready!(responses.as_mut().poll_next(context)) {
+            Some(Ok(response)) => {
+                return Poll::Ready(Some(Ok(Frame::data(direct::encode(&response)))));
+            }
+            Some(Err(status)) => status,
+            None => Status::ok(""),
+        };
+        self.0 = None;
+        let mut trailers = HeaderMap::new();
+        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+    }
+}

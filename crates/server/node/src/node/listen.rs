@@ -1,0 +1,130 @@
+//! The listeners of a node, and the services behind them.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_listener::{ConnectionAcceptor, HEALTH_SERVICES, Services, serve_clients, serve_peers};
+use quorate_process::Fatal;
+use quorate_service::auth::AuthService;
+use quorate_service::cluster::ClusterService;
+use quorate_service::crdt::CrdtService;
+use quorate_service::history::HistoryService;
+use quorate_service::keyspaces::KeyspacesService;
+use quorate_service::kv::KvService;
+use quorate_service::leases::LeasesService;
+use quorate_service::middleware::Middleware;
+use quorate_service::txn::TxnService;
+use tokio::net::TcpListener;
+use tokio::signal::unix::Signal;
+use tokio::task::JoinHandle;
+use tonic_health::server::HealthReporter;
+use tracing::info;
+
+use super::Node;
+use crate::metrics::http;
+use crate::security;
+
+impl Node {
+    /// Starts the listeners, which respond with `STARTING` until the node is ready. Returns the
+    /// client listener's task, which finishes after its last connection.
+    pub(super) async fn listen(&self, hangup: Signal) -> Result<JoinHandle<()>, Fatal> {
+        let config = &self.config;
+        let clients = bind(config.listen, "--listen").await?;
+        let (reporter, _) = tonic_health::server::health_reporter();
+        for name in HEALTH_SERVICES {
+            let status = tonic_health::ServingStatus::NotServing;
+            reporter.set_service_status(name, status).await;
+        }
+        let services = self.services(reporter.clone());
+        let bodies = self.bodies.clone();
+        let is_shared = config.shares_listener() && !self.has_secret;
+        if let Some(address) = config.peer_listen.filter(|_| !is_shared) {
+            let bound = self.peers.spawn(bind(address, "--peer-listen")).await;
+            let peers = bound.map_err(|error| Fatal::Bug(error.to_string()))??;
+            let (services, config) = (services.clone(), config.clone());
+            let (metrics, stop) = (self.metrics.listener(), self.stop.clone());
+            let bodies = bodies.clone();
+            let acceptor =
+                ConnectionAcceptor::for_peers(self.tls.for_peers(), self.peer_service.clone());
+            self.peers.spawn(async move {
+                serve_peers(peers, acceptor, services, &config, bodies, metrics, stop).await;
+            });
+        }
+        if let Some(address) = config.metrics_listen {
+            let listener = http::bind(address).await?;
+            let (metrics, health) = (self.metrics.clone(), Arc::new(self.health.clone()));
+            let (tls, stop) = (self.tls.for_clients(), self.stop.clone().cancelled_owned());
+            tokio::spawn(http::serve(listener, tls, metrics, health, stop));
+        }
+        tokio::spawn(self.health.clone().report(reporter));
+        let (config, metrics) = (config.clone(), self.metrics.listener());
+        let stop = self.stop.clone();
+        let (authorizer, health) = (self.cell.authorizer.clone(), self.health.clone());
+        tokio::spawn(security::watch(
+            self.tls.clone(),
+            authorizer,
+            health,
+            self.metrics.clone(),
+            hangup,
+        ));
+        let acceptor = if is_shared {
+            ConnectionAcceptor::shared(self.cell.clone())
+        } else {
+            ConnectionAcceptor::for_clients(self.tls.for_clients(), self.cell.clone())
+        };
+        let clients = tokio::spawn(async move {
+            serve_clients(clients, acceptor, services, &config, bodies, metrics, stop).await;
+        });
+        let config = &self.config;
+        let (node, listen) = (config.node_id.0, config.listen);
+        let peers = config.peer_listen.map(tracing::field::display);
+        info!(node, %listen, peers, "node: listening");
+        Ok(clients)
+    }
+
+    fn services(&self, health: HealthReporter) -> Services {
+        let middleware = Middleware::new(self.cell.clone(), self.metrics.service.clone());
+        let cluster = ClusterService::new(
+            middleware.clone(),
+            self.config.clone(),
+            self.health.clone(),
+            self.controller.admin_handler(),
+        );
+        Services {
+            kv: KvService::new(middleware.clone()),
+            txn: TxnService::new(
+                middleware.clone(),
+                self.controller.admin_handler(),
+                Arc::new(self.data.clone()),
+            ),
+            history: HistoryService::new(
+                middleware.clone(),
+                Arc::new(self.data.clone()),
+                self.watches.clone(),
+            ),
+            leases: LeasesService::new(middleware.clone(), self.leases.clone()),
+            crdt: CrdtService::new(middleware.clone(), self.eventual.clone()),
+            keyspaces: KeyspacesService::new(
+                middleware.clone(),
+                self.controller.admin_handler(),
+                self.controller.keyspace_lister(),
+            ),
+            auth: AuthService::new(middleware, self.auth.clone(), self.has_secret),
+            records: self.auth.clone(),
+            cluster,
+            peer: self.peer_service.clone(),
+            controller: self.controller.clone(),
+            data: self.data.clone(),
+            changes: self.watches.clone(),
+            lease_shards: self.leases.clone(),
+            eventual: self.eventual.clone(),
+            health,
+        }
+    }
+}
+
+async fn bind(address: SocketAddr, flag: &str) -> Result<TcpListener, Fatal> {
+    TcpListener::bind(address).await.map_err(|error| {
+        Fatal::AddressTaken(format!("cannot listen on {address}: {error} ({flag})"))
+    })
+}

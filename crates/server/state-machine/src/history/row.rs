@@ -1,0 +1,130 @@
+//! The stored form of changes and deletion markers. The rows are in the shard's keyspace.
+//!
+//! The key of a change row is the commit time (8, big-endian) ‖ the user key.
+//!
+//! | bytes | field of the value |
+//! |---|---|
+//! | 1 | format = 1 |
+//! | 1 | cause: 1 write · 2 TTL · 3 lease |
+//! | var | revision |
+//! | 8, 8 | [`Links`]: `before` and `skip` |
+//! | var, n | the new record; empty for a deletion |
+//! | rest | the previous record; empty if the key was absent |
+//!
+//! A marker has the user key as its key. Its value is the format byte 1 and the time of the key's
+//! last deletion (8). It lasts as long as that change row, and is ignored while the key exists.
+
+use bytes::Bytes;
+use quorate_proto::limits::VALUE_BYTES_CEILING;
+use quorate_proto::v1::ChangeCause;
+use quorate_storage::{RECORD_BYTES_MAX, RowKey, RowKind};
+
+use crate::codec::{RowReader, put_varint, split_number};
+use crate::error::DecodeError;
+use crate::log_time::LogTime;
+use crate::record::Record;
+
+const FORMAT: u8 = 1;
+
+/// An upper bound on the fields before the records.
+const HEADER_BYTES_MAX: usize = 32;
+
+const _: () = assert!(2 * (VALUE_BYTES_CEILING + 1_024) <= RECORD_BYTES_MAX);
+
+/// One change of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangeEvent {
+    /// The key.
+    pub key: Bytes,
+    /// The commit time.
+    pub time: LogTime,
+    /// The index of the entry that made the change.
+    pub revision: u64,
+    /// What changed the key.
+    pub cause: ChangeCause,
+    /// The new record; `None` for a deletion.
+    pub record: Option<Record>,
+    /// The record that was replaced, if any.
+    pub previous: Option<Record>,
+}
+
+/// The times of earlier changes of the same key; 0 if there is none.
+#[derive(Clone, Copy)]
+pub(super) struct Links {
+    /// The previous change.
+    pub before: LogTime,
+    /// The last change in an earlier second, so that a read passes a hot key's second in one step.
+    pub skip: LogTime,
+}
+
+/// The value of a change row without its links. `R` is an owned or a borrowed [`Record`].
+pub(crate) struct ChangeRow<R = Record> {
+    pub cause: ChangeCause,
+    pub revision: u64,
+    pub record: Option<R>,
+    pub previous: Option<R>,
+}
+
+impl ChangeRow<&Record> {
+    pub(super) fn encode(&self, links: Links) -> Vec<u8> {
+        let records = [self.record, self.previous];
+        let [new_bytes, old_bytes] = records.map(|it| it.map_or(0, Record::encoded_len));
+        let mut out = Vec::with_capacity(HEADER_BYTES_MAX + new_bytes + old_bytes);
+        out.extend_from_slice(&[FORMAT, self.cause as u8]);
+        put_varint(&mut out, self.revision);
+        out.extend_from_slice(&links.before.0.to_le_bytes());
+        out.extend_from_slice(&links.skip.0.to_le_bytes());
+        put_varint(&mut out, new_bytes as u64);
+        records.into_iter().flatten().for_each(|record| record.encode_into(&mut out));
+        out
+    }
+}
+
+impl ChangeRow {
+    pub(super) fn decode(row: Bytes) -> Result<(Self, Links), DecodeError> {
+        let mut reader = RowReader::new(row, "a change row");
+        let cause = match reader.array()? {
+            [FORMAT, 1] => ChangeCause::Write,
+            [FORMAT, 2] => ChangeCause::Ttl,
+            [FORMAT, 3] => ChangeCause::Lease,
+            _ => return Err(reader.damaged("it has an unknown format or cause")),
+        };
+        let revision = reader.varint()?;
+        let links = Links { before: LogTime(reader.u64()?), skip: LogTime(reader.u64()?) };
+        let decode = |bytes: Bytes| (!bytes.is_empty()).then(|| Record::decode(bytes)).transpose();
+        let (record, previous) = (decode(reader.bytes()?)?, decode(reader.rest())?);
+        Ok((Self { cause, revision, record, previous }, links))
+    }
+}
+
+impl ChangeEvent {
+    pub(super) fn decode(row_key: &RowKey, row: Bytes) -> Result<Self, DecodeError> {
+        let (time, key) = split_number(row_key)?;
+        let (ChangeRow { cause, revision, record, previous }, _) = ChangeRow::decode(row)?;
+        let (key, time) = (Bytes::copy_from_slice(key), LogTime(time));
+        Ok(Self { key, time, revision, cause, record, previous })
+    }
+}
+
+pub(super) fn change_key(keyspace: u32, time: LogTime, key: &[u8]) -> RowKey {
+    RowKey::new(RowKind::Change, keyspace, &[&time.0.to_be_bytes(), key].concat())
+}
+
+pub(super) fn marker_key(keyspace: u32, key: &[u8]) -> RowKey {
+    RowKey::new(RowKind::Deletion, keyspace, key)
+}
+
+pub(super) fn encode_marker(time: LogTime) -> Vec<u8> {
+    [&[FORMAT][..], &time.0.to_le_bytes()].concat()
+}
+
+/// Returns the time of a marker; 0 if there is none.
+pub(super) fn decode_marker(row: Option<Bytes>) -> Result<LogTime, DecodeError> {
+    let Some(row) = row else { return Ok(LogTime(0)) };
+    let mut reader = RowReader::new(row, "a deletion marker");
+    if reader.u8()? != FORMAT {
+        return Err(reader.damaged("its format is not 1"));
+    }
+    let time = LogTime(reader.u64()?);
+    reader.end().map(|()| time)
+}

@@ -1,0 +1,126 @@
+//! Whether a shard records, and how far back its history reaches.
+//!
+//! The state is one row in keyspace 0 with the key `data`:
+//!
+//! | bytes | field of the value |
+//! |---|---|
+//! | 1 | format = 1 |
+//! | 1 | 0 stopped · 1 recording |
+//! | 8 | map epoch |
+//! | 8 | compaction point |
+//! | 8 | time of the oldest change, or 0 |
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_bugs::{Bug, Bugs};
+use quorate_storage::{RowKey, RowKind, StorageError};
+use thiserror::Error;
+
+use crate::codec::RowReader;
+use crate::error::{ApplyError, DecodeError};
+use crate::log_time::LogTime;
+use crate::rows::RowView;
+
+const FORMAT: u8 = 1;
+
+/// The settings and the extent of a shard's change history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HistoryState {
+    /// Whether changes are recorded.
+    pub recording: bool,
+    /// The epoch of the map that `recording` was taken from.
+    pub map_epoch: u64,
+    /// The compaction point: the earliest time to read at, or to watch after.
+    pub compacted: LogTime,
+    /// A lower bound on the time of the oldest change row; `None` means that there are no rows.
+    /// It is exact except between a split and the next trim.
+    pub oldest: Option<LogTime>,
+}
+
+/// Why the history cannot be read.
+#[derive(Debug, Error)]
+pub enum HistoryError {
+    /// The shard does not record.
+    #[error("the shard records no change history")]
+    NotRecording,
+    /// The requested time precedes the compaction point.
+    #[error("the change history starts at {point}")]
+    Compacted {
+        /// The compaction point.
+        point: LogTime,
+    },
+    /// A read failed, or a row is corrupt.
+    #[error(transparent)]
+    Failed(#[from] ApplyError),
+}
+
+impl From<StorageError> for HistoryError {
+    fn from(error: StorageError) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+impl From<DecodeError> for HistoryError {
+    fn from(error: DecodeError) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+impl HistoryState {
+    /// Checks that `rows` has every change after `time`. The state must come from the same pin as
+    /// the changes, or a concurrent trim would leave a gap.
+    pub(super) fn check_covers(rows: &impl RowView, time: LogTime) -> Result<(), HistoryError> {
+        match Self::decode(rows.row(&Self::key())?)? {
+            Self { recording: false, .. } => Err(HistoryError::NotRecording),
+            Self { compacted: point, .. } if time < point => Err(HistoryError::Compacted { point }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the row that a child inherits. It records only if all parents did, because it would
+    /// otherwise lack the past of some of its keys.
+    pub(crate) fn inherited_row(
+        parents: &[BTreeMap<RowKey, Bytes>],
+        bugs: Bugs,
+    ) -> Result<Option<(RowKey, Bytes)>, DecodeError> {
+        let states = parents.iter().map(|rows| Self::decode(rows.get(&Self::key()).cloned()));
+        let states = states.collect::<Result<Vec<_>, _>>()?;
+        let merged = states.into_iter().reduce(|a, b| a.merge(b, bugs));
+        Ok(merged.filter(|it| *it != Self::default()).map(|it| (Self::key(), it.encode().into())))
+    }
+
+    fn merge(self, other: Self, bugs: Bugs) -> Self {
+        let is_seeded =
+            bugs.when(Bug::MergeTakesEarlierPoint, || self.compacted != other.compacted);
+        let choose = if is_seeded { LogTime::min } else { LogTime::max };
+        Self {
+            recording: self.recording && other.recording,
+            map_epoch: self.map_epoch.max(other.map_epoch),
+            compacted: choose(self.compacted, other.compacted),
+            oldest: self.oldest.into_iter().chain(other.oldest).min(),
+        }
+    }
+
+    pub(super) fn key() -> RowKey {
+        RowKey::new(RowKind::Recording, 0, b"data")
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let numbers = [self.map_epoch, self.compacted.0, self.oldest.unwrap_or_default().0];
+        let numbers = numbers.into_iter().flat_map(u64::to_le_bytes);
+        [FORMAT, u8::from(self.recording)].into_iter().chain(numbers).collect()
+    }
+
+    /// Decodes the row, which a shard lacks until its first settings.
+    pub(crate) fn decode(row: Option<Bytes>) -> Result<Self, DecodeError> {
+        let Some(row) = row else { return Ok(Self::default()) };
+        let mut reader = RowReader::new(row, "the state of the change history");
+        let [FORMAT, mode @ (0 | 1)] = reader.array()? else {
+            return Err(reader.damaged("it has an unknown format or mode"));
+        };
+        let (map_epoch, compacted) = (reader.u64()?, LogTime(reader.u64()?));
+        let oldest = Some(LogTime(reader.u64()?)).filter(|time| time.0 != 0);
+        reader.end().map(|()| Self { recording: mode == 1, map_epoch, compacted, oldest })
+    }
+}

@@ -1,0 +1,129 @@
+//! How apply starts, extends and trims the history.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_bugs::{Bug, Bugs};
+use quorate_proto::limits::TXN_VISITED_BYTES_MAX;
+use quorate_proto::raft::v1::{HistorySettings, TrimHistory};
+use quorate_storage::{RowKey, RowKind};
+
+use super::row::{ChangeRow, Links, change_key, decode_marker, encode_marker, marker_key};
+use super::state::HistoryState;
+use crate::codec::split_number;
+use crate::error::ApplyError;
+use crate::log_time::LogTime;
+use crate::record::Record;
+use crate::rows::RowTransaction;
+
+/// The most change rows that one Tick removes.
+const TRIM_ROWS_MAX: usize = 4_096;
+
+impl HistoryState {
+    /// Starts or stops recording as of `time`, unless the settings are outdated.
+    pub(crate) fn configure(
+        &mut self,
+        settings: &HistorySettings,
+        time: LogTime,
+        rows: &mut impl RowTransaction,
+    ) -> Result<(), ApplyError> {
+        let HistorySettings { recording, map_epoch, .. } = *settings;
+        if map_epoch < self.map_epoch {
+            return Ok(());
+        }
+        let compacted = if recording == self.recording { self.compacted } else { time };
+        self.store(Self { recording, map_epoch, compacted, ..*self }, rows)
+    }
+
+    /// Returns whether a change needs a row. A transaction that was prepared before the compaction
+    /// point can commit before it too, where no reader looks.
+    pub(crate) fn records(&self, time: LogTime) -> bool {
+        self.recording && time > self.compacted
+    }
+
+    /// Records a change of the user row `key`.
+    pub(crate) fn append(
+        &mut self,
+        key: &RowKey,
+        time: LogTime,
+        change: &ChangeRow<&Record>,
+        rows: &mut impl RowTransaction,
+    ) -> Result<(), ApplyError> {
+        let (keyspace, key) = (key.keyspace(), key.key());
+        let before = match change.previous {
+            Some(record) => LogTime(record.log_time),
+            None => decode_marker(rows.get(&marker_key(keyspace, key))?)?,
+        };
+        let mut links = Links { before, skip: before };
+        if before.millis() / 1_000 == time.millis() / 1_000
+            && self.records(before)
+            && let Some(row) = rows.get(&change_key(keyspace, before, key))?
+        {
+            links.skip = ChangeRow::decode(row)?.1.skip;
+        }
+        // The times of a key increase, so the row is new.
+        rows.insert_new(&change_key(keyspace, time, key), &change.encode(links))?;
+        if change.record.is_none() {
+            rows.put(&marker_key(keyspace, key), encode_marker(time))?;
+        }
+        let oldest = Some(self.oldest.map_or(time, |oldest| oldest.min(time)));
+        self.store(Self { oldest, ..*self }, rows)
+    }
+
+    /// Removes the oldest changes, and moves the compaction point to the last one.
+    pub(crate) fn trim(
+        &mut self,
+        trim: &TrimHistory,
+        keyspace: u32,
+        resolved: LogTime,
+        rows: &mut impl RowTransaction,
+        bugs: Bugs,
+    ) -> Result<(), ApplyError> {
+        // Starting at the first key would step over the tombstones of earlier trims.
+        let Some(start) = self.oldest.map(|time| time.0.to_be_bytes()) else { return Ok(()) };
+        let mut next = Self { oldest: None, ..*self };
+        let (mut removed, mut bytes) = (Vec::new(), 0);
+        rows.scan(RowKind::Change, keyspace, &start, &[], false, &mut |key, row| {
+            // `remove` reports a corrupt key.
+            let time = LogTime(split_number(key).map_or(0, |(time, _)| time));
+            let is_requested = time.0 <= trim.up_to || (bytes as u64) < trim.free_bytes;
+            let qualifies = !next.records(time) || is_requested && time <= resolved;
+            if !qualifies || removed.len() == TRIM_ROWS_MAX || bytes >= TXN_VISITED_BYTES_MAX {
+                next.oldest = Some(time);
+                return ControlFlow::Break(());
+            }
+            next.compacted = next.compacted.max(time);
+            bytes += key.key().len() + row.len();
+            removed.push((key.clone(), row));
+            ControlFlow::Continue(())
+        })?;
+        removed.into_iter().try_for_each(|(key, row)| remove(&key, row, rows, bugs))?;
+        self.store(next, rows)
+    }
+
+    fn store(&mut self, next: Self, rows: &mut impl RowTransaction) -> Result<(), ApplyError> {
+        if *self != next {
+            rows.put(&Self::key(), next.encode())?;
+            *self = next;
+        }
+        Ok(())
+    }
+}
+
+/// Removes a change row, and its deletion marker unless a later deletion has replaced that.
+fn remove(
+    row_key: &RowKey,
+    row: Bytes,
+    rows: &mut impl RowTransaction,
+    bugs: Bugs,
+) -> Result<(), ApplyError> {
+    let (time, key) = split_number(row_key)?;
+    if ChangeRow::decode(row.clone())?.0.record.is_none() {
+        let marker = marker_key(row_key.keyspace(), key);
+        if decode_marker(rows.get(&marker)?)?.0 == time || bugs.is(Bug::TrimsNewerMarker) {
+            rows.delete(&marker)?;
+        }
+    }
+    rows.delete_known(row_key, row);
+    Ok(())
+}

@@ -1,0 +1,188 @@
+//! Closes a time in a local or remote shard.
+//!
+//! Stamps only grow, so once a shard has applied an entry at or above a time, only transactions
+//! that are already prepared can still commit below it. A shard that is behind logs an empty Tick.
+
+use std::sync::Arc;
+
+use quorate_multiraft::{AckPolicy, CancelFlag, Proposal, ProposalOutcome, Shard};
+use quorate_proto::raft::v1::data_client::DataClient;
+use quorate_proto::raft::v1::{CloseTimeRequest, CloseTimeResponse, Tick};
+use quorate_proto::v1::{Failure, Reason, TxnRange};
+use quorate_raft::{GroupId, NodeId};
+use quorate_state_machine::{LogTime, Watermark, command};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+use crate::context::{RequestContext, read_timeout};
+use crate::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
+use crate::intents::{key_locked, wait_deadline};
+use crate::node_context::NodeContext;
+use crate::recording::wait_until;
+use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, RETRY_DELAY, no_leader};
+use crate::time;
+
+/// How long a request waits for the ceiling to rise.
+const CEILING_WAIT_MS: u64 = 1_000;
+
+impl Forward for CloseTimeRequest {
+    type Response = CloseTimeResponse;
+    const ON_LOSS: LostResponse = LostResponse::Read;
+
+    fn connection(&self) -> ConnectionClass {
+        ConnectionClass::Waiting
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
+        Ok(DataClient::new(channel).close_time(head.map(|()| self.clone())).await?.into_inner())
+    }
+}
+
+/// Makes the log time of a shard reach `time`. A local follower may see that slightly later, and
+/// intents may still hold back the resolved time.
+///
+/// # Errors
+/// WRONG_SHARD if the shard was split or merged, TIME_AHEAD, NO_LEADER or READ_TIMEOUT.
+pub async fn close(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    shard: u64,
+    time: LogTime,
+) -> Result<(), Failure> {
+    let map_epoch = node_ctx.map.epoch();
+    let request = CloseTimeRequest { shard, time: time.0.max(1), range: None, map_epoch };
+    resolve(node_ctx, &subrequest(context), &request).await.map(drop)
+}
+
+/// The context of a call on behalf of a request, which may have used up its hops.
+pub(crate) fn subrequest(context: &RequestContext) -> RequestContext {
+    RequestContext { hops: 0, started: Instant::now(), stream_slot: None, ..context.clone() }
+}
+
+/// Makes the resolved time of the request's range reach its time.
+pub(crate) async fn resolve(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    request: &CloseTimeRequest,
+) -> Result<CloseTimeResponse, Failure> {
+    let until = wait_deadline(context);
+    let leader_deadline = until.min(context.started + LEADER_TIMEOUT);
+    let is_resolved = |now: &Watermark| times(now, request).resolved_time >= request.time;
+    loop {
+        let shard = node_ctx.engine.shards().get(GroupId(request.shard));
+        let Some(shard) = shard.filter(|it| it.is_serving() && !it.leadership().is_non_voter)
+        else {
+            return forward(node_ctx, context, request).await;
+        };
+        let watermark = shard.watermark();
+        if is_resolved(&watermark) {
+            return Ok(times(&watermark, request));
+        } else if watermark.sealed {
+            return Err(replaced(request.shard));
+        }
+        match routing::leader_of(&shard, shard.leadership()) {
+            LeaderLocation::Local if Instant::now() >= until => {
+                return Err(unresolved(&shard, &watermark, request));
+            }
+            LeaderLocation::Local if watermark.log_time.0 >= request.time => {}
+            LeaderLocation::Local => request_tick(node_ctx, &shard, LogTime(request.time))?,
+            _ if Instant::now() >= leader_deadline => {
+                return Err(no_leader(&shard, "no leader can be reached to close a time"));
+            }
+            LeaderLocation::Remote(leader) => {
+                if let Some(result) = ask_leader(node_ctx, context, &shard, leader, request).await {
+                    return result;
+                }
+            }
+            LeaderLocation::LocalNotReady | LeaderLocation::Unknown => {}
+        }
+        wait_until(&shard, until.min(Instant::now() + RETRY_DELAY), is_resolved).await;
+    }
+}
+
+/// The times of the request's range in a watermark.
+pub(crate) fn times(watermark: &Watermark, request: &CloseTimeRequest) -> CloseTimeResponse {
+    let resolved = match &request.range {
+        Some(TxnRange { start, end }) => watermark.resolved_time(start, end),
+        None => watermark.log_time,
+    };
+    CloseTimeResponse { log_time: watermark.log_time.0, resolved_time: resolved.0 }
+}
+
+/// Sends the request to the shard's other replicas.
+pub(crate) async fn forward(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    request: &CloseTimeRequest,
+) -> Result<CloseTimeResponse, Failure> {
+    let map = node_ctx.map()?;
+    let owner = map.shard(GroupId(request.shard)).ok_or_else(|| replaced(request.shard))?;
+    let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
+    routing::forward_to_replicas(node_ctx, context, owner, request, leader_deadline).await
+}
+
+/// Returns `None` if the leader did not respond, or was replaced meanwhile.
+async fn ask_leader(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    shard: &Shard,
+    leader: NodeId,
+    request: &CloseTimeRequest,
+) -> Option<Result<CloseTimeResponse, Failure>> {
+    let mut leadership = shard.watch_leadership();
+    tokio::select! {
+        forwarded = routing::forward_to(node_ctx, context, leader, request) => match forwarded {
+            Forwarded::Ok(response) => Some(Ok(response)),
+            Forwarded::Failed(failure) => Some(Err(failure)),
+            Forwarded::Lost(_) | Forwarded::NotSent(_) => None,
+        },
+        _ = leadership.wait_for(|now| now.leader != Some(leader)) => None,
+    }
+}
+
+/// Requests a Tick above `time`, unless the ceiling has yet to rise that far.
+fn request_tick(node_ctx: &NodeContext, shard: &Shard, time: LogTime) -> Result<(), Failure> {
+    let (group, epoch) = (shard.group, shard.epoch);
+    match time.millis().saturating_sub(time::ceiling(node_ctx).millis()) {
+        0 => {}
+        1..=CEILING_WAIT_MS => return Ok(()),
+        excess_ms => return Err(in_the_future(group.0, time, excess_ms)),
+    }
+    let (engine, metrics) = (node_ctx.engine.clone(), node_ctx.metrics.clone());
+    node_ctx.closers.request(group, time, move |after| {
+        metrics.calls.closing_ticks.inc();
+        let payload = command::encode(&mut command::tick(Tick::default(), 0), group.0, epoch);
+        let (reply, outcome) = oneshot::channel();
+        let (ack, cancel) = (AckPolicy::Quorum, CancelFlag::default());
+        engine.propose_exempt(Proposal { group, payload, write: None, ack, after, reply, cancel });
+        async move {
+            let ProposalOutcome::Applied { log_time, .. } = outcome.await.ok()? else {
+                return None;
+            };
+            Some(LogTime(log_time)).filter(|stamp| *stamp >= after)
+        }
+    });
+    Ok(())
+}
+
+fn in_the_future(shard: u64, time: LogTime, excess_ms: u64) -> Failure {
+    let message =
+        format!("time {time} is in the future, {excess_ms} ms beyond what the clocks allow");
+    Failure { shard, log_time: time.0, ..Failure::of(Reason::TimeAhead, message) }
+}
+
+fn unresolved(shard: &Shard, watermark: &Watermark, request: &CloseTimeRequest) -> Failure {
+    let range = request.range.iter().filter(|_| watermark.log_time.0 >= request.time);
+    match range.flat_map(|it| watermark.scan_conflicts(&it.start, &it.end)).next() {
+        Some(oldest) => key_locked(shard, &oldest),
+        None => Failure { shard: request.shard, ..read_timeout("the shard to close its time") },
+    }
+}
+
+/// The failure for a shard whose keys have other owners by now.
+pub(crate) fn replaced(shard: u64) -> Failure {
+    let message = format!("shard {shard} is being split or merged; retry later");
+    Failure { shard, ..Failure::of(Reason::WrongShard, message) }
+}

@@ -1,0 +1,220 @@
+//! Cuts: times at which the shards of a keyspace form one consistent state.
+//!
+//! A fresh cut takes the greatest log time that a linearizable read finds in any shard, and closes
+//! it in the others. See docs/internals/history.md for why that splits no transaction.
+
+mod scope;
+mod strict;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use quorate_proto::raft::v1::{CloseTimeRequest, CloseTimeResponse};
+use quorate_proto::v1::{CutRequest, CutResponse, Failure, ReadOptions, Reason, TxnRange};
+use quorate_raft::GroupId;
+use quorate_state_machine::LogTime;
+use quorate_storage::{RowKind, ScanRange};
+use tokio::time::{Instant, sleep};
+
+use crate::closing::{self, subrequest};
+use crate::context::RequestContext;
+use crate::keyspace;
+use crate::node_context::NodeContext;
+use crate::outcome::retry_after;
+use crate::read::{Consistency, ReadRoute, ReadScope, ready_for};
+use crate::routing::{LEADER_TIMEOUT, RETRY_DELAY};
+
+pub use crate::closing::close;
+pub use crate::recording::{check_retention, compacted, not_recording, wait_for_recording};
+pub(crate) use scope::CutScope;
+pub use strict::{Barrier, StrictCuts};
+
+/// The number of shards that one cut queries at once.
+const SHARDS_AT_ONCE: usize = 128;
+
+/// The responses of a cut's shards.
+type ShardTimes = BTreeMap<u64, CloseTimeResponse>;
+
+/// Takes a fresh or strict cut of a whole keyspace.
+///
+/// # Errors
+/// Those of [`fresh`], or WRONG_KIND for a CRDT keyspace.
+pub async fn take(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    request: &CutRequest,
+    strict: &dyn StrictCuts,
+) -> Result<CutResponse, Failure> {
+    let keyspace = keyspace::resolve(node_ctx, context, &request.keyspace, None).await?;
+    let time = match request.strict {
+        true => strict::take(node_ctx, context, keyspace, strict).await?,
+        false => fresh(node_ctx, context, keyspace, &TxnRange::default()).await?,
+    };
+    Ok(CutResponse { time: time.0, strict: request.strict })
+}
+
+/// Returns a time that includes every write to `range` that a quorum has acknowledged, and none
+/// that starts later. It delays no writer.
+///
+/// # Errors
+/// Those of [`check_retention`], TIME_AHEAD, or the failure of a shard that is unavailable.
+pub async fn fresh(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    keyspace: u32,
+    range: &TxnRange,
+) -> Result<LogTime, Failure> {
+    Cut { node_ctx, context, keyspace, scope: CutScope::Range(range) }.fresh().await
+}
+
+/// Waits until every shard of a keyspace records its changes.
+///
+/// # Errors
+/// Those of [`check_retention`], or the failure of a shard that is unavailable.
+pub async fn wait_for_keyspace(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    keyspace: u32,
+) -> Result<(), Failure> {
+    let cut = Cut { node_ctx, context, keyspace, scope: CutScope::Range(&TxnRange::default()) };
+    cut.query(0, &ShardTimes::new()).await.map(drop)
+}
+
+/// Validates the options of a read. A snapshot read without a time gets that of a fresh cut, in
+/// `options` too, so that every node and retry reads the same state.
+pub(crate) async fn fix_level(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    keyspace: u32,
+    scope: CutScope<'_>,
+    options: &mut Option<ReadOptions>,
+) -> Result<Consistency, Failure> {
+    let level = Consistency::of(node_ctx, keyspace, options.as_ref())?;
+    let (Consistency::Snapshot(_), Some(ReadOptions { at, .. })) = (&level, options) else {
+        return Ok(level);
+    };
+    if *at == 0 {
+        // A scan holds no admission permit.
+        let _parked = matches!(scope, CutScope::Keys(_)).then(|| node_ctx.admission.reads.park());
+        *at = Box::pin(Cut { node_ctx, context, keyspace, scope }.fresh()).await?.0;
+    } else {
+        check_retention(node_ctx, context, keyspace).await?;
+    }
+    Ok(Consistency::Snapshot(LogTime(*at)))
+}
+
+/// Handles `Data.CloseTime`, for this node or another.
+///
+/// # Errors
+/// Those of [`close`] and [`wait_for_recording`], or KEY_LOCKED.
+pub async fn close_time(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    request: &CloseTimeRequest,
+) -> Result<CloseTimeResponse, Failure> {
+    let is_empty = |range: &TxnRange| !range.end.is_empty() && range.end <= range.start;
+    if request.shard == 0 || request.range.as_ref().is_some_and(is_empty) {
+        return Err(Failure::of(Reason::BadRequest, "a cut needs a shard and a non-empty range"));
+    }
+    node_ctx.map.observe_epoch(request.map_epoch);
+    match request.time {
+        0 => current_time(node_ctx, context, request).await,
+        _ => closing::resolve(node_ctx, context, request).await,
+    }
+}
+
+/// Reads a shard's time linearizably. A transaction is acknowledged before its participants reach
+/// its commit time, so this waits for intents like any other read.
+async fn current_time(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    request: &CloseTimeRequest,
+) -> Result<CloseTimeResponse, Failure> {
+    let shard = node_ctx.engine.shards().get(GroupId(request.shard));
+    let Some(shard) = shard.filter(|shard| shard.is_serving()) else {
+        return closing::forward(node_ctx, context, request).await;
+    };
+    let range = request.range.clone().map(|TxnRange { start, end }| {
+        let end = Some(end).filter(|end| !end.is_empty());
+        ScanRange { kind: RowKind::User, keyspace: shard.span.keyspace(), start, end }
+    });
+    let scope = range.as_ref().map_or(ReadScope::Unchecked, ReadScope::Range);
+    match ready_for(node_ctx, context, &shard, &Consistency::Linearizable, &scope).await? {
+        ReadRoute::Local(_) => wait_for_recording(node_ctx, context, &shard).await?,
+        ReadRoute::Forward => return closing::forward(node_ctx, context, request).await,
+        ReadRoute::Reroute => return Err(closing::replaced(request.shard)),
+    }
+    let watermark = shard.watermark();
+    match watermark.sealed {
+        true => Err(closing::replaced(request.shard)),
+        false => Ok(closing::times(&watermark, request)),
+    }
+}
+
+/// A cut that is being taken.
+struct Cut<'a> {
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
+    keyspace: u32,
+    scope: CutScope<'a>,
+}
+
+impl Cut<'_> {
+    async fn fresh(&self) -> Result<LogTime, Failure> {
+        let current = self.query(0, &ShardTimes::new()).await?;
+        let latest = current.iter().map(|(shard, times)| (times.log_time, *shard)).max();
+        let (time, shard) = latest.unwrap_or_default();
+        if current.values().any(|times| times.resolved_time < time) {
+            self.query(time, &current).await.map_err(|failure| blame(shard, failure))?;
+        }
+        self.node_ctx.metrics.calls.fresh_cuts.inc();
+        Ok(LogTime(time))
+    }
+
+    /// Sends CloseTime to the owners of the scope, except those that are `known` to have reached
+    /// `time`. Follows splits and merges.
+    async fn query(&self, time: u64, known: &ShardTimes) -> Result<ShardTimes, Failure> {
+        let Self { node_ctx, context, keyspace, scope } = *self;
+        let until = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
+        loop {
+            let (mut calls, map_epoch) = (Vec::new(), node_ctx.map.epoch());
+            for (shard, range) in scope.owners(node_ctx, context, keyspace).await? {
+                if known.get(&shard).is_none_or(|times| times.resolved_time < time) {
+                    calls.push(CloseTimeRequest { shard, time, range: Some(range), map_epoch });
+                }
+            }
+            let calls = stream::iter(calls).map(|request| self.call(request));
+            match calls.buffer_unordered(SHARDS_AT_ONCE).try_collect().await {
+                Err(moved) if moved.reason() == Reason::WrongShard => {
+                    if Instant::now() + RETRY_DELAY >= until {
+                        return Err(unavailable(moved.shard, moved.message));
+                    }
+                }
+                result => return result,
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn call(&self, request: CloseTimeRequest) -> Result<(u64, CloseTimeResponse), Failure> {
+        Ok((request.shard, close_time(self.node_ctx, &subrequest(self.context), &request).await?))
+    }
+}
+
+/// Explains a TIME_AHEAD whose time the caller did not choose.
+fn blame(shard: u64, mut failure: Failure) -> Failure {
+    if failure.reason() == Reason::TimeAhead {
+        failure.message = format!(
+            "a cut must include shard {shard}, whose log {}; correct the clocks, or run `kvctl \
+             time accept {}`",
+            failure.message,
+            LogTime(failure.log_time).millis() + 1
+        );
+    }
+    failure
+}
+
+fn unavailable(shard: u64, message: String) -> Failure {
+    retry_after(Failure { shard, ..Failure::of(Reason::NoLeader, message) }, 100)
+}

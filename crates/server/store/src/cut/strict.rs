@@ -1,0 +1,74 @@
+//! Strict cuts: when to try a barrier, and when its time counts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_proto::v1::{Failure, Reason, TxnRange};
+use quorate_state_machine::LogTime;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::scope::CutScope;
+use super::{fresh, unavailable};
+use crate::context::{RequestContext, read_timeout};
+use crate::node_context::NodeContext;
+
+/// After a failed barrier, writers are left alone this many times as long as it lasted.
+const PAUSE_FACTOR: u32 = 4;
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+
+/// One attempt to stop the writers of all shards at the same instant.
+#[derive(Clone, Debug)]
+pub struct Barrier {
+    /// The id of the keyspace.
+    pub keyspace: u32,
+    /// All of its shards.
+    pub shards: Vec<u64>,
+    /// When the request arrived, in Unix microseconds. Younger transactions give way.
+    pub arrived_us: u64,
+}
+
+/// Runs the barriers of strict cuts, which use the commit protocol.
+pub trait StrictCuts: Send + Sync {
+    /// Raises and releases a barrier. Returns a time that separates the writes before it from those
+    /// after it. Dropping the future does not prolong the barrier.
+    fn run_barrier(&self, barrier: Barrier) -> BoxFuture<'_, Result<LogTime, Failure>>;
+}
+
+pub(super) async fn take(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    keyspace: u32,
+    strict: &dyn StrictCuts,
+) -> Result<LogTime, Failure> {
+    let arrived_us = node_ctx.clocks.median_ms(node_ctx.clock.moment()).saturating_mul(1_000);
+    let all = TxnRange::default();
+    let scope = CutScope::Range(&all);
+    loop {
+        // No writer is stopped unless every shard has just responded.
+        fresh(node_ctx, context, keyspace, &all).await?;
+        let owners = scope.owners(node_ctx, context, keyspace).await?;
+        let (shards, started) = (owners.keys().copied().collect(), Instant::now());
+        let barrier = strict.run_barrier(Barrier { keyspace, shards, arrived_us });
+        let late = |_| read_timeout("the shards of a strict cut");
+        let failure = match timeout_at(context.deadline, barrier).await.map_err(late)? {
+            Ok(time) => {
+                if scope.owners(node_ctx, context, keyspace).await? == owners {
+                    return Ok(time);
+                }
+                unavailable(0, "the keyspace's shards have changed".to_owned())
+            }
+            Err(failure) if matches!(failure.reason(), Reason::TimeAhead | Reason::DiskFull) => {
+                return Err(failure);
+            }
+            Err(failure) => failure,
+        };
+        let pause = (started.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN);
+        if pause >= context.remaining() {
+            let message = format!("the strict cut failed: {}", failure.message);
+            let retry_after = pause.try_into().ok();
+            return Err(Failure { retry_after, ..unavailable(failure.shard, message) });
+        }
+        sleep(pause).await;
+    }
+}

@@ -1,0 +1,119 @@
+//! Whether a keyspace and its shards keep a change history, and the errors if they do not.
+
+use std::sync::Arc;
+
+use quorate_multiraft::{Leadership, Shard};
+use quorate_proto::keyspace::{DEFAULT_KEYSPACE, is_default};
+use quorate_proto::v1::{ClusterMap, Failure, Reason};
+use quorate_proto::version::HISTORY_LEVEL;
+use quorate_raft::Index;
+use quorate_state_machine::{LogTime, Watermark};
+use tokio::time::{Instant, sleep_until};
+
+use crate::context::RequestContext;
+use crate::intents::wait_deadline;
+use crate::keyspace::with_current_map;
+use crate::node_context::NodeContext;
+use crate::routing::{LEADER_TIMEOUT, no_leader};
+
+/// Checks that a keyspace has a retention. A failure is confirmed with the meta group.
+///
+/// # Errors
+/// NOT_OFFERED, BAD_KEYSPACE or NOT_RECORDING, or NO_LEADER if that cannot be confirmed.
+pub async fn check_retention(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    keyspace: u32,
+) -> Result<(), Failure> {
+    let context = RequestContext { started: Instant::now(), ..context.clone() };
+    with_current_map(node_ctx, &context, |map| has_retention(node_ctx, map.proto(), keyspace)).await
+}
+
+fn has_retention(node_ctx: &NodeContext, map: &ClusterMap, keyspace: u32) -> Result<(), Failure> {
+    if map.cluster_version < HISTORY_LEVEL {
+        let message = format!(
+            "snapshots and watches require cluster version {HISTORY_LEVEL}, which is reached once \
+             every node is upgraded and running; see `kvctl version`"
+        );
+        return Err(Failure::of(Reason::NotOffered, message));
+    }
+    let Some(keyspace) = map.keyspace(keyspace).filter(|it| !it.is_dropping()) else {
+        return Err(Failure::of(Reason::BadKeyspace, "the keyspace was dropped"));
+    };
+    if keyspace.settings().retention.is_none() && !node_ctx.config.default_retention.is_zero() {
+        let message = "the meta group's leader has not yet given the keyspace the default \
+                       retention; retry later, and check that all nodes have --default-retention";
+        return Err(Failure::of(Reason::NoLeader, message));
+    }
+    keyspace.settings().history_retention().map(drop).ok_or_else(|| not_recording(&keyspace.name))
+}
+
+/// Waits until a local replica records its changes, or is sealed.
+///
+/// # Errors
+/// Those of [`check_retention`], or NO_LEADER if recording does not start in time.
+pub async fn wait_for_recording(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    shard: &Shard,
+) -> Result<(), Failure> {
+    let is_ready = |now: &Watermark| now.history.recording || now.sealed;
+    if is_ready(&shard.watermark()) {
+        return Ok(());
+    }
+    let until = wait_deadline(context).min(Instant::now() + LEADER_TIMEOUT);
+    let mut maps = node_ctx.map.watch();
+    loop {
+        check_retention(node_ctx, context, shard.span.keyspace()).await?;
+        tokio::select! {
+            reached = wait_until(shard, until, is_ready) => {
+                let late = || no_leader(shard, "it has not yet started to record its changes");
+                return reached.map(drop).ok_or_else(late);
+            }
+            Ok(()) = maps.changed() => {}
+        }
+    }
+}
+
+/// Waits for a watermark that `is_reached`, until the deadline or the replica's removal.
+pub(crate) async fn wait_until(
+    shard: &Shard,
+    until: Instant,
+    is_reached: impl Fn(&Watermark) -> bool,
+) -> Option<Watermark> {
+    let mut leadership = shard.watch_leadership();
+    loop {
+        let next = Index(shard.applied_index.applied().0 + 1);
+        let watermark = shard.watermark();
+        if is_reached(&watermark) {
+            return Some(watermark);
+        }
+        tokio::select! {
+            () = shard.applied_index.wait(next) => {}
+            _ = leadership.wait_for(Leadership::is_outside_group) => return None,
+            () = sleep_until(until) => return None,
+        }
+    }
+}
+
+/// The failure for a keyspace without a retention.
+#[must_use]
+pub fn not_recording(keyspace: &str) -> Failure {
+    let name = if is_default(keyspace) { DEFAULT_KEYSPACE } else { keyspace };
+    let message = format!(
+        "the keyspace \"{name}\" keeps no change history, which watches and snapshots need; turn \
+         it on with `kvctl keyspace alter {name} --retention 10m`"
+    );
+    Failure::of(Reason::NotRecording, message)
+}
+
+/// The failure for a time before a shard's compaction `point`.
+#[must_use]
+pub fn compacted(shard: u64, wanted: LogTime, point: LogTime) -> Failure {
+    let message = format!(
+        "time {wanted} is compacted: the change history of shard {shard} starts at {point}; use a \
+         later time, or keep more history with --retention and --retention-bytes of `kvctl \
+         keyspace alter`"
+    );
+    Failure { shard, log_time: point.0, ..Failure::of(Reason::Compacted, message) }
+}

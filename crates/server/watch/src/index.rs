@@ -1,0 +1,67 @@
+//! Finds the subscribers whose range contains a key.
+//!
+//! Ranges are grouped by the prefix that their keys share. For watches of keys and prefixes, a
+//! search costs one lookup per distinct prefix length, however many watches there are.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use bytes::Bytes;
+
+use crate::keys::KeyRange;
+
+#[derive(Default)]
+pub(crate) struct RangeIndex {
+    by_length: BTreeMap<usize, HashMap<Bytes, Vec<Group>>>,
+    searches: u64,
+}
+
+/// The subscribers of one range.
+struct Group {
+    keys: KeyRange,
+    ids: BTreeSet<u64>,
+    /// The last search that found it.
+    found_in: u64,
+}
+
+impl RangeIndex {
+    pub fn insert(&mut self, keys: &KeyRange, id: u64) {
+        let prefix = keys.prefix();
+        let groups = self.by_length.entry(prefix.len()).or_default().entry(prefix).or_default();
+        if let Some(group) = groups.iter_mut().find(|group| group.keys == *keys) {
+            group.ids.insert(id);
+        } else {
+            groups.reserve_exact(1);
+            groups.push(Group { keys: keys.clone(), ids: [id].into(), found_in: 0 });
+        }
+    }
+
+    pub fn remove(&mut self, keys: &KeyRange, id: u64) {
+        let prefix = keys.prefix();
+        let Some(prefixes) = self.by_length.get_mut(&prefix.len()) else { return };
+        let Some(groups) = prefixes.get_mut(&prefix) else { return };
+        groups.retain_mut(|group| !(group.ids.remove(&id) && group.ids.is_empty()));
+        if groups.is_empty() {
+            prefixes.remove(&prefix);
+        }
+        if prefixes.is_empty() {
+            self.by_length.remove(&prefix.len());
+        }
+    }
+
+    /// Returns the subscribers of any of `keys`, each once.
+    pub fn find<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Vec<u64> {
+        self.searches += 1;
+        let mut ids = Vec::new();
+        for key in keys {
+            let tables = self.by_length.range_mut(..=key.len());
+            let groups = tables.filter_map(|(length, table)| table.get_mut(&key[..*length]));
+            for group in groups.flatten() {
+                if group.found_in != self.searches && group.keys.contains(key) {
+                    group.found_in = self.searches;
+                    ids.extend(&group.ids);
+                }
+            }
+        }
+        ids
+    }
+}

@@ -1,0 +1,245 @@
+//! Merges the pages of a watch's shards into one stream, and tracks what has been sent.
+//!
+//! Positions belong to spans of keys, so they survive any change of the shards. A new shard is read
+//! from the least position within it, and each event is filtered by the position of its own span.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::mem::take;
+
+use bytes::Bytes;
+use quorate_proto::v1::{Failure, WatchEvent};
+
+use crate::keys::Span;
+use crate::page::{Event, PAGE_BYTES_MAX, PAGE_BYTES_MIN, Page, Position};
+use crate::token::{Bookmark, PARTS_MAX, TokenCodec, malformed};
+
+/// The size that a response exceeds only with a single event.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// A watch's place in one shard.
+pub(crate) struct Cursor {
+    pub shard: u64,
+    /// Where the next page starts.
+    pub read: Position,
+    /// Everything before this has been sent.
+    sent: Position,
+    /// The events in `sent..read`.
+    queue: VecDeque<WatchEvent>,
+    /// The watched keys of the shard.
+    span: Span,
+    /// The inherited parts of `span`, while any of them is ahead of `sent`.
+    parts: Vec<(Span, Position)>,
+    /// The event at `read` is large, and is not read again until it is the next to be sent.
+    pub is_deferred: bool,
+}
+
+impl Cursor {
+    fn new(shard: u64, span: Span, parts: Vec<(Span, Position)>, after: u64) -> Self {
+        let least = parts.iter().map(|(_, position)| position).min();
+        let read = least.cloned().unwrap_or_else(|| Position::after(after));
+        let (sent, queue) = (read.clone(), VecDeque::new());
+        let mut cursor = Self { shard, read, sent, queue, span, parts, is_deferred: false };
+        cursor.update_sent(None);
+        cursor
+    }
+
+    fn positions(&self) -> impl Iterator<Item = (&Span, &Position)> {
+        let parts = self.parts.iter().map(|(span, position)| (span, position.max(&self.sent)));
+        parts.chain(self.parts.is_empty().then_some((&self.span, &self.sent)))
+    }
+
+    fn was_sent(&self, event: &WatchEvent) -> bool {
+        self.parts.iter().any(|(span, at)| event.order() < at.order() && span.contains(event.key()))
+    }
+
+    /// Moves `sent` up to the first queued event. It names a key only within `last_sent`, the time
+    /// of the event just taken.
+    fn update_sent(&mut self, last_sent: Option<u64>) {
+        match self.queue.front() {
+            Some(next) if last_sent == Some(next.time()) => self.sent = Position::of(next),
+            Some(next) if next.time() > self.sent.time => self.sent = Position::at(next.time()),
+            Some(_) => {}
+            None => {
+                self.sent = self.read.clone().within(&self.span.keys);
+                self.queue = VecDeque::new();
+            }
+        }
+        if self.parts.iter().all(|(_, position)| *position <= self.sent) {
+            self.parts = Vec::new();
+        }
+    }
+
+    /// A lower bound on the next event.
+    fn next(&self) -> (u64, &[u8]) {
+        self.queue.front().map_or(self.read.order(), Event::order)
+    }
+}
+
+pub(crate) struct Merge {
+    cursors: Vec<Cursor>,
+    /// Its parts are only those that no known shard owns.
+    bookmark: Bookmark,
+    ordered: bool,
+    until: u64,
+    /// The time up to which the cursors are known to cover all shards.
+    pub horizon: u64,
+    /// The time of the newest event seen.
+    newest: u64,
+    queued_bytes: usize,
+}
+
+impl Merge {
+    pub fn new(bookmark: Bookmark, ordered: bool, until: u64) -> Self {
+        let (cursors, horizon) = (Vec::new(), u64::MAX);
+        Self { cursors, bookmark, ordered, until, horizon, newest: 0, queued_bytes: 0 }
+    }
+
+    pub fn cursors(&self) -> &[Cursor] {
+        &self.cursors
+    }
+
+    /// Replaces the shards, each given with its watched keys. Fails if the spans of the token
+    /// overlap so much that they exceed [`PARTS_MAX`].
+    pub fn set_shards(&mut self, shards: Vec<(u64, Span)>) -> Result<(), Failure> {
+        let mut gone: BTreeMap<_, _> = self.cursors.drain(..).map(|it| (it.shard, it)).collect();
+        let kept: Vec<_> = shards.iter().map(|(shard, _)| gone.remove(shard)).collect();
+        let mut free = take(&mut self.bookmark.parts);
+        let inherited = gone.values().flat_map(Cursor::positions);
+        free.extend(inherited.map(|(span, position)| (span.clone(), position.clone())));
+        let (mut is_owned, mut count) = (vec![false; free.len()], 0);
+        for ((shard, span), kept) in shards.into_iter().zip(kept) {
+            let cursor = kept.unwrap_or_else(|| {
+                let parts = free.iter().zip(&mut is_owned).filter_map(|((part, at), is_owned)| {
+                    let part = part.intersection(&span)?;
+                    *is_owned = true;
+                    Some((part, at.clone()))
+                });
+                let parts = parts.collect();
+                Cursor::new(shard, span, parts, self.bookmark.after)
+            });
+            count += cursor.parts.len();
+            if count > PARTS_MAX {
+                return Err(malformed());
+            }
+            self.cursors.push(cursor);
+        }
+        // The token may come from a node with a newer map.
+        let unowned = free.into_iter().zip(is_owned).filter(|(_, is_owned)| !is_owned);
+        self.bookmark.parts = unowned.map(|(part, _)| part).collect();
+        self.queued_bytes = self.cursors.iter().flat_map(|it| &it.queue).map(Event::size).sum();
+        Ok(())
+    }
+
+    /// The page size for a watch that should hold about `window` bytes.
+    pub fn page_bytes(&self, window: usize) -> usize {
+        let pages = if self.ordered { self.cursors.len().max(1) } else { 1 };
+        (window / pages).max(PAGE_BYTES_MIN)
+    }
+
+    /// Whether cursor `i` has room for a page.
+    pub fn wants_page(&self, i: usize, window: usize) -> bool {
+        let cursor = &self.cursors[i];
+        cursor.queue.is_empty()
+            && cursor.read.time <= self.until
+            && (self.ordered || self.queued_bytes < window)
+            && (!cursor.is_deferred || self.cursors.iter().all(|it| cursor.next() <= it.next()))
+    }
+
+    /// Adds the page that cursor `i` wanted.
+    pub fn push(&mut self, i: usize, mut page: Page) {
+        let room = PAGE_BYTES_MAX + self.cursors.len() * PAGE_BYTES_MIN;
+        let cursor = &mut self.cursors[i];
+        if page.next <= cursor.read {
+            return;
+        }
+        page.events.retain(|event| event.time() <= self.until && !cursor.was_sent(event));
+        self.newest = self.newest.max(page.events.last().map_or(0, Event::time));
+        self.queued_bytes += page.size();
+        // An ordered watch needs a page of every shard, and each could end with a huge event.
+        let is_due = take(&mut cursor.is_deferred) && page.events.len() == 1;
+        if self.ordered
+            && self.queued_bytes > room
+            && !is_due
+            && let Some(large) = page.events.pop_if(|last| last.size() > PAGE_BYTES_MIN)
+        {
+            self.queued_bytes -= large.size();
+            (page.next, cursor.is_deferred) = (Position::of(&large), true);
+        }
+        cursor.read = page.next.min(Position::after(self.until));
+        cursor.queue = page.events.into();
+        cursor.update_sent(None);
+    }
+
+    /// The time that all shards must resolve before the events seen so far can be sent.
+    pub fn awaited_time(&self) -> u64 {
+        if self.ordered { self.newest } else { 0 }
+    }
+
+    /// Removes the events of the next response.
+    pub fn take_events(&mut self) -> Vec<WatchEvent> {
+        let picks = self.pick();
+        let mut events = Vec::with_capacity(picks.len());
+        for run in picks.chunk_by(|a, b| a == b) {
+            let cursor = &mut self.cursors[run[0]];
+            events.extend(cursor.queue.drain(..run.len()));
+            cursor.update_sent(events.last().map(Event::time));
+        }
+        self.queued_bytes -= events.iter().map(Event::size).sum::<usize>();
+        events
+    }
+
+    /// Returns the cursor of each event of the next response.
+    fn pick(&self) -> Vec<usize> {
+        if self.queued_bytes == 0 {
+            return Vec::new();
+        }
+        let horizon = Position::after(self.horizon);
+        let reads = self.cursors.iter().map(|cursor| &cursor.read);
+        let limit = self.ordered.then(|| reads.fold(&horizon, Ord::min).order());
+        let entry = |i: usize, n: usize| {
+            let event = self.cursors[i].queue.get(n)?;
+            let is_final = limit.is_none_or(|limit| event.order() < limit);
+            is_final.then(|| Reverse((event.order(), i, n, event.size())))
+        };
+        let mut heap: BinaryHeap<_> = (0..self.cursors.len()).filter_map(|i| entry(i, 0)).collect();
+        let (mut picks, mut bytes, mut last_time) = (Vec::new(), 0, 0);
+        while let Some(Reverse(((time, _), i, n, size))) = heap.pop() {
+            bytes += size;
+            let room = if time == last_time { RESPONSE_BYTES_MAX } else { PAGE_BYTES_MAX };
+            if bytes > room && !picks.is_empty() {
+                break;
+            }
+            picks.push(i);
+            last_time = time;
+            heap.extend(entry(i, n + 1));
+        }
+        picks
+    }
+
+    /// The time up to which every event has been taken.
+    pub fn progress(&mut self) -> u64 {
+        let times = self.cursors.iter().map(|cursor| cursor.sent.time.saturating_sub(1));
+        let least = times.fold(self.horizon.min(self.until), u64::min);
+        self.bookmark.progress = self.bookmark.progress.max(least);
+        self.bookmark.progress
+    }
+
+    /// Whether every event up to `until` has been taken.
+    pub fn is_finished(&self) -> bool {
+        self.bookmark.progress >= self.until
+            && self.cursors.iter().all(|cursor| cursor.sent.time > self.until)
+    }
+
+    pub fn token(&self, codec: &TokenCodec) -> Bytes {
+        let Bookmark { after, progress, parts } = &self.bookmark;
+        let unowned = parts.iter().map(|(span, position)| (span, position));
+        let parts = self.cursors.iter().flat_map(Cursor::positions).chain(unowned);
+        codec.encode(*after, *progress, parts)
+    }
+
+    #[cfg(test)]
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes
+    }
+}

@@ -1,0 +1,115 @@
+//! The task that fills a shard's feed, and closes the times that its watches wait for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_proto::raft::v1::ReadChangesRequest;
+use quorate_proto::v1::Reason;
+use quorate_state_machine::LogTime;
+use quorate_store::context::RequestContext;
+use quorate_store::cut;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::feed::Feed;
+use crate::page::{Event, PAGE_BYTES_MAX, Position};
+use crate::source::{RETRY_DELAY, Source};
+
+/// The least time between two requests to close a shard.
+const CLOSE_INTERVAL: Duration = Duration::from_millis(100);
+/// How far slow watches can hold a feed back before it skips to the present.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How long reads must fail before a shard counts as unavailable. It covers an election.
+const UNAVAILABLE_AFTER: Duration = Duration::from_secs(5);
+/// The age of a new change that suggests that the leader is delaying replication.
+const LATE_MS: u64 = 5;
+
+/// A feed and its task, which ends when this is dropped.
+pub(crate) struct Pump {
+    pub feed: Arc<Feed>,
+    task: JoinHandle<()>,
+}
+
+impl Pump {
+    pub fn spawn(source: Arc<Source>, shard: u64, feed: Arc<Feed>) -> Self {
+        let shared = feed.clone();
+        let task = tokio::spawn(async move {
+            tokio::join!(fill(&source, shard, &shared), close_times(&source, shard, &shared));
+        });
+        Self { feed, task }
+    }
+}
+
+impl Drop for Pump {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn fill(source: &Source, shard: u64, feed: &Feed) {
+    let bytes_max = PAGE_BYTES_MAX as u32;
+    let mut request = ReadChangesRequest { shard, bytes_max, ..Default::default() };
+    let (mut head, mut failing_since): (Option<Position>, Option<Instant>) = (None, None);
+    // The time without demand since the feed last had everything.
+    let mut paused = Duration::ZERO;
+    loop {
+        if failing_since.is_none() {
+            let started = Instant::now();
+            feed.wait_for_demand().await;
+            paused += started.elapsed();
+        }
+        head = head.filter(|_| paused <= PAUSE_MAX);
+        request.from = head.clone().map(Into::into);
+        let started = Instant::now();
+        let page = match source.read(&request).await {
+            Ok(page) => page,
+            // Each watch finds out from the rows whether it has lost anything.
+            Err(failure) if failure.reason() == Reason::Compacted && head.is_some() => {
+                head = None;
+                continue;
+            }
+            Err(_) => {
+                let since = failing_since.get_or_insert(started);
+                feed.set_unavailable(since.elapsed() >= UNAVAILABLE_AFTER);
+                sleep(RETRY_DELAY).await;
+                continue;
+            }
+        };
+        failing_since = None;
+        feed.set_unavailable(false);
+        if page.size() < PAGE_BYTES_MAX / 2 {
+            paused = Duration::ZERO;
+        }
+        let first_ms = page.events.first().map(|event| LogTime(event.time()).millis());
+        match head.replace(page.next.clone()) {
+            None => feed.restart(page.next),
+            Some(old) if old == page.next => {}
+            Some(_) => {
+                let is_late = |ms| ms + LATE_MS <= source.node_ctx.clock.unix_millis();
+                if feed.publish(page) && first_ms.is_some_and(is_late) {
+                    source.expedite(shard);
+                }
+            }
+        }
+    }
+}
+
+async fn close_times(source: &Source, shard: u64, feed: &Feed) {
+    let mut closed = 0;
+    loop {
+        let time = feed.take_close_request().await;
+        if time <= closed {
+            continue;
+        }
+        let context = RequestContext::internal();
+        let close = |time| Box::pin(cut::close(&source.node_ctx, &context, shard, time));
+        match close(LogTime(time)).await {
+            Ok(()) => closed = time,
+            // A time from a wrong clock must not displace the requests of other watches.
+            Err(failure)
+                if failure.reason() == Reason::TimeAhead && close(source.now()).await.is_ok() => {}
+            Err(_) => feed.request_close(time),
+        }
+        sleep_until(context.started + CLOSE_INTERVAL).await;
+    }
+}

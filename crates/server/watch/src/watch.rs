@@ -1,0 +1,371 @@
+//! The loop of one watch.
+//!
+//! A watch runs only while its consumer polls it, and may be left unpolled at any `await`. Work
+//! that takes a shared resource, such as a thread or a stream to a peer, therefore runs as a job.
+
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_proto::raft::v1::ReadChangesRequest;
+use quorate_proto::v1::{Failure, Reason, TxnRange, WatchEvent, WatchRequest, WatchResponse};
+use quorate_store::context::RequestContext;
+use quorate_store::outcome::retry_after;
+use quorate_store::{cut, keyspace};
+use tokio::task::{JoinError, JoinSet, coop};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+
+use crate::feed::Subscription;
+use crate::hub::{Hub, Registration};
+use crate::keys::KeyRange;
+use crate::merge::Merge;
+use crate::page::{Event, Page, Position};
+use crate::plan::Plan;
+use crate::pump::Pump;
+use crate::schedule::Schedule;
+use crate::source::RETRY_DELAY;
+use crate::token::{Bookmark, TokenCodec};
+
+/// The pages that one watch reads from the rows at a time.
+const FETCHES_MAX: usize = 4;
+/// How often a busy watch updates its positions in the shards that have no events for it.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The wait before a map sync, which limits their rate and lets watches share one.
+const SYNC_DELAY: Duration = Duration::from_millis(50);
+/// How long a watch outlasts failed reads of the rows before their shard counts as unavailable.
+const FETCH_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a watch continues without some of its shards, which another node might reach.
+const DEGRADED_MAX: Duration = Duration::from_secs(30);
+
+/// Where a cursor gets its pages.
+struct Input {
+    shard: u64,
+    subscription: Subscription,
+    /// The awaited time of the last read.
+    awaited: u64,
+    is_fetching: bool,
+    failing_since: Option<Instant>,
+    _pump: Arc<Pump>,
+}
+
+impl Input {
+    fn is_unavailable(&self) -> bool {
+        self.subscription.is_unavailable()
+            || self.failing_since.is_some_and(|since| since.elapsed() >= FETCH_PATIENCE)
+    }
+}
+
+enum Job {
+    Fetched {
+        shard: u64,
+        page: Result<Page, Box<Failure>>,
+    },
+    /// The node's map has all shards that existed at this time; 0 if the sync failed.
+    Synced(u64),
+}
+
+pub(crate) struct Watch {
+    hub: Arc<Hub>,
+    registration: Registration,
+    plan: Plan,
+    codec: TokenCodec,
+    merge: Merge,
+    /// One for each cursor of `merge`.
+    inputs: Vec<Input>,
+    /// The input to read first, so that a busy shard starves no other.
+    turn: usize,
+    window: usize,
+    map_epoch: u64,
+    jobs: JoinSet<Job>,
+    is_syncing: bool,
+    schedule: Schedule,
+    timer: Pin<Box<Sleep>>,
+    refresh_at: Instant,
+    batch_until: Option<Instant>,
+    /// Since when any of its shards has been unavailable.
+    degraded_since: Option<Instant>,
+}
+
+impl Watch {
+    pub async fn open(
+        hub: Arc<Hub>,
+        context: &RequestContext,
+        request: &WatchRequest,
+    ) -> Result<Box<Self>, Failure> {
+        let node_ctx = &hub.source.node_ctx;
+        let keyspace = keyspace::resolve(node_ctx, context, &request.keyspace, None).await?;
+        let plan = Plan::new(keyspace, request)?;
+        cut::check_retention(node_ctx, context, keyspace).await?;
+        let (map, keys) = (node_ctx.map()?, plan.span.keys.clone());
+        let layout = plan.layout(map.proto())?;
+        let registration = hub.register(layout.shards.len())?;
+        let range = TxnRange { start: keys.start.clone(), end: keys.end.clone() };
+        let codec = TokenCodec::new(&node_ctx.cluster_id, &map.proto().history, keyspace, keys);
+        let bookmark = match request.after {
+            _ if !request.resume_token.is_empty() => codec.decode(&request.resume_token)?,
+            0 => {
+                Bookmark::after(Box::pin(cut::fresh(node_ctx, context, keyspace, &range)).await?.0)
+            }
+            after => Bookmark::after(after),
+        };
+        let mut merge = Merge::new(bookmark, plan.ordered, plan.until);
+        merge.horizon = 0;
+        let mut watch = Box::new(Self {
+            registration,
+            codec,
+            merge,
+            inputs: Vec::new(),
+            turn: 0,
+            window: hub.window(),
+            map_epoch: 0,
+            jobs: JoinSet::new(),
+            is_syncing: false,
+            schedule: Schedule::new(layout.retention, plan.progress_interval, plan.until),
+            timer: Box::pin(sleep(Duration::ZERO)),
+            refresh_at: Instant::now(),
+            batch_until: None,
+            degraded_since: None,
+            plan,
+            hub,
+        });
+        watch.follow_map()?;
+        Ok(watch)
+    }
+
+    /// Returns the next response, or `None` after `until`.
+    pub async fn next(&mut self) -> Result<Option<WatchResponse>, Failure> {
+        if self.merge.is_finished() {
+            return Ok(None);
+        }
+        self.run().await.map(Some).map_err(|failure| self.hub.source.node_ctx.complete(failure))
+    }
+
+    async fn run(&mut self) -> Result<WatchResponse, Failure> {
+        if let Some(until) = self.batch_until.take() {
+            sleep_until(until).await;
+        }
+        loop {
+            coop::consume_budget().await;
+            self.update()?;
+            let has_read = self.read_inputs();
+            let events = self.merge.take_events();
+            if let Some(last) = events.last().filter(|_| self.plan.ordered) {
+                // Only the progress tells that a large transaction is complete.
+                self.schedule.report_at(last.time());
+            }
+            let is_due = self.schedule.take_due(self.merge.progress());
+            if self.merge.horizon < self.schedule.awaited.max(events.last().map_or(0, Event::time))
+            {
+                self.sync_map();
+            }
+            if is_due || !events.is_empty() || self.merge.is_finished() {
+                return Ok(self.respond(events));
+            }
+            if !has_read {
+                self.check_available()?;
+                tokio::select! {
+                    biased;
+                    () = self.registration.wake.notified() => {}
+                    Some(job) = self.jobs.join_next() => self.finish(job)?,
+                    () = &mut self.timer => {}
+                }
+            }
+        }
+    }
+
+    /// Handles shutdown, finished jobs, a new map and the timer.
+    fn update(&mut self) -> Result<(), Failure> {
+        if self.hub.source.node_ctx.lifecycle.refuses() {
+            let message = "the node is shutting down; resume the watch at another node";
+            return Err(Failure::of(Reason::Draining, message));
+        }
+        while !self.jobs.is_empty()
+            && let Some(job) = self.jobs.try_join_next()
+        {
+            self.finish(job)?;
+        }
+        if self.hub.map_epoch() > self.map_epoch {
+            self.follow_map()?;
+        }
+        let now = Instant::now();
+        if now >= self.timer.deadline() {
+            self.timer.as_mut().reset(self.schedule.tick(now, self.hub.source.now().millis()));
+            self.refresh_at = now;
+        }
+        self.schedule.await_time(self.merge.awaited_time());
+        Ok(())
+    }
+
+    fn follow_map(&mut self) -> Result<(), Failure> {
+        let map = self.hub.source.node_ctx.map()?;
+        if map.epoch() == self.map_epoch {
+            return Ok(());
+        }
+        let layout = self.plan.layout(map.proto())?;
+        (self.map_epoch, self.schedule.retention) = (map.epoch(), layout.retention);
+        if layout.is_complete {
+            self.merge.horizon = u64::MAX;
+        }
+        if layout.shards.iter().map(|it| it.0).eq(self.inputs.iter().map(|it| it.shard)) {
+            return Ok(());
+        }
+        // Only the feeds of the parents know how much this watch can skip.
+        self.refresh_at = Instant::now();
+        self.read_inputs();
+        self.merge.set_shards(layout.shards)?;
+        let mut old: BTreeMap<_, _> =
+            take(&mut self.inputs).into_iter().map(|it| (it.shard, it)).collect();
+        let shards = self.merge.cursors().iter().map(|cursor| cursor.shard);
+        self.inputs =
+            shards.map(|id| old.remove(&id).unwrap_or_else(|| self.subscribe(id))).collect();
+        Ok(())
+    }
+
+    fn subscribe(&self, shard: u64) -> Input {
+        let (pump, wake) = (self.hub.pump(shard), self.registration.wake.clone());
+        let subscription = pump.feed.subscribe(self.plan.span.keys.clone(), wake);
+        Input {
+            shard,
+            subscription,
+            awaited: 0,
+            is_fetching: false,
+            failing_since: None,
+            _pump: pump,
+        }
+    }
+
+    /// Gives a page to each cursor that needs one. Returns whether any got one.
+    fn read_inputs(&mut self) -> bool {
+        let now = Instant::now();
+        let refresh = now >= self.refresh_at;
+        if refresh {
+            (self.refresh_at, self.window) = (now + REFRESH_INTERVAL, self.hub.window());
+        }
+        let (count, awaited, mut has_read) = (self.inputs.len(), self.schedule.awaited, false);
+        let (first, mut behind) = (self.turn.min(count), Vec::new());
+        for i in (first..count).chain(0..first) {
+            let (input, cursor) = (&mut self.inputs[i], &self.merge.cursors()[i]);
+            let must_close = cursor.read.time <= awaited && input.awaited < awaited;
+            let is_due =
+                refresh || must_close || cursor.is_deferred || input.subscription.is_ready();
+            if !is_due || input.is_fetching || !self.merge.wants_page(i, self.window) {
+                continue;
+            }
+            input.awaited = awaited;
+            match input.subscription.read(&cursor.read, self.merge.page_bytes(self.window), awaited)
+            {
+                Some(page) => {
+                    input.failing_since = None;
+                    has_read |= page.next > cursor.read;
+                    self.turn = i + 1;
+                    self.merge.push(i, page);
+                }
+                None => behind.push((input.failing_since.is_some(), cursor.read.clone(), i)),
+            }
+        }
+        self.catch_up(behind);
+        has_read
+    }
+
+    /// Starts the reads of the inputs that are furthest behind. Those that have been failing come
+    /// last, and leave half of the jobs to the others.
+    fn catch_up(&mut self, mut behind: Vec<(bool, Position, usize)>) {
+        behind.sort_unstable();
+        for (is_failing, from, i) in behind {
+            if self.jobs.len() < if is_failing { FETCHES_MAX / 2 } else { FETCHES_MAX } {
+                self.fetch(i, from);
+            }
+        }
+    }
+
+    fn fetch(&mut self, i: usize, from: Position) {
+        self.inputs[i].is_fetching = true;
+        let (source, shard) = (self.hub.source.clone(), self.inputs[i].shard);
+        let KeyRange { start, end } = self.plan.span.keys.clone();
+        let (from, bytes_max) = (Some(from.into()), self.merge.page_bytes(self.window) as u32);
+        let request = ReadChangesRequest { shard, from, start, end, bytes_max, catch_up: true };
+        self.jobs.spawn(async move {
+            let page = source.read(&request).await.map_err(Box::new);
+            if page.is_err() {
+                sleep(RETRY_DELAY).await;
+            }
+            Job::Fetched { shard, page }
+        });
+    }
+
+    /// Starts to confirm that no shard has been added among the watched keys.
+    fn sync_map(&mut self) {
+        if std::mem::replace(&mut self.is_syncing, true) {
+            return;
+        }
+        let time = self.hub.source.now().0.max(self.schedule.awaited);
+        let (node_ctx, since) = (self.hub.source.node_ctx.clone(), Instant::now());
+        self.jobs.spawn(async move {
+            sleep(SYNC_DELAY).await;
+            Job::Synced(if node_ctx.map_sync.sync(&node_ctx, since).await { time } else { 0 })
+        });
+    }
+
+    fn finish(&mut self, job: Result<Job, JoinError>) -> Result<(), Failure> {
+        match job.map_err(|_| Failure::of(Reason::Internal, "the watch's reader was stopped"))? {
+            Job::Synced(time) => {
+                self.follow_map()?;
+                (self.is_syncing, self.merge.horizon) = (false, self.merge.horizon.max(time));
+            }
+            Job::Fetched { shard, page } => {
+                let Some(i) = self.inputs.iter().position(|it| it.shard == shard) else {
+                    return Ok(());
+                };
+                let (input, metrics) = (&mut self.inputs[i], &self.hub.source.metrics);
+                let failing_since = input.failing_since.take();
+                input.is_fetching = false;
+                match page {
+                    Ok(page) => {
+                        metrics.watch_catch_up_pages.inc();
+                        self.merge.push(i, page);
+                    }
+                    Err(failure) if failure.reason() == Reason::Compacted => {
+                        metrics.watch_compacted.inc();
+                        return Err(*failure);
+                    }
+                    Err(_) => input.failing_since = failing_since.or(Some(Instant::now())),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Heartbeats would keep the client at a node that is cut off.
+    fn check_available(&mut self) -> Result<(), Failure> {
+        let until = self.plan.until;
+        let inputs = self.inputs.iter().zip(self.merge.cursors());
+        let mut needed = inputs.filter(|(_, cursor)| cursor.read.time <= until).map(|it| it.0);
+        let Some(shard) = needed.clone().find(|it| it.is_unavailable()).map(|it| it.shard) else {
+            self.degraded_since = None;
+            return Ok(());
+        };
+        let degraded_for = self.degraded_since.get_or_insert_with(Instant::now).elapsed();
+        if degraded_for < DEGRADED_MAX && !needed.all(Input::is_unavailable) {
+            return Ok(());
+        }
+        let message = format!(
+            "this node reaches no current replica of shard {shard}; resume the watch at another \
+             node"
+        );
+        Err(retry_after(Failure { shard, ..Failure::of(Reason::NoLeader, message) }, 100))
+    }
+
+    pub fn respond(&mut self, mut events: Vec<WatchEvent>) -> WatchResponse {
+        self.hub.source.metrics.watch_events.inc_by(events.len() as u64);
+        if (1..self.window / 2).contains(&events.iter().map(Event::size).sum::<usize>()) {
+            self.batch_until = self.hub.batch_delay().map(|delay| Instant::now() + delay);
+        }
+        if !self.plan.previous {
+            events.iter_mut().for_each(|event| event.previous = None);
+        }
+        let progress = self.merge.progress();
+        WatchResponse { events, progress, resume_token: self.merge.token(&self.codec) }
+    }
+}

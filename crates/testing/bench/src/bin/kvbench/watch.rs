@@ -1,0 +1,121 @@
+//! `kvbench watch`: watches and leases beside etcd's, and the cost of the change history.
+
+mod leases;
+mod subject;
+mod trials;
+
+use std::time::Duration;
+
+use self::subject::Subject;
+use super::args::{WatchArgs, WatchTrial};
+use super::cluster::{Cluster, ClusterSetup, StoreKind};
+use super::error::KvbenchError;
+use super::quantities::{self, Round, Row};
+use super::store::OperationError;
+use super::trial::Servers;
+
+/// How much longer than planned the trials on one cluster may take, as when an event is missing.
+const OVERRUN_MAX: Duration = Duration::from_secs(120);
+
+type Result<T, E = OperationError> = std::result::Result<T, E>;
+
+/// One store's result.
+struct Figure {
+    name: &'static str,
+    value: f64,
+    /// Whether to report the ratio between the stores.
+    is_compared: bool,
+}
+
+impl Figure {
+    fn new(name: &'static str, value: f64) -> Figure {
+        Figure { name, value, is_compared: false }
+    }
+
+    fn compared(name: &'static str, value: f64) -> Figure {
+        Figure { name, value, is_compared: true }
+    }
+}
+
+/// Runs the selected trials.
+///
+/// # Errors
+/// A server exits, a request fails, or a watcher receives too few or too many events.
+pub(super) async fn run(args: &WatchArgs, setup: &ClusterSetup) -> Result<Vec<Row>, KvbenchError> {
+    use WatchTrial::{FanOut, History, Latency, Leases, Stalled};
+    let mut rows = Vec::new();
+    // The trials of a group share a cluster.
+    let groups = [
+        (vec![Latency, FanOut, Stalled], args.rounds),
+        (vec![History], args.rounds),
+        (vec![Leases], 1),
+    ];
+    for (mut trials, count) in groups {
+        trials.retain(|trial| args.only.contains(trial));
+        let mut rounds = Vec::new();
+        for number in (0..count).filter(|_| !trials.is_empty()) {
+            rounds.push(round(number, &trials, args, setup).await?);
+        }
+        rows.extend(quantities::rows(&rounds));
+    }
+    Ok(rows)
+}
+
+async fn round(
+    number: u32,
+    trials: &[WatchTrial],
+    args: &WatchArgs,
+    setup: &ClusterSetup,
+) -> Result<Round, KvbenchError> {
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let mut order = vec![(StoreKind::Quorate, &mut ours)];
+    if setup.etcd.is_some() && trials != [WatchTrial::History] {
+        order.insert(number as usize % 2, (StoreKind::Etcd, &mut theirs));
+    }
+    for (kind, figures) in order {
+        let mut cluster = Cluster::start(kind, setup).await?;
+        let limit = OVERRUN_MAX + args.duration * 4 + args.hold;
+        let measured = Box::pin(measure(kind, &cluster, trials, args));
+        let measured = tokio::time::timeout(limit, measured).await;
+        cluster.check_alive()?;
+        let measured = measured.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        *figures =
+            measured.map_err(|it| KvbenchError::Trial { trial: kind.name().into(), why: it.0 })?;
+    }
+    let mut round = Round::new();
+    for Figure { name, value, is_compared } in ours {
+        round.push((format!("{name}: quorate"), value));
+        if let Some(etcd) = theirs.iter().find(|figure| figure.name == name) {
+            round.push((format!("{name}: etcd"), etcd.value));
+            round.extend(
+                is_compared.then(|| (format!("{name}: quorate / etcd"), value / etcd.value)),
+            );
+        }
+    }
+    Ok(round)
+}
+
+async fn measure(
+    kind: StoreKind,
+    cluster: &Cluster,
+    trials: &[WatchTrial],
+    args: &WatchArgs,
+) -> Result<Vec<Figure>> {
+    let subject = Subject::connect(kind, cluster).await?;
+    if !matches!(trials, [WatchTrial::History | WatchTrial::Leases]) {
+        subject.record_history(args.retention).await?;
+    }
+    let mut all = Vec::new();
+    for trial in trials {
+        let figures = match trial {
+            WatchTrial::Latency => trials::latency(&subject, args).await?,
+            WatchTrial::FanOut => trials::fan_out(&subject, args).await?,
+            WatchTrial::Stalled => trials::stalled(&subject, args).await?,
+            WatchTrial::History => trials::history(&subject, args).await?,
+            WatchTrial::Leases => leases::run(&subject, cluster, args).await?,
+        };
+        figures.iter().for_each(|it| eprintln!("{}: {}: {:.2}", kind.name(), it.name, it.value));
+        all.extend(figures);
+    }
+    Ok(all)
+}

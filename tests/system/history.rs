@@ -1,0 +1,11 @@
+//! Change history: cuts, snapshot reads and watches.
+
+mod access;
+mod bad_input;
+mod cuts;
+mod login;
+mod long_lived;
+mod watch_faults;
+mod watcher;
+mod watches;
+mod workloads;

@@ -1,0 +1,5 @@
+//! Leases, locks and elections.
+
+mod commands;
+mod node;
+mod workloads;

@@ -1,0 +1,82 @@
+//! `kvctl lock` and `elect`, and the processes that they run.
+
+use quorate_tests::needs::{Need, met};
+use quorate_tests::watched::process_state;
+use quorate_tests::{Exit, WatchedProcess};
+use rustix::process::Signal;
+
+use super::Shell;
+
+/// Starts a child, and an orphan that ignores SIGTERM.
+const JOB: &str = "\
+    (trap '' TERM; sleep 60 & echo pid $!)\n\
+    sleep 60 & echo pid $!\n\
+    echo pid $$\n\
+    wait";
+
+/// Runs [`JOB`] under the lock `l`, and checks that `end` leaves none of its processes.
+fn end_job(sh: &mut Shell, end: impl FnOnce(&mut Shell, &WatchedProcess)) -> Exit {
+    sh.write("job", JOB);
+    let mut holder = sh.spawn("kvctl lock l --no-wait --ttl 4s --kill-after 100ms -- sh job");
+    let pids = [(); 3].map(|()| holder.line(&["pid "])[4..].parse().expect("a process id"));
+    end(sh, &holder);
+    let exit = holder.wait_exit();
+    assert_eq!(pids.map(process_state), [None; 3]);
+    exit
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_lost_lock_or_a_signal_stops_the_command_and_its_descendants() {
+    let sh = &mut Shell::start().await;
+    assert_eq!(end_job(sh, |_, holder| holder.signal(Signal::TERM)), Exit::Code(143));
+    for line in ["kvctl lease revoke $(kvctl leases -o raw)", "kvctl del l"] {
+        assert_eq!(end_job(sh, |sh, _| drop(sh.ok(line))), Exit::Code(5), "{line}");
+    }
+    assert_eq!(end_job(sh, |sh, _| sh.cluster.kill_all()), Exit::Code(5));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn waiters_give_up_or_take_over_and_leave_no_lease() {
+    let sh = Shell::start().await;
+    sh.says("kvctl lock e -- ./absent", 127, "./absent");
+    let mut observer = sh.spawn("kvctl elect e -o json");
+    observer.line(&[r#""held":false"#]);
+    let first = sh.spawn("kvctl elect e a --ttl 1h");
+    observer.line(&[r#""value":"a""#]);
+    sh.says("kvctl lock e --no-wait -- true", 1, "is taken");
+    sh.says("kvctl lock e --wait 200ms -- true", 1, "is taken");
+    assert_eq!(sh.ok("kvctl leases -o raw").lines().count(), 1);
+
+    sh.ok("kvctl put data 1");
+    let mut stuck = sh.spawn("kvctl lock data");
+    stuck.line(&["a key without a lease"]);
+    stuck.signal(Signal::TERM);
+    assert_eq!(stuck.wait_exit(), Exit::Code(130));
+    assert_eq!(sh.ok("kvctl leases -o raw").lines().count(), 1);
+
+    let mut second = sh.spawn("kvctl elect e b");
+    first.signal(Signal::TERM);
+    second.line(&["e\tb"]);
+    observer.line(&[r#""value":"b""#]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn the_command_can_use_the_terminal() {
+    if !met("the_command_can_use_the_terminal", Need::Setsid) {
+        return;
+    }
+    let sh = Shell::start().await;
+    sh.write("job", "trap 'exit 7' INT; read word; echo got $word; while :; do sleep 0.1; done");
+    let mut holder = WatchedProcess::spawn_controlled(&sh.command("exec kvctl lock l -- sh job"));
+    holder.type_in("hello\n");
+    holder.line(&["got hello"]);
+    holder.type_in("\x03");
+    assert_eq!(holder.wait_exit(), Exit::Code(7));
+    sh.run("kvctl get l", 1);
+
+    let hang_up = "nohup kvctl lock l -- sh -c 'kill -HUP $PPID $$; echo alive'";
+    assert_eq!(sh.ok(hang_up), "alive");
+}
