@@ -251,7 +251,7 @@ async fn everything_stays(store: &str, other: &str) {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &["--log-store", store])).await;
     fill(&cluster.client(), "first", 40).await;
     let big = "b".repeat(700_000);
-    cluster.client().put("big", big.clone()).await.expect("a large value");
+    cluster.client().put("big", big.clone()).timeout(TIMEOUT).await.expect("a large value");
 
     for id in cluster.ids() {
         cluster.send_sigterm(id);
@@ -278,7 +278,7 @@ async fn everything_stays(store: &str, other: &str) {
     let client = cluster.client();
     check(&client, "first", 40).await;
     check(&client, "second", 40).await;
-    assert_eq!(client.get("big").await.expect("a read").value, big);
+    assert_eq!(client.get("big").timeout(TIMEOUT).await.expect("a read").value, big);
     cluster.wait_converged().await;
 
     assert_eq!(cluster.stop(2), Exit::Code(0));
