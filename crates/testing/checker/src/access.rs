@@ -5,8 +5,8 @@ use std::ops::Bound;
 
 use crate::history::History;
 use crate::operation::{Decision, NEVER, Operation, Outcome};
-use crate::request::{Action, Expect, Step};
 use crate::response::{Part, Receipt, Response, Row};
+use crate::step::{Action, Expect, Step};
 use crate::value::Content;
 
 /// The known effect of an operation on a key.

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::entries::{Entry, EntryId, Log, WriteId, write_id};
 use crate::operation::{Decision, NEVER, Operation};
-use crate::request::{Action, Expect, Step};
 use crate::response::Part;
+use crate::step::{Action, Expect, Step};
 use crate::value::{Content, Value};
 
 /// The signature of a single-step entry: shard, key hash, action, and whether it is conditional.

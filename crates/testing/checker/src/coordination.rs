@@ -6,7 +6,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::request::{Step, is_default};
+use crate::step::{Step, is_default};
 
 /// The kind of the fault event that encloses a period in which most clocks may be wrong.
 pub const WRONG_CLOCKS: &str = "wrong-clocks";

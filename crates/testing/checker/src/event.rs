@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::coordination::Subject;
 use crate::crdt::CrdtKind;
-use crate::request::{Request, is_default};
+use crate::request::Request;
 use crate::response::Response;
+use crate::step::is_default;
 
 /// The version of the format that this crate writes, and the only one that it reads.
 pub const VERSION: u32 = 1;

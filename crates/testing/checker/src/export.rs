@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::access::{Access, Effect};
 use crate::history::History;
 use crate::indexed::IndexedHistory;
-use crate::request::{Action, Expect};
+use crate::step::{Action, Expect};
 use crate::value::Content;
 
 pub use edn::{elle, knossos};

@@ -6,7 +6,7 @@ use crate::access::{Access, Effect, accesses};
 use crate::history::History;
 use crate::operation::NEVER;
 use crate::report::Finding;
-use crate::request::Action;
+use crate::step::Action;
 use crate::timeline::Timeline;
 
 /// The subhistory of one key.

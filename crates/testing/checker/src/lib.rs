@@ -89,6 +89,7 @@ mod recorder;
 mod report;
 mod request;
 mod response;
+mod step;
 mod timeline;
 mod value;
 
@@ -101,6 +102,7 @@ pub use level::Level;
 pub use operation::{Decision, NEVER, Operation, Outcome};
 pub use recorder::{Pending, Recorder};
 pub use report::{AckCounts, Counts, CrdtCounts, Finding, Report, Verdict};
-pub use request::{Action, Expect, Request, Scan, Step, TxnKind};
+pub use request::{Request, Scan, TxnKind};
 pub use response::{Part, Receipt, Response, Row};
+pub use step::{Action, Expect, Step};
 pub use value::{Content, Value};

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 
 use crate::access::{Access, Effect};
-use crate::request::Action;
+use crate::step::Action;
 use crate::value::{Content, Value};
 
 /// The state of a key from one revision on.

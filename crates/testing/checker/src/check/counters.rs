@@ -14,7 +14,7 @@ use crate::access::{Access, Effect};
 use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::operation::NEVER;
 use crate::report::Finding;
-use crate::request::Action;
+use crate::step::Action;
 use crate::value::{Content, Value};
 
 pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {

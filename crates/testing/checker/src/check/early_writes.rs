@@ -19,7 +19,7 @@ use crate::ack::EarlyEntry;
 use crate::history::History;
 use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::report::{AckCounts, Finding};
-use crate::request::Action;
+use crate::step::Action;
 use crate::value::Content;
 
 /// A shard and one of its terms.

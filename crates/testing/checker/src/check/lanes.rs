@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, HashMap};
 use crate::access::Access;
 use crate::indexed::IndexedHistory;
 use crate::report::Finding;
-use crate::request::Action;
+use crate::step::Action;
 
 use super::scan_page::pages;
 

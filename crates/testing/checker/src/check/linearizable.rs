@@ -18,7 +18,7 @@ use crate::access::{Access, Effect, NewElements};
 use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::operation::NEVER;
 use crate::report::Finding;
-use crate::request::{Action, Expect};
+use crate::step::{Action, Expect};
 use crate::value::Content;
 
 use search::{LongestPrefix, SearchResult, search};

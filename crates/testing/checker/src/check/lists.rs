@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use crate::access::{Access, Effect};
 use crate::indexed::IndexedHistory;
 use crate::report::Finding;
-use crate::request::Action;
+use crate::step::Action;
 
 pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     let is_read =

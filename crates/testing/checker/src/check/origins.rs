@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use crate::access::{Access, Effect, NewElements};
 use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::report::Finding;
-use crate::request::Action;
+use crate::step::Action;
 use crate::value::{Content, Value};
 
 pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use crate::access::{Access, Effect};
 use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::report::Finding;
-use crate::request::Action;
+use crate::step::Action;
 
 use super::scan_page::pages;
 

@@ -17,7 +17,7 @@ use crate::access::{Access, Effect};
 use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::operation::NEVER;
 use crate::report::Finding;
-use crate::request::Expect;
+use crate::step::Expect;
 use crate::value::Content;
 
 pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {

@@ -7,7 +7,7 @@ use crate::access::{Access, Effect};
 use crate::history::History;
 use crate::indexed::IndexedHistory;
 use crate::operation::{NEVER, Outcome};
-use crate::request::{Action, Expect};
+use crate::step::{Action, Expect};
 use crate::value::{Content, Value};
 
 /// A Jepsen operation.

@@ -4,8 +4,8 @@ use super::write_report;
 use crate::event::{Event, Fault, FaultState, Header};
 use crate::history::History;
 use crate::report::{Counts, Finding, Report, Verdict};
-use crate::request::{Action, Step};
 use crate::response::{Response, Row};
+use crate::step::{Action, Step};
 
 const MS: u64 = 1_000_000;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::audit::{Audit, Op};
 use super::streams::Stream;
 use crate::coordination::{Change, Version};
-use crate::request::Action;
+use crate::step::Action;
 
 /// The writes of a history, and the changes that are known to have happened.
 #[derive(Default)]

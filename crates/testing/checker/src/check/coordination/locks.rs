@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::audit::{Audit, HighWater, Op};
 use super::leases::Lease;
 use crate::coordination::{Call, FENCED, Tenure};
-use crate::request::{Action, Step};
+use crate::step::{Action, Step};
 
 struct Holder<'h> {
     acquire: &'h Op<'h>,

@@ -1,7 +1,7 @@
 //! The sequential model of one key.
 
 use crate::access::{Access, Effect};
-use crate::request::{Action, Expect};
+use crate::step::{Action, Expect};
 use crate::value::{Content, Value};
 
 /// The state of one key.

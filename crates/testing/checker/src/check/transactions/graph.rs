@@ -7,7 +7,7 @@ use crate::history::History;
 use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::operation::NEVER;
 use crate::report::Finding;
-use crate::request::Action;
+use crate::step::Action;
 
 /// The reason why one transaction must precede another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
