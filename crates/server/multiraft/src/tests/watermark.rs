@@ -77,7 +77,7 @@ fn the_start_of_a_history_and_new_leases_wake_the_sweeper() {
     let notifies = |payload| apply(&node, &shard, payload);
     let settings = Some(HistorySettings { recording: true, map_epoch: 1, backdate: true });
     assert!(notifies(encode(command::tick(Tick { settings, ..Tick::default() }, 0))));
-    assert_eq!(shard.watermark().history.compacted.0, 0, "it was the first command");
+    assert_eq!(shard.watermark().history.compacted.0, 0, "the shard was empty");
     assert_eq!([1, 2].map(|len| notifies(put(GROUP, "key", len))), [true, false]);
 
     assert!(shard.take_lease_hints().rescan);

@@ -1,5 +1,7 @@
 //! Tick: expires keys, forgets decisions and maintains the change history.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use quorate_proto::limits::TXN_VISITED_BYTES_MAX;
 use quorate_proto::raft::v1::Tick;
@@ -15,9 +17,6 @@ use crate::record::Record;
 use crate::response::CommandResponse;
 use crate::rows::RowTransaction;
 
-/// The index of a new shard's first command, which follows its first leader's empty entry.
-const FIRST_COMMAND_INDEX: u64 = 2;
-
 impl<R: RowTransaction> ShardCommand<'_, R> {
     pub fn tick(&mut self, tick: &Tick) -> CommandResult {
         validate::tick(tick)?;
@@ -32,13 +31,20 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
 
     fn maintain_history(&mut self, tick: &Tick) -> Result<(), ApplyError> {
         let (history, now) = (&mut self.state.derived.history, self.position.log_time);
+        let keyspace = self.ownership.span.keyspace();
         if let Some(settings) = &tick.settings {
-            let has_no_past = settings.backdate && self.position.index <= FIRST_COMMAND_INDEX;
+            let mut has_no_past = settings.backdate && history.map_epoch == 0;
+            if has_no_past {
+                self.rows.scan(RowKind::User, keyspace, b"", b"", false, &mut |_, _| {
+                    has_no_past = false;
+                    ControlFlow::Break(())
+                })?;
+            }
             history.configure(settings, if has_no_past { LogTime(0) } else { now }, self.rows)?;
         }
         if let Some(trim) = &tick.trim {
             let resolved = self.state.intents.exclusive_stamps(b"", b"").fold(now, LogTime::min);
-            history.trim(trim, self.ownership.span.keyspace(), resolved, self.rows, self.bugs)?;
+            history.trim(trim, keyspace, resolved, self.rows, self.bugs)?;
         }
         Ok(())
     }

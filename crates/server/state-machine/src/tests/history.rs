@@ -213,6 +213,19 @@ fn outdated_and_repeated_settings_keep_the_history() {
 }
 
 #[test]
+fn only_an_empty_shard_is_backdated_whatever_its_index() {
+    for value in [None, Some("v")] {
+        let mut shard = Shard::owning(span("", ""), SMALL);
+        for _ in 0..3 {
+            set(&mut shard, "k", value);
+        }
+        let settings = Some(HistorySettings { recording: true, map_epoch: 1, backdate: true });
+        shard.accepts(command::tick(Tick { settings, ..Tick::default() }, 0));
+        assert_eq!(read(&shard.rows, "k", LogTime(1)).is_ok(), value.is_none());
+    }
+}
+
+#[test]
 fn a_strict_cut_blocks_writers_and_learns_whether_its_intent_lasted() {
     let cut = |step| {
         let attempt = Some(TxnAttempt { anchor: Bytes::new(), ..attempt(1) });
