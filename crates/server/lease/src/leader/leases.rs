@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::raft::v1::{CallShardResponse, LeaseChange, LeaseClaim, LeaseGrant, LiveLease};
-use quorate_proto::v1::{Failure, Reason};
+use quorate_proto::v1::{Failure, MapKeyspace, Reason};
 use quorate_state_machine::Watermark;
 use quorate_state_machine::leases::{self, Lease, LeaseResult, home_key};
 use quorate_store::context::RequestContext;
@@ -35,8 +35,8 @@ impl LeaseCall<'_> {
     pub async fn grant(&self, lease: LiveLease) -> Result<Vec<LiveLease>, Failure> {
         let Self { context, led, .. } = *self;
         let map = led.node_ctx.map()?;
-        if let Some(full) = map.proto().keyspace(led.keyspace()).filter(|it| it.over_quota) {
-            return Err(over_quota(full));
+        if let Some(keyspace) = map.proto().keyspace(led.keyspace()) {
+            self.check_quota(keyspace)?;
         }
         led.node_ctx.check_capacity(false, 0)?;
         let LiveLease { id, ttl_ms, principal: owner, .. } = lease;
@@ -46,6 +46,23 @@ impl LeaseCall<'_> {
             done(&[id], &led.change(context, change, led.clocks()?.set_ms).await?.granted);
         self.counts.leases_granted.inc_by(granted.len() as u64);
         Ok(granted)
+    }
+
+    /// A keyspace's usage omits leases, so each shard limits them to the quota separately.
+    fn check_quota(&self, keyspace: &MapKeyspace) -> Result<(), Failure> {
+        if keyspace.over_quota {
+            return Err(over_quota(keyspace));
+        }
+        let (name, limit) = (&keyspace.name, keyspace.settings().max_bytes);
+        let counts = self.led.shard.reader.status().counts;
+        if limit == 0 || counts.other_bytes.saturating_sub(counts.history_bytes) < limit {
+            return Ok(());
+        }
+        let message = format!(
+            "the leases and indexes of a shard have used up the quota of {limit} bytes; revoke \
+             leases, or raise the quota with `kvctl keyspace alter {name} --max-bytes SIZE`"
+        );
+        Err(Failure { message, ..over_quota(keyspace) })
     }
 
     pub async fn renew(&self, ids: Vec<u64>) -> Result<Vec<LiveLease>, Failure> {
