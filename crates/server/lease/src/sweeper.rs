@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use quorate_proto::v1::NodePhase;
 use quorate_raft::GroupId;
 use quorate_state_machine::leases::home_key;
 use tokio::task::{AbortHandle, JoinSet};
@@ -46,8 +45,7 @@ pub(crate) async fn run(router: Arc<Router>, metrics: Arc<LeaseMetrics>) {
         // Read first, so that no pass uses a time from after an undetected stall.
         let now_ms = clock_ms(&sweeper.router.node_ctx);
         let has_stalled = std::mem::replace(&mut last_round, Instant::now()).elapsed() > STALL_MIN;
-        // After a restart of the cluster, shards have leaders before any node accepts renewals.
-        if has_stalled || sweeper.router.node_ctx.lifecycle.phase() == NodePhase::Starting {
+        if has_stalled {
             sweeper.shards.values().for_each(|entry| entry.shard.restart_grace());
         }
         while sweeper.tasks.try_join_next().is_some() {}

@@ -447,8 +447,11 @@ impl Middleware {
         self.authorize(call, request)?;
         let ActiveRequest { method, level, ref context, .. } = *call;
         let guard = Arc::new(self.cell.lifecycle.call());
-        let needs_leader = level != Some(ReadLevel::Stale) && R::METHOD.service() != "Crdt";
-        let node_ctx = self.check_phase(needs_leader)?;
+        // Leases expire once their shard has a leader, so renewals cannot wait for the others.
+        let needs_ready = level != Some(ReadLevel::Stale)
+            && R::METHOD.service() != "Crdt"
+            && R::METHOD != Method::KeepAlive;
+        let node_ctx = self.check_phase(needs_ready)?;
         check_features(request.required_features())?;
         match node_ctx.admission.admit(method, context, request.held_bytes()) {
             Ok(permit) => Ok((node_ctx, (guard, permit))),
@@ -459,8 +462,8 @@ impl Middleware {
         }
     }
 
-    fn check_phase(&self, needs_leader: bool) -> Result<Arc<NodeContext>, Failure> {
-        match needs_leader {
+    fn check_phase(&self, needs_ready: bool) -> Result<Arc<NodeContext>, Failure> {
+        match needs_ready {
             // A draining node rejects even stale reads, which would delay it and then be cut off.
             false if !self.cell.lifecycle.refuses() => self.cell.open(),
             _ => self.cell.serving(),

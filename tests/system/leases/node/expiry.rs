@@ -93,6 +93,31 @@ async fn only_a_renewed_lease_survives_an_outage_longer_than_its_ttl() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
+async fn a_node_that_is_not_ready_renews_and_expires_leases() {
+    let (mut cluster, client) = start(5).await;
+    kvctl(&cluster, "keyspace create wide --shards 1 --replicas 5", 0);
+    kvctl(&cluster, "keyspace create alone --shards 1 --replicas 1", 0);
+    let client = client.keyspace("alone");
+    let home = client.get("k").await.unwrap().receipt.unwrap().node_id;
+    let ids = vec![client.grant_lease(LONG).await.unwrap().id];
+    client.grant_lease(SHORT).await.unwrap();
+    cluster.kill_all();
+    // Deadlines need a second clock. `wide` lacks a quorum, so neither node is ready for 10 s.
+    cluster.start_node(home % 5 + 1);
+    cluster.start_node(home);
+    let request = v1::KeepAliveRequest { ids, keyspace: "alone".into(), ..Default::default() };
+    until_async("one lease is renewed and the other has expired", TIMEOUT, || async {
+        let mut leases = LeasesClient::new(cluster.channel(home));
+        let response = leases.keep_alive(within(RPC_TIMEOUT, request.clone())).await.ok()?;
+        response.get_ref().renewed.first()?;
+        (cluster.metric(home, "quorate_leases_expired_total") == 1.0).then_some(())
+    })
+    .await;
+    assert!(!cluster.status(home).await.unwrap().ready);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_dead_home_delays_no_other_renewal_and_loses_no_key() {
     let (mut cluster, client) = start(3).await;
     kvctl(&cluster, "keyspace create apart --shards 2 --replicas 1", 0);
