@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::pin::pin;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
@@ -24,6 +24,9 @@ mod signals;
 
 /// How long to wait for the revocation, which needs every shard, once the lock is released.
 const REVOKE_WAIT: Duration = Duration::from_secs(2);
+
+/// The pause between attempts to acquire the lock during an outage.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 const NOTES: &str = "\
 COMMAND gets the fence in QUORATE_FENCE and the lease in QUORATE_LEASE, and a kvctl within it uses
@@ -151,8 +154,16 @@ struct Contender {
 
 impl Contender {
     async fn run(&self, context: &mut Context) -> Result<Exit> {
+        // An empty `$COMMAND` in a script must not hold the lock forever.
+        if self.args.command.is_empty()
+            && std::env::args_os().next_back().is_some_and(|it| it == "--")
+        {
+            return Err(Failure::usage(
+                "no COMMAND follows --; omit -- to hold the lock without one",
+            ));
+        }
         context.run_indefinitely();
-        let lease = context.wait_for("a lease", context.client.lease(self.args.ttl)).await?;
+        let mut lease = context.wait_for("a lease", context.client.lease(self.args.ttl)).await?;
         // From here on, no signal may end the process before it has cleaned up.
         let mut signals = Signals::listen()?;
         context.interrupt.defer_all_signals();
@@ -160,7 +171,7 @@ impl Contender {
             biased;
             () = context.interrupt.first() => Err(interrupted()),
             _ = signals.next() => Err(interrupted()),
-            lock = context.wait_for("the lock", self.acquire(context, &lease)) => lock,
+            lock = context.wait_for("the lock", self.acquire(context, &mut lease)) => lock,
         };
         // Only timeouts cut the cleanup short, because signals often come twice, as from `timeout`.
         let (exit, is_brief) = match acquired {
@@ -188,8 +199,33 @@ impl Contender {
         exit
     }
 
-    async fn acquire(&self, context: &Context, lease: &Lease) -> Result<Lock> {
+    /// Waits through outages, so that one that ends the holder does not also end its standbys.
+    async fn acquire(&self, context: &Context, lease: &mut Lease) -> Result<Lock> {
+        let limit = if self.args.no_wait { Some(Duration::ZERO) } else { self.args.wait };
+        let started = Instant::now();
+        let remaining = || limit.map(|limit| limit.saturating_sub(started.elapsed()));
+        loop {
+            match self.attempt(context, lease, remaining).await {
+                Err(Failure { exit: Exit::Unavailable | Exit::Unknown, .. })
+                    if remaining() != Some(Duration::ZERO) =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        context: &Context,
+        lease: &mut Lease,
+        remaining: impl Fn() -> Option<Duration>,
+    ) -> Result<Lock> {
         let (client, name) = (&context.client, self.shown_name());
+        if lease.is_lost() {
+            *lease = client.lease(self.args.ttl).await?;
+        }
         let call = || client.lock(self.name.clone(), lease.id()).value(self.value.clone());
         if let Some(lock) = call().try_for(Duration::ZERO).await? {
             return Ok(lock);
@@ -200,8 +236,8 @@ impl Contender {
             context
                 .remark(format!("{name} is a key without a lease, and taken until it is deleted"));
         }
-        let lock = match self.args.wait {
-            _ if self.args.no_wait => None,
+        let lock = match remaining() {
+            Some(Duration::ZERO) => None,
             Some(wait) => call().try_for(wait).await?,
             None => Some(call().await?),
         };

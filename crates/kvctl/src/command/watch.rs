@@ -94,6 +94,7 @@ async fn start(context: &Context, args: &WatchKeysArgs, token: Bytes) -> Result<
     let key = |key: &Option<OsString>| {
         decode(args.encodings.key_encoding, key.as_deref().unwrap_or_default())
     };
+    let starts_now = args.after == NOW && token.is_empty();
     let watch = context.client.watch().after(args.after).resume(token);
     let mut watch = match &args.prefix {
         Some(exact) if args.exact => watch.key(args.encodings.key(exact).map_err(Failure::usage)?),
@@ -115,7 +116,11 @@ async fn start(context: &Context, args: &WatchKeysArgs, token: Bytes) -> Result<
     if let Some(outage) = context.global.timeout {
         watch = watch.give_up_after(outage);
     }
-    Ok(watch.await?)
+    let watcher = watch.await?;
+    if starts_now && args.until.is_some_and(|until| until != NOW && until <= watcher.progress()) {
+        context.remark("--until precedes the start of the watch; a duration means that long ago");
+    }
+    Ok(watcher)
 }
 
 async fn follow(

@@ -41,6 +41,7 @@ async fn a_lost_lock_or_a_signal_stops_the_command_and_its_descendants() {
 async fn waiters_give_up_or_take_over_and_leave_no_lease() {
     let sh = Shell::start().await;
     sh.says("kvctl lock e -- ./absent", 127, "./absent");
+    sh.says("kvctl lock e --", 2, "no COMMAND");
     let mut observer = sh.spawn("kvctl elect e -o json");
     observer.line(&[r#""held":false"#]);
     let first = sh.spawn("kvctl elect e a --ttl 1h");
@@ -60,6 +61,22 @@ async fn waiters_give_up_or_take_over_and_leave_no_lease() {
     first.signal(Signal::TERM);
     second.line(&["e\tb"]);
     observer.line(&[r#""value":"b""#]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_waiter_outlasts_an_outage_that_ends_its_lease() {
+    let mut sh = Shell::start().await;
+    sh.ok("kvctl put taken 1");
+    let mut waiter = sh.spawn("kvctl lock taken --ttl 3s -- true");
+    waiter.line(&["a key without a lease"]);
+    let mut holder = sh.spawn("kvctl elect e a --ttl 5s");
+    holder.line(&["e\ta"]);
+    sh.cluster.kill_all();
+    assert_eq!(holder.wait_exit(), Exit::Code(5));
+    sh.cluster.start_all().await;
+    sh.ok("kvctl del taken");
+    assert_eq!(waiter.wait_exit(), Exit::Code(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,6 +28,7 @@ async fn reads_and_watches_select_their_keys_and_times() {
     ] {
         assert_eq!(sh.ok(&format!("kvctl watch {keys} --after {cut} --until now")), events);
     }
+    sh.says("kvctl watch a --until 30s", 0, "that long ago");
     sh.says("kvctl get a --at 1h -o json", 5, "COMPACTED");
     sh.ok("kvctl keyspace alter default --clear retention");
     sh.says("kvctl cut -o json", 5, "NOT_RECORDING");
