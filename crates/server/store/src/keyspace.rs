@@ -154,7 +154,7 @@ pub(crate) fn find<'m>(
     }
     let message = format!(
         "the keyspace \"{name}\" has the CRDT type {}, so it has no linearizable operations, \
-         sessions or transactions; use the Crdt service",
+         sessions, transactions, change history, leases or locks; use the Crdt service",
         keyspace.crdt_type().name()
     );
     Err(invalid(Reason::WrongKind, "keyspace", message))

@@ -109,11 +109,11 @@ pub fn not_recording(keyspace: &str) -> Failure {
 
 /// The failure for a time before a shard's compaction `point`.
 #[must_use]
-pub fn compacted(shard: u64, wanted: LogTime, point: LogTime) -> Failure {
+pub fn compacted(shard: u64, LogTime(wanted): LogTime, LogTime(point): LogTime) -> Failure {
     let message = format!(
         "time {wanted} is compacted: the change history of shard {shard} starts at {point}; use a \
          later time, or keep more history with --retention and --retention-bytes of `kvctl \
          keyspace alter`"
     );
-    Failure { shard, log_time: point.0, ..Failure::of(Reason::Compacted, message) }
+    Failure { shard, log_time: point, ..Failure::of(Reason::Compacted, message) }
 }
