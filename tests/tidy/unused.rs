@@ -7,6 +7,7 @@ use super::sources::{Source, assert_none, sources};
 /// Public functions that only tests, benchmarks or users call, and why they are in the product.
 const KEPT: &[(&str, &str)] = &[
     ("without_sessions", "users of the client library call it"),
+    ("run_for_leader", "it is a recipe of the manual"),
     ("check_next", "the Raft simulator checks each step with it"),
     ("check_state", "the Raft simulator checks each step with it"),
     ("assert_golden", "its module is compiled only for tests"),
