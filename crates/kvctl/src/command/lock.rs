@@ -209,7 +209,7 @@ impl Contender {
                 Err(Failure { exit: Exit::Unavailable | Exit::Unknown, .. })
                     if remaining() != Some(Duration::ZERO) =>
                 {
-                    tokio::time::sleep(RETRY_DELAY).await
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 result => return result,
             }
