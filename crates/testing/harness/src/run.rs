@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
+use quorate_checker::coordination::Subject;
 use quorate_checker::{Finding, History, Operation, Options, Report, Verdict, check};
 use quorate_proto::v1::{Grant, Right};
 use rand::SeedableRng;
@@ -73,7 +74,10 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
             keyspace: load.keyspace_name().to_owned(),
             ..Grant::of_prefix(right, load.prefix.as_bytes())
         });
-        testbed.cluster.add_user(WORKER, rights.into()).await;
+        // Strict cuts stop the writers of all keys, so a prefix is not enough.
+        let strict_cuts =
+            (plan.workload.subject() == Some(Subject::Snapshot)).then(|| Grant::of(Right::Backup));
+        testbed.cluster.add_user(WORKER, rights.into_iter().chain(strict_cuts).collect()).await;
         testbed.cluster.enable_auth().await;
         load.tls = Some(testbed.cluster.certificates().of_user(WORKER));
     }
