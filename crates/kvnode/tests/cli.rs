@@ -86,6 +86,7 @@ repair-after 10m default
 move-rate 16MiB default
 move-rate-busy 2MiB default: an eighth of move-rate, at least 1MiB
 expiry-rate 4000 default
+default-retention 0ms default
 shard-split-bytes 512MiB default
 shard-split-load 50000 default
 insecure false default

@@ -106,7 +106,7 @@ fn a_flipped_bit_in_a_row_is_an_error_of_that_row() {
 fn a_row_of_an_unknown_kind_is_detected() {
     let fixture = fixture();
     let (mut key, mut value) = fixture.entries().swap_remove(0);
-    for kind in [4, 5, 9] {
+    for kind in [5, 9] {
         key[0] = kind;
         // The version's checksum is of its key without the piece, the frame's of all but itself.
         let of_key = crc32c::crc32c(&key[..key.len() - 2]);
