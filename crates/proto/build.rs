@@ -7,7 +7,7 @@ use std::{env, fs};
 use prost::Message;
 
 /// The client API; reflection shows only these files.
-const CLIENT_FILES: [&str; 9] = [
+const CLIENT_FILES: [&str; 10] = [
     "quorate/v1/common.proto",
     "quorate/v1/kv.proto",
     "quorate/v1/cluster.proto",
@@ -17,6 +17,7 @@ const CLIENT_FILES: [&str; 9] = [
     "quorate/v1/crdt.proto",
     "quorate/v1/history.proto",
     "quorate/v1/lease.proto",
+    "quorate/v1/backup.proto",
 ];
 
 /// The peer protocol and the log entry format.

@@ -6,6 +6,7 @@ mod api;
 mod cluster;
 mod compat;
 mod crdt;
+mod disaster;
 mod durability;
 mod history;
 mod keyspaces;

@@ -1,0 +1,1 @@
+//! Replicates keyspaces to a standby cluster.

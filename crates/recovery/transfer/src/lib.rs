@@ -1,0 +1,1 @@
+//! Copies keys and their changes out of one keyspace and into another.
