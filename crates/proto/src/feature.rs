@@ -3,7 +3,7 @@
 use crate::v1::Feature;
 
 /// The features that this version supports.
-pub const FEATURES: [Feature; 8] = [
+pub const FEATURES: [Feature; 9] = [
     Feature::Ttl,
     Feature::Lease,
     Feature::Fence,
@@ -12,6 +12,7 @@ pub const FEATURES: [Feature; 8] = [
     Feature::Keyspaces,
     Feature::AckLevels,
     Feature::Crdt,
+    Feature::Backup,
 ];
 
 impl Feature {

@@ -18,6 +18,10 @@ pub const DEFAULT_KEYSPACE_ID: u32 = 0;
 /// The name of the keyspace that every cluster has. In requests, the empty name is equivalent.
 pub const DEFAULT_KEYSPACE: &str = "default";
 
+/// The hold that keeps a standby's changes since its last checkpoint, which a promotion undoes. It
+/// is never evicted, and changing it requires the rights of `SetMode`.
+pub const STANDBY_HOLD: &str = "standby";
+
 static UNALTERED_DEFAULT: LazyLock<MapKeyspace> = LazyLock::new(|| MapKeyspace {
     name: DEFAULT_KEYSPACE.to_owned(),
     partitioner: Partitioner::Hash.into(),
@@ -96,6 +100,19 @@ impl MapKeyspace {
     #[must_use]
     pub fn is_dropping(&self) -> bool {
         self.state() == MapKeyspaceState::Dropping
+    }
+
+    /// Returns whether the keyspace records changes, because it has a retention or a hold. A hold
+    /// counts until the meta group's leader removes it, so the result depends on no clock.
+    #[must_use]
+    pub fn records_changes(&self) -> bool {
+        self.settings().history_retention().is_some() || !self.holds.is_empty()
+    }
+
+    /// Returns the log time of the oldest hold, after which changes are kept.
+    #[must_use]
+    pub fn held_after(&self) -> Option<u64> {
+        self.holds.iter().map(|hold| hold.time).min()
     }
 
     /// Returns the partition to which a shard of this list keyspace belongs.

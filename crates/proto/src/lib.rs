@@ -20,6 +20,7 @@ pub mod limits;
 pub mod map;
 #[doc(hidden)]
 pub mod method;
+mod mode;
 pub mod order;
 #[doc(hidden)]
 pub mod program;

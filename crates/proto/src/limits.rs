@@ -152,6 +152,19 @@ pub const WATCH_HEARTBEAT: Duration = Duration::from_secs(10);
 /// Minimum progress interval of a watch.
 pub const PROGRESS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
+/// Maximum number of holds on a keyspace's change history.
+pub const HOLDS_MAX: usize = 8;
+
+/// Default lifetime of a hold.
+pub const HOLD_TTL_DEFAULT: Duration = Duration::from_secs(72 * 3_600);
+
+/// Maximum number of rows in an Import request.
+pub const IMPORT_ROWS_MAX: usize = 16_384;
+
+/// The greatest `min_revision` of a keyspace. It leaves 2^48 revisions below 2^53, from which JSON
+/// numbers lose precision.
+pub const MIN_REVISION_MAX: u64 = (1 << 53) - (1 << 48);
+
 /// The greatest lease id.
 pub const LEASE_ID_MAX: u64 = i64::MAX as u64;
 

@@ -72,6 +72,10 @@ macro_rules! methods {
             }
             custom (Auth, MetaWrite, Admin, Right(Security)) {
                 ChangeAuth: change_auth(ChangeAuthRequest) -> ChangeAuthResponse;
+                ImportAuth: import_auth(ImportAuthRequest) -> ImportAuthResponse;
+            }
+            custom (Auth, Idempotent, Admin, Right(Security)) {
+                ExportAuth: export_auth(ExportAuthRequest) -> ExportAuthResponse;
             }
             custom (Auth, MetaWrite, Admin, Keys) {
                 ChangeGrant: change_grant(ChangeGrantRequest) -> ChangeGrantResponse;
@@ -137,6 +141,27 @@ macro_rules! methods {
             }
             custom (Locks, LongPoll, Read, Keys) {
                 ObserveLock: observe_lock(ObserveLockRequest) -> ObserveLockResponse;
+            }
+            custom (Backup, Idempotent, Admin, Right(Backup)) {
+                Hold: hold(HoldRequest) -> HoldResponse;
+            }
+            custom (Backup, KeyRead, Read, Right(Backup)) {
+                CutKeyspaces: cut_keyspaces(CutKeyspacesRequest) -> CutKeyspacesResponse;
+            }
+            custom (Backup, Idempotent, Read, Right(Backup)) {
+                ExportCrdt: export_crdt(ExportCrdtRequest) -> ExportCrdtResponse;
+            }
+            custom (Backup, MetaWrite, Admin, Right(Cluster)) {
+                SetMode: set_mode(SetModeRequest) -> SetModeResponse;
+            }
+            custom (Backup, KeyWrite, Write, Right(Cluster)) {
+                Import: import(ImportRequest) -> ImportResponse;
+            }
+            custom (Backup, Idempotent, Write, Right(Cluster)) {
+                RecordMirror: record_mirror(RecordMirrorRequest) -> RecordMirrorResponse;
+            }
+            custom (Backup, Idempotent, Read, Right(Discover)) {
+                ListMirrors: list_mirrors(ListMirrorsRequest) -> ListMirrorsResponse;
             }
             admin (Cluster, Idempotent, Read, Right(Monitor)) {
                 ListMoves: list_moves(ListMovesRequest) -> ListMovesResponse;

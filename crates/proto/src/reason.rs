@@ -26,7 +26,7 @@ const fn row(reason: Reason, code: Code, outcome: Outcome) -> ReasonRow {
 ///
 /// An unknown outcome never maps to UNAVAILABLE, which clients and service meshes retry
 /// automatically.
-pub const REASONS: [ReasonRow; 56] = [
+pub const REASONS: [ReasonRow; 57] = [
     row(Reason::NoLeader, Code::Unavailable, Outcome::NotApplied),
     row(Reason::NoQuorum, Code::Unavailable, Outcome::NotApplied),
     row(Reason::Starting, Code::Unavailable, Outcome::NotApplied),
@@ -83,6 +83,7 @@ pub const REASONS: [ReasonRow; 56] = [
     row(Reason::NotRecording, Code::FailedPrecondition, Outcome::NotApplied),
     row(Reason::NoLease, Code::FailedPrecondition, Outcome::NotApplied),
     row(Reason::Fenced, Code::FailedPrecondition, Outcome::NotApplied),
+    row(Reason::WrongMode, Code::FailedPrecondition, Outcome::NotApplied),
 ];
 
 impl Reason {

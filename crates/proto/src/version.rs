@@ -31,6 +31,9 @@ pub const HISTORY_LEVEL: u32 = 5;
 /// The feature level that introduces leases, locks and fences.
 pub const LEASE_LEVEL: u32 = 5;
 
+/// The feature level that introduces keyspace modes, holds and imports.
+pub const BACKUP_LEVEL: u32 = 5;
+
 /// The feature level from which all nodes gossip.
 pub const GOSSIP_LEVEL: u32 = 5;
 

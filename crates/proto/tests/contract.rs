@@ -147,7 +147,9 @@ fn names_are_of_one_style() {
                                 is_snake(&rest.to_lowercase()) && rest.to_uppercase() == rest
                             });
                         let is_zero = value.number() == 0;
-                        let unspecified = value.name() == format!("{prefix}_UNSPECIFIED");
+                        // A keyspace without a mode is active.
+                        let zero = if prefix == "KEYSPACE_MODE" { "ACTIVE" } else { "UNSPECIFIED" };
+                        let unspecified = value.name() == format!("{prefix}_{zero}");
                         let name = format!("{name}.{}", value.name());
                         check(fits && is_zero == unspecified, name);
                     }
