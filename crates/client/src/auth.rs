@@ -5,9 +5,10 @@ use std::sync::Arc;
 use quorate_proto::v1::auth_client::AuthClient;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{
-    AuditAnchor, AuthReport, AuthState, ChangeAuthRequest, ChangeAuthResponse, ChangeGrantRequest,
-    ChangePasswordRequest, Feature, GetAuditAnchorRequest, GetAuthRequest, LoginRequest,
-    LoginResponse, WhoAmIRequest, WhoAmIResponse,
+    AuditAnchor, AuthExport, AuthReport, AuthState, ChangeAuthRequest, ChangeAuthResponse,
+    ChangeGrantRequest, ChangePasswordRequest, ExportAuthRequest, Feature, GetAuditAnchorRequest,
+    GetAuthRequest, ImportAuthRequest, ImportAuthResponse, LoginRequest, LoginResponse,
+    WhoAmIRequest, WhoAmIResponse,
 };
 
 use crate::client::Client;
@@ -115,6 +116,23 @@ impl Client {
             request.required_features.push(Feature::Keyspaces as u32);
         }
         Ok(call!(self.change_grant(request), changes: true)?.report.unwrap_or_default())
+    }
+
+    /// Returns all users and roles, with the hashes of their passwords and tokens.
+    ///
+    /// # Errors
+    /// See [`Client::auth`].
+    pub async fn export_auth(&self) -> Result<AuthExport> {
+        let response = call!(self.export_auth(ExportAuthRequest::default()), changes: false)?;
+        Ok(response.content.unwrap_or_default())
+    }
+
+    /// Adds exported users and roles in one step. It is safe to repeat.
+    ///
+    /// # Errors
+    /// See [`Client::admin`].
+    pub async fn import_auth(&self, request: ImportAuthRequest) -> Result<ImportAuthResponse> {
+        call!(self.import_auth(request), changes: true)
     }
 
     /// Returns the latest line of a node's audit log that is recorded in the meta group.

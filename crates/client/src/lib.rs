@@ -118,6 +118,7 @@ mod admin;
 mod affinity;
 mod attempt;
 mod auth;
+mod backup;
 mod budget;
 mod call;
 mod channel;

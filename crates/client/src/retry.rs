@@ -126,6 +126,7 @@ pub(crate) fn next(class: RetryClass, error: &AttemptError) -> RetryAction {
         | Reason::NotRecording
         | Reason::NoLease
         | Reason::Fenced
+        | Reason::WrongMode
         | Reason::Internal => RetryAction::GiveUp,
         Reason::Unspecified => next_without_reason(error),
     }

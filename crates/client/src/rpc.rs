@@ -34,6 +34,9 @@ pub(crate) trait Rpc: prost::Message + Clone {
     /// Whether the request competes with transactions for its keys.
     const TAKES_LOCKS: bool = false;
 
+    /// Whether a healthy node can take seconds, so that a retry elsewhere would only add work.
+    const IS_SLOW: bool = false;
+
     fn send(
         channel: Channel,
         request: Request<Self>,

@@ -1,6 +1,7 @@
 //! Constructors for the gRPC stubs of the data services.
 
 use quorate_proto::limits::DECODE_BYTES_MAX;
+use quorate_proto::v1::backup_client::BackupClient;
 use quorate_proto::v1::crdt_client::CrdtClient;
 use quorate_proto::v1::history_client::HistoryClient;
 use quorate_proto::v1::kv_client::KvClient;
@@ -45,4 +46,9 @@ pub(crate) fn leases(channel: Channel) -> LeasesClient<Channel> {
 /// Creates a `Locks` stub with this crate's limits.
 pub(crate) fn locks(channel: Channel) -> LocksClient<Channel> {
     LocksClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
+}
+
+/// Creates a `Backup` stub with this crate's limits.
+pub(crate) fn backup(channel: Channel) -> BackupClient<Channel> {
+    BackupClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX)
 }

@@ -73,7 +73,7 @@ impl Call<'_> {
         let (started, mut wait) = (Instant::now(), soft_timeout);
         let may_await_updates =
             self.options.route == Route::Sticky && self.options.class == RetryClass::Read;
-        let mut may_be_queued = R::TAKES_LOCKS || was_locked || may_await_updates;
+        let mut may_be_queued = R::TAKES_LOCKS || R::IS_SLOW || was_locked || may_await_updates;
         let mut sent = std::pin::pin!(sender.send(&connection, channel, request));
         loop {
             let response = match std::mem::take(&mut may_be_queued) {
@@ -132,10 +132,10 @@ impl Call<'_> {
         }
     }
 
-    /// Returns whether `node` leads the shard or, for a CRDT shard, whether it responds at all.
+    /// Returns whether `node` leads the shard or, if no leader is needed, whether it responds.
     async fn still_serves(&self, node: &Arc<Connection>) -> bool {
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        if self.options.route == Route::Sticky {
+        if matches!(self.options.route, Route::Sticky | Route::Any) {
             return failover::probe(self.inner, Arc::clone(node), deadline).await.is_ok();
         }
         let Some(shard) = self.shard.map(|p| self.table.shard(p).id) else { return false };
