@@ -1,1 +1,32 @@
 //! Copies keys and their changes out of one keyspace and into another.
+//!
+//! Backups, restores and mirrors share this code, which uses only the public API. A [`Source`]
+//! reads keys and windows of changes, and an [`Importer`] writes them. Both use a [`Cluster`],
+//! which retries through failovers, and also sets modes and creates keyspaces.
+//! docs/internals/backup.md explains why the copies are consistent.
+
+mod cluster;
+mod copy;
+mod definition;
+mod error;
+mod importer;
+mod mode;
+mod prefetch;
+mod progress;
+mod rate;
+mod revision;
+mod scan;
+mod source;
+mod window;
+
+pub use cluster::Cluster;
+pub use copy::{BaseCopy, Item};
+pub use definition::{DefineOptions, Defined};
+pub use error::{Error, Result, is_transient};
+pub use importer::{Importer, Leased, LeasedKeys};
+pub use progress::{Counts, Progress};
+pub use rate::RateLimit;
+pub use revision::{mirror_min_revision, restore_min_revision};
+pub use scan::Scan;
+pub use source::Source;
+pub use window::Window;
