@@ -1,1 +1,39 @@
 //! Reads, writes, verifies and prunes backups in a directory or an S3 bucket.
+//!
+//! An [`Archive`] holds chains. A chain is a full backup and its increments, each of which consists
+//! of data objects and a [`Manifest`] that commits them. All times are log times. The format is
+//! described in `docs/internals/backup-format.md`.
+
+mod archive;
+mod chain;
+mod data;
+mod directory;
+mod envelope;
+mod error;
+mod manifest;
+mod name;
+mod plan;
+mod prune;
+mod s3;
+mod store;
+#[cfg(test)]
+mod tests;
+mod time;
+mod verify;
+mod writer;
+
+pub use archive::Archive;
+pub use chain::{Chain, ChainState};
+pub use data::ObjectRef;
+pub use error::{Error, Result};
+pub use manifest::{Keyspace, Manifest};
+pub use plan::{KeyspacePlan, Plan, Query};
+pub use prune::{PrunePolicy, Pruned};
+pub use quorate_proto::raft::v1::{
+    ArchiveKind as Kind, ArchiveObject as Object, ArchiveOmission as Omission, ArchiveRow as Row,
+    ArchiveSelection as Selection, ArchiveSource as Source,
+};
+pub use s3::S3Options;
+pub use time::format_time;
+pub use verify::{ChainReport, Verification};
+pub use writer::{Commit, Writer};

@@ -1,0 +1,53 @@
+//! Opens a location.
+
+use std::ffi::OsStr;
+use std::sync::Arc;
+use std::{env, fmt};
+
+use crate::directory::Directory;
+use crate::error::{Error, Result};
+use crate::s3::{Bucket, S3Options};
+use crate::store::Store;
+
+/// A location that holds backups. It displays as its path or URL.
+#[derive(Clone)]
+pub struct Archive {
+    pub(crate) store: Arc<dyn Store>,
+}
+
+impl Archive {
+    /// Opens a directory or `s3://BUCKET/PREFIX`, without accessing or creating it.
+    ///
+    /// # Errors
+    /// The location or an option is invalid, or an S3 location has no credentials.
+    pub fn open(location: impl AsRef<OsStr>, options: &S3Options) -> Result<Self> {
+        let location = location.as_ref();
+        // One slash suffices, so that a mistyped URL does not become a directory.
+        let url = location.to_str().and_then(|text| text.split_once(":/"));
+        let url = url.filter(|(scheme, _)| scheme.chars().all(|c| c.is_ascii_alphanumeric()));
+        let store: Arc<dyn Store> = match url {
+            Some(("s3" | "S3", rest)) if rest.starts_with('/') => {
+                let env = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
+                Arc::new(Bucket::open(&rest[1..], options, &env)?)
+            }
+            None if !location.is_empty() => Arc::new(Directory(location.into())),
+            _ => {
+                let message = "a backup location is the path of a directory, or s3://BUCKET/PREFIX";
+                return Err(Error::Invalid(message.into()));
+            }
+        };
+        Ok(Self { store })
+    }
+}
+
+impl fmt::Display for Archive {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.store.fmt(f)
+    }
+}
+
+impl fmt::Debug for Archive {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Archive({self})")
+    }
+}
