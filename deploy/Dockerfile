@@ -18,8 +18,9 @@ COPY . .
 
 # An explicit --target keeps RUSTFLAGS away from build scripts and procedural macros, which cannot
 # be static. Build artifacts are deleted in the same step, to keep them out of the cached layer.
-# Huge pages speed up rustc.
+# Huge pages speed up rustc. The test tools arrive without sources, but Cargo requires a target.
 RUN set -e; \
+    for crate in crates/testing/*/; do mkdir -p "$crate/src"; touch "$crate/src/lib.rs"; done; \
     target="$(rustc -vV | sed -n 's/^host: //p')"; \
     export RUSTFLAGS="-C target-feature=+crt-static" \
         CARGO_PROFILE_RELEASE_OPT_LEVEL="$OPT_LEVEL" CARGO_PROFILE_RELEASE_CODEGEN_UNITS="$CODEGEN_UNITS" \
