@@ -62,15 +62,15 @@ impl Attempt {
         F: Future<Output = Result<T, Failure>>,
     {
         let shards = &self.barrier.shards;
-        let calls: Vec<_> = shards.iter().map(|it| timeout(CALL_TIMEOUT, call(*it))).collect();
+        let calls: Vec<_> = shards.keys().map(|it| timeout(CALL_TIMEOUT, call(*it))).collect();
         let late = |shard| failure(Reason::NoLeader, shard, "did not answer in time");
-        let results = join_all(calls).await.into_iter().zip(shards);
+        let results = join_all(calls).await.into_iter().zip(shards.keys());
         results.map(|(result, shard)| result.map_err(|_| late(*shard))?).collect()
     }
 
     /// Returns the stamp of the shard's Prepare.
     async fn prepare(&self, shard: u64) -> Result<u64, Failure> {
-        let Barrier { keyspace, arrived_us, .. } = self.barrier;
+        let (keyspace, arrived_us) = (self.barrier.shards[&shard], self.barrier.arrived_us);
         let (id, first_id) = (self.id.clone(), self.id.clone());
         let prepare = Some(Prepare {
             attempt: Some(TxnAttempt { id, first_id, keyspace, arrived_us, ..Default::default() }),

@@ -108,7 +108,8 @@ pub(crate) fn times(watermark: &Watermark, request: &CloseTimeRequest) -> CloseT
         Some(TxnRange { start, end }) => watermark.resolved_time(start, end),
         None => watermark.log_time,
     };
-    CloseTimeResponse { log_time: watermark.log_time.0, resolved_time: resolved.0 }
+    let index = watermark.index;
+    CloseTimeResponse { log_time: watermark.log_time.0, resolved_time: resolved.0, index }
 }
 
 /// Sends the request to the shard's other replicas.

@@ -1,4 +1,4 @@
-//! Cuts: times at which the shards of a keyspace form one consistent state.
+//! Cuts: times at which the shards of one or more keyspaces form one consistent state.
 //!
 //! A fresh cut takes the greatest log time that a linearizable read finds in any shard, and closes
 //! it in the others. See docs/internals/history.md for why that splits no transaction.
@@ -9,6 +9,7 @@ mod strict;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_proto::raft::v1::{CloseTimeRequest, CloseTimeResponse};
 use quorate_proto::v1::{CutRequest, CutResponse, Failure, ReadOptions, Reason, TxnRange};
@@ -19,19 +20,23 @@ use tokio::time::{Instant, sleep};
 
 use crate::closing::{self, subrequest};
 use crate::context::RequestContext;
-use crate::keyspace;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::read::{Consistency, ReadRoute, ReadScope, ready_for};
 use crate::routing::{LEADER_TIMEOUT, RETRY_DELAY};
+use crate::{keyspace, time};
 
 pub use crate::closing::close;
-pub use crate::recording::{check_retention, compacted, not_recording, wait_for_recording};
+pub use crate::recording::{
+    check_retention, compacted, not_recording, retention_of, wait_for_recording,
+};
 pub(crate) use scope::CutScope;
 pub use strict::{Barrier, StrictCuts};
 
 /// The number of shards that one cut queries at once.
 const SHARDS_AT_ONCE: usize = 128;
+
+static ALL_KEYS: TxnRange = TxnRange { start: Bytes::new(), end: Bytes::new() };
 
 /// The responses of a cut's shards.
 type ShardTimes = BTreeMap<u64, CloseTimeResponse>;
@@ -47,11 +52,35 @@ pub async fn take(
     strict: &dyn StrictCuts,
 ) -> Result<CutResponse, Failure> {
     let keyspace = keyspace::resolve(node_ctx, context, &request.keyspace, None).await?;
+    let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(&ALL_KEYS) };
     let time = match request.strict {
-        true => strict::take(node_ctx, context, keyspace, strict).await?,
-        false => fresh(node_ctx, context, keyspace, &TxnRange::default()).await?,
+        true => strict::take(&cut, LogTime(0), strict).await?,
+        false => cut.fresh(LogTime(0)).await?.0,
     };
     Ok(CutResponse { time: time.0, strict: request.strict })
+}
+
+/// Takes one cut across distinct keyspaces, no earlier than [`time::now`]. Returns its time and an
+/// upper bound on its revisions.
+///
+/// # Errors
+/// Those of [`fresh`].
+pub async fn take_across(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    keyspaces: &[u32],
+    strict: Option<&dyn StrictCuts>,
+) -> Result<(LogTime, u64), Failure> {
+    let cut = Cut { node_ctx, context, keyspaces, scope: CutScope::Range(&ALL_KEYS) };
+    let now = time::now(node_ctx);
+    let (time, shards) = match strict.filter(|_| !keyspaces.is_empty()) {
+        Some(strict) => {
+            let time = strict::take(&cut, now, strict).await?;
+            (time, cut.query(time.0, &ShardTimes::new()).await?)
+        }
+        None => cut.fresh(now).await?,
+    };
+    Ok((time, shards.values().map(|shard| shard.index).max().unwrap_or(0)))
 }
 
 /// Returns a time that includes every write to `range` that a quorum has acknowledged, and none
@@ -65,7 +94,8 @@ pub async fn fresh(
     keyspace: u32,
     range: &TxnRange,
 ) -> Result<LogTime, Failure> {
-    Cut { node_ctx, context, keyspace, scope: CutScope::Range(range) }.fresh().await
+    let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(range) };
+    Ok(cut.fresh(LogTime(0)).await?.0)
 }
 
 /// Waits until every shard of a keyspace records its changes.
@@ -77,7 +107,7 @@ pub async fn wait_for_keyspace(
     context: &RequestContext,
     keyspace: u32,
 ) -> Result<(), Failure> {
-    let cut = Cut { node_ctx, context, keyspace, scope: CutScope::Range(&TxnRange::default()) };
+    let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(&ALL_KEYS) };
     cut.query(0, &ShardTimes::new()).await.map(drop)
 }
 
@@ -97,7 +127,9 @@ pub(crate) async fn fix_level(
     if *at == 0 {
         // A scan holds no admission permit.
         let _parked = matches!(scope, CutScope::Keys(_)).then(|| node_ctx.admission.reads.park());
-        *at = Box::pin(Cut { node_ctx, context, keyspace, scope }.fresh()).await?.0;
+        let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope };
+        let (time, _) = Box::pin(cut.fresh(LogTime(0))).await?;
+        *at = time.0;
     } else {
         check_retention(node_ctx, context, keyspace).await?;
     }
@@ -156,30 +188,43 @@ async fn current_time(
 struct Cut<'a> {
     node_ctx: &'a Arc<NodeContext>,
     context: &'a RequestContext,
-    keyspace: u32,
+    keyspaces: &'a [u32],
     scope: CutScope<'a>,
 }
 
 impl Cut<'_> {
-    async fn fresh(&self) -> Result<LogTime, Failure> {
-        let current = self.query(0, &ShardTimes::new()).await?;
+    /// Returns a time that is at least `earliest`, and the responses that have resolved it.
+    async fn fresh(&self, earliest: LogTime) -> Result<(LogTime, ShardTimes), Failure> {
+        let mut current = self.query(0, &ShardTimes::new()).await?;
         let latest = current.iter().map(|(shard, times)| (times.log_time, *shard)).max();
-        let (time, shard) = latest.unwrap_or_default();
+        let (latest, shard) = latest.unwrap_or_default();
+        let time = latest.max(earliest.0);
         if current.values().any(|times| times.resolved_time < time) {
-            self.query(time, &current).await.map_err(|failure| blame(shard, failure))?;
+            let explain = |failure| if time == latest { blame(shard, failure) } else { failure };
+            current.extend(self.query(time, &current).await.map_err(explain)?);
         }
         self.node_ctx.metrics.calls.fresh_cuts.inc();
-        Ok(LogTime(time))
+        Ok((LogTime(time), current))
+    }
+
+    /// Returns each shard of the scope, with its keyspace and its part of the scope.
+    async fn owners(&self) -> Result<BTreeMap<u64, (u32, TxnRange)>, Failure> {
+        let mut all = BTreeMap::new();
+        for &keyspace in self.keyspaces {
+            let owners = self.scope.owners(self.node_ctx, self.context, keyspace).await?;
+            all.extend(owners.into_iter().map(|(shard, range)| (shard, (keyspace, range))));
+        }
+        Ok(all)
     }
 
     /// Sends CloseTime to the owners of the scope, except those that are `known` to have reached
     /// `time`. Follows splits and merges.
     async fn query(&self, time: u64, known: &ShardTimes) -> Result<ShardTimes, Failure> {
-        let Self { node_ctx, context, keyspace, scope } = *self;
+        let Self { node_ctx, context, .. } = *self;
         let until = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
         loop {
             let (mut calls, map_epoch) = (Vec::new(), node_ctx.map.epoch());
-            for (shard, range) in scope.owners(node_ctx, context, keyspace).await? {
+            for (shard, (_, range)) in self.owners().await? {
                 if known.get(&shard).is_none_or(|times| times.resolved_time < time) {
                     calls.push(CloseTimeRequest { shard, time, range: Some(range), map_epoch });
                 }

@@ -31,6 +31,12 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// How many other clocks a shard with one voter seeks: enough to outvote a wrong one.
 const WITNESSES: usize = 2;
 
+/// The median of the clocks that this node knows.
+#[must_use]
+pub fn now(node_ctx: &NodeContext) -> LogTime {
+    LogTime::from_millis(node_ctx.clocks.median_ms(node_ctx.clock.moment()))
+}
+
 /// The latest log time to which this node's leaders advance on request.
 #[must_use]
 pub fn ceiling(node_ctx: &NodeContext) -> LogTime {

@@ -1,17 +1,16 @@
 //! Strict cuts: when to try a barrier, and when its time counts.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_proto::v1::{Failure, Reason, TxnRange};
+use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::LogTime;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::scope::CutScope;
-use super::{fresh, unavailable};
-use crate::context::{RequestContext, read_timeout};
-use crate::node_context::NodeContext;
+use super::{Cut, unavailable};
+use crate::context::read_timeout;
+use crate::time;
 
 /// After a failed barrier, writers are left alone this many times as long as it lasted.
 const PAUSE_FACTOR: u32 = 4;
@@ -20,10 +19,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// One attempt to stop the writers of all shards at the same instant.
 #[derive(Clone, Debug)]
 pub struct Barrier {
-    /// The id of the keyspace.
-    pub keyspace: u32,
-    /// All of its shards.
-    pub shards: Vec<u64>,
+    /// All shards of the cut, each with the id of its keyspace.
+    pub shards: BTreeMap<u64, u32>,
     /// When the request arrived, in Unix microseconds. Younger transactions give way.
     pub arrived_us: u64,
 }
@@ -36,24 +33,23 @@ pub trait StrictCuts: Send + Sync {
 }
 
 pub(super) async fn take(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
-    keyspace: u32,
+    cut: &Cut<'_>,
+    earliest: LogTime,
     strict: &dyn StrictCuts,
 ) -> Result<LogTime, Failure> {
-    let arrived_us = node_ctx.clocks.median_ms(node_ctx.clock.moment()).saturating_mul(1_000);
-    let all = TxnRange::default();
-    let scope = CutScope::Range(&all);
+    let context = cut.context;
+    let arrived_us = time::now(cut.node_ctx).millis().saturating_mul(1_000);
     loop {
         // No writer is stopped unless every shard has just responded.
-        fresh(node_ctx, context, keyspace, &all).await?;
-        let owners = scope.owners(node_ctx, context, keyspace).await?;
-        let (shards, started) = (owners.keys().copied().collect(), Instant::now());
-        let barrier = strict.run_barrier(Barrier { keyspace, shards, arrived_us });
+        cut.fresh(earliest).await?;
+        let owners = cut.owners().await?;
+        let shards = owners.iter().map(|(shard, (keyspace, _))| (*shard, *keyspace)).collect();
+        let started = Instant::now();
+        let barrier = strict.run_barrier(Barrier { shards, arrived_us });
         let late = |_| read_timeout("the shards of a strict cut");
         let failure = match timeout_at(context.deadline, barrier).await.map_err(late)? {
             Ok(time) => {
-                if scope.owners(node_ctx, context, keyspace).await? == owners {
+                if cut.owners().await? == owners {
                     return Ok(time);
                 }
                 unavailable(0, "the keyspace's shards have changed".to_owned())
