@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_placement::admin;
-use quorate_placement::keyspaces::apply_default_retention;
+use quorate_placement::keyspaces::{apply_default_retention, swap};
 use quorate_placement::{
     NodeReports, ReplicaChange, Schedule, compute_schedule, forecast, moves, resharding,
 };
 use quorate_proto::map::voters;
 use quorate_proto::order::Order;
-use quorate_proto::raft::v1::{AuditRequest, OrderRequest, OrderResponse, ReshapeStage};
+use quorate_proto::raft::v1::{
+    AuditRequest, OrderRequest, OrderResponse, ReshapeStage, SwapKeyspaces,
+};
 use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
@@ -39,7 +41,8 @@ pub(crate) async fn handle(
     context: &RequestContext,
     order: &Order,
 ) -> Result<ShapeReport, Failure> {
-    let mut report = route(ctx, context, order).await?;
+    let request = OrderRequest { order: Some(order.clone()), swap_keyspaces: None };
+    let mut report = route(ctx, context, &request).await?;
     if let Some(name) = order.keyspace().filter(|_| !order.is_read_only()) {
         report.map_epoch = keyspaces::await_change(ctx, context, name, report.map_epoch).await?;
     } else if matches!(order, Order::AcceptTime(_)) {
@@ -48,11 +51,23 @@ pub(crate) async fn handle(
     Ok(report)
 }
 
+/// Replaces keyspaces, and waits briefly until the connected nodes know it.
+pub(crate) async fn swap_keyspaces(
+    ctx: &ControllerContext,
+    context: &RequestContext,
+    swap: SwapKeyspaces,
+) -> Result<(), Failure> {
+    let request = OrderRequest { order: None, swap_keyspaces: Some(swap) };
+    let report = route(ctx, context, &request).await?;
+    reports::await_epoch(ctx, context, ctx.node_ctx.map()?.proto(), report.map_epoch).await;
+    Ok(())
+}
+
 /// Finds the meta leader and executes an admin request there.
 async fn route(
     ctx: &ControllerContext,
     context: &RequestContext,
-    order: &Order,
+    request: &OrderRequest,
 ) -> Result<ShapeReport, Failure> {
     let deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
     loop {
@@ -62,10 +77,10 @@ async fn route(
             None => voters(&map.proto().meta_replicas).map(|voter| voter.node_id).collect(),
         };
         for node in nodes {
-            match timeout_at(context.deadline, execute_on(ctx, node, order)).await {
+            match timeout_at(context.deadline, execute_on(ctx, node, request)).await {
                 Ok(Err(failure)) if failure.reason() == Reason::NoLeader => {}
                 Ok(response) => return response,
-                Err(_) => return Err(response_lost(order)),
+                Err(_) => return Err(response_lost(request)),
             }
         }
         if Instant::now() + ATTEMPT_PAUSE >= deadline {
@@ -75,8 +90,9 @@ async fn route(
     }
 }
 
-fn response_lost(order: &Order) -> Failure {
-    if order.is_read_only() { no_leader() } else { outcome_unknown() }
+fn response_lost(request: &OrderRequest) -> Failure {
+    let is_read_only = request.order.as_ref().is_some_and(Order::is_read_only);
+    if is_read_only { no_leader() } else { outcome_unknown() }
 }
 
 /// Returns the name and level of the request's feature, if it is above [`SHAPE_LEVEL`].
@@ -106,32 +122,38 @@ fn too_old(node: u64) -> Failure {
 async fn execute_on(
     ctx: &ControllerContext,
     node: u64,
-    order: &Order,
+    request: &OrderRequest,
 ) -> Result<ShapeReport, Failure> {
     if node == ctx.node_id() {
-        return execute(ctx, order).await;
+        return execute(ctx, request).await;
     }
-    let request = OrderRequest { order: Some(order.clone()) };
-    let (mut client, request) = ctx.peer_request(node, request).ok_or_else(no_leader)?;
-    match client.order(request).await.map(tonic::Response::into_inner) {
+    let (mut client, call) = ctx.peer_request(node, request.clone()).ok_or_else(no_leader)?;
+    match client.order(call).await.map(tonic::Response::into_inner) {
         Ok(OrderResponse { failure: Some(failure), .. }) => Err(failure),
         Ok(response) => Ok(response.report.unwrap_or_default()),
         Err(error) if error.code() == Code::Unimplemented => {
-            Err(newer_feature(order).map_or_else(|| too_old(node), not_offered))
+            let feature = request.order.as_ref().and_then(newer_feature);
+            Err(feature.map_or_else(|| too_old(node), not_offered))
         }
         Err(error) if is_unsent(&error) || error.code() == Code::Unauthenticated => {
             Err(no_leader())
         }
-        Err(_) => Err(response_lost(order)),
+        Err(_) => Err(response_lost(request)),
     }
 }
 
 /// Executes an admin request. Fails unless this node is the meta leader.
 pub(crate) async fn execute(
     ctx: &ControllerContext,
-    order: &Order,
+    request: &OrderRequest,
 ) -> Result<ShapeReport, Failure> {
     let mut map = ctx.confirmed_map().await?.proto().clone();
+    let Some(order) = &request.order else {
+        // Swaps are frequent, and need neither reports nor a plan.
+        ctx.update_map(|map| request.swap_keyspaces.iter().try_for_each(|it| swap(map, it)))
+            .await?;
+        return Ok(ShapeReport { map_epoch: ctx.node_ctx.map.epoch(), ..ShapeReport::default() });
+    };
     let mut reports = reports::collect(ctx, &map).await;
     if let Order::SplitShard(split) = order {
         split_keys::collect_requested(ctx, &map, &mut reports, split).await;
@@ -161,7 +183,7 @@ pub(crate) async fn execute(
         let _guard = guard;
         (plan(&map, &reports), map, reports)
     });
-    let (schedule, map, reports) = planned.await.map_err(|_| response_lost(order))?;
+    let (schedule, map, reports) = planned.await.map_err(|_| response_lost(request))?;
     Ok(ShapeReport { sentence, ..report(ctx, &map, &reports, schedule) })
 }
 

@@ -8,7 +8,7 @@ use quorate_proto::raft::v1::{
     FindSplitKeyResponse, OrderRequest, OrderResponse, OutvoteRequest, OutvoteResponse,
     ReshapeRequest, ReshapeResponse, SealRequest, SealResponse, SurveyRequest, SurveyResponse,
 };
-use quorate_store::admin::{AdminHandler, KeyspaceLister};
+use quorate_store::admin::{AdminHandler, KeyspaceLister, KeyspaceSwapper};
 use tonic::{Request, Response, Status};
 
 use crate::context::{ControllerContext, no_leader};
@@ -52,6 +52,16 @@ impl ControllerService {
         Arc::new(move |context, name| {
             let ctx = ctx.get().cloned().ok_or_else(no_leader);
             Box::pin(async move { keyspaces::describe(&*ctx?, &context, &name).await })
+        })
+    }
+
+    /// Returns the handler that commits the holds and modes of keyspaces.
+    #[must_use]
+    pub fn keyspace_swapper(&self) -> KeyspaceSwapper {
+        let ctx = self.ctx.clone();
+        Arc::new(move |context, swap| {
+            let ctx = ctx.get().cloned().ok_or_else(no_leader);
+            Box::pin(async move { admin::swap_keyspaces(&*ctx?, &context, swap).await })
         })
     }
 
@@ -107,11 +117,12 @@ impl Shape for ControllerService {
     }
 
     async fn order(&self, request: Request<OrderRequest>) -> RpcResult<OrderResponse> {
-        let order = request.into_inner().order;
-        let order = order
-            .ok_or_else(|| Status::unimplemented("this node does not support the admin request"))?;
+        let request = request.into_inner();
+        if request.order.is_none() && request.swap_keyspaces.is_none() {
+            return Err(Status::unimplemented("this node does not support the admin request"));
+        }
         let done = match self.ctx.get() {
-            Some(ctx) => admin::execute(ctx, &order).await,
+            Some(ctx) => admin::execute(ctx, &request).await,
             None => Err(no_leader()),
         };
         Ok(Response::new(match done {

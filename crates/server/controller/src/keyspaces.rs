@@ -10,11 +10,12 @@ use quorate_proto::map::voters;
 use quorate_proto::v1::{
     ClusterMap, Failure, KeyspaceStatus, MapKeyspace, MapReplica, MapShard, Reason,
 };
+use quorate_proto::version::KEYSPACE_LEVEL;
 use quorate_store::context::RequestContext;
 use quorate_store::cut;
 use tokio::time::{timeout, timeout_at};
 
-use crate::context::{ControllerContext, STALL_TIMEOUT};
+use crate::context::{ControllerContext, RPC_TIMEOUT, STALL_TIMEOUT};
 use crate::reports;
 
 /// The size beyond which keyspace changes cannot grow the map. It is sent in a single message.
@@ -91,7 +92,7 @@ pub(crate) async fn await_change(
     let map = ctx.node_ctx.map()?;
     reports::await_epoch(ctx, context, map.proto(), map.epoch()).await;
     let keyspace = map.proto().keyspace_named(name);
-    if let Some(keyspace) = keyspace.filter(|it| it.settings().history_retention().is_some()) {
+    if let Some(keyspace) = keyspace.filter(|it| it.records_changes()) {
         // The caller expects its next write to be recorded. The change stands even if this fails.
         let recording = cut::wait_for_keyspace(&ctx.node_ctx, context, keyspace.id);
         let _ = timeout(RECORDING_TIMEOUT.min(context.remaining() / 2), Box::pin(recording)).await;
@@ -99,13 +100,17 @@ pub(crate) async fn await_change(
     Ok(map.epoch())
 }
 
-/// Describes the keyspace `name`, or all if it is empty. This needs no meta leader: definitions
-/// come from the local map, and usage from the nodes that respond.
+/// Describes the keyspace `name`, or all if it is empty. Definitions are current if the meta group
+/// responds, and otherwise those of the local map. Usage comes from the nodes that respond.
 pub(crate) async fn describe(
     ctx: &ControllerContext,
     context: &RequestContext,
     name: &str,
 ) -> Result<Vec<KeyspaceStatus>, Failure> {
+    if ctx.node_ctx.map()?.cluster_version() >= KEYSPACE_LEVEL {
+        let sync = ctx.node_ctx.map_sync.sync(&ctx.node_ctx, context.started);
+        let _ = timeout(RPC_TIMEOUT.min(context.remaining() / 4), sync).await;
+    }
     let map = ctx.node_ctx.map()?;
     let map = map.proto();
     let selected: Vec<&MapKeyspace> = match name {

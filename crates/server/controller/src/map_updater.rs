@@ -3,7 +3,8 @@
 //! Every node passes the map to the transport, persists it so that it can serve its shards without
 //! the meta group, and reconciles its replicas. The meta leader also proposes the initial map, and
 //! an update whenever a node announces new addresses or labels or all nodes reach a higher feature
-//! level. It gives the default retention to the keyspaces that have none.
+//! level. It gives the default retention to the keyspaces that have none, and removes expired
+//! holds.
 
 mod version;
 
@@ -16,7 +17,7 @@ use quorate_datadir::{
     ClusterIdentity, Identity, MAP_RECORD, RemovalReason, local_map_node, superseded,
     unsupported_version,
 };
-use quorate_placement::keyspaces::apply_default_retention;
+use quorate_placement::keyspaces::{apply_default_retention, remove_expired_holds};
 use quorate_placement::{BootstrapConfig, first_map};
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::ids::Incarnation;
@@ -26,6 +27,7 @@ use quorate_raft::NodeId;
 use quorate_state_machine::Map;
 use quorate_storage::{NodeRecords, StorageError};
 use quorate_store::node_context::NodeContext;
+use quorate_store::time;
 use quorate_transport::Transport;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -212,6 +214,7 @@ impl MapUpdater {
         }
         if next.cluster_version >= HISTORY_LEVEL {
             apply_default_retention(&mut next, self.node_ctx.config.default_retention);
+            remove_expired_holds(&mut next, time::now(&self.node_ctx).millis());
         }
         let level = min_feature_level(&next.nodes, self.node_ctx.config.node_id, &connected);
         next.cluster_version = next.cluster_version.max(level);

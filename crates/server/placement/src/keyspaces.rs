@@ -16,6 +16,7 @@ mod retention;
 mod tests;
 mod validate;
 
+use quorate_proto::raft::v1::SwapKeyspaces;
 use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, MapShard, Reason};
 
 pub(crate) use self::alteration::alter;
@@ -24,7 +25,7 @@ pub use self::creation::{activate, has_started};
 pub use self::quota::usage;
 pub(crate) use self::removal::start_drop;
 pub use self::removal::to_seal;
-pub use self::retention::apply_default_retention;
+pub use self::retention::{apply_default_retention, remove_expired_holds};
 use crate::reports::NodeReports;
 
 /// Returns whether any shard is being created, or any keyspace dropped.
@@ -50,6 +51,22 @@ pub fn find<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a MapKeyspace, Fail
         let message = format!("keyspace {name} does not exist; `kvctl keyspaces` lists them");
         Failure { field: "name".to_owned(), ..Failure::of(Reason::BadKeyspace, message) }
     })
+}
+
+/// Replaces keyspaces if all are as expected.
+///
+/// # Errors
+/// CONTENDED otherwise.
+pub fn swap(map: &mut ClusterMap, request: &SwapKeyspaces) -> Result<(), Failure> {
+    if request.expected.iter().any(|expected| map.keyspace(expected.id) != Some(expected)) {
+        let message = "other requests keep changing these keyspaces; retry later";
+        return Err(Failure::of(Reason::Contended, message));
+    }
+    request.replacements.iter().for_each(|keyspace| put(map, keyspace.clone()));
+    if !request.event.is_empty() {
+        map.note(request.event.clone());
+    }
+    Ok(())
 }
 
 /// Adds or replaces a keyspace.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_proto::order::Order;
+use quorate_proto::raft::v1::SwapKeyspaces;
 use quorate_proto::v1::{Failure, KeyspaceStatus, ShapeReport};
 
 use crate::context::RequestContext;
@@ -19,4 +20,9 @@ pub type KeyspaceLister = Arc<
     dyn Fn(RequestContext, String) -> BoxFuture<'static, Result<Vec<KeyspaceStatus>, Failure>>
         + Send
         + Sync,
+>;
+
+/// Compares and swaps keyspaces in the cluster map.
+pub type KeyspaceSwapper = Arc<
+    dyn Fn(RequestContext, SwapKeyspaces) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync,
 >;

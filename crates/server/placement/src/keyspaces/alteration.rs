@@ -41,8 +41,7 @@ pub(crate) fn alter(
     if new.over_quota {
         message += "; it is over its quota";
     }
-    if old.settings().history_retention().is_some() && new.settings().history_retention().is_none()
-    {
+    if old.records_changes() && !new.records_changes() {
         message += "; its change history is deleted, which ends its watches";
     }
     // Other settings can change even while the placement cannot be satisfied.

@@ -1,4 +1,4 @@
-//! The default for the retention of a keyspace's change history.
+//! The default for the retention of a keyspace's change history, and the expiry of holds.
 
 use std::time::Duration;
 
@@ -16,5 +16,12 @@ pub fn apply_default_retention(map: &mut ClusterMap, retention: Duration) {
     for mut keyspace in unset {
         keyspace.settings.get_or_insert_default().retention = retention.try_into().ok();
         put(map, keyspace);
+    }
+}
+
+/// Removes the holds that have expired at `now_ms`, a Unix time.
+pub fn remove_expired_holds(map: &mut ClusterMap, now_ms: u64) {
+    for keyspace in &mut map.keyspaces {
+        keyspace.holds.retain(|hold| hold.expires_at_ms > now_ms);
     }
 }

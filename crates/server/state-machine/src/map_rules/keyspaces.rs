@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_proto::keyspace::{DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_ID, is_valid_name};
 use quorate_proto::limits::{
-    BOUNDARY_BYTES_MAX, KEYSPACES_MAX, LANES_MAX, LIST_VALUES_MAX, READERS_MAX, REPLICAS_MAX,
+    BOUNDARY_BYTES_MAX, HOLDS_MAX, KEYSPACES_MAX, LANES_MAX, LIST_VALUES_MAX, READERS_MAX,
+    REPLICAS_MAX,
 };
 use quorate_proto::v1::{ClusterMap, MapKeyspace, MapShard, Partitioner, Placement};
 use quorate_proto::version::KEYSPACE_LEVEL;
@@ -17,6 +18,7 @@ pub(crate) fn requires_keyspace_level(shard: &MapShard) -> bool {
         || !shard.start.is_empty()
         || !shard.end.is_empty()
         || shard.is_creating()
+        || shard.min_revision != 0
         || shard.replicas.iter().any(|replica| replica.reader)
 }
 
@@ -51,6 +53,7 @@ pub(super) fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
         rule!(is_valid_name(name), "keyspace {id} has an invalid name");
         rule!(names.insert(name), "two keyspaces are named {name}");
         check_partitioning(keyspace)?;
+        check_holds(keyspace)?;
         let of_partitions = keyspace.partitions.iter().flat_map(|it| &it.placement);
         for placement in keyspace.settings().placement.iter().chain(of_partitions) {
             check_placement(*id, placement)?;
@@ -88,6 +91,18 @@ fn check_partitioning(keyspace: &MapKeyspace) -> Result<(), InvalidMap> {
         rule!(is_valid, "keyspace {id} lists an invalid value");
         rule!(listed.insert(value), "keyspace {id} lists a value twice");
     }
+    Ok(())
+}
+
+fn check_holds(keyspace: &MapKeyspace) -> Result<(), InvalidMap> {
+    let MapKeyspace { id, holds, .. } = keyspace;
+    let (count, limit) = (holds.len(), if keyspace.crdt_type == 0 { HOLDS_MAX } else { 0 });
+    rule!(count <= limit, "keyspace {id} has {count} holds; the limit is {limit}");
+    rule!(
+        holds.is_sorted_by(|a, b| a.name < b.name)
+            && holds.iter().all(|it| is_valid_name(&it.name)),
+        "the holds of keyspace {id} are misnamed or out of order"
+    );
     Ok(())
 }
 
@@ -163,6 +178,13 @@ fn check_alteration(before: &MapKeyspace, after: &MapKeyspace) -> Result<(), Inv
     );
     rule!(before.crdt_type == after.crdt_type, "the CRDT type of keyspace {id} changes");
     rule!(after.is_dropping() || !before.is_dropping(), "the drop of keyspace {id} is undone");
+    // Shards adopt a mode only with a greater epoch.
+    rule!(
+        before.mode_epoch < after.mode_epoch
+            || (before.mode, before.mode_epoch) == (after.mode, after.mode_epoch),
+        "the mode of keyspace {id} changes without a greater epoch"
+    );
+    rule!(before.min_revision <= after.min_revision, "the revisions of keyspace {id} go back");
     let listed: BTreeSet<&String> = values(after).collect();
     rule!(values(before).all(|it| listed.contains(it)), "keyspace {id} loses a listed value");
     Ok(())
@@ -172,6 +194,8 @@ pub(super) fn check_shard_follows(before: &MapShard, after: &MapShard) -> Result
     let id = before.id;
     let is_default = [before, after].iter().all(|it| it.keyspace == DEFAULT_KEYSPACE_ID);
     rule!(is_default || before.span() == after.span(), "the keys of shard {id} change");
+    // Replicas that were created from different maps would start at different indexes.
+    rule!(before.min_revision == after.min_revision, "the first revision of shard {id} changes");
     // A voter that had lost its state would start afresh, and could vote twice in a term.
     rule!(before.is_creating() || !after.is_creating(), "shard {id} is created again");
     for replica in &after.replicas {

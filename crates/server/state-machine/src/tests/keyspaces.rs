@@ -3,8 +3,9 @@
 use prost::Message;
 use quorate_proto::raft::v1::Command;
 use quorate_proto::v1::{
-    ClusterMap, ListPartition, MapKeyspace, MapKeyspaceState, MapMove, MapReplica, MapReplicaRole,
-    MapResharding, MapShard, MapShardState, Partitioner, Placement, ReaderPlacement,
+    ClusterMap, HistoryHold, ListPartition, MapKeyspace, MapKeyspaceState, MapMove, MapReplica,
+    MapReplicaRole, MapResharding, MapShard, MapShardState, Partitioner, Placement,
+    ReaderPlacement,
 };
 use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL};
 use quorate_raft::{GroupId, NodeId};
@@ -200,6 +201,23 @@ fn definitions_are_valid_and_only_their_settings_change() {
     meta.rejects("keyspace 1 change", |map| map.keyspaces[0].name = "other".into());
     meta.rejects("keyspace 1 change", |map| map.keyspaces[0].set_partitioner(Partitioner::Range));
     meta.accepts(|map| placement(map).replicas = 5);
+}
+
+#[test]
+fn modes_and_revisions_only_advance_and_holds_are_bounded() {
+    fn hold(map: &mut ClusterMap, names: &str) {
+        let hold = |name: char| HistoryHold { name: name.into(), ..HistoryHold::default() };
+        map.keyspaces[0].holds = names.chars().map(hold).collect();
+    }
+    let mut meta = Meta::with_keyspaces();
+    meta.rejects("without a greater epoch", |map| map.keyspaces[0].mode = 1);
+    meta.accepts(|map| (map.keyspaces[0].mode, map.keyspaces[0].mode_epoch) = (1, 2));
+    meta.rejects("without a greater epoch", |map| map.keyspaces[0].mode_epoch = 1);
+    meta.accepts(|map| map.keyspaces[0].min_revision = 9);
+    meta.rejects("go back", |map| map.keyspaces[0].min_revision = 8);
+    meta.accepts(|map| hold(map, "abcdefgh"));
+    meta.rejects("has 9 holds", |map| hold(map, "abcdefghi"));
+    meta.rejects("out of order", |map| hold(map, "aa"));
 }
 
 #[test]
