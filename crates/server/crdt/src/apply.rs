@@ -17,9 +17,9 @@ use crate::update::{Effect, Update};
 
 // All replicas must agree on these, so a change needs a new feature level.
 pub(crate) const ERASE_PAGE_ROWS: usize = 2_048;
-const ERASE_PAGE_BYTES: usize = 4 << 20;
+pub(crate) const ERASE_PAGE_BYTES: usize = 4 << 20;
 /// More than all open writers can put into a cell concurrently, and less than storage refuses.
-const CELL_BYTES_MAX: usize = 7 << 19;
+pub(crate) const CELL_BYTES_MAX: usize = 7 << 19;
 
 type Outcome<R> = Result<Result<Applied, Rejected>, <R as Rows>::Error>;
 

@@ -166,11 +166,11 @@ impl Cell {
     }
 }
 
-fn encode_number(number: u128) -> Bytes {
+pub(crate) fn encode_number(number: u128) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes()[number.leading_zeros() as usize / 8..])
 }
 
-fn decode_number(bytes: &[u8]) -> Result<u128, Malformed> {
+pub(crate) fn decode_number(bytes: &[u8]) -> Result<u128, Malformed> {
     require(bytes.len() <= size_of::<u128>(), "a number exceeds 128 bits")?;
     Ok(bytes.iter().fold(0, |number, byte| number << 8 | u128::from(*byte)))
 }

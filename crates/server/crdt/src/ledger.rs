@@ -14,6 +14,9 @@ use crate::frontier::Frontier;
 use crate::rows::Format;
 use crate::update::Heads;
 
+/// The writer of imported siblings and escrow rights. No replica has this id.
+pub(crate) const IMPORT_WRITER: u64 = 0;
+
 /// Which updates the rows reflect, and who may make more. It is stored as one row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ledger {
@@ -85,7 +88,7 @@ impl Ledger {
     }
 
     pub(crate) fn closed_holders(&self, cell: &Cell, include_lost: bool) -> Vec<(u64, i128)> {
-        let closed = cell.holders().filter(|(writer, _)| self.is_closed(*writer));
+        let closed = cell.holders().filter(|&(id, _)| id == IMPORT_WRITER || self.is_closed(id));
         closed.filter(|(writer, _)| include_lost || !self.is_lost(*writer)).collect()
     }
 

@@ -10,10 +10,12 @@
 //! | `ledger`, `command`, `apply` | What the Raft log decides |
 //! | `schema`, `request`, `token`, [`limits`] | Validation, contexts and `seen` values |
 //! | `view`, `query`, `prepare` | Reads and updates over rows and journal |
+//! | `backup` | Exports and imports |
 //! | [`calm`] | Which operations coordinate |
 //! | [`replica`] | The protocol between writers, their journals and the log |
 
 mod apply;
+mod backup;
 pub mod calm;
 mod cell;
 pub mod cell_key;
@@ -38,6 +40,7 @@ mod oracle;
 #[cfg(test)]
 mod tests;
 
+pub use backup::{check_import, clear_page};
 pub use cell::{Cell, Sibling};
 pub use command::{Applied, Command, Rejected};
 pub use dot::{Dot, Origin, dots_from_proto, dots_to_proto};

@@ -1,5 +1,6 @@
 //! Tests of the data types and log commands, without the replication protocol.
 
+mod backup;
 mod commands;
 mod convergence;
 mod queries;

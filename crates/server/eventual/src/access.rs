@@ -9,7 +9,8 @@ use bytes::Bytes;
 use quorate_crdt::replica::{Error, Observed, Pinned, Staged};
 use quorate_crdt::{Changes, Dot, Refusal, Schema, View};
 use quorate_multiraft::Shard;
-use quorate_proto::v1::{Failure, Reason};
+use quorate_proto::v1::{Failure, KeyspaceMode, Reason};
+use quorate_state_machine::wrong_mode;
 use quorate_store::outcome::retry_after;
 use quorate_store::txn::PinnedRows;
 use tokio::sync::Semaphore;
@@ -85,6 +86,10 @@ async fn stage<T: Send + 'static>(
     operation: impl Fn(&Writer, &mut Pinned<ShardRows>) -> Attempt<T> + Send + 'static,
 ) -> Result<T, AccessError> {
     let turn = writer.write_turn.clone().lock_owned().await;
+    let mode = writer.local_shard().ok_or(AccessError::NotOpen)?.mode();
+    if mode != KeyspaceMode::Active {
+        return Err(AccessError::Failed(wrong_mode(mode)));
+    }
     check_room(writer).map_err(AccessError::Failed)?;
     run(writer, schema, &writer.host.node_ctx.read_threads, move |writer, rows| {
         // The closure holds the turn and flushes, because it can outlive a cancelled request.

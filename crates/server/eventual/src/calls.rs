@@ -1,5 +1,6 @@
 //! The methods of the `Journal` service: how each is sent, and how it is served.
 
+use quorate_crdt::replica::Phase;
 use quorate_crdt::{Command, Malformed, Schema, dots_to_proto};
 use quorate_proto::raft::v1::journal_client::JournalClient;
 use quorate_proto::raft::v1::{
@@ -77,6 +78,14 @@ impl Call for GetHeadsRequest {
                 false => Err(no_writer()),
             };
         };
+        if self.min_index > 0 {
+            // An update in progress may have checked the keyspace's mode before that index.
+            writer.wait_for(|replica| replica.report(self.min_index)).await;
+            let is_applied =
+                || writer.local_shard().is_none_or(|it| it.watermark().index >= self.min_index);
+            writer.wait_until(|replica| replica.phase() != Phase::Open || is_applied()).await;
+            drop(writer.write_turn.lock().await);
+        }
         let (heads, end) = writer.wait_for(|replica| replica.report(self.min_index)).await;
         writer.wait_synced(end).await;
         // The caller will wait for these updates.

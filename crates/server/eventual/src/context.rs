@@ -8,14 +8,19 @@ use quorate_crdt::replica::Phase;
 use quorate_raft::GroupId;
 use quorate_store::node_context::NodeContext;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 
 use crate::outbox::Outboxes;
 use crate::writer::{Host, Writer};
+
+/// The most exports that a node serves or forwards at once.
+pub(crate) const EXPORTS_MAX: usize = 8;
 
 pub(crate) struct EventualContext {
     pub node_ctx: Arc<NodeContext>,
     pub host: Arc<Host>,
     pub outboxes: Outboxes,
+    pub exports: Arc<Semaphore>,
     /// The runtime that serves clients.
     pub runtime: Handle,
     /// One writer for every journal on disk, by shard and id.
@@ -28,6 +33,7 @@ impl EventualContext {
             node_ctx: host.node_ctx.clone(),
             host: Arc::new(host),
             outboxes: Outboxes::default(),
+            exports: Arc::new(Semaphore::new(EXPORTS_MAX)),
             runtime: Handle::current(),
             writers: RwLock::default(),
         }

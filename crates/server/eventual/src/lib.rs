@@ -14,6 +14,7 @@
 //! | `exchange`, `outbox` | Sending updates to other writers |
 //! | `leader`, `proposal` | Settling, sealing, erasing, and closing lost writers |
 //! | `rounds` | Asking every writer for its heads |
+//! | `spool` | The pages of an export that its client has not read yet |
 //! | `peers`, `calls`, `wire` | Requests between nodes |
 //! | `status`, `metrics` | Status and metrics |
 //!
@@ -37,6 +38,7 @@ pub mod requests;
 mod rounds;
 mod rows;
 mod service;
+mod spool;
 mod status;
 mod wire;
 mod writer;

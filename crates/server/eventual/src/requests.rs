@@ -11,11 +11,14 @@
 //! | `read`, `list`, `threshold` | Queries |
 //! | `ordered` | Seals, erases and reclaims, which the Raft log orders |
 //! | `explain` | Predictions of the above |
+//! | `export`, `mode` | Backups, and the requests that a restore excludes |
 
 mod escrow;
 mod explain;
+mod export;
 mod list;
 mod local;
+mod mode;
 mod ordered;
 mod read;
 mod route;
@@ -24,6 +27,7 @@ mod threshold;
 mod update;
 
 pub use explain::{explain, explain_from_map};
+pub use export::{export, is_empty};
 pub use list::list_keys;
 pub use ordered::{erase, reclaim_rights, seal};
 pub use read::read;

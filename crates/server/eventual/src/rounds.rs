@@ -83,7 +83,7 @@ async fn heads(ctx: &EventualContext, node: u64, shard: u64, id: u64, min_index:
 }
 
 /// Takes a ReadIndex, and returns it once the writer has observed it.
-async fn apply_read_index(ctx: &EventualContext, writer: &Writer) -> u64 {
+pub(crate) async fn apply_read_index(ctx: &EventualContext, writer: &Writer) -> u64 {
     let mut backoff = Backoff::default();
     loop {
         let (grant, granted) = oneshot::channel();

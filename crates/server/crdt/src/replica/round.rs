@@ -47,7 +47,13 @@ impl Round {
     /// Starts a round after which the replica has every update that is acknowledged by now.
     #[must_use]
     pub fn exact_read() -> Self {
-        Self { goal: Goal::Read, reports: BTreeMap::new(), min_index: 0, read_index: None }
+        Self::exact_read_after(0)
+    }
+
+    /// Like [`Self::exact_read`], but each writer applies `min_index` before it reports.
+    #[must_use]
+    pub fn exact_read_after(min_index: u64) -> Self {
+        Self { goal: Goal::Read, reports: BTreeMap::new(), min_index, read_index: None }
     }
 
     /// Starts a round that yields `commands` once everything is settled that any writer accepted

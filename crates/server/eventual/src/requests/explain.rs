@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use super::escrow::{obtainable, subtracted};
 use super::list::shards_of;
 use super::local::Local;
+use super::mode;
 use super::route::route;
 use super::target::{Target, not_crdt, replica_count};
 use super::update::check_quota;
@@ -88,6 +89,7 @@ pub async fn explain_from_map(
             true => describe_crdt(&target, explained, false)?,
             false => describe_plain(&target, &keyspace, request)?,
         };
+        response = with_mode(response, &target, explained);
         if !response.available {
             break;
         }
@@ -104,7 +106,7 @@ async fn serve(
     let is_sealed = local.is_sealed(key).await?;
     let is_frozen = local.writer.replica.ledger().frozen.contains_key(key);
     let is_bounded = target.schema.crdt_type == CrdtType::Bounded;
-    let mut response = describe_crdt(target, explained, is_sealed)?;
+    let mut response = with_mode(describe_crdt(target, explained, is_sealed)?, target, explained);
     let obstacle = match explained {
         Explained::Update(_) if is_sealed => Some("only an erase ends a seal"),
         Explained::Update(_) if is_frozen => Some("the key is being sealed"),
@@ -130,6 +132,22 @@ async fn serve(
         _ => None,
     };
     Ok(obstacle.into_iter().fold(response, ruled_out))
+}
+
+/// Rules the operation out if the keyspace's mode excludes it.
+fn with_mode(
+    response: ExplainResponse,
+    target: &Target<'_>,
+    explained: &Explained,
+) -> ExplainResponse {
+    let is_write =
+        matches!(explained, Explained::Update(_) | Explained::Seal(_) | Explained::Erase(_));
+    match target.map.proto().keyspace(target.schema.keyspace).map(MapKeyspace::mode) {
+        Some(mode) if !mode::allows(mode, is_write) => {
+            ruled_out(response, &format!("the keyspace's mode is {}", mode.name()))
+        }
+        _ => response,
+    }
 }
 
 fn ruled_out(response: ExplainResponse, obstacle: &str) -> ExplainResponse {
@@ -231,7 +249,7 @@ fn describe_plain(
     };
     let (reason, finality) = (reason.to_owned(), finality.to_owned());
     let response = ExplainResponse { reason, finality, ..predict(target, coordination, nodes, 1) };
-    if request.level() == ReadLevel::Snapshot && settings.history_retention().is_none() {
+    if request.level() == ReadLevel::Snapshot && !keyspace.records_changes() {
         return Ok(ruled_out(response, "the keyspace has no retention"));
     }
     Ok(response)

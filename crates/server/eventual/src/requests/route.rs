@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 
 use quorate_crdt::Seen;
-use quorate_proto::method::MethodRequest;
+use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::v1::{Failure, MapNode, Reason};
 use quorate_raft::NodeId;
 use quorate_store::context::RequestContext;
@@ -16,32 +16,51 @@ use quorate_store::routing::{LEADER_TIMEOUT, RETRY_DELAY, forward_to};
 use tokio::time::{Instant, sleep};
 
 use super::local::Local;
+use super::mode;
 use super::target::Target;
 
 /// Runs `serve` at the local writer once that has the `required` updates, or forwards the request.
-pub(super) async fn route<'a, R, T, F>(
+pub(super) fn route<'a, R, T, F>(
+    target: &'a Target<'a>,
+    request: &R,
+    required: &Seen,
+    serve: impl Fn(Local<'a>) -> F,
+) -> impl Future<Output = Result<T, Failure>>
+where
+    R: Forward<Response = T> + MethodRequest,
+    F: Future<Output = Result<T, Failure>>,
+{
+    route_as(R::METHOD, target, request, required, serve)
+}
+
+/// Like [`route`], for a request that wraps the message of `method`.
+pub(super) async fn route_as<'a, R, T, F>(
+    method: Method,
     target: &'a Target<'a>,
     request: &R,
     required: &Seen,
     serve: impl Fn(Local<'a>) -> F,
 ) -> Result<T, Failure>
 where
-    R: Forward<Response = T> + MethodRequest,
+    R: Forward<Response = T>,
     F: Future<Output = Result<T, Failure>>,
 {
     let give_up = target.deadline().min(Instant::now() + LEADER_TIMEOUT);
     loop {
-        let result = match Local::find(target, R::METHOD) {
+        let result = match Local::find(target, method) {
             None => Err(target.no_writer()),
-            Some(local) if local.catch_up(required).await => serve(local).await,
-            Some(_) => Err(target.token_ahead()),
+            Some(local) => match mode::check(&local, method).await {
+                Err(failure) => Err(failure),
+                Ok(()) if local.catch_up(required).await => serve(local).await,
+                Ok(()) => Err(target.token_ahead()),
+            },
         };
         let failure = match result {
             Err(failure) if needs_another_writer(&failure) && !target.is_forwarded() => failure,
             result => return result,
         };
         // Boxed to keep the futures of local requests small.
-        match Box::pin(forward(target, request, failure)).await {
+        match Box::pin(forward(method, target, request, failure)).await {
             Err(failure) if is_no_writer(&failure) => {}
             result => return result,
         }
@@ -64,16 +83,17 @@ fn needs_another_writer(failure: &Failure) -> bool {
 
 /// Tries each other replica once. Returns the last rejection by a writer if none serves.
 async fn forward<R, T>(
+    method: Method,
     target: &Target<'_>,
     request: &R,
     mut rejection: Failure,
 ) -> Result<T, Failure>
 where
-    R: Forward<Response = T> + MethodRequest,
+    R: Forward<Response = T>,
 {
     let node_ctx = target.node_ctx();
     let may_wait = request.connection() != ConnectionClass::Unary;
-    let _parked = may_wait.then(|| node_ctx.admission.park(R::METHOD));
+    let _parked = may_wait.then(|| node_ctx.admission.park(method));
     let is_read = R::ON_LOSS == LostResponse::Read;
     let mut nodes = nearest_replicas(target).into_iter().peekable();
     while let Some(node) = nodes.next().filter(|_| Instant::now() < target.deadline()) {
