@@ -73,11 +73,12 @@ impl Source {
 /// A cursor over scans that alternate with windows.
 #[derive(Debug)]
 pub struct BaseCopy {
+    /// How long to scan between two windows. The default is 5 s.
+    pub interval: Duration,
     source: Source,
     /// The end of the last window.
     after: u64,
     strict: bool,
-    interval: Duration,
     unscanned: vec::IntoIter<usize>,
     /// The current scan, or `None` after the last one.
     scan: Option<(usize, Scan)>,
@@ -87,12 +88,6 @@ pub struct BaseCopy {
 }
 
 impl BaseCopy {
-    /// Sets how long to scan between two windows. The default is 5 s.
-    #[must_use]
-    pub fn window_interval(self, interval: Duration) -> BaseCopy {
-        BaseCopy { interval, ..self }
-    }
-
     /// Returns the next item. This method is not cancel safe.
     ///
     /// # Errors

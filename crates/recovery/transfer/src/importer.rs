@@ -27,7 +27,6 @@ pub use self::leased::{Leased, LeasedKeys};
 use crate::cluster::{Cluster, IMPORT_BYTES_MAX, ImportBudget, find};
 use crate::error::{Error, Result};
 use crate::prefetch::task_result;
-use crate::progress::{Counts, Progress};
 
 /// The size of a batch, unless it has a single row.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -57,7 +56,6 @@ pub struct Importer {
     keyspace: KeyspaceVersion,
     budget: ImportBudget,
     leases: LeasePolicy,
-    progress: Arc<Progress>,
     batch: Batch,
     round: u64,
     /// The hashes of the keys sent in this round. A collision only ends the round early.
@@ -96,19 +94,12 @@ impl Importer {
             keyspace,
             budget,
             leases: LeasePolicy::new(leased),
-            progress: Arc::default(),
             batch: Batch::default(),
             round: 1,
             sent: HashSet::new(),
             in_flight: JoinSet::new(),
             health: Ok(()),
         }
-    }
-
-    /// Counts the acknowledged rows in `progress`.
-    #[must_use]
-    pub fn with_progress(self, progress: Arc<Progress>) -> Importer {
-        Importer { progress, ..self }
     }
 
     /// Adds the rows of a scan.
@@ -193,8 +184,7 @@ impl Importer {
     /// Starts the request for the batch.
     async fn send(&mut self) -> Result<()> {
         let Batch { rows, crdt_rows, bytes, .. } = mem::take(&mut self.batch);
-        let count = rows.len() + crdt_rows.len();
-        if count == 0 {
+        if rows.is_empty() && crdt_rows.is_empty() {
             return Ok(());
         }
         let hashes: Vec<u64> = rows.keys().map(|key| self.sent.hasher().hash_one(key)).collect();
@@ -214,12 +204,9 @@ impl Importer {
 
         let rows = rows.into_values().collect();
         let response = (self.transport)(ImportRequest { rows, crdt_rows, ..self.request() });
-        let (progress, bytes) = (Arc::clone(&self.progress), (bytes - count * ROW_OVERHEAD) as u64);
         self.in_flight.spawn(async move {
             let _permit = permit;
-            response.await?;
-            progress.add(Counts { rows: count as u64, changes: 0, bytes });
-            Ok(())
+            response.await.map(drop)
         });
         Ok(())
     }

@@ -2,10 +2,10 @@
 
 use parking_lot::Mutex;
 
-/// The amount that has been read, or imported and acknowledged.
+/// The amount that has been copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// The rows of scans or imports.
+    /// The rows of scans.
     pub rows: u64,
     /// The events of windows.
     pub changes: u64,

@@ -20,7 +20,7 @@ impl Source {
     #[must_use]
     pub fn window(&self, after: u64, until: u64) -> Window {
         // A watch after 0 would start now, and skip the changes.
-        let reader = Reader { source: self.clone(), after: after.max(1), until, previous: false };
+        let reader = Reader { source: self.clone(), after: after.max(1), until };
         Window { reader, changes: None }
     }
 }
@@ -33,13 +33,6 @@ pub struct Window {
 }
 
 impl Window {
-    /// Includes the previous value in each event.
-    #[must_use]
-    pub fn previous(mut self) -> Window {
-        self.reader.previous = true;
-        self
-    }
-
     /// Returns the index of a keyspace and its next changes. This method is not cancel safe.
     ///
     /// # Errors
@@ -61,7 +54,6 @@ struct Reader {
     source: Source,
     after: u64,
     until: u64,
-    previous: bool,
 }
 
 impl Reader {
@@ -80,10 +72,7 @@ impl Reader {
     async fn read(&self, keyspace: usize, sender: &Sender<Changes>) -> Result<()> {
         let (cluster, name) = (&self.source.cluster, &self.source.keyspaces[keyspace].name);
         let client = cluster.client().keyspace(name);
-        let open = || {
-            let watch = client.watch().after(self.after).until(self.until);
-            if self.previous { watch.previous() } else { watch }.into_future()
-        };
+        let open = || client.watch().after(self.after).until(self.until).into_future();
         let mut watcher = cluster.retry(open).await?;
         loop {
             // The watcher resumes by itself, and would wait for a lost shard without limit.

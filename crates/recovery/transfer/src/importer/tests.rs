@@ -93,7 +93,7 @@ async fn requests_overlap_within_the_limits() {
     importer.write((0..count).map(|key| row(key, size(key))).collect()).await.unwrap();
     assert!(importer.sent.len() < ROUND_KEYS_MAX);
     importer.flush().await.unwrap();
-    assert_eq!(importer.progress.get().rows, count as u64);
+    assert_eq!(shard.lock().rows.len(), count);
     let shard = shard.lock();
     assert!((4..=5).contains(&shard.in_flight_max), "{}", shard.in_flight_max);
     for ImportRequest { rows, .. } in &shard.requests {
