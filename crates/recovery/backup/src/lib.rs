@@ -1,1 +1,25 @@
 //! Creates and restores backups.
+//!
+//! `quorate-archive` defines what a backup stores, and `quorate-transfer` moves rows out of and
+//! into a cluster. This crate orders those steps so that the process can die between any two:
+//!
+//! - [`create()`] and [`follow`] place a hold, copy, commit a manifest, and only then move the hold
+//!   and report the backup to the cluster.
+//! - [`restore()`] checks everything, makes the keyspaces unreadable, imports, and activates them
+//!   all in one step.
+
+mod capture;
+mod coverage;
+mod create;
+mod error;
+mod hold;
+mod observer;
+mod restore;
+mod standby;
+
+pub use capture::Backup;
+pub use create::{CreateOptions, Schedule, create, follow};
+pub use error::{Error, Result};
+pub use hold::{LocationId, release};
+pub use observer::Observer;
+pub use restore::{RestoreOptions, Restored, RestoredKeyspace, abandon, restore};

@@ -1,0 +1,291 @@
+//! Takes one backup: copies what a chain lacks up to a new cut, and commits a manifest.
+
+use std::time::{Duration, Instant};
+
+use futures::TryStreamExt as _;
+use quorate_archive::{Commit, Keyspace, Manifest, Row, Selection, Writer};
+use quorate_client::api::{
+    CutKeyspacesResponse as Cut, ExportCrdtRequest, MapKeyspace, ScanRow, WatchEvent,
+};
+use quorate_transfer::{Cluster, Error as TransferError, Item, RateLimit, Source};
+use tokio::time::timeout;
+
+use crate::coverage::{Coverage, inexact_copy, is_crdt, omission};
+use crate::error::{Error, Result};
+use crate::hold::Hold;
+use crate::observer::Observer;
+use crate::standby::{checkpoint_time, standbys};
+
+/// How long to try for a strict cut, whose every attempt delays writers.
+const STRICT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a node may take for the next rows of a CRDT shard.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+const EXPORT_ATTEMPTS: u32 = 5;
+
+/// A complete backup.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    /// Its manifest, which is durable.
+    pub manifest: Manifest,
+    /// The number of keys that it copied.
+    pub keys: u64,
+    /// The number of changes that it stored.
+    pub changes: u64,
+    /// How long it took.
+    pub took: Duration,
+    /// Why it is a full backup, if an increment was wanted.
+    pub full_because: Option<String>,
+    /// The name of the hold for the next increment.
+    pub hold: String,
+    /// Whether it is a routine increment of a continuous backup, which reports no progress.
+    pub periodic: bool,
+}
+
+/// What all backups of a run share.
+pub(crate) struct Job<'a> {
+    pub cluster: &'a Cluster,
+    pub observer: &'a dyn Observer,
+    pub selection: Selection,
+    pub hold: Hold<'a>,
+    pub rate: RateLimit,
+}
+
+/// What differs between the backups of a run.
+#[derive(Clone, Copy)]
+pub(crate) struct CaptureOptions {
+    /// Try to end at a strict cut.
+    pub strict: bool,
+    /// Also copy the CRDT keyspaces of which the chain has a copy.
+    pub crdt: bool,
+    /// A short increment of a continuous backup, which shows no progress and renews no hold.
+    pub periodic: bool,
+}
+
+impl Job<'_> {
+    /// Adds a backup to the chain of `writer`, which is unusable after an error.
+    pub async fn capture(
+        &self,
+        writer: &mut Writer,
+        history: &[u8],
+        options: CaptureOptions,
+    ) -> Result<Backup> {
+        let started = Instant::now();
+        let previous = writer.last().map_or(&[][..], |last| &last.keyspaces);
+        let mut coverage = Coverage::read(self.cluster, &self.selection, previous).await?;
+        if coverage.keyspaces.is_empty() {
+            return Err(nothing_covered(&coverage));
+        }
+        let plain = Vec::from_iter(coverage.keyspaces.iter().filter(|it| !is_crdt(&it.definition)));
+        let new = Vec::from_iter((0..plain.len()).filter(|index| plain[*index].base));
+        let plain = Vec::from_iter(plain.into_iter().map(|it| it.definition.clone()));
+        if !options.periodic || !new.is_empty() || !plain.iter().all(|it| self.hold.is_on(it)) {
+            self.hold.place(&plain).await?;
+        }
+        if !options.periodic {
+            self.observer.begin(coverage.base_bytes.filter(|_| writer.last().is_none()));
+        }
+
+        let mut source = Source::new(self.cluster.clone(), history.to_vec().into(), plain);
+        source.rate = self.rate.clone();
+        let mut capture = Capture { job: self, writer, options, keys: 0, changes: 0 };
+        let reached = capture.copy_bases(&source, new).await?;
+        let (cut, strict) = self.last_cut(&source, reached, options, &mut coverage).await?;
+        // Without shards, a cut is the clock of any node.
+        let time = cut.time.max(reached);
+        capture.copy_changes(&source, reached, time).await?;
+        // After the cut, so that the copies have every update that was acknowledged before it.
+        capture.copy_crdts(&mut coverage).await?;
+
+        let Capture { keys, changes, .. } = capture;
+        coverage.confirm(Coverage::read(self.cluster, &self.selection, &[]).await?)?;
+        let Coverage { keyspaces, omitted, .. } = coverage;
+        let commit = Commit { time, strict, max_revision: cut.max_revision, keyspaces, omitted };
+        let manifest = writer.commit(commit).await?;
+        self.hold.committed(&manifest);
+        let (took, hold) = (started.elapsed(), self.hold.name.clone());
+        Ok(Backup {
+            manifest,
+            keys,
+            changes,
+            took,
+            full_because: None,
+            hold,
+            periodic: options.periodic,
+        })
+    }
+
+    /// Takes the cut at which a backup ends, and returns whether it is strict.
+    async fn last_cut(
+        &self,
+        source: &Source,
+        reached: u64,
+        options: CaptureOptions,
+        coverage: &mut Coverage,
+    ) -> Result<(Cut, bool)> {
+        if standbys(source).next().is_some() {
+            if let Some(time) = checkpoint_time(source, reached).await? {
+                return Ok((Cut { time, ..source.cut(false).await? }, false));
+            }
+            let reason = "only parts of its last transactions, if any: the standbys were not all \
+                at a checkpoint of their mirror";
+            coverage.omitted.extend(standbys(source).map(|it| omission(&it.name, reason)));
+        } else if options.strict && !source.keyspaces.is_empty() {
+            if let Ok(Ok(cut)) = timeout(STRICT_TIMEOUT, source.cut(true)).await {
+                return Ok((cut, true));
+            }
+            // The causal cut reports any cause other than contention.
+            self.observer.notice(&format!(
+                "no strict cut succeeded within {} s, so this backup ends at a causal one: it \
+                 splits no transaction, but clock skew can reorder its last unrelated writes",
+                STRICT_TIMEOUT.as_secs()
+            ));
+        }
+        Ok((source.cut(false).await?, false))
+    }
+}
+
+pub(crate) fn nothing_covered(coverage: &Coverage) -> Error {
+    let omitted = coverage.omitted.iter().map(|it| format!("{} ({})", it.name, it.reason));
+    Error::Refused(format!(
+        "no keyspace is left to back up: {}",
+        Vec::from_iter(omitted).join(", ")
+    ))
+}
+
+/// A backup in progress.
+struct Capture<'a> {
+    job: &'a Job<'a>,
+    writer: &'a mut Writer,
+    options: CaptureOptions,
+    keys: u64,
+    changes: u64,
+}
+
+impl Capture<'_> {
+    /// Scans the `new` keyspaces, and returns the time up to which the chain then has all changes.
+    async fn copy_bases(&mut self, source: &Source, new: Vec<usize>) -> Result<u64> {
+        let previous = self.writer.last().map_or(0, |last| last.time);
+        if new.is_empty() {
+            return Ok(previous);
+        }
+        // The new keyspaces have only just begun to record, so the others catch up alone.
+        let mut reached = source.cut(false).await?.time.max(previous);
+        let mut old = source.clone();
+        old.keyspaces.retain(|it| new.iter().all(|index| source.keyspaces[*index].id != it.id));
+        self.copy_changes(&old, previous, reached).await?;
+
+        let mut copy = source.copy(reached, new, false);
+        while let Some(item) = copy.next().await? {
+            match item {
+                Item::Rows { keyspace, rows } => {
+                    self.keys += rows.len() as u64;
+                    self.advance(rows.len(), rows.iter().map(size).sum());
+                    for row in rows {
+                        self.writer
+                            .base(source.keyspaces[keyspace].id, &stored(row, false))
+                            .await?;
+                    }
+                }
+                Item::Changes { keyspace, events } => {
+                    self.store_changes(&source.keyspaces[keyspace], events).await?;
+                }
+                Item::Cut { cut, .. } => reached = reached.max(cut.time),
+                Item::Scanned { .. } => {}
+            }
+        }
+        Ok(reached)
+    }
+
+    async fn copy_changes(&mut self, source: &Source, after: u64, until: u64) -> Result<()> {
+        if source.keyspaces.is_empty() || until <= after {
+            return Ok(());
+        }
+        let mut window = source.window(after, until);
+        while let Some((keyspace, events)) = window.next().await? {
+            self.advance(events.len(), events.iter().flat_map(|it| &it.row).map(size).sum());
+            self.store_changes(&source.keyspaces[keyspace], events).await?;
+        }
+        Ok(())
+    }
+
+    async fn store_changes(
+        &mut self,
+        keyspace: &MapKeyspace,
+        events: Vec<WatchEvent>,
+    ) -> Result<()> {
+        for event in events {
+            let Some(row) = event.row else { continue };
+            self.writer.change(keyspace.id, &stored(row, event.deleted)).await?;
+            self.changes += 1;
+        }
+        Ok(())
+    }
+
+    async fn copy_crdts(&mut self, coverage: &mut Coverage) -> Result<()> {
+        for keyspace in &mut coverage.keyspaces {
+            if !is_crdt(&keyspace.definition) || !(keyspace.base || self.options.crdt) {
+                continue;
+            }
+            for attempt in 1.. {
+                match self.copy_crdt(keyspace).await {
+                    Err(Error::Aborted(_) | Error::Cluster(TransferError::Unavailable(_)))
+                        if attempt < EXPORT_ATTEMPTS => {}
+                    copied => {
+                        copied?;
+                        break;
+                    }
+                }
+                // Two exports of a shard must not be mixed.
+                self.writer.discard(Some(keyspace.definition.id)).await?;
+            }
+            if keyspace.inexact {
+                coverage.omitted.push(inexact_copy(&keyspace.definition.name));
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_crdt(&mut self, keyspace: &mut Keyspace) -> Result<()> {
+        let MapKeyspace { id, name, .. } = &keyspace.definition;
+        let stalled = |_| Error::Aborted(format!("the export of keyspace {name} stalled"));
+        let (mut keys, mut exact, mut last_key) = (0, true, None);
+        for shard in &keyspace.shards {
+            let request =
+                ExportCrdtRequest { shard: shard.id, keyspace: name.clone(), ..Default::default() };
+            let mut pages = self.job.cluster.client().export_crdt(request).await?;
+            while let Some(page) =
+                timeout(EXPORT_TIMEOUT, pages.try_next()).await.map_err(stalled)??
+            {
+                exact &= page.exact;
+                let mut bytes = 0;
+                for row in &page.rows {
+                    self.writer.crdt(*id, row).await?;
+                    keys += u64::from(last_key.replace(row.key.clone()) != last_key);
+                    bytes += row.key.len() + row.member.len() + row.value.len();
+                }
+                self.advance(page.rows.len(), bytes);
+                self.job.rate.acquire(bytes as u64).await;
+            }
+        }
+        self.keys += keys;
+        (keyspace.base, keyspace.inexact) = (true, !exact);
+        Ok(())
+    }
+
+    fn advance(&self, rows: usize, bytes: usize) {
+        if !self.options.periodic {
+            self.job.observer.advance(rows as u64, bytes as u64);
+        }
+    }
+}
+
+fn size(row: &ScanRow) -> usize {
+    row.key.len() + row.value.len()
+}
+
+fn stored(row: ScanRow, deleted: bool) -> Row {
+    let ScanRow { key, value, log_time: time, revision, expires_at_ms, lease_id, .. } = row;
+    Row { key, value, deleted, time, revision, expires_at_ms, lease_id }
+}

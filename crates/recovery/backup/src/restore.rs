@@ -1,0 +1,170 @@
+//! Restores keyspaces from a backup.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant, SystemTime};
+
+use quorate_archive::{Archive, Omission, Plan, Query, Selection, format_time};
+use quorate_client::api::KeyspaceMode;
+use quorate_transfer::{Cluster, Importer, LeasedKeys, RateLimit, restore_min_revision};
+
+use self::replay::Replay;
+pub use self::replay::RestoredKeyspace;
+use self::targets::Targets;
+pub use self::targets::abandon;
+use crate::coverage::{inexact_copy, is_crdt, omission};
+use crate::error::{Error, Result};
+use crate::observer::Observer;
+
+mod replay;
+mod targets;
+
+/// The options of [`restore`].
+#[derive(Clone, Debug, Default)]
+pub struct RestoreOptions {
+    /// The log time to restore; `None` = the latest.
+    pub at: Option<u64>,
+    /// The chain to use; `None` = the newest that fits.
+    pub chain: Option<String>,
+    /// The keyspaces, by their names in the backup.
+    pub selection: Selection,
+    /// Another name for the only keyspace.
+    pub rename: Option<String>,
+    /// Restore the keys that had a lease, with this time to live.
+    pub keep_leased: Option<Duration>,
+    /// Drop the placement rules that the cluster cannot meet.
+    pub ignore_placement: bool,
+    /// The limit on the bytes read per second; 0 = none.
+    pub rate_limit: u64,
+    /// Check the cluster and read the backup, but change nothing.
+    pub dry_run: bool,
+}
+
+/// The result of a restore.
+#[derive(Clone, Debug)]
+pub struct Restored {
+    /// The chain that was read.
+    pub chain: String,
+    /// The log time of the restored state.
+    pub time: u64,
+    /// Whether that time is a strict cut.
+    pub strict: bool,
+    /// The keyspaces.
+    pub keyspaces: Vec<RestoredKeyspace>,
+    /// What was not restored.
+    pub omitted: Vec<Omission>,
+    /// How the keyspaces differ from their originals at `time`.
+    pub adapted: Vec<String>,
+    /// How long it took.
+    pub took: Duration,
+}
+
+/// Restores keyspaces that are absent, empty, or left over from an interrupted restore.
+///
+/// # Errors
+/// [`Error::Unfinished`] if the cluster may have changed. Repeat the call, or [`abandon`] it.
+pub async fn restore(
+    cluster: &Cluster,
+    archive: &Archive,
+    options: &RestoreOptions,
+    observer: &dyn Observer,
+    stop: impl Future<Output = ()>,
+) -> Result<Restored> {
+    let changed = Cell::new(false);
+    let result = tokio::select! {
+        result = Box::pin(run(cluster, archive, options, observer, &changed)) => result,
+        () = stop => Err(Error::Interrupted),
+    };
+    result.map_err(|error| if changed.get() { Error::Unfinished(Box::new(error)) } else { error })
+}
+
+async fn run(
+    cluster: &Cluster,
+    archive: &Archive,
+    options: &RestoreOptions,
+    observer: &dyn Observer,
+    changed: &Cell<bool>,
+) -> Result<Restored> {
+    let started = Instant::now();
+    let plan = plan(archive, options).await?;
+    let mut targets =
+        Targets::new(cluster, &plan, options.rename.as_deref(), options.ignore_placement);
+    let mut adapted = targets.check(observer).await?;
+    if !options.dry_run {
+        let min_revision = restore_min_revision(plan.max_revision, plan.latest, SystemTime::now());
+        adapted = targets.prepare(min_revision, changed).await?;
+    }
+
+    let objects = plan.keyspaces.iter().flat_map(|it| it.base.iter().chain(&it.changes));
+    observer.begin(Some(objects.map(|object| object.size).sum()));
+    let rate = RateLimit::new(options.rate_limit);
+    let replay = Replay { archive, observer, rate, time: plan.time };
+    let leased = options.keep_leased.map_or(LeasedKeys::Omit, LeasedKeys::Keep);
+    let mut keyspaces = Vec::new();
+    for target in &targets.list {
+        let version = target.version.clone().filter(|_| !options.dry_run);
+        let importer = version.map(|version| Importer::new(cluster, version, leased));
+        keyspaces.push(replay.run(target.plan, target.name, importer).await?);
+    }
+    if !options.dry_run {
+        targets.activate().await?;
+    }
+
+    adapted.extend(caveats(&plan, options));
+    let Plan { chain, time, strict, omitted, .. } = plan;
+    Ok(Restored { chain, time, strict, keyspaces, omitted, adapted, took: started.elapsed() })
+}
+
+/// Finds the objects to restore, and checks that they are present.
+async fn plan(archive: &Archive, options: &RestoreOptions) -> Result<Plan> {
+    let Selection { keyspaces, exclude } = options.selection.clone();
+    let query = Query { at: options.at, chain: options.chain.clone(), keyspaces };
+    let mut plan = archive.plan(&query).await?;
+    let names = Vec::from_iter(plan.keyspaces.iter().map(|it| it.definition.name.clone()));
+    let invalid = |problem: &str| {
+        Err(Error::Invalid(format!("{problem}; the keyspaces to restore are {}", names.join(", "))))
+    };
+    for name in &exclude {
+        if !names.contains(name) && !plan.omitted.iter().any(|it| it.name == *name) {
+            return invalid(&format!("--exclude {name}: no such keyspace"));
+        }
+        plan.omitted.retain(|it| it.name != *name);
+        plan.omitted.push(omission(name, "excluded"));
+    }
+    plan.keyspaces.retain(|it| !exclude.contains(&it.definition.name));
+    if plan.keyspaces.is_empty() {
+        return invalid("--exclude leaves nothing");
+    }
+    if options.rename.is_some() && plan.keyspaces.len() > 1 {
+        return invalid("--as needs a single keyspace, chosen with --keyspace");
+    }
+    // The CRDT copy may be older than the manifest whose omissions the plan has.
+    for keyspace in &plan.keyspaces {
+        let omitted = inexact_copy(&keyspace.definition.name);
+        plan.omitted.retain(|it| *it != omitted);
+        plan.omitted.extend(keyspace.inexact.then_some(omitted));
+    }
+    Ok(plan)
+}
+
+fn caveats(plan: &Plan, options: &RestoreOptions) -> Vec<String> {
+    let mut caveats = Vec::new();
+    for keyspace in &plan.keyspaces {
+        let (name, mode) = (&keyspace.definition.name, keyspace.definition.mode());
+        if is_crdt(&keyspace.definition) {
+            let copied = format_time(keyspace.copied_at);
+            caveats
+                .push(format!("CRDT keyspace {name} is in no cut; it was copied after {copied}"));
+        }
+        if mode != KeyspaceMode::Active {
+            caveats
+                .push(format!("keyspace {name} had the mode {}, and becomes active", mode.name()));
+        }
+        if mode == KeyspaceMode::Standby && options.at.is_some() {
+            caveats.push(format!(
+                "standby {name} can hold parts of transactions, except at the cuts that kvctl \
+                 backup list --all shows"
+            ));
+        }
+    }
+    caveats
+}
