@@ -9,15 +9,15 @@ use quorate_proto::content::{content_digest, content_hash};
 use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
 use quorate_proto::raft::v1::{
-    CancelWrite, ChangeMap, Command, CommandSession, Decide, LeaseChange, LockSet, Prepare,
-    RangeLock, Resolve, RunProgram, SealShard, Tick, Write, command::Action,
+    CancelWrite, ChangeMap, Command, CommandSession, Decide, ImportBatch, KeyLock, LeaseChange,
+    LockSet, Prepare, RangeLock, Resolve, RunProgram, SealShard, Tick, Write, command::Action,
 };
 use quorate_proto::span::ShardSpan;
 use quorate_proto::v1::{
-    ClusterMap, Condition, MapChange, Program, condition::Expect, map_change::Change,
+    ClusterMap, Condition, ImportRow, MapChange, Program, condition::Expect, map_change::Change,
 };
 use quorate_proto::version::{
-    AUTH_LEVEL, CRDT_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL, feature_level,
+    AUTH_LEVEL, BACKUP_LEVEL, CRDT_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL, feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -124,6 +124,21 @@ pub fn lease(change: LeaseChange, clock_ms: u64) -> Command {
 #[must_use]
 pub fn tick(tick: Tick, clock_ms: u64) -> Command {
     Command { clock_ms, ..at_txn_level(Action::Tick(tick), None) }
+}
+
+/// Creates a command that imports rows.
+#[must_use]
+pub fn import(batch: ImportBatch) -> Command {
+    Command { feature_level: BACKUP_LEVEL, ..new_command(Action::Import(batch), None) }
+}
+
+/// Returns what must be free of intents for an import.
+#[must_use]
+pub fn import_locks(batch: &ImportBatch) -> LockSet {
+    let lock =
+        |row: &ImportRow| KeyLock { key: row.key.clone(), exclusive: true, with_value: false };
+    let all = batch.clear.then(|| RangeLock { deletes: true, ..RangeLock::default() });
+    LockSet { keys: batch.rows.iter().map(lock).collect(), ranges: all.into_iter().collect() }
 }
 
 /// Creates a command for a CRDT shard.

@@ -43,6 +43,12 @@ pub(crate) fn has_ttl(write: &Write) -> bool {
     write.operations.iter().any(|operation| operation.ttl_ms != 0)
 }
 
+/// Returns whether any operation can change its key.
+pub(crate) fn may_write(write: &Write) -> bool {
+    let mut kinds = write.operations.iter().filter_map(|operation| operation.kind.as_ref());
+    kinds.any(|kind| dispatch(kind, |operation| operation.may_write()))
+}
+
 /// Validates a write. The proposer has done so already, but apply does not rely on that.
 ///
 /// # Errors

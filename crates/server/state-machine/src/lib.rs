@@ -16,6 +16,7 @@
 //! | [`history`] | Change rows, and reads in the past |
 //! | [`leases`] | Leases, and the keys that are attached to them |
 //! | `intents`, `conflict`, `range_set` | The locks of prepared transactions |
+//! | `mode` | Which requests a shard accepts: [`ModeState`] |
 //! | `decisions` | Commits that other shards have yet to resolve |
 //! | `crdt_rows` | The rows of CRDT shards, whose rules are in [`quorate_crdt`] |
 //! | `watermark`, `txn_table` | The state that apply publishes: [`Watermark`] |
@@ -49,6 +50,7 @@ mod machine;
 mod map;
 pub mod map_rules;
 mod map_state;
+mod mode;
 mod operation;
 mod ownership;
 pub mod program;
@@ -80,8 +82,11 @@ pub use log_time::{CLOCK_SKEW_MAX_MS, LogTime, median, next_stamp, stamp_after};
 pub use machine::{AppliedEntry, StateMachine};
 pub use map::{Map, voters_of};
 pub use map_state::rows_of_map;
+pub use mode::{ModeState, wrong_mode};
 pub use operation::{NotANumber, OperationResult, PreviousValue, ReadValue};
 pub use ownership::Ownership;
+pub use quorate_crdt::check_import as check_crdt_import;
+pub use quorate_proto::v1::KeyspaceMode;
 pub use record::Record;
 pub use response::{CommandResponse, Rejection, SessionLimitExceeded, TxnResponse, WriteResult};
 pub use row_kind::{inherited_rows, meta::Seal, row_destination, session::ResponseSummary};

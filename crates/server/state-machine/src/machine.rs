@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
-    raft::v1::{Command, Write, command::Action},
+    raft::v1::{Command, Tick, Write, command::Action},
     v1::ClusterMap,
-    version::{AUTH_LEVEL, CRDT_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
+    version::{AUTH_LEVEL, BACKUP_LEVEL, CRDT_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
 };
 use quorate_raft::{Entry, EntryKind, GroupId, LogId, Membership};
 use quorate_storage::{RowKey, RowKind, ShardStore, StorageError};
@@ -120,6 +120,7 @@ impl StateMachine {
         Watermark {
             log_time: LogTime(sealed_at.unwrap_or(log_time)),
             sealed: state.seal.is_some(),
+            mode: state.mode,
             intents: state.intents.clone(),
             decisions: state.decisions.clone(),
             crdt: state.crdt.clone(),
@@ -288,6 +289,10 @@ impl StateMachine {
             Action::Seal(_) => Ok(ownership.sealed()),
             _ if is_sealed && !bugs.is(Bug::SealedTakesWrites) => Ok(ownership.sealed()),
             Action::Crdt(crdt) => command.crdt(crdt),
+            Action::Import(batch) => command.import(&batch),
+            Action::Tick(tick) if tick == (Tick { mode: tick.mode, ..Tick::default() }) => {
+                command.tick(&tick)
+            }
             // Cells and plain values would each look corrupt to the other's commands.
             _ if command.state.crdt.is_some() => {
                 Err(Rejection::malformed("the shard belongs to a CRDT keyspace").into())
@@ -318,6 +323,7 @@ fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError
         }
         Action::Lease(_) => (level >= TXN_LEVEL, "leases"),
         Action::Tick(_) => (level >= TXN_LEVEL, "ticks"),
+        Action::Import(_) => (level >= BACKUP_LEVEL, "imports"),
         Action::Crdt(crdt) => (level >= CRDT_LEVEL && crdt.action.is_some(), "this CRDT command"),
     };
     if is_supported {

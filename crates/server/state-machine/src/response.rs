@@ -3,11 +3,12 @@
 use std::fmt;
 
 use quorate_proto::raft::v1::{ProgramOutcome, ProgramRefusal};
-use quorate_proto::v1::{Outcome, Reason, SessionTokenPart};
+use quorate_proto::v1::{KeyspaceMode, Outcome, Reason, SessionTokenPart};
 
 use crate::conflict::Conflict;
 use crate::leases::LeaseResponse;
 use crate::log_time::LogTime;
+use crate::mode::{ModeState, wrong_mode};
 use crate::operation::{NotANumber, OperationResult};
 
 /// The response to a command.
@@ -33,6 +34,13 @@ pub enum CommandResponse {
     Ticked {
         /// The number of keys that it deleted.
         expired: usize,
+    },
+    /// The import was applied.
+    Imported {
+        /// How many of its first plain rows were applied. The others need another entry.
+        rows: usize,
+        /// Whether keys may remain after a `clear`.
+        more: bool,
     },
     /// The command of a CRDT shard was applied.
     Crdt(quorate_crdt::Applied),
@@ -184,6 +192,10 @@ pub enum Rejection {
     },
     /// The rows that a Prepare would lock exceed a limit.
     Refused(Box<ProgramRefusal>),
+    /// The shard has this mode, which excludes the command.
+    WrongMode(KeyspaceMode),
+    /// An import is of another mode epoch, or of an earlier round, than this state of the shard.
+    ImportFenced(ModeState),
     /// The state of a CRDT shard does not allow the command.
     Crdt(quorate_crdt::Rejected),
     /// The command is invalid; a correct node never proposes it.
@@ -222,6 +234,7 @@ impl Rejection {
             Rejection::TimeAhead { .. } => Reason::TimeAhead,
             Rejection::TxnsFull { .. } => Reason::Overloaded,
             Rejection::TxnTooLarge { .. } | Rejection::Refused(_) => Reason::TooLarge,
+            Rejection::WrongMode(_) | Rejection::ImportFenced(_) => Reason::WrongMode,
             Rejection::Crdt(rejected) => rejected.reason(),
             Rejection::Malformed { .. } | Rejection::BadMap { .. } => Reason::BadRequest,
         }
@@ -346,6 +359,13 @@ impl fmt::Display for Rejection {
                 write!(f, "the transaction needs more than the limit of {limit} {what}; split it")
             }
             Rejection::Refused(refusal) => f.write_str(&refusal.failure().message),
+            Rejection::WrongMode(mode) => f.write_str(&wrong_mode(*mode).message),
+            Rejection::ImportFenced(ModeState { mode, epoch, round }) => write!(
+                f,
+                "the import is superseded: the keyspace is in {} mode, at mode epoch {epoch} and \
+                 round {round}; check for another restore or mirror",
+                mode.name()
+            ),
             Rejection::Crdt(rejected) => write!(f, "{rejected}"),
             Rejection::Malformed { detail } => write!(f, "the command is malformed: {detail}"),
             Rejection::BadMap { detail } => write!(f, "invalid cluster map: {detail}"),

@@ -25,6 +25,7 @@ use crate::decisions::DecisionTable;
 use crate::error::{ApplyError, DecodeError};
 use crate::history::HistoryState;
 use crate::intents::IntentTable;
+use crate::mode::ModeState;
 use crate::rows::MemoryRows;
 use crate::sessions::{SessionLimits, SessionTable};
 
@@ -93,6 +94,7 @@ impl ParentRow<'_> {
 pub(crate) struct ShardState {
     pub sessions: SessionTable,
     pub seal: Option<meta::Seal>,
+    pub mode: ModeState,
     pub intents: IntentTable,
     pub decisions: DecisionTable,
     pub derived: Derived,
@@ -107,6 +109,7 @@ impl ShardState {
         let mut state = Self {
             sessions: SessionTable::new(limits),
             seal: None,
+            mode: ModeState::default(),
             intents: IntentTable::default(),
             decisions: DecisionTable::default(),
             derived: Derived::default(),

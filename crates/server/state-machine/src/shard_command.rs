@@ -1,9 +1,10 @@
 //! Applies the commands of an unsealed shard.
 //!
 //! Every command is checked in the same order: its form, whether it is a duplicate, ownership, the
-//! session's limits, and last the shard's intents. All checks precede the first change.
+//! session's limits, the mode, and last the shard's intents. All checks precede the first change.
 
 mod crdt;
+mod import;
 mod leases;
 mod tick;
 mod transactions;
@@ -12,6 +13,7 @@ mod validate;
 use quorate_bugs::{Bug, Bugs};
 use quorate_proto::content::CONTENT_DIGEST_BYTES;
 use quorate_proto::raft::v1::{CommandSession, Write};
+use quorate_proto::v1::KeyspaceMode;
 
 use crate::cached_response::{CachedOutcome, Fingerprint};
 use crate::command::{DIGEST_LEVEL, PrincipalTag};
@@ -73,6 +75,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let session = self.session_request(content, write.content_hash, &write.content_digest)?;
         let owned = self.ownership.check_write(write, position.index);
         self.run_once(session.as_ref(), owned, Bug::AppliesRetryAgain, |this| {
+            this.check_mode(|| execute::may_write(write))?;
             let ShardState { intents, derived, .. } = &mut *this.state;
             if let Some(conflict) = conflict::of_write(intents, write, position.index, bugs) {
                 return Err(Rejection::KeyLocked(conflict).into());
@@ -139,6 +142,15 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let outcome = run(self)?;
         self.state.sessions.record(session, &outcome, self.rows)?;
         Ok(outcome.into())
+    }
+
+    /// Checks that the mode allows a client's command, which reads or else `writes`.
+    fn check_mode(&self, writes: impl FnOnce() -> bool) -> Result<(), Rejection> {
+        match self.state.mode.mode {
+            KeyspaceMode::Active => Ok(()),
+            mode if mode == KeyspaceMode::Restoring || writes() => Err(Rejection::WrongMode(mode)),
+            _ => Ok(()),
+        }
     }
 
     fn check_epoch(&self) -> Result<(), Rejection> {

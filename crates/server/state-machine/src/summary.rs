@@ -41,8 +41,10 @@ pub enum ActionSummary {
     Resolve,
     /// Grants, renews or ends leases.
     Lease,
-    /// Expires keys, forgets decisions and maintains the change history.
+    /// Expires keys, forgets decisions, sets the mode and maintains the change history.
     Tick,
+    /// Writes the rows of a restore or a mirror.
+    Import,
     /// A command of a CRDT shard, by name.
     Crdt(&'static str),
 }
@@ -90,6 +92,7 @@ impl CommandSummary {
             Some(Action::Resolve(_)) => ActionSummary::Resolve,
             Some(Action::Lease(_)) => ActionSummary::Lease,
             Some(Action::Tick(_)) => ActionSummary::Tick,
+            Some(Action::Import(_)) => ActionSummary::Import,
             Some(Action::Crdt(crdt)) => {
                 let command = quorate_crdt::Command::from_proto(crdt);
                 ActionSummary::Crdt(command.map_or("malformed", |it| it.name()))

@@ -13,6 +13,7 @@ mod keyspaces;
 mod leases;
 mod map;
 mod model;
+mod modes;
 mod random_history;
 mod random_logs;
 mod reshard;

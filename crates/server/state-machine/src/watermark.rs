@@ -12,6 +12,7 @@ use crate::decisions::DecisionTable;
 use crate::history::HistoryState;
 use crate::intents::{Holder, IntentTable};
 use crate::log_time::LogTime;
+use crate::mode::ModeState;
 use crate::program::lock_set;
 
 /// A shard's intents and decisions as of one applied entry. Readers take the watermark first and
@@ -26,6 +27,8 @@ pub struct Watermark {
     pub log_time: LogTime,
     /// Whether the shard is sealed. Its intents and decisions then change only in its children.
     pub sealed: bool,
+    /// The mode.
+    pub mode: ModeState,
     /// The intents.
     pub intents: IntentTable,
     /// The decisions that have not been forgotten.

@@ -100,6 +100,7 @@ impl EntryLine {
             ActionSummary::Resolve => "resolve",
             ActionSummary::Lease => "lease",
             ActionSummary::Tick => "tick",
+            ActionSummary::Import => "import",
             ActionSummary::Crdt(name) => name,
             ActionSummary::Write(operations) => {
                 self.operations = operations.len() as u64;

@@ -1,22 +1,36 @@
-//! Meta rows: a shard's seal and CRDT ledger. See `map_state` for those of the meta group.
+//! Meta rows: a shard's seal, mode and CRDT ledger. See `map_state` for those of the meta group.
 
 use bytes::Bytes;
 use quorate_crdt::Ledger;
 use quorate_raft::{Index, LogId, Term};
 use quorate_storage::{Destination, RowKey, RowKind};
 
-use super::{LoadFrom, RowPolicy, ShardState};
+use super::{LoadFrom, ParentRow, Row, RowPolicy, ShardState};
 use crate::codec::RowReader;
 use crate::crdt_rows::ledger_key;
 use crate::error::DecodeError;
+use crate::mode::ModeState;
 
 const FORMAT: u8 = 1;
 
 pub(super) struct MetaRows;
 
 impl RowPolicy for MetaRows {
-    fn destination<'k>(&self, _: &'k RowKey) -> Destination<'k> {
-        Destination::Discard
+    fn destination<'k>(&self, key: &'k RowKey) -> Destination<'k> {
+        if *key == ModeState::key() { Destination::Broadcast } else { Destination::Discard }
+    }
+
+    /// The latest mode and round win, so the child accepts no import that a parent had fenced.
+    fn merge(&self, rows: &[ParentRow<'_>], merged: &mut Vec<Row>) -> Result<(), DecodeError> {
+        let (mut latest, mut winner) = (ModeState::default(), None);
+        for row in rows {
+            let state = ModeState::decode(row.value.clone())?;
+            if state.is_after(&latest) {
+                (latest, winner) = (state, Some(row.to_row()));
+            }
+        }
+        merged.extend(winner);
+        Ok(())
     }
 
     fn load_from(&self) -> Option<LoadFrom> {
@@ -26,6 +40,8 @@ impl RowPolicy for MetaRows {
     fn load(&self, state: &mut ShardState, key: &RowKey, row: Bytes) -> Result<(), DecodeError> {
         if *key == Seal::key() {
             state.seal = Some(Seal::decode(row)?);
+        } else if *key == ModeState::key() {
+            state.mode = ModeState::decode(row)?;
         } else if *key == ledger_key() {
             state.crdt = Some(Ledger::decode(row)?.into());
         }

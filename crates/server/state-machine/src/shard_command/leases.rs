@@ -34,6 +34,10 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         if let Some(id) = ids.find(|id| !self.is_home_of(**id)) {
             return Err(self.ownership.wrong_shard(&format!("lease {id} has another home")).into());
         }
+        // Renewals continue in every mode, so that holders still have their leases afterwards.
+        if !(grant.is_empty() && revoke.is_empty() && expire.is_empty() && detach.is_empty()) {
+            self.check_mode(|| true)?;
+        }
 
         let mut response = LeaseResponse::default();
         for grant in grant {

@@ -1,11 +1,11 @@
-//! Tick: expires keys, forgets decisions and maintains the change history.
+//! Tick: expires keys, forgets decisions, sets the mode and maintains the change history.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_proto::limits::TXN_VISITED_BYTES_MAX;
 use quorate_proto::raft::v1::Tick;
-use quorate_proto::v1::ChangeCause;
+use quorate_proto::v1::{ChangeCause, KeyspaceMode};
 use quorate_storage::{RowKey, RowKind};
 
 use super::{CommandResult, ShardCommand, validate};
@@ -13,6 +13,7 @@ use crate::change::{Change, Lifetime, change};
 use crate::conflict;
 use crate::error::ApplyError;
 use crate::log_time::LogTime;
+use crate::mode::ModeState;
 use crate::record::Record;
 use crate::response::CommandResponse;
 use crate::rows::RowTransaction;
@@ -22,7 +23,12 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         validate::tick(tick)?;
         self.check_epoch()?;
         self.maintain_history(tick)?;
-        let expired = self.expire(&tick.expire)?;
+        if let Some(settings) = &tick.mode {
+            let next = ModeState { mode: settings.mode(), epoch: settings.mode_epoch, round: 0 };
+            self.state.mode.advance(next, self.rows)?;
+        }
+        let is_active = self.state.mode.mode == KeyspaceMode::Active;
+        let expired = if is_active { self.expire(&tick.expire)? } else { 0 };
         for id in &tick.forget {
             self.state.decisions.forget(id, self.rows)?;
         }

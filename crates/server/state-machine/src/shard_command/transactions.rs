@@ -43,6 +43,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let session = self.session_request(RequestContent::Program, 0, &txn.content_digest)?;
         let owned = self.ownership.check_txn(txn.keyspace, |span| fits_in(&locks, span));
         self.run_once(session.as_ref(), owned, Bug::AppliesRetryAgain, |this| {
+            this.check_mode(|| has_exclusive(&locks))?;
             this.check_unlocked(&locks, &[])?;
             let stamp = CommitStamp { revision: index, log_time: log_time.0, clock_ms };
             let mut ended_leases = this.ended_here(program.lease_ids())?;
@@ -68,6 +69,10 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         })?;
         if self.state.intents.get(&attempt.id).is_some_and(|held| held.attempt != *attempt) {
             return Err(Rejection::malformed("another attempt has the same id").into());
+        }
+        // A strict cut has no anchor, and reads no key.
+        if !attempt.anchor.is_empty() {
+            self.check_mode(|| has_exclusive(locks))?;
         }
         // Ranges that the attempt holds are checked again: after a merge they cover keys of the
         // other parent, for which they were never granted.
@@ -95,6 +100,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         }
         let owned = self.ownership.check_txn(attempt.keyspace, |it| it.contains(&attempt.anchor));
         self.run_once(session.as_ref(), owned, Bug::DecidesDuplicate, |this| {
+            this.check_mode(|| !decide.writes.is_empty())?;
             this.check_may_commit(attempt, LogTime(decide.not_after))?;
             let commit_time = this.position.log_time;
             this.resolve_attempt(&attempt.id, commit_time, &decide.writes)?;
@@ -124,7 +130,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         Ok(response)
     }
 
-    fn check_unlocked(&self, locks: &LockSet, own_id: &[u8]) -> Result<(), Rejection> {
+    pub(super) fn check_unlocked(&self, locks: &LockSet, own_id: &[u8]) -> Result<(), Rejection> {
         let conflicts = conflict::of_locks(&self.state.intents, locks, own_id, self.bugs);
         conflicts.into_iter().next().map_or(Ok(()), |oldest| Err(Rejection::KeyLocked(oldest)))
     }
@@ -239,4 +245,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     fn user_rows(&mut self) -> UserRows<'_, R> {
         UserRows::new(self.rows, self.ownership.span.keyspace())
     }
+}
+
+fn has_exclusive(locks: &LockSet) -> bool {
+    locks.keys.iter().any(|key| key.exclusive) || locks.ranges.iter().any(|range| range.deletes)
 }

@@ -1,17 +1,18 @@
-//! Checks the form of the commands for transactions, expiry and leases. Proposers do so too, but a
-//! row that storage refuses, or that does not decode, would stop every replica.
+//! Checks the form of the commands for transactions, expiry, leases and imports. Proposers do so
+//! too, but a row that storage refuses, or that does not decode, would stop every replica.
 
 use prost::Message;
 use quorate_proto::limits::{
-    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PRINCIPAL_TAG_BYTES, TXN_ROWS_MAX, TXN_STEPS_MAX,
-    VALUE_BYTES_CEILING,
+    IMPORT_ROWS_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PRINCIPAL_TAG_BYTES, TXN_ROWS_MAX,
+    TXN_STEPS_MAX, VALUE_BYTES_CEILING,
 };
 use quorate_proto::program::Step;
 use quorate_proto::raft::v1::{
-    Decide, LeaseChange, LockSet, Prepare, Resolve, RunProgram, Tick, TxnAttempt, TxnWrite,
+    Decide, ImportBatch, LeaseChange, LockSet, Prepare, Resolve, RunProgram, Tick, TxnAttempt,
+    TxnWrite,
 };
 use quorate_proto::span::is_before;
-use quorate_proto::v1::{BatchOperation, Program, batch_operation::Action};
+use quorate_proto::v1::{BatchOperation, CrdtType, KeyspaceMode, Program, batch_operation::Action};
 use quorate_proto::version::TXN_LEVEL;
 
 use crate::leases::LEASES_PER_ENTRY_MAX;
@@ -74,8 +75,23 @@ pub(super) fn resolve(resolve: &Resolve) -> Result<(), Rejection> {
 
 pub(super) fn tick(tick: &Tick) -> Result<(), Rejection> {
     at_most(tick.expire.len() + tick.forget.len(), TXN_ROWS_MAX, "keys and ids")?;
+    let is_known = tick.mode.is_none_or(|it| KeyspaceMode::try_from(it.mode).is_ok());
+    require(is_known, "its mode is unknown")?;
     tick.expire.iter().try_for_each(|it| key(it))?;
     tick.forget.iter().try_for_each(|it| id(it))
+}
+
+pub(super) fn import(batch: &ImportBatch, has_cells: bool) -> Result<(), Rejection> {
+    let ImportBatch { rows, crdt_rows, crdt_type, .. } = batch;
+    let count = rows.len() + crdt_rows.len();
+    at_most(count, if batch.clear { 0 } else { IMPORT_ROWS_MAX }, "rows")?;
+    require(batch.round != 0, "it has no round")?;
+    require(CrdtType::try_from(*crdt_type).is_ok(), "its CRDT type is unknown")?;
+    let fits = if *crdt_type == 0 { crdt_rows.is_empty() && !has_cells } else { rows.is_empty() };
+    require(fits, "it mixes plain and CRDT rows")?;
+    // A key changes at most once per commit time, which identifies its change row.
+    require(rows.is_sorted_by(|a, b| a.key < b.key), "its rows are out of order")?;
+    rows.iter().try_for_each(|row| key(&row.key).and_then(|()| value(&row.value)))
 }
 
 pub(super) fn lease(change: &LeaseChange, clock_ms: u64) -> Result<(), Rejection> {

@@ -142,7 +142,7 @@ fn an_append_is_applied_once_through_a_split_and_a_merge() {
 
 #[test]
 fn the_default_merge_prefers_the_first_parent() {
-    let row = |key: &[u8], value| (RowKey::new(RowKind::Meta, 0, key), Bytes::from_static(value));
+    let row = |key: &[u8], value| (RowKey::new(RowKind::User, 0, key), Bytes::from_static(value));
     let parents = [[row(b"b", b"1"), row(b"c", b"1")], [row(b"a", b"2"), row(b"b", b"2")]];
     let merged = inherited_rows(&parents.map(BTreeMap::from), Default::default()).unwrap();
     assert_eq!(merged, [row(b"a", b"2"), row(b"b", b"1"), row(b"c", b"1")]);
