@@ -68,7 +68,7 @@ macro_rules! rules {
             "quorate.raft.v1.Records", Admin, Nodes => ReadRecord | SwapRecord | ConfirmAuth;
             "quorate.raft.v1.Data", Admin, Nodes
                 => PrepareShard | ResolveShard | GetOutcome | ListIntents | CloseTime
-                    | ReleaseBarrier;
+                    | ReleaseBarrier | ImportShard | ConfirmMode;
             "quorate.raft.v1.Changes", Admin, Nodes => ReadChanges;
             "quorate.raft.v1.LeaseShards", Admin, Nodes => CallShard;
             "quorate.raft.v1.Journal", Admin, Nodes
@@ -87,7 +87,7 @@ macro_rules! rules {
 /// All rules. Those of the client API come first, in the order of [`Method`].
 pub static RULES: &[AccessRule] = {
     use Access::{AllowStale, CrdtKeys, Everyone, Keys, Nodes, Password, Right};
-    use quorate_proto::v1::Right::{Cluster, Discover, Monitor, Security};
+    use quorate_proto::v1::Right::{Backup, Cluster, Discover, Monitor, Security};
     quorate_proto::methods!(all => rules)
 };
 

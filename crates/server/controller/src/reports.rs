@@ -47,6 +47,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             bytes: state.counts.bytes,
             other_bytes: state.counts.other_bytes,
             recording: shard.watermark().history.recording,
+            mode_epoch: shard.watermark().mode.epoch,
             received_bytes: shard.stats.received_bytes.load(Ordering::Relaxed),
             damaged: shard.is_damaged(),
             digests: digests.collect(),

@@ -43,7 +43,7 @@ pub(crate) fn clock_ms(node_ctx: &NodeContext) -> u64 {
     node_ctx.clocks.for_expiry(now, node, &[node]).map_or(now.wall_ms, |clocks| clocks.fire_ms)
 }
 
-/// Works on a shard until it has no due key, or this node no longer leads it.
+/// Works on a shard until it has no due key, it is not active, or this node no longer leads it.
 pub(crate) struct ExpiryPass {
     replica: LocalReplica,
     pacer: Arc<Pacer>,
@@ -65,7 +65,7 @@ impl ExpiryPass {
     }
 
     pub async fn run(mut self) {
-        while self.is_led() {
+        while self.is_led() && self.replica.shard.is_active() {
             match self.step().await {
                 Ok(Progress::Behind) => {}
                 Ok(Progress::CaughtUp) => {

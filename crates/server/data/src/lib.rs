@@ -13,7 +13,8 @@
 //! | `barrier` | Stopping the writers of all shards for a strict cut |
 //! | `sweeper` | Starting recovery, expiry and retention in the shards that need them |
 //! | `expiry` | Finding due keys, and deleting them at a limited rate |
-//! | `retention` | Starting, stopping and trimming the change history |
+//! | `retention` | Setting modes; starting, stopping and trimming the change history |
+//! | `import` | Sending imported rows to their shards, and waiting for a mode |
 //! | `listing` | The prepared transactions of a node and of the cluster |
 //! | `metrics`, `gauges` | Metrics |
 //!
@@ -24,6 +25,7 @@ mod commit;
 mod environment;
 mod expiry;
 mod gauges;
+mod import;
 mod listing;
 mod metrics;
 mod peers;

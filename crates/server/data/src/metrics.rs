@@ -32,6 +32,10 @@ metrics! {
         history_early_trims: counter,
         /// Attempts of strict cuts that this node gave up.
         strict_cut_aborts: counter,
+        /// Rows that restores and mirrors have written to the shards led here.
+        imported_rows: counter,
+        /// Encoded bytes of those imported rows.
+        imported_bytes: counter,
     }
 }
 

@@ -18,8 +18,7 @@ use tokio::sync::Semaphore;
 use tonic::Request;
 
 use crate::replica::failure;
-use calls::Call;
-pub(crate) use calls::RpcResult;
+pub(crate) use calls::{Call, RpcResult};
 use hints::LeaderHints;
 
 pub(crate) struct Peers {

@@ -127,6 +127,7 @@ impl Replica for LocalReplica {
                 }
                 AckPolicy::Barrier
             }
+            Some(Action::Tick(tick)) if tick.mode.is_some() => AckPolicy::Barrier,
             _ => AckPolicy::Quorum,
         };
         let shard = self.shard.group.0;

@@ -1,4 +1,5 @@
-//! Starts and stops recording, and trims the change history, in the shards that this node leads.
+//! Makes the shards that this node leads follow their keyspace's mode and recording, and trims
+//! their change history.
 //!
 //! Ordinary writes wake nobody, so a shard is polled while it has any history. A poll reads only
 //! memory, and lets the shard stay quiescent.
@@ -10,11 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use quorate_proto::raft::v1::{HistorySettings, Tick, TrimHistory};
+use quorate_proto::raft::v1::{HistorySettings, ModeSettings, Tick, TrimHistory};
 use quorate_proto::v1::{MapShard, Partitioner};
 use quorate_raft::GroupId;
 use quorate_state_machine::{LogTime, command};
 use quorate_storage::DiskLevel;
+use quorate_store::cut::retention_of;
 use quorate_txn::Replica;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
@@ -84,7 +86,7 @@ fn led_replica(ctx: &DataContext, group: GroupId) -> Option<LocalReplica> {
 }
 
 enum Step {
-    Configure(HistorySettings),
+    Configure(Tick),
     Trim(Trim),
 }
 
@@ -92,20 +94,24 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
     let (map, watermark) = (replica.node_ctx.map.get()?, replica.watermark());
     let keyspace = map.proto().keyspace(replica.shard.span.keyspace())?;
     let settings = keyspace.settings();
-    let (history, retention) = (watermark.history, settings.history_retention());
+    let (history, retention) = (watermark.history, retention_of(keyspace).ok());
     if map.epoch() < history.map_epoch {
         // An earlier leader had a newer map, whose settings this one must not undo.
         replica.node_ctx.map.observe_epoch(history.map_epoch);
         return None;
     }
-    if history.recording != retention.is_some() {
-        return Some(Step::Configure(HistorySettings {
-            recording: retention.is_some(),
-            map_epoch: map.epoch(),
-            // A newly listed value gets a shard, which must not end watches or earlier snapshots.
-            backdate: keyspace.partitioner() == Partitioner::List
-                && map.shard(replica.shard.group).is_some_and(MapShard::is_creating),
-        }));
+    let recording = (history.recording != retention.is_some()).then(|| HistorySettings {
+        recording: retention.is_some(),
+        map_epoch: map.epoch(),
+        // A newly listed value gets a shard, which must not end watches or earlier snapshots.
+        backdate: keyspace.partitioner() == Partitioner::List
+            && map.shard(replica.shard.group).is_some_and(MapShard::is_creating),
+    });
+    let mode = (watermark.mode.epoch < keyspace.mode_epoch)
+        .then_some(ModeSettings { mode: keyspace.mode, mode_epoch: keyspace.mode_epoch });
+    if recording.is_some() || mode.is_some() {
+        // In one entry, so that the first write after a restore is recorded.
+        return Some(Step::Configure(Tick { settings: recording, mode, ..Tick::default() }));
     }
     let retained = Retained {
         oldest: history.oldest?,
@@ -115,7 +121,8 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
     };
     let has_room = replica.node_ctx.disk.level() == DiskLevel::Ok;
     let bytes = if has_room { settings.history_bytes_max() } else { 0 };
-    let limits = Limits { age: retention.unwrap_or_default(), bytes };
+    let held_after = keyspace.held_after().map(LogTime);
+    let limits = Limits { age: retention.unwrap_or_default(), held_after, bytes };
     limits.trim(&retained, clock_ms(&replica.node_ctx)).map(Step::Trim)
 }
 
@@ -128,12 +135,13 @@ async fn run_pass(ctx: &DataContext, group: GroupId) -> Option<()> {
     let mut window = Window::default();
     loop {
         let replica = led_replica(ctx, group)?;
-        let state = || (replica.watermark().history, history_bytes(&replica));
+        let state = || {
+            let now = replica.watermark();
+            (now.history, now.mode.epoch, history_bytes(&replica))
+        };
         let before = state();
         match next_step(&replica)? {
-            Step::Configure(settings) => {
-                propose(&replica, Tick { settings: Some(settings), ..Tick::default() }, 1).await?;
-            }
+            Step::Configure(tick) => propose(&replica, tick, 1).await?,
             Step::Trim(trim) => run_trim(ctx, &replica, trim, &mut window).await?,
         }
         if state() == before {

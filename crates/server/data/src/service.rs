@@ -7,19 +7,25 @@ use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::data_server::{Data, DataServer};
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{
-    CloseTimeRequest, CloseTimeResponse, GetOutcomeRequest, GetOutcomeResponse, ListIntentsRequest,
-    ListIntentsResponse, PrepareShardRequest, PrepareShardResponse, ReleaseBarrierRequest,
-    ReleaseBarrierResponse, ResolveShardRequest, ResolveShardResponse,
+    CloseTimeRequest, CloseTimeResponse, ConfirmModeRequest, ConfirmModeResponse,
+    GetOutcomeRequest, GetOutcomeResponse, ImportShardRequest, ImportShardResponse,
+    ListIntentsRequest, ListIntentsResponse, PrepareShardRequest, PrepareShardResponse,
+    ReleaseBarrierRequest, ReleaseBarrierResponse, ResolveShardRequest, ResolveShardResponse,
 };
-use quorate_proto::v1::{Failure, ListTransactionsRequest, ListTransactionsResponse, Reason};
+use quorate_proto::v1::{
+    Failure, ImportRequest, ImportResponse, ListTransactionsRequest, ListTransactionsResponse,
+    Reason,
+};
 use quorate_state_machine::LogTime;
 use quorate_store::context::RequestContext;
 use quorate_store::cut::{self, Barrier, StrictCuts};
+use quorate_store::import::{Importer, ModeStatus};
 use quorate_store::node_context::NodeContext;
 use quorate_store::txn::{CrossShardTxn, Decided, TxnCoordinator};
 use tonic::{Request, Response, Status};
 
 use crate::environment::DataContext;
+use crate::import::{self, LeaderCall};
 use crate::metrics::DataMetrics;
 use crate::peers::RpcResult;
 use crate::{barrier, commit, listing, sweeper};
@@ -78,6 +84,27 @@ impl StrictCuts for DataService {
     }
 }
 
+impl Importer for DataService {
+    fn import<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        request: ImportRequest,
+    ) -> BoxFuture<'a, Result<ImportResponse, Failure>> {
+        Box::pin(async move { import::run(self.ctx()?, context, request).await })
+    }
+
+    fn wait_for_mode<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        keyspace: u32,
+        mode_epoch: u64,
+    ) -> BoxFuture<'a, Result<ModeStatus, Failure>> {
+        Box::pin(
+            async move { import::wait_for_mode(self.ctx()?, context, keyspace, mode_epoch).await },
+        )
+    }
+}
+
 #[tonic::async_trait]
 impl Data for DataService {
     async fn prepare_shard(
@@ -129,6 +156,28 @@ impl Data for DataService {
         let node_ctx = &self.ctx().map_err(|failure| context.status(&failure))?.node_ctx;
         let response = cut::close_time(node_ctx, &context, request.get_ref()).await;
         response.map(Response::new).map_err(|failure| context.status(&node_ctx.complete(failure)))
+    }
+
+    async fn import_shard(
+        &self,
+        request: Request<ImportShardRequest>,
+    ) -> RpcResult<ImportShardResponse> {
+        let ctx = self.ctx().map_err(unavailable)?;
+        Ok(Response::new(request.into_inner().serve(ctx).await.unwrap_or_else(|failure| {
+            let failure = Some(ctx.node_ctx.complete(failure));
+            ImportShardResponse { failure, ..Default::default() }
+        })))
+    }
+
+    async fn confirm_mode(
+        &self,
+        request: Request<ConfirmModeRequest>,
+    ) -> RpcResult<ConfirmModeResponse> {
+        let ctx = self.ctx().map_err(unavailable)?;
+        Ok(Response::new(request.into_inner().serve(ctx).await.unwrap_or_else(|failure| {
+            let failure = Some(ctx.node_ctx.complete(failure));
+            ConfirmModeResponse { failure, ..Default::default() }
+        })))
     }
 
     async fn release_barrier(

@@ -87,7 +87,9 @@ impl Sweeper {
         let Some(replica) = self.led_replica(group) else { return self.timers.set(group, NEVER) };
         self.ctx.protocol.sweep(group.0);
         self.retention.examine(group);
-        if !self.passes.contains_key(&group) {
+        if !replica.shard.is_active() {
+            self.timers.set(group, NEVER);
+        } else if !self.passes.contains_key(&group) {
             self.timers.set(group, replica.shard.earliest_deadline.load(Ordering::Acquire));
         }
     }

@@ -22,7 +22,7 @@ use crate::metrics::LeaseMetrics;
 use crate::replica::{ENTRY_LEASES_MAX, LedShard, clock_ms};
 use crate::router::Router;
 use cleanup::Checks;
-use tracked::Tracked;
+use tracked::{NEVER, Tracked};
 
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
@@ -109,7 +109,9 @@ impl Sweeper {
 
     fn start_expiry(&mut self, now_ms: u64) {
         for Entry { shard, expiring, .. } in self.shards.values_mut() {
-            if is_idle(expiring.as_ref()) && shard.earliest_ms.load(Relaxed) <= now_ms {
+            if !shard.led.shard.is_active() {
+                shard.overdue_ms.store(NEVER, Relaxed);
+            } else if is_idle(expiring.as_ref()) && shard.earliest_ms.load(Relaxed) <= now_ms {
                 let pass = expiry::pass(shard.clone(), self.metrics.clone(), now_ms);
                 *expiring = Some(self.tasks.spawn(pass));
             }
@@ -121,6 +123,9 @@ impl Sweeper {
         let mut homes: BTreeMap<(u32, u64), BTreeMap<GroupId, Checks>> = BTreeMap::new();
         let (now, mut room) = (Instant::now(), ROUND_CHECKS_MAX);
         for (group, Entry { shard, .. }) in &self.shards {
+            if !shard.led.shard.is_active() {
+                continue;
+            }
             let due = shard.checks.lock().start(now, room.min(ENTRY_LEASES_MAX));
             room -= due.len();
             let keyspace = shard.led.keyspace();

@@ -12,6 +12,7 @@
 //! | `closing`, [`closers`] | Closing a time in one shard |
 //! | [`txn`] | Transactions: validation, and the choice between one entry and two phases |
 //! | [`leases`], [`coordinator`] | Who may use a lease; hooks for leases and two-phase commit |
+//! | [`import`] | Hooks for imports and changes of mode |
 //! | `intents` | Waiting for keys that a transaction holds |
 //! | [`time`] | The ceiling of log time, and the clocks for TTLs |
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
@@ -36,6 +37,7 @@ pub mod context;
 pub mod coordinator;
 pub mod cut;
 pub mod forward;
+pub mod import;
 mod intents;
 pub mod keyspace;
 pub mod leases;

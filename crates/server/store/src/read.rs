@@ -12,11 +12,11 @@ use bytes::Bytes;
 use quorate_bugs::Bug;
 use quorate_multiraft::{Leadership, ReadGrant, ReadIndexRequest, Shard};
 use quorate_proto::v1::{
-    ClusterMap, Failure, GetRequest, GetResponse, MapKeyspace, MapShard, Reason, Receipt,
-    SessionToken,
+    ClusterMap, Failure, GetRequest, GetResponse, KeyspaceMode, MapKeyspace, MapShard, Reason,
+    Receipt, SessionToken,
 };
 use quorate_raft::{GroupId, Index};
-use quorate_state_machine::Record;
+use quorate_state_machine::{Record, wrong_mode};
 use quorate_storage::{Lookup, RowKey, RowKind, StorageError};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -255,6 +255,15 @@ async fn establish_level(
             age = local_staleness(shard);
         }
     }
+    let is_restoring =
+        || shard.mode() == KeyspaceMode::Restoring && !matches!(scope, ReadScope::Unchecked);
+    if is_restoring() && !is_sealed() {
+        // At a weaker level, this replica may not know yet that the restore has ended.
+        Box::pin(wait_for_read_index(node_ctx, context, shard, false)).await?;
+        if is_restoring() && !is_sealed() {
+            return Err(wrong_mode(KeyspaceMode::Restoring));
+        }
+    }
     if shard.has_intents() && !matches!(level, Consistency::Snapshot(_)) {
         if matches!(level, Consistency::Stale) {
             // The transaction may have committed at any time since its Prepare.
@@ -264,7 +273,7 @@ async fn establish_level(
         }
     }
     if is_sealed() {
-        if !matches!(level, Consistency::Stale) {
+        if !matches!(level, Consistency::Stale) || is_restoring() {
             Box::pin(routing::wait_for_children(node_ctx, context, shard.group.0)).await?;
             return Ok(ReadRoute::Reroute);
         }

@@ -1,13 +1,14 @@
 //! Whether a keyspace and its shards keep a change history, and the errors if they do not.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_multiraft::{Leadership, Shard};
 use quorate_proto::keyspace::{DEFAULT_KEYSPACE, is_default};
-use quorate_proto::v1::{ClusterMap, Failure, Reason};
+use quorate_proto::v1::{ClusterMap, Failure, KeyspaceMode, MapKeyspace, Reason};
 use quorate_proto::version::HISTORY_LEVEL;
 use quorate_raft::Index;
-use quorate_state_machine::{LogTime, Watermark};
+use quorate_state_machine::{LogTime, Watermark, wrong_mode};
 use tokio::time::{Instant, sleep_until};
 
 use crate::context::RequestContext;
@@ -16,10 +17,28 @@ use crate::keyspace::with_current_map;
 use crate::node_context::NodeContext;
 use crate::routing::{LEADER_TIMEOUT, no_leader};
 
-/// Checks that a keyspace has a retention. A failure is confirmed with the meta group.
+/// The retention of a keyspace that records only for its holds. Without one, moving a hold would
+/// end the watches and snapshot reads that are just behind it.
+const HELD_RETENTION: Duration = Duration::from_secs(10);
+
+/// Returns how long a keyspace keeps the changes that no hold covers.
 ///
 /// # Errors
-/// NOT_OFFERED, BAD_KEYSPACE or NOT_RECORDING, or NO_LEADER if that cannot be confirmed.
+/// It records nothing: WRONG_MODE while it is restored, and otherwise NOT_RECORDING.
+pub fn retention_of(keyspace: &MapKeyspace) -> Result<Duration, Failure> {
+    if keyspace.mode() == KeyspaceMode::Restoring {
+        return Err(wrong_mode(keyspace.mode()));
+    }
+    if !keyspace.records_changes() {
+        return Err(not_recording(&keyspace.name));
+    }
+    Ok(keyspace.settings().history_retention().unwrap_or(HELD_RETENTION))
+}
+
+/// Checks that a keyspace has a retention or a hold. A failure is confirmed with the meta group.
+///
+/// # Errors
+/// NOT_OFFERED, BAD_KEYSPACE, those of [`retention_of`], or NO_LEADER if that cannot be confirmed.
 pub async fn check_retention(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
@@ -40,12 +59,13 @@ fn has_retention(node_ctx: &NodeContext, map: &ClusterMap, keyspace: u32) -> Res
     let Some(keyspace) = map.keyspace(keyspace).filter(|it| !it.is_dropping()) else {
         return Err(Failure::of(Reason::BadKeyspace, "the keyspace was dropped"));
     };
-    if keyspace.settings().retention.is_none() && !node_ctx.config.default_retention.is_zero() {
+    let is_unset = keyspace.settings().retention.is_none() && keyspace.holds.is_empty();
+    if is_unset && !node_ctx.config.default_retention.is_zero() {
         let message = "the meta group's leader has not yet given the keyspace the default \
                        retention; retry later, and check that all nodes have --default-retention";
         return Err(Failure::of(Reason::NoLeader, message));
     }
-    keyspace.settings().history_retention().map(drop).ok_or_else(|| not_recording(&keyspace.name))
+    retention_of(keyspace).map(drop)
 }
 
 /// Waits until a local replica records its changes, or is sealed.

@@ -170,7 +170,13 @@ impl Commit<'_> {
         });
         let decided = tokio::select! {
             biased;
-            decided = commit => decided?,
+            decided = commit => match decided {
+                // The mode also refuses the Prepares of a retry, whose response may be cached.
+                Err(refused) if refused.reason() == Reason::WrongMode => {
+                    Some(Box::pin(write.replay(node_ctx, context, &shard)).await.ok_or(refused)?)
+                }
+                decided => decided?,
+            },
             cached = self.while_blocked(&shard, write) => Some(cached),
         };
         let Some((receipt, response)) = decided else { return Ok(None) };
@@ -190,7 +196,9 @@ impl Commit<'_> {
         // Blocked transactions must not use up the concurrency limit of other writes.
         let _parked = node_ctx.admission.writes.park();
         loop {
-            if let Some(cached) = Box::pin(write.replay(node_ctx, context, shard)).await {
+            if write::is_replay(node_ctx, context, shard, write).await
+                && let Some(cached) = Box::pin(write.replay(node_ctx, context, shard)).await
+            {
                 return cached;
             }
             sleep(BLOCKED_AFTER).await;

@@ -58,8 +58,7 @@ impl Plan {
             let message = "the watched keyspace has been dropped";
             return Err(invalid(Reason::BadKeyspace, "keyspace", message));
         };
-        let retention = keyspace.settings().history_retention();
-        let retention = retention.ok_or_else(|| cut::not_recording(&keyspace.name))?;
+        let retention = cut::retention_of(keyspace)?;
         let shards = map.shards_in(self.keyspace).iter();
         let shards: Vec<_> = shards
             .filter_map(|shard| Some((shard.id, Span::of_shard(shard).intersection(&self.span)?)))

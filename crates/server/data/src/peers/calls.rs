@@ -3,7 +3,8 @@
 use quorate_proto::raft::v1::data_client::DataClient;
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{
-    GetOutcomeRequest, GetOutcomeResponse, ListIntentsRequest, ListIntentsResponse,
+    ConfirmModeRequest, ConfirmModeResponse, GetOutcomeRequest, GetOutcomeResponse,
+    ImportShardRequest, ImportShardResponse, ListIntentsRequest, ListIntentsResponse,
     PrepareShardRequest, PrepareShardResponse, ReleaseBarrierRequest, ReleaseBarrierResponse,
     ResolveShardRequest, ResolveShardResponse,
 };
@@ -84,5 +85,31 @@ impl Call for ListIntentsRequest {
 
     async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
         client.list_intents(request).await
+    }
+}
+
+impl Call for ImportShardRequest {
+    type Response = ImportShardResponse;
+    const MAY_WAIT: bool = true;
+
+    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
+        client.import_shard(request).await
+    }
+
+    fn failure(response: &Self::Response) -> Option<&Failure> {
+        response.failure.as_ref()
+    }
+}
+
+impl Call for ConfirmModeRequest {
+    type Response = ConfirmModeResponse;
+    const MAY_WAIT: bool = true;
+
+    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
+        client.confirm_mode(request).await
+    }
+
+    fn failure(response: &Self::Response) -> Option<&Failure> {
+        response.failure.as_ref()
     }
 }

@@ -28,6 +28,8 @@ pub(super) struct Retained {
 /// How much history a shard may keep.
 pub(super) struct Limits {
     pub age: Duration,
+    /// The time of the oldest hold. Later changes are kept at any age, but only within `bytes`.
+    pub held_after: Option<LogTime>,
     pub bytes: u64,
 }
 
@@ -42,14 +44,16 @@ impl Limits {
     /// Returns the trim that is due, if any.
     pub fn trim(&self, retained: &Retained, now_ms: u64) -> Option<Trim> {
         let Retained { oldest, readable_after, resolved, bytes } = *retained;
-        let ago =
-            |age: Duration| LogTime::from_millis(now_ms.saturating_sub(age.as_millis() as u64));
+        let cutoff = |age: Duration| {
+            let time = LogTime::from_millis(now_ms.saturating_sub(age.as_millis() as u64));
+            self.held_after.map_or(time, |held| held.min(time))
+        };
         let target = self.bytes - self.bytes / HEADROOM_DIVISOR;
         let free_bytes = if bytes > self.bytes { bytes - target } else { 0 };
         let is_unreadable = readable_after.is_none_or(|point| oldest <= point);
-        let is_old = oldest <= ago(self.age + (self.age / 10).min(GRACE_MAX));
+        let is_old = oldest <= cutoff(self.age + (self.age / 10).min(GRACE_MAX));
         let is_due = is_unreadable || oldest <= resolved && (is_old || free_bytes > 0);
-        is_due.then(|| Trim { up_to: ago(self.age), free_bytes })
+        is_due.then(|| Trim { up_to: cutoff(self.age), free_bytes })
     }
 }
 
@@ -78,7 +82,7 @@ impl Window {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits { age: Duration::from_secs(10), bytes: 1_600 };
+    const LIMITS: Limits = Limits { age: Duration::from_secs(10), held_after: None, bytes: 1_600 };
 
     fn at(seconds: u64) -> LogTime {
         LogTime::from_millis(seconds * 1_000)
@@ -99,6 +103,18 @@ mod tests {
     fn the_size_limit_overrides_the_retention() {
         let freed = |limits: Limits| limits.trim(&retained(1_601), 105_000).unwrap().free_bytes;
         assert_eq!([LIMITS, Limits { bytes: 0, ..LIMITS }].map(freed), [101, 1_601]);
+    }
+
+    #[test]
+    fn a_hold_extends_the_retention_but_not_the_size_limit() {
+        let trim = |held, bytes| {
+            let limits = Limits { held_after: Some(at(held)), ..LIMITS };
+            limits.trim(&retained(bytes), 500_000).map(|it| (it.up_to, it.free_bytes))
+        };
+        assert_eq!(trim(99, 1_600), None);
+        assert_eq!(trim(99, 1_601), Some((at(99), 101)));
+        assert_eq!(trim(100, 1_600), Some((at(100), 0)));
+        assert_eq!(trim(499, 1_600), Some((at(490), 0)));
     }
 
     #[test]

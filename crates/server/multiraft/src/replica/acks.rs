@@ -57,6 +57,7 @@ impl PendingAcks {
         applied.is_some_and(|id| id.term == self.term && id.index >= self.barrier)
             && shard.seal().is_none()
             && !shard.has_intents()
+            && shard.is_active()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -1,14 +1,14 @@
 //! Thread-safe handles through which the rest of the node observes each replica.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, Term, Ticks};
-use quorate_state_machine::{Seal, Watermark, leases::LeaseHints};
+use quorate_state_machine::{KeyspaceMode, Seal, Watermark, leases::LeaseHints};
 use quorate_storage::{ShardReader, ShardSpan};
 use tokio::sync::{oneshot, watch};
 use tracing::error;
@@ -92,6 +92,8 @@ pub struct Shard {
     watermark: watch::Sender<Watermark>,
     /// Mirrors the watermark, so that requests to a shard without intents take no lock.
     has_intents: AtomicBool,
+    /// The number of the watermark's mode, for the same reason.
+    mode: AtomicI32,
     lease_hints: Mutex<LeaseHints>,
     changes: Arc<ChangedShards>,
     leadership: watch::Sender<Leadership>,
@@ -135,6 +137,7 @@ impl Shard {
             restored_commit: Index(0),
             watermark: watch::Sender::default(),
             has_intents: AtomicBool::new(false),
+            mode: AtomicI32::new(KeyspaceMode::Active.into()),
             lease_hints: Mutex::default(),
             changes,
             leadership,
@@ -157,7 +160,7 @@ impl Shard {
     }
 
     /// Subscribes to the watermark. The value is always current, but only a change of the intents,
-    /// decisions, history state, term or seal wakes the receiver.
+    /// decisions, history state, mode epoch, term or seal wakes the receiver.
     #[must_use]
     pub fn watch_watermark(&self) -> watch::Receiver<Watermark> {
         self.watermark.subscribe()
@@ -169,15 +172,29 @@ impl Shard {
         self.has_intents.load(Ordering::Acquire)
     }
 
+    /// The mode in the watermark.
+    #[must_use]
+    pub fn mode(&self) -> KeyspaceMode {
+        KeyspaceMode::try_from(self.mode.load(Ordering::Acquire)).unwrap_or_default()
+    }
+
+    /// Whether the mode lets clients write, and keys and leases expire.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.mode() == KeyspaceMode::Active
+    }
+
     pub(crate) fn set_watermark(&self, mut watermark: Watermark) {
         let changed = self.watermark.send_if_modified(|current| {
             // Swapped, so that the old tables are freed outside the lock.
             std::mem::swap(current, &mut watermark);
             let changed = (current.term, current.sealed) != (watermark.term, watermark.sealed)
+                || current.mode.epoch != watermark.mode.epoch
                 || current.history != watermark.history
                 || !current.intents.ptr_eq(&watermark.intents)
                 || !current.decisions.ptr_eq(&watermark.decisions);
             if changed {
+                self.mode.store(current.mode.mode.into(), Ordering::Release);
                 self.has_intents.store(!current.intents.is_empty(), Ordering::Release);
             }
             changed

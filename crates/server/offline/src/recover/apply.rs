@@ -26,7 +26,7 @@ use quorate_storage::{
 use super::{RECOVERED, Recovery, journals, keyspaces, transactions};
 use crate::migrate::fatal;
 
-/// Added to the map epoch and the next replica id. Lost nodes may have advanced further than any
+/// Added to the epochs and the next replica id. Lost nodes may have advanced further than any
 /// survivor knows, and the values that they and their clients hold must compare as older.
 const ID_JUMP: u64 = 1_000_000;
 
@@ -88,6 +88,10 @@ impl Recovery {
         }
         map.meta_replicas = new(first);
         map.moves.clear();
+        // This also stops a running restore or mirror, whose earlier imports may be lost.
+        for keyspace in map.keyspaces.iter_mut().filter(|keyspace| keyspace.mode_epoch > 0) {
+            keyspace.mode_epoch += ID_JUMP;
+        }
         let empty = self.shards.iter().filter(|(_, saved)| saved.is_none()).map(|(id, _)| *id);
         transactions::renew_owners(&mut map, &self.attempts(), &empty.collect());
         rebalance(&mut map);

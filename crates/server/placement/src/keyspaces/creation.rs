@@ -7,8 +7,8 @@ use quorate_proto::keyspace::list_value_span;
 use quorate_proto::lane::Lane;
 use quorate_proto::limits::{KEYSPACES_MAX, LANES_MAX, SHARDS_MAX};
 use quorate_proto::v1::{
-    ClusterMap, CreateKeyspaceRequest, Failure, MapKeyspace, MapReplica, MapShard, MapShardState,
-    Partitioner,
+    ClusterMap, CreateKeyspaceRequest, Failure, KeyspaceMode, MapKeyspace, MapReplica, MapShard,
+    MapShardState, Partitioner,
 };
 
 use super::validate::{self, invalid, require};
@@ -169,11 +169,13 @@ pub(super) fn add_shards(
         ));
     }
     let first_id = map.next_shard_id;
+    let min_revision = map.keyspace(keyspace).map_or(0, |it| it.min_revision);
     for range in ranges {
         for (first, last) in (0..per_range).map(|part| even_range(part, per_range)) {
             let (id, state) = (map.next_shard_id, MapShardState::Creating.into());
             map.next_shard_id += 1;
-            map.put_shard(MapShard { id, keyspace, first, last, epoch: 1, state, ..range.clone() });
+            let span = MapShard { keyspace, first, last, ..range.clone() };
+            map.put_shard(MapShard { id, epoch: 1, state, min_revision, ..span });
         }
     }
     check_satisfiable(map, keyspace).or_else(refused)?;
@@ -198,8 +200,8 @@ fn check_reachable(shard: &MapShard, reports: &NodeReports) -> Result<(), Failur
 }
 
 /// Returns whether a replica of a new shard has applied its leader's first entry and, in a CRDT
-/// keyspace, accepts updates. From then on it serves even if it is cut off. With a retention it
-/// must also be recording, so that the change history has the shard's first write.
+/// keyspace, accepts updates. From then on it serves even if it is cut off. It must also have its
+/// keyspace's mode and recording, so that its first write is refused or in the change history.
 #[must_use]
 pub fn has_started(
     map: &ClusterMap,
@@ -207,10 +209,14 @@ pub fn has_started(
     shard: &MapShard,
     replica: &MapReplica,
 ) -> bool {
-    let retention = map.keyspace(shard.keyspace).and_then(|it| it.settings().history_retention());
+    let keyspace = map.keyspace(shard.keyspace);
+    let records =
+        keyspace.is_some_and(|it| it.records_changes() && it.mode() != KeyspaceMode::Restoring);
+    let mode_epoch = keyspace.map_or(0, |it| it.mode_epoch);
     let reported = reports.replica(shard.id, replica);
-    reported.is_some_and(|it| it.applied > 0 && (it.recording || retention.is_none()))
-        && (!journals::is_crdt(map, shard) || journals::is_open(reports, replica))
+    reported.is_some_and(|it| {
+        it.applied > shard.min_revision && (it.recording || !records) && it.mode_epoch >= mode_epoch
+    }) && (!journals::is_crdt(map, shard) || journals::is_open(reports, replica))
 }
 
 /// Ends the creation of `shards`, which makes them available to requests.

@@ -298,6 +298,17 @@ fn a_retention_must_be_in_range_and_needs_plain_values() {
 }
 
 #[test]
+fn a_shard_starts_once_it_has_the_mode_of_its_keyspace() {
+    let mut map = created(Partitioner::Hash, |_| {});
+    map.keyspaces.last_mut().unwrap().mode_epoch = 2;
+    let shard = &map.shards_in(1)[0];
+    for epoch in [1, 2] {
+        let reports = reports(&map, |_, held| held.mode_epoch = epoch);
+        assert_eq!(has_started(&map, &reports, shard, &shard.replicas[0]), epoch == 2);
+    }
+}
+
+#[test]
 fn a_shard_with_a_retention_starts_once_it_records() {
     let mut map = created(Partitioner::Hash, |_| {});
     run(&mut map, &retaining(1_000, 4_096)).unwrap();

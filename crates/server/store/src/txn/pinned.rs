@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use quorate_multiraft::Shard;
 use quorate_proto::raft::v1::{LockSet, ProgramOutcome};
-use quorate_proto::v1::{CommitResponse, Failure, Program, Receipt};
+use quorate_proto::v1::{CommitResponse, Failure, KeyspaceMode, Program, Receipt};
 use quorate_raft::GroupId;
 use quorate_state_machine::program::{CommitStamp, evaluate};
-use quorate_state_machine::{ApplyError, IntentTable, command};
+use quorate_state_machine::{ApplyError, IntentTable, command, wrong_mode};
 use quorate_storage::{AppliedState, RowKind};
 
 use super::rows::PinnedRows;
@@ -42,6 +42,9 @@ pub(super) async fn read(
     else {
         return Ok(None);
     };
+    if shard.mode() == KeyspaceMode::Restoring {
+        return Err(wrong_mode(KeyspaceMode::Restoring));
+    }
     shard.stats.accesses.record(request.key());
     let threads =
         if locks.ranges.is_empty() { &node_ctx.read_threads } else { &node_ctx.scan_threads };

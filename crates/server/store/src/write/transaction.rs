@@ -13,10 +13,10 @@ use quorate_state_machine::{CommandResponse, command};
 
 use super::command::WriteOptions;
 use super::destination::Destination;
+use super::guarded;
 use super::guards::check_fence;
 use super::proposal::{LocalProposal, propose_local};
 use super::validated::{ValidatedWrite, check_ack};
-use super::{guarded, is_replay};
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
 use crate::time;
@@ -86,9 +86,7 @@ impl ValidatedWrite {
         context: &RequestContext,
         shard: &Shard,
     ) -> Option<(Receipt, CommandResponse)> {
-        if !is_replay(node_ctx, context, shard, self).await {
-            return None;
-        }
+        self.session()?;
         let mut command = self.command.clone();
         if command::needs_clock(&command) {
             command.clock_ms = time::ttl_clock(node_ctx, context, shard).await.ok()?;

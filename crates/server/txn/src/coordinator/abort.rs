@@ -64,6 +64,7 @@ impl Abort {
             | Reason::BadRequest
             | Reason::DiskFull
             | Reason::Quota
+            | Reason::WrongMode
             | Reason::BadKeyspace
             | Reason::NoPartition => {
                 return Self::answer(AbortCause::Refused, Err(failure));

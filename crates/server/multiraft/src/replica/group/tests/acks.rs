@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_proto::v1::KeyspaceMode;
 use quorate_raft::MembershipChange;
-use quorate_state_machine::Seal;
+use quorate_state_machine::{ModeState, Seal, Watermark};
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::*;
@@ -157,6 +158,16 @@ fn no_early_answer_follows_a_proposed_seal() {
     leader.group.shard.set_seal(Some(Seal { at, log_time: 0 }));
     leader.commit_and_apply();
     assert!(!leader.answers_early(1), "applied");
+}
+
+#[test]
+fn only_an_active_shard_answers_early() {
+    let mut leader = Leader::new();
+    for (epoch, mode) in [(1, KeyspaceMode::ReadOnly), (2, KeyspaceMode::Active)] {
+        let state = ModeState { mode, epoch, round: 0 };
+        leader.group.shard.set_watermark(Watermark { mode: state, ..Watermark::default() });
+        assert_eq!(leader.answers_early(1), mode == KeyspaceMode::Active);
+    }
 }
 
 #[test]

@@ -1,0 +1,134 @@
+//! What the leader of one shard does for an import or a change of mode.
+
+use std::time::Duration;
+
+use prost::Message;
+use quorate_proto::raft::v1::{
+    Command, ConfirmModeRequest, ConfirmModeResponse, ImportBatch, ImportShardRequest,
+    ImportShardResponse, Tick,
+};
+use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::SMALL_BYTES;
+use quorate_state_machine::{CommandResponse, LogTime, Rejection, Watermark, command};
+use quorate_store::write::rejected;
+use quorate_txn::{Replica, WaitKind};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::environment::DataContext;
+use crate::peers::Call;
+use crate::replica::{LocalReplica, failure, is_led};
+
+/// How long a call to a leader may take.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a call waits for the sweeper or for intents.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// A request that the leader of a shard serves, on this node or another.
+pub(crate) trait LeaderCall: Call + Clone + Sync {
+    fn shard(&self) -> u64;
+
+    fn serve(
+        self,
+        ctx: &DataContext,
+    ) -> impl Future<Output = Result<Self::Response, Failure>> + Send;
+}
+
+impl LeaderCall for ImportShardRequest {
+    fn shard(&self) -> u64 {
+        self.shard
+    }
+
+    async fn serve(self, ctx: &DataContext) -> Result<ImportShardResponse, Failure> {
+        let (shard, batch) = (self.shard, self.batch.unwrap_or_default());
+        let replica = leader_at(ctx, shard, batch.mode_epoch).await?;
+        let only_deletes = batch.crdt_rows.is_empty() && batch.rows.iter().all(|row| row.deleted);
+        // An import never uses the memory that is reserved for small writes.
+        let bytes = (batch.encoded_len() as u64).max(SMALL_BYTES + 1);
+        let (until, mut ticket) = (Instant::now() + WAIT_MAX, None);
+        loop {
+            let room = ctx.node_ctx.check_capacity(only_deletes, bytes);
+            room.map_err(|failure| Failure { shard, ..failure })?;
+            let response = propose(&replica, command::import(batch.clone())).await?;
+            if let CommandResponse::Imported { rows, more } = response {
+                count(ctx, &batch, rows);
+                return Ok(ImportShardResponse { failure: None, rows: rows as u32, more });
+            }
+            if let CommandResponse::Rejected(Rejection::KeyLocked(_)) = response {
+                // Without a ticket, overlapping read-only transactions could starve a mirror.
+                let (locks, waits) = (command::import_locks(&batch), &ctx.node_ctx.waits);
+                ticket.get_or_insert_with(|| waits.enter(shard, WaitKind::Write, locks.clone()));
+                let is_free = |now: &Watermark| now.lock_conflict(&locks, &[]).is_none();
+                if Instant::now() < until && wait_for(&replica, until, is_free).await {
+                    continue;
+                }
+            }
+            return Err(Failure { shard, ..rejected(response, false) });
+        }
+    }
+}
+
+impl LeaderCall for ConfirmModeRequest {
+    fn shard(&self) -> u64 {
+        self.shard
+    }
+
+    async fn serve(self, ctx: &DataContext) -> Result<ConfirmModeResponse, Failure> {
+        let Self { shard, mode_epoch, map_epoch } = self;
+        ctx.node_ctx.map.observe_epoch(map_epoch);
+        let replica = leader_at(ctx, shard, mode_epoch).await?;
+        // Unlike a ReadIndex, an entry also follows the writes that were acknowledged early.
+        let response = propose(&replica, command::tick(Tick::default(), 0)).await?;
+        if !matches!(response, CommandResponse::Ticked { .. }) {
+            return Err(Failure { shard, ..rejected(response, false) });
+        }
+        // Taken first, so that a committed write is either an intent here or a key below.
+        let watermark = replica.watermark();
+        if watermark.mode.epoch != mode_epoch {
+            let cause =
+                format!("was set to {} mode by a later request", watermark.mode.mode.name());
+            return Err(failure(Reason::WrongMode, shard, &cause));
+        }
+        let empty = watermark.scan_conflicts(b"", b"").is_empty()
+            && replica.shard.reader.status().counts.keys == 0;
+        Ok(ConfirmModeResponse { failure: None, empty, index: watermark.index })
+    }
+}
+
+/// Returns the local leader of a shard, once it has reached `mode_epoch` or is sealed.
+async fn leader_at(
+    ctx: &DataContext,
+    shard: u64,
+    mode_epoch: u64,
+) -> Result<LocalReplica, Failure> {
+    let replica = LocalReplica::find(&ctx.node_ctx, shard).filter(|it| is_led(&it.shard));
+    let moved = "has no leader, or is being split or merged";
+    let replica = replica.ok_or_else(|| failure(Reason::NoLeader, shard, moved))?;
+    if !wait_for(&replica, Instant::now() + WAIT_MAX, |now| now.mode.epoch >= mode_epoch).await {
+        return Err(failure(Reason::NoLeader, shard, "has not yet changed its mode"));
+    }
+    Ok(replica)
+}
+
+/// Returns whether the watermark `is_reached` in time, or the shard is sealed.
+async fn wait_for(
+    replica: &LocalReplica,
+    until: Instant,
+    is_reached: impl Fn(&Watermark) -> bool,
+) -> bool {
+    let mut watermark = replica.shard.watch_watermark();
+    timeout_at(until, watermark.wait_for(|now| now.sealed || is_reached(now))).await.is_ok()
+}
+
+async fn propose(replica: &LocalReplica, command: Command) -> Result<CommandResponse, Failure> {
+    let applied = timeout(CALL_TIMEOUT, replica.propose(command, LogTime(0))).await;
+    let late = |_| failure(Reason::OutcomeUnknown, replica.shard.group.0, "did not commit in time");
+    Ok(applied.map_err(late)??.response)
+}
+
+fn count(ctx: &DataContext, batch: &ImportBatch, applied: usize) {
+    let plain = batch.rows.iter().take(applied).map(Message::encoded_len);
+    let bytes: usize = plain.chain(batch.crdt_rows.iter().map(Message::encoded_len)).sum();
+    ctx.metrics.counts.imported_rows.inc_by((applied + batch.crdt_rows.len()) as u64);
+    ctx.metrics.counts.imported_bytes.inc_by(bytes as u64);
+}

@@ -1,0 +1,107 @@
+//! Checks an import before any of its rows is written.
+
+use prost::Message;
+use quorate_proto::grant::ShownKey;
+use quorate_proto::limits::{IMPORT_ROWS_MAX, REQUEST_BYTES_MAX};
+use quorate_proto::raft::v1::ImportBatch;
+use quorate_proto::v1::{
+    Failure, ImportRequest, ImportRow, KeyspaceMode, KeyspaceVersion, MapKeyspace, Reason,
+};
+use quorate_state_machine::check_crdt_import;
+use quorate_store::validate::{RequestRules, check_key, check_value, invalid, over_limit};
+
+/// Checks what does not depend on the map. Returns the keyspace, and all rows in one sorted batch.
+pub(super) fn request(
+    request: ImportRequest,
+    rules: &RequestRules,
+) -> Result<(KeyspaceVersion, ImportBatch), Failure> {
+    let ImportRequest { keyspace, round, mut rows, crdt_rows, clear, .. } = request;
+    let keyspace = keyspace.ok_or_else(|| bad("keyspace", "an import needs a keyspace"))?;
+    if round == 0 {
+        return Err(bad("round", "the rounds of an import start at 1"));
+    }
+    let count = rows.len() + crdt_rows.len();
+    if clear && count > 0 {
+        return Err(bad("clear", "an import that clears the keyspace takes no rows"));
+    }
+    at_most(count, IMPORT_ROWS_MAX, "rows")?;
+    for (at, row) in rows.iter().enumerate() {
+        check_row(row, rules).map_err(|failure| Failure {
+            field: format!("rows[{at}].{}", failure.field),
+            message: format!("the row of key {}: {}", ShownKey(&row.key), failure.message),
+            ..failure
+        })?;
+    }
+    let sizes = rows.iter().map(|row| row.key.len() + row.value.len());
+    let bytes = sizes.chain(crdt_rows.iter().map(Message::encoded_len)).sum();
+    at_most(bytes, REQUEST_BYTES_MAX, "bytes")?;
+    rows.sort_by(|a, b| a.key.cmp(&b.key));
+    if let Some(pair) = rows.windows(2).find(|pair| pair[0].key == pair[1].key) {
+        return Err(bad("rows", &format!("the key {} is in two rows", ShownKey(&pair[0].key))));
+    }
+    let mode_epoch = keyspace.mode_epoch;
+    Ok((keyspace, ImportBatch { mode_epoch, round, rows, crdt_rows, clear, crdt_type: 0 }))
+}
+
+/// Checks that a keyspace is the expected one, and accepts the batch.
+pub(super) fn target(
+    keyspace: &MapKeyspace,
+    expected: &KeyspaceVersion,
+    batch: &ImportBatch,
+) -> Result<(), Failure> {
+    version(keyspace, expected.id, expected.mode_epoch)?;
+    let (name, mode) = (&keyspace.name, keyspace.mode());
+    if !mode.accepts_imports() || batch.clear && mode != KeyspaceMode::Restoring {
+        let needs = match batch.clear {
+            true => "clearing it needs restoring mode",
+            false => "an import needs standby, promoting or restoring mode",
+        };
+        let message = format!("the keyspace \"{name}\" is in {} mode, but {needs}", mode.name());
+        return Err(Failure::of(Reason::WrongMode, message));
+    }
+    let (field, kind) = match keyspace.is_crdt() {
+        true if batch.rows.is_empty() => {
+            return check_crdt_import(keyspace.crdt_type(), &batch.crdt_rows);
+        }
+        false if batch.crdt_rows.is_empty() => return Ok(()),
+        true => ("rows", "a CRDT type, so it takes crdt_rows"),
+        false => ("crdt_rows", "plain values, so it takes no crdt_rows"),
+    };
+    Err(invalid(Reason::WrongKind, field, format!("the keyspace \"{name}\" has {kind}")))
+}
+
+pub(super) fn version(keyspace: &MapKeyspace, id: u32, mode_epoch: u64) -> Result<(), Failure> {
+    let change = if keyspace.id != id {
+        format!("has id {}, not {id}; it was dropped and created again", keyspace.id)
+    } else if keyspace.mode_epoch != mode_epoch {
+        format!(
+            "is in {} mode at mode epoch {}, not {mode_epoch}; check for another restore, mirror \
+             or promotion",
+            keyspace.mode().name(),
+            keyspace.mode_epoch
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Failure::of(Reason::WrongMode, format!("the keyspace \"{}\" {change}", keyspace.name)))
+}
+
+fn check_row(row: &ImportRow, rules: &RequestRules) -> Result<(), Failure> {
+    check_key("key", &row.key)?;
+    if row.deleted && (!row.value.is_empty() || row.expires_at_ms != 0) {
+        return Err(bad("deleted", "a deleted key has no value and no deadline"));
+    }
+    check_value("value", &row.value, rules)
+}
+
+fn at_most(count: usize, limit: usize, what: &str) -> Result<(), Failure> {
+    if count <= limit {
+        return Ok(());
+    }
+    let message = format!("the import has {count} {what}; the limit is {limit}, so split it");
+    Err(over_limit(Reason::TooLarge, "rows", message, limit))
+}
+
+fn bad(field: &str, message: &str) -> Failure {
+    invalid(Reason::BadRequest, field, message)
+}
