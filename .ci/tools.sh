@@ -2,7 +2,7 @@
 # Installs the tools that CI steps need. Debian packages need root; the rest goes into target/tools.
 
 tools="$PWD/target/tools"
-PATH="$tools/linters/bin:$PATH:$tools/deny/bin:$tools/usr/bin"
+PATH="$tools/linters/bin:$PATH:$tools/deny/bin:$tools/s3/bin:$tools/usr/bin"
 
 has() {
     command -v "$1" >/dev/null
@@ -45,6 +45,10 @@ need_test_tools() {
 
 need_etcd() {
     need_binary_of etcd-server etcd
+}
+
+need_minio() {
+    has minio || micromamba create --quiet --yes --prefix "$tools/s3" --channel conda-forge minio-server
 }
 
 need_docker() {

@@ -39,6 +39,8 @@ pub enum Need {
     ControlGroups,
     /// The etcd server, for benchmarks: Debian's package `etcd-server`.
     Etcd,
+    /// An S3-compatible server: conda-forge's package `minio-server`.
+    Minio,
     /// systemd-analyze, which needs no running systemd: Debian's package `systemd`.
     Systemd,
     /// promtool, of Debian's package `prometheus`.
@@ -74,6 +76,7 @@ impl fmt::Display for Need {
                 "permission to create network namespaces (util-linux, iproute2, nftables)"
             }
             Self::ControlGroups => "permission to create v1 cgroups",
+            Self::Minio => "minio (conda-forge's package minio-server)",
             Self::Etcd => "etcd (Debian's package etcd-server)",
             Self::Systemd => "systemd-analyze (Debian's package systemd)",
             Self::Promtool => "promtool (Debian's package prometheus)",
@@ -113,6 +116,7 @@ impl Need {
                 let made = std::fs::create_dir(&group).is_ok();
                 made && std::fs::remove_dir(&group).is_ok()
             }),
+            Self::Minio => succeeds("minio", &["--version"]),
             Self::Etcd => succeeds("etcd", &["--version"]),
             Self::Systemd => succeeds("systemd-analyze", &["--version"]),
             Self::Promtool => succeeds("promtool", &["--version"]),
