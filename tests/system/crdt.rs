@@ -23,13 +23,13 @@ use tonic::transport::Channel;
 use crate::cluster::membership::kvctl;
 
 /// Starts a cluster whose links can be cut.
-async fn start(nodes: u64, flags: &[&str]) -> Cluster {
+pub async fn start(nodes: u64, flags: &[&str]) -> Cluster {
     let options = ClusterOptions::of(nodes, 1, flags);
     Cluster::start(ClusterOptions { network: Network::Proxies, ..options }).await
 }
 
 /// Creates a keyspace of one shard, and waits until its writers know each other.
-async fn create(cluster: &Cluster, name: &str, flags: &str) {
+pub async fn create(cluster: &Cluster, name: &str, flags: &str) {
     kvctl(cluster, &format!("keyspace create {name} --shards 1 {flags}"), 0);
     let map = cluster.newest_map().await.expect("the map");
     let shard = map.keyspace_shards.last().expect("the new shard");
@@ -46,7 +46,7 @@ async fn create(cluster: &Cluster, name: &str, flags: &str) {
 }
 
 /// Cuts the links between nodes of different groups.
-fn partition(cluster: &Cluster, groups: &[&[u64]]) {
+pub fn partition(cluster: &Cluster, groups: &[&[u64]]) {
     for from in cluster.ids() {
         for to in cluster.ids().into_iter().filter(|to| *to != from) {
             if !groups.iter().any(|group| group.contains(&from) && group.contains(&to)) {
