@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use quorate_proto::method::{Method, MethodClass};
-use quorate_proto::v1::{Failure, Outcome};
+use quorate_proto::v1::{Failure, Outcome, Reason};
 use tonic::Code;
 
 /// What the outcome of a failure refers to.
@@ -32,6 +32,9 @@ impl OutcomeScope {
     pub fn of_method(method: Method) -> Self {
         match method.class() {
             _ if matches!(method, Method::RevokeLease | Method::ReleaseLock) => Self::Repeatable,
+            _ if matches!(method, Method::Hold | Method::Import | Method::RecordMirror) => {
+                Self::Repeatable
+            }
             // These writes never have a session.
             MethodClass::KeyWrite if matches!(method.service(), "Crdt" | "Leases") => Self::Write,
             MethodClass::KeyWrite | MethodClass::Multiplexed => Self::Attempt,
@@ -56,7 +59,8 @@ impl OutcomeScope {
     }
 }
 
-/// Whether a request failed for what it is or who sent it, and so before its first step.
+/// Whether a request failed for what it is, who sent it or its keyspace's mode, and so before its
+/// first step. Only an import can be fenced halfway, which leaves its rows to its successor.
 fn is_rejection(failure: &Failure) -> bool {
     matches!(
         failure.reason().code(),
@@ -64,7 +68,7 @@ fn is_rejection(failure: &Failure) -> bool {
             | Code::Unauthenticated
             | Code::PermissionDenied
             | Code::Unimplemented
-    )
+    ) || failure.reason() == Reason::WrongMode
 }
 
 /// Adds the delay after which a retry may succeed.
@@ -76,7 +80,6 @@ pub fn retry_after(failure: Failure, millis: u64) -> Failure {
 #[cfg(test)]
 mod tests {
     use quorate_proto::reason::REASONS;
-    use quorate_proto::v1::Reason;
 
     use super::*;
 

@@ -138,7 +138,11 @@ impl LeaseCall<'_> {
         if self.attached_keys(id, 1).await?.is_empty() {
             return Ok(());
         }
-        self.led.purge(self.context, vec![id]).await
+        self.led.purge(self.context, vec![id]).await.map_err(|failure| match failure.reason() {
+            // The lease has ended already, so its revocation must not count as refused.
+            Reason::WrongMode => Failure::of(Reason::OutcomeUnknown, failure.message),
+            _ => failure,
+        })
     }
 
     async fn attached_keys(&self, id: u64, limit: usize) -> Result<Vec<Bytes>, Failure> {
