@@ -30,7 +30,13 @@ use crate::cluster::membership::kvctl;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 64] = [
+const CONSTANT: [(&str, &str); 70] = [
+    ("quorate_imported_rows", "the suite `disaster::modes` checks it"),
+    ("quorate_imported_bytes", "the same"),
+    ("quorate_backup_last_timestamp_seconds", "the suite `disaster::service` checks it"),
+    ("quorate_mirror_lag_seconds", "the same"),
+    ("quorate_history_hold_age_seconds", "the same"),
+    ("quorate_keyspace_mode", "the same"),
     ("quorate_watches", "the suite `history::long_lived` checks it"),
     ("quorate_watch_feeds", "the same"),
     ("quorate_watch_events", "the same"),
@@ -121,6 +127,7 @@ fn registered() -> BTreeSet<String> {
         "crates/server/store/src/metrics.rs",
         "crates/server/store/src/metrics/requests.rs",
         "crates/server/node/src/metrics.rs",
+        "crates/server/node/src/metrics/backup.rs",
         "crates/server/node/src/metrics/gossip.rs",
         "crates/server/node/src/metrics/keyspaces.rs",
     ] {
@@ -280,7 +287,10 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     kvctl(cluster, "keyspace create votes --shards 1 --type counter", 0);
     kvctl(cluster, "-k votes incr yes 1 --copies 2", 0);
     for (_, path) in methods() {
-        if ["Crdt/", "History/", "Leases/", "Locks/"].iter().any(|service| path.contains(service)) {
+        if ["Backup/", "Crdt/", "History/", "Leases/", "Locks/"]
+            .iter()
+            .any(|service| path.contains(service))
+        {
             let _ = send_raw(&cluster.channel(1), &path, vec![b""]).await;
         }
     }
@@ -289,6 +299,7 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     let _ = client.change_password(Default::default()).await;
     let _ = client.login("user", "password").await;
     let _ = tokio::join!(client.auth(), client.who_am_i(), client.audit_anchor(1));
+    let _ = tokio::join!(client.export_auth(), client.import_auth(Default::default()));
     cluster.status(1).await.expect("the status");
     client.put("session", "1").await.expect("a write of a session");
 }
