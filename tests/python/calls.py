@@ -19,8 +19,10 @@ REFLECTION = [
     for version in ("v1", "v1alpha")
 ]
 AUTH = "Login ChangePassword WhoAmI GetAuth ChangeAuth ChangeGrant GetAuditAnchor".split()
+AUTH += ["ExportAuth", "ImportAuth"]
 CRDT = "Update Read ListKeys AwaitThreshold Seal Erase Explain ReclaimRights".split()
 LEASES = "GrantLease KeepAlive RevokeLease GetLease ListLeases".split()
+BACKUP = "Hold CutKeyspaces ExportCrdt SetMode Import RecordMirror ListMirrors".split()
 # Of a service that is well, in answers of the health service.
 SERVING = 1
 
@@ -462,6 +464,8 @@ def users(at):
     assert list(roles[name].grants) == [grant], roles
     assert node.call("Auth.WhoAmI").principal == ""
     assert node.call("Auth.GetAuditAnchor", node_id=node.number).anchor.line == 0
+    imported = node.call("Auth.ImportAuth", content=node.call("Auth.ExportAuth").content)
+    assert imported.unchanged >= 2 and not imported.added, imported
 
 
 @case("Kv.Append", once=True)
@@ -583,6 +587,30 @@ def locks(at):
     assert not node.call("Locks.ObserveLock", key=key).HasField("holder")
 
 
+@case(*(f"Backup.{name}" for name in BACKUP), once=True)
+def standby(at):
+    """A keyspace receives a key as a standby, and is promoted."""
+    node, other, name = at.node, next(at.others), f"standby-{uuid.uuid4()}"
+    node.call("Keyspaces.CreateKeyspace", name=name, shards=1)
+    (listed,) = node.call("Keyspaces.ListKeyspaces", name=name).keyspaces
+    new = {"name": name, "id": listed.keyspace.id}
+    (version,) = node.call(
+        "Backup.SetMode", keyspaces=[new], mode="KEYSPACE_MODE_STANDBY"
+    ).keyspaces
+    node.call("Backup.Hold", keyspaces=[name], name="standby")
+    node.call("Backup.Import", keyspace=version, round=1, rows=[{"key": b"k", "value": b"v"}])
+    cut = node.call("Backup.CutKeyspaces", keyspaces=[name])
+    found = other.call("Kv.Get", keyspace=name, key=b"k")
+    assert found.value == b"v" and found.revision <= cut.max_revision, found
+    checkpoints = [{"keyspace": version, "standby_time": cut.time}]
+    other.call("Backup.RecordMirror", checkpoints=checkpoints)
+    assert [it.standby_time for it in node.call("Backup.ListMirrors").checkpoints] == [cut.time]
+    node.call("Backup.SetMode", keyspaces=[version], mode="KEYSPACE_MODE_ACTIVE")
+    node.refused("Backup.RecordMirror", "WRONG_MODE", checkpoints=checkpoints)
+    node.refused("Backup.ExportCrdt", "WRONG_KIND", keyspace=name, shard=listed.shards[0].id)
+    node.call("Keyspaces.DropKeyspace", name=name)
+
+
 def lacking_features(cluster):
     """Every request of ours that requires what its node lacks is refused, whatever else it says."""
     features = cluster.api.enum("Feature")
@@ -612,7 +640,7 @@ def main():
     places = list(cluster.places())
     calls = itertools.product(places, dict.fromkeys(CASES.values()))
     # The other cases expect the map to stay as it is, so those that change it go last.
-    last = (keyspaces, appends, accept_time, crdts, history)
+    last = (keyspaces, appends, accept_time, crdts, history, standby)
     for place, check in sorted(calls, key=lambda call: call[1] in last):
         if check in ONCE and place.role != "leads":
             continue

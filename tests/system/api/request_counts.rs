@@ -127,9 +127,13 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
                 "Commit",
                 "RevokeLease",
                 "ReleaseLock",
+                "Hold",
+                "Import",
+                "RecordMirror",
             ];
             let is_order = method.starts_with("Set")
                 || method.starts_with("Change")
+                || method == "ImportAuth"
                 || method.ends_with("Node")
                 || method.ends_with("Keyspace")
                 || ["Decommission", "CancelMove", "SplitShard", "MergeShards", "AcceptTime"]

@@ -5,6 +5,7 @@
 //! reveals the stored value, so each also requires the read permission. A TTL requires nothing
 //! more, because whoever may write a key may also delete it.
 
+mod backup;
 mod crdt;
 mod history;
 mod leases;
@@ -276,7 +277,24 @@ macro_rules! about {
     )+)+};
 }
 
+impl RequiredPermissions for wire::ImportAuthRequest {
+    fn audit_description(&self) -> Option<String> {
+        let wire::AuthExport { users, roles, .. } = self.content.as_ref()?;
+        let choice = match self.on_conflict() {
+            wire::AuthConflict::Unspecified => "",
+            wire::AuthConflict::Keep => ", keep existing",
+            wire::AuthConflict::Replace => ", replace",
+        };
+        let users: Vec<_> = users.iter().map(|it| it.name.clone()).collect();
+        let roles: Vec<_> = roles.iter().map(|it| it.name.clone()).collect();
+        // The names come last, because a long description is truncated.
+        change!(self, "import {} users and {} roles{choice}", users.len(), roles.len())
+            .map(|summary| format!("{summary}: users {}, roles {}", list(&users), list(&roles)))
+    }
+}
+
 about! {
+    ExportAuthRequest => |_it| Some("export users and roles".to_owned());
     LoginRequest | ChangePasswordRequest => |it| Some(format!("user {}", it.user));
     TransferLeaderRequest => |it| Some(match it.to_node_id {
         0 => format!("shard {} to its preferred leader", it.shard),

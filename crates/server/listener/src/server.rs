@@ -18,7 +18,7 @@ use quorate_config::Config;
 use quorate_multiraft::batching::waker::with_batch_waker;
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::limits::{BEARER_TOKEN_BYTES_MAX, DECODE_BYTES_MAX};
-use quorate_proto::v1::auth_server::AuthServer;
+use quorate_proto::v1::backup_server::BackupServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
 use quorate_proto::v1::crdt_server::CrdtServer;
 use quorate_proto::v1::keyspaces_server::KeyspacesServer;
@@ -28,6 +28,7 @@ use quorate_proto::v1::locks_server::LocksServer;
 use quorate_proto::v1::txn_server::TxnServer;
 use quorate_service::auth::AuthService;
 use quorate_service::auth::cache::AuthCache;
+use quorate_service::backup::BackupService;
 use quorate_service::cluster::ClusterService;
 use quorate_service::crdt::CrdtService;
 use quorate_service::direct::DirectServices;
@@ -48,6 +49,7 @@ use tonic::service::{Interceptor, Routes};
 use tracing::{debug, warn};
 
 use crate::acceptor::ConnectionAcceptor;
+use crate::auth::AuthRoutes;
 use crate::bodies::BodyBudget;
 use crate::cork::Corked;
 use crate::dispatch::{Dispatcher, RouteTable};
@@ -71,8 +73,6 @@ const SEND_BUFFER_BYTES: usize = 32 << 10;
 /// whole frame, so the far more numerous clients keep the default of 16 KiB.
 const PEER_FRAME_BYTES: u32 = 128 << 10;
 
-/// Maximum size of an `Auth` request, which unauthenticated callers may send.
-const AUTH_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of request headers. HTTP/2 rejects more without explanation, so this lets an
 /// oversized token reach the check that gives one.
 const HEADER_BYTES_MAX: u32 = 2 * BEARER_TOKEN_BYTES_MAX as u32;
@@ -90,6 +90,8 @@ pub struct Services {
     pub leases: LeasesService,
     /// Reads and updates of CRDT keyspaces.
     pub crdt: CrdtService,
+    /// Backups, restores and mirrors.
+    pub backup: BackupService,
     /// Map and status of the cluster.
     pub cluster: ClusterService,
     /// Management of keyspaces.
@@ -136,9 +138,10 @@ pub async fn serve_clients(
         .add_service(limited_as(CallerKind::Client, leases(services.leases.clone())))
         .add_service(limited_as(CallerKind::Client, locks(services.leases)))
         .add_service(limited_as(CallerKind::Client, crdt(services.crdt.clone())))
+        .add_service(limited_as(CallerKind::Client, backup(services.backup)))
         .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
         .add_service(limited_as(CallerKind::Client, keyspaces(services.keyspaces)))
-        .add_service(limited_as(CallerKind::Client, auth(services.auth)))
+        .add_service(limited_as(CallerKind::Client, AuthRoutes(services.auth)))
         .add_service(limited_as(CallerKind::Probe, health::server(services.health)));
     if config.reflection {
         routes
@@ -181,6 +184,7 @@ fn peer_routes(services: Services) -> Routes {
         .add_service(InterceptedService::new(kv(services.kv), forwarded.clone()))
         .add_service(InterceptedService::new(txn(services.txn), forwarded.clone()))
         .add_service(InterceptedService::new(crdt(services.crdt), forwarded.clone()))
+        .add_service(InterceptedService::new(backup(services.backup), forwarded.clone()))
         .add_service(InterceptedService::new(services.data.into_server(), forwarded.clone()))
         .add_service(InterceptedService::new(services.changes.into_server(), forwarded.clone()))
         .add_service(InterceptedService::new(
@@ -226,8 +230,8 @@ fn crdt(service: CrdtService) -> CrdtServer<CrdtService> {
         .max_encoding_message_size(DECODE_BYTES_MAX)
 }
 
-fn auth(service: AuthService) -> AuthServer<AuthService> {
-    AuthServer::new(service).max_decoding_message_size(AUTH_REQUEST_BYTES_MAX)
+fn backup(service: BackupService) -> BackupServer<BackupService> {
+    BackupServer::new(service).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
 fn keyspaces(service: KeyspacesService) -> KeyspacesServer<KeyspacesService> {

@@ -1,5 +1,6 @@
 //! The node's metrics registry, and the metrics that no lower crate registers.
 
+mod backup;
 mod gossip;
 pub(crate) mod http;
 mod keyspaces;
@@ -27,6 +28,7 @@ use quorate_proto::version::VERSION;
 use quorate_store::metrics::ServiceMetrics;
 use quorate_watch::WatchMetrics;
 
+use self::backup::BackupMetrics;
 use self::gossip::GossipMetrics;
 use self::keyspaces::KeyspaceMetrics;
 
@@ -109,6 +111,7 @@ pub struct Metrics {
     pub(crate) eventual: Arc<EventualMetrics>,
     pub(crate) gossip: GossipMetrics,
     pub(crate) keyspaces: KeyspaceMetrics,
+    pub(crate) backup: BackupMetrics,
     expiries: Family<FileLabel, Gauge>,
     connections_closed: Family<ReasonLabel, Counter>,
     queue_bytes: Family<QueueLabel, Gauge>,
@@ -184,6 +187,7 @@ impl Metrics {
             eventual: Arc::new(EventualMetrics::register(r)),
             gossip: GossipMetrics::register(r),
             keyspaces: KeyspaceMetrics::register(r),
+            backup: BackupMetrics::register(r),
             expiries: registered(r, "certificate_expiry_seconds", expiry, Family::default()),
             connections_closed: registered(r, "connections_closed", closed, Family::default()),
             queue_bytes: registered(

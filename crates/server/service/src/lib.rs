@@ -8,6 +8,7 @@
 //! | [`history`] | The History service: cuts and watches |
 //! | [`leases`] | The Leases and Locks services |
 //! | [`crdt`] | The Crdt service |
+//! | [`backup`] | The Backup service: holds, modes, imports and the checkpoints of mirrors |
 //! | [`direct`] | The fast path for frequent unary requests |
 //! | [`cluster`] | The Cluster service: node status, leader transfer, administrative requests |
 //! | [`keyspaces`] | The Keyspaces service |
@@ -18,6 +19,7 @@
 //! [`quorate_store`].
 
 pub mod auth;
+pub mod backup;
 pub mod cluster;
 pub mod crdt;
 pub mod direct;

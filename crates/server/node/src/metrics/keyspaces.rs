@@ -12,8 +12,8 @@ use quorate_metrics::registered;
 use quorate_proto::v1::ClusterMap;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, EncodeLabelSet)]
-struct KeyspaceLabel {
-    keyspace: String,
+pub(super) struct KeyspaceLabel {
+    pub keyspace: String,
 }
 
 /// The gauges of all keyspaces.

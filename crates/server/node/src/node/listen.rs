@@ -6,6 +6,7 @@ use std::sync::Arc;
 use quorate_listener::{ConnectionAcceptor, HEALTH_SERVICES, Services, serve_clients, serve_peers};
 use quorate_process::Fatal;
 use quorate_service::auth::AuthService;
+use quorate_service::backup::BackupService;
 use quorate_service::cluster::ClusterService;
 use quorate_service::crdt::CrdtService;
 use quorate_service::history::HistoryService;
@@ -104,6 +105,13 @@ impl Node {
             ),
             leases: LeasesService::new(middleware.clone(), self.leases.clone()),
             crdt: CrdtService::new(middleware.clone(), self.eventual.clone()),
+            backup: BackupService::new(
+                middleware.clone(),
+                self.controller.keyspace_swapper(),
+                Arc::new(self.data.clone()),
+                Arc::new(self.data.clone()),
+                self.eventual.clone(),
+            ),
             keyspaces: KeyspacesService::new(
                 middleware.clone(),
                 self.controller.admin_handler(),

@@ -233,6 +233,7 @@ impl Node {
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
         let eventual = self.eventual.clone();
         tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service, eventual));
+        tokio::spawn(self.metrics.backup.clone().run(node_ctx.clone()));
         tokio::spawn(disk::run(
             node_ctx.clone(),
             self.metrics.clone(),

@@ -69,7 +69,7 @@ async fn pause(context: &RequestContext) -> Result<(), Failure> {
 
 /// Reads a record's revision and value linearizably. The value is the default if the record is
 /// absent or has the `known` revision.
-pub(super) async fn read<T: Message + Default>(
+pub(crate) async fn read<T: Message + Default>(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
     key: &str,
@@ -118,7 +118,7 @@ pub(super) async fn read_local(
 }
 
 /// Replaces a record if it has this revision, and returns whether it did.
-pub(super) async fn swap(
+pub(crate) async fn swap(
     node_ctx: &NodeContext,
     context: &RequestContext,
     key: &str,

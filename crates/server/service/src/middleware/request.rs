@@ -46,7 +46,7 @@ impl<R: MethodRequest + RequiredPermissions> RequestInfo for R {
 
     fn held_bytes(&self) -> u64 {
         match <R as MethodRequest>::METHOD {
-            Method::MultiGet => self.encoded_len() as u64,
+            Method::MultiGet | Method::Import => self.encoded_len() as u64,
             Method::AcquireLock | Method::ObserveLock => self.encoded_len() as u64 + WAITER_BYTES,
             // The other requests carry neither values nor many keys.
             _ => 0,

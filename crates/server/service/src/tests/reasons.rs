@@ -148,6 +148,11 @@ fn row(reason: Reason) -> Row {
             "tests/system/history/bad_input.rs",
             "invalid_requests_are_rejected_with_their_reason",
         ),
+        Reason::WrongMode => elsewhere(
+            "it takes the controller and the sweeper",
+            "tests/system/disaster/service.rs",
+            "a_new_mode_epoch_fences_checkpoints",
+        ),
         Reason::NotTransferred => elsewhere(
             "TransferLeader alone gives it, about a node that is stopped",
             "tests/system/cluster/leader_transfer.rs",

@@ -1,0 +1,156 @@
+//! The Backup service.
+//!
+//! Holds and modes are fields of the cluster map. The node that receives a request edits them, and
+//! the meta group's leader commits the result if the keyspaces have not changed meanwhile.
+
+mod holds;
+mod map;
+pub mod mirrors;
+mod modes;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use quorate_eventual::{EventualService, requests};
+use quorate_proto::v1::backup_server::Backup;
+use quorate_proto::v1::{
+    CutKeyspacesRequest, CutKeyspacesResponse, ExportCrdtRequest, ExportCrdtResponse, Failure,
+    HoldRequest, HoldResponse, ImportRequest, ImportResponse, ListMirrorsRequest,
+    ListMirrorsResponse, RecordMirrorRequest, RecordMirrorResponse, SetModeRequest,
+    SetModeResponse,
+};
+use quorate_store::admin::KeyspaceSwapper;
+use quorate_store::context::{RequestContext, ResponseStream};
+use quorate_store::cut::{self, StrictCuts};
+use quorate_store::import::Importer;
+use quorate_store::keyspace;
+use quorate_store::node_context::NodeContext;
+use tonic::{Request, Response, Status};
+
+use self::map::MapEditor;
+use self::modes::ModeChange;
+use crate::middleware::{Middleware, RequestInfo};
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+/// The Backup service.
+#[derive(Clone)]
+pub struct BackupService {
+    middleware: Middleware,
+    swapper: KeyspaceSwapper,
+    strict_cuts: Arc<dyn StrictCuts>,
+    importer: Arc<dyn Importer>,
+    eventual: EventualService,
+}
+
+impl BackupService {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(
+        middleware: Middleware,
+        swapper: KeyspaceSwapper,
+        strict_cuts: Arc<dyn StrictCuts>,
+        importer: Arc<dyn Importer>,
+        eventual: EventualService,
+    ) -> Self {
+        Self { middleware, swapper, strict_cuts, importer, eventual }
+    }
+
+    /// Runs a unary handler if the cluster version allows it.
+    async fn unary<R: RequestInfo, T: prost::Message, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        request: Request<R>,
+        run: impl FnOnce(Arc<NodeContext>, RequestContext, R) -> F,
+    ) -> RpcResult<T> {
+        self.middleware
+            .unary(request, |node_ctx, context, request| async move {
+                map::check_offered(&node_ctx)?;
+                run(node_ctx, context, request).await
+            })
+            .await
+    }
+
+    fn editor(&self, node_ctx: Arc<NodeContext>) -> MapEditor {
+        MapEditor { node_ctx, swapper: self.swapper.clone() }
+    }
+}
+
+#[tonic::async_trait]
+impl Backup for BackupService {
+    async fn hold(&self, request: Request<HoldRequest>) -> RpcResult<HoldResponse> {
+        self.unary(request, |node_ctx, context, request| async move {
+            holds::hold(&self.editor(node_ctx), &context, &request).await
+        })
+        .await
+    }
+
+    async fn cut_keyspaces(
+        &self,
+        request: Request<CutKeyspacesRequest>,
+    ) -> RpcResult<CutKeyspacesResponse> {
+        self.unary(request, |node_ctx, context, request| async move {
+            map::check_names("keyspaces", &request.keyspaces)?;
+            let mut ids = Vec::new();
+            for name in &request.keyspaces {
+                ids.push(keyspace::resolve(&node_ctx, &context, name, None).await?);
+            }
+            let strict = request.strict.then_some(&*self.strict_cuts);
+            let (time, max_revision) = cut::take_across(&node_ctx, &context, &ids, strict).await?;
+            let history = node_ctx.map()?.proto().history.clone();
+            Ok(CutKeyspacesResponse { time: time.0, max_revision, history })
+        })
+        .await
+    }
+
+    type ExportCrdtStream = ResponseStream<ExportCrdtResponse>;
+
+    async fn export_crdt(
+        &self,
+        request: Request<ExportCrdtRequest>,
+    ) -> RpcResult<Self::ExportCrdtStream> {
+        let open = |context, request| async move {
+            self.middleware.node_ctx().as_deref().map_or(Ok(()), map::check_offered)?;
+            requests::export(&self.eventual, &context, request).await
+        };
+        self.middleware.subscribe(request, Clone::clone, open).await
+    }
+
+    async fn set_mode(&self, request: Request<SetModeRequest>) -> RpcResult<SetModeResponse> {
+        self.unary(request, |node_ctx, context, request| async move {
+            let (importer, eventual) = (self.importer.clone(), self.eventual.clone());
+            let change = ModeChange { editor: self.editor(node_ctx), importer, eventual, request };
+            Ok(SetModeResponse { keyspaces: change.run(&context).await? })
+        })
+        .await
+    }
+
+    async fn import(&self, request: Request<ImportRequest>) -> RpcResult<ImportResponse> {
+        self.unary(request, |_, context, request| async move {
+            self.importer.import(&context, request).await
+        })
+        .await
+    }
+
+    async fn record_mirror(
+        &self,
+        request: Request<RecordMirrorRequest>,
+    ) -> RpcResult<RecordMirrorResponse> {
+        self.unary(request, |node_ctx, context, request| async move {
+            mirrors::record(&node_ctx, &context, &request.checkpoints).await?;
+            Ok(RecordMirrorResponse {})
+        })
+        .await
+    }
+
+    async fn list_mirrors(
+        &self,
+        request: Request<ListMirrorsRequest>,
+    ) -> RpcResult<ListMirrorsResponse> {
+        let viewer = self.middleware.viewer(&request);
+        self.unary(request, |node_ctx, context, _| async move {
+            mirrors::list(&node_ctx, &context, viewer?.as_deref()).await
+        })
+        .await
+    }
+}
