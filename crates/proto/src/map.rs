@@ -41,6 +41,13 @@ impl ClusterMap {
         self.keyspace_shards.get(start..end).unwrap_or_default()
     }
 
+    /// Returns the shards of a keyspace that have yet to be renewed to reach its `min_revision`.
+    pub fn shards_below_min_revision(&self, keyspace: u32) -> impl Iterator<Item = &MapShard> {
+        let plain = self.keyspace(keyspace).filter(|it| it.crdt_type == 0);
+        let wanted = plain.map_or(0, |it| it.min_revision);
+        self.shards_in(keyspace).iter().filter(move |shard| shard.min_revision < wanted)
+    }
+
     /// Adds a shard at its position, replacing any shard with the same id.
     pub fn put_shard(&mut self, shard: MapShard) {
         self.remove_shard(shard.id);

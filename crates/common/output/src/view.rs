@@ -319,6 +319,7 @@ fn shard(
     present.sort_unstable();
     let furthest = leader.or_else(|| replicas.iter().max_by_key(|(_, replica)| replica.applied));
     let commit = replicas.iter().map(|(_, replica)| replica.commit).max().unwrap_or(0);
+    let log_start = map.and_then(|map| map.shard(id)).map_or(0, |shard| shard.min_revision);
     let wanted = map.map_or(0, |map| replicas_wanted(map, id));
     let members = map.map_or(&[][..], |map| map.replicas_of(id));
     let lost = members.iter().filter(|it| it.is_lost() && !it.reader).count();
@@ -329,7 +330,8 @@ fn shard(
         term,
         commit,
         applied: furthest.map_or(0, |(_, replica)| replica.applied),
-        lag: lag(commit, &voters, replicas, leader.map(|(_, replica)| *replica)),
+        lag: lag(commit, &voters, replicas, leader.map(|(_, replica)| *replica))
+            .map(|(entries, node)| (entries.min(commit.saturating_sub(log_start)), node)),
         keys: furthest.map_or(0, |(_, replica)| replica.keys),
         bytes: furthest.map_or(0, |(_, replica)| replica.bytes),
         unhealthy: replicas

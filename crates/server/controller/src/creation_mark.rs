@@ -49,12 +49,16 @@ impl CreationMark {
         shard: &MapShard,
         local: &MapReplica,
     ) -> bool {
-        // Among fewer than three, the shard could not have started without this voter.
-        let members = shard.replicas.iter().filter(|replica| !replica.reader).count();
-        self.next_replica_id.is_some_and(|next| local.replica_id >= next)
-            && members >= 3
+        self.precedes(&shard.replicas, local)
             && shard.keyspace != DEFAULT_KEYSPACE_ID
             && map.lineage.iter().all(|line| line.child != shard.id)
+    }
+
+    /// Returns whether the voter `local`, one of `replicas`, has never existed on this node.
+    pub(crate) fn precedes(&self, replicas: &[MapReplica], local: &MapReplica) -> bool {
+        // Among fewer than three, the shard could not have started without this voter.
+        let members = replicas.iter().filter(|replica| !replica.reader).count();
+        self.next_replica_id.is_some_and(|next| local.replica_id >= next) && members >= 3
     }
 }
 

@@ -9,7 +9,7 @@ use quorate_bugs::{Bug, CrashPoint, crash_point};
 use quorate_multiraft::create_replicas;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, MapShard, NodePhase};
-use quorate_raft::{GroupId, Membership, NodeId, Replica, ReplicaId};
+use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, ReplicaId};
 use quorate_state_machine::voters_of;
 use quorate_storage::{
     Database, DiskLevel, NodeRecords, OpenHandles, OrphanTree, ShardInit, ShardSpan, StorageError,
@@ -80,7 +80,12 @@ impl ReplicaReconciler {
         let NodeContext { budget, engine, node, .. } = &*self.node_ctx;
         // Create children before removing parents: a local parent proves that its child never
         // existed on this node.
-        create_replicas(&self.database, budget, engine, *node, self.missing(map))?;
+        for init in self.missing(map) {
+            match map.shard(init.group.0).filter(|it| it.is_creating() && it.min_revision > 0) {
+                Some(shard) => self.child_builder.create_empty(init, Index(shard.min_revision))?,
+                None => create_replicas(&self.database, budget, engine, *node, vec![init])?,
+            }
+        }
         self.created.advance(map)?;
         let is_electing = self.elect_first_leaders(map);
         let has_ended = self.gc_replicas(map)?;
@@ -95,9 +100,9 @@ impl ReplicaReconciler {
     fn elect_first_leaders(&self, map: &ClusterMap) -> bool {
         let (NodeContext { engine, node, .. }, mut is_electing) = (&*self.node_ctx, false);
         for shard in map.keyspace_shards.iter().filter(|shard| shard.is_creating()) {
-            let group = GroupId(shard.id);
+            let (group, first_term) = (GroupId(shard.id), u64::from(shard.min_revision > 0));
             if voters(&shard.replicas).next().is_some_and(|first| first.node_id == node.0)
-                && engine.shards().get(group).is_some_and(|local| local.leadership().term.0 == 0)
+                && engine.shards().get(group).is_some_and(|it| it.leadership().term.0 <= first_term)
             {
                 engine.campaign(group);
                 is_electing = true;
@@ -150,7 +155,15 @@ impl ReplicaReconciler {
         let shards = map.all_shards().filter(|shard| {
             shard.is_creating() || shard.is_settled() && !is_initializing(map, shard.id)
         });
-        let shards = shards.map(|it| (it.id, &it.replicas, it.span(), it.epoch));
+        // A renewal may begin before this node has the parent. Once created, the parent proves that
+        // the child never existed here.
+        let begun = map.reshardings.iter().filter(|it| it.has_begun());
+        let parents = begun.flat_map(|it| &it.parents).filter_map(|id| map.shard(*id));
+        let missed = parents.filter(|shard| {
+            let mut local = voters(&shard.replicas).filter(|it| it.node_id == self.node_ctx.node.0);
+            local.any(|it| self.created.precedes(&shard.replicas, it))
+        });
+        let shards = shards.chain(missed).map(|it| (it.id, &it.replicas, it.span(), it.epoch));
         let groups = [(0, &map.meta_replicas, ShardSpan::ALL, 1)].into_iter().chain(shards);
         groups
             .filter_map(|(group, replicas, range, shard_epoch)| {
@@ -196,8 +209,10 @@ impl ReplicaReconciler {
             self.node_ctx.engine.shards().get(id).is_some()
                 || self.node_ctx.damaged.lock().contains_key(&id)
         };
-        if line.is_some_and(|line| is_here(GroupId(line.parent))) {
-            // This node missed the split or merge and will receive a snapshot.
+        if line
+            .is_some_and(|line| is_here(GroupId(line.parent)) || self.created.precedes(all, local))
+        {
+            // This node missed the split, merge or renewal, and will receive a snapshot.
             return Some(Membership::default());
         }
         if group.0 == 0 || local.replica_id >= next_id {

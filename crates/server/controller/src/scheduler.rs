@@ -30,7 +30,7 @@ use crate::{consistency_checker, reports, seals, split_keys};
 /// Interval between rounds when idle.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Interval between rounds while rebalancing or decommissioning waits for a node.
+/// Interval between rounds while rebalancing, decommissioning or a renewal waits for a node.
 const WAIT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Interval between rounds during a move, split, merge, creation or drop.
@@ -98,6 +98,7 @@ fn is_changing(map: &ClusterMap) -> bool {
 fn waits(map: &ClusterMap) -> bool {
     map.policy.as_ref().is_some_and(|policy| policy.balancing)
         || map.nodes.iter().any(|node| node.state() == MapNodeState::Leaving)
+        || resharding::awaiting_raise(map).next().is_some()
 }
 
 async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> Result<(), Failure> {

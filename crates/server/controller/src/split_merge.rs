@@ -6,14 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use quorate_bugs::{Bug, CrashPoint, crash_point};
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::{Shard, replica_init};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapResharding, MapShard};
-use quorate_raft::{GroupId, Index, NodeId, Replica, ReplicaId};
+use quorate_raft::{GroupId, Index, LogId, NodeId, Replica, ReplicaId, Term};
 use quorate_state_machine::{ApplyError, Seal, inherited_rows, row_destination};
-use quorate_storage::{Database, DiskLevel, OrphanTree, ReshardCopy, ShardInit, StorageError};
+use quorate_storage::{
+    Database, DiskLevel, OrphanTree, ReshardCopy, RowKey, ShardInit, ShardStore, StorageError,
+};
 use quorate_store::node_context::NodeContext;
 use quorate_token_bucket::TokenBucket;
 use tracing::{info, warn};
@@ -60,15 +63,25 @@ impl ChildBuilder {
             let missing: Vec<_> = children().filter_map(|child| self.missing(child)).collect();
             let parents_ready =
                 parents.iter().filter(|it| it.is_serving()).count() == resharding.parents.len();
+            let min_index = Index(children().map(|it| it.min_revision).max().unwrap_or(0));
             if missing.is_empty()
                 || !parents_ready
-                || !self.try_step(resharding, &parents, missing)?
+                || !self.try_step(resharding, &parents, missing, min_index)?
             {
                 self.copies.remove(&resharding.id());
                 publish_progress(&parents, 0, 0);
             }
             children().for_each(|child| self.campaign(child));
         }
+        Ok(())
+    }
+
+    /// Creates a first voter of a new shard whose log starts after `index`, as a child without
+    /// parents.
+    pub(crate) fn create_empty(&self, init: ShardInit, index: Index) -> Result<(), StorageError> {
+        let copy = ReshardCopy::start(&self.database, Vec::new(), vec![init], row_destination)?;
+        let stores = copy.finish((LogId::new(Term(1), index), 0), &[], &self.node_ctx.budget)?;
+        self.start_children(stores, &[]);
         Ok(())
     }
 
@@ -109,6 +122,7 @@ impl ChildBuilder {
         resharding: &MapResharding,
         parents: &[Arc<Shard>],
         missing: Vec<ShardInit>,
+        min_index: Index,
     ) -> Result<bool, StorageError> {
         // Finish a caught-up copy even on a full disk: its last rows fit in the reserve, and
         // deleting the parents frees space.
@@ -116,7 +130,7 @@ impl ChildBuilder {
         if self.node_ctx.disk.level() == DiskLevel::Critical && !is_caught_up {
             return Ok(true);
         }
-        let reason = match guarded(|| self.step(resharding.id(), parents, missing)) {
+        let reason = match guarded(|| self.step(resharding.id(), parents, missing, min_index)) {
             Ok(Ok(()) | Err(ApplyError::Storage(StorageError::TooManyPins { .. }))) => {
                 return Ok(true);
             }
@@ -137,6 +151,7 @@ impl ChildBuilder {
         id: u64,
         parents: &[Arc<Shard>],
         missing: Vec<ShardInit>,
+        min_index: Index,
     ) -> Result<(), ApplyError> {
         let size: u64 = parents.iter().map(|it| it.reader.status().counts.total_bytes()).sum();
         let mut entry = match self.copies.entry(id) {
@@ -186,15 +201,21 @@ impl ChildBuilder {
         publish_progress(parents, copy.bytes(), if is_caught_up { id } else { 0 });
         if is_caught_up && seals.len() == parents.len() {
             let copy = entry.remove().copy;
-            self.create_children(copy, &seals)?;
+            self.create_children(copy, &seals, min_index)?;
         }
         Ok(())
     }
 
     /// Persists the children and starts them.
-    fn create_children(&self, copy: ReshardCopy, seals: &[Seal]) -> Result<(), ApplyError> {
-        let NodeContext { budget, config, damaged, engine, .. } = &*self.node_ctx;
+    fn create_children(
+        &self,
+        copy: ReshardCopy,
+        seals: &[Seal],
+        min_index: Index,
+    ) -> Result<(), ApplyError> {
+        let NodeContext { budget, config, .. } = &*self.node_ctx;
         let Seal { mut at, log_time } = seals.iter().copied().fold(seals[0], Seal::join);
+        at.index = at.index.max(min_index);
         if config.bugs.is(Bug::ChildIndexRestarts) {
             at.index = Index(1);
         } else if at.index > seals[0].at.index && config.bugs.is(Bug::MergeTakesFirstIndex) {
@@ -206,14 +227,19 @@ impl ChildBuilder {
             rows = &rows[..rows.len() - 1];
         }
         let inherited = inherited_rows(rows, config.bugs)?;
-        for store in copy.finish((at, log_time), &inherited, budget)? {
+        self.start_children(copy.finish((at, log_time), &inherited, budget)?, &inherited);
+        Ok(())
+    }
+
+    fn start_children(&self, stores: Vec<ShardStore>, inherited: &[(RowKey, Bytes)]) {
+        let NodeContext { damaged, engine, .. } = &*self.node_ctx;
+        for store in stores {
             let (group, replica) = (store.header().group, store.header().replica);
-            if let Err(error) = engine.add_child(store, &inherited) {
+            if let Err(error) = engine.add_child(store, inherited) {
                 warn!(shard = group.0, %error, "replica: not opened, damaged");
                 damaged.lock().insert(group, replica);
             }
         }
-        Ok(())
     }
 }
 

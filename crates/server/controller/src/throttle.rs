@@ -112,7 +112,11 @@ impl LoadMonitor {
         let operations = || {
             let shards = shards.all();
             let of_users = shards.values().filter(|shard| shard.group != META);
-            of_users.map(|it| it.reader.applied().0 + it.stats.reads.load(Ordering::Relaxed)).sum()
+            let counts =
+                of_users.map(|it| it.reader.applied().0 + it.stats.reads.load(Ordering::Relaxed));
+            // After a restore, the full sum is too large for an exact `f64`. A wrap spoils only
+            // one sample.
+            counts.fold(0, u64::wrapping_add) % (1 << f64::MANTISSA_DIGITS)
         };
         self.load_at(Instant::now(), operations, machine_cpu_seconds)
     }

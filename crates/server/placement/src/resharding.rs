@@ -11,8 +11,14 @@
 //!
 //! Nothing is routed to a child before the switch, so the operation can be aborted until then. A
 //! shard left sealed by an abort is *renewed*: replaced by one child with the same range.
+//!
+//! A child's log starts no earlier than its keyspace's `min_revision`. When that rises, each shard
+//! is *raised* by a renewal. A restore waits for this, so a raise needs only a majority of the
+//! replicas, and small shards are raised concurrently.
 
 mod boundary;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 
@@ -28,6 +34,14 @@ use crate::planner::ReplicaChange;
 use crate::reports::{NodeReports, group_names};
 
 pub use boundary::{Boundary, BoundarySearch, check_boundary};
+
+/// The size up to which a raise does not wait for other copies on its nodes.
+const SMALL_SHARD_BYTES: u64 = 64 << 10;
+
+/// No raise starts while this many splits, merges and renewals are in progress.
+const RAISES_MAX: usize = 64;
+
+const NO_MAJORITY: &str = "no majority of replicas is healthy and reachable";
 
 /// Where the second child of a split starts.
 #[derive(Clone, Copy)]
@@ -63,7 +77,17 @@ pub(crate) fn add(
 ) -> String {
     let MapShard { keyspace, start, first, .. } = parents[0].clone();
     let MapShard { end, last, .. } = parents[parents.len() - 1].clone();
-    let whole = MapShard { keyspace, start, end, first, last, epoch: 1, ..MapShard::default() };
+    let min_revision = map.keyspace(keyspace).map_or(0, |it| it.min_revision);
+    let whole = MapShard {
+        keyspace,
+        start,
+        end,
+        first,
+        last,
+        epoch: 1,
+        min_revision,
+        ..MapShard::default()
+    };
     let children = match at {
         Some(at) => at.divide(whole),
         None => vec![whole],
@@ -134,20 +158,38 @@ pub(crate) fn copy_blocker(
     reports: &NodeReports,
     parents: &[u64],
 ) -> Option<String> {
+    blocker_among(map, reports, parents, replicas(map, parents))
+}
+
+/// Describes what prevents a raise. Unhealthy replicas are left out, and later get a snapshot.
+pub(crate) fn raise_blocker(map: &ClusterMap, reports: &NodeReports, shard: u64) -> Option<String> {
+    let members = map.replicas_of(shard).iter().filter(|it| it.is_voter() || it.is_lost());
+    if !reports.has_majority(shard, members) {
+        return Some(NO_MAJORITY.to_owned());
+    }
+    let parents = [shard];
+    let healthy = replicas(map, &parents).filter(|(id, it)| reports.is_healthy(*id, it));
+    blocker_among(map, reports, &parents, healthy)
+}
+
+fn blocker_among<'a>(
+    map: &ClusterMap,
+    reports: &NodeReports,
+    parents: &[u64],
+    copiers: impl Iterator<Item = (u64, &'a MapReplica)>,
+) -> Option<String> {
     let bytes: u64 = parents.iter().map(|id| reports.bytes(*id, map.replicas_of(*id))).sum();
-    replicas(map, parents).filter(|(_, it)| it.is_voter() || it.is_lost()).find_map(
-        |(shard, replica)| {
-            let node = replica.node_id;
-            let Some(reported) =
-                reports.replica(shard, replica).filter(|_| reports.is_healthy(shard, replica))
-            else {
-                return Some(format!("n{node} does not report a healthy replica of shard {shard}"));
-            };
-            let left = bytes.saturating_sub(reported.copied_bytes);
-            (reports.by_node[&node].free_bytes <= left)
-                .then(|| format!("n{node} has no space for a copy of {left} bytes"))
-        },
-    )
+    copiers.filter(|(_, it)| it.is_voter() || it.is_lost()).find_map(|(shard, replica)| {
+        let node = replica.node_id;
+        let Some(reported) =
+            reports.replica(shard, replica).filter(|_| reports.is_healthy(shard, replica))
+        else {
+            return Some(format!("n{node} does not report a healthy replica of shard {shard}"));
+        };
+        let left = bytes.saturating_sub(reported.copied_bytes);
+        (reports.by_node[&node].free_bytes <= left)
+            .then(|| format!("n{node} has no space for a copy of {left} bytes"))
+    })
 }
 
 /// Returns the replicas that take part in a split or merge, which excludes read replicas.
@@ -163,6 +205,29 @@ fn nodes(map: &ClusterMap, shard: u64) -> BTreeSet<u64> {
     replicas(map, &[shard]).map(|(_, replica)| replica.node_id).collect()
 }
 
+/// Returns the shards that are below their keyspace's `min_revision` and free to be raised.
+pub fn awaiting_raise(map: &ClusterMap) -> impl Iterator<Item = &MapShard> {
+    let below = map.keyspaces.iter().flat_map(|it| map.shards_below_min_revision(it.id));
+    below.filter(|shard| is_in_use(map, shard) && map.resharding_of(shard.id).is_none())
+}
+
+/// Returns whether `op` is a renewal that raises the shard's `min_revision`.
+pub(crate) fn is_raise(map: &ClusterMap, op: &MapResharding) -> bool {
+    let min_revision = |id: &u64| map.shard(*id).map(|shard| shard.min_revision);
+    match (&op.parents[..], &op.children[..]) {
+        ([parent], [child]) => min_revision(parent) < min_revision(child),
+        _ => false,
+    }
+}
+
+fn is_small_raise(map: &ClusterMap, reports: &NodeReports, op: &MapResharding) -> bool {
+    is_raise(map, op) && map.shard(op.parents[0]).is_some_and(|it| is_small(reports, it))
+}
+
+fn is_small(reports: &NodeReports, shard: &MapShard) -> bool {
+    reports.bytes(shard.id, &shard.replicas) <= SMALL_SHARD_BYTES
+}
+
 /// Returns whether any parent is reported as sealed.
 #[must_use]
 pub fn is_sealed(map: &ClusterMap, reports: &NodeReports, op: &MapResharding) -> bool {
@@ -173,8 +238,11 @@ pub fn is_sealed(map: &ClusterMap, reports: &NodeReports, op: &MapResharding) ->
 #[must_use]
 pub fn to_seal(map: &ClusterMap, reports: &NodeReports) -> Vec<u64> {
     let is_due = |op: &&MapResharding| {
+        let majority_suffices =
+            is_raise(map, op) && raise_blocker(map, reports, op.parents[0]).is_none();
         let is_copied = |(id, it)| {
             reports.replica(id, it).is_some_and(|reported| reported.copied_for == op.id())
+                || majority_suffices && !reports.is_healthy(id, it)
         };
         // Do not leave one parent sealed while the other holds an election.
         let are_led = op.parents.iter().all(|id| reports.leader(map, *id).is_some());
@@ -195,14 +263,16 @@ pub fn stall_reason(map: &ClusterMap, reports: &NodeReports, op: &MapResharding)
         return Some("a new replica is damaged".to_owned());
     }
     if op.has_switched() || !is_sealed(map, reports, op) {
-        return copy_blocker(map, reports, &op.parents);
+        return match is_raise(map, op) && !op.has_switched() {
+            true => raise_blocker(map, reports, op.parents[0]),
+            false => copy_blocker(map, reports, &op.parents),
+        };
     }
     // Requests are waiting, so a majority is enough.
     let all = nodes(map, op.parents[0]);
     let unhealthy = replicas(map, &op.parents).filter(|(id, it)| !reports.is_healthy(*id, it));
     let unable: BTreeSet<u64> = unhealthy.map(|(_, replica)| replica.node_id).collect();
-    (unable.len() * 2 >= all.len())
-        .then(|| "no majority of replicas is healthy and reachable".to_owned())
+    (unable.len() * 2 >= all.len()).then(|| NO_MAJORITY.to_owned())
 }
 
 /// Returns the next change to `shard` that brings the parents of a merge onto the same nodes.
@@ -229,12 +299,10 @@ pub(crate) fn colocation_step(
 pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
     add_due(map, reports);
     for op in map.reshardings.clone() {
-        let is_held =
-            |(id, it): (u64, &MapReplica)| it.is_lost() || reports.replica(id, it).is_some();
         if !op.has_begun() {
             begin(map, reports, &op);
         } else if op.has_switched() {
-            if replicas(map, &op.children).all(is_held) {
+            if !needs_parents(map, reports, &op) {
                 end(map, op.id(), "");
             }
         } else if op.children.iter().all(|id| reports.leader(map, *id).is_some()) {
@@ -246,7 +314,39 @@ pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
     }
 }
 
-/// Renews sealed shards that have no children, and splits one shard that is too large or too busy.
+/// Returns whether a node has yet to build a child from its parents.
+fn needs_parents(map: &ClusterMap, reports: &NodeReports, op: &MapResharding) -> bool {
+    let can_build = |node| {
+        replicas(map, &op.parents).any(|(id, it)| it.node_id == node && reports.is_healthy(id, it))
+    };
+    // A small snapshot costs less than delaying the next raises.
+    let awaits_all = !is_small_raise(map, reports, op);
+    replicas(map, &op.children).any(|(id, it)| {
+        !it.is_lost() && reports.replica(id, it).is_none() && (awaits_all || can_build(it.node_id))
+    })
+}
+
+/// Adds the raises that can copy now. One that waited in the map would block its shard's repair.
+fn add_raises(map: &mut ClusterMap, reports: &NodeReports) {
+    let copying = map.reshardings.iter().filter(|op| !op.has_switched());
+    let mut busy: BTreeSet<u64> = copying.flat_map(|op| nodes(map, op.parents[0])).collect();
+    let due = awaiting_raise(map).filter(|shard| {
+        let here = || shard.replicas.iter().filter(|it| !it.reader).map(|it| it.node_id);
+        let is_due = (is_small(reports, shard) || here().all(|node| !busy.contains(&node)))
+            && raise_blocker(map, reports, shard.id).is_none();
+        if is_due {
+            busy.extend(here());
+        }
+        is_due
+    });
+    let room = RAISES_MAX.saturating_sub(map.reshardings.len());
+    for shard in due.take(room).cloned().collect::<Vec<_>>() {
+        add(map, &[shard], None);
+    }
+}
+
+/// Renews sealed shards that have no children, raises shards, and splits one shard that is too
+/// large or too busy.
 fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
     let is_orphan = |it: &&MapShard| {
         reports.seal(it.id, &it.replicas).is_some()
@@ -257,6 +357,7 @@ fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
     for shard in map.all_shards().filter(is_orphan).cloned().collect::<Vec<_>>() {
         renew(map, shard, "its split or merge was aborted");
     }
+    add_raises(map, reports);
     let due = due_for_split(map, reports).find_map(|shard| {
         let at = match partitioner(map, shard).splits_by_key() {
             true => SplitPoint::Key(reports.split_keys.get(&shard.id)?),
@@ -338,7 +439,8 @@ fn begin(map: &mut ClusterMap, reports: &NodeReports, op: &MapResharding) {
     let is_in_place =
         |id: &u64| map.move_of(*id).is_none() && !has_reader(*id) && nodes(map, *id) == here;
     let mut copying = map.reshardings.iter().filter(|it| it.has_begun() && !it.has_switched());
-    let are_free = copying.all(|other| nodes(map, other.id()).is_disjoint(&here));
+    let are_free = is_small_raise(map, reports, op)
+        || copying.all(|other| nodes(map, other.id()).is_disjoint(&here));
     if !op.parents.iter().all(is_in_place) || !are_free && !is_sealed(map, reports, op) {
         return;
     }
@@ -378,7 +480,15 @@ fn switch(map: &mut ClusterMap, op: &MapResharding, seals: &[u64]) {
         map_epoch: map.epoch + 1,
     }));
     map.lineage.sort_by_key(|line| line.child);
-    map.note(describe(op, true));
+    if !is_raise(map, op) {
+        map.note(describe(op, true));
+    } else if let Some(MapKeyspace { id, name, min_revision, .. }) =
+        map.keyspace(op.standby[0].keyspace)
+        && map.shards_below_min_revision(*id).next().is_none()
+    {
+        // An event for each shard would displace all others.
+        map.note(format!("the shards of keyspace {name} are renewed at revision {min_revision}"));
+    }
 }
 
 /// Swaps the active and standby shards of a split or merge.

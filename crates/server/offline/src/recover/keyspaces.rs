@@ -18,9 +18,14 @@ pub(super) fn may_vote_on(map: &ClusterMap, shard: &MapShard, node: u64) -> bool
     map.node(node).is_some_and(|node| node.matches(&map.placement_of(shard).required))
 }
 
-/// Returns the index after which the log of an empty `shard` must begin. Appended keys contain the
-/// index, so in a lane that was split, an earlier one would give a key of another shard.
+/// Returns the index after which the log of an empty `shard` must begin.
 pub(super) fn initial_index(map: &ClusterMap, shard: &MapShard) -> u64 {
+    lane_index(map, shard).max(shard.min_revision)
+}
+
+/// Appended keys contain the index, so in a lane that was split, an index before this one would
+/// give a key of another shard.
+fn lane_index(map: &ClusterMap, shard: &MapShard) -> u64 {
     let partitioner = map.keyspace(shard.keyspace).map(|keyspace| keyspace.partitioner());
     let (Some(Partitioner::RoundRobin), Some(lane)) = (partitioner, Lane::of_key(&shard.start))
     else {
@@ -56,6 +61,12 @@ mod tests {
         assert_eq!(index(1, "0003-0000000000000a17"), 0xa16);
         assert_eq!(index(1, "0003-0000000000000a"), 0x9ff);
         assert_eq!(index(2, "0003-0000000000000a17"), 0);
+    }
+
+    #[test]
+    fn an_empty_shard_resumes_at_its_minimum_revision() {
+        let shard = MapShard { keyspace: 2, min_revision: 1 << 50, ..MapShard::default() };
+        assert_eq!(initial_index(&map(), &shard), 1 << 50);
     }
 
     #[test]

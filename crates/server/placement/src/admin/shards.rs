@@ -14,7 +14,7 @@ use crate::moves::cancel;
 use crate::reports::{NodeReports, group_names};
 use crate::resharding::{
     SplitPoint, add, check_boundary, copy_blocker, describe, end, exceeds_split_threshold,
-    is_in_use, is_sealed, kind, may_grow, middle, partitioner,
+    is_in_use, is_raise, is_sealed, kind, may_grow, middle, partitioner,
 };
 
 pub(super) fn split(
@@ -206,6 +206,10 @@ pub(super) fn cancel_resharding(
 ) -> AdminResult {
     if op.has_switched() || is_sealed(map, reports, op) {
         return refused(format!("{}, and it is too late to cancel that", describe(op, false)));
+    }
+    if is_raise(map, op) {
+        let reason = "its keyspace needs higher revisions, so that cannot be cancelled";
+        return refused(format!("{}: {reason}", describe(op, false)));
     }
     cancel(map, |it, _| op.parents.contains(&it.shard));
     end(map, op.id(), "it is cancelled");

@@ -10,7 +10,9 @@ use crate::journals::blocked_handovers;
 use crate::planner::{BlockedReason, Liveness, PlanStep};
 use crate::pools::Pool;
 use crate::reports::{group_names, holds_replicas, node_names, nodes_are, total_bytes};
-use crate::resharding::{copy_blocker, kind, stall_reason};
+use crate::resharding::{
+    awaiting_raise, copy_blocker, is_raise, kind, raise_blocker, stall_reason,
+};
 use crate::tolerance::{
     Faults, disk_full_hint, domains, unreachable_hint, vacant_hint, zone_blocker,
 };
@@ -29,9 +31,15 @@ impl ScheduleBuilder<'_> {
             all.push("damaged replicas are not rebuilt while --repair-after is 0ms".to_owned());
         }
         all.extend(self.map.reshardings.iter().filter_map(|one| {
-            let why = stall_reason(self.map, self.reports, one)
-                .or_else(|| copy_blocker(self.map, self.reports, &one.parents))?;
+            let why = stall_reason(self.map, self.reports, one).or_else(|| {
+                copy_blocker(self.map, self.reports, &one.parents)
+                    .filter(|_| !is_raise(self.map, one))
+            })?;
             Some(format!("the {} of {} is blocked: {why}", kind(one), group_names(&one.parents)))
+        }));
+        all.extend(awaiting_raise(self.map).find_map(|shard| {
+            let why = raise_blocker(self.map, self.reports, shard.id)?;
+            Some(format!("the renewal of shard {} is blocked: {why}", shard.id))
         }));
         let holds = |id| holds_replicas(self.map, id);
         all.extend(self.unreachable().filter(|id| holds(*id)).map(|id| self.absent_holder(id)));
