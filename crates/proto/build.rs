@@ -24,7 +24,7 @@ const CLIENT_FILES: [&str; 10] = [
 const NODE_FILES: &str = "quorate/raft/v1";
 
 /// The request types of methods that were added to a released service.
-const ADDED_METHODS: [&str; 1] = ["AppendRequest"];
+const ADDED_METHODS: [&str; 3] = ["AppendRequest", "ExportAuthRequest", "ImportAuthRequest"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     // A symbolic link to the top-level directory, which `cargo package` replaces with a copy.

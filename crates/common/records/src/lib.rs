@@ -1,5 +1,5 @@
 //! The file formats that `kvctl load` reads and `kvctl dump` writes. The modules [`batch`] and
-//! [`txn`] parse the input of those commands.
+//! [`txn`] parse the input of those commands, and [`auth`] is the file of users and roles.
 //!
 //! A file contains either *pairs*, which encode arbitrary keys and values, or *records* from other
 //! programs. In a record, one field is the key, and the value is another field or the whole text.
@@ -13,6 +13,7 @@ use clap::ValueEnum;
 
 use crate::encoding::{escape, from_base64, to_base64};
 
+pub mod auth;
 pub mod batch;
 mod bom;
 mod columns;

@@ -23,11 +23,20 @@ use crate::wire::std_duration;
 use crate::{duration, login, password};
 
 mod args;
+mod export;
 
 pub use args::AuthCommand;
 
+/// Reads what a command needs before its timeout starts: a file to import, or passwords.
+pub fn read_input(command: &AuthCommand) -> Result<Vec<u8>> {
+    match command {
+        AuthCommand::Auth(ModeCommand::Import(args)) => export::read(&args.file),
+        _ => passwords(command),
+    }
+}
+
 /// Reads the passwords that a command needs, and returns them one per line.
-pub fn passwords(command: &AuthCommand) -> Result<Vec<u8>> {
+fn passwords(command: &AuthCommand) -> Result<Vec<u8>> {
     let (old, new) = match command {
         AuthCommand::Login { .. } => (true, false),
         AuthCommand::Passwd { .. } => (true, true),
@@ -60,7 +69,8 @@ pub fn passwords(command: &AuthCommand) -> Result<Vec<u8>> {
 
 pub async fn run(context: &mut Context, command: AuthCommand) -> Result<Exit> {
     let input = String::from_utf8_lossy(&context.input).into_owned();
-    if input.ends_with(char::is_whitespace) && !matches!(command, AuthCommand::Login { .. }) {
+    let sets_password = matches!(command, AuthCommand::Passwd { .. } | AuthCommand::User(_));
+    if sets_password && input.ends_with(char::is_whitespace) {
         context.explain("the new password ends with whitespace, which is part of it");
     }
     let mut passwords = input.split('\n').map(str::to_owned);
@@ -211,7 +221,7 @@ async fn change(context: &mut Context, (message, change): (String, Change)) -> R
     changed(context, &message, &response.report.unwrap_or_default())
 }
 
-fn changed(context: &mut Context, message: &str, report: &AuthReport) -> Result<()> {
+fn explain_silent_nodes(context: &Context, report: &AuthReport) {
     let silent = &report.silent_node_ids;
     if !silent.is_empty() {
         context.explain(format!(
@@ -220,6 +230,11 @@ fn changed(context: &mut Context, message: &str, report: &AuthReport) -> Result<
             node_names(silent)
         ));
     }
+}
+
+fn changed(context: &mut Context, message: &str, report: &AuthReport) -> Result<()> {
+    explain_silent_nodes(context, report);
+    let silent = &report.silent_node_ids;
     let more = Object::new().with("revision", report.revision).with("silent_node_ids", &silent[..]);
     Ok(context.output.done(message, more)?)
 }
@@ -260,6 +275,12 @@ async fn mode(context: &mut Context, command: ModeCommand) -> Result<Exit> {
         ModeCommand::Enable => ("auth is enabled", Change::Enable(true)),
         ModeCommand::Disable => ("auth is disabled", Change::Enable(false)),
         ModeCommand::RotateKey => ("all logins have ended", Change::RotateKey(api::RotateKey {})),
+        ModeCommand::Export { file } => return export::export(context, &file).await,
+        ModeCommand::Import(args) => {
+            let report = export::import(context, &args).await?;
+            explain_silent_nodes(context, &report);
+            return Ok(Exit::Done);
+        }
         ModeCommand::Status => {
             let (message, is_enabled) = match context.client.who_am_i().await?.mode() {
                 AuthMode::Enabled => ("auth is enabled", true),

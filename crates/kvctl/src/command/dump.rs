@@ -21,7 +21,7 @@ use crate::failure::{Failure, Result};
 use crate::output::describe::plural;
 use crate::wire::Receipt;
 
-mod file;
+pub(super) mod file;
 
 /// Arguments of `dump`.
 #[derive(Debug, Args)]
@@ -140,8 +140,10 @@ impl Dump<'_> {
         let format = self.format;
         match &mut self.file {
             None => write_record(&mut context.output.writer(), format, key, value, deadline)?,
-            Some(DumpFile { writer, path }) => write_record(writer, format, key, value, deadline)
-                .map_err(|error| Failure::file(path, &error))?,
+            Some(DumpFile { writer, path, .. }) => {
+                write_record(writer, format, key, value, deadline)
+                    .map_err(|error| Failure::file(path, &error))?
+            }
         }
         self.count += 1;
         Ok(())

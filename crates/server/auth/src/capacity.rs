@@ -11,6 +11,8 @@ use crate::policy::Principal;
 const STATE_BYTES_MAX: usize = 1 << 20;
 /// Extra capacity for restrictions: revoking the middle of a range splits one grant into two.
 const RESTRICTION_BYTES: usize = 64 << 10;
+/// Extra capacity for imports, so that a full export fits beside the user who imports it.
+const IMPORT_BYTES: usize = 16 << 10;
 /// The size up to which callers without the `security` right may grow the state.
 const DELEGATED_BYTES_MAX: usize = 768 << 10;
 
@@ -24,6 +26,8 @@ pub(crate) enum SizeLimit<'a> {
     Addition,
     /// A security administrator who revokes rights or sets limits.
     Restriction,
+    /// A security administrator who imports the users and roles of another cluster.
+    Import,
 }
 
 impl SizeLimit<'_> {
@@ -35,6 +39,9 @@ impl SizeLimit<'_> {
             Self::Delegated(admin) => check_share(state, size, admin),
             Self::Addition => check_total(state, size, STATE_BYTES_MAX),
             Self::Restriction => check_total(state, size, STATE_BYTES_MAX + RESTRICTION_BYTES),
+            Self::Import => {
+                check_total(state, size, STATE_BYTES_MAX + RESTRICTION_BYTES + IMPORT_BYTES)
+            }
         }
     }
 }

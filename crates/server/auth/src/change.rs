@@ -27,17 +27,18 @@ const TOKEN_TTL_MAX: Duration = Duration::from_secs(3_653 * 24 * 3_600);
 const KEY_AGE: Duration = Duration::from_secs(24 * 3_600);
 
 /// The syntax of one kind of name.
-struct NameRule {
+pub(crate) struct NameRule {
     kind: &'static str,
     bytes_max: usize,
     /// The characters allowed besides ASCII letters and digits, separated by spaces.
     symbols: &'static str,
 }
 
-const USER_NAME: NameRule = NameRule { kind: "user", bytes_max: 64, symbols: "- _ . @" };
-const TOKEN_NAME: NameRule = NameRule { kind: "token", ..USER_NAME };
+pub(crate) const USER_NAME: NameRule = NameRule { kind: "user", bytes_max: 64, symbols: "- _ . @" };
+pub(crate) const TOKEN_NAME: NameRule = NameRule { kind: "token", ..USER_NAME };
 /// Identity providers choose role names, such as `system:serviceaccount:NS:NAME` or `/team/dev`.
-const ROLE_NAME: NameRule = NameRule { kind: "role", bytes_max: 512, symbols: "- _ . @ : / |" };
+pub(crate) const ROLE_NAME: NameRule =
+    NameRule { kind: "role", bytes_max: 512, symbols: "- _ . @ : / |" };
 
 /// Applies a change. `password` is the hash of its password, if it has one. Enabling authentication
 /// only enters the `Enabling` mode. Returns the created token, or an empty string.
@@ -217,7 +218,7 @@ fn create_token(user: &mut User, new: &ChangeToken, now: SystemTime) -> Result<S
     Ok(token)
 }
 
-fn check_grant(grant: &Grant) -> Result<(), Failure> {
+pub(crate) fn check_grant(grant: &Grant) -> Result<(), Failure> {
     let Grant { start, end, keyspace, .. } = grant;
     let reason = match grant.right() {
         Right::Unspecified => format!("unknown right {}", grant.right),
@@ -239,7 +240,7 @@ fn check_grant(grant: &Grant) -> Result<(), Failure> {
     Err(bad_request(reason))
 }
 
-fn check_name(rule: &NameRule, name: &str, is_taken: bool) -> Result<(), Failure> {
+pub(crate) fn check_name(rule: &NameRule, name: &str, is_taken: bool) -> Result<(), Failure> {
     let NameRule { kind, bytes_max, symbols } = *rule;
     let is_legal = |c: char| c.is_ascii_alphanumeric() || (c != ' ' && symbols.contains(c));
     if !(1..=bytes_max).contains(&name.len()) || !name.chars().all(is_legal) {
@@ -262,6 +263,6 @@ fn role<'a>(state: &'a mut AuthState, name: &str) -> Result<&'a mut Role, Failur
     })
 }
 
-fn bad_request(message: String) -> Failure {
+pub(crate) fn bad_request(message: String) -> Failure {
     Failure::of(Reason::BadRequest, message)
 }

@@ -12,6 +12,7 @@
 //! | `rights` | sets of permissions over key ranges |
 //! | `policy` | the auth state, indexed for lookups |
 //! | [`change`], `capacity` | edits to that state, and its size limits |
+//! | [`export`] | moving users and roles to another cluster |
 //! | `token`, `jwt`, `password`, `attempts` | credentials, and login throttling |
 //! | `quota` | per-principal limits |
 //! | [`audit`] | the hash-chained audit log |
@@ -22,6 +23,7 @@ mod attempts;
 pub mod audit;
 mod capacity;
 pub mod change;
+pub mod export;
 mod guard;
 mod jwt;
 mod metrics;

@@ -15,6 +15,24 @@ const CONCURRENCY: usize = 1;
 const WAITING_MAX: usize = 64;
 const LENGTHS: std::ops::RangeInclusive<usize> = 8..=1_024;
 
+/// Checks an imported hash. It must have the cost of this version's hashes: another would reveal by
+/// timing that the user exists, and a higher one would let any login attempt exhaust the node.
+pub(crate) fn check_hash(stored: &PasswordHash) -> Result<(), String> {
+    let PasswordHash { memory_kib, passes, salt, hash } = stored;
+    if (*memory_kib, *passes) != (MEMORY_KIB, PASSES) {
+        return Err(format!(
+            "a password hash must have memory_kib {MEMORY_KIB} and passes {PASSES}, not \
+             {memory_kib} and {passes}"
+        ));
+    }
+    match (salt.len(), hash.len()) {
+        (16, 32) => Ok(()),
+        (salt, hash) => Err(format!(
+            "a password's salt and hash must have 16 and 32 bytes, not {salt} and {hash}"
+        )),
+    }
+}
+
 /// Computes hashes on blocking threads.
 pub(crate) struct PasswordHasher {
     memory_kib: u32,

@@ -10,6 +10,7 @@
 //! | Run a connection's requests on one task and coalesce its writes | `executor`, `cork` |
 
 mod acceptor;
+mod auth;
 mod bodies;
 mod cork;
 mod dispatch;

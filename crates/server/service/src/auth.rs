@@ -10,11 +10,12 @@ pub mod anchor;
 pub mod cache;
 pub mod records;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use prost::Message;
-use quorate_auth::{Principal, RequiredPermissions, change};
+use quorate_auth::{Principal, RequiredPermissions, change, export};
 use quorate_proto::grant::{ALL_KEYSPACES, ShownKey};
 use quorate_proto::keyspace::is_default;
 use quorate_proto::v1::auth_server::Auth;
@@ -95,6 +96,42 @@ impl AuthService {
         Ok(wire::ChangeAuthResponse { report: Some(report), token })
     }
 
+    async fn import(
+        &self,
+        node_ctx: &Arc<NodeContext>,
+        context: &RequestContext,
+        request: &wire::ImportAuthRequest,
+    ) -> Result<wire::ImportAuthResponse, Failure> {
+        let grants = request.content.iter().flat_map(|it| &it.roles).flat_map(|it| &it.grants);
+        let missing_keyspaces = missing_keyspaces(node_ctx.map()?.proto(), grants)?;
+        let refused = |message: &str| Failure::of(Reason::ChangeRefused, message);
+        let merge = |state: &mut AuthState| {
+            self.check(state, context, Right::Security, &())?;
+            let response = export::import(state, request)?;
+            // In this mode the caller is not identified, so a lockout would go unnoticed.
+            if state.mode() == AuthMode::Enabling && !response.replaced.is_empty() {
+                return Err(refused("enabling has not ended; run `kvctl auth enable` first"));
+            }
+            self.check(state, context, Right::Security, &()).map_err(|_| {
+                refused(
+                    "you would be locked out: the import replaces your credentials or takes your \
+                     right `security`; use --keep-existing, or import as another user",
+                )
+            })?;
+            Ok(response)
+        };
+        let (report, response) = if request.dry_run {
+            let (_, mut state) = records::read(node_ctx, context, AUTH_KEY, 0).await?;
+            let response = merge(&mut state)?;
+            change::finalize(&mut state, SystemTime::now())?;
+            (None, response)
+        } else {
+            let (report, response) = self.publish(node_ctx, context, merge).await?;
+            (Some(report), response)
+        };
+        Ok(wire::ImportAuthResponse { report, missing_keyspaces, ..response })
+    }
+
     async fn enable(
         &self,
         node_ctx: &Arc<NodeContext>,
@@ -172,7 +209,23 @@ fn check_keyspaces(
     map: &wire::ClusterMap,
     request: &wire::ChangeGrantRequest,
 ) -> Result<(), Failure> {
-    for name in request.grants.iter().map(|it| &it.keyspace).filter(|name| !is_default(name)) {
+    match missing_keyspaces(map, request.grants.iter())?.first() {
+        Some(name) if !request.revoke => {
+            let name = ShownKey(name.as_bytes());
+            let message = format!("there is no keyspace {name} (kvctl keyspace create)");
+            Err(Failure::of(Reason::BadKeyspace, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the keyspaces that grants name and that do not exist.
+fn missing_keyspaces<'a>(
+    map: &wire::ClusterMap,
+    grants: impl Iterator<Item = &'a wire::Grant>,
+) -> Result<Vec<String>, Failure> {
+    let mut missing = BTreeSet::new();
+    for name in grants.map(|it| &it.keyspace).filter(|name| !is_default(name)) {
         // An older node would apply the grant to the default keyspace.
         if map.cluster_version < KEYSPACE_LEVEL {
             let message = format!(
@@ -182,13 +235,11 @@ fn check_keyspaces(
             );
             return Err(Failure::of(Reason::NotOffered, message));
         }
-        if !request.revoke && name != ALL_KEYSPACES && map.keyspace_named(name).is_none() {
-            let name = ShownKey(name.as_bytes());
-            let message = format!("there is no keyspace {name} (kvctl keyspace create)");
-            return Err(Failure::of(Reason::BadKeyspace, message));
+        if name != ALL_KEYSPACES && map.keyspace_named(name).is_none() {
+            missing.insert(name);
         }
     }
-    Ok(())
+    Ok(missing.into_iter().cloned().collect())
 }
 
 #[tonic::async_trait]
@@ -291,6 +342,30 @@ impl Auth for AuthService {
             };
             let (report, ()) = self.publish(&node_ctx, &context, grant).await?;
             Ok(wire::ChangeGrantResponse { report: Some(report) })
+        };
+        self.middleware.unary(call, run).await
+    }
+
+    async fn export_auth(
+        &self,
+        call: Request<wire::ExportAuthRequest>,
+    ) -> RpcResult<wire::ExportAuthResponse> {
+        let run = async |node_ctx: Arc<NodeContext>, context: RequestContext, _| {
+            let (_, state) = records::read(&node_ctx, &context, AUTH_KEY, 0).await?;
+            self.check(&state, &context, Right::Security, &())?;
+            Ok(wire::ExportAuthResponse { content: Some(export::export(state)) })
+        };
+        self.middleware.unary(call, run).await
+    }
+
+    async fn import_auth(
+        &self,
+        call: Request<wire::ImportAuthRequest>,
+    ) -> RpcResult<wire::ImportAuthResponse> {
+        let run = async |node_ctx: Arc<NodeContext>,
+                         context: RequestContext,
+                         it: wire::ImportAuthRequest| {
+            self.import(&node_ctx, &context, &it).await
         };
         self.middleware.unary(call, run).await
     }

@@ -71,7 +71,7 @@ pub enum AuthCommand {
     /// Create or revoke a bearer token for an application
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Enable, disable or inspect authentication
+    /// Enable, disable or inspect authentication; export or import users and roles
     #[command(subcommand)]
     Auth(ModeCommand),
     /// Verify the audit log of a node
@@ -247,6 +247,32 @@ pub enum ModeCommand {
     Status,
     /// Replace the keys that sign login tokens, which logs out all users
     RotateKey,
+    /// Write all users and roles to a file, with the hashes of passwords and API tokens
+    Export {
+        /// File to create or replace; only you can read it
+        file: PathBuf,
+    },
+    /// Add the users and roles of an exported file; safe to repeat
+    Import(ImportArgs),
+}
+
+/// Arguments of `auth import`.
+#[derive(Debug, Args)]
+pub struct ImportArgs {
+    /// File written by `kvctl auth export`; - reads standard input
+    pub file: PathBuf,
+    /// Where a user, a role or the default limits differ, keep the cluster's version
+    #[arg(long, conflicts_with = "replace")]
+    pub keep_existing: bool,
+    /// Where they differ, take the file's version
+    #[arg(long)]
+    pub replace: bool,
+    /// Leave out the file's API tokens
+    #[arg(long)]
+    pub without_tokens: bool,
+    /// Print what would change, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// Subcommands of `audit`.

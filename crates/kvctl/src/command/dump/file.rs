@@ -1,4 +1,5 @@
-//! The output of `dump --file`: a temporary file that is renamed once it is complete and synced.
+//! The output of `dump --file` and `auth export`: a temporary file that is renamed once it is
+//! complete and synced.
 
 use std::fs::File;
 use std::io::{self, BufWriter, ErrorKind};
@@ -10,22 +11,38 @@ use tempfile::NamedTempFile;
 pub struct DumpFile<'a> {
     pub writer: BufWriter<NamedTempFile>,
     pub path: &'a Path,
+    replaces: bool,
 }
 
 impl<'a> DumpFile<'a> {
     /// Creates the temporary file for `path`, which must not exist.
     pub fn create(path: &'a Path) -> io::Result<Self> {
         check_absent(path)?;
-        let mut builder = tempfile::Builder::new();
-        let file = builder.prefix(".kvctl-dump-").suffix(".partial").tempfile_in(parent(path))?;
-        Ok(DumpFile { writer: BufWriter::with_capacity(256 << 10, file), path })
+        Self::new(path, false)
     }
 
-    /// Syncs and renames the file. Fails if the destination has been created in the meantime.
+    /// Like [`Self::create`], but `path` may be an existing regular file.
+    pub fn replace(path: &'a Path) -> io::Result<Self> {
+        // The rename would replace a link or a device, instead of writing to it.
+        if path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
+            return Err(io::Error::other("it exists and is not a regular file"));
+        }
+        Self::new(path, true)
+    }
+
+    fn new(path: &'a Path, replaces: bool) -> io::Result<Self> {
+        let mut builder = tempfile::Builder::new();
+        let file = builder.prefix(".kvctl-dump-").suffix(".partial").tempfile_in(parent(path))?;
+        Ok(DumpFile { writer: BufWriter::with_capacity(256 << 10, file), path, replaces })
+    }
+
+    /// Syncs and renames the file. After [`Self::create`], fails if the destination now exists.
     pub fn commit(self) -> io::Result<()> {
         let file = self.writer.into_inner()?;
         file.as_file().sync_all()?;
-        if let Err(failed) = file.persist_noclobber(self.path) {
+        if self.replaces {
+            file.persist(self.path)?;
+        } else if let Err(failed) = file.persist_noclobber(self.path) {
             // Some file systems have neither an exclusive rename nor hard links.
             check_absent(self.path)?;
             failed.file.persist(self.path)?;
