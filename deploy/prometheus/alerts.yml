@@ -410,3 +410,45 @@ groups:
           description: >-
             Their keys remain, and their locks do not pass to the next waiter.
           runbook: "docs/monitoring.md#quorateleaseexpirylag"
+      - alert: QuorateBackupOld
+        expr: >-
+          time() - max without (instance) (quorate_backup_last_timestamp_seconds) > 26 * 3600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The last backup of keyspace {{ $labels.keyspace }} is over 26 hours old
+          description: >-
+            A restore would lose all writes since then.
+          runbook: "docs/monitoring.md#quoratebackupold"
+      - alert: QuorateMirrorLag
+        expr: >-
+          min without (instance) (quorate_mirror_lag_seconds) > 60
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Standby keyspace {{ $labels.keyspace }} is over a minute behind its source
+          description: >-
+            A promotion would lose the writes that it has not received.
+          runbook: "docs/monitoring.md#quoratemirrorlag"
+      # Modes: 0 active, 1 read-only, 2 standby, 3 promoting, 4 restoring.
+      - alert: QuorateKeyspaceInactive
+        expr: >-
+          (min without (instance) (quorate_keyspace_mode) != 0 != 2)
+          unless (
+            min without (instance) (quorate_keyspace_mode) == 4
+            and ignoring (keyspace)
+            sum without (instance) (rate(quorate_imported_rows_total[5m])) > 0
+          )
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Keyspace {{ $labels.keyspace }} has rejected writes for 15 minutes
+          description: >-
+            It is read-only, or a restore, switchover or promotion has stopped halfway.
+          runbook: "docs/monitoring.md#quoratekeyspaceinactive"

@@ -629,3 +629,80 @@ tests:
               ALERTS{alertname="QuorateLeaseExpiryLag", alertstate="firing",
               instance="bad", job="quorate", severity="warning"}
             value: 1
+  - name: QuorateBackupOld
+    interval: 1m
+    input_series:
+      - series: 'quorate_backup_last_timestamp_seconds{job="quorate", instance="a", keyspace="bad"}'
+        values: '-93600+0x60'
+      - series: 'quorate_backup_last_timestamp_seconds{job="quorate", instance="a", keyspace="ok"}'
+        values: '-86400+0x60'
+      - series: 'quorate_backup_last_timestamp_seconds{job="quorate", instance="b", keyspace="ok"}'
+        values: '-172800+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 12m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateBackupOld", alertstate="firing",
+              job="quorate", keyspace="bad", severity="warning"}
+            value: 1
+  - name: QuorateMirrorLag
+    interval: 1m
+    input_series:
+      - series: 'quorate_mirror_lag_seconds{job="quorate", instance="a", keyspace="bad"}'
+        values: '61+60x60'
+      - series: 'quorate_mirror_lag_seconds{job="quorate", instance="a", keyspace="good"}'
+        values: '90 150 1+0x58'
+      - series: 'quorate_mirror_lag_seconds{job="quorate", instance="b", keyspace="good"}'
+        values: '90+60x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 7m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateMirrorLag", alertstate="firing",
+              job="quorate", keyspace="bad", severity="warning"}
+            value: 1
+  - name: QuorateKeyspaceInactive
+    interval: 1m
+    input_series:
+      - series: 'quorate_keyspace_mode{job="quorate", instance="a", keyspace="active"}'
+        values: '0+0x60'
+      - series: 'quorate_keyspace_mode{job="quorate", instance="a", keyspace="read-only"}'
+        values: '1+0x60'
+      - series: 'quorate_keyspace_mode{job="quorate", instance="a", keyspace="standby"}'
+        values: '2+0x60'
+      - series: 'quorate_keyspace_mode{job="quorate", instance="a", keyspace="promoting"}'
+        values: '3+0x60'
+      - series: 'quorate_keyspace_mode{job="quorate", instance="a", keyspace="restoring"}'
+        values: '4+0x60'
+      - series: 'quorate_keyspace_mode{job="quorate", instance="b", keyspace="active"}'
+        values: '3+0x60'
+      - series: 'quorate_imported_rows_total{job="quorate", instance="a"}'
+        values: '0+1000x60'
+      - series: 'quorate_keyspace_mode{job="stalled", instance="a", keyspace="restoring"}'
+        values: '4+0x60'
+      - series: 'quorate_imported_rows_total{job="stalled", instance="a"}'
+        values: '1000+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 14m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 17m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateKeyspaceInactive", alertstate="firing",
+              job="quorate", keyspace="read-only", severity="warning"}
+            value: 1
+          - labels: >-
+              ALERTS{alertname="QuorateKeyspaceInactive", alertstate="firing",
+              job="quorate", keyspace="promoting", severity="warning"}
+            value: 1
+          - labels: >-
+              ALERTS{alertname="QuorateKeyspaceInactive", alertstate="firing",
+              job="stalled", keyspace="restoring", severity="warning"}
+            value: 1

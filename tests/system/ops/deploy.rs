@@ -8,6 +8,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use quorate_client::api::{HoldRequest, KeyspaceMode, KeyspaceVersion, SetModeRequest};
 use quorate_tests::binaries::{self, repository};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
@@ -192,6 +193,14 @@ async fn every_metric_of_rules_alerts_and_dashboard_is_on_a_nodes_page() {
     for command in ["keyspace create votes --shards 1 --type counter", "-k votes incr yes 1"] {
         crate::cluster::membership::kvctl(&cluster, command, 0);
     }
+    // Some gauges exist only for a keyspace with a backup, a hold or a mirror.
+    let (keyspaces, name) = (vec!["default".to_owned()], "backup".to_owned());
+    let hold = HoldRequest { keyspaces, name, backed_up: 1, ..HoldRequest::default() };
+    client.hold(hold).await.expect("a hold");
+    let keyspaces = vec![KeyspaceVersion { name: "default".into(), ..Default::default() }];
+    let mode = KeyspaceMode::Standby.into();
+    let standby = SetModeRequest { keyspaces, mode, replace: true, ..SetModeRequest::default() };
+    client.set_mode(standby).await.expect("a standby");
     let recorded: BTreeSet<String> =
         rules(RULES).iter().map(|rule| text(rule, "record").to_owned()).collect();
     // Only a node with TLS has this one; the suite `security` looks for it there.
