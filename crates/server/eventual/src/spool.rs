@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 
 const PAGES_IN_MEMORY: usize = 2;
+const PAGES_MAX: usize = 1 << 16;
 
 enum Page {
     InMemory { bytes: Bytes, _permit: OwnedSemaphorePermit },
@@ -38,13 +39,13 @@ pub(crate) struct Spool {
     /// It has no name, so a crash leaves nothing behind.
     file: Option<Arc<File>>,
     memory: Arc<Semaphore>,
-    pages: mpsc::UnboundedSender<Page>,
+    pages: mpsc::Sender<Page>,
 }
 
 impl Spool {
     /// Creates a queue. The stream ends once the spool is dropped.
     pub fn new(directory: PathBuf) -> (Self, impl Stream<Item = io::Result<Bytes>>) {
-        let (pages, receiver) = mpsc::unbounded_channel::<Page>();
+        let (pages, receiver) = mpsc::channel::<Page>(PAGES_MAX);
         let stream = stream::unfold(receiver, |mut receiver| async move {
             Some((receiver.recv().await?.read().await, receiver))
         });
@@ -52,7 +53,7 @@ impl Spool {
         (Self { directory, file: None, memory, pages }, stream)
     }
 
-    /// Appends a page. It blocks on the disk or, unless `may_use_disk`, on the reader.
+    /// Appends a page. It blocks on the disk, and on the reader if there is no room.
     ///
     /// # Errors
     /// The file cannot be written, or the reader is gone.
@@ -66,7 +67,7 @@ impl Spool {
                 Page::InMemory { bytes, _permit: permit.map_err(io::Error::other)? }
             }
         };
-        self.pages.send(page).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.pages.blocking_send(page).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<Page> {
@@ -94,7 +95,11 @@ mod tests {
     async fn unread_pages_overflow_into_a_file_without_a_name() {
         let directory = tempfile::tempdir().unwrap();
         let (mut spool, stream) = Spool::new(directory.path().to_owned());
-        pages().into_iter().for_each(|page| spool.push(page, true).unwrap());
+        let write = move || {
+            pages().into_iter().for_each(|page| spool.push(page, true).unwrap());
+            spool
+        };
+        let spool = spawn_blocking(write).await.unwrap();
         assert_eq!(spool.file.as_ref().unwrap().metadata().unwrap().len(), (2..10).sum::<u64>());
         assert_eq!(directory.path().read_dir().unwrap().count(), 0);
         drop(spool);

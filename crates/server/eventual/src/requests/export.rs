@@ -163,8 +163,9 @@ async fn gather(local: &Local<'_>) -> bool {
     let deadline = || target.halfway().min(Instant::now() + GATHER_TIMEOUT);
     let nodes = local.writer_nodes();
     let reachable = nodes.iter().filter(|node| target.can_reach(**node)).count();
+    let read_index = rounds::apply_read_index(target.ctx, writer);
     if target.reaches_majority()
-        && let Ok(index) = timeout_at(deadline(), rounds::apply_read_index(target.ctx, writer)).await
+        && let Ok(index) = timeout_at(deadline(), read_index).await
         && reachable == nodes.len()
         // Each writer thus enforces the current mode before it reports.
         && rounds::run(target.ctx, writer, Round::exact_read_after(index), deadline()).await.is_ok()
