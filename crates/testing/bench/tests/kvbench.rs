@@ -380,3 +380,18 @@ fn crdt_updates_are_compared_with_puts() {
     assert!(rows[0]["baseline"].as_f64().unwrap() >= 50.0, "a put takes a round trip: {report}");
     assert_nothing_is_left(directory.path());
 }
+
+#[test]
+#[ignore = "full tier"]
+fn backups_restores_and_mirrors_are_measured() {
+    let directory = directory();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+    command.args(["backup", "--rounds=1", "--clients=4", "--shards=2", "--duration=1s", "-ojson"]);
+    command.args(["--keys=500", "--foreground-rate=50"]);
+    command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
+    let report = json(&command.output().unwrap());
+    let rows = report["rows"].as_array().unwrap();
+    assert_eq!(rows.len(), 21);
+    assert!(rows.iter().all(|row| row["median"].as_f64().unwrap() > 0.0), "{report}");
+    assert_nothing_is_left(directory.path());
+}

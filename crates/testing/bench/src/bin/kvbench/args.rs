@@ -1,5 +1,6 @@
 //! Argument parsing and validation.
 
+mod backup;
 mod watch;
 
 use std::net::SocketAddr;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use clap::{Parser, Subcommand, ValueEnum};
 use quorate_loadgen::VALUE_SIZE_MIN;
 
+pub(super) use self::backup::{BackupArgs, BackupTrial};
 pub(super) use self::watch::{WatchArgs, WatchTrial};
 use super::cluster::{ClusterSetup, NODES};
 use super::error::KvbenchError;
@@ -177,6 +179,12 @@ pub(super) enum Command {
     /// Quorate uses the native client. etcd's puts and keep-alives go to its leader, and up to 128
     /// of its watchers share a stream, as with its own client. Watchers are spread over the nodes.
     Watch(WatchArgs),
+    /// Measure backups, restores and mirrors by running kvctl
+    ///
+    /// Values are 256 random bytes, and backups go to a directory beside the servers' data. Times
+    /// cover whole commands with their default settings. Each restore and each put rate has a new
+    /// cluster. The mirror's two clusters share this machine, while the peak rate is that of one.
+    Backup(BackupArgs),
     /// Run a no-op server until standard input is closed
     #[command(hide = true)]
     Noop {

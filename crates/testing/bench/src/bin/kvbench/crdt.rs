@@ -1,7 +1,5 @@
 //! `kvbench crdt`: the latency, throughput, convergence and scaling of CRDT updates.
 
-mod load;
-
 use std::time::{Duration, Instant};
 
 use quorate_client::api::{CrdtType, CreateKeyspaceRequest};
@@ -13,9 +11,9 @@ use serde::Serialize;
 use super::args::{CrdtArgs, CrdtTrial};
 use super::cluster::{Cluster, ClusterSetup, NODES, StoreKind};
 use super::error::KvbenchError;
+use super::load::{FILL_LIMIT, Failure, closed_loop, fill, key, p50_ms, until, value};
 use super::stats::Quartiles;
 use super::trial::Servers;
-use load::{FILL_LIMIT, Failure, closed_loop, fill, key, p50_ms, until, value};
 
 /// The number of members that each update adds while the large set is filled.
 const MEMBERS_PER_UPDATE: u64 = 250;

@@ -10,6 +10,8 @@
 //! | `transactions` | Transfers across shards, compared with puts |
 //! | `crdt` | Updates of CRDT keyspaces, compared with puts |
 //! | `watch` | Watches, leases and the cost of the change history |
+//! | `backup` | Backups, restores and mirrors |
+//! | `load` | The loops that `crdt` and `backup` share |
 //! | `versus`, `interleave` | Comparing two `kvnode` binaries under alternating load |
 //! | `trial` | One closed-loop measurement |
 //! | `store` | One trait over the three kinds of client |
@@ -32,12 +34,14 @@
 //!   the results are meaningless.
 
 mod args;
+mod backup;
 mod cluster;
 mod crdt;
 mod error;
 mod etcd_api;
 mod http;
 mod interleave;
+mod load;
 mod noop;
 mod process;
 mod quantities;
@@ -94,6 +98,10 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
             let setup = args.setup()?;
             measure_quantities(&setup, args.common.output, watch::run(args, &setup))
         }
+        Some(Command::Backup(args)) => {
+            let setup = args.common.setup(args.shards, None)?;
+            measure_quantities(&setup, args.common.output, backup::run(args, &setup))
+        }
         Some(Command::Crdt(args)) => measure_crdts(args),
         Some(Command::Noop { listen }) => {
             run_interruptible(noop::serve(*listen, table::VALUE_SIZE))
@@ -120,7 +128,7 @@ fn make_table(args: &TableArgs) -> Result<(), KvbenchError> {
     })
 }
 
-/// Runs `kvbench txn` or `kvbench watch`.
+/// Runs `kvbench txn`, `watch` or `backup`.
 fn measure_quantities(
     setup: &ClusterSetup,
     output: Output,

@@ -12,8 +12,8 @@ use super::usage::{self, Usage};
 /// How many bytes of a log to show in errors: about twenty lines.
 const TAIL: u64 = 3_000;
 
-/// Prefixes of the environment variables that would reconfigure a server.
-const SETTINGS: [&str; 2] = ["QUORATE_", "ETCD_"];
+/// Prefixes of the environment variables that would reconfigure a server or kvctl.
+const SETTINGS: [&str; 3] = ["QUORATE_", "KVCTL_", "ETCD_"];
 
 /// etcd requires this variable on some architectures.
 const ARCHITECTURE: &str = "ETCD_UNSUPPORTED_ARCH";
@@ -98,6 +98,11 @@ impl ServerProcess {
     /// The process has exited.
     pub(super) fn usage(&self) -> io::Result<Usage> {
         usage::of_process(self.child.id())
+    }
+
+    /// Returns the most resident memory so far in bytes, unless the process has exited.
+    pub(super) fn peak_resident(&self) -> Option<u64> {
+        usage::peak_resident(self.child.id())
     }
 
     /// Returns the last lines of the process's output.

@@ -52,7 +52,17 @@ fn resident_bytes(status: &str) -> Option<u64> {
     let Some(line) = lines.find_map(|line| line.strip_prefix("VmRSS:")) else {
         return status.contains("State:").then_some(0);
     };
-    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    parse_size(line)
+}
+
+/// Returns the most resident memory of a running process so far, in bytes.
+pub(super) fn peak_resident(pid: u32) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    parse_size(status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?)
+}
+
+fn parse_size(text: &str) -> Option<u64> {
+    let kibibytes: u64 = text.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kibibytes.checked_mul(1024)
 }
 

@@ -1,4 +1,4 @@
-//! The loops that drive the CRDT trials.
+//! The loops that drive the CRDT and backup trials.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use quorate_loadgen::Latencies;
 use tokio::task::JoinSet;
 
 /// The number of keys of puts and updates.
-const KEYS: u32 = 10_000;
+pub(super) const KEYS: u32 = 10_000;
 
 /// The size of a value, as in the other benchmarks.
 const VALUE_BYTES: usize = 256;

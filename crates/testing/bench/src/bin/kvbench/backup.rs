@@ -1,0 +1,190 @@
+//! `kvbench backup`: backups, restores and mirrors, as kvctl runs them.
+
+mod kvctl;
+mod puts;
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use quorate_client::{Client, ClientConfig, Error};
+use quorate_loadgen::Latencies;
+use tokio::time::sleep;
+
+use super::args::{BackupArgs, BackupTrial};
+use super::cluster::{Cluster, ClusterSetup, StoreKind};
+use super::error::KvbenchError;
+use super::load::{FILL_LIMIT, Failure, KEYS, closed_loop, key, until, value};
+use super::quantities::{self, Round, Row};
+use kvctl::{Cost, Kvctl};
+
+/// The time between two samples of a mirror's lag.
+const LAG_INTERVAL: Duration = Duration::from_millis(37);
+
+/// The bits of a log time below its milliseconds.
+const LOGICAL_BITS: u32 = 16;
+
+struct Bench<'a> {
+    args: &'a BackupArgs,
+    setup: &'a ClusterSetup,
+    kvctl: Kvctl,
+}
+
+/// Runs the selected trials.
+///
+/// # Errors
+/// A command or request fails, or a restore has the wrong number of keys.
+pub(super) async fn run(args: &BackupArgs, setup: &ClusterSetup) -> Result<Vec<Row>, KvbenchError> {
+    let directory = tempfile::Builder::new().prefix("kvbench-").tempdir_in(&setup.directory);
+    let context = format!("cannot create a directory in {} (--dir)", setup.directory.display());
+    let directory = directory.map_err(KvbenchError::io(context))?;
+    let bench = Bench { args, setup, kvctl: Kvctl { binary: args.kvctl(setup)?, directory } };
+    let mut rows = Vec::new();
+    for trial in &args.only {
+        let measured = match trial {
+            BackupTrial::Copy => Box::pin(bench.copy()).await,
+            BackupTrial::Mirror => Box::pin(bench.mirror()).await,
+        };
+        let trial = format!("{trial:?}");
+        rows.extend(measured.map_err(|why| KvbenchError::Trial { trial, why: why.to_string() })?);
+    }
+    Ok(rows)
+}
+
+/// Returns two quantities and their ratio.
+fn compare(unit: &str, (name, value): (&str, f64), (base_name, base): (&str, f64)) -> Round {
+    eprintln!("{unit}: {name} {value:.2}, {base_name} {base:.2}");
+    vec![
+        (format!("{unit}: {name}"), value),
+        (format!("{unit}: {base_name}"), base),
+        (format!("{unit}: {name} / {base_name}"), value / base),
+    ]
+}
+
+fn millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1e3
+}
+
+impl Bench<'_> {
+    async fn start(&self) -> Result<(Cluster, Client), Failure> {
+        let cluster = Cluster::start(StoreKind::Quorate, self.setup).await?;
+        let client = Client::new(ClientConfig::new(cluster.endpoints())?);
+        Ok((cluster, client))
+    }
+
+    /// Measures puts per second on a new cluster.
+    async fn put_rate(&self, configure: fn(ClientConfig) -> ClientConfig) -> Result<f64, Failure> {
+        let BackupArgs { clients, duration, .. } = *self.args;
+        let (cluster, _) = self.start().await?;
+        let client = Client::new(configure(ClientConfig::new(cluster.endpoints())?));
+        let puts = closed_loop(clients, duration, &client, async |it| it.put(key(), value()).await);
+        Ok(puts.await?.count() as f64 / duration.as_secs_f64())
+    }
+
+    async fn copy(&self) -> Result<Vec<Row>, Failure> {
+        let (keys, few) = (self.args.keys, self.args.keys / 10);
+        let (small, large) = (self.kvctl.path("small"), self.kvctl.path("large"));
+        let (source, client) = self.start().await?;
+        puts::fill(&client, 0..few).await?;
+        let small_backup = self.back_up(&source, &small).await?;
+        puts::fill(&client, few..keys).await?;
+        // This also warms the caches, for dumps and backups alike.
+        let backup = self.back_up(&source, &large).await?;
+        let mut rounds = Vec::new();
+        for _ in 0..self.args.rounds {
+            rounds.push(self.backup_rate(&source).await?);
+        }
+        for round in &mut rounds {
+            round.extend(self.foreground(&source, &client).await?);
+        }
+        drop((client, source));
+
+        let small_restore = self.restore(&small, few).await?;
+        let unary = ("unary puts", self.put_rate(ClientConfig::unary).await?);
+        let restore = self.restore(&large, keys).await?;
+        let mut once = compare("keys/s", ("restore", f64::from(keys) / restore.seconds), unary);
+        for (name, large, small) in
+            [("backup", backup, small_backup), ("restore", restore, small_restore)]
+        {
+            once.extend(compare(
+                &format!("peak MiB of {name}"),
+                (&format!("{keys} keys"), large.peak_mib),
+                (&format!("{few} keys"), small.peak_mib),
+            ));
+        }
+        Ok(quantities::rows(&rounds).into_iter().chain(quantities::rows(&[once])).collect())
+    }
+
+    /// Takes a full backup. Releasing its hold keeps the cost of the history out of the baselines.
+    async fn back_up(&self, source: &Cluster, location: &str) -> Result<Cost, Failure> {
+        let cost = self.kvctl.run(source, &["backup", "create", location]).await?;
+        self.kvctl.run(source, &["backup", "release", location]).await?;
+        Ok(cost)
+    }
+
+    async fn backup_rate(&self, source: &Cluster) -> Result<Round, Failure> {
+        let (file, location) = (self.kvctl.path("dump"), self.kvctl.path("round"));
+        let dump = self.kvctl.run(source, &["dump", "--file", &file]).await?;
+        let backup = self.back_up(source, &location).await?;
+        fs::remove_file(file)?;
+        fs::remove_dir_all(location)?;
+        let [backup, dump] = [backup, dump].map(|cost| f64::from(self.args.keys) / cost.seconds);
+        Ok(compare("keys/s", ("backup", backup), ("dump", dump)))
+    }
+
+    async fn foreground(&self, source: &Cluster, client: &Client) -> Result<Round, Failure> {
+        let (keys, rate) = (self.args.keys, self.args.foreground_rate.into());
+        let location = self.kvctl.path("round");
+        let ((), alone) =
+            puts::during(client, keys, rate, sleep(self.args.duration).map(Ok)).await?;
+        let (_, beside) = puts::during(client, keys, rate, self.back_up(source, &location)).await?;
+        fs::remove_dir_all(location)?;
+        let [beside, alone] = [beside, alone].map(|latencies| millis(latencies.summary().p99));
+        Ok(compare("put p99 in ms", ("during a backup", beside), ("alone", alone)))
+    }
+
+    async fn restore(&self, location: &str, keys: u32) -> Result<Cost, Failure> {
+        let (target, client) = self.start().await?;
+        let cost = self.kvctl.run(&target, &["backup", "restore", location]).await?;
+        match client.scan().timeout(FILL_LIMIT).count().await? {
+            count if count == u64::from(keys) => Ok(cost),
+            count => Err(format!("{count} of {keys} keys were restored").into()),
+        }
+    }
+
+    async fn mirror(&self) -> Result<Vec<Row>, Failure> {
+        let peak = self.put_rate(|pipelined| pipelined).await?;
+        let ((source, writer), (standby, observer)) = (self.start().await?, self.start().await?);
+        let from = source.endpoints().join(",");
+        let mut mirror = self.kvctl.spawn(&standby, &["mirror", "run", "--from", &from])?;
+        let follows = until("the mirror follows", async || Ok(lag(&observer).await?.is_some()));
+        follows.await.map_err(|why| format!("{why}\n{}", mirror.log_tail()))?;
+
+        let begun = Instant::now();
+        let sample = async {
+            let mut lags = Latencies::default();
+            while begun.elapsed() < 4 * self.args.duration {
+                sleep(LAG_INTERVAL).await;
+                lags.record(lag(&observer).await?.ok_or("the mirror began a new copy")?);
+            }
+            Ok(lags.summary())
+        };
+        let (lags, puts) = puts::during(&writer, KEYS, peak / 2.0, sample).await?;
+        if let Some(status) = mirror.exit_status() {
+            return Err(format!("kvctl mirror run: {status}\n{}", mirror.log_tail()).into());
+        }
+        let rate = puts.count() as f64 / begun.elapsed().as_secs_f64();
+        let mut round = compare("puts/s", ("mirrored", rate), ("peak", peak));
+        for (name, lag) in [("p50", lags.p50), ("p99", lags.p99), ("highest", lags.max)] {
+            round.push((format!("mirror lag in ms: {name}"), millis(lag)));
+        }
+        Ok(quantities::rows(&[round]))
+    }
+}
+
+/// Returns the age of the state that a promotion would give, if there is one.
+async fn lag(standby: &Client) -> Result<Option<Duration>, Error> {
+    let mirrors = standby.list_mirrors().await?;
+    let time = mirrors.checkpoints.first().map(|it| it.source_time).filter(|time| *time != 0);
+    Ok(time.map(|time| Duration::from_millis(mirrors.now.saturating_sub(time) >> LOGICAL_BITS)))
+}
