@@ -30,7 +30,7 @@ const ENDPOINTS_VARIABLE: &str = "KVCTL_ENDPOINTS";
 pub const TOKEN_VARIABLES: [&str; 2] = ["KVCTL_BEARER_TOKEN", "KVCTL_TOKEN"];
 
 /// Options that apply to every command.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
     // Uses `help` because rustdoc would treat the brackets as links. `GlobalArgs::resolve` reads
@@ -50,6 +50,10 @@ pub struct GlobalArgs {
     /// Whether the keyspace came from the environment.
     #[arg(skip)]
     pub keyspace_is_inherited: bool,
+
+    /// Whether these options are for a second cluster, which must not get the environment's token.
+    #[arg(skip)]
+    pub is_other_cluster: bool,
 
     /// The names of the arguments on the command line, including those of subcommands.
     #[arg(skip)]
@@ -175,6 +179,12 @@ impl GlobalArgs {
             let named = named.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
             self.endpoints = named.split(',').map(str::to_owned).collect();
         }
+    }
+
+    /// Returns options for a second cluster, without any of this one's credentials.
+    pub fn for_other_cluster(&self, endpoints: Vec<String>) -> GlobalArgs {
+        let GlobalArgs { connect_timeout, output, .. } = *self;
+        GlobalArgs { endpoints, connect_timeout, output, is_other_cluster: true, ..Self::default() }
     }
 
     /// Sets the environment in which a nested kvctl has the same cluster, keyspace and user.

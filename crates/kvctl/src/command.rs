@@ -28,6 +28,7 @@ use crate::wire::AckLevel;
 mod admin;
 mod append;
 mod auth;
+mod backup;
 mod batch;
 mod bench;
 mod cas;
@@ -44,6 +45,7 @@ mod lease;
 mod limits;
 mod load;
 mod lock;
+mod mirror;
 mod put;
 pub mod retry;
 mod scan;
@@ -132,6 +134,12 @@ pub enum Command {
     Load(load::LoadArgs),
     /// Export records in a format that load can import
     Dump(dump::DumpArgs),
+    /// Create, verify, prune or restore backups
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Replicate keyspaces to a standby cluster, and fail over to it
+    #[command(subcommand)]
+    Mirror(mirror::MirrorCommand),
     /// Show where a key is stored: hash tag, hash, shard, replicas, leader
     Locate(cluster::LocateArgs),
     /// Create, alter, drop or show a keyspace
@@ -212,8 +220,10 @@ impl Command {
     fn is_long_running(&self) -> bool {
         match self {
             Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
+            Command::Backup(_) => true,
             Command::Del(args) => args.prefix.is_some(),
             Command::Cut(args) => args.strict,
+            Command::Mirror(command) => !matches!(command, mirror::MirrorCommand::Status { .. }),
             Command::Admin(command) => command.is_long_running(),
             Command::Keyspace(command) => command.is_long_running(),
             Command::Auth(AuthCommand::Audit(_)) => true,
@@ -260,6 +270,8 @@ impl Command {
             | Command::Elect(_)
             | Command::Load(_)
             | Command::Dump(_)
+            | Command::Backup(_)
+            | Command::Mirror(_)
             | Command::Crdt(_)
             | Command::Reclaim(_)
             | Command::Explain(_)
@@ -299,7 +311,7 @@ pub fn input_file(command: &Command) -> Option<&Path> {
 /// Reads the file, the standard input or the passwords that a command needs for its request.
 pub fn input(command: &Command) -> Result<Vec<u8>> {
     if let Command::Auth(command) = command {
-        return auth::passwords(command);
+        return auth::read_input(command);
     }
     let Some(file) = input_file(command) else { return Ok(Vec::new()) };
     let (input, _) = open_input(file)?;
@@ -355,6 +367,8 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Explain(command) => explain::run(context, &command).await,
         Command::Load(args) => load::run(context, args).await,
         Command::Dump(args) => dump::run(context, args).await,
+        Command::Backup(command) => Box::pin(backup::run(context, command)).await,
+        Command::Mirror(command) => Box::pin(mirror::run(context, command)).await,
         Command::Locate(args) => cluster::locate(context, args).await,
         Command::Status(args) => cluster::status(context, args).await,
         Command::Shards(args) => cluster::shards(context, args).await,

@@ -20,13 +20,13 @@ use crate::view::node_names;
 use crate::wire::{AckLevel, MapKeyspace, ReadLevel, Receipt};
 
 /// Default timeout of a whole command.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for querying which read levels a node supports.
 const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The default per-request timeout of a long-running command. It outlasts an election.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The properties of a command that affect its [`Context`].
 #[derive(Clone, Copy)]

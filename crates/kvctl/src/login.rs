@@ -45,8 +45,9 @@ pub fn token(global: &GlobalArgs) -> Result<Option<String>> {
         }
         return Ok(Some(token));
     }
-    if let Some(token) =
-        TOKEN_VARIABLES.iter().flat_map(std::env::var).find(|token| !token.is_empty())
+    if !global.is_other_cluster
+        && let Some(token) =
+            TOKEN_VARIABLES.iter().flat_map(std::env::var).find(|token| !token.is_empty())
     {
         return Ok(Some(token));
     }

@@ -128,7 +128,7 @@ impl Output {
     }
 
     /// Prints a TSV line, or the next row of a table that has no end. Its columns widen as needed.
-    fn stream_row(&mut self, headings: &[&str], cells: &[String]) -> io::Result<()> {
+    pub fn stream_row(&mut self, headings: &[&str], cells: &[String]) -> io::Result<()> {
         if self.format != Some(Format::Table) {
             return self.line(cells.join("\t"));
         }

@@ -64,6 +64,9 @@ impl Sites {
                     .into(),
             ));
         }
+        // A missing backup right must show before a working mirror is fenced.
+        source.reader([]).cut(false).await.map_err(Error::of_source)?;
+        standby.reader([]).cut(false).await.map_err(Error::of_standby)?;
         Ok(Sites { source, standby })
     }
 

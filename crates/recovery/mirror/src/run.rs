@@ -99,9 +99,6 @@ async fn start<'a>(
         let hint = if rejected.iter().any(Pair::is_occupied) { &hint } else { "" };
         return Err(Error::Refused(problems.join("; ") + hint));
     }
-    if accepted.is_empty() {
-        return Err(Error::Refused("the source shows no keyspace without the backup right".into()));
-    }
     let message = "not mirrored: users and roles (kvctl auth export), leases, locks, keys with a \
                    lease, and later changes of keyspace settings";
     mirror.emit(EventKind::Omitted, None, message);
@@ -206,7 +203,7 @@ async fn monitored<T>(
             let (subject, detail) = match (&source, &standby) {
                 (Err(error), _) => ("the source", error.as_str()),
                 (_, Err(error)) => ("the standby", error.as_str()),
-                _ => ("shards", "some are slow, unavailable or being rebuilt (kvctl status)"),
+                _ => ("shards", "some are slow, full, unavailable or being rebuilt (kvctl status)"),
             };
             if reported.replace(subject) != Some(subject) {
                 mirror.emit(EventKind::Waiting, None, &format!("waiting for {subject}: {detail}"));

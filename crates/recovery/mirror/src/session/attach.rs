@@ -37,8 +37,6 @@ impl Session<'_> {
     /// Makes the targets standbys of their sources. The occupied ones must come last.
     async fn claim(&self, pairs: &[Pair]) -> Result<Vec<Target>> {
         let (Sites { source, standby }, failed) = (&self.sites, Error::of_standby);
-        // Needs the backup right, whose lack must show before a working mirror is fenced.
-        standby.reader([]).cut(false).await.map_err(failed)?;
         let mut targets = Vec::new();
         for pair in pairs {
             let keyspace = match &pair.target {
