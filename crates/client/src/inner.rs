@@ -1,5 +1,6 @@
 //! State shared by all clones of a client, and the code that fetches the cluster map.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -31,6 +32,9 @@ const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait, after the first map arrives, for the other endpoints' cluster ids.
 const CLUSTERS_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// How long to wait for the other nodes once a majority has no newer map.
+const MINORITY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Minimum time between two attempts to fetch the first map, or to complete a partial one.
 const MAP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -107,7 +111,7 @@ impl ClientInner {
         let paused = last.is_some_and(|at| at.elapsed() < MAP_RETRY_INTERVAL);
         if self.router.epoch() == 0 && !paused {
             // The call itself uses the same endpoints, and will report any failure.
-            let _ = self.query_map(deadline).await;
+            let _ = self.query_map(deadline, None).await;
             *last = Some(Instant::now());
         }
     }
@@ -120,7 +124,7 @@ impl ClientInner {
             return;
         };
         if self.router.epoch() == epoch {
-            let _ = self.query_map(deadline).await;
+            let _ = self.query_map(deadline, None).await;
             *last = Some(Instant::now());
         }
     }
@@ -128,7 +132,7 @@ impl ClientInner {
     /// Fetches the map unconditionally, and reports any failure.
     pub async fn fetch_map(&self, deadline: Instant) -> Result<()> {
         let mut last = self.fetching.lock().await;
-        let result = self.query_map(deadline).await;
+        let result = self.query_map(deadline, Some(MINORITY_TIMEOUT)).await;
         *last = Some(Instant::now());
         result
     }
@@ -164,7 +168,8 @@ impl ClientInner {
 
     /// Queries all nodes in parallel, and stops at the first newer map. For the initial map, it
     /// waits up to [`CLUSTERS_TIMEOUT`] longer to compare the other endpoints' cluster ids.
-    async fn query_map(&self, deadline: Instant) -> Result<()> {
+    /// `minority_timeout` limits the wait after a majority has confirmed the known map.
+    async fn query_map(&self, deadline: Instant, minority_timeout: Option<Duration>) -> Result<()> {
         let table = self.router.table();
         let (known, newer_than) = (&table.map, table.map.epoch);
         let ask = |connection: Arc<Connection>| async move {
@@ -173,6 +178,7 @@ impl ClientInner {
         let mut asked =
             self.router.discover(deadline).map(ask).buffer_unordered(usize::MAX).boxed();
         let mut answered = false;
+        let (mut confirmed, nodes) = (BTreeSet::new(), table.nodes().count());
         let mut last = None;
         let mut clusters = Vec::new();
         let mut until: Option<Instant> = None;
@@ -188,6 +194,13 @@ impl ClientInner {
             match result {
                 Ok(response) => {
                     answered = true;
+                    if newer_than != 0 && response.map_epoch == newer_than {
+                        confirmed.insert(response.node_id);
+                    }
+                    if let Some(timeout) = minority_timeout.filter(|_| confirmed.len() > nodes / 2)
+                    {
+                        until.get_or_insert_with(|| Instant::now() + timeout);
+                    }
                     let cluster = response.map.as_ref().map(|map| map.cluster_id.clone());
                     let is_new = response.map.as_ref().is_some_and(|map| supersedes(map, known));
                     if !self.router.update_map(response, &self.pool) {
