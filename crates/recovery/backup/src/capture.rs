@@ -24,6 +24,9 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const EXPORT_ATTEMPTS: u32 = 5;
 
+/// The bytes that a shard stores with each value.
+const RECORD_HEADER_BYTES: usize = 26;
+
 /// A complete backup.
 #[derive(Clone, Debug)]
 pub struct Backup {
@@ -37,8 +40,8 @@ pub struct Backup {
     pub took: Duration,
     /// Why it is a full backup, if an increment was wanted.
     pub full_because: Option<String>,
-    /// The name of the hold for the next increment.
-    pub hold: String,
+    /// The name of the hold for the next increment, if one remains.
+    pub hold: Option<String>,
     /// Whether it is a routine increment of a continuous backup, which reports no progress.
     pub periodic: bool,
 }
@@ -104,7 +107,8 @@ impl Job<'_> {
         let commit = Commit { time, strict, max_revision: cut.max_revision, keyspaces, omitted };
         let manifest = writer.commit(commit).await?;
         self.hold.committed(&manifest);
-        let (took, hold) = (started.elapsed(), self.hold.name.clone());
+        let hold = self.hold.lasting_name().filter(|_| !source.keyspaces.is_empty());
+        let took = started.elapsed();
         Ok(Backup {
             manifest,
             keys,
@@ -171,12 +175,12 @@ impl Capture<'_> {
             return Ok(previous);
         }
         // The new keyspaces have only just begun to record, so the others catch up alone.
-        let mut reached = source.cut(false).await?.time.max(previous);
+        let reached = source.cut(false).await?.time.max(previous);
         let mut old = source.clone();
         old.keyspaces.retain(|it| new.iter().all(|index| source.keyspaces[*index].id != it.id));
         self.copy_changes(&old, previous, reached).await?;
 
-        let mut copy = source.copy(reached, new, false);
+        let mut copy = source.copy(reached, new);
         while let Some(item) = copy.next().await? {
             match item {
                 Item::Rows { keyspace, rows } => {
@@ -191,11 +195,9 @@ impl Capture<'_> {
                 Item::Changes { keyspace, events } => {
                     self.store_changes(&source.keyspaces[keyspace], events).await?;
                 }
-                Item::Cut { cut, .. } => reached = reached.max(cut.time),
-                Item::Scanned { .. } => {}
             }
         }
-        Ok(reached)
+        Ok(copy.time())
     }
 
     async fn copy_changes(&mut self, source: &Source, after: u64, until: u64) -> Result<()> {
@@ -281,8 +283,10 @@ impl Capture<'_> {
     }
 }
 
+/// Returns a row's share of `KeyspaceStatus.bytes`, which is the total of the progress.
 fn size(row: &ScanRow) -> usize {
-    row.key.len() + row.value.len()
+    let optional = [row.expires_at_ms, row.lease_id].into_iter().filter(|field| *field != 0);
+    RECORD_HEADER_BYTES + optional.count() * size_of::<u64>() + row.key.len() + row.value.len()
 }
 
 fn stored(row: ScanRow, deleted: bool) -> Row {

@@ -2,13 +2,13 @@
 //!
 //! A scan reads each key at some time after the copy's start. If the key changes at any time after
 //! that start, a window has its last change. So the rows and windows give the exact state at every
-//! cut that is taken after the scan. Reading windows during the scan lets the caller move its hold,
-//! so that the history never has to cover the whole copy.
+//! cut that is taken after the scan. Windows are read during the scan, so that the change history
+//! never has to cover the whole copy.
 
 use std::time::Duration;
 use std::vec;
 
-use quorate_client::api::{CutKeyspacesResponse, ScanRow, WatchEvent};
+use quorate_client::api::{ScanRow, WatchEvent};
 use tokio::time::Instant;
 
 use crate::error::Result;
@@ -18,7 +18,8 @@ use crate::window::Window;
 
 const WINDOW_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 
-/// A part of a [`BaseCopy`]. Apply the items in order, or all rows before all changes.
+/// A part of a [`BaseCopy`]. Apply all rows before all changes: a prefetched row can be older than
+/// a change that was returned before it.
 #[derive(Debug)]
 pub enum Item {
     /// The next keys of the scan, in ascending order.
@@ -28,11 +29,6 @@ pub enum Item {
         /// The rows.
         rows: Vec<ScanRow>,
     },
-    /// The scan of a keyspace has ended.
-    Scanned {
-        /// The index of the keyspace.
-        keyspace: usize,
-    },
     /// Changes of the current window.
     Changes {
         /// The index of the keyspace.
@@ -40,30 +36,21 @@ pub enum Item {
         /// The changes, in order for each key.
         events: Vec<WatchEvent>,
     },
-    /// A window has ended.
-    Cut {
-        /// All changes up to this cut have been returned.
-        cut: CutKeyspacesResponse,
-        /// Whether this is the last item, so that the copy is the state at the cut.
-        consistent: bool,
-    },
 }
 
 impl Source {
     /// Copies the keys of the keyspaces with the indices in `scan`, and the changes of all
-    /// keyspaces after the cut `after`. `strict` applies to the last cut.
+    /// keyspaces after the cut `after`.
     #[must_use]
-    pub fn copy(&self, after: u64, scan: Vec<usize>, strict: bool) -> BaseCopy {
+    pub fn copy(&self, after: u64, scan: Vec<usize>) -> BaseCopy {
         let mut copy = BaseCopy {
             source: self.clone(),
             after,
-            strict,
             interval: WINDOW_INTERVAL_DEFAULT,
             unscanned: scan.into_iter(),
             scan: None,
             scanning_since: None,
             window: None,
-            is_done: false,
         };
         copy.scan_next_keyspace();
         copy
@@ -76,15 +63,13 @@ pub struct BaseCopy {
     /// How long to scan between two windows. The default is 5 s.
     pub interval: Duration,
     source: Source,
-    /// The end of the last window.
+    /// The end of the latest window.
     after: u64,
-    strict: bool,
     unscanned: vec::IntoIter<usize>,
     /// The current scan, or `None` after the last one.
     scan: Option<(usize, Scan)>,
     scanning_since: Option<Instant>,
-    window: Option<(Window, CutKeyspacesResponse)>,
-    is_done: bool,
+    window: Option<Window>,
 }
 
 impl BaseCopy {
@@ -93,33 +78,35 @@ impl BaseCopy {
     /// # Errors
     /// See [`Source::cut`], [`Scan::next`] and [`Window::next`].
     pub async fn next(&mut self) -> Result<Option<Item>> {
-        while !self.is_done {
-            if let Some((window, cut)) = &mut self.window {
+        loop {
+            if let Some(window) = &mut self.window {
                 if let Some((keyspace, events)) = window.next().await? {
                     return Ok(Some(Item::Changes { keyspace, events }));
                 }
-                let cut = cut.clone();
-                self.after = self.after.max(cut.time);
-                (self.window, self.scanning_since) = (None, None);
-                self.is_done = self.scan.is_none();
-                return Ok(Some(Item::Cut { cut, consistent: self.is_done }));
-            }
-            if let Some(&mut (keyspace, ref mut scan)) = self.scan.as_mut() {
-                if self.scanning_since.is_none_or(|since| since.elapsed() < self.interval) {
-                    self.scanning_since.get_or_insert_with(Instant::now);
-                    if let Some(rows) = scan.next().await? {
-                        return Ok(Some(Item::Rows { keyspace, rows }));
-                    }
-                    self.scan_next_keyspace();
-                    return Ok(Some(Item::Scanned { keyspace }));
+                if self.scan.is_none() {
+                    return Ok(None);
                 }
-                // A row that was read before the cut could undo a change of this window.
-                scan.pause();
+                (self.window, self.scanning_since) = (None, None);
             }
-            let cut = self.source.cut(self.strict && self.scan.is_none()).await?;
-            self.window = Some((self.source.window(self.after, cut.time), cut));
+            while let Some((keyspace, scan)) = &mut self.scan
+                && self.scanning_since.is_none_or(|since| since.elapsed() < self.interval)
+            {
+                self.scanning_since.get_or_insert_with(Instant::now);
+                if let Some(rows) = scan.next().await? {
+                    return Ok(Some(Item::Rows { keyspace: *keyspace, rows }));
+                }
+                self.scan_next_keyspace();
+            }
+            let until = self.source.cut(false).await?.time.max(self.after);
+            self.window = Some(self.source.window(self.after, until));
+            self.after = until;
         }
-        Ok(None)
+    }
+
+    /// Returns the cut whose state the copy has, once [`BaseCopy::next`] has returned `None`.
+    #[must_use]
+    pub fn time(&self) -> u64 {
+        self.after
     }
 
     fn scan_next_keyspace(&mut self) {

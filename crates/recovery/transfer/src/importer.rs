@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use indexmap::IndexMap;
 use quorate_client::api::{
-    CrdtRow, ImportRequest, ImportResponse, ImportRow, KeyspaceVersion, Reason, ScanRow, WatchEvent,
+    CrdtRow, ImportRequest, ImportResponse, ImportRow, KeyspaceVersion, Reason, WatchEvent,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
@@ -100,12 +100,6 @@ impl Importer {
             in_flight: JoinSet::new(),
             health: Ok(()),
         }
-    }
-
-    /// Adds the rows of a scan.
-    pub async fn rows(&mut self, rows: Vec<ScanRow>) -> Result<()> {
-        let rows = rows.into_iter().map(|row| self.leases.convert(row, false)).collect();
-        self.write(rows).await
     }
 
     /// Adds changes.

@@ -9,7 +9,6 @@ use tokio::sync::mpsc::Sender;
 use crate::cluster::Backoff;
 use crate::error::Result;
 use crate::prefetch::Prefetch;
-use crate::progress::Counts;
 use crate::source::{Source, row_bytes};
 
 /// The memory at which a batch ends.
@@ -22,8 +21,7 @@ impl Source {
     /// Reads all keys of the keyspace with this index.
     #[must_use]
     pub fn scan(&self, keyspace: usize) -> Scan {
-        let reader =
-            Reader { source: self.clone(), keyspace, keys_only: false, last: Bytes::new() };
+        let reader = Reader { source: self.clone(), keyspace, keys_only: false };
         Scan { reader, batches: None }
     }
 }
@@ -50,17 +48,8 @@ impl Scan {
     pub async fn next(&mut self) -> Result<Option<Vec<ScanRow>>> {
         let start = || Prefetch::spawn(|sender| self.reader.clone().run(sender));
         let batch = self.batches.get_or_insert_with(start).next().await?;
-        if let Some(rows @ [.., last]) = batch.as_deref() {
-            self.reader.last = last.key.clone();
-            let bytes = rows.iter().map(row_bytes).sum();
-            self.reader.source.account(Counts { rows: rows.len() as u64, changes: 0, bytes }).await;
-        }
+        self.reader.source.rate.acquire(batch.iter().flatten().map(row_bytes).sum()).await;
         Ok(batch)
-    }
-
-    /// Discards the prefetched rows. The next call of [`Scan::next`] reads them again.
-    pub(crate) fn pause(&mut self) {
-        self.batches = None;
     }
 }
 
@@ -69,8 +58,6 @@ struct Reader {
     source: Source,
     keyspace: usize,
     keys_only: bool,
-    /// The key after which to continue; empty at the start.
-    last: Bytes,
 }
 
 impl Reader {
@@ -86,7 +73,7 @@ impl Reader {
             let scan = client.scan().level(ReadLevel::Linearizable).start(start.clone());
             if self.keys_only { scan.keys_only() } else { scan }.rows()
         };
-        let (mut last, mut rows) = (self.last.clone(), open(&self.last));
+        let (mut last, mut rows) = (Bytes::new(), open(&Bytes::new()));
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let mut backoff = Backoff::new(cluster.patience);
         loop {

@@ -1,14 +1,12 @@
 //! The keyspaces that a transfer reads.
 
 use std::slice;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_client::api::{CutKeyspacesResponse, MapKeyspace, ScanRow};
 
 use crate::cluster::{Cluster, find};
 use crate::error::{Error, Result};
-use crate::progress::{Counts, Progress};
 use crate::rate::RateLimit;
 
 /// A set of keyspaces that is read at common cuts. The caller keeps holds on their history.
@@ -20,8 +18,6 @@ pub struct Source {
     pub history: Bytes,
     /// The keyspaces, none with a CRDT type. Methods and items refer to them by index.
     pub keyspaces: Vec<MapKeyspace>,
-    /// What scans and windows have returned.
-    pub progress: Arc<Progress>,
     /// The limit on scans and windows.
     pub rate: RateLimit,
 }
@@ -30,7 +26,7 @@ impl Source {
     /// Creates a source without a rate limit.
     #[must_use]
     pub fn new(cluster: Cluster, history: Bytes, keyspaces: Vec<MapKeyspace>) -> Source {
-        Source { cluster, history, keyspaces, progress: Arc::default(), rate: RateLimit::default() }
+        Source { cluster, history, keyspaces, rate: RateLimit::default() }
     }
 
     /// Takes a cut across the keyspaces.
@@ -66,12 +62,6 @@ impl Source {
             Some(map) if map.history != self.history => Error::HistoryChanged,
             _ => error,
         }
-    }
-
-    /// Waits for the rate limit, and reports progress.
-    pub(crate) async fn account(&self, counts: Counts) {
-        self.rate.acquire(counts.bytes).await;
-        self.progress.add(counts);
     }
 }
 

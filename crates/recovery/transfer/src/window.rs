@@ -7,7 +7,6 @@ use tokio::sync::mpsc::Sender;
 
 use crate::error::{Result, stalled};
 use crate::prefetch::Prefetch;
-use crate::progress::Counts;
 use crate::source::{Source, row_bytes};
 
 /// The number of keyspaces that are read at once. Each buffers a few responses.
@@ -42,8 +41,7 @@ impl Window {
         let changes = self.changes.get_or_insert_with(start).next().await?;
         if let Some((_, events)) = &changes {
             let bytes = events.iter().flat_map(|event| &event.row).map(row_bytes).sum();
-            let counts = Counts { rows: 0, changes: events.len() as u64, bytes };
-            self.reader.source.account(counts).await;
+            self.reader.source.rate.acquire(bytes).await;
         }
         Ok(changes)
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use quorate_client::api::ScanRow;
 use quorate_client::limits::{IMPORT_ROWS_MAX, VALUE_BYTES_CEILING};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -129,7 +130,8 @@ async fn leased_keys_are_counted_by_their_last_state() {
     let event = |row, deleted| WatchEvent { row: Some(row), deleted, ..Default::default() };
     for policy in [LeasedKeys::Omit, LeasedKeys::Keep(Duration::from_secs(60))] {
         let (mut importer, shard) = connect(ImportBudget::default(), policy);
-        importer.rows(vec![row("attached", 0), row("detached", 1), row("ended", 1)]).await.unwrap();
+        let base = [row("attached", 0), row("detached", 1), row("ended", 1)];
+        importer.changes(base.map(|row| event(row, false)).into()).await.unwrap();
         importer.flush().await.unwrap();
         let mut events = vec![event(row("attached", 1), false); 2];
         events.extend([event(row("detached", 0), false), event(row("ended", 0), true)]);
