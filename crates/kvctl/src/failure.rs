@@ -53,6 +53,12 @@ impl Failure {
         Failure { exit, message: message.into(), request: None, broken_pipe: false }
     }
 
+    /// Creates a refusal that kvctl has derived from the cluster's state.
+    pub fn refused(reason: &'static str, message: impl Into<String>) -> Failure {
+        let request = RequestFailure { reason, ..RequestFailure::default() };
+        Failure { request: Some(Box::new(request)), ..Failure::new(Exit::Refused, message) }
+    }
+
     /// Creates the failure for a write that was abandoned while in flight.
     pub fn unknown(message: impl Into<String>, write: Option<WriteId>) -> Failure {
         let request = RequestFailure {
@@ -190,6 +196,24 @@ impl From<Error> for Failure {
     }
 }
 
+impl From<quorate_transfer::Error> for Failure {
+    fn from(error: quorate_transfer::Error) -> Failure {
+        use quorate_transfer::Error::*;
+        let reason = match error {
+            Client(error) => return error.into(),
+            // A transfer can be repeated whatever became of its last request.
+            Unavailable(error) => return Failure { exit: Exit::Unavailable, ..error.into() },
+            Compacted { .. } => "COMPACTED",
+            NotRecording { .. } => "NOT_RECORDING",
+            KeyspaceGone { .. } => "BAD_KEYSPACE",
+            HistoryChanged => "TOKEN_FOREIGN",
+            Fenced { .. } => "WRONG_MODE",
+            Incompatible { .. } | Placement { .. } => "CHANGE_REFUSED",
+        };
+        Failure::refused(reason, error.to_string())
+    }
+}
+
 /// Maps the gRPC code of a failed read or unapplied write to an exit code.
 fn exit_of(code: Code) -> Exit {
     match code {
@@ -264,6 +288,7 @@ mod tests {
             NotRecording,
             NoLease,
             Fenced,
+            WrongMode,
         ];
         let usage = [
             SequenceReused,

@@ -5,17 +5,17 @@ use std::io;
 use serde_json::{Value, json};
 
 use super::Output;
-use super::describe::bytes;
+use super::describe::{self, bytes};
 use super::json::{Object, millis_up};
 use super::table::{Align, Column, Severity, Table};
 use crate::encoding::escape;
 use crate::format::Format;
 use crate::wire::{
-    AckLevel, KeyspaceStatus, LabelMatch, MapKeyspace, MapReplica, MapShard, Partitioner,
-    Placement, ReaderPlacement, std_duration,
+    AckLevel, KeyspaceMode, KeyspaceStatus, LabelMatch, MapKeyspace, MapReplica, MapShard,
+    Partitioner, Placement, ReaderPlacement, std_duration,
 };
 
-const KEYSPACES: [Column; 8] = [
+const KEYSPACES: [Column; 10] = [
     Column("KEYSPACE", Align::Left),
     Column("PARTITIONER", Align::Left),
     Column("SHARDS", Align::Right),
@@ -24,6 +24,8 @@ const KEYSPACES: [Column; 8] = [
     Column("QUOTA", Align::Right),
     Column("STATE", Align::Left),
     Column("TYPE", Align::Left),
+    Column("HOLDS", Align::Right),
+    Column("BACKUP", Align::Left),
 ];
 
 const SHARDS: [Column; 5] = [
@@ -97,6 +99,8 @@ impl<'a> View<'a> {
             ("dropping", Severity::Warning)
         } else if self.status.shards.iter().any(MapShard::is_creating) {
             ("creating", Severity::Warning)
+        } else if self.keyspace.mode() != KeyspaceMode::Active {
+            (self.keyspace.mode().name(), Severity::Warning)
         } else if self.keyspace.over_quota {
             ("over quota", Severity::Error)
         } else {
@@ -106,6 +110,11 @@ impl<'a> View<'a> {
 
     fn quota(&self) -> Option<u64> {
         Some(self.keyspace.settings().max_bytes).filter(|quota| *quota > 0)
+    }
+
+    /// Returns the time of the last backup, in Unix milliseconds.
+    fn backed_up_ms(&self) -> Option<u64> {
+        Some(self.keyspace.backed_up >> 16).filter(|time| *time > 0)
     }
 
     fn ack(&self) -> &'static str {
@@ -122,6 +131,8 @@ impl<'a> View<'a> {
             self.quota().map_or("none".to_owned(), size),
             self.state().0.to_owned(),
             self.keyspace.crdt_type().name().to_owned(),
+            self.keyspace.holds.len().to_string(),
+            self.backed_up_ms().map_or("never".to_owned(), describe::time),
         ]
     }
 
@@ -132,6 +143,11 @@ impl<'a> View<'a> {
         let mut facts: Vec<_> = headings.zip(self.cells(size)).collect();
         let mut add = |name: &str, value: &str| facts.push((name.into(), escape(value.as_bytes())));
         let time = |duration| humantime::format_duration(std_duration(&duration)).to_string();
+        for hold in &keyspace.holds {
+            let [since, expires] = [hold.time >> 16, hold.expires_at_ms].map(describe::time);
+            add("hold", &format!("{}: changes since {since}, expires {expires}", hold.name));
+        }
+        add("mode", keyspace.mode().name());
         if keyspace.lanes > 0 {
             add("lanes", &keyspace.lanes.to_string());
         }
@@ -166,6 +182,10 @@ impl<'a> View<'a> {
             let placement = placement_json(&partition.placement.clone().unwrap_or_default());
             json!({ "name": partition.name, "values": partition.values, "placement": placement })
         });
+        let holds = keyspace.holds.iter().map(|hold| {
+            let time = hold.time.to_string();
+            json!({ "name": hold.name, "time": time, "expires_at_ms": hold.expires_at_ms })
+        });
         json!({
             "name": keyspace.name,
             "id": keyspace.id,
@@ -173,6 +193,9 @@ impl<'a> View<'a> {
             "type": keyspace.crdt_type().name(),
             "serve_unconfirmed": keyspace.serves_unconfirmed(),
             "state": self.state().0,
+            "mode": keyspace.mode().name(),
+            "holds": Value::from_iter(holds),
+            "backed_up_ms": self.backed_up_ms(),
             "bytes": self.status.bytes,
             "max_bytes": self.quota(),
             "over_quota": keyspace.over_quota,

@@ -1,5 +1,6 @@
 //! The commands `keyspace` and `keyspaces`.
 
+mod mode;
 mod settings;
 
 use std::ffi::OsString;
@@ -41,6 +42,8 @@ pub enum KeyspaceCommand {
     /// Change the settings or partitions of a keyspace
     #[command(after_help = ALTER_NOTES)]
     Alter(Box<AlterArgs>),
+    /// Make a keyspace read-only, or writable again
+    Mode(mode::ModeArgs),
     /// Permanently delete a keyspace and all of its data
     Drop(DropArgs),
     /// Show the settings, partitions and shards of a keyspace
@@ -178,6 +181,7 @@ pub async fn run(context: &mut Context, command: KeyspaceCommand) -> Result<Exit
     let request = match command {
         KeyspaceCommand::List => return list(context).await,
         KeyspaceCommand::Show { name } => return show(context, &name).await,
+        KeyspaceCommand::Mode(args) => return Box::pin(mode::run(context, args)).await,
         KeyspaceCommand::Create(args) => AdminRequest::CreateKeyspace(create_request(*args)?),
         KeyspaceCommand::Alter(args) => {
             let (Target { name, dry_run }, changes) =
