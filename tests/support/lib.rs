@@ -8,6 +8,7 @@ pub mod programs;
 pub mod python;
 pub mod raw;
 pub mod runs;
+pub mod stepper;
 pub mod watched;
 
 pub use quorate_harness::seed::from_env as seed;
