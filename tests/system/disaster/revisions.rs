@@ -134,7 +134,7 @@ async fn a_raise_survives_killing_all_nodes_at_each_step() {
             until_async(step, TIMEOUT, || async { cluster.has_exited(victim).then_some(()) });
         let begin = async {
             begin_raise(&cluster, min_revision).await;
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         tokio::select! { () = crash => {}, () = begin => {} }
         assert_eq!(cluster.wait_exit(victim), CRASHED);
