@@ -189,7 +189,8 @@ fn open_session(
         not_before: LogTime(request.not_before),
         not_after: LogTime(request.not_after),
     };
-    let id = node_ctx.sessions.generate(clock.max(LogTime(applied)), bounds, rand::random());
+    let suffix = quorate_store::write::session_suffix(rand::random(), &node_ctx.cluster_id);
+    let id = node_ctx.sessions.generate(clock.max(LogTime(applied)), bounds, suffix);
     let key = &node_ctx.rules.session_key;
     let client = key.client(context.caller.as_ref().and_then(|caller| caller.address));
     let client = context.principal.map_or(client, |owner| key.bind(client, &owner));

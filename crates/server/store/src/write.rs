@@ -12,6 +12,7 @@ mod operation;
 mod output;
 mod proposal;
 mod quota;
+mod session_origin;
 mod transaction;
 mod validated;
 mod waiting;
@@ -43,6 +44,7 @@ pub use operation::from_batch_operations;
 pub(crate) use operation::program_stores_value;
 pub use output::{WriteOutput, rejected};
 pub use proposal::{LocalProposal, propose_exempt, propose_local};
+pub use session_origin::session_suffix;
 pub use validated::ValidatedWrite;
 
 /// The result of one attempt to write.
@@ -76,6 +78,9 @@ pub(crate) async fn write(
         let map = keyspace::map_for(node_ctx, context, name, id, have_owners).await?;
         command.check_version(map.cluster_version())?;
         let keyspace = keyspace::find(map.proto(), name, Some(id))?;
+        if let Some(session) = command.session_id() {
+            session_origin::check(session, keyspace, &node_ctx.cluster_id)?;
+        }
         let owner = keyspace::owner(map.proto(), id, command.key())?;
         let cross_shard = command.check_one_shard(map.proto(), owner).err();
         command.shard = owner.id;

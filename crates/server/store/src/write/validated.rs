@@ -132,6 +132,10 @@ impl ValidatedWrite {
         Some(id.write_key(session.sequence))
     }
 
+    pub(super) fn session_id(&self) -> Option<&[u8]> {
+        Some(&self.command.session.as_ref()?.id)
+    }
+
     /// The tag of the client that opened the session, if there is a session.
     pub(super) fn client(&self) -> Option<ClientTag> {
         ClientTag::from_slice(&self.command.session.as_ref()?.client)
