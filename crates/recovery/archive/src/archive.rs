@@ -1,11 +1,13 @@
 //! Opens a location.
 
 use std::ffi::OsStr;
+use std::path::Path;
 use std::sync::Arc;
 use std::{env, fmt};
 
 use crate::directory::Directory;
 use crate::error::{Error, Result};
+use crate::name::is_chain;
 use crate::s3::{Bucket, S3Options};
 use crate::store::Store;
 
@@ -22,6 +24,13 @@ impl Archive {
     /// The location or an option is invalid, or an S3 location has no credentials.
     pub fn open(location: impl AsRef<OsStr>, options: &S3Options) -> Result<Self> {
         let location = location.as_ref();
+        let last = Path::new(location).file_name().and_then(OsStr::to_str);
+        if let Some(chain) = last.filter(|name| is_chain(name)) {
+            return Err(Error::Invalid(format!(
+                "the location is a single chain; use its parent, and to restore or verify only \
+                 this chain add --chain {chain}"
+            )));
+        }
         // One slash suffices, so that a mistyped URL does not become a directory.
         let url = location.to_str().and_then(|text| text.split_once(":/"));
         let url = url.filter(|(scheme, _)| scheme.chars().all(|c| c.is_ascii_alphanumeric()));

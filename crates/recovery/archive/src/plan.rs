@@ -26,7 +26,8 @@ pub struct Query {
     /// Times are displayed in milliseconds. A time in the first or last millisecond of a covered
     /// interval is therefore moved into it, and the end of a cut's millisecond means that cut.
     pub at: Option<u64>,
-    /// The chain, or `None` for the newest that fits.
+    /// The chain, or `None` for the newest that fits. Without `keyspaces`, chains of all
+    /// keyspaces take precedence.
     pub chain: Option<String>,
     /// The names of the keyspaces, or none for all.
     pub keyspaces: Vec<String>,
@@ -81,6 +82,12 @@ impl Archive {
         let mut chains = self.choose(&all, query.chain.as_deref())?;
         chains.retain(Chain::is_committed);
         self.require_one_source(&chains)?;
+        if query.keyspaces.is_empty() {
+            // A one-off backup of some keyspaces must not narrow a restore of all.
+            chains.sort_by_key(|it| {
+                it.last.as_ref().is_none_or(|it| it.selection.keyspaces.is_empty())
+            });
+        }
         let mut unreadable = None;
         for chain in chains.iter().rev().filter(|chain| may_cover(chain, query)) {
             if let ChainState::Damaged(damage) = &chain.state {
@@ -280,11 +287,17 @@ impl Plan {
             self.max_revision = self.max_revision.max(last.max_revision);
             self.latest = self.latest.max(last.time);
             for name in last.keyspaces.iter().map(|it| &it.definition.name) {
-                if query.keyspaces.is_empty()
-                    && chain.last.as_ref().is_some_and(|own| !selects(&own.selection, name))
-                    && self.omitted.iter().all(|it| it.name != *name)
-                {
+                if !query.keyspaces.is_empty() || self.omitted.iter().any(|it| it.name == *name) {
+                    continue;
+                }
+                if chain.last.as_ref().is_some_and(|own| !selects(&own.selection, name)) {
                     self.omit(name, format!("it is in chain {}", last.chain));
+                } else if query.at.is_none() && query.chain.is_none() && last.time > self.time {
+                    let time = format_time(last.time);
+                    self.omit(
+                        name,
+                        format!("only its newer state of {time}, in chain {}", last.chain),
+                    );
                 }
             }
         }

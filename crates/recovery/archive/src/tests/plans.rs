@@ -57,7 +57,9 @@ async fn the_chain_is_chosen_by_time_keyspace_and_cluster() {
     let only_shop = Selection { keyspaces: vec!["shop".into()], exclude: Vec::new() };
     let mut writer = archive.create(source("a"), only_shop).await.unwrap();
     back_up(&mut writer, 50, vec![keyspace(1, "shop", true)]).await.unwrap();
-    assert_eq!(archive.plan(&Query::default()).await.unwrap().omitted[0].name, "votes");
+    let plan = archive.plan(&Query::default()).await.unwrap();
+    assert_eq!((plan.time, &*plan.omitted[0].name), (second(40), "shop"));
+    assert_eq!(archive.plan(&query(Some(50), &[])).await.unwrap().omitted[0].name, "votes");
     assert_eq!(restore(&archive, &query(None, &["votes"])).await.unwrap(), "votes=40");
 
     extend(archive.create(source("b"), Selection::default()).await.unwrap(), &[60]).await.unwrap();
