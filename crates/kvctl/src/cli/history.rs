@@ -13,6 +13,8 @@ const CUT_MIN: u64 = 1 << 48;
 const EXPECTED: &str = "expected a cut as kvctl cut prints it, a time such as \
     2031-05-01T12:00:00Z, a duration ago such as 5m, or now";
 
+const NO_ZONE: &str = "the time zone is missing; add Z for UTC, or an offset such as +02:00";
+
 /// The options of the commands that can read at a cut.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct SnapshotArgs {
@@ -43,7 +45,14 @@ pub fn parse_time(text: &str) -> Result<u64, &'static str> {
     }
     let time = match quorate_units::parse_duration(text.strip_suffix(" ago").unwrap_or(text)) {
         Ok(ago) => SystemTime::now().checked_sub(ago),
-        Err(_) => rfc3339(&text.to_ascii_uppercase().replacen(' ', "T", 1)),
+        Err(_) => {
+            let text = text.to_ascii_uppercase().replacen(' ', "T", 1);
+            let time = rfc3339(&text);
+            if time.is_none() && rfc3339(&format!("{text}Z")).is_some() {
+                return Err(NO_ZONE);
+            }
+            time
+        }
     };
     let unix = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).ok_or(EXPECTED)?;
     u64::try_from(unix.as_millis() << 16 | 0xffff).map_err(|_| EXPECTED)
@@ -91,7 +100,7 @@ mod tests {
 
     #[test]
     fn ambiguous_times_are_rejected() {
-        for text in ["", "0", "812", "1764000000000", "2031-05-01T12:00:00", "2031-05-01", "999y"] {
+        for text in ["", "0", "812", "1764000000000", "2031-05-01", "999y"] {
             assert_eq!(parse_time(text), Err(EXPECTED), "{text}");
         }
     }

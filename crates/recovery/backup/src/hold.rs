@@ -86,7 +86,7 @@ pub async fn release(cluster: &Cluster, location: LocationId) -> Result<Vec<Stri
 pub(crate) struct Hold<'a> {
     cluster: &'a Cluster,
     observer: &'a dyn Observer,
-    pub name: String,
+    name: String,
     /// How long the hold outlasts the run; `None` = not at all.
     ttl: Option<Duration>,
     /// The keyspaces that got the hold in this run, and that no manifest has covered since.
@@ -103,6 +103,11 @@ impl<'a> Hold<'a> {
     ) -> Self {
         let name = location.hold_name(selection);
         Hold { cluster, observer, name, ttl, uncommitted: RefCell::default() }
+    }
+
+    /// Returns the name if the hold outlasts the run.
+    pub fn lasting_name(&self) -> Option<String> {
+        self.ttl.map(|_| self.name.clone())
     }
 
     pub fn is_on(&self, keyspace: &MapKeyspace) -> bool {

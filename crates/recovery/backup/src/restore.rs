@@ -111,6 +111,8 @@ async fn run(
 
     adapted.extend(caveats(&plan, options));
     let Plan { chain, time, strict, omitted, .. } = plan;
+    // If all are CRDT keyspaces, none may be as new as the plan.
+    let time = keyspaces.iter().map(|keyspace| keyspace.time).max().unwrap_or(time);
     Ok(Restored { chain, time, strict, keyspaces, omitted, adapted, took: started.elapsed() })
 }
 
@@ -135,7 +137,7 @@ async fn plan(archive: &Archive, options: &RestoreOptions) -> Result<Plan> {
         return invalid("--exclude leaves nothing");
     }
     if options.rename.is_some() && plan.keyspaces.len() > 1 {
-        return invalid("--as needs a single keyspace, chosen with --keyspace");
+        return invalid("--as needs a single keyspace, chosen with --keyspaces");
     }
     // The CRDT copy may be older than the manifest whose omissions the plan has.
     for keyspace in &plan.keyspaces {

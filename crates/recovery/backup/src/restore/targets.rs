@@ -62,15 +62,19 @@ impl<'a> Targets<'a> {
                     target.unfinished = true;
                     notices.push(format!("the unfinished restore of keyspace {name} starts again"));
                 }
-                KeyspaceMode::Active if !has_keys(self.cluster, &keyspace).await? => {}
-                KeyspaceMode::Active => obstacles.push(format!("keyspace {name} is not empty")),
+                // A node that fails within `SetMode` can leave a keyspace read-only.
+                KeyspaceMode::Active | KeyspaceMode::ReadOnly => {
+                    if has_keys(self.cluster, &keyspace).await? {
+                        obstacles.push(format!("keyspace {name} is not empty"));
+                    }
+                }
                 _ => obstacles.push(format!("keyspace {name} has the mode {}", mode.name())),
             }
         }
         if !obstacles.is_empty() {
             return Err(Error::Refused(format!(
                 "{}, and a restore never overwrites data; restore into a new cluster, under \
-                 another name with --keyspace NAME --as NEW, or use --exclude",
+                 another name with --keyspaces NAME --as NEW, or use --exclude",
                 obstacles.join(", ")
             )));
         }

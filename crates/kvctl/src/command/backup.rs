@@ -1,0 +1,282 @@
+//! `backup`: creates, checks, prunes and restores backups.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use quorate_archive::{Archive, ChainState, Error as ArchiveError, PrunePolicy};
+use quorate_backup::{Backup, CreateOptions, Error, RestoreOptions, Schedule};
+use quorate_client::escape::controls;
+use quorate_transfer::{Cluster, Error as TransferError};
+
+pub use self::args::BackupCommand;
+use self::args::{CreateArgs, LocationArgs, PruneArgs, RestoreArgs};
+use self::progress::{Progress, rate};
+use crate::cli::Format;
+use crate::cli::history::NOW;
+use crate::context::Context;
+use crate::duration;
+use crate::exit::Exit;
+use crate::failure::{Failure, Result};
+use crate::output::Output;
+use crate::output::describe::{log_time, plural};
+use crate::output::json::Object;
+
+mod args;
+mod print;
+mod progress;
+
+const DRY_RUN: &str = "dry run: nothing was changed";
+
+pub async fn run(context: &mut Context, command: BackupCommand) -> Result<Exit> {
+    match command {
+        BackupCommand::Create(args) => Box::pin(create(context, &args)).await,
+        BackupCommand::List { all, location } => list(context, &location.open()?, all).await,
+        BackupCommand::Verify { chain, location } => {
+            verify(context, &location.open()?, chain.as_deref()).await
+        }
+        BackupCommand::Prune(args) => prune(context, &args).await,
+        BackupCommand::Restore(args) if args.abandon => Box::pin(abandon(context, &args)).await,
+        BackupCommand::Restore(args) => restore(context, &args).await,
+        BackupCommand::Release(location) => release(context, &location).await,
+    }
+}
+
+fn cluster(context: &Context) -> Cluster {
+    // A copy can outlast a login.
+    context.run_indefinitely();
+    let cluster = Cluster::new(context.client.clone());
+    match context.global.timeout {
+        Some(timeout) => cluster.with_patience(timeout),
+        None => cluster,
+    }
+}
+
+async fn create(context: &mut Context, args: &CreateArgs) -> Result<Exit> {
+    let (archive, cluster) = (args.location.open()?, cluster(context));
+    let options = CreateOptions {
+        location: args.location.id(),
+        selection: args.selection.resolve(context)?,
+        incremental: args.incremental || args.follow,
+        causal: args.causal,
+        rate_limit: args.rate_limit.unwrap_or(0),
+        hold: (!args.no_hold).then_some(args.hold),
+    };
+    context.interrupt.defer_first_signal();
+    let (progress, stop) = (Progress::new(context.global.output), context.interrupt.first());
+    let output = RefCell::new(Output::stdout(context.global.output.or(Some(Format::Table))));
+    if !args.follow {
+        let backup = quorate_backup::create(&cluster, &archive, &options, &progress, stop).await?;
+        progress.end();
+        print::created(&mut output.borrow_mut(), &backup)?;
+        context.explain(format!(
+            "backed up {} in {}, at {}",
+            print::names(&backup.manifest).join(", "),
+            duration::format_rounded(backup.took),
+            rate(print::size(&backup.manifest), backup.took),
+        ));
+        remarks(&backup, args.hold).iter().for_each(|line| context.explain(line));
+        return Ok(Exit::Done);
+    }
+
+    let previous = RefCell::new(Vec::new());
+    let stored = |backup: &Backup| {
+        if !backup.periodic {
+            progress.end();
+        }
+        progress.suspend(|| {
+            // The backups matter more than their log.
+            let _ = print::created(&mut output.borrow_mut(), backup);
+            let lines = remarks(backup, args.hold);
+            let said = previous.replace(lines.clone());
+            lines.iter().filter(|line| !said.contains(line)).for_each(|line| context.explain(line));
+        });
+    };
+    let CreateArgs { interval, crdt_interval, full_every, .. } = *args;
+    let schedule = Schedule { interval, crdt_interval, full_every };
+    let Err(error) =
+        quorate_backup::follow(&cluster, &archive, &options, schedule, &progress, &stored, stop)
+            .await;
+    Err(error.into())
+}
+
+/// Describes what a backup lacks, and what it leaves in the cluster.
+fn remarks(backup: &Backup, ttl: Duration) -> Vec<String> {
+    let omitted = print::omissions(&backup.manifest.omitted).into_iter();
+    let hold = backup.hold.as_ref().map(|name| {
+        format!(
+            "hold {name} keeps changes for the next increment for {}, within --retention-bytes; \
+             see --no-hold and kvctl backup release",
+            duration::format_rounded(ttl).trim_end_matches(" 0 min").trim_end_matches(" 0 s"),
+        )
+    });
+    omitted.map(|omission| format!("left out: {omission}")).chain(hold).collect()
+}
+
+async fn list(context: &mut Context, archive: &Archive, all: bool) -> Result<Exit> {
+    let chains = archive.list().await?;
+    if chains.is_empty() {
+        context.explain(format!("{archive} has no backups"));
+    }
+    for chain in &chains {
+        match &chain.state {
+            ChainState::Damaged(error) => context.remark(controls(error.to_string())),
+            ChainState::Complete if all => {
+                print::backups(&mut context.output, &archive.manifests(&chain.name).await?)?;
+            }
+            _ => {}
+        }
+    }
+    if !all {
+        print::chains(&mut context.output, &chains)?;
+    }
+    Ok(Exit::Done)
+}
+
+async fn verify(context: &mut Context, archive: &Archive, chain: Option<&str>) -> Result<Exit> {
+    let progress = Progress::new(context.global.output);
+    let result = archive.verify(chain, &|done, total| progress.set(done, total)).await?;
+    progress.end();
+    let findings = result.chains.iter().flat_map(|report| &report.findings);
+    let mut problems = Vec::from_iter(findings.map(|finding| controls(finding.to_string())));
+    if problems.is_empty() && !result.is_ok() {
+        problems.push(format!("{archive} has no complete backup"));
+    }
+    let printed = print::verified(&mut context.output, &result, &problems);
+    let printed = printed.and_then(|()| context.output.flush());
+    if !problems.is_empty() {
+        // A closed pipe would turn a plain exit code into success.
+        problems.iter().for_each(|problem| context.explain(problem));
+        let found = plural(problems.len() as u64, "problem");
+        return Err(Failure::new(Exit::No, format!("found {found}")));
+    }
+    printed?;
+    context.explain("every complete backup is intact");
+    Ok(Exit::Done)
+}
+
+async fn prune(context: &mut Context, args: &PruneArgs) -> Result<Exit> {
+    let PruneArgs { keep, older_than, grace, dry_run, .. } = *args;
+    let policy = PrunePolicy { keep: keep.map(usize::from), older_than, grace, dry_run };
+    let chains = args.location.open()?.prune(&policy).await?;
+    print::pruned(&mut context.output, &chains, dry_run)?;
+    context.output.flush()?;
+    if keep.is_none() && older_than.is_none() {
+        context.explain("complete chains are removed only with --keep or --older-than");
+    }
+    if dry_run {
+        context.explain(DRY_RUN);
+    }
+    Ok(Exit::Done)
+}
+
+async fn restore(context: &mut Context, args: &RestoreArgs) -> Result<Exit> {
+    let archive = args.s3.open(args.location.as_deref().unwrap_or_default())?;
+    let options = RestoreOptions {
+        at: args.at.filter(|time| *time != NOW),
+        chain: args.chain.clone(),
+        selection: args.selection.resolve(context)?,
+        rename: args.rename.clone(),
+        keep_leased: args.keep_leased,
+        ignore_placement: args.ignore_placement,
+        rate_limit: args.rate_limit.unwrap_or(0),
+        dry_run: args.dry_run,
+    };
+    context.interrupt.defer_first_signal();
+    let (progress, stop) = (Progress::new(context.global.output), context.interrupt.first());
+    let result =
+        quorate_backup::restore(&cluster(context), &archive, &options, &progress, stop).await?;
+    progress.end();
+
+    let mut omitted = print::omissions(&result.omitted);
+    omitted.extend(print::leased_keys(&result).filter(|_| args.keep_leased.is_none()));
+    print::restored(&mut context.output, &result, &omitted, args.dry_run)?;
+    context.output.flush()?;
+    omitted.iter().for_each(|omission| context.explain(format!("left out: {omission}")));
+    result.adapted.iter().for_each(|line| context.explain(controls(line.clone())));
+    let expired = result.keyspaces.iter().map(|keyspace| keyspace.expired).sum();
+    if expired > 0 {
+        let keys = plural(expired, "key");
+        context.explain(format!("{keys} with a deadline in the past will expire at once"));
+    }
+    context.explain(match args.dry_run {
+        true => DRY_RUN.to_owned(),
+        false => format!(
+            "restored {} as of {} in {}",
+            plural(result.keyspaces.len() as u64, "keyspace"),
+            log_time(result.time),
+            duration::format_rounded(result.took),
+        ),
+    });
+    Ok(Exit::Done)
+}
+
+async fn abandon(context: &mut Context, args: &RestoreArgs) -> Result<Exit> {
+    let selection = args.selection.resolve(context)?;
+    let names = quorate_backup::abandon(&cluster(context), &selection).await?;
+    print::keyspaces(&mut context.output, &names, Object::new().with("abandoned", &*names))?;
+    context.output.flush()?;
+    context.explain(match names.len() {
+        0 => "no keyspace is being restored".to_owned(),
+        count => format!("emptied and activated {}", plural(count as u64, "keyspace")),
+    });
+    Ok(Exit::Done)
+}
+
+async fn release(context: &mut Context, location: &LocationArgs) -> Result<Exit> {
+    let names = quorate_backup::release(&cluster(context), location.id()).await?;
+    let hold = location.id().hold_prefix();
+    let json = Object::new().with("hold", &*hold).with("keyspaces", &*names);
+    print::keyspaces(&mut context.output, &names, json)?;
+    context.output.flush()?;
+    context.explain(match names.is_empty() {
+        true => format!("no keyspace has the hold {hold}"),
+        false => format!("released the hold {hold}"),
+    });
+    Ok(Exit::Done)
+}
+
+impl From<ArchiveError> for Failure {
+    fn from(error: ArchiveError) -> Failure {
+        use ArchiveError::*;
+        let exit = match error {
+            Invalid(_) | NotFound(_) | NotCovered(_) => Exit::Usage,
+            Conflict(_) | Store(_) => Exit::Unavailable,
+            Damaged { .. } | NewerFormat { .. } | Denied(_) => Exit::Refused,
+        };
+        Failure::new(exit, controls(error.to_string()))
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        let advise = |failure: Failure, advice| Failure {
+            message: format!("{}; {advice}", failure.message),
+            ..failure
+        };
+        let exit = match error {
+            Error::Invalid(_) => Exit::Usage,
+            Error::Refused(_) => Exit::Refused,
+            Error::Aborted(_) => Exit::Unavailable,
+            Error::Interrupted => Exit::Interrupted,
+            Error::Archive(error) => return error.into(),
+            Error::Cluster(error @ TransferError::Placement { .. }) => {
+                return advise(error.into(), "label the nodes, or use --ignore-placement");
+            }
+            Error::Cluster(error) => return error.into(),
+            Error::Unfinished(error)
+                if matches!(*error, Error::Archive(ArchiveError::Damaged { .. })) =>
+            {
+                let advice = "kvctl backup verify shows what is intact. The keyspaces refuse \
+                    requests until you restore another --chain, an earlier --at or another copy, \
+                    or run kvctl backup restore --abandon";
+                return advise((*error).into(), advice);
+            }
+            Error::Unfinished(error) => {
+                let advice = "the keyspaces of an unfinished restore refuse requests until you \
+                    repeat the command, or run kvctl backup restore --abandon";
+                return advise((*error).into(), advice);
+            }
+        };
+        Failure::new(exit, controls(error.to_string()))
+    }
+}

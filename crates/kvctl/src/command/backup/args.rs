@@ -1,0 +1,294 @@
+//! The arguments of `backup`.
+
+use std::ffi::{OsStr, OsString};
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use quorate_archive::{Archive, S3Options, Selection};
+use quorate_backup::LocationId;
+use quorate_client::keyspace::is_valid_name;
+
+use crate::cli::history::parse_time;
+use crate::context::Context;
+use crate::duration::{parse, parse_positive, parse_ttl};
+use crate::failure::{Failure, Result};
+
+/// Subcommands of `backup`.
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Back up keyspaces at one consistent cut
+    Create(CreateArgs),
+    /// List the chains of backups, and the times that they cover
+    List {
+        /// List each backup instead of each chain
+        #[arg(long)]
+        all: bool,
+        #[command(flatten)]
+        location: LocationArgs,
+    },
+    /// Check every object; exit code 1 if one is damaged or no backup is complete
+    Verify {
+        /// Only this chain
+        #[arg(long, value_name = "CHAIN")]
+        chain: Option<String>,
+        #[command(flatten)]
+        location: LocationArgs,
+    },
+    /// Delete old chains, and the remains of interrupted backups
+    Prune(PruneArgs),
+    /// Restore keyspaces that are absent or empty
+    Restore(RestoreArgs),
+    /// Stop keeping changes for a location's next increment
+    Release(LocationArgs),
+}
+
+/// Arguments of `backup create`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+A chain is a full backup and its increments. It restores any time from its first cut to its last.
+If an increment is impossible, kvctl says why and takes a full backup.
+Users and roles are not included; see kvctl auth export.
+
+Examples:
+  kvctl backup create ./backups
+  kvctl backup create ./backups --incremental
+  kvctl backup create s3://bucket/prod --follow --exclude cache")]
+pub struct CreateArgs {
+    #[command(flatten)]
+    pub selection: SelectionArgs,
+
+    /// Store only the changes since the last backup, by default of the same keyspaces
+    #[arg(long)]
+    pub incremental: bool,
+
+    /// Take increments until interrupted, and wait out outages
+    #[arg(long)]
+    pub follow: bool,
+
+    /// Time between the increments of --follow
+    #[arg(long, value_name = "DURATION", value_parser = parse_positive)]
+    #[arg(default_value = "10s", requires = "follow")]
+    pub interval: Duration,
+
+    /// Time between the copies of CRDT keyspaces with --follow
+    #[arg(long, value_name = "DURATION", value_parser = parse_positive)]
+    #[arg(default_value = "1h", requires = "follow")]
+    pub crdt_interval: Duration,
+
+    /// Time after which --follow starts a new chain
+    #[arg(long, value_name = "DURATION", value_parser = parse_positive)]
+    #[arg(default_value = "24h", requires = "follow")]
+    pub full_every: Duration,
+
+    /// Never delay writers for a strict cut; clock skew can reorder the last unrelated writes
+    #[arg(long)]
+    pub causal: bool,
+
+    /// How long the cluster keeps changes for the next increment
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl, default_value = "72h")]
+    pub hold: Duration,
+
+    /// Keep no changes after this backup
+    #[arg(long, conflicts_with = "hold")]
+    pub no_hold: bool,
+
+    /// Read at most SIZE per second, such as 20MiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    pub rate_limit: Option<u64>,
+
+    #[command(flatten)]
+    pub location: LocationArgs,
+}
+
+/// Arguments of `backup prune`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Chains are counted for each cluster and selection of keyspaces, and the newest is always kept.
+With both --keep and --older-than, a chain is deleted only if both allow it.")]
+pub struct PruneArgs {
+    /// Delete all but the newest N chains
+    #[arg(long, value_name = "N", value_parser = parse_keep)]
+    pub keep: Option<NonZeroUsize>,
+
+    /// Delete the chains that ended more than DURATION ago
+    #[arg(long, value_name = "DURATION", value_parser = parse)]
+    pub older_than: Option<Duration>,
+
+    /// Time without writes after which an unfinished backup counts as interrupted; too short a
+    /// time can fail a running backup
+    #[arg(long, value_name = "DURATION", value_parser = parse, default_value = "24h")]
+    pub grace: Duration,
+
+    /// Show what would happen without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+
+    #[command(flatten)]
+    pub location: LocationArgs,
+}
+
+/// Arguments of `backup restore`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+A restore never overwrites data. Its keyspaces refuse requests until all of them are complete.
+After an interruption, repeat the command or use --abandon.
+
+Examples:
+  kvctl --endpoints NEW backup restore ./backups
+  kvctl backup restore ./backups --at 2031-05-01T12:00:00Z --keyspaces orders --as orders-old")]
+pub struct RestoreArgs {
+    /// A directory, or s3://BUCKET/PREFIX
+    #[arg(required_unless_present = "abandon")]
+    pub location: Option<OsString>,
+
+    /// Restore the state at TIME: a cut, an RFC 3339 time, or a duration ago such as 5m [default:
+    /// the last backup]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub at: Option<u64>,
+
+    /// Use this chain; needed if the location has backups of several clusters
+    #[arg(long, value_name = "CHAIN")]
+    pub chain: Option<String>,
+
+    #[command(flatten)]
+    pub selection: SelectionArgs,
+
+    /// Restore a single keyspace under this name
+    #[arg(long = "as", value_name = "NAME", value_parser = parse_name)]
+    pub rename: Option<String>,
+
+    /// Also restore the keys that had a lease, to expire TTL after their import
+    #[arg(long, value_name = "TTL", value_parser = parse_ttl)]
+    pub keep_leased: Option<Duration>,
+
+    /// Drop the placement rules that this cluster's labels cannot meet
+    #[arg(long)]
+    pub ignore_placement: bool,
+
+    /// Read at most SIZE per second, such as 20MiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    pub rate_limit: Option<u64>,
+
+    /// Check the cluster and read the backup without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+
+    /// Empty the keyspaces of unfinished restores, and make them usable
+    #[arg(long)]
+    #[arg(conflicts_with_all = ["location", "at", "chain", "rename", "keep_leased", "dry_run"])]
+    pub abandon: bool,
+
+    #[command(flatten)]
+    pub s3: S3Args,
+}
+
+/// The options that choose keyspaces.
+#[derive(Debug, Args)]
+pub struct SelectionArgs {
+    /// Only these keyspaces, and that of --keyspace; KVCTL_KEYSPACE is ignored [default: all]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = parse_name)]
+    keyspaces: Vec<String>,
+
+    /// Leave out these keyspaces
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = parse_name)]
+    exclude: Vec<String>,
+}
+
+impl SelectionArgs {
+    /// Returns the selection. A variable that was set for other commands must not narrow it.
+    pub fn resolve(&self, context: &Context) -> Result<Selection> {
+        let mut keyspaces = self.keyspaces.clone();
+        match &context.global.keyspace {
+            Some(name) if !context.global.keyspace_is_inherited => keyspaces
+                .push(parse_name(name).map_err(|it| Failure::usage(format!("--keyspace: {it}")))?),
+            Some(_) if keyspaces.is_empty() => {
+                context.remark("KVCTL_KEYSPACE is ignored; choose keyspaces with --keyspaces");
+            }
+            _ => {}
+        }
+        keyspaces.sort();
+        keyspaces.dedup();
+        Ok(Selection { keyspaces, exclude: self.exclude.clone() })
+    }
+}
+
+/// Where backups are stored.
+#[derive(Debug, Args)]
+pub struct LocationArgs {
+    /// A directory, or s3://BUCKET/PREFIX
+    location: OsString,
+
+    #[command(flatten)]
+    s3: S3Args,
+}
+
+impl LocationArgs {
+    pub fn open(&self) -> Result<Archive> {
+        self.s3.open(&self.location)
+    }
+
+    pub fn id(&self) -> LocationId {
+        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let inherited = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"].into_iter().find_map(variable);
+        LocationId::new(&self.location, self.s3.s3_endpoint.as_deref().or(inherited.as_deref()))
+    }
+}
+
+/// The options for an S3-compatible store.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "For s3:// locations")]
+pub struct S3Args {
+    /// URL of an S3-compatible server (default: AWS_ENDPOINT_URL, or Amazon S3)
+    #[arg(long, value_name = "URL")]
+    s3_endpoint: Option<String>,
+
+    /// Region of the bucket (default: AWS_REGION)
+    #[arg(long, value_name = "REGION")]
+    s3_region: Option<String>,
+
+    /// Trust the CA certificates in this PEM file
+    #[arg(long, value_name = "FILE")]
+    s3_ca_file: Option<PathBuf>,
+
+    /// AWS credentials file (default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or
+    /// ~/.aws/credentials)
+    #[arg(long, value_name = "FILE")]
+    s3_credentials_file: Option<PathBuf>,
+
+    /// Profile in the credentials file
+    #[arg(long, value_name = "NAME")]
+    s3_profile: Option<String>,
+
+    /// Use the credentials of this cloud instance
+    #[arg(long)]
+    s3_instance_credentials: bool,
+}
+
+impl S3Args {
+    pub fn open(&self, location: &OsStr) -> Result<Archive> {
+        let options = S3Options {
+            endpoint: self.s3_endpoint.clone(),
+            region: self.s3_region.clone(),
+            ca_file: self.s3_ca_file.clone(),
+            credentials_file: self.s3_credentials_file.clone(),
+            profile: self.s3_profile.clone(),
+            instance_credentials: self.s3_instance_credentials,
+        };
+        Ok(Archive::open(location, &options)?)
+    }
+}
+
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    let expected = "expected a keyspace name of 1 to 64 characters from a-z, 0-9, - and _";
+    if is_valid_name(text) { Ok(text.to_owned()) } else { Err(expected) }
+}
+
+fn parse_rate(text: &str) -> Result<u64, String> {
+    quorate_units::parse_size(text.strip_suffix("/s").unwrap_or(text))
+}
+
+fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
+    text.parse().map_err(|_| "expected a number of chains, at least 1")
+}
