@@ -185,6 +185,7 @@ async fn kvctl_shows_modes_and_leaves_only_the_safe_ones() {
     assert_eq!(stepper.kill_at(1, &mut freeze).unwrap(), "after SetMode");
     assert_eq!(show()["mode"], "read-only");
     assert_eq!(stepper.kill_at(2, &mut freeze), None);
+    assert!(kvctl(&nodes, "status").contains("keyspace default is in read-only mode"));
     assert!(kvctl_fails(&nodes, "put k v", 5).contains("kvctl keyspace mode"));
     assert_eq!(kvctl(&nodes, "keyspace mode default active"), "keyspace default is active");
     kvctl(&nodes, "put k v");
@@ -202,5 +203,6 @@ async fn kvctl_shows_modes_and_leaves_only_the_safe_ones() {
             kvctl_fails(&nodes, &format!("keyspace mode default {wanted}"), 5);
         }
         assert!(kvctl(&nodes, "keyspaces").contains(mode.name()));
+        assert_eq!(kvctl_json(&nodes, "status")["inactive_keyspaces"]["default"], mode.name());
     }
 }

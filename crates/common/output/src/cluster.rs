@@ -14,8 +14,8 @@ use crate::duration;
 use crate::encoding::escape;
 use crate::format::Format;
 use crate::view::{ClusterView, META, NodeView, node_names};
-use crate::wire::std_duration;
 use crate::wire::{DiskLevel, DiskStatus, GetStatusResponse, NodePhase, ReplicaRole};
+use crate::wire::{KeyspaceMode, std_duration};
 
 mod gossip;
 mod shards;
@@ -40,8 +40,14 @@ impl Output {
     /// Prints `status`: the summary, the problems, then the nodes.
     pub fn status(&mut self, view: &ClusterView) -> io::Result<()> {
         let problems = view.problems();
+        // These refuse writes on purpose, so they are not problems.
+        let keyspaces = view.map.iter().flat_map(|map| map.all_keyspaces());
+        let inactive = keyspaces.filter(|it| it.mode() != KeyspaceMode::Active);
+        let inactive =
+            Vec::from_iter(inactive.map(|it| (escape(it.name.as_bytes()), it.mode().name())));
         match self.format_or(Format::Table) {
             Format::Json => {
+                let modes = (!inactive.is_empty()).then(|| Value::from_iter(inactive));
                 let value = Object::new()
                     .with("summary", view.summary())
                     .with("healthy", view.healthy())
@@ -49,12 +55,14 @@ impl Output {
                     .with("serving", view.serving())
                     .with("problems", problems)
                     .with("nodes", nodes_json(view))
+                    .with_some("inactive_keyspaces", modes)
                     .with_some("fault_tolerance", tolerance::json(view));
                 self.json(&value.into())
             }
             Format::Raw => self.line(view.summary()),
             Format::Tsv => {
                 self.fields(&["summary", &view.summary()])?;
+                inactive.iter().try_for_each(|(name, mode)| self.fields(&["mode", name, mode]))?;
                 problems
                     .iter()
                     .try_for_each(|problem| self.fields(&["problem", &escape(problem.as_bytes())]))
@@ -65,6 +73,10 @@ impl Output {
                 self.line(painted(severity, &view.summary(), color))?;
                 for problem in &problems {
                     let line = format!("  • {}", escape(problem.as_bytes()));
+                    self.line(painted(Severity::Warning, &line, color))?;
+                }
+                for (name, mode) in &inactive {
+                    let line = format!("  • keyspace {name} is in {mode} mode");
                     self.line(painted(Severity::Warning, &line, color))?;
                 }
                 self.line("")?;
