@@ -237,6 +237,25 @@ fn recovery() {
 }
 
 #[test]
+#[ignore = "full tier"]
+fn disaster_recovery() {
+    let mut shell = cluster();
+    shell.run_with("docs/disaster-recovery.md", |shell, heading| {
+        match heading {
+            // The continuous backup and the rebuilt cluster are no longer needed.
+            "Verify and prune" | "Keep a standby" => shell.jobs.truncate(3),
+            "Promote after a loss" => shell.jobs[..3].iter().for_each(|it| it.signal(Signal::STOP)),
+            "Fail back" => {
+                shell.jobs[..3].iter().for_each(|node| node.signal(Signal::CONT));
+                assert_eq!(shell.jobs[4].wait_exit(), Exit::Code(5), "the mirror is fenced");
+            }
+            _ => {}
+        }
+        true
+    });
+}
+
+#[test]
 fn every_user_page_with_commands_has_a_test() {
     for path in page::all().into_iter().filter(|path| !path.contains("/internals/")) {
         let blocks = page::blocks(&page::read(&path));
