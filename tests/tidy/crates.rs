@@ -10,7 +10,9 @@ use super::sources::{assert_none, crate_name, crate_sources, hits, sources};
 
 /// For each crate, the workspace crates that it may depend on.
 const LAYERS: &[(&str, &str)] = &[
+    ("archive", "proto tls"),
     ("auth", "metrics proto tls token-bucket"),
+    ("backup", "archive client transfer"),
     ("bench", "client loadgen ports units"),
     ("bugs", ""),
     ("checker", ""),
@@ -29,7 +31,10 @@ const LAYERS: &[(&str, &str)] = &[
     ("gossip", "proto"),
     ("harness", "checker client ports proto tls units"),
     ("journal", "raft storage"),
-    ("kvctl", "auth client loadgen output platform records tls units"),
+    (
+        "kvctl",
+        "archive auth backup client loadgen mirror output platform records tls transfer units",
+    ),
     ("kvnode", "bugs config node platform proto tls"),
     ("lease", "metrics multiraft proto raft state-machine storage store txn"),
     (
@@ -39,6 +44,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     ("loadgen", "client"),
     ("metrics", "platform"),
+    ("mirror", "client transfer"),
     ("multiraft", "bugs metrics platform raft state-machine storage"),
     (
         "node",
@@ -74,6 +80,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("tests", "checker client harness proto"),
     ("tls", ""),
     ("token-bucket", ""),
+    ("transfer", "client placement token-bucket"),
     ("transport", "proto raft tls"),
     ("txn", "bugs proto state-machine"),
     ("units", ""),
