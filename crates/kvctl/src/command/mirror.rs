@@ -6,7 +6,9 @@ mod print;
 use std::cell::RefCell;
 use std::time::Duration;
 
-use quorate_mirror::{Error, Event, EventKind, Mirror, Promotable, Replace, Switchover};
+use quorate_mirror::{
+    Error, Event, EventKind, Mirror, Promotable, Replace, Switchover, with_source_flags,
+};
 use quorate_transfer::Cluster;
 
 pub use self::args::MirrorCommand;
@@ -140,10 +142,7 @@ fn mirror<'a>(
     args: SourceArgs,
     report: &'a dyn Fn(Event<'_>),
 ) -> Result<Mirror<'a>> {
-    let source = source(global, &args).map_err(|failure| Failure {
-        message: format!("source (--from and --from-*): {}", failure.message),
-        ..failure
-    })?;
+    let source = source(global, &args).map_err(of_source)?;
     Ok(Mirror {
         source,
         source_endpoints: args.from.join(","),
@@ -171,16 +170,20 @@ fn source(global: &GlobalArgs, args: &SourceArgs) -> Result<Cluster> {
     Ok(Cluster::new(client).with_patience(timeout))
 }
 
+fn of_source(failure: Failure) -> Failure {
+    Failure { message: format!("source: {}", with_source_flags(&failure.message)), ..failure }
+}
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        let (side, failure) = match error {
-            Error::Invalid(message) => return Failure::usage(message),
-            Error::Refused(_) | Error::Fenced => {
-                return Failure::new(Exit::Refused, error.to_string());
+        match error {
+            Error::Invalid(message) => Failure::usage(message),
+            Error::Refused(_) | Error::Fenced => Failure::new(Exit::Refused, error.to_string()),
+            Error::Source(error) => of_source(error.into()),
+            Error::Standby(error) => {
+                let failure = Failure::from(error);
+                Failure { message: format!("standby: {}", failure.message), ..failure }
             }
-            Error::Source(error) => ("source", Failure::from(error)),
-            Error::Standby(error) => ("standby", Failure::from(error)),
-        };
-        Failure { message: format!("{side}: {}", failure.message), ..failure }
+        }
     }
 }

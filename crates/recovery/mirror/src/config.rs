@@ -52,7 +52,7 @@ impl Mirror<'_> {
 pub enum Replace {
     /// Overwrite nothing.
     Nothing,
-    /// Overwrite the keyspaces if none of them has ever been a standby.
+    /// Overwrite the keyspaces if none of them has ever been a standby, and no source is empty.
     FirstStart,
     /// Overwrite them if they are still in the state whose refusal named this code.
     Confirmed(String),
@@ -74,6 +74,8 @@ pub struct Event<'a> {
 pub enum EventKind {
     /// Something is not mirrored.
     Omitted,
+    /// The standby's own data will be overwritten.
+    Replacing,
     /// A copy has started or made progress.
     Copying,
     /// A keyspace has a checkpoint, and follows the source's changes.
@@ -89,6 +91,7 @@ impl EventKind {
     pub fn name(self) -> &'static str {
         match self {
             Self::Omitted => "omitted",
+            Self::Replacing => "replacing",
             Self::Copying => "copying",
             Self::Following => "following",
             Self::Waiting => "waiting",

@@ -45,6 +45,23 @@ impl Error {
     }
 }
 
+/// Rewrites the advice in an error of the source, so that it names the source's flags.
+pub fn with_source_flags(message: &str) -> String {
+    let is_separator = |it: char| !it.is_ascii_alphanumeric() && it != '-' && it != '_';
+    let words = message.split_inclusive(is_separator).map(|word| {
+        match word.trim_end_matches(is_separator) {
+            "--cacert" | "--cert" | "--key" | "--crl" | "--server-name" | "--bearer-file" => {
+                word.replacen("--", "--from-", 1)
+            }
+            name @ ("KVCTL_BEARER_TOKEN" | "KVCTL_TOKEN") => {
+                word.replace(name, "--from-bearer-file")
+            }
+            _ => word.to_owned(),
+        }
+    });
+    words.collect()
+}
+
 fn reason(error: &TransferError) -> Option<Reason> {
     match error {
         TransferError::Client(error) => error.reason(),

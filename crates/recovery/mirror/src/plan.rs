@@ -1,7 +1,7 @@
 //! Decides which keyspaces a mirror may write to. Nothing here changes a cluster.
 
 use bytes::Bytes;
-use quorate_client::api::{CrdtType, KeyspaceMode, KeyspaceStatus, MapKeyspace, ReadLevel};
+use quorate_client::api::{CrdtType, KeyspaceMode, KeyspaceStatus, MapKeyspace};
 use quorate_client::keyspace::is_valid_name;
 use quorate_transfer::{DefineOptions, Error as TransferError};
 use xxhash_rust::xxh3::xxh3_64;
@@ -25,6 +25,8 @@ pub(crate) struct Pair {
     /// `None` if it must be created.
     pub target: Option<Target>,
     pub verdict: Verdict,
+    /// Whether the target is occupied and the source is empty, which suggests swapped endpoints.
+    pub would_erase: bool,
 }
 
 /// What a mirror may do with a [`Pair`].
@@ -93,13 +95,14 @@ impl Sites {
         let (standby, name) = (&self.standby.cluster, mirror.standby_name(&source.name));
         let target = survey.find(name).cloned();
         let mut verdict = judge(&self.source.history, &source, target.as_ref());
-        if verdict == Verdict::Start && target.as_ref().is_some_and(|it| !it.is_passive()) {
-            let scan = || standby.client().scan().keyspace(name).level(ReadLevel::Linearizable);
-            let first = standby.retry(|| scan().keys_only().limit(1).collect()).await;
-            if !first.map_err(Error::of_standby)?.is_empty() {
-                verdict = Verdict::Occupied("has keys");
-            }
+        if verdict == Verdict::Start
+            && target.as_ref().is_some_and(|it| !it.is_passive())
+            && !self.standby.is_empty(name).await.map_err(Error::of_standby)?
+        {
+            verdict = Verdict::Occupied("has keys");
         }
+        let would_erase = matches!(verdict, Verdict::Occupied(_))
+            && self.source.is_empty(&source.name).await.map_err(Error::of_source)?;
         if matches!(verdict, Verdict::Start | Verdict::Occupied(_)) {
             let options = define_options(mirror, target.as_ref());
             let options = DefineOptions { dry_run: true, ..options };
@@ -112,7 +115,7 @@ impl Sites {
                 Err(error) => return Err(Error::of_standby(error)),
             }
         }
-        Ok(Pair { source, status, target, verdict })
+        Ok(Pair { source, status, target, verdict, would_erase })
     }
 }
 
@@ -167,7 +170,8 @@ impl Pair {
             Verdict::Resume | Verdict::Start => None,
             Verdict::Occupied(state) => {
                 let name = &self.target.as_ref()?.keyspace.name;
-                Some(format!("the standby's keyspace {name} {state}"))
+                let warning = if self.would_erase { ", and the source's is empty" } else { "" };
+                Some(format!("the standby's keyspace {name} {state}{warning}"))
             }
             Verdict::Unfit(reason) => Some(reason.clone()),
             Verdict::Excluded(reason) => Some((*reason).to_owned()),
@@ -189,7 +193,9 @@ impl Pair {
 /// The code covers what distinguishes one conflict from the next: a keyspace can be promoted again
 /// only with a new standby epoch, and a recreated source has a new history or id.
 pub(crate) fn needed_consent(source_history: &Bytes, pairs: &[Pair]) -> Replace {
-    if pairs.iter().flat_map(|pair| &pair.target).all(|it| it.keyspace.standby_epoch == 0) {
+    let is_first =
+        pairs.iter().flat_map(|pair| &pair.target).all(|it| it.keyspace.standby_epoch == 0);
+    if is_first && !pairs.iter().any(|pair| pair.would_erase) {
         return Replace::FirstStart;
     }
     let mut state = source_history.to_vec();
@@ -216,7 +222,13 @@ mod tests {
         target.checkpoint.source_history = follows.into();
         let source = MapKeyspace::default();
         let verdict = judge(&"a".into(), &source, Some(&target));
-        Pair { source, status: KeyspaceStatus::default(), target: Some(target), verdict }
+        Pair {
+            source,
+            status: KeyspaceStatus::default(),
+            target: Some(target),
+            verdict,
+            would_erase: false,
+        }
     }
 
     #[test]

@@ -20,8 +20,9 @@ pub struct Promotion {
     pub keyspace: String,
     /// When the source had the promoted state, as a log time; `None` if it may never have had it.
     pub time: Option<u64>,
-    /// The number of keys that this command returned to that state.
-    pub reverted_keys: u64,
+    /// The number of keys that this command returned to that state; `None` if the keyspace had
+    /// already been promoted.
+    pub reverted_keys: Option<u64>,
 }
 
 /// Promotes the named keyspaces, or else all standbys, in one step.
@@ -95,7 +96,7 @@ pub(crate) async fn activate(
     let promotions = targets.into_iter().map(|target| Promotion {
         time: target.has_copy().then_some(target.checkpoint.source_time),
         keyspace: target.keyspace.name,
-        reverted_keys: reverted.next().unwrap_or_default(),
+        reverted_keys: reverted.next(),
     });
     Ok(promotions.collect())
 }

@@ -10,7 +10,7 @@ use quorate_transfer::Error::Unavailable;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::config::{EventKind, Mirror, Replace};
-use crate::error::{Error, Result, is_gone};
+use crate::error::{Error, Result, is_gone, with_source_flags};
 use crate::plan::{Pair, Sites, Verdict, needed_consent};
 use crate::session::{Session, Step};
 use crate::site::{TEN_YEARS, Target, age};
@@ -22,6 +22,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a step may take before the clusters are probed.
 const STALL_TIME: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a step may take without a report, while both clusters respond.
+const SLOW_STEP: Duration = Duration::from_secs(15);
 
 /// A switchover that has stored no checkpoint for this long is presumed dead. Fencing a live one
 /// is safe, but prolongs its outage.
@@ -86,23 +89,37 @@ async fn start<'a>(
     let (accepted, rejected): (Vec<_>, Vec<_>) = pairs
         .into_iter()
         .partition(|pair| pair.problem().is_none() || pair.is_occupied() && consent == *replace);
-    let hint = match &consent {
-        Replace::Confirmed(code) => format!("; to discard that data, pass --replace={code}"),
-        _ => "; to discard that data, pass --replace".to_owned(),
+    let (source, standby) = (&mirror.source_endpoints, &mirror.standby_endpoints);
+    let direction = format!(
+        ". Check the direction: this copies from {source} (--from) to {standby} (--endpoints)"
+    );
+    let flag = match &consent {
+        Replace::Confirmed(code) => format!("--replace={code}"),
+        _ => "--replace".to_owned(),
     };
+    let hint = format!("{direction}. To discard the data at {standby}, pass {flag}");
     let can_omit = mirror.keyspaces.is_empty() && !accepted.is_empty();
     let is_fatal = |pair: &&Pair| !(can_omit && (is_established || pair.is_excluded()));
     let problems = Vec::from_iter(rejected.iter().filter(is_fatal).filter_map(|pair| {
         Some(format!("cannot mirror {}: {}", pair.source.name, pair.problem()?))
     }));
     if !problems.is_empty() {
-        let hint = if rejected.iter().any(Pair::is_occupied) { &hint } else { "" };
+        let is_reversed = rejected.iter().any(|pair| pair.source.mode() == KeyspaceMode::Standby);
+        let hint = match rejected.iter().any(Pair::is_occupied) {
+            true => &hint,
+            false if is_reversed => &direction,
+            false => "",
+        };
         return Err(Error::Refused(problems.join("; ") + hint));
     }
     let message = "not mirrored: users and roles (kvctl auth export), leases, locks, keys with a \
                    lease, and later changes of keyspace settings";
     mirror.emit(EventKind::Omitted, None, message);
     rejected.iter().for_each(|pair| omitted.add(mirror, pair, &hint));
+    for pair in accepted.iter().filter(|pair| pair.is_occupied()) {
+        let message = format!("discarding the data at {standby} that differs from the source's");
+        mirror.emit(EventKind::Replacing, Some(&pair.source.name), &message);
+    }
     let mut session = Session::new(mirror, sites, false);
     session.attach(accepted).await?;
     Ok(session)
@@ -190,7 +207,7 @@ async fn monitored<T>(
     owned: &[u32],
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let mut reported = None;
+    let (started, mut reported) = (Instant::now(), None);
     let monitor = async {
         loop {
             sleep(STALL_TIME).await;
@@ -200,9 +217,11 @@ async fn monitored<T>(
             if keyspaces.any(|it| owned.contains(&it.id) && it.mode() != KeyspaceMode::Standby) {
                 return Error::Fenced;
             }
+            let source = source.map_err(|error| with_source_flags(&error));
             let (subject, detail) = match (&source, &standby) {
                 (Err(error), _) => ("the source", error.as_str()),
                 (_, Err(error)) => ("the standby", error.as_str()),
+                _ if started.elapsed() < SLOW_STEP => continue,
                 _ => ("shards", "some are slow, full, unavailable or being rebuilt (kvctl status)"),
             };
             if reported.replace(subject) != Some(subject) {

@@ -4,7 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use quorate_client::api::{
-    HoldRequest, KeyspaceMode, MapKeyspace, MirrorCheckpoint, RecordMirrorRequest, SetModeRequest,
+    HoldRequest, KeyspaceMode, MapKeyspace, MirrorCheckpoint, ReadLevel, RecordMirrorRequest,
+    SetModeRequest,
 };
 use quorate_client::keyspace::STANDBY_HOLD;
 use quorate_transfer::{Cluster, Error, Importer, LeasedKeys, Result, Source, mirror_min_revision};
@@ -99,6 +100,12 @@ impl Site {
 
     pub fn importer(&self, target: &Target) -> Importer {
         Importer::new(&self.cluster, target.keyspace.version(), LeasedKeys::Omit)
+    }
+
+    pub async fn is_empty(&self, keyspace: &str) -> Result<bool> {
+        let scan = || self.cluster.client().scan().keyspace(keyspace).keys_only().limit(1);
+        let first = self.cluster.retry(|| scan().level(ReadLevel::Linearizable).collect()).await?;
+        Ok(first.is_empty())
     }
 
     pub async fn survey(&self) -> Result<Survey> {

@@ -40,6 +40,7 @@ async fn each_side_gets_only_its_own_credentials() {
     let file = source.directory().join("token");
     std::fs::write(&file, token(&source, "reader", "mirror", hour).await).unwrap();
     let switchover = with("switchover", &anonymous(&source));
+    assert_has(&kvctl_fails(&standby, &switchover, 5), "(--from-cert, --from-key)");
     let as_reader = format!("{switchover} --from-bearer-file {}", file.display());
     let refusal = kvctl_fails(&standby, &as_reader, 5);
     for part in ["source: ", "reader", "changed the mode of neither side"] {

@@ -43,7 +43,7 @@ async fn a_round_trip_loses_no_write_and_repeats_no_revision() {
     assert_has(&fenced(mirror), "keys with a lease: 1 so far, such as \"lock\"");
     assert!(!accepts(&a.client(), "late").await);
     assert!(!a.client().get("lock").await.unwrap().found);
-    assert_has(&kvctl_fails(&b, &from(&a, "run --replace"), 5), "is itself a standby");
+    assert_has(&kvctl_fails(&b, &from(&a, "run --replace"), 5), "standby. Check the direction");
     assert_eq!(kvctl_json(&a, "mirror status")["promotable"], true);
     let second = counters(&b).await;
     bank.advance();
@@ -73,7 +73,7 @@ async fn a_promotion_in_mid_window_yields_a_snapshot_of_the_source() {
     bank.advance();
     assert_has(&kvctl_fails(&standby, &from(&source, "run"), 5), "default has keys");
 
-    drop(follow(&source, &standby, "--replace"));
+    follow(&source, &standby, "--replace").line(&["discarding the data"]);
     old.put("deadline", "new").await.unwrap();
     old.delete("deleted").await.unwrap();
     bank.advance();
@@ -102,6 +102,7 @@ async fn a_promotion_in_mid_window_yields_a_snapshot_of_the_source() {
     // Neither a repetition nor a supervisor's restart undoes a new write.
     assert!(accepts(&new, "new").await);
     assert_has(&kvctl_fails(&standby, "mirror promote", 0), "old primary was not stopped");
+    assert_has(&kvctl(&standby, "mirror promote"), "already promoted default");
     source.start_all().await;
     assert_has(&kvctl_fails(&standby, &from(&source, "run --replace"), 5), "was promoted");
     assert_has(&kvctl_fails(&standby, &from(&source, "switchover"), 5), "was promoted");

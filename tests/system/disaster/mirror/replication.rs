@@ -29,6 +29,9 @@ async fn a_mirror_follows_keys_and_keyspaces_until_another_starts() {
     ] {
         assert_has(&kvctl_fails(cluster, &from(&source, arguments), code), message);
     }
+    let swapped = kvctl_fails(&source, &from(&standby, "run --replace"), 5);
+    assert_has(&swapped, "the source's is empty. Check the direction");
+    assert_has(&swapped, &format!("at {}, pass --replace=", source.endpoints()));
     assert_has(&kvctl_fails(&standby, "mirror status", 1), "no standby keyspace");
     assert_has(&kvctl_fails(&standby, "mirror promote default", 5), "not a standby");
 

@@ -24,8 +24,8 @@ pub enum MirrorCommand {
     /// Copy keyspaces to a standby and keep them current, until interrupted
     #[command(after_help = RUN_NOTES)]
     Run {
-        /// Discard the data of the standby's keyspaces. If one has been a standby before, this
-        /// needs the code that the refusal prints
+        /// Discard the data of the standby's keyspaces. If one has been a standby before, or its
+        /// source is empty, this needs the code that the refusal prints
         #[arg(long, value_name = "CODE", require_equals = true)]
         replace: Option<Option<String>>,
         #[command(flatten)]

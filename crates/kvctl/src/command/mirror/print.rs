@@ -91,16 +91,23 @@ pub fn promotion(
 ) -> io::Result<()> {
     let Promotion { keyspace, time, reverted_keys } = promotion;
     let as_of = time.map(describe::log_time);
+    let (is_repeated, reverted_keys) = (reverted_keys.is_none(), reverted_keys.unwrap_or_default());
+    let already = if is_repeated { "already " } else { "" };
     match output.format_or(Format::Raw) {
         Format::Raw => output.line(match as_of {
-            Some(time) if is_switchover => format!("switched {keyspace} over as of {time}"),
-            Some(time) => format!("promoted {keyspace} as of {time}"),
-            None => format!("promoted {keyspace} in a state that the source may never have had"),
+            Some(time) if is_switchover => {
+                format!("{already}switched {keyspace} over as of {time}")
+            }
+            Some(time) => format!("{already}promoted {keyspace} as of {time}"),
+            None => format!(
+                "{already}promoted {keyspace} in a state that the source may never have had"
+            ),
         }),
         Format::Json => {
             let object = with_as_of(Object::new().with("keyspace", keyspace.as_str()), *time)
                 .with("consistent", time.is_some())
-                .with("reverted_keys", *reverted_keys)
+                .with("reverted_keys", reverted_keys)
+                .with("already_done", is_repeated)
                 .with("source_stopped", is_switchover);
             output.json(&object.into())
         }
