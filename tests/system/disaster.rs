@@ -3,14 +3,14 @@
 mod backups;
 mod bank;
 mod crdt;
+mod fixture;
 mod interrupted;
+mod mirror;
 mod modes;
 mod restores;
 mod revisions;
-mod mirror;
+mod s3;
 mod service;
 mod support;
 mod transfer;
 mod users;
-mod fixture;
-mod s3;

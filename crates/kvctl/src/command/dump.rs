@@ -142,7 +142,7 @@ impl Dump<'_> {
             None => write_record(&mut context.output.writer(), format, key, value, deadline)?,
             Some(DumpFile { writer, path, .. }) => {
                 write_record(writer, format, key, value, deadline)
-                    .map_err(|error| Failure::file(path, &error))?
+                    .map_err(|error| Failure::file(path, &error))?;
             }
         }
         self.count += 1;

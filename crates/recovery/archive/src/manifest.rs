@@ -77,7 +77,7 @@ impl Keyspace {
             Ok(Kind::Base) => self.base && !self.is_crdt(),
             Ok(Kind::Changes) => !self.is_crdt(),
             Ok(Kind::Crdt) => self.base && self.is_crdt(),
-            Err(_) => false,
+            Ok(Kind::Unspecified) | Err(_) => false,
         }
     }
 }

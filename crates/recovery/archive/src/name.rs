@@ -79,6 +79,7 @@ fn prefix(kind: Kind) -> &'static str {
         Kind::Base => "base",
         Kind::Changes => "changes",
         Kind::Crdt => "crdt",
+        Kind::Unspecified => "unknown",
     }
 }
 

@@ -267,7 +267,7 @@ impl Plan {
                 match object.kind() {
                     Kind::Changes => plan.changes.push(manifest.locate(object)),
                     Kind::Base | Kind::Crdt if is_whole => plan.base.push(manifest.locate(object)),
-                    Kind::Base | Kind::Crdt => {}
+                    Kind::Base | Kind::Crdt | Kind::Unspecified => {}
                 }
             }
             self.keyspaces.push(plan);

@@ -87,8 +87,5 @@ pub(crate) async fn wait_for_mode(
         |shard| ConfirmModeRequest { shard, mode_epoch, map_epoch: ctx.node_ctx.map.epoch() };
     let mut fanout = Fanout::new(ctx, context, context.remaining());
     let shards = fanout.call_every_shard(keyspace, mode_epoch, call).await?;
-    Ok(ModeStatus {
-        is_empty: shards.iter().all(|shard| shard.empty),
-        min_index: shards.iter().map(|shard| shard.index).min().unwrap_or(0),
-    })
+    Ok(ModeStatus { is_empty: shards.iter().all(|shard| shard.empty) })
 }

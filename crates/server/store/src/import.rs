@@ -10,8 +10,6 @@ use crate::context::RequestContext;
 pub struct ModeStatus {
     /// Whether none has a key or an exclusive intent.
     pub is_empty: bool,
-    /// The least applied index.
-    pub min_index: u64,
 }
 
 /// Imports rows, and observes changes of mode. Both follow elections, splits and merges.

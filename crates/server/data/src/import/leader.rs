@@ -91,7 +91,7 @@ impl LeaderCall for ConfirmModeRequest {
         }
         let empty = watermark.scan_conflicts(b"", b"").is_empty()
             && replica.shard.reader.status().counts.keys == 0;
-        Ok(ConfirmModeResponse { failure: None, empty, index: watermark.index })
+        Ok(ConfirmModeResponse { failure: None, empty })
     }
 }
 
