@@ -141,6 +141,10 @@ async fn increments_keep_their_selection_and_fall_back_to_full_backups() {
         assert_eq!(pruned["removed"], json!([first["chain"]]));
     }
     assert_eq!(chains(&cluster, &at).len(), 2);
+
+    let all = create("--causal");
+    create("--exclude app");
+    assert_eq!(create("--incremental")["chain"], all["chain"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

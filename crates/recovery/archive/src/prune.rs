@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use crate::archive::Archive;
 use crate::chain::{Chain, ChainState};
 use crate::error::{Error, Result};
+use crate::manifest::Manifest;
 use crate::name::Name;
 use crate::store::{Listing, sequences};
 use crate::time;
@@ -88,6 +89,15 @@ impl PrunePolicy {
     }
 }
 
+/// A backup omits a keyspace that is being restored, and that restore needs the older chain.
+fn supersedes(newer: &Manifest, older: &Chain) -> bool {
+    let lacks = |name: &String| {
+        newer.omitted.iter().any(|it| it.name == *name)
+            && newer.keyspaces.iter().all(|it| it.definition.name != *name)
+    };
+    !older.last.iter().flat_map(|last| &last.keyspaces).any(|it| lacks(&it.definition.name))
+}
+
 fn has_age(time: SystemTime, age: Duration) -> bool {
     time.elapsed().unwrap_or_default() >= age
 }
@@ -108,18 +118,21 @@ impl Archive {
         let mut chains = self.list().await?;
         let (mut intact, mut reports) = (HashMap::new(), Vec::new());
         while let Some(mut chain) = chains.pop() {
-            let newer = intact.entry(group(&chain)).or_insert(0);
+            let successors: &mut Vec<Manifest> = intact.entry(group(&chain)).or_default();
+            let newer = successors.iter().filter(|it| supersedes(it, &chain)).count();
             let mut deleted = self.store.list(&chain.name).await?;
-            let (mut removed, mut reason) = policy.decide(&chain, &deleted, *newer);
+            let (mut removed, mut reason) = policy.decide(&chain, &deleted, newer);
             if removed && !policy.dry_run && !self.remove(&chain, policy).await? {
                 (removed, reason) = (false, IN_PROGRESS);
             }
             if !removed {
-                let read_data = *newer == 0
+                let read_data = newer == 0
                     && policy.removes_chains()
                     && chains.iter().any(|older| group(older) == group(&chain));
                 deleted = self.clean(&mut chain, &deleted, policy, read_data).await?;
-                *newer += usize::from(chain.state == ChainState::Complete);
+                if chain.state == ChainState::Complete {
+                    successors.extend(chain.last.clone());
+                }
             }
             let bytes = deleted.values().fold(0, |sum, entry| entry.size.saturating_add(sum));
             reports.push(Pruned { chain, removed, reason, objects: deleted.len() as u64, bytes });

@@ -201,7 +201,9 @@ async fn resolve_selection(
         // A one-off backup of some keyspaces must not narrow the scheduled backups of all.
         let own =
             heads(archive).await?.into_iter().filter(|it| it.source.cluster == source.cluster);
-        let newest = own.max_by_key(|head| (head.selection.keyspaces.is_empty(), head.time));
+        let newest = own.max_by_key(|Manifest { selection, time, .. }| {
+            (selection.keyspaces.is_empty(), selection.exclude.is_empty(), *time)
+        });
         selection = newest.map(|head| head.selection).unwrap_or_default();
     }
     let coverage = Coverage::read(cluster, &selection, &[]).await?;

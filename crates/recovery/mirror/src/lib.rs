@@ -1,8 +1,8 @@
 //! Active-passive replication of keyspaces, through the public API of two clusters.
 //!
-//! [`run`] copies the source and then applies its changes from cut to cut. After each window it
+//! [`run()`] copies the source and then applies its changes from cut to cut. After each window it
 //! stores a *checkpoint* in the standby: a time of each cluster at which their contents are equal.
-//! [`promote`] uses the standby's own change history to return to that state, so it needs no
+//! [`promote()`] uses the standby's own change history to return to that state, so it needs no
 //! source. [`Switchover`] exchanges the roles without losing a write.
 //!
 //! All state is in the clusters, so any command can be killed and repeated. Each one first raises

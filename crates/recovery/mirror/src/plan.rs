@@ -96,7 +96,7 @@ impl Sites {
         let target = survey.find(name).cloned();
         let mut verdict = judge(&self.source.history, &source, target.as_ref());
         if verdict == Verdict::Start
-            && target.as_ref().is_some_and(|it| !it.is_passive())
+            && target.is_some()
             && !self.standby.is_empty(name).await.map_err(Error::of_standby)?
         {
             verdict = Verdict::Occupied("has keys");

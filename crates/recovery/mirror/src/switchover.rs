@@ -64,7 +64,8 @@ impl<'a> Switchover<'a> {
             Stage::Committed => {
                 "The source is now a standby, and the other side may not accept writes yet. Both \
                  have every write up to the switchover. Repeat the command; if one side is lost, \
-                 run `kvctl mirror promote` on the other"
+                 run `kvctl mirror promote` on the other. The source may need \
+                 --accept-inconsistent, which loses nothing here"
             }
             Stage::Promoted => {
                 "The standby is now active, and the source is a standby. Repeat the command to \

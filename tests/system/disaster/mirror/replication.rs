@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use quorate_client::api::{KeyspaceMode, SetModeRequest};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::stepper::Stepper;
 use quorate_tests::{Exit, until_async};
 
 use super::{
-    accepts, assert_has, caught_up, consent, fenced, follow, from, kill_in_window, snapshot,
+    accepts, assert_has, caught_up, consent, definition, fenced, follow, from, kill_in_window,
+    snapshot,
 };
 use crate::disaster::support::{
     assert_same, command, contents, fill, kvctl, kvctl_fails, kvctl_json, spawn, two_clusters,
@@ -130,4 +132,22 @@ async fn a_wiped_source_does_not_erase_the_standby() {
 
     drop(follow(&source, &standby, consent(&refusal)));
     assert_eq!(contents(&standby.client()).await.len(), 0);
+}
+
+/// A switchover that is killed at its commit point leaves the old source in this state.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_without_a_checkpoint_is_not_erased() {
+    let (source, standby) = two_clusters().await;
+    let client = standby.client();
+    fill(&client, "key", 20).await;
+    let (keyspaces, mode) =
+        (vec![definition(&client).await.version()], KeyspaceMode::Standby.into());
+    let request = SetModeRequest { keyspaces, mode, replace: true, ..Default::default() };
+    client.set_mode(request).await.unwrap();
+
+    let mut mirror = spawn(&standby, &from(&source, "run"));
+    mirror.line(&["has keys"]);
+    assert_eq!(mirror.wait_exit(), Exit::Code(5));
+    kvctl(&standby, "mirror promote --accept-inconsistent");
+    assert_eq!(contents(&client).await.len(), 20);
 }

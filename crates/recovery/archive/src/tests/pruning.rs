@@ -54,6 +54,21 @@ async fn only_an_intact_chain_of_the_same_data_supersedes_another() {
 }
 
 #[tokio::test]
+async fn the_last_chain_with_an_omitted_keyspace_is_kept() {
+    let (archive, _) = Memory::archive();
+    chain(&archive, &[10]).await;
+    chain(&archive, &[20]).await;
+    let mut writer = create(&archive).await.unwrap();
+    let omitted = vec![Omission { name: "votes".into(), reason: "being restored".into() }];
+    writer.commit(Commit { omitted, ..cut(30, vec![keyspace(1, "shop", true)]) }).await.unwrap();
+    writer.finish().await;
+    assert_eq!(removed(&archive, keep(1)).await, [true, false, false]);
+
+    chain(&archive, &[40]).await;
+    assert_eq!(removed(&archive, keep(1)).await, [true, true, false]);
+}
+
+#[tokio::test]
 async fn a_running_backup_is_kept_and_a_stalled_one_cannot_commit() {
     let (archive, store) = Memory::archive();
     let old = chain(&archive, &[10]).await;
