@@ -131,9 +131,9 @@ async fn open(target: &Target<'_>, request: ExportCrdtRequest) -> Result<Pages, 
 
 async fn serve(local: Local<'_>) -> Result<Pages, Failure> {
     let exact = gather(&local).await;
-    // A replica that is behind may have only a part of a restore.
-    if !exact && mode::check_applied(&local, false).is_err() {
-        return Err(local.target.no_writer());
+    // The rows may be only a part of a restore. If this replica is behind, another may have all.
+    if let Err(failure) = mode::check_applied(&local, false) {
+        return Err(if exact { failure } else { local.target.no_writer() });
     }
     let Local { target, writer, .. } = local;
     let (schema, no_writer) = (target.schema, target.no_writer());

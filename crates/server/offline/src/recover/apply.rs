@@ -91,6 +91,7 @@ impl Recovery {
         // This also stops a running restore or mirror, whose earlier imports may be lost.
         for keyspace in map.keyspaces.iter_mut().filter(|keyspace| keyspace.mode_epoch > 0) {
             keyspace.mode_epoch += ID_JUMP;
+            keyspace.mode_change_id = 0;
         }
         let empty = self.shards.iter().filter(|(_, saved)| saved.is_none()).map(|(id, _)| *id);
         transactions::renew_owners(&mut map, &self.attempts(), &empty.collect());

@@ -142,7 +142,9 @@ impl ModeChange {
                 let now = map.keyspace(old.id).filter(|it| !it.is_dropping())?;
                 let frozen = (ReadOnly, old.mode_epoch + 1, self.request.change_id);
                 let is_frozen = (now.mode(), now.mode_epoch, now.mode_change_id) == frozen;
-                is_frozen.then(|| with_mode(now, old.mode(), &self.request))
+                // A new epoch also stops a change to read-only that is still in flight.
+                (is_frozen || now.mode_epoch == old.mode_epoch)
+                    .then(|| with_mode(now, old.mode(), &self.request))
             });
             Ok(reverted.collect())
         };
