@@ -175,7 +175,8 @@ async fn commands_follow_the_type_of_the_keyspace() {
 
     ok(&cluster, "keyspace alter ids --serve-unconfirmed");
     let shown = ok(&cluster, "keyspace show ids -o tsv");
-    assert_contains(&shown, "type\tgrow-set\nserve-unconfirmed\ttrue\n");
+    assert_contains(&shown, "type\tgrow-set\n");
+    assert_contains(&shown, "serve-unconfirmed\ttrue\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]

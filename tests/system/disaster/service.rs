@@ -155,7 +155,11 @@ async fn only_an_empty_keyspace_starts_to_accept_imports() {
         let old = node.keyspace("default").await.version();
         let write = async {
             sleep(delay).await;
-            put().await
+            // A shard asks for a retry while its mode lags behind the map's.
+            until_async("the write is decided", TIMEOUT, || async {
+                Some(put().await).filter(|put| !matches!(put, Err(Reason::NoLeader)))
+            })
+            .await
         };
         match tokio::join!(node.call(mode(&old, Restoring)), write) {
             (Ok(_), Err(Reason::WrongMode)) => {
