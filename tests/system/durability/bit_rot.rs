@@ -118,7 +118,7 @@ async fn rows_that_the_replay_skips_are_never_served_as_absent() {
     let dir = subject.path("sled");
     let database = quorate_storage::Database::open(&dir, Default::default()).expect("it opens");
     let tree = database.tree(b"s1/1").expect("the tree of the shard");
-    let (key, row) = tree.range::<&[u8]>(..).flatten().nth(30).expect("a row");
+    let (key, row) = tree.range::<&[u8]>(..).flatten().next().expect("a block of rows");
     tree.remove(&key).expect("a removal");
     database.sync().expect("a barrier");
     drop((tree, database));

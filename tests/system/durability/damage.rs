@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use futures::StreamExt;
 use quorate_client::Client;
 use quorate_proto::v1::{GetRequest, GetResponse, NodePhase, ReadLevel, Reason, ReplicaHealth};
-use quorate_storage::keys::{after_row, row_prefix};
+use quorate_storage::testing::rot;
 use quorate_storage::{
     Database, DatabaseOptions, NodeRecords, RecordLog, RecoveredGroup, RowKey, RowKind, Section,
     SectionKind, log_backend,
@@ -307,24 +307,18 @@ pub async fn read_at_3(cluster: &Cluster, key: &str) -> Option<bytes::Bytes> {
     (got.receipt?.node_id == 3).then_some(got.value)
 }
 
-/// Takes one row out of the state of a stopped node, so that only a comparison of the whole tree
+/// Renames one row in the state of a stopped node, so that only a comparison of the whole tree
 /// with its header finds it.
 pub fn lose(data: &Path, lost: &str) -> Database {
     let database =
         Database::open(&data.join("sled"), DatabaseOptions::default()).expect("it opens");
     let lost = RowKey::new(RowKind::User, 0, lost.as_bytes());
-    let mut removed = 0;
-    for name in database.tree_names().into_iter().filter(|name| name.starts_with(b"s")) {
-        let tree = database.tree(&name).expect("a tree");
-        let row = row_prefix(&lost)..after_row(&row_prefix(&lost));
-        let keys: Vec<_> = tree.range(row).map(|entry| entry.expect("an entry").0).collect();
-        for key in keys {
-            tree.remove(&key).expect("removed");
-            removed += 1;
-        }
-    }
-    assert_eq!(removed, 1, "the row was in one tree, in one version, in one piece");
-    database.sync().expect("written");
+    let mut renamed = lost.as_bytes().to_vec();
+    *renamed.last_mut().expect("a key") += 1;
+    let names = database.tree_names().into_iter().filter(|name| name.contains(&b'/'));
+    let trees = names.map(|name| database.tree(&name).expect("a tree"));
+    let changed = trees.filter(|tree| rot::rewrite(tree, lost.as_bytes(), &renamed) > 0);
+    assert_eq!(changed.count(), 1, "the row was in one tree");
     database
 }
 

@@ -91,7 +91,7 @@ async fn a_recovery_leaves_no_intent_blocked() {
     let text = inspect(&cluster, 1, "--output=text");
     assert!(text.contains("shard 1: intents 2, decisions 0, expiring keys 1"), "{text}");
     let report: Value = serde_json::from_str(&inspect(&cluster, 1, "--output=json")).expect("JSON");
-    assert_eq!(report["formats"]["shard_header"], 3);
+    assert_eq!(report["formats"]["shard_header"], 4);
     assert_eq!(report["pending"][0]["intents"], 2);
 
     // Shard 4 is lost entirely, and its transaction is only in the participant's log.

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Instant;
 
-use quorate_storage::testing::finish_frame;
+use quorate_storage::testing::rot;
 use quorate_storage::{Database, DatabaseOptions};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, Exit, until_async};
@@ -85,14 +85,7 @@ async fn a_byte_flipped_at_rest() {
     assert_eq!(cluster.stop(3), Exit::Code(0));
     let database = Database::open(&cluster.node(3).data.join("sled"), DatabaseOptions::default());
     let tree = database.expect("it opens").tree(b"s1/1").expect("the tree of the shard");
-    for (key, frame) in tree.range::<&[u8]>(..).flatten().collect::<Vec<_>>() {
-        let mut flipped = frame.to_vec();
-        places(&frame).for_each(|at| flipped[at] ^= 1);
-        // As if it had been flipped before its checksum was taken.
-        finish_frame(&mut flipped, 1).expect("a frame");
-        tree.insert(&key, &flipped).expect("written");
-    }
-    tree.database().sync().expect("written");
+    assert_eq!(rot::rewrite(&tree, RIGHT.as_bytes(), WRONG.as_bytes()), 1);
     drop(tree);
     cluster.start_all().await;
     is_found_and_repaired(&cluster).await;

@@ -82,7 +82,7 @@ async fn keyspaces_survive_a_restart_a_snapshot_and_a_recovery() {
         report["keyspaces"][1],
         json!({"id": 1, "name": "logs", "partitioner": "range", "shards": ids, "read_replicas": []})
     );
-    assert_eq!(report["formats"]["shard_header"], 2);
+    assert_eq!(report["formats"]["shard_header"], 4);
     assert!(!report.to_string().contains("secret"), "boundaries are user data: {report}");
 
     let plan = recover(&cluster, &["apply", "--accept-loss"], &[3], 0);

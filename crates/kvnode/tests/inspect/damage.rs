@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use quorate_storage::testing::rot;
 use quorate_storage::{Database, DatabaseOptions};
 use serde_json::{Value, json};
 
@@ -143,7 +144,7 @@ async fn a_damaged_row_names_its_tree_and_shard() {
     assert_eq!((&problem["file"], &problem["tree"]), (&json!("sled"), &json!("s1/1")), "{problem}");
     assert_eq!((&problem["kind"], &problem["shard"]), (&json!("damaged"), &json!(1)), "{problem}");
     let what = problem["what"].as_str().unwrap();
-    assert!(what.contains("a row of the state fails its checksum"), "{what}");
+    assert!(what.contains("a block of the state fails its checksum"), "{what}");
     let (damaged, before) = (group(&report, 1), group(&sound, 1));
     assert_eq!(damaged["health"], "damaged");
     assert_eq!(damaged["digest_computed"], Value::Null);
@@ -168,14 +169,12 @@ async fn a_damaged_header_of_a_shard_hides_no_log_of_it() {
 }
 
 #[tokio::test]
-async fn a_row_that_is_gone_differs_from_the_digest() {
+async fn a_row_that_has_changed_differs_from_the_digest() {
     let home = ended("sled").await;
     let database = Database::open(&home.path().join("data/sled"), DatabaseOptions::default());
     let database = database.unwrap();
     let tree = database.tree(b"s1/1").unwrap();
-    let key = tree.range::<&[u8]>(..).next().unwrap().unwrap().0;
-    tree.remove(&key).unwrap();
-    database.sync().unwrap();
+    assert!(rot::rewrite(&tree, VALUE.as_bytes(), VALUE.to_uppercase().as_bytes()) > 0);
     drop((tree, database));
     let (report, problem) = only_problem(home.path());
     let what = problem["what"].as_str().unwrap();

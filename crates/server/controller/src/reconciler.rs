@@ -13,6 +13,7 @@ use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, ReplicaId};
 use quorate_state_machine::voters_of;
 use quorate_storage::{
     Database, DiskLevel, NodeRecords, OpenHandles, OrphanTree, ShardInit, ShardSpan, StorageError,
+    TABLES_LEVEL,
 };
 use quorate_store::node_context::NodeContext;
 use tracing::{error, info};
@@ -76,6 +77,9 @@ impl ReplicaReconciler {
             return Ok(true);
         }
         crash_point(CrashPoint::MapStored);
+        if map.cluster_version >= TABLES_LEVEL {
+            self.database.enable_tables();
+        }
         self.child_builder.advance(map)?;
         let NodeContext { budget, engine, node, .. } = &*self.node_ctx;
         // Create children before removing parents: a local parent proves that its child never

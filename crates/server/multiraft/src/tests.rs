@@ -114,9 +114,12 @@ fn a_shard_that_refuses_its_checkpoint_does_not_keep_the_others_from_theirs() {
 fn a_checkpoint_that_finds_damage_stops_only_its_replica() {
     let node = small();
     let (damaged, sound) = (node.lead(GROUP, 1), node.lead(GroupId(2), 1));
-    // The second one leaves a version to be cleaned.
-    (0..2).for_each(|_| checkpoint(&node, &damaged));
+    checkpoint(&node, &damaged);
+    // The pin keeps a version of the first checkpoint from being cleaned after the second.
+    let pin = damaged.reader.pin_internal();
+    checkpoint(&node, &damaged);
     damage(&node, GROUP);
+    drop(pin);
     // It still applies a write of another row, whose checkpoint cleans up after the last one.
     let written = node.propose(GROUP, put(GROUP, "other", 200 << 10));
     assert!(matches!(written.blocking_recv(), Ok(ProposalOutcome::Applied { .. })));

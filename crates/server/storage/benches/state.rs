@@ -73,6 +73,7 @@ fn main() {
     let count: u64 = if std::env::args().any(|arg| arg == "--test") { 500 } else { 50_000 };
     let dir = tempfile::tempdir().unwrap();
     let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
+    database.enable_tables();
     let init = ShardInit {
         group: GroupId(1),
         replica: ReplicaId(1),

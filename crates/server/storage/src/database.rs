@@ -18,6 +18,7 @@
 
 mod call;
 mod discard;
+mod leaves;
 mod loss;
 mod open;
 mod segments;
@@ -29,7 +30,7 @@ mod tree;
 use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use quorate_bugs::Bugs;
@@ -39,6 +40,7 @@ use crate::error::{Result, StorageError};
 use crate::space::{Disk, Space, SpaceProbe};
 
 pub use self::call::panic_is_caught;
+pub(crate) use self::leaves::{LEAF_BYTES_MAX, LEAF_PREFIX, LeafWriter};
 pub use self::loss::DataLoss;
 pub use self::open::SEGMENT_BYTES;
 pub use self::sync::UNSYNCED_BYTES_MAX;
@@ -50,6 +52,9 @@ use self::loss::SyncWatermark;
 use self::open::{find_blob, open_waiting, prepare_dir};
 use self::sync::GroupCommit;
 
+/// The cluster version from which a node may [enable tables](Database::enable_tables).
+pub const TABLES_LEVEL: u32 = 5;
+
 /// Called once with the error that poisoned the database. A node exits in this hook.
 pub type FatalHook = Arc<dyn Fn(&StorageError) + Send + Sync>;
 
@@ -58,6 +63,9 @@ pub type FatalHook = Arc<dyn Fn(&StorageError) + Send + Sync>;
 pub struct DatabaseOptions {
     /// Memory for the page cache, in bytes.
     pub cache_bytes: u64,
+    /// The size at which the shards' rows are divided into partitions of tables. Only tests change
+    /// it, because the other sizes of tables derive from it.
+    pub partition_bytes: u64,
     /// Called at the first fatal failure, on the thread of the failed call. Does nothing by
     /// default: the failure is returned, and every later write returns [`StorageError::Poisoned`].
     pub on_fatal: FatalHook,
@@ -73,6 +81,7 @@ impl Default for DatabaseOptions {
     fn default() -> Self {
         Self {
             cache_bytes: 64 << 20,
+            partition_bytes: 8 << 20,
             on_fatal: Arc::new(|_| {}),
             space: Arc::new(Space::of),
             before_sync: Arc::new(|_| Ok(())),
@@ -109,6 +118,9 @@ struct Inner {
     writes: AtomicU64,
     /// Total pages moved by [`Database::compact`].
     collected: AtomicU64,
+    bytes_per_access: usize,
+    partition_bytes: u64,
+    are_tables_enabled: AtomicBool,
     bugs: Bugs,
 }
 
@@ -159,6 +171,9 @@ impl Database {
             watermark,
             writes: AtomicU64::new(0),
             collected: AtomicU64::new(0),
+            bytes_per_access: tree::bytes_per_access(options.cache_bytes),
+            partition_bytes: options.partition_bytes,
+            are_tables_enabled: AtomicBool::new(false),
             bugs: options.bugs,
         }));
         database.check_blobs()?;
@@ -177,6 +192,22 @@ impl Database {
     #[must_use]
     pub fn sync_monitor(&self) -> &Arc<SyncMonitor> {
         &self.0.syncs
+    }
+
+    /// Lets shards store their rows in tables, and convert those that they have. Releases below
+    /// [`TABLES_LEVEL`] cannot open such a shard.
+    pub fn enable_tables(&self) {
+        self.0.are_tables_enabled.store(true, Ordering::Relaxed);
+    }
+
+    /// See [`Database::enable_tables`].
+    pub(crate) fn are_tables_enabled(&self) -> bool {
+        self.0.are_tables_enabled.load(Ordering::Relaxed)
+    }
+
+    /// See [`DatabaseOptions::partition_bytes`].
+    pub(crate) fn partition_bytes(&self) -> u64 {
+        self.0.partition_bytes
     }
 
     /// Returns the enabled seeded bugs.

@@ -9,7 +9,7 @@
 //! | `pieces` | Splitting records that exceed sled's value limit |
 //! | `log` | Entries and hard states of all Raft groups |
 //! | `node_records` | Node-local metadata |
-//! | [`keys`], `state` | A shard's rows, checkpoints and snapshots |
+//! | [`keys`], `state` | A shard's rows, tables, checkpoints and snapshots |
 //! | `space` | Free space and the disk reserve |
 //! | [`crash`], `testing` | Crash points, and the log's model and contract tests |
 //!
@@ -57,8 +57,8 @@ mod watermark;
 
 pub use database::{
     DataLoss, Database, DatabaseOptions, FatalHook, SEGMENT_BYTES, SLED_KEY_BYTES_MAX,
-    SLED_VALUE_BYTES_MAX, SyncHook, SyncMonitor, Tree, TreeRange, UNSYNCED_BYTES_MAX, Value,
-    panic_is_caught,
+    SLED_VALUE_BYTES_MAX, SyncHook, SyncMonitor, TABLES_LEVEL, Tree, TreeRange, UNSYNCED_BYTES_MAX,
+    Value, panic_is_caught,
 };
 pub use error::{Result, StorageError};
 pub use keys::{ROW_KEY_BYTES_MAX, RowKey, RowKind};

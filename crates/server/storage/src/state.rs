@@ -1,20 +1,20 @@
-//! A shard's applied state, with multi-version checkpoints.
+//! A shard's applied state and its checkpoints.
 //!
 //! The state consists of a sled tree at the last *checkpoint* and an in-memory *delta* (memtable)
 //! of later writes. Applying an entry only touches memory; the log provides durability.
 //!
 //! | where | what |
 //! |---|---|
-//! | tree `s<shard>/<generation>` | versions of rows by checkpoint number (`keys`, `versions`) |
+//! | tree `s<shard>/<generation>` | the rows (`stored`): in `tables`, or as older `versions` |
 //! | tree `shards` | one header for each shard ([`ShardHeader`]), and the intent record beside it |
 //! | memory | one active and at most one frozen delta layer (`delta`), cached tree rows (`cache`) |
-//! | | which rows the tree does not have (`filter`) |
+//! | | the indexes and filters of the tables, or a `filter` for the versions |
 //!
-//! **A checkpoint** freezes the active layer, records its intent, writes each changed row as a new
-//! version or tombstone, syncs, inserts the header and syncs again. Older versions are untouched
-//! until the header is durable. Versions newer than the header are ignored, and removed at open. A
-//! crash therefore leaves exactly one of the two checkpoints, and log replay sees the same rows as
-//! the first time.
+//! **A checkpoint** freezes the active layer, records its intent, writes the changed rows as new
+//! tables or versions, syncs, inserts the header and syncs again. Older ones are untouched until
+//! the header is durable. Those newer than the header are ignored, and removed at open. A crash
+//! therefore leaves exactly one of the two checkpoints, and log replay sees the same rows as the
+//! first time.
 //!
 //! **Readers** use an atomically replaced view and never wait for more than one entry's writes
 //! ([`ShardReader`]). A pin keeps the state of one index readable ([`ScanPin`]).
@@ -23,9 +23,12 @@
 //!
 //! **A split or a merge** copies rows into the trees of new shards ([`ReshardCopy`]).
 
+mod bloom;
 mod budget;
+mod builder;
 mod cache;
 mod checkpoint;
+mod convert;
 mod delta;
 mod digest;
 mod filter;
@@ -34,6 +37,7 @@ mod gc;
 mod generation;
 mod header;
 mod intent;
+mod page;
 mod pins;
 mod reader;
 mod removal;
@@ -42,6 +46,8 @@ mod scan;
 mod scan_pin;
 pub(crate) mod snapshot;
 mod store;
+mod stored;
+mod tables;
 mod tail;
 mod transaction;
 mod versions;

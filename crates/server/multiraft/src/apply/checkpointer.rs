@@ -1,5 +1,5 @@
 //! The thread that checkpoints shards, one at a time, to bound delta memory and log size. It also
-//! reclaims disk space.
+//! compacts their tables and reclaims disk space.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use quorate_raft::GroupId;
-use quorate_storage::{Database, DeltaBudget, Disk, DiskLevel};
+use quorate_storage::{Database, DeltaBudget, Disk, DiskLevel, ShardStore, StorageError};
 use tokio::sync::oneshot;
 use tracing::debug;
 
-use crate::apply::pool::{ApplyInput, ApplyPool};
+use crate::apply::pool::{ApplyInput, ApplyPool, Freeze};
 use crate::fatal::FatalHook;
 use crate::limits::EngineLimits;
 use crate::log_writer::LogProgress;
@@ -150,6 +150,8 @@ impl Checkpointer {
                 }
                 None => {
                     refused.clear();
+                    // One step for each pause, which throttles it.
+                    self.shards.all().values().any(|shard| self.compact(shard));
                     // Nothing else frees the database's old buffers once writes have stopped.
                     self.database.reclaim_memory();
                     self.control.pause();
@@ -211,22 +213,45 @@ impl Checkpointer {
             if is_past_checkpoint(shard) && self.has_space_for(shard) {
                 self.checkpoint(*group);
             }
-            let Some(job) = shard.is_serving().then(|| shard.reader.gc_job()).flatten() else {
-                continue;
-            };
-            match guarded(|| job.run()) {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) if error.is_fatal() => self.fatal.exit(&error),
-                Ok(Err(error)) => {
-                    self.mark_damaged(*group, error.to_string());
-                }
-                Err(panicked) => {
-                    self.mark_damaged(*group, panicked.to_string());
-                }
-            }
+            self.compact(shard);
+            self.collect_garbage(shard);
         }
         // Make their pages reusable.
         while self.collect() == COLLECTED_PAGES && !self.control.stopped() {}
+    }
+
+    /// Writes a checkpoint that merges tables or converts rows, if the shard needs one.
+    fn compact(&self, shard: &Shard) -> bool {
+        // The need may pass meanwhile, and whoever awaits a checkpoint still expects one.
+        let freeze: Freeze = |store| store.freeze_to_compact().or_else(|| store.freeze());
+        shard.is_serving()
+            && shard.reader.needs_compaction()
+            && self.has_space_for(shard)
+            && self.write_checkpoint(shard.group, freeze)
+    }
+
+    /// Removes what the shard's checkpoints have superseded from its tree.
+    fn collect_garbage(&self, shard: &Shard) {
+        if let Some(job) = shard.is_serving().then(|| shard.reader.gc_job()).flatten() {
+            self.run_job(shard.group, || job.run());
+        }
+    }
+
+    /// Runs a job on a shard's tree. If the tree cannot be read, only that replica stops. Its
+    /// frozen layer then stays in memory, because its last readers may still use it.
+    fn run_job<T>(
+        &self,
+        group: GroupId,
+        job: impl FnOnce() -> Result<T, StorageError>,
+    ) -> Option<T> {
+        let why = match guarded(job) {
+            Ok(Ok(done)) => return Some(done),
+            Ok(Err(error)) if error.is_fatal() => self.fatal.exit(&error),
+            Ok(Err(error)) => error.to_string(),
+            Err(panicked) => panicked.to_string(),
+        };
+        self.apply.push(group, ApplyInput::Damaged { group, why });
+        None
     }
 
     /// Shrinks the database file while that makes progress. Returns whether it tried.
@@ -290,21 +315,19 @@ impl Checkpointer {
 
     /// Writes a checkpoint of a shard; false if there was nothing to write, or it failed.
     fn checkpoint(&self, group: GroupId) -> bool {
+        self.write_checkpoint(group, ShardStore::freeze)
+    }
+
+    fn write_checkpoint(&self, group: GroupId, freeze: Freeze) -> bool {
         let started = Instant::now();
         // Holding the handle prevents a new replica of this group from being created here.
         let Some(shard) = self.shards.get(group) else { return false };
-        let _waiters = shard.take_checkpoint_waiters();
+        let waiters = shard.take_checkpoint_waiters();
         let (reply, frozen) = oneshot::channel();
-        self.apply.push(group, ApplyInput::Freeze { group, reply });
+        self.apply.push(group, ApplyInput::Freeze { group, freeze, reply });
         let Ok(Some(job)) = frozen.blocking_recv() else { return false };
         debug!(shard = group.0, "checkpoint: started");
-        let finished = match guarded(|| job.run()) {
-            Ok(Ok(finished)) => finished,
-            Ok(Err(error)) if error.is_fatal() => self.fatal.exit(&error),
-            // Its tree cannot be read. Only this replica stops; the others continue.
-            Ok(Err(error)) => return self.mark_damaged(group, error.to_string()),
-            Err(panicked) => return self.mark_damaged(group, panicked.to_string()),
-        };
+        let Some(finished) = self.run_job(group, || job.run()) else { return false };
         let (reply, through) = oneshot::channel();
         self.apply.push(group, ApplyInput::Finish { group, finished: Box::new(finished), reply });
         let Ok(through) = through.blocking_recv() else { return false };
@@ -313,14 +336,12 @@ impl Checkpointer {
         let took = started.elapsed();
         self.metrics.checkpoint_seconds.observe_duration(took);
         debug!(shard = group.0, index = through.index.0, ?took, "checkpoint: written");
+        drop(waiters);
+        // The merged tables would otherwise take disk space until the shard's next checkpoint.
+        if !self.control.stopped() {
+            self.collect_garbage(&shard);
+        }
         true
-    }
-
-    /// Stops a replica whose checkpoint found damage. Its frozen layer stays in memory, because its
-    /// last readers may still use it; the replica freezes no further layer.
-    fn mark_damaged(&self, group: GroupId, why: String) -> bool {
-        self.apply.push(group, ApplyInput::Damaged { group, why });
-        false
     }
 }
 

@@ -66,6 +66,9 @@ impl ResponseBatch {
     }
 }
 
+/// [`ShardStore::freeze`] or [`ShardStore::freeze_to_compact`].
+pub(crate) type Freeze = fn(&mut ShardStore) -> Option<CheckpointJob>;
+
 /// The inputs of an apply thread.
 pub(crate) enum ApplyInput {
     /// Register a replica.
@@ -81,7 +84,7 @@ pub(crate) enum ApplyInput {
     /// The result of the startup scrub.
     Scrubbed { group: GroupId, outcome: Result<(), ScrubError> },
     /// Begin a checkpoint; the reply is `None` when there is nothing to write.
-    Freeze { group: GroupId, reply: oneshot::Sender<Option<CheckpointJob>> },
+    Freeze { group: GroupId, freeze: Freeze, reply: oneshot::Sender<Option<CheckpointJob>> },
     /// A checkpoint is durable; the reply is the log position that it covers.
     Finish { group: GroupId, finished: Box<FinishedCheckpoint>, reply: oneshot::Sender<LogId> },
     /// Another thread found that the state cannot be read: the replica stops.
@@ -230,8 +233,8 @@ impl ApplyThread {
             // that blocks on the disk, and promptly, because it prevents receiving another.
             ApplyInput::Decided { group, session } => drop(self.staged.take(group, session)),
             ApplyInput::Scrubbed { group, outcome } => self.finish_scrub(group, outcome),
-            ApplyInput::Freeze { group, reply } => {
-                let job = self.appliers.get_mut(&group).and_then(|applier| applier.freeze());
+            ApplyInput::Freeze { group, freeze, reply } => {
+                let job = self.appliers.get_mut(&group).and_then(|applier| applier.freeze(freeze));
                 // The checkpointer may have exited; the entries are then replayed on restart.
                 let _ = reply.send(job);
             }
@@ -437,8 +440,8 @@ impl Applier {
 
     /// Starts a checkpoint, even for a stopped replica. Its applied state is intact, since an
     /// aborted transaction leaves no trace, and would otherwise stay in memory.
-    fn freeze(&mut self) -> Option<CheckpointJob> {
-        if self.held.is_some() { None } else { self.store.freeze() }
+    fn freeze(&mut self, freeze: Freeze) -> Option<CheckpointJob> {
+        if self.held.is_some() { None } else { freeze(&mut self.store) }
     }
 
     fn stop(&mut self, reason: &str) {

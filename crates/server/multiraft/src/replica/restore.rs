@@ -144,6 +144,7 @@ mod tests {
             span: ShardSpan::ALL,
             shard_epoch: 1,
             log_valid_from: Index(valid_from),
+            manifest: None,
         }
     }
 

@@ -93,6 +93,9 @@ fn keys_and_values_over_the_caps_are_rejected() {
 fn no_page_can_become_a_blob() {
     let quarter = SEGMENT_BYTES / 4;
     let leaf = 17 * (SLED_KEY_BYTES_MAX + SLED_VALUE_BYTES_MAX + 64) + 4096;
+    // Removals can leave a page with nothing but values of leaves.
+    let of_leaves = 17 * (LEAF_BYTES_MAX + 64) + 4096;
+    assert!(of_leaves < quarter, "{of_leaves}");
     let index = 257 * (SLED_KEY_BYTES_MAX + 64) + 4096;
     assert!(leaf < quarter, "{leaf}");
     assert!(index < quarter, "{index}");

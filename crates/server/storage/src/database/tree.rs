@@ -15,12 +15,15 @@ pub const SLED_VALUE_BYTES_MAX: usize = 6_000;
 
 /// The bytes charged to [`super::UNSYNCED_BYTES_MAX`] for a remove, besides its key. A remove
 /// rewrites its leaf like an insert, so this allows at most 512 between syncs.
-const REMOVE_BYTES: u64 = 1 << 10;
+const REMOVE_BYTES: usize = 1 << 10;
 
-/// One extra lookup is made per this many bytes read or inserted, to drive cache eviction. Each of
-/// sled's 256 cache shards evicts only every 64th access, and a scan accesses each page once, so
-/// the cache could overshoot by 16,384 pages (512 MiB). This reduces that to 16 MiB.
-const BYTES_PER_ACCESS: usize = 1 << 10;
+/// Returns the bytes read or inserted for which one extra lookup is made, to drive cache eviction.
+/// Each of sled's 256 cache shards evicts only every 64th access, and a scan accesses each page
+/// once, so the cache could overshoot by 16,384 pages (512 MiB). This reduces that to the size of
+/// the cache, or to 16 MiB if that is more.
+pub(super) fn bytes_per_access(cache_bytes: u64) -> usize {
+    (cache_bytes / (256 * 64)).max(1 << 10) as usize
+}
 
 /// A named, ordered set of keys and values inside a [`Database`]. Clones share it.
 #[derive(Clone)]
@@ -69,15 +72,10 @@ impl Tree {
     pub fn insert(&self, key: &[u8], value: &[u8]) -> Result<()> {
         check_len("a key", key.len(), SLED_KEY_BYTES_MAX)?;
         check_len("a value", value.len(), SLED_VALUE_BYTES_MAX)?;
-        let bytes = (key.len() + value.len()) as u64;
-        self.database.reserve(bytes)?;
-        crash::point("database.insert");
-        let name = self.tree.name();
-        let result =
-            self.database.write("insert a value into", &name, || self.tree.insert(key, value));
-        self.database.written(bytes);
-        result?;
-        read("read a value of", &name, || access(&self.tree, key, bytes as usize))
+        self.charged(key.len() + value.len(), || {
+            crash::point("database.insert");
+            self.set(key, Some(value))
+        })
     }
 
     /// Removes a key, durably after the next sync. Any replacement must already be durable.
@@ -86,13 +84,38 @@ impl Tree {
     /// As [`Tree::insert`].
     pub fn remove(&self, key: &[u8]) -> Result<()> {
         check_len("a key", key.len(), SLED_KEY_BYTES_MAX)?;
-        let bytes = key.len() as u64 + REMOVE_BYTES;
-        self.database.reserve(bytes)?;
-        crash::point("database.remove");
-        let name = self.tree.name();
-        let result = self.database.write("remove a value from", &name, || self.tree.remove(key));
-        self.database.written(bytes);
-        result.map(drop)
+        self.charged(key.len() + REMOVE_BYTES, || {
+            crash::point("database.remove");
+            self.set(key, None)
+        })
+    }
+
+    /// Runs writes that count as `bytes` towards [`super::UNSYNCED_BYTES_MAX`].
+    pub(super) fn charged(&self, bytes: usize, writes: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.database.reserve(bytes as u64)?;
+        let result = writes();
+        self.database.written(bytes as u64);
+        result
+    }
+
+    /// Inserts a value, or removes it for `None`. The caller checks the lengths and is
+    /// [charged](Tree::charged).
+    pub(super) fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+        let (database, name) = (&self.database, self.tree.name());
+        let Some(value) = value else {
+            return database
+                .write("remove a value from", &name, || self.tree.remove(key))
+                .map(drop);
+        };
+        database.write("insert a value into", &name, || self.tree.insert(key, value))?;
+        self.drive_eviction(key, key.len() + value.len())
+    }
+
+    /// Performs the extra lookups for `bytes` bytes; see [`bytes_per_access`].
+    pub(super) fn drive_eviction(&self, key: &[u8], bytes: usize) -> Result<()> {
+        (0..bytes / self.database.0.bytes_per_access).try_for_each(|_| {
+            read("read a value of", &self.tree.name(), || self.tree.contains_key(key)).map(drop)
+        })
     }
 
     /// Returns whether a range that starts at `key` reaches its first row or its end.
@@ -103,21 +126,16 @@ impl Tree {
     /// Iterates over `range` in key order. Concurrent writes may or may not be seen. There is no
     /// reverse iteration, because sled's can panic; see `state::tail`.
     pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> TreeRange {
-        TreeRange { pairs: Some(self.tree.range(range)), tree: self.tree.clone(), unaccessed: 0 }
+        TreeRange { pairs: Some(self.tree.range(range)), tree: self.clone(), unaccessed: 0 }
     }
-}
-
-/// Performs the extra lookups for `bytes` bytes; see [`BYTES_PER_ACCESS`].
-fn access(tree: &sled::Tree, key: &[u8], bytes: usize) -> sled::Result<()> {
-    (0..bytes / BYTES_PER_ACCESS).try_for_each(|_| tree.contains_key(key).map(drop))
 }
 
 /// An iterator over keys and values of a tree, in key order. An error ends it.
 pub struct TreeRange {
     /// `None` after an error, which the database's iterator would repeat forever.
     pairs: Option<sled::Iter>,
-    tree: sled::Tree,
-    /// Bytes read since the last lookup; see [`BYTES_PER_ACCESS`].
+    tree: Tree,
+    /// Bytes read since the last lookup; see [`bytes_per_access`].
     unaccessed: usize,
 }
 
@@ -126,13 +144,13 @@ impl Iterator for TreeRange {
 
     fn next(&mut self) -> Option<Self::Item> {
         let pairs = self.pairs.as_mut()?;
-        let (action, name) = ("read a range of", self.tree.name());
+        let (action, name) = ("read a range of", self.tree.tree.name());
         // Two calls, because repeating a step that has succeeded would skip its row.
         let next = read(action, &name, || pairs.next().transpose()).and_then(|pair| {
             let Some((key, value)) = pair else { return Ok(None) };
             self.unaccessed += key.len() + value.len();
-            read(action, &name, || access(&self.tree, &key, self.unaccessed))?;
-            self.unaccessed %= BYTES_PER_ACCESS;
+            self.tree.drive_eviction(&key, self.unaccessed)?;
+            self.unaccessed %= self.tree.database.0.bytes_per_access;
             Ok(Some((key, value)))
         });
         if next.is_err() {

@@ -26,6 +26,14 @@ const RECORDS_MIN: u64 = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CacheId(u64);
 
+impl CacheId {
+    /// Returns an id under which nothing is cached yet.
+    pub(crate) fn unused() -> CacheId {
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        CacheId(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
 type CachedRows = HashMap<(CacheId, RowKey), Option<Bytes>>;
 
 /// A two-generation approximation of LRU. Hits move to `young`. When `young` exceeds half of the
@@ -46,7 +54,6 @@ pub(crate) struct ValueCache {
     /// Half of the bytes a stripe may hold.
     half: u64,
     used: AtomicU64,
-    next_id: AtomicU64,
 }
 
 impl ValueCache {
@@ -56,13 +63,7 @@ impl ValueCache {
             hasher: RandomState::new(),
             half: bytes / STRIPES as u64 / 2,
             used: AtomicU64::new(0),
-            next_id: AtomicU64::new(1),
         }
-    }
-
-    /// Returns an id under which nothing is cached yet.
-    pub(crate) fn new_id(&self) -> CacheId {
-        CacheId(self.next_id.fetch_add(1, Ordering::Relaxed))
     }
 
     pub(crate) fn used(&self) -> u64 {
@@ -164,7 +165,7 @@ mod tests {
     #[test]
     fn it_holds_at_most_its_bytes_and_keeps_used_rows() {
         let cache = ValueCache::new(256 << 10);
-        let id = cache.new_id();
+        let id = CacheId::unused();
         let record = Bytes::from(vec![7; 100]);
         for n in 0..10_000 {
             cache.put(id, &key(n), Some(&record), || true);
@@ -173,13 +174,13 @@ mod tests {
             assert!(cache.used() <= (256 << 10) + 16 * 300, "{} bytes", cache.used());
         }
         assert_eq!(cache.get(id, &key(1)), None);
-        assert_eq!(cache.get(cache.new_id(), &key(0)), None);
+        assert_eq!(cache.get(CacheId::unused(), &key(0)), None);
     }
 
     #[test]
     fn a_put_replaces_and_a_stale_put_does_nothing() {
         let cache = ValueCache::new(1 << 20);
-        let id = cache.new_id();
+        let id = CacheId::unused();
         cache.put(id, &key(1), Some(&Bytes::from_static(b"a")), || true);
         cache.put(id, &key(1), None, || true);
         assert_eq!(cache.get(id, &key(1)), Some(None));
@@ -190,7 +191,7 @@ mod tests {
     #[test]
     fn a_record_too_long_to_cache_still_drops_the_cached_one() {
         let cache = ValueCache::new(64 << 20);
-        let id = cache.new_id();
+        let id = CacheId::unused();
         cache.put(id, &key(1), Some(&Bytes::from(vec![0; 255 << 10])), || true);
         assert!(cache.get(id, &key(1)).is_some());
         cache.put(id, &key(1), Some(&Bytes::from(vec![0; 256 << 10])), || true);

@@ -1,5 +1,4 @@
-//! Checkpointing: writes a frozen layer to the tree as new versions, and commits them by inserting
-//! the header.
+//! Checkpointing: writes a frozen layer to the tree, and commits it by inserting the header.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,12 +6,14 @@ use std::sync::atomic::Ordering;
 use quorate_bugs::Bug;
 use quorate_raft::{GroupId, Index, LogId};
 
-use super::delta::Layer;
+use super::convert::{self, DividedWrites};
+use super::delta::{Layer, RowWrite};
 use super::garbage::Garbage;
 use super::gc;
 use super::generation::Generation;
 use super::header::ShardHeader;
 use super::intent::header_key;
+use super::stored::StoredRows;
 use super::versions;
 use super::view::SharedShard;
 use crate::error::Result;
@@ -22,19 +23,22 @@ use crate::error::Result;
 #[must_use = "a frozen layer stays in memory until its checkpoint is written"]
 pub struct CheckpointJob {
     pub(crate) shared: Arc<SharedShard>,
-    pub(crate) generation: Arc<Generation>,
+    /// The rows of the previous checkpoint.
+    pub(crate) stored: Arc<StoredRows>,
     pub(crate) layer: Arc<Layer>,
     /// The header of the new checkpoint.
     pub(crate) header: ShardHeader,
+    /// About how many bytes of row versions to convert to tables.
+    pub(crate) convert_bytes: u64,
 }
 
 /// A checkpoint that has been written; see [`ShardStore::finish`](super::ShardStore::finish).
 #[derive(Debug)]
 #[must_use = "a checkpoint counts once the store has finished it"]
 pub struct FinishedCheckpoint {
-    /// The durable header; `None` if an install has replaced the tree meanwhile.
-    pub(crate) header: Option<ShardHeader>,
-    /// The rows of which versions were written.
+    /// The durable header and its rows; `None` if an install has replaced the tree meanwhile.
+    pub(crate) durable: Option<(ShardHeader, StoredRows)>,
+    /// What the checkpoint has superseded.
     pub(crate) garbage: Garbage,
 }
 
@@ -58,13 +62,15 @@ impl CheckpointJob {
     }
 
     /// Durably writes the checkpoint. Collects garbage first, so that at most two checkpoints'
-    /// worth of superseded versions exist.
+    /// worth of it exists.
     ///
     /// # Errors
     /// A write error, which poisons the database, or corruption.
     pub fn run(mut self) -> Result<FinishedCheckpoint> {
         gc::collect(&self.shared)?;
-        let garbage = self.write_versions()?;
+        let mut garbage = Garbage::default();
+        let stored = self.write_rows(&mut garbage)?;
+        self.header.manifest = stored.manifest_leaf();
         // Verify after writing: a row corrupted in memory before then has a valid checksum on disk.
         self.layer.audit()?;
         let bugs = self.shared.database.bugs();
@@ -75,56 +81,86 @@ impl CheckpointJob {
         // An install that finished first has replaced this checkpoint's tree.
         let generations = self.shared.generations.lock();
         if generations.durable != self.header.generation {
-            return Ok(FinishedCheckpoint { header: None, garbage: Garbage::default() });
+            return Ok(FinishedCheckpoint { durable: None, garbage: Garbage::default() });
         }
         let key = header_key(self.shared.group);
         self.shared.headers.insert(&key, &self.header.encode()?)?;
         self.shared.database.sync()?;
         drop(generations);
-        Ok(FinishedCheckpoint { header: Some(self.header), garbage })
+        Ok(FinishedCheckpoint { durable: Some((self.header, stored)), garbage })
     }
 
-    fn write_versions(&self) -> Result<Garbage> {
-        let mut garbage = Garbage::default();
-        let rows = self.layer.read();
-        if rows.len() == 0 {
-            return Ok(garbage);
+    /// Durably writes the rows of the new checkpoint.
+    fn write_rows(&self, garbage: &mut Garbage) -> Result<StoredRows> {
+        let old = &*self.stored;
+        let mut stored = StoredRows { number: self.header.number, ..old.clone() };
+        let DividedWrites { to_tables, to_versions, boundary } =
+            convert::divide(old, self.writes(), self.convert_bytes)?;
+        garbage.converted = boundary != old.boundary;
+        let writes_tables =
+            garbage.converted || !to_tables.is_empty() || old.tables.has_excess_garbage(old.tree());
+        if !writes_tables && to_versions.is_empty() {
+            return Ok(stored);
         }
-        let (Generation { tree, cache_id, filter, .. }, number) =
-            (&*self.generation, self.header.number);
-        let counts = self.header.applied_state.counts;
-        filter.fill(tree, counts.rows, counts.total_bytes(), rows.len())?;
         self.shared.write_intent(&self.header)?;
+        self.write_versions(&to_versions, garbage)?;
+        if writes_tables {
+            let mut written = old.tables.update(old.tree(), old.manifest.end, &to_tables)?;
+            self.shared.occupied.add(written.bytes);
+            garbage.tables.append(&mut written.retired);
+            garbage.leaves.extend(Some(old.manifest.clone()).filter(|it| !it.is_empty()));
+            stored = stored.with_tables(written, boundary)?;
+        }
+        // The header may only reference durable rows.
         self.shared.database.sync()?;
-        let cache = self.shared.budget.cache();
+        Ok(stored)
+    }
+
+    /// Returns the layer's writes that change a row, and brings the cache up to date. That must
+    /// precede dropping the frozen layer (see `view`).
+    fn writes(&self) -> Vec<RowWrite> {
+        let (cache, cache_id) = (self.shared.budget.cache(), self.stored.generation.cache_id);
         let bugs = self.shared.database.bugs();
-        for (key, record, is_new) in rows.all() {
-            let newest = || self.shared.view.load().active.read().newest(key).cloned();
-            let is_newer = bugs.when(Bug::ReplayAppliesTwice, || newest().is_some());
-            let newer = if is_newer { newest() } else { None };
-            let record = newer.as_ref().map_or(record, Option::as_ref);
-            if record.is_some()
-                || (versions::exists(tree, key)? && !bugs.is(Bug::CheckpointLosesRemoval))
-            {
-                versions::write(tree, key, number, record.map(|record| &record[..]))?;
-                let bytes = key.as_bytes().len() + record.map_or(0, |record| record.len());
-                self.shared.occupied.add(bytes as u64);
-                filter.add(key);
-                // A new row creates no garbage that is not already listed.
-                if !is_new || record.is_none() {
-                    garbage.note(key.clone());
-                }
+        let rows = self.layer.read();
+        let mut writes = Vec::with_capacity(rows.len());
+        for mut write in rows.writes() {
+            let newest = || self.shared.view.load().active.read().newest(&write.key).cloned();
+            if bugs.when(Bug::ReplayAppliesTwice, || newest().is_some()) {
+                write.record = newest().unwrap_or(write.record);
             }
-            // The cache must be current before the frozen layer is dropped (see `view`). A bulk
-            // load of new rows must not evict the working set.
-            if is_new && !cache.is_mostly_empty() {
-                cache.remove(*cache_id, key);
+            // A bulk load of new rows must not evict the working set.
+            if write.replaces.is_none() && !cache.is_mostly_empty() {
+                cache.remove(cache_id, &write.key);
             } else {
-                cache.put(*cache_id, key, record, || true);
+                cache.put(cache_id, &write.key, write.record.as_ref(), || true);
+            }
+            if write.record.is_some() || !(write.is_noop() || bugs.is(Bug::CheckpointLosesRemoval))
+            {
+                writes.push(write);
             }
         }
-        // The header may only reference durable versions.
+        writes
+    }
+
+    fn write_versions(&self, writes: &[RowWrite], garbage: &mut Garbage) -> Result<()> {
+        if writes.is_empty() {
+            return Ok(());
+        }
+        let Generation { tree, filter, .. } = &*self.stored.generation;
+        let counts = self.header.applied_state.counts;
+        filter.fill(tree, counts.rows, counts.total_bytes(), writes.len())?;
+        // Without a durable intent, a crash would leave versions that nothing removes.
         self.shared.database.sync()?;
-        Ok(garbage)
+        for RowWrite { key, record, replaces } in writes {
+            versions::write(tree, key, self.header.number, record.as_deref())?;
+            let bytes = key.as_bytes().len() + record.as_ref().map_or(0, |record| record.len());
+            self.shared.occupied.add(bytes as u64);
+            filter.add(key);
+            // A new row creates no garbage that is not already listed.
+            if replaces.is_some() {
+                garbage.note(key.clone());
+            }
+        }
+        Ok(())
     }
 }

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::budget::{DeltaBudget, SizeChange};
 use super::header::AppliedState;
-use super::versions::{PAGE_BYTES, PAGE_ROWS, Page, RowSpan};
+use super::page::{PAGE_BYTES, PAGE_ROWS, Page, RowSpan};
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 
@@ -28,14 +28,21 @@ const VERSION_OVERHEAD: u64 = 112;
 /// The maximum number of rows that one page visits while it holds the layer's lock.
 const VISITED_MAX: usize = 512;
 
-/// An entry's change to one row.
+/// A change to one row, by an entry or by a whole layer.
 #[derive(Debug)]
 pub(crate) struct RowWrite {
     pub(crate) key: RowKey,
     /// `None` deletes it.
     pub(crate) record: Option<Bytes>,
-    /// Whether the row did not exist before the entry.
-    pub(crate) creates: bool,
+    /// The length of the record that it replaces, if the row existed.
+    pub(crate) replaces: Option<u32>,
+}
+
+impl RowWrite {
+    /// Returns whether it deletes a row that does not exist.
+    pub(crate) fn is_noop(&self) -> bool {
+        self.record.is_none() && self.replaces.is_none()
+    }
 }
 
 /// A row's record as an entry left it; `None` is a deletion.
@@ -76,8 +83,8 @@ struct VersionChain {
     newest: Version,
     /// Versions that a pinned reader still needs, oldest first. Empty unless there are pins.
     older: Vec<Version>,
-    /// Whether the row does not exist below this layer, so that a deletion has nothing to hide.
-    is_new: bool,
+    /// The length of the row's record below this layer. Without one a deletion has nothing to hide.
+    replaces: Option<u32>,
 }
 
 impl VersionChain {
@@ -205,11 +212,12 @@ impl LayerRows {
         Ok(start)
     }
 
-    /// Returns all rows in order, with their newest record and whether they do not exist below this
-    /// layer.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (&RowKey, Option<&Bytes>, bool)> {
-        let chains = self.order.iter().map(|key| (key, &self.map[key]));
-        chains.map(|(key, chain)| (key, chain.newest.record.as_ref(), chain.is_new))
+    /// Returns the layer's change to each of its rows, in key order.
+    pub(crate) fn writes(&self) -> impl Iterator<Item = RowWrite> {
+        self.order.iter().map(|key| {
+            let VersionChain { newest, replaces, .. } = &self.map[key];
+            RowWrite { key: key.clone(), record: newest.record.clone(), replaces: *replaces }
+        })
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -230,14 +238,16 @@ impl LayerRows {
     ) -> SizeChange {
         let index = applied_state.applied.index.0;
         let mut grown = SizeChange::default();
-        for RowWrite { key, record, creates } in writes {
+        for RowWrite { key, record, replaces } in writes {
             let version = Version { index, sum: checksum(&key, record.as_deref()), record };
             let slot = (2 * key.as_bytes().len() as u64 + ROW_OVERHEAD) as i64;
             let by = match self.map.entry(key) {
                 // The row never reached the tree, so it needs no tombstone. This is the usual case
                 // for cached responses.
                 Entry::Occupied(row)
-                    if version.record.is_none() && row.get().is_new && pins.is_empty() =>
+                    if version.record.is_none()
+                        && row.get().replaces.is_none()
+                        && pins.is_empty() =>
                 {
                     self.order.remove(row.key());
                     let chain = row.swap_remove();
@@ -246,8 +256,7 @@ impl LayerRows {
                 Entry::Occupied(mut row) => row.get_mut().push(version, pins),
                 Entry::Vacant(row) => {
                     self.order.insert(row.key().clone());
-                    let chain =
-                        VersionChain { newest: version, older: Vec::new(), is_new: creates };
+                    let chain = VersionChain { newest: version, older: Vec::new(), replaces };
                     let by = row.insert(chain).grown((0, 0));
                     SizeChange { all: slot + by.all, ..by }
                 }
@@ -334,7 +343,7 @@ mod tests {
     #[test]
     fn an_audit_finds_any_row_whichever_other_is_removed_between_its_pages() {
         let key = |number: u8| RowKey::new(RowKind::User, 0, &[number]);
-        let write = |number, record| RowWrite { key: key(number), record, creates: true };
+        let write = |number, record| RowWrite { key: key(number), record, replaces: None };
         let pairs = (0..5).flat_map(|one| (1..5).map(move |step| (one, (one + step) % 5)));
         for (changed, removed) in pairs {
             let layer = Layer::new(AppliedState::default(), Arc::default());

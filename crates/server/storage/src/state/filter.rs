@@ -1,8 +1,7 @@
-//! A Bloom filter over a tree's keys, which avoids disk reads for absent rows.
+//! A Bloom filter over the keys of a tree's row versions, which avoids disk reads for absent rows.
 //!
 //! Every write looks up the old row, and for a new key that disk read would dominate its cost. The
-//! filter is register-blocked, with one word per key (Putze et al. 2007). It is kept only in memory
-//! and starts at 4 bytes per row.
+//! filter is kept only in memory and starts at 4 bytes per row.
 //!
 //! It is built once failed lookups have cost as much as scanning all keys, and rebuilt by the same
 //! rule when it becomes too small. Each checkpoint does part of the scan. A checkpoint adds its
@@ -13,8 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
-use xxhash_rust::xxh3::xxh3_64;
 
+use super::bloom::{Bloom, KeyHash};
 use super::versions;
 use crate::database::Tree;
 use crate::error::Result;
@@ -22,42 +21,11 @@ use crate::keys::RowKey;
 
 /// Rows per word in a new filter. At four times as many, the false positive rate is 3%.
 const ROWS_PER_WORD: u64 = 2;
-/// The bits of a word that a key sets.
-const BITS_PER_KEY: u32 = 4;
 /// A lookup costs as much as reading this many rows of a tree in order, or this many bytes.
 const ROWS_PER_LOOKUP: u64 = 16;
 const BYTES_PER_LOOKUP: u64 = 32 << 10;
 /// A checkpoint reads this many keys for each row that it writes, which takes about as long.
 const KEYS_PER_WRITE: usize = 8;
-
-/// A register-blocked Bloom filter.
-#[derive(Debug)]
-struct Bloom(Box<[AtomicU64]>);
-
-impl Bloom {
-    fn for_rows(rows: u64) -> Bloom {
-        Bloom((0..=rows / ROWS_PER_WORD).map(|_| AtomicU64::new(0)).collect())
-    }
-
-    /// Returns a key's word, chosen by the high bits of its hash, and its mask, by the low bits.
-    fn locate(&self, key: &RowKey) -> (&AtomicU64, u64) {
-        let hash = xxh3_64(key.as_bytes());
-        let word = (u128::from(hash) * self.0.len() as u128) >> 64;
-        let bits = (0..BITS_PER_KEY).fold(0, |bits, n| bits | 1 << ((hash >> (6 * n)) & 63));
-        (&self.0[word as usize], bits)
-    }
-
-    // Relaxed: publishing the checkpoint, or the filter, orders this before the reads that need it.
-    fn add(&self, key: &RowKey) {
-        let (word, bits) = self.locate(key);
-        word.fetch_or(bits, Ordering::Relaxed);
-    }
-
-    fn may_contain(&self, key: &RowKey) -> bool {
-        let (word, bits) = self.locate(key);
-        word.load(Ordering::Relaxed) & bits == bits
-    }
-}
 
 /// A filter under construction. The scan resumes at the tree key `from`.
 #[derive(Debug)]
@@ -78,7 +46,7 @@ pub(crate) struct KeyFilter {
 impl KeyFilter {
     /// Returns whether the tree certainly does not have the row at the published checkpoint.
     pub(crate) fn excludes(&self, key: &RowKey) -> bool {
-        self.complete.load().as_ref().is_some_and(|bloom| !bloom.may_contain(key))
+        self.complete.load().as_ref().is_some_and(|bloom| !bloom.may_contain(KeyHash::of(key)))
     }
 
     /// Counts a lookup in the tree that found nothing.
@@ -88,8 +56,8 @@ impl KeyFilter {
 
     /// Adds a row that a checkpoint writes.
     pub(crate) fn add(&self, key: &RowKey) {
-        self.complete.load().iter().for_each(|bloom| bloom.add(key));
-        self.next.lock().iter().for_each(|next| next.bloom.add(key));
+        self.complete.load().iter().for_each(|bloom| bloom.add(KeyHash::of(key)));
+        self.next.lock().iter().for_each(|next| next.bloom.add(KeyHash::of(key)));
     }
 
     /// Advances the construction of a new filter, if one is due, in proportion to the checkpoint's
@@ -97,7 +65,7 @@ impl KeyFilter {
     pub(crate) fn fill(&self, tree: &Tree, rows: u64, bytes: u64, writes: usize) -> Result<()> {
         let cost = rows / ROWS_PER_LOOKUP + bytes / BYTES_PER_LOOKUP;
         let is_due = self.misses.load(Ordering::Relaxed) > cost;
-        let begin = || PartialFilter { bloom: Bloom::for_rows(rows), from: Vec::new() };
+        let begin = || PartialFilter { bloom: Bloom::new(rows, ROWS_PER_WORD), from: Vec::new() };
         let mut next = self.next.lock();
         let Some(PartialFilter { bloom, mut from }) = next.take().or_else(|| is_due.then(begin))
         else {
@@ -107,7 +75,7 @@ impl KeyFilter {
         while read < writes * KEYS_PER_WRITE {
             let (page, rest) = versions::key_page(tree, &from)?;
             for key in &page {
-                bloom.add(&versions::row_of_key(key)?);
+                bloom.add(KeyHash::of(&versions::row_of_key(key)?));
             }
             let Some(rest) = rest else {
                 self.complete.store(Some(Arc::new(bloom)));

@@ -1,9 +1,11 @@
-//! The rows and trees that await garbage collection.
+//! The rows, tables and trees that await garbage collection.
 
 use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::generation::Generation;
+use super::tables::Table;
 use crate::keys::RowKey;
 
 /// Rows to be cleaned are listed up to this many bytes; beyond that the whole tree is swept.
@@ -17,6 +19,12 @@ pub(crate) struct Garbage {
     bytes: usize,
     /// Any row may have more than one version: the whole tree must be swept.
     pub(super) sweep: bool,
+    /// There may be versions of rows that are now in tables.
+    pub(super) converted: bool,
+    /// Tables that were merged into others; they may still have readers.
+    pub(super) tables: Vec<Arc<Table>>,
+    /// Leaves that nothing reads.
+    pub(super) leaves: Vec<Range<u64>>,
     /// Trees that an install has replaced; they may still have readers.
     pub(super) retired: Vec<Arc<Generation>>,
 }
@@ -48,17 +56,22 @@ impl Garbage {
             self.sweep_all();
         }
         other.rows.into_iter().for_each(|row| self.note(row));
+        self.converted |= other.converted;
+        self.tables.extend(other.tables);
+        self.leaves.extend(other.leaves);
         self.retired.extend(other.retired);
     }
 
-    /// Drops the rows, which belong to a tree that is no longer in use.
-    pub(crate) fn forget_rows(&mut self) {
-        self.rows = Vec::new();
-        self.bytes = 0;
-        self.sweep = false;
+    /// Drops everything inside the current tree, which is no longer in use.
+    pub(crate) fn forget_contents(&mut self) {
+        *self = Garbage { retired: mem::take(&mut self.retired), ..Garbage::default() };
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.rows.is_empty() && !self.sweep && self.retired.is_empty()
+        self.rows.is_empty()
+            && !(self.sweep || self.converted)
+            && self.tables.is_empty()
+            && self.leaves.is_empty()
+            && self.retired.is_empty()
     }
 }

@@ -1,4 +1,4 @@
-//! Garbage collection of superseded versions, obsolete tombstones and trees replaced by a snapshot.
+//! Garbage collection of merged tables, superseded row versions and trees replaced by a snapshot.
 
 use std::mem;
 use std::sync::Arc;
@@ -29,8 +29,10 @@ impl GcJob {
 
 /// See [`GcJob::run`].
 pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
-    // Load the view after taking the garbage: a row is noted once its version is published.
-    let mut garbage = mem::take(&mut *shared.garbage.lock());
+    // An install replaces the tree under this lock, so the garbage is of this view's tree.
+    let mut listed = shared.garbage.lock();
+    let (mut garbage, view) = (mem::take(&mut *listed), shared.view.load_full());
+    drop(listed);
     let mut left = Garbage::default();
     for generation in mem::take(&mut garbage.retired) {
         // Apart from this list only views hold it, and no new view of a replaced tree can be made.
@@ -41,8 +43,22 @@ pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
             left.retired.push(generation);
         }
     }
-    let view = shared.view.load_full();
+    let tree = view.stored.tree();
+    for table in garbage.tables {
+        // As for trees, only the views of earlier checkpoints hold it.
+        if Arc::strong_count(&table) == 1 {
+            garbage.leaves.push(table.leaves.clone());
+        } else {
+            left.tables.push(table);
+        }
+    }
+    garbage.leaves.into_iter().try_for_each(|leaves| tree.remove_leaves(leaves))?;
     let mut pass = GcPass::new(shared, &view);
+    // An earlier checkpoint may have had the rows in versions.
+    left.converted = garbage.converted && pass.pinned.iter().any(|it| *it < view.header.number);
+    if garbage.converted && !left.converted {
+        versions::remove_before(tree, view.stored.boundary.as_ref())?;
+    }
     if garbage.sweep {
         pass.sweep(&mut left)?;
     }
@@ -50,16 +66,22 @@ pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
         pass.row(&keys::row_prefix(&row), &mut left)?;
     }
     pass.tombstones()?;
-    let done = left.is_empty();
-    shared.garbage.lock().merge(left);
+    let mut listed = shared.garbage.lock();
+    if !Arc::ptr_eq(&view.stored.generation, &shared.view.load().stored.generation) {
+        // An install has replaced the tree, and its leaf numbers mean nothing in the new one.
+        left.forget_contents();
+    }
+    listed.merge(left);
+    let done = listed.is_empty();
+    drop(listed);
     if done {
-        shared.occupied.set(view.header.applied_state.counts.total_bytes());
+        shared.occupied.set(view.stored.bytes(view.header.applied_state.counts));
         shared.write_cleaned(&view.header)?;
     }
     Ok(())
 }
 
-/// One garbage collection pass.
+/// One pass over row versions.
 struct GcPass<'a> {
     shared: &'a SharedShard,
     view: &'a View,
@@ -77,7 +99,7 @@ impl<'a> GcPass<'a> {
     }
 
     fn row(&mut self, prefix: &[u8], left: &mut Garbage) -> Result<()> {
-        let tree = &self.view.generation.tree;
+        let tree = self.view.stored.tree();
         let published = self.view.header.number;
         let mut pieces = versions::row_pieces(tree, prefix)?;
         // A checkpoint may be in progress; its versions are not published yet.
@@ -114,7 +136,7 @@ impl<'a> GcPass<'a> {
             self.shared.database.sync()?;
         }
         for key in self.obsolete {
-            self.view.generation.tree.remove(&key)?;
+            self.view.stored.tree().remove(&key)?;
         }
         Ok(())
     }
@@ -122,7 +144,7 @@ impl<'a> GcPass<'a> {
     fn sweep(&mut self, left: &mut Garbage) -> Result<()> {
         let mut from = Some(Vec::new());
         while let Some(at) = from {
-            let (page, next) = versions::key_page(&self.view.generation.tree, &at)?;
+            let (page, next) = versions::key_page(self.view.stored.tree(), &at)?;
             let mut prefixes: Vec<&[u8]> = page.iter().filter_map(|k| keys::prefix_of(k)).collect();
             prefixes.dedup();
             for prefix in prefixes {

@@ -2,7 +2,7 @@
 
 use quorate_raft::GroupId;
 
-use super::cache::{CacheId, ValueCache};
+use super::cache::CacheId;
 use super::filter::KeyFilter;
 use crate::database::{Database, Tree};
 
@@ -17,8 +17,8 @@ pub(crate) struct Generation {
 
 impl Generation {
     /// Wraps a tree, with no cached rows and no filter.
-    pub(crate) fn new(number: u64, tree: Tree, cache: &ValueCache) -> Generation {
-        Generation { number, tree, cache_id: cache.new_id(), filter: KeyFilter::default() }
+    pub(crate) fn new(number: u64, tree: Tree) -> Generation {
+        Generation { number, tree, cache_id: CacheId::unused(), filter: KeyFilter::default() }
     }
 
     /// Returns a generation above those of all the group's trees, so leftover trees are never

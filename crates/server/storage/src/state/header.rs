@@ -21,6 +21,9 @@ const KEYSPACE_FORMAT: u8 = 2;
 /// The format while a shard has rows of transactions, expiry, leases or change history. It appends
 /// a [`KeyRange`], [`RowCounts::other_bytes`] and [`RowCounts::history_bytes`].
 pub(super) const TXN_FORMAT: u8 = 3;
+/// The format of a header whose tree has tables. It appends [`ShardHeader::manifest`] to
+/// [`TXN_FORMAT`]. Snapshots do not depend on the layout, so they never have it.
+const TABLES_FORMAT: u8 = 4;
 
 /// The size of a state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -131,6 +134,9 @@ pub struct ShardHeader {
     pub shard_epoch: u64,
     /// Log entries before this index are invalid, because a snapshot has replaced their state.
     pub log_valid_from: Index,
+    /// The leaf at which the list of the checkpoint's tables begins; `None` if the tree holds only
+    /// row versions.
+    pub manifest: Option<u64>,
 }
 
 /// The stored form of the header. Adding a field requires a new format.
@@ -176,12 +182,12 @@ pub(super) struct Extension {
 }
 
 impl Extension {
-    /// Appends the fields that the header's format has.
-    pub fn append(header: &ShardHeader, out: &mut Vec<u8>) -> Result<()> {
+    /// Appends the fields that `format` has.
+    pub fn append(header: &ShardHeader, format: u8, out: &mut Vec<u8>) -> Result<()> {
         let (keyspace, (start, end)) = (header.span.keyspace(), header.span.keys());
         let keys = KeyRange { keyspace, start: start.to_vec(), end: end.to_vec() };
         let RowCounts { other_bytes, history_bytes, .. } = header.applied_state.counts;
-        match header.format() {
+        match format {
             FORMAT => Ok(()),
             KEYSPACE_FORMAT => codec::encode_body(out, &keys),
             _ => codec::encode_body(out, &Self { keys, other_bytes, history_bytes }),
@@ -250,10 +256,15 @@ impl ShardHeader {
         Generation::tree_name(self.group, self.generation).escape_ascii().to_string()
     }
 
-    /// Returns the format in which the header is stored and sent: the oldest that can hold it, so
-    /// that older versions can read the shards that use nothing new.
+    /// Returns the format in which the header is stored: the oldest that can hold it, so that older
+    /// versions can read the shards that use nothing new.
     #[must_use]
     pub fn format(&self) -> u8 {
+        if self.manifest.is_some() { TABLES_FORMAT } else { self.snapshot_format() }
+    }
+
+    /// Returns the oldest format that can hold the head of its snapshot.
+    pub(super) fn snapshot_format(&self) -> u8 {
         match (self.applied_state.counts.other_bytes, self.span.keyspace()) {
             (0, DEFAULT_KEYSPACE_ID) => FORMAT,
             (0, _) => KEYSPACE_FORMAT,
@@ -274,7 +285,8 @@ impl ShardHeader {
         let mut out = Vec::new();
         codec::begin_frame(&mut out);
         codec::encode_body(&mut out, &record)?;
-        Extension::append(self, &mut out)?;
+        Extension::append(self, self.format(), &mut out)?;
+        self.manifest.iter().try_for_each(|leaf| codec::encode_body(&mut out, leaf))?;
         codec::finish_frame(&mut out, self.format())?;
         Ok(out)
     }
@@ -282,12 +294,12 @@ impl ShardHeader {
     /// Reads the header row of `group`.
     pub(crate) fn decode(group: GroupId, bytes: &[u8]) -> Result<ShardHeader> {
         let what = format!("the header of {group}");
-        let (record, extension): (StoredHeader, Extension) = match codec::open_frame(bytes) {
-            Ok(codec::Frame { format: format @ FORMAT..TXN_FORMAT, body, .. }) => {
-                Extension::decode_after(format, body, &what)?
+        let ((record, extension), manifest) = match codec::open_frame(bytes) {
+            Ok(codec::Frame { format: format @ FORMAT..TABLES_FORMAT, body, .. }) => {
+                (Extension::decode_after::<StoredHeader>(format, body, &what)?, None)
             }
             // This also reports a damaged frame or an unknown format.
-            _ => codec::decode(bytes, TXN_FORMAT, &what)?,
+            _ => codec::decode(bytes, TABLES_FORMAT, &what).map(|(rest, at)| (rest, Some(at)))?,
         };
         if record.group != group.0 {
             return Err(StorageError::damaged(format!(
@@ -308,6 +320,7 @@ impl ShardHeader {
             span: record.state.span(extension),
             shard_epoch: record.state.shard_epoch,
             log_valid_from: Index(record.log_valid_from),
+            manifest,
         })
     }
 }
@@ -336,6 +349,7 @@ mod tests {
             span: ShardSpan::from_hashes(11, u64::MAX),
             shard_epoch: 12,
             log_valid_from: Index(13),
+            manifest: None,
         }
     }
 
@@ -377,13 +391,20 @@ mod tests {
             assert_golden(&bytes, &[frame, expected[1], keys, "0e 05"].concat());
             assert_eq!(ShardHeader::decode(GroupId(7), &bytes).unwrap(), header);
         }
+
+        let with_tables = ShardHeader { manifest: Some(300), ..header() };
+        let bytes = with_tables.encode().unwrap();
+        let appended = "00 00 00 00 00 fb2c01"; // keyspace, start, end, two sizes, manifest
+        assert_golden(&bytes, &["04 59993765 49000000", expected[1], appended].concat());
+        assert_eq!(ShardHeader::decode(GroupId(7), &bytes).unwrap(), with_tables);
+        assert_eq!(with_tables.snapshot_format(), FORMAT);
     }
 
     #[test]
     fn a_newer_format_is_called_newer() {
         let mut bytes = header().encode().unwrap();
-        codec::finish_frame(&mut bytes, TXN_FORMAT + 1).unwrap();
+        codec::finish_frame(&mut bytes, TABLES_FORMAT + 1).unwrap();
         let error = ShardHeader::decode(GroupId(7), &bytes).unwrap_err();
-        assert!(matches!(error, StorageError::NewerFormat { found: 4, known: 3, .. }), "{error}");
+        assert!(matches!(error, StorageError::NewerFormat { found: 5, known: 4, .. }), "{error}");
     }
 }

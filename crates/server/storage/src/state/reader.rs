@@ -10,11 +10,11 @@ use quorate_raft::{GroupId, Index, LogId, ReplicaId};
 use super::digest::Digest;
 use super::gc::GcJob;
 use super::header::{AppliedState, RowCounts, ShardHeader};
+use super::page::RowSpan;
 use super::pins::PinKind;
 use super::removal::OpenHandles;
 use super::scan::Scan;
 use super::scan_pin::ScanPin;
-use super::versions::{self, RowSpan};
 use super::view::{Lookup, SharedShard};
 use crate::error::{Result, StorageError};
 use crate::keys::{RowKey, RowKind};
@@ -79,6 +79,13 @@ impl ShardReader {
     pub fn gc_job(&self) -> Option<GcJob> {
         let nothing = self.shared.garbage.lock().is_empty();
         (!nothing).then(|| GcJob { shared: Arc::clone(&self.shared) })
+    }
+
+    /// Returns whether [`ShardStore::freeze_to_compact`](super::ShardStore::freeze_to_compact)
+    /// would reclaim space or convert rows to tables.
+    #[must_use]
+    pub fn needs_compaction(&self) -> bool {
+        self.shared.view.load().stored.needs_compaction()
     }
 
     /// Returns the last applied entry: a read that begins now sees all effects up to it, and maybe
@@ -236,7 +243,7 @@ impl ShardReader {
         let mut counts = RowCounts::default();
         let mut rest = Some(RowSpan::everything());
         while let Some(span) = rest {
-            let page = versions::page(&view.generation.tree, &span, header.number, false)?;
+            let page = view.stored.page(&span, false)?;
             let mut bytes = 0;
             for (key, record) in &page.rows {
                 let Some(record) = record else { continue };

@@ -17,21 +17,20 @@ use quorate_bugs::{Bug, CrashPoint, crash_point};
 use quorate_raft::LogId;
 
 use super::budget::DeltaBudget;
+use super::builder::{FIRST_CHECKPOINT, TreeBuilder};
 use super::digest::Digest;
 use super::generation::Generation;
 use super::header::{AppliedState, RowCounts, ShardHeader};
 use super::intent::{CheckpointIntent, HEADERS, header_key, orphan_key};
+use super::page::RowSpan;
 use super::reader::ShardReader;
 use super::removal::OrphanTree;
 use super::scan::Scan;
 use super::store::{ShardInit, ShardStore};
-use super::versions::{self, RowSpan};
-use crate::database::{Database, Tree};
+use crate::database::Database;
 use crate::error::{Result, StorageError};
-use crate::keys::{self, RowKey, RowKind};
+use crate::keys::{RowKey, RowKind};
 
-/// The checkpoint number of the rows in a child's tree.
-const FIRST_CHECKPOINT: u64 = 1;
 /// The backlog at which the copy counts as caught up.
 const CAUGHT_UP_ROWS: usize = 256;
 
@@ -86,7 +85,7 @@ struct Children {
 struct Child {
     init: ShardInit,
     generation: u64,
-    tree: Tree,
+    rows: TreeBuilder,
     counts: RowCounts,
     digest: Digest,
 }
@@ -156,6 +155,7 @@ impl ReshardCopy {
         }
         let behind = self.parents.iter().map(|parent| parent.outdated.len()).sum();
         self.parents.iter_mut().try_for_each(|parent| parent.copy_outdated(&mut self.children))?;
+        self.children.all.iter_mut().try_for_each(|child| child.rows.flush())?;
         let before = std::mem::replace(&mut self.behind, behind);
         Ok(behind <= CAUGHT_UP_ROWS || behind >= before)
     }
@@ -176,40 +176,34 @@ impl ReshardCopy {
         self.check_digests()?;
         let (database, headers) = (&self.database, self.database.tree(HEADERS)?);
         self.children.finish_broadcast(inherited)?;
-        for child in &self.children.all {
-            headers.remove(&orphan_key(child.init.group, child.generation))?;
-        }
-        // A header may only reference durable rows.
-        database.sync()?;
-        crash_point(CrashPoint::ChildrenWritten);
-        let stores = self.children.all.into_iter().map(|child| {
-            let ShardInit { group, replica, membership, span: range, shard_epoch } = child.init;
-            let Child { generation, tree, counts, digest, .. } = child;
-            let applied_state =
-                AppliedState { applied: at, log_time, counts, digest: digest.sum() };
+        let mut written = Vec::new();
+        for Child { init, generation, rows, counts, digest } in self.children.all {
+            let ShardInit { group, replica, membership, span, shard_epoch } = init;
+            let stored = rows.finish()?;
             let header = ShardHeader {
                 group,
                 replica,
                 generation,
                 number: FIRST_CHECKPOINT,
-                applied_state,
+                applied_state: AppliedState { applied: at, log_time, counts, digest: digest.sum() },
                 membership,
-                span: range,
+                span,
                 shard_epoch,
                 log_valid_from: at.index.next(),
+                manifest: stored.manifest_leaf(),
             };
-            headers.insert(&header_key(group), &header.encode()?)?;
+            headers.remove(&orphan_key(group, generation))?;
+            written.push((header, stored));
+        }
+        // A header may only reference durable rows.
+        database.sync()?;
+        crash_point(CrashPoint::ChildrenWritten);
+        let stores = written.into_iter().map(|(header, stored)| {
+            headers.insert(&header_key(header.group), &header.encode()?)?;
             database.sync()?;
             crash_point(CrashPoint::ChildBorn);
             let intent = CheckpointIntent::none(&header);
-            Ok(ShardStore::assemble(
-                database,
-                headers.clone(),
-                tree,
-                header,
-                intent,
-                budget.clone(),
-            ))
+            Ok(ShardStore::assemble(headers.clone(), stored, header, intent, budget.clone()))
         });
         stores.collect()
     }
@@ -275,7 +269,7 @@ impl Parent {
                 Destination::OwnerOf(routing_key) => {
                     children
                         .owner_of(routing_key)
-                        .map_or(Ok(()), |child| child.add(&key, &record))?;
+                        .map_or(Ok(()), |child| child.set(&key, None, Some(&record)))?;
                 }
                 Destination::Broadcast => {
                     children.set_broadcast(self.number, &key, Some(record))?;
@@ -297,8 +291,8 @@ impl Parent {
                     if let Some(child) = children.owner_of(routing_key)
                         && !bugs.is(Bug::CopyMissesWrites)
                     {
-                        child.remove(&key)?;
-                        read()?.map_or(Ok(()), |record| child.add(&key, &record))?;
+                        let old = child.rows.get(&key)?;
+                        child.set(&key, old.as_deref(), read()?.as_deref())?;
                     }
                 }
                 Destination::Broadcast => children.set_broadcast(self.number, &key, read()?)?,
@@ -342,7 +336,8 @@ impl Children {
     fn set_broadcast(&mut self, parent: usize, key: &RowKey, record: Option<Bytes>) -> Result<()> {
         let before = self.broadcast_row(key).cloned();
         update(&mut self.broadcast[parent], key, record);
-        self.rewrite(key, before.as_ref(), self.broadcast_row(key))
+        let after = self.broadcast_row(key).cloned();
+        self.rewrite(key, before.as_ref(), after.as_ref())
     }
 
     /// Replaces the broadcast rows with `kept`, and adds them to the counts and digests.
@@ -363,14 +358,10 @@ impl Children {
     }
 
     /// Replaces a row in all trees.
-    fn rewrite(&self, key: &RowKey, old: Option<&Bytes>, new: Option<&Bytes>) -> Result<()> {
-        for child in self.all.iter().filter(|_| old != new) {
-            old.map_or(Ok(()), |_| child.erase(key))?;
-            new.map_or(Ok(()), |new| {
-                versions::write(&child.tree, key, FIRST_CHECKPOINT, Some(new))
-            })?;
-        }
-        Ok(())
+    fn rewrite(&mut self, key: &RowKey, old: Option<&Bytes>, new: Option<&Bytes>) -> Result<()> {
+        let (old, new) = (old.map(|it| &it[..]), new.map(|it| &it[..]));
+        let mut children = self.all.iter_mut().filter(|_| old != new);
+        children.try_for_each(|child| child.rows.set(key, old, new))
     }
 }
 
@@ -379,7 +370,8 @@ impl Child {
         let generation = Generation::unused(database, init.group);
         let tree = database.tree(&Generation::tree_name(init.group, generation))?;
         database.tree(HEADERS)?.insert(&orphan_key(init.group, generation), b"")?;
-        Ok(Self { init, generation, tree, counts: RowCounts::default(), digest: Digest::default() })
+        let rows = TreeBuilder::new(Arc::new(Generation::new(generation, tree)));
+        Ok(Self { init, generation, rows, counts: RowCounts::default(), digest: Digest::default() })
     }
 
     fn count(&mut self, key: &RowKey, record: &[u8]) {
@@ -387,23 +379,13 @@ impl Child {
         self.digest.add(key, record);
     }
 
-    fn add(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
-        self.count(key, record);
-        versions::write(&self.tree, key, FIRST_CHECKPOINT, Some(record))
-    }
-
-    fn remove(&mut self, key: &RowKey) -> Result<()> {
-        let Some(record) = versions::read(&self.tree, key, FIRST_CHECKPOINT)?.flatten() else {
-            return Ok(());
-        };
-        self.counts.subtract(key, &record);
-        self.digest.subtract(key, &record);
-        self.erase(key)
-    }
-
-    /// Removes a row from the tree without updating counts or digest.
-    fn erase(&self, key: &RowKey) -> Result<()> {
-        let pieces = versions::row_pieces(&self.tree, &keys::row_prefix(key))?;
-        pieces.iter().try_for_each(|piece| self.tree.remove(&piece.key))
+    /// Replaces a row whose record is `old`, and updates counts and digest.
+    fn set(&mut self, key: &RowKey, old: Option<&[u8]>, new: Option<&[u8]>) -> Result<()> {
+        if let Some(old) = old {
+            self.counts.subtract(key, old);
+            self.digest.subtract(key, old);
+        }
+        new.inspect(|new| self.count(key, new));
+        self.rows.set(key, old, new)
     }
 }

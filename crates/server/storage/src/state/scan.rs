@@ -7,8 +7,8 @@ use bytes::Bytes;
 use quorate_bugs::Bug;
 
 use super::delta::Layer;
+use super::page::{Page, RowSpan};
 use super::scan_pin::ScanPin;
-use super::versions::{self, Page, RowSpan};
 use crate::error::Result;
 use crate::keys::{RowKey, RowKind};
 
@@ -76,9 +76,7 @@ impl Source {
         match self.origin {
             Origin::Active => Ok(of_layer(&view.active)),
             Origin::Frozen => Ok(view.frozen.as_deref().map(of_layer).unwrap_or_default()),
-            Origin::Tree => {
-                versions::page(&view.generation.tree, span, view.header.number, reverse)
-            }
+            Origin::Tree => view.stored.page(span, reverse),
         }
     }
 }

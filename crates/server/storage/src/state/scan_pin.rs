@@ -7,7 +7,6 @@ use quorate_bugs::Bugs;
 use quorate_raft::Index;
 
 use super::header::AppliedState;
-use super::versions;
 use super::view::{Lookup, PinGuard, View};
 use crate::error::Result;
 use crate::keys::RowKey;
@@ -69,7 +68,7 @@ impl ScanPin {
             Lookup::Tree => {}
         }
         let view = self.view();
-        let record = versions::read(&view.generation.tree, key, view.header.number)?.flatten();
+        let record = view.stored.read(key)?;
         self.pinned.guard.shard().cache_row(view, key, record.as_ref());
         Ok(record)
     }

@@ -28,14 +28,14 @@ use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
 use crate::state::digest::Digest;
 use crate::state::header::{Extension, ReplicatedFields, ShardHeader};
-use crate::state::versions::{self, RowSpan};
+use crate::state::page::RowSpan;
 use crate::state::view::{PinGuard, View};
 
 pub use install::{Installed, Installer};
 
 /// The longest chunk, in bytes, frame included.
 pub const CHUNK_BYTES: usize = 256 << 10;
-/// The format of all chunks but the head, which has [`ShardHeader::format`].
+/// The format of all chunks but the head, which has [`ShardHeader::snapshot_format`].
 const FORMAT: u8 = 1;
 /// Part and sequence, before the payload.
 const PART_BYTES: usize = 1 + 4;
@@ -161,8 +161,8 @@ impl SnapshotSource {
                 let header = &self.view.header;
                 let head = Head { group: header.group.0, state: ReplicatedFields::of(header) };
                 codec::encode_body(&mut payload, &head)?;
-                Extension::append(header, &mut payload)?;
-                format = header.format();
+                format = header.snapshot_format();
+                Extension::append(header, format, &mut payload)?;
                 (Part::Head, Bytes::from(payload))
             }
             Stage::Rows => {
@@ -186,8 +186,7 @@ impl SnapshotSource {
         while self.stream.len() < PAYLOAD_BYTES {
             let Some((key, record)) = self.page.pop_front() else {
                 let Some(span) = self.rest.take() else { return Ok(()) };
-                let (tree, number) = (&self.view.generation.tree, self.view.header.number);
-                let page = versions::page(tree, &span, number, false)?;
+                let page = self.view.stored.page(&span, false)?;
                 self.page = page.rows.into();
                 self.rest = page.rest;
                 continue;

@@ -23,6 +23,7 @@ use super::pins::{PinKind, Pins};
 use super::reader::ShardReader;
 use super::scan::Scan;
 use super::snapshot::{Installed, Installer, SnapshotSource};
+use super::stored::StoredRows;
 use super::versions;
 use super::view::{Generations, Occupied, SharedShard, View};
 use crate::database::{Database, Tree};
@@ -99,13 +100,16 @@ impl ShardStore {
             span: init.span,
             shard_epoch: init.shard_epoch,
             log_valid_from: Index(1),
+            manifest: None,
         };
         let tree = database.tree(&Generation::tree_name(header.group, header.generation))?;
         database.sync()?;
         headers.insert(&key, &header.encode()?)?;
         database.sync()?;
         let intent = CheckpointIntent::none(&header);
-        Ok(ShardStore::assemble(database, headers, tree, header, intent, budget))
+        let generation = Arc::new(Generation::new(header.generation, tree));
+        let stored = StoredRows::of_versions(generation, header.number);
+        Ok(ShardStore::assemble(headers, stored, header, intent, budget))
     }
 
     /// Opens every shard that has a header, and cleans up unfinished checkpoints, installs and
@@ -164,41 +168,47 @@ impl ShardStore {
         let intent = intent.map(|bytes| CheckpointIntent::decode(&bytes)).transpose()?;
         let intent = intent.filter(|intent| intent.generation == header.generation);
         let intent = intent.unwrap_or_else(|| CheckpointIntent::none(&header));
+        let generation = Arc::new(Generation::new(header.generation, tree));
+        let stored = StoredRows::open(generation, &header)?;
+        // An unfinished checkpoint has written its leaves after those of the header.
+        stored.tree().remove_leaves(stored.manifest.end..u64::MAX)?;
         // The intent may be among the lost writes.
-        if intent.begun > header.number || database.loss().is_some() {
-            let removed = versions::remove_above(&tree, header.number)?;
+        let may_have_begun = intent.begun > header.number || database.loss().is_some();
+        if may_have_begun && stored.boundary.is_some() {
+            let removed = versions::remove_above(stored.tree(), header.number)?;
             database.sync()?;
             let shard = header.group.0;
             tracing::info!(shard, removed, "checkpoint: removed the versions of an unfinished one");
         }
-        Ok(ShardStore::assemble(database, headers.clone(), tree, header, intent, budget))
+        Ok(ShardStore::assemble(headers.clone(), stored, header, intent, budget))
     }
 
     pub(super) fn assemble(
-        database: &Database,
         headers: Tree,
-        tree: Tree,
+        stored: StoredRows,
         header: ShardHeader,
         intent: CheckpointIntent,
         budget: Arc<DeltaBudget>,
     ) -> ShardStore {
         let mut garbage = Garbage::default();
         if intent.cleaned != header.number {
-            garbage.sweep_all();
+            garbage.sweep = stored.boundary.is_some();
+            garbage.converted = header.manifest.is_some();
+            garbage.leaves = stored.unused_leaves();
         }
         let (applied_state, membership) = (header.applied_state, header.membership.clone());
         let occupied =
-            Occupied::new(garbage.is_empty().then_some(applied_state.counts.total_bytes()));
+            Occupied::new(garbage.is_empty().then(|| stored.bytes(applied_state.counts)));
         let number = header.generation;
         let view = Arc::new(View {
-            generation: Arc::new(Generation::new(number, tree, budget.cache())),
+            stored: Arc::new(stored),
             header: Arc::new(header),
             frozen: None,
             active: Arc::new(Layer::new(applied_state, Arc::clone(&budget))),
         });
         let shared = Arc::new(SharedShard {
             group: view.header.group,
-            database: database.clone(),
+            database: headers.database().clone(),
             headers,
             budget,
             view: ArcSwap::new(Arc::clone(&view)),
@@ -332,9 +342,22 @@ impl ShardStore {
     /// a new one. `None` if nothing was applied since the last checkpoint, or if the last one is
     /// not finished.
     pub fn freeze(&mut self) -> Option<CheckpointJob> {
-        if self.is_frozen() || self.applied_state.applied == self.header().applied() {
-            return None;
-        }
+        let is_due = self.applied_state.applied != self.header().applied();
+        // Enough to convert a new or small shard at once, without delaying the checkpoint.
+        let convert_bytes = self.shared.database.partition_bytes() / 64;
+        (is_due && !self.is_frozen()).then(|| self.begin_checkpoint(convert_bytes))
+    }
+
+    /// Like [`ShardStore::freeze`], for a checkpoint that reclaims space or converts rows to tables
+    /// even if nothing was applied. `None` unless the shard
+    /// [needs one](ShardReader::needs_compaction).
+    pub fn freeze_to_compact(&mut self) -> Option<CheckpointJob> {
+        let convert_bytes = self.shared.database.partition_bytes() / 2;
+        let is_due = self.view.stored.needs_compaction();
+        (is_due && !self.is_frozen()).then(|| self.begin_checkpoint(convert_bytes))
+    }
+
+    fn begin_checkpoint(&mut self, convert_bytes: u64) -> CheckpointJob {
         let layer = Arc::clone(&self.view.active);
         let header = ShardHeader {
             number: self.header().number + 1,
@@ -345,16 +368,18 @@ impl ShardStore {
         let active = Arc::new(Layer::new(self.applied_state, Arc::clone(&self.shared.budget)));
         let frozen = Some(Arc::clone(&layer));
         self.replace(View { frozen, active, ..(*self.view).clone() });
-        let generation = Arc::clone(&self.view.generation);
-        Some(CheckpointJob { shared: Arc::clone(&self.shared), generation, layer, header })
+        let (shared, stored) = (Arc::clone(&self.shared), Arc::clone(&self.view.stored));
+        CheckpointJob { shared, stored, layer, header, convert_bytes }
     }
 
     /// Drops the frozen layer, whose checkpoint is durable. Returns the last entry in the last
     /// checkpoint: the log may be purged through it.
     pub fn finish(&mut self, finished: FinishedCheckpoint) -> LogId {
-        let FinishedCheckpoint { header, garbage } = finished;
+        let FinishedCheckpoint { durable, garbage } = finished;
         // An install may have been adopted since the job ran.
-        if let Some(header) = header.filter(|h| h.generation == self.header().generation) {
+        if let Some((header, stored)) = durable
+            && header.generation == self.header().generation
+        {
             assert!(
                 header.number == self.header().number + 1 && self.is_frozen(),
                 "{}: checkpoint {} finished after {}",
@@ -362,8 +387,9 @@ impl ShardStore {
                 header.number,
                 self.header().number
             );
-            let header = Arc::new(header);
-            self.replace(View { header, frozen: None, ..(*self.view).clone() });
+            let (header, stored) = (Arc::new(header), Arc::new(stored));
+            // Garbage is listed only after the view that needs none of it is published.
+            self.replace(View { header, stored, frozen: None, ..(*self.view).clone() });
             self.shared.garbage.lock().merge(garbage);
         }
         self.header().applied()
@@ -406,7 +432,7 @@ impl ShardStore {
     /// # Panics
     /// If entries after the snapshot were applied meanwhile.
     pub fn adopt(&mut self, installed: Installed) {
-        let Installed { generation, header } = installed;
+        let Installed { stored, header } = installed;
         let applied_state = header.applied_state;
         assert!(
             applied_state.applied.index >= self.applied_state.applied.index
@@ -416,18 +442,20 @@ impl ShardStore {
             applied_state.applied,
             self.applied_state.applied
         );
-        let replaced = Arc::clone(&self.view.generation);
+        let replaced = Arc::clone(&self.view.stored.generation);
         let active = Arc::new(Layer::new(applied_state, Arc::clone(&self.shared.budget)));
         self.membership = header.membership.clone();
         self.applied_state = applied_state;
         self.digest = Digest::from_sum(applied_state.digest);
         self.shared.digest_history.lock().clear();
-        self.replace(View { generation, header, frozen: None, active });
+        let shared = Arc::clone(&self.shared);
+        let mut garbage = shared.garbage.lock();
+        self.replace(View { stored, header, frozen: None, active });
+        garbage.forget_contents();
+        garbage.retire(replaced);
+        drop(garbage);
         self.shared.applied.store(applied_state.applied.index.0, Ordering::Release);
         self.shared.occupied.add(applied_state.counts.total_bytes());
-        let mut garbage = self.shared.garbage.lock();
-        garbage.forget_rows();
-        garbage.retire(replaced);
     }
 
     fn replace(&mut self, view: View) {

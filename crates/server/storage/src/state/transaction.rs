@@ -184,8 +184,8 @@ impl<'a> Transaction<'a> {
         let applied_state = AppliedState { applied: at, log_time, counts, digest: digest.sum() };
         // Deleting a row that does not exist writes nothing.
         let writes = std::iter::from_fn(|| slots.pop_first()).filter_map(|(key, slot)| {
-            let (record, creates) = (slot.new?, slot.old.is_none());
-            (record.is_some() || !creates).then_some(RowWrite { key, record, creates })
+            let replaces = slot.old.map(|old| old.len() as u32);
+            Some(RowWrite { key, record: slot.new?, replaces }).filter(|write| !write.is_noop())
         });
         store.apply(writes, applied_state, membership);
         assert!(slots.is_empty(), "entry {at} was applied in part");

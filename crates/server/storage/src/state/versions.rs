@@ -1,4 +1,5 @@
-//! Multi-version row storage in a shard's tree, keyed by checkpoint number.
+//! The layout of a shard's rows below cluster version 5: one entry of its tree for each version of
+//! a row, keyed by checkpoint number.
 //!
 //! A version is one frame (see [`codec`]) whose body is `tag u8 ‖ CRC32C of the version's tree key
 //! without the piece, u32 little-endian ‖ record`. The tag distinguishes a record from a tombstone;
@@ -8,9 +9,10 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
+use super::page::{PAGE_BYTES, PAGE_ENTRIES, PAGE_ROWS, Page, RowSpan};
 use super::tail;
 use crate::codec;
-use crate::database::{Tree, Value};
+use crate::database::{LEAF_PREFIX, Tree, Value};
 use crate::error::{Result, StorageError};
 use crate::keys::{self, RowKey};
 use crate::pieces::{self, PieceJoiner};
@@ -24,14 +26,6 @@ const TOMBSTONE: u8 = 0;
 const RECORD: u8 = 1;
 /// The bytes before the record: frame, tag and key checksum.
 const HEAD: usize = codec::FRAME_BYTES + 1 + 4;
-
-/// The maximum number of rows in one page of a scan.
-pub(crate) const PAGE_ROWS: usize = 64;
-/// The maximum number of bytes in one page of a scan before its last row.
-pub(crate) const PAGE_BYTES: usize = 128 << 10;
-/// The maximum number of tree entries that one page visits, including pieces and versions that it
-/// skips.
-const PAGE_ENTRIES: usize = 1024;
 
 /// Writes a version, or a tombstone for `None`. It is durable after the next sync.
 pub(crate) fn write(tree: &Tree, key: &RowKey, number: u64, record: Option<&[u8]>) -> Result<()> {
@@ -66,13 +60,6 @@ fn read_prefix(tree: &Tree, prefix: &[u8], number: u64) -> Result<Option<Option<
         }
     }
     version.finish(prefix).map(Some)
-}
-
-/// Returns whether the tree has any version of a row.
-pub(crate) fn exists(tree: &Tree, key: &RowKey) -> Result<bool> {
-    let prefix = keys::row_prefix(key);
-    let after = keys::after_row(&prefix);
-    Ok(tree.range(prefix..after).next().transpose()?.is_some())
 }
 
 fn key_checksum(prefix: &[u8], number: u64) -> u32 {
@@ -152,58 +139,6 @@ impl VersionAssembler {
     }
 }
 
-/// A page of a scan: rows, and the range of the next page.
-#[derive(Debug, Default)]
-pub(crate) struct Page {
-    /// Rows in scan order; `None` is a row that is deleted here.
-    pub(crate) rows: Vec<(RowKey, Option<Bytes>)>,
-    /// The rest of the range, if any.
-    pub(crate) rest: Option<RowSpan>,
-}
-
-/// A range of row keys.
-#[derive(Clone, Debug)]
-pub(crate) struct RowSpan {
-    pub(crate) low: Bound<RowKey>,
-    /// The first row after the range; `None` means unbounded.
-    pub(crate) high: Option<RowKey>,
-}
-
-impl RowSpan {
-    /// Creates the range `[low, high)`.
-    pub(crate) fn new(low: RowKey, high: Option<RowKey>) -> RowSpan {
-        RowSpan { low: Bound::Included(low), high }
-    }
-
-    /// Returns the unbounded range.
-    pub(crate) fn everything() -> RowSpan {
-        RowSpan { low: Bound::Unbounded, high: None }
-    }
-
-    /// Returns whether no key can be in it.
-    pub(crate) fn is_empty(&self) -> bool {
-        match (&self.low, &self.high) {
-            (Bound::Included(low) | Bound::Excluded(low), Some(high)) => low >= high,
-            _ => false,
-        }
-    }
-
-    /// Returns the bounds for a `range` call, which panics if the span [is empty](Self::is_empty).
-    pub(crate) fn bounds(&self) -> (Bound<&RowKey>, Bound<&RowKey>) {
-        (self.low.as_ref(), self.high.as_ref().map_or(Bound::Unbounded, Bound::Excluded))
-    }
-
-    /// Returns the rest of the range after a row, in scan order.
-    pub(crate) fn after(&self, last: RowKey, reverse: bool) -> Option<RowSpan> {
-        let rest = if reverse {
-            RowSpan { low: self.low.clone(), high: Some(last) }
-        } else {
-            RowSpan { low: Bound::Excluded(last), high: self.high.clone() }
-        };
-        (!rest.is_empty()).then_some(rest)
-    }
-}
-
 /// Returns the next rows of `span` in the tree at a checkpoint.
 pub(crate) fn page(tree: &Tree, span: &RowSpan, number: u64, reverse: bool) -> Result<Page> {
     if span.is_empty() {
@@ -214,10 +149,8 @@ pub(crate) fn page(tree: &Tree, span: &RowSpan, number: u64, reverse: bool) -> R
         Bound::Excluded(key) => keys::after_row(&keys::row_prefix(key)),
         Bound::Unbounded => Vec::new(),
     };
-    let high = span.high.as_ref().map(keys::row_prefix);
+    let high = span.high.as_ref().map_or_else(|| vec![LEAF_PREFIX], keys::row_prefix);
     let raw = if reverse {
-        // No kind of row has this number.
-        let high = high.unwrap_or_else(|| vec![u8::MAX]);
         raw_page_reverse(tree, &low, &high, number)?
     } else {
         raw_page(tree, low, high, number)?
@@ -251,15 +184,14 @@ struct RawPage {
     last: Option<Vec<u8>>,
 }
 
-fn raw_page(tree: &Tree, low: Vec<u8>, high: Option<Vec<u8>>, number: u64) -> Result<RawPage> {
-    let high = high.map_or(Bound::Unbounded, Bound::Excluded);
+fn raw_page(tree: &Tree, low: Vec<u8>, high: Vec<u8>, number: u64) -> Result<RawPage> {
     let mut rows: Vec<(Vec<u8>, Option<Bytes>)> = Vec::new();
     let (mut bytes, mut visited) = (0, 0);
     // The row being visited, and its version while pieces of it are missing.
     let mut prefix: Vec<u8> = Vec::new();
     let mut found = false;
     let mut open: Option<VersionAssembler> = None;
-    for entry in tree.range((Bound::Included(low), high)) {
+    for entry in tree.range(low..high) {
         let entry = entry?;
         let this = keys::prefix_of(&entry.0).ok_or_else(|| damaged("has a truncated key"))?;
         if this != prefix {
@@ -355,9 +287,9 @@ pub(crate) fn row_pieces(tree: &Tree, prefix: &[u8]) -> Result<Vec<Piece>> {
 /// Some keys of a tree, and the start of the next page.
 pub(crate) type KeyPage = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
-/// Returns the next keys of the tree, from `from` on.
+/// Returns the next keys of versions in the tree, from `from` on.
 pub(crate) fn key_page(tree: &Tree, from: &[u8]) -> Result<KeyPage> {
-    let range = tree.range(from.to_vec()..).take(PAGE_ENTRIES);
+    let range = tree.range(from..&[LEAF_PREFIX]).take(PAGE_ENTRIES);
     let keys: Vec<Vec<u8>> = range.map(|entry| Ok(entry?.0.to_vec())).collect::<Result<_>>()?;
     let next = (keys.len() == PAGE_ENTRIES).then(|| {
         let mut next = keys[PAGE_ENTRIES - 1].clone();
@@ -385,6 +317,12 @@ pub(crate) fn remove_above(tree: &Tree, number: u64) -> Result<u64> {
         from = next;
     }
     Ok(removed)
+}
+
+/// Removes all versions of the rows before `end`, or of all rows.
+pub(crate) fn remove_before(tree: &Tree, end: Option<&RowKey>) -> Result<()> {
+    let end = end.map_or_else(|| vec![LEAF_PREFIX], keys::row_prefix);
+    tree.range(..end).try_for_each(|entry| tree.remove(&entry?.0))
 }
 
 #[cfg(test)]

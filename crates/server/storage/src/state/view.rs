@@ -12,6 +12,8 @@
 //!   still has that checkpoint and its frozen layer does not have the row. (If the checkpoint had
 //!   already put a newer record, the layer would be frozen, or the checkpoint would be another.)
 //!
+//! **Tables** are removed once no view references them.
+//!
 //! **Versions** in the tree are removed only when there is a newer version at or below the
 //! published checkpoint and no pin needs them. An unpinned read may run while the checkpoint
 //! changes: it checks the view again after reading, and starts over if it has changed.
@@ -29,11 +31,10 @@ use super::budget::DeltaBudget;
 use super::delta::Layer;
 use super::digest::DigestHistory;
 use super::garbage::Garbage;
-use super::generation::Generation;
 use super::header::{AppliedState, ShardHeader};
 use super::intent::CheckpointIntent;
 use super::pins::{PinKind, Pins};
-use super::versions;
+use super::stored::StoredRows;
 use crate::database::{Database, Tree};
 use crate::error::Result;
 use crate::keys::RowKey;
@@ -58,7 +59,8 @@ impl Lookup {
 /// A checkpoint and the layers on top of it.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
-    pub(crate) generation: Arc<Generation>,
+    /// The rows of the checkpoint.
+    pub(crate) stored: Arc<StoredRows>,
     /// The checkpoint; a view with the same `Arc` has the same checkpoint.
     pub(crate) header: Arc<ShardHeader>,
     pub(crate) frozen: Option<Arc<Layer>>,
@@ -97,8 +99,8 @@ pub(crate) struct SharedShard {
     pub(crate) occupied: Occupied,
 }
 
-/// Bytes that a shard takes in the database: its live rows and, while there may be superseded
-/// versions, also everything written since the last garbage collection.
+/// Bytes that a shard takes in the database: those of its checkpoint at the last complete garbage
+/// collection, and everything written since.
 #[derive(Debug)]
 pub(crate) struct Occupied(AtomicU64);
 
@@ -158,8 +160,8 @@ impl Drop for PinGuard {
 }
 
 impl SharedShard {
-    /// Records that the versions of a checkpoint are about to be written; a sync must follow before
-    /// they are.
+    /// Records that a checkpoint is about to be written. A sync must follow before it writes a row
+    /// version.
     pub(crate) fn write_intent(&self, header: &ShardHeader) -> Result<()> {
         let mut intent = self.intent.lock();
         if intent.generation != header.generation {
@@ -195,10 +197,10 @@ impl SharedShard {
 
     /// Looks a row up in the key filter and the cache.
     pub(crate) fn lookup_cached(&self, view: &View, key: &RowKey) -> Lookup {
-        if view.generation.filter.excludes(key) {
+        if view.stored.excludes(key) {
             return Lookup::Absent;
         }
-        let cached = self.budget.cache().get(view.generation.cache_id, key);
+        let cached = self.budget.cache().get(view.stored.generation.cache_id, key);
         cached.map_or(Lookup::Tree, Lookup::known)
     }
 
@@ -221,11 +223,11 @@ impl SharedShard {
     /// view's checkpoint is no longer the published one: the row may have been removed during the
     /// read.
     fn read_tree(&self, view: &View, key: &RowKey) -> Result<Option<Option<Bytes>>> {
-        let read = versions::read(&view.generation.tree, key, view.header.number);
+        let read = view.stored.read(key);
         if !view.same_checkpoint(&self.view.load()) {
             return Ok(None);
         }
-        let record = read?.flatten();
+        let record = read?;
         self.cache_row(view, key, record.as_ref());
         Ok(Some(record))
     }
@@ -233,10 +235,10 @@ impl SharedShard {
     /// Caches a row that was read from the view's checkpoint, unless it may be outdated.
     pub(crate) fn cache_row(&self, view: &View, key: &RowKey, record: Option<&Bytes>) {
         if record.is_none() {
-            view.generation.filter.missed();
+            view.stored.generation.filter.missed();
         }
         let is_current = || self.cache_matches(view, key);
-        self.budget.cache().put(view.generation.cache_id, key, record, is_current);
+        self.budget.cache().put(view.stored.generation.cache_id, key, record, is_current);
     }
 
     /// Returns whether the cache and the key filter still describe a row at the view's checkpoint.
@@ -296,6 +298,7 @@ mod tests {
     use super::*;
     use crate::database::DatabaseOptions;
     use crate::keys::RowKind;
+    use crate::state::generation::Generation;
     use crate::state::{ShardInit, ShardSpan, ShardStore};
 
     fn put(store: &mut ShardStore, key: &RowKey, record: &[u8]) {

@@ -5,6 +5,7 @@ use std::io::BufRead;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use crate::codec;
 use crate::database::{Database, DatabaseOptions, SEGMENT_BYTES, SLED_VALUE_BYTES_MAX, Tree};
 
 /// sled relocates an old page whenever it rewrites one, which it does at the tenth write. Filler
@@ -55,6 +56,28 @@ pub fn flip_unnoticed(dir: &Path, text: &[u8]) {
     fill(&filler_trees(&open(), 1));
     drop(open());
     flip(dir, text);
+}
+
+/// Replaces `old` by `new`, of the same length, in the one-leaf blocks of a shard's tree, as if
+/// that had happened before their checksums were taken. Returns the number of changed blocks.
+///
+/// # Panics
+/// If the database fails.
+pub fn rewrite(tree: &Tree, old: &[u8], new: &[u8]) -> usize {
+    let mut changed = 0;
+    for (key, frame) in tree.range::<&[u8]>(..).flatten().collect::<Vec<_>>() {
+        let mut bytes = frame.to_vec();
+        for at in (0..frame.len()).filter(|at| frame[*at..].starts_with(old)) {
+            bytes[at..at + old.len()].copy_from_slice(new);
+        }
+        if bytes != *frame {
+            codec::finish_frame(&mut bytes, frame[0]).expect("a frame");
+            tree.overwrite(&key, &bytes).expect("an insert");
+            changed += 1;
+        }
+    }
+    tree.database().sync().expect("a sync");
+    changed
 }
 
 /// Runs `write` on the closed database in `dir`, and flips a bit so that the next open silently

@@ -164,7 +164,13 @@ pub fn user(key: impl AsRef<[u8]>) -> RowKey {
 /// Opens a database. A database that this process has just dropped may hold the directory's lock
 /// until its last thread has ended, so this waits for it.
 pub fn open_database(dir: &Path) -> Database {
-    let options = DatabaseOptions { cache_bytes: 8 << 20, ..DatabaseOptions::default() };
+    open_with_partitions(dir, DatabaseOptions::default().partition_bytes)
+}
+
+/// Like [`open_database`]. Small partitions make a few rows fill many tables.
+pub fn open_with_partitions(dir: &Path, partition_bytes: u64) -> Database {
+    let options =
+        DatabaseOptions { cache_bytes: 8 << 20, partition_bytes, ..DatabaseOptions::default() };
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
         match Database::open(dir, options.clone()) {
@@ -201,6 +207,17 @@ pub fn open(database: &Database, budget: &Arc<DeltaBudget>) -> ShardStore {
 pub fn checkpoint(store: &mut ShardStore) -> Option<LogId> {
     let finished = store.freeze()?.run().unwrap();
     Some(store.finish(finished))
+}
+
+/// Writes a checkpoint that merges or converts, and returns whether the shard needed one.
+pub fn compact(store: &mut ShardStore) -> bool {
+    let Some(job) = store.freeze_to_compact() else { return false };
+    store.finish(job.run().unwrap());
+    true
+}
+
+pub fn collect_garbage(store: &ShardStore) {
+    store.gc_job().into_iter().for_each(|job| job.run().unwrap());
 }
 
 /// All rows of every kind and keyspace used here, read through a pin.
@@ -252,9 +269,13 @@ pub fn applied_id(index: u64) -> LogId {
 
 /// Every version in a shard's tree: its row and its checkpoint number.
 pub fn versions_in(database: &Database, generation: u64) -> Vec<(RowKey, u64)> {
-    let tree = database.tree(format!("s{}/{generation}", GROUP.0).as_bytes()).unwrap();
+    versions_in_tree(database, &format!("s{}/{generation}", GROUP.0))
+}
+
+pub fn versions_in_tree(database: &Database, name: &str) -> Vec<(RowKey, u64)> {
+    let tree = database.tree(name.as_bytes()).unwrap();
     let mut versions = Vec::new();
-    for entry in tree.range::<&[u8]>(..) {
+    for entry in tree.range(..[0xff]) {
         let (key, _) = entry.unwrap();
         let key = quorate_storage::keys::VersionKey::decode(&key).unwrap();
         if key.piece == 0 {

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::layout::assert_no_garbage;
 use crate::model::*;
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -12,13 +13,19 @@ use quorate_storage::{
 };
 use tempfile::TempDir;
 
+/// So small that the few rows of a run are divided, merged and converted in many steps.
+const PARTITION_BYTES: u64 = 512;
+
 /// A step of a random run.
 #[derive(Clone, Debug)]
 enum Step {
     Apply(Vec<Write>),
     /// Writes in a transaction that is dropped.
     Abandon(Vec<Write>),
+    /// Raises the cluster version of this replica, or else of the other.
+    EnableTables(bool),
     Freeze,
+    FreezeToCompact,
     Run,
     Finish,
     Clean,
@@ -88,7 +95,9 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         20 => proptest::collection::vec(write(), 0..5).prop_map(Step::Apply),
         1 => proptest::collection::vec(write(), 1..3).prop_map(Step::Abandon),
+        1 => any::<bool>().prop_map(Step::EnableTables),
         4 => Just(Step::Freeze),
+        2 => Just(Step::FreezeToCompact),
         4 => Just(Step::Run),
         4 => Just(Step::Finish),
         1 => Just(Step::Clean),
@@ -132,7 +141,7 @@ struct Node {
 impl Node {
     fn new(replica: u64) -> Node {
         let dir = tempfile::tempdir().unwrap();
-        let database = open_database(dir.path());
+        let database = open_with_partitions(dir.path(), PARTITION_BYTES);
         // A small cache, so that rows are also read from the tree.
         let budget = Arc::new(DeltaBudget::with_cache(1 << 20, 64 << 10));
         let store = create(&database, replica, &budget);
@@ -144,8 +153,12 @@ impl Node {
         drop(store);
         drop(database);
         assert_eq!(budget.used(), 0, "the bytes of the deltas are returned");
-        let database = open_database(dir.path());
+        let database = open_with_partitions(dir.path(), PARTITION_BYTES);
+        // A node enables them only after it has opened its shards, or not at all if it is offline.
         let store = open(&database, &budget);
+        if store.header().manifest.is_some() && store.applied().index.0.is_multiple_of(2) {
+            database.enable_tables();
+        }
         Node { dir, database, budget, store }
     }
 }
@@ -189,6 +202,9 @@ impl Run {
                 assert_eq!(job.is_some(), due && !busy);
                 self.job = job.or(self.job);
             }
+            Step::EnableTables(true) => self.node.database.enable_tables(),
+            Step::EnableTables(false) => self.other.database.enable_tables(),
+            Step::FreezeToCompact => self.job = self.node.store.freeze_to_compact().or(self.job),
             Step::Run => {
                 if let Some(job) = self.job.take() {
                     self.finished = Some(job.run().unwrap());
@@ -303,7 +319,7 @@ impl Run {
         self.other.store.reader().scrub(|_| {}).unwrap();
     }
 
-    /// At the end nothing is left in the tree but the live rows, once each.
+    /// At the end no garbage is left in the tree.
     fn end(mut self) {
         self = self.step(Step::Run).step(Step::Finish);
         self.pins.clear();
@@ -312,11 +328,7 @@ impl Run {
             job.run().unwrap();
         }
         assert!(self.node.store.gc_job().is_none(), "one cleaning is enough without pins");
-        let generation = self.node.store.header().generation;
-        let versions = versions_in(&self.node.database, generation);
-        let rows: Vec<_> = versions.into_iter().map(|(row, _)| row).collect();
-        let live: Vec<_> = self.model.newest().keys().cloned().collect();
-        assert_eq!(rows, live);
+        assert_no_garbage(&self.node.database, &self.node.store, self.model.newest());
         self.node.database.check_blobs().unwrap();
         self.catch_up();
         self.node = self.node.reopen();
@@ -328,7 +340,7 @@ impl Run {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 40,
+        cases: 80,
         // A case opens databases; unbounded shrinking would look like a test that hangs.
         max_shrink_iters: 300,
         failure_persistence: None,
@@ -336,8 +348,11 @@ proptest! {
     })]
 
     #[test]
-    fn a_shard_does_what_its_model_does(steps in proptest::collection::vec(step(), 1..120)) {
-        let mut run = Run::new();
+    fn a_shard_does_what_its_model_does(
+        steps in proptest::collection::vec(step(), 1..120),
+        begins_with_tables: bool,
+    ) {
+        let mut run = Run::new().step(Step::EnableTables(begins_with_tables));
         for step in steps {
             run = run.step(step);
         }

@@ -5,7 +5,7 @@
 //! point; before that it records in a file what was reported to it as durable. The parent opens the
 //! directory and compares it with the model: the state is exactly the one at the header's index,
 //! nothing acknowledged is missing, and later entries, applied again, have the same outcomes as
-//! before.
+//! before. A second test enables tables after two checkpoints, so that the later ones convert.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -15,6 +15,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
+use crate::layout::{assert_no_garbage, leaves};
 use crate::model::*;
 use crate::support::at_each_point;
 use bytes::Bytes;
@@ -27,6 +28,31 @@ const CHILD: &str = "QUORATE_STATE_CRASH_CHILD";
 const INSTALLED: u64 = 14;
 /// The index of the last entry.
 const LAST: u64 = 20;
+
+/// So small that a checkpoint converts one row.
+const PARTITION_BYTES: u64 = 256;
+
+/// The layout that the workload ends with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Layout {
+    Versions,
+    Tables,
+}
+
+impl Layout {
+    fn test(self) -> &'static str {
+        match self {
+            Layout::Versions => "state_crash::a_kill_at_any_write_leaves_one_of_the_states",
+            Layout::Tables => "state_crash::a_kill_at_any_write_of_tables_leaves_one_of_the_states",
+        }
+    }
+
+    fn enable(self, database: &Database) {
+        if self == Layout::Tables {
+            database.enable_tables();
+        }
+    }
+}
 
 /// Entries with puts, deletes and comparisons over few rows, one of them long.
 fn workload() -> Model {
@@ -70,6 +96,7 @@ fn snapshot(dir: &Path, model: &Model) -> (SnapshotMeta, Vec<Bytes>) {
 
 /// Runs in the child. `note` is called with the index that is durable from then on.
 fn run(
+    layout: Layout,
     database: &Database,
     model: &Model,
     meta: &SnapshotMeta,
@@ -83,7 +110,11 @@ fn run(
         replay(&mut store, model, through);
         checkpoint(&mut store).unwrap();
         note(through);
+        if through == 6 {
+            layout.enable(database);
+        }
     }
+    assert_eq!(compact(&mut store), layout == Layout::Tables);
     store.gc_job().unwrap().run().unwrap();
     // Abandoned half way.
     let mut installer = store.begin_install(meta.clone()).unwrap();
@@ -113,28 +144,24 @@ fn run(
 }
 
 /// Runs in the child: prepares, arms the crash point and runs the workload.
-fn child(dir: &Path, fatal: u64) {
+fn child(layout: Layout, dir: &Path, fatal: u64) {
     let model = workload();
     let (meta, chunks) = snapshot(&dir.join("donor"), &model);
     assert!(chunks.len() >= 3, "{} chunks", chunks.len());
-    let database = open_database(&dir.join("shard"));
+    let database = open_with_partitions(&dir.join("shard"), PARTITION_BYTES);
     let notes = File::create(dir.join("notes")).unwrap();
     let note = |index: u64| writeln!(&notes, "{index}").unwrap();
     crash::arm(fatal);
-    run(&database, &model, &meta, &chunks, note);
+    run(layout, &database, &model, &meta, &chunks, note);
     let passed = crash::passed();
     crash::arm(0);
     fs::write(dir.join("passed"), passed.to_string()).unwrap();
 }
 
 /// Starts this test again as a child; true if the child was killed at its crash point.
-fn start(dir: &Path, fatal: u64) -> bool {
+fn start(layout: Layout, dir: &Path, fatal: u64) -> bool {
     let output = Command::new(std::env::current_exe().unwrap())
-        .args([
-            "--exact",
-            "state_crash::a_kill_at_any_write_leaves_one_of_the_states",
-            "--nocapture",
-        ])
+        .args(["--exact", layout.test(), "--nocapture"])
         .env(CHILD, format!("{fatal}:{}", dir.display()))
         .output()
         .unwrap();
@@ -150,9 +177,9 @@ fn noted(dir: &Path) -> Option<u64> {
 }
 
 /// Opens a child's directory and compares it with the model.
-fn inspect(dir: &Path, model: &Model) -> Option<u64> {
+fn inspect(layout: Layout, dir: &Path, model: &Model) -> Option<u64> {
     let noted = noted(dir);
-    let database = open_database(&dir.join("shard"));
+    let database = open_with_partitions(&dir.join("shard"), PARTITION_BYTES);
     let budget = Arc::new(DeltaBudget::default());
     let mut shards = ShardStore::open_all(&database, &budget).unwrap();
     let Some(shard) = shards.remove(&GROUP) else {
@@ -172,6 +199,9 @@ fn inspect(dir: &Path, model: &Model) -> Option<u64> {
     assert_eq!(database.tree_names().len(), 2, "{:?}", database.tree_names());
     let versions = versions_in(&database, header.generation);
     assert!(versions.iter().all(|(_, number)| *number <= header.number), "{versions:?}");
+    let last_leaf = leaves(&database, &store).into_keys().next_back();
+    assert_eq!(last_leaf, header.manifest, "no leaf is above the header");
+    layout.enable(&database);
     // Entries applied again find the same rows as before; so do those after another opening.
     let half = applied + (LAST - applied) / 2;
     replay(&mut store, model, half);
@@ -179,7 +209,7 @@ fn inspect(dir: &Path, model: &Model) -> Option<u64> {
     assert_state(&store, half, model.at(half));
     drop(store);
     drop(database);
-    let database = open_database(&dir.join("shard"));
+    let database = open_with_partitions(&dir.join("shard"), PARTITION_BYTES);
     let mut store = open(&database, &budget);
     assert_state(&store, half, model.at(half));
     replay(&mut store, model, LAST);
@@ -188,30 +218,37 @@ fn inspect(dir: &Path, model: &Model) -> Option<u64> {
         job.run().unwrap();
     }
     assert_state(&store, LAST, model.at(LAST));
-    let versions = versions_in(&database, store.header().generation);
-    let rows: Vec<_> = versions.into_iter().map(|(row, _)| row).collect();
-    assert_eq!(rows, model.newest().keys().cloned().collect::<Vec<_>>());
+    assert_no_garbage(&database, &store, model.newest());
     database.check_blobs().unwrap();
     Some(applied)
 }
 
 #[test]
 fn a_kill_at_any_write_leaves_one_of_the_states() {
+    kill_at_each_point(Layout::Versions);
+}
+
+#[test]
+fn a_kill_at_any_write_of_tables_leaves_one_of_the_states() {
+    kill_at_each_point(Layout::Tables);
+}
+
+fn kill_at_each_point(layout: Layout) {
     if let Ok(child_of) = std::env::var(CHILD) {
         let (fatal, dir) = child_of.split_once(':').unwrap();
-        return child(Path::new(dir), fatal.parse().unwrap());
+        return child(layout, Path::new(dir), fatal.parse().unwrap());
     }
     let model = workload();
     let whole = tempfile::tempdir().unwrap();
-    assert!(!start(whole.path(), 0));
+    assert!(!start(layout, whole.path(), 0));
     let passed = fs::read_to_string(whole.path().join("passed")).unwrap();
     let points: u64 = passed.parse().unwrap();
-    assert_eq!(inspect(whole.path(), &model), Some(19));
+    assert_eq!(inspect(layout, whole.path(), &model), Some(19));
     let seen = Mutex::new(BTreeSet::new());
     at_each_point(points, 4, |point| {
         let dir = tempfile::tempdir().unwrap();
-        assert!(start(dir.path(), point), "passed point {point} of {points}");
-        let left = inspect(dir.path(), &model);
+        assert!(start(layout, dir.path(), point), "passed point {point} of {points}");
+        let left = inspect(layout, dir.path(), &model);
         seen.lock().unwrap().insert(left);
     });
     // Every possible state was left by some kill.

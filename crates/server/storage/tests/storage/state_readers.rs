@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::thread;
 
+use crate::layout::assert_no_garbage;
 use crate::model::*;
 use bytes::Bytes;
 use quorate_raft::{Membership, NodeId, Replica, ReplicaId};
@@ -124,18 +125,24 @@ fn send_until(reader: &ShardReader, snapshots: &mpsc::Receiver<quorate_storage::
 #[test]
 fn readers_see_one_state_each_during_entries_and_checkpoints() {
     // Room for some of the rows, so that rows are evicted.
-    run_beside_readers(128 << 10);
+    run_beside_readers(128 << 10, 0);
 }
 
 #[test]
 fn readers_see_one_state_each_without_a_cache() {
     // The tree is read while it is cleaned.
-    run_beside_readers(0);
+    run_beside_readers(0, u64::MAX);
 }
 
-fn run_beside_readers(cache_bytes: u64) {
+#[test]
+fn readers_see_one_state_each_while_rows_are_converted_and_merged() {
+    run_beside_readers(0, TURNS);
+}
+
+/// Enables tables after the entry `tables_from`.
+fn run_beside_readers(cache_bytes: u64, tables_from: u64) {
     let dir = tempfile::tempdir().unwrap();
-    let database = open_database(dir.path());
+    let database = open_with_partitions(dir.path(), 8 << 10);
     let budget = Arc::new(DeltaBudget::with_cache(64 << 20, cache_bytes));
     let mut store = create(&database, 1, &budget);
     let reader = store.reader();
@@ -157,6 +164,9 @@ fn run_beside_readers(cache_bytes: u64) {
             }
         });
         for index in 1..=ENTRIES {
+            if index > tables_from {
+                database.enable_tables();
+            }
             apply_to_store(&mut store, index, &entry(index));
             if let Ok(done) = finished.try_recv() {
                 store.finish(done);
@@ -165,7 +175,7 @@ fn run_beside_readers(cache_bytes: u64) {
                     sources.try_send(source).ok();
                 }
             }
-            if let Some(job) = store.freeze() {
+            if let Some(job) = store.freeze_to_compact().or_else(|| store.freeze()) {
                 jobs.send(job).unwrap();
             }
         }
@@ -184,8 +194,10 @@ fn run_beside_readers(cache_bytes: u64) {
     if let Some(job) = store.gc_job() {
         job.run().unwrap();
     }
-    let generation = store.header().generation;
-    assert_eq!(versions_in(&database, generation).len() as u64, ROWS + TURNS);
+    let state: State = rows_of(&reader.pin().unwrap(), false).into_iter().collect();
+    assert_eq!(state.len() as u64, ROWS + TURNS);
+    let partitions = assert_no_garbage(&database, &store, &state);
+    assert_eq!(partitions.is_empty(), tables_from > ENTRIES);
 }
 
 /// A shard with one row, written by each of some entries.
@@ -335,8 +347,14 @@ fn the_budget_counts_held_layers() {
 
 #[test]
 fn the_largest_rows_go_through_tree_and_snapshot() {
+    (0..2).for_each(send_the_largest_rows);
+}
+
+/// Only the sender (0) or the receiver (1) has tables.
+fn send_the_largest_rows(with_tables: usize) {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let engines = dirs.each_ref().map(|dir| open_database(dir.path()));
+    engines[with_tables].enable_tables();
     let budget = Arc::new(DeltaBudget::with_cache(64 << 20, 0));
     let [mut store, mut other] = [1, 2].map(|id| create(&engines[id as usize - 1], id, &budget));
     let mut model = Model::default();

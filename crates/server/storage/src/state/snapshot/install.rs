@@ -12,16 +12,15 @@ use super::{CHUNK_BYTES, FORMAT, Head, PART_BYTES, Part, Tail, bad, take_row};
 use crate::codec;
 use crate::error::{Result, StorageError};
 use crate::keys::RowKey;
+use crate::state::builder::{FIRST_CHECKPOINT, TreeBuilder};
 use crate::state::digest::Digest;
 use crate::state::generation::Generation;
 use crate::state::header::{Extension, TXN_FORMAT};
 use crate::state::intent::header_key;
-use crate::state::versions;
+use crate::state::stored::StoredRows;
 use crate::state::view::SharedShard;
 use crate::state::{RowCounts, ShardHeader};
 
-/// The checkpoint number that the rows of a snapshot get in their new tree.
-const NUMBER: u64 = 1;
 /// The bytes after which a paced install may pause.
 const PACED_BYTES: usize = 32 << 10;
 
@@ -43,8 +42,8 @@ pub struct Installer {
 
 enum Stage {
     Head,
-    Rows(Box<ShardHeader>),
-    Ended(Box<ShardHeader>),
+    Rows(Box<ShardHeader>, Box<TreeBuilder>),
+    Ended(Box<ShardHeader>, Arc<StoredRows>),
     /// An error has occurred: the installer rejects further chunks.
     Failed,
     /// The header references the new tree.
@@ -56,7 +55,7 @@ enum Stage {
 #[derive(Debug)]
 #[must_use = "readers see the old state until the store adopts the new one"]
 pub struct Installed {
-    pub(crate) generation: Arc<Generation>,
+    pub(crate) stored: Arc<StoredRows>,
     pub(crate) header: Arc<ShardHeader>,
 }
 
@@ -94,7 +93,7 @@ impl Installer {
         generations.installing = true;
         drop(generations);
         Ok(Installer {
-            generation: Arc::new(Generation::new(number, tree, shared.budget.cache())),
+            generation: Arc::new(Generation::new(number, tree)),
             shared,
             meta,
             stage: Stage::Head,
@@ -158,25 +157,28 @@ impl Installer {
         }
         match (stage, Part::from_u8(part[0])) {
             (Stage::Head, Some(Part::Head)) => {
-                Ok(Stage::Rows(Box::new(self.head(frame.format, payload)?)))
+                let builder = TreeBuilder::new(Arc::clone(&self.generation));
+                Ok(Stage::Rows(Box::new(self.head(frame.format, payload)?), Box::new(builder)))
             }
-            (Stage::Rows(header), Some(Part::Rows)) => {
+            (Stage::Rows(header, mut builder), Some(Part::Rows)) => {
                 for slice in payload.chunks(PACED_BYTES) {
-                    self.rows(slice)?;
+                    self.rows(&mut builder, slice)?;
                     let (pause, begun) = (pause(slice.len()), Instant::now());
                     if !pause.is_zero() {
                         self.shared.database.sync()?;
                         std::thread::sleep(pause.saturating_sub(begun.elapsed()));
                     }
                 }
-                Ok(Stage::Rows(header))
+                Ok(Stage::Rows(header, builder))
             }
-            (Stage::Rows(header), Some(Part::Tail)) => {
+            (Stage::Rows(mut header, builder), Some(Part::Tail)) => {
                 self.tail(&header, payload)?;
+                let stored = builder.finish()?;
+                header.manifest = stored.manifest_leaf();
                 // Rows must be durable before the header. Sync here, because the apply thread that
                 // calls `finish` must not block for long.
                 self.shared.database.sync()?;
-                Ok(Stage::Ended(header))
+                Ok(Stage::Ended(header, Arc::new(stored)))
             }
             _ => Err(bad(format!("has part {} out of place in chunk {sequence}", part[0]))),
         }
@@ -204,22 +206,23 @@ impl Installer {
             group: self.shared.group,
             replica: self.shared.view.load().header.replica,
             generation: self.generation.number,
-            number: NUMBER,
+            number: FIRST_CHECKPOINT,
             applied_state: state,
             membership,
             span: head.state.span(extension),
             shard_epoch: head.state.shard_epoch,
             log_valid_from: applied.index.next(),
+            manifest: None,
         })
     }
 
-    fn rows(&mut self, payload: &[u8]) -> Result<()> {
+    fn rows(&mut self, builder: &mut TreeBuilder, payload: &[u8]) -> Result<()> {
         self.stream.extend_from_slice(payload);
         while let Some((key, record)) = take_row(&mut self.stream)? {
             if self.last_key.as_ref().is_some_and(|last| *last >= key) {
                 return Err(bad("has rows out of order"));
             }
-            versions::write(&self.generation.tree, &key, NUMBER, Some(&record))?;
+            builder.set(&key, None, Some(&record))?;
             self.counts.add(&key, &record);
             self.digest.add(&key, &record);
             self.last_key = Some(key);
@@ -255,7 +258,7 @@ impl Installer {
     /// [`StorageError::BadSnapshot`] if the last chunk has not been written,
     /// [`StorageError::Invalid`] if the state has passed the snapshot meanwhile, or a failed write.
     pub fn finish(mut self) -> Result<Installed> {
-        let Stage::Ended(header) = std::mem::replace(&mut self.stage, Stage::Failed) else {
+        let Stage::Ended(header, stored) = std::mem::replace(&mut self.stage, Stage::Failed) else {
             return Err(bad("ended before its last chunk"));
         };
         let header = Arc::new(*header);
@@ -268,7 +271,7 @@ impl Installer {
         self.shared.database.sync()?;
         generations.durable = header.generation;
         drop(generations);
-        Ok(Installed { generation: Arc::clone(&self.generation), header })
+        Ok(Installed { stored, header })
     }
 }
 

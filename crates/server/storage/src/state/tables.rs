@@ -1,0 +1,168 @@
+//! The layout of a shard's rows from cluster version 5 on: a log-structured merge tree in sled.
+//!
+//! sled reads and rewrites a page for each row that changes in place. Here a checkpoint instead
+//! appends the changed rows as sorted, immutable *tables*, many rows to a page. The rows are
+//! divided by key into *partitions* of a few megabytes, and tables are merged within a partition.
+//! No merge is therefore large, in time or in disk space.
+//!
+//! A [`TableSet`] is the list of partitions at one checkpoint. The next checkpoint shares all
+//! tables that it does not merge.
+
+pub(crate) mod block;
+mod partition;
+mod plan;
+mod table;
+mod writer;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bincode::{BorrowDecode, Encode};
+use bytes::Bytes;
+
+use self::partition::{Merge, Partition};
+use self::plan::Policy;
+pub(crate) use self::table::Table;
+pub(crate) use self::writer::PartitionWriter;
+use super::bloom::KeyHash;
+use super::delta::RowWrite;
+use super::page::{PAGE_BYTES, PAGE_ENTRIES, PAGE_ROWS, Page, RowSpan, position_of};
+use crate::database::Tree;
+use crate::error::Result;
+use crate::keys::RowKey;
+
+/// The stored form of a partition.
+#[derive(Debug, Encode, BorrowDecode)]
+pub(crate) struct StoredPartition {
+    live_bytes: u64,
+    /// The first leaf of each table and of its index, newest table first.
+    tables: Vec<(u64, u64)>,
+}
+
+/// The tables of a tree at one checkpoint.
+#[derive(Debug, Default)]
+pub(crate) struct TableSet {
+    /// In key order.
+    partitions: Vec<Partition>,
+}
+
+/// The result of writing tables. They are readable, and durable after the next sync.
+#[derive(Debug, Default)]
+pub(crate) struct Written {
+    pub(crate) tables: TableSet,
+    /// The tables that the new set replaces.
+    pub(crate) retired: Vec<Arc<Table>>,
+    /// The size of the rows in the new tables.
+    pub(crate) bytes: u64,
+    /// The first unused leaf.
+    pub(crate) next_leaf: u64,
+}
+
+impl Written {
+    pub(crate) fn by(mut writer: PartitionWriter) -> Result<Written> {
+        writer.close()?;
+        writer.leaves.flush()?;
+        Ok(Written {
+            next_leaf: writer.leaves.position(),
+            tables: TableSet { partitions: writer.partitions },
+            retired: writer.retired,
+            bytes: writer.written_bytes,
+        })
+    }
+}
+
+impl TableSet {
+    /// Reads the indexes of all tables.
+    pub(crate) fn open(tree: &Tree, stored: Vec<StoredPartition>) -> Result<TableSet> {
+        let open = |StoredPartition { live_bytes, tables }| {
+            let open = |(first, index)| Table::open(tree, first, index).map(Arc::new);
+            Ok(Partition {
+                tables: tables.into_iter().map(open).collect::<Result<_>>()?,
+                live_bytes,
+            })
+        };
+        Ok(TableSet { partitions: stored.into_iter().map(open).collect::<Result<_>>()? })
+    }
+
+    pub(crate) fn to_stored(&self) -> Vec<StoredPartition> {
+        let stored = |partition: &Partition| StoredPartition {
+            live_bytes: partition.live_bytes,
+            tables: partition.tables.iter().map(|it| (it.leaves.start, it.index_leaf)).collect(),
+        };
+        self.partitions.iter().map(stored).collect()
+    }
+
+    /// Writes the set that results from sorted `writes`, from `next_leaf` on.
+    pub(crate) fn update(
+        &self,
+        tree: &Tree,
+        next_leaf: u64,
+        writes: &[RowWrite],
+    ) -> Result<Written> {
+        let mut writer = PartitionWriter::new(tree, next_leaf);
+        writer.update(&self.partitions, writes)?;
+        Written::by(writer)
+    }
+
+    /// Returns whether an update without writes would drop garbage.
+    pub(crate) fn has_excess_garbage(&self, tree: &Tree) -> bool {
+        let policy = Policy::current(tree.database());
+        self.partitions.iter().any(|it| policy.reclaims(it.stored_bytes(), it.live_bytes))
+    }
+
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.partitions.iter().map(|partition| partition.live_bytes).sum()
+    }
+
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.partitions.iter().map(Partition::stored_bytes).sum()
+    }
+
+    /// Returns the leaves of each table.
+    pub(crate) fn leaves(&self) -> impl Iterator<Item = Range<u64>> {
+        self.partitions.iter().flat_map(|it| &it.tables).map(|table| table.leaves.clone())
+    }
+
+    /// Returns the tables that may have a row, newest first.
+    fn candidates(&self, key: &RowKey) -> impl Iterator<Item = &Arc<Table>> {
+        let partition = self.partitions.get(position_of(&self.partitions, key, Partition::start));
+        let hash = KeyHash::of(key);
+        partition.into_iter().flat_map(|it| &it.tables).filter(move |it| it.may_contain(hash))
+    }
+
+    /// Returns whether the row is certainly absent. Never waits for the disk.
+    pub(crate) fn excludes(&self, key: &RowKey) -> bool {
+        self.candidates(key).next().is_none()
+    }
+
+    pub(crate) fn read(&self, tree: &Tree, key: &RowKey) -> Result<Option<Bytes>> {
+        for table in self.candidates(key) {
+            if let Some(cell) = table.get(tree, key)? {
+                return cell.into_record(tree);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the next rows of `span`.
+    pub(crate) fn page(&self, tree: &Tree, span: &RowSpan, reverse: bool) -> Result<Page> {
+        let mut page = Page::default();
+        let (mut bytes, mut visited) = (0, 0);
+        let mut rest = self.partitions[span.overlapping(&self.partitions, Partition::start)].iter();
+        while let Some(partition) = if reverse { rest.next_back() } else { rest.next() } {
+            let mut merge = Merge::new(tree, &partition.tables, span, reverse);
+            while let Some((key, cell)) = merge.next_row()? {
+                visited += 1;
+                if let Some(record) = cell.into_record(tree)? {
+                    bytes += key.as_bytes().len() + record.len();
+                    page.rows.push((key.clone(), Some(record)));
+                }
+                if page.rows.len() >= PAGE_ROWS || bytes >= PAGE_BYTES || visited >= PAGE_ENTRIES {
+                    page.rest = span.after(key, reverse);
+                    return Ok(page);
+                }
+            }
+        }
+        Ok(page)
+    }
+}

@@ -1,0 +1,175 @@
+//! Blocks: checksummed byte strings in consecutive leaves of a tree, and the rows in them.
+//!
+//! A block is one frame (see [`codec`]) whose body is `first leaf u64 ‖ payload`. The leaf number
+//! detects a block that is stored in the wrong place. A payload of rows repeats
+//! `key length u16 ‖ record length u32 ‖ row key ‖ record`. A tombstone has the length `u32::MAX`
+//! and no record. A long record is a block of its own, and the row holds its first leaf as a `u64`.
+//! Numbers are little-endian.
+
+use bytes::Bytes;
+
+use crate::codec;
+use crate::database::{LEAF_BYTES_MAX, LeafWriter, Tree};
+use crate::error::{Result, StorageError};
+use crate::keys::RowKey;
+
+/// The format of blocks and of all their payloads.
+pub(crate) const FORMAT: u8 = 1;
+/// Longer records are stored apart, so that reads and merges skip those that they do not need.
+const INLINE_BYTES_MAX: u32 = 8 << 10;
+const TOMBSTONE: u32 = u32::MAX;
+/// The two lengths before a row's key.
+const ROW_HEAD_BYTES: usize = 6;
+
+/// Returns the size of a row with a record of `record_bytes`, wherever the record is stored.
+pub(crate) fn row_bytes(key: &RowKey, record_bytes: usize) -> u64 {
+    (ROW_HEAD_BYTES + key.as_bytes().len() + record_bytes) as u64
+}
+
+/// Creates a corruption error. It omits keys, which are user data.
+pub(super) fn damaged(what: &str) -> StorageError {
+    StorageError::damaged(format!("a block of the state {what}"))
+}
+
+/// Appends a block, and returns its first leaf.
+pub(crate) fn write(leaves: &mut LeafWriter, payload: &[u8]) -> Result<u64> {
+    let first = leaves.position();
+    let mut frame = Vec::with_capacity(codec::FRAME_BYTES + 8 + payload.len());
+    codec::begin_frame(&mut frame);
+    frame.extend_from_slice(&first.to_le_bytes());
+    frame.extend_from_slice(payload);
+    codec::finish_frame(&mut frame, FORMAT)?;
+    frame.chunks(LEAF_BYTES_MAX).try_for_each(|leaf| leaves.push(leaf))?;
+    Ok(first)
+}
+
+/// Returns the payload of the block that begins at leaf `first`, and the leaf after the block.
+pub(crate) fn read(tree: &Tree, first: u64) -> Result<(Bytes, u64)> {
+    let leaf = |number| tree.leaf(number)?.ok_or_else(|| damaged("is missing"));
+    let head = leaf(first)?;
+    let total = codec::frame_len(&head).ok_or_else(|| damaged("has an invalid frame header"))?;
+    let end = first + total.div_ceil(LEAF_BYTES_MAX) as u64;
+    let frame = if end == first + 1 {
+        Bytes::from_owner(head)
+    } else {
+        let mut frame = Vec::with_capacity(total);
+        frame.extend_from_slice(&head);
+        for number in first + 1..end {
+            frame.extend_from_slice(&leaf(number)?);
+        }
+        frame.into()
+    };
+    let body = match codec::open_frame(&frame).map_err(|error| damaged(error.as_str()))? {
+        codec::Frame { format: FORMAT, body, .. } => body,
+        codec::Frame { format: found, .. } => {
+            let what = "a block of the state".to_owned();
+            return Err(StorageError::NewerFormat { what, found, known: FORMAT });
+        }
+    };
+    let payload = body.strip_prefix(&first.to_le_bytes());
+    Ok((frame.slice_ref(payload.ok_or_else(|| damaged("is stored in the wrong place"))?), end))
+}
+
+/// What a table holds for a row.
+#[derive(Debug)]
+pub(super) enum Cell {
+    /// The row is deleted, whatever older tables hold.
+    Tombstone,
+    /// A record. It shares the memory of its block.
+    Inline(Bytes),
+    /// The first leaf of the block that holds the record.
+    Apart(u64),
+}
+
+impl Cell {
+    /// Returns the record. It may share the memory of a block.
+    pub(super) fn into_shared(self, tree: &Tree) -> Result<Option<Bytes>> {
+        match self {
+            Cell::Tombstone => Ok(None),
+            Cell::Inline(record) => Ok(Some(record)),
+            Cell::Apart(leaf) => Ok(Some(read(tree, leaf)?.0)),
+        }
+    }
+
+    /// Returns a record that can be kept without keeping other rows in memory.
+    pub(super) fn into_record(self, tree: &Tree) -> Result<Option<Bytes>> {
+        match self {
+            Cell::Inline(record) => Ok(Some(Bytes::copy_from_slice(&record))),
+            other => other.into_shared(tree),
+        }
+    }
+}
+
+/// Appends a row to a payload, after writing its record if that is stored apart.
+pub(super) fn push_row(
+    payload: &mut Vec<u8>,
+    leaves: &mut LeafWriter,
+    key: &RowKey,
+    record: Option<&[u8]>,
+) -> Result<()> {
+    let length = record.map_or(TOMBSTONE, |record| record.len() as u32);
+    payload.extend_from_slice(&(key.as_bytes().len() as u16).to_le_bytes());
+    payload.extend_from_slice(&length.to_le_bytes());
+    payload.extend_from_slice(key.as_bytes());
+    match record {
+        Some(record) if length > INLINE_BYTES_MAX => {
+            payload.extend_from_slice(&write(leaves, record)?.to_le_bytes());
+        }
+        record => payload.extend_from_slice(record.unwrap_or_default()),
+    }
+    Ok(())
+}
+
+/// A row in a payload.
+pub(super) struct RawRow<'a> {
+    pub(super) key: &'a [u8],
+    length: u32,
+    value: &'a [u8],
+}
+
+impl RawRow<'_> {
+    pub(super) fn row_key(&self) -> Result<RowKey> {
+        row_key(self.key)
+    }
+
+    /// Returns its cell, given the payload that it is part of.
+    pub(super) fn cell(&self, payload: &Bytes) -> Cell {
+        match (self.length, self.value.try_into()) {
+            (TOMBSTONE, _) => Cell::Tombstone,
+            (length, Ok(leaf)) if length > INLINE_BYTES_MAX => {
+                Cell::Apart(u64::from_le_bytes(leaf))
+            }
+            _ => Cell::Inline(payload.slice_ref(self.value)),
+        }
+    }
+}
+
+/// Parses a stored row key.
+pub(crate) fn row_key(bytes: &[u8]) -> Result<RowKey> {
+    RowKey::from_bytes(bytes).ok_or_else(|| damaged("has an unrecognised key"))
+}
+
+/// Iterates over the rows of a payload. An error ends it.
+pub(super) fn rows(mut payload: &[u8]) -> impl Iterator<Item = Result<RawRow<'_>>> {
+    std::iter::from_fn(move || {
+        let rest = Some(std::mem::take(&mut payload)).filter(|rest| !rest.is_empty())?;
+        let Some((row, rest)) = split_row(rest) else {
+            return Some(Err(damaged("ends within a row")));
+        };
+        payload = rest;
+        Some(Ok(row))
+    })
+}
+
+fn split_row(bytes: &[u8]) -> Option<(RawRow<'_>, &[u8])> {
+    let (key_length, rest) = bytes.split_first_chunk()?;
+    let (length, rest) = rest.split_first_chunk()?;
+    let length = u32::from_le_bytes(*length);
+    let (key, rest) = rest.split_at_checked(u16::from_le_bytes(*key_length).into())?;
+    let (value, rest) = rest.split_at_checked(match length {
+        TOMBSTONE => 0,
+        0..=INLINE_BYTES_MAX => length as usize,
+        _ => size_of::<u64>(),
+    })?;
+    Some((RawRow { key, length, value }, rest))
+}

@@ -1,0 +1,69 @@
+//! A partition: the tables that hold one range of a shard's rows.
+
+use std::sync::Arc;
+
+use super::block::Cell;
+use super::table::{Cursor, Table};
+use crate::database::Tree;
+use crate::error::Result;
+use crate::keys::RowKey;
+use crate::state::page::RowSpan;
+
+/// The tables of the keys from [`Partition::start`] to the start of the next partition. The first
+/// partition also has those before its start.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Partition {
+    /// Newest first. The oldest has no tombstones.
+    pub(super) tables: Vec<Arc<Table>>,
+    /// The size of the rows that no newer table replaces or deletes.
+    pub(super) live_bytes: u64,
+}
+
+impl Partition {
+    /// Returns the first key of its oldest table.
+    pub(super) fn start(&self) -> &[u8] {
+        self.tables.last().map_or(&[], |table| table.first_key())
+    }
+
+    /// Returns the size of all its rows, live or not.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.tables.iter().map(|table| table.bytes).sum()
+    }
+}
+
+/// Merges tables in scan order. For each key it returns the cell of the newest table.
+pub(super) struct Merge<'a> {
+    tree: &'a Tree,
+    /// Newest first.
+    cursors: Vec<Cursor<'a>>,
+    reverse: bool,
+}
+
+impl<'a> Merge<'a> {
+    /// Merges the rows in `span` of `tables`, which are ordered newest first.
+    pub(super) fn new(
+        tree: &'a Tree,
+        tables: &'a [Arc<Table>],
+        span: &'a RowSpan,
+        reverse: bool,
+    ) -> Merge<'a> {
+        let cursors = tables.iter().map(|table| table.cursor(span, reverse)).collect();
+        Merge { tree, cursors, reverse }
+    }
+
+    /// Returns the next row, or `None` at the end.
+    pub(super) fn next_row(&mut self) -> Result<Option<(RowKey, Cell)>> {
+        self.cursors.iter_mut().try_for_each(|cursor| cursor.fill(self.tree))?;
+        let keys = self.cursors.iter().enumerate().filter_map(|(at, it)| Some((at, it.key()?)));
+        // Of equal keys, this returns the first.
+        let next = keys.min_by(|(_, a), (_, b)| if self.reverse { b.cmp(a) } else { a.cmp(b) });
+        let Some((newest, _)) = next else { return Ok(None) };
+        let row = self.cursors[newest].pop();
+        for older in &mut self.cursors[newest + 1..] {
+            if older.key() == row.as_ref().map(|(key, _)| key) {
+                older.pop();
+            }
+        }
+        Ok(row)
+    }
+}

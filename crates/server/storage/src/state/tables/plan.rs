@@ -1,0 +1,184 @@
+//! The compaction policy: which tables a checkpoint merges with the rows that it writes.
+//!
+//! A partition is rewritten once a third of it is garbage, or it has grown to twice the size at
+//! which partitions are cut. Otherwise its newest tables are merged only when there are too many,
+//! so that a row is written about four times in all. A checkpoint does the most urgent merges that
+//! fit its allowance, and leaves the others to later ones.
+
+use crate::database::Database;
+use crate::space::DiskLevel;
+
+/// More tables slow down scans, and fewer would be merged more often.
+const TABLES_MAX: usize = 6;
+/// The longest block of rows. A lookup reads one, and each costs sled a few operations.
+const BLOCK_BYTES_MAX: u64 = 12 << 10;
+/// A checkpoint may copy this many bytes for each that it adds, and one partition more.
+const COPIED_PER_ADDED: u64 = 6;
+/// A partition may hold this fraction of its live bytes as garbage.
+const GARBAGE_DIVISOR: u64 = 2;
+/// The same while the disk's reserve is in use.
+const LOW_DISK_GARBAGE_DIVISOR: u64 = 32;
+/// A checkpoint's copies may take this fraction of the free disk space.
+const FREE_SPACE_DIVISOR: u64 = 4;
+
+/// The sizes of a partition, with the rows that a checkpoint adds.
+#[derive(Clone, Debug)]
+pub(super) struct PartitionSizes {
+    /// The bytes of its tables, newest first.
+    pub(super) tables: Vec<u64>,
+    /// The bytes of the added rows and tombstones.
+    pub(super) added: u64,
+    /// The live bytes afterwards.
+    pub(super) live: u64,
+}
+
+/// A merge that a partition needs.
+#[derive(Clone, Copy, Debug)]
+struct Wanted {
+    /// The number of its newest tables to merge.
+    tables: usize,
+    /// An upper bound on the bytes to copy.
+    cost: u64,
+    /// How far it exceeds a limit, where 1 is at the limit.
+    urgency: f64,
+}
+
+/// The limits of one checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Policy {
+    /// The size at which a rewrite starts another partition.
+    pub(super) partition_bytes: u64,
+    garbage_divisor: u64,
+    free_bytes: u64,
+}
+
+impl Policy {
+    pub(super) fn current(database: &Database) -> Policy {
+        let disk = database.disk();
+        let is_low = disk.level() > DiskLevel::Ok;
+        Policy {
+            partition_bytes: database.partition_bytes(),
+            garbage_divisor: if is_low { LOW_DISK_GARBAGE_DIVISOR } else { GARBAGE_DIVISOR },
+            free_bytes: disk.space().map_or(u64::MAX, |space| space.free),
+        }
+    }
+
+    pub(super) fn block_bytes(&self) -> usize {
+        BLOCK_BYTES_MAX.min(self.partition_bytes / 8) as usize
+    }
+
+    /// Returns whether a checkpoint that adds nothing could rewrite a partition to drop garbage.
+    pub(super) fn reclaims(&self, stored: u64, live: u64) -> bool {
+        self.garbage_ratio(stored, live) > 1.0 && live <= self.free_bytes / FREE_SPACE_DIVISOR
+    }
+
+    /// Returns a partition's garbage relative to its limit.
+    fn garbage_ratio(&self, stored: u64, live: u64) -> f64 {
+        (stored.saturating_sub(live) * self.garbage_divisor) as f64 / live.max(1) as f64
+    }
+
+    /// Returns for each partition how many of its newest tables to merge with the added rows. If
+    /// that is all of them, the partition is rewritten.
+    pub(super) fn plan(&self, partitions: &[PartitionSizes]) -> Vec<usize> {
+        let wanted =
+            partitions.iter().enumerate().filter_map(|(at, it)| Some((at, self.want(it)?)));
+        let mut wanted: Vec<(usize, Wanted)> = wanted.collect();
+        wanted.sort_by(|(_, a), (_, b)| b.urgency.total_cmp(&a.urgency));
+        let added: u64 = partitions.iter().map(|partition| partition.added).sum();
+        let allowance = COPIED_PER_ADDED * added + self.partition_bytes;
+        let (mut merged, mut copied) = (vec![0; partitions.len()], 0);
+        for (at, Wanted { tables, cost, .. }) in wanted {
+            if copied < allowance && copied + cost <= self.free_bytes / FREE_SPACE_DIVISOR {
+                merged[at] = tables;
+                copied += cost;
+            }
+        }
+        // A rewrite absorbs small neighbours, or deletions would leave ever more partitions.
+        let is_rewritten =
+            |at: usize| merged.get(at).is_some_and(|n| *n == partitions[at].tables.len());
+        let is_absorbed = |at: usize| {
+            partitions[at].live < self.partition_bytes / 8
+                && (at > 0 && is_rewritten(at - 1) || is_rewritten(at + 1))
+        };
+        let tables =
+            |at: usize| if is_absorbed(at) { partitions[at].tables.len() } else { merged[at] };
+        (0..partitions.len()).map(tables).collect()
+    }
+
+    fn want(&self, PartitionSizes { tables, added, live }: &PartitionSizes) -> Option<Wanted> {
+        let stored = tables.iter().sum::<u64>() + added;
+        let size_ratio = *live as f64 / (2 * self.partition_bytes) as f64;
+        let urgency = self.garbage_ratio(stored, *live).max(size_ratio);
+        if urgency > 1.0 {
+            return Some(Wanted { tables: tables.len(), cost: *live, urgency });
+        }
+        let count = tables.len() + usize::from(*added > 0);
+        let is_crowded = count > TABLES_MAX;
+        let (mut merged, mut bytes) = (0, *added);
+        for &table in tables {
+            let remaining = tables.len() - merged + usize::from(bytes > 0);
+            let is_tiny = *added > 0 && table <= self.partition_bytes / 256;
+            if !(is_tiny || is_crowded && (remaining > TABLES_MAX || table <= 2 * bytes)) {
+                break;
+            }
+            (merged, bytes) = (merged + 1, bytes + table);
+        }
+        let urgency = count as f64 / TABLES_MAX as f64;
+        (merged > 0).then_some(Wanted { tables: merged, cost: bytes - added, urgency })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POLICY: Policy =
+        Policy { partition_bytes: 8_000, garbage_divisor: GARBAGE_DIVISOR, free_bytes: u64::MAX };
+
+    fn sizes(tables: &[u64], added: u64, live: u64) -> PartitionSizes {
+        PartitionSizes { tables: tables.to_vec(), added, live }
+    }
+
+    fn merged(tables: &[u64], added: u64, live: u64) -> usize {
+        POLICY.plan(&[sizes(tables, added, live)])[0]
+    }
+
+    #[test]
+    fn a_partition_is_rewritten_for_its_garbage_or_its_size() {
+        assert_eq!(merged(&[2_000, 6_000], 1_000, 6_000), 0);
+        assert_eq!(merged(&[2_000, 6_000], 1_001, 6_000), 2);
+        assert_eq!(merged(&[7_000, 8_000], 1_000, 16_000), 0);
+        assert_eq!(merged(&[7_000, 8_000], 1_001, 16_001), 2);
+        assert_eq!(merged(&[100, 6_000], 0, 0), 2, "all rows are deleted");
+    }
+
+    #[test]
+    fn the_newest_tables_are_merged_when_they_are_tiny_or_too_many() {
+        assert_eq!(merged(&[31, 31, 32, 8_000], 100, 8_194), 2);
+        assert_eq!(merged(&[31, 8_000], 0, 8_031), 0, "nothing is added");
+        assert_eq!(merged(&[100, 100, 100, 900, 8_000], 100, 9_300), 0);
+        assert_eq!(merged(&[100, 100, 100, 900, 1_000, 8_000], 100, 10_300), 3);
+        assert_eq!(merged(&[40, 200, 900, 900, 900, 900, 8_000], 0, 11_840), 2);
+    }
+
+    #[test]
+    fn a_checkpoint_does_the_most_urgent_merges_that_its_allowance_and_the_disk_permit() {
+        let with_garbage = |garbage| sizes(&[garbage, 5_000], 0, 5_000);
+        let mut partitions = [3_000, 4_000, 2_000, 5_000].map(with_garbage);
+        assert_eq!(POLICY.plan(&partitions), [0, 2, 0, 2]);
+        assert_eq!(Policy { free_bytes: 20_000, ..POLICY }.plan(&partitions), [0, 0, 0, 2]);
+        assert_eq!(Policy { free_bytes: 19_999, ..POLICY }.plan(&partitions), [0; 4]);
+        assert!(Policy { free_bytes: 20_000, ..POLICY }.reclaims(8_000, 5_000));
+        assert!(!Policy { free_bytes: 19_999, ..POLICY }.reclaims(8_000, 5_000));
+        partitions[2].added = 400;
+        assert_eq!(POLICY.plan(&partitions), [2, 2, 0, 2]);
+    }
+
+    #[test]
+    fn a_rewrite_absorbs_its_small_neighbours() {
+        let (small, large) = (sizes(&[999], 0, 999), sizes(&[1_000], 0, 1_000));
+        let rewritten = sizes(&[5_000, 5_000], 0, 5_000);
+        let partitions = [&small, &small, &rewritten, &large, &small].map(Clone::clone);
+        assert_eq!(POLICY.plan(&partitions), [0, 1, 2, 0, 0]);
+    }
+}

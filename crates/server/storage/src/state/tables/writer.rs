@@ -1,0 +1,134 @@
+//! Writes the tables of a checkpoint.
+
+use std::sync::Arc;
+
+use super::block;
+use super::partition::{Merge, Partition};
+use super::plan::{PartitionSizes, Policy};
+use super::table::{Table, TableWriter};
+use crate::database::{LeafWriter, Tree};
+use crate::error::Result;
+use crate::keys::RowKey;
+use crate::state::delta::RowWrite;
+use crate::state::page::RowSpan;
+
+/// Produces a list of partitions in key order.
+#[derive(Debug)]
+pub(crate) struct PartitionWriter {
+    tree: Tree,
+    pub(super) leaves: LeafWriter,
+    policy: Policy,
+    /// The only table of the new partition that is being written.
+    open: Option<TableWriter>,
+    pub(super) partitions: Vec<Partition>,
+    /// The tables that were merged into new ones.
+    pub(super) retired: Vec<Arc<Table>>,
+    /// The size of the rows in the finished tables.
+    pub(super) written_bytes: u64,
+}
+
+impl PartitionWriter {
+    /// Creates a writer for a tree that has no leaves from `next_leaf` on.
+    pub(crate) fn new(tree: &Tree, next_leaf: u64) -> PartitionWriter {
+        PartitionWriter {
+            tree: tree.clone(),
+            leaves: LeafWriter::new(tree.clone(), next_leaf),
+            policy: Policy::current(tree.database()),
+            open: None,
+            partitions: Vec::new(),
+            retired: Vec::new(),
+            written_bytes: 0,
+        }
+    }
+
+    /// Appends a row to new partitions. Its key must be greater than all before.
+    pub(crate) fn push(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
+        let begin = || TableWriter::new(&self.leaves, self.policy.block_bytes());
+        let table = self.open.get_or_insert_with(begin);
+        table.push(&mut self.leaves, key, Some(record))?;
+        if table.bytes >= self.policy.partition_bytes { self.close() } else { Ok(()) }
+    }
+
+    /// Ends the new partition that is being written, if any.
+    pub(super) fn close(&mut self) -> Result<()> {
+        let Some(writer) = self.open.take() else { return Ok(()) };
+        let table = self.finish_table(writer)?;
+        let partition = |it: Arc<Table>| Partition { live_bytes: it.bytes, tables: vec![it] };
+        self.partitions.extend(table.map(partition));
+        Ok(())
+    }
+
+    fn finish_table(&mut self, writer: TableWriter) -> Result<Option<Arc<Table>>> {
+        self.written_bytes += writer.bytes;
+        Ok(writer.finish(&mut self.leaves)?.map(Arc::new))
+    }
+
+    /// Produces the partitions that result from sorted `writes`, with the merges that are due.
+    pub(super) fn update(&mut self, old: &[Partition], mut writes: &[RowWrite]) -> Result<()> {
+        let none = [Partition::default()];
+        let old = if old.is_empty() { &none } else { old };
+        let ends = old[1..].iter().map(|next| Some(next.start())).chain([None]);
+        let writes_before = |end: Option<&[u8]>| {
+            let is_before = |write: &RowWrite| end.is_none_or(|end| write.key.as_bytes() < end);
+            let within;
+            (within, writes) = writes.split_at(writes.partition_point(is_before));
+            within
+        };
+        let writes: Vec<&[RowWrite]> = ends.map(writes_before).collect();
+        let sizes: Vec<_> = old.iter().zip(&writes).map(|(it, all)| sizes_after(it, all)).collect();
+        for (at, merged) in self.policy.plan(&sizes).into_iter().enumerate() {
+            let (merged, kept) = old[at].tables.split_at(merged);
+            self.retired.extend_from_slice(merged);
+            let tree = self.tree.clone();
+            if kept.is_empty() {
+                // No older table remains, so tombstones have nothing to hide.
+                merge(&tree, writes[at], merged, |key, record| {
+                    record.map_or(Ok(()), |record| self.push(key, record))
+                })?;
+                continue;
+            }
+            self.close()?;
+            let mut table = TableWriter::new(&self.leaves, self.policy.block_bytes());
+            merge(&tree, writes[at], merged, |key, it| table.push(&mut self.leaves, key, it))?;
+            let tables = self.finish_table(table)?.into_iter().chain(kept.iter().cloned());
+            self.partitions
+                .push(Partition { tables: tables.collect(), live_bytes: sizes[at].live });
+        }
+        Ok(())
+    }
+}
+
+fn sizes_after(partition: &Partition, writes: &[RowWrite]) -> PartitionSizes {
+    let (mut added, mut live, mut replaced) = (0, partition.live_bytes, 0);
+    for RowWrite { key, record, replaces } in writes {
+        let bytes = block::row_bytes(key, record.as_ref().map_or(0, |record| record.len()));
+        added += bytes;
+        live += if record.is_some() { bytes } else { 0 };
+        replaced += replaces.map_or(0, |length| block::row_bytes(key, length as usize));
+    }
+    let tables = partition.tables.iter().map(|table| table.bytes).collect();
+    PartitionSizes { tables, added, live: live.saturating_sub(replaced) }
+}
+
+/// Passes the newest record or tombstone of each row to `emit`, in key order.
+fn merge(
+    tree: &Tree,
+    writes: &[RowWrite],
+    tables: &[Arc<Table>],
+    mut emit: impl FnMut(&RowKey, Option<&[u8]>) -> Result<()>,
+) -> Result<()> {
+    let span = RowSpan::everything();
+    let mut stored = Merge::new(tree, tables, &span, false);
+    let mut writes = writes.iter().peekable();
+    while let Some((key, cell)) = stored.next_row()? {
+        let mut is_replaced = false;
+        while let Some(write) = writes.next_if(|write| write.key <= key) {
+            is_replaced = write.key == key;
+            emit(&write.key, write.record.as_deref())?;
+        }
+        if !is_replaced {
+            emit(&key, cell.into_shared(tree)?.as_deref())?;
+        }
+    }
+    writes.try_for_each(|write| emit(&write.key, write.record.as_deref()))
+}
