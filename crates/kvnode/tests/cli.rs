@@ -116,7 +116,7 @@ log-level info default
 log-format auto default
 
 MEMORY SHARE OF ALL
-engine cache 4MiB 0%
+engine cache 32MiB 3%
 delta 64MiB 6%
 log, node 256MiB 25%
 log, each group 64MiB 6%

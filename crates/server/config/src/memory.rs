@@ -56,7 +56,7 @@ pub struct MemoryPlan {
     /// The total, as configured.
     pub total: u64,
     /// sled's page cache. It admits every page, including those of snapshots, and duplicates the OS
-    /// page cache, so it stays small unless the budget exceeds the largest default.
+    /// page cache. Up to the largest default it is therefore sized only to keep the index pages.
     pub sled_cache: u64,
     /// Applied state that is not yet checkpointed, over all shards. At this size proposals are
     /// rejected; a follower stops applying at twice this size, so it counts twice in the sum.
@@ -87,7 +87,7 @@ impl MemoryPlan {
         let log_node = (total / 4).min(512 << 20);
         Self {
             total,
-            sled_cache: (total / 256).max(4 << 20) + total.saturating_sub(MEMORY_DEFAULT_MAX) / 8,
+            sled_cache: total / 32 + total.saturating_sub(MEMORY_DEFAULT_MAX) / 8,
             delta: (total / 16).min(128 << 20),
             log_node,
             log_group: (log_node / 2).min(64 << 20),
@@ -202,7 +202,7 @@ mod tests {
         let plan = MemoryPlan::new(MEMORY_DEFAULT_MAX);
         assert_eq!((plan.delta, plan.log_group, plan.log_node), (128 << 20, 64 << 20, 512 << 20));
         let engine_caches = [2, 4].map(|gib| MemoryPlan::new(gib << 30).sled_cache >> 20);
-        assert_eq!(engine_caches, [8, 272]);
+        assert_eq!(engine_caches, [64, 384]);
     }
 
     #[test]
