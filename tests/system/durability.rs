@@ -8,6 +8,7 @@ pub(crate) mod damage;
 mod faults;
 mod kills;
 mod lost_coordinators;
+mod power_cuts;
 mod restarts;
 mod silent_corruption;
 mod small_disk;

@@ -1,0 +1,126 @@
+//! A node loses power again and again while it overwrites and deletes keys, and restarts from what
+//! had reached the device. It has no peers that could repair it.
+//!
+//! `QUORATE_POWER_CUTS=100 cargo suite power_cuts --ignored` cuts 100 times; the default is 8.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use futures::future::join_all;
+use quorate_client::Client;
+use quorate_tests::cluster::TIMEOUT;
+use quorate_tests::disks::SmallDisk;
+use quorate_tests::needs::{Need, met};
+use quorate_tests::{Cluster, ClusterOptions, seed};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use tokio::sync::Notify;
+
+use crate::cluster::membership::kvctl;
+
+const DISK_BYTES: u64 = 900 << 20;
+/// Enough for several partitions in each shard.
+const KEYS: u32 = 16_000;
+const WRITERS: u32 = 32;
+/// With so little memory, a checkpoint follows every few thousand writes.
+const FLAGS: [&str; 2] = ["--memory=128MiB", "--log-level=info,quorate_multiraft::apply=debug"];
+
+/// Returns a key's value at a version; `None` if it is deleted. Some values span several leaves.
+fn value(key: u32, version: u32) -> Option<Vec<u8>> {
+    let bytes = match (key + version) % 100 {
+        _ if version == 0 => return None,
+        0..10 => return None,
+        10 => 70_000,
+        11..15 => 10_000,
+        _ => 1_000,
+    };
+    Some([key.to_le_bytes(), version.to_le_bytes()].concat().repeat(bytes / 8))
+}
+
+/// The acknowledged version of each key, and whether the next one is in flight.
+type Versions = RefCell<Vec<(u32, bool)>>;
+
+/// Writes random keys that no other writer has, until it is dropped.
+async fn write(client: &Client, versions: &Versions, writer: u32, seed: u64, done: impl Fn()) {
+    let mut random = StdRng::seed_from_u64(seed + u64::from(writer));
+    loop {
+        let key = random.random_range(0..KEYS / WRITERS) * WRITERS + writer;
+        let next = versions.borrow()[key as usize].0 + 1;
+        versions.borrow_mut()[key as usize].1 = true;
+        match value(key, next) {
+            Some(value) => client.put(key.to_string(), value).timeout(TIMEOUT).await.map(drop),
+            None => client.delete(key.to_string()).timeout(TIMEOUT).await.map(drop),
+        }
+        .expect("a write");
+        versions.borrow_mut()[key as usize] = (next, false);
+        done();
+    }
+}
+
+/// Compares all keys with their acknowledged versions, and settles the writes that were in flight.
+async fn compare(client: &Client, versions: &Versions, cut: u64) {
+    let rows = client.scan().timeout(TIMEOUT).collect().await.expect("a scan");
+    let mut rows: BTreeMap<_, _> = rows.into_iter().map(|row| (row.key, row.value)).collect();
+    for (key, (version, is_in_flight)) in (0..).zip(versions.borrow_mut().iter_mut()) {
+        let found = rows.remove(format!("{key}").as_bytes()).map(Vec::from);
+        if std::mem::take(is_in_flight) && found == value(key, *version + 1) {
+            *version += 1;
+        }
+        assert!(found == value(key, *version), "cut {cut}: key {key} lost version {version}");
+    }
+    assert!(rows.is_empty(), "cut {cut}: nothing wrote {:?}", rows.keys());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn no_acknowledged_write_is_lost_in_power_cuts() {
+    if !met("power_cuts", Need::LoopMount) {
+        return;
+    }
+    let cuts = std::env::var("QUORATE_POWER_CUTS").map_or(8, |it| it.parse().expect("a number"));
+    let mut random = StdRng::seed_from_u64(seed());
+    let mut disk = SmallDisk::new(DISK_BYTES);
+    let mut cluster = Cluster::prepare(ClusterOptions::of(1, 2, &FLAGS));
+    // Each cut leaves another disk.
+    let mounted = cluster.directory().join("disk");
+    symlink(disk.path(), &mounted).expect("a link");
+    cluster.set_data_dir(1, mounted.join("data"));
+    cluster.start_all().await;
+
+    let versions = RefCell::new(vec![(0, false); KEYS as usize]);
+    let (mut cut, mut in_checkpoints, writes) = (0, 0, Cell::new(0));
+    while cut < cuts || in_checkpoints == 0 {
+        assert!(cut < cuts + 100, "no cut interrupts a checkpoint");
+        let (client, enough) = (cluster.client(), Notify::new());
+        let (last, seed) =
+            (writes.get() + random.random_range(2_000..12_000), random.random::<u32>());
+        let count = || {
+            writes.set(writes.get() + 1);
+            if writes.get() == last {
+                enough.notify_one();
+            }
+        };
+        let writers = (0..WRITERS).map(|it| write(&client, &versions, it, seed.into(), count));
+        let mut writers = Box::pin(join_all(writers));
+        tokio::select! {
+            _ = &mut writers => unreachable!("the writers never end"),
+            () = enough.notified() => drop(cluster.kill(1)),
+        }
+        drop(writers);
+        drop(client);
+        disk = disk.after_power_cut();
+        let log = cluster.log(1);
+        let begun = log.rfind("checkpoint: started");
+        in_checkpoints +=
+            u64::from(begun > log.rfind("checkpoint: written").max(log.rfind("storage: open")));
+        cut += 1;
+
+        fs::remove_file(&mounted).and_then(|()| symlink(disk.path(), &mounted)).expect("a link");
+        cluster.start_all().await;
+        compare(&cluster.client(), &versions, cut).await;
+        kvctl(&cluster, "verify", 0);
+    }
+    println!("{cut} power cuts, {in_checkpoints} in a checkpoint, {} writes", writes.get());
+}
