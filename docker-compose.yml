@@ -47,7 +47,6 @@ x-settings: &settings
   QUORATE_SECRET_FILE: /secret/quorate.secret
   QUORATE_METRICS_LISTEN: 0.0.0.0:7451
   QUORATE_MEMORY: ${NODE_MEMORY:-512MiB}
-  QUORATE_SHARDS: "64"
   QUORATE_LOG: ${NODE_LOG:-info}
   # Required to listen on non-loopback addresses without TLS.
   QUORATE_INSECURE: "true"

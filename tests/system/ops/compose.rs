@@ -129,7 +129,7 @@ impl Project {
         until("every container is healthy", TIMEOUT, || {
             (1..=3).all(|id| self.health(id) == "healthy").then_some(())
         });
-        self.wait_served("64 of 64 shards serve; 3 of 3 nodes answer");
+        self.wait_served("8 of 8 shards serve; 3 of 3 nodes answer");
     }
 
     fn wait_served(&self, sentence: &str) {
@@ -233,7 +233,7 @@ impl Project {
         let got = self.kvctl(&["get", "killed-02999"]).output().expect("kvctl starts");
         assert_eq!(got.status.code(), Some(1), "the load was still under way: {}", text_of(&got));
         Self::end_load(load, 3_000);
-        self.wait_served("64 of 64 shards serve; 2 of 3 nodes answer");
+        self.wait_served("8 of 8 shards serve; 2 of 3 nodes answer");
         docker(&["start", &self.container(victim)]);
         self.wait_healthy();
     }
@@ -251,7 +251,7 @@ impl Project {
         let before = address();
         docker(&["network", "disconnect", &network, &container]);
         self.load(stored, "without", 1_000);
-        self.wait_served("64 of 64 shards serve; 2 of 3 nodes answer");
+        self.wait_served("8 of 8 shards serve; 2 of 3 nodes answer");
         assert_eq!(self.health(away), "healthy", "a node is not judged by the others");
 
         // Somebody else takes its address meanwhile.

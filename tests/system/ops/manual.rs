@@ -60,7 +60,7 @@ fn quick_start() {
 fn deployment_and_kvctl() {
     let mut shell = Shell::new();
     shell.run("docs/deployment.md");
-    shell.expect("kvctl status", &["64 of 64 shards serve; 3 of 3 nodes answer"]);
+    shell.expect("kvctl status", &["8 of 8 shards serve; 3 of 3 nodes answer"]);
     shell.run("docs/kvctl.md");
     shell.stop();
 }
@@ -76,7 +76,7 @@ fn single_node() {
     let start = "kvnode start --data-dir d --listen";
     let mut node =
         WatchedProcess::spawn_on_terminal(&mut shell.server(&format!("{start} 127.0.0.1:7401")));
-    let ready = node.line(&["ready: 64 of 64 shards have leaders"]);
+    let ready = node.line(&["ready: 8 of 8 shards have leaders"]);
     assert!(!ready.starts_with('{'), "the log is text on a terminal: {ready}");
     shell.expect("kvctl put greeting hello", &["OK"]);
     shell.expect("kvctl status", &["...UNDER_REPLICATED..."]);

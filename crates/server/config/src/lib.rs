@@ -124,7 +124,7 @@ macros::settings! {
         /// Number of shards in a new cluster, 1 to 4096
         ///
         /// Only used at bootstrap.
-        Shards "shards" shards: u32 = 64, check within(1..=SHARDS_MAX as u32);
+        Shards "shards" shards: u32 = 8, check within(1..=SHARDS_MAX as u32);
 
         /// Number of replicas per shard in a new cluster: 1, 3, 5 or 7
         ///

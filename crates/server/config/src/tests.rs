@@ -59,7 +59,7 @@ fn a_flag_wins_over_the_environment_over_the_file_over_the_default() {
         (Start { flags, file, ..Start::default() }, pair("10", "flag")),
         (Start { variables, file, ..Start::default() }, pair("20", "environment QUORATE_SHARDS")),
         (Start { file, ..Start::default() }, pair("30", "node.toml:2")),
-        (Start::default(), pair("64", "default")),
+        (Start::default(), pair("8", "default")),
     ] {
         assert_eq!(effective(&start, Key::Shards), expected);
     }
@@ -68,7 +68,7 @@ fn a_flag_wins_over_the_environment_over_the_file_over_the_default() {
 #[test]
 fn an_empty_variable_is_not_set() {
     let start = Start { variables: &[("QUORATE_SHARDS", "")], ..Start::default() };
-    assert_eq!(effective(&start, Key::Shards), pair("64", "default"));
+    assert_eq!(effective(&start, Key::Shards), pair("8", "default"));
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn every_setting_is_shown_once_in_order() {
     let keys: Vec<_> = resolved.settings.iter().map(|setting| setting.key).collect();
     assert_eq!(keys, Key::ALL);
     let table = table(&resolved);
-    let shards = format!("\nshards                    {:43}default\n", "64");
+    let shards = format!("\nshards                    {:43}default\n", "8");
     assert!(table.contains(&shards), "{table}");
     assert!(table.contains("\ndelta             128MiB  6%\n"), "{table}");
 }
@@ -86,7 +86,7 @@ fn every_setting_is_shown_once_in_order() {
 fn the_help_of_a_flag_is_the_first_paragraph_of_its_row_and_the_default() {
     let help = |key: Key| key.flag().get_help().unwrap().to_string();
     for (key, expected) in [
-        (Key::Shards, "Number of shards in a new cluster, 1 to 4096 [default: 64]"),
+        (Key::Shards, "Number of shards in a new cluster, 1 to 4096 [default: 8]"),
         (
             Key::PeerListen,
             "Address to listen on for peers; must differ from --listen if --secret-file is set \
@@ -145,7 +145,7 @@ fn a_node_with_only_a_data_directory_is_a_cluster_of_one() {
     assert_eq!(config.initial_cluster, BTreeMap::from([(NodeId(1), own.clone())]));
     assert_eq!((config.advertise, config.advertise_client), (own.clone(), own));
     assert_eq!((config.peer_listen, config.secret_file), (None, None));
-    assert_eq!((config.shards, config.replicas, config.metrics_listen), (64, 3, None));
+    assert_eq!((config.shards, config.replicas, config.metrics_listen), (8, 3, None));
 }
 
 #[test]
