@@ -157,6 +157,14 @@ impl Client {
         (table.map.epoch != 0).then(|| table.map.clone())
     }
 
+    /// Returns the shard that owns `key` in the cached cluster map, for grouping keys into batches.
+    /// Sends no request, so the shard may have split since.
+    #[must_use]
+    pub fn known_shard(&self, key: &[u8]) -> Option<u64> {
+        let table = self.inner.router.table();
+        table.shard_of(self.keyspace_name(), key).map(|position| table.shard(position).id)
+    }
+
     /// Checks that all endpoints that have responded belong to one cluster. Sends no request.
     ///
     /// Other calls check this automatically, so it is only needed with [`Client::status`] and

@@ -12,7 +12,7 @@ use crate::output::json::Object;
 use crate::wire::Outcome;
 
 /// The failure of a command, or of one of its items.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Failure {
     /// The exit code of the command.
     pub exit: Exit,

@@ -1,9 +1,9 @@
-//! Bulk-loads a real file while leaders are killed. Every record must end up at its acknowledged
-//! revision.
+//! Bulk-loads files while leaders are killed or shards split. Every record must end up at its
+//! acknowledged revision.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
@@ -12,6 +12,8 @@ use quorate_client::Client;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, UNICODE_DATA, met};
 use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, until, until_async};
+
+use crate::cluster::membership::kvctl;
 
 /// Leaders killed while the file is loaded.
 const KILLS: u64 = 10;
@@ -95,6 +97,43 @@ async fn a_real_file_survives_ten_killed_leaders_and_the_end_of_all_nodes() {
     })
     .await;
     assert_eq!(keys, records.len(), "and no record that the file does not have");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_follow_a_split_and_only_a_refused_line_fails() {
+    let cluster = Cluster::start(ClusterOptions::of(3, 1, &["--max-value-size=1KiB"])).await;
+    let journal = cluster.directory().join("acknowledged.tsv");
+    let mut load = Command::new(binaries::path("kvctl"))
+        .args(["--endpoints", &cluster.endpoints(), "load", "-", "--no-header", "--journal"])
+        .arg(&journal)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("kvctl starts");
+    let mut input = load.stdin.take().expect("its input is a pipe");
+    let mut records: BTreeMap<_, _> = (1..=4_000).map(|line| (format!("{line:04}"), "v")).collect();
+    for key in records.keys() {
+        let value = if key == "1500" { "v".repeat(1_025) } else { "v".to_owned() };
+        writeln!(input, "{key}\t{value}").expect("kvctl reads");
+        // The next batches are made from the map before the split.
+        if key == "2000" {
+            until("the first half is stored", TIMEOUT, || (lines(&journal) == 1_999).then_some(()));
+            kvctl(&cluster, "shard split 1", 0);
+            kvctl(&cluster, "moves --wait", 0);
+        }
+    }
+    drop(input);
+    let output = load.wait_with_output().expect("kvctl is this test's child");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.stdout, b"3999 put, 0 unchanged, 1 failed, 0 unknown\n", "{errors}");
+    assert!(errors.starts_with("line 1500: "), "{errors}");
+
+    records.remove("1500");
+    let revisions = acknowledged(&journal);
+    compare(&cluster.client(), &records, &revisions).await;
+    let after_split: BTreeSet<_> = revisions.values().skip(3_000).collect();
+    assert!(after_split.len() < 250, "{} writes for 1,000 records", after_split.len());
 }
 
 /// The key of a record: its first field, behind the prefix.

@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use quorate_records::Layout;
+use futures::future::Either;
+use quorate_records::{Layout, Record};
 use serde_json::json;
 
-use self::loader::{Journal, LoadCounts, LoadLimits, Loader, read_records};
+use self::batcher::Batcher;
+use self::loader::{INITIAL_WINDOW, Journal, LoadCounts, LoadLimits, Loader, read_records};
 use self::progress::LoadProgress;
 use self::writer::{RecordWriter, WriteMode};
 use super::crdt::CrdtKeyspace;
@@ -26,9 +28,16 @@ use crate::output::describe::{self, plural};
 use crate::output::{Output, note};
 use crate::wire::{AckLevel, CrdtType, Partitioner};
 
+mod batcher;
 mod loader;
 mod progress;
 mod writer;
+
+/// The default of `--in-flight` for records that are written in batches.
+const BATCHED_IN_FLIGHT: usize = 4_096;
+
+/// The most records that are written alone at one time.
+const ALONE_MAX: usize = 512;
 
 /// Arguments of `load`.
 #[derive(Debug, Args)]
@@ -88,10 +97,9 @@ pub struct LoadArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: Option<u32>,
 
-    /// Maximum number of records in flight
-    #[arg(long, value_name = "N", default_value_t = 64)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=512))]
-    pub in_flight: u32,
+    /// Maximum number of records in flight [default: 4096 in batches, otherwise 64]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    pub in_flight: Option<u32>,
 
     /// Write a line per acknowledged record to FILE: key, revision, shard (tsv)
     #[arg(long, value_name = "FILE")]
@@ -143,17 +151,22 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     let kind = importer.as_ref().map(|importer| importer.keyspace.kind);
     layout.repeats_keys = kind.is_some();
     let journal = args.journal.as_deref().map(Journal::create).transpose()?;
+    let given = args.in_flight.map(|records| records as usize);
+    let alone = given.map_or(INITIAL_WINDOW, |records| records.min(ALONE_MAX));
+    let writer = RecordWriter::new(context.client.clone(), mode, importer, lease, fence, alone);
     let limits = LoadLimits {
-        in_flight: args.in_flight as usize,
+        in_flight: if writer.can_batch() { given.unwrap_or(BATCHED_IN_FLIGHT) } else { alone },
         rate: args.rate,
         max_failures: args.max_failures,
     };
     context.interrupt.defer_first_signal();
-    let interrupt = context.interrupt.clone();
-    let writer = RecordWriter::new(context.client.clone(), mode, importer, lease, fence);
-    let store = |key, value, expires_at_ms| {
+    let (interrupt, batcher) = (context.interrupt.clone(), Batcher::default());
+    let store = |record: Record| {
         let in_flight = interrupt.write_in_flight();
-        let stored = writer.store(key, value, expires_at_ms);
+        let stored = match context.client.known_shard(&record.key).filter(|_| writer.can_batch()) {
+            Some(shard) => Either::Left(batcher.store(shard, record)),
+            None => Either::Right(Box::pin(writer.store(record))),
+        };
         async move {
             let stored = stored.await;
             drop(in_flight);
@@ -166,7 +179,10 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     let records = read_records(input, layout, progress.clone());
     let loader = Loader::new(store, limits, journal, progress).flushing(context.client.clone());
     let is_set = matches!(kind, Some(CrdtType::Set | CrdtType::GrowSet));
-    let loaded = loader.ordered(!is_set).run(records, &interrupt).await;
+    let loaded = tokio::select! {
+        loaded = loader.ordered(!is_set).run(records, &interrupt) => loaded,
+        never = batcher.run(async |records| writer.store_batch(records).await) => match never {},
+    };
     let took = started.elapsed();
 
     let counts = loaded.counts;

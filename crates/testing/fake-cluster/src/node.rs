@@ -347,6 +347,11 @@ impl Kv for Node {
 
     async fn batch(&self, call: Request<BatchRequest>) -> RpcResult<BatchResponse> {
         let request = receive_write!(self, call);
+        let ttls = request
+            .operations
+            .iter()
+            .filter_map(|it| Some((it.key.clone(), it.ttl?.try_into().ok()?)));
+        self.shared.state.lock().put_ttls.extend(ttls);
         let session = request.session.clone();
         let first = request.operations.first().map_or_else(Bytes::new, |first| first.key.clone());
         let write = |state: &mut State| Ok(state.store.batch(&request.operations));

@@ -118,7 +118,7 @@ pub struct State {
     pub of_key: HashMap<Bytes, Step>,
     /// All writes received, including failed writes.
     pub writes: Vec<SeenWrite>,
-    /// The last TTL that a Put gave each key.
+    /// The last TTL that a Put or a Batch gave each key.
     pub put_ttls: HashMap<Bytes, Duration>,
     /// Each Commit request, with the node that received it.
     pub commits: Vec<(u64, CommitRequest)>,

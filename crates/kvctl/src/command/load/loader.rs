@@ -25,6 +25,13 @@ use crate::wire::Receipt;
 /// Number of records that are read ahead of those in flight.
 const READ_AHEAD: usize = 64;
 
+/// The records in flight with which a load begins, and to which it returns after a failure. Each
+/// stored record allows one more, so that a load which cannot succeed stops after few failures.
+pub const INITIAL_WINDOW: usize = 64;
+
+/// Records beyond the initial window start only while fewer bytes than this are in flight.
+const WINDOW_BYTES: usize = 2 << 20;
+
 /// How long a record that was acknowledged early waits for a flush. This bounds both the memory for
 /// such records and the number that a failover leaves in doubt.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
@@ -90,6 +97,11 @@ pub struct LoadSummary {
     pub stopped: Option<Failure>,
 }
 
+/// Returns the size of a record's key and value.
+pub fn record_bytes(record: &Record) -> usize {
+    record.key.len() + record.value.len()
+}
+
 /// Reads records on a dedicated thread, because file reads block.
 pub fn read_records(
     input: impl io::Read + Send + 'static,
@@ -143,6 +155,9 @@ pub struct Loader<S> {
     /// Keys with a record in flight; the next record of such a key waits for it.
     busy: HashSet<Bytes>,
     is_ordered: bool,
+    /// The records that may be in flight now; see [`INITIAL_WINDOW`].
+    window: usize,
+    bytes_in_flight: usize,
     /// Earliest start of the next record.
     next_begin: Option<Instant>,
     /// The number of failed requests, for `max_failures`.
@@ -156,14 +171,15 @@ pub struct Loader<S> {
     next_flush: Option<Instant>,
 }
 
-type Completion = (u64, Bytes, Result<StoredRecord>);
+/// The line, key, size and result of a record.
+type Completion = (u64, Bytes, usize, Result<StoredRecord>);
 
 impl<S, F> Loader<S>
 where
-    S: Fn(Bytes, Bytes, u64) -> F,
+    S: Fn(Record) -> F,
     F: Future<Output = Result<StoredRecord>>,
 {
-    /// Creates a loader that writes each record's key, value and deadline with `store`.
+    /// Creates a loader that writes each record with `store`.
     pub fn new(
         store: S,
         limits: LoadLimits,
@@ -180,6 +196,8 @@ where
             stopped: None,
             busy: HashSet::new(),
             is_ordered: true,
+            window: INITIAL_WINDOW,
+            bytes_in_flight: 0,
             next_begin: None,
             failures: 0,
             limit_reached_at: None,
@@ -253,7 +271,8 @@ where
         in_flight: usize,
         now: Instant,
     ) -> Option<Record> {
-        if self.stopped.is_some() || in_flight >= self.limits.in_flight {
+        let window = if self.bytes_in_flight < WINDOW_BYTES { self.window } else { INITIAL_WINDOW };
+        if self.stopped.is_some() || in_flight >= window.min(self.limits.in_flight) {
             return None;
         }
         let ready = head.take_if(|record| {
@@ -274,12 +293,16 @@ where
             self.busy.insert(record.key.clone());
         }
         self.progress.at(record.end);
-        let stored = (self.store)(record.key.clone(), record.value, record.expires_at_ms);
-        async move { (record.line, record.key, stored.await) }
+        let (line, key, bytes) = (record.line, record.key.clone(), record_bytes(&record));
+        self.bytes_in_flight += bytes;
+        let stored = (self.store)(record);
+        async move { (line, key, bytes, stored.await) }
     }
 
-    fn ended(&mut self, (line, key, stored): Completion) {
+    fn ended(&mut self, (line, key, bytes, stored): Completion) {
         self.busy.remove(&key);
+        self.bytes_in_flight -= bytes;
+        self.window = if stored.is_ok() { self.window + 1 } else { INITIAL_WINDOW };
         match stored {
             Ok(StoredRecord { uncommitted: Some(receipt), .. }) => {
                 self.uncommitted.push((line, key, receipt));

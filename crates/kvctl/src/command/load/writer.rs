@@ -1,25 +1,29 @@
-//! The requests that store one record of a load.
+//! The requests that store the records of a load, alone or in batches.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use futures::future::join_all;
 use quorate_client::limits::TTL_MIN;
 use quorate_client::{Client, Error};
+use quorate_records::Record;
+use tokio::sync::Semaphore;
 
 use super::loader::StoredRecord;
 use crate::cli::lease::Fence;
 use crate::command::crdt::records::CrdtImporter;
 use crate::command::write::fenced;
+use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::wire::{AckLevel, ReadLevel, Receipt};
 
 /// How records are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteMode {
-    /// Only if the key has another value. A new key takes one conditional write, and a changed key
-    /// takes a second, unconditional one.
+    /// Only if the key has another value. A batch reads its keys first. Alone, a new key takes one
+    /// conditional write, and a changed key takes a second, unconditional one.
     IfChanged,
     /// Unconditionally, so that the leader may acknowledge the write early.
     Overwrite,
@@ -36,9 +40,33 @@ pub struct RecordWriter {
     /// The lease of the records that have no deadline.
     lease: Option<u64>,
     fence: Option<Fence>,
+    /// Limits the records that are written alone at one time.
+    alone: Semaphore,
     /// Only each shard's last receipt. One per record would flood the output.
     receipts: RefCell<BTreeMap<u64, Receipt>>,
 }
+
+/// When a record expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Expiry {
+    Never,
+    After(Duration),
+    Passed,
+}
+
+impl Expiry {
+    fn of(record: &Record) -> Expiry {
+        if record.expires_at_ms == 0 {
+            return Expiry::Never;
+        }
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let left = Duration::from_millis(record.expires_at_ms).checked_sub(now);
+        left.map_or(Expiry::Passed, |ttl| Expiry::After(ttl.max(TTL_MIN)))
+    }
+}
+
+/// The result of a record in a batch, or `None` while it is open.
+type Pending = Option<Result<StoredRecord>>;
 
 impl RecordWriter {
     pub fn new(
@@ -47,30 +75,97 @@ impl RecordWriter {
         crdt: Option<CrdtImporter>,
         lease: Option<u64>,
         fence: Option<Fence>,
+        alone_max: usize,
     ) -> RecordWriter {
-        RecordWriter { client, mode, crdt, lease, fence, receipts: RefCell::default() }
+        let (alone, receipts) = (Semaphore::new(alone_max), RefCell::default());
+        RecordWriter { client, mode, crdt, lease, fence, alone, receipts }
     }
 
-    pub async fn store(
-        &self,
-        key: Bytes,
-        value: Bytes,
-        expires_at_ms: u64,
-    ) -> Result<StoredRecord> {
+    /// Returns whether [`RecordWriter::store_batch`] may be used.
+    pub fn can_batch(&self) -> bool {
+        self.mode == WriteMode::IfChanged && self.crdt.is_none() && self.fence.is_none()
+    }
+
+    /// Stores records of one shard with distinct keys, and returns the result of each. If the batch
+    /// is refused they are written alone, which finds the ones at fault and follows a split.
+    pub async fn store_batch(&self, records: Vec<Record>) -> Vec<Result<StoredRecord>> {
+        let mut results: Vec<Pending> = records.iter().map(|_| None).collect();
+        if records.len() > 1 && self.find_unchanged(&records, &mut results).await {
+            self.put_rest(&records, &mut results).await;
+        }
+        let finish = async |(record, result): (Record, Pending)| match result {
+            Some(result) => result,
+            None => Box::pin(self.store(record)).await,
+        };
+        join_all(records.into_iter().zip(results).map(finish)).await
+    }
+
+    /// Sets the result of each record that its key already has. Returns false if a read is refused.
+    async fn find_unchanged(&self, records: &[Record], results: &mut [Pending]) -> bool {
+        let is_permanent = |record: &Record| record.expires_at_ms == 0 && self.lease.is_none();
+        let compared = records.iter().zip(results).filter(|(record, _)| is_permanent(record));
+        let compared: Vec<_> = compared.collect();
+        let keys = compared.iter().map(|(record, _)| record.key.clone());
+        let found = self.client.multi_get(keys).level(ReadLevel::Linearizable).await;
+        for ((record, result), found) in compared.into_iter().zip(found) {
+            *result = match found.map_err(Failure::from) {
+                Ok(it) if it.found && it.value == record.value => {
+                    let stored = self.stored(it.revision, it.receipt);
+                    let is_same = it.expires_at_ms == 0 && it.lease_id == 0;
+                    is_same.then_some(Ok(StoredRecord { unchanged: true, ..stored }))
+                }
+                Ok(_) => None,
+                Err(failure) if failure.exit == Exit::Unavailable => Some(Err(failure)),
+                Err(_) => return false,
+            };
+        }
+        true
+    }
+
+    /// Writes the records that have no result as one batch.
+    async fn put_rest(&self, records: &[Record], results: &mut [Pending]) {
+        let (mut batch, mut written) = (self.client.batch(), Vec::new());
+        for (record, result) in records.iter().zip(results).filter(|(_, it)| it.is_none()) {
+            let (key, value) = (record.key.clone(), record.value.clone());
+            batch = match (Expiry::of(record), self.lease) {
+                (Expiry::Passed, _) => continue,
+                (Expiry::After(ttl), _) => batch.put_with_ttl(key, value, ttl),
+                (Expiry::Never, Some(lease)) => batch.put_with_lease(key, value, lease),
+                (Expiry::Never, None) => batch.put(key, value),
+            };
+            written.push(result);
+        }
+        if written.is_empty() {
+            return;
+        }
+        let outcome = match batch.await.map_err(Failure::from) {
+            Ok(response) => Ok(self.stored(response.revision, response.receipt)),
+            // The client has retried these until its deadline.
+            Err(mut failure) if matches!(failure.exit, Exit::Unknown | Exit::Unavailable) => {
+                // The id of the batch cannot retry one of its records.
+                failure.request.iter_mut().for_each(|request| request.write = None);
+                Err(failure)
+            }
+            Err(_) => return,
+        };
+        written.into_iter().for_each(|result| *result = Some(outcome.clone()));
+    }
+
+    /// Stores one record.
+    pub async fn store(&self, record: Record) -> Result<StoredRecord> {
+        let _permit = self.alone.acquire().await;
+        let (expiry, Record { key, value, .. }) = (Expiry::of(&record), record);
         if let Some(crdt) = &self.crdt {
-            if expires_at_ms != 0 {
+            if expiry != Expiry::Never {
                 return Err(Failure::usage("the keys of a CRDT keyspace cannot expire"));
             }
             let receipt = Box::pin(crdt.store(&key, value)).await?;
             return Ok(StoredRecord { unchanged: receipt.is_none(), ..self.stored(0, receipt) });
         }
-        if expires_at_ms == 0 {
-            return self.write(key, value, None).await;
-        }
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-        match Duration::from_millis(expires_at_ms).checked_sub(now) {
-            Some(ttl) => self.write(key, value, Some(ttl.max(TTL_MIN))).await,
-            None => Ok(StoredRecord { expired: true, ..StoredRecord::default() }),
+        match expiry {
+            Expiry::Never => self.write(key, value, None).await,
+            Expiry::After(ttl) => self.write(key, value, Some(ttl)).await,
+            Expiry::Passed => Ok(StoredRecord { expired: true, ..StoredRecord::default() }),
         }
     }
 
@@ -139,3 +234,6 @@ impl RecordWriter {
         Failure { message, ..failure }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -23,7 +23,7 @@ where
         Layout::pairs(RecordFormat::Tsv),
         LoadProgress::silent(),
     );
-    let store = |key, value, _| store(key, value);
+    let store = |record: Record| store(record.key, record.value);
     let loader = Loader::new(store, limits, journal, LoadProgress::silent());
     loader.run(records, &Interrupt::listen()).await
 }
@@ -108,6 +108,35 @@ async fn too_many_failures_stop_the_load() {
     let message = loaded.stopped.unwrap().message;
     assert!(message.contains(&format!("after {} failures", loaded.counts.failed)), "{message}");
     assert_eq!(loaded.exit, Exit::Unavailable);
+}
+
+/// Returns the most records that were in flight, when each takes a second.
+async fn most_in_flight(value_bytes: usize, is_stored: bool) -> usize {
+    let value = "v".repeat(value_bytes);
+    let text: String = (0..1_000).map(|i| format!("{i}\t{value}\n")).collect();
+    let (sender, records) = mpsc::channel(1_000);
+    let reader = RecordReader::new(text.as_bytes(), Layout::pairs(RecordFormat::Tsv));
+    reader.for_each(|record| sender.try_send(record).unwrap());
+    drop(sender);
+    let (in_flight, most) = (Cell::new(0), Cell::new(0));
+    let store = |_| async {
+        in_flight.set(in_flight.get() + 1);
+        most.set(most.get().max(in_flight.get()));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        in_flight.set(in_flight.get() - 1);
+        if is_stored { Ok(put(1)) } else { Err(Failure::new(Exit::Unavailable, "no leader")) }
+    };
+    let limits = LoadLimits { in_flight: 300, ..limits() };
+    let loader = Loader::new(store, limits, None, LoadProgress::silent());
+    loader.run(records, &Interrupt::listen()).await;
+    most.get()
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_window_grows_only_with_small_records_that_are_stored() {
+    assert_eq!(most_in_flight(1, true).await, 300);
+    assert_eq!(most_in_flight(1, false).await, INITIAL_WINDOW);
+    assert_eq!(most_in_flight(WINDOW_BYTES / 128, true).await, 128);
 }
 
 #[tokio::test(start_paused = true)]
