@@ -10,6 +10,7 @@ const KEPT: &[(&str, &str)] = &[
     ("run_for_leader", "it is a recipe of the manual"),
     ("check_next", "the Raft simulator checks each step with it"),
     ("check_state", "the Raft simulator checks each step with it"),
+    ("either_follower", "it is part of a released interface"),
     ("assert_golden", "its module is compiled only for tests"),
     ("cache_used", "the storage benchmark prints it"),
     ("child_of", "the transaction simulator splits and merges with it"),

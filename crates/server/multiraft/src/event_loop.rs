@@ -99,7 +99,6 @@ impl LoopBody for EventLoop {
             self.handle(now, input);
         }
         self.fire_due(now);
-        self.out.lazy_replication.release_due(now, &mut self.out.send);
         self.propose_waiting(now);
         self.collect(now);
         ControlFlow::Continue(())
@@ -109,8 +108,7 @@ impl LoopBody for EventLoop {
         let timer = self.state.deadlines.first().map(|(due, _)| *due);
         let election = self.state.early_elections.first_key_value().map(|((due, _), _)| *due);
         let quiesce = (self.state.quiesced > 0).then_some(self.state.next_quiesce_check);
-        let (flight, held) = (self.state.batcher.due(), self.out.lazy_replication.due());
-        [timer, election, quiesce, flight, held].into_iter().flatten().min()
+        [timer, election, quiesce, self.state.batcher.due()].into_iter().flatten().min()
     }
 
     fn defers_proposals(&self) -> bool {
@@ -218,10 +216,6 @@ impl EventLoop {
         self.prepare_to_wake(now, envelope.group);
         if let Some(group) = self.state.groups.get_mut(&envelope.group) {
             group.touch(envelope.group, &mut self.state.touched);
-            // A learner that is always first would hide which voter is the faster one.
-            if group.raft.membership().is_voter(envelope.from.id) {
-                self.out.lazy_replication.record_ack(&envelope, &mut group.acknowledged);
-            }
             if carries_entries(&envelope) && group.is_full(log_max) {
                 // Drop the append. The leader continues with the other followers and retries.
                 return;
@@ -230,8 +224,8 @@ impl EventLoop {
                 group.announced = Some(*session);
             }
             group.raft.set_clock(clock);
-            // A lagging follower, as under lazy replication, cannot win. Its pre-vote does show
-            // that it has given up on the leader and would now grant ours, so retry immediately.
+            // A lagging follower cannot win. Its pre-vote does show that it has given up on the
+            // leader and would now grant ours, so retry immediately.
             if let Message::PreVote { last } = envelope.message
                 && group.raft.role() == RoleKind::PreCandidate
                 && self.state.early_elections.keys().any(|(_, id)| *id == envelope.group)
@@ -253,13 +247,7 @@ impl EventLoop {
     fn propose_waiting(&mut self, now: Ticks) {
         let LoopState { batcher, groups, .. } = &mut self.state;
         let has_uncommitted = |id| groups.get(&id).is_some_and(|group| group.has_uncommitted());
-        let saturated = self.cpu_pressure.is_high();
-        let batch = batcher.take_batch(now, saturated, has_uncommitted);
-        // A single client gets the lowest latency if both followers race.
-        if saturated && batch.len() > 1 {
-            self.out.lazy_replication.begin(now);
-        }
-        for proposal in batch {
+        for proposal in batcher.take_batch(now, self.cpu_pressure.is_high(), has_uncommitted) {
             self.propose(now, proposal);
         }
     }

@@ -409,35 +409,3 @@ fn writes_wait_for_those_before_them_where_processors_are_short_and_not_for_ever
     drop(stays);
     node.engine.stop();
 }
-
-#[test]
-fn of_three_voters_one_gets_a_batch_later_where_processors_are_short() {
-    let node = Node::start();
-    let shard = node.lead(GROUP, 3);
-    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-    let receivers = |index| {
-        node.sent(|envelope| match &envelope.message {
-            Message::Append { entries, .. } => entries.iter().any(|entry| entry.index == index),
-            _ => false,
-        })
-    };
-    // On a busy machine this thread may be away for longer than anything is held.
-    wait("a batch leaves for one follower alone", || {
-        (0..100).for_each(|_| node.engine.cpu_pressure.observe(1_000_000));
-        let index = shard.reader.applied().next();
-        let at_first = runtime.block_on(async {
-            // The proposals of one task share a turn.
-            let [_, last] = ["one", "other"].map(|key| node.propose(GROUP, put(GROUP, key, 1)));
-            let began = Instant::now();
-            while receivers(index) == 0 && began.elapsed() < TICK * 100 {
-                tokio::task::yield_now().await;
-            }
-            let at_first = receivers(index);
-            assert!(matches!(last.await, Ok(ProposalOutcome::Applied { .. })));
-            at_first
-        });
-        wait("the other one gets it", || receivers(index) >= 2);
-        at_first == 1
-    });
-    node.engine.stop();
-}

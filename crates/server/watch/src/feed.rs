@@ -110,8 +110,8 @@ impl Feed {
         unlock_and_wake(state, &woken);
     }
 
-    /// Appends the page that starts at the head. Returns whether that woke a subscriber.
-    pub fn publish(&self, page: Page) -> bool {
+    /// Appends the page that starts at the head.
+    pub fn publish(&self, page: Page) {
         let mut state = self.state.lock();
         let mut ids = state.index.find(page.events.iter().map(Event::key));
         ids.extend(take(&mut state.eager));
@@ -120,7 +120,6 @@ impl Feed {
             ring.push(page);
         }
         unlock_and_wake(state, &woken);
-        !woken.is_empty()
     }
 
     /// Records whether the shard is out of reach, and wakes all watches if that has changed.

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::feed::Feed;
-use crate::page::{Event, PAGE_BYTES_MAX, Position};
+use crate::page::{PAGE_BYTES_MAX, Position};
 use crate::source::{RETRY_DELAY, Source};
 
 /// The least time between two requests to close a shard.
@@ -21,8 +21,6 @@ const CLOSE_INTERVAL: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long reads must fail before a shard counts as unavailable. It covers an election.
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(5);
-/// The age of a new change that suggests that the leader is delaying replication.
-const LATE_MS: u64 = 5;
 
 /// A feed and its task, which ends when this is dropped.
 pub(crate) struct Pump {
@@ -80,16 +78,10 @@ async fn fill(source: &Source, shard: u64, feed: &Feed) {
         if page.size() < PAGE_BYTES_MAX / 2 {
             paused = Duration::ZERO;
         }
-        let first_ms = page.events.first().map(|event| LogTime(event.time()).millis());
         match head.replace(page.next.clone()) {
             None => feed.restart(page.next),
             Some(old) if old == page.next => {}
-            Some(_) => {
-                let is_late = |ms| ms + LATE_MS <= source.node_ctx.clock.unix_millis();
-                if feed.publish(page) && first_ms.is_some_and(is_late) {
-                    source.expedite(shard);
-                }
-            }
+            Some(_) => feed.publish(page),
         }
     }
 }

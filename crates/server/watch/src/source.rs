@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_multiraft::ReadIndexRequest;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::changes_client::ChangesClient;
 use quorate_proto::raft::v1::{ReadChangesRequest, ReadChangesResponse};
@@ -18,7 +17,6 @@ use quorate_state_machine::LogTime;
 use quorate_store::forward::ConnectionClass;
 use quorate_store::node_context::NodeContext;
 use quorate_store::routing::other_replicas;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tonic::Request;
 
@@ -32,8 +30,6 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a replica that failed is tried last.
 const AVOID_FOR: Duration = Duration::from_secs(5);
-/// Half the time for which a ReadIndex suspends lazy replication.
-const EXPEDITE_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) struct Source {
     pub node_ctx: Arc<NodeContext>,
@@ -41,14 +37,12 @@ pub(crate) struct Source {
     pub local: LocalReplicas,
     /// When each shard's replica on a node last failed.
     failed: Mutex<BTreeMap<(u64, NodeId), Instant>>,
-    /// When each leader may next be asked to expedite.
-    expedite_at: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl Source {
     pub fn new(node_ctx: Arc<NodeContext>, metrics: Arc<WatchMetrics>) -> Self {
         let local = LocalReplicas::new(node_ctx.clone());
-        Self { node_ctx, metrics, local, failed: Mutex::default(), expedite_at: Mutex::default() }
+        Self { node_ctx, metrics, local, failed: Mutex::default() }
     }
 
     /// The cluster's median clock.
@@ -121,24 +115,6 @@ impl Source {
         let connections = (map.shards.len() + map.keyspace_shards.len()) as u64 / streams + 1;
         let number = if request.catch_up { 0 } else { 1 + request.shard % connections };
         ConnectionClass::Changes(number as u32)
-    }
-
-    /// Asks the shard's leader to replicate to this node promptly. A saturated leader delays
-    /// appends and commit notices, except to followers that are reading.
-    pub fn expedite(&self, shard: u64) {
-        let (engine, group) = (&self.node_ctx.engine, GroupId(shard));
-        let leader = engine.shards().get(group).and_then(|shard| shard.leadership().leader);
-        let Some(leader) = leader.filter(|leader| *leader != self.node_ctx.node) else { return };
-        let (now, mut times) = (Instant::now(), self.expedite_at.lock());
-        if times.get(&leader).is_none_or(|at| *at <= now) {
-            times.insert(leader, now + EXPEDITE_INTERVAL);
-            drop(times);
-            let _ = engine.read(ReadIndexRequest {
-                group,
-                by_lease: true,
-                grant: oneshot::channel().0,
-            });
-        }
     }
 }
 

@@ -22,7 +22,6 @@ use tracing::{error, info, warn};
 
 use crate::Shard;
 use crate::apply::map_cell::MapCell;
-use crate::batching::waker::defer_wakeups;
 use crate::error::{InstallError, ScrubError};
 use crate::fatal::FatalHook;
 use crate::mailbox::combiner::Combiner;
@@ -62,7 +61,7 @@ impl ResponseBatch {
 
     fn flush(&mut self) {
         self.since = None;
-        defer_wakeups(|| self.waiting.drain(..).for_each(|(to, outcome)| respond_all(to, outcome)));
+        self.waiting.drain(..).for_each(|(to, outcome)| respond_all(to, outcome));
     }
 }
 
@@ -385,7 +384,7 @@ impl Applier {
             self.publish_watermark(at, log_time);
         }
         if let Some(index) = last {
-            defer_wakeups(|| self.shard.applied_index.advance(index));
+            self.shard.applied_index.advance(index);
         }
         Ok(last)
     }

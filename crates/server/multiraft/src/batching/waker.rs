@@ -1,10 +1,5 @@
-//! Coalesces task wake-ups for a batch of responses.
-//!
-//! A woken thread often preempts its waker, so a task awaiting many responses would run once for
-//! each. Such a task uses a [`BatchWaker`] instead, and the producer wraps the batch in
-//! [`defer_wakeups`].
+//! Coalesces the wake-ups of a future, so that it is polled once for all of them and not otherwise.
 
-use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,31 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures::task::AtomicWaker;
-
-thread_local! {
-    /// The wakers notified inside [`defer_wakeups`]; `None` outside it.
-    static DEFERRED: RefCell<Option<Vec<Arc<BatchWaker>>>> = const { RefCell::new(None) };
-}
-
-/// Delivers the deferred wake-ups on drop, including during a panic.
-struct WakeOnDrop;
-
-impl Drop for WakeOnDrop {
-    fn drop(&mut self) {
-        DEFERRED.take().into_iter().flatten().for_each(|batch_waker| batch_waker.task.wake());
-    }
-}
-
-/// Runs `work`, deferring the wake-ups that it causes until it returns. `work` must not block,
-/// because no other thread can wake those tasks in the meantime.
-pub fn defer_wakeups<T>(work: impl FnOnce() -> T) -> T {
-    if DEFERRED.with_borrow(Option::is_some) {
-        return work();
-    }
-    DEFERRED.set(Some(Vec::new()));
-    let _release = WakeOnDrop;
-    work()
-}
 
 /// Runs a future with coalesced wake-ups.
 pub async fn with_batch_waker<F: Future>(future: F) -> F::Output {
@@ -86,13 +56,7 @@ impl Wake for BatchWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.is_notified.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        // The thread-local is unavailable during thread exit.
-        let deferred = DEFERRED
-            .try_with(|deferred| deferred.borrow_mut().as_mut().map(|it| it.push(self.clone())));
-        if deferred != Ok(Some(())) {
+        if !self.is_notified.swap(true, Ordering::AcqRel) {
             self.task.wake();
         }
     }
@@ -118,20 +82,14 @@ mod tests {
     }
 
     #[test]
-    fn a_task_is_woken_once_and_after_the_last_answer_even_if_a_panic_follows() {
+    fn a_task_is_woken_once_for_all_answers() {
         let (answers, waits): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
         let (task, mut waiting) = (Arc::<Task>::default(), pin!(with_batch_waker(join_all(waits))));
         let waker = Waker::from(task.clone());
         let mut poll = || waiting.as_mut().poll(&mut Context::from_waker(&waker));
         assert!(poll().is_pending());
-        let mut early = None;
-        let give = || {
-            answers.into_iter().for_each(|answer| defer_wakeups(|| answer.send(7).unwrap()));
-            early = Some(task.0.load(Ordering::Relaxed));
-            panic!("an entry cannot be applied");
-        };
-        assert!(crate::panic_guard::guarded(|| defer_wakeups::<()>(give)).is_err());
-        assert_eq!((early, task.0.load(Ordering::Relaxed)), (Some(0), 1));
+        answers.into_iter().for_each(|answer| answer.send(7).unwrap());
+        assert_eq!(task.0.load(Ordering::Relaxed), 1);
         assert_eq!(poll(), Poll::Ready(vec![Ok(7); 3]));
     }
 }

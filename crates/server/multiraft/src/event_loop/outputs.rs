@@ -6,7 +6,6 @@ use quorate_raft::{Envelope, GroupId, NodeId, Output, Ticks};
 use tokio::sync::mpsc;
 
 use crate::apply::pool::{ApplyInput, ApplyPool};
-use crate::batching::lazy_replication::LazyReplication;
 use crate::log_writer::GroupWrite;
 use crate::metrics::EngineMetrics;
 use crate::replica::group::Group;
@@ -19,7 +18,6 @@ pub(crate) struct Outputs {
     snapshots: mpsc::Sender<SnapshotRequest>,
     pub(super) metrics: Arc<EngineMetrics>,
     pub(super) send: Vec<(NodeId, Envelope)>,
-    pub(super) lazy_replication: LazyReplication,
     pub(super) writes: Vec<GroupWrite>,
     pub(super) apply: Vec<(GroupId, ApplyInput)>,
 }
@@ -31,19 +29,12 @@ impl Outputs {
         snapshots: mpsc::Sender<SnapshotRequest>,
         metrics: Arc<EngineMetrics>,
     ) -> Self {
-        let (send, lazy_replication, writes, apply) = Default::default();
-        Self { number, apply_pool, snapshots, metrics, send, lazy_replication, writes, apply }
+        let (send, writes, apply) = Default::default();
+        Self { number, apply_pool, snapshots, metrics, send, writes, apply }
     }
 
     pub(super) fn dispatch(&mut self, now: Ticks, id: GroupId, group: &mut Group, output: Output) {
-        let may_hold = self.lazy_replication.due().is_some()
-            && !output.send.is_empty()
-            && !group.acks.awaits_all();
-        let either = may_hold.then(|| group.raft.either_follower()).flatten();
-        let either = either.map(|both| both.map(|follower| follower.node));
-        for envelope in output.send {
-            self.lazy_replication.send_or_hold(now, envelope, either, &mut self.send);
-        }
+        self.send.extend(output.send.into_iter().map(|envelope| (envelope.to.node, envelope)));
         if let Some(persist) = output.persist {
             let replica = group.shard.replica.id;
             self.writes.push(GroupWrite { group: id, replica, event_loop: self.number, persist });

@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use quorate_raft::Ticks;
 use tokio::runtime::Handle;
 
-use crate::batching::waker::defer_wakeups;
 use crate::clock::{Clock, TICK};
 use crate::mailbox::inbox::{Inbox, OfferError};
 use crate::mailbox::input::Input;
@@ -213,7 +212,7 @@ impl Combiner {
         // old inputs for fresh ones.
         let now = self.clock.now();
         self.last.store(now.0, Ordering::Relaxed);
-        if defer_wakeups(|| work.iterate(now, inputs)).is_break() {
+        if work.iterate(now, inputs).is_break() {
             *worker = None;
             self.inbox.close();
             return;

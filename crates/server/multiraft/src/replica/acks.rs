@@ -64,11 +64,6 @@ impl PendingAcks {
         self.all.is_empty() && self.unsynced.is_empty() && self.unapplied.is_empty()
     }
 
-    /// Whether a proposal is waiting for every voter.
-    pub(crate) fn awaits_all(&self) -> bool {
-        !self.all.is_empty()
-    }
-
     /// Confirms the proposals that every voter has synced, and frees the memory of applied ones.
     pub(crate) fn advance(&mut self, raft: &Raft, shard: &Shard) {
         if !raft.is_leader() || raft.term() != self.term {
@@ -77,7 +72,7 @@ impl PendingAcks {
         while let Some((_, memory)) = self.unapplied.pop_front_if(|it| it.0 <= raft.applied()) {
             self.unapplied_bytes -= memory.num_permits();
         }
-        if self.awaits_all() {
+        if !self.all.is_empty() {
             self.confirm_replicated(raft, shard);
         }
     }

@@ -70,8 +70,6 @@ pub(crate) struct Group {
     pub(crate) quiesced: Option<Quiesced>,
     /// A received snapshot that was announced to the core in this iteration.
     pub(crate) announced: Option<ReplicationSession>,
-    /// The newest entry that any follower has acknowledged, and in which term.
-    pub(crate) acknowledged: (Term, Index),
     /// Ensure that a term jump and term exhaustion are each logged once.
     logged_term_jump: bool,
     logged_last_term: bool,
@@ -103,7 +101,6 @@ impl Group {
             map_epoch: 0,
             quiesced: None,
             announced: None,
-            acknowledged: Default::default(),
             logged_term_jump: false,
             logged_last_term: false,
         };
