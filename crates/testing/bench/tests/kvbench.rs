@@ -214,13 +214,13 @@ fn a_table_has_every_figure_of_its_chapters() {
     }
     let directory = directory();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
-    command.args(["table", "--short", "--only=speed,apart,age,size,leader", "--output=json"]);
+    command.args(["table", "--short", "--only=speed,apart,age,leader", "--output=json"]);
     command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
     let sheet = json(&command.output().expect("kvbench runs"));
     let entrants: Vec<&str> = list(&sheet, "entrants").iter().filter_map(Value::as_str).collect();
-    assert_eq!(entrants[..2], ["log in sled", "log in file"]);
-    assert!(entrants[2].starts_with("etcd 3."), "{entrants:?}");
-    assert_eq!(entrants[3..], ["no-op servers"]);
+    assert_eq!(entrants[0], "quorate");
+    assert!(entrants[1].starts_with("etcd 3."), "{entrants:?}");
+    assert_eq!(entrants[2..], ["no-op servers"]);
     let lines = list(&sheet, "lines");
     assert!(lines.len() > 25, "{lines:?}");
     for line in lines {
@@ -394,4 +394,50 @@ fn backups_restores_and_mirrors_are_measured() {
     assert_eq!(rows.len(), 21);
     assert!(rows.iter().all(|row| row["median"].as_f64().unwrap() > 0.0), "{report}");
     assert_nothing_is_left(directory.path());
+}
+
+#[test]
+#[ignore = "full tier"]
+fn both_stores_are_measured_and_plotted_at_each_size() {
+    if !needs::met("kvbench::both_stores_are_measured_and_plotted_at_each_size", Need::Etcd) {
+        return;
+    }
+    let (directory, plot) = (directory(), tempfile::NamedTempFile::new().unwrap());
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+    command
+        .args(["size", "--keys=2000,500", "--puts=300", "--duration=400ms", "-ojson", "--plot"])
+        .arg(plot.path());
+    command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
+    let report = json(&command.output().unwrap());
+    let points = list(&report, "points");
+    let measured: Vec<_> =
+        points.iter().map(|it| format!("{} {}", it["store"], it["keys"])).collect();
+    assert_eq!(measured, ["\"quorate\" 500", "\"quorate\" 2000", "\"etcd\" 500", "\"etcd\" 2000"]);
+    for name in
+        ["new_rate", "overwrite_rate", "get_rate", "memory_mib", "disk_mib", "restart_seconds"]
+    {
+        assert!(points.iter().all(|point| point[name].as_f64() > Some(0.0)), "{name}: {report}");
+    }
+    let svg = fs::read_to_string(plot.path()).unwrap();
+    assert_eq!(svg.matches("<circle").count(), 4 * points.len(), "four panels: {svg}");
+    assert_nothing_is_left(directory.path());
+}
+
+#[test]
+fn loads_are_compared_with_puts_on_the_default_number_of_shards() {
+    let directory = directory();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+    command.args(["load", "--rounds=1", "--keys=500", "--duration=500ms", "-ojson"]);
+    command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
+    let report = json(&command.output().unwrap());
+    let rows = list(&report, "rows");
+    assert_eq!(rows.len(), 7);
+    assert!(rows.iter().all(|row| row["median"].as_f64() > Some(0.0)), "{report}");
+    assert_nothing_is_left(directory.path());
+
+    let help = Command::new(binaries::path("kvnode")).args(["start", "--help"]).output().unwrap();
+    let help =
+        String::from_utf8_lossy(&help.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
+    let default = format!("1 to 4096 [default: {}]", report["machine"]["shards"]);
+    assert!(help.contains(&default), "kvnode has another default: {help}");
 }

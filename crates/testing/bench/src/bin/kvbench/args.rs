@@ -1,6 +1,7 @@
 //! Argument parsing and validation.
 
 mod backup;
+mod size;
 mod watch;
 
 use std::net::SocketAddr;
@@ -11,6 +12,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use quorate_loadgen::VALUE_SIZE_MIN;
 
 pub(super) use self::backup::{BackupArgs, BackupTrial};
+pub(super) use self::size::{LoadArgs, SizeArgs};
 pub(super) use self::watch::{WatchArgs, WatchTrial};
 use super::cluster::{ClusterSetup, NODES};
 use super::error::KvbenchError;
@@ -22,7 +24,7 @@ use super::trial::{TrialConfig, Workload};
 /// The default of `kvnode --max-calls-per-connection`.
 const CALLS_PER_CONNECTION: u32 = 256;
 
-/// The default number of shards.
+/// The default of `kvnode --shards`.
 const SHARDS: u32 = 8;
 
 /// The benchmark method, shown by `--help`.
@@ -127,7 +129,7 @@ pub(super) struct CommonArgs {
     #[arg(long)]
     pub(super) without_etcd: bool,
 
-    /// Release build of kvnode [default: kvnode next to this binary]
+    /// Release build of kvnode [default: kvnode next to this binary, or else in PATH]
     #[arg(long, value_name = "FILE")]
     pub(super) kvnode: Option<PathBuf>,
 
@@ -185,6 +187,20 @@ pub(super) enum Command {
     /// cover whole commands with their default settings. Each restore and each put rate has a new
     /// cluster. The mirror's two clusters share this machine, while the peak rate is that of one.
     Backup(BackupArgs),
+    /// Measure throughput, memory, disk and restart time as the data grows, beside etcd
+    ///
+    /// One cluster of each store grows through all sizes. At each, one pass writes the new keys and
+    /// another overwrites all keys, in scattered order and with values of 256 bytes. A pass writes
+    /// bundles of 128 keys, and ends with single puts from 256 clients, which are measured. Quorate
+    /// uses the native client for both. Then 64 bare clients read 10,000 of the keys, and all of
+    /// them. Finally all nodes are killed with SIGKILL, and timed until they serve reads again.
+    /// Memory is the highest peak of a node, and disk the mean. etcd is not compacted.
+    Size(SizeArgs),
+    /// Compare kvctl load with kvctl bench put, on one cluster
+    ///
+    /// Each round runs bench put, and loads a file of new keys, the same keys with other values,
+    /// and that file again. Both commands have their default settings and values of 256 bytes.
+    Load(LoadArgs),
     /// Run a no-op server until standard input is closed
     #[command(hide = true)]
     Noop {
@@ -297,11 +313,15 @@ pub(super) struct TableArgs {
     #[command(flatten)]
     pub(super) common: CommonArgs,
 
+    /// Value for kvnode --log-store [default: kvnode's default]
+    #[arg(long, value_name = "STORE")]
+    pub(super) log_store: Option<String>,
+
     /// Scenarios to run [default: all]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     pub(super) only: Vec<Scenario>,
 
-    /// Number of rounds; cache, age, size and leader always run once
+    /// Number of rounds; cache, age and leader always run once
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(super) rounds: u32,
@@ -330,7 +350,7 @@ impl TableArgs {
     /// # Errors
     /// A binary is missing, or etcd does not report its version.
     pub(super) fn entrants(&self) -> Result<Vec<Entrant>, KvbenchError> {
-        let setup = self.common.setup(SHARDS, None)?;
+        let setup = self.common.setup(SHARDS, self.log_store.clone())?;
         let etcds = match &self.etcd[..] {
             _ if self.common.without_etcd => Vec::new(),
             [] => vec![etcd(None)?],
@@ -401,6 +421,7 @@ impl Args {
             value_size: self.value_size as usize,
             warm_up: self.warm_up,
             duration: self.duration,
+            ..TrialConfig::default()
         };
         let mut clients = self.clients.clone();
         clients.sort_unstable();
@@ -430,11 +451,14 @@ impl Args {
     }
 }
 
-/// Locates `kvnode`, by default next to this binary.
+/// Locates `kvnode`, by default next to this binary or in `PATH`.
 fn kvnode(named: Option<&PathBuf>) -> Result<PathBuf, KvbenchError> {
     let kvnode = match named {
         Some(kvnode) => kvnode.clone(),
-        None => sibling_binary("kvnode")?,
+        None => match sibling_binary("kvnode")? {
+            sibling if sibling.is_file() => sibling,
+            missing => in_path("kvnode").unwrap_or(missing),
+        },
     };
     if !kvnode.is_file() {
         return Err(KvbenchError::Usage(format!(

@@ -1,6 +1,5 @@
 //! `kvbench backup`: backups, restores and mirrors, as kvctl runs them.
 
-mod kvctl;
 mod puts;
 
 use std::fs;
@@ -14,9 +13,9 @@ use tokio::time::sleep;
 use super::args::{BackupArgs, BackupTrial};
 use super::cluster::{Cluster, ClusterSetup, StoreKind};
 use super::error::KvbenchError;
+use super::kvctl::{Cost, Kvctl};
 use super::load::{FILL_LIMIT, Failure, KEYS, closed_loop, key, until, value};
-use super::quantities::{self, Round, Row};
-use kvctl::{Cost, Kvctl};
+use super::quantities::{self, Round, Row, compare};
 
 /// The time between two samples of a mirror's lag.
 const LAG_INTERVAL: Duration = Duration::from_millis(37);
@@ -35,10 +34,7 @@ struct Bench<'a> {
 /// # Errors
 /// A command or request fails, or a restore has the wrong number of keys.
 pub(super) async fn run(args: &BackupArgs, setup: &ClusterSetup) -> Result<Vec<Row>, KvbenchError> {
-    let directory = tempfile::Builder::new().prefix("kvbench-").tempdir_in(&setup.directory);
-    let context = format!("cannot create a directory in {} (--dir)", setup.directory.display());
-    let directory = directory.map_err(KvbenchError::io(context))?;
-    let bench = Bench { args, setup, kvctl: Kvctl { binary: args.kvctl(setup)?, directory } };
+    let bench = Bench { args, setup, kvctl: Kvctl::new(args.kvctl.as_ref(), setup)? };
     let mut rows = Vec::new();
     for trial in &args.only {
         let measured = match trial {
@@ -49,16 +45,6 @@ pub(super) async fn run(args: &BackupArgs, setup: &ClusterSetup) -> Result<Vec<R
         rows.extend(measured.map_err(|why| KvbenchError::Trial { trial, why: why.to_string() })?);
     }
     Ok(rows)
-}
-
-/// Returns two quantities and their ratio.
-fn compare(unit: &str, (name, value): (&str, f64), (base_name, base): (&str, f64)) -> Round {
-    eprintln!("{unit}: {name} {value:.2}, {base_name} {base:.2}");
-    vec![
-        (format!("{unit}: {name}"), value),
-        (format!("{unit}: {base_name}"), base),
-        (format!("{unit}: {name} / {base_name}"), value / base),
-    ]
 }
 
 fn millis(duration: Duration) -> f64 {

@@ -127,9 +127,7 @@ impl Cluster {
         kind: StoreKind,
         setup: &ClusterSetup,
     ) -> Result<Cluster, KvbenchError> {
-        let directory = tempfile::Builder::new().prefix("kvbench-").tempdir_in(&setup.directory);
-        let context = format!("cannot create a directory in {} (--dir)", setup.directory.display());
-        let directory = directory.map_err(KvbenchError::io(context))?;
+        let directory = temporary_directory(setup)?;
         let addresses = lease(setup.delay).map_err(KvbenchError::io("cannot find free ports"))?;
         let commands = match kind {
             StoreKind::Quorate => quorate::commands(setup, directory.path(), &addresses)?,
@@ -197,6 +195,14 @@ impl Cluster {
     /// # Errors
     /// A node exits, or is not ready within a minute. The error includes the tail of its log.
     pub(super) async fn wait_ready(&mut self) -> Result<(), KvbenchError> {
+        self.wait_ready_within(READY_TIMEOUT).await
+    }
+
+    /// Like [`Cluster::wait_ready`], with another time limit.
+    pub(super) async fn wait_ready_within(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<(), KvbenchError> {
         let started = Instant::now();
         loop {
             self.check_alive()?;
@@ -208,17 +214,22 @@ impl Cluster {
                 StoreKind::Noop => noop::find_unready(&addresses).await,
             };
             let Some((at, why)) = find_unready else { return Ok(()) };
-            if started.elapsed() > READY_TIMEOUT {
+            if started.elapsed() > timeout {
                 return Err(KvbenchError::NotReady {
                     store: self.kind.name(),
                     node: at + 1,
                     why,
-                    timeout: READY_TIMEOUT,
+                    timeout,
                     log: self.nodes[at].process.log_tail(),
                 });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns the most resident memory that any node has had since it started, in bytes.
+    pub(super) fn peak_resident(&self) -> Option<u64> {
+        self.nodes.iter().filter_map(|node| node.process.peak_resident()).max()
     }
 
     /// Returns the client addresses, as `host:port`.
@@ -269,6 +280,13 @@ impl Servers for Cluster {
         let sum: std::io::Result<u64> = sizes.sum();
         sum.map_err(KvbenchError::io(format!("cannot measure the data of {}", self.kind.name())))
     }
+}
+
+/// Creates a directory under `--dir` that is deleted on drop.
+pub(super) fn temporary_directory(setup: &ClusterSetup) -> Result<TempDir, KvbenchError> {
+    let directory = tempfile::Builder::new().prefix("kvbench-").tempdir_in(&setup.directory);
+    let context = format!("cannot create a directory in {} (--dir)", setup.directory.display());
+    directory.map_err(KvbenchError::io(context))
 }
 
 fn start(

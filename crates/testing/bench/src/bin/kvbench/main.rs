@@ -11,14 +11,17 @@
 //! | `crdt` | Updates of CRDT keyspaces, compared with puts |
 //! | `watch` | Watches, leases and the cost of the change history |
 //! | `backup` | Backups, restores and mirrors |
-//! | `load` | The loops that `crdt` and `backup` share |
+//! | `size` | Throughput, memory, disk and restart time as the data grows |
+//! | `bulk` | `kvctl load`, compared with `kvctl bench put` |
+//! | `load`, `kvctl` | The loops that `crdt` and `backup` share; running kvctl |
 //! | `versus`, `interleave` | Comparing two `kvnode` binaries under alternating load |
 //! | `trial` | One closed-loop measurement |
 //! | `store` | One trait over the three kinds of client |
 //! | `cluster`, `process` | Starting, monitoring and stopping servers |
 //! | `noop` | A server that shows the cost of gRPC alone |
 //! | `usage`, `http` | CPU, memory and disk usage; scraping metrics |
-//! | `stats`, `quantities`, `report` | Medians, quartiles and paired ratios; text and JSON output |
+//! | `stats`, `quantities` | Medians, quartiles and paired ratios |
+//! | `report`, `plot` | Text, JSON and SVG output |
 //!
 //! # Fairness
 //!
@@ -35,18 +38,22 @@
 
 mod args;
 mod backup;
+mod bulk;
 mod cluster;
 mod crdt;
 mod error;
 mod etcd_api;
 mod http;
 mod interleave;
+mod kvctl;
 mod load;
 mod noop;
+mod plot;
 mod process;
 mod quantities;
 mod report;
 mod rounds;
+mod size;
 mod stats;
 mod store;
 mod table;
@@ -65,7 +72,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use args::{Args, Command, CrdtArgs, Output, TableArgs};
+use args::{Args, Command, CrdtArgs, Output, SizeArgs, TableArgs};
 use cluster::ClusterSetup;
 use error::KvbenchError;
 use report::{BenchReport, MachineInfo};
@@ -102,6 +109,11 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
             let setup = args.common.setup(args.shards, None)?;
             measure_quantities(&setup, args.common.output, backup::run(args, &setup))
         }
+        Some(Command::Load(args)) => {
+            let setup = args.common.setup(args.shards, None)?;
+            measure_quantities(&setup, args.common.output, bulk::run(args, &setup))
+        }
+        Some(Command::Size(args)) => measure_sizes(args),
         Some(Command::Crdt(args)) => measure_crdts(args),
         Some(Command::Noop { listen }) => {
             run_interruptible(noop::serve(*listen, table::VALUE_SIZE))
@@ -113,13 +125,10 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
 fn make_table(args: &TableArgs) -> Result<(), KvbenchError> {
     let (scenarios, scale) = args.scenarios();
     let entrants = args.entrants()?;
-    let machine = machine(&ClusterSetup { log_store: None, ..entrants[0].setup.clone() })?;
+    let machine = machine(&entrants[0].setup)?;
     let found = run_interruptible(table::run(&scenarios, &scale, &entrants))?;
     if let Some(file) = &args.plot {
-        let context = || format!("cannot draw the plot into {}", file.display());
-        let svg = table::plot(&found, &entrants).map_err(std::io::Error::other);
-        let written = svg.and_then(|svg| fs::write(file, svg));
-        written.map_err(KvbenchError::io(context()))?;
+        table::plot(file, &found, &entrants)?;
     }
     let summary = Summary::new(machine, &scenarios, &found, &entrants);
     print(match args.common.output {
@@ -128,16 +137,13 @@ fn make_table(args: &TableArgs) -> Result<(), KvbenchError> {
     })
 }
 
-/// Runs `kvbench txn`, `watch` or `backup`.
+/// Runs `kvbench txn`, `watch`, `backup` or `load`.
 fn measure_quantities(
     setup: &ClusterSetup,
     output: Output,
     run: impl Future<Output = Result<Vec<quantities::Row>, KvbenchError>>,
 ) -> Result<(), KvbenchError> {
     let machine = machine(setup)?;
-    for note in notes(&setup.directory) {
-        eprintln!("note: {note}");
-    }
     let rows = run_interruptible(run)?;
     print(match output {
         Output::Json => {
@@ -147,13 +153,25 @@ fn measure_quantities(
     })
 }
 
+/// Runs `kvbench size`.
+fn measure_sizes(args: &SizeArgs) -> Result<(), KvbenchError> {
+    let setup = args.setup()?;
+    let machine = machine(&setup)?;
+    let points = run_interruptible(size::run(args, &setup))?;
+    // The results take long to repeat, so they precede a failure of the plot.
+    print(match args.common.output {
+        Output::Json => {
+            serde_json::to_string(&serde_json::json!({"machine": machine, "points": points}))
+        }
+        Output::Table => Ok(size::table(&points)),
+    })?;
+    args.plot.iter().try_for_each(|file| size::plot(file, &points))
+}
+
 /// Runs `kvbench crdt`.
 fn measure_crdts(args: &CrdtArgs) -> Result<(), KvbenchError> {
     let setup = args.common.setup(args.shards, None)?;
     let machine = machine(&setup)?;
-    for note in notes(&setup.directory) {
-        eprintln!("note: {note}");
-    }
     let mut rows = Vec::new();
     for trial in &args.only {
         for row in run_interruptible(crdt::run(*trial, args, &setup))? {
@@ -175,9 +193,6 @@ fn compare(args: &Args) -> Result<(), KvbenchError> {
     let plan = args.plan()?;
     let setup = args.setup()?;
     let machine = machine(&setup)?;
-    for note in notes(&setup.directory) {
-        eprintln!("note: {note}");
-    }
     if let Some(kvnode) = args.versus.clone() {
         let rows = run_interruptible(versus::run(
             &plan,
@@ -240,8 +255,11 @@ async fn interrupted() -> KvbenchError {
     KvbenchError::Interrupted
 }
 
-/// Describes the machine and the server versions.
+/// Describes the machine and the server versions, and prints the [`notes`].
 fn machine(setup: &ClusterSetup) -> Result<MachineInfo, KvbenchError> {
+    for note in notes(&setup.directory) {
+        eprintln!("note: {note}");
+    }
     let etcd = setup.etcd.as_ref().map(|etcd| cluster::version(etcd, "--version"));
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     Ok(MachineInfo {

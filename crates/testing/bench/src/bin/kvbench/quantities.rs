@@ -17,6 +17,20 @@ pub(super) struct Row {
     rounds: Vec<f64>,
 }
 
+/// Returns two quantities and their ratio.
+pub(super) fn compare(
+    unit: &str,
+    (name, value): (&str, f64),
+    (base_name, base): (&str, f64),
+) -> Round {
+    eprintln!("{unit}: {name} {value:.2}, {base_name} {base:.2}");
+    vec![
+        (format!("{unit}: {name}"), value),
+        (format!("{unit}: {base_name}"), base),
+        (format!("{unit}: {name} / {base_name}"), value / base),
+    ]
+}
+
 /// Summarizes rounds that have the same quantities in the same order.
 pub(super) fn rows(rounds: &[Round]) -> Vec<Row> {
     let rows = rounds.first().into_iter().flatten().enumerate().filter_map(|(at, (name, _))| {

@@ -276,6 +276,7 @@ mod tests {
             per_second,
             p50_us: 1_500.0,
             p99_us: 2_500.0,
+            max_us: 0.0,
             server_cpu_us: 100.0,
             client_cpu_us: 50.0,
             syncs_per_write: (operation != Workload::Get).then_some(0.5),
@@ -298,7 +299,8 @@ mod tests {
 
     fn plan() -> BenchPlan {
         let (warm_up, duration) = (Duration::from_millis(500), Duration::from_secs(4));
-        let config = TrialConfig { keys: 10, value_size: 256, warm_up, duration };
+        let config =
+            TrialConfig { keys: 10, value_size: 256, warm_up, duration, ..TrialConfig::default() };
         let operations = vec![Workload::Put, Workload::Get];
         BenchPlan { rounds: 3, operations, clients: vec![64], connections: 1, config }
     }

@@ -6,10 +6,10 @@
 //! | `failover` | The write outage after a leader is killed |
 //! | `rows` | Which readings are compared |
 //! | `summary` | The table of medians and ratios |
-//! | `plot` | Throughput and latency by number of clients |
+//! | `curves` | Throughput and latency by number of clients |
 
+mod curves;
 mod failover;
-mod plot;
 mod rows;
 mod scenarios;
 mod summary;
@@ -21,7 +21,7 @@ use std::time::Duration;
 use super::cluster::{ClusterSetup, StoreKind, version};
 use super::error::KvbenchError;
 use super::trial::TrialConfig;
-pub(super) use plot::plot;
+pub(super) use curves::plot;
 pub(super) use scenarios::Scenario;
 pub(super) use summary::Summary;
 
@@ -74,8 +74,6 @@ pub(super) struct Scale {
     pub(super) rounds: u32,
     /// The default trial parameters.
     pub(super) config: TrialConfig,
-    /// The number of keys in the `size` scenario.
-    pub(super) many_keys: u64,
     /// The number of keys in the `cache` scenario.
     pub(super) uncached_keys: u64,
     /// The number and length of the trials in the `age` scenario.
@@ -94,8 +92,13 @@ impl Scale {
         let (warm_up, duration) = (Duration::from_secs(1), Duration::from_secs(4));
         Scale {
             rounds,
-            config: TrialConfig { keys: 100_000, value_size: VALUE_SIZE, warm_up, duration },
-            many_keys: 1_000_000,
+            config: TrialConfig {
+                keys: 100_000,
+                value_size: VALUE_SIZE,
+                warm_up,
+                duration,
+                ..TrialConfig::default()
+            },
             uncached_keys: 360_000,
             minutes: (10, Duration::from_secs(60)),
             overwritten: 2_000_000,
@@ -109,8 +112,13 @@ impl Scale {
         let (warm_up, duration) = (Duration::from_millis(50), Duration::from_millis(300));
         Scale {
             rounds: 1,
-            config: TrialConfig { keys: 2_000, value_size: VALUE_SIZE, warm_up, duration },
-            many_keys: 4_000,
+            config: TrialConfig {
+                keys: 2_000,
+                value_size: VALUE_SIZE,
+                warm_up,
+                duration,
+                ..TrialConfig::default()
+            },
             uncached_keys: 1_000,
             minutes: (2, Duration::from_millis(500)),
             overwritten: 100,
@@ -120,7 +128,7 @@ impl Scale {
     }
 }
 
-/// Returns the entrants: Quorate with each log store, each etcd binary, and the no-op servers.
+/// Returns the entrants: Quorate, each etcd binary, and the no-op servers.
 ///
 /// # Errors
 /// An etcd binary does not report its version.
@@ -128,10 +136,8 @@ pub(super) fn entrants(
     setup: &ClusterSetup,
     etcds: &[PathBuf],
 ) -> Result<Vec<Entrant>, KvbenchError> {
-    let ours = ["sled", "file"].map(|store| {
-        let setup = ClusterSetup { log_store: Some(store.to_owned()), ..setup.clone() };
-        Entrant { name: format!("log in {store}"), kind: StoreKind::Quorate, setup }
-    });
+    let kind = StoreKind::Quorate;
+    let ours = [Entrant { name: kind.name().to_owned(), kind, setup: setup.clone() }];
     let theirs = etcds.iter().map(|etcd| {
         let version = version(etcd, "--version")?;
         let number = version.rsplit(' ').next().unwrap_or_default();

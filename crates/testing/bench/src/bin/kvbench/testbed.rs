@@ -1,14 +1,19 @@
 //! A fresh cluster with client connections, on which trials run.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use quorate_client::{Client, ClientConfig};
 use tonic::transport::{Channel, Endpoint};
 
 use super::cluster::{Cluster, ClusterSetup, StoreKind};
 use super::error::KvbenchError;
-use super::store::{Bare, Etcd, Native, OperationError};
+use super::store::{Bare, Etcd, Freshness, Native, OperationError, StoreClient as _};
 use super::trial::{self, Trial, TrialConfig, TrialResult, Workload};
+
+/// The pause before a failed read is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The kind of client that a trial uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,6 +119,32 @@ impl Testbed {
             }
             (StoreKind::Quorate, ClientKind::Native) => {
                 AnyClient::Native(Native::new(self.natives.clone()))
+            }
+        }
+    }
+
+    /// Repeats a linearizable read of a key until it succeeds.
+    ///
+    /// # Errors
+    /// It still fails at the deadline.
+    pub(super) async fn wait_readable(
+        &self,
+        key: Bytes,
+        deadline: Instant,
+    ) -> Result<(), KvbenchError> {
+        loop {
+            let (key, level) = (key.clone(), Freshness::Linearizable);
+            let read = match self.client(ClientKind::Bare) {
+                AnyClient::Bare(mut store) => store.get(key, level).await,
+                AnyClient::Native(mut store) => store.get(key, level).await,
+                AnyClient::Etcd(mut store) => store.get(key, level).await,
+            };
+            match read {
+                Ok(_) => return Ok(()),
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(OperationError(why)) => {
+                    return Err(KvbenchError::Trial { trial: format!("{}: get", self.name), why });
+                }
             }
         }
     }

@@ -23,7 +23,7 @@ use super::usage::{self, Usage};
 /// How long to wait for operations in flight at the end of a trial.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time limit for loading all keys.
+/// The time limit for loading keys, to which each key adds a millisecond.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The pause after a failure, which prevents a busy loop.
@@ -76,6 +76,9 @@ pub(super) enum Workload {
     /// Write every key once, retrying failures. The trial lasts until all are stored.
     #[value(skip)]
     Load,
+    /// Like `Load`, in bundles.
+    #[value(skip)]
+    Fill,
     /// Overwrite existing keys
     Put,
     /// Linearizable reads of existing keys
@@ -88,8 +91,8 @@ pub(super) enum Workload {
     Swap,
     /// Linearizable scans of 1,000 keys
     Scan,
-    /// Write 128 keys at a time, as one transaction in etcd and concurrent puts in Quorate; each
-    /// key counts as an operation
+    /// Write 128 keys at a time, as one transaction in etcd, and in Quorate as concurrent puts or,
+    /// with the native client, one batch per shard; each key counts as an operation
     Bundle,
 }
 
@@ -98,6 +101,7 @@ impl Workload {
     pub(super) fn name(self) -> &'static str {
         match self {
             Workload::Load => "load",
+            Workload::Fill => "fill",
             Workload::Put => "put",
             Workload::Get => "get",
             Workload::StaleGet => "stale get",
@@ -115,15 +119,26 @@ impl Workload {
 
     /// Returns how many operations each iteration of a client counts as.
     pub(super) fn size(self) -> u64 {
-        if self == Workload::Bundle { BUNDLE } else { 1 }
+        if matches!(self, Workload::Bundle | Workload::Fill) { BUNDLE } else { 1 }
+    }
+
+    /// Whether the workload writes each key once, instead of lasting for a given time.
+    fn is_load(self) -> bool {
+        matches!(self, Workload::Load | Workload::Fill)
     }
 }
 
 /// The parameters shared by all trials of a run.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct TrialConfig {
     /// The number of distinct keys, at least 1. They are chosen uniformly.
     pub(super) keys: u64,
+    /// The index at which a load begins.
+    #[serde(skip)]
+    pub(super) first_loaded: u64,
+    /// Whether the order of the keys is unrelated to their indexes. Scans need it to be the same.
+    #[serde(skip)]
+    pub(super) is_scattered: bool,
     /// The value size in bytes.
     pub(super) value_size: usize,
     /// How long to run before measuring.
@@ -132,6 +147,17 @@ pub(super) struct TrialConfig {
     /// How long to measure.
     #[serde(serialize_with = "seconds")]
     pub(super) duration: Duration,
+}
+
+impl TrialConfig {
+    /// Returns the key with this index. All keys have the same length, and so the same cost.
+    pub(super) fn key(&self, number: u64) -> Bytes {
+        if !self.is_scattered {
+            return Bytes::from(format!("bench/{number:012}"));
+        }
+        // Multiplying by an odd number permutes the 48 bits.
+        Bytes::from(format!("bench/{:012x}", number.wrapping_mul(0x9e37_79b9_7f4b) << 16 >> 16))
+    }
 }
 
 /// Serializes a duration as seconds.
@@ -168,6 +194,8 @@ pub(super) struct TrialResult {
     pub(super) p50_us: f64,
     /// The 99th percentile latency.
     pub(super) p99_us: f64,
+    /// The highest latency.
+    pub(super) max_us: f64,
     /// The CPU time per operation, summed over all servers.
     pub(super) server_cpu_us: f64,
     /// The CPU time per operation of this process.
@@ -228,7 +256,7 @@ impl WorkerStats {
 
 /// Runs a trial against an otherwise idle cluster.
 ///
-/// Takes at most the warm-up and the duration plus 10 s, or 10 minutes when loading keys.
+/// Takes at most the warm-up and the duration plus 10 s, or [`LOAD_TIMEOUT`] when loading keys.
 ///
 /// # Errors
 /// No operation succeeded, the time limit was exceeded, or a server exited.
@@ -245,13 +273,13 @@ pub(super) async fn run<S: StoreClient>(
     };
     let shared = Arc::new(TrialState {
         phase: AtomicU8::new(Phase::WarmUp as u8),
-        next_key: AtomicU64::new(0),
+        next_key: AtomicU64::new(config.first_loaded),
         config: config.clone(),
         trial: trial.clone(),
     });
     let syncs_before = cluster.syncs().await?;
     let mut clients = JoinSet::new();
-    if trial.workload == Workload::Load {
+    if trial.workload.is_load() {
         // Loading has no warm-up, so every operation counts.
         shared.enter(Phase::Measured);
     }
@@ -261,12 +289,13 @@ pub(super) async fn run<S: StoreClient>(
     }
     let mut sum = WorkerStats::default();
     let joined = |clients: JoinSet<WorkerStats>, limit| timeout(limit, clients.join_all());
-    let after = if trial.workload == Workload::Load {
-        let tallies = joined(clients, LOAD_TIMEOUT).await.map_err(|_| {
-            // Each client has one key in flight.
+    let after = if trial.workload.is_load() {
+        let limit = LOAD_TIMEOUT + Duration::from_millis(config.keys);
+        let tallies = joined(clients, limit).await.map_err(|_| {
+            // Each client has one operation in flight.
             let started = shared.next_key.load(Ordering::Relaxed).min(config.keys);
-            let stored = started.saturating_sub(u64::from(trial.clients));
-            let seconds = LOAD_TIMEOUT.as_secs();
+            let stored = started.saturating_sub(u64::from(trial.clients) * trial.workload.size());
+            let seconds = limit.as_secs();
             fails(format!("{stored} of {} keys in {seconds} s; use fewer (--keys)", config.keys))
         })?;
         tallies.into_iter().for_each(|stats| sum.merge(stats));
@@ -305,6 +334,7 @@ pub(super) async fn run<S: StoreClient>(
         per_second: operations as f64 / seconds,
         p50_us: micros(latency.p50),
         p99_us: micros(latency.p99),
+        max_us: micros(latency.max),
         server_cpu_us: each(after.0.cpu.saturating_sub(before.0.cpu)),
         client_cpu_us: each(after.1.cpu.saturating_sub(before.1.cpu)),
         syncs_per_write: trial.workload.writes().then(|| syncs / sum.writes.max(1) as f64),
@@ -337,14 +367,10 @@ struct Worker<S> {
 /// The key size in bytes.
 pub(super) const KEY_SIZE: usize = 18;
 
-/// Returns the key with this index. All keys have the same length, and so the same cost.
-fn key(number: u64) -> Bytes {
-    Bytes::from(format!("bench/{number:012}"))
-}
-
 impl<S: StoreClient> Worker<S> {
     /// Builds the next operation, for the key index `chosen`.
     async fn prepare(&mut self, chosen: u64) -> Result<Operation, OperationError> {
+        let key = |number| self.shared.config.key(number);
         let mut value = || Bytes::from(self.values.next_value());
         Ok(match self.shared.trial.workload {
             Workload::Load | Workload::Put => Operation::Put(key(chosen), value()),
@@ -366,6 +392,10 @@ impl<S: StoreClient> Worker<S> {
                 Operation::Swap(own, revision, value())
             }
             Workload::Scan => Operation::Scan(chosen),
+            Workload::Fill => {
+                let numbers = chosen..self.shared.config.keys.min(chosen + BUNDLE);
+                Operation::Bundle(numbers.map(|number| (key(number), value())).collect())
+            }
             Workload::Bundle => {
                 let keys = self.shared.config.keys;
                 let bundle = (0..BUNDLE).map(|more| (key((chosen + more) % keys), value()));
@@ -377,6 +407,7 @@ impl<S: StoreClient> Worker<S> {
     /// Executes an operation and returns the number of keys written.
     async fn execute(&mut self, operation: Operation) -> Result<u64, OperationError> {
         let TrialConfig { keys, value_size, .. } = self.shared.config;
+        let key = |number| self.shared.config.key(number);
         match operation {
             Operation::Put(key, value) => self.store.put(key, value).await.map(|()| 1),
             Operation::Get(key, freshness) => {
@@ -420,11 +451,11 @@ async fn run_client<S: StoreClient>(
     let mut stats = WorkerStats::default();
     let mut again = None;
     while !shared.is(Phase::Over) {
-        let chosen = match trial.workload {
-            Workload::Load => {
-                again.take().unwrap_or_else(|| shared.next_key.fetch_add(1, Ordering::Relaxed))
-            }
-            _ => client.keys.next_key(),
+        let next_unloaded = || shared.next_key.fetch_add(trial.workload.size(), Ordering::Relaxed);
+        let chosen = if trial.workload.is_load() {
+            again.take().unwrap_or_else(next_unloaded)
+        } else {
+            client.keys.next_key()
         };
         if chosen >= keys {
             break;

@@ -6,8 +6,6 @@ use std::time::Duration;
 use clap::{ValueEnum, value_parser};
 
 use super::{CALLS_PER_CONNECTION, CommonArgs, SHARDS, duration};
-use crate::cluster::ClusterSetup;
-use crate::error::KvbenchError;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
@@ -16,7 +14,7 @@ pub(crate) struct BackupArgs {
 
     /// Release build of kvctl [default: kvctl next to kvnode]
     #[arg(long, value_name = "FILE")]
-    kvctl: Option<PathBuf>,
+    pub(crate) kvctl: Option<PathBuf>,
 
     /// Trials to run
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', default_value = "copy,mirror")]
@@ -59,22 +57,4 @@ pub(crate) enum BackupTrial {
     Copy,
     /// The age of a standby's checkpoint at half of the source's peak put rate
     Mirror,
-}
-
-impl BackupArgs {
-    /// Locates kvctl.
-    ///
-    /// # Errors
-    /// The binary is missing.
-    pub(crate) fn kvctl(&self, setup: &ClusterSetup) -> Result<PathBuf, KvbenchError> {
-        let kvctl = self.kvctl.clone().unwrap_or_else(|| setup.kvnode.with_file_name("kvctl"));
-        if kvctl.is_file() {
-            return Ok(kvctl);
-        }
-        Err(KvbenchError::Usage(format!(
-            "kvctl not found at {}: build it (cargo build --release --bin kvctl) or specify its \
-             path (--kvctl FILE)",
-            kvctl.display()
-        )))
-    }
 }

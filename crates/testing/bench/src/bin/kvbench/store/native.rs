@@ -1,6 +1,9 @@
 //! An adapter for `quorate_client`, which has leader routing, sessions and retries.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use futures::future::try_join_all;
 use quorate_client::Client;
 use quorate_client::api::ReadLevel;
 
@@ -31,7 +34,19 @@ impl StoreClient for Native {
     }
 
     async fn put_all(&mut self, bundle: Vec<(Bytes, Bytes)>) -> Result<(), OperationError> {
-        put_concurrently(self.clone(), bundle).await
+        let (client, mut shards) = (&*self.0.next(), BTreeMap::<_, Vec<_>>::new());
+        for (key, value) in bundle {
+            shards.entry(client.known_shard(&key)).or_default().push((key, value));
+        }
+        if shards.contains_key(&None) {
+            // The client has no map yet.
+            return put_concurrently(self.clone(), shards.into_values().flatten().collect()).await;
+        }
+        let batch = |puts: Vec<(Bytes, Bytes)>| {
+            puts.into_iter().fold(client.batch(), |all, (key, value)| all.put(key, value))
+        };
+        try_join_all(shards.into_values().map(|puts| batch(puts).into_future())).await?;
+        Ok(())
     }
 
     async fn get(

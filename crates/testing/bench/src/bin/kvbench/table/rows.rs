@@ -57,7 +57,7 @@ impl RowSpec {
 }
 
 use Baseline::{Etcd, Itself, Noop};
-use Scenario::{Age, Apart, Cache, Idle, Large, Leader, Shards, Size, Speed};
+use Scenario::{Age, Apart, Cache, Idle, Large, Leader, Shards, Speed};
 use Unit::{Bytes, CpuShare, CpuTime, Factor, PerSecond, Syncs, Time};
 
 /// All rows, in display order.
@@ -101,10 +101,6 @@ pub(super) const ROWS: &[RowSpec] = &[
         .baseline(Itself("first minute")),
     row(Age, "disk after 2 million puts", Bytes, "overwritten disk"),
     row(Age, "… to the bytes that live", Factor, "overwritten times"),
-    row(Size, "put of 1 million new keys, 64 clients", PerSecond, "many rate"),
-    row(Size, "memory after 1 million keys", Bytes, "many memory"),
-    row(Size, "get of 1 million keys, p99", Time, "many p99"),
-    row(Size, "start after kill -9", Time, "many open"),
     row(Leader, "without writes, leader killed", Time, "silence"),
     row(Shards, "put, 256 clients, 1 shard", PerSecond, "shards 1").baseline(Itself("shards 8")),
     row(Shards, "put, 256 clients, 64 shards", PerSecond, "shards 64").baseline(Itself("shards 8")),

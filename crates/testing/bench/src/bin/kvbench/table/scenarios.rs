@@ -13,7 +13,7 @@ use crate::error::KvbenchError;
 use crate::interleave::{self, Mean};
 use crate::rounds::LOAD_CLIENTS;
 use crate::testbed::{ClientKind, Testbed};
-use crate::trial::{Servers as _, TrialConfig, TrialResult, Workload};
+use crate::trial::{Servers as _, TrialConfig, Workload};
 
 /// The value size in the `large` scenario.
 const LARGE: usize = 64 << 10;
@@ -40,8 +40,6 @@ pub(in super::super) enum Scenario {
     Cache,
     /// Throughput and disk usage over ten minutes of overwrites
     Age,
-    /// A million keys: load rate, memory usage and restart time after kill -9
-    Size,
     /// Write outage after the leader is killed
     Leader,
     /// Clusters of 1 to 256 shards under interleaved load
@@ -64,7 +62,7 @@ impl fmt::Display for Scenario {
 impl Scenario {
     /// Whether the scenario runs only once, because it takes minutes or repeats internally.
     pub(super) fn is_long(self) -> bool {
-        matches!(self, Scenario::Cache | Scenario::Age | Scenario::Size | Scenario::Leader)
+        matches!(self, Scenario::Cache | Scenario::Age | Scenario::Leader)
     }
 
     /// Whether the scenario applies to this store.
@@ -88,7 +86,6 @@ impl Scenario {
             Scenario::Apart => apart(entrant, scale).await,
             Scenario::Cache => cache(entrant, scale).await,
             Scenario::Age => age(entrant, scale).await,
-            Scenario::Size => size(entrant, scale).await,
             Scenario::Leader => leader(entrant, scale).await,
             Scenario::Shards => shards(entrant, scale).await,
             Scenario::Idle => idle(entrant, scale).await,
@@ -98,13 +95,10 @@ impl Scenario {
 }
 
 /// Starts a cluster and loads all keys.
-async fn loaded(
-    entrant: &Entrant,
-    config: &TrialConfig,
-) -> Result<(Testbed, TrialResult), KvbenchError> {
+async fn loaded(entrant: &Entrant, config: &TrialConfig) -> Result<Testbed, KvbenchError> {
     let mut testbed = empty(entrant).await?;
-    let result = testbed.measure(ClientKind::Bare, Workload::Load, LOAD_CLIENTS, config).await?;
-    Ok((testbed, result))
+    testbed.measure(ClientKind::Bare, Workload::Load, LOAD_CLIENTS, config).await?;
+    Ok(testbed)
 }
 
 async fn empty(entrant: &Entrant) -> Result<Testbed, KvbenchError> {
@@ -138,7 +132,7 @@ async fn speed(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErro
         StoreKind::Etcd => (BOTH, &[(Bundle, 2)]),
         StoreKind::Noop => (&[(Put, 64), (Put, 256), (Get, 64), (Get, 256)], &[]),
     };
-    let (mut testbed, _) = loaded(entrant, &scale.config).await?;
+    let mut testbed = loaded(entrant, &scale.config).await?;
     let mut readings = Readings::new();
     let bare = bare.iter().map(|trial| (ClientKind::Bare, *trial));
     for (client_kind, (workload, clients)) in
@@ -160,7 +154,7 @@ async fn speed(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErro
 async fn large(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchError> {
     let keys = scale.config.keys / KEY_DIVISOR;
     let config = TrialConfig { keys, value_size: LARGE, ..scale.config.clone() };
-    let (mut testbed, _) = loaded(entrant, &config).await?;
+    let mut testbed = loaded(entrant, &config).await?;
     let mut readings = Readings::new();
     for workload in [Workload::Put, Workload::Get] {
         let result = testbed.measure(ClientKind::Bare, workload, 64, &config).await?;
@@ -172,7 +166,7 @@ async fn large(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErro
 async fn apart(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchError> {
     let setup = ClusterSetup { delay: Some(DELAY), ..entrant.setup.clone() };
     let config = TrialConfig { keys: scale.config.keys / KEY_DIVISOR, ..scale.config.clone() };
-    let (mut testbed, _) = loaded(&Entrant { setup, ..entrant.clone() }, &config).await?;
+    let mut testbed = loaded(&Entrant { setup, ..entrant.clone() }, &config).await?;
     let mut readings = Readings::new();
     for workload in [Workload::Put, Workload::Get] {
         let one = testbed.measure(ClientKind::Bare, workload, 1, &config).await?;
@@ -186,7 +180,7 @@ async fn apart(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErro
 async fn cache(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchError> {
     let setup = ClusterSetup { memory: Some(LITTLE_MEMORY), ..entrant.setup.clone() };
     let all = TrialConfig { keys: scale.uncached_keys, ..scale.config.clone() };
-    let (mut testbed, _) = loaded(&Entrant { setup, ..entrant.clone() }, &all).await?;
+    let mut testbed = loaded(&Entrant { setup, ..entrant.clone() }, &all).await?;
     let few = TrialConfig { keys: all.keys / KEY_DIVISOR, ..all.clone() };
     let mut readings = Readings::new();
     // The first trial warms the cache and absorbs the checkpoints left over from loading.
@@ -199,7 +193,7 @@ async fn cache(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErro
 
 async fn age(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchError> {
     let (minutes, duration) = scale.minutes;
-    let (mut testbed, _) = loaded(entrant, &scale.config).await?;
+    let mut testbed = loaded(entrant, &scale.config).await?;
     let config = TrialConfig { warm_up: Duration::ZERO, duration, ..scale.config.clone() };
     let mut readings = Readings::new();
     let mut written = 0;
@@ -223,26 +217,6 @@ async fn age(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchError>
     Ok(readings)
 }
 
-async fn size(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchError> {
-    let config = TrialConfig { keys: scale.many_keys, ..scale.config.clone() };
-    let (mut testbed, result) = loaded(entrant, &config).await?;
-    let mut readings = Readings::new();
-    readings.insert("many rate".to_owned(), result.per_second);
-    readings.insert("many memory".to_owned(), result.memory_bytes as f64);
-    let result = testbed.measure(ClientKind::Bare, Workload::Get, 64, &config).await?;
-    readings.insert("many p99".to_owned(), result.p99_us);
-    for node in 0..NODES {
-        testbed.cluster.kill(node);
-    }
-    let started = Instant::now();
-    for node in 0..NODES {
-        testbed.cluster.restart(node)?;
-    }
-    testbed.cluster.wait_ready().await?;
-    readings.insert("many open".to_owned(), started.elapsed().as_secs_f64() * 1e6);
-    Ok(readings)
-}
-
 async fn leader(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchError> {
     // Use one shard, like etcd, so that all writes depend on one leader.
     let mut testbed = empty(&with_shards(entrant, 1)).await?;
@@ -254,7 +228,7 @@ async fn shards(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErr
     const SHARDS: [u32; 4] = [1, 8, 64, 256];
     let mut testbeds = Vec::new();
     for shards in SHARDS {
-        testbeds.push(loaded(&with_shards(entrant, shards), &scale.config).await?.0);
+        testbeds.push(loaded(&with_shards(entrant, shards), &scale.config).await?);
     }
     let all =
         interleave::run(&mut testbeds, ClientKind::Bare, Workload::Put, 256, &scale.config).await?;
@@ -271,7 +245,7 @@ pub(super) fn curve(workload: Workload, clients: u32, figure: &str) -> String {
 }
 
 async fn curves(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchError> {
-    let (mut testbed, _) = loaded(entrant, &scale.config).await?;
+    let mut testbed = loaded(entrant, &scale.config).await?;
     let mut readings = Readings::new();
     for workload in [Workload::Put, Workload::Get] {
         for clients in CURVE {

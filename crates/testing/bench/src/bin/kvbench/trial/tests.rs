@@ -130,7 +130,7 @@ impl Servers for Idle {
 
 fn config() -> TrialConfig {
     let (warm_up, duration) = (Duration::from_secs(3), Duration::from_secs(2));
-    TrialConfig { keys: 50, value_size: 100, warm_up, duration }
+    TrialConfig { keys: 50, value_size: 100, warm_up, duration, ..TrialConfig::default() }
 }
 
 async fn measure(

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, ClusterSetup, temporary_directory};
+use crate::error::KvbenchError;
 use crate::load::Failure;
 use crate::process::ServerProcess;
 
@@ -18,17 +19,35 @@ const TIME_LIMIT: Duration = Duration::from_secs(3_600);
 
 /// The binary, and a directory for its files.
 pub(super) struct Kvctl {
-    pub(super) binary: PathBuf,
-    pub(super) directory: TempDir,
+    binary: PathBuf,
+    directory: TempDir,
 }
 
 /// What a command used.
 pub(super) struct Cost {
     pub(super) seconds: f64,
     pub(super) peak_mib: f64,
+    /// The end of its output.
+    pub(super) output: String,
 }
 
 impl Kvctl {
+    /// Locates the binary, by default next to `kvnode`.
+    ///
+    /// # Errors
+    /// The binary is missing, or the directory cannot be created.
+    pub(super) fn new(named: Option<&PathBuf>, setup: &ClusterSetup) -> Result<Self, KvbenchError> {
+        let binary = named.cloned().unwrap_or_else(|| setup.kvnode.with_file_name("kvctl"));
+        if !binary.is_file() {
+            return Err(KvbenchError::Usage(format!(
+                "kvctl not found at {}: build it (cargo build --release --bin kvctl) or specify \
+                 its path (--kvctl FILE)",
+                binary.display()
+            )));
+        }
+        Ok(Kvctl { binary, directory: temporary_directory(setup)? })
+    }
+
     pub(super) fn path(&self, name: &str) -> String {
         self.directory.path().join(name).display().to_string()
     }
@@ -63,6 +82,6 @@ impl Kvctl {
         }
         let (seconds, peak_mib) = (begun.elapsed().as_secs_f64(), peak as f64 / f64::from(1 << 20));
         eprintln!("kvctl {command}: {seconds:.2} s, {peak_mib:.0} MiB");
-        Ok(Cost { seconds, peak_mib })
+        Ok(Cost { seconds, peak_mib, output: process.log_tail() })
     }
 }
