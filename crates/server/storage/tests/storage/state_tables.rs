@@ -211,8 +211,8 @@ fn a_damaged_missing_or_misplaced_leaf_is_detected() {
         let key = [&[0xff][..], &leaf.to_be_bytes(), &[0]].concat();
         let mut flipped = value.clone();
         flipped[value.len() / 2] ^= 1;
-        let other = leaves.iter().find(|(other, _)| *other != leaf).unwrap().1;
-        for damaged in [Some(&flipped), Some(other), Some(&Vec::new()), None] {
+        let others = leaves.values().filter(|other| *other != value).map(Some);
+        for damaged in others.chain([Some(&flipped), Some(&Vec::new()), None]) {
             damaged.map_or_else(|| tree.remove(&key), |it| tree.overwrite(&key, it)).unwrap();
             let error = read_all().unwrap_err();
             assert!(matches!(error, StorageError::Damaged { .. }), "leaf {leaf}: {error}");
