@@ -95,7 +95,7 @@ async fn only_writes_with_a_ttl_require_the_feature() {
     let required: Vec<_> = fake.writes().into_iter().map(|it| it.required_features).collect();
     let (ttl, ack) = (Feature::Ttl as u32, Feature::AckLevels as u32);
     assert_eq!(required, [vec![], vec![ttl, ack], vec![ttl]]);
-    assert_eq!(fake.state().put_ttls.len(), 1, "an oversized TTL must reach the node");
+    assert!(fake.state().put_ttls.contains_key(&b"a"[..]), "an oversized TTL must reach the node");
 }
 
 #[tokio::test]
