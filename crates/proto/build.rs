@@ -20,6 +20,10 @@ const CLIENT_FILES: [&str; 10] = [
     "quorate/v1/backup.proto",
 ];
 
+/// The part of etcd's API that nodes serve.
+const ETCD_FILES: [&str; 4] =
+    ["etcd/kv.proto", "etcd/watch.proto", "etcd/lease.proto", "etcd/cluster.proto"];
+
 /// The peer protocol and the log entry format.
 const NODE_FILES: &str = "quorate/raft/v1";
 
@@ -32,7 +36,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let out = PathBuf::from(env::var("OUT_DIR")?);
 
-    let mut all: Vec<String> = CLIENT_FILES.map(String::from).to_vec();
+    let mut all: Vec<String> =
+        CLIENT_FILES.into_iter().chain(ETCD_FILES).map(String::from).collect();
     let mut node_files = Vec::new();
     for entry in fs::read_dir(root.join(NODE_FILES))? {
         let name = entry?.file_name();
@@ -43,11 +48,19 @@ fn main() -> Result<(), Box<dyn Error>> {
     let every = protox::compile(&all, [root])?;
     let client = protox::compile(CLIENT_FILES, [root])?;
     fs::write(out.join("client.bin"), client.encode_to_vec())?;
+    fs::write(out.join("etcd.bin"), protox::compile(ETCD_FILES, [root])?.encode_to_vec())?;
     fs::write(out.join("all.bin"), every.encode_to_vec())?;
 
     let builder = tonic_prost_build::configure().codec_path("crate::codec::Codec");
     builder.bytes(".").btree_map(".").compile_fds(every)?;
+    fix_etcd_paths(&out.join("quorate.raft.v1.rs"))?;
     add_default_bodies(&out.join("quorate.v1.rs"))
+}
+
+/// prost expects one module per package segment, but this crate omits the `quorate` segment.
+fn fix_etcd_paths(generated: &Path) -> Result<(), Box<dyn Error>> {
+    let code = fs::read_to_string(generated)?;
+    Ok(fs::write(generated, code.replace("super::etcdserverpb", "etcdserverpb"))?)
 }
 
 /// Gives [`ADDED_METHODS`] a default body, so that existing implementations of their traits still

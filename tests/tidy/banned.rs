@@ -59,6 +59,7 @@ fn statuses_stay_at_the_edge() {
         "client",
         "controller",
         "data",
+        "etcd",
         "fake-cluster",
         "harness",
         "kvnode",

@@ -13,7 +13,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("archive", "proto tls"),
     ("auth", "metrics proto tls token-bucket"),
     ("backup", "archive client transfer"),
-    ("bench", "client loadgen ports units"),
+    ("bench", "client loadgen ports proto units"),
     ("bugs", ""),
     ("checker", ""),
     ("client", "pipeline proto tls"),
@@ -26,10 +26,11 @@ const LAYERS: &[(&str, &str)] = &[
     ("crdt", "bugs proto"),
     ("data", "bugs metrics multiraft proto raft state-machine storage store token-bucket txn"),
     ("datadir", "bugs config journal multiraft process proto raft storage tls transport"),
+    ("etcd", "auth lease metrics multiraft proto raft service state-machine storage store"),
     ("eventual", "crdt journal metrics multiraft proto raft state-machine storage store"),
     ("fake-cluster", "proto"),
     ("gossip", "proto"),
-    ("harness", "checker client ports proto tls units"),
+    ("harness", "checker client ports proto slow-disk tls units"),
     ("journal", "raft storage"),
     (
         "kvctl",
@@ -40,7 +41,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "listener",
         "auth config controller data eventual multiraft proto raft service store tls transport \
-         lease watch",
+         etcd lease watch",
     ),
     ("loadgen", "client"),
     ("metrics", "platform"),
@@ -50,7 +51,7 @@ const LAYERS: &[(&str, &str)] = &[
         "node",
         "auth bugs config controller data datadir eventual listener metrics multiraft offline \
          placement platform process proto raft service state-machine storage store tls transport \
-         gossip journal lease watch",
+         etcd gossip journal lease watch",
     ),
     (
         "offline",
@@ -71,6 +72,7 @@ const LAYERS: &[(&str, &str)] = &[
         "auth bugs config eventual lease multiraft platform proto raft state-machine storage \
          store watch",
     ),
+    ("slow-disk", ""),
     ("state-machine", "bugs crdt proto raft storage"),
     ("storage", "bugs proto raft"),
     (

@@ -25,6 +25,15 @@ impl Client {
         self.admin(AdminRequest::CreateKeyspace(request)).await
     }
 
+    /// Creates a keyspace that nodes can serve over the etcd API, with default settings.
+    ///
+    /// # Errors
+    /// See [`Client::create_keyspace`].
+    pub async fn create_etcd_keyspace(&self, name: impl Into<String>) -> Result<ShapeReport> {
+        let request = CreateKeyspaceRequest { name: name.into(), etcd: true, ..Default::default() };
+        self.create_keyspace(request).await
+    }
+
     /// Changes the settings or partitions of a keyspace. Replicas move afterwards.
     ///
     /// # Errors

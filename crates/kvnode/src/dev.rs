@@ -8,6 +8,7 @@
 mod child;
 mod console;
 mod directory;
+mod etcd;
 mod log;
 mod network;
 mod probe;
@@ -67,6 +68,10 @@ pub struct DevArgs {
     /// Delete the data from earlier runs before starting
     #[arg(long, conflicts_with = "ephemeral")]
     fresh: bool,
+    /// Also serve the etcd API, from the keyspace `etcd`. The first node listens on this address,
+    /// such as 127.0.0.1:2379, and the others on the next ports
+    #[arg(long, value_name = "IP:PORT", value_parser = etcd::parse_address)]
+    etcd: Option<SocketAddr>,
     /// Generate certificates, require mutual TLS, and print the variables that kvctl needs
     #[arg(long)]
     tls: bool,
@@ -85,6 +90,7 @@ struct NodeSpec {
     client: SocketAddr,
     peers: SocketAddr,
     metrics: SocketAddr,
+    etcd: Option<SocketAddr>,
     arguments: Vec<String>,
     /// The node's log file.
     log: PathBuf,
@@ -150,7 +156,7 @@ fn check_ports(args: &DevArgs) -> Result<(), Fatal> {
             }
         }
     }
-    Ok(())
+    etcd::check_ports(args.etcd, args.nodes)
 }
 
 fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec> {
@@ -185,7 +191,11 @@ fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec
             (Key::LogFormat, "text".to_owned()),
         ];
         let log = unless_set(Key::LogLevel, QUIET_FILTER).filter(|_| args.logs);
-        let optional = unless_set(Key::DefaultRetention, RETENTION).into_iter().chain(log);
+        let etcd = args.etcd.map(|first| etcd::address(first, id));
+        let listener =
+            etcd.map(|address| (Key::EtcdListen, format!("{address}={}", etcd::KEYSPACE)));
+        let optional =
+            unless_set(Key::DefaultRetention, RETENTION).into_iter().chain(log).chain(listener);
         let settings = settings.into_iter().chain(tls.into_iter().flat_map(|tls| tls.settings(id)));
         let flags = settings.chain(optional).map(|(key, value)| format!("--{key}={value}"));
         let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
@@ -196,6 +206,7 @@ fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec
             client,
             peers,
             metrics,
+            etcd,
             arguments: first.into_iter().chain(flags).collect(),
             log: dir.log(id),
             firewall,

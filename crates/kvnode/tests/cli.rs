@@ -61,6 +61,10 @@ peer-listen - default: none for a single node
 metrics-listen - default: none
 advertise 127.0.0.1:7411 default: as listen
 advertise-client 127.0.0.1:7411 default: as advertise
+etcd-listen - default: none
+etcd-advertise - default: as etcd-listen
+etcd-origins - default: none
+etcd-version 3.6.0 default
 cluster-name quorate default
 initial-cluster 3=127.0.0.1:7411 default: only this node
 join - default: none

@@ -7,6 +7,8 @@ pub mod content;
 mod crdt;
 pub mod duration;
 pub mod escape;
+#[doc(hidden)]
+pub mod etcd;
 pub mod failure;
 pub mod feature;
 pub mod grant;
@@ -38,6 +40,13 @@ pub mod v1 {
     pub use crate::codec::Codec;
 
     tonic::include_proto!("quorate.v1");
+}
+
+/// The messages and services of etcd's API.
+#[doc(hidden)]
+#[allow(missing_docs, clippy::all)]
+pub mod etcdserverpb {
+    tonic::include_proto!("etcdserverpb");
 }
 
 /// The peer protocol.

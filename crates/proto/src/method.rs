@@ -1,7 +1,7 @@
-//! The table of the client API's methods.
+//! The tables of the methods of the client API and the etcd API.
 //!
 //! The server's dispatch, access rules, admission and metric labels, and the client's stubs are all
-//! derived from it. This module is shared by Quorate's own crates and is not a stable interface.
+//! derived from them. This module is shared by Quorate's own crates and is not a stable interface.
 
 use crate::v1;
 
@@ -207,6 +207,46 @@ macro_rules! select_methods {
     };
 }
 
+/// The table of the etcd API. `etcd_methods!(callback)` invokes `callback!` with all rows, each of
+/// the form `Method (class, audit verb, access) "path" (request -> response);`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! etcd_methods {
+    ($callback:ident $($leading:tt)?) => {
+        $callback! {
+            $($leading)?
+            EtcdRange (KeyRead, Read, Keys) "KV/Range" (RangeRequest -> RangeResponse);
+            EtcdPut (KeyWrite, Write, Keys) "KV/Put" (PutRequest -> PutResponse);
+            EtcdDeleteRange (KeyWrite, Write, Keys) "KV/DeleteRange"
+                (DeleteRangeRequest -> DeleteRangeResponse);
+            EtcdTxn (KeyWrite, Write, Keys) "KV/Txn" (TxnRequest -> TxnResponse);
+            EtcdCompact (KeyWrite, Write, Keys) "KV/Compact"
+                (CompactionRequest -> CompactionResponse);
+            EtcdWatch (Idempotent, Read, Keys) "Watch/Watch" (WatchRequest -> WatchResponse);
+            EtcdLeaseGrant (KeyWrite, Write, Keys) "Lease/LeaseGrant"
+                (LeaseGrantRequest -> LeaseGrantResponse);
+            EtcdLeaseRevoke (Idempotent, Write, Keys) "Lease/LeaseRevoke"
+                (LeaseRevokeRequest -> LeaseRevokeResponse);
+            EtcdLeaseKeepAlive (Idempotent, Read, Keys) "Lease/LeaseKeepAlive"
+                (LeaseKeepAliveRequest -> LeaseKeepAliveResponse);
+            EtcdLeaseTimeToLive (KeyRead, Read, Keys) "Lease/LeaseTimeToLive"
+                (LeaseTimeToLiveRequest -> LeaseTimeToLiveResponse);
+            EtcdLeaseLeases (KeyRead, Read, Keys) "Lease/LeaseLeases"
+                (LeaseLeasesRequest -> LeaseLeasesResponse);
+            EtcdMemberList (Idempotent, Read, AllowStale(Discover)) "Cluster/MemberList"
+                (MemberListRequest -> MemberListResponse);
+            EtcdAlarm (Idempotent, Read, AllowStale(Discover)) "Maintenance/Alarm"
+                (AlarmRequest -> AlarmResponse);
+            EtcdStatus (Idempotent, Read, AllowStale(Discover)) "Maintenance/Status"
+                (StatusRequest -> StatusResponse);
+            EtcdAuthStatus (Idempotent, Read, Right(Discover)) "Auth/AuthStatus"
+                (AuthStatusRequest -> AuthStatusResponse);
+            EtcdAuthenticate (Idempotent, Login, Password) "Auth/Authenticate"
+                (AuthenticateRequest -> AuthenticateResponse);
+        }
+    };
+}
+
 /// The effect of a method, which decides how it is admitted and what outcome its failures report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MethodClass {
@@ -237,18 +277,19 @@ pub trait MethodRequest: prost::Message + Default + 'static {
 }
 
 macro_rules! define_methods {
-    ($(($service:ident, $class:ident, $($_rule:tt)+) {
+    ([$(($service:ident, $class:ident, $($_rule:tt)+) {
         $($method:ident: $_function:ident($request:ident) -> $response:ident;)+
-    })+) => {
-        /// A method of the client API. Its discriminant is its position in the table.
+    })+] $($etcd:ident ($etcd_class:ident, $($_etcd_rule:tt)+) $_path:literal $_types:tt;)+) => {
+        /// A method of the client API or the etcd API. Its discriminant is its position in the two
+        /// tables.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Method { $($($method,)+)+ }
+        pub enum Method { $($($method,)+)+ $($etcd,)+ }
 
         impl Method {
             /// All methods, in table order.
-            pub const ALL: &[Self] = &[$($(Self::$method,)+)+];
+            pub const ALL: &[Self] = &[$($(Self::$method,)+)+ $(Self::$etcd,)+];
 
-            /// Looks up a method by its name, such as `Get`.
+            /// Looks up a method of the client API by its name, such as `Get`.
             #[must_use]
             pub fn named(name: &str) -> Option<Self> {
                 match name {
@@ -260,19 +301,28 @@ macro_rules! define_methods {
             /// The method's name, without its service.
             #[must_use]
             pub const fn name(self) -> &'static str {
-                match self { $($(Self::$method => stringify!($method),)+)+ }
+                match self {
+                    $($(Self::$method => stringify!($method),)+)+
+                    $(Self::$etcd => stringify!($etcd),)+
+                }
             }
 
-            /// The name of the method's service, such as `Kv`.
+            /// The name of the method's service, such as `Kv`; `Etcd` for all of the etcd API.
             #[must_use]
             pub const fn service(self) -> &'static str {
-                match self { $($(Self::$method)|+ => stringify!($service),)+ }
+                match self {
+                    $($(Self::$method)|+ => stringify!($service),)+
+                    $(Self::$etcd)|+ => "Etcd",
+                }
             }
 
             /// The method's class.
             #[must_use]
             pub const fn class(self) -> MethodClass {
-                match self { $($(Self::$method)|+ => MethodClass::$class,)+ }
+                match self {
+                    $($(Self::$method)|+ => MethodClass::$class,)+
+                    $(Self::$etcd => MethodClass::$etcd_class,)+
+                }
             }
         }
 
@@ -287,4 +337,10 @@ macro_rules! define_methods {
     };
 }
 
-methods!(all => define_methods);
+macro_rules! with_etcd_methods {
+    ($($groups:tt)+) => {
+        etcd_methods!(define_methods [$($groups)+]);
+    };
+}
+
+methods!(all => with_etcd_methods);

@@ -34,6 +34,9 @@ pub const LEASE_LEVEL: u32 = 5;
 /// The feature level that introduces keyspace modes, holds and imports.
 pub const BACKUP_LEVEL: u32 = 5;
 
+/// The feature level that introduces etcd keyspaces.
+pub const ETCD_LEVEL: u32 = 5;
+
 /// The feature level from which all nodes gossip.
 pub const GOSSIP_LEVEL: u32 = 5;
 

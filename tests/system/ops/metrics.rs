@@ -30,7 +30,10 @@ use crate::cluster::membership::kvctl;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 70] = [
+const CONSTANT: [(&str, &str); 73] = [
+    ("quorate_etcd_watchers", "the suite `etcd::watches` checks it"),
+    ("quorate_etcd_watch_events", "the same"),
+    ("quorate_etcd_watchers_compacted", "the same"),
     ("quorate_imported_rows", "the suite `disaster::modes` checks it"),
     ("quorate_imported_bytes", "the same"),
     ("quorate_backup_last_timestamp_seconds", "the suite `disaster::service` checks it"),
@@ -120,6 +123,7 @@ fn registered() -> BTreeSet<String> {
     for file in [
         "crates/server/auth/src/metrics.rs",
         "crates/server/data/src/metrics.rs",
+        "crates/server/etcd/src/metrics.rs",
         "crates/server/eventual/src/metrics.rs",
         "crates/server/lease/src/metrics.rs",
         "crates/server/watch/src/metrics.rs",

@@ -53,7 +53,8 @@ async fn paths(cluster: &Cluster) -> BTreeSet<String> {
         set.file.extend(files.map(|file| Message::decode(&file[..]).expect("a descriptor")));
     }
     let mut paths = BTreeSet::new();
-    for file in &set.file {
+    // The suite `etcd` checks the methods of the etcd listeners.
+    for file in set.file.iter().filter(|file| file.package() != "etcdserverpb") {
         for service in &file.service {
             let path = |method: &str| format!("/{}.{}/{method}", file.package(), service.name());
             paths.extend(service.method.iter().map(|method| path(method.name())));

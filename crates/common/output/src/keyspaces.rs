@@ -117,6 +117,10 @@ impl<'a> View<'a> {
         Some(self.keyspace.backed_up >> 16).filter(|time| *time > 0)
     }
 
+    fn kind(&self) -> &'static str {
+        if self.keyspace.etcd { "etcd" } else { self.keyspace.crdt_type().name() }
+    }
+
     fn ack(&self) -> &'static str {
         if self.keyspace.settings().ack() == AckLevel::All { "all" } else { "quorum" }
     }
@@ -130,7 +134,7 @@ impl<'a> View<'a> {
             self.status.bytes.map_or("unknown".to_owned(), size),
             self.quota().map_or("none".to_owned(), size),
             self.state().0.to_owned(),
-            self.keyspace.crdt_type().name().to_owned(),
+            self.kind().to_owned(),
             self.keyspace.holds.len().to_string(),
             self.backed_up_ms().map_or("never".to_owned(), describe::time),
         ]
@@ -190,7 +194,7 @@ impl<'a> View<'a> {
             "name": keyspace.name,
             "id": keyspace.id,
             "partitioner": keyspace.partitioner().name(),
-            "type": keyspace.crdt_type().name(),
+            "type": self.kind(),
             "serve_unconfirmed": keyspace.serves_unconfirmed(),
             "state": self.state().0,
             "mode": keyspace.mode().name(),

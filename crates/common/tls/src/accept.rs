@@ -37,21 +37,27 @@ pub enum TlsStatus {
 pub struct Acceptor {
     certificates: Option<Arc<Certificates>>,
     plain_until: Option<SystemTime>,
-    /// The protocol that is offered by ALPN.
-    protocol: &'static str,
+    /// The protocols that are offered by ALPN, in order of preference.
+    protocols: &'static [&'static str],
 }
 
 impl Acceptor {
     /// Creates an acceptor for gRPC, which also allows plaintext until `plain_until`.
     #[must_use]
     pub fn new(certificates: Option<Arc<Certificates>>, plain_until: Option<SystemTime>) -> Self {
-        Self { certificates, plain_until, protocol: "h2" }
+        Self { certificates, plain_until, protocols: &["h2"] }
     }
 
     /// Offers HTTP/1.1 instead of HTTP/2.
     #[must_use]
     pub fn for_pages(self) -> Self {
-        Self { protocol: "http/1.1", ..self }
+        Self { protocols: &["http/1.1"], ..self }
+    }
+
+    /// Offers HTTP/1.1 in addition to HTTP/2.
+    #[must_use]
+    pub fn with_http1(self) -> Self {
+        Self { protocols: &["h2", "http/1.1"], ..self }
     }
 
     /// Performs the handshake, if the client starts one. There is no timeout. The connection is
@@ -80,7 +86,7 @@ impl Acceptor {
         let config = certificates.loaded().server.clone();
         let config = config.ok_or_else(|| io::Error::other("the listener has no certificate"))?;
         let mut config = ServerConfig::clone(&config);
-        config.alpn_protocols = vec![self.protocol.into()];
+        config.alpn_protocols = self.protocols.iter().map(|&protocol| protocol.into()).collect();
         let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await;
         let stream = stream.map_err(explain::connection)?;
         let (standing, validity) = match stream.get_ref().1.peer_certificates() {

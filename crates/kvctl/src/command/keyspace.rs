@@ -27,7 +27,8 @@ Examples:
   kvctl keyspace create logs --partition range --split-at g,p --default-read bounded:5s
   kvctl keyspace create users --partition list --list eu=de,fr --place eu:region=eu
   kvctl keyspace create events --partition round-robin --lanes 8
-  kvctl keyspace create votes --type counter";
+  kvctl keyspace create votes --type counter
+  kvctl keyspace create k8s --etcd";
 
 const ALTER_NOTES: &str = "\
 Each option replaces that setting and leaves the others. --list adds values to a partition, or
@@ -76,6 +77,10 @@ pub struct CreateArgs {
     /// Reject the decrements of a counter, or the removes of a set
     #[arg(long, requires = "crdt_type")]
     grow_only: bool,
+    /// Make it an etcd keyspace, which nodes can serve with --etcd-listen: one shard, with a
+    /// retention of 1h and 1GiB by default; cannot be changed later
+    #[arg(long)]
+    etcd: bool,
     /// How keys are assigned to shards; cannot be changed later
     #[arg(long, value_enum, value_name = "KIND", default_value = "hash")]
     partition: Partitioning,
@@ -222,6 +227,7 @@ fn create_request(args: CreateArgs) -> Result<CreateKeyspaceRequest> {
         partitions,
         settings,
         crdt_type: crdt_type.unwrap_or_default().into(),
+        etcd: args.etcd,
         dry_run: args.target.dry_run,
         required_features: Vec::new(),
     })

@@ -20,7 +20,7 @@ use super::console::{ConsoleCommand, HELP};
 use super::directory::ClusterDir;
 use super::network::Cuts;
 use super::tls::DevTls;
-use super::{NodeSpec, console, print_line, probe};
+use super::{NodeSpec, console, etcd, print_line, probe};
 
 /// The timeout for a graceful shutdown. It covers a drain (5 s for leadership transfers and 20 s
 /// for requests in flight) and a checkpoint.
@@ -69,7 +69,8 @@ impl Supervisor {
         }
         self.print_banner(dir, commands.is_some());
         let clients = self.nodes.iter().map(|node| node.spec.client).collect();
-        let mut ready = std::pin::pin!(until_ready(self.dialer(), clients).fuse());
+        let has_etcd = self.nodes.iter().any(|node| node.spec.etcd.is_some());
+        let mut ready = std::pin::pin!(until_ready(self.dialer(), clients, has_etcd).fuse());
         loop {
             tokio::select! {
                 (index, status) = next_exit(&mut self.nodes) => {
@@ -121,11 +122,12 @@ impl Supervisor {
             let (ProcessState::Running(pid) | ProcessState::Paused(pid)) = node.state() else {
                 continue;
             };
-            let NodeSpec { id, client, peers, metrics, .. } = &node.spec;
+            let NodeSpec { id, client, peers, metrics, etcd, .. } = &node.spec;
+            let etcd = etcd.map(|address| format!("  etcd {address}")).unwrap_or_default();
             let scheme = if self.tls.is_some() { "https" } else { "http" };
             print_line(&format!(
                 "n{id}  pid {pid}  clients {client}  peers {peers}  \
-                 metrics {scheme}://{metrics}/metrics"
+                 metrics {scheme}://{metrics}/metrics{etcd}"
             ));
         }
         let note = if dir.is_ephemeral() { " (deleted on exit)" } else { "" };
@@ -147,6 +149,14 @@ impl Supervisor {
         print_line(&format!("  {kvctl} put greeting hello"));
         print_line(&format!("  {kvctl} get greeting"));
         print_line(&format!("  {kvctl} status"));
+        if let Some(address) = self.nodes.first().and_then(|node| node.spec.etcd) {
+            let tls = match self.tls {
+                Some(_) => r#" --cacert "$KVCTL_CACERT" --cert "$KVCTL_CERT" --key "$KVCTL_KEY""#,
+                None => "",
+            };
+            print_line(&format!("  etcdctl --endpoints {address}{tls} put a 1"));
+            print_line(&format!("  {kvctl} --keyspace {} get a", etcd::KEYSPACE));
+        }
         if let Some(ProcessState::Running(pid)) =
             self.nodes.get(1).or(self.nodes.first()).map(DevNode::state)
         {
@@ -341,7 +351,7 @@ async fn next_command(commands: &mut Option<mpsc::Receiver<ConsoleCommand>>) -> 
 }
 
 /// Polls until every node is ready and every shard has a leader. Returns the message to print.
-async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>) -> String {
+async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>, has_etcd: bool) -> String {
     loop {
         let reports = probe::fetch_all(&dialer, clients.iter().copied()).await;
         if reports
@@ -354,6 +364,9 @@ async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>) -> String {
         let (led, shards) = probe::led_shards(&reports);
         let all_ready = reports.iter().all(|report| report.as_ref().is_some_and(|node| node.ready));
         if all_ready && shards > 0 && led == shards {
+            if has_etcd && let Err(problem) = etcd::create_keyspace(&dialer, clients[0]).await {
+                print_line(&problem);
+            }
             return format!("ready: {led} of {shards} shards have leaders");
         }
         tokio::time::sleep(PROBE_INTERVAL).await;

@@ -27,6 +27,11 @@ use crate::request::{AuthRequest, Caller};
 use crate::require::{require, require_all};
 use crate::rules::{Access, AccessRule};
 
+/// The `field` of an UNAUTHENTICATED failure whose token is invalid.
+pub const FIELD_TOKEN: &str = "token";
+/// The `field` of an UNAUTHENTICATED failure that has neither a token nor a certificate.
+pub const FIELD_CREDENTIALS: &str = "credentials";
+
 /// The permit of an admitted request. It counts against the principal's quota until dropped.
 #[derive(Default)]
 pub struct AuthPermit {
@@ -404,7 +409,7 @@ impl Authorizer {
         match (&caller.token, &caller.tls_status) {
             (Some(token), _) => policy
                 .of_token(token, self.jwt.as_ref(), SystemTime::now())
-                .map_err(|why| unauthenticated(format!("the token {why}"))),
+                .map_err(|why| bad_credentials(FIELD_TOKEN, format!("the token {why}"))),
             (None, TlsStatus::Verified(CertIdentity::User(name))) => {
                 policy.of_name(name).ok_or_else(|| {
                     unauthenticated(format!(
@@ -412,7 +417,8 @@ impl Authorizer {
                     ))
                 })
             }
-            (None, _) => Err(unauthenticated(
+            (None, _) => Err(bad_credentials(
+                FIELD_CREDENTIALS,
                 "the request has neither a token nor a client certificate; log in (kvctl login), \
                  or give a certificate (--cert, --key)",
             )),
@@ -523,4 +529,8 @@ fn defers_lease_check(rule: &AccessRule, policy: &Policy) -> bool {
 
 fn unauthenticated(message: impl Into<String>) -> Failure {
     Failure::of(Reason::Unauthenticated, message)
+}
+
+fn bad_credentials(field: &str, message: impl Into<String>) -> Failure {
+    Failure { field: field.to_owned(), ..unauthenticated(message) }
 }

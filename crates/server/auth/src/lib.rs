@@ -39,7 +39,7 @@ mod rules;
 mod tests;
 mod token;
 
-pub use guard::{AuthPermit, Authorizer, AuthorizerConfig};
+pub use guard::{AuthPermit, Authorizer, AuthorizerConfig, FIELD_CREDENTIALS, FIELD_TOKEN};
 pub use jwt::{JwtSettings, JwtValidator};
 pub use metrics::AuthMetrics;
 pub use needs::{

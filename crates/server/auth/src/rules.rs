@@ -43,6 +43,7 @@ pub enum AuditVerb {
 pub struct AccessRule {
     /// The request path, such as `/quorate.v1.Kv/Get`.
     pub path: &'static str,
+    name: &'static str,
     /// Who may call it.
     pub access: Access,
     /// Its audit category.
@@ -71,6 +72,7 @@ macro_rules! rules {
                     | ReleaseBarrier | ImportShard | ConfirmMode;
             "quorate.raft.v1.Changes", Admin, Nodes => ReadChanges;
             "quorate.raft.v1.LeaseShards", Admin, Nodes => CallShard;
+            "quorate.raft.v1.EtcdShard", Admin, Nodes => ReadEtcd | WriteEtcd | GetEtcdUrl;
             "quorate.raft.v1.Journal", Admin, Nodes
                 => Exchange | GetHeads | TransferRights | ProposeCrdt;
         }
@@ -78,27 +80,50 @@ macro_rules! rules {
     (@list $($service:expr, $verb:ident, $access:expr => $($method:ident)|+;)+) => {
         &[$($(AccessRule {
             path: concat!("/", $service, "/", stringify!($method)),
+            name: stringify!($method),
             access: $access,
             verb: AuditVerb::$verb,
         },)+)+]
     };
 }
 
-/// All rules. Those of the client API come first, in the order of [`Method`].
+/// The rules of the client and peer listeners. Those of the client API come first, in the order
+/// of [`Method`].
 pub static RULES: &[AccessRule] = {
     use Access::{AllowStale, CrdtKeys, Everyone, Keys, Nodes, Password, Right};
     use quorate_proto::v1::Right::{Backup, Cluster, Discover, Monitor, Security};
     quorate_proto::methods!(all => rules)
 };
 
+macro_rules! etcd_rules {
+    ($($method:ident ($_class:ident, $verb:ident, $access:expr) $path:literal $_types:tt;)+) => {
+        &[$(AccessRule {
+            path: concat!("/etcdserverpb.", $path),
+            name: stringify!($method),
+            access: $access,
+            verb: AuditVerb::$verb,
+        },)+]
+    };
+}
+
+/// The rules of the etcd API, whose methods are the last of [`Method`].
+static ETCD_RULES: &[AccessRule] = {
+    use Access::{AllowStale, Keys, Password, Right};
+    use quorate_proto::v1::Right::Discover;
+    quorate_proto::etcd_methods!(etcd_rules)
+};
+
 impl AccessRule {
-    /// Returns the rule of a client API method.
+    /// Returns the rule of a method of the client API or the etcd API.
     #[must_use]
     pub fn of(method: Method) -> &'static AccessRule {
-        &RULES[method as usize]
+        match (method as usize).checked_sub(Method::ALL.len() - ETCD_RULES.len()) {
+            Some(position) => &ETCD_RULES[position],
+            None => &RULES[method as usize],
+        }
     }
 
-    /// The rule of the method with this path.
+    /// The rule in [`RULES`] with this path.
     #[must_use]
     pub fn of_path(path: &str) -> Option<&'static AccessRule> {
         RULES.iter().find(|rule| rule.path == path)
@@ -107,6 +132,6 @@ impl AccessRule {
     /// The name of the method, such as `Get`.
     #[must_use]
     pub fn method(&self) -> &'static str {
-        self.path.rsplit_once('/').map_or(self.path, |(_, method)| method)
+        self.name
     }
 }

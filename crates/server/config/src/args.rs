@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
 use super::Key;
 use super::setting_value::SettingValue;
@@ -50,7 +50,10 @@ impl Args for FlagValues {
 
 impl FromArgMatches for FlagValues {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let flags = |key: Key| Some((key, matches.get_one::<String>(key.name())?.clone()));
+        let flags = |key: Key| {
+            let values = matches.get_many::<String>(key.name())?.map(String::as_str);
+            Some((key, values.collect::<Vec<_>>().join(",")))
+        };
         Ok(Self(Key::ALL.into_iter().filter_map(flags).collect()))
     }
 
@@ -69,6 +72,7 @@ pub(super) fn flag<T: SettingValue>(name: &'static str, doc: &[&str], default: &
     let flag = Arg::new(name).long(name).value_name(T::VALUE_NAME).help(help.join(" "));
     match T::IMPLICIT {
         Some(bare) => flag.num_args(0..=1).default_missing_value(bare).require_equals(true),
+        None if T::REPEATS => flag.action(ArgAction::Append),
         None => flag,
     }
 }

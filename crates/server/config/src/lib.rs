@@ -10,6 +10,7 @@
 mod args;
 mod audit;
 mod error;
+mod etcd;
 mod home;
 mod key;
 mod layers;
@@ -44,6 +45,7 @@ use validate::{
 pub use args::ConfigArgs;
 pub use audit::{AuditFull, AuditKeys, AuditLevel, AuditLevels};
 pub use error::ConfigError;
+pub use etcd::{EtcdEndpoint, EtcdVersion, Origins};
 pub use home::{expand_home, path_parser};
 pub use layers::{CONFIG_VARIABLE, Environment, Layers, decode_utf8};
 pub use log::{LogFilter, LogFormat};
@@ -103,6 +105,24 @@ macros::settings! {
             Some(peers) if peers != listen => (listen.into(), "as listen"),
             _ => (advertise.clone(), "as advertise"),
         };
+
+        /// Serve the etcd API for a keyspace on this address, as in 127.0.0.1:2379=k8s; may be
+        /// repeated [default: none]
+        ///
+        /// Create the keyspace with `kvctl keyspace create NAME --etcd`.
+        EtcdListen "etcd-listen" etcd_listen: Vec<EtcdEndpoint<SocketAddr>> => (Vec::new(), "none");
+
+        /// Address of a keyspace's etcd listener in the member list; may be repeated [default:
+        /// --etcd-listen, with the host of --advertise-client in place of a wildcard]
+        EtcdAdvertise "etcd-advertise" etcd_advertise: Vec<EtcdEndpoint<HostPort>> =>
+            (Vec::new(), "as etcd-listen");
+
+        /// Origin of web pages that may use the etcd listeners, as in https://admin.example; may be
+        /// repeated [default: none]
+        EtcdOrigins "etcd-origins" etcd_origins: Origins => (Origins::default(), "none");
+
+        /// Version that the etcd listeners report, by which clients choose their features
+        EtcdVersion "etcd-version" etcd_version: EtcdVersion = EtcdVersion([3, 6, 0]);
 
         /// Name of the cluster; peers with a different name are rejected
         ClusterName "cluster-name" cluster_name: String = "quorate".to_owned();
@@ -331,6 +351,22 @@ impl Config {
     #[must_use]
     pub fn shares_listener(&self) -> bool {
         self.peer_listen == Some(self.listen) && self.listen.port() != 0
+    }
+
+    /// The URLs at which clients reach this node's etcd listeners for a keyspace.
+    #[must_use]
+    pub fn etcd_urls(&self, keyspace: &str) -> Vec<String> {
+        let given = self.etcd_advertise.iter().filter(|it| it.keyspace == keyspace);
+        let mut addresses: Vec<HostPort> = given.map(|it| it.address.clone()).collect();
+        if addresses.is_empty() {
+            let listeners = self.etcd_listen.iter().filter(|it| it.keyspace == keyspace);
+            addresses.extend(listeners.map(|it| match it.address.ip().is_unspecified() {
+                true => HostPort { port: it.address.port(), ..self.advertise_client.clone() },
+                false => it.address.into(),
+            }));
+        }
+        let scheme = if self.cert.is_some() { "https" } else { "http" };
+        addresses.iter().map(|address| format!("{scheme}://{address}")).collect()
     }
 
     /// Whether the settings ask for a node without a secret. Any other node without `secret-file`

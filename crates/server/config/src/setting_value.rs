@@ -20,6 +20,8 @@ pub trait SettingValue: Sized {
     const VALUE_NAME: &'static str;
     /// The value implied by a flag without an argument, or `None` if an argument is required.
     const IMPLICIT: Option<&'static str> = None;
+    /// Whether the flag may be repeated, which is the same as separating its values with commas.
+    const REPEATS: bool = false;
 
     /// Parses a value.
     ///

@@ -9,7 +9,7 @@ use super::setting_value::SettingValue;
 use super::value::{self, HostPort, Size};
 use quorate_proto::limits::{REPLICAS_MAX, TTL_MAX, TTL_MIN, VALUE_BYTES_CEILING};
 
-use super::{Config, ConfigError, Key};
+use super::{Config, ConfigError, EtcdEndpoint, Key};
 
 /// Valid range for a connection's idle timeout and maximum age. The upper bound prevents clock
 /// overflow.
@@ -101,7 +101,26 @@ pub(super) fn validate(config: &Config, data_dir: DataDir) -> Result<(), ConfigE
 fn check_addresses(config: &Config) -> Result<(), ConfigError> {
     check_listeners(config)?;
     check_advertised(Key::Advertise, &config.advertise)?;
-    check_advertised(Key::AdvertiseClient, &config.advertise_client)
+    check_advertised(Key::AdvertiseClient, &config.advertise_client)?;
+    check_etcd_addresses(config)
+}
+
+fn check_etcd_addresses(config: &Config) -> Result<(), ConfigError> {
+    let mut used = vec![Some(config.listen), config.peer_listen, config.metrics_listen];
+    for EtcdEndpoint { address, .. } in &config.etcd_listen {
+        if address.port() == 0 || used.contains(&Some(*address)) {
+            return reject(Key::EtcdListen, address, "each listener needs a fixed port of its own");
+        }
+        used.push(Some(*address));
+    }
+    for EtcdEndpoint { address, keyspace } in &config.etcd_advertise {
+        check_advertised(Key::EtcdAdvertise, address)?;
+        if config.etcd_listen.iter().all(|it| it.keyspace != *keyspace) {
+            let reason = "--etcd-listen does not serve that keyspace";
+            return reject(Key::EtcdAdvertise, format!("{address}={keyspace}"), reason);
+        }
+    }
+    Ok(())
 }
 
 fn reject<T>(key: Key, value: impl Display, reason: &str) -> Result<T, ConfigError> {
@@ -271,7 +290,9 @@ fn check_listeners(config: &Config) -> Result<(), ConfigError> {
         (Key::PeerListen, config.peer_listen, &config.peer_ca),
         (Key::MetricsListen, config.metrics_listen, &config.cert),
     ];
-    for (key, address, tls) in listeners {
+    let etcd =
+        config.etcd_listen.iter().map(|it| (Key::EtcdListen, Some(it.address), &config.cert));
+    for (key, address, tls) in listeners.into_iter().chain(etcd) {
         let Some(address) = address else { continue };
         if !address.ip().is_loopback() && tls.is_none() && !config.insecure {
             return reject(

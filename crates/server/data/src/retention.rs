@@ -106,6 +106,7 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
         // A newly listed value gets a shard, which must not end watches or earlier snapshots.
         backdate: keyspace.partitioner() == Partitioner::List
             && map.shard(replica.shard.group).is_some_and(MapShard::is_creating),
+        etcd: keyspace.etcd,
     });
     let mode = (watermark.mode.epoch < keyspace.mode_epoch)
         .then_some(ModeSettings { mode: keyspace.mode, mode_epoch: keyspace.mode_epoch });
@@ -122,7 +123,8 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
     let has_room = replica.node_ctx.disk.level() == DiskLevel::Ok;
     let bytes = if has_room { settings.history_bytes_max() } else { 0 };
     let held_after = keyspace.held_after().map(LogTime);
-    let limits = Limits { age: retention.unwrap_or_default(), held_after, bytes };
+    let released = history.revisions.unwrap_or_default().released;
+    let limits = Limits { age: retention.unwrap_or_default(), released, held_after, bytes };
     limits.trim(&retained, clock_ms(&replica.node_ctx)).map(Step::Trim)
 }
 

@@ -1,6 +1,7 @@
 //! The lease methods, on the node that the client called.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,17 +38,31 @@ pub(crate) async fn grant(
         message: "the ttl of a lease must be from 1 s to 10 years".to_owned(),
         ..failure
     })?;
-    let calls = router.for_client(context, &request.keyspace).await?;
+    let lease = create(router, context, &request.keyspace, None, ttl_ms).await?;
+    Ok(GrantLeaseResponse { lease })
+}
+
+/// Creates a lease with the `chosen` id or a random one. Returns `None` if the former is in use.
+pub(crate) async fn create(
+    router: &Router,
+    context: &RequestContext,
+    keyspace: &str,
+    chosen: Option<NonZeroU64>,
+    ttl_ms: u64,
+) -> Result<Option<LeaseStatus>, Failure> {
+    let calls = router.for_client(context, keyspace).await?;
     let principal = context.principal.map(|tag| Bytes::copy_from_slice(&tag)).unwrap_or_default();
     // Every attempt draws a new id. That avoids a shard that is down, and a delayed attempt cannot
     // revive a lease that has since been revoked.
     let draw = || {
-        let (id, principal) = (rand::random_range(1..=LEASE_ID_MAX), principal.clone());
+        let id = chosen.map_or_else(|| rand::random_range(1..=LEASE_ID_MAX), NonZeroU64::get);
+        let principal = principal.clone();
         (home_key(id), Call::Grant(LiveLease { id, ttl_ms, remaining_ms: ttl_ms, principal }))
     };
     loop {
-        if let Some(lease) = calls.to_key(draw).await?.leases.first() {
-            return Ok(GrantLeaseResponse { lease: Some(status(lease)) });
+        let granted = calls.to_key(draw).await?.leases.first().map(status);
+        if granted.is_some() || chosen.is_some() {
+            return Ok(granted);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The entry points: the client methods, the store's hook, and the gRPC service for other nodes.
 
+use std::num::NonZeroU64;
 use std::sync::{Arc, OnceLock};
 
 use futures::FutureExt;
@@ -69,6 +70,21 @@ impl LeaseService {
 
     fn router(&self) -> Result<&Arc<Router>, Failure> {
         self.router.get().ok_or_else(|| Failure::of(Reason::Starting, "the node is starting"))
+    }
+
+    /// Like [`Self::grant`], with any positive TTL and optionally a chosen id. Returns `None` if
+    /// that id is in use, which an earlier attempt of this call may have caused.
+    ///
+    /// # Errors
+    /// The request is refused, or a shard is unavailable.
+    pub async fn create(
+        &self,
+        context: &RequestContext,
+        keyspace: &str,
+        id: Option<NonZeroU64>,
+        ttl_ms: u64,
+    ) -> Result<Option<v1::LeaseStatus>, Failure> {
+        leases::create(self.router()?, context, keyspace, id, ttl_ms).boxed().await
     }
 
     methods! {

@@ -136,6 +136,17 @@ fn screen_client(
             Arc::new(Caller { token, ..Caller::clone(connection) })
         },
     );
+    screen_caller(cell, rule, request, caller)
+}
+
+/// Runs the checks of a request that do not need its body.
+pub(crate) fn screen_caller(
+    cell: &NodeContextCell,
+    rule: &'static AccessRule,
+    request: &Parts,
+    caller: Arc<Caller>,
+) -> Result<Arc<Caller>, Status> {
+    let text = |name| request.headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let (request_id, map_epoch) = (text(REQUEST_ID).unwrap_or_default(), cell.map_epoch());
     let request_id = request_id.get(..REQUEST_ID_MAX).unwrap_or(request_id);
     let ask = AuthRequest { caller: &caller, rule, request: &(), request_id, map_epoch };

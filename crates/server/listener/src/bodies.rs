@@ -41,6 +41,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 pub(crate) use self::request::RequestBody;
+use self::response::TAIL_BYTES;
 pub(crate) use self::response::{ResponseBody, with_response_timeout};
 use self::watches::WatchBudget;
 use crate::history::WATCH;
@@ -223,6 +224,10 @@ pub(crate) struct RequestInfo {
     /// Whether responses were already admitted by the budget, as a Pipeline's are.
     prepaid: bool,
     is_watch: bool,
+    /// Whether the body consists of gRPC messages.
+    is_framed: bool,
+    /// Whether a stream may also be idle before its first message.
+    starts_idle: bool,
     scope: OutcomeScope,
 }
 
@@ -240,8 +245,33 @@ impl RequestInfo {
             streams: matches!(name, "Pipeline" | "ServerReflectionInfo"),
             prepaid: method == Some(Method::Pipeline),
             is_watch: path == WATCH,
+            is_framed: true,
+            starts_idle: false,
             scope: method.map_or(OutcomeScope::Read, OutcomeScope::of_method),
         })
+    }
+
+    /// Classifies a request of the etcd API. A JSON response cannot report a rejection in its
+    /// trailers, so it must first pass [`Self::check_fits`].
+    pub(crate) fn of_etcd(headers: &HeaderMap, method: Method, is_grpc: bool) -> Self {
+        let streams = quorate_etcd::is_streaming(method);
+        Self {
+            request_id: headers.get(REQUEST_ID).cloned(),
+            streams,
+            prepaid: !is_grpc,
+            is_watch: method == Method::EtcdWatch,
+            is_framed: is_grpc,
+            starts_idle: streams,
+            scope: OutcomeScope::of_method(method),
+        }
+    }
+
+    /// Checks that the budget has room for a response.
+    pub(crate) fn check_fits(&self, budget: &Arc<BodyBudget>, bytes: usize) -> Result<(), Status> {
+        if bytes <= TAIL_BYTES || Reservation::new(budget.clone()).take(bytes, bytes) {
+            return Ok(());
+        }
+        Err(self.response_dropped(budget.refuse("this response")))
     }
 
     fn status(&self, failure: &Failure) -> Status {

@@ -185,7 +185,7 @@ impl Dispatcher {
     }
 }
 
-fn unary_response(response: tonic::Response<Bytes>) -> Response<Payload> {
+pub(crate) fn unary_response(response: tonic::Response<Bytes>) -> Response<Payload> {
     let (metadata, message, _) = response.into_parts();
     let mut response = Response::new(Payload::Message(message));
     *response.headers_mut() = metadata.into_headers();
@@ -201,11 +201,13 @@ fn status(headers: &HeaderMap) -> i32 {
 
 /// The unsent part of a response.
 #[derive(Default)]
-enum Payload {
+pub(crate) enum Payload {
     /// A body produced by tonic.
     Stream(Body),
     /// One message, followed by an `OK` status.
     Message(Bytes),
+    /// A whole body that is not gRPC.
+    Plain(Bytes),
     /// Only the `OK` status.
     Status,
     #[default]
@@ -223,6 +225,7 @@ impl HttpBody for Payload {
         let (frame, rest) = match &mut *self {
             Self::Stream(body) => return Pin::new(body).poll_frame(context),
             Self::Message(message) => (Frame::data(std::mem::take(message)), Self::Status),
+            Self::Plain(body) => (Frame::data(std::mem::take(body)), Self::Nothing),
             Self::Status => {
                 let ok = [(Status::GRPC_STATUS, HeaderValue::from_static("0"))];
                 (Frame::trailers(HeaderMap::from_iter(ok)), Self::Nothing)
@@ -236,7 +239,7 @@ impl HttpBody for Payload {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Stream(body) => body.is_end_stream(),
-            Self::Message(_) | Self::Status => false,
+            Self::Message(_) | Self::Plain(_) | Self::Status => false,
             Self::Nothing => true,
         }
     }
@@ -244,10 +247,10 @@ impl HttpBody for Payload {
 
 /// A response body that keeps its request counted as in flight until it is sent or cancelled.
 pub(crate) struct TrackedBody {
-    body: ResponseBody<Payload>,
-    _call: Option<RequestGuard>,
+    pub body: ResponseBody<Payload>,
+    pub _call: Option<RequestGuard>,
     /// A draining node waits for this to be dropped.
-    _tracker: Option<Arc<RequestTracker>>,
+    pub _tracker: Option<Arc<RequestTracker>>,
 }
 
 impl HttpBody for TrackedBody {

@@ -4,26 +4,25 @@
 //! watches would each hold that much, so their responses are encoded here instead.
 
 use std::convert::Infallible;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
-use bytes::Bytes;
-use hyper::body::{Body as HttpBody, Frame};
+use futures::TryStreamExt;
 use hyper::http::header::CONTENT_TYPE;
-use hyper::http::{HeaderMap, Request, Response};
+use hyper::http::{Request, Response};
 use quorate_proto::codec::Codec;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::history_server::{self, History, HistoryServer};
 use quorate_proto::v1::{WatchRequest, WatchResponse};
 use quorate_service::direct;
 use quorate_service::history::HistoryService;
-use quorate_store::context::ResponseStream;
 use tonic::body::Body;
 use tonic::codec::Codec as _;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::server::NamedService;
 use tonic::{Status, Streaming};
+
+use crate::stream_body::StreamBody;
 
 /// The path of the Watch method.
 pub(crate) const WATCH: &str = "/quorate.v1.History/Watch";
@@ -71,7 +70,8 @@ async fn watch(service: HistoryService, request: Request<Body>) -> Result<Respon
     let (head, body) = request.into_parts();
     let request = tonic::Request::from_http(Request::from_parts(head, decode(body).await?));
     let (metadata, responses, _) = service.watch(request).await?.into_parts();
-    let mut response = Response::new(Body::new(WatchBody(Some(responses))));
+    let frames = responses.map_ok(|response| direct::encode(&response));
+    let mut response = Response::new(Body::new(StreamBody::grpc(frames)));
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     Ok(response)
@@ -83,29 +83,4 @@ async fn decode(body: Body) -> Result<WatchRequest, Status> {
     let message = messages.message().await?;
     messages.trailers().await?;
     message.ok_or_else(|| Status::internal("it has no message"))
-}
-
-/// One frame for each response, and then the status. `None` after that.
-struct WatchBody(Option<ResponseStream<WatchResponse>>);
-
-impl HttpBody for WatchBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(responses) = &mut self.0 else { return Poll::Ready(None) };
-        let status = match ready!(responses.as_mut().poll_next(context)) {
-            Some(Ok(response)) => {
-                return Poll::Ready(Some(Ok(Frame::data(direct::encode(&response)))));
-            }
-            Some(Err(status)) => status,
-            None => Status::ok(""),
-        };
-        self.0 = None;
-        let mut trailers = HeaderMap::new();
-        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
-    }
 }

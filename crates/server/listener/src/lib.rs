@@ -2,18 +2,20 @@
 //!
 //! | Stage | Module |
 //! |---|---|
-//! | Accept a connection and run HTTP/2 on it | `server` |
+//! | Accept a connection and run HTTP on it | `server`, `connection` |
 //! | Limit the number and lifetime of connections | `limiter` |
 //! | Complete the TLS handshake and check request headers | `acceptor`, `protocol` |
 //! | Limit the memory and time that bodies use | `bodies` |
-//! | Pass each request to its service | `dispatch`, `history` |
+//! | Pass each request to its service | `dispatch`, `history`, `etcd` |
 //! | Run a connection's requests on one task and coalesce its writes | `executor`, `cork` |
 
 mod acceptor;
 mod auth;
 mod bodies;
+mod connection;
 mod cork;
 mod dispatch;
+mod etcd;
 mod executor;
 mod health;
 mod history;
@@ -23,9 +25,11 @@ mod protocol;
 mod reflection;
 mod resets;
 mod server;
+mod stream_body;
 
 pub use acceptor::ConnectionAcceptor;
 pub use bodies::BodyBudget;
+pub use etcd::EtcdRoutes;
 pub use limiter::{EVICTED_MAX, PENDING_MAX, peer_connections_max};
 pub use metrics::ListenerMetrics;
-pub use server::{HEALTH_SERVICES, Services, serve_clients, serve_peers};
+pub use server::{HEALTH_SERVICES, Services, serve_clients, serve_etcd, serve_peers};

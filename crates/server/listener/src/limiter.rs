@@ -429,7 +429,11 @@ impl ConnectionSlot {
     ///
     /// # Errors
     /// `OVERLOADED` if no slot is free.
-    fn admit(self: &Arc<Self>, caller: CallerKind, request: &Request<()>) -> Result<(), Status> {
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        caller: CallerKind,
+        request: &Request<()>,
+    ) -> Result<(), Status> {
         self.take(caller).map_err(|message| {
             self.limiter.refused(&message);
             // Only the unread body shows whether this is a write with a session, so report an

@@ -1,4 +1,4 @@
-//! The accept loop and HTTP/2 server. Clients and peers have separate listeners, except that a node
+//! The accept loops and their routes. Clients and peers have separate listeners, except that a node
 //! without a secret may serve both on one.
 
 #[cfg(test)]
@@ -6,18 +6,12 @@ mod tests;
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
-use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper::server::conn::http2;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate_config::Config;
-use quorate_multiraft::batching::waker::with_batch_waker;
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
-use quorate_proto::limits::{BEARER_TOKEN_BYTES_MAX, DECODE_BYTES_MAX};
+use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::backup_server::BackupServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
 use quorate_proto::v1::crdt_server::CrdtServer;
@@ -37,13 +31,11 @@ use quorate_service::keyspaces::KeyspacesService;
 use quorate_service::kv::KvService;
 use quorate_service::leases::LeasesService;
 use quorate_service::txn::TxnService;
-use quorate_tls::MaybeTlsStream;
 use quorate_transport::PeerService;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
 use tracing::{debug, warn};
@@ -51,8 +43,10 @@ use tracing::{debug, warn};
 use crate::acceptor::ConnectionAcceptor;
 use crate::auth::AuthRoutes;
 use crate::bodies::BodyBudget;
+use crate::connection::{Connection, Protocol, SlotGuard, SlotStream};
 use crate::cork::Corked;
-use crate::dispatch::{Dispatcher, RouteTable};
+use crate::dispatch::RouteTable;
+use crate::etcd::EtcdRoutes;
 use crate::executor::ConnectionExecutor;
 use crate::health;
 use crate::history::HistoryRoutes;
@@ -60,22 +54,6 @@ use crate::limiter::{self, CallerKind, ConnectionLimiter, ConnectionLimits, Conn
 use crate::metrics::ListenerMetrics;
 use crate::reflection::{reflection_v1, reflection_v1alpha};
 use crate::resets::ResetPacer;
-
-/// Ping interval on idle connections.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Limit on streams reset before they were accepted, as a multiple of the stream limit. A client
-/// may legitimately cancel all its requests twice in that time; beyond that it is disconnected.
-/// [`ResetPacer`] keeps peers below the limit.
-const PENDING_RESETS_PER_CALL: usize = 2;
-/// Send buffer per stream, used when the client's window is open but the socket is full.
-const SEND_BUFFER_BYTES: usize = 32 << 10;
-/// Maximum HTTP/2 frame size for peers, which write each frame separately. A connection buffers a
-/// whole frame, so the far more numerous clients keep the default of 16 KiB.
-const PEER_FRAME_BYTES: u32 = 128 << 10;
-
-/// Maximum size of request headers. HTTP/2 rejects more without explanation, so this lets an
-/// oversized token reach the check that gives one.
-const HEADER_BYTES_MAX: u32 = 2 * BEARER_TOKEN_BYTES_MAX as u32;
 
 /// The services of a listener.
 #[derive(Clone)]
@@ -112,6 +90,8 @@ pub struct Services {
     pub lease_shards: quorate_lease::LeaseService,
     /// CRDT replication requests from peers.
     pub eventual: quorate_eventual::EventualService,
+    /// Requests that peers have received over the etcd API.
+    pub etcd: quorate_etcd::EtcdShards,
     /// The state of the gRPC health service.
     pub health: tonic_health::server::HealthReporter,
 }
@@ -171,6 +151,20 @@ pub async fn serve_peers(
     serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop).await;
 }
 
+/// Serves the etcd API until `stop`, then finishes the requests in flight.
+pub async fn serve_etcd(
+    listener: TcpListener,
+    acceptor: ConnectionAcceptor,
+    routes: EtcdRoutes,
+    config: &Config,
+    bodies: Arc<BodyBudget>,
+    metrics: Arc<ListenerMetrics>,
+    stop: CancellationToken,
+) {
+    let limiter = Arc::new(ConnectionLimiter::new(ConnectionLimits::of(config), || 0, metrics));
+    serve(listener, acceptor, config.max_calls_per_connection, routes, limiter, bodies, stop).await;
+}
+
 fn peer_routes(services: Services) -> Routes {
     let forwarded = limiter::admit_forwarded(services.peer.clone());
     let mut routes = Routes::builder();
@@ -192,6 +186,7 @@ fn peer_routes(services: Services) -> Routes {
             forwarded.clone(),
         ))
         .add_service(InterceptedService::new(services.eventual.into_server(), forwarded.clone()))
+        .add_service(InterceptedService::new(services.etcd.into_server(), forwarded.clone()))
         .add_service(InterceptedService::new(cluster(services.cluster), forwarded));
     routes.routes().prepare()
 }
@@ -242,27 +237,6 @@ fn cluster(service: ClusterService) -> ClusterServer<ClusterService> {
     ClusterServer::new(service).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
-/// Builds the HTTP/2 server for a connection. tonic's server is not used because it ends a request
-/// with `CANCELLED` at the client's timeout, whereas our handlers report what is known of the
-/// outcome.
-fn server(calls_max: u32, window: u32, executor: ConnectionExecutor) -> Server {
-    let mut server = Server::new(executor);
-    server
-        .timer(TokioTimer::new())
-        .auto_date_header(false)
-        .max_concurrent_streams(calls_max)
-        .max_header_list_size(HEADER_BYTES_MAX)
-        .max_pending_accept_reset_streams(Some(calls_max as usize * PENDING_RESETS_PER_CALL))
-        .keep_alive_interval(Some(KEEPALIVE_INTERVAL))
-        .keep_alive_timeout(Duration::from_secs(10))
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(window)
-        .max_send_buf_size(SEND_BUFFER_BYTES);
-    server
-}
-
-type Server = http2::Builder<ConnectionExecutor>;
-
 /// The service names to register with the health reporter.
 pub const HEALTH_SERVICES: [&str; 2] = [READY_SERVICE, LIVE_SERVICE];
 
@@ -271,7 +245,7 @@ async fn serve(
     listener: TcpListener,
     acceptor: ConnectionAcceptor,
     calls_max: u32,
-    table: RouteTable,
+    table: impl Protocol,
     limiter: Arc<ConnectionLimiter>,
     bodies: Arc<BodyBudget>,
     stop: CancellationToken,
@@ -316,14 +290,17 @@ async fn serve(
             match accepted {
                 Ok((stream, caller)) => {
                     let executor = ConnectionExecutor::new(bodies.clone());
-                    let mut server =
-                        server(calls_max, bodies.connection_window(), executor.clone());
-                    if acceptor.is_for_peers() {
-                        server.max_frame_size(PEER_FRAME_BYTES);
-                    }
-                    let dispatcher = Dispatcher::new(table, slot.clone(), acceptor, caller, bodies);
-                    let serve = |stream| serve_connection(server, dispatcher, stream, slot, stop);
                     let pacer = ResetPacer::new(calls_max, executor.clone());
+                    let connection = Connection {
+                        executor: executor.clone(),
+                        calls_max,
+                        slot,
+                        acceptor,
+                        caller,
+                        bodies,
+                        stop,
+                    };
+                    let serve = |stream| table.serve(connection, stream);
                     let serving = Corked::serve(SlotStream::new(stream, guard, pacer), serve);
                     if let Err(error) = executor.run(serving).await {
                         debug!(%error, "connection: failed");
@@ -353,110 +330,5 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, IpAddr)> {
             tokio::time::sleep(Duration::from_millis(10)).await;
             None
         }
-    }
-}
-
-/// Serves one connection until it closes. A graceful shutdown sends GOAWAY and lets requests in
-/// flight finish.
-async fn serve_connection(
-    server: Server,
-    dispatcher: Dispatcher,
-    connection: Corked<SlotStream>,
-    slot: Arc<ConnectionSlot>,
-    stop: CancellationToken,
-) -> std::io::Result<()> {
-    let dispatcher = Arc::new(dispatcher);
-    let dispatcher = service_fn(move |request| dispatcher.clone().dispatch(request));
-    let serving = server.serve_connection(TokioIo::new(connection), dispatcher);
-    let mut serving = pin!(serving);
-    let shutdown = async {
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = slot.until_shutdown() => {}
-        }
-    };
-    let overdue = async {
-        slot.leaving().cancelled().await;
-        slot.until_overdue().await;
-    };
-    // Give these their own wakers, or they would be polled for every request.
-    let (mut shutdown, mut overdue) =
-        (pin!(with_batch_waker(shutdown)), pin!(with_batch_waker(overdue)));
-    let (mut left, mut closed) = (false, false);
-    loop {
-        tokio::select! {
-            ended = &mut serving => return ended.map_err(std::io::Error::other),
-            () = &mut shutdown, if !left => {
-                left = true;
-                serving.as_mut().graceful_shutdown();
-            }
-            () = &mut overdue, if !closed => {
-                closed = true;
-                slot.close();
-            }
-        }
-    }
-}
-
-/// Releases a slot on drop.
-struct SlotGuard(Arc<ConnectionSlot>);
-
-/// A stream that releases its slot on drop and fails when the slot is closed.
-struct SlotStream {
-    stream: MaybeTlsStream,
-    slot: SlotGuard,
-    pacer: ResetPacer,
-    closed: Pin<Box<WaitForCancellationFutureOwned>>,
-}
-
-impl SlotStream {
-    fn new(stream: MaybeTlsStream, slot: SlotGuard, pacer: ResetPacer) -> Self {
-        let closed = Box::pin(slot.0.closed().clone().cancelled_owned());
-        Self { stream, slot, pacer, closed }
-    }
-}
-
-impl Drop for SlotGuard {
-    fn drop(&mut self) {
-        self.0.release();
-    }
-}
-
-impl AsyncRead for SlotStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<std::io::Result<()>> {
-        // The server always has a read outstanding on a pending connection, so this wakes it.
-        if self.closed.as_mut().poll(context).is_ready() {
-            return Poll::Ready(Err(std::io::ErrorKind::ConnectionAborted.into()));
-        }
-        let Self { stream, slot, pacer, .. } = &mut *self;
-        pacer.poll_read(stream, || slot.0.is_peer(), context, buffer)
-    }
-}
-
-impl AsyncWrite for SlotStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<std::io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

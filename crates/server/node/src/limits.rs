@@ -25,7 +25,8 @@ const PROCESS_FILES: u64 = 32;
 fn needed(config: &Config, others: usize, peer_connections: usize) -> u64 {
     let peers = config.peer_listen.map_or(0, |_| PENDING_MAX + peer_connections);
     let metrics = config.metrics_listen.map_or(0, |_| http::CONNECTIONS);
-    let inbound = config.max_connections + PENDING_MAX + peers + metrics;
+    let clients = (config.max_connections + PENDING_MAX) * (1 + config.etcd_listen.len());
+    let inbound = clients + peers + metrics;
     let log = match config.log_store {
         Some(LogStore::Sled) => 0,
         Some(LogStore::File) | None => config.memory.log_node / BYTES_PER_LOG_FILE,

@@ -18,6 +18,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quorate_auth::AuthMetrics;
 use quorate_data::DataMetrics;
+use quorate_etcd::EtcdMetrics;
 use quorate_eventual::EventualMetrics;
 use quorate_lease::LeaseMetrics;
 use quorate_listener::ListenerMetrics;
@@ -107,6 +108,7 @@ pub struct Metrics {
     pub(crate) data: Arc<DataMetrics>,
     pub(crate) watch: Arc<WatchMetrics>,
     pub(crate) lease: Arc<LeaseMetrics>,
+    pub(crate) etcd: EtcdMetrics,
     /// Metrics of CRDT replication.
     pub(crate) eventual: Arc<EventualMetrics>,
     pub(crate) gossip: GossipMetrics,
@@ -184,6 +186,7 @@ impl Metrics {
             data: Arc::new(DataMetrics::register(r)),
             watch: Arc::new(WatchMetrics::register(r)),
             lease: Arc::new(LeaseMetrics::register(r)),
+            etcd: EtcdMetrics::register(r),
             eventual: Arc::new(EventualMetrics::register(r)),
             gossip: GossipMetrics::register(r),
             keyspaces: KeyspaceMetrics::register(r),

@@ -29,7 +29,6 @@ use quorate_proto::v1::{
     ShardLineage,
 };
 
-use crate::journals::is_crdt;
 use crate::planner::ReplicaChange;
 use crate::reports::{NodeReports, group_names};
 
@@ -405,7 +404,7 @@ pub(crate) fn exceeds_split_threshold(
     shard: &MapShard,
 ) -> bool {
     shard.first < shard.last
-        && !is_crdt(map, shard)
+        && map.keyspace(shard.keyspace).is_none_or(|it| !it.is_crdt() && !it.etcd)
         && (is_too_large(map, reports, shard) || is_too_busy(map, reports, shard))
 }
 

@@ -35,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
+pub use long_lived::OngoingPermit;
 pub use request::{KvOperation, RequestInfo, check_features, oversized, undecodable};
 pub use tracker::RequestTracker;
 
@@ -139,7 +140,10 @@ impl Middleware {
     }
 
     /// Like [`Self::unary`], for a request that is already taken apart.
-    pub(crate) async fn unary_from<R, T, F>(
+    ///
+    /// # Errors
+    /// The request was rejected, or the handler failed.
+    pub async fn unary_from<R, T, F>(
         &self,
         origin: RequestOrigin<'_>,
         request: R,
@@ -150,7 +154,7 @@ impl Middleware {
         T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
-        let mut call = self.begin(None, origin, &request);
+        let mut call = self.begin(request.level(), origin, &request);
         let (node_ctx, _in_flight) = match self.admit(&mut call, origin, &request) {
             Ok(admitted) => admitted,
             Err(failure) => return Err(call.reject(request, failure).await),
@@ -450,7 +454,7 @@ impl Middleware {
         // Leases expire once their shard has a leader, so renewals cannot wait for the others.
         let needs_ready = level != Some(ReadLevel::Stale)
             && R::METHOD.service() != "Crdt"
-            && R::METHOD != Method::KeepAlive;
+            && !matches!(R::METHOD, Method::KeepAlive | Method::EtcdLeaseKeepAlive);
         let node_ctx = self.check_phase(needs_ready)?;
         check_features(request.required_features())?;
         match node_ctx.admission.admit(method, context, request.held_bytes()) {

@@ -25,6 +25,8 @@ pub(crate) struct Change<'a> {
     /// The entry's log time, or the commit time of the transaction that it resolves.
     pub commit_time: LogTime,
     pub cause: ChangeCause,
+    /// Orders the changes of one entry for etcd's watchers. Equal positions are in key order.
+    pub position: u64,
 }
 
 /// What deletes a value, other than a write.
@@ -47,7 +49,7 @@ impl Lifetime {
         if self == Self::default() { Self::of(current) } else { self }
     }
 
-    fn of(record: Option<&Record>) -> Self {
+    pub fn of(record: Option<&Record>) -> Self {
         record.map(|it| Self { expiry: it.expiry, lease: it.lease }).unwrap_or_default()
     }
 }
@@ -69,16 +71,18 @@ impl PartialEq for Derived {
 
 /// Makes a change, and returns the key's create revision afterwards; 0 if it is absent.
 pub(crate) fn change(
-    Change { key, current, value, lifetime, revision, commit_time, cause }: Change<'_>,
+    Change { key, current, value, lifetime, revision, commit_time, cause, position }: Change<'_>,
     rows: &mut impl RowTransaction,
     derived: &mut Derived,
 ) -> Result<u64, ApplyError> {
+    let counted = current.filter(|_| derived.history.revisions.is_some());
     let record = value.map(|value| Record {
         create_revision: current.map_or(revision, |record| record.create_revision),
         revision,
         log_time: commit_time.0,
         expiry: lifetime.expiry,
         lease: lifetime.lease,
+        overwrites: counted.map_or(0, |record| record.overwrites + 1),
         value,
     });
     let record = record.as_ref();
@@ -89,7 +93,7 @@ pub(crate) fn change(
     }
     reindex(key, Lifetime::of(current), Lifetime::of(record), rows, derived)?;
     if derived.history.records(commit_time) {
-        let row = ChangeRow { cause, revision, record, previous: current };
+        let row = ChangeRow { cause, revision, position, record, previous: current };
         derived.history.append(key, commit_time, &row, rows)?;
     }
     Ok(record.map_or(0, |record| record.create_revision))

@@ -9,15 +9,17 @@ use quorate_proto::content::{content_digest, content_hash};
 use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
 use quorate_proto::raft::v1::{
-    CancelWrite, ChangeMap, Command, CommandSession, Decide, ImportBatch, KeyLock, LeaseChange,
-    LockSet, Prepare, RangeLock, Resolve, RunProgram, SealShard, Tick, Write, command::Action,
+    CancelWrite, ChangeMap, Command, CommandSession, Decide, EtcdCommand, ImportBatch, KeyLock,
+    LeaseChange, LockSet, Prepare, RangeLock, Resolve, RunProgram, SealShard, Tick, Write,
+    command::Action,
 };
 use quorate_proto::span::ShardSpan;
 use quorate_proto::v1::{
     ClusterMap, Condition, ImportRow, MapChange, Program, condition::Expect, map_change::Change,
 };
 use quorate_proto::version::{
-    AUTH_LEVEL, BACKUP_LEVEL, CRDT_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL, feature_level,
+    AUTH_LEVEL, BACKUP_LEVEL, CRDT_LEVEL, ETCD_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL,
+    feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -145,6 +147,12 @@ pub fn import_locks(batch: &ImportBatch) -> LockSet {
 #[must_use]
 pub fn crdt(command: &quorate_crdt::Command) -> Command {
     Command { feature_level: CRDT_LEVEL, ..new_command(Action::Crdt(command.to_proto()), None) }
+}
+
+/// Creates a command for the shard of an etcd keyspace.
+#[must_use]
+pub fn etcd(command: EtcdCommand) -> Command {
+    Command { feature_level: ETCD_LEVEL, ..new_command(Action::Etcd(command), None) }
 }
 
 /// Returns whether the command has a TTL, so that the proposer must set `clock_ms`.

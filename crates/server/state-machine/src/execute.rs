@@ -223,7 +223,8 @@ impl<'a> PendingOperation<'a> {
             (Mutation::Update(value), _) => (Some(value), own.or_kept(current)),
         };
         let (commit_time, cause) = (log_time, ChangeCause::Write);
-        let written = Change { key, current, value, lifetime, revision, commit_time, cause };
+        let written =
+            Change { key, current, value, lifetime, revision, commit_time, cause, position: 0 };
         result.create_revision = change(written, rows, derived)?;
         (result.revision, result.log_time) = (revision, log_time);
         Ok(())

@@ -9,7 +9,8 @@ pub(crate) mod row;
 mod state;
 mod write;
 
+pub(crate) use changes::changes_in;
 pub use changes::{ChangePage, ChangePosition, read_changes};
 pub use past::{PastRows, PastScan};
 pub use row::ChangeEvent;
-pub use state::{HistoryError, HistoryState};
+pub use state::{HistoryError, HistoryState, RevisionBounds};

@@ -15,6 +15,7 @@
 //! | `change`, `expiry` | Every change to a user row, and the index of deadlines |
 //! | [`history`] | Change rows, and reads in the past |
 //! | [`leases`] | Leases, and the keys that are attached to them |
+//! | [`etcd`] | The requests of the etcd API, on those rows |
 //! | `intents`, `conflict`, `range_set` | The locks of prepared transactions |
 //! | `mode` | Which requests a shard accepts: [`ModeState`] |
 //! | `decisions` | Commits that other shards have yet to resolve |
@@ -40,6 +41,7 @@ mod conflict;
 mod crdt_rows;
 mod decisions;
 mod error;
+pub mod etcd;
 mod execute;
 mod expiry;
 pub mod history;
@@ -88,7 +90,9 @@ pub use ownership::Ownership;
 pub use quorate_crdt::check_import as check_crdt_import;
 pub use quorate_proto::v1::KeyspaceMode;
 pub use record::Record;
-pub use response::{CommandResponse, Rejection, SessionLimitExceeded, TxnResponse, WriteResult};
+pub use response::{
+    CommandResponse, EtcdResponse, Rejection, SessionLimitExceeded, TxnResponse, WriteResult,
+};
 pub use row_kind::{inherited_rows, meta::Seal, row_destination, session::ResponseSummary};
 pub use rows::{MemoryRows, RowTransaction, RowView};
 pub use session_id::{CreationBounds, SessionId, SessionIdGenerator, WriteKey};

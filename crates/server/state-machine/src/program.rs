@@ -201,6 +201,7 @@ impl<S: RowSource> Evaluator<'_, S> {
             log_time,
             expiry,
             lease,
+            overwrites: 0,
             value,
         });
         let create_revision = if change.record.is_some() { create_revision } else { 0 };
@@ -244,7 +245,7 @@ impl<S: RowSource> Evaluator<'_, S> {
 
 /// Returns the result of an operation that leaves a present key unchanged.
 fn read_result(operation: &BatchOperation, record: &Record) -> BatchResult {
-    let Record { revision, create_revision, log_time, expiry, lease, value } = record.clone();
+    let Record { revision, create_revision, log_time, expiry, lease, value, .. } = record.clone();
     let result =
         BatchResult { found: true, revision, create_revision, log_time, ..BatchResult::default() };
     if matches!(operation.action, Some(Action::Get(_))) {

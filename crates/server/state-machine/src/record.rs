@@ -5,12 +5,13 @@
 //! | bytes | field |
 //! |---|---|
 //! | 1 | format = 1 |
-//! | 1 | flags: bit 0 = an expiry follows; bit 1 = a lease follows; the others are 0 |
+//! | 1 | flags: bits 0, 1 and 2 select the optional fields; the others are 0 |
 //! | 8 | create revision |
 //! | 8 | revision |
 //! | 8 | log time |
 //! | 8 | expiry in Unix milliseconds, only with flag bit 0 |
 //! | 8 | lease id, only with flag bit 1 |
+//! | 8 | overwrites, only with flag bit 2; never 0 |
 //! | rest | the value |
 //!
 //! A row that fails to decode is treated as corrupt even if its storage checksum is valid.
@@ -23,6 +24,7 @@ use super::{codec::RowReader, error::DecodeError};
 const FORMAT: u8 = 1;
 const FLAG_EXPIRY: u8 = 1;
 const FLAG_LEASE: u8 = 2;
+const FLAG_OVERWRITES: u8 = 4;
 const HEADER_BYTES: usize = 26;
 
 /// A key's current value and its revisions.
@@ -39,6 +41,8 @@ pub struct Record {
     pub expiry: Option<u64>,
     /// The lease whose end deletes the key, if any.
     pub lease: Option<u64>,
+    /// The number of writes since the key was created. Only etcd keyspaces count them.
+    pub overwrites: u64,
     /// The value.
     pub value: Bytes,
 }
@@ -53,29 +57,31 @@ impl Record {
     }
 
     pub(crate) fn encoded_len(&self) -> usize {
-        let optional = usize::from(self.expiry.is_some()) + usize::from(self.lease.is_some());
-        HEADER_BYTES + 8 * optional + self.value.len()
+        HEADER_BYTES + 8 * self.optional_fields().count() + self.value.len()
+    }
+
+    /// The flag and the value of each optional field that is present.
+    fn optional_fields(&self) -> impl Iterator<Item = (u8, u64)> {
+        let overwrites = (self.overwrites != 0).then_some(self.overwrites);
+        [(FLAG_EXPIRY, self.expiry), (FLAG_LEASE, self.lease), (FLAG_OVERWRITES, overwrites)]
+            .into_iter()
+            .filter_map(|(flag, field)| Some((flag, field?)))
     }
 
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         out.push(FORMAT);
-        out.push(self.expiry.map_or(0, |_| FLAG_EXPIRY) | self.lease.map_or(0, |_| FLAG_LEASE));
+        out.push(self.optional_fields().fold(0, |flags, (flag, _)| flags | flag));
         out.extend_from_slice(&self.create_revision.to_le_bytes());
         out.extend_from_slice(&self.revision.to_le_bytes());
         out.extend_from_slice(&self.log_time.to_le_bytes());
-        if let Some(expiry) = self.expiry {
-            out.extend_from_slice(&expiry.to_le_bytes());
-        }
-        if let Some(lease) = self.lease {
-            out.extend_from_slice(&lease.to_le_bytes());
-        }
+        self.optional_fields().for_each(|(_, field)| out.extend_from_slice(&field.to_le_bytes()));
         out.extend_from_slice(&self.value);
     }
 
     /// Converts the record of `key` to its form in the API.
     #[must_use]
     pub fn into_row(self, key: Bytes) -> ScanRow {
-        let Self { create_revision, revision, log_time, expiry, lease, value } = self;
+        let Self { create_revision, revision, log_time, expiry, lease, value, .. } = self;
         let (expires_at_ms, lease_id) = (expiry.unwrap_or(0), lease.unwrap_or(0));
         ScanRow { key, value, revision, create_revision, log_time, expires_at_ms, lease_id }
     }
@@ -90,7 +96,7 @@ impl Record {
             return Err(reader.damaged("its format is not 1"));
         }
         let flags = reader.u8()?;
-        if flags & !(FLAG_EXPIRY | FLAG_LEASE) != 0 {
+        if flags & !(FLAG_EXPIRY | FLAG_LEASE | FLAG_OVERWRITES) != 0 {
             return Err(reader.damaged("it has unknown flags"));
         }
         let create_revision = reader.u64()?;
@@ -101,7 +107,12 @@ impl Record {
         let log_time = reader.u64()?;
         let expiry = if flags & FLAG_EXPIRY != 0 { Some(reader.u64()?) } else { None };
         let lease = if flags & FLAG_LEASE != 0 { Some(reader.u64()?) } else { None };
-        Ok(Self { create_revision, revision, log_time, expiry, lease, value: reader.rest() })
+        let overwrites = if flags & FLAG_OVERWRITES != 0 { Some(reader.u64()?) } else { None };
+        if overwrites == Some(0) {
+            return Err(reader.damaged("it stores 0 overwrites"));
+        }
+        let (overwrites, value) = (overwrites.unwrap_or(0), reader.rest());
+        Ok(Self { create_revision, revision, log_time, expiry, lease, overwrites, value })
     }
 }
 
@@ -116,17 +127,20 @@ mod tests {
             1..u64::MAX / 2,
             0..u64::MAX / 2,
             any::<u64>(),
-            any::<[Option<u64>; 2]>(),
+            any::<[Option<u64>; 3]>(),
             any::<Vec<u8>>(),
         )
-            .prop_map(|(create_revision, more, log_time, [expiry, lease], value)| Record {
-                create_revision,
-                revision: create_revision + more,
-                log_time,
-                expiry,
-                lease,
-                value: Bytes::from(value),
-            })
+            .prop_map(
+                |(create_revision, more, log_time, [expiry, lease, overwrites], value)| Record {
+                    create_revision,
+                    revision: create_revision + more,
+                    log_time,
+                    expiry,
+                    lease,
+                    overwrites: overwrites.unwrap_or(0),
+                    value: Bytes::from(value),
+                },
+            )
     }
 
     proptest! {
@@ -152,6 +166,7 @@ mod tests {
             log_time: 7,
             expiry: None,
             lease: None,
+            overwrites: 0,
             value: Bytes::from_static(b"v"),
         };
         assert_eq!(
@@ -170,7 +185,10 @@ mod tests {
                 "76"
             )
         );
-        for record in [record, with_expiry] {
+        let overwritten = Record { lease: Some(3), overwrites: 4, ..record.clone() };
+        let bytes = hex::encode(overwritten.encode());
+        assert_eq!((&bytes[..4], &bytes[52..]), ("0106", "0300000000000000040000000000000076"));
+        for record in [record, with_expiry, overwritten] {
             assert_eq!(Record::decode(record.encode().into()), Ok(record));
         }
     }
@@ -183,6 +201,7 @@ mod tests {
             log_time: 7,
             expiry: None,
             lease: None,
+            overwrites: 0,
             value: Bytes::new(),
         }
         .encode();

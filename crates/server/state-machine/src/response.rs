@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use quorate_proto::etcd::EtcdError;
+use quorate_proto::etcdserverpb;
 use quorate_proto::raft::v1::{ProgramOutcome, ProgramRefusal};
 use quorate_proto::v1::{KeyspaceMode, Outcome, Reason, SessionTokenPart};
 
@@ -44,6 +46,8 @@ pub enum CommandResponse {
     },
     /// The command of a CRDT shard was applied.
     Crdt(quorate_crdt::Applied),
+    /// The write through the etcd API was applied, or refused without effect.
+    Etcd(EtcdResponse),
     /// The cancelled sequence was not applied and never will be.
     Cancelled,
     /// The command was rejected and changed nothing.
@@ -92,6 +96,12 @@ pub struct TxnResponse {
 }
 
 impl Eq for TxnResponse {}
+
+/// The result of a write through the etcd API. That of a compaction has no responses.
+#[derive(Clone, Debug, PartialEq)]
+pub struct EtcdResponse(pub Result<Box<etcdserverpb::TxnResponse>, EtcdError>);
+
+impl Eq for EtcdResponse {}
 
 /// The session limit that a write exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

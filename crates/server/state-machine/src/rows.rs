@@ -1,6 +1,7 @@
 //! The state machine's interface to storage, and an in-memory implementation for tests.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -118,6 +119,79 @@ impl RowTransaction for Transaction<'_> {
 
     fn delete_known(&mut self, key: &RowKey, row: Bytes) {
         Transaction::delete_known(self, key, row);
+    }
+}
+
+/// The rows of the entry that is being applied, including its own writes so far.
+pub(crate) struct TransactionView<'v, 'r, R>(pub &'v RefCell<&'r mut R>);
+
+impl<R> Clone for TransactionView<'_, '_, R> {
+    fn clone(&self) -> Self {
+        Self(self.0)
+    }
+}
+
+impl<'v, 'r, R: RowTransaction> RowView for TransactionView<'v, 'r, R> {
+    type Range = TransactionRange<'v, 'r, R>;
+
+    fn row(&self, key: &RowKey) -> Result<Option<Bytes>, StorageError> {
+        self.0.borrow_mut().get(key)
+    }
+
+    fn range(
+        &self,
+        kind: RowKind,
+        keyspace: u32,
+        start: &[u8],
+        end: &[u8],
+        reverse: bool,
+    ) -> Self::Range {
+        let rest = Some(scan_range(kind, keyspace, start, end));
+        TransactionRange { rows: self.clone(), rest, reverse, page: VecDeque::new() }
+    }
+}
+
+/// Reads a range in pages, because a transaction's scan cannot be suspended.
+pub(crate) struct TransactionRange<'v, 'r, R> {
+    rows: TransactionView<'v, 'r, R>,
+    rest: Option<ScanRange>,
+    reverse: bool,
+    page: VecDeque<(RowKey, Bytes)>,
+}
+
+impl<R: RowTransaction> TransactionRange<'_, '_, R> {
+    const PAGE_ROWS: usize = 64;
+    const PAGE_BYTES: usize = 128 << 10;
+
+    fn read_page(&mut self, range: &ScanRange) -> Result<(), StorageError> {
+        let (end, mut bytes) = (range.end.as_deref().unwrap_or_default(), 0);
+        let mut visit = |key: &RowKey, row: Bytes| {
+            bytes += row.len();
+            self.page.push_back((key.clone(), row));
+            if self.page.len() < Self::PAGE_ROWS && bytes < Self::PAGE_BYTES {
+                return ControlFlow::Continue(());
+            }
+            self.rest = Some(match self.reverse {
+                true => ScanRange { end: Some(Bytes::copy_from_slice(key.key())), ..range.clone() },
+                false => ScanRange { start: [key.key(), &[0]].concat().into(), ..range.clone() },
+            });
+            ControlFlow::Break(())
+        };
+        let mut rows = self.rows.0.borrow_mut();
+        rows.scan(range.kind, range.keyspace, &range.start, end, self.reverse, &mut visit)
+    }
+}
+
+impl<R: RowTransaction> Iterator for TransactionRange<'_, '_, R> {
+    type Item = Result<(RowKey, Bytes), StorageError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if let Some(range) = self.rest.take_if(|_| self.page.is_empty())
+            && let Err(error) = self.read_page(&range)
+        {
+            return Some(Err(error));
+        }
+        self.page.pop_front().map(Ok)
     }
 }
 

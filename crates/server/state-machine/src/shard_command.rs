@@ -4,6 +4,7 @@
 //! session's limits, the mode, and last the shard's intents. All checks precede the first change.
 
 mod crdt;
+mod etcd;
 mod import;
 mod leases;
 mod tick;

@@ -45,6 +45,8 @@ pub enum ActionSummary {
     Tick,
     /// Writes the rows of a restore or a mirror.
     Import,
+    /// A write through the etcd API.
+    Etcd,
     /// A command of a CRDT shard, by name.
     Crdt(&'static str),
 }
@@ -93,6 +95,7 @@ impl CommandSummary {
             Some(Action::Lease(_)) => ActionSummary::Lease,
             Some(Action::Tick(_)) => ActionSummary::Tick,
             Some(Action::Import(_)) => ActionSummary::Import,
+            Some(Action::Etcd(_)) => ActionSummary::Etcd,
             Some(Action::Crdt(crdt)) => {
                 let command = quorate_crdt::Command::from_proto(crdt);
                 ActionSummary::Crdt(command.map_or("malformed", |it| it.name()))

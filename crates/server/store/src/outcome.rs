@@ -32,11 +32,14 @@ impl OutcomeScope {
     pub fn of_method(method: Method) -> Self {
         match method.class() {
             _ if matches!(method, Method::RevokeLease | Method::ReleaseLock) => Self::Repeatable,
+            _ if method == Method::EtcdLeaseRevoke => Self::Repeatable,
             _ if matches!(method, Method::Hold | Method::Import | Method::RecordMirror) => {
                 Self::Repeatable
             }
             // These writes never have a session.
-            MethodClass::KeyWrite if matches!(method.service(), "Crdt" | "Leases") => Self::Write,
+            MethodClass::KeyWrite if matches!(method.service(), "Crdt" | "Leases" | "Etcd") => {
+                Self::Write
+            }
             MethodClass::KeyWrite | MethodClass::Multiplexed => Self::Attempt,
             MethodClass::KeyRead | MethodClass::LongPoll | MethodClass::Idempotent => Self::Read,
             MethodClass::MetaWrite => Self::Write,

@@ -39,6 +39,9 @@ const LEFT_GROUP: &str = "this node's replica has left the group";
 /// How long a read replica tries to catch up before it forwards a read.
 const READER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The staleness at which a watch exchanges its replica for another.
+const WATCHED_AGE_MAX: Duration = Duration::from_secs(3);
+
 /// Whether the local replica can serve a read.
 pub enum ReadRoute {
     /// It has applied everything that the level requires.
@@ -318,6 +321,18 @@ async fn wait_for_read_index(
     context.record_stage("applied");
     node_ctx.admission.reads.observe(started.elapsed());
     Ok(())
+}
+
+/// Returns whether a replica is recent enough to serve watches, or becomes so by `deadline`.
+pub async fn is_current(node_ctx: &NodeContext, shard: &Shard, deadline: Instant) -> bool {
+    let age_max = WATCHED_AGE_MAX.max(node_ctx.config.election_max * 2);
+    if let Some((_, index)) = shard.age().filter(|(age, _)| *age <= age_max)
+        && timeout_at(deadline, shard.applied_index.wait(index)).await.is_ok()
+    {
+        return true;
+    }
+    // A sole voter is always current, but publishes no age while it is idle.
+    shard.leadership().is_leader && shard.members().voters().count() == 1
 }
 
 /// An upper bound on the staleness of the applied state, if known.

@@ -13,7 +13,7 @@ use quorate_state_machine::{ApplyError, LogTime};
 use quorate_store::context::RequestContext;
 use quorate_store::cut;
 use quorate_store::node_context::NodeContext;
-use quorate_store::read::{damaged_failure, from_disk, storage_failure};
+use quorate_store::read::{damaged_failure, from_disk, is_current, storage_failure};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
@@ -22,8 +22,6 @@ use crate::page::{Event, PAGE_BYTES_MAX, PAGE_BYTES_MIN, Page, Position};
 
 /// How long a read waits for a change.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The staleness at which a replica is exchanged for another.
-const AGE_MAX: Duration = Duration::from_secs(3);
 /// How many bytes of other keys' changes one read passes over.
 const SKIPPED_BYTES_MAX: usize = 1 << 20;
 
@@ -74,14 +72,7 @@ impl LocalReplicas {
         let shard = self.node_ctx.engine.shards().get(GroupId(id));
         let shard = shard.filter(|it| it.is_serving() && !it.leadership().is_outside_group());
         let shard = shard.ok_or_else(|| unavailable(id, "has no serving replica on this node"))?;
-        let age_max = AGE_MAX.max(self.node_ctx.config.election_max * 2);
-        if let Some((_, index)) = shard.age().filter(|(age, _)| *age <= age_max)
-            && timeout_at(deadline, shard.applied_index.wait(index)).await.is_ok()
-        {
-            return Ok(shard);
-        }
-        // A sole voter is always current, but publishes no age while it is idle.
-        if shard.leadership().is_leader && shard.members().voters().count() == 1 {
+        if is_current(&self.node_ctx, &shard, deadline).await {
             return Ok(shard);
         }
         Err(unavailable(id, "has a stale replica on this node"))

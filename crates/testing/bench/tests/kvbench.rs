@@ -367,6 +367,24 @@ fn watches_and_leases_are_measured() {
 
 #[test]
 #[ignore = "full tier"]
+fn the_etcd_api_is_compared_with_etcd() {
+    if !needs::met("the_etcd_api_is_compared_with_etcd", Need::Etcd) {
+        return;
+    }
+    let directory = directory();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+    command.args(["etcd", "--rounds=1", "--clients=4", "--keys=1200", "--kills=1"]);
+    command.args(["--duration=600ms", "-ojson"]);
+    command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
+    let report = json(&command.output().unwrap());
+    let rows = report["rows"].as_array().unwrap();
+    assert_eq!(rows.len(), 21, "{report}");
+    assert!(rows.iter().all(|row| row["median"].as_f64().unwrap() > 0.0), "{report}");
+    assert_nothing_is_left(directory.path());
+}
+
+#[test]
+#[ignore = "full tier"]
 fn crdt_updates_are_compared_with_puts() {
     let directory = directory();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));

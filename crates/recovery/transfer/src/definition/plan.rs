@@ -71,6 +71,7 @@ impl Planner<'_> {
             partitions: wanted.partitions,
             settings: wanted.settings,
             crdt_type: wanted.crdt_type,
+            etcd: wanted.etcd,
             dry_run: self.options.dry_run,
             ..Default::default()
         };
@@ -159,11 +160,13 @@ fn check_compatible(
 ) -> Result<()> {
     let is_list = |it: &MapKeyspace| it.partitioner() == Partitioner::List;
     if (existing.crdt_type, existing.lanes) == (wanted.crdt_type, wanted.lanes)
+        && (existing.etcd || !wanted.etcd)
         && (keep_settings || !is_list(existing) || is_list(wanted))
     {
         return Ok(());
     }
     let [ours, theirs] = [existing, wanted].map(|it| match it.lanes {
+        0 if it.etcd => "an etcd keyspace".to_owned(),
         0 if it.is_crdt() => format!("a CRDT keyspace of type {}", it.crdt_type().name()),
         0 => format!("a {} keyspace", it.partitioner().name()),
         lanes => format!("a round-robin keyspace with --lanes {lanes}"),

@@ -8,6 +8,10 @@ use quorate_state_machine::LogTime;
 /// and a shard that has become idle is rarely woken.
 const GRACE_MAX: Duration = Duration::from_secs(60);
 
+/// Changes that etcd clients have compacted are kept to this age, so that a compaction at the
+/// current revision does not end the watches that are just behind it.
+const RELEASED_AGE: Duration = Duration::from_secs(10);
+
 /// A history over its size limit is trimmed to this fraction below it.
 const HEADROOM_DIVISOR: u64 = 16;
 
@@ -28,6 +32,8 @@ pub(super) struct Retained {
 /// How much history a shard may keep.
 pub(super) struct Limits {
     pub age: Duration,
+    /// etcd clients have compacted the changes up to this time.
+    pub released: LogTime,
     /// The time of the oldest hold. Later changes are kept at any age, but only within `bytes`.
     pub held_after: Option<LogTime>,
     pub bytes: u64,
@@ -44,8 +50,10 @@ impl Limits {
     /// Returns the trim that is due, if any.
     pub fn trim(&self, retained: &Retained, now_ms: u64) -> Option<Trim> {
         let Retained { oldest, readable_after, resolved, bytes } = *retained;
+        let ago =
+            |age: Duration| LogTime::from_millis(now_ms.saturating_sub(age.as_millis() as u64));
         let cutoff = |age: Duration| {
-            let time = LogTime::from_millis(now_ms.saturating_sub(age.as_millis() as u64));
+            let time = ago(age).max(self.released.min(ago(RELEASED_AGE)));
             self.held_after.map_or(time, |held| held.min(time))
         };
         let target = self.bytes - self.bytes / HEADROOM_DIVISOR;
@@ -82,7 +90,12 @@ impl Window {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits { age: Duration::from_secs(10), held_after: None, bytes: 1_600 };
+    const LIMITS: Limits = Limits {
+        age: Duration::from_secs(10),
+        released: LogTime(0),
+        held_after: None,
+        bytes: 1_600,
+    };
 
     fn at(seconds: u64) -> LogTime {
         LogTime::from_millis(seconds * 1_000)
@@ -115,6 +128,21 @@ mod tests {
         assert_eq!(trim(99, 1_601), Some((at(99), 101)));
         assert_eq!(trim(100, 1_600), Some((at(100), 0)));
         assert_eq!(trim(499, 1_600), Some((at(490), 0)));
+    }
+
+    #[test]
+    fn a_compaction_shortens_the_retention_but_not_a_hold() {
+        let limits = |held_after| Limits {
+            age: Duration::from_secs(3_600),
+            released: at(104),
+            held_after,
+            ..LIMITS
+        };
+        let up_to = |held, now_ms| limits(held).trim(&retained(1_600), now_ms).map(|it| it.up_to);
+        assert_eq!(up_to(None, 109_999), None);
+        assert_eq!(up_to(None, 112_000), Some(at(102)));
+        assert_eq!(up_to(None, 500_000), Some(at(104)));
+        assert_eq!(up_to(Some(at(99)), 500_000), None);
     }
 
     #[test]

@@ -101,7 +101,7 @@ impl RequestBody {
         budget: Arc<BodyBudget>,
         from_peer: bool,
     ) -> Self {
-        let deadline = Some(Instant::now() + budget.timeouts.request);
+        let deadline = (!call.starts_idle).then(|| Instant::now() + budget.timeouts.request);
         let (reservation, framing) = (Reservation::new(budget), Framing::default());
         Self {
             body: DrainOnDrop::new(body, from_peer && !call.streams),
@@ -158,8 +158,11 @@ impl RequestBody {
 
     /// Stores a received frame and updates the framing and the deadline.
     fn received(&mut self, frame: Frame<Bytes>) {
-        if let Some(data) = frame.data_ref() {
-            self.framing.advance(data);
+        match frame.data_ref() {
+            Some(data) if self.call.is_framed => self.framing.advance(data),
+            // Its reader limits the size of an incomplete message.
+            Some(_) => self.framing.ended = true,
+            None => {}
         }
         if self.call.streams {
             if self.framing.ended {

@@ -20,7 +20,7 @@ use super::{BodyBudget, RequestInfo, Reservation};
 const CHUNK_BYTES: usize = 16 << 10;
 /// Maximum size of a message's last chunk. No timeout applies after that chunk, so it is copied to
 /// keep a stalled client from pinning the whole message in memory.
-const TAIL_BYTES: usize = 1 << 10;
+pub(super) const TAIL_BYTES: usize = 1 << 10;
 
 /// A response body that is charged to the budget until it has been sent.
 pub(crate) struct ResponseBody<B> {
@@ -63,6 +63,13 @@ impl<B> ResponseBody<B> {
             Some(_) => {}
         }
         Frame::data(if self.rest.is_empty() { Bytes::copy_from_slice(&chunk) } else { chunk })
+    }
+}
+
+/// With HTTP/1.1, the next request has the same task and must not inherit the wait.
+impl<B> Drop for ResponseBody<B> {
+    fn drop(&mut self) {
+        let _ = WAIT.try_with(|wait| wait.set(None));
     }
 }
 

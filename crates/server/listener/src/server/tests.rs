@@ -3,10 +3,13 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::StreamExt;
 use hyper_util::rt::TokioExecutor;
+use hyper_util::rt::TokioIo;
 use quorate_proto::v1::{Failure, Outcome};
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;

@@ -3,7 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_listener::{ConnectionAcceptor, HEALTH_SERVICES, Services, serve_clients, serve_peers};
+use futures::future::join_all;
+use quorate_config::EtcdEndpoint;
+use quorate_etcd::{EtcdApi, EtcdShards};
+use quorate_listener::{
+    ConnectionAcceptor, EtcdRoutes, HEALTH_SERVICES, Services, serve_clients, serve_etcd,
+    serve_peers,
+};
 use quorate_process::Fatal;
 use quorate_service::auth::AuthService;
 use quorate_service::backup::BackupService;
@@ -26,8 +32,8 @@ use crate::metrics::http;
 use crate::security;
 
 impl Node {
-    /// Starts the listeners, which respond with `STARTING` until the node is ready. Returns the
-    /// client listener's task, which finishes after its last connection.
+    /// Starts the listeners, which respond with `STARTING` until the node is ready. Returns a task
+    /// that finishes after the last connection of a client.
     pub(super) async fn listen(&self, hangup: Signal) -> Result<JoinHandle<()>, Fatal> {
         let config = &self.config;
         let clients = bind(config.listen, "--listen").await?;
@@ -37,6 +43,10 @@ impl Node {
             reporter.set_service_status(name, status).await;
         }
         let services = self.services(reporter.clone());
+        let mut etcd = Vec::new();
+        for endpoint in &config.etcd_listen {
+            etcd.push(self.listen_for_etcd(endpoint, services.etcd.clone()).await?);
+        }
         let bodies = self.bodies.clone();
         let is_shared = config.shares_listener() && !self.has_secret;
         if let Some(address) = config.peer_listen.filter(|_| !is_shared) {
@@ -75,12 +85,34 @@ impl Node {
         };
         let clients = tokio::spawn(async move {
             serve_clients(clients, acceptor, services, &config, bodies, metrics, stop).await;
+            join_all(etcd).await;
         });
         let config = &self.config;
         let (node, listen) = (config.node_id.0, config.listen);
         let peers = config.peer_listen.map(tracing::field::display);
         info!(node, %listen, peers, "node: listening");
         Ok(clients)
+    }
+
+    async fn listen_for_etcd(
+        &self,
+        EtcdEndpoint { address, keyspace }: &EtcdEndpoint<SocketAddr>,
+        shards: EtcdShards,
+    ) -> Result<JoinHandle<()>, Fatal> {
+        let listener = bind(*address, "--etcd-listen").await?;
+        let (cell, config) = (self.cell.clone(), self.config.clone());
+        let middleware = Middleware::new(cell.clone(), self.metrics.service.clone());
+        let (leases, metrics) = (self.leases.clone(), self.metrics.etcd.clone());
+        let api = EtcdApi::new(keyspace, middleware, shards, leases, metrics);
+        let acceptor =
+            ConnectionAcceptor::for_clients(self.tls.for_clients().with_http1(), cell.clone());
+        let routes = EtcdRoutes { api, cell, config: config.clone() };
+        let (bodies, metrics, stop) =
+            (self.bodies.clone(), self.metrics.listener(), self.stop.clone());
+        info!(%address, keyspace, "etcd API: listening");
+        Ok(tokio::spawn(async move {
+            serve_etcd(listener, acceptor, routes, &config, bodies, metrics, stop).await;
+        }))
     }
 
     fn services(&self, health: HealthReporter) -> Services {
@@ -126,6 +158,7 @@ impl Node {
             changes: self.watches.clone(),
             lease_shards: self.leases.clone(),
             eventual: self.eventual.clone(),
+            etcd: EtcdShards::new(self.cell.clone()),
             health,
         }
     }

@@ -25,7 +25,8 @@ pub struct EntryLine {
     /// The command's sequence number in that session.
     pub sequence: Option<u64>,
     /// The operation: `put`, `delete`, `increment`, `check`, `get`, `append`, `batch`, `cancel`,
-    /// `seal`, `change_map`, `txn`, `prepare`, `decide`, `resolve` or `tick`.
+    /// `seal`, `change_map`, `txn`, `prepare`, `decide`, `resolve`, `lease`, `tick`, `import`,
+    /// `etcd`, or the name of a CRDT command.
     pub operation: Option<&'static str>,
     /// The number of operations on keys; 0 if there are none.
     pub operations: u64,
@@ -101,6 +102,7 @@ impl EntryLine {
             ActionSummary::Lease => "lease",
             ActionSummary::Tick => "tick",
             ActionSummary::Import => "import",
+            ActionSummary::Etcd => "etcd",
             ActionSummary::Crdt(name) => name,
             ActionSummary::Write(operations) => {
                 self.operations = operations.len() as u64;

@@ -137,6 +137,7 @@ impl Recovery {
                     log_time: 1,
                     expiry: None,
                     lease: None,
+                    overwrites: 0,
                     value,
                 };
                 rows.put(&RowKey::new(RowKind::User, 0, AUTH_KEY.as_bytes()), record.encode())?;

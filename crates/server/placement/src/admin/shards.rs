@@ -241,6 +241,12 @@ fn find<'a>(map: &'a ClusterMap, field: &str, id: u64) -> Result<&'a MapShard, F
             "shard {id} is in a CRDT keyspace, whose shards neither split nor merge; choose their \
              number with `kvctl keyspace create --shards`"
         )),
+        (Some(shard), _) if map.keyspace(shard.keyspace).is_some_and(|it| it.etcd) => {
+            refused(format!(
+                "shard {id} is in an etcd keyspace, which has one shard; spread the load over \
+                 several keyspaces"
+            ))
+        }
         (Some(shard), _) if is_in_use(map, shard) => Ok(shard),
         (Some(_), _) => {
             refused(format!("shard {id} is being created or dropped; see `kvctl keyspaces`"))

@@ -1,6 +1,7 @@
 //! Creates keyspaces and their shards.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate_proto::hash::even_range;
 use quorate_proto::keyspace::list_value_span;
@@ -20,6 +21,10 @@ use crate::{check_satisfiable, journals, place_new_shards};
 /// The default number of hash shards, and of lanes.
 const SHARDS_DEFAULT: u32 = 4;
 
+/// The default change history of an etcd keyspace. Kubernetes compacts it after 5 to 10 minutes.
+const ETCD_RETENTION: Duration = Duration::from_secs(60 * 60);
+const ETCD_RETENTION_BYTES: u64 = 1 << 30;
+
 /// Adds a keyspace, with its shards in the CREATING state.
 pub(crate) fn create(
     map: &mut ClusterMap,
@@ -34,10 +39,16 @@ pub(crate) fn create(
     map.next_keyspace_id = id + 1;
     put(map, keyspace);
     let per_range = match request.shards {
-        0 if partitioner == Partitioner::Hash => SHARDS_DEFAULT,
+        0 if partitioner == Partitioner::Hash && !request.etcd => SHARDS_DEFAULT,
         shards => shards.max(1),
     };
     add_shards(map, reports, id, &ranges, per_range.into())?;
+    if request.etcd {
+        return Ok(format!(
+            "keyspace {name} is created for the etcd API; nodes serve it with --etcd-listen \
+             IP:PORT={name}"
+        ));
+    }
     let shards = shard_count(map.shards_in(id).len());
     Ok(format!("keyspace {name} is created with {} partitioning and {shards}", partitioner.name()))
 }
@@ -53,7 +64,7 @@ fn define(id: u32, request: &CreateKeyspaceRequest) -> Result<MapKeyspace, Failu
     let mut partitions = request.partitions.clone();
     partitions.sort_by(|a, b| a.name.cmp(&b.name));
     partitions.iter_mut().for_each(|partition| partition.values.sort());
-    let keyspace = MapKeyspace {
+    let mut keyspace = MapKeyspace {
         id,
         name: request.name.clone(),
         partitioner: partitioner.into(),
@@ -61,8 +72,22 @@ fn define(id: u32, request: &CreateKeyspaceRequest) -> Result<MapKeyspace, Failu
         partitions,
         settings: request.settings.clone(),
         crdt_type: request.crdt_type,
+        etcd: request.etcd,
         ..MapKeyspace::default()
     };
+    if request.etcd {
+        require!(
+            request.shards <= 1,
+            "shards",
+            "an etcd keyspace has one shard, because its clients expect one sequence of revisions; \
+             omit --shards, and create several keyspaces to spread the load"
+        );
+        let settings = keyspace.settings.get_or_insert_default();
+        settings.retention = settings.retention.or(ETCD_RETENTION.try_into().ok());
+        if settings.retention_bytes == 0 {
+            settings.retention_bytes = ETCD_RETENTION_BYTES;
+        }
+    }
     validate::keyspace(&keyspace)?;
     Ok(keyspace)
 }

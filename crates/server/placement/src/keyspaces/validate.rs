@@ -62,6 +62,7 @@ pub(super) fn keyspace_name(name: &str) -> Result<(), Failure> {
 
 /// Checks the settings and partitions that a keyspace would have after a request.
 pub(super) fn keyspace(keyspace: &MapKeyspace) -> Result<(), Failure> {
+    etcd(keyspace)?;
     crdt(keyspace)?;
     acknowledgement(keyspace.settings())?;
     default_read(keyspace.settings())?;
@@ -106,6 +107,25 @@ pub(super) fn partitions(partitions: &[ListPartition]) -> Result<(), Failure> {
                 quoted(value)
             );
         }
+    }
+    Ok(())
+}
+
+/// Rejects the options that an etcd keyspace cannot have.
+fn etcd(keyspace: &MapKeyspace) -> Result<(), Failure> {
+    let settings = keyspace.settings();
+    for (field, option, is_set) in [
+        ("crdt_type", "--type", keyspace.crdt_type != 0),
+        ("partitioner", "--partition", keyspace.partitioner() != Partitioner::Hash),
+        ("ack", "--ack all", settings.ack() == AckLevel::All),
+        ("retention", "--retention 0", settings.history_retention().is_none()),
+    ] {
+        require!(
+            !keyspace.etcd || !is_set,
+            field,
+            "{option} does not apply to an etcd keyspace, which is one linearizable shard with \
+             quorum writes and a change history"
+        );
     }
     Ok(())
 }

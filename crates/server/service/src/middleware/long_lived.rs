@@ -17,6 +17,7 @@ use quorate_proto::duration::non_negative;
 use quorate_proto::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_store::context::{RequestContext, ResponseStream};
+use quorate_store::node_context::NodeContext;
 use quorate_store::outcome::OutcomeScope;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
@@ -105,6 +106,51 @@ impl Middleware {
         call.context.echo_request_id(response.metadata_mut());
         call.code = Code::Ok as i32;
         Ok(response)
+    }
+
+    /// Admits one of several requests that share a stream. Like a subscription, it is counted,
+    /// timed and audited once `open` has succeeded.
+    ///
+    /// # Errors
+    /// The request was rejected, or `open` failed.
+    pub async fn admit_ongoing<R, T, F>(
+        &self,
+        origin: RequestOrigin<'_>,
+        request: R,
+        open: impl FnOnce(Arc<NodeContext>, RequestContext) -> F,
+    ) -> Result<(T, OngoingPermit<R>), Status>
+    where
+        R: RequestInfo,
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let mut call = self.begin(None, origin, &request);
+        let (node_ctx, _opening) = match self.enter(&mut call, &request) {
+            Ok(entered) => entered,
+            Err(failure) => return Err(call.reject(request, failure).await),
+        };
+        let opened = match open(node_ctx, call.context.clone()).await {
+            Ok(opened) => opened,
+            Err(failure) => return Err(call.fail(failure)),
+        };
+        call.code = Code::Ok as i32;
+        let (access, _quota) = (OngoingAccess::of(&call, request), call.permit.split_quota());
+        Ok((opened, OngoingPermit { access, _quota }))
+    }
+}
+
+/// Holds a long-lived request's place in its principal's quota.
+pub struct OngoingPermit<R> {
+    access: OngoingAccess<R>,
+    _quota: AuthPermit,
+}
+
+impl<R: RequestInfo> OngoingPermit<R> {
+    /// Authorizes a response of `bytes`, and returns the pause that must follow it.
+    ///
+    /// # Errors
+    /// The caller has lost access.
+    pub fn check(&self, bytes: impl FnOnce() -> usize) -> Result<Option<Duration>, Failure> {
+        Ok(self.access.check()?.and_then(|principal| principal.pace(bytes)))
     }
 }
 

@@ -3,7 +3,7 @@
 use quorate_auth::RequiredPermissions;
 use quorate_proto::limits::{REQUEST_BYTES_MAX, TXN_DEPTH_MAX};
 use quorate_proto::method::{Method, MethodRequest};
-use quorate_proto::v1::{Failure, Feature, ReadOptions, Reason};
+use quorate_proto::v1::{Failure, Feature, ReadLevel, ReadOptions, Reason};
 use quorate_store::Store;
 use quorate_store::context::RequestContext;
 use quorate_store::outcome::OutcomeScope;
@@ -35,6 +35,11 @@ pub trait RequestInfo {
 
     /// The permissions that the caller must have.
     fn permissions(&self) -> &dyn RequiredPermissions;
+
+    /// The level at which a unary request is admitted and counted, if it has one.
+    fn level(&self) -> Option<ReadLevel> {
+        None
+    }
 }
 
 impl<R: MethodRequest + RequiredPermissions> RequestInfo for R {

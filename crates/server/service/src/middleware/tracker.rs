@@ -29,14 +29,20 @@ impl RequestTracker {
     #[must_use]
     pub fn of(path: &str, metrics: &Arc<ServiceMetrics>) -> Option<Arc<Self>> {
         let (_, method) = path.strip_prefix("/quorate.v1.")?.split_once('/')?;
-        Some(Arc::new(Self {
+        Some(Self::of_method(Method::named(method), metrics))
+    }
+
+    /// Starts tracking a request of a method, or of an unknown one.
+    #[must_use]
+    pub fn of_method(method: Option<Method>, metrics: &Arc<ServiceMetrics>) -> Arc<Self> {
+        Arc::new(Self {
             metrics: metrics.clone(),
-            method: Method::named(method),
+            method,
             started: Instant::now(),
             code: AtomicI32::new(Code::Cancelled as i32),
             handled: AtomicBool::new(false),
             guard: OnceLock::new(),
-        }))
+        })
     }
 
     /// Leaves the counting to the handler.

@@ -1,12 +1,14 @@
 //! Reads changes in the order of time and key, a page at a time.
 
 use std::cmp::Ordering;
+use std::ops::Range;
 
 use bytes::Bytes;
 use quorate_storage::RowKind;
 
 use super::row::ChangeEvent;
 use super::state::{HistoryError, HistoryState};
+use crate::error::ApplyError;
 use crate::log_time::LogTime;
 use crate::rows::RowView;
 
@@ -88,4 +90,17 @@ pub fn read_changes(
         events.push(event);
     }
     Ok(ChangePage { events, next: last, more: false })
+}
+
+/// Returns the changes with a time in `times`. The caller must check that they are not trimmed.
+pub(crate) fn changes_in<V: RowView>(
+    rows: &V,
+    keyspace: u32,
+    times: Range<u64>,
+) -> impl Iterator<Item = Result<ChangeEvent, ApplyError>> + use<V> {
+    let [start, end] = [times.start, times.end].map(u64::to_be_bytes);
+    rows.range(RowKind::Change, keyspace, &start, &end, false).map(|row| {
+        let (key, row) = row?;
+        Ok(ChangeEvent::decode(&key, row)?)
+    })
 }

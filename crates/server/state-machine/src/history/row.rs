@@ -4,9 +4,10 @@
 //!
 //! | bytes | field of the value |
 //! |---|---|
-//! | 1 | format = 1 |
+//! | 1 | format = 1, or 2 if the position is not 0 |
 //! | 1 | cause: 1 write · 2 TTL · 3 lease |
 //! | var | revision |
+//! | var | position, only in format 2 |
 //! | 8, 8 | [`Links`]: `before` and `skip` |
 //! | var, n | the new record; empty for a deletion |
 //! | rest | the previous record; empty if the key was absent |
@@ -25,9 +26,10 @@ use crate::log_time::LogTime;
 use crate::record::Record;
 
 const FORMAT: u8 = 1;
+const FORMAT_WITH_POSITION: u8 = 2;
 
 /// An upper bound on the fields before the records.
-const HEADER_BYTES_MAX: usize = 32;
+const HEADER_BYTES_MAX: usize = 40;
 
 const _: () = assert!(2 * (VALUE_BYTES_CEILING + 1_024) <= RECORD_BYTES_MAX);
 
@@ -40,6 +42,8 @@ pub struct ChangeEvent {
     pub time: LogTime,
     /// The index of the entry that made the change.
     pub revision: u64,
+    /// In a write through the etcd API, the number of operations that ran before its own.
+    pub position: u64,
     /// What changed the key.
     pub cause: ChangeCause,
     /// The new record; `None` for a deletion.
@@ -61,6 +65,7 @@ pub(super) struct Links {
 pub(crate) struct ChangeRow<R = Record> {
     pub cause: ChangeCause,
     pub revision: u64,
+    pub position: u64,
     pub record: Option<R>,
     pub previous: Option<R>,
 }
@@ -70,8 +75,12 @@ impl ChangeRow<&Record> {
         let records = [self.record, self.previous];
         let [new_bytes, old_bytes] = records.map(|it| it.map_or(0, Record::encoded_len));
         let mut out = Vec::with_capacity(HEADER_BYTES_MAX + new_bytes + old_bytes);
-        out.extend_from_slice(&[FORMAT, self.cause as u8]);
+        let format = if self.position == 0 { FORMAT } else { FORMAT_WITH_POSITION };
+        out.extend_from_slice(&[format, self.cause as u8]);
         put_varint(&mut out, self.revision);
+        if format == FORMAT_WITH_POSITION {
+            put_varint(&mut out, self.position);
+        }
         out.extend_from_slice(&links.before.0.to_le_bytes());
         out.extend_from_slice(&links.skip.0.to_le_bytes());
         put_varint(&mut out, new_bytes as u64);
@@ -83,26 +92,29 @@ impl ChangeRow<&Record> {
 impl ChangeRow {
     pub(super) fn decode(row: Bytes) -> Result<(Self, Links), DecodeError> {
         let mut reader = RowReader::new(row, "a change row");
-        let cause = match reader.array()? {
-            [FORMAT, 1] => ChangeCause::Write,
-            [FORMAT, 2] => ChangeCause::Ttl,
-            [FORMAT, 3] => ChangeCause::Lease,
+        let [format, cause] = reader.array()?;
+        let cause = match (format, cause) {
+            (FORMAT | FORMAT_WITH_POSITION, 1) => ChangeCause::Write,
+            (FORMAT, 2) => ChangeCause::Ttl,
+            (FORMAT, 3) => ChangeCause::Lease,
             _ => return Err(reader.damaged("it has an unknown format or cause")),
         };
         let revision = reader.varint()?;
+        let position = if format == FORMAT_WITH_POSITION { reader.varint()? } else { 0 };
         let links = Links { before: LogTime(reader.u64()?), skip: LogTime(reader.u64()?) };
         let decode = |bytes: Bytes| (!bytes.is_empty()).then(|| Record::decode(bytes)).transpose();
         let (record, previous) = (decode(reader.bytes()?)?, decode(reader.rest())?);
-        Ok((Self { cause, revision, record, previous }, links))
+        Ok((Self { cause, revision, position, record, previous }, links))
     }
 }
 
 impl ChangeEvent {
     pub(super) fn decode(row_key: &RowKey, row: Bytes) -> Result<Self, DecodeError> {
         let (time, key) = split_number(row_key)?;
-        let (ChangeRow { cause, revision, record, previous }, _) = ChangeRow::decode(row)?;
+        let (ChangeRow { cause, revision, position, record, previous }, _) =
+            ChangeRow::decode(row)?;
         let (key, time) = (Bytes::copy_from_slice(key), LogTime(time));
-        Ok(Self { key, time, revision, cause, record, previous })
+        Ok(Self { key, time, revision, position, cause, record, previous })
     }
 }
 

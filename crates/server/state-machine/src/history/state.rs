@@ -4,11 +4,12 @@
 //!
 //! | bytes | field of the value |
 //! |---|---|
-//! | 1 | format = 1 |
+//! | 1 | format = 1, or 2 in an etcd keyspace |
 //! | 1 | 0 stopped · 1 recording |
 //! | 8 | map epoch |
 //! | 8 | compaction point |
 //! | 8 | time of the oldest change, or 0 |
+//! | 8, 8 | only in format 2: the [`RevisionBounds`] |
 
 use std::collections::BTreeMap;
 
@@ -23,6 +24,7 @@ use crate::log_time::LogTime;
 use crate::rows::RowView;
 
 const FORMAT: u8 = 1;
+const FORMAT_WITH_REVISIONS: u8 = 2;
 
 /// The settings and the extent of a shard's change history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,6 +38,17 @@ pub struct HistoryState {
     /// A lower bound on the time of the oldest change row; `None` means that there are no rows.
     /// It is exact except between a split and the next trim.
     pub oldest: Option<LogTime>,
+    /// Present in an etcd keyspace, whose clients address the history by revision.
+    pub revisions: Option<RevisionBounds>,
+}
+
+/// The part of the history that the etcd API can read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RevisionBounds {
+    /// The earliest revision to read at or to watch from. Its changes and all later ones are kept.
+    pub compacted: u64,
+    /// Clients have compacted the changes up to this time, so only holds keep them.
+    pub released: LogTime,
 }
 
 /// Why the history cannot be read.
@@ -70,12 +83,17 @@ impl From<DecodeError> for HistoryError {
 impl HistoryState {
     /// Checks that `rows` has every change after `time`. The state must come from the same pin as
     /// the changes, or a concurrent trim would leave a gap.
-    pub(super) fn check_covers(rows: &impl RowView, time: LogTime) -> Result<(), HistoryError> {
-        match Self::decode(rows.row(&Self::key())?)? {
+    pub(crate) fn check_covers(rows: &impl RowView, time: LogTime) -> Result<(), HistoryError> {
+        match Self::read(rows)? {
             Self { recording: false, .. } => Err(HistoryError::NotRecording),
             Self { compacted: point, .. } if time < point => Err(HistoryError::Compacted { point }),
             _ => Ok(()),
         }
+    }
+
+    /// Reads the state from `rows`.
+    pub(crate) fn read(rows: &impl RowView) -> Result<Self, ApplyError> {
+        Ok(Self::decode(rows.row(&Self::key())?)?)
     }
 
     /// Returns the row that a child inherits. It records only if all parents did, because it would
@@ -99,6 +117,7 @@ impl HistoryState {
             map_epoch: self.map_epoch.max(other.map_epoch),
             compacted: choose(self.compacted, other.compacted),
             oldest: self.oldest.into_iter().chain(other.oldest).min(),
+            revisions: self.revisions.max(other.revisions),
         }
     }
 
@@ -108,19 +127,33 @@ impl HistoryState {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let numbers = [self.map_epoch, self.compacted.0, self.oldest.unwrap_or_default().0];
-        let numbers = numbers.into_iter().flat_map(u64::to_le_bytes);
-        [FORMAT, u8::from(self.recording)].into_iter().chain(numbers).collect()
+        let bounds = self.revisions.into_iter().flat_map(|it| [it.compacted, it.released.0]);
+        let numbers = numbers.into_iter().chain(bounds).flat_map(u64::to_le_bytes);
+        let format = if self.revisions.is_some() { FORMAT_WITH_REVISIONS } else { FORMAT };
+        [format, u8::from(self.recording)].into_iter().chain(numbers).collect()
     }
 
     /// Decodes the row, which a shard lacks until its first settings.
     pub(crate) fn decode(row: Option<Bytes>) -> Result<Self, DecodeError> {
         let Some(row) = row else { return Ok(Self::default()) };
         let mut reader = RowReader::new(row, "the state of the change history");
-        let [FORMAT, mode @ (0 | 1)] = reader.array()? else {
+        let [format @ (FORMAT | FORMAT_WITH_REVISIONS), mode @ (0 | 1)] = reader.array()? else {
             return Err(reader.damaged("it has an unknown format or mode"));
         };
         let (map_epoch, compacted) = (reader.u64()?, LogTime(reader.u64()?));
         let oldest = Some(LogTime(reader.u64()?)).filter(|time| time.0 != 0);
-        reader.end().map(|()| Self { recording: mode == 1, map_epoch, compacted, oldest })
+        let revisions = match format {
+            FORMAT => None,
+            _ => {
+                Some(RevisionBounds { compacted: reader.u64()?, released: LogTime(reader.u64()?) })
+            }
+        };
+        reader.end().map(|()| Self {
+            recording: mode == 1,
+            map_epoch,
+            compacted,
+            oldest,
+            revisions,
+        })
     }
 }

@@ -9,7 +9,7 @@ use quorate_proto::raft::v1::{HistorySettings, TrimHistory};
 use quorate_storage::{RowKey, RowKind};
 
 use super::row::{ChangeRow, Links, change_key, decode_marker, encode_marker, marker_key};
-use super::state::HistoryState;
+use super::state::{HistoryState, RevisionBounds};
 use crate::codec::split_number;
 use crate::error::ApplyError;
 use crate::log_time::LogTime;
@@ -20,19 +20,33 @@ use crate::rows::RowTransaction;
 const TRIM_ROWS_MAX: usize = 4_096;
 
 impl HistoryState {
-    /// Starts or stops recording as of `time`, unless the settings are outdated.
+    /// Starts or stops recording as of `time` and `revision`, unless the settings are outdated.
     pub(crate) fn configure(
         &mut self,
         settings: &HistorySettings,
-        time: LogTime,
+        (time, revision): (LogTime, u64),
         rows: &mut impl RowTransaction,
     ) -> Result<(), ApplyError> {
-        let HistorySettings { recording, map_epoch, .. } = *settings;
+        let HistorySettings { recording, map_epoch, etcd, .. } = *settings;
         if map_epoch < self.map_epoch {
             return Ok(());
         }
-        let compacted = if recording == self.recording { self.compacted } else { time };
-        self.store(Self { recording, map_epoch, compacted, ..*self }, rows)
+        let mut next = Self { recording, map_epoch, ..*self };
+        if recording != self.recording {
+            next.compacted = time;
+            next.revisions = (etcd || self.revisions.is_some())
+                .then_some(RevisionBounds { compacted: revision, released: time });
+        }
+        self.store(next, rows)
+    }
+
+    /// Moves the bounds of an etcd keyspace forward. Later Ticks remove the rows.
+    pub(crate) fn compact(
+        &mut self,
+        bounds: RevisionBounds,
+        rows: &mut impl RowTransaction,
+    ) -> Result<(), ApplyError> {
+        self.store(Self { revisions: Some(bounds), ..*self }, rows)
     }
 
     /// Returns whether a change needs a row. A transaction that was prepared before the compaction
@@ -97,6 +111,10 @@ impl HistoryState {
             removed.push((key.clone(), row));
             ControlFlow::Continue(())
         })?;
+        if let (Some(bounds), Some((_, last))) = (&mut next.revisions, removed.last()) {
+            let revision = ChangeRow::decode(last.clone())?.0.revision;
+            bounds.compacted = bounds.compacted.max(revision + 1);
+        }
         removed.into_iter().try_for_each(|(key, row)| remove(&key, row, rows, bugs))?;
         self.store(next, rows)
     }

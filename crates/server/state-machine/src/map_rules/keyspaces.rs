@@ -70,6 +70,11 @@ fn check_partitioning(keyspace: &MapKeyspace) -> Result<(), InvalidMap> {
             || *id != DEFAULT_KEYSPACE_ID && keyspace.partitioner() == Partitioner::Hash,
         "keyspace {id} cannot have a CRDT type"
     );
+    let is_whole = keyspace.crdt_type == 0 && keyspace.partitioner() == Partitioner::Hash;
+    rule!(
+        !keyspace.etcd || *id != DEFAULT_KEYSPACE_ID && is_whole,
+        "keyspace {id} cannot serve the etcd API"
+    );
     let (lane_counts, value_counts) = match keyspace.partitioner() {
         // The partitioner of a newer version.
         Partitioner::Unspecified => return Ok(()),
@@ -125,6 +130,9 @@ fn check_shards(map: &ClusterMap) -> Result<(), InvalidMap> {
         let is_crdt = map.keyspace(*keyspace).is_some_and(|it| it.crdt_type != 0);
         rule!(!is_crdt, "the shards of CRDT keyspace {keyspace} cannot split or merge");
     }
+    for MapKeyspace { id, .. } in map.keyspaces.iter().filter(|it| it.etcd) {
+        rule!(map.shards_in(*id).len() <= 1, "etcd keyspace {id} has several shards");
+    }
     for (shards, is_default) in [(&map.shards, true), (&map.keyspace_shards, false)] {
         for MapShard { id, keyspace, .. } in shards {
             let is_in_place = (*keyspace == DEFAULT_KEYSPACE_ID) == is_default;
@@ -177,6 +185,7 @@ fn check_alteration(before: &MapKeyspace, after: &MapKeyspace) -> Result<(), Inv
         "the name, partitioner or lanes of keyspace {id} change"
     );
     rule!(before.crdt_type == after.crdt_type, "the CRDT type of keyspace {id} changes");
+    rule!(before.etcd == after.etcd, "keyspace {id} becomes or ceases to be an etcd keyspace");
     rule!(after.is_dropping() || !before.is_dropping(), "the drop of keyspace {id} is undone");
     // Shards adopt a mode only with a greater epoch.
     rule!(

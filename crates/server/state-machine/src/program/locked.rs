@@ -65,7 +65,7 @@ pub fn collect_rows(rows: impl IntoIterator<Item = ScanRow>) -> BTreeMap<Bytes, 
     let entry = |row: ScanRow| {
         let Lifetime { expiry, lease } = Lifetime::new(row.expires_at_ms, row.lease_id);
         let ScanRow { key, value, revision, create_revision, log_time, .. } = row;
-        (key, Record { create_revision, revision, log_time, expiry, lease, value })
+        (key, Record { create_revision, revision, log_time, expiry, lease, overwrites: 0, value })
     };
     rows.into_iter().map(entry).collect()
 }

@@ -26,6 +26,7 @@ fn record(value: impl Into<Bytes>) -> Record {
         log_time: 3,
         expiry: Some(4),
         lease: None,
+        overwrites: 0,
         value: value.into(),
     }
 }

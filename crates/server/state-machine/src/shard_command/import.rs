@@ -74,6 +74,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                 revision: self.position.index,
                 commit_time: self.position.log_time,
                 cause: ChangeCause::Write,
+                position: 0,
             };
             change(imported, self.rows, &mut self.state.derived)?;
         }

@@ -76,9 +76,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
 
     fn grant(&mut self, grant: &LeaseGrant) -> Result<LeaseResult, ApplyError> {
         let LeaseGrant { id, ttl_ms, owner } = grant.clone();
-        if let Some(lease) = self.stored_lease(id)? {
-            let is_retry = lease.is_alive() && (lease.ttl_ms, lease.owner) == (ttl_ms, owner);
-            return Ok(if is_retry { LeaseResult::Done { ttl_ms } } else { LeaseResult::Denied });
+        if self.stored_lease(id)?.is_some() {
+            return Ok(LeaseResult::Denied);
         }
         let deadline_ms = self.position.clock_ms.saturating_add(ttl_ms);
         Lease { id, ttl_ms, deadline_ms, owner }

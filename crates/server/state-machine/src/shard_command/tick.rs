@@ -39,14 +39,15 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let (history, now) = (&mut self.state.derived.history, self.position.log_time);
         let keyspace = self.ownership.span.keyspace();
         if let Some(settings) = &tick.settings {
-            let mut has_no_past = settings.backdate && history.map_epoch == 0;
+            let mut has_no_past = (settings.backdate || settings.etcd) && history.map_epoch == 0;
             if has_no_past {
                 self.rows.scan(RowKind::User, keyspace, b"", b"", false, &mut |_, _| {
                     has_no_past = false;
                     ControlFlow::Break(())
                 })?;
             }
-            history.configure(settings, if has_no_past { LogTime(0) } else { now }, self.rows)?;
+            let start = if has_no_past { (LogTime(0), 0) } else { (now, self.position.index) };
+            history.configure(settings, start, self.rows)?;
         }
         if let Some(trim) = &tick.trim {
             let resolved = self.state.intents.exclusive_stamps(b"", b"").fold(now, LogTime::min);
@@ -94,6 +95,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             revision: self.position.index,
             commit_time: self.position.log_time,
             cause,
+            position: 0,
         };
         change(deletion, self.rows, &mut self.state.derived)?;
         Ok(Some(key.len() + current.value.len()))

@@ -237,6 +237,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             revision: self.position.index,
             commit_time,
             cause: ChangeCause::Write,
+            position: 0,
         };
         change(written, self.rows, &mut self.state.derived)?;
         Ok(())

@@ -56,7 +56,7 @@ fn a_lease_changes_only_at_its_home_and_for_its_owner() {
     let rows = shard.rows.clone();
     assert_eq!(shard.leases(renew(LOW, "bob", 9)).renewed, [LeaseResult::Denied]);
     assert_eq!(shard.leases(revoke(LOW, "bob")).revoked, [LeaseResult::Denied]);
-    assert_eq!(shard.leases(grant(LOW, 9)).granted, [DONE]);
+    assert_eq!(shard.leases(grant(LOW, 9)).granted, [LeaseResult::Denied]);
     shard.accepts(detach(LOW));
     for command in [grant(HIGH, 1), renew(HIGH, "", 1), revoke(HIGH, ""), expire_lease(HIGH, 1)] {
         assert_eq!(shard.rejects(command).reason(), Reason::WrongShard);

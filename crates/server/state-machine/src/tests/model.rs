@@ -77,6 +77,7 @@ impl Model {
             log_time,
             expiry,
             lease: None,
+            overwrites: 0,
             value: value.into(),
         };
         self.cells.iter().map(|(key, cell)| (key.clone().into(), record(cell.clone()))).collect()

@@ -136,6 +136,7 @@ impl Oracle {
                 log_time: time.0,
                 expiry,
                 lease: None,
+                overwrites: 0,
                 value,
             };
             self.change(write.key, time, write.value.map(record));

@@ -26,7 +26,15 @@ impl History {
         for key in BTreeSet::from_iter(before.keys().chain(after.keys()).cloned()) {
             let (previous, record) = (before.get(&key).cloned(), after.get(&key).cloned());
             if previous != record {
-                self.0.push(ChangeEvent { key, time, revision, cause, record, previous });
+                self.0.push(ChangeEvent {
+                    key,
+                    time,
+                    revision,
+                    position: 0,
+                    cause,
+                    record,
+                    previous,
+                });
             }
         }
         self.0.sort_by_key(|event| (event.time, event.key.clone()));

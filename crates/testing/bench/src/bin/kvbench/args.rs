@@ -1,6 +1,7 @@
 //! Argument parsing and validation.
 
 mod backup;
+mod etcd_api;
 mod size;
 mod watch;
 
@@ -12,6 +13,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use quorate_loadgen::VALUE_SIZE_MIN;
 
 pub(super) use self::backup::{BackupArgs, BackupTrial};
+pub(super) use self::etcd_api::EtcdApiArgs;
 pub(super) use self::size::{LoadArgs, SizeArgs};
 pub(super) use self::watch::{WatchArgs, WatchTrial};
 use super::cluster::{ClusterSetup, NODES};
@@ -181,6 +183,12 @@ pub(super) enum Command {
     /// Quorate uses the native client. etcd's puts and keep-alives go to its leader, and up to 128
     /// of its watchers share a stream, as with its own client. Watchers are spread over the nodes.
     Watch(WatchArgs),
+    /// Compare Quorate's etcd API with etcd, using the same client for both
+    ///
+    /// Each round has a new cluster of each store, in alternating order, and values have 256 bytes.
+    /// Requests rotate over the nodes. A list reads all keys in pages of 500, once from each node.
+    /// The outage is the longest gap between acknowledged puts when the leader gets SIGKILL.
+    Etcd(EtcdApiArgs),
     /// Measure backups, restores and mirrors by running kvctl
     ///
     /// Values are 256 random bytes, and backups go to a directory beside the servers' data. Times

@@ -35,6 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StoreKind {
     Quorate,
+    /// Quorate through its etcd listeners.
+    QuorateEtcd,
     Etcd,
     /// [No-op servers](crate::noop).
     Noop,
@@ -44,7 +46,7 @@ impl StoreKind {
     /// Returns the display name.
     pub(super) fn name(self) -> &'static str {
         match self {
-            StoreKind::Quorate => "quorate",
+            StoreKind::Quorate | StoreKind::QuorateEtcd => "quorate",
             StoreKind::Etcd => "etcd",
             StoreKind::Noop => "no-op servers",
         }
@@ -53,7 +55,7 @@ impl StoreKind {
     /// Returns the name of the metric that counts log syncs, if the store has a log.
     fn syncs(self) -> Option<&'static str> {
         match self {
-            StoreKind::Quorate => Some("quorate_fsync_seconds_count"),
+            StoreKind::Quorate | StoreKind::QuorateEtcd => Some("quorate_fsync_seconds_count"),
             StoreKind::Etcd => Some("etcd_disk_wal_fsync_duration_seconds_count"),
             StoreKind::Noop => None,
         }
@@ -85,6 +87,8 @@ struct NodeAddresses {
     client: String,
     peer: String,
     metrics: String,
+    /// Quorate's etcd listener.
+    etcd: String,
     /// The proxy in front of `peer`, if a delay is configured.
     proxy: Option<DelayProxy>,
     _leases: Vec<quorate_ports::Port>,
@@ -130,7 +134,9 @@ impl Cluster {
         let directory = temporary_directory(setup)?;
         let addresses = lease(setup.delay).map_err(KvbenchError::io("cannot find free ports"))?;
         let commands = match kind {
-            StoreKind::Quorate => quorate::commands(setup, directory.path(), &addresses)?,
+            StoreKind::Quorate | StoreKind::QuorateEtcd => {
+                quorate::commands(kind, setup, directory.path(), &addresses)?
+            }
             StoreKind::Etcd => etcd::commands(setup, directory.path(), &addresses)?,
             StoreKind::Noop => noop::commands(directory.path(), &addresses)?,
         };
@@ -143,6 +149,11 @@ impl Cluster {
             cluster.nodes.push(Node { process, command, data, log, addresses });
         }
         cluster.wait_ready().await?;
+        if kind == StoreKind::QuorateEtcd {
+            quorate::create_etcd_keyspace(&cluster.nodes[0].addresses).await?;
+            cluster.shards += 1;
+            cluster.wait_ready().await?;
+        }
         Ok(cluster)
     }
 
@@ -167,7 +178,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the index of the leader; for Quorate, the leader of shard 1.
+    /// Returns the index of the leader; for Quorate, the leader of shard 1 or of the etcd keyspace.
     ///
     /// # Errors
     /// There is no leader for a minute.
@@ -176,7 +187,8 @@ impl Cluster {
         while started.elapsed() < READY_TIMEOUT {
             for (at, node) in self.nodes.iter().enumerate() {
                 let leads = match self.kind {
-                    StoreKind::Quorate => quorate::leads(&node.addresses).await,
+                    StoreKind::Quorate => quorate::leads(&node.addresses, 1).await,
+                    StoreKind::QuorateEtcd => quorate::leads(&node.addresses, self.shards).await,
                     StoreKind::Etcd => etcd::leads(&node.addresses).await,
                     StoreKind::Noop => false,
                 };
@@ -209,7 +221,9 @@ impl Cluster {
             let addresses: Vec<&NodeAddresses> =
                 self.nodes.iter().map(|node| &node.addresses).collect();
             let find_unready = match self.kind {
-                StoreKind::Quorate => quorate::find_unready(&addresses, self.shards).await,
+                StoreKind::Quorate | StoreKind::QuorateEtcd => {
+                    quorate::find_unready(&addresses, self.shards).await
+                }
                 StoreKind::Etcd => etcd::find_unready(&addresses).await,
                 StoreKind::Noop => noop::find_unready(&addresses).await,
             };
@@ -234,7 +248,11 @@ impl Cluster {
 
     /// Returns the client addresses, as `host:port`.
     pub(super) fn endpoints(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| node.addresses.client.clone()).collect()
+        let address = |node: &Node| match self.kind {
+            StoreKind::QuorateEtcd => node.addresses.etcd.clone(),
+            _ => node.addresses.client.clone(),
+        };
+        self.nodes.iter().map(address).collect()
     }
 }
 
@@ -302,17 +320,18 @@ fn data(home: &Path, id: usize) -> PathBuf {
     home.join(format!("n{id}"))
 }
 
-/// Reserves three ports per node. Ephemeral ports would not do: an outgoing connection could take
+/// Reserves four ports per node. Ephemeral ports would not do: an outgoing connection could take
 /// one before the server binds it, or while the server is down.
 fn lease(delay: Option<Duration>) -> std::io::Result<Vec<NodeAddresses>> {
-    let ports = quorate_ports::try_lease(3 * NODES)?;
-    let addresses = ports.chunks_exact(3).map(|three| {
+    let ports = quorate_ports::try_lease(4 * NODES)?;
+    let addresses = ports.chunks_exact(4).map(|four| {
         Ok(NodeAddresses {
-            client: three[0].address(),
-            peer: three[1].address(),
-            metrics: three[2].address(),
-            proxy: delay.map(|delay| DelayProxy::start(three[1].address(), delay)).transpose()?,
-            _leases: three.to_vec(),
+            client: four[0].address(),
+            peer: four[1].address(),
+            metrics: four[2].address(),
+            etcd: four[3].address(),
+            proxy: delay.map(|delay| DelayProxy::start(four[1].address(), delay)).transpose()?,
+            _leases: four.to_vec(),
         })
     });
     addresses.collect()

@@ -10,6 +10,7 @@
 //! | `transactions` | Transfers across shards, compared with puts |
 //! | `crdt` | Updates of CRDT keyspaces, compared with puts |
 //! | `watch` | Watches, leases and the cost of the change history |
+//! | `etcd_api` | Quorate's etcd API, compared with etcd |
 //! | `backup` | Backups, restores and mirrors |
 //! | `size` | Throughput, memory, disk and restart time as the data grows |
 //! | `bulk` | `kvctl load`, compared with `kvctl bench put` |
@@ -105,6 +106,10 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
             let setup = args.setup()?;
             measure_quantities(&setup, args.common.output, watch::run(args, &setup))
         }
+        Some(Command::Etcd(args)) => {
+            let setup = args.setup()?;
+            measure_quantities(&setup, args.common.output, etcd_api::run(args, &setup))
+        }
         Some(Command::Backup(args)) => {
             let setup = args.common.setup(args.shards, None)?;
             measure_quantities(&setup, args.common.output, backup::run(args, &setup))
@@ -137,7 +142,7 @@ fn make_table(args: &TableArgs) -> Result<(), KvbenchError> {
     })
 }
 
-/// Runs `kvbench txn`, `watch`, `backup` or `load`.
+/// Runs `kvbench txn`, `watch`, `etcd`, `backup` or `load`.
 fn measure_quantities(
     setup: &ClusterSetup,
     output: Output,

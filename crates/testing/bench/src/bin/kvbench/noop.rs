@@ -4,16 +4,16 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use quorate_proto::etcdserverpb::kv_server::{Kv, KvServer};
+use quorate_proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyValue,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+};
 use tokio::io::AsyncReadExt as _;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::error::KvbenchError;
-use super::etcd_api::kv_server::{Kv, KvServer};
-use super::etcd_api::{
-    CompactionRequest, CompactionResponse, KeyValue, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, TxnRequest, TxnResponse,
-};
 
 #[derive(Debug)]
 struct Noop {
@@ -24,12 +24,19 @@ struct Noop {
 impl Kv for Noop {
     async fn range(&self, of: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let (key, value) = (of.into_inner().key, self.value.clone());
-        let kvs = vec![KeyValue { key, mod_revision: 1, value }];
-        Ok(Response::new(RangeResponse { header: None, kvs }))
+        let kvs = vec![KeyValue { key, mod_revision: 1, value, ..KeyValue::default() }];
+        Ok(Response::new(RangeResponse { kvs, ..RangeResponse::default() }))
     }
 
     async fn put(&self, _: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        Ok(Response::new(PutResponse {}))
+        Ok(Response::new(PutResponse::default()))
+    }
+
+    async fn delete_range(
+        &self,
+        _: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        Ok(Response::new(DeleteRangeResponse::default()))
     }
 
     async fn txn(&self, _: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
@@ -40,7 +47,7 @@ impl Kv for Noop {
         &self,
         _: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        Ok(Response::new(CompactionResponse {}))
+        Ok(Response::new(CompactionResponse::default()))
     }
 }
 

@@ -9,7 +9,7 @@
 //! | `curves` | Throughput and latency by number of clients |
 
 mod curves;
-mod failover;
+pub(super) mod failover;
 mod rows;
 mod scenarios;
 mod summary;

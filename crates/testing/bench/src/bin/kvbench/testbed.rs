@@ -64,7 +64,7 @@ impl Testbed {
         let channels = connect(&endpoints, connections).await?;
         let natives = match kind {
             StoreKind::Quorate => native(&endpoints, connections)?,
-            StoreKind::Etcd | StoreKind::Noop => Vec::new(),
+            StoreKind::QuorateEtcd | StoreKind::Etcd | StoreKind::Noop => Vec::new(),
         };
         Ok(Testbed { cluster, kind, name: name.to_owned(), channels, natives })
     }
@@ -111,8 +111,8 @@ impl Testbed {
     /// Returns a client for this cluster.
     pub(super) fn client(&self, client_kind: ClientKind) -> AnyClient {
         match (self.kind, client_kind) {
-            (StoreKind::Etcd | StoreKind::Noop, _) => {
-                AnyClient::Etcd(Etcd::new(self.channels.clone()))
+            (StoreKind::QuorateEtcd | StoreKind::Etcd | StoreKind::Noop, _) => {
+                AnyClient::Etcd(self.etcd_client())
             }
             (StoreKind::Quorate, ClientKind::Bare) => {
                 AnyClient::Bare(Bare::new(self.channels.clone()))
@@ -121,6 +121,11 @@ impl Testbed {
                 AnyClient::Native(Native::new(self.natives.clone()))
             }
         }
+    }
+
+    /// Returns an etcd client, for a cluster that speaks that API.
+    pub(super) fn etcd_client(&self) -> Etcd {
+        Etcd::new(self.channels.clone())
     }
 
     /// Repeats a linearizable read of a key until it succeeds.
@@ -155,9 +160,9 @@ impl Testbed {
     /// A node rejects the request.
     pub(super) async fn compact(&self) -> Result<(), KvbenchError> {
         match self.kind {
-            StoreKind::Quorate | StoreKind::Noop => Ok(()),
+            StoreKind::Quorate | StoreKind::QuorateEtcd | StoreKind::Noop => Ok(()),
             StoreKind::Etcd => {
-                let mut etcd = Etcd::new(self.channels.clone());
+                let mut etcd = self.etcd_client();
                 let trial = format!("{}: compaction", self.name);
                 let refused = |error: OperationError| KvbenchError::Trial { trial, why: error.0 };
                 etcd.compact().await.map_err(refused)

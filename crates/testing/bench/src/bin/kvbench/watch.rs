@@ -61,6 +61,20 @@ pub(super) async fn run(args: &WatchArgs, setup: &ClusterSetup) -> Result<Vec<Ro
     Ok(rows)
 }
 
+/// Measures the time from a put to its event.
+///
+/// # Errors
+/// A request fails, or an event is missing.
+pub(super) async fn latency(
+    kind: StoreKind,
+    cluster: &Cluster,
+    duration: Duration,
+) -> Result<Round> {
+    let subject = Subject::connect(kind, cluster).await?;
+    let figures = tokio::time::timeout(OVERRUN_MAX + duration, trials::latency(&subject, duration));
+    Ok(figures.await??.into_iter().map(|it| (it.name.to_owned(), it.value)).collect())
+}
+
 async fn round(
     number: u32,
     trials: &[WatchTrial],
@@ -108,7 +122,7 @@ async fn measure(
     let mut all = Vec::new();
     for trial in trials {
         let figures = match trial {
-            WatchTrial::Latency => trials::latency(&subject, args).await?,
+            WatchTrial::Latency => trials::latency(&subject, args.duration).await?,
             WatchTrial::FanOut => trials::fan_out(&subject, args).await?,
             WatchTrial::Stalled => trials::stalled(&subject, args).await?,
             WatchTrial::History => trials::history(&subject, args).await?,

@@ -6,18 +6,23 @@ use std::time::Duration;
 
 use quorate_client::api::cluster_client::ClusterClient;
 use quorate_client::api::{GetStatusRequest, GetStatusResponse, ReplicaRole};
+use quorate_client::{Client, ClientConfig};
 use tonic::transport::Endpoint;
 
-use super::{ClusterSetup, NODES, NodeAddresses, create_data_dir, run};
+use super::{ClusterSetup, NODES, NodeAddresses, READY_TIMEOUT, StoreKind, create_data_dir, run};
 use crate::error::KvbenchError;
+use crate::store::OperationError;
 
 /// A node that takes longer to report its status counts as not ready.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+const ETCD_KEYSPACE: &str = "etcd";
 
 /// Creates the secret and each node's directory, and returns each node's binary and arguments.
 ///
 /// Other settings keep their defaults.
 pub(super) fn commands(
+    kind: StoreKind,
     setup: &ClusterSetup,
     home: &Path,
     addresses: &[NodeAddresses],
@@ -46,6 +51,9 @@ pub(super) fn commands(
         ];
         flags.extend(setup.log_store.iter().map(|store| ("log-store", store.clone())));
         flags.extend(setup.memory.map(|memory| ("memory", memory.to_owned())));
+        if kind == StoreKind::QuorateEtcd {
+            flags.push(("etcd-listen", format!("{}={ETCD_KEYSPACE}", at.etcd)));
+        }
         let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
         let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));
         Ok((setup.kvnode.clone(), first.into_iter().chain(flags).collect()))
@@ -74,10 +82,22 @@ pub(super) async fn find_unready(
     Some((0, format!("knows no leader of shard {missing}")))
 }
 
-/// Whether a node leads the first shard.
-pub(super) async fn leads(addresses: &NodeAddresses) -> bool {
+/// Creates the keyspace of the etcd listeners, which gets the next shard id.
+pub(super) async fn create_etcd_keyspace(node: &NodeAddresses) -> Result<(), KvbenchError> {
+    let create = async {
+        let client = Client::new(ClientConfig::new([&node.client])?.timeout(READY_TIMEOUT));
+        client.create_etcd_keyspace(ETCD_KEYSPACE).await?;
+        client.keyspace(ETCD_KEYSPACE).get("any").await?;
+        Ok(())
+    };
+    let trial = "creating the etcd keyspace".to_owned();
+    create.await.map_err(|OperationError(why)| KvbenchError::Trial { trial, why })
+}
+
+/// Whether a node leads a shard.
+pub(super) async fn leads(addresses: &NodeAddresses, shard: u32) -> bool {
     let status = status(&addresses.client).await.unwrap_or_default();
-    led_by(&status).any(|shard| shard == 1)
+    led_by(&status).any(|led| led == u64::from(shard))
 }
 
 /// The shards that a node leads.

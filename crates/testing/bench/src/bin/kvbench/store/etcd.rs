@@ -1,17 +1,16 @@
 //! An etcd client made of generated gRPC stubs.
 
 use bytes::Bytes;
+use quorate_proto::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_proto::etcdserverpb::{
+    CompactionRequest, Compare, DefragmentRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    compare, request_op,
+};
 use tonic::transport::Channel;
 
 use super::{
     Freshness, OperationError, ReadResult, RoundRobin, StoreClient, absent, revision_mismatch,
-};
-
-use crate::etcd_api::kv_client::KvClient;
-use crate::etcd_api::maintenance_client::MaintenanceClient;
-use crate::etcd_api::{
-    CompactionRequest, Compare, DefragmentRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    compare, request_op,
 };
 
 /// A bare etcd client.
@@ -27,6 +26,20 @@ impl Etcd {
         let maintenance = channels.iter().cloned().map(MaintenanceClient::new).collect();
         let keys = channels.into_iter().map(KvClient::new).collect();
         Etcd { keys: RoundRobin::new(keys), maintenance: RoundRobin::new(maintenance) }
+    }
+
+    /// Reads a range from one node in pages at one revision, and returns the number of keys.
+    pub(crate) async fn list(&mut self, mut page: RangeRequest) -> Result<u64, OperationError> {
+        let (mut node, mut keys) = (self.keys.next().clone(), 0);
+        loop {
+            let response = node.range(page.clone()).await?.into_inner();
+            keys += response.kvs.len() as u64;
+            let Some(last) = response.kvs.last().filter(|_| response.more) else { return Ok(keys) };
+            page.key = [&last.key[..], &[0]].concat().into();
+            if page.revision == 0 {
+                page.revision = response.header.unwrap_or_default().revision;
+            }
+        }
     }
 
     /// Compacts to the latest revision, then defragments each node.
@@ -50,16 +63,21 @@ impl StoreClient for Etcd {
     }
 
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
-        let response = self.keys.next().put(PutRequest { key, value, lease: 0 }).await;
+        let response =
+            self.keys.next().put(PutRequest { key, value, ..PutRequest::default() }).await;
         response.map(drop).map_err(OperationError::from)
     }
 
     async fn put_all(&mut self, bundle: Vec<(Bytes, Bytes)>) -> Result<(), OperationError> {
         let put = |(key, value)| {
-            Some(request_op::Request::RequestPut(PutRequest { key, value, lease: 0 }))
+            Some(request_op::Request::RequestPut(PutRequest {
+                key,
+                value,
+                ..PutRequest::default()
+            }))
         };
         let success = bundle.into_iter().map(|pair| RequestOp { request: put(pair) }).collect();
-        let response = self.keys.next().txn(TxnRequest { compare: Vec::new(), success }).await;
+        let response = self.keys.next().txn(TxnRequest { success, ..TxnRequest::default() }).await;
         response.map(drop).map_err(OperationError::from)
     }
 
@@ -82,11 +100,24 @@ impl StoreClient for Etcd {
         revision: u64,
         value: Bytes,
     ) -> Result<u64, OperationError> {
+        // As Kubernetes does, ask for the current value in case of a conflict.
+        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let failure = vec![RequestOp { request: Some(request_op::Request::RequestRange(get)) }];
         let is_at = compare::TargetUnion::ModRevision(revision.cast_signed());
         let target = compare::CompareTarget::Mod as i32;
-        let compare = vec![Compare { target, key: key.clone(), target_union: Some(is_at) }];
-        let put = request_op::Request::RequestPut(PutRequest { key: key.clone(), value, lease: 0 });
-        let request = TxnRequest { compare, success: vec![RequestOp { request: Some(put) }] };
+        let compare = vec![Compare {
+            target,
+            key: key.clone(),
+            target_union: Some(is_at),
+            ..Compare::default()
+        }];
+        let put = request_op::Request::RequestPut(PutRequest {
+            key: key.clone(),
+            value,
+            ..PutRequest::default()
+        });
+        let request =
+            TxnRequest { compare, success: vec![RequestOp { request: Some(put) }], failure };
         let response = self.keys.next().txn(request).await;
         let response = response.map_err(OperationError::from)?.into_inner();
         let revision = response.header.unwrap_or_default().revision.cast_unsigned();
@@ -96,7 +127,7 @@ impl StoreClient for Etcd {
     async fn scan(&mut self, from: Bytes, rows: u64) -> Result<u64, OperationError> {
         // A range end of `\0` means no upper bound.
         let (range_end, limit) = (Bytes::from_static(b"\0"), rows.cast_signed());
-        let request = RangeRequest { key: from, range_end, limit, serializable: false };
+        let request = RangeRequest { key: from, range_end, limit, ..RangeRequest::default() };
         let response = self.keys.next().range(request).await;
         let response = response.map_err(OperationError::from)?;
         Ok(response.into_inner().kvs.len() as u64)

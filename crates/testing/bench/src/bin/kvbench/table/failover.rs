@@ -69,7 +69,7 @@ async fn write(mut store: impl StoreClient, client: u32, acknowledged: Acknowled
 ///
 /// # Errors
 /// Writes fail for a minute, or a node does not restart.
-pub(super) async fn median(testbed: &mut Testbed, kills: u32) -> Result<Duration, KvbenchError> {
+pub(crate) async fn median(testbed: &mut Testbed, kills: u32) -> Result<Duration, KvbenchError> {
     let acknowledged = Acknowledged::default();
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {

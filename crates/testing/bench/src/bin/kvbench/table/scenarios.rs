@@ -69,7 +69,9 @@ impl Scenario {
     pub(super) fn applies_to(self, kind: StoreKind) -> bool {
         match kind {
             StoreKind::Quorate => true,
-            StoreKind::Etcd => !matches!(self, Scenario::Cache | Scenario::Shards),
+            StoreKind::QuorateEtcd | StoreKind::Etcd => {
+                !matches!(self, Scenario::Cache | Scenario::Shards)
+            }
             StoreKind::Noop => self == Scenario::Speed,
         }
     }
@@ -129,7 +131,7 @@ async fn speed(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErro
     ];
     let (bare, native): (Trials, Trials) = match entrant.kind {
         StoreKind::Quorate => (BOTH, &[(Put, 256), (Get, 256)]),
-        StoreKind::Etcd => (BOTH, &[(Bundle, 2)]),
+        StoreKind::QuorateEtcd | StoreKind::Etcd => (BOTH, &[(Bundle, 2)]),
         StoreKind::Noop => (&[(Put, 64), (Put, 256), (Get, 64), (Get, 256)], &[]),
     };
     let mut testbed = loaded(entrant, &scale.config).await?;

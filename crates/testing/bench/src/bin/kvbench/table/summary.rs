@@ -80,7 +80,7 @@ impl RowSpec {
         };
         let medians = entrants.iter().enumerate().map(|(at, entrant)| match entrant.kind {
             StoreKind::Quorate => median(&results.by_round(at, self.ours)),
-            StoreKind::Etcd | StoreKind::Noop => {
+            StoreKind::QuorateEtcd | StoreKind::Etcd | StoreKind::Noop => {
                 median(&results.by_round(at, their_name.unwrap_or(self.ours)))
             }
         });

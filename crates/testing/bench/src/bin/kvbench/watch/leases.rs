@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_client::Client;
+use quorate_proto::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcdserverpb::lease_client::LeaseClient;
+use quorate_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
@@ -11,9 +14,6 @@ use super::subject::Subject;
 use super::{Figure, Result};
 use crate::args::WatchArgs;
 use crate::cluster::Cluster;
-use crate::etcd_api::kv_client::KvClient;
-use crate::etcd_api::lease_client::LeaseClient;
-use crate::etcd_api::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest};
 use crate::store::{Etcd, OperationError, StoreClient};
 use crate::trial::Servers;
 
@@ -58,7 +58,7 @@ async fn etcd(
     args: &WatchArgs,
 ) -> Result<Vec<Figure>> {
     let grant = |key: String| async move {
-        let request = LeaseGrantRequest { ttl: args.ttl.into() };
+        let request = LeaseGrantRequest { ttl: args.ttl.into(), id: 0 };
         let lease = LeaseClient::new(leader.clone()).lease_grant(request).await?.into_inner().id;
         granted.send_modify(|ids| ids.push(lease));
         let request = PutRequest { key: key.into(), lease, ..PutRequest::default() };

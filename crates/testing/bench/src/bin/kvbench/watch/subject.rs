@@ -6,13 +6,14 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use quorate_client::{Client, ClientConfig};
+use quorate_proto::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcdserverpb::watch_client::WatchClient;
+use quorate_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate_proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
 use tonic::transport::{Channel, Endpoint};
 
 use super::Result;
 use crate::cluster::{Cluster, StoreKind};
-use crate::etcd_api::kv_client::KvClient;
-use crate::etcd_api::watch_client::WatchClient;
-use crate::etcd_api::{PutRequest, WatchCreateRequest, WatchRequest};
 use crate::store::OperationError;
 
 /// As in the native client.
@@ -68,7 +69,7 @@ impl Subject {
         match self {
             Subject::Quorate(client) => _ = client.put(key, value).await?,
             Subject::Etcd { leader, .. } => {
-                let request = PutRequest { key: key.into(), value, lease: 0 };
+                let request = PutRequest { key: key.into(), value, ..PutRequest::default() };
                 KvClient::new(leader.clone()).put(request).await?;
             }
         }
@@ -115,7 +116,8 @@ async fn quorate_feed(client: &Client, directory: &str) -> Result<Feed> {
 async fn etcd_feed(node: &str, directory: &str, watchers: usize) -> Result<Feed> {
     // `0` follows `/`.
     let [key, range_end] = ['/', '0'].map(|last| format!("{directory}{last}").into());
-    let request = WatchRequest { create_request: Some(WatchCreateRequest { key, range_end }) };
+    let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = stream::repeat(request).take(watchers).chain(stream::pending());
     let responses = WatchClient::new(connect(node).await?).watch(requests).await?.into_inner();
     let mut responses = responses.map(|response| match response? {

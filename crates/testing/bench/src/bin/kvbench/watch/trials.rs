@@ -21,7 +21,7 @@ const WARM_UP_EVENTS: usize = 20;
 /// The number and size of the values that fill the flow-control window of a stalled watcher.
 const FILL: (usize, usize) = (48, 64 << 10);
 
-pub(super) async fn latency(subject: &Subject, args: &WatchArgs) -> Result<Vec<Figure>> {
+pub(super) async fn latency(subject: &Subject, duration: Duration) -> Result<Vec<Figure>> {
     let mut latencies = Latencies::default();
     for turn in 0..NODES {
         // A follower could still send an event of the previous turn's directory.
@@ -35,7 +35,7 @@ pub(super) async fn latency(subject: &Subject, args: &WatchArgs) -> Result<Vec<F
         for _ in 0..WARM_UP_EVENTS {
             sample().await?;
         }
-        let end = Instant::now() + args.duration / NODES as u32;
+        let end = Instant::now() + duration / NODES as u32;
         while Instant::now() < end {
             latencies.record(sample().await?);
         }

@@ -1,0 +1,134 @@
+//! The routes and the encoding of etcd's JSON gateway.
+//!
+//! It is protobuf's JSON mapping with the fields' own names: bytes are in base64, 64-bit numbers
+//! are strings, and fields with default values are omitted. Unknown fields are ignored, as in etcd.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use prost::Message;
+use prost_reflect::{
+    DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor, SerializeOptions,
+};
+use quorate_auth::AccessRule;
+use quorate_proto::etcd::FILE_DESCRIPTOR_SET;
+use quorate_proto::method::Method;
+use serde::de::IgnoredAny;
+use serde_json::{Deserializer, json};
+use tonic::Status;
+
+use crate::status::{CAUSE, http_status};
+
+static DESCRIPTORS: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(FILE_DESCRIPTOR_SET).expect("they compiled"));
+
+/// Returns the method at a path of the gateway, such as `/v3/kv/range`.
+#[must_use]
+pub fn method_at(path: &str) -> Option<Method> {
+    let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
+    Some(match path {
+        "kv/range" => Method::EtcdRange,
+        "kv/put" => Method::EtcdPut,
+        "kv/deleterange" => Method::EtcdDeleteRange,
+        "kv/txn" => Method::EtcdTxn,
+        "kv/compaction" => Method::EtcdCompact,
+        "watch" => Method::EtcdWatch,
+        "lease/grant" => Method::EtcdLeaseGrant,
+        "lease/keepalive" => Method::EtcdLeaseKeepAlive,
+        "lease/revoke" | "kv/lease/revoke" => Method::EtcdLeaseRevoke,
+        "lease/timetolive" | "kv/lease/timetolive" => Method::EtcdLeaseTimeToLive,
+        "lease/leases" | "kv/lease/leases" => Method::EtcdLeaseLeases,
+        "cluster/member/list" => Method::EtcdMemberList,
+        "maintenance/alarm" => Method::EtcdAlarm,
+        "maintenance/status" => Method::EtcdStatus,
+        "auth/status" => Method::EtcdAuthStatus,
+        "auth/authenticate" => Method::EtcdAuthenticate,
+        _ => return None,
+    })
+}
+
+fn descriptor(method: Method) -> Result<MethodDescriptor, Status> {
+    let path = AccessRule::of(method).path.trim_start_matches('/');
+    let (service, name) = path.split_once('/').unwrap_or_default();
+    let service = DESCRIPTORS.get_service_by_name(service);
+    let found = service.and_then(|service| service.methods().find(|it| it.name() == name));
+    found.ok_or_else(|| Status::unimplemented(format!("{path} is not a method of etcd")))
+}
+
+/// Returns the length of the first JSON value in `input`, or `None` if it is incomplete.
+///
+/// # Errors
+/// The input is not JSON.
+pub fn first_value(input: &[u8]) -> Result<Option<usize>, Status> {
+    let mut values = Deserializer::from_slice(input).into_iter::<IgnoredAny>();
+    match values.next() {
+        Some(Ok(_)) => Ok(Some(values.byte_offset())),
+        Some(Err(error)) if !error.is_eof() => Err(invalid(&error)),
+        Some(Err(_)) | None => Ok(None),
+    }
+}
+
+/// Converts a request to protobuf. An empty one has only default values.
+///
+/// # Errors
+/// It is not JSON, or a field has the wrong type.
+pub fn decode_request(method: Method, text: &[u8]) -> Result<Bytes, Status> {
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
+    if text.trim_ascii().is_empty() {
+        return Ok(Bytes::new());
+    }
+    let options = DeserializeOptions::new().deny_unknown_fields(false);
+    let (kind, mut input) = (descriptor(method)?.input(), Deserializer::from_slice(text));
+    let message = DynamicMessage::deserialize_with_options(kind, &mut input, &options)
+        .and_then(|message| input.end().map(|()| message));
+    Ok(message.map_err(|error| invalid(&error))?.encode_to_vec().into())
+}
+
+fn invalid(error: &serde_json::Error) -> Status {
+    Status::invalid_argument(format!(
+        "the request is not JSON in UTF-8, with keys and values in base64: {error}"
+    ))
+}
+
+/// Converts a response from protobuf. That of a stream is wrapped, and ends its line.
+///
+/// # Errors
+/// It is not a response of the method.
+pub fn encode_response(method: Method, encoded: Bytes) -> Result<Bytes, Status> {
+    let (method, mut text) = (descriptor(method)?, Vec::new());
+    let (open, close) =
+        if method.is_server_streaming() { ("{\"result\":", "}\n") } else { ("", "") };
+    let message = DynamicMessage::decode(method.output(), encoded);
+    let message = message.map_err(|error| Status::internal(error.to_string()))?;
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    text.extend_from_slice(open.as_bytes());
+    message
+        .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
+        .map_err(|error| Status::internal(error.to_string()))?;
+    text.extend_from_slice(close.as_bytes());
+    Ok(text.into())
+}
+
+/// Returns the body of a failed request.
+#[must_use]
+pub fn encode_error(status: &Status) -> Bytes {
+    let (code, message) = (status.code() as i32, status.message());
+    let mut error = json!({ "error": message, "code": code, "message": message });
+    if let Some(cause) = status.metadata().get(CAUSE).and_then(|it| it.to_str().ok()) {
+        error["cause"] = cause.into();
+    }
+    error.to_string().into()
+}
+
+/// Returns the last line of a failed stream.
+#[must_use]
+pub fn encode_stream_error(status: &Status) -> Bytes {
+    let (code, message) = (status.code(), status.message());
+    let error = json!({
+        "grpc_code": code as i32,
+        "http_code": http_status(code),
+        "code": code as i32,
+        "message": message,
+    });
+    format!("{}\n", json!({ "error": error })).into()
+}

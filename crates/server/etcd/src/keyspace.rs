@@ -1,0 +1,214 @@
+//! What the handlers of one listener share.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+use prost::Message;
+use quorate_auth::Caller;
+use quorate_lease::LeaseService;
+use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
+use quorate_proto::raft::v1::etcd_command::Action;
+use quorate_proto::raft::v1::read_etcd_request::Query;
+use quorate_proto::raft::v1::{EtcdCommand, EtcdState, ReadEtcdRequest, ReadEtcdResponse};
+use quorate_proto::v1::{Failure, MapKeyspace, Reason};
+use quorate_service::middleware::{Middleware, RequestOrigin};
+use quorate_state_machine::Map;
+use quorate_store::context::RequestContext;
+use quorate_store::keyspace;
+use quorate_store::leases::LeaseUser;
+use quorate_store::node_context::NodeContext;
+use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataMap;
+use tonic::{Response, Status};
+
+use crate::access::{Access, Incoming};
+use crate::shards::EtcdShards;
+use crate::status;
+
+/// Encoded messages.
+pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
+
+/// What the listener knows about a stream, each of whose messages is admitted as a request.
+pub struct StreamOrigin {
+    /// The request headers.
+    pub metadata: MetadataMap,
+    /// The caller.
+    pub caller: Arc<Caller>,
+    /// Cancelled when the connection should close.
+    pub closing: CancellationToken,
+}
+
+impl StreamOrigin {
+    pub(crate) fn of_message(&self) -> RequestOrigin<'_> {
+        RequestOrigin { metadata: &self.metadata, caller: Some(&self.caller), tracker: None }
+    }
+
+    /// Waits until the client should resume its stream on another connection.
+    pub(crate) async fn interrupted(&self, middleware: &Middleware) -> Status {
+        let message = tokio::select! {
+            () = middleware.lifecycle().wait_until_rejecting() => "the node is shutting down",
+            () = self.closing.cancelled() => "the connection is closing (--max-connection-age)",
+        };
+        status::of_failure(&Failure::of(Reason::Draining, message))
+    }
+}
+
+/// The newest state that a listener's responses have shown.
+#[derive(Clone, Copy, Default)]
+struct Shown {
+    keyspace: u32,
+    revision: u64,
+    term: u64,
+}
+
+/// The keyspace of a listener.
+pub(crate) struct Keyspace {
+    pub name: Arc<str>,
+    pub middleware: Middleware,
+    pub shards: EtcdShards,
+    pub leases: LeaseService,
+    shown: Mutex<Shown>,
+}
+
+impl Keyspace {
+    pub fn new(
+        name: &str,
+        middleware: Middleware,
+        shards: EtcdShards,
+        leases: LeaseService,
+    ) -> Self {
+        Self { name: name.into(), middleware, shards, leases, shown: Mutex::default() }
+    }
+
+    /// Passes a request through the middleware to its handler.
+    pub async fn serve<'k, R: Access, F>(
+        &'k self,
+        origin: RequestOrigin<'_>,
+        request: R,
+        handler: impl FnOnce(Call<'k>, R) -> F,
+    ) -> Result<Response<R::Response>, Status>
+    where
+        F: Future<Output = Result<R::Response, Failure>>,
+    {
+        let run = |node_ctx, context, incoming: Incoming<R>| async move {
+            handler(self.begin(node_ctx, context).await?, incoming.request).await
+        };
+        let incoming = Incoming::new(request, self.name.clone());
+        self.middleware.unary_from(origin, incoming, run).await.map_err(status::translate)
+    }
+
+    /// Binds an admitted request to the current keyspace of this name.
+    pub async fn begin(
+        &self,
+        node_ctx: Arc<NodeContext>,
+        context: RequestContext,
+    ) -> Result<Call<'_>, Failure> {
+        let name = &*self.name;
+        let find = |map: &Arc<Map>, found: &MapKeyspace| {
+            if !found.etcd {
+                let message = format!(
+                    "the keyspace \"{name}\" was created without --etcd; give --etcd-listen \
+                     another one"
+                );
+                return Err(Failure::of(Reason::WrongKind, message));
+            }
+            map.proto().shards_in(found.id).iter().try_for_each(keyspace::check_created)?;
+            Ok(found.id)
+        };
+        let id = keyspace::query(&node_ctx, &context, name, find).await.map_err(|failure| {
+            if failure.reason() != Reason::BadKeyspace {
+                return failure;
+            }
+            let message = format!(
+                "the keyspace \"{name}\" does not exist; create it with `kvctl keyspace create \
+                 {name} --etcd`"
+            );
+            Failure { message, ..failure }
+        })?;
+        Ok(Call { keyspace: self, id, node_ctx, context })
+    }
+
+    /// Returns the header for a revision. Its term never decreases, because clients take a lower
+    /// one as the sign of a stale node.
+    pub fn header(
+        &self,
+        node_ctx: &NodeContext,
+        keyspace: u32,
+        (revision, term): (u64, u64),
+    ) -> Option<ResponseHeader> {
+        let mut shown = self.shown.lock();
+        if shown.keyspace != keyspace {
+            *shown = Shown { keyspace, ..Shown::default() };
+        }
+        (shown.revision, shown.term) = (shown.revision.max(revision), shown.term.max(term));
+        let cluster = node_ctx.cluster_id.first_chunk().copied().map_or(0, u64::from_be_bytes);
+        Some(ResponseHeader {
+            cluster_id: cluster ^ u64::from(keyspace),
+            member_id: node_ctx.node.0,
+            revision: revision.cast_signed(),
+            raft_term: shown.term,
+        })
+    }
+}
+
+/// An admitted request.
+pub(crate) struct Call<'k> {
+    pub keyspace: &'k Keyspace,
+    /// The keyspace's id.
+    pub id: u32,
+    pub node_ctx: Arc<NodeContext>,
+    pub context: RequestContext,
+}
+
+impl Call<'_> {
+    /// Reads the shard. As in etcd, a serializable read normally includes what this listener has
+    /// already acknowledged.
+    pub async fn read(
+        &self,
+        query: Option<Query>,
+        serializable: bool,
+    ) -> Result<ReadEtcdResponse, Failure> {
+        let Self { keyspace, id, node_ctx, context } = self;
+        if serializable {
+            let shown = *keyspace.shown.lock();
+            let revision = if shown.keyspace == *id { shown.revision } else { 0 };
+            EtcdShards::catch_up(node_ctx, *id, revision).await;
+        }
+        let request = ReadEtcdRequest { keyspace: *id, serializable, query };
+        keyspace.shards.read(node_ctx, context, request).await
+    }
+
+    /// Returns the state of the shard.
+    pub async fn state(&self, serializable: bool) -> Result<EtcdState, Failure> {
+        Ok(self.read(None, serializable).await?.state.unwrap_or_default())
+    }
+
+    /// Proposes a command, and waits until it is applied.
+    pub async fn write(&self, action: Action) -> Result<TxnResponse, Failure> {
+        let Self { keyspace, id, node_ctx, context } = self;
+        let lease_user = LeaseUser::of(context).0;
+        let command = EtcdCommand { action: Some(action), lease_user, min_revision: 0 };
+        let response = keyspace.shards.write(node_ctx, context, *id, command).await?;
+        let ResponseHeader { revision, raft_term, .. } = response.header.unwrap_or_default();
+        let header = keyspace.header(node_ctx, *id, (revision.cast_unsigned(), raft_term));
+        Ok(TxnResponse { header, ..response })
+    }
+
+    pub fn header(&self, state: &EtcdState) -> Option<ResponseHeader> {
+        self.keyspace.header(&self.node_ctx, self.id, (state.revision, state.term))
+    }
+
+    /// Returns the header of a response that reads no keys.
+    pub async fn plain_header(&self) -> Result<Option<ResponseHeader>, Failure> {
+        let request = ReadEtcdRequest { keyspace: self.id, serializable: true, query: None };
+        let response = self.keyspace.shards.read(&self.node_ctx, &self.context, request).await?;
+        Ok(self.header(&response.state.unwrap_or_default()))
+    }
+}
+
+pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    M::decode(message)
+        .map_err(|error| Status::invalid_argument(format!("the request cannot be read: {error}")))
+}

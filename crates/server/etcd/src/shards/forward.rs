@@ -1,0 +1,190 @@
+//! Sends requests to other nodes.
+//!
+//! With one shard, most writes arrive at a node that is not the leader. An RPC for each would cost
+//! more than the write itself, so those that are waiting share one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use prost::Message;
+use quorate_proto::etcdserverpb::TxnResponse;
+use quorate_proto::raft::v1::etcd_shard_client::EtcdShardClient;
+use quorate_proto::raft::v1::{
+    EtcdCommand, GetEtcdUrlRequest, GetEtcdUrlResponse, ReadEtcdRequest, ReadEtcdResponse,
+    WriteEtcdRequest, WriteEtcdResponse,
+};
+use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::NodeId;
+use quorate_store::context::RequestContext;
+use quorate_store::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
+use quorate_store::node_context::NodeContext;
+use quorate_store::routing::forward_to;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, timeout_at};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+
+/// The most RPCs with writes that are in flight to one node for one keyspace.
+const BATCHES_MAX: usize = 4;
+/// A batch ends at this many commands, or with the one that reaches this size.
+const BATCH_COMMANDS_MAX: usize = 128;
+const BATCH_BYTES: usize = 512 << 10;
+/// The largest response of a peer. Its memory budget limits them further.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+fn client(channel: Channel) -> EtcdShardClient<Channel> {
+    EtcdShardClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+pub(super) struct PeerRead<'r>(pub &'r ReadEtcdRequest);
+
+impl Forward for PeerRead<'_> {
+    type Response = ReadEtcdResponse;
+    const ON_LOSS: LostResponse = LostResponse::Read;
+
+    /// Long polls and large ranges must not hold up writes.
+    fn connection(&self) -> ConnectionClass {
+        ConnectionClass::Waiting
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
+        Ok(client(channel).read_etcd(head.map(|()| self.0.clone())).await?.into_inner())
+    }
+}
+
+pub(super) struct PeerUrls<'k>(pub &'k str);
+
+impl Forward for PeerUrls<'_> {
+    type Response = GetEtcdUrlResponse;
+    const ON_LOSS: LostResponse = LostResponse::Read;
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
+        let request = head.map(|()| GetEtcdUrlRequest { keyspace: self.0.to_owned() });
+        Ok(client(channel).get_etcd_url(request).await?.into_inner())
+    }
+}
+
+/// The request is moved into the only call that it gets.
+struct PeerWrite(Mutex<WriteEtcdRequest>);
+
+impl Forward for PeerWrite {
+    type Response = WriteEtcdResponse;
+    const ON_LOSS: LostResponse = LostResponse::Write;
+
+    fn is_idempotent(&self) -> bool {
+        false
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
+        let request = head.map(|()| std::mem::take(&mut *self.0.lock()));
+        Ok(client(channel).write_etcd(request).await?.into_inner())
+    }
+}
+
+struct Waiting {
+    command: EtcdCommand,
+    deadline: Instant,
+    reply: oneshot::Sender<Result<TxnResponse, Failure>>,
+}
+
+/// The writes for one node and keyspace. Admission limits their number.
+struct Queue {
+    node: NodeId,
+    keyspace: u32,
+    /// While it is not empty, exactly one task is about to take from it.
+    waiting: Mutex<Vec<Waiting>>,
+    batches: Semaphore,
+}
+
+/// Forwards writes in batches.
+#[derive(Default)]
+pub(super) struct Batcher(Mutex<BTreeMap<(NodeId, u32), Arc<Queue>>>);
+
+impl Batcher {
+    pub async fn forward(
+        &self,
+        node_ctx: &Arc<NodeContext>,
+        context: &RequestContext,
+        node: NodeId,
+        keyspace: u32,
+        command: &EtcdCommand,
+    ) -> Result<TxnResponse, Failure> {
+        let create = || {
+            let (waiting, batches) = (Mutex::default(), Semaphore::new(BATCHES_MAX));
+            Arc::new(Queue { node, keyspace, waiting, batches })
+        };
+        let queue = self.0.lock().entry((node, keyspace)).or_insert_with(create).clone();
+        let (reply, result) = oneshot::channel();
+        queue.push(
+            node_ctx,
+            Waiting { command: command.clone(), deadline: context.deadline, reply },
+        );
+        match timeout_at(context.deadline, result).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) | Err(_) => {
+                let message =
+                    format!("the write was forwarded to node {node}, which did not respond");
+                let code = Code::DeadlineExceeded as i32;
+                Err(Failure { code, ..Failure::of(Reason::OutcomeUnknown, message) })
+            }
+        }
+    }
+}
+
+impl Queue {
+    fn push(self: &Arc<Self>, node_ctx: &Arc<NodeContext>, write: Waiting) {
+        let mut waiting = self.waiting.lock();
+        if waiting.is_empty() {
+            self.start(node_ctx);
+        } else if waiting.len().is_multiple_of(BATCH_COMMANDS_MAX) {
+            // Admission no longer counts the writes whose callers have given up.
+            waiting.retain(|it| !it.reply.is_closed());
+        }
+        waiting.push(write);
+    }
+
+    fn start(self: &Arc<Self>, node_ctx: &Arc<NodeContext>) {
+        let (queue, node_ctx) = (self.clone(), node_ctx.clone());
+        tokio::spawn(async move {
+            let _permit = queue.batches.acquire().await;
+            queue.send(&node_ctx, queue.take_batch(&node_ctx)).await;
+        });
+    }
+
+    fn take_batch(self: &Arc<Self>, node_ctx: &Arc<NodeContext>) -> Vec<Waiting> {
+        let (mut waiting, mut bytes) = (self.waiting.lock(), 0);
+        waiting.retain(|it| !it.reply.is_closed());
+        let fitting = waiting.iter().take(BATCH_COMMANDS_MAX).take_while(|it| {
+            let has_room = bytes < BATCH_BYTES;
+            bytes += it.command.encoded_len();
+            has_room
+        });
+        let count = fitting.count();
+        let batch = waiting.drain(..count).collect();
+        if !waiting.is_empty() {
+            self.start(node_ctx);
+        }
+        batch
+    }
+
+    async fn send(&self, node_ctx: &NodeContext, batch: Vec<Waiting>) {
+        let Some(deadline) = batch.iter().map(|it| it.deadline).max() else { return };
+        let (commands, replies): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|it| (it.command, it.reply)).unzip();
+        let request = PeerWrite(Mutex::new(WriteEtcdRequest { keyspace: self.keyspace, commands }));
+        let context = RequestContext { deadline, ..RequestContext::internal() };
+        // A send fails if the caller has given up.
+        match forward_to(node_ctx, &context, self.node, &request).await {
+            Forwarded::Ok(response) => {
+                for (reply, result) in replies.into_iter().zip(response.results) {
+                    let _ =
+                        reply.send(result.txn.ok_or_else(|| result.failure.unwrap_or_default()));
+                }
+            }
+            Forwarded::Failed(it) | Forwarded::Lost(it) | Forwarded::NotSent(it) => {
+                replies.into_iter().for_each(|reply| _ = reply.send(Err(it.clone())));
+            }
+        }
+    }
+}

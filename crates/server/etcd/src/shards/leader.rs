@@ -1,0 +1,66 @@
+//! Proposes commands on a shard that this node leads.
+
+use prost::Message;
+use quorate_multiraft::Shard;
+use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
+use quorate_proto::raft::v1::EtcdCommand;
+use quorate_proto::raft::v1::etcd_command::Action;
+use quorate_proto::v1::{Failure, KeyspaceMode, MapKeyspace, MapShard};
+use quorate_state_machine::{CommandResponse, EtcdResponse, Watermark, command};
+use quorate_store::context::RequestContext;
+use quorate_store::keyspace::over_quota;
+use quorate_store::node_context::NodeContext;
+use quorate_store::routing::no_leader;
+use quorate_store::write::{LocalProposal, propose_local, rejected};
+use tokio::time::timeout;
+
+pub(super) struct Leader<'a> {
+    pub node_ctx: &'a NodeContext,
+    pub context: &'a RequestContext,
+    pub keyspace: &'a MapKeyspace,
+    pub owner: &'a MapShard,
+    pub shard: &'a Shard,
+}
+
+impl Leader<'_> {
+    /// Proposes a command once. The response's header has the index and term of its entry.
+    pub async fn propose(&self, command: EtcdCommand) -> Result<TxnResponse, Failure> {
+        let Self { node_ctx, context, keyspace, shard, .. } = *self;
+        self.check(&command)?;
+        if shard.has_intents() {
+            // A strict cut holds all keys for up to a second. Apply checks this again.
+            let (mut watermark, _parked) =
+                (shard.watch_watermark(), node_ctx.admission.writes.park());
+            let is_free = |now: &Watermark| now.sealed || now.intents.is_empty();
+            let _ = timeout(context.remaining() / 2, watermark.wait_for(is_free)).await;
+        }
+        let command = EtcdCommand { min_revision: keyspace.min_revision, ..command };
+        let payload = command::encode(&mut command::etcd(command), shard.group.0, shard.epoch);
+        match propose_local(node_ctx, context, shard, LocalProposal::new(payload)).await? {
+            Some((receipt, CommandResponse::Etcd(EtcdResponse(result)))) => {
+                let (revision, raft_term) = (receipt.index.cast_signed(), receipt.term);
+                let header = Some(ResponseHeader { revision, raft_term, ..Default::default() });
+                Ok(TxnResponse { header, ..*result? })
+            }
+            Some((_, response)) => Err(rejected(response, false)),
+            None => Err(no_leader(shard, "its leader has just changed")),
+        }
+    }
+
+    /// Deletes and compactions free space, so they pass the quota and may use the disk reserve.
+    fn check(&self, command: &EtcdCommand) -> Result<(), Failure> {
+        let Self { node_ctx, keyspace, owner, shard, .. } = *self;
+        let stores = matches!(&command.action, Some(Action::Txn(txn)) if txn.stores_values());
+        if stores && keyspace.over_quota {
+            return Err(over_quota(keyspace));
+        }
+        // A shard that a recovery has created starts without a mode.
+        if keyspace.mode() != KeyspaceMode::Active
+            && shard.watermark().mode.epoch < keyspace.mode_epoch
+        {
+            return Err(no_leader(shard, "it is changing its mode"));
+        }
+        node_ctx.check_quorum(owner)?;
+        node_ctx.check_capacity(!stores, command.encoded_len() as u64)
+    }
+}

@@ -1,0 +1,238 @@
+//! Reads a local replica.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_multiraft::Shard;
+use quorate_proto::etcd::EtcdError;
+use quorate_proto::etcdserverpb::request_op::Request;
+use quorate_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use quorate_proto::raft::v1::read_etcd_request::Query;
+use quorate_proto::raft::v1::{EtcdChanges, EtcdState, ReadEtcdRequest, ReadEtcdResponse};
+use quorate_proto::v1::{Failure, KeyspaceMode, MapKeyspace};
+use quorate_raft::Index;
+use quorate_state_machine::etcd::{EtcdFailure, EtcdRows, Evaluator, EventPage, Position};
+use quorate_state_machine::{LogTime, leases, wrong_mode};
+use quorate_storage::{Lookup, RowKey, RowKind, ScanPin};
+use quorate_store::context::RequestContext;
+use quorate_store::node_context::{NodeContext, ResponseBudget, ResponseReservation};
+use quorate_store::read::{self, Consistency, ReadRoute, from_disk};
+use quorate_store::txn::PinnedRows;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+use super::listings::Listings;
+
+/// How long a read of changes waits for one.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Few, so that watchers that are far behind leave the CPU to writers.
+const CATCH_UP_THREADS: usize = 2;
+/// Results are charged to the response budget in steps of this size, except for the first.
+const RESERVATION_BYTES: usize = 256 << 10;
+/// The most keys that are listed for a lease.
+const LEASE_KEYS_MAX: usize = 1 << 20;
+
+/// The result of asking the local replica.
+pub(super) enum Served {
+    Here(ReadEtcdResponse),
+    /// It is behind, joining or leaving.
+    Elsewhere,
+    /// The shard has a successor.
+    Sealed,
+}
+
+/// What the reads of all local replicas share.
+pub(super) struct Replicas {
+    listings: Listings,
+    catch_up_threads: Arc<Semaphore>,
+}
+
+impl Default for Replicas {
+    fn default() -> Self {
+        let catch_up_threads = Arc::new(Semaphore::new(CATCH_UP_THREADS));
+        Self { listings: Listings::default(), catch_up_threads }
+    }
+}
+
+impl Replicas {
+    pub async fn read(
+        self: &Arc<Self>,
+        node_ctx: &Arc<NodeContext>,
+        context: &RequestContext,
+        keyspace: &MapKeyspace,
+        shard: Arc<Shard>,
+        request: &Arc<ReadEtcdRequest>,
+    ) -> Result<Served, Failure> {
+        if let Some(Query::Changes(changes)) = &request.query {
+            if !Box::pin(wait_for_changes(node_ctx, &shard, changes)).await {
+                return Ok(Served::Elsewhere);
+            }
+        } else {
+            let level =
+                if request.serializable { Consistency::Stale } else { Consistency::Linearizable };
+            match read::ready(node_ctx, context, &shard, &level).await? {
+                ReadRoute::Local(_) => {}
+                ReadRoute::Forward => return Ok(Served::Elsewhere),
+                ReadRoute::Reroute => return Ok(Served::Sealed),
+            }
+        }
+        if shard.mode() == KeyspaceMode::Restoring && shard.seal().is_none() {
+            return Err(wrong_mode(KeyspaceMode::Restoring));
+        }
+        let read = Read {
+            replicas: self.clone(),
+            budget: node_ctx.response_budget.clone(),
+            shard: shard.clone(),
+            min_revision: keyspace.min_revision,
+            request: request.clone(),
+        };
+        let threads = self.threads(node_ctx, request);
+        let result = match read.pin_in_memory() {
+            Some(pin) => read.run(&pin),
+            None => {
+                let run = move || read.run(&read.shard.reader.pin_internal());
+                Box::pin(from_disk(context, threads, run)).await?
+            }
+        };
+        match result {
+            // An index after a seal means nothing to the shard's successor.
+            _ if shard.seal().is_some() => Ok(Served::Sealed),
+            Ok(response) => Ok(Served::Here(response)),
+            Err(EtcdFailure::Refused(error)) => Err(error.into()),
+            Err(EtcdFailure::Failed(error)) => Err(PinnedRows::failure(node_ctx, &shard, &error)),
+        }
+    }
+
+    fn threads<'a>(
+        &'a self,
+        node_ctx: &'a NodeContext,
+        request: &ReadEtcdRequest,
+    ) -> &'a Arc<Semaphore> {
+        match &request.query {
+            // Only a node's feed reads all keys. A watcher's range has a start.
+            Some(Query::Changes(changes)) if changes.start.is_empty() => &node_ctx.read_threads,
+            Some(Query::Changes(_)) => &self.catch_up_threads,
+            Some(Query::Txn(txn)) if single_key(txn).is_some() => &node_ctx.read_threads,
+            _ => &node_ctx.scan_threads,
+        }
+    }
+}
+
+/// Waits a while for an entry after the given revision. Returns `false` if the replica is stale.
+async fn wait_for_changes(node_ctx: &NodeContext, shard: &Shard, changes: &EtcdChanges) -> bool {
+    let deadline = Instant::now() + POLL_TIMEOUT;
+    if shard.seal().is_some() {
+        return true;
+    }
+    if shard.leadership().is_outside_group() || !read::is_current(node_ctx, shard, deadline).await {
+        return false;
+    }
+    let next = Index(changes.after.saturating_add(1));
+    // Without one, the page is empty.
+    let _ = timeout_at(deadline, shard.applied_index.wait(next)).await;
+    true
+}
+
+/// Returns the range of a transaction that consists of nothing else.
+fn single_range(txn: &TxnRequest) -> Option<&RangeRequest> {
+    match (&txn.compare[..], &txn.success[..]) {
+        ([], [only]) => match &only.request {
+            Some(Request::RequestRange(range)) => Some(range),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+/// Returns the key of a transaction that only reads its current value.
+fn single_key(txn: &TxnRequest) -> Option<&[u8]> {
+    single_range(txn).filter(|it| it.range_end.is_empty() && it.revision <= 0).map(|it| &*it.key)
+}
+
+/// One read of a replica that is ready for it.
+struct Read {
+    replicas: Arc<Replicas>,
+    budget: Arc<dyn ResponseBudget>,
+    shard: Arc<Shard>,
+    min_revision: u64,
+    request: Arc<ReadEtcdRequest>,
+}
+
+impl Read {
+    /// Returns a pin if the read needs nothing from the disk.
+    fn pin_in_memory(&self) -> Option<ScanPin> {
+        let key = match &self.request.query {
+            None => None,
+            Some(Query::Txn(txn)) => Some(single_key(txn)?),
+            Some(_) => return None,
+        };
+        let pin = self.shard.reader.pin_internal();
+        let key = key.map(|key| RowKey::new(RowKind::User, self.request.keyspace, key));
+        key.is_none_or(|key| !matches!(pin.try_get(&key), Lookup::Tree)).then_some(pin)
+    }
+
+    fn run(&self, pin: &ScanPin) -> Result<ReadEtcdResponse, EtcdFailure> {
+        let (applied, keyspace) = (pin.applied_state(), self.request.keyspace);
+        let (revision, log_time) = (applied.applied.index.0, applied.log_time);
+        let at = Position {
+            keyspace,
+            revision,
+            log_time: LogTime(log_time),
+            min_revision: self.min_revision,
+        };
+        let leadership = self.shard.leadership();
+        let mut state = EtcdState {
+            revision,
+            log_time,
+            term: leadership.term.0,
+            compact_revision: 0,
+            leader: leadership.leader.map_or(0, |leader| leader.0),
+            bytes: applied.counts.bytes + applied.counts.other_bytes,
+        };
+        let (rows, mut response) = (EtcdRows::new(pin.clone(), at), ReadEtcdResponse::default());
+        match &self.request.query {
+            Some(Query::Txn(txn)) => {
+                let listings = &self.replicas.listings;
+                let mut listing = single_range(txn).and_then(|page| listings.take(keyspace, page));
+                let mut reserve = reservations(&self.budget);
+                response.txn = Some(Evaluator::read(rows, txn, &mut listing, &mut reserve)?);
+                listing.into_iter().for_each(|listing| listings.insert(keyspace, listing));
+            }
+            Some(Query::Changes(changes)) => match rows.events(changes) {
+                Ok(EventPage { events, revision, log_time }) => {
+                    (response.events, state.revision, state.log_time) =
+                        (events, revision, log_time.0);
+                }
+                Err(EtcdFailure::Refused(EtcdError::Compacted)) => response.compacted = true,
+                Err(failure) => return Err(failure),
+            },
+            Some(Query::LeaseKeys(id)) => {
+                response.keys = leases::attached_keys(pin, keyspace, *id, LEASE_KEYS_MAX + 1)?;
+                let bytes = response.keys.iter().map(|key| key.len()).sum();
+                if response.keys.len() > LEASE_KEYS_MAX || !reservations(&self.budget)(bytes) {
+                    return Err(EtcdError::ResponseTooLarge.into());
+                }
+            }
+            None => {}
+        }
+        if response.txn.is_none() {
+            state.compact_revision = at.compact_revision(&self.shard.watermark().history);
+        }
+        Ok(ReadEtcdResponse { state: Some(state), ..response })
+    }
+}
+
+/// Returns a function that grows a reservation to a given size, and says whether that fits.
+fn reservations(budget: &Arc<dyn ResponseBudget>) -> impl FnMut(usize) -> bool {
+    let mut held = Vec::new();
+    move |bytes| {
+        while held.len() < bytes / RESERVATION_BYTES {
+            let Some(step) = ResponseReservation::take(budget, RESERVATION_BYTES as u64) else {
+                budget.record_rejection();
+                return false;
+            };
+            held.push(step);
+        }
+        true
+    }
+}

@@ -1,0 +1,403 @@
+//! The Watch service: one stream with any number of watchers.
+//!
+//! A stream runs only while its client reads, and queues at most one page of events. Its watchers
+//! take recent events from the listener's feed, and older ones from the change history.
+
+mod cursors;
+mod feed;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::OptionFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+use quorate_proto::etcd::{KeyRange, REQUEST_BYTES_MAX};
+use quorate_proto::etcdserverpb::event::EventType;
+use quorate_proto::etcdserverpb::watch_create_request::FilterType;
+use quorate_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate_proto::etcdserverpb::{
+    Event, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use quorate_proto::limits::KEY_BYTES_MAX;
+use quorate_proto::raft::v1::read_etcd_request::Query;
+use quorate_proto::raft::v1::{EtcdChanges, EtcdState};
+use quorate_proto::v1::{Failure, Reason};
+use quorate_service::direct::encode;
+use quorate_service::middleware::OngoingPermit;
+use quorate_store::context::RequestContext;
+use tokio::sync::watch;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
+use tonic::{Code, Status};
+
+use crate::access::Incoming;
+use crate::keyspace::{Keyspace, Messages, StreamOrigin, decode};
+use crate::status;
+use cursors::{Delivery, Work};
+pub(crate) use feed::Watches;
+use feed::{RETRY_DELAY, Subscription, WatcherSlot};
+
+/// The interval of the progress responses to a watcher that asks for them.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The `watch_id` of a response that is for no single watcher.
+const NO_WATCHER: i64 = -1;
+/// The header with which a client asks to be disconnected from a node that has no leader.
+const REQUIRE_LEADER: &str = "hasleader";
+
+struct Watcher {
+    permit: OngoingPermit<Incoming<WatchRequest>>,
+    _slot: WatcherSlot,
+    omits_puts: bool,
+    omits_deletes: bool,
+    prev_kv: bool,
+    fragment: bool,
+    progress_notify: bool,
+    /// Whether it has had no events since the last progress interval began.
+    is_quiet: bool,
+}
+
+pub(crate) struct WatchStream {
+    keyspace: Arc<Keyspace>,
+    watches: Arc<Watches>,
+    origin: Arc<StreamOrigin>,
+    /// `None` once the client has sent its last request.
+    requests: Option<Messages>,
+    /// Present from the first watcher on.
+    subscription: Option<Subscription>,
+    watchers: BTreeMap<i64, Watcher>,
+    next_id: i64,
+    outbox: VecDeque<WatchResponse>,
+    /// The number of unanswered progress requests, and the revision that their answers must reach.
+    progress_due: (usize, u64),
+    /// The delay that the principal's byte limit imposes on the next response.
+    pause: Option<Duration>,
+    ticks: Interval,
+    auth_changes: watch::Receiver<()>,
+}
+
+impl WatchStream {
+    pub fn new(
+        keyspace: Arc<Keyspace>,
+        watches: Arc<Watches>,
+        origin: Arc<StreamOrigin>,
+        requests: Messages,
+    ) -> Self {
+        let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            auth_changes: keyspace.middleware.guard().subscribe(),
+            keyspace,
+            watches,
+            origin,
+            requests: Some(requests),
+            subscription: None,
+            watchers: BTreeMap::new(),
+            next_id: 0,
+            outbox: VecDeque::new(),
+            progress_due: (0, 0),
+            pause: None,
+            ticks,
+        }
+    }
+
+    pub fn responses(self) -> Messages {
+        let next = |mut this: Box<Self>| async { Ok(Some((encode(&this.next().await?), this))) };
+        stream::try_unfold(Box::new(self), next).boxed()
+    }
+
+    async fn next(&mut self) -> Result<WatchResponse, Status> {
+        loop {
+            if let Some(pause) = self.pause.take() {
+                sleep(pause).await;
+            }
+            if let Some(response) = self.outbox.pop_front() {
+                // Checked last, so that nothing written after a revocation is sent.
+                let is_control = response.created || response.canceled;
+                if is_control || self.authorize(response.watch_id, || response.encoded_len())? {
+                    self.watches.metrics.etcd_watch_events.inc_by(response.events.len() as u64);
+                    return Ok(response);
+                }
+                continue;
+            }
+            let Self { requests, subscription, ticks, auth_changes, .. } = self;
+            tokio::select! {
+                Some(request) = OptionFuture::from(requests.as_mut().map(Messages::try_next)) => {
+                    match request? {
+                        Some(request) => Box::pin(self.handle(decode(request)?)).await?,
+                        None => self.requests = None,
+                    }
+                }
+                Some(()) = OptionFuture::from(subscription.as_ref().map(Subscription::changed)) => {
+                    self.collect().await?;
+                }
+                _ = ticks.tick() => self.report_quiet_watchers()?,
+                Ok(()) = auth_changes.changed() => self.authorize_all()?,
+            }
+        }
+    }
+
+    /// Returns whether a response may be sent. A watcher that has lost its permission is cancelled.
+    fn authorize(&mut self, id: i64, bytes: impl FnOnce() -> usize) -> Result<bool, Status> {
+        let Some(watcher) = self.watchers.get(&id) else { return Ok(id == NO_WATCHER) };
+        match watcher.permit.check(bytes) {
+            Ok(pause) => {
+                self.pause = self.pause.max(pause);
+                Ok(true)
+            }
+            Err(failure) if failure.reason() == Reason::PermissionDenied => {
+                let cancel_reason = refusal(&status::of_failure(&failure));
+                self.cancel(id, WatchResponse { cancel_reason, ..WatchResponse::default() });
+                Ok(false)
+            }
+            // With this code, clients log in again and resume their watchers.
+            Err(failure) => Err(Status::unavailable(status::of_failure(&failure).message())),
+        }
+    }
+
+    fn authorize_all(&mut self) -> Result<(), Status> {
+        let ids: Vec<i64> = self.watchers.keys().copied().collect();
+        ids.into_iter().try_for_each(|id| self.authorize(id, || 0).map(drop))
+    }
+
+    async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create(create).await?,
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                self.cancel(cancel.watch_id, WatchResponse::default());
+            }
+            Some(RequestUnion::ProgressRequest(_)) => self.request_progress().await?,
+            None => {}
+        }
+        Ok(())
+    }
+
+    async fn create(&mut self, create: WatchCreateRequest) -> Result<(), Status> {
+        // Further bytes change no comparison, and a copy does not keep the request in memory.
+        let copy = |key: &[u8]| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX + 1)]);
+        let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { copy(&create.key) };
+        let (keys, range_end) = (KeyRange::of(&key, &create.range_end), copy(&create.range_end));
+        let retained = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(retained)) };
+        let (keyspace, watches) = (&self.keyspace, &self.watches);
+        let open = |node_ctx, context| async {
+            let call = keyspace.begin(node_ctx, context).await?;
+            let slot = watches.reserve(&call.node_ctx)?;
+            Ok((call.state(false).await?, slot, call.node_ctx, call.id))
+        };
+        let request = Incoming::new(request, keyspace.name.clone());
+        let admitted = keyspace.middleware.admit_ongoing(self.origin.of_message(), request, open);
+        let ((state, slot, node_ctx, id), permit) = match admitted.await.map_err(status::translate)
+        {
+            Ok(admitted) => admitted,
+            // The client resumes all its watchers on a new stream.
+            Err(status) if status.code() == Code::Unavailable => return Err(status),
+            Err(status) => return self.refuse(refusal(&status)),
+        };
+        if self.subscription.as_ref().is_some_and(|it| it.keyspace != id) {
+            return Err(Status::unavailable("etcdserver: the keyspace was created again"));
+        }
+        let subscribe = || watches.subscribe(keyspace, node_ctx, id, &state);
+        let header = self.subscription.get_or_insert_with(subscribe).header(state.revision);
+        let watch_id = match create.watch_id {
+            _ if keys.is_empty() => return self.refuse("mvcc: watcher range is empty".into()),
+            0 => self.assign_id(),
+            id if id == NO_WATCHER || self.watchers.contains_key(&id) => {
+                return self.refuse("mvcc: duplicate watch ID provided on the WatchStream".into());
+            }
+            id => id,
+        };
+        let omits = |filter: FilterType| create.filters.contains(&(filter as i32));
+        let watcher = Watcher {
+            permit,
+            _slot: slot,
+            omits_puts: omits(FilterType::Noput),
+            omits_deletes: omits(FilterType::Nodelete),
+            prev_kv: create.prev_kv,
+            fragment: create.fragment,
+            progress_notify: create.progress_notify,
+            is_quiet: true,
+        };
+        self.watchers.insert(watch_id, watcher);
+        self.outbox.push_back(WatchResponse {
+            header,
+            watch_id,
+            created: true,
+            ..Default::default()
+        });
+        match u64::try_from(create.start_revision) {
+            Ok(start) if start == 0 || start >= state.compact_revision => {
+                self.subscription.iter().for_each(|it| it.add(watch_id, &keys, start, &state));
+            }
+            _ => self.cancel_compacted(watch_id, &state),
+        }
+        Ok(())
+    }
+
+    fn assign_id(&mut self) -> i64 {
+        while self.watchers.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        self.next_id - 1
+    }
+
+    fn header(&self) -> Option<ResponseHeader> {
+        let current = self.subscription.as_ref().and_then(|it| it.header(it.revision()));
+        Some(current.unwrap_or_default())
+    }
+
+    /// Rejects a watcher without ending the stream.
+    fn refuse(&mut self, cancel_reason: String) -> Result<(), Status> {
+        let (header, watch_id) = (self.header(), NO_WATCHER);
+        let ended = WatchResponse { header, watch_id, cancel_reason, ..Default::default() };
+        self.outbox.push_back(WatchResponse { created: true, canceled: true, ..ended });
+        Ok(())
+    }
+
+    /// Removes a watcher, if it exists, and sends `last` with the common fields set.
+    fn cancel(&mut self, watch_id: i64, last: WatchResponse) {
+        if self.watchers.remove(&watch_id).is_none() {
+            return;
+        }
+        self.subscription.iter().for_each(|it| it.remove(watch_id));
+        // Its queued events are dropped, but the client must still learn its id.
+        self.outbox.retain(|it| it.watch_id != watch_id || it.created);
+        self.outbox.push_back(WatchResponse {
+            header: self.header(),
+            watch_id,
+            canceled: true,
+            ..last
+        });
+    }
+
+    fn cancel_compacted(&mut self, watch_id: i64, state: &EtcdState) {
+        self.watches.metrics.etcd_watchers_compacted.inc();
+        // Clients take 0 to mean that nothing is compacted.
+        let compact_revision = state.compact_revision.max(1).cast_signed();
+        self.cancel(watch_id, WatchResponse { compact_revision, ..WatchResponse::default() });
+    }
+
+    async fn request_progress(&mut self) -> Result<(), Status> {
+        let keyspace = &self.keyspace;
+        let current = async {
+            let call =
+                keyspace.begin(keyspace.shards.node_ctx()?, RequestContext::internal()).await?;
+            let state = call.state(true).await?;
+            Ok((state.revision, call.header(&state)))
+        };
+        let (revision, header) = current.await.map_err(|it: Failure| status::of_failure(&it))?;
+        match &self.subscription {
+            Some(subscription) => {
+                self.progress_due = (self.progress_due.0 + 1, revision.max(self.progress_due.1));
+                subscription.wake();
+            }
+            None => {
+                let progress = WatchResponse { header, watch_id: NO_WATCHER, ..Default::default() };
+                self.outbox.push_back(progress);
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues what the feed has for the watchers, or else a page of the change history.
+    async fn collect(&mut self) -> Result<(), Status> {
+        let Some(subscription) = &self.subscription else { return Ok(()) };
+        let requires_leader =
+            self.origin.metadata.get(REQUIRE_LEADER).is_some_and(|it| it == "true");
+        subscription.check(requires_leader).map_err(|failure| status::of_failure(&failure))?;
+        let Work { deliveries, behind, progress } = subscription.take(self.progress_due.0 > 0);
+        let progress = progress.filter(|revision| *revision >= self.progress_due.1);
+        let header = progress.and_then(|revision| subscription.header(revision));
+        deliveries.into_iter().for_each(|delivery| self.deliver(delivery));
+        if header.is_some() {
+            let answer = WatchResponse { header, watch_id: NO_WATCHER, ..Default::default() };
+            self.outbox
+                .extend(std::iter::repeat_n(answer, std::mem::take(&mut self.progress_due.0)));
+        }
+        if let Some((id, changes)) = behind {
+            Box::pin(self.catch_up(id, changes)).await;
+        }
+        Ok(())
+    }
+
+    async fn catch_up(&mut self, id: i64, changes: EtcdChanges) {
+        let Some(subscription) = &self.subscription else { return };
+        match subscription.read(Query::Changes(changes)).await {
+            Ok(page) if page.compacted => {
+                self.cancel_compacted(id, &page.state.unwrap_or_default());
+            }
+            Ok(page) => {
+                let state = page.state.unwrap_or_default();
+                subscription.resume(id, Some(&state));
+                self.deliver(Delivery { id, events: page.events, revision: state.revision });
+            }
+            // The feed reports the failures that last.
+            Err(_) => {
+                sleep(RETRY_DELAY).await;
+                subscription.resume(id, None);
+            }
+        }
+    }
+
+    fn deliver(&mut self, Delivery { id: watch_id, mut events, revision }: Delivery) {
+        let (Some(watcher), Some(subscription)) =
+            (self.watchers.get_mut(&watch_id), &self.subscription)
+        else {
+            return;
+        };
+        events.retain(|event| match event.r#type() {
+            EventType::Put => !watcher.omits_puts,
+            EventType::Delete => !watcher.omits_deletes,
+        });
+        if !watcher.prev_kv {
+            events.iter_mut().for_each(|event| event.prev_kv = None);
+        }
+        watcher.is_quiet &= events.is_empty();
+        let header = subscription.header(revision);
+        while !events.is_empty() {
+            let count = if watcher.fragment { fragment_len(&events) } else { events.len() };
+            let rest = events.split_off(count);
+            let fragment = !rest.is_empty();
+            self.outbox.push_back(WatchResponse {
+                header,
+                watch_id,
+                fragment,
+                events,
+                ..Default::default()
+            });
+            events = rest;
+        }
+    }
+
+    fn report_quiet_watchers(&mut self) -> Result<(), Status> {
+        // This also notices an expired token.
+        self.authorize_all()?;
+        let Some(subscription) = &self.subscription else { return Ok(()) };
+        for (&watch_id, watcher) in self.watchers.iter_mut().filter(|(_, it)| it.progress_notify) {
+            if std::mem::replace(&mut watcher.is_quiet, true)
+                && let Some(revision) = subscription.progress_of(watch_id)
+            {
+                let header = subscription.header(revision);
+                self.outbox.push_back(WatchResponse { header, watch_id, ..Default::default() });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the number of events in the next fragment, which is at least 1.
+fn fragment_len(events: &[Event]) -> usize {
+    let mut bytes = 0;
+    let fitting = events.iter().take_while(|event| {
+        bytes += event.encoded_len();
+        bytes < REQUEST_BYTES_MAX
+    });
+    fitting.count().max(1)
+}
+
+/// Formats a status as Go does, which is the form that clients look for in `cancel_reason`.
+fn refusal(status: &Status) -> String {
+    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
+}

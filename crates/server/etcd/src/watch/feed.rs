@@ -1,0 +1,227 @@
+//! Reads a keyspace's new changes once for all watchers of a listener.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_proto::etcd::KeyRange;
+use quorate_proto::etcdserverpb::ResponseHeader;
+use quorate_proto::raft::v1::read_etcd_request::Query;
+use quorate_proto::raft::v1::{EtcdChanges, EtcdState, ReadEtcdRequest, ReadEtcdResponse};
+use quorate_proto::v1::{Failure, Reason};
+use quorate_store::context::RequestContext;
+use quorate_store::node_context::NodeContext;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep};
+
+use super::cursors::{Cursors, Point, Work};
+use crate::keyspace::Keyspace;
+use crate::metrics::EtcdMetrics;
+
+/// The pause after no replica has served a read.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long reads fail before the feed counts as stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The part of the node's buffer for watches that one feed may use.
+const BUFFER_DIVISOR: u64 = 8;
+
+/// The watchers of one listener.
+pub(crate) struct Watches {
+    pub(super) metrics: EtcdMetrics,
+    count: AtomicUsize,
+    feed: Mutex<Weak<RunningFeed>>,
+}
+
+impl Watches {
+    pub fn new(metrics: EtcdMetrics) -> Self {
+        Self { metrics, count: AtomicUsize::new(0), feed: Mutex::default() }
+    }
+
+    pub(super) fn reserve(
+        self: &Arc<Self>,
+        node_ctx: &NodeContext,
+    ) -> Result<WatcherSlot, Failure> {
+        let (limit, slot) = (node_ctx.config.max_watches, WatcherSlot(self.clone()));
+        self.metrics.etcd_watchers.inc();
+        if self.count.fetch_add(1, Ordering::Relaxed) < limit {
+            return Ok(slot);
+        }
+        let message = format!(
+            "etcdserver: this listener has {limit} watchers, which is the limit (--max-watches)"
+        );
+        Err(Failure::of(Reason::Overloaded, message))
+    }
+
+    /// Adds a stream to the feed of the keyspace `id`, which starts at `now` unless it is running.
+    pub(super) fn subscribe(
+        &self,
+        keyspace: &Arc<Keyspace>,
+        node_ctx: Arc<NodeContext>,
+        id: u32,
+        now: &EtcdState,
+    ) -> Subscription {
+        let mut current = self.feed.lock();
+        let running = current.upgrade().filter(|it| it.feed.id == id).unwrap_or_else(|| {
+            let bytes_max = node_ctx.config.memory.watch_buffer_budget() / BUFFER_DIVISOR;
+            let feed = Arc::new(Feed {
+                keyspace: keyspace.clone(),
+                node_ctx,
+                id,
+                cursors: Mutex::new(Cursors::new(point(now), bytes_max as usize)),
+                term: AtomicU64::new(now.term),
+                stalled: Mutex::default(),
+            });
+            Arc::new(RunningFeed { task: tokio::spawn(feed.clone().run()).abort_handle(), feed })
+        });
+        *current = Arc::downgrade(&running);
+        let wake = Arc::new(Notify::new());
+        let stream = running.feed.cursors.lock().open(wake.clone());
+        Subscription { keyspace: id, running, stream, wake }
+    }
+}
+
+/// Counts a watcher until it is dropped.
+pub(super) struct WatcherSlot(Arc<Watches>);
+
+impl Drop for WatcherSlot {
+    fn drop(&mut self) {
+        self.0.count.fetch_sub(1, Ordering::Relaxed);
+        self.0.metrics.etcd_watchers.dec();
+    }
+}
+
+struct Feed {
+    keyspace: Arc<Keyspace>,
+    node_ctx: Arc<NodeContext>,
+    /// The keyspace's id.
+    id: u32,
+    cursors: Mutex<Cursors>,
+    term: AtomicU64,
+    /// Why no current replica is within reach.
+    stalled: Mutex<Option<Failure>>,
+}
+
+impl Feed {
+    async fn read(&self, query: Query) -> Result<ReadEtcdResponse, Failure> {
+        let request = ReadEtcdRequest { keyspace: self.id, serializable: true, query: Some(query) };
+        self.keyspace.shards.read(&self.node_ctx, &RequestContext::internal(), request).await
+    }
+
+    async fn run(self: Arc<Self>) {
+        let mut succeeded = Instant::now();
+        loop {
+            let Point { revision: after, log_time: after_time } = self.cursors.lock().head();
+            let changes = EtcdChanges { after, after_time, ..EtcdChanges::default() };
+            match self.read(Query::Changes(changes)).await {
+                Ok(ReadEtcdResponse { state, events, compacted, .. }) => {
+                    let state = state.unwrap_or_default();
+                    self.term.fetch_max(state.term, Ordering::Relaxed);
+                    (*self.stalled.lock(), succeeded) = (None, Instant::now());
+                    match compacted {
+                        true => self.cursors.lock().skip_to(point(&state)),
+                        false => self.cursors.lock().append(events, point(&state)),
+                    }
+                }
+                Err(failure) => {
+                    if succeeded.elapsed() >= STALL_TIMEOUT {
+                        *self.stalled.lock() = Some(failure);
+                        self.cursors.lock().wake_all();
+                    }
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+}
+
+/// Ends the feed with its last stream.
+struct RunningFeed {
+    feed: Arc<Feed>,
+    task: AbortHandle,
+}
+
+impl Drop for RunningFeed {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// One stream's use of a feed. The methods on watchers are those of [`Cursors`].
+pub(super) struct Subscription {
+    /// The keyspace's id.
+    pub keyspace: u32,
+    running: Arc<RunningFeed>,
+    stream: u64,
+    wake: Arc<Notify>,
+}
+
+impl Subscription {
+    fn cursors(&self) -> parking_lot::MutexGuard<'_, Cursors> {
+        self.running.feed.cursors.lock()
+    }
+
+    /// Waits until the stream may have work. Cancel-safe.
+    pub async fn changed(&self) {
+        self.wake.notified().await;
+    }
+
+    pub fn wake(&self) {
+        self.wake.notify_one();
+    }
+
+    /// Fails if the keyspace is gone or, on request, if the feed is stalled.
+    pub fn check(&self, requires_leader: bool) -> Result<(), Failure> {
+        match &*self.running.feed.stalled.lock() {
+            Some(failure) if failure.reason() == Reason::BadKeyspace => Err(failure.clone()),
+            Some(failure) if requires_leader => {
+                Err(Failure::of(Reason::NoLeader, &failure.message))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub fn revision(&self) -> u64 {
+        self.cursors().head().revision
+    }
+
+    pub fn header(&self, revision: u64) -> Option<ResponseHeader> {
+        let Feed { keyspace, node_ctx, id, term, .. } = &*self.running.feed;
+        keyspace.header(node_ctx, *id, (revision, term.load(Ordering::Relaxed)))
+    }
+
+    pub async fn read(&self, query: Query) -> Result<ReadEtcdResponse, Failure> {
+        self.running.feed.read(query).await
+    }
+
+    pub fn add(&self, id: i64, keys: &KeyRange, start: u64, now: &EtcdState) {
+        self.cursors().add(self.stream, id, keys.clone(), start, point(now));
+    }
+
+    pub fn remove(&self, id: i64) {
+        self.cursors().remove(self.stream, id);
+    }
+
+    pub fn resume(&self, id: i64, served: Option<&EtcdState>) {
+        self.cursors().resume(self.stream, id, served.map(point));
+    }
+
+    pub fn take(&self, awaits_progress: bool) -> Work {
+        self.cursors().take(self.stream, awaits_progress)
+    }
+
+    pub fn progress_of(&self, id: i64) -> Option<u64> {
+        self.cursors().progress_of(self.stream, id)
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.cursors().close(self.stream);
+    }
+}
+
+fn point(state: &EtcdState) -> Point {
+    Point { revision: state.revision, log_time: state.log_time }
+}

@@ -1,0 +1,217 @@
+//! Runs HTTP on an accepted connection: HTTP/2, and on an etcd listener also HTTP/1.1.
+
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use quorate_auth::Caller;
+use quorate_multiraft::batching::waker::with_batch_waker;
+use quorate_proto::limits::BEARER_TOKEN_BYTES_MAX;
+use quorate_tls::MaybeTlsStream;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+use crate::acceptor::ConnectionAcceptor;
+use crate::bodies::{BodyBudget, with_response_timeout};
+use crate::cork::Corked;
+use crate::dispatch::{Dispatcher, RouteTable};
+use crate::etcd::{EtcdDispatcher, EtcdRoutes};
+use crate::executor::ConnectionExecutor;
+use crate::limiter::ConnectionSlot;
+use crate::resets::ResetPacer;
+
+/// Ping interval on idle connections.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Limit on streams reset before they were accepted, as a multiple of the stream limit. A client
+/// may legitimately cancel all its requests twice in that time; beyond that it is disconnected.
+/// [`ResetPacer`] keeps peers below the limit.
+const PENDING_RESETS_PER_CALL: usize = 2;
+/// Send buffer per stream, used when the client's window is open but the socket is full.
+const SEND_BUFFER_BYTES: usize = 32 << 10;
+/// Maximum HTTP/2 frame size for peers, which write each frame separately. A connection buffers a
+/// whole frame, so the far more numerous clients keep the default of 16 KiB.
+const PEER_FRAME_BYTES: u32 = 128 << 10;
+
+/// Maximum size of request headers. HTTP/2 rejects more without explanation, so this lets an
+/// oversized token reach the check that gives one.
+const HEADER_BYTES_MAX: u32 = 2 * BEARER_TOKEN_BYTES_MAX as u32;
+
+/// A connection that has completed its handshake.
+pub(crate) struct Connection {
+    pub executor: ConnectionExecutor,
+    pub calls_max: u32,
+    pub slot: Arc<ConnectionSlot>,
+    pub acceptor: Arc<ConnectionAcceptor>,
+    pub caller: Arc<Caller>,
+    pub bodies: Arc<BodyBudget>,
+    pub stop: CancellationToken,
+}
+
+/// What a listener speaks.
+pub(crate) trait Protocol: Clone + Send + 'static {
+    /// Serves one connection until it closes.
+    fn serve(
+        self,
+        connection: Connection,
+        stream: Corked<SlotStream>,
+    ) -> impl Future<Output = io::Result<()>> + Send;
+}
+
+/// Configures either builder of HTTP/2 servers, which share no trait. tonic's server is not used
+/// because it ends a request with `CANCELLED` at the client's timeout, whereas our handlers report
+/// what is known of the outcome.
+macro_rules! configure_http2 {
+    ($builder:expr, $calls_max:expr, $bodies:expr) => {
+        $builder
+            .timer(TokioTimer::new())
+            .auto_date_header(false)
+            .max_concurrent_streams($calls_max)
+            .max_header_list_size(HEADER_BYTES_MAX)
+            .max_pending_accept_reset_streams(Some($calls_max as usize * PENDING_RESETS_PER_CALL))
+            .keep_alive_interval(Some(KEEPALIVE_INTERVAL))
+            .keep_alive_timeout(Duration::from_secs(10))
+            .initial_stream_window_size(1 << 20)
+            .initial_connection_window_size($bodies.connection_window())
+            .max_send_buf_size(SEND_BUFFER_BYTES)
+    };
+}
+
+impl Protocol for RouteTable {
+    async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
+        let Connection { executor, calls_max, slot, acceptor, caller, bodies, stop } = connection;
+        let mut server = http2::Builder::new(executor);
+        configure_http2!(server, calls_max, bodies);
+        if acceptor.is_for_peers() {
+            server.max_frame_size(PEER_FRAME_BYTES);
+        }
+        let dispatcher = Arc::new(Dispatcher::new(self, slot.clone(), acceptor, caller, bodies));
+        let dispatcher = service_fn(move |request| dispatcher.clone().dispatch(request));
+        let serving = pin!(server.serve_connection(TokioIo::new(stream), dispatcher));
+        let ended = supervise(serving, |it| it.graceful_shutdown(), &slot, &stop).await;
+        ended.map_err(io::Error::other)
+    }
+}
+
+impl Protocol for EtcdRoutes {
+    async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
+        let Connection { executor, calls_max, slot, caller, bodies, stop, .. } = connection;
+        let mut server = auto::Builder::new(executor);
+        configure_http2!(server.http2(), calls_max, bodies);
+        server.http1().max_buf_size(2 * HEADER_BYTES_MAX as usize);
+        let dispatcher = Arc::new(EtcdDispatcher::new(self, slot.clone(), caller, bodies.clone()));
+        let dispatcher = service_fn(move |request| dispatcher.clone().dispatch(request));
+        let mut ended = Ok(());
+        let serving = Box::pin(async {
+            let serving = pin!(server.serve_connection(TokioIo::new(stream), dispatcher));
+            ended = supervise(serving, |it| it.graceful_shutdown(), &slot, &stop).await;
+        });
+        // HTTP/1.1 runs its requests as part of the connection, and not on the executor.
+        with_response_timeout(serving, bodies).await;
+        ended.map_err(io::Error::other)
+    }
+}
+
+/// Runs a connection until it closes. A graceful shutdown lets requests in flight finish.
+async fn supervise<F: Future>(
+    mut serving: Pin<&mut F>,
+    graceful_shutdown: fn(Pin<&mut F>),
+    slot: &ConnectionSlot,
+    stop: &CancellationToken,
+) -> F::Output {
+    let shutdown = async {
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = slot.until_shutdown() => {}
+        }
+    };
+    let overdue = async {
+        slot.leaving().cancelled().await;
+        slot.until_overdue().await;
+    };
+    // Give these their own wakers, or they would be polled for every request.
+    let (mut shutdown, mut overdue) =
+        (pin!(with_batch_waker(shutdown)), pin!(with_batch_waker(overdue)));
+    let (mut left, mut closed) = (false, false);
+    loop {
+        tokio::select! {
+            ended = &mut serving => return ended,
+            () = &mut shutdown, if !left => {
+                left = true;
+                graceful_shutdown(serving.as_mut());
+            }
+            () = &mut overdue, if !closed => {
+                closed = true;
+                slot.close();
+            }
+        }
+    }
+}
+
+/// Releases a slot on drop.
+pub(crate) struct SlotGuard(pub Arc<ConnectionSlot>);
+
+/// A stream that releases its slot on drop and fails when the slot is closed.
+pub(crate) struct SlotStream {
+    stream: MaybeTlsStream,
+    slot: SlotGuard,
+    pacer: ResetPacer,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
+}
+
+impl SlotStream {
+    pub(crate) fn new(stream: MaybeTlsStream, slot: SlotGuard, pacer: ResetPacer) -> Self {
+        let closed = Box::pin(slot.0.closed().clone().cancelled_owned());
+        Self { stream, slot, pacer, closed }
+    }
+}
+
+impl Drop for SlotGuard {
+    fn drop(&mut self) {
+        self.0.release();
+    }
+}
+
+impl AsyncRead for SlotStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        // The server always has a read outstanding on a pending connection, so this wakes it.
+        if self.closed.as_mut().poll(context).is_ready() {
+            return Poll::Ready(Err(std::io::ErrorKind::ConnectionAborted.into()));
+        }
+        let Self { stream, slot, pacer, .. } = &mut *self;
+        pacer.poll_read(stream, || slot.0.is_peer(), context, buffer)
+    }
+}
+
+impl AsyncWrite for SlotStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,20 @@
+//! The requests of the etcd API, evaluated on the rows of an etcd keyspace.
+//!
+//! Such a keyspace has one shard and no exclusive intents. Its changes therefore have the same
+//! order by time and by log index, and the index serves as etcd's revision. Keys, change rows and
+//! leases are those of the native API. All reads may block on the disk.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `rows` | Keys and changes by revision |
+//! | `range` | Counting, filtering and sorting a range |
+//! | `txn` | Compares, branches and writes |
+
+mod range;
+mod rows;
+mod txn;
+
+pub use range::Listing;
+pub use rows::{EtcdFailure, EtcdRows, EventPage, Position};
+pub use txn::Evaluator;
+pub(crate) use txn::Mutation;
