@@ -27,6 +27,16 @@ pub fn versions_since(first: u32) -> Vec<PathBuf> {
     versions
 }
 
+/// Returns the feature level of a frozen version.
+///
+/// # Panics
+/// If it is not listed here.
+#[must_use]
+pub fn feature_level(version: &Path) -> u32 {
+    let mut levels = versions().into_iter().zip([2, 4, 5]);
+    levels.find(|(it, _)| it == version).expect("the version's level is listed").1
+}
+
 /// Returns the directory of the version being recorded, if any.
 #[must_use]
 pub fn freezes() -> Option<PathBuf> {

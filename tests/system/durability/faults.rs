@@ -11,6 +11,7 @@ use quorate_harness::progress::Progress;
 use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
 use quorate_proto::v1::Partitioner;
+use quorate_proto::version::FEATURE_LEVEL;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::{Network, frozen, programs, seed};
 use rand::SeedableRng;
@@ -22,7 +23,10 @@ const CLUSTERS: usize = 2;
 /// Plans a run that injects each fault once.
 fn plan(workload: Workload, faults: Vec<FaultKind>) -> Plan {
     let nodes = if faults.contains(&FaultKind::PartitionRing) { 5 } else { 3 };
-    let release = frozen::versions().pop().filter(|_| faults.contains(&FaultKind::Upgrade));
+    // Only an upgrade from a lower level changes formats.
+    let release =
+        frozen::versions().into_iter().rfind(|it| frozen::feature_level(it) < FEATURE_LEVEL);
+    let release = release.filter(|_| faults.contains(&FaultKind::Upgrade));
     let older = release.map(|version| programs::released(&version, "kvnode"));
     Plan { time: Duration::ZERO, nodes, older, ..Plan::new(workload, faults, seed()) }
 }
@@ -96,7 +100,7 @@ async fn every_partitioner_and_ack_level_survives_failovers_and_resharding() {
         (Workload::Stream, Partitioner::RoundRobin, 1, Ack::Quorum),
     ];
     let plans = runs.map(|(workload, partitioner, readers, ack)| {
-        let keyspace = Some(Keyspace { partitioner, readers });
+        let keyspace = Some(Keyspace { readers, ..Keyspace::new(partitioner) });
         Plan { keyspace, ack, processes: 12, ..plan(workload, faults.to_vec()) }
     });
     assert_all_valid(plans).await;

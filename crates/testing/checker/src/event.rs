@@ -40,6 +40,9 @@ pub struct Header {
     /// What the workload tests, if that is watches, cuts or locks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Subject>,
+    /// Whether the requests used the etcd API, which has one shard and only ordered watches.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub etcd: bool,
 }
 
 /// The minimum that a run must exercise for a valid verdict.
@@ -77,6 +80,7 @@ impl Header {
             async_lag_ns: None,
             crdt: None,
             subject: None,
+            etcd: false,
         }
     }
 

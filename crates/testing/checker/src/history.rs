@@ -133,6 +133,10 @@ impl History {
     pub fn resolve(&mut self, entries: impl BufRead) -> Result<usize, ReadError> {
         let log = Log::read(entries);
         self.log = log.map_err(|(line, what)| ReadError { line, what })?;
+        if self.header.etcd {
+            // The summaries of its entries name no keys.
+            return Ok(0);
+        }
         let decisions = EntryMatcher::of(&self.operations, &self.log).decisions();
         for (number, decision) in &decisions {
             self.operations[*number].decision = Some(*decision);

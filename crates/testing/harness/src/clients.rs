@@ -5,6 +5,7 @@
 
 mod convert;
 mod crdt;
+pub(crate) mod etcd;
 mod interactive;
 mod native;
 mod pages;
@@ -20,6 +21,7 @@ use quorate_tls::{Certificates, Dialer};
 use tonic::transport::{Channel, Endpoint};
 
 pub(crate) use crdt::CrdtWorker;
+pub(crate) use etcd::Etcd;
 pub(crate) use native::Native;
 pub(crate) use plain::Plain;
 use program::Lists;
@@ -41,6 +43,8 @@ pub enum ClientKind {
     Retrying,
     /// Plain gRPC. Writes have no session and are not retried.
     Once,
+    /// The etcd API, without retries.
+    Etcd,
 }
 
 /// How an operation completed. The first three variants are Jepsen's `ok`, `fail` and `info`.
@@ -71,6 +75,7 @@ pub(crate) enum WorkerClient {
     Native(Native),
     Plain(Box<Plain>),
     Crdt(Box<CrdtWorker>),
+    Etcd(Etcd),
 }
 
 impl WorkerClient {
@@ -83,6 +88,7 @@ impl WorkerClient {
             _ if request.transaction == Some(TxnKind::OneShot) => self.commit(request).await,
             WorkerClient::Native(native) => native.execute(request).await,
             WorkerClient::Plain(plain) => plain.execute(request).await,
+            WorkerClient::Etcd(etcd) => etcd.execute(request).await,
             WorkerClient::Crdt(crdt) => {
                 crdt.execute(request.crdt.as_ref().expect("a CRDT request")).await
             }
@@ -96,7 +102,9 @@ impl WorkerClient {
             let end = match self {
                 WorkerClient::Native(native) => native.commit(request, &lists).await,
                 WorkerClient::Plain(plain) => plain.write(request, &lists).await,
-                WorkerClient::Crdt(_) => unreachable!("CRDT keyspaces have no transactions"),
+                WorkerClient::Crdt(_) | WorkerClient::Etcd(_) => {
+                    unreachable!("their workloads have no transactions")
+                }
             };
             match end {
                 Completion::Ok(answer) if !answer.applied => {

@@ -1,6 +1,7 @@
 //! A local cluster of `kvnode` processes that tests can start, stop, pause, partition and inspect.
 
 mod access;
+mod etcd;
 mod journals;
 mod members;
 mod secure;
@@ -137,6 +138,7 @@ pub struct Node {
     pub data: PathBuf,
     log: PathBuf,
     ports: NodePorts,
+    etcd: Vec<etcd::EtcdListener>,
     /// Overrides the `kvnode` binary.
     program: Option<PathBuf>,
     /// Extra environment variables.
@@ -282,7 +284,7 @@ impl Cluster {
     /// The arguments with which a node is started.
     #[must_use]
     pub fn arguments(&self, id: u64) -> Vec<String> {
-        let Node { data, ports, .. } = self.node(id);
+        let Node { data, ports, etcd, .. } = self.node(id);
         let mut arguments: Vec<String> = [
             ("--node-id", id.to_string()),
             ("--data-dir", data.display().to_string()),
@@ -302,6 +304,7 @@ impl Cluster {
             // The node binds a non-loopback address, but only the harness can reach its network.
             arguments.push("--insecure".to_owned());
         }
+        arguments.extend(etcd.iter().flat_map(etcd::EtcdListener::arguments));
         arguments.extend(self.certificates.iter().flat_map(|it| it.arguments(id)));
         arguments.extend(self.options.arguments.iter().cloned());
         arguments
@@ -569,6 +572,7 @@ fn node_with_ports(id: u64, directory: &Path, ports: NodePorts) -> Node {
         data: directory.join(format!("n{id}")),
         log: directory.join(format!("n{id}.log")),
         ports,
+        etcd: Vec::new(),
         program: None,
         environment: Vec::new(),
         process: None,

@@ -39,13 +39,18 @@ pub struct Keyspace {
     pub partitioner: Partitioner,
     /// The number of extra nodes, each of which holds a read replica of every shard.
     pub readers: u32,
+    /// Whether the workload uses it through the etcd API.
+    pub etcd: bool,
 }
 
 impl Keyspace {
+    /// A keyspace for the etcd API.
+    pub const ETCD: Keyspace = Keyspace { partitioner: Partitioner::Range, readers: 0, etcd: true };
+
     /// Creates a keyspace without read replicas.
     #[must_use]
     pub fn new(partitioner: Partitioner) -> Keyspace {
-        Keyspace { partitioner, readers: 0 }
+        Keyspace { partitioner, readers: 0, etcd: false }
     }
 
     /// Returns the prefix of the workload's keys.
@@ -81,6 +86,7 @@ impl Keyspace {
                 Some(KeyspaceSettings { serve_unconfirmed: Some(true), ..Default::default() });
         }
         match self.partitioner {
+            _ if self.etcd => (request.etcd, request.partitioner) = (true, 0),
             Partitioner::Unspecified | Partitioner::Hash => request.shards = shards,
             Partitioner::Range => request.split_at = self.boundaries(workload, shards as usize),
             Partitioner::RoundRobin => request.lanes = shards,

@@ -69,6 +69,7 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     let direct: Vec<String> = ids.iter().map(|id| testbed.cluster.endpoint(*id)).collect();
     let linked = ids.iter().map(|id| testbed.cluster.linked_endpoint(*id)).collect();
     let mut load = plan.load();
+    load.etcd = testbed.cluster.linked_etcd_endpoints();
     if plan.is_secure() {
         let rights = [Right::Read, Right::Write, Right::Watch].map(|right| Grant {
             keyspace: load.keyspace_name().to_owned(),

@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Interval;
 
 use crate::clients::{
-    ClientKind, Completion, Native, Plain, WorkerClient, channels, config, native,
+    ClientKind, Completion, Etcd, Native, Plain, WorkerClient, channels, config, native,
 };
 use crate::cluster::TIMEOUT;
 use crate::keyspace::{self, Keyspace};
@@ -86,6 +86,8 @@ pub struct LoadConfig {
     pub tls: Option<TlsFiles>,
     /// The keyspace, which must exist, or `None` for the default one.
     pub keyspace: Option<Keyspace>,
+    /// The addresses at which the keyspace is served through the etcd API, if it is.
+    pub etcd: Vec<String>,
     /// The acknowledgement level that most processes request.
     pub ack: Ack,
     /// In a CRDT keyspace, the fewest copies that most processes request.
@@ -108,6 +110,7 @@ impl LoadConfig {
             prefix: "w/".to_owned(),
             tls: None,
             keyspace: None,
+            etcd: Vec::new(),
             ack: Ack::Quorum,
             min_copies: Demand::One,
             unfenced: false,
@@ -117,6 +120,11 @@ impl LoadConfig {
     /// Returns the keyspace as requests name it.
     pub(crate) fn keyspace_name(&self) -> &'static str {
         self.keyspace.map_or("", |_| keyspace::NAME)
+    }
+
+    fn etcd_client(&self) -> Option<Etcd> {
+        let nodes = channels(&self.etcd, self.tls.as_ref());
+        (!nodes.is_empty()).then(|| Etcd::new(nodes, self.timeout))
     }
 
     fn generator(&self, process: u64) -> Generator {
@@ -276,6 +284,7 @@ impl Workers {
             let kind = clients[process as usize % clients.len()];
             let (nodes, seed) = (nodes.clone(), self.load.seed ^ process);
             let sender = match kind {
+                ClientKind::Etcd => WorkerClient::Etcd(self.load.etcd_client().expect("listeners")),
                 ClientKind::Retrying | ClientKind::Once => {
                     let retries = kind == ClientKind::Retrying;
                     WorkerClient::Plain(Box::new(Plain::new(nodes, name, retries, seed)))

@@ -19,7 +19,7 @@ pub(crate) fn check(history: &History, subject: Subject) -> Report {
     let (ops, mut audit) = (Op::all(history), Audit::new(history));
     let writes = || ops.iter().filter_map(|op| op.write().and(op.reply));
     audit.require("writes", writes().count());
-    audit.require("across shards", writes().filter(|reply| reply.cross_shard).count());
+    audit.require_of_shards("across shards", writes().filter(|reply| reply.cross_shard).count());
     match subject {
         Subject::Watch => {
             let streams = streams::check(&ops, &mut audit);

@@ -226,7 +226,8 @@ impl ActiveRun<'_> {
             {
                 time_ahead = self.workers.transactions().time_ahead;
             }
-            if now.cross_shard >= cross_shard + COMMITS_BETWEEN_FAULTS && caught_up() {
+            let commits = now.cross_shard >= cross_shard + COMMITS_BETWEEN_FAULTS;
+            if (commits || plan.uses_etcd()) && caught_up() {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -118,10 +118,10 @@ impl Plan {
         let [program, older] = [program, older].map(Option::unwrap_or_default);
         let defaults = if self.defaults { " --defaults" } else { "" };
         let unfenced = if self.unfenced { " --unfenced" } else { "" };
-        let keyspace =
-            self.keyspace.map_or_else(String::new, |Keyspace { partitioner, readers }| {
-                format!(" --partition {} --readers {readers}", partitioner.name())
-            });
+        let keyspace = self.keyspace.map_or_else(String::new, |it| match it.etcd {
+            true => format!(" --etcd --readers {}", it.readers),
+            false => format!(" --partition {} --readers {}", it.partitioner.name(), it.readers),
+        });
         let ack = match self.ack {
             Ack::Quorum => String::new(),
             ack => format!(" --ack {ack}"),
@@ -144,6 +144,7 @@ impl Plan {
         let mut header = Header::new(self.workload.name()).about("command", &self.command());
         header.crdt = self.workload.crdt();
         header.subject = self.workload.subject();
+        header.etcd = self.uses_etcd();
         // A CRDT shard has fewer writers than voters until a new replica opens.
         let varies = header.crdt.is_some() && self.faults.iter().any(|kind| kind.moves_replicas());
         header.replicas = (!varies).then(|| self.replicas());
@@ -151,6 +152,10 @@ impl Plan {
         header.asked.loss =
             self.ack == Ack::Leader && self.faults.contains(&FaultKind::PartitionLeader);
         header.asked(MIN_RESPONSES, self.faults.iter().map(|kind| kind.name()))
+    }
+
+    pub(super) fn uses_etcd(&self) -> bool {
+        self.keyspace.is_some_and(|keyspace| keyspace.etcd)
     }
 
     /// Whether the run uses TLS and authentication.
@@ -198,6 +203,10 @@ impl Plan {
         (load.keyspace, load.ack, load.unfenced) = (self.keyspace, self.ack, self.unfenced);
         if let Some(keyspace) = self.keyspace {
             load.prefix = self.workload.crdt().map_or(keyspace.prefix(), |_| "").into();
+        }
+        if self.uses_etcd() {
+            // Both APIs must show one history, and only native clients write large values.
+            load.clients = [&[ClientKind::Pipeline][..], &[ClientKind::Etcd; 3]].concat();
         }
         if self.ack == Ack::Leader {
             // Its writes reach the leader through any node.

@@ -39,6 +39,9 @@ impl Testbed {
                 cluster.set_env(id, "QUORATE_SEEDED_BUG", bug);
             }
         }
+        if plan.uses_etcd() {
+            cluster.serve_etcd(NAME);
+        }
         if plan.is_secure() {
             cluster.secure();
         }

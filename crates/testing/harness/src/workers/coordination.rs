@@ -3,6 +3,7 @@
 //! The configured processes write or contend for locks. A few *observers* run beside them.
 
 mod actor;
+mod etcd;
 mod holder;
 mod reader;
 mod watcher;

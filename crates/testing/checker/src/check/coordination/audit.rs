@@ -113,6 +113,13 @@ impl<'h> Audit<'h> {
         self.count(name, count);
     }
 
+    /// Like [`Audit::require`], for what takes several shards.
+    pub(super) fn require_of_shards(&mut self, name: &'static str, count: usize) {
+        if !self.history.header.etcd {
+            self.require(name, count);
+        }
+    }
+
     pub(super) fn into_report(self) -> Report {
         Report { totals: self.totals, ..Report::new(self.history, self.findings, self.undecided) }
     }

@@ -121,10 +121,11 @@ pub(super) fn check<'h>(ops: &'h [Op<'h>], audit: &mut Audit) -> Vec<Stream<'h>>
             compared += usize::from(stream.compare(op, reply, audit));
         }
     }
-    for (name, ordered) in [("ordered events", true), ("unordered events", false)] {
-        let streams = streams.iter().filter(|it| it.watch.ordered == ordered);
-        audit.require(name, streams.map(|it| it.events.len()).sum());
-    }
+    let events = |ordered| {
+        streams.iter().filter(|it| it.watch.ordered == ordered).map(|it| it.events.len()).sum()
+    };
+    audit.require("ordered events", events(true));
+    audit.require_of_shards("unordered events", events(false));
     audit.require("resumes", resumes);
     audit.require("copies compared", compared);
     streams

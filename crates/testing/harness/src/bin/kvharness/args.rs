@@ -165,6 +165,9 @@ pub(crate) struct RunArgs {
     /// the kind that the workload needs]
     #[arg(long, value_name = "KIND", value_parser = partitioner)]
     partition: Option<Partitioner>,
+    /// Run the register or watch workload through the etcd API, in a new keyspace
+    #[arg(long, conflicts_with_all = ["partition", "ack", "older", "network"])]
+    etcd: bool,
     /// Number of extra nodes that hold read replicas of the new keyspace, 0 to 4
     #[arg(long, value_name = "N", default_value_t = 0,
           value_parser = clap::value_parser!(u32).range(0..=4))]
@@ -224,6 +227,14 @@ fn ack(text: &str) -> Result<Ack, &'static str> {
 impl RunArgs {
     /// Returns the keyspace to create, or the reason why the flags do not fit together.
     fn keyspace(&self) -> Result<Option<Keyspace>, &'static str> {
+        if self.etcd {
+            let fits = [Workload::Register, Workload::Coordination(Subject::Watch)];
+            let keyspace = Keyspace { readers: self.readers, ..Keyspace::ETCD };
+            return match fits.contains(&self.workload) {
+                true => Ok(Some(keyspace)),
+                false => Err("--etcd needs --workload register or watch"),
+            };
+        }
         let is_stream = self.workload == Workload::Stream;
         let partition = self.partition.or(self.workload.partitioner());
         if self.workload.crdt().is_some() {
@@ -241,7 +252,10 @@ impl RunArgs {
         } else if self.workload.crosses_shards() && (self.shards < 2 || self.older.is_some()) {
             Err("workloads across shards need --shards 2 or more, and do not support --older")
         } else {
-            Ok(partition.map(|partitioner| Keyspace { partitioner, readers: self.readers }))
+            Ok(partition.map(|partitioner| Keyspace {
+                readers: self.readers,
+                ..Keyspace::new(partitioner)
+            }))
         }
     }
 
@@ -278,7 +292,15 @@ impl RunArgs {
         if let Some(kind) = self.faults.named.iter().find(|kind| !kind.suits(self.workload)) {
             return Err(format!("{kind} does not work with --workload {}", self.workload));
         }
-        faults.retain(|kind| kind.suits(self.workload));
+        let needs_shards = |kind: &FaultKind| {
+            self.etcd
+                && (matches!(kind, FaultKind::Split | FaultKind::Merge)
+                    || kind.crash_point().is_some())
+        };
+        if let Some(kind) = self.faults.named.iter().find(|kind| needs_shards(kind)) {
+            return Err(format!("{kind} does not work with --etcd, whose keyspace has one shard"));
+        }
+        faults.retain(|kind| kind.suits(self.workload) && !needs_shards(kind));
         if !self.workload.crosses_shards() || self.kvnode.is_none() {
             let crash = faults.iter().find(|kind| kind.crash_point().is_some());
             if let Some(kind) = crash.filter(|_| self.faults.kinds != FaultKind::ALL) {
@@ -483,7 +505,7 @@ mod tests {
     fn the_printed_command_repeats_the_keyspace_and_the_level() {
         let first = plan("kvharness run --partition list --readers 2 --ack all").expect("a plan");
         let again = plan(&first.command()).expect("a plan");
-        let keyspace = Keyspace { partitioner: Partitioner::List, readers: 2 };
+        let keyspace = Keyspace { readers: 2, ..Keyspace::new(Partitioner::List) };
         assert_eq!((again.keyspace, again.ack), (Some(keyspace), Ack::All));
     }
 

@@ -5,16 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_checker::coordination::{Call, Reply, Version, Write};
+use quorate_checker::coordination::{COMPACTED, Call, Reply, Version, Write};
 use quorate_checker::{Action, Request, Step, Value};
 use quorate_client::txn::{self, CommitResponseExt};
 use quorate_client::{Client, Error};
+use quorate_proto::etcdserverpb::lease_client::LeaseClient;
+use quorate_proto::etcdserverpb::{LeaseGrantRequest, RequestOp, TxnRequest};
 use quorate_proto::span::locate;
 use quorate_proto::v1::{Reason, ScanRow};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
+use tonic::{Code, Status};
 
+use crate::clients::etcd::{Etcd, may_have_applied, operation, revision};
 use crate::values;
 use crate::workers::{LoadConfig, WorkerState};
 
@@ -38,6 +42,8 @@ pub(in crate::workers) struct Frontier {
 pub(super) struct Actor {
     pub number: u64,
     pub client: Client,
+    /// If present, it sends the recorded requests instead.
+    pub etcd: Option<Etcd>,
     pub load: LoadConfig,
     pub random: StdRng,
     pub shared: Arc<WorkerState>,
@@ -51,7 +57,7 @@ impl Actor {
         shared: Arc<WorkerState>,
     ) -> Actor {
         let random = StdRng::seed_from_u64(load.seed ^ number << 32);
-        Actor { number, client, load: load.clone(), random, shared }
+        Actor { number, client, etcd: load.etcd_client(), load: load.clone(), random, shared }
     }
 
     /// Returns the prefix of the checked keys.
@@ -128,7 +134,10 @@ impl Actor {
         let keys = write.steps.iter().map(|step| step.key.clone());
         let keys: Vec<String> = keys.chain(write.guard.iter().map(|it| it.lock.clone())).collect();
         let send = async {
-            let reply = Box::pin(self.send(&write)).await?;
+            let reply = match &self.etcd {
+                Some(client) => Box::pin(send_etcd(client, &write)).await?,
+                None => Box::pin(self.send(&write)).await?,
+            };
             let shards = self.shards_of(&keys).unwrap_or_default();
             if let Some(shard) = shards.first() {
                 self.shared.last_written_shard.store(*shard, Ordering::Relaxed);
@@ -194,6 +203,19 @@ impl Actor {
     }
 }
 
+/// Sends a write as one etcd transaction. Keys that expire get a lease of their own.
+async fn send_etcd(etcd: &Etcd, write: &Write) -> Result<Reply, Failed> {
+    let mut lease = 0;
+    if write.expires {
+        let grant = etcd.with_timeout(LeaseGrantRequest { ttl: 1, id: 0 });
+        let granted = LeaseClient::new(etcd.any_node()).lease_grant(grant).await;
+        lease = granted.map_err(|it| Failed { is_unknown: false, ..it.into() })?.get_ref().id;
+    }
+    let success = write.steps.iter().map(|it| RequestOp { request: Some(operation(it, lease)) });
+    let txn = TxnRequest { success: success.collect(), ..TxnRequest::default() };
+    Ok(Reply::at(revision(etcd.kv().txn(etcd.with_timeout(txn)).await?.get_ref().header)))
+}
+
 /// Why a request has no response.
 pub(super) struct Failed {
     pub reason: String,
@@ -211,5 +233,14 @@ impl From<Error> for Failed {
     fn from(error: Error) -> Failed {
         let is_unknown = matches!(error, Error::Unknown { .. });
         Failed { reason: error.detail().reason_name().to_owned(), is_unknown }
+    }
+}
+
+impl From<Status> for Failed {
+    fn from(status: Status) -> Failed {
+        let is_compacted =
+            status.code() == Code::OutOfRange && status.message().contains("compact");
+        let reason = if is_compacted { COMPACTED } else { status.message() };
+        Failed { reason: reason.to_owned(), is_unknown: may_have_applied(&status) }
     }
 }

@@ -8,6 +8,7 @@ use rand::Rng;
 use tokio::time::sleep;
 
 use super::actor::{Actor, Failed};
+use super::etcd;
 use crate::wait::try_until;
 use crate::workers::UNREADABLE;
 use crate::workload::KEYS;
@@ -40,7 +41,7 @@ pub(super) async fn read_cuts(mut actor: Actor) {
         let read = match actor.random.random_range(0..4) {
             0 if written > 0 => scan(&actor, Call::ReadAt(written)).await,
             1 if written > 0 => scan(&actor, Call::ReadAt(written - 1)).await,
-            2 => cut_and_scan(&actor, Call::Cut).await,
+            2 if actor.etcd.is_none() => cut_and_scan(&actor, Call::Cut).await,
             _ => scan(&actor, Call::ReadFresh).await,
         };
         let Ok(Reply { time, .. }) = read else { continue };
@@ -103,6 +104,10 @@ async fn cut_and_scan(actor: &Actor, call: Call) -> Result<Reply, Failed> {
 
 /// Executes a call that reads all keys.
 pub(super) async fn scan(actor: &Actor, call: Call) -> Result<Reply, Failed> {
+    if let Some(client) = &actor.etcd {
+        let at = if let Call::ReadAt(revision) = call { revision } else { 0 };
+        return actor.record(call, Box::pin(etcd::list(actor, client, at))).await;
+    }
     let scan = actor.client.scan().prefix(actor.prefix());
     let (scan, at) = match call {
         Call::ReadFresh => (scan.snapshot().page_size(PAGE_ROWS), None),

@@ -9,7 +9,8 @@ use rand::Rng;
 use tokio::time::timeout;
 
 use super::actor::{Actor, Failed};
-use super::reader;
+use super::{etcd, reader};
+use crate::clients::Etcd;
 use crate::workers::UNREADABLE;
 
 /// The interval of progress notifications, and of checks for the end of the run.
@@ -47,9 +48,14 @@ pub(super) async fn run(mut actor: Actor, style: Style) {
         let Ok(base) = reader::scan(&actor, Call::ReadFresh).await else { continue };
         let (Style { ordered, previous, .. }, prefix) = (style, actor.prefix() + style.keys);
         let watch = Watch { prefix, after: base.time, ordered, previous };
-        let request = request(&actor, style).after(base.time);
-        let Ok(watcher) = open(&actor, Call::Watch(watch), request).await else { continue };
-        if let Err(error) = follow(&mut actor, style, watcher).await
+        let followed = if let Some(client) = actor.etcd.clone() {
+            Box::pin(follow_etcd(&mut actor, &client, style, watch)).await
+        } else {
+            let request = request(&actor, style).after(base.time);
+            let Ok(watcher) = open(&actor, Call::Watch(watch), request).await else { continue };
+            follow(&mut actor, style, watcher).await
+        };
+        if let Err(error) = followed
             && !error.is(Reason::Compacted)
         {
             actor.report_violation(&format!("its watch ended with {}", error.reason));
@@ -82,14 +88,48 @@ async fn follow(actor: &mut Actor, style: Style, mut watcher: Watcher) -> Result
         watcher = open(actor, Call::Resume, request.until(last).timeout(UNREADABLE)).await?;
     }
     let begun = Instant::now();
-    while watcher.progress() < last {
-        if begun.elapsed() > UNREADABLE {
-            let reason = format!("the progress {}, before the cut {last}", watcher.progress());
-            return Err(Failed { reason, is_unknown: false });
-        }
+    while is_behind(watcher.progress(), last, begun)? {
         receive(actor, &mut watcher).await?;
     }
     Ok(())
+}
+
+async fn follow_etcd(
+    actor: &mut Actor,
+    client: &Etcd,
+    style: Style,
+    watch: Watch,
+) -> Result<(), Failed> {
+    let mut watcher = etcd::Watcher::new(&watch, style.notified);
+    let watch = Call::Watch(Watch { ordered: true, ..watch });
+    actor.record(watch, async { Ok(Reply::default()) }).await?;
+    let last = loop {
+        if let Some(last) = last_cut(actor) {
+            break last;
+        }
+        watcher.receive(actor, client).await?;
+        if style.notified {
+            actor.publish_progress(watcher.progress);
+        }
+        if style.restless && actor.random.random_ratio(1, RESUME_EVERY) {
+            actor.think(300).await;
+            watcher.disconnect();
+        }
+    };
+    let begun = Instant::now();
+    while is_behind(watcher.progress, last, begun)? {
+        watcher.receive(actor, client).await?;
+    }
+    Ok(())
+}
+
+/// Whether a watcher has not reached the last cut. Fails if that has lasted too long.
+fn is_behind(progress: u64, last: u64, since: Instant) -> Result<bool, Failed> {
+    if progress < last && since.elapsed() > UNREADABLE {
+        let reason = format!("the progress {progress}, before the cut {last}");
+        return Err(Failed { reason, is_unknown: false });
+    }
+    Ok(progress < last)
 }
 
 fn request(actor: &Actor, style: Style) -> quorate_client::Watch<'_> {

@@ -18,6 +18,10 @@ const QUIET_KEYS: u64 = 4;
 pub(super) async fn run(mut actor: Actor, subject: Subject) {
     let mut generator = actor.load.generator(actor.number);
     let mut value = actor.number as i64;
+    if actor.etcd.is_some() {
+        // The map shows the faults which shard is written. Without it, they pick another.
+        let _ = actor.client.map().await;
+    }
     while actor.shared.next_turn().await {
         value += PROCESSES_MAX as i64;
         let write = match subject {
