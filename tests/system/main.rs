@@ -8,6 +8,7 @@ mod compat;
 mod crdt;
 mod disaster;
 mod durability;
+mod etcd;
 mod history;
 mod keyspaces;
 mod leases;

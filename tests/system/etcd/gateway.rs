@@ -1,0 +1,115 @@
+//! The JSON gateway, and `kvnode dev --etcd`.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::Command;
+
+use quorate_tests::cluster::TIMEOUT;
+use quorate_tests::ports::lease_at;
+use quorate_tests::{Exit, WatchedProcess, binaries};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::{KEYSPACE, prepare, start_prepared};
+
+/// Sends a request over HTTP/1.0, which has no chunks. Returns the response's head and its body.
+fn send(address: &str, start: &str, headers: &str, body: &str) -> Option<(String, impl BufRead)> {
+    let mut stream = TcpStream::connect(address).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+    let length = body.len();
+    write!(stream, "{start} HTTP/1.0\r\n{headers}Content-Length: {length}\r\n\r\n{body}").ok()?;
+    let (mut response, mut head) = (BufReader::new(stream), String::new());
+    while response.read_line(&mut head).ok()? > 2 {}
+    Some((head, response))
+}
+
+/// Returns the status code and the body, or `None` if the server is unreachable.
+pub fn http(address: &str, start: &str, body: &str) -> Option<(u16, String)> {
+    let ((head, mut response), mut text) = (send(address, start, "", body)?, String::new());
+    response.read_to_string(&mut text).ok()?;
+    Some((head.split(' ').nth(1)?.parse().ok()?, text))
+}
+
+#[track_caller]
+fn post(address: &str, path: &str, body: &str, code: u16) -> Value {
+    let (found, text) = http(address, &format!("POST /v3/{path}"), body).expect("a response");
+    assert_eq!(found, code, "{path}: {text}");
+    text.parse().expect("JSON")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_gateway_speaks_json_and_refuses_other_origins() {
+    let cluster = start_prepared(prepare(1, &["--etcd-origins", "https://admin.example"])).await;
+    let address = &cluster.etcd_endpoint(KEYSPACE, 1);
+    let create = r#"{"create_request": {"key": "YQ=="}}"#;
+    let mut events = send(address, "POST /v3/watch", "", create).expect("a stream").1.lines();
+    let mut next = || events.next().expect("a line").unwrap().parse::<Value>().expect("JSON");
+    assert_eq!(next()["result"]["created"], true);
+
+    let granted = post(address, "lease/grant", r#"{"TTL": 600, "ID": "9"}"#, 200);
+    assert_eq!((&granted["ID"], &granted["TTL"]), (&json!("9"), &json!("600")));
+    assert_eq!(post(address, "lease/keepalive", r#"{"ID": 9}"#, 200)["result"]["TTL"], "600");
+    let put =
+        "\u{feff}{\"key\": \"YQ==\",\r\n \"value\": \"MQ==\", \"lease\": 9, \"other\": 1}\r\n";
+    let at = post(address, "kv/put", put, 200)["header"]["revision"].clone();
+    let kv = json!({
+        "key": "YQ==", "value": "MQ==", "version": "1", "lease": "9",
+        "create_revision": at, "mod_revision": at,
+    });
+    assert_eq!(next()["result"]["events"], json!([{ "kv": kv }]));
+    let txn = json!({
+        "compare": [{ "key": "YQ==", "target": "MOD", "result": "EQUAL", "mod_revision": at }],
+        "success": [{ "requestRange": { "key": "YQ==" } }],
+    });
+    let done = post(address, "kv/txn", &txn.to_string(), 200);
+    assert_eq!(done["responses"][0]["response_range"]["kvs"], json!([kv]));
+    post(address, "kv/lease/revoke", r#"{"ID": 9}"#, 200);
+    assert_eq!(next()["result"]["events"][0]["type"], "DELETE");
+
+    let error = post(address, "kv/range", "", 400);
+    assert_eq!(error["error"], "etcdserver: key is not provided");
+    assert_eq!(error["code"], 3);
+    for wrong in ["{", "[]", r#"{"key": "!"}"#, r#"{"key": "YQ=="} x"#] {
+        assert!(post(address, "kv/range", wrong, 400)["error"].to_string().contains("JSON"));
+    }
+    assert_eq!(post(address, "maintenance/snapshot", "{}", 501)["code"], 12);
+    for (page, code, words) in [
+        ("/version", 200, r#""etcdserver":"3.6.0""#),
+        ("/health", 200, r#""health":"true""#),
+        ("/v3/kv/range", 405, "POST"),
+        ("/v2/keys", 404, "v3"),
+    ] {
+        let (found, text) = http(address, &format!("GET {page}"), "").expect("a response");
+        assert!(found == code && text.contains(words), "{page}: {found} {text}");
+    }
+
+    let put_from = |origin: &str| {
+        let origin = format!("Origin: {origin}\r\n");
+        send(address, "POST /v3/kv/put", &origin, r#"{"key": "Yg=="}"#).expect("a response").0
+    };
+    for origin in ["https://other.example", "https://admin.example.org", "null"] {
+        let head = put_from(origin);
+        assert!(head.contains(" 403 ") && !head.contains("allow-origin"), "{head}");
+    }
+    assert_eq!(post(address, "kv/range", r#"{"key": "Yg=="}"#, 200)["kvs"], Value::Null);
+    let head = put_from("https://admin.example");
+    assert!(head.contains(" 200 ") && head.contains("allow-origin: https://admin.example"));
+}
+
+#[test]
+fn a_dev_cluster_serves_the_api_on_every_node() {
+    let ports = lease_at(&[0, 1, 2, 50, 51, 52, 100, 101, 102, 60, 61, 62]);
+    let home = tempfile::tempdir().expect("a directory");
+    let mut command = Command::new(binaries::path("kvnode"));
+    command.args(["dev", "--base-port", &ports[0].number().to_string()]);
+    command.args(["--etcd", &ports[9].address()]).env("XDG_DATA_HOME", home.path());
+    let mut dev = WatchedProcess::spawn(&mut command);
+    let get = dev.line(&["--keyspace etcd get a"]);
+    dev.line(&["ready: "]);
+    for port in &ports[9..] {
+        post(&port.address(), "kv/put", r#"{"key": "YQ==", "value": "MQ=="}"#, 200);
+    }
+    assert_eq!(Command::new("sh").args(["-c", &get]).output().expect("sh").stdout, b"1");
+    dev.signal(Signal::TERM);
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
+}
