@@ -206,6 +206,23 @@ async fn crdt() {
 }
 
 #[test]
+#[ignore = "full tier"]
+fn etcd_api() {
+    if !met("etcd_api", Need::Etcd) {
+        return;
+    }
+    let mut shell = Shell::new();
+    shell.run_with("docs/etcd.md", |shell, heading| {
+        match (heading, shell.jobs.first_mut()) {
+            ("Try it", Some(dev)) => _ = dev.line(&["ready: "]),
+            _ => shell.stop(),
+        }
+        true
+    });
+    shell.stop();
+}
+
+#[test]
 fn security() {
     let mut shell = Shell::new();
     shell.expect("export QUORATE_SHARDS=8", &[]);

@@ -13,9 +13,9 @@ use tempfile::TempDir;
 
 use super::page::{self, Step};
 
-/// The ports of the manual, as offsets from the first: clients, metrics and peers.
+/// The ports of the manual, as offsets from the first: clients, metrics, etcd and peers.
 const FIRST_PORT: u16 = 7401;
-const OFFSETS: [u16; 12] = [0, 1, 2, 3, 4, 50, 51, 52, 100, 101, 102, 103];
+const OFFSETS: [u16; 15] = [0, 1, 2, 3, 4, 50, 51, 52, 60, 61, 62, 100, 101, 102, 103];
 
 pub struct Shell {
     /// The commands that ended in `&`, in order.
@@ -44,7 +44,7 @@ impl Shell {
     pub fn with_leased_ports(&self, text: &str) -> String {
         let dev = format!("kvnode dev --base-port {}", self.ports[0].number());
         OFFSETS.iter().zip(&self.ports).fold(
-            text.replace("kvnode dev", &dev),
+            text.replace("kvnode dev", &dev).replace("127.0.0.1:2379", "127.0.0.1:7461"),
             |text, (at, port)| {
                 text.replace(&format!("127.0.0.1:{}", FIRST_PORT + at), &port.address())
             },
