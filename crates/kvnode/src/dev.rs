@@ -156,7 +156,8 @@ fn check_ports(args: &DevArgs) -> Result<(), Fatal> {
             }
         }
     }
-    etcd::check_ports(args.etcd, args.nodes)
+    let own: Vec<SocketAddr> = (1..=args.nodes).flat_map(|id| addresses(args, id)).collect();
+    etcd::check_ports(args.etcd, args.nodes, &own)
 }
 
 fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec> {

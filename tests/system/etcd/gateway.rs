@@ -10,22 +10,22 @@ use quorate_tests::{Exit, WatchedProcess, binaries};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{KEYSPACE, prepare, start_prepared};
+use super::{KEYSPACE, prepare, start, start_prepared};
 
 /// Sends a request over HTTP/1.0, which has no chunks. Returns the response's head and its body.
-fn send(address: &str, start: &str, headers: &str, body: &str) -> Option<(String, impl BufRead)> {
+fn send(address: &str, line: &str, headers: &str, body: &str) -> Option<(String, impl BufRead)> {
     let mut stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     let length = body.len();
-    write!(stream, "{start} HTTP/1.0\r\n{headers}Content-Length: {length}\r\n\r\n{body}").ok()?;
+    write!(stream, "{line} HTTP/1.0\r\n{headers}Content-Length: {length}\r\n\r\n{body}").ok()?;
     let (mut response, mut head) = (BufReader::new(stream), String::new());
     while response.read_line(&mut head).ok()? > 2 {}
     Some((head, response))
 }
 
 /// Returns the status code and the body, or `None` if the server is unreachable.
-pub fn http(address: &str, start: &str, body: &str) -> Option<(u16, String)> {
-    let ((head, mut response), mut text) = (send(address, start, "", body)?, String::new());
+pub fn http(address: &str, line: &str, body: &str) -> Option<(u16, String)> {
+    let ((head, mut response), mut text) = (send(address, line, "", body)?, String::new());
     response.read_to_string(&mut text).ok()?;
     Some((head.split(' ').nth(1)?.parse().ok()?, text))
 }
@@ -72,6 +72,13 @@ async fn the_gateway_speaks_json_and_refuses_other_origins() {
     for wrong in ["{", "[]", r#"{"key": "!"}"#, r#"{"key": "YQ=="} x"#] {
         assert!(post(address, "kv/range", wrong, 400)["error"].to_string().contains("JSON"));
     }
+    for (path, wrong, words) in [
+        ("kv/put", r#"{"key": "YQ==", "value": "bar"}"#, "value must be in base64"),
+        ("kv/range", r#"{"key": "YQ==", "sortOrder": "descend"}"#, "one of NONE, ASCEND, DESCEND"),
+        ("watch", r#"{"create_request": {"key": "w"}}"#, "key must be in base64"),
+    ] {
+        assert!(post(address, path, wrong, 400)["error"].to_string().contains(words), "{wrong}");
+    }
     assert_eq!(post(address, "maintenance/snapshot", "{}", 501)["code"], 12);
     for (page, code, words) in [
         ("/version", 200, r#""etcdserver":"3.6.0""#),
@@ -94,6 +101,27 @@ async fn the_gateway_speaks_json_and_refuses_other_origins() {
     assert_eq!(post(address, "kv/range", r#"{"key": "Yg=="}"#, 200)["kvs"], Value::Null);
     let head = put_from("https://admin.example");
     assert!(head.contains(" 200 ") && head.contains("allow-origin: https://admin.example"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_watch_response_is_one_http_chunk() {
+    let cluster = start(1).await;
+    let address = &cluster.etcd_endpoint(KEYSPACE, 1);
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let body = r#"{"create_request": {"key": "YQ=="}}"#;
+    let head = format!("POST /v3/watch HTTP/1.1\r\nHost: a\r\nContent-Length: {}", body.len());
+    write!(stream, "{head}\r\n\r\n{body}").unwrap();
+    // A chunk's header or end within a response would split its line.
+    let lines = BufReader::new(stream).lines().map(Result::unwrap);
+    let mut responses = lines.filter(|line| line.starts_with('{')).map(|it| it.parse::<Value>());
+    responses.next().unwrap().unwrap();
+    for length in [2_000, 1_000_000, 4] {
+        let value = "A".repeat(length);
+        post(address, "kv/put", &json!({ "key": "YQ==", "value": value }).to_string(), 200);
+        let response = responses.next().unwrap().unwrap();
+        assert!(response["result"]["events"][0]["kv"]["value"] == value);
+    }
 }
 
 #[test]

@@ -30,10 +30,20 @@ pub(super) fn address(first: SocketAddr, id: u16) -> SocketAddr {
     SocketAddr::new(first.ip(), first.port() + id - 1)
 }
 
-/// Checks that the port of every node is free.
-pub(super) fn check_ports(first: Option<SocketAddr>, nodes: u16) -> Result<(), Fatal> {
+/// Checks that the port of every node is free, and not among the cluster's `own` addresses.
+pub(super) fn check_ports(
+    first: Option<SocketAddr>,
+    nodes: u16,
+    own: &[SocketAddr],
+) -> Result<(), Fatal> {
     for address in first.into_iter().flat_map(|first| (1..=nodes).map(move |id| address(first, id)))
     {
+        if own.contains(&address) {
+            return Err(Fatal::Usage(format!(
+                "--etcd needs {address}, which the cluster uses itself; choose another port, such \
+                 as 2379"
+            )));
+        }
         TcpListener::bind(address).map_err(|error| {
             Fatal::AddressTaken(format!(
                 "cannot serve the etcd API on {address}: {error}; is etcd running? (--etcd needs \

@@ -22,14 +22,20 @@ impl<A: SettingValue> SettingValue for Vec<EtcdEndpoint<A>> {
 
     fn parse(text: &str) -> Result<Self, String> {
         let parse = |text: &str| {
+            let wrong = |why: &str| {
+                format!(
+                    "in {text:?}, {why}; expected ADDRESS=KEYSPACE, as in 127.0.0.1:2379=k8s, with \
+                     a keyspace from `kvctl keyspace create NAME --etcd`"
+                )
+            };
             let (address, keyspace) = text.rsplit_once('=').unwrap_or((text, ""));
-            let (address, keyspace) = (A::parse(address.trim())?, keyspace.trim().to_owned());
-            if is_default(&keyspace) || !is_valid_name(&keyspace) {
-                return Err(
-                    "expected ADDRESS=KEYSPACE, as in 127.0.0.1:2379=k8s, with a keyspace \
-                            from `kvctl keyspace create NAME --etcd`"
-                        .to_owned(),
-                );
+            let address = A::parse(address.trim()).map_err(|_| wrong("the address is invalid"))?;
+            let keyspace = keyspace.trim().to_owned();
+            if !is_valid_name(&keyspace) {
+                return Err(wrong("the keyspace is missing or invalid"));
+            }
+            if is_default(&keyspace) {
+                return Err(wrong("the default keyspace cannot serve the etcd API"));
             }
             Ok(EtcdEndpoint { address, keyspace })
         };

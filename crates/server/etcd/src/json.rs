@@ -3,18 +3,20 @@
 //! It is protobuf's JSON mapping with the fields' own names: bytes are in base64, 64-bit numbers
 //! are strings, and fields with default values are omitted. Unknown fields are ignored, as in etcd.
 
+use std::slice;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 use prost::Message;
 use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor, SerializeOptions,
+    DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor,
+    SerializeOptions,
 };
 use quorate_auth::AccessRule;
 use quorate_proto::etcd::FILE_DESCRIPTOR_SET;
 use quorate_proto::method::Method;
 use serde::de::IgnoredAny;
-use serde_json::{Deserializer, json};
+use serde_json::{Deserializer, Value, json};
 use tonic::Status;
 
 use crate::status::{CAUSE, http_status};
@@ -78,16 +80,50 @@ pub fn decode_request(method: Method, text: &[u8]) -> Result<Bytes, Status> {
         return Ok(Bytes::new());
     }
     let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let (kind, mut input) = (descriptor(method)?.input(), Deserializer::from_slice(text));
-    let message = DynamicMessage::deserialize_with_options(kind, &mut input, &options)
-        .and_then(|message| input.end().map(|()| message));
-    Ok(message.map_err(|error| invalid(&error))?.encode_to_vec().into())
+    let input: Value = serde_json::from_slice(text).map_err(|error| invalid(&error))?;
+    let kind = descriptor(method)?.input();
+    check_strings(&input, &kind)?;
+    let message =
+        DynamicMessage::deserialize_with_options(kind, input, &options).map_err(|error| {
+            Status::invalid_argument(format!(
+                "the JSON request has a wrong type or number: {error}"
+            ))
+        })?;
+    Ok(message.encode_to_vec().into())
+}
+
+/// Rejects what the decoder would accept with another meaning: plain text as base64 without
+/// padding, and an unknown name as an enum's default.
+fn check_strings(input: &Value, message: &MessageDescriptor) -> Result<(), Status> {
+    for (name, value) in input.as_object().into_iter().flatten() {
+        let field = message.get_field_by_name(name);
+        let Some(field) = field.or_else(|| message.get_field_by_json_name(name)) else { continue };
+        for value in value.as_array().map_or(slice::from_ref(value), Vec::as_slice) {
+            let expected = match (field.kind(), value.as_str()) {
+                (Kind::Message(nested), _) => {
+                    check_strings(value, &nested)?;
+                    continue;
+                }
+                (Kind::Bytes, Some(text)) if !is_base64(text) => "in base64, with padding".into(),
+                (Kind::Enum(of), Some(text)) if of.get_value_by_name(text).is_none() => {
+                    let names: Vec<String> = of.values().map(|it| it.name().to_owned()).collect();
+                    format!("one of {}", names.join(", "))
+                }
+                _ => continue,
+            };
+            return Err(Status::invalid_argument(format!("in JSON, {name} must be {expected}")));
+        }
+    }
+    Ok(())
+}
+
+fn is_base64(text: &str) -> bool {
+    let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(&byte);
+    text.len().is_multiple_of(4) && text.trim_end_matches('=').bytes().all(is_digit)
 }
 
 fn invalid(error: &serde_json::Error) -> Status {
-    Status::invalid_argument(format!(
-        "the request is not JSON in UTF-8, with keys and values in base64: {error}"
-    ))
+    Status::invalid_argument(format!("the request is not JSON in UTF-8: {error}"))
 }
 
 /// Converts a response from protobuf. That of a stream is wrapped, and ends its line.

@@ -93,7 +93,10 @@ impl ConnectionAcceptor {
         request: &Parts,
         connection: &Arc<Caller>,
     ) -> Result<Arc<Caller>, Status> {
-        let unknown = || Status::unimplemented("this listener has no such method");
+        let unknown = || match request.uri.path().starts_with("/etcdserverpb.") {
+            true => Status::unimplemented("etcd's API is served on the ports of --etcd-listen"),
+            false => Status::unimplemented("this listener has no such method"),
+        };
         let rule = AccessRule::of_path(request.uri.path()).ok_or_else(unknown);
         match &self.audience {
             Audience::Shared(_) if is_peer_call(request) => rule.map(|_| connection.clone()),

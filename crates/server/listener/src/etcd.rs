@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream};
 use hyper::body::Incoming;
 use hyper::http::header::{self, HeaderValue};
 use hyper::http::request::Parts;
@@ -126,7 +126,7 @@ impl EtcdDispatcher {
         let metadata = MetadataMap::from_headers(head.headers);
         let call = Call { method, is_grpc, metadata, caller, limits, messages };
         if is_streaming(method) {
-            return Ok(self.stream(call));
+            return Box::pin(self.stream(call)).await;
         }
         let tracker = tracker.insert(track());
         self.unary(call, tracker).await.inspect_err(|it| tracker.answered(it.code() as i32))
@@ -178,19 +178,22 @@ impl EtcdDispatcher {
         Ok(response)
     }
 
-    fn stream(&self, call: Call<'_>) -> Response<Payload> {
+    async fn stream(&self, call: Call<'_>) -> Result<Response<Payload>, Status> {
         let Call { method, is_grpc, metadata, caller, messages, .. } = call;
         let origin = StreamOrigin { metadata, caller, closing: self.slot.leaving().clone() };
         let responses = self.routes.api.stream(method, origin, messages.all()).map_err(translate);
         let (body, kind) = if is_grpc {
             (Body::new(StreamBody::grpc(responses)), GRPC_CONTENT_TYPE)
         } else {
-            let lines = responses.and_then(move |message| to_json(method, message)).boxed();
+            let mut lines = responses.and_then(move |message| to_json(method, message)).boxed();
+            // An error before the first line becomes the HTTP status.
+            let first = lines.try_next().await?;
+            let lines = stream::iter(first.map(Ok)).chain(lines);
             (Body::new(StreamBody::json(lines)), pages::JSON)
         };
         let mut response = Response::new(Payload::Stream(body));
         response.headers_mut().insert(header::CONTENT_TYPE, kind);
-        response
+        Ok(response)
     }
 }
 
@@ -207,7 +210,13 @@ async fn to_json(method: Method, message: Bytes) -> Result<Bytes, Status> {
 
 fn unimplemented(path: &str) -> Status {
     let path: String = path.chars().take(128).collect();
-    Status::unimplemented(format!("Quorate does not serve {path} of etcd's API; see docs/etcd.md"))
+    Status::unimplemented(match path.starts_with("/quorate.") {
+        true => format!("this port serves etcd's API; send {path} to the port of --listen"),
+        false => format!(
+            "Quorate does not serve {path} of etcd's API; kvctl manages members, users and \
+             backups, and nothing needs defragmenting (docs/etcd.md)"
+        ),
+    })
 }
 
 fn failure(status: Status, is_grpc: bool) -> Response<Payload> {

@@ -95,6 +95,10 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
             return Poll::Ready(None);
         }
         if let Some(watch) = &mut me.watch {
+            if !call.is_framed {
+                watch.hold(0);
+                set_wait(None);
+            }
             ready!(watch.poll_ready(context));
         }
         let frame = ready!(Pin::new(&mut me.body).poll_frame(context));
@@ -111,6 +115,10 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
             }
             watch.hold(data.len() as u64);
             set_wait(Some(Wait::WatchResponse(Instant::now())));
+            if !call.is_framed {
+                // Some clients of the JSON gateway parse each HTTP chunk on its own.
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
             me.rest = data;
             return Poll::Ready(Some(Ok(me.chunk())));
         }
