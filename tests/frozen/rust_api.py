@@ -378,6 +378,10 @@ class Generator:
             self.unchecked.add(f"{path}: a type in the signature has no public path")
         if has_hole(output):
             body, output = f"let _: {output} = {body};", "()"
+        if "'_" in output and inputs and "'_" in inputs[0] and any("&" in t for t in inputs[1:]):
+            # Elision cannot choose between the lifetime of `Self` and that of a reference.
+            inputs[0], output = (t.replace("'_", "'own") for t in (inputs[0], output))
+            generics = (["'own", *generics[0]], generics[1])
         head = f"({parameters(['()' if has_hole(t) else t for t in inputs])}) -> {output}"
         self.emit(generics, head, body, "async " * is_async + "const " * is_const)
         if not is_async and not output.startswith("impl "):

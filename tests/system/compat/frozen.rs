@@ -6,4 +6,5 @@ pub mod archive;
 mod cluster;
 mod commands;
 mod data;
+mod features;
 mod wire;

@@ -11,7 +11,7 @@ use quorate_harness::workers::{LoadConfig, Workers};
 use quorate_harness::workload::Workload;
 use quorate_proto::v1::GetInfoRequest;
 use quorate_proto::v1::cluster_client::ClusterClient;
-use quorate_proto::version::FEATURE_LEVEL;
+use quorate_proto::version::{FEATURE_LEVEL, KEYSPACE_LEVEL};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::{check, fill};
 use quorate_tests::{Cluster, ClusterOptions, Exit, frozen, programs, until_async};
@@ -43,11 +43,11 @@ async fn wait_version(cluster: &Cluster, version: u32) {
 async fn nodes_of_each_release_are_upgraded_and_rolled_back_under_load() {
     for version in frozen::versions() {
         eprintln!("upgrading from {}", version.display());
-        upgrade_from(programs::released(&version, "kvnode")).await;
+        upgrade_from(programs::released(&version, "kvnode"), frozen::feature_level(&version)).await;
     }
 }
 
-async fn upgrade_from(old: PathBuf) {
+async fn upgrade_from(old: PathBuf, level: u32) {
     let mut cluster = Cluster::prepare(ClusterOptions { shards: 4, ..ClusterOptions::default() });
     for id in cluster.ids() {
         cluster.set_binary(id, Some(old.clone()));
@@ -69,7 +69,9 @@ async fn upgrade_from(old: PathBuf) {
             (work.tally().answered >= answered + BETWEEN).then_some(())
         })
         .await;
-        keyspaces::check_not_offered(&cluster).await;
+        if level < KEYSPACE_LEVEL {
+            keyspaces::check_not_offered(&cluster).await;
+        }
         assert_eq!(cluster.stop(id), Exit::Code(0), "node {id}");
         cluster.set_binary(id, program.clone());
         cluster.start_node(id);

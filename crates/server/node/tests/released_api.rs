@@ -12,6 +12,13 @@ mod interface_2 {
     include!("../../../../tests/frozen/interface-2/rust/api.rs");
 }
 
+#[allow(warnings, unused, clippy::all, clippy::pedantic)]
+mod interface_3 {
+    use crate::ext;
+
+    include!("../../../../tests/frozen/interface-3/rust/api.rs");
+}
+
 /// Declares one module of re-exports for each crate.
 macro_rules! crates {
     ($($name:ident => $items:tt)+) => {
@@ -30,12 +37,15 @@ mod ext {
         quorate_config => { quorate_config::{Config, LogStore} }
         quorate_engine => { quorate_multiraft::{EngineMetrics, OpenReplicaError} }
         quorate_machine => { quorate_state_machine::{ApplyError, SessionId} }
+        quorate_multiraft => { quorate_multiraft::{EngineMetrics, OpenReplicaError} }
         quorate_service => { quorate_store::metrics::ServiceMetrics }
+        quorate_state_machine => { quorate_state_machine::{ApplyError, SessionId} }
         quorate_storage => { quorate_storage::StorageError }
+        quorate_store => { quorate_store::metrics::ServiceMetrics }
         quorate_tls => { quorate_tls::Acceptor }
 
         bytes => { bytes::{Buf, BufMut, Bytes} }
-        futures_core => { futures::Stream }
+        futures_core => { futures::{Stream, stream::BoxStream} }
         http => { tonic::codegen::http::{Request, Response, Uri} }
         http_body => { tonic::codegen::Body }
         prometheus_client => { prometheus_client::metrics::counter::Counter }

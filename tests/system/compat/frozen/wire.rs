@@ -17,7 +17,7 @@ fn messages_and_methods_stay_as_they_are() {
     let mut lines = Vec::new();
     for file in set.expect("the compiled descriptors decode").file {
         let package = file.package();
-        if !package.starts_with("quorate.") {
+        if !package.starts_with("quorate.") && package != "etcdserverpb" {
             continue;
         }
         file.message_type.iter().for_each(|message| add_message(&mut lines, package, message));
