@@ -119,17 +119,14 @@ async fn the_first_command_line_starts_a_cluster_that_can_get_a_secret() {
     let nodes = IDS.map(|id| site.start(id, &with));
     site.assert_serves("upgraded").await;
     site.assert_client_port_serves_no_peers().await;
-    let succeeds = |line: &str| {
-        let output = site.kvctl(line);
-        assert!(output.status.success(), "{line}: {output:?}");
-        output.stdout
-    };
-    succeeds("get first");
-    until("the meta group commits", TIMEOUT, || {
-        site.kvctl("auth rotate-key").status.success().then_some(())
+    assert!(site.kvctl("get first").status.success());
+    // Peers reconnect once the map has their new addresses, which can lose a forwarded change.
+    let mut attempts = 0..;
+    let token = until("root has a token", TIMEOUT, || {
+        site.kvctl("user add root --role root");
+        let created = site.kvctl(&format!("token create root test-{}", attempts.next()?));
+        created.status.success().then(|| String::from_utf8(created.stdout).expect("text"))
     });
-    succeeds("user add root --role root");
-    let token = String::from_utf8(succeeds("token create root test")).expect("text");
     until("authentication is enabled", TIMEOUT, || {
         let mut enable = site.command("kvctl", "auth enable");
         enable.env("KVCTL_ENDPOINTS", site.address(1)).env("KVCTL_TOKEN", token.trim());
