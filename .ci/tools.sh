@@ -56,11 +56,12 @@ need_kubernetes() {
 }
 
 need_patroni() {
+    local override=/etc/postgresql-common/createcluster.d/quorate.conf
     need_packages postgresql-common util-linux
     # The package would otherwise create and start a database server of its own.
-    mkdir -p /etc/postgresql-common/createcluster.d
-    echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.d/quorate.conf
+    install -Dm644 <(echo 'create_main_cluster = false') "$override"
     need_packages postgresql
+    rm "$override"
     [ -d "$tools/patroni" ] ||
         pip_install --target "$tools/patroni" 'patroni[etcd3,psycopg3]==4.1.*' 'python-dateutil<3'
     export PYTHONPATH="$tools/patroni"
