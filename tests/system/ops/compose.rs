@@ -195,7 +195,7 @@ impl Project {
             "value 7"
         );
         let shown = self.compose(&["exec", "-T", "node1", "kvnode", "config", "show"]);
-        assert!(shown.contains("environment QUORATE_SHARDS"), "{shown}");
+        assert!(shown.contains("environment QUORATE_MEMORY"), "{shown}");
         let user = docker(&["inspect", "--format", "{{.Config.User}}", &self.container(1)]);
         assert_eq!(user, "10001:10001");
         let facts = "{{.HostConfig.ReadonlyRootfs}} {{.HostConfig.CapDrop}} {{.HostConfig.CapAdd}}";
