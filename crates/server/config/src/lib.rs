@@ -7,6 +7,8 @@
 //! This crate does not open the files that settings refer to. The code that uses a setting
 //! interprets it.
 
+#![allow(rustdoc::bare_urls, reason = "the comments of settings are also their help texts")]
+
 mod args;
 mod audit;
 mod error;
