@@ -137,15 +137,17 @@ impl DiskUsage {
         self.live.map_or(0, |live| self.capacity.saturating_sub(live))
     }
 
-    fn update(&mut self, space: Space, file: u64) {
+    fn update(&mut self, space: Space, file: u64, level: DiskLevel) {
         self.space = Some(space);
         if self.file == 0 {
             self.capacity = file / CAPACITY_DIVISOR;
         } else if file < self.file {
             // Assume that truncation preserved the density.
             self.capacity = share(self.capacity, file, self.file);
-        } else if file > self.file {
+        } else if file > self.file && level == DiskLevel::Ok {
             // Growth shows that the reusable space was overestimated, so reduce it in proportion.
+            // That does not hold below the reserve: reclaiming writes before it frees, and with new
+            // data rejected, nothing would raise the estimate again.
             let grown = (file - self.file).saturating_mul(GROWTH_DIVISOR);
             self.capacity -= share(self.reusable(), grown, space.reserve());
         }
@@ -167,16 +169,21 @@ impl Disk {
     /// Updates the level from the file system's space and the length of the database's file.
     pub fn update(&self, space: Space, file: u64) -> DiskLevel {
         let mut usage = self.usage.lock();
-        usage.update(space, file);
+        usage.update(space, file, self.level());
         self.update_level(&usage)
     }
 
     /// Updates the level from the database's live bytes. If they are unknown, no space counts as
     /// reusable.
     pub fn set_live(&self, live: Option<u64>) -> DiskLevel {
+        self.set_live_after_peak(live, None)
+    }
+
+    /// Like [`Disk::set_live`], for a database that has held `peak` live bytes since the last call.
+    pub fn set_live_after_peak(&self, live: Option<u64>, peak: Option<u64>) -> DiskLevel {
         let mut usage = self.usage.lock();
         usage.live = live;
-        usage.capacity = usage.capacity.max(live.unwrap_or(0));
+        usage.capacity = usage.capacity.max(live.max(peak).unwrap_or(0));
         self.update_level(&usage)
     }
 
@@ -289,6 +296,28 @@ mod tests {
         // The last quarter ignores the estimate of reusable space.
         disk.set_live(Some(0));
         assert_eq!(look(&disk, 63, 740), DiskLevel::Critical);
+    }
+
+    #[test]
+    fn growth_while_reclaiming_does_not_cancel_what_deletes_have_freed() {
+        let disk = Disk::default();
+        look(&disk, 250, 700);
+        disk.set_live(Some(300 * MIB));
+        assert_eq!(disk.set_live(Some(270 * MIB)), DiskLevel::Low);
+        // Rewriting the remaining rows takes three more segments.
+        assert_eq!(look(&disk, 226, 724), DiskLevel::Low);
+        assert_eq!(disk.reusable_bytes(), 30 * MIB);
+        assert_eq!(disk.set_live(Some(238 * MIB)), DiskLevel::Ok);
+    }
+
+    #[test]
+    fn the_tables_that_a_merge_replaced_count_as_reusable() {
+        let disk = Disk::default();
+        look(&disk, 280, 300);
+        disk.set_live(Some(300 * MIB));
+        assert_eq!(look(&disk, 240, 340), DiskLevel::Low);
+        assert_eq!(disk.set_live_after_peak(Some(290 * MIB), Some(340 * MIB)), DiskLevel::Ok);
+        assert_eq!(disk.reusable_bytes(), 50 * MIB);
     }
 
     #[test]

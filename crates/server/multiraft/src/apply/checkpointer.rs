@@ -339,7 +339,9 @@ impl Checkpointer {
         drop(waiters);
         // The merged tables would otherwise take disk space until the shard's next checkpoint.
         if !self.control.stopped() {
+            let peak = self.live_bytes();
             self.collect_garbage(&shard);
+            self.disk.set_live_after_peak(self.live_bytes(), peak);
         }
         true
     }
