@@ -7,4 +7,5 @@ mod cluster;
 mod commands;
 mod data;
 mod features;
+mod tools;
 mod wire;

@@ -218,11 +218,16 @@ fn see_kvctl(cluster: &Cluster, seen: &mut BTreeSet<String>) {
 pub fn see(seen: &mut BTreeSet<String>, command: &str, output: &Output) {
     for (side, text) in [("", &output.stdout), (" (stderr)", &output.stderr)] {
         for line in String::from_utf8_lossy(text).lines() {
-            match serde_json::from_str::<Value>(line) {
-                Ok(object) => add_fields(seen, &format!("{command}{side}: "), &object),
-                Err(_) => panic!("{command} prints something other than JSON: {line}"),
-            }
+            see_line(seen, &format!("{command}{side}"), line);
         }
+    }
+}
+
+/// Adds the fields of one printed object.
+pub fn see_line(seen: &mut BTreeSet<String>, command: &str, line: &str) {
+    match serde_json::from_str::<Value>(line) {
+        Ok(object) => add_fields(seen, &format!("{command}: "), &object),
+        Err(_) => panic!("{command} prints something other than JSON: {line}"),
     }
 }
 

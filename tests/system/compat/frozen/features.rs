@@ -112,7 +112,7 @@ fn expand(arguments: &str, directory: &Path) -> String {
 }
 
 /// Runs commands, and adds their JSON fields to `seen`.
-fn run(cluster: &Cluster, commands: &[(&str, &str)], seen: &mut BTreeSet<String>) {
+pub fn run(cluster: &Cluster, commands: &[(&str, &str)], seen: &mut BTreeSet<String>) {
     for (command, arguments) in commands {
         let arguments = expand(arguments, cluster.directory());
         let line = format!("{command} {arguments} -o json --timeout 60s");
