@@ -6,6 +6,7 @@ mod differential;
 mod etcdctl;
 mod gateway;
 mod kubernetes;
+mod mirror;
 mod patroni;
 mod watches;
 mod workloads;
