@@ -43,6 +43,17 @@ fn what_does_not_apply_is_rejected_before_anything_is_sent() {
     assert!(fake.writes().is_empty() && fake.state().updates.is_empty());
 }
 
+/// The fake rejects `Explain`, as a node does for a user who may not list the keyspace.
+#[test]
+fn the_type_is_found_on_a_node_that_was_still_starting() {
+    let fake = cluster();
+    fake.state().maps_withheld = 4;
+    run(&fake, "-k counter incr a").ends(0);
+    fake.state().maps_withheld = usize::MAX;
+    run(&fake, "-k counter incr a --timeout 300ms").ends(3);
+    assert_eq!((fake.writes().len(), fake.state().updates.len()), (0, 1));
+}
+
 #[test]
 fn an_increment_that_may_count_is_never_offered_for_a_retry() {
     let fake = cluster();

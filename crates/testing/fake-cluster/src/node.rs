@@ -508,7 +508,11 @@ impl Cluster for Node {
 
     async fn get_map(&self, call: Request<GetMapRequest>) -> RpcResult<GetMapResponse> {
         let GetMapRequest { newer_than, changes_known, .. } = call.into_inner();
-        let state = self.shared.state.lock();
+        let mut state = self.shared.state.lock();
+        if state.maps_withheld > 0 {
+            state.maps_withheld -= 1;
+            return Ok(Response::new(GetMapResponse { node_id: self.id, ..Default::default() }));
+        }
         if let Some((old, new)) = &state.changed
             && old.epoch == newer_than
             && changes_known > 0

@@ -92,6 +92,8 @@ pub struct State {
     /// An old and a new map. Clients that have the old map and accept incremental changes receive
     /// the difference.
     pub changed: Option<(ClusterMap, ClusterMap)>,
+    /// How many of the next `GetMap` requests get no map, as from a node that is starting.
+    pub maps_withheld: usize,
     /// The node reported as the leader of every shard; 0 = unknown.
     pub leader: u64,
     /// Per shard, the verdict of its next verification and the map that takes effect during it.
@@ -172,6 +174,7 @@ impl State {
         State {
             map: Some(map_of(addresses, 1, 1)),
             changed: None,
+            maps_withheld: 0,
             leader: 0,
             on_verify: HashMap::new(),
             store: Store::default(),

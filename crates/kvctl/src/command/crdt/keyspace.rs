@@ -1,14 +1,18 @@
 //! Determines the type of a command's keyspace, and rejects the options that do not apply to it.
 
+use std::time::{Duration, Instant};
+
 use quorate_client::Error;
 use quorate_client::crdt::{Crdt, Update};
 use quorate_client::keyspace::DEFAULT_KEYSPACE;
 
 use crate::cli::crdt::{ReplicaArgs, UpdateArgs};
-use crate::context::Context;
+use crate::context::{Context, TIMEOUT};
 use crate::encoding::escape;
 use crate::failure::{Failure, Result};
 use crate::wire::CrdtType;
+
+const MAP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const CRDT_OPTIONS: [&str; 8] =
     ["add", "context", "copies", "exact", "field", "member", "node", "reads"];
@@ -126,6 +130,24 @@ async fn type_of(context: &Context, is_needed: bool) -> Result<Option<CrdtType>>
     match context.wait_for("the keyspace", client.crdt(name).list().explain()).await {
         Ok(plan) => Ok(Some(plan.crdt_type()).filter(|kind| *kind != CrdtType::Unspecified)),
         Err(error) if is_needed || matches!(error, Error::NotApplied(_)) => Err(error.into()),
-        Err(_) => Ok(client.crdt_type(name).await),
+        Err(_) => {
+            context.wait_for("the cluster map", await_map(context)).await?;
+            Ok(client.crdt_type(name).await)
+        }
     }
+}
+
+/// Waits until the client has a map. A starting node denies requests before it has loaded its own.
+async fn await_map(context: &Context) -> Result<()> {
+    let deadline = Instant::now() + context.global.timeout.unwrap_or(TIMEOUT);
+    while context.client.known_map().is_none() {
+        match context.client.map().await {
+            Err(error @ Error::NotApplied(_)) if Instant::now() >= deadline => {
+                return Err(error.into());
+            }
+            Err(Error::NotApplied(_)) => tokio::time::sleep(MAP_POLL_INTERVAL).await,
+            Ok(_) | Err(_) => break,
+        }
+    }
+    Ok(())
 }
