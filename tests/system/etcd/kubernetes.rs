@@ -171,6 +171,12 @@ async fn the_api_server_works_while_leaders_are_killed() {
         object["data"] = json!({ "writer": "second" });
         let conflict = server.request("replace", &path, Some(&object)).expect_err("it is stale");
         assert!(conflict.contains("Conflict"), "{conflict}");
+        // The API server detects a stale version itself, but only the store rejects a duplicate.
+        let duplicate = json!({ "metadata": { "name": names[0] } });
+        until("the duplicate is rejected", TIMEOUT, || {
+            let error = server.request("create", MAPS, Some(&duplicate)).expect_err("it exists");
+            error.contains("AlreadyExists").then_some(())
+        });
         assert_eq!(server.get(&path)["data"]["writer"], "first");
         assert_eq!(next_event(), format!("MODIFIED {}", names[0]));
         let listed = until("a paged list", TIMEOUT, || server.list_in_pages());
