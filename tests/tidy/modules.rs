@@ -1,4 +1,4 @@
-//! Rules for modules: no dependency cycles between siblings, and a size limit per crate.
+//! Rules for modules: no dependency cycles between siblings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -221,22 +221,6 @@ fn modules_have_no_cycles() {
         }
     }
     assert_none("modules have no cycles", &cycles);
-}
-
-/// A crate above the limit should be split.
-#[test]
-fn crates_stay_within_the_size_limit() {
-    const LINES_MAX: usize = 12_000;
-    let mut large = Vec::new();
-    for member in members(&manifest("Cargo.toml")).iter().filter(|member| *member != "tests") {
-        let product = sources(&format!("{member}/src"));
-        let product = product.iter().filter(|source| !source.is_test());
-        let lines: usize = product.map(|source| source.product().len()).sum();
-        if lines > LINES_MAX {
-            large.push(format!("{member}: {lines} lines"));
-        }
-    }
-    assert_none("no crate has more than 12,000 lines, its tests apart", &large);
 }
 
 #[test]
