@@ -18,6 +18,7 @@ x-image: &image
       PROFILE: ${PROFILE:-dist}
       OPT_LEVEL: ${OPT_LEVEL:-3}
       CODEGEN_UNITS: ${CODEGEN_UNITS:-1}
+      SOURCE_COMMIT: ${SOURCE_COMMIT:-}
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

@@ -12,6 +12,8 @@ ARG PROFILE=dist
 ARG OPT_LEVEL=3
 # Parallel code generation units per crate. Raising this helps only with many cores.
 ARG CODEGEN_UNITS=1
+# The commit that the binaries report. The build context has no Git repository.
+ARG SOURCE_COMMIT=
 
 WORKDIR /src
 COPY . .

@@ -2,3 +2,4 @@
 
 pub(crate) mod frozen;
 mod upgrade;
+mod version;

@@ -10,7 +10,7 @@ use quorate_config::{
     self as config, ConfigArgs, ConfigError, Environment, HostPort, Layers, LogStore, Resolved,
 };
 use quorate_node::{Fatal, Migrated, secret};
-use quorate_proto::version::VERSION;
+use quorate_proto::version::{self, FEATURE_LEVEL, VERSION};
 
 use crate::dev::{self, DevArgs};
 use crate::health_probe::{self, ProbeKind};
@@ -57,7 +57,11 @@ enum Command {
         shell: clap_complete::Shell,
     },
     /// Print the version
-    Version,
+    Version {
+        /// Also print the commit, the format level and the build target
+        #[arg(short, long)]
+        verbose: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -183,8 +187,16 @@ fn run(cli: Cli) -> Result<u8, Fatal> {
             print(&String::from_utf8_lossy(&script));
             Ok(0)
         }
-        Command::Version => {
+        Command::Version { verbose } => {
             print(&format!("kvnode {VERSION}\n"));
+            if verbose {
+                let commit =
+                    Some(version::commit()).filter(|it| !it.is_empty()).unwrap_or("unknown");
+                let build = version::build();
+                print(&format!(
+                    "commit: {commit}\nformat level: {FEATURE_LEVEL}\nbuild: {build}\n"
+                ));
+            }
             Ok(0)
         }
     }

@@ -26,5 +26,6 @@ const PURGE_THRESHOLD_KIB: c_long = 256;
 fn main() -> ExitCode {
     mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_immediate_size, PURGE_THRESHOLD_KIB);
     quorate_node::install_panic_hook();
+    quorate_proto::version::set_commit(env!("SOURCE_COMMIT"));
     cli::main()
 }

@@ -1,5 +1,6 @@
 //! The version, feature level and build of this binary.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The version, such as `0.1.0`.
@@ -51,6 +52,19 @@ pub fn feature_level() -> u32 {
 /// Overrides the feature level, so that system tests can simulate older and newer nodes.
 pub fn pretend_feature_level(level: u32) {
     LEVEL_OF_PROCESS.store(level, Ordering::Relaxed);
+}
+
+static COMMIT: OnceLock<&str> = OnceLock::new();
+
+/// Returns the commit that was passed to [`set_commit`], or an empty string.
+#[must_use]
+pub fn commit() -> &'static str {
+    COMMIT.get().copied().unwrap_or_default()
+}
+
+/// Records the commit from which this binary was built. Only the first call has an effect.
+pub fn set_commit(commit: &'static str) {
+    COMMIT.get_or_init(|| commit);
 }
 
 /// Returns the build target and profile, such as `x86_64-linux release`.

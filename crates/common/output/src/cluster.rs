@@ -267,6 +267,7 @@ fn node_json(node: &NodeView, gossip: &Gossip<'_>) -> Value {
         .with("detail", status.detail.as_str())
         .with_some("uptime_ms", status.uptime.as_ref().map(|up| millis(std_duration(up))))
         .with("version", status.version.as_str())
+        .with("commit", Some(status.commit.as_str()).filter(|it| !it.is_empty()))
         .with("pid", status.pid)
         .with("cluster_id", hex::encode(&status.cluster_id))
         .with("history", hex::encode(&status.history))

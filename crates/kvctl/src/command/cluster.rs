@@ -214,12 +214,12 @@ pub async fn transfer(context: &mut Context, shard: u64, node: u64) -> Result<Ex
 
 /// Prints the versions. It succeeds even if no node responds, because kvctl's own version is known.
 pub async fn version(context: &mut Context) -> Result<Exit> {
-    let own = env!("CARGO_PKG_VERSION");
+    let (own, own_commit) = (env!("CARGO_PKG_VERSION"), known(env!("SOURCE_COMMIT")));
     let view = fetch_view(context).await?;
-    let mut nodes: Vec<(u64, String)> = Vec::new();
+    let mut nodes: Vec<(u64, &str, Option<&str>)> = Vec::new();
     for node in &view.nodes {
         if let Ok(status) = &node.status {
-            nodes.push((status.node_id, status.version.clone()));
+            nodes.push((status.node_id, &status.version, known(&status.commit)));
         }
     }
     nodes.sort_unstable();
@@ -230,25 +230,40 @@ pub async fn version(context: &mut Context) -> Result<Exit> {
         Format::Json => {
             let nodes: Vec<Value> = nodes
                 .iter()
-                .map(|(node_id, version)| json!({ "node_id": node_id, "version": version }))
+                .map(|(id, version, commit)| json!({ "node_id": id, "version": version, "commit": commit }))
                 .collect();
             let version = view.map.as_ref().map(|map| map.cluster_version);
-            let all = json!({ "kvctl": own, "nodes": nodes, "cluster_version": version });
+            let all = json!({
+                "kvctl": own,
+                "commit": own_commit,
+                "nodes": nodes,
+                "cluster_version": version,
+            });
             context.output.json(&all)?;
         }
         format => {
-            let plain = format != Format::Table;
-            let mut line = |name: &str, version: &str| match plain {
-                true => context.output.fields(&[name, version]),
-                false => context.output.line(format!("{name:<8}{version}")),
+            let mut line = |name: &str, version: &str, commit: Option<&str>| {
+                let [version, commit] = [version, commit.unwrap_or("unknown")]
+                    .map(|it| crate::encoding::escape(it.as_bytes()));
+                match (format, context.global.verbose) {
+                    (Format::Table, false) => context.output.line(format!("{name:<8}{version}")),
+                    (Format::Table, true) => {
+                        context.output.line(format!("{name:<8}{version}  commit {commit}"))
+                    }
+                    _ => context.output.fields(&[name, &version]),
+                }
             };
-            line("kvctl", own)?;
-            for (node, version) in nodes {
-                line(&format!("n{node}"), &crate::encoding::escape(version.as_bytes()))?;
+            line("kvctl", own, own_commit)?;
+            for (node, version, commit) in nodes {
+                line(&format!("n{node}"), version, commit)?;
             }
         }
     }
     Ok(Exit::Done)
+}
+
+fn known(commit: &str) -> Option<&str> {
+    (!commit.is_empty()).then_some(commit)
 }
 
 #[cfg(test)]

@@ -60,6 +60,9 @@ fn version_names_kvctl_and_the_nodes() {
     fake.state().map.as_mut().unwrap().cluster_version = 3;
     let json = call(&fake, &["version", "-o", "json"]).ends(0);
     assert!(json.contains(r#""cluster_version":3"#), "{json}");
+    // Nodes of version 0.1.0 report no commit.
+    let table = call(&fake, &["version", "--verbose", "-o", "table"]).ends(0);
+    assert!(table.ends_with("\nn1      0.1.0  commit unknown\n"), "{table}");
 }
 
 #[test]

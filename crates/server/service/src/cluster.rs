@@ -23,7 +23,7 @@ use quorate_proto::v1::{
     NodePhase, QueueStatus, ReadLevel, ReplicaHealth, ReplicaProgress, ReplicaRole, ReplicaStatus,
     ShardLeader, TransferLeaderRequest, TransferLeaderResponse,
 };
-use quorate_proto::version::{VERSION, build};
+use quorate_proto::version::{VERSION, build, commit};
 use quorate_raft::{GroupId, NodeId, ProgressKind, RoleKind, Status as RaftStatus};
 use quorate_storage::{Disk, DiskLevel, Space};
 use quorate_store::admin;
@@ -97,6 +97,7 @@ impl ClusterService {
             detail: lifecycle.detail(),
             uptime: Some(duration(lifecycle.started.elapsed())),
             version: VERSION.to_owned(),
+            commit: commit().to_owned(),
             pid: std::process::id(),
             clock_ms: quorate_multiraft::clock::Clock.unix_millis(),
             disk: self.health.disk(),
