@@ -28,7 +28,8 @@ const ETCD_FILES: [&str; 4] =
 const NODE_FILES: &str = "quorate/raft/v1";
 
 /// The request types of methods that were added to a released service.
-const ADDED_METHODS: [&str; 3] = ["AppendRequest", "ExportAuthRequest", "ImportAuthRequest"];
+const ADDED_METHODS: [&str; 4] =
+    ["ExportLeasesRequest", "AppendRequest", "ExportAuthRequest", "ImportAuthRequest"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     // A symbolic link to the top-level directory, which `cargo package` replaces with a copy.

@@ -22,7 +22,7 @@ AUTH = "Login ChangePassword WhoAmI GetAuth ChangeAuth ChangeGrant GetAuditAncho
 AUTH += ["ExportAuth", "ImportAuth"]
 CRDT = "Update Read ListKeys AwaitThreshold Seal Erase Explain ReclaimRights".split()
 LEASES = "GrantLease KeepAlive RevokeLease GetLease ListLeases".split()
-BACKUP = "Hold CutKeyspaces ExportCrdt SetMode Import RecordMirror ListMirrors".split()
+BACKUP = "Hold CutKeyspaces ExportCrdt ExportLeases SetMode Import RecordMirror ListMirrors".split()
 # Of a service that is well, in answers of the health service.
 SERVING = 1
 
@@ -599,6 +599,8 @@ def standby(at):
     ).keyspaces
     node.call("Backup.Hold", keyspaces=[name], name="standby")
     node.call("Backup.Import", keyspace=version, round=1, rows=[{"key": b"k", "value": b"v"}])
+    node.call("Backup.Import", keyspace=version, round=1, leases=[{"id": 7, "ttl_ms": 1000}])
+    assert [it.id for it in other.call("Backup.ExportLeases", keyspace=name).leases] == [7]
     cut = node.call("Backup.CutKeyspaces", keyspaces=[name])
     found = other.call("Kv.Get", keyspace=name, key=b"k")
     assert found.value == b"v" and found.revision <= cut.max_revision, found

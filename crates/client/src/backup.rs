@@ -5,9 +5,10 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::v1::{
-    CutKeyspacesRequest, CutKeyspacesResponse, ExportCrdtRequest, ExportCrdtResponse, HoldRequest,
-    HoldResponse, ImportRequest, ImportResponse, ListMirrorsRequest, ListMirrorsResponse,
-    RecordMirrorRequest, RecordMirrorResponse, RouteHint, SetModeRequest, SetModeResponse,
+    CutKeyspacesRequest, CutKeyspacesResponse, ExportCrdtRequest, ExportCrdtResponse,
+    ExportLeasesRequest, ExportLeasesResponse, HoldRequest, HoldResponse, ImportRequest,
+    ImportResponse, ListMirrorsRequest, ListMirrorsResponse, RecordMirrorRequest,
+    RecordMirrorResponse, RouteHint, SetModeRequest, SetModeResponse,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -83,6 +84,18 @@ impl Client {
     pub async fn list_mirrors(&self) -> Result<ListMirrorsResponse> {
         let options = read_options(Route::Any, self.inner.deadline(None));
         Box::pin(self.inner.execute(ListMirrorsRequest::default(), options)).await
+    }
+
+    /// Reads a page of a keyspace's leases, with their owners.
+    ///
+    /// # Errors
+    /// `WRONG_KIND` if the keyspace cannot have leases.
+    pub async fn export_leases(
+        &self,
+        request: ExportLeasesRequest,
+    ) -> Result<ExportLeasesResponse> {
+        let options = read_options(Route::Any, self.inner.deadline(None));
+        Box::pin(self.inner.execute(request, options)).await
     }
 
     /// Streams the content of one shard of a CRDT keyspace.
@@ -161,6 +174,7 @@ macro_rules! rpc {
 
 rpc!(hold(HoldRequest) -> HoldResponse);
 rpc!(cut_keyspaces(CutKeyspacesRequest) -> CutKeyspacesResponse);
+rpc!(export_leases(ExportLeasesRequest) -> ExportLeasesResponse);
 rpc!(import(ImportRequest) -> ImportResponse);
 rpc!(record_mirror(RecordMirrorRequest) -> RecordMirrorResponse);
 rpc!(list_mirrors(ListMirrorsRequest) -> ListMirrorsResponse);

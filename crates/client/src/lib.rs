@@ -193,6 +193,9 @@ pub use quorate_proto::escape;
 /// The rules for keyspace names.
 pub use quorate_proto::keyspace;
 
+/// The cluster version from which an import accepts leases and create revisions.
+pub use quorate_proto::version::IMPORT_ATTRIBUTES_LEVEL;
+
 /// The fixed limits of the API.
 pub use quorate_proto::limits;
 

@@ -147,6 +147,7 @@ macro_rules! methods {
             }
             custom (Backup, KeyRead, Read, Right(Backup)) {
                 CutKeyspaces: cut_keyspaces(CutKeyspacesRequest) -> CutKeyspacesResponse;
+                ExportLeases: export_leases(ExportLeasesRequest) -> ExportLeasesResponse;
             }
             custom (Backup, Idempotent, Read, Right(Backup)) {
                 ExportCrdt: export_crdt(ExportCrdtRequest) -> ExportCrdtResponse;

@@ -41,6 +41,9 @@ pub const ETCD_LEVEL: u32 = 5;
 /// The feature level from which all nodes gossip.
 pub const GOSSIP_LEVEL: u32 = 5;
 
+/// The feature level from which imports carry leases, create revisions and etcd versions.
+pub const IMPORT_ATTRIBUTES_LEVEL: u32 = 6;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

@@ -346,6 +346,7 @@ fn key_response(
         log_time: result.log_time,
         expires_at_ms: result.expires_at_ms,
         lease_id: result.lease_id,
+        overwrites: result.overwrites,
         receipt,
         token,
     }

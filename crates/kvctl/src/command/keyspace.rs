@@ -229,7 +229,7 @@ fn create_request(args: CreateArgs) -> Result<CreateKeyspaceRequest> {
         crdt_type: crdt_type.unwrap_or_default().into(),
         etcd: args.etcd,
         dry_run: args.target.dry_run,
-        required_features: Vec::new(),
+        ..CreateKeyspaceRequest::default()
     })
 }
 

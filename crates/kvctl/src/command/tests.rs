@@ -56,6 +56,7 @@ fn got(value: &'static [u8]) -> GetResponse {
     GetResponse {
         expires_at_ms: 0,
         lease_id: 0,
+        overwrites: 0,
         found: true,
         value: bytes::Bytes::from_static(value),
         revision: 812,
@@ -195,6 +196,7 @@ fn a_row_of_a_scan_is_one_json_object() {
     let row = ScanRow {
         expires_at_ms: 0,
         lease_id: 0,
+        overwrites: 0,
         key: bytes::Bytes::from_static(b"k"),
         value: bytes::Bytes::from_static(b"\xff"),
         revision: 3,

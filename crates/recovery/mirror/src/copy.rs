@@ -30,7 +30,7 @@ impl Writes {
         if lease_id != 0 {
             return self.delete(key);
         }
-        self.0.insert(key.clone(), ImportRow { key, value, expires_at_ms, deleted: false });
+        self.0.insert(key.clone(), ImportRow { key, value, expires_at_ms, ..ImportRow::default() });
     }
 
     pub fn delete(&mut self, key: Bytes) {

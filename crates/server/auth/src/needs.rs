@@ -225,6 +225,9 @@ macro_rules! change {
 
 impl RequiredPermissions for wire::CreateKeyspaceRequest {
     fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
+        if self.mode != 0 {
+            each(RequiredPermission::Range(Grant::of(Right::Write).in_keyspace(&self.name)));
+        }
         if self.settings.as_ref().is_some_and(|it| it.serve_unconfirmed()) {
             each(RequiredPermission::Range(Grant::of(Right::Security)));
         }
@@ -237,7 +240,8 @@ impl RequiredPermissions for wire::CreateKeyspaceRequest {
         };
         let choice =
             describe_unconfirmed(self.settings.as_ref().and_then(|it| it.serve_unconfirmed));
-        change!(self, "keyspace {}, {kind}{choice}", self.name)
+        let mode = if self.mode == 0 { String::new() } else { format!(", {}", self.mode().name()) };
+        change!(self, "keyspace {}, {kind}{choice}{mode}", self.name)
     }
 }
 

@@ -17,6 +17,7 @@ use quorate_state_machine::Map;
 use quorate_store::context::RequestContext;
 use quorate_store::import::ModeStatus;
 use quorate_store::keyspace;
+use quorate_store::validate::check_cluster_version;
 use tokio::time::Instant;
 
 use crate::environment::DataContext;
@@ -33,17 +34,22 @@ pub(crate) async fn run(
     request: ImportRequest,
 ) -> Result<ImportResponse, Failure> {
     let (version, mut pending) = validate::request(request, &ctx.node_ctx.rules)?;
-    let check = |_: &Arc<Map>, it: &MapKeyspace| {
+    let check = |map: &Arc<Map>, it: &MapKeyspace| {
+        check_cluster_version("this import", pending.feature_level(), map.cluster_version())?;
         validate::target(it, &version, &pending).map(|()| it.crdt_type)
     };
     pending.crdt_type = keyspace::query(&ctx.node_ctx, context, &version.name, check).await?;
     let mut fanout = Fanout::new(ctx, context, STALL_MAX);
-    if pending.clear {
+    if pending.clears() {
         let call = |shard| ImportShardRequest { shard, batch: Some(pending.clone()) };
         let cleared = fanout.call_every_shard(version.id, version.mode_epoch, call).await?;
-        return Ok(ImportResponse { more: cleared.iter().any(|shard| shard.more) });
+        return Ok(ImportResponse {
+            more: cleared.iter().any(|shard| shard.more),
+            deleted_keys: cleared.iter().map(|shard| u64::from(shard.rows)).sum(),
+            ..ImportResponse::default()
+        });
     }
-    while !pending.rows.is_empty() || !pending.crdt_rows.is_empty() {
+    while pending.row_count() > 0 {
         let route = |map: &Arc<Map>, it: &MapKeyspace| {
             validate::version(it, version.id, version.mode_epoch)?;
             batches::split(map.proto(), it.id, &pending)
@@ -63,13 +69,15 @@ async fn send_rows(
 ) -> Result<(), Failure> {
     pending.rows.clear();
     pending.crdt_rows.clear();
+    pending.leases.clear();
     for (call, response) in fanout.attempt(calls).await? {
-        let ImportBatch { rows, crdt_rows, .. } = call.batch.unwrap_or_default();
+        let ImportBatch { rows, crdt_rows, leases, .. } = call.batch.unwrap_or_default();
         if let Some(applied) = response {
             pending.rows.extend(rows.into_iter().skip(applied.rows as usize));
         } else {
             pending.rows.extend(rows);
             pending.crdt_rows.extend(crdt_rows);
+            pending.leases.extend(leases);
         }
     }
     pending.rows.sort_by(|a, b| a.key.cmp(&b.key));

@@ -12,9 +12,10 @@ use quorate_proto::limits::{KEEP_ALIVE_IDS_MAX, LEASE_ID_MAX};
 use quorate_proto::raft::v1::call_shard_request::Call;
 use quorate_proto::raft::v1::{CallShardResponse, LiveLease, ProgramRefusal, RefusalCause};
 use quorate_proto::v1::{
-    Failure, GetLeaseRequest, GetLeaseResponse, GrantLeaseRequest, GrantLeaseResponse,
-    KeepAliveRequest, KeepAliveResponse, LeaseStatus, ListLeasesRequest, ListLeasesResponse,
-    Reason, RevokeLeaseRequest, RevokeLeaseResponse,
+    ExportLeasesRequest, ExportLeasesResponse, Failure, GetLeaseRequest, GetLeaseResponse,
+    GrantLeaseRequest, GrantLeaseResponse, KeepAliveRequest, KeepAliveResponse, LeaseRow,
+    LeaseStatus, ListLeasesRequest, ListLeasesResponse, Reason, RevokeLeaseRequest,
+    RevokeLeaseResponse,
 };
 use quorate_state_machine::leases::home_key;
 use quorate_store::context::RequestContext;
@@ -147,16 +148,40 @@ pub(crate) async fn list(
     request: ListLeasesRequest,
 ) -> Result<ListLeasesResponse, Failure> {
     let calls = router.for_client(context, &request.keyspace).await?;
-    let (mut leases, mut more) = (Vec::<LeaseStatus>::new(), false);
+    let (leases, more) = page_after(&calls, request.after_id).await?;
+    Ok(ListLeasesResponse { leases: leases.iter().map(status).collect(), more })
+}
+
+pub(crate) async fn export(
+    router: &Router,
+    context: &RequestContext,
+    request: ExportLeasesRequest,
+) -> Result<ExportLeasesResponse, Failure> {
+    let keyspace =
+        quorate_store::leases::resolve(&router.node_ctx, context, &request.keyspace).await?;
+    let (leases, more) = page_after(&router.calls(context, keyspace), request.after_id).await?;
+    let row = |LiveLease { id, ttl_ms, remaining_ms, principal: owner_tag }| LeaseRow {
+        id,
+        ttl_ms,
+        remaining_ms: remaining_ms.min(ttl_ms),
+        owner_tag,
+        owner: String::new(),
+    };
+    Ok(ExportLeasesResponse { leases: leases.into_iter().map(row).collect(), more })
+}
+
+/// Returns the next leases of all shards, and whether more follow.
+async fn page_after(calls: &Calls<'_>, id: u64) -> Result<(Vec<LiveLease>, bool), Failure> {
+    let (mut leases, mut more) = (Vec::<LiveLease>::new(), false);
     let merge = |page: CallShardResponse| {
-        leases.extend(page.leases.iter().map(status));
+        leases.extend(page.leases);
         leases.sort_by_key(|lease| lease.id);
         leases.dedup_by_key(|lease| lease.id);
         more |= leases.len() > PAGE_ITEMS;
         leases.truncate(PAGE_ITEMS);
     };
-    calls.to_all(Call::ListAfter(request.after_id), merge).await?;
-    Ok(ListLeasesResponse { leases, more })
+    calls.to_all(Call::ListAfter(id), merge).await?;
+    Ok((leases, more))
 }
 
 /// Returns a lease, if it is alive and the caller may use it.

@@ -98,6 +98,8 @@ impl LeaseService {
         leases::get(GetLeaseRequest) -> GetLeaseResponse;
         /// Lists a page of the leases that the caller may use.
         leases::list(ListLeasesRequest) -> ListLeasesResponse;
+        /// Lists a page of all leases, with the tags of their owners.
+        leases::export(ExportLeasesRequest) -> ExportLeasesResponse;
         /// Waits for a lock and takes it.
         locks::acquire(AcquireLockRequest) -> AcquireLockResponse;
         /// Frees a lock if it has the given fence.

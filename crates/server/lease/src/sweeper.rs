@@ -75,6 +75,11 @@ impl Entry {
     /// Takes over what apply has done since the last round.
     fn take_hints(&mut self, tasks: &mut JoinSet<()>) {
         let hints = self.shard.led.shard.take_lease_hints();
+        if self.shard.led.shard.mode().accepts_imports() {
+            // Nothing is checked or renewed in these modes, so start afterwards like a new leader.
+            self.needs_load = true;
+            return self.shard.restart_grace();
+        }
         self.shard.check_soon(hints.attached);
         if let Some(deadline_ms) = hints.earliest_deadline_ms {
             self.shard.earliest_ms.fetch_min(deadline_ms, Relaxed);

@@ -7,18 +7,20 @@ mod holds;
 mod map;
 pub mod mirrors;
 mod modes;
+mod owners;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
 use quorate_eventual::{EventualService, requests};
+use quorate_lease::LeaseService;
 use quorate_proto::v1::backup_server::Backup;
 use quorate_proto::v1::{
-    CutKeyspacesRequest, CutKeyspacesResponse, ExportCrdtRequest, ExportCrdtResponse, Failure,
-    HoldRequest, HoldResponse, ImportRequest, ImportResponse, ListMirrorsRequest,
-    ListMirrorsResponse, RecordMirrorRequest, RecordMirrorResponse, SetModeRequest,
-    SetModeResponse,
+    CutKeyspacesRequest, CutKeyspacesResponse, ExportCrdtRequest, ExportCrdtResponse,
+    ExportLeasesRequest, ExportLeasesResponse, Failure, HoldRequest, HoldResponse, ImportRequest,
+    ImportResponse, ListMirrorsRequest, ListMirrorsResponse, RecordMirrorRequest,
+    RecordMirrorResponse, SetModeRequest, SetModeResponse,
 };
 use quorate_store::admin::KeyspaceSwapper;
 use quorate_store::context::{RequestContext, ResponseStream};
@@ -42,6 +44,7 @@ pub struct BackupService {
     strict_cuts: Arc<dyn StrictCuts>,
     importer: Arc<dyn Importer>,
     eventual: EventualService,
+    leases: LeaseService,
 }
 
 impl BackupService {
@@ -53,8 +56,9 @@ impl BackupService {
         strict_cuts: Arc<dyn StrictCuts>,
         importer: Arc<dyn Importer>,
         eventual: EventualService,
+        leases: LeaseService,
     ) -> Self {
-        Self { middleware, swapper, strict_cuts, importer, eventual }
+        Self { middleware, swapper, strict_cuts, importer, eventual, leases }
     }
 
     /// Runs a unary handler if the cluster version allows it.
@@ -116,6 +120,19 @@ impl Backup for BackupService {
         self.middleware.subscribe(request, Clone::clone, open).await
     }
 
+    async fn export_leases(
+        &self,
+        request: Request<ExportLeasesRequest>,
+    ) -> RpcResult<ExportLeasesResponse> {
+        self.unary(request, |_, context, request| async move {
+            let mut page = self.leases.export(&context, request).await?;
+            let auth = self.middleware.guard().state().unwrap_or_default();
+            owners::add_names(&mut page.leases, &auth.users);
+            Ok(page)
+        })
+        .await
+    }
+
     async fn set_mode(&self, request: Request<SetModeRequest>) -> RpcResult<SetModeResponse> {
         self.unary(request, |node_ctx, context, request| async move {
             let (importer, eventual) = (self.importer.clone(), self.eventual.clone());
@@ -126,8 +143,10 @@ impl Backup for BackupService {
     }
 
     async fn import(&self, request: Request<ImportRequest>) -> RpcResult<ImportResponse> {
-        self.unary(request, |_, context, request| async move {
-            self.importer.import(&context, request).await
+        self.unary(request, |_, context, mut request| async move {
+            let auth = self.middleware.guard().state().unwrap_or_default();
+            let unknown_owners = owners::resolve_names(&mut request.leases, &auth.users);
+            Ok(ImportResponse { unknown_owners, ..self.importer.import(&context, request).await? })
         })
         .await
     }

@@ -71,6 +71,16 @@ impl PartialEq for Derived {
 
 /// Makes a change, and returns the key's create revision afterwards; 0 if it is absent.
 pub(crate) fn change(
+    change: Change<'_>,
+    rows: &mut impl RowTransaction,
+    derived: &mut Derived,
+) -> Result<u64, ApplyError> {
+    change_with(|record| record, change, rows, derived)
+}
+
+/// Like [`change`], but stores the record that `adjust` returns.
+pub(crate) fn change_with(
+    adjust: impl FnOnce(Record) -> Record,
     Change { key, current, value, lifetime, revision, commit_time, cause, position }: Change<'_>,
     rows: &mut impl RowTransaction,
     derived: &mut Derived,
@@ -85,6 +95,7 @@ pub(crate) fn change(
         overwrites: counted.map_or(0, |record| record.overwrites + 1),
         value,
     });
+    let record = record.map(adjust);
     let record = record.as_ref();
     match (record, current) {
         (Some(record), _) => rows.put(key, record.encode())?,

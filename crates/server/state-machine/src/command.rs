@@ -18,8 +18,7 @@ use quorate_proto::v1::{
     ClusterMap, Condition, ImportRow, MapChange, Program, condition::Expect, map_change::Change,
 };
 use quorate_proto::version::{
-    AUTH_LEVEL, BACKUP_LEVEL, CRDT_LEVEL, ETCD_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL,
-    feature_level,
+    AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL, feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -131,7 +130,7 @@ pub fn tick(tick: Tick, clock_ms: u64) -> Command {
 /// Creates a command that imports rows.
 #[must_use]
 pub fn import(batch: ImportBatch) -> Command {
-    Command { feature_level: BACKUP_LEVEL, ..new_command(Action::Import(batch), None) }
+    Command { feature_level: batch.feature_level(), ..new_command(Action::Import(batch), None) }
 }
 
 /// Returns what must be free of intents for an import.
@@ -139,7 +138,8 @@ pub fn import(batch: ImportBatch) -> Command {
 pub fn import_locks(batch: &ImportBatch) -> LockSet {
     let lock =
         |row: &ImportRow| KeyLock { key: row.key.clone(), exclusive: true, with_value: false };
-    let all = batch.clear.then(|| RangeLock { deletes: true, ..RangeLock::default() });
+    let all = (batch.clear || batch.clear_leased_keys)
+        .then(|| RangeLock { deletes: true, ..RangeLock::default() });
     LockSet { keys: batch.rows.iter().map(lock).collect(), ranges: all.into_iter().collect() }
 }
 
@@ -159,6 +159,7 @@ pub fn etcd(command: EtcdCommand) -> Command {
 #[must_use]
 pub fn needs_clock(command: &Command) -> bool {
     match &command.action {
+        Some(Action::Import(batch)) => !batch.leases.is_empty(),
         Some(Action::Write(write)) => has_ttl(write),
         Some(Action::Txn(txn)) => txn.program.as_ref().is_some_and(Program::has_ttl),
         Some(Action::Lease(change)) => !change.grant.is_empty() || !change.renew.is_empty(),

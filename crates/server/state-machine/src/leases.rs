@@ -15,7 +15,7 @@ use crate::rows::RowView;
 
 pub use hints::LeaseHints;
 pub use row::{Lease, home_key};
-pub(crate) use row::{attachment_bounds, attachment_key, lease_key};
+pub(crate) use row::{attachment_bounds, attachment_key, lease_key, numbers_of};
 
 /// The most leases that one entry may name.
 pub const LEASES_PER_ENTRY_MAX: usize = 16_384;
@@ -76,7 +76,7 @@ pub fn list(
     for row in rows.range(RowKind::Lease, keyspace, &start, &[row::TAG_DEADLINE], false).take(limit)
     {
         let (key, row) = row?;
-        let [id] = row::numbers_of(&key)?;
+        let [id] = numbers_of(&key)?;
         leases.push(Lease::decode(id, row)?);
     }
     Ok(leases)
@@ -97,7 +97,7 @@ pub fn deadlines(
     let start = row::deadline_key(keyspace, from_ms, 0);
     let end = [row::deadline_key(keyspace, up_to_ms, u64::MAX).key(), &[0]].concat();
     let due = rows.range(RowKind::Lease, keyspace, start.key(), &end, false).take(limit);
-    due.map(|row| Ok(row::numbers_of::<2>(&row?.0)?.into())).collect()
+    due.map(|row| Ok(numbers_of::<2>(&row?.0)?.into())).collect()
 }
 
 /// Returns the first keys of a lease in this shard, in order.

@@ -7,7 +7,7 @@ use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
     raft::v1::{Command, Tick, Write, command::Action},
     v1::ClusterMap,
-    version::{AUTH_LEVEL, BACKUP_LEVEL, CRDT_LEVEL, ETCD_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
+    version::{AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
 };
 use quorate_raft::{Entry, EntryKind, GroupId, LogId, Membership};
 use quorate_storage::{RowKey, RowKind, ShardStore, StorageError};
@@ -324,7 +324,7 @@ fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError
         }
         Action::Lease(_) => (level >= TXN_LEVEL, "leases"),
         Action::Tick(_) => (level >= TXN_LEVEL, "ticks"),
-        Action::Import(_) => (level >= BACKUP_LEVEL, "imports"),
+        Action::Import(batch) => (level >= batch.feature_level(), "this import"),
         Action::Etcd(etcd) => (level >= ETCD_LEVEL && etcd.action.is_some(), "this etcd command"),
         Action::Crdt(crdt) => (level >= CRDT_LEVEL && crdt.action.is_some(), "this CRDT command"),
     };

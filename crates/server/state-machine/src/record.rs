@@ -81,9 +81,18 @@ impl Record {
     /// Converts the record of `key` to its form in the API.
     #[must_use]
     pub fn into_row(self, key: Bytes) -> ScanRow {
-        let Self { create_revision, revision, log_time, expiry, lease, value, .. } = self;
+        let Self { create_revision, revision, log_time, expiry, lease, overwrites, value } = self;
         let (expires_at_ms, lease_id) = (expiry.unwrap_or(0), lease.unwrap_or(0));
-        ScanRow { key, value, revision, create_revision, log_time, expires_at_ms, lease_id }
+        ScanRow {
+            key,
+            value,
+            revision,
+            create_revision,
+            log_time,
+            expires_at_ms,
+            lease_id,
+            overwrites,
+        }
     }
 
     /// Decodes a record without copying its value.

@@ -551,6 +551,7 @@ fn found(record: Record) -> MultiGetResult {
         log_time: record.log_time,
         expires_at_ms: record.expiry.unwrap_or(0),
         lease_id: record.lease.unwrap_or(0),
+        overwrites: record.overwrites,
         failure: None,
     }
 }

@@ -155,6 +155,7 @@ fn response(token: SessionToken, receipt: Receipt, record: Option<Record>) -> Ge
         log_time: record.log_time,
         expires_at_ms: record.expiry.unwrap_or(0),
         lease_id: record.lease.unwrap_or(0),
+        overwrites: record.overwrites,
         receipt,
         token,
     }

@@ -59,7 +59,7 @@ pub fn check_key(field: &str, key: &[u8]) -> Result<(), Failure> {
 }
 
 /// Checks that every node of the cluster has the feature level that `what` requires.
-pub(crate) fn check_cluster_version(what: &str, level: u32, version: u32) -> Result<(), Failure> {
+pub fn check_cluster_version(what: &str, level: u32, version: u32) -> Result<(), Failure> {
     if level <= version {
         return Ok(());
     }

@@ -236,6 +236,7 @@ impl State {
                 log_time: LOG_TIME,
                 expires_at_ms: self.store.deadline(key),
                 lease_id: 0,
+                overwrites: 0,
                 failure,
             },
             _ => MultiGetResult { failure, ..MultiGetResult::default() },

@@ -223,6 +223,7 @@ impl Store {
                 log_time: LOG_TIME,
                 expires_at_ms: self.deadline(key),
                 lease_id: 0,
+                overwrites: 0,
             });
         }
         if scan.reverse {

@@ -58,11 +58,11 @@ impl LeasePolicy {
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 let own = if expires_at_ms == 0 { u64::MAX } else { expires_at_ms };
                 let expires_at_ms = now.saturating_add(ttl).as_millis().min(own.into()) as u64;
-                ImportRow { key, value, deleted: false, expires_at_ms }
+                ImportRow { key, value, expires_at_ms, ..Default::default() }
             }
             // An earlier value of an omitted key must not remain.
             _ if deleted || is_leased => ImportRow { key, deleted: true, ..Default::default() },
-            _ => ImportRow { key, value, deleted: false, expires_at_ms },
+            _ => ImportRow { key, value, expires_at_ms, ..Default::default() },
         }
     }
 

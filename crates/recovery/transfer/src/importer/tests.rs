@@ -31,7 +31,10 @@ impl Shard {
                 false => self.rows.insert(row.key.clone(), row),
             };
         }
-        Ok(ImportResponse { more: request.clear && self.rows.pop_first().is_some() })
+        Ok(ImportResponse {
+            more: request.clear && self.rows.pop_first().is_some(),
+            ..Default::default()
+        })
     }
 
     /// Delivers every request again, the oldest last.

@@ -54,6 +54,12 @@ impl RequiredPermissions for wire::ExportCrdtRequest {
     }
 }
 
+impl RequiredPermissions for wire::ExportLeasesRequest {
+    fn keyspace(&self) -> &str {
+        &self.keyspace
+    }
+}
+
 impl RequiredPermissions for wire::SetModeRequest {
     fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
         self.keyspaces.iter().for_each(|it| each(write_all(&it.name)));
@@ -81,7 +87,13 @@ impl RequiredPermissions for wire::ImportRequest {
 
     fn audit_description(&self) -> Option<String> {
         let rows = self.rows.len() + self.crdt_rows.len();
-        Some(if self.clear { "clear".to_owned() } else { format!("rows {rows}") })
+        Some(match self.leases.len() {
+            _ if self.clear => "clear".to_owned(),
+            _ if self.clear_leased_keys => "clear leased keys".to_owned(),
+            _ if self.clear_leases => "clear leases".to_owned(),
+            0 => format!("rows {rows}"),
+            leases => format!("rows {rows}, leases {leases}"),
+        })
     }
 }
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use prost::Message;
 use quorate_proto::raft::v1::{ImportBatch, ImportShardRequest};
 use quorate_proto::v1::{ClusterMap, Failure};
+use quorate_state_machine::leases::home_key;
 use quorate_store::keyspace::owner;
 
 /// The most rows in an entry. Shards share the apply threads, so a long entry delays others.
@@ -20,15 +20,18 @@ pub(super) fn split(
     keyspace: u32,
     all: &ImportBatch,
 ) -> Result<Vec<ImportShardRequest>, Failure> {
-    let call = |shard, rows, crdt_rows| ImportShardRequest {
+    let call = |shard, rows, crdt_rows, leases| ImportShardRequest {
         shard,
-        batch: Some(ImportBatch { rows, crdt_rows, ..*all }),
+        batch: Some(ImportBatch { rows, crdt_rows, leases, ..*all }),
     };
-    let shard_of = |key: &Bytes| owner(map, keyspace, key).map(|shard| shard.id);
+    let shard_of = |key: &[u8]| owner(map, keyspace, key).map(|shard| shard.id);
     let plain = group(&all.rows, |row| shard_of(&row.key))?.into_iter();
     let crdt = group(&all.crdt_rows, |row| shard_of(&row.key))?.into_iter();
-    let plain = plain.map(|(shard, rows)| call(shard, rows, Vec::new()));
-    Ok(plain.chain(crdt.map(|(shard, rows)| call(shard, Vec::new(), rows))).collect())
+    let leases = group(&all.leases, |row| shard_of(&home_key(row.id)))?.into_iter();
+    let plain = plain.map(|(shard, rows)| call(shard, rows, Vec::new(), Vec::new()));
+    let crdt = crdt.map(|(shard, rows)| call(shard, Vec::new(), rows, Vec::new()));
+    let leases = leases.map(|(shard, rows)| call(shard, Vec::new(), Vec::new(), rows));
+    Ok(plain.chain(crdt).chain(leases).collect())
 }
 
 fn group<T: Message + Clone>(

@@ -10,6 +10,7 @@ use quorate_proto::raft::v1::{
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::SMALL_BYTES;
 use quorate_state_machine::{CommandResponse, LogTime, Rejection, Watermark, command};
+use quorate_store::time::expiry_clocks;
 use quorate_store::write::rejected;
 use quorate_txn::{Replica, WaitKind};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -42,14 +43,21 @@ impl LeaderCall for ImportShardRequest {
     async fn serve(self, ctx: &DataContext) -> Result<ImportShardResponse, Failure> {
         let (shard, batch) = (self.shard, self.batch.unwrap_or_default());
         let replica = leader_at(ctx, shard, batch.mode_epoch).await?;
-        let only_deletes = batch.crdt_rows.is_empty() && batch.rows.iter().all(|row| row.deleted);
+        let only_deletes = batch.rows.iter().filter(|row| row.deleted).count() == batch.row_count();
         // An import never uses the memory that is reserved for small writes.
         let bytes = (batch.encoded_len() as u64).max(SMALL_BYTES + 1);
         let (until, mut ticket) = (Instant::now() + WAIT_MAX, None);
         loop {
             let room = ctx.node_ctx.check_capacity(only_deletes, bytes);
             room.map_err(|failure| Failure { shard, ..failure })?;
-            let response = propose(&replica, command::import(batch.clone())).await?;
+            let mut import = command::import(batch.clone());
+            if command::needs_clock(&import) {
+                let unknown =
+                    || failure(Reason::NoLeader, shard, "knows too few clocks for leases");
+                import.clock_ms =
+                    expiry_clocks(&ctx.node_ctx, &replica.shard).ok_or_else(unknown)?.set_ms;
+            }
+            let response = propose(&replica, import).await?;
             if let CommandResponse::Imported { rows, more } = response {
                 count(ctx, &batch, rows);
                 return Ok(ImportShardResponse { failure: None, rows: rows as u32, more });
@@ -129,6 +137,9 @@ async fn propose(replica: &LocalReplica, command: Command) -> Result<CommandResp
 fn count(ctx: &DataContext, batch: &ImportBatch, applied: usize) {
     let plain = batch.rows.iter().take(applied).map(Message::encoded_len);
     let bytes: usize = plain.chain(batch.crdt_rows.iter().map(Message::encoded_len)).sum();
-    ctx.metrics.counts.imported_rows.inc_by((applied + batch.crdt_rows.len()) as u64);
+    ctx.metrics
+        .counts
+        .imported_rows
+        .inc_by((applied + batch.crdt_rows.len() + batch.leases.len()) as u64);
     ctx.metrics.counts.imported_bytes.inc_by(bytes as u64);
 }

@@ -2,10 +2,10 @@
 
 use prost::Message;
 use quorate_proto::grant::ShownKey;
-use quorate_proto::limits::{IMPORT_ROWS_MAX, REQUEST_BYTES_MAX};
+use quorate_proto::limits::{IMPORT_ROWS_MAX, MIN_REVISION_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::raft::v1::ImportBatch;
 use quorate_proto::v1::{
-    Failure, ImportRequest, ImportRow, KeyspaceMode, KeyspaceVersion, MapKeyspace, Reason,
+    Failure, ImportRequest, ImportRow, KeyspaceMode, KeyspaceVersion, LeaseRow, MapKeyspace, Reason,
 };
 use quorate_state_machine::check_crdt_import;
 use quorate_store::validate::{RequestRules, check_key, check_value, invalid, over_limit};
@@ -15,13 +15,23 @@ pub(super) fn request(
     request: ImportRequest,
     rules: &RequestRules,
 ) -> Result<(KeyspaceVersion, ImportBatch), Failure> {
-    let ImportRequest { keyspace, round, mut rows, crdt_rows, clear, .. } = request;
+    let ImportRequest {
+        keyspace,
+        round,
+        mut rows,
+        crdt_rows,
+        clear,
+        leases,
+        clear_leases,
+        clear_leased_keys,
+        ..
+    } = request;
     let keyspace = keyspace.ok_or_else(|| bad("keyspace", "an import needs a keyspace"))?;
     if round == 0 {
         return Err(bad("round", "the rounds of an import start at 1"));
     }
-    let count = rows.len() + crdt_rows.len();
-    if clear && count > 0 {
+    let count = rows.len() + crdt_rows.len() + leases.len();
+    if (clear || clear_leases || clear_leased_keys) && count > 0 {
         return Err(bad("clear", "an import that clears the keyspace takes no rows"));
     }
     at_most(count, IMPORT_ROWS_MAX, "rows")?;
@@ -32,6 +42,14 @@ pub(super) fn request(
             ..failure
         })?;
     }
+    if let Some(LeaseRow { id, .. }) = leases.iter().find(|it| !it.is_valid()) {
+        let message = format!(
+            "lease {id} needs a positive id, a ttl_ms from 1 to {} and not below remaining_ms, and \
+             an owner_tag of 0 or 16 bytes",
+            LeaseRow::TTL_MS_MAX
+        );
+        return Err(bad("leases", &message));
+    }
     let sizes = rows.iter().map(|row| row.key.len() + row.value.len());
     let bytes = sizes.chain(crdt_rows.iter().map(Message::encoded_len)).sum();
     at_most(bytes, REQUEST_BYTES_MAX, "bytes")?;
@@ -40,7 +58,20 @@ pub(super) fn request(
         return Err(bad("rows", &format!("the key {} is in two rows", ShownKey(&pair[0].key))));
     }
     let mode_epoch = keyspace.mode_epoch;
-    Ok((keyspace, ImportBatch { mode_epoch, round, rows, crdt_rows, clear, crdt_type: 0 }))
+    Ok((
+        keyspace,
+        ImportBatch {
+            mode_epoch,
+            round,
+            rows,
+            crdt_rows,
+            clear,
+            crdt_type: 0,
+            leases,
+            clear_leases,
+            clear_leased_keys,
+        },
+    ))
 }
 
 /// Checks that a keyspace is the expected one, and accepts the batch.
@@ -58,6 +89,11 @@ pub(super) fn target(
         };
         let message = format!("the keyspace \"{name}\" is in {} mode, but {needs}", mode.name());
         return Err(Failure::of(Reason::WrongMode, message));
+    }
+    let has_leases = !batch.leases.is_empty() || batch.rows.iter().any(|row| row.lease_id != 0);
+    if has_leases && !keyspace.can_have_leases() {
+        let message = format!("leases need a plain hash or range keyspace, unlike \"{name}\"");
+        return Err(invalid(Reason::WrongKind, "leases", message));
     }
     let (field, kind) = match keyspace.is_crdt() {
         true if batch.rows.is_empty() => {
@@ -88,6 +124,9 @@ pub(super) fn version(keyspace: &MapKeyspace, id: u32, mode_epoch: u64) -> Resul
 
 fn check_row(row: &ImportRow, rules: &RequestRules) -> Result<(), Failure> {
     check_key("key", &row.key)?;
+    if row.overwrites > MIN_REVISION_MAX {
+        return Err(bad("overwrites", &format!("the limit on overwrites is {MIN_REVISION_MAX}")));
+    }
     if row.deleted && (!row.value.is_empty() || row.expires_at_ms != 0) {
         return Err(bad("deleted", "a deleted key has no value and no deadline"));
     }

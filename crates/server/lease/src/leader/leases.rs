@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::raft::v1::{CallShardResponse, LeaseChange, LeaseClaim, LeaseGrant, LiveLease};
 use quorate_proto::v1::{Failure, MapKeyspace, Reason};
-use quorate_state_machine::Watermark;
 use quorate_state_machine::leases::{self, Lease, LeaseResult, home_key};
+use quorate_state_machine::{Watermark, wrong_mode};
 use quorate_store::context::RequestContext;
 use quorate_store::keyspace::over_quota;
 use quorate_store::leases::foreign_lease;
@@ -70,6 +70,11 @@ impl LeaseCall<'_> {
         let renew = ids.iter().map(|id| self.claim(*id)).collect();
         let change = LeaseChange { renew, ..LeaseChange::default() };
         let renewed = done(&ids, &led.change(context, change, led.clocks()?.set_ms).await?.renewed);
+        // After a switchover, the lease expires in the other cluster whatever this one promises.
+        // Checked last, because a new leader may not have applied the mode before.
+        if led.shard.mode().accepts_imports() {
+            return Err(wrong_mode(led.shard.mode()));
+        }
         self.counts.lease_renewals.inc_by(renewed.len() as u64);
         Ok(renewed)
     }

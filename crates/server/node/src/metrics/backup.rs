@@ -98,5 +98,5 @@ fn lags_since(keyspace: &MapKeyspace, stored: &StoredMirrors) -> Option<u64> {
             && checkpoint.keyspace.iter().any(|it| it.mode_epoch >= keyspace.standby_epoch)
     });
     let since = checkpoint.map_or(keyspace.standby_since, |it| it.source_time);
-    (keyspace.mode() == KeyspaceMode::Standby).then_some(since)
+    (keyspace.mode() == KeyspaceMode::Standby && since != 0).then_some(since)
 }

@@ -143,6 +143,7 @@ impl Node {
                 Arc::new(self.data.clone()),
                 Arc::new(self.data.clone()),
                 self.eventual.clone(),
+                self.leases.clone(),
             ),
             keyspaces: KeyspacesService::new(
                 middleware.clone(),

@@ -5,12 +5,13 @@ use std::fmt::Display;
 use std::mem::take;
 use std::sync::Arc;
 
+use prost::Message;
 use quorate_crdt::Ledger;
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::restored;
-use quorate_proto::raft::v1::TxnAttempt;
+use quorate_proto::raft::v1::{Command, ModeSettings, TxnAttempt, command::Action};
 use quorate_raft::{Entry, EntryKind, GroupId, Index, LogId, Membership, ReplicaId, Restored};
-use quorate_state_machine::{CommandSummary, LogTime, SessionId, StateMachine};
+use quorate_state_machine::{CommandSummary, LogTime, SessionId, StateMachine, Watermark};
 use quorate_storage::{RecoveredGroup, ShardHeader, ShardReader, ShardStore, StorageError};
 
 use super::journals::replay;
@@ -40,6 +41,8 @@ pub(super) struct InspectedGroup {
     sessions: BTreeMap<SessionId, u64>,
     /// Likewise, the attempts with intents at the checkpoint.
     attempts: Vec<TxnAttempt>,
+    /// The mode at the checkpoint.
+    mode: ModeSettings,
     pub(super) pending: Option<PendingRows>,
     /// For the meta group, the epoch of the map in its state.
     pub(super) map_epoch: Option<u64>,
@@ -59,6 +62,15 @@ pub(crate) struct LogTip {
     pub attempts: Vec<TxnAttempt>,
     /// The settled state of a CRDT shard.
     pub ledger: Option<Arc<Ledger>>,
+    /// The mode that the shard enforces.
+    pub mode: ModeSettings,
+}
+
+fn mode_set_by(entry: &Entry) -> Option<ModeSettings> {
+    match Command::decode(entry.payload.clone()).ok()?.action? {
+        Action::Tick(tick) => tick.mode,
+        _ => None,
+    }
 }
 
 impl LogTip {
@@ -67,6 +79,7 @@ impl LogTip {
         mut sessions: BTreeMap<SessionId, u64>,
         mut attempts: Vec<TxnAttempt>,
         ledger: Option<Arc<Ledger>>,
+        mode: ModeSettings,
     ) -> Option<Self> {
         let (last, stamp) = entries.last().map_or((applied, stamp), |last| (last.id(), last.stamp));
         let change = entries.iter().rfind(|entry| entry.kind == EntryKind::Membership);
@@ -74,13 +87,15 @@ impl LogTip {
         let commands =
             entries.iter().filter(|it| it.kind == EntryKind::Command && it.index > applied.index);
         attempts.extend(commands.clone().filter_map(prepared_by));
+        let modes = commands.clone().filter_map(mode_set_by).chain([mode]);
+        let mode = modes.max_by_key(|it| it.mode_epoch)?;
         let session =
             |it: &Entry| CommandSummary::read(it.index.0, it.payload.clone()).ok()?.session;
         for (id, sequence) in commands.filter_map(session) {
             let highest = sessions.entry(id).or_default();
             *highest = sequence.max(*highest);
         }
-        Some(Self { last, stamp, members: members.ok()?, sessions, attempts, ledger })
+        Some(Self { last, stamp, members: members.ok()?, sessions, attempts, ledger, mode })
     }
 }
 
@@ -107,6 +122,7 @@ impl RawGroup {
             tip: None,
             sessions: BTreeMap::new(),
             attempts: Vec::new(),
+            mode: ModeSettings::default(),
             pending: None,
             map_epoch: None,
         };
@@ -220,7 +236,9 @@ impl InspectedGroup {
                 self.group.sessions = Some(machine.sessions().map_or(0, |all| all.len() as u64));
                 self.sessions
                     .extend(machine.sessions().into_iter().flat_map(|all| all.highest_sequences()));
-                let intents = machine.watermark(store.applied(), store.log_time()).intents;
+                let Watermark { intents, mode, .. } =
+                    machine.watermark(store.applied(), store.log_time());
+                self.mode = ModeSettings { mode: mode.mode.into(), mode_epoch: mode.epoch };
                 self.attempts.extend(intents.iter().map(|holder| holder.attempt.clone()));
                 self.map_epoch = machine.map().map(|map| map.epoch);
             }
@@ -256,7 +274,7 @@ impl InspectedGroup {
                 Ok(restored) => {
                     let ledger = to_replay.and_then(|store| self.replay(store, &restored.entries));
                     let (sessions, attempts) = (take(&mut self.sessions), take(&mut self.attempts));
-                    self.tip = LogTip::of(restored, sessions, attempts, ledger);
+                    self.tip = LogTip::of(restored, sessions, attempts, ledger, self.mode);
                 }
                 Err(error) if log_is_intact => {
                     self.add_problem(&header.tree_name(), &error, (&error).into());

@@ -88,6 +88,11 @@ impl Recovery {
         }
         map.meta_replicas = new(first);
         map.moves.clear();
+        for (shard, (_, saved)) in self.map.all_shards().zip(&self.shards) {
+            if let Some(saved) = saved {
+                keyspaces::adopt_mode(&mut map, shard.keyspace, saved.tip.mode);
+            }
+        }
         // This also stops a running restore or mirror, whose earlier imports may be lost.
         for keyspace in map.keyspaces.iter_mut().filter(|keyspace| keyspace.mode_epoch > 0) {
             keyspace.mode_epoch += ID_JUMP;

@@ -1,7 +1,9 @@
 //! The parts of a recovery that depend on a shard's keyspace.
 
 use quorate_proto::lane::Lane;
-use quorate_proto::v1::{ClusterMap, MapShard, MapShardState, Partitioner};
+use quorate_proto::raft::v1::ModeSettings;
+use quorate_proto::v1::{ClusterMap, KeyspaceMode, MapShard, MapShardState, Partitioner};
+use quorate_proto::version::BACKUP_LEVEL;
 
 /// Completes the drops and creations in progress, as the lost nodes may have done.
 pub(super) fn finish_changes(map: &mut ClusterMap) {
@@ -11,6 +13,23 @@ pub(super) fn finish_changes(map: &mut ClusterMap) {
     for shard in map.all_shards_mut().filter(|shard| shard.state() == MapShardState::Creating) {
         shard.set_state(MapShardState::Unspecified);
     }
+}
+
+/// Completes a change of mode that reached a shard, but no survivor's map. Undoing it could open a
+/// partial restore to clients, or make both sides of a switchover writable.
+pub(super) fn adopt_mode(map: &mut ClusterMap, id: u32, of_shard: ModeSettings) {
+    let outdated = map.keyspace(id).filter(|it| it.mode_epoch < of_shard.mode_epoch);
+    let Some(mut keyspace) = outdated.cloned() else { return };
+    if matches!(of_shard.mode(), KeyspaceMode::Standby | KeyspaceMode::Promoting) {
+        keyspace.standby_epoch = of_shard.mode_epoch;
+    }
+    (keyspace.mode, keyspace.mode_epoch) = (of_shard.mode, of_shard.mode_epoch);
+    // The map omits the default keyspace until it changes.
+    match map.keyspaces.binary_search_by_key(&id, |it| it.id) {
+        Ok(at) => map.keyspaces[at] = keyspace,
+        Err(at) => map.keyspaces.insert(at, keyspace),
+    }
+    map.cluster_version = map.cluster_version.max(BACKUP_LEVEL);
 }
 
 /// Returns whether `node` has the labels that `shard` requires of its voters.
@@ -67,6 +86,19 @@ mod tests {
     fn an_empty_shard_resumes_at_its_minimum_revision() {
         let shard = MapShard { keyspace: 2, min_revision: 1 << 50, ..MapShard::default() };
         assert_eq!(initial_index(&map(), &shard), 1 << 50);
+    }
+
+    #[test]
+    fn a_keyspace_gets_the_newest_mode_of_its_shards() {
+        use KeyspaceMode::{Active, ReadOnly, Standby};
+        let mut map = map();
+        for (id, mode, mode_epoch) in
+            [(0, ReadOnly, 1), (1, Standby, 2), (1, ReadOnly, 1), (2, Active, 0)]
+        {
+            adopt_mode(&mut map, id, ModeSettings { mode: mode.into(), mode_epoch });
+        }
+        let modes = map.keyspaces.iter().map(|it| (it.mode(), it.mode_epoch, it.standby_epoch));
+        assert_eq!(Vec::from_iter(modes), [(ReadOnly, 1, 0), (Standby, 2, 2), (Active, 0, 0)]);
     }
 
     #[test]

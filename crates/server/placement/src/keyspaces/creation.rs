@@ -73,6 +73,9 @@ fn define(id: u32, request: &CreateKeyspaceRequest) -> Result<MapKeyspace, Failu
         settings: request.settings.clone(),
         crdt_type: request.crdt_type,
         etcd: request.etcd,
+        mode: request.mode,
+        mode_epoch: (request.mode() != KeyspaceMode::Active).into(),
+        standby_epoch: (request.mode() == KeyspaceMode::Standby).into(),
         ..MapKeyspace::default()
     };
     if request.etcd {
@@ -88,6 +91,15 @@ fn define(id: u32, request: &CreateKeyspaceRequest) -> Result<MapKeyspace, Failu
             settings.retention_bytes = ETCD_RETENTION_BYTES;
         }
     }
+    let can_start = match KeyspaceMode::try_from(request.mode) {
+        Ok(KeyspaceMode::Promoting) | Err(_) => false,
+        Ok(mode) => mode != KeyspaceMode::Standby || !keyspace.is_crdt(),
+    };
+    require!(
+        can_start,
+        "mode",
+        "a keyspace starts active, read-only, restoring or, without a CRDT type, as a standby"
+    );
     validate::keyspace(&keyspace)?;
     Ok(keyspace)
 }

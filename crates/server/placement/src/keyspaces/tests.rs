@@ -332,3 +332,18 @@ fn the_default_retention_spares_crdts_and_keyspaces_that_turned_it_off() {
     assert!(message.contains("history is deleted"), "{message}");
     assert_eq!(recorded(&mut map), [true, false]);
 }
+
+#[test]
+fn a_keyspace_has_its_first_mode_before_it_serves() {
+    use quorate_proto::v1::KeyspaceMode::{Promoting, Restoring};
+    let mut map = cluster();
+    let refused = run(&mut map, &creation(Partitioner::Hash, |it| it.set_mode(Promoting)));
+    assert_eq!(refused.unwrap_err().field, "mode");
+    run(&mut map, &creation(Partitioner::Hash, |it| it.set_mode(Restoring))).unwrap();
+    assert_eq!(map.keyspace(1).unwrap().mode(), Restoring);
+    let shard = &map.shards_in(1)[0];
+    for epoch in [0, 1] {
+        let reports = reports(&map, |_, it| (it.applied, it.mode_epoch) = (u64::MAX, epoch));
+        assert_eq!(has_started(&map, &reports, shard, &shard.replicas[0]), epoch == 1);
+    }
+}

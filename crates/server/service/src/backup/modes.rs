@@ -242,6 +242,9 @@ pub(super) fn apply(old: &MapKeyspace, request: &SetModeRequest, now: LogTime) -
     let mut new = with_mode(old, request.mode(), request);
     if new.mode() == Standby && old.mode() != Standby {
         (new.standby_epoch, new.standby_since) = (new.mode_epoch, now.0);
+    } else if new.mode() == Standby && new.standby_since == 0 {
+        // It was created as a standby.
+        new.standby_since = now.0;
     }
     if !new.is_crdt() {
         new.min_revision = new.min_revision.max(request.min_revision);

@@ -101,7 +101,7 @@ pub(super) fn deadline_key(keyspace: u32, deadline_ms: u64, id: u64) -> RowKey {
 }
 
 /// Returns the numbers that follow the tag in a key of the lease kind.
-pub(super) fn numbers_of<const N: usize>(key: &RowKey) -> Result<[u64; N], DecodeError> {
+pub(crate) fn numbers_of<const N: usize>(key: &RowKey) -> Result<[u64; N], DecodeError> {
     let (numbers, rest) = key.key().get(1..).unwrap_or_default().as_chunks();
     match <[[u8; 8]; N]>::try_from(numbers) {
         Ok(numbers) if rest.is_empty() => Ok(numbers.map(u64::from_be_bytes)),

@@ -71,6 +71,7 @@ pub fn collect_rows(rows: impl IntoIterator<Item = ScanRow>) -> BTreeMap<Bytes, 
 }
 
 pub(super) fn scan_row(key: Bytes, record: Record, with_value: bool) -> ScanRow {
-    let row = record.into_row(key);
+    // Apply limits the encoded size of these rows, so a new field would change logged results.
+    let row = ScanRow { overwrites: 0, ..record.into_row(key) };
     if with_value { row } else { ScanRow { value: Bytes::new(), ..row } }
 }

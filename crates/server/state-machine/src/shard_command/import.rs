@@ -1,16 +1,18 @@
-//! Import: writes the rows of a restore or a mirror, or deletes those of an interrupted restore.
+//! Import: writes the keys and leases of a restore or a mirror, or clears them.
 
 use std::ops::ControlFlow;
 
 use quorate_proto::limits::IMPORT_ROWS_MAX;
 use quorate_proto::raft::v1::ImportBatch;
-use quorate_proto::v1::{ChangeCause, CrdtType, ImportRow, KeyspaceMode};
+use quorate_proto::v1::{ChangeCause, CrdtType, ImportRow, KeyspaceMode, LeaseRow};
 use quorate_storage::{RowKey, RowKind};
 
 use super::{CommandResult, ShardCommand, validate};
-use crate::change::{Change, Lifetime, change};
+use crate::change::{Change, Lifetime, change_with};
+use crate::codec::split_number;
 use crate::command::import_locks;
 use crate::error::ApplyError;
+use crate::leases::{Lease, lease_key, numbers_of};
 use crate::mode::ModeState;
 use crate::record::Record;
 use crate::response::{CommandResponse, Rejection};
@@ -19,6 +21,9 @@ use crate::rows::RowTransaction;
 /// An entry ends once it has replaced this much. Its own size does not bound the previous values,
 /// which it reads and which change rows copy.
 const REPLACED_BYTES_MAX: usize = 8 << 20;
+
+/// The most leases, and keys with a lease, that one entry clears.
+const CLEARED_MAX: usize = 2_048;
 
 impl<R: RowTransaction> ShardCommand<'_, R> {
     pub fn import(&mut self, batch: &ImportBatch) -> CommandResult {
@@ -30,6 +35,15 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             (crdt_type, false) => self.import_crdt(crdt_type, &batch.crdt_rows)?,
             (_, true) => more = self.clear_crdt()?,
         }
+        batch.leases.iter().try_for_each(|lease| self.import_lease(lease))?;
+        if batch.clear_leased_keys {
+            let keys = self.first_keys(RowKind::Attachment, b"")?;
+            rows = self.delete_attached(&keys)?;
+            more |= rows < keys.len() || rows == CLEARED_MAX;
+        }
+        if batch.clear_leases {
+            more |= self.clear_leases()?;
+        }
         let next = ModeState { round: batch.round, ..self.state.mode };
         self.state.mode.advance(next, self.rows)?;
         Ok(CommandResponse::Imported { rows, more })
@@ -37,10 +51,15 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
 
     fn check_import(&self, batch: &ImportBatch) -> Result<(), Rejection> {
         validate::import(batch, self.state.crdt.is_some())?;
+        if !batch.leases.is_empty() {
+            validate::ttl(self.level, self.position.clock_ms)?;
+        }
         self.check_epoch()?;
         let crdt_keys = batch.crdt_rows.iter().map(|row| &row.key);
         let mut keys = batch.rows.iter().map(|row| &row.key).chain(crdt_keys);
-        if !keys.all(|key| self.ownership.span.contains(key)) {
+        if !keys.all(|key| self.ownership.span.contains(key))
+            || !batch.leases.iter().all(|it| self.is_home_of(it.id))
+        {
             return Err(self.ownership.wrong_shard("the import has keys of another shard"));
         }
         let ModeState { mode, epoch, round } = self.state.mode;
@@ -70,15 +89,74 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                 key: &key,
                 current: current.as_ref(),
                 value: (!row.deleted).then(|| row.value.clone()),
-                lifetime: Lifetime::new(row.expires_at_ms, 0),
+                lifetime: Lifetime::new(row.expires_at_ms, row.lease_id),
                 revision: self.position.index,
                 commit_time: self.position.log_time,
                 cause: ChangeCause::Write,
                 position: 0,
             };
-            change(imported, self.rows, &mut self.state.derived)?;
+            let is_etcd = self.state.derived.history.revisions.is_some();
+            let adjust = |record: Record| match row.create_revision {
+                0 => record,
+                created => Record {
+                    create_revision: created.min(record.revision),
+                    overwrites: if is_etcd { row.overwrites } else { 0 },
+                    ..record
+                },
+            };
+            change_with(adjust, imported, self.rows, &mut self.state.derived)?;
         }
         Ok(rows.len())
+    }
+
+    fn import_lease(&mut self, row: &LeaseRow) -> Result<(), ApplyError> {
+        self.remove_lease(row.id)?;
+        let deadline_ms = self.position.clock_ms.saturating_add(row.remaining_ms);
+        self.state.derived.lease_hints.note_deadline(deadline_ms);
+        Lease { id: row.id, ttl_ms: row.ttl_ms, deadline_ms, owner: row.owner_tag.clone() }
+            .store(self.ownership.span.keyspace(), self.rows)
+    }
+
+    fn remove_lease(&mut self, id: u64) -> Result<(), ApplyError> {
+        let keyspace = self.ownership.span.keyspace();
+        self.stored_lease(id)?.map_or(Ok(()), |lease| lease.remove(keyspace, self.rows))
+    }
+
+    /// Deletes the first leases, and returns whether any may remain.
+    fn clear_leases(&mut self) -> Result<bool, ApplyError> {
+        let end = [lease_key(self.ownership.span.keyspace(), u64::MAX).key(), &[0]].concat();
+        let keys = self.first_keys(RowKind::Lease, &end)?;
+        for key in &keys {
+            let [id] = numbers_of(key)?;
+            self.remove_lease(id)?;
+        }
+        Ok(keys.len() == CLEARED_MAX)
+    }
+
+    /// Deletes the keys of the first attachments, and returns their number.
+    fn delete_attached(&mut self, attachments: &[RowKey]) -> Result<usize, ApplyError> {
+        let mut bytes = 0;
+        for (deleted, attachment) in attachments.iter().enumerate() {
+            if bytes >= REPLACED_BYTES_MAX {
+                return Ok(deleted);
+            }
+            let (_, key) = split_number(attachment)?;
+            bytes += self.delete_if(key, ChangeCause::Lease, |_| true)?.unwrap_or(0);
+        }
+        Ok(attachments.len())
+    }
+
+    fn first_keys(&mut self, kind: RowKind, end: &[u8]) -> Result<Vec<RowKey>, ApplyError> {
+        let mut keys = Vec::new();
+        self.rows.scan(kind, self.ownership.span.keyspace(), b"", end, false, &mut |key, _| {
+            keys.push(key.clone());
+            if keys.len() < CLEARED_MAX {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        })?;
+        Ok(keys)
     }
 
     /// Deletes the first keys, and returns whether any remain.

@@ -164,7 +164,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         Ok(deleted == attached.len())
     }
 
-    fn is_home_of(&self, id: u64) -> bool {
+    pub(super) fn is_home_of(&self, id: u64) -> bool {
         self.ownership.span.contains(&home_key(id))
     }
 
@@ -172,7 +172,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         Ok(self.stored_lease(id)?.filter(Lease::is_alive))
     }
 
-    fn stored_lease(&mut self, id: u64) -> Result<Option<Lease>, ApplyError> {
+    pub(super) fn stored_lease(&mut self, id: u64) -> Result<Option<Lease>, ApplyError> {
         let row = self.rows.get(&lease_key(self.ownership.span.keyspace(), id))?;
         Ok(row.map(|row| Lease::decode(id, row)).transpose()?)
     }

@@ -12,7 +12,9 @@ use quorate_proto::raft::v1::{
     TxnWrite,
 };
 use quorate_proto::span::is_before;
-use quorate_proto::v1::{BatchOperation, CrdtType, KeyspaceMode, Program, batch_operation::Action};
+use quorate_proto::v1::{
+    BatchOperation, CrdtType, KeyspaceMode, LeaseRow, Program, batch_operation::Action,
+};
 use quorate_proto::version::TXN_LEVEL;
 
 use crate::leases::LEASES_PER_ENTRY_MAX;
@@ -83,8 +85,8 @@ pub(super) fn tick(tick: &Tick) -> Result<(), Rejection> {
 
 pub(super) fn import(batch: &ImportBatch, has_cells: bool) -> Result<(), Rejection> {
     let ImportBatch { rows, crdt_rows, crdt_type, .. } = batch;
-    let count = rows.len() + crdt_rows.len();
-    at_most(count, if batch.clear { 0 } else { IMPORT_ROWS_MAX }, "rows")?;
+    require(batch.leases.iter().all(LeaseRow::is_valid), "it has an invalid lease")?;
+    at_most(batch.row_count(), if batch.clears() { 0 } else { IMPORT_ROWS_MAX }, "rows")?;
     require(batch.round != 0, "it has no round")?;
     require(CrdtType::try_from(*crdt_type).is_ok(), "its CRDT type is unknown")?;
     let fits = if *crdt_type == 0 { crdt_rows.is_empty() && !has_cells } else { rows.is_empty() };

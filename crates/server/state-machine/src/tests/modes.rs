@@ -5,13 +5,13 @@ use prost::Message;
 use quorate_proto::limits::IMPORT_ROWS_MAX;
 use quorate_proto::raft::v1::{Command, ImportBatch, ModeSettings, Prepare, Tick, TxnAttempt};
 use quorate_proto::v1::KeyspaceMode::{self, Active, Promoting, ReadOnly, Restoring, Standby};
-use quorate_proto::v1::{CrdtRow, ImportRow, Reason};
+use quorate_proto::v1::{CrdtRow, ImportRow, LeaseRow, Reason};
 use quorate_storage::RowKind;
 
 use super::build::{
     SMALL, Shard, add, append, cancel, delete, get, lane_span, put, session, within, write,
 };
-use super::build_history::{LOW, attach, detach, expire_lease, grant, record, renew, revoke};
+use super::build_history::{HIGH, LOW, attach, detach, expire_lease, grant, record, renew, revoke};
 use super::build_txn::{
     abort, attempt, bytes, clears, decide, expire, prepare, program, reads, resolve, scans, sets,
     span, txn, with_ttl,
@@ -124,6 +124,59 @@ fn an_import_maintains_history_deadlines_and_attachments() {
     assert_eq!(shard.deadlines(), [(7, bytes("c"))]);
     let counts = [RowKind::User, RowKind::Change, RowKind::Attachment].map(|it| shard.count(it));
     assert_eq!(counts, [2, 3, 0]);
+}
+
+fn import_leases(ids: impl IntoIterator<Item = u64>, clock_ms: u64) -> Command {
+    let lease = |id| LeaseRow { id, ttl_ms: 900, remaining_ms: 400, ..LeaseRow::default() };
+    let leases = ids.into_iter().map(lease).collect();
+    let batch = ImportBatch { mode_epoch: 1, round: 1, leases, ..ImportBatch::default() };
+    Command { clock_ms, ..command::import(batch) }
+}
+
+#[test]
+fn an_imported_lock_keeps_its_fence_and_ends_with_its_lease() {
+    let mut shard = in_mode(Standby);
+    let lock = ImportRow { lease_id: LOW, create_revision: 1, ..row("a") };
+    let rows = import(1, 1, [lock, ImportRow { create_revision: u64::MAX, ..row("b") }]);
+    assert_eq!((import(1, 1, [row("a")]).feature_level, rows.feature_level), (5, 6));
+    shard.accepts(rows);
+    let created = ["a", "b"].map(|key| shard.stored(key).unwrap().create_revision);
+    assert_eq!(created, [1, shard.index]);
+
+    assert_eq!(shard.rejects(import_leases([HIGH], 1)).reason(), Reason::WrongShard);
+    shard.rejects(import_leases([0], 1));
+    shard.rejects(import_leases([LOW], 0));
+    shard.accepts(import_leases([LOW], 1_000));
+    shard.accepts(import_leases([LOW], 2_000));
+    shard.accepts(set_mode(Active, 2));
+    for (clock_ms, counts) in [(2_399, [2, 2]), (2_400, [1, 0])] {
+        shard.accepts(expire_lease(LOW, clock_ms));
+        assert_eq!([RowKind::User, RowKind::Lease].map(|it| shard.count(it)), counts);
+    }
+}
+
+#[test]
+fn leases_and_their_keys_are_cleared_separately_in_bounded_entries() {
+    let mut shard = in_mode(Promoting);
+    let leased = (1..=2_050).map(|id| ImportRow { lease_id: id, ..row(&format!("a{id:04}")) });
+    shard.accepts(import(1, 1, leased.chain([row("b")])));
+    shard.accepts(import_leases(1..=2_050, 1));
+    for (clear_leases, response, counts) in [
+        (true, imported(0, true), [2_051, 4]),
+        (true, imported(0, false), [2_051, 0]),
+        (false, imported(2_048, true), [3, 0]),
+        (false, imported(2, false), [1, 0]),
+    ] {
+        let batch = ImportBatch {
+            mode_epoch: 1,
+            round: 2,
+            clear_leases,
+            clear_leased_keys: !clear_leases,
+            ..ImportBatch::default()
+        };
+        assert_eq!(shard.run(command::import(batch)), response);
+        assert_eq!([RowKind::User, RowKind::Lease].map(|it| shard.count(it)), counts);
+    }
 }
 
 #[test]
