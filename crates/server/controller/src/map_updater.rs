@@ -214,7 +214,9 @@ impl MapUpdater {
         }
         if next.cluster_version >= HISTORY_LEVEL {
             apply_default_retention(&mut next, self.node_ctx.config.default_retention);
-            remove_expired_holds(&mut next, time::now(&self.node_ctx).millis());
+            if time::has_witness(&self.node_ctx) {
+                remove_expired_holds(&mut next, time::now(&self.node_ctx).millis());
+            }
         }
         let level = min_feature_level(&next.nodes, self.node_ctx.config.node_id, &connected);
         next.cluster_version = next.cluster_version.max(level);

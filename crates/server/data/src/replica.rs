@@ -109,7 +109,7 @@ impl Replica for LocalReplica {
     }
 
     fn deadline_clock_ms(&self) -> Result<u64, Failure> {
-        Ok(self.expiry_clocks()?.set_ms)
+        Ok(self.expiry_clocks()?.ttl_from_ms)
     }
 
     fn propose(

@@ -30,6 +30,7 @@ use crate::apply::map_cell::MapCell;
 use crate::apply::pool::{Applier, ApplyInput, ApplyPool, ApplyThread};
 use crate::batching::cpu_pressure::CpuPressure;
 use crate::clock::Clock;
+use crate::clock::offsets::ClockOffsets;
 use crate::engine::watchdog::Watchdog;
 use crate::error::{InstallError, ScrubError};
 use crate::event_loop::{EventLoop, LoopState, Outputs};
@@ -83,6 +84,7 @@ pub struct Engine {
     seed: u64,
     raft: RaftConfig,
     clock: Clock,
+    clocks: Arc<ClockOffsets>,
     loops: Vec<Arc<Combiner>>,
     log: Arc<Inbox<LogInput>>,
     progress: Arc<LogProgress>,
@@ -122,9 +124,11 @@ impl Engine {
             (Arc::new(Inbox::new(usize::MAX)), Arc::new(ApplyPool::new(apply_count)));
         let cpu_pressure = Arc::<CpuPressure>::default();
         let liveness = Arc::new(Mutex::new(Liveness::new(&parts.raft, parts.seed)));
+        let clocks = Arc::<ClockOffsets>::default();
         let event_loop = |number| EventLoop {
             node: parts.node,
             clock: Clock,
+            clocks: clocks.clone(),
             log: log.clone(),
             log_max: parts.limits.log_group,
             retained_max: parts.limits.log_node / 4 / loop_count as u64,
@@ -148,6 +152,7 @@ impl Engine {
             seed: parts.seed,
             raft: parts.raft.clone(),
             clock: Clock,
+            clocks,
             loops,
             log,
             progress,
@@ -542,6 +547,12 @@ impl Engine {
     #[must_use]
     pub fn shards(&self) -> &Arc<Shards> {
         &self.shards
+    }
+
+    /// The other nodes' clocks, which bound the log time of new entries.
+    #[must_use]
+    pub fn clocks(&self) -> &Arc<ClockOffsets> {
+        &self.clocks
     }
 
     /// The progress of the log writer.

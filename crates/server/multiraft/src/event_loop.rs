@@ -16,6 +16,7 @@ use quorate_raft::{
     Envelope, GroupId, Index, Liveness, Message, NodeId, Replica, ReplicaId, RoleKind, Term, Ticks,
     TransferError,
 };
+use quorate_state_machine::{CLOCK_SKEW_MAX_MS, LogTime};
 use tokio::sync::oneshot;
 use tracing::{debug, warn};
 
@@ -24,7 +25,8 @@ use crate::Outbox;
 use crate::apply::pool::ApplyInput;
 use crate::batching::cpu_pressure::CpuPressure;
 use crate::batching::proposals::ProposalBatcher;
-use crate::clock::Clock;
+use crate::clock::offsets::ClockOffsets;
+use crate::clock::{Clock, TICK};
 use crate::log_writer::LogInput;
 use crate::mailbox::combiner::LoopBody;
 use crate::mailbox::inbox::Inbox;
@@ -37,6 +39,10 @@ fn carries_entries(envelope: &Envelope) -> bool {
     matches!(&envelope.message, Message::Append { entries, .. } if !entries.is_empty())
 }
 
+fn has_one_voter(group: &Group) -> bool {
+    group.raft.membership().incoming().len() <= 1
+}
+
 /// Wraps a node-level liveness message in an envelope.
 fn pulse(from: NodeId, to: NodeId, message: Message) -> (NodeId, Envelope) {
     let [from, to] = [from, to].map(|node| Replica { id: ReplicaId(0), node });
@@ -46,6 +52,7 @@ fn pulse(from: NodeId, to: NodeId, message: Message) -> (NodeId, Envelope) {
 pub(crate) struct EventLoop {
     pub(crate) node: NodeId,
     pub(crate) clock: Clock,
+    pub(crate) clocks: Arc<ClockOffsets>,
     pub(crate) log: Arc<Inbox<LogInput>>,
     /// Log size, in bytes, at which a group that does not apply accepts no more entries.
     pub(crate) log_max: u64,
@@ -247,21 +254,39 @@ impl EventLoop {
     fn propose_waiting(&mut self, now: Ticks) {
         let LoopState { batcher, groups, .. } = &mut self.state;
         let has_uncommitted = |id| groups.get(&id).is_some_and(|group| group.has_uncommitted());
+        let mut median_ms = None;
         for proposal in batcher.take_batch(now, self.cpu_pressure.is_high(), has_uncommitted) {
-            self.propose(now, proposal);
+            let read = || self.clocks.shared_median_ms(self.clock.moment());
+            let median_ms = *median_ms.get_or_insert_with(read);
+            self.propose(now, median_ms, proposal);
         }
     }
 
-    fn propose(&mut self, now: Ticks, proposal: Proposal) {
-        let clock = self.clock.unix_millis();
+    /// A group knows only the clocks of its voters, which may be too few to outvote a wrong one.
+    /// The median of all that the node knows therefore bounds the stamp too.
+    fn propose(&mut self, now: Ticks, median_ms: Option<u64>, mut proposal: Proposal) {
+        let mut clock = self.clock.unix_millis();
+        // The meta group must first create the map, which shows whether there are other nodes.
+        let awaits_clocks =
+            median_ms.is_none() && self.clocks.awaits_reports() && proposal.group != GroupId(0);
         self.prepare_to_wake(now, proposal.group);
-        match self.touch(proposal.group) {
-            Some(group) => group.propose(now, clock, proposal),
-            None => {
-                let rejection = ProposalOutcome::Rejected(ProposalRejection::NoReplica);
-                let _ = proposal.reply.send(rejection);
+        let rejection = match self.touch(proposal.group) {
+            None => ProposalRejection::NoReplica,
+            Some(group) if awaits_clocks && has_one_voter(group) => {
+                ProposalRejection::LocalNotReady
             }
-        }
+            Some(group) => {
+                if let Some(median_ms) = median_ms {
+                    let earliest_ms = median_ms.saturating_sub(CLOCK_SKEW_MAX_MS);
+                    proposal.after = proposal.after.max(LogTime::from_millis(earliest_ms));
+                    if has_one_voter(group) {
+                        clock = clock.min(median_ms.saturating_add(CLOCK_SKEW_MAX_MS));
+                    }
+                }
+                return group.propose(now, clock, proposal);
+            }
+        };
+        let _ = proposal.reply.send(ProposalOutcome::Rejected(rejection));
     }
 
     fn add(&mut self, group: Box<Group>) {
@@ -375,6 +400,11 @@ impl EventLoop {
     fn collect_group(&mut self, now: Ticks, id: GroupId) {
         let Some(group) = self.state.groups.get_mut(&id) else { return };
         group.collected();
+        if !has_one_voter(group) {
+            // Rounded up, so that the floor never gains on the stamps that follow it.
+            let boot_ms = (now.0 + 1) * TICK.as_millis() as u64;
+            self.clocks.raise_floor(LogTime(group.raft.last_stamp()).millis(), boot_ms);
+        }
         group.begin_reads(now);
         while group.raft.has_output() {
             let output = group.raft.take_output();

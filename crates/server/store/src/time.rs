@@ -4,11 +4,12 @@
 //! tokens and commits, it would expire the sessions of every shard and then stop their ageing. A
 //! leader therefore follows another log time only up to its [`ceiling`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_multiraft::Shard;
-use quorate_multiraft::clock::Moment;
 pub use quorate_multiraft::clock::offsets::ExpiryClocks;
+use quorate_proto::duration::non_negative;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{Failure, GetStatusRequest, MapNode, Reason};
 use quorate_raft::NodeId;
@@ -28,8 +29,12 @@ const CEILING_ROOM_MS: u64 = 2_000;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often a write with a TTL checks whether the voters have reported their clocks.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
-/// How many other clocks a shard with one voter seeks: enough to outvote a wrong one.
+/// How many other clocks a node seeks: enough to outvote a wrong one.
 const WITNESSES: usize = 2;
+/// How often a node checks that it knows that many.
+const WITNESS_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a starting node waits for another clock, before it dates entries by its own.
+const FIRST_WITNESS_WAIT: Duration = Duration::from_secs(2);
 
 /// The median of the clocks that this node knows.
 #[must_use]
@@ -91,15 +96,29 @@ pub(crate) async fn client_after(
 pub fn expiry_clocks(node_ctx: &NodeContext, shard: &Shard) -> Option<ExpiryClocks> {
     let voters: Vec<_> = shard.members().voters().map(|voter| voter.node).collect();
     let now = node_ctx.clock.moment();
-    if voters.len() == 1 && !has_witness(node_ctx, now) {
+    if voters.len() == 1 && !has_witness(node_ctx) {
         return None;
     }
     node_ctx.clocks.for_expiry(now, node_ctx.node, &voters)
 }
 
-/// Whether another node's clock is known, or there is no other node. A node whose shards are not
-/// replicated gets no heartbeats, so it asks for clocks while it needs them.
-fn has_witness(node_ctx: &NodeContext, now: Moment) -> bool {
+/// Keeps other clocks known, until it is dropped. Heartbeats do not suffice: followers exchange
+/// none, and neither do nodes whose shards are not replicated.
+pub async fn keep_witnesses(node_ctx: Arc<NodeContext>) {
+    let _ = node_ctx.map.watch().wait_for(Option::is_some).await;
+    let started = Instant::now();
+    loop {
+        if has_witness(&node_ctx) || started.elapsed() >= FIRST_WITNESS_WAIT {
+            node_ctx.clocks.set_awaits_reports(false);
+        }
+        sleep(WITNESS_INTERVAL).await;
+    }
+}
+
+/// Whether another node's clock is known, or there is no other node. Asks for more if necessary.
+#[must_use]
+pub fn has_witness(node_ctx: &NodeContext) -> bool {
+    let now = node_ctx.clock.moment();
     let Some(map) = node_ctx.map.get() else { return false };
     let nodes = map.proto().nodes.iter();
     let mut others: Vec<_> = nodes.filter(|it| it.id != node_ctx.node.0 && !it.is_gone()).collect();
@@ -113,15 +132,19 @@ fn has_witness(node_ctx: &NodeContext, now: Moment) -> bool {
 /// Records a node's clock in the background, if it answers.
 fn request_clock(node_ctx: &NodeContext, node: &MapNode) {
     let (id, forwarder) = (NodeId(node.id), &node_ctx.forwarder);
-    let mut request = Request::new(GetStatusRequest::default());
+    let mut request = Request::new(GetStatusRequest { omit_replicas: true, ..Default::default() });
     let channel = forwarder
         .add_credentials(id, request.metadata_mut())
         .and_then(|()| forwarder.channel(id, ConnectionClass::Unary, &node.peer_address));
     let Ok(mut client) = channel.map(ClusterClient::new) else { return };
     let (clock, clocks) = (node_ctx.clock, node_ctx.clocks.clone());
     tokio::spawn(async move {
+        let asked = clock.moment();
         if let Ok(Ok(status)) = timeout(WAIT_MAX, client.get_status(request)).await {
-            clocks.record(id, status.get_ref().clock_ms, clock.moment());
+            let (status, now) = (status.into_inner(), clock.moment());
+            let uptime = status.uptime.and_then(non_negative).unwrap_or_default();
+            clocks.record(id, status.clock_ms, now);
+            clocks.record_uptime(id, uptime.as_millis() as u64, asked, now);
         }
     });
 }
@@ -140,7 +163,7 @@ pub(crate) async fn ttl_clock(
     loop {
         if let Some(clocks) = expiry_clocks(node_ctx, shard) {
             // In a command, 0 means that there is no clock.
-            return Ok(clocks.set_ms.max(1));
+            return Ok(clocks.ttl_from_ms.max(1));
         }
         if Instant::now() >= until {
             let shard = shard.group.0;

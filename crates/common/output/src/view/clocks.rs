@@ -9,6 +9,9 @@ use crate::duration;
 /// the same distance of the wall clock.
 const SKEW_MAX_MS: u64 = 500;
 
+/// Correct clocks never leave a log time further ahead than this, in milliseconds.
+const LOG_TIME_LEAD_MAX_MS: u64 = 10_000;
+
 /// Returns how far each clock is ahead of the median, in milliseconds. Uses the lower median for an
 /// even count, and omits nodes without a measurement.
 pub(super) fn ahead_of_median(responses: &[NodeResponse]) -> BTreeMap<u64, i64> {
@@ -58,7 +61,36 @@ impl ClusterView {
             let side = if *ahead > 0 { "ahead of" } else { "behind" };
             format!("the clock of n{node} is {by} {side} the median of {} nodes", known.len())
         };
-        off.map(message).collect()
+        off.map(message).chain(self.log_time_problem(known.len() > 2)).collect()
+    }
+
+    /// Names the clocks that are behind their own node's log, which needs no other clock to detect.
+    /// With a majority, skewed clocks have been named already.
+    fn log_time_problem(&self, has_majority: bool) -> Option<String> {
+        let policy = self.map.as_ref().and_then(|map| map.policy.as_ref());
+        let accepted_ms = policy.map_or(0, |policy| policy.accepted_time_ms);
+        let (mut nodes, mut worst) = (Vec::new(), None);
+        for node in &self.nodes {
+            let Ok(status) = &node.status else { continue };
+            let times = status.replicas.iter().filter(|it| it.shard != super::META);
+            let latest = times.map(|it| (it.log_time >> 16, it.shard)).max();
+            let (time_ms, shard) = latest.unwrap_or_default();
+            if status.clock_ms != 0
+                && time_ms.saturating_sub(status.clock_ms.max(accepted_ms)) > LOG_TIME_LEAD_MAX_MS
+                && !(has_majority && node.clock_ahead_ms.is_some_and(is_skewed))
+            {
+                nodes.push(status.node_id);
+                worst = worst.max(Some((time_ms - status.clock_ms, shard)));
+            }
+        }
+        let (ahead_ms, shard) = worst?;
+        nodes.sort_unstable();
+        Some(format!(
+            "the log time of shard {shard} is {} ahead of the clock of {}; a clock is slow, or was \
+             fast earlier",
+            duration::format_rounded(std::time::Duration::from_millis(ahead_ms)),
+            node_names(&nodes),
+        ))
     }
 }
 
@@ -104,6 +136,18 @@ mod tests {
     fn of_two_clocks_none_is_blamed() {
         let view = view(&[(2, 3, -600_000)]);
         assert_eq!(view.problems(), ["the clocks of n2 n3 are 10 min 0 s apart"]);
+    }
+
+    #[test]
+    fn a_clock_behind_its_own_log_is_named_until_the_time_is_accepted() {
+        let mut view = view(&[]);
+        let status = view.nodes[1].status.as_mut().unwrap();
+        status.clock_ms = 1_000;
+        status.replicas.iter_mut().find(|it| it.shard == 1).unwrap().log_time = 601_000 << 16;
+        let problem = view.problems().concat();
+        assert!(problem.contains("shard 1 is 10 min 0 s ahead of the clock of n2;"), "{problem}");
+        view.map.as_mut().unwrap().policy.get_or_insert_default().accepted_time_ms = 601_000;
+        assert_eq!(view.problems(), [""; 0]);
     }
 
     #[test]

@@ -2,13 +2,17 @@
 //!
 //! The offsets are published once a second. The median clock dates new sessions, bounds log time,
 //! and expires keys.
+//!
+//! An even number of clocks has two medians, and either may be the wrong clock. Time then follows
+//! the lower one, because a log time that has gone ahead cannot be taken back. It does not fall
+//! below the *floor*, though: a time that two clocks have passed, plus the time elapsed since.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quorate_raft::{Envelope, Message, NodeId};
-use quorate_state_machine::median;
+use quorate_state_machine::CLOCK_SKEW_MAX_MS;
 
 use crate::clock::Moment;
 
@@ -19,8 +23,11 @@ const RECENT_MS: u64 = 10_000;
 /// a second, and a median of few clocks benefits from it.
 const KNOWN_MS: u64 = 3_600_000;
 
-/// The minimum interval between requests for clock reports.
-const PROBE_INTERVAL_MS: u64 = 250;
+/// The minimum interval between requests for clock reports, without and with a recent one.
+const PROBE_INTERVALS_MS: [u64; 2] = [250, 1_000];
+
+/// How far tokens and commits can raise a log time above correct clocks.
+const LOG_TIME_LEAD_MS: u64 = 8_000;
 
 /// Tracks the wall clocks of other nodes.
 ///
@@ -34,14 +41,35 @@ pub struct ClockOffsets {
     cached_median_ms: AtomicU64,
     /// When reports may next be requested, in milliseconds since boot.
     next_probe_ms: AtomicU64,
+    /// The floor minus the time since boot, in milliseconds; 0 if there is none.
+    floor_from_boot_ms: AtomicU64,
+    awaits_reports: AtomicBool,
+}
+
+/// The two middle clocks, which are the same one if their number is odd.
+#[derive(Clone, Copy)]
+struct Medians {
+    lower_ms: u64,
+    upper_ms: u64,
+}
+
+impl Medians {
+    fn of(own_ms: u64, others: impl Iterator<Item = u64>) -> Self {
+        let mut clocks: Vec<u64> = others.chain([own_ms]).collect();
+        clocks.sort_unstable();
+        Self { lower_ms: clocks[(clocks.len() - 1) / 2], upper_ms: clocks[clocks.len() / 2] }
+    }
 }
 
 /// The clocks for keys that expire, in Unix milliseconds. They differ if the number of known clocks
 /// is even, so that one wrong clock of two can only delay an expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpiryClocks {
-    /// The upper median, from which deadlines are set.
+    /// The upper median, from which the deadlines of leases are set.
     pub set_ms: u64,
+    /// The same for keys. Nothing corrects their deadlines later, so the last reports of
+    /// unreachable nodes can outvote a fast clock.
+    pub ttl_from_ms: u64,
     /// The lower median, by which deadlines fire.
     pub fire_ms: u64,
 }
@@ -56,6 +84,8 @@ struct PeerClock {
     at_ms: u64,
     /// `from_boot_ms` was published, so the next report replaces it.
     published: bool,
+    /// When the peer was last asked, in milliseconds since boot, and the uptime that it reported.
+    uptime_ms: Option<(u64, u64)>,
 }
 
 impl PeerClock {
@@ -73,6 +103,10 @@ impl PeerClock {
     /// The peer's wall clock minus ours, in milliseconds.
     fn ahead_ms(&self, now: Moment) -> i64 {
         difference(self.wall_ms(now), now.wall_ms)
+    }
+
+    fn is_known(&self, now: Moment) -> bool {
+        now.boot_ms.saturating_sub(self.at_ms) < KNOWN_MS
     }
 
     fn is_recent(&self, now: Moment) -> bool {
@@ -112,6 +146,7 @@ impl ClockOffsets {
             previous_from_boot_ms: from_boot_ms,
             at_ms: now.boot_ms,
             published: false,
+            uptime_ms: None,
         });
         if std::mem::take(&mut peer.published) {
             peer.previous_from_boot_ms = std::mem::replace(&mut peer.from_boot_ms, from_boot_ms);
@@ -121,17 +156,71 @@ impl ClockOffsets {
         self.cached_median_ms.store(0, Ordering::Relaxed);
     }
 
-    /// Returns the lower median of all known wall clocks, including the local one, in Unix
-    /// milliseconds. Leaders bound log time by the same rule, so they accept a session dated by it
-    /// even if one clock is wrong.
-    pub fn median_ms(&self, now: Moment) -> u64 {
+    /// Records the uptime that `node` reported between `asked` and `now`. If it has grown faster
+    /// than the local one, this machine was frozen, and its estimates of the others are behind.
+    pub fn record_uptime(&self, node: NodeId, uptime_ms: u64, asked: Moment, now: Moment) {
+        let mut nodes = self.nodes.lock();
+        let Some(peer) = nodes.get_mut(&node) else { return };
+        if let Some((asked_ms, before_ms)) = peer.uptime_ms.replace((asked.boot_ms, uptime_ms)) {
+            let elapsed_ms = now.boot_ms.saturating_sub(asked_ms);
+            let allowed_ms = elapsed_ms + elapsed_ms / 100 + CLOCK_SKEW_MAX_MS;
+            nodes.retain(|id, _| *id == node || uptime_ms.saturating_sub(before_ms) <= allowed_ms);
+        }
+    }
+
+    /// Raises the floor to a time that two clocks had passed by `boot_ms`.
+    pub(crate) fn raise_floor(&self, time_ms: u64, boot_ms: u64) {
+        let floor = time_ms.saturating_sub(boot_ms);
+        // Every event loop calls this, and it rarely has an effect.
+        if floor > self.floor_from_boot_ms.load(Ordering::Relaxed) {
+            self.floor_from_boot_ms.fetch_max(floor, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the floor if it decides between the medians. One far above both proves nothing.
+    fn floor_ms(&self, Medians { lower_ms, upper_ms }: Medians, now: Moment) -> Option<u64> {
+        let from_boot_ms = self.floor_from_boot_ms.load(Ordering::Relaxed);
+        let floor_ms = now.boot_ms.saturating_add(from_boot_ms);
+        let decides = from_boot_ms != 0
+            && upper_ms - lower_ms > CLOCK_SKEW_MAX_MS
+            && (lower_ms..=upper_ms.saturating_add(LOG_TIME_LEAD_MS)).contains(&floor_ms);
+        decides.then_some(floor_ms.min(upper_ms))
+    }
+
+    /// Returns the medians of all known clocks, unless the local one is the only one.
+    fn medians(&self, now: Moment) -> Option<Medians> {
         let nodes = self.nodes.lock();
-        let known = nodes.values().filter(|n| now.boot_ms.saturating_sub(n.at_ms) < KNOWN_MS);
-        let mut clocks: Vec<u64> = known.map(|peer| peer.wall_ms(now)).collect();
-        clocks.push(now.wall_ms);
-        let median_ms = median(&mut clocks).unwrap_or(now.wall_ms);
+        let mut known = nodes.values().filter(|peer| peer.is_known(now)).peekable();
+        known.peek()?;
+        Some(Medians::of(now.wall_ms, known.map(|peer| peer.wall_ms(now))))
+    }
+
+    /// Like [`Self::median_ms`], but `None` if no other clock is known.
+    pub fn shared_median_ms(&self, now: Moment) -> Option<u64> {
+        self.medians(now).map(|medians| self.floor_ms(medians, now).unwrap_or(medians.lower_ms))
+    }
+
+    /// Returns the median of all known wall clocks, including the local one, in Unix milliseconds.
+    /// Leaders bound log time by it, so they accept a session that it dates even if one clock is
+    /// wrong.
+    pub fn median_ms(&self, now: Moment) -> u64 {
+        let median_ms = self.shared_median_ms(now).unwrap_or(now.wall_ms);
         self.cached_median_ms.store(median_ms, Ordering::Relaxed);
         median_ms
+    }
+
+    /// Returns how far [`Self::median_ms`] can be behind if one clock is wrong.
+    pub fn lag_max_ms(&self, now: Moment) -> u64 {
+        self.medians(now).map_or(0, |it| it.upper_ms.saturating_sub(self.median_ms(now)))
+    }
+
+    /// Sets whether a shard with one voter refuses proposals while no other clock is known.
+    pub fn set_awaits_reports(&self, awaits: bool) {
+        self.awaits_reports.store(awaits, Ordering::Relaxed);
+    }
+
+    pub(crate) fn awaits_reports(&self) -> bool {
+        self.awaits_reports.load(Ordering::Relaxed)
     }
 
     /// Returns a recent result of [`Self::median_ms`], or 0, without taking a lock.
@@ -145,7 +234,8 @@ impl ClockOffsets {
         let fresh = nodes.values().filter(|it| now.boot_ms < it.at_ms + RECENT_MS / 2).count();
         let is_due = fresh < wanted && now.boot_ms >= self.next_probe_ms.load(Ordering::Relaxed);
         if is_due {
-            self.next_probe_ms.store(now.boot_ms + PROBE_INTERVAL_MS, Ordering::Relaxed);
+            let interval_ms = PROBE_INTERVALS_MS[usize::from(fresh > 0)];
+            self.next_probe_ms.store(now.boot_ms + interval_ms, Ordering::Relaxed);
         }
         is_due
     }
@@ -159,15 +249,19 @@ impl ClockOffsets {
         if voters.iter().filter(is_known).count() * 2 <= voters.len() {
             return None;
         }
-        let sorted = |estimate: fn(&PeerClock, Moment) -> u64| {
-            let recent = nodes.values().filter(|peer| peer.is_recent(now));
-            let mut clocks: Vec<u64> = recent.map(|peer| estimate(peer, now)).collect();
-            clocks.push(now.wall_ms);
-            clocks.sort_unstable();
-            clocks
+        let medians = |counts: fn(&PeerClock, Moment) -> bool,
+                       ms: fn(&PeerClock, Moment) -> u64| {
+            let peers = nodes.values().filter(|peer| counts(peer, now));
+            Medians::of(now.wall_ms, peers.map(|peer| ms(peer, now)))
         };
-        let (upper, lower) = (sorted(PeerClock::latest_wall_ms), sorted(PeerClock::wall_ms));
-        Some(ExpiryClocks { set_ms: upper[upper.len() / 2], fire_ms: lower[(lower.len() - 1) / 2] })
+        let recent = medians(PeerClock::is_recent, PeerClock::latest_wall_ms);
+        let known = medians(PeerClock::is_known, PeerClock::latest_wall_ms);
+        let supported_ms = known.upper_ms.saturating_add(CLOCK_SKEW_MAX_MS);
+        Some(ExpiryClocks {
+            set_ms: recent.upper_ms,
+            ttl_from_ms: supported_ms.clamp(recent.lower_ms, recent.upper_ms),
+            fire_ms: medians(PeerClock::is_recent, PeerClock::wall_ms).lower_ms,
+        })
     }
 
     /// Returns the offset from our clock, in milliseconds, of each node heard from in the last 10
@@ -183,12 +277,16 @@ impl ClockOffsets {
     pub fn publish(&self, now: Moment) -> Vec<(NodeId, Option<f64>)> {
         // Without peers, nothing else would notice that the local clock was set back.
         self.cached_median_ms.store(0, Ordering::Relaxed);
+        if let Some(medians) = self.medians(now).filter(|it| self.floor_ms(*it, now).is_none()) {
+            let floor = medians.lower_ms.saturating_sub(now.boot_ms);
+            self.floor_from_boot_ms.store(floor, Ordering::Relaxed);
+        }
         let mut all = Vec::new();
         self.nodes.lock().retain(|node, peer| {
             let seconds = peer.ahead_ms(now) as f64 / 1000.0;
             peer.published = true;
             all.push((*node, peer.is_recent(now).then_some(seconds)));
-            now.boot_ms.saturating_sub(peer.at_ms) < KNOWN_MS
+            peer.is_known(now)
         });
         all
     }
@@ -309,6 +407,44 @@ mod tests {
             (2..=3).for_each(|node| offsets.record(NodeId(node), 5_000, now));
         }
         assert_eq!(expiry_clocks(&offsets, resumed), Some((25_000, 5_000)));
+    }
+
+    #[test]
+    fn of_two_clocks_the_slow_one_cannot_undo_a_time_that_has_passed() {
+        for (own, other, logged, expected) in [
+            (10_000, 900_000, 0, 10_000),
+            (10_000, 900_000, 800_000, 801_000),
+            (900_000, 10_000, 800_000, 801_000),
+            (10_000, 900_000, 902_000, 900_000),
+            (10_000, 900_000, 990_000, 10_000),
+            (900_000, 5_000_000, 800_000, 900_000),
+        ] {
+            let (offsets, now) = (ClockOffsets::default(), at(own, 1_500));
+            offsets.raise_floor(logged, 500);
+            offsets.publish(now);
+            offsets.record(PEER, other, now);
+            offsets.publish(now);
+            assert_eq!(offsets.median_ms(now), expected, "{own} {other} {logged}");
+            assert_eq!(expected + offsets.lag_max_ms(now), own.max(other));
+        }
+        let offsets = ClockOffsets::default();
+        offsets.record(PEER, 900_000, at(900_000, 0));
+        offsets.publish(at(900_000, 0));
+        assert_eq!(offsets.median_ms(at(10_000, 1_000)), 901_000, "the own clock was set back");
+    }
+
+    #[test]
+    fn an_unreachable_node_outvotes_a_fast_clock_unless_this_machine_was_frozen() {
+        for (uptime_ms, expected) in [(60_000, 160_500), (860_000, 960_000)] {
+            let (offsets, start) = (ClockOffsets::default(), at(100_000, 0));
+            (2..=3).for_each(|node| offsets.record(NodeId(node), 100_000, start));
+            offsets.record_uptime(PEER, 0, start, start);
+            let now = at(160_000, 60_000);
+            offsets.record(PEER, 960_000, now);
+            offsets.record_uptime(PEER, uptime_ms, now, now);
+            let clocks = offsets.for_expiry(now, NodeId(1), &[1, 2, 3].map(NodeId)).unwrap();
+            assert_eq!((clocks.set_ms, clocks.ttl_from_ms), (960_000, expected));
+        }
     }
 
     #[test]

@@ -94,12 +94,13 @@ impl Node {
                 map_cell.set_stored(stored);
             }
         }
+        engine.clocks().set_awaits_reports(true);
         let (gossip, gossip_inbox) = mpsc::channel(peers::GOSSIP_QUEUE_MAX);
         let inbound = Arc::new(EngineInbound {
             engine: engine.clone(),
             peers: peers.clone(),
             disk: sled.disk().clone(),
-            clocks: Arc::default(),
+            clocks: engine.clocks().clone(),
             map: map_cell.clone(),
             map_source: Arc::default(),
             gossip,
@@ -233,6 +234,8 @@ impl Node {
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
         let eventual = self.eventual.clone();
         tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service, eventual));
+        let clocks = quorate_store::time::keep_witnesses(node_ctx.clone());
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(clocks));
         tokio::spawn(self.metrics.backup.clone().run(node_ctx.clone()));
         tokio::spawn(disk::run(
             node_ctx.clone(),

@@ -30,8 +30,8 @@ impl ClockEvent {
             ClockEvent::Skewed(node, ahead_ms, 2) => warn!(
                 node = node.0,
                 ahead_ms,
-                "clock: ahead of the only other known one; one of the two is wrong, and log time \
-                 follows the slower. Correct the wrong one"
+                "clock: ahead of the only other known one; one of the two is wrong, and keys can \
+                 expire late. Correct the wrong one"
             ),
             ClockEvent::Skewed(node, ahead_ms, clocks) => warn!(
                 node = node.0,

@@ -28,7 +28,9 @@ pub(super) async fn hold(
     request: &HoldRequest,
 ) -> Result<HoldResponse, Failure> {
     let node_ctx = &editor.node_ctx;
-    let change = HoldChange::new(request, time::now(node_ctx), time::ceiling(node_ctx))?;
+    let mut change = HoldChange::new(request, time::now(node_ctx), time::ceiling(node_ctx))?;
+    // Otherwise correcting a slow clock would end the hold.
+    change.ttl += Duration::from_millis(node_ctx.clocks.lag_max_ms(node_ctx.clock.moment()));
     let mut evicted = BTreeSet::new();
     let edit = |map: &ClusterMap| {
         let keyspaces;
