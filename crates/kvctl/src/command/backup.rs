@@ -156,10 +156,17 @@ async fn verify(context: &mut Context, archive: &Archive, chain: Option<&str>) -
 
 async fn prune(context: &mut Context, args: &PruneArgs) -> Result<Exit> {
     let PruneArgs { keep, older_than, grace, dry_run, .. } = *args;
-    let policy = PrunePolicy { keep: keep.map(usize::from), older_than, grace, dry_run };
+    let forget = args.forget.clone();
+    let policy = PrunePolicy { keep: keep.map(usize::from), older_than, grace, forget, dry_run };
     let chains = args.location.open()?.prune(&policy).await?;
     print::pruned(&mut context.output, &chains, dry_run)?;
     context.output.flush()?;
+    for kept in chains.iter().filter(|it| !it.removed && !it.last_copy_of.is_empty()) {
+        let (chain, names) = (&kept.chain.name, kept.last_copy_of.join(","));
+        context.explain(format!(
+            "{chain} has the last copy of {names}, so deleting it also needs --forget {names}"
+        ));
+    }
     if keep.is_none() && older_than.is_none() {
         context.explain("complete chains are removed only with --keep or --older-than");
     }

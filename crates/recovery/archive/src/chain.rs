@@ -130,7 +130,9 @@ impl Archive {
             // The head is the first object of a chain, and may have been written just now.
             let is_starting = match listing.contains_key(&Name::Head) {
                 true => damage == Error::missing(&Name::Head.path(name)),
-                false => listing.keys().all(|name| matches!(name, Name::Partial(_))),
+                false => {
+                    listing.keys().all(|name| matches!(name, Name::Partial(_) | Name::Reader(_)))
+                }
             };
             if !is_starting {
                 chain.state = ChainState::Damaged(damage);

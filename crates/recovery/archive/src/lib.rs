@@ -14,6 +14,7 @@ mod manifest;
 mod name;
 mod plan;
 mod prune;
+mod reader;
 mod s3;
 mod store;
 #[cfg(test)]
@@ -33,6 +34,7 @@ pub use quorate_proto::raft::v1::{
     ArchiveKind as Kind, ArchiveObject as Object, ArchiveOmission as Omission, ArchiveRow as Row,
     ArchiveSelection as Selection, ArchiveSource as Source,
 };
+pub use reader::ReaderMarker;
 pub use s3::S3Options;
 pub use time::format_time;
 pub use verify::{ChainReport, Verification};

@@ -24,6 +24,8 @@ pub(crate) enum Name {
     },
     /// Marks a backup in progress.
     Writer(u64),
+    /// Marks a restore in progress.
+    Reader(u64),
     /// A file that has not yet been moved to its name.
     Partial(u64),
     /// Marks a chain whose removal has begun.
@@ -39,6 +41,7 @@ impl Name {
             ["pruned"] => Self::Pruned,
             ["manifest", sequence] => Self::Manifest(position(sequence)?),
             ["writer", writer] => Self::Writer(id(writer)?),
+            ["reader", reader] => Self::Reader(id(reader)?),
             ["partial", file] => Self::Partial(id(file)?),
             [kind, sequence, writer, number] => Self::Data {
                 kind: [Kind::Base, Kind::Changes, Kind::Crdt]
@@ -66,6 +69,7 @@ impl fmt::Display for Name {
             Self::Pruned => f.write_str("pruned"),
             Self::Manifest(sequence) => write!(f, "manifest-{sequence:010}"),
             Self::Writer(id) => write!(f, "writer-{id:016x}"),
+            Self::Reader(id) => write!(f, "reader-{id:016x}"),
             Self::Partial(id) => write!(f, "partial-{id:016x}"),
             Self::Data { kind, sequence, writer, number } => {
                 write!(f, "{}-{sequence:010}-{writer:016x}-{number:06}", prefix(kind))

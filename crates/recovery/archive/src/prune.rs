@@ -8,8 +8,10 @@ use crate::chain::{Chain, ChainState};
 use crate::error::{Error, Result};
 use crate::manifest::Manifest;
 use crate::name::Name;
+use crate::reader::READER_TTL;
 use crate::store::{Listing, sequences};
 use crate::time;
+use crate::verify::Keyspaces;
 
 /// What a prune removes. It applies separately to each cluster and selection of keyspaces, whose
 /// newest intact chain is always kept. Without `keep` and `older_than`, only leftovers are removed.
@@ -21,13 +23,21 @@ pub struct PrunePolicy {
     pub older_than: Option<Duration>,
     /// A backup that has written nothing for this long counts as interrupted.
     pub grace: Duration,
+    /// The names of the keyspaces whose last copy may be removed.
+    pub forget: Vec<String>,
     /// Report without deleting.
     pub dry_run: bool,
 }
 
 impl Default for PrunePolicy {
     fn default() -> Self {
-        Self { keep: None, older_than: None, grace: Duration::from_hours(24), dry_run: false }
+        Self {
+            keep: None,
+            older_than: None,
+            grace: Duration::from_hours(24),
+            forget: Vec::new(),
+            dry_run: false,
+        }
     }
 }
 
@@ -40,6 +50,8 @@ pub struct Pruned {
     pub removed: bool,
     /// Why it was removed or kept.
     pub reason: &'static str,
+    /// The keyspaces that no newer intact chain has, if there is such a chain.
+    pub last_copy_of: Vec<String>,
     /// The number of deleted objects. In a kept chain, these were leftovers.
     pub objects: u64,
     /// Their size.
@@ -47,6 +59,25 @@ pub struct Pruned {
 }
 
 const IN_PROGRESS: &str = "a backup may be in progress";
+const BEING_READ: &str = "a restore may be reading it";
+
+/// The intact chains of one cluster and selection that a prune has kept so far.
+#[derive(Default)]
+struct Successors {
+    /// Their last manifests.
+    manifests: Vec<Manifest>,
+    keyspaces: Keyspaces,
+}
+
+impl Successors {
+    /// Returns the names of the keyspaces that none of the chains has, unless there is no chain.
+    fn lack(&self, keyspaces: &Keyspaces) -> Vec<String> {
+        let lacking = keyspaces.difference(&self.keyspaces).filter(|_| !self.manifests.is_empty());
+        let mut names = Vec::from_iter(lacking.map(|(name, _)| name.clone()));
+        names.dedup();
+        names
+    }
+}
 
 impl PrunePolicy {
     fn removes_chains(&self) -> bool {
@@ -59,6 +90,7 @@ impl PrunePolicy {
         let is_old = self.older_than.is_none_or(|age| has_age(time::to_system(chain.end), age));
         match chain.state {
             ChainState::Damaged(Error::NewerFormat { .. }) => (false, "newer format"),
+            _ if has_reader(listing) => (false, BEING_READ),
             ChainState::Pruning => (true, "interrupted prune"),
             _ if self.is_in_use(chain, listing) => (false, IN_PROGRESS),
             ChainState::Incomplete if is_idle => (true, "interrupted backup"),
@@ -90,12 +122,19 @@ impl PrunePolicy {
 }
 
 /// A backup omits a keyspace that is being restored, and that restore needs the older chain.
-fn supersedes(newer: &Manifest, older: &Chain) -> bool {
+fn supersedes(newer: &Manifest, older: &Chain, policy: &PrunePolicy) -> bool {
     let lacks = |name: &String| {
-        newer.omitted.iter().any(|it| it.name == *name)
+        !policy.forget.contains(name)
+            && newer.omitted.iter().any(|it| it.name == *name)
             && newer.keyspaces.iter().all(|it| it.definition.name != *name)
     };
     !older.last.iter().flat_map(|last| &last.keyspaces).any(|it| lacks(&it.definition.name))
+}
+
+fn has_reader(listing: &Listing) -> bool {
+    listing
+        .iter()
+        .any(|(name, it)| matches!(name, Name::Reader(_)) && !has_age(it.modified, READER_TTL))
 }
 
 fn has_age(time: SystemTime, age: Duration) -> bool {
@@ -104,7 +143,7 @@ fn has_age(time: SystemTime, age: Duration) -> bool {
 
 impl Archive {
     /// Applies the policy, and reports on every chain, oldest first. A chain is removed only after
-    /// every object of a newer one has been verified.
+    /// every object of a newer one has been verified, for each of its keyspaces.
     ///
     /// # Errors
     /// The policy keeps no chain, or the store fails. A later prune completes the work.
@@ -118,41 +157,65 @@ impl Archive {
         let mut chains = self.list().await?;
         let (mut intact, mut reports) = (HashMap::new(), Vec::new());
         while let Some(mut chain) = chains.pop() {
-            let successors: &mut Vec<Manifest> = intact.entry(group(&chain)).or_default();
-            let newer = successors.iter().filter(|it| supersedes(it, &chain)).count();
+            let successors: &mut Successors = intact.entry(group(&chain)).or_default();
+            let newer =
+                successors.manifests.iter().filter(|it| supersedes(it, &chain, policy)).count();
+            let keyspaces = match policy.removes_chains() && chain.is_committed() {
+                true => self.inventory(&chain).await?.keyspaces,
+                false => Keyspaces::new(),
+            };
+            let last_copy_of = successors.lack(&keyspaces);
             let mut deleted = self.store.list(&chain.name).await?;
             let (mut removed, mut reason) = policy.decide(&chain, &deleted, newer);
-            if removed && !policy.dry_run && !self.remove(&chain, policy).await? {
-                (removed, reason) = (false, IN_PROGRESS);
+            if removed && last_copy_of.iter().any(|name| !policy.forget.contains(name)) {
+                (removed, reason) = (false, "not released by --forget");
+            }
+            if removed
+                && !policy.dry_run
+                && let Some(obstacle) = self.remove(&chain, policy).await?
+            {
+                (removed, reason) = (false, obstacle);
             }
             if !removed {
-                let read_data = newer == 0
+                let read_data = (newer == 0 || !last_copy_of.is_empty())
                     && policy.removes_chains()
                     && chains.iter().any(|older| group(older) == group(&chain));
                 deleted = self.clean(&mut chain, &deleted, policy, read_data).await?;
                 if chain.state == ChainState::Complete {
-                    successors.extend(chain.last.clone());
+                    successors.manifests.extend(chain.last.clone());
+                    successors.keyspaces.extend(keyspaces);
                 }
             }
             let bytes = deleted.values().fold(0, |sum, entry| entry.size.saturating_add(sum));
-            reports.push(Pruned { chain, removed, reason, objects: deleted.len() as u64, bytes });
+            reports.push(Pruned {
+                chain,
+                removed,
+                reason,
+                last_copy_of,
+                objects: deleted.len() as u64,
+                bytes,
+            });
         }
         reports.reverse();
         Ok(reports)
     }
 
-    /// Removes a chain. Returns false if a writer has arrived meanwhile.
-    async fn remove(&self, chain: &Chain, policy: &PrunePolicy) -> Result<bool> {
+    /// Removes a chain, or returns the reason if a writer or reader has arrived meanwhile.
+    async fn remove(&self, chain: &Chain, policy: &PrunePolicy) -> Result<Option<&'static str>> {
         // Each side writes its marker before looking for the other's, so at least one yields.
         self.mark(&chain.name, Name::Pruned).await?;
         let mut listing = self.store.list(&chain.name).await?;
-        let remove = chain.state == ChainState::Pruning || !policy.is_in_use(chain, &listing);
-        if remove {
+        let obstacle = match chain.state {
+            ChainState::Pruning => None,
+            _ if has_reader(&listing) => Some(BEING_READ),
+            _ => policy.is_in_use(chain, &listing).then_some(IN_PROGRESS),
+        };
+        if obstacle.is_none() {
             listing.remove(&Name::Pruned);
             self.store.delete(&chain.name, listing.into_keys().collect()).await?;
         }
         self.store.delete(&chain.name, vec![Name::Pruned]).await?;
-        Ok(remove)
+        Ok(obstacle)
     }
 
     /// Checks a kept chain and, if it is intact, deletes and returns its abandoned objects.
@@ -169,8 +232,10 @@ impl Archive {
         // The markers go before the manifests are read, so that a stalled writer cannot commit
         // objects that are about to be deleted.
         let mut deleted = listing.clone();
-        deleted.retain(|name, _| {
-            matches!(name, Name::Writer(_)) && policy.is_abandoned(*name, listing)
+        deleted.retain(|name, entry| match name {
+            Name::Writer(_) => policy.is_abandoned(*name, listing),
+            Name::Reader(_) => has_age(entry.modified, READER_TTL),
+            _ => false,
         });
         self.delete(chain, &deleted, policy).await?;
         let mut found = self.inventory(chain).await?;

@@ -45,6 +45,9 @@ pub struct ChainReport {
     pub leftovers: Vec<String>,
 }
 
+/// Keyspaces by name and id, so that a recreated one differs from its predecessor.
+pub(crate) type Keyspaces = BTreeSet<(String, u32)>;
+
 /// What the manifests and the listing of a chain show, without reading its data.
 #[derive(Default)]
 pub(crate) struct Inventory {
@@ -52,6 +55,8 @@ pub(crate) struct Inventory {
     pub present: Vec<ObjectRef>,
     pub findings: Vec<Error>,
     pub leftovers: Listing,
+    /// The keyspaces of all readable manifests.
+    pub keyspaces: Keyspaces,
     objects: u64,
     bytes: u64,
 }
@@ -74,7 +79,7 @@ impl Archive {
             .fold(0, |total, last| last.chain_bytes.saturating_add(total));
         let (mut done, mut reports) = (0, Vec::new());
         for mut chain in chains {
-            let Inventory { present, mut findings, leftovers, objects, bytes } =
+            let Inventory { present, mut findings, leftovers, objects, bytes, .. } =
                 self.inventory(&chain).await?;
             let advance = |size| {
                 done += size;
@@ -122,6 +127,8 @@ impl Archive {
                 listing.remove(&object.name);
                 found.present.extend(checked.map(|()| object));
             }
+            let definitions = manifest.keyspaces.iter().map(|it| &it.definition);
+            found.keyspaces.extend(definitions.map(|it| (it.name.clone(), it.id)));
             readable.insert(manifest.sequence);
             previous = Some(manifest);
         }
@@ -134,7 +141,7 @@ impl Archive {
             // The data of a lost manifest is not a leftover.
             Name::Data { sequence, .. } => *sequence > length || readable.contains(sequence),
             Name::Writer(_) | Name::Partial(_) => true,
-            Name::Head | Name::Manifest(_) | Name::Pruned => false,
+            Name::Head | Name::Manifest(_) | Name::Reader(_) | Name::Pruned => false,
         });
         Ok(Inventory { leftovers: listing, ..found })
     }

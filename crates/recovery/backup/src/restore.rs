@@ -1,9 +1,9 @@
 //! Restores keyspaces from a backup.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::time::{Duration, Instant, SystemTime};
 
-use quorate_archive::{Archive, Omission, Plan, Query, Selection, format_time};
+use quorate_archive::{Archive, Omission, Plan, Query, ReaderMarker, Selection, format_time};
 use quorate_client::api::KeyspaceMode;
 use quorate_transfer::{Cluster, Importer, LeasedKeys, RateLimit, restore_min_revision};
 
@@ -15,6 +15,7 @@ use crate::coverage::{inexact_copy, is_crdt, omission};
 use crate::error::{Error, Result};
 use crate::observer::Observer;
 
+mod limits;
 mod replay;
 mod targets;
 
@@ -69,28 +70,46 @@ pub async fn restore(
     observer: &dyn Observer,
     stop: impl Future<Output = ()>,
 ) -> Result<Restored> {
-    let changed = Cell::new(false);
+    let (started, changed, marker) = (Instant::now(), Cell::new(false), OnceCell::new());
+    let work = async {
+        let plan = plan(archive, options).await?;
+        let marker = marker.get_or_init(|| ReaderMarker::new(archive, &plan.chain));
+        if let Some(error) = marker.place().await? {
+            observer
+                .notice(&format!("the chain is not protected from a concurrent prune: {error}"));
+        }
+        tokio::select! {
+            result = run(cluster, archive, plan, options, observer, &changed, started) => result,
+            never = marker.keep_alive() => match never {},
+        }
+    };
     let result = tokio::select! {
-        result = Box::pin(run(cluster, archive, options, observer, &changed)) => result,
+        result = Box::pin(work) => result,
         () = stop => Err(Error::Interrupted),
     };
+    if let Some(marker) = marker.get() {
+        marker.remove().await;
+    }
     result.map_err(|error| if changed.get() { Error::Unfinished(Box::new(error)) } else { error })
 }
 
 async fn run(
     cluster: &Cluster,
     archive: &Archive,
+    plan: Plan,
     options: &RestoreOptions,
     observer: &dyn Observer,
     changed: &Cell<bool>,
+    started: Instant,
 ) -> Result<Restored> {
-    let started = Instant::now();
-    let plan = plan(archive, options).await?;
     let mut targets =
         Targets::new(cluster, &plan, options.rename.as_deref(), options.ignore_placement);
     let mut adapted = targets.check(observer).await?;
+    let min_revision = restore_min_revision(plan.max_revision, plan.latest, SystemTime::now());
+    let new = targets.list.iter().filter(|target| target.version.is_none());
+    let map = cluster.retry(|| cluster.client().map()).await?;
+    limits::check(&map, new.map(|target| target.plan), min_revision)?;
     if !options.dry_run {
-        let min_revision = restore_min_revision(plan.max_revision, plan.latest, SystemTime::now());
         adapted = targets.prepare(min_revision, changed).await?;
     }
 
@@ -103,7 +122,11 @@ async fn run(
     for target in &targets.list {
         let version = target.version.clone().filter(|_| !options.dry_run);
         let importer = version.map(|version| Importer::new(cluster, version, leased));
-        keyspaces.push(replay.run(target.plan, target.name, importer).await?);
+        let restored = replay.run(target.plan, target.name, importer).await?;
+        if options.dry_run {
+            limits::probe_import(cluster, target.name, restored.largest.clone()).await?;
+        }
+        keyspaces.push(restored);
     }
     if !options.dry_run {
         targets.activate().await?;

@@ -7,8 +7,8 @@ mod tests;
 
 use quorate_client::api::{KeyspaceStatus, MapKeyspace, MapShard, Reason};
 
-pub use self::plan::DefineOptions;
 use self::plan::plan;
+pub use self::plan::{DefineOptions, reduced_shard_count};
 use crate::cluster::{Backoff, Cluster, find};
 use crate::error::{Result, stalled};
 

@@ -20,7 +20,7 @@ mod window;
 
 pub use cluster::Cluster;
 pub use copy::{BaseCopy, Item};
-pub use definition::{DefineOptions, Defined};
+pub use definition::{DefineOptions, Defined, reduced_shard_count};
 pub use error::{Error, Result, is_transient};
 pub use importer::{Importer, Leased, LeasedKeys};
 pub use rate::RateLimit;

@@ -116,6 +116,10 @@ pub struct PruneArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse)]
     pub older_than: Option<Duration>,
 
+    /// Allow deleting the last copy of these dropped keyspaces
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = parse_name)]
+    pub forget: Vec<String>,
+
     /// Time without writes after which an unfinished backup counts as interrupted; too short a
     /// time can fail a running backup
     #[arg(long, value_name = "DURATION", value_parser = parse, default_value = "24h")]

@@ -230,13 +230,24 @@ pub fn pruned(output: &mut Output, chains: &[Pruned], dry_run: bool) -> io::Resu
                 .with("removed", Value::from_iter(named(true)))
                 .with("kept", Value::from_iter(named(false)))
                 .with("bytes", chains.iter().map(|it| it.bytes).sum::<u64>());
-            output.json(&object.with("dry_run", dry_run).into())
+            let last_copies = chains.iter().flat_map(|it| {
+                let copy = |name: &String| {
+                    Object::new().with("keyspace", &**name).with("chain", &*it.chain.name)
+                };
+                it.last_copy_of.iter().map(copy)
+            });
+            let object = object.with("dry_run", dry_run);
+            output.json(&object.with("last_copies", Value::from_iter(last_copies)).into())
         }
         Format::Table | Format::Tsv => {
             let actions = if dry_run { ["keep", "remove"] } else { ["kept", "removed"] };
             let cells = chains.iter().map(|it| {
                 let action = text(actions[usize::from(it.removed)]);
-                [text(&it.chain.name), action, Cell::Bytes(it.bytes), text(it.reason)]
+                let reason = match it.last_copy_of.is_empty() {
+                    true => it.reason.to_owned(),
+                    false => format!("last copy of {}: {}", it.last_copy_of.join(", "), it.reason),
+                };
+                [text(&it.chain.name), action, Cell::Bytes(it.bytes), text(&reason)]
             });
             rows(output, ["CHAIN", "ACTION", "FREED", "REASON"], cells)
         }

@@ -98,3 +98,77 @@ async fn a_running_backup_is_kept_and_a_stalled_one_cannot_commit() {
     }
     assert_eq!(latest(&archive).await.unwrap(), "shop=20 votes=20");
 }
+
+#[tokio::test]
+async fn the_last_intact_copy_of_a_dropped_keyspace_is_kept_until_it_is_forgotten() {
+    let (archive, store) = Memory::archive();
+    chain(&archive, &[10]).await;
+    // `votes` is dropped within this chain, and the next has another keyspace of that name.
+    let last = chain(&archive, &[20]).await;
+    let mut writer = archive.append(&last).await.unwrap();
+    back_up(&mut writer, 30, vec![keyspace(1, "shop", false)]).await.unwrap();
+    writer.finish().await;
+    let mut writer = create(&archive).await.unwrap();
+    back_up(&mut writer, 40, vec![keyspace(1, "shop", true), keyspace(3, "votes", true)])
+        .await
+        .unwrap();
+    writer.finish().await;
+
+    let (damaged, copy) = store.copy();
+    let data = copy.names(&last).pop().unwrap();
+    let mut bytes = copy.take(&last, data);
+    bytes[3] ^= 1;
+    copy.set(&last, data, bytes);
+    assert_eq!(removed(&damaged, keep(1)).await, [false; 3]);
+
+    let forget = |name: &str| PrunePolicy { forget: vec![name.into()], ..keep(1) };
+    assert_eq!(removed(&archive, forget("shop")).await, [true, false, false]);
+    assert_eq!(archive.prune(&keep(1)).await.unwrap()[0].last_copy_of, ["votes"]);
+    assert_eq!(restore(&archive, &query(Some(20), &["votes"])).await.unwrap(), "votes=20");
+    assert_eq!(removed(&archive, forget("votes")).await, [true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_protects_its_chain_until_it_ends_or_expires() {
+    let (archive, store) = Memory::archive();
+    let marker = ReaderMarker::new(&archive, &chain(&archive, &[10]).await);
+    chain(&archive, &[20]).await;
+    let is_kept = async || {
+        !removed(&store.copy().0, PrunePolicy { grace: Duration::ZERO, ..keep(1) }).await[0]
+    };
+    let next = store.state().requests;
+    store.state().failing = next..next + 1;
+    assert!(marker.place().await.unwrap().is_some(), "a failed write is no error");
+    assert!(!is_kept().await);
+
+    assert_eq!(marker.place().await, Ok(None));
+    assert!(is_kept().await);
+    store.age();
+    assert!(!is_kept().await);
+    let _ = tokio::time::timeout(Duration::from_secs(90), marker.keep_alive()).await;
+    assert!(is_kept().await);
+    marker.remove().await;
+    assert!(!is_kept().await);
+}
+
+#[tokio::test]
+async fn a_reader_and_a_prune_never_both_proceed() {
+    let (archive, original) = Memory::archive();
+    let old = chain(&archive, &[10]).await;
+    chain(&archive, &[20]).await;
+    let mut outcomes = Vec::new();
+    for delay in 0..100 {
+        let (archive, _) = original.copy();
+        let read = async {
+            for _ in 0..delay {
+                tokio::task::yield_now().await;
+            }
+            ReaderMarker::new(&archive, &old).place().await.is_ok()
+        };
+        let (reads, pruned) = tokio::join!(read, removed(&archive, keep(1)));
+        assert_eq!(findings(&archive).await, [""; 0]);
+        outcomes.push((reads, pruned[0]));
+    }
+    assert!(outcomes.contains(&(true, false)) && outcomes.contains(&(false, true)));
+    assert!(!outcomes.contains(&(true, true)), "{outcomes:?}");
+}

@@ -35,6 +35,8 @@ pub struct RestoredKeyspace {
     pub leased_examples: Vec<Vec<u8>>,
     /// The number of keys whose deadlines have passed since. Above 400,000 it is an upper bound.
     pub expired: u64,
+    /// The size of the largest plain value, and its key.
+    pub(super) largest: Option<(usize, Vec<u8>)>,
 }
 
 /// Replays keyspaces up to `time`.
@@ -74,7 +76,7 @@ impl Replay<'_> {
         plan: &KeyspacePlan,
         importer: &mut Option<Importer>,
     ) -> Result<RestoredKeyspace> {
-        let (mut keys, mut changes) = (0, 0);
+        let (mut keys, mut changes, mut largest) = (0, 0, None);
         let (mut leased, mut expired) = (Tally::default(), Tally::default());
         for (objects, count) in [(&plan.base, &mut keys), (&plan.changes, &mut changes)] {
             let mut batches = self.archive.read::<Row>(objects);
@@ -82,6 +84,8 @@ impl Replay<'_> {
                 let mut rows = batches.try_next().await?.unwrap_or_default();
                 rows.retain(|row| row.time <= self.time);
                 *count += rows.len() as u64;
+                let longest = rows.iter().max_by_key(|row| row.value.len());
+                largest = largest.max(longest.map(|row| (row.value.len(), row.key.to_vec())));
                 let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
                 for row in &rows {
                     leased.set(&row.key, row.lease_id != 0);
@@ -94,7 +98,7 @@ impl Replay<'_> {
             }
         }
         let (time, leased, expired) = (self.time, leased.count(), expired.count());
-        Ok(RestoredKeyspace { time, keys, changes, leased, expired, ..Default::default() })
+        Ok(RestoredKeyspace { time, keys, changes, leased, expired, largest, ..Default::default() })
     }
 
     async fn crdt_rows(

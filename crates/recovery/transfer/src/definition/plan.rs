@@ -42,6 +42,14 @@ pub(super) fn plan(
     Ok((request, notes.collect()))
 }
 
+/// Returns how many of its `wanted` shards a new keyspace gets beside the `existing` ones.
+#[must_use]
+pub fn reduced_shard_count(wanted: usize, existing: usize) -> usize {
+    let room = (SHARDS_MAX as usize).saturating_sub(existing);
+    // Other keyspaces may follow.
+    if wanted <= room { wanted } else { (room / 2).max(1) }
+}
+
 struct Planner<'a> {
     map: &'a ClusterMap,
     options: DefineOptions,
@@ -91,16 +99,14 @@ impl Planner<'_> {
     }
 
     fn shard_count(&mut self, shards: &[MapShard]) -> usize {
-        let room = (SHARDS_MAX as usize).saturating_sub(self.map.all_shards().count());
-        if shards.len() <= room {
-            return shards.len();
+        let count = reduced_shard_count(shards.len(), self.map.all_shards().count());
+        if count < shards.len() {
+            self.notes.push(format!(
+                "it starts with fewer than {} shards, because a cluster has at most {SHARDS_MAX}",
+                shards.len()
+            ));
         }
-        self.notes.push(format!(
-            "it starts with fewer than {} shards, because a cluster has at most {SHARDS_MAX}",
-            shards.len()
-        ));
-        // Other keyspaces may follow.
-        (room / 2).max(1)
+        count
     }
 
     fn alter(
