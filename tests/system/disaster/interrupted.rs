@@ -184,3 +184,19 @@ async fn a_backup_outlasts_a_dropped_keyspace_and_a_stalled_strict_cut() {
     backup.line(&["incremental", "\"strict\":false"]);
     assert_eq!(backup.wait_exit(), Exit::Code(0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_that_a_restore_creates_never_serves_before_it() {
+    let cluster = small_cluster().await;
+    kvctl(&cluster, "put k 7");
+    kvctl(&cluster, &format!("backup create {}", location(&cluster)));
+    let stepper = Stepper::new(&["SetMode"]);
+    let mut restore =
+        freeze(&stepper, &cluster, 0, &format!("backup restore {} --as copy", location(&cluster)));
+    for arguments in ["-k copy get k", "-k copy incr k"] {
+        assert_mentions(kvctl_fails(&cluster, arguments, 5), "restoring");
+    }
+    stepper.release(true);
+    assert_eq!(restore.wait_exit(), Exit::Code(0));
+    assert_eq!(kvctl(&cluster, "-k copy incr k"), "8");
+}

@@ -1,6 +1,7 @@
 //! `kvctl mirror`: replication to a standby, switchover and promotion.
 
 mod access;
+mod attributes;
 mod failover;
 mod faults;
 mod kills;

@@ -70,6 +70,11 @@ async fn promote(
     })?;
     promotions.iter().try_for_each(|it| print::promotion(&mut context.output, it, false))?;
     context.output.flush()?;
+    for promotion in promotions.iter().filter(|it| it.deleted_leased_keys > 0) {
+        let (name, count) = (&promotion.keyspace, promotion.deleted_leased_keys);
+        context
+            .remark(format!("{name}: its leases have ended; deleted keys with a lease: {count}"));
+    }
     context.explain(
         "The old primary was not stopped: keep clients away from it. It can return as a standby \
          with `kvctl mirror run --replace`, which discards its later writes.",

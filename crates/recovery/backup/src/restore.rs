@@ -180,6 +180,9 @@ fn caveats(plan: &Plan, options: &RestoreOptions) -> Vec<String> {
             caveats
                 .push(format!("CRDT keyspace {name} is in no cut; it was copied after {copied}"));
         }
+        if keyspace.definition.etcd {
+            caveats.push(format!("the keys of etcd keyspace {name} start again at version 1"));
+        }
         if mode != KeyspaceMode::Active {
             caveats
                 .push(format!("keyspace {name} had the mode {}, and becomes active", mode.name()));

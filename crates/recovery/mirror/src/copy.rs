@@ -19,18 +19,24 @@ pub(crate) fn row_bytes(row: &ScanRow) -> usize {
     row.key.len() + row.value.len() + ROW_OVERHEAD
 }
 
+fn to_import(row: ScanRow, with_attributes: bool) -> ImportRow {
+    let ScanRow { key, value, expires_at_ms, lease_id, create_revision, overwrites, .. } = row;
+    let plain = ImportRow { key, value, expires_at_ms, ..ImportRow::default() };
+    match lease_id {
+        _ if with_attributes => ImportRow { lease_id, create_revision, overwrites, ..plain },
+        0 => plain,
+        _ => ImportRow { key: plain.key, deleted: true, ..ImportRow::default() },
+    }
+}
+
 /// The new states of keys.
 #[derive(Debug, Default)]
 pub(crate) struct Writes(BTreeMap<Bytes, ImportRow>);
 
 impl Writes {
-    /// Stores a row. A lease belongs to one cluster, so a key with one is deleted instead.
-    pub fn put(&mut self, row: ScanRow) {
-        let ScanRow { key, value, expires_at_ms, lease_id, .. } = row;
-        if lease_id != 0 {
-            return self.delete(key);
-        }
-        self.0.insert(key.clone(), ImportRow { key, value, expires_at_ms, ..ImportRow::default() });
+    /// Stores a row. Without attributes, a key with a lease is deleted instead.
+    pub fn put(&mut self, row: ScanRow, with_attributes: bool) {
+        self.0.insert(row.key.clone(), to_import(row, with_attributes));
     }
 
     pub fn delete(&mut self, key: Bytes) {
@@ -77,14 +83,14 @@ pub(crate) struct Chunk {
     pub writes: Writes,
     /// The number of the source's keys.
     pub keys: u64,
-    /// Those of them that have a lease.
+    /// Those of them that are omitted because of their lease.
     pub leased: Vec<Bytes>,
     /// The last key, unless the copy is complete.
     pub end: Option<Bytes>,
 }
 
 impl Chunk {
-    pub fn compare(source: Page, standby: Page) -> Chunk {
+    pub fn compare(source: Page, standby: Page, with_attributes: bool) -> Chunk {
         let end = source.end.into_iter().chain(standby.end).min();
         let is_covered = |row: &ScanRow| end.as_ref().is_none_or(|end| row.key <= end);
         let standby = standby.rows.into_iter().take_while(is_covered);
@@ -92,14 +98,12 @@ impl Chunk {
         let mut chunk = Chunk::default();
         for row in source.rows.into_iter().take_while(is_covered) {
             chunk.keys += 1;
-            if row.lease_id != 0 {
+            if row.lease_id != 0 && !with_attributes {
                 chunk.leased.push(row.key);
             } else if surplus.remove(&row.key).is_none_or(|old| {
-                old.value != row.value
-                    || old.expires_at_ms != row.expires_at_ms
-                    || old.lease_id != 0
+                to_import(old, with_attributes) != to_import(row.clone(), with_attributes)
             }) {
-                chunk.writes.put(row);
+                chunk.writes.put(row, with_attributes);
             }
         }
         surplus.into_keys().for_each(|key| chunk.writes.delete(key));
@@ -131,10 +135,21 @@ mod tests {
         standby.rows[3].lease_id = 1;
         source.rows[4].lease_id = 1;
         source.rows[5].lease_id = 1;
-        let chunk = Chunk::compare(source, standby);
+        let chunk = Chunk::compare(source, standby, false);
         assert_eq!(show(chunk.writes), "+b+c+d-e+g-h");
         assert_eq!(chunk.leased, ["e", "f"]);
         assert_eq!(chunk.end, None);
+    }
+
+    #[test]
+    fn every_attribute_but_the_revision_is_compared() {
+        let (mut source, mut standby) = (page("abcde", true), page("abcde", true));
+        source.rows[0].revision = 7;
+        source.rows[1].create_revision = 7;
+        source.rows[2].overwrites = 1;
+        source.rows[3].lease_id = 1;
+        (source.rows[4].lease_id, standby.rows[4].lease_id) = (1, 1);
+        assert_eq!(show(Chunk::compare(source, standby, true).writes), "+b+c+d");
     }
 
     #[test]
@@ -144,7 +159,7 @@ mod tests {
             (page("az", false), page("bc", false), "+a-b-c"),
             (page("", true), page("c", false), "-c"),
         ] {
-            let chunk = Chunk::compare(source, standby);
+            let chunk = Chunk::compare(source, standby, false);
             assert_eq!((show(chunk.writes), chunk.end), (writes.to_owned(), Some("c".into())));
         }
     }

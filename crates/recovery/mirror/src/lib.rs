@@ -11,6 +11,7 @@
 mod config;
 mod copy;
 mod error;
+mod leases;
 mod link;
 mod plan;
 mod promote;

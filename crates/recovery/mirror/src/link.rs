@@ -22,6 +22,10 @@ pub(crate) struct Link {
     /// The source's changes up to this time have been applied.
     pub position: u64,
     pub phase: Phase,
+    /// Whether keys keep their leases, create revisions and etcd versions.
+    pub with_attributes: bool,
+    /// Whether they will from the next copy on.
+    allows_attributes: bool,
     /// The rows to import in this step.
     pending: Writes,
     leased: Leased,
@@ -47,17 +51,34 @@ struct Leased {
 
 impl Link {
     /// Creates a link that continues at the target's checkpoint.
-    pub fn new(source: MapKeyspace, target: Target, importer: Importer) -> Link {
+    pub fn new(
+        source: MapKeyspace,
+        target: Target,
+        importer: Importer,
+        allows_attributes: bool,
+    ) -> Link {
+        let with_attributes = allows_attributes && target.checkpoint.has_attributes;
         let position = target.checkpoint.source_time;
         let (phase, pending, leased) =
             (Phase::Settling(position), Writes::default(), Leased::default());
-        Link { source, target, importer, position, phase, pending, leased }
+        Link {
+            source,
+            target,
+            importer,
+            position,
+            phase,
+            with_attributes,
+            allows_attributes,
+            pending,
+            leased,
+        }
     }
 
     /// Starts a copy, and follows the changes after the source's cut at `time`.
     pub fn start_copy(&mut self, mirror: &Mirror<'_>, time: u64, message: &str) {
         mirror.emit(EventKind::Copying, Some(&self.source.name), message);
         (self.position, self.leased) = (time, Leased::default());
+        self.with_attributes = self.allows_attributes;
         self.phase = Phase::Copying { after: Bytes::new(), keys: 0, reported: Instant::now() };
     }
 
@@ -92,13 +113,13 @@ impl Link {
         let mut leased = BTreeSet::new();
         for WatchEvent { row, deleted, .. } in events {
             let Some(row) = row else { continue };
-            if row.lease_id != 0 {
+            if row.lease_id != 0 && !self.with_attributes {
                 leased.insert(row.key.clone());
             }
             if deleted {
                 self.pending.delete(row.key);
             } else {
-                self.pending.put(row);
+                self.pending.put(row, self.with_attributes);
             }
         }
         self.count_leased(leased);

@@ -131,7 +131,17 @@ pub(crate) fn check_named(mirror: &Mirror<'_>, exists: impl Fn(&str) -> bool) ->
 /// it gets the source's until it has a source.
 pub(crate) fn define_options(mirror: &Mirror<'_>, target: Option<&Target>) -> DefineOptions {
     let keep_settings = target.is_some_and(|it| it.keyspace.id != 0 || it.has_source());
-    DefineOptions { ignore_placement: mirror.ignore_placement, keep_settings, dry_run: false }
+    DefineOptions {
+        ignore_placement: mirror.ignore_placement,
+        keep_settings,
+        dry_run: false,
+        mode: KeyspaceMode::Standby,
+    }
+}
+
+/// Returns whether a keyspace is excluded only until a restore ends.
+pub(crate) fn is_restoring(source: &MapKeyspace) -> bool {
+    source.mode() == KeyspaceMode::Restoring && !source.is_crdt()
 }
 
 /// Returns why a keyspace cannot be a source.

@@ -9,9 +9,9 @@ use quorate_client::keyspace::STANDBY_HOLD;
 use quorate_transfer::Cluster;
 
 use crate::error::{Error, Result};
-use crate::rewind;
 use crate::site::{Site, Target, demote, enter, names};
 use crate::status::{obstacle, select};
+use crate::{leases, rewind};
 
 /// A keyspace that has been promoted, by this command or an earlier one.
 #[derive(Debug)]
@@ -23,6 +23,8 @@ pub struct Promotion {
     /// The number of keys that this command returned to that state; `None` if the keyspace had
     /// already been promoted.
     pub reverted_keys: Option<u64>,
+    /// The number of keys that it deleted, because their leases remained in the source.
+    pub deleted_leased_keys: u64,
 }
 
 /// Promotes the named keyspaces, or else all standbys, in one step.
@@ -37,7 +39,7 @@ pub async fn promote(
 ) -> Result<Vec<Promotion>> {
     let site = Site::open(standby).await.map_err(Error::of_standby)?;
     let survey = site.survey().await.map_err(Error::of_standby)?;
-    let mut targets = select(&survey, keyspaces, |it| it.is_passive() || is_unfinished(it))?;
+    let mut targets = select(&survey, keyspaces, |it| is_unfinished(it, KeyspaceMode::Active))?;
     if targets.is_empty() {
         targets = select(&survey, keyspaces, Target::was_promoted)?;
     }
@@ -58,13 +60,13 @@ pub async fn promote(
             return Err(inconsistent(name, obstacle));
         }
     }
-    activate(&site, targets, accept_inconsistent).await
+    activate(&site, targets, KeyspaceMode::Active, accept_inconsistent).await
 }
 
-/// Returns whether a promotion was interrupted after the keyspace became active.
-fn is_unfinished(target: &Target) -> bool {
-    let is_active = target.keyspace.mode() == KeyspaceMode::Active;
-    is_active && target.was_promoted() && target.has_standby_hold()
+/// Returns whether any step of a promotion to `mode` remains.
+fn is_unfinished(target: &Target, mode: KeyspaceMode) -> bool {
+    target.is_passive()
+        || target.keyspace.mode() == mode && target.was_promoted() && target.has_standby_hold()
 }
 
 fn inconsistent(keyspace: &str, obstacle: &str) -> Error {
@@ -75,10 +77,11 @@ fn inconsistent(keyspace: &str, obstacle: &str) -> Error {
     ))
 }
 
-/// Performs the steps of a promotion that `targets` still need.
+/// Performs the steps of a promotion to `mode` that `targets` still need.
 pub(crate) async fn activate(
     site: &Site,
     targets: Vec<Target>,
+    mode: KeyspaceMode,
     accept_inconsistent: bool,
 ) -> Result<Vec<Promotion>> {
     let (mut targets, promoted): (Vec<_>, Vec<_>) =
@@ -87,26 +90,31 @@ pub(crate) async fn activate(
     targets.extend(promoted);
 
     // Setting the mode again waits for the shards that an interrupted promotion did not wait for.
-    let pending = targets.iter_mut().filter(|it| it.is_passive() || is_unfinished(it));
+    let pending = targets.iter_mut().filter(|it| is_unfinished(it, mode));
     let pending = Vec::from_iter(pending.map(|target| &mut target.keyspace));
     let held = names(pending.iter().map(|keyspace| &**keyspace));
-    site.set_mode(pending, enter(KeyspaceMode::Active)).await.map_err(Error::of_standby)?;
+    site.set_mode(pending, enter(mode)).await.map_err(Error::of_standby)?;
     site.release(STANDBY_HOLD, held).await.map_err(Error::of_standby)?;
 
-    let promotions = targets.into_iter().map(|target| Promotion {
-        time: target.has_copy().then_some(target.checkpoint.source_time),
-        keyspace: target.keyspace.name,
-        reverted_keys: reverted.next(),
+    let promotions = targets.into_iter().map(|target| {
+        let counts = reverted.next();
+        Promotion {
+            time: target.has_copy().then_some(target.checkpoint.source_time),
+            keyspace: target.keyspace.name,
+            reverted_keys: counts.map(|it| it.0),
+            deleted_leased_keys: counts.map_or(0, |it| it.1),
+        }
     });
     Ok(promotions.collect())
 }
 
-/// Fences the mirror and undoes its last window. Returns the number of keys of each keyspace.
+/// Fences the mirror and undoes its last window. Returns the numbers of reverted keys and of
+/// deleted keys with a lease, for each keyspace.
 async fn revert(
     site: &Site,
     targets: &mut [Target],
     accept_inconsistent: bool,
-) -> Result<Vec<u64>> {
+) -> Result<Vec<(u64, u64)>> {
     let failed = Error::of_standby;
     // Any `min_revision` makes the request wait for a rebuild that a killed mirror has started.
     let request = SetModeRequest { min_revision: 1, ..enter(KeyspaceMode::Promoting) };
@@ -121,12 +129,16 @@ async fn revert(
     }
     let mut counts = Vec::new();
     for (target, rows) in targets.iter_mut().zip(undo) {
-        counts.push(rows.as_ref().map_or(0, |rows| rows.len() as u64));
+        let (reverted, mut leased) = (rows.as_ref().map_or(0, |rows| rows.len() as u64), 0);
         let mut importer = site.importer(target);
         match rows {
             Some(rows) => rewind::apply(site, target, &mut importer, rows).await.map_err(failed)?,
             None => target.checkpoint.source_time = 0,
         }
+        if target.has_source() && !target.checkpoint.has_leases {
+            leased = leases::end_all(site, target, &mut importer).await.map_err(failed)?;
+        }
+        counts.push((reverted, leased));
     }
     site.record(&mut *targets).await.map_err(failed)?;
     // Needed only if a switchover or a mirror's first start was interrupted.

@@ -37,13 +37,6 @@ async fn read_checkpoint(site: &Site, target: &Target) -> Result<Writes> {
         changed.extend(rows.map(|row| Bytes::copy_from_slice(&row.key)));
     }
     let mut writes = Writes::default();
-    if target.checkpoint.has_leased_keys {
-        let mut scan = reader.scan(0).keys_only();
-        while let Some(rows) = scan.next().await? {
-            let leased = rows.iter().filter(|row| row.lease_id != 0);
-            leased.for_each(|row| writes.delete(Bytes::copy_from_slice(&row.key)));
-        }
-    }
     // The previous value in an event would lack the key's deadline.
     let client = &site.cluster.client().keyspace(&target.keyspace.name);
     for keys in Vec::from_iter(changed).chunks(KEYS_PER_READ) {
@@ -54,13 +47,18 @@ async fn read_checkpoint(site: &Site, target: &Target) -> Result<Writes> {
         for (key, state) in keys.iter().cloned().zip(states) {
             match state.found {
                 false => writes.delete(key),
-                true => writes.put(ScanRow {
-                    key,
-                    value: state.value,
-                    expires_at_ms: state.expires_at_ms,
-                    lease_id: state.lease_id,
-                    ..ScanRow::default()
-                }),
+                true => writes.put(
+                    ScanRow {
+                        key,
+                        value: state.value,
+                        expires_at_ms: state.expires_at_ms,
+                        lease_id: state.lease_id,
+                        create_revision: state.create_revision,
+                        overwrites: state.overwrites,
+                        ..ScanRow::default()
+                    },
+                    site.imports_attributes,
+                ),
             }
         }
     }
@@ -79,7 +77,6 @@ pub(crate) async fn apply(
         importer.flush().await?;
         target.checkpoint.standby_time = site.reader([&target.keyspace]).cut(false).await?.time;
     }
-    target.checkpoint.has_leased_keys = false;
     Ok(())
 }
 

@@ -10,8 +10,8 @@ use quorate_transfer::Error::Unavailable;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::config::{EventKind, Mirror, Replace};
-use crate::error::{Error, Result, is_gone, with_source_flags};
-use crate::plan::{Pair, Sites, Verdict, needed_consent};
+use crate::error::{Error, Result, is_fenced, is_gone, with_source_flags};
+use crate::plan::{Pair, Sites, Verdict, is_restoring, needed_consent};
 use crate::session::{Session, Step};
 use crate::site::{TEN_YEARS, Target, age};
 
@@ -51,6 +51,8 @@ pub async fn run(mirror: &Mirror<'_>, replace: &Replace) -> Result<Infallible> {
                 mirror.emit(EventKind::Waiting, None, &format!("starting again: {error}"));
                 sleep(IDLE_INTERVAL).await;
             }
+            // The source has begun to restore a keyspace since it was listed.
+            Err(Error::Source(error)) if is_fenced(&error) => sleep(IDLE_INTERVAL).await,
             result => return result,
         }
     }
@@ -67,6 +69,9 @@ async fn follow(mirror: &Mirror<'_>, replace: &Replace) -> Result<Infallible> {
         let step = Box::pin(async {
             let step = session.step().await?;
             let has_grown = discover(mirror, &mut session, &mut omitted).await?;
+            if !has_grown && session.has_nothing_left() {
+                return Err(Error::Refused("no keyspace is left to mirror".into()));
+            }
             Ok(if has_grown { Step::Behind } else { step })
         });
         if let Step::Current { has_changed } = monitored(mirror, &owned, step).await? {
@@ -98,8 +103,11 @@ async fn start<'a>(
         _ => "--replace".to_owned(),
     };
     let hint = format!("{direction}. To discard the data at {standby}, pass {flag}");
-    let can_omit = mirror.keyspaces.is_empty() && !accepted.is_empty();
-    let is_fatal = |pair: &&Pair| !(can_omit && (is_established || pair.is_excluded()));
+    let can_omit = mirror.keyspaces.is_empty()
+        && (!accepted.is_empty() || rejected.iter().any(|pair| is_restoring(&pair.source)));
+    let is_fatal = |pair: &&Pair| {
+        !(is_restoring(&pair.source) || can_omit && (is_established || pair.is_excluded()))
+    };
     let problems = Vec::from_iter(rejected.iter().filter(is_fatal).filter_map(|pair| {
         Some(format!("cannot mirror {}: {}", pair.source.name, pair.problem()?))
     }));
@@ -112,8 +120,8 @@ async fn start<'a>(
         };
         return Err(Error::Refused(problems.join("; ") + hint));
     }
-    let message = "not mirrored: users and roles (kvctl auth export), leases, locks, keys with a \
-                   lease, and later changes of keyspace settings";
+    let message = "not mirrored: users and roles (kvctl auth export). Only a switchover carries over \
+                   leases, locks and later changes of keyspace settings";
     mirror.emit(EventKind::Omitted, None, message);
     rejected.iter().for_each(|pair| omitted.add(mirror, pair, &hint));
     for pair in accepted.iter().filter(|pair| pair.is_occupied()) {
@@ -174,21 +182,24 @@ async fn discover(
         return Ok(false);
     }
     match session.attach(pairs).await {
-        Err(Error::Source(error)) if is_gone(&error) => Ok(false),
+        Err(Error::Source(error)) if is_gone(&error) || is_fenced(&error) => Ok(false),
         result => result.map(|()| true),
     }
 }
 
-/// The source keyspaces that are not mirrored, by id: why, and when that was last checked.
+/// The source keyspaces that are not mirrored, by id: why, and when and in which mode epoch that
+/// was last checked.
 #[derive(Default)]
-struct Omitted(BTreeMap<u32, (String, Instant)>);
+struct Omitted(BTreeMap<u32, (String, Instant, u64)>);
 
 impl Omitted {
     /// Records a keyspace's problem, and reports it if it is new.
     fn add(&mut self, mirror: &Mirror<'_>, pair: &Pair, replace_hint: &str) {
         let Some(problem) = pair.problem() else { return };
-        let known = self.0.insert(pair.source.id, (problem.clone(), Instant::now()));
-        if known.is_none_or(|(known, _)| known != problem) {
+        let known = self
+            .0
+            .insert(pair.source.id, (problem.clone(), Instant::now(), pair.source.mode_epoch));
+        if known.is_none_or(|(known, ..)| known != problem) {
             let hint = if pair.is_occupied() { replace_hint } else { "" };
             let message = format!("not mirrored: {problem}{hint}");
             mirror.emit(EventKind::Omitted, Some(&pair.source.name), &message);
@@ -196,7 +207,9 @@ impl Omitted {
     }
 
     fn is_due(&self, source: &MapKeyspace) -> bool {
-        self.0.get(&source.id).is_none_or(|(_, checked)| checked.elapsed() >= RECHECK_INTERVAL)
+        self.0.get(&source.id).is_none_or(|(_, checked, epoch)| {
+            *epoch != source.mode_epoch || checked.elapsed() >= RECHECK_INTERVAL
+        })
     }
 }
 

@@ -18,7 +18,7 @@ use crate::config::{EventKind, Mirror};
 use crate::copy::{Chunk, Page};
 use crate::error::{Error, Result, is_fenced, is_gone, is_history_lost};
 use crate::link::{Link, Phase};
-use crate::plan::{Sites, exclusion};
+use crate::plan::{Sites, exclusion, is_restoring};
 use crate::site::{Survey, names};
 use crate::slice::Slicer;
 
@@ -126,7 +126,10 @@ impl<'a> Session<'a> {
                 Page::read(&self.sites.standby.cluster, &link.target.keyspace.name, after),
             );
             let standby = standby.map_err(Error::of_standby)?;
-            return Ok(Some((index, Chunk::compare(source.map_err(Error::of_source)?, standby))));
+            return Ok(Some((
+                index,
+                Chunk::compare(source.map_err(Error::of_source)?, standby, link.with_attributes),
+            )));
         }
         Ok(None)
     }
@@ -135,7 +138,7 @@ impl<'a> Session<'a> {
     /// whether it removed any.
     async fn follow_definitions(&mut self) -> Result<bool> {
         self.listed = self.sites.source.cluster.keyspaces().await.map_err(Error::of_source)?;
-        let mut ended = Vec::new();
+        let (mut ended, mut has_completed) = (Vec::new(), false);
         for link in &mut self.links {
             let mut listed = self.listed.iter().filter_map(|it| Some((it, it.keyspace.as_ref()?)));
             let Some((status, source)) = listed.find(|(_, it)| it.id == link.source.id) else {
@@ -144,6 +147,13 @@ impl<'a> Session<'a> {
             };
             if let Some(reason) = exclusion(source) {
                 ended.push((link.source.name.clone(), reason));
+                // Only an empty keyspace is restored, so an empty first copy is complete.
+                if is_restoring(source) && !link.target.has_copy() {
+                    let is_empty = self.sites.standby.is_empty(&link.target.keyspace.name).await;
+                    if is_empty.map_err(Error::of_standby)? {
+                        (link.phase, has_completed) = (Phase::Settling(link.position), true);
+                    }
+                }
             } else if source.partitions != link.source.partitions {
                 self.sites.define(self.mirror, status, Some(&link.target)).await?;
                 link.source.partitions.clone_from(&source.partitions);
@@ -152,15 +162,24 @@ impl<'a> Session<'a> {
         if !ended.is_empty() {
             self.check_ownership().await?;
         }
+        if has_completed {
+            self.checkpoint(true).await.map_err(Error::of_standby)?;
+        }
         for (name, reason) in &ended {
             self.links.retain(|link| link.source.name != *name);
             let message = format!("no longer mirrored: {reason}; the standby keeps its copy");
-            if self.links.is_empty() || self.is_switchover {
+            if self.has_nothing_left() || self.is_switchover {
                 return Err(Error::Refused(format!("keyspace {name} is {message}")));
             }
             self.mirror.emit(EventKind::Omitted, Some(name), &message);
         }
         Ok(!ended.is_empty())
+    }
+
+    /// Returns whether no keyspace is mirrored, or will be after its restore.
+    pub fn has_nothing_left(&self) -> bool {
+        let mut listed = self.listed.iter().flat_map(|status| &status.keyspace);
+        self.links.is_empty() && !listed.any(|it| self.mirror.selects(&it.name) && is_restoring(it))
     }
 
     /// Surveys the standby, and fails if this process has been fenced.
@@ -222,7 +241,8 @@ impl<'a> Session<'a> {
             if is_consistent {
                 checkpoint.source_time = link.position;
                 checkpoint.standby_time = time.unwrap_or(checkpoint.standby_time);
-                checkpoint.has_leased_keys = false;
+                checkpoint.has_attributes = link.with_attributes;
+                checkpoint.has_leased_keys = link.with_attributes;
             }
         }
         standby.record(self.links.iter_mut().map(|link| &mut link.target)).await?;

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use quorate_client::IMPORT_ATTRIBUTES_LEVEL;
 use quorate_client::api::{
     HoldRequest, KeyspaceMode, MapKeyspace, MirrorCheckpoint, ReadLevel, RecordMirrorRequest,
     SetModeRequest,
@@ -19,6 +20,8 @@ pub(crate) const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600)
 pub(crate) struct Site {
     pub cluster: Cluster,
     pub history: Bytes,
+    /// Whether it has the cluster version for leases, create revisions and etcd versions.
+    pub imports_attributes: bool,
 }
 
 /// A keyspace that is, was or may become a standby.
@@ -89,8 +92,9 @@ impl Survey {
 
 impl Site {
     pub async fn open(cluster: &Cluster) -> Result<Site> {
-        let history = cluster.retry(|| cluster.client().map()).await?.history;
-        Ok(Site { cluster: cluster.clone(), history })
+        let map = cluster.retry(|| cluster.client().map()).await?;
+        let imports_attributes = map.cluster_version >= IMPORT_ATTRIBUTES_LEVEL;
+        Ok(Site { cluster: cluster.clone(), history: map.history, imports_attributes })
     }
 
     pub fn reader<'a>(&self, keyspaces: impl IntoIterator<Item = &'a MapKeyspace>) -> Source {

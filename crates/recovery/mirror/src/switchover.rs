@@ -1,23 +1,28 @@
 //! Exchanges the roles of source and standby without losing a write.
 //!
-//! 1. Catch up, make the source read-only, and apply the last changes.
+//! 1. Catch up, make the source read-only, and copy its last changes, settings and leases.
 //! 2. Store the source's mode epoch in the checkpoint, as `final_epoch`.
 //! 3. Make the source a standby if it still has that epoch. This commits the switchover: the
 //!    source's `standby_epoch` now proves that the checkpoint has all of its writes.
-//! 4. Give the old source the reverse checkpoint, and promote the standby.
-//! 5. Remove the old source's leased keys and raise its revisions, which can take long. If this is
-//!    interrupted, its next mirror or promotion does it.
+//! 4. Give the old source the reverse checkpoint. Copy the leases again, now that it renews none,
+//!    and promote the standby.
+//! 5. Raise the old source's revisions, which can take long. If this is interrupted, its next
+//!    mirror or promotion does it.
+//!
+//! The source gets the standby hold before step 1 makes it read-only. One that the operator made
+//! read-only gets it only after step 4, which tells a repeated or aborted switchover its mode.
 
+use std::slice;
 use std::time::{Duration, Instant};
 
-use quorate_client::api::{KeyspaceMode, MirrorCheckpoint};
+use quorate_client::api::{KeyspaceMode, MapKeyspace, MirrorCheckpoint};
 use quorate_client::keyspace::STANDBY_HOLD;
 
 use crate::config::{EventKind, Mirror};
 use crate::error::{Error, Result, is_fenced};
+use crate::leases;
 use crate::plan::{Pair, Sites, Verdict, check_named};
 use crate::promote::{Promotion, activate};
-use crate::rewind;
 use crate::session::{Session, Step};
 use crate::site::{Site, Target, demote, enter, names};
 
@@ -141,27 +146,58 @@ impl<'a> Switchover<'a> {
     async fn hand_over(&mut self, sites: &Sites, pairs: Vec<Pair>) -> Result<()> {
         let Sites { source, standby } = sites;
         let mut keyspaces = Vec::from_iter(pairs.iter().map(|pair| pair.source.clone()));
-        let is_resumed = keyspaces.iter().any(|it| it.mode() == KeyspaceMode::ReadOnly);
+        let (mut writable, mut is_resumed) = (Vec::new(), false);
+        for keyspace in &keyspaces {
+            let has_hold = keyspace.holds.iter().any(|hold| hold.name == STANDBY_HOLD);
+            if keyspace.mode() == KeyspaceMode::ReadOnly {
+                if !has_hold {
+                    self.note(keyspace, "it is read-only, and stays so");
+                    continue;
+                }
+                self.note(
+                    keyspace,
+                    "an interrupted switchover left it read-only; it becomes active",
+                );
+                is_resumed = true;
+            }
+            writable.push(keyspace.name.clone());
+        }
         self.stage = if is_resumed { Stage::ReadOnly } else { Stage::Checking };
         // Tests the rights, and that every shard responds, before the mirror is fenced.
         let active = keyspaces.iter_mut().filter(|it| it.mode() == KeyspaceMode::Active);
         source.set_mode(active, enter(KeyspaceMode::Active)).await.map_err(Error::of_source)?;
 
         self.stage = if is_resumed { Stage::ReadOnly } else { Stage::CatchingUp };
+        for pair in pairs.iter().filter(|pair| pair.target.is_some()) {
+            self.copy_settings(standby, &pair.source).await?;
+        }
         let mut session = Session::new(self.mirror, sites.clone(), true);
         session.attach(pairs).await?;
+        for link in session.links.iter_mut().filter(|link| link.with_attributes) {
+            // They remain from its time as the source, or from an aborted switchover.
+            link.importer.clear_leases(false).await.map_err(Error::of_standby)?;
+        }
         catch_up(&mut session).await?;
 
         // The reverse mirror needs the history of both sides from the last checkpoint on.
         self.stage = Stage::ReadOnly;
         let targets = names(session.links.iter().map(|link| &link.target.keyspace));
         standby.hold(&self.reverse_hold(source), targets, 0).await.map_err(Error::of_standby)?;
-        source.hold(STANDBY_HOLD, names(&keyspaces), 0).await.map_err(Error::of_source)?;
+        source.hold(STANDBY_HOLD, writable, 0).await.map_err(Error::of_source)?;
         let read_only = enter(KeyspaceMode::ReadOnly);
         source.set_mode(&mut keyspaces, read_only).await.map_err(Error::of_source)?;
         while session.step().await? == Step::Behind {}
 
+        for now in session.listed.iter().flat_map(|status| &status.keyspace) {
+            if keyspaces.iter().any(|it| it.id == now.id && it.settings != now.settings) {
+                self.copy_settings(standby, now).await?;
+            }
+        }
         for link in &mut session.links {
+            if link.with_attributes {
+                leases::copy(source, &link.source, &mut link.importer).await?;
+                link.target.checkpoint.has_leases = true;
+            }
             let stopped = keyspaces.iter().find(|keyspace| keyspace.id == link.source.id);
             link.target.checkpoint.final_epoch = stopped.map_or(0, |it| it.mode_epoch);
         }
@@ -178,7 +214,7 @@ impl<'a> Switchover<'a> {
         let sources = source.survey().await.map_err(Error::of_source)?;
         let standbys = standby.survey().await.map_err(Error::of_standby)?;
         let selected = sources.targets.into_iter().filter(|old| mirror.selects(&old.keyspace.name));
-        let (mut old, new): (Vec<_>, Vec<_>) = selected
+        let (mut old, mut new): (Vec<_>, Vec<_>) = selected
             .filter_map(|old| {
                 let new = standbys.find(mirror.standby_name(&old.keyspace.name))?;
                 is_committed(source, &old, new).then(|| (old, new.clone()))
@@ -204,23 +240,92 @@ impl<'a> Switchover<'a> {
                 source_revision: cut.max_revision.max(new.keyspace.min_revision),
                 switchover_time: sources.now,
                 has_leased_keys: true,
+                has_leases: true,
+                has_attributes: new.checkpoint.has_attributes,
                 ..MirrorCheckpoint::default()
             };
             old
         });
         source.record(reversed).await.map_err(Error::of_source)?;
-        let promotions = activate(standby, new, false).await?;
+        for (old, new) in old.iter().zip(&mut new) {
+            self.copy_final_leases(sites, &old.keyspace, new).await?;
+        }
+        let mut promotions = Vec::new();
+        for (has_hold, mode) in [(true, KeyspaceMode::Active), (false, KeyspaceMode::ReadOnly)] {
+            let pairs = old.iter().zip(&new).filter(|(old, _)| old.has_standby_hold() == has_hold);
+            let targets = pairs.map(|(_, new)| new.clone()).collect();
+            promotions.extend(activate(standby, targets, mode, false).await?);
+        }
 
         self.stage = Stage::Promoted;
+        for Target { keyspace, checkpoint } in old.iter().filter(|old| !old.has_standby_hold()) {
+            let hold = source.hold(STANDBY_HOLD, names([keyspace]), checkpoint.standby_time);
+            hold.await.map_err(Error::of_source)?;
+        }
         let held = names(old.iter().map(|old| &old.keyspace));
         let hold = standby.hold_name(mirror.new_name());
         source.release(&hold, held).await.map_err(Error::of_source)?;
-        old.retain(|old| old.checkpoint.has_leased_keys);
+        old.retain(|old| old.checkpoint.switchover_time != 0);
+        for old in old.iter().filter(|old| !old.checkpoint.has_attributes) {
+            self.report_left_behind(source, &old.keyspace).await?;
+        }
         match clean_up(source, &mut old).await {
             // If it was fenced, the reverse mirror has taken over that work.
             Err(error) if !is_fenced(&error) => Err(Error::of_source(error)),
             _ => Ok(promotions),
         }
+    }
+
+    async fn copy_settings(&self, standby: &Site, source: &MapKeyspace) -> Result<()> {
+        let notes =
+            standby.cluster.copy_settings(self.mirror.standby_name(&source.name), source).await;
+        notes.map_err(Error::of_standby)?.iter().for_each(|note| self.note(source, note));
+        Ok(())
+    }
+
+    /// Gives the leases deadlines that are not before any that the old source has promised.
+    async fn copy_final_leases(
+        &self,
+        sites: &Sites,
+        old: &MapKeyspace,
+        new: &mut Target,
+    ) -> Result<()> {
+        let Sites { source, standby } = sites;
+        let is_due = new.keyspace.mode() == KeyspaceMode::Standby && new.checkpoint.has_attributes;
+        if !is_due || !leases::exist(source, old).await? {
+            return Ok(());
+        }
+        let taken = standby.take_over(slice::from_mut(new), enter(KeyspaceMode::Standby)).await;
+        taken.map_err(Error::of_standby)?;
+        for user in leases::copy(source, old, &mut standby.importer(new)).await? {
+            let message =
+                format!("the standby has no user {user}, whose leases only an admin can renew");
+            self.note(old, &message);
+        }
+        new.checkpoint.has_leases = true;
+        standby.record([new]).await.map_err(Error::of_standby)
+    }
+
+    /// Names what a switchover without attributes has not carried over.
+    async fn report_left_behind(&self, source: &Site, old: &MapKeyspace) -> Result<()> {
+        let message = "leases, create revisions and etcd versions were not carried over, which \
+                       needs cluster version 6 on both sides and a keyspace that can have leases";
+        self.note(old, message);
+        let keys = leases::leased_keys(source, old).await.map_err(Error::of_source)?;
+        if let Some(key) = keys.first() {
+            let message = format!(
+                "keys with a lease stay in the old source: {}, such as \"{}\". A mirror to it \
+                 deletes them, so save them first with `kvctl dump --include-leased`",
+                keys.len(),
+                key.escape_ascii()
+            );
+            self.note(old, &message);
+        }
+        Ok(())
+    }
+
+    fn note(&self, source: &MapKeyspace, message: &str) {
+        self.mirror.emit(EventKind::Omitted, Some(&source.name), message);
     }
 
     /// Makes the source writable after a switchover that was interrupted before it committed, even
@@ -234,8 +339,9 @@ impl<'a> Switchover<'a> {
         let survey = source.survey().await.map_err(Error::of_source)?;
         check_named(mirror, |name| survey.find(name).is_some())?;
         let selected = survey.targets.into_iter().filter(|it| mirror.selects(&it.keyspace.name));
-        let (passive, stopped): (Vec<_>, Vec<_>) =
-            selected.filter(Target::has_standby_hold).partition(Target::is_passive);
+        let (passive, stopped): (Vec<_>, Vec<_>) = selected
+            .filter(|it| it.has_standby_hold() || it.is_passive())
+            .partition(Target::is_passive);
         if let Some(old) = passive.first().filter(|_| stopped.is_empty()) {
             return Err(Error::Refused(format!(
                 "the source's keyspace {} is already a standby; repeat the command without \
@@ -308,10 +414,6 @@ async fn clean_up(site: &Site, targets: &mut [Target]) -> quorate_transfer::Resu
     site.take_over(targets, enter(KeyspaceMode::Standby)).await?;
     site.raise_revisions(&mut *targets, KeyspaceMode::Standby).await?;
     for target in &mut *targets {
-        if let Some(rows) = rewind::undo_rows(site, target).await? {
-            let mut importer = site.importer(target);
-            rewind::apply(site, target, &mut importer, rows).await?;
-        }
         target.checkpoint.switchover_time = 0;
     }
     site.record(targets).await

@@ -5,10 +5,11 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
+use quorate_client::AdminRequest;
 use quorate_client::api::{KeyspaceStatus, MapKeyspace, MapShard, Reason};
 
-use self::plan::plan;
 pub use self::plan::{DefineOptions, reduced_shard_count};
+use self::plan::{plan, plan_settings};
 use crate::cluster::{Backoff, Cluster, find};
 use crate::error::{Result, stalled};
 
@@ -24,6 +25,20 @@ pub struct Defined {
 }
 
 impl Cluster {
+    /// Gives the keyspace `name` all settings of `source` except its placement. Returns sentences
+    /// that name the changes and the remaining differences.
+    ///
+    /// # Errors
+    /// See [`Cluster::retry`].
+    pub async fn copy_settings(&self, name: &str, source: &MapKeyspace) -> Result<Vec<String>> {
+        let (request, notes) = plan_settings(&self.keyspace(name).await?, source);
+        if !request.fields.is_empty() {
+            self.retry(|| self.client().admin(AdminRequest::AlterKeyspace(request.clone())))
+                .await?;
+        }
+        Ok(notes)
+    }
+
     /// Creates the keyspace `name` with the definition and shard layout of `source`, or gives an
     /// existing one its settings and listed values. The placement is reduced to what the nodes can
     /// satisfy. An existing keyspace keeps its mode, its shards and any placement of its own.

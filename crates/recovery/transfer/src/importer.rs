@@ -17,7 +17,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use indexmap::IndexMap;
 use quorate_client::api::{
-    CrdtRow, ImportRequest, ImportResponse, ImportRow, KeyspaceVersion, Reason, WatchEvent,
+    CrdtRow, ImportRequest, ImportResponse, ImportRow, KeyspaceVersion, LeaseRow, Reason,
+    WatchEvent,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
@@ -142,12 +143,36 @@ impl Importer {
     pub async fn clear(&mut self) -> Result<()> {
         self.batch = Batch::default();
         self.leases.reset();
-        self.end_round().await?;
-        let request = ImportRequest { clear: true, ..self.request() };
+        self.run_alone(ImportRequest { clear: true, ..Default::default() }).await.map(drop)
+    }
+
+    /// Deletes all leases and, `with_keys`, the keys that have one. Returns the number of those.
+    pub async fn clear_leases(&mut self, with_keys: bool) -> Result<u64> {
+        let request = ImportRequest {
+            clear_leases: true,
+            clear_leased_keys: with_keys,
+            ..Default::default()
+        };
+        Ok(self.run_alone(request).await?.deleted_keys)
+    }
+
+    /// Creates or replaces a page of leases. Returns the owners that the cluster does not know.
+    pub async fn write_leases(&mut self, leases: Vec<LeaseRow>) -> Result<Vec<String>> {
+        Ok(self.run_alone(ImportRequest { leases, ..Default::default() }).await?.unknown_owners)
+    }
+
+    /// Repeats a request, in a round of its own, until nothing remains.
+    async fn run_alone(&mut self, request: ImportRequest) -> Result<ImportResponse> {
+        self.flush().await?;
+        let ImportRequest { keyspace, round, .. } = self.request();
+        let (request, mut deleted_keys) = (ImportRequest { keyspace, round, ..request }, 0);
         loop {
             let response = (self.transport)(request.clone()).await;
-            if !response.inspect_err(|error| self.health = Err(error.clone()))?.more {
-                return self.end_round().await;
+            let response = response.inspect_err(|error| self.health = Err(error.clone()))?;
+            deleted_keys += response.deleted_keys;
+            if !response.more {
+                self.end_round().await?;
+                return Ok(ImportResponse { deleted_keys, ..response });
             }
         }
     }

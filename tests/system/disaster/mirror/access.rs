@@ -9,7 +9,7 @@ use quorate_tests::{ClusterOptions, Exit, WatchedProcess};
 
 use super::{accepts, assert_has, caught_up, fenced, from};
 use crate::disaster::support::{assert_same, command, fill, kvctl_fails};
-use crate::security::{anonymous, start_with, token};
+use crate::security::{anonymous, client_of, owns, start_with, token};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_side_gets_only_its_own_credentials() {
@@ -49,8 +49,16 @@ async fn each_side_gets_only_its_own_credentials() {
     assert!(accepts(&source.client(), "later").await);
     caught_up(&source, &standby, "default").await;
 
+    for (cluster, user) in [(&source, "ann"), (&standby, "ann"), (&standby, "bob")] {
+        cluster.add_user(user, owns(user)).await;
+    }
+    let lease = client_of(&source, "ann").grant_lease(hour).await.unwrap().id;
     let mut switchover = as_writer(with("switchover", &source.admin().unwrap()));
     assert_eq!(switchover.wait_exit(), Exit::Code(0));
     fenced(mirror);
+    for (user, renewed) in [("ann", 1), ("bob", 0)] {
+        let response = client_of(&standby, user).renew_leases([lease]).await.unwrap();
+        assert_eq!(response.renewed.len(), renewed, "{user}");
+    }
     assert_same(&source.client(), &standby.client()).await;
 }

@@ -40,9 +40,9 @@ async fn a_round_trip_loses_no_write_and_repeats_no_revision() {
     let bank = Bank::open(&[&a, &b]);
     bank.advance();
     assert_has(&kvctl(&b, &from(&a, "switchover")), "switched queue over as of 20");
-    assert_has(&fenced(mirror), "keys with a lease: 1 so far, such as \"lock\"");
+    fenced(mirror);
     assert!(!accepts(&a.client(), "late").await);
-    assert!(!a.client().get("lock").await.unwrap().found);
+    assert!(b.client().release_lock("lock", first.1).await.unwrap());
     assert_has(&kvctl_fails(&b, &from(&a, "run --replace"), 5), "standby. Check the direction");
     assert_eq!(kvctl_json(&a, "mirror status")["promotable"], true);
     let second = counters(&b).await;
@@ -53,6 +53,7 @@ async fn a_round_trip_loses_no_write_and_repeats_no_revision() {
     assert_eq!(failback.wait_exit(), Exit::Code(0));
     let printed = failback.rest().join("\n");
     assert!(!printed.contains("copying"), "{printed}");
+    assert!(a.client().release_lock("lock", second.1).await.unwrap());
     let third = counters(&a).await;
     bank.advance();
     bank.close(&a.client()).await;

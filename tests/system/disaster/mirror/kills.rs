@@ -97,7 +97,8 @@ async fn a_killed_switchover_finishes_and_never_has_two_active_sides() {
         assert!(!notes.contains("copying"), "{at:?}: {notes}");
         assert!(new.put(format!("after{step}"), "").await.unwrap().revision > revision, "{at:?}");
         (written, outages) = (written + 2 + active, outages + 1 - active);
-        assert_eq!(contents(&new).await.len(), written, "{at:?}");
+        assert_eq!(contents(&new).await.len(), written + 1, "{at:?}");
+        assert_eq!(new.describe_lease(lease.id(), true).await.unwrap().keys, ["leased"], "{at:?}");
         assert_eq!(mode(&old).await, KeyspaceMode::Standby, "{at:?}");
         if at.is_none() {
             break;
@@ -142,7 +143,7 @@ async fn an_interrupted_switchover_can_go_back() {
     );
     let revision = standby.client().put("lost", "").await.unwrap().revision;
     standby.kill_all();
-    assert_eq!(kvctl_json(&source, "mirror promote")["reverted_keys"], 1);
-    assert_eq!(Vec::from_iter(contents(&old).await.into_keys()), ["key"]);
+    assert_eq!(kvctl_json(&source, "mirror promote")["reverted_keys"], 0);
+    assert_eq!(Vec::from_iter(contents(&old).await.into_keys()), ["key", "leased"]);
     assert!(old.put("new", "").await.unwrap().revision > revision);
 }

@@ -5,12 +5,13 @@ use std::time::Duration;
 use quorate_client::api::{KeyspaceMode, SetModeRequest};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::stepper::Stepper;
-use quorate_tests::{Exit, until_async};
+use quorate_tests::{Exit, WatchedProcess, until_async};
 
 use super::{
     accepts, assert_has, caught_up, consent, definition, fenced, follow, from, kill_in_window,
-    snapshot,
+    snapshot, stopped,
 };
+use crate::disaster::backups::location;
 use crate::disaster::support::{
     assert_same, command, contents, fill, kvctl, kvctl_fails, kvctl_json, spawn, two_clusters,
 };
@@ -51,9 +52,7 @@ async fn a_mirror_follows_keys_and_keyspaces_until_another_starts() {
     let lease = old.lease(Duration::from_secs(3600)).await.unwrap();
     old.put("key000001", "").lease(lease.id()).await.unwrap();
     caught_up(&source, &standby, "regions").await;
-    let mut expected = contents(&old).await;
-    expected.remove(b"key000001".as_slice());
-    assert_eq!(contents(&new).await, expected);
+    assert_same(&old, &new).await;
 
     old.drop_keyspace("regions").await.unwrap();
     mirror.line(&["regions", "the source has dropped it"]);
@@ -150,4 +149,30 @@ async fn a_standby_without_a_checkpoint_is_not_erased() {
     assert_eq!(mirror.wait_exit(), Exit::Code(5));
     kvctl(&standby, "mirror promote --accept-inconsistent");
     assert_eq!(contents(&client).await.len(), 20);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_waits_for_a_restore_of_its_source() {
+    let (source, standby) = two_clusters().await;
+    kvctl(&source, "put key value");
+    kvctl(&source, &format!("backup create {}", location(&source)));
+    kvctl(&source, "keyspace create copy --shards 1");
+
+    // The restore begins after the mirror has created its keyspace, and before it copies it.
+    let stepper = Stepper::new(&["SetMode"]);
+    stepper.stop_at(0);
+    let mut mirror =
+        WatchedProcess::spawn(&mut command(&stepper.proxy(&standby), &from(&source, "run copy")));
+    stopped(&stepper);
+    assert!(!accepts(&standby.client().keyspace("copy"), "stray").await);
+    let restore = format!("backup restore {} --as copy", location(&source));
+    let imports = Stepper::new(&["Import"]);
+    imports.kill_at(0, &mut command(&imports.proxy(&source), &restore)).unwrap();
+    stepper.release(true);
+    mirror.line(&["no longer mirrored: the source is restoring it"]);
+    assert_eq!(kvctl_json(&standby, "mirror status")["promotable"], true);
+
+    kvctl(&source, &restore);
+    caught_up(&source, &standby, "copy").await;
+    assert_eq!(kvctl(&standby, "-k copy get key"), "value");
 }

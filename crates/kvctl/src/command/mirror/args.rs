@@ -8,7 +8,7 @@ const RUN_NOTES: &str = "\
 --endpoints is the standby. The mirror keeps no state of its own, waits out outages of either side,
 and ends with exit code 5 when another mirror, a switchover or a promotion takes over.
 
-CRDT keyspaces, leases, keys with a lease, users and roles are not mirrored.";
+CRDT keyspaces, users and roles are not mirrored. Only a switchover carries leases over.";
 
 const SWITCHOVER_NOTES: &str = "\
 --endpoints is the standby. Writes fail briefly. The source then becomes a standby, which a mirror

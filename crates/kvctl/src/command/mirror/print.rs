@@ -89,7 +89,7 @@ pub fn promotion(
     promotion: &Promotion,
     is_switchover: bool,
 ) -> io::Result<()> {
-    let Promotion { keyspace, time, reverted_keys } = promotion;
+    let Promotion { keyspace, time, reverted_keys, deleted_leased_keys } = promotion;
     let as_of = time.map(describe::log_time);
     let (is_repeated, reverted_keys) = (reverted_keys.is_none(), reverted_keys.unwrap_or_default());
     let already = if is_repeated { "already " } else { "" };
@@ -108,7 +108,8 @@ pub fn promotion(
                 .with("consistent", time.is_some())
                 .with("reverted_keys", reverted_keys)
                 .with("already_done", is_repeated)
-                .with("source_stopped", is_switchover);
+                .with("source_stopped", is_switchover)
+                .with("deleted_leased_keys", *deleted_leased_keys);
             output.json(&object.into())
         }
         Format::Tsv | Format::Table => {

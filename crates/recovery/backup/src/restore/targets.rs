@@ -107,7 +107,12 @@ impl<'a> Targets<'a> {
             let (name, defined) = (target.name, self.define(target, false).await?);
             adapted.extend(defined.adaptations);
             if target.version.is_none() {
-                if defined.keyspace.mode() != KeyspaceMode::Active {
+                // Nothing is imported in the first epoch. An older cluster creates it active.
+                let (mode, epoch) = (defined.keyspace.mode(), defined.keyspace.mode_epoch);
+                if !matches!(
+                    (mode, epoch),
+                    (KeyspaceMode::Restoring, 1) | (KeyspaceMode::Active, _)
+                ) {
                     return Err(TransferError::Fenced { keyspace: name.to_owned() }.into());
                 }
                 self.list[index].version = Some(defined.keyspace.version());
@@ -134,7 +139,12 @@ impl<'a> Targets<'a> {
             ..Default::default()
         };
         let ignore_placement = self.ignore_placement;
-        let options = DefineOptions { ignore_placement, dry_run, ..Default::default() };
+        let options = DefineOptions {
+            ignore_placement,
+            dry_run,
+            keep_settings: false,
+            mode: KeyspaceMode::Restoring,
+        };
         Ok(self.cluster.ensure_keyspace(target.name, &source, options).await?)
     }
 

@@ -9,8 +9,8 @@ use crate::config::{EventKind, Mirror};
 use crate::error::{Error, Result};
 use crate::link::Link;
 use crate::plan::{Pair, Sites, Verdict, define_options};
-use crate::rewind;
 use crate::site::{Target, demote, enter, names};
+use crate::{leases, rewind};
 
 impl Session<'_> {
     /// Adds keyspaces, and fences their previous mirror. Occupied ones will be overwritten.
@@ -68,6 +68,7 @@ impl Session<'_> {
                     ..MirrorCheckpoint::default()
                 };
             }
+            target.checkpoint.has_leases = false;
             target.checkpoint.source.clone_from(&self.mirror.source_endpoints);
             target.checkpoint.switchover_time = if self.is_switchover { now } else { 0 };
         }
@@ -86,10 +87,26 @@ impl Session<'_> {
         // The next slice may end before the one that the previous mirror left half applied.
         let undo = rewind::undo_rows(standby, &target).await?;
         let importer = standby.importer(&target);
-        let mut link = Link::new(source, target, importer);
+        let allows_attributes = self.sites.source.imports_attributes
+            && standby.imports_attributes
+            && (target.keyspace.can_have_leases() || !source.can_have_leases());
+        let mut link = Link::new(source, target, importer, allows_attributes);
         match undo {
             Some(rows) => {
                 rewind::apply(standby, &mut link.target, &mut link.importer, rows).await?;
+                if !link.with_attributes
+                    && link.target.checkpoint.has_leased_keys
+                    && let count @ 1.. =
+                        leases::end_all(standby, &mut link.target, &mut link.importer).await?
+                {
+                    let message = format!("deleted the standby's keys with a lease: {count}");
+                    self.mirror.emit(EventKind::Replacing, Some(&link.source.name), &message);
+                }
+                // A copy can make the standby unpromotable for a while, so a mirror starts none.
+                if self.is_switchover && allows_attributes && !link.with_attributes {
+                    let message = "copying again: the standby lacks leases and create revisions";
+                    link.start_copy(self.mirror, time, message);
+                }
             }
             None if link.target.has_copy() => {
                 let message =

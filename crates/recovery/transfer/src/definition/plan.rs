@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_client::AdminRequest;
 use quorate_client::api::{
-    AlterKeyspaceRequest, ClusterMap, CreateKeyspaceRequest, KeyspaceSettings, KeyspaceStatus,
-    ListPartition, MapKeyspace, MapShard, Partitioner,
+    AlterKeyspaceRequest, ClusterMap, CreateKeyspaceRequest, KeyspaceMode, KeyspaceSettings,
+    KeyspaceStatus, ListPartition, MapKeyspace, MapShard, Partitioner,
 };
 use quorate_client::escape::controls;
 use quorate_client::limits::SHARDS_MAX;
@@ -23,6 +23,8 @@ pub struct DefineOptions {
     pub keep_settings: bool,
     /// Check the change without making it.
     pub dry_run: bool,
+    /// The mode of a new keyspace. Below cluster version 6, it may start active instead.
+    pub mode: KeyspaceMode,
 }
 
 /// Returns the request, if one is needed, and a sentence for each difference that will remain.
@@ -48,6 +50,33 @@ pub fn reduced_shard_count(wanted: usize, existing: usize) -> usize {
     let room = (SHARDS_MAX as usize).saturating_sub(existing);
     // Other keyspaces may follow.
     if wanted <= room { wanted } else { (room / 2).max(1) }
+}
+
+/// Like [`plan`], for a keyspace that takes its source's place. It gets every setting except the
+/// placement, which describes the nodes of one cluster.
+pub(super) fn plan_settings(
+    existing: &MapKeyspace,
+    source: &MapKeyspace,
+) -> (AlterKeyspaceRequest, Vec<String>) {
+    let (old, new) = (existing.settings(), source.settings());
+    let mut fields = changed_fields(old, new);
+    if new.retention.is_none() && old.retention.is_some() {
+        fields.push("retention".into());
+    }
+    // An etcd keyspace cannot do without its change history.
+    let keeps_history = existing.etcd && !source.etcd;
+    fields.retain(|it| !(it == "placement" || keeps_history && it.starts_with("retention")));
+    let mut notes = Vec::from_iter(describe_change(&fields));
+    if layers(existing)[0] != layers(source)[0] || existing.partitions != source.partitions {
+        notes.push("it keeps its own placement, which differs from the source's".into());
+    }
+    let (name, settings) = (existing.name.clone(), Some(new.clone()));
+    (AlterKeyspaceRequest { name, fields, settings, ..Default::default() }, notes)
+}
+
+fn describe_change(fields: &[String]) -> Option<String> {
+    let flags = fields.join(", --").replace('_', "-");
+    (!fields.is_empty()).then(|| format!("it gets the source's --{flags}"))
 }
 
 struct Planner<'a> {
@@ -80,6 +109,7 @@ impl Planner<'_> {
             settings: wanted.settings,
             crdt_type: wanted.crdt_type,
             etcd: wanted.etcd,
+            mode: self.options.mode.into(),
             dry_run: self.options.dry_run,
             ..Default::default()
         };
@@ -114,7 +144,7 @@ impl Planner<'_> {
         existing: &MapKeyspace,
         mut wanted: MapKeyspace,
     ) -> Result<Option<AlterKeyspaceRequest>> {
-        let DefineOptions { keep_settings, ignore_placement, dry_run } = self.options;
+        let DefineOptions { keep_settings, ignore_placement, dry_run, .. } = self.options;
         check_compatible(existing, &wanted, keep_settings)?;
         let has_own_placement = layers(existing).iter().any(|it| *it != Default::default());
         let keeps_placement = keep_settings || has_own_placement;
@@ -144,6 +174,9 @@ impl Planner<'_> {
         }
         let mut fields = changed_fields(existing.settings(), wanted.settings());
         fields.retain(|field| if field == "placement" { !keeps_placement } else { !keep_settings });
+        let mut replaced = changed_fields(&KeyspaceSettings::default(), existing.settings());
+        replaced.retain(|field| fields.contains(field));
+        self.notes.extend(describe_change(&replaced));
         let mut partitions = [wanted.partitions, extended].concat();
         partitions.retain(|partition| !existing.partitions.contains(partition));
         Ok((!fields.is_empty() || !partitions.is_empty()).then(|| AlterKeyspaceRequest {

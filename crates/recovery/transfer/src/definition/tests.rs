@@ -2,15 +2,19 @@
 
 use quorate_client::AdminRequest;
 use quorate_client::api::{
-    AlterKeyspaceRequest, ClusterMap, CrdtType, CreateKeyspaceRequest, KeyspaceSettings,
-    LabelMatch, ListPartition, MapNode, Partitioner, Placement, ReaderPlacement,
+    AlterKeyspaceRequest, ClusterMap, CrdtType, CreateKeyspaceRequest, KeyspaceMode,
+    KeyspaceSettings, LabelMatch, ListPartition, MapNode, Partitioner, Placement, ReaderPlacement,
 };
 
 use super::*;
 use crate::error::Error;
 
-const STRICT: DefineOptions =
-    DefineOptions { ignore_placement: false, keep_settings: false, dry_run: false };
+const STRICT: DefineOptions = DefineOptions {
+    ignore_placement: false,
+    keep_settings: false,
+    dry_run: false,
+    mode: KeyspaceMode::Restoring,
+};
 
 /// A cluster with one node in each of these regions.
 fn cluster(regions: &[&str]) -> ClusterMap {
@@ -155,4 +159,19 @@ fn another_kind_of_keyspace_is_refused() {
         assert!(matches!(alter(existing, source, STRICT), Err(Error::Incompatible { .. })));
     }
     assert_eq!(alter(&hash, &listed, STRICT).unwrap(), None);
+}
+
+#[test]
+fn replaced_settings_and_a_kept_placement_are_named() {
+    let mut existing = keyspace(Partitioner::Hash, None);
+    let settings = existing.settings.get_or_insert_default();
+    (settings.max_bytes, settings.retention) = (9, Some(Default::default()));
+    let source = keyspace(Partitioner::Hash, Some(pinned("eu")));
+    let (request, notes) = plan_settings(&existing, &source);
+    assert_eq!(request.fields, ["max_bytes", "retention"]);
+    assert!(notes[0].ends_with("--max-bytes, --retention") && notes[1].contains("own placement"));
+
+    let map = ClusterMap { keyspaces: vec![existing], ..cluster(&["eu"; 3]) };
+    let (_, notes) = plan(&map, "k", &status(&source), STRICT).unwrap();
+    assert_eq!(notes, ["keyspace k: it gets the source's --max-bytes"]);
 }
