@@ -95,6 +95,7 @@ async fn start(context: &Context, args: &WatchKeysArgs, token: Bytes) -> Result<
         decode(args.encodings.key_encoding, key.as_deref().unwrap_or_default())
     };
     let starts_now = args.after == NOW && token.is_empty();
+    let start = if token.is_empty() { args.after } else { NOW };
     let watch = context.client.watch().after(args.after).resume(token);
     let mut watch = match &args.prefix {
         Some(exact) if args.exact => watch.key(args.encodings.key(exact).map_err(Failure::usage)?),
@@ -102,7 +103,9 @@ async fn start(context: &Context, args: &WatchKeysArgs, token: Bytes) -> Result<
         None => watch.start(key(&args.start)?).end(key(&args.end)?),
     };
     if let Some(time) = args.until {
-        watch = watch.until(if time == NOW { context.client.cut().await?.time } else { time });
+        // The cut of an idle keyspace is as old as its last entry, so it can precede the start.
+        let end = if time == NOW { context.client.cut().await?.time.max(start) } else { time };
+        watch = watch.until(end);
     }
     if args.ordered {
         watch = watch.ordered();

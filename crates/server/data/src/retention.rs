@@ -16,7 +16,7 @@ use quorate_proto::v1::{MapShard, Partitioner};
 use quorate_raft::GroupId;
 use quorate_state_machine::{LogTime, command};
 use quorate_storage::DiskLevel;
-use quorate_store::cut::retention_of;
+use quorate_store::cut::{resume_margin, retention_of};
 use quorate_txn::Replica;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
@@ -124,7 +124,10 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
     let bytes = if has_room { settings.history_bytes_max() } else { 0 };
     let held_after = keyspace.held_after().map(LogTime);
     let released = history.revisions.unwrap_or_default().released;
-    let limits = Limits { age: retention.unwrap_or_default(), released, held_after, bytes };
+    // The one shard of an etcd keyspace is never merged.
+    let margin = retention.filter(|_| !keyspace.etcd).map(resume_margin);
+    let age = retention.unwrap_or_default() + margin.unwrap_or_default();
+    let limits = Limits { age, released, held_after, bytes };
     limits.trim(&retained, clock_ms(&replica.node_ctx)).map(Step::Trim)
 }
 

@@ -8,6 +8,7 @@ mod strict;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -28,13 +29,16 @@ use crate::{keyspace, time};
 
 pub use crate::closing::close;
 pub use crate::recording::{
-    check_retention, compacted, not_recording, retention_of, wait_for_recording,
+    check_retention, compacted, not_recording, resume_margin, retention_of, wait_for_recording,
 };
 pub(crate) use scope::CutScope;
 pub use strict::{Barrier, StrictCuts};
 
 /// The number of shards that one cut queries at once.
 const SHARDS_AT_ONCE: usize = 128;
+
+/// How far a leader's stamps are assumed to trail this node's time at most.
+const STAMP_LAG_MS: u64 = 2_000;
 
 static ALL_KEYS: TxnRange = TxnRange { start: Bytes::new(), end: Bytes::new() };
 
@@ -84,7 +88,8 @@ pub async fn take_across(
 }
 
 /// Returns a time that includes every write to `range` that a quorum has acknowledged, and none
-/// that starts later. It delays no writer.
+/// that starts later. It says nothing about other keys. If the clocks agree, it is at most
+/// `age_max` old. It delays no writer.
 ///
 /// # Errors
 /// Those of [`check_retention`], TIME_AHEAD, or the failure of a shard that is unavailable.
@@ -93,9 +98,33 @@ pub async fn fresh(
     context: &RequestContext,
     keyspace: u32,
     range: &TxnRange,
+    age_max: Duration,
 ) -> Result<LogTime, Failure> {
     let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(range) };
-    Ok(cut.fresh(LogTime(0)).await?.0)
+    let earliest_ms = time::now(node_ctx).millis().saturating_sub(age_max.as_millis() as u64);
+    match cut.fresh(LogTime::from_millis(earliest_ms)).await {
+        // This node's clock may be the wrong one.
+        Err(failure) if failure.reason() == Reason::TimeAhead => Ok(cut.fresh(LogTime(0)).await?.0),
+        result => Ok(result?.0),
+    }
+}
+
+/// Ensures that every write to `range` that starts later is stamped above `time`.
+///
+/// # Errors
+/// TIME_AHEAD if `time` is in the future. If it is recent, also those of [`fresh`].
+pub async fn ensure_past(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    keyspace: u32,
+    range: &TxnRange,
+    time: LogTime,
+) -> Result<(), Failure> {
+    if time.millis() + STAMP_LAG_MS < time::now(node_ctx).millis() {
+        return Ok(());
+    }
+    let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Stamps(range) };
+    cut.query(time.0, &ShardTimes::new()).await.map(drop)
 }
 
 /// Waits until every shard of a keyspace records its changes.
@@ -208,7 +237,7 @@ impl Cut<'_> {
     }
 
     /// Returns each shard of the scope, with its keyspace and its part of the scope.
-    async fn owners(&self) -> Result<BTreeMap<u64, (u32, TxnRange)>, Failure> {
+    async fn owners(&self) -> Result<BTreeMap<u64, (u32, Option<TxnRange>)>, Failure> {
         let mut all = BTreeMap::new();
         for &keyspace in self.keyspaces {
             let owners = self.scope.owners(self.node_ctx, self.context, keyspace).await?;
@@ -226,7 +255,7 @@ impl Cut<'_> {
             let (mut calls, map_epoch) = (Vec::new(), node_ctx.map.epoch());
             for (shard, (_, range)) in self.owners().await? {
                 if known.get(&shard).is_none_or(|times| times.resolved_time < time) {
-                    calls.push(CloseTimeRequest { shard, time, range: Some(range), map_epoch });
+                    calls.push(CloseTimeRequest { shard, time, range, map_epoch });
                 }
             }
             let calls = stream::iter(calls).map(|request| self.call(request));

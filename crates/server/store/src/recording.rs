@@ -35,6 +35,14 @@ pub fn retention_of(keyspace: &MapKeyspace) -> Result<Duration, Failure> {
     Ok(keyspace.settings().history_retention().unwrap_or(HELD_RETENTION))
 }
 
+/// Returns how long changes are kept beyond the retention, and so how far a watch's position in an
+/// idle shard may trail the clock. After a merge, that position must be above the compaction point
+/// of the other parent too.
+#[must_use]
+pub fn resume_margin(retention: Duration) -> Duration {
+    (retention / 10).max(Duration::from_secs(2))
+}
+
 /// Checks that a keyspace has a retention or a hold. A failure is confirmed with the meta group.
 ///
 /// # Errors

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_proto::limits::WATCH_HEARTBEAT;
 use quorate_state_machine::LogTime;
+use quorate_store::cut::resume_margin;
 use tokio::time::Instant;
 
 pub(crate) struct Schedule {
@@ -37,10 +38,10 @@ impl Schedule {
     /// Handles everything that is due, and returns when to call this again.
     pub fn tick(&mut self, now: Instant, clock_ms: u64) -> Instant {
         self.is_heartbeat_due |= self.heartbeat_at.take_if(|at| *at <= now).is_some();
-        let heartbeat = (WATCH_HEARTBEAT / 2).min(self.retention / 4);
+        let heartbeat = heartbeat(self.retention);
         let mut wait = *self.heartbeat_at.get_or_insert(now + heartbeat) - now;
         // A merge could otherwise put the position of an idle shard below the compaction point.
-        let oldest_ms = clock_ms.saturating_sub(millis(self.retention / 2));
+        let oldest_ms = clock_ms.saturating_sub(millis(position_age_max(self.retention)));
         self.await_time(LogTime::from_millis(oldest_ms).0);
         if let Some(interval_ms) = self.interval_ms {
             // Aligned, so that watches share the entries that close a time.
@@ -75,6 +76,16 @@ impl Schedule {
     }
 }
 
+fn heartbeat(retention: Duration) -> Duration {
+    (WATCH_HEARTBEAT / 2).min(resume_margin(retention) / 5)
+}
+
+/// The age at which a position is advanced. The rest of the margin covers a heartbeat each to
+/// notice the age, to close the time and to send the token.
+pub(crate) fn position_age_max(retention: Duration) -> Duration {
+    resume_margin(retention) - 3 * heartbeat(retention)
+}
+
 fn millis(duration: Duration) -> u64 {
     duration.as_millis().try_into().unwrap_or(u64::MAX)
 }
@@ -90,13 +101,25 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_close_only_positions_older_than_half_the_retention() {
+    fn heartbeats_close_only_old_positions() {
         let (mut schedule, now) = (Schedule::new(600 * SECOND, None, u64::MAX), Instant::now());
         let next = schedule.tick(now, 1_000_000);
         assert_eq!((next - now, schedule.take_due(0)), (5 * SECOND, false));
         schedule.tick(next, 1_005_000);
         assert_eq!([schedule.take_due(0), schedule.take_due(0)], [true, false]);
-        assert_eq!(schedule.awaited, time(705_000));
+        assert_eq!(schedule.awaited, time(960_000));
+    }
+
+    #[test]
+    fn a_sent_position_stays_within_the_history_for_the_whole_retention() {
+        for retention in [1, 24, 600, 86_400].map(Duration::from_secs) {
+            let (mut schedule, now) = (Schedule::new(retention, None, u64::MAX), Instant::now());
+            let clock_ms = 1_000_000_000;
+            // The next heartbeat carries this position, and the client leaves before the one after.
+            let left_ms = clock_ms + 2 * millis(schedule.tick(now, clock_ms) - now);
+            let trimmed_ms = left_ms - millis(resume_margin(retention));
+            assert!(schedule.awaited > time(trimmed_ms), "{retention:?}");
+        }
     }
 
     #[test]

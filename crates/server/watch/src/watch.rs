@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use quorate_proto::raft::v1::ReadChangesRequest;
 use quorate_proto::v1::{Failure, Reason, TxnRange, WatchEvent, WatchRequest, WatchResponse};
+use quorate_state_machine::LogTime;
 use quorate_store::context::RequestContext;
 use quorate_store::outcome::retry_after;
 use quorate_store::{cut, keyspace};
@@ -24,7 +25,7 @@ use crate::merge::Merge;
 use crate::page::{Event, Page, Position};
 use crate::plan::Plan;
 use crate::pump::Pump;
-use crate::schedule::Schedule;
+use crate::schedule::{Schedule, position_age_max};
 use crate::source::RETRY_DELAY;
 use crate::token::{Bookmark, TokenCodec};
 
@@ -106,10 +107,17 @@ impl Watch {
         let bookmark = match request.after {
             _ if !request.resume_token.is_empty() => codec.decode(&request.resume_token)?,
             0 => {
-                Bookmark::after(Box::pin(cut::fresh(node_ctx, context, keyspace, &range)).await?.0)
+                let age_max = position_age_max(layout.retention);
+                let now = cut::fresh(node_ctx, context, keyspace, &range, age_max);
+                Bookmark::after(Box::pin(now).await?.0)
             }
             after => Bookmark::after(after),
         };
+        if request.after != 0 || !request.resume_token.is_empty() {
+            // Otherwise the watch would skip the writes that are still to be stamped below it.
+            let start = LogTime(bookmark.after);
+            Box::pin(cut::ensure_past(node_ctx, context, keyspace, &range, start)).await?;
+        }
         let mut merge = Merge::new(bookmark, plan.ordered, plan.until);
         merge.horizon = 0;
         let mut watch = Box::new(Self {

@@ -8,21 +8,31 @@ use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, Partitioner, TxnRange};
 use tokio::time::timeout_at;
 
-use super::unavailable;
+use super::{ALL_KEYS, unavailable};
 use crate::closing::subrequest;
 use crate::context::RequestContext;
 use crate::keyspace::{self, with_current_map};
 use crate::node_context::NodeContext;
 use crate::recording::check_retention;
 
-/// Shards, each with a range that covers its part of a scope.
-type Owners = BTreeMap<u64, TxnRange>;
+/// Shards, each with the keys whose intents a cut waits for, if any.
+type Owners = BTreeMap<u64, Option<TxnRange>>;
 
-/// The keys whose acknowledged writes a fresh cut must include.
+/// The shards that a cut covers, and the intents that it waits for.
+///
+/// A read reports its cut, at which the client may read any other key, so it covers the whole
+/// keyspace. It can pass the intents of other keys, because the anchor's shard has reached the time
+/// of every acknowledged transaction.
 #[derive(Clone, Copy)]
 pub(crate) enum CutScope<'a> {
+    /// All shards, and the intents of these keys.
     Keys(&'a [Bytes]),
+    /// All shards, and the intents in this range.
+    Scan(&'a TxnRange),
+    /// The shards of this range, and its intents.
     Range(&'a TxnRange),
+    /// The shards of this range, and no intents.
+    Stamps(&'a TxnRange),
 }
 
 impl CutScope<'_> {
@@ -48,26 +58,33 @@ impl CutScope<'_> {
 
     /// A seal reveals a split or merge, but a new listed value adds a shard that has no parent.
     fn may_gain_shards(self, map: &ClusterMap, keyspace: u32) -> bool {
-        let Self::Range(TxnRange { start, end }) = self else { return false };
+        let TxnRange { start, end } = self.covered();
         map.keyspace(keyspace).map(MapKeyspace::partitioner) == Some(Partitioner::List)
             && map.shard_in(keyspace, start).is_none_or(|it| end.is_empty() || *end > it.end)
+    }
+
+    fn covered(&self) -> &TxnRange {
+        match self {
+            Self::Keys(_) | Self::Scan(_) => &ALL_KEYS,
+            Self::Range(range) | Self::Stamps(range) => range,
+        }
     }
 
     fn owners_in(self, map: &ClusterMap, keyspace: u32) -> Result<Owners, Failure> {
         let mut owners = match self {
             Self::Keys(keys) => of_keys(map, keyspace, keys)?,
-            Self::Range(range) => of_range(map, keyspace, range),
+            Self::Scan(range) | Self::Range(range) => of_range(map, keyspace, range),
+            Self::Stamps(_) => Owners::new(),
         };
-        // Even a scope without an owner needs a time. A scan reads the same neighbour.
+        for shard in of_range(map, keyspace, self.covered()).into_keys() {
+            owners.entry(shard).or_default();
+        }
+        // Even a range without an owner needs a time.
         if owners.is_empty() {
             let shards = map.shards_in(keyspace);
-            let range = match self {
-                Self::Keys(_) => TxnRange::default(),
-                Self::Range(range) => shortened(range),
-            };
-            let next = shards.iter().find(|shard| shard.overlaps(&range.start, b""));
+            let next = shards.iter().find(|shard| shard.overlaps(&self.covered().start, b""));
             let dropped = || unavailable(0, "the keyspace has no shards".to_owned());
-            owners.insert(next.or(shards.last()).ok_or_else(dropped)?.id, range);
+            owners.insert(next.or(shards.last()).ok_or_else(dropped)?.id, None);
         }
         let mut shards = map.shards_in(keyspace).iter().filter(|it| owners.contains_key(&it.id));
         shards.try_for_each(keyspace::check_created)?;
@@ -86,7 +103,7 @@ fn of_keys(map: &ClusterMap, keyspace: u32, keys: &[Bytes]) -> Result<Owners, Fa
         start: first.clone(),
         end: [last, &[0][..]].concat().into(),
     };
-    Ok(bounds.into_iter().map(|(shard, bounds)| (shard, covering(bounds))).collect())
+    Ok(bounds.into_iter().map(|(shard, bounds)| (shard, Some(covering(bounds)))).collect())
 }
 
 fn of_range(map: &ClusterMap, keyspace: u32, range: &TxnRange) -> Owners {
@@ -96,7 +113,7 @@ fn of_range(map: &ClusterMap, keyspace: u32, range: &TxnRange) -> Owners {
     } else {
         map.shards_in(keyspace).iter().filter(|shard| shard.overlaps(start, end)).collect()
     };
-    shards.into_iter().map(|shard| (shard.id, shortened(range))).collect()
+    shards.into_iter().map(|shard| (shard.id, Some(shortened(range)))).collect()
 }
 
 /// The bounds are sent to every remote shard, and further bytes change no comparison with a key.

@@ -101,7 +101,7 @@ impl ScanPlan {
         }
         let ScanRange { keyspace, start, end, .. } = self.range.clone();
         let range = TxnRange { start, end: end.unwrap_or_default() };
-        let scope = CutScope::Range(&range);
+        let scope = CutScope::Scan(&range);
         let level = cut::fix_level(node_ctx, context, keyspace, scope, options).await?;
         self.token.at = options.as_ref().map_or(0, |options| options.at);
         Ok(level)
