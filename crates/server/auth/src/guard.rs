@@ -21,6 +21,7 @@ use crate::jwt::JwtValidator;
 use crate::metrics::AuthMetrics;
 use crate::needs::RequiredPermissions;
 use crate::password::{MEMORY_KIB, PasswordHasher};
+use crate::pending::PendingRead;
 use crate::policy::{Policy, Principal};
 use crate::quota::{Lifetime, QuotaPermit, Quotas};
 use crate::request::{AuthRequest, Caller};
@@ -39,6 +40,7 @@ pub struct AuthPermit {
     pub principal: Option<Arc<Principal>>,
     quota_permit: Option<QuotaPermit>,
     entry: Option<Box<AuditEntry>>,
+    read: Option<Box<PendingRead>>,
 }
 
 impl AuthPermit {
@@ -241,11 +243,46 @@ impl Authorizer {
     pub fn recheck(&self, auth: AuthRequest<'_>) -> Result<Option<Arc<Principal>>, Failure> {
         let (policy, mut principal) = (self.policy.load(), None);
         self.check_caller(&policy, auth, &mut principal)
-            .and_then(|()| {
+            .and_then(|()| self.check_deferred_lease(&policy, auth))
+            .and_then(|_| {
                 principal.iter().try_for_each(|it| require_all(it, Right::Discover, auth.request))
             })
             .inspect_err(|it| self.record_rejection(&policy, auth, principal.as_deref(), it))?;
         Ok(principal)
+    }
+
+    /// Checks that the response to a read may still be sent. A read that has waited could otherwise
+    /// return what was written after its caller lost access.
+    ///
+    /// # Errors
+    /// As [`Self::recheck`].
+    pub fn check_response(
+        &self,
+        permit: &mut AuthPermit,
+        caller: &Caller,
+        request_id: &str,
+    ) -> Result<(), Failure> {
+        let Some(read) = permit.read.as_deref_mut() else { return Ok(()) };
+        if !read.take_due(self.policy.load().state.revision) {
+            return Ok(());
+        }
+        // The epoch matters only before the node has an auth state.
+        let auth =
+            AuthRequest { caller, rule: read.rule, request: &*read, request_id, map_epoch: 0 };
+        self.recheck(auth).map(drop)
+    }
+
+    /// Checks the lease if the keyspace decides on it. Returns whether the request does without.
+    fn check_deferred_lease(
+        &self,
+        policy: &Policy,
+        auth: AuthRequest<'_>,
+    ) -> Result<bool, Failure> {
+        let is_unconfirmed = defers_lease_check(auth.rule, policy) && !self.has_lease();
+        if is_unconfirmed && !auth.request.serves_unconfirmed() {
+            return Err(self.unconfirmed(", and the keyspace lacks --serve-unconfirmed"));
+        }
+        Ok(is_unconfirmed)
     }
 
     fn decide(
@@ -255,10 +292,7 @@ impl Authorizer {
         permit: &mut AuthPermit,
     ) -> Result<(), Failure> {
         self.check_caller(policy, auth, &mut permit.principal)?;
-        let is_unconfirmed = defers_lease_check(auth.rule, policy) && !self.has_lease();
-        if is_unconfirmed && !auth.request.serves_unconfirmed() {
-            return Err(self.unconfirmed(", and the keyspace lacks --serve-unconfirmed"));
-        }
+        let is_unconfirmed = self.check_deferred_lease(policy, auth)?;
         if let Some(principal) = &permit.principal {
             // Charge first, so that denied requests count too.
             if let Some(quota) = &principal.quota {
@@ -274,6 +308,7 @@ impl Authorizer {
                     Some(quota_permit.inspect_err(|_| _ = self.metrics.auth_limited.inc())?);
             }
             require_all(principal, Right::Discover, auth.request)?;
+            permit.read = PendingRead::of(auth, policy.state.revision);
         }
         if let Some(audit) = &self.audit {
             permit.entry = audit.begin(auth, permit.principal.as_deref(), policy.state.revision)?;

@@ -7,7 +7,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `request`, `guard` | a request, its checks, and the lease on the auth state |
+//! | `request`, `guard`, `pending` | a request, its checks, and the lease on the auth state |
 //! | `rules`, `needs`, `require` | the permissions that methods and requests require |
 //! | `rights` | sets of permissions over key ranges |
 //! | `policy` | the auth state, indexed for lookups |
@@ -29,6 +29,7 @@ mod jwt;
 mod metrics;
 mod needs;
 mod password;
+mod pending;
 mod policy;
 mod quota;
 mod request;

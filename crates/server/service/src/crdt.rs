@@ -3,6 +3,7 @@
 mod request;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_auth::RequiredPermissions;
@@ -91,7 +92,6 @@ macro_rules! handlers {
 impl Crdt for CrdtService {
     handlers! {
         list_keys(ListKeysRequest) -> ListKeysResponse;
-        await_threshold(AwaitThresholdRequest) -> AwaitThresholdResponse;
         seal(SealRequest) -> SealResponse;
         erase(EraseRequest) -> EraseResponse;
         reclaim_rights(ReclaimRightsRequest) -> ReclaimRightsResponse;
@@ -105,6 +105,20 @@ impl Crdt for CrdtService {
     async fn read(&self, request: Request<ReadRequest>) -> RpcResult<ReadResponse> {
         let (metadata, extensions, read) = request.into_parts();
         self.serve_read(RequestOrigin::of_parts(&metadata, &extensions), read).await
+    }
+
+    async fn await_threshold(
+        &self,
+        request: Request<wire::AwaitThresholdRequest>,
+    ) -> RpcResult<wire::AwaitThresholdResponse> {
+        // It waits until the deadline, and does not extend it.
+        let wait = (!request.get_ref().no_wait).then_some(Duration::ZERO);
+        let request = request.map(|it| CrdtRequest::new(&self.middleware, it, None));
+        self.middleware
+            .long_poll(wait, request, |context, request| async move {
+                requests::await_threshold(&self.eventual, &context, request.into_message()?).await
+            })
+            .await
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> RpcResult<ExplainResponse> {

@@ -1,6 +1,9 @@
 //! The Leases and Locks services.
 
+use std::time::Duration;
+
 use quorate_lease::LeaseService;
+use quorate_proto::duration::non_negative;
 use quorate_proto::v1::leases_server::Leases;
 use quorate_proto::v1::locks_server::Locks;
 use quorate_proto::v1::{self, Grant, Right};
@@ -86,7 +89,7 @@ impl Locks for LeasesService {
         request: Request<v1::AcquireLockRequest>,
     ) -> RpcResult<v1::AcquireLockResponse> {
         let run = |context, request| async move { self.leases.acquire(&context, request).await };
-        self.middleware.long_poll(request.get_ref().wait, request, run).await
+        self.middleware.long_poll(positive(request.get_ref().wait), request, run).await
     }
 
     async fn release_lock(
@@ -102,6 +105,10 @@ impl Locks for LeasesService {
         request: Request<v1::ObserveLockRequest>,
     ) -> RpcResult<v1::ObserveLockResponse> {
         let run = |context, request| async move { self.leases.observe(&context, request).await };
-        self.middleware.long_poll(request.get_ref().wait, request, run).await
+        self.middleware.long_poll(positive(request.get_ref().wait), request, run).await
     }
+}
+
+fn positive(wait: Option<prost_types::Duration>) -> Option<Duration> {
+    wait.and_then(non_negative).filter(|wait| !wait.is_zero())
 }

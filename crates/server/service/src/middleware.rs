@@ -160,7 +160,7 @@ impl Middleware {
             Err(failure) => return Err(call.reject(request, failure).await),
         };
         match run(node_ctx, call.context.clone(), request).await {
-            Ok(response) => Ok(call.respond(response)),
+            Ok(response) => call.respond(response),
             Err(failure) => Err(call.fail(failure)),
         }
     }
@@ -190,7 +190,7 @@ impl Middleware {
             Err(failure) => return Err(Box::pin(call.reject(request, failure)).await),
         };
         match request.execute(&Store::new(node_ctx), &call.context).await {
-            Ok(response) => Ok(call.respond(response)),
+            Ok(response) => call.respond(response),
             Err(failure) => Err(call.fail(failure)),
         }
     }
@@ -216,10 +216,10 @@ impl Middleware {
             Some(stream) => stream.hold_permit(permit),
             None => drop(permit),
         }
-        let result = match request.execute(&Store::new(node_ctx), &call.context).await {
+        let result = request.execute(&Store::new(node_ctx), &call.context).await;
+        let result = match result.and_then(|response| call.release(response)) {
             Ok(response) => {
                 call.code = Code::Ok as i32;
-                call.permit.charge(|| response.encoded_len());
                 Ok(response)
             }
             Err(failure) => Err(call.report(failure)),
@@ -359,7 +359,7 @@ impl Middleware {
             return Err(call.reject(request, failure).await);
         }
         match run(self.cell.get(), request.into_inner()).await {
-            Ok(response) => Ok(call.respond(response)),
+            Ok(response) => call.respond(response),
             Err(failure) => Err(call.fail(failure)),
         }
     }
@@ -515,12 +515,24 @@ impl ActiveRequest {
         Failure { retry_after: wait.map(|wait| duration(wait.saturating_sub(delay))), ..failure }
     }
 
-    fn respond<T: Message>(mut self, reply: T) -> Response<T> {
-        self.permit.charge(|| reply.encoded_len());
+    /// Authorizes and charges a message that is about to be sent.
+    fn release<T: Message>(&mut self, reply: T) -> Result<T, Failure> {
+        let Self { context, middleware, permit, .. } = self;
+        if let Some(caller) = &context.caller {
+            middleware.guard().check_response(permit, caller, &context.request_id)?;
+        }
+        permit.charge(|| reply.encoded_len());
+        Ok(reply)
+    }
+
+    fn respond<T: Message>(mut self, reply: T) -> Result<Response<T>, Status> {
+        let mut response = match self.release(reply) {
+            Ok(reply) => Response::new(reply),
+            Err(failure) => return Err(self.fail(failure)),
+        };
         self.code = Code::Ok as i32;
-        let mut response = Response::new(reply);
         self.context.echo_request_id(response.metadata_mut());
-        response
+        Ok(response)
     }
 
     fn fail(mut self, failure: Failure) -> Status {
@@ -548,8 +560,8 @@ impl Drop for ActiveRequest {
             return self.middleware.metrics.requests.observe_untimed(method, self.code, level);
         }
         self.middleware.metrics.requests.observe(method, self.code, level, took);
-        // A Pipeline lives as long as its client, and a threshold query is meant to wait.
-        if took >= SLOW_THRESHOLD && !matches!(method, Method::Pipeline | Method::AwaitThreshold) {
+        // A Pipeline lives as long as its client.
+        if took >= SLOW_THRESHOLD && method != Method::Pipeline {
             let (method, code, hops) = (method.name(), self.code, self.context.hops);
             let request_id = escape::controls(&self.context.request_id);
             let stages = self.context.stages.lock();
@@ -584,14 +596,13 @@ impl<T: Message, S: Stream<Item = Result<T, Failure>>> Stream for CountedStream<
     type Item = Result<T, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Self::Item>> {
-        match self.responses.as_mut().poll_next(cx) {
+        let Self { responses, call: Some((call, _)) } = &mut *self else {
+            return Poll::Ready(None);
+        };
+        let next = responses.as_mut().poll_next(cx);
+        match next.map(|next| next.map(|result| call.release(result?))) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Some(Ok(response))) => {
-                self.call
-                    .iter()
-                    .for_each(|(call, _)| call.permit.charge(|| response.encoded_len()));
-                Poll::Ready(Some(Ok(response)))
-            }
+            Poll::Ready(Some(Ok(response))) => Poll::Ready(Some(Ok(response))),
             Poll::Ready(Some(Err(failure))) => {
                 let call = self.call.take();
                 Poll::Ready(call.map(|(call, _in_flight)| Err(call.fail(failure))))

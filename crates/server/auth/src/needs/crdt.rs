@@ -22,7 +22,21 @@ macro_rules! on_key {
 on_key! {
     UpdateRequest | SealRequest | EraseRequest => Write;
     // The reclaimed amount is a part of the value.
-    ReadRequest | AwaitThresholdRequest | ReclaimRightsRequest => Read;
+    ReadRequest | ReclaimRightsRequest => Read;
+}
+
+impl RequiredPermissions for wire::AwaitThresholdRequest {
+    fn keyspace(&self) -> &str {
+        &self.keyspace
+    }
+
+    fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
+        each(RequiredPermission::Key(Right::Read, &self.key));
+    }
+
+    fn is_long_lived(&self) -> bool {
+        !self.no_wait
+    }
 }
 
 impl RequiredPermissions for wire::ListKeysRequest {

@@ -20,9 +20,9 @@ use super::escrow::{obtainable, subtracted};
 use super::list::shards_of;
 use super::local::Local;
 use super::mode;
+use super::ordered::seal_is_exempt;
 use super::route::route;
 use super::target::{Target, not_crdt, replica_count};
-use super::update::check_quota;
 use crate::service::EventualService;
 
 /// How long to look for a writer, before the map alone has to do.
@@ -107,14 +107,15 @@ async fn serve(
     let is_frozen = local.writer.replica.ledger().frozen.contains_key(key);
     let is_bounded = target.schema.crdt_type == CrdtType::Bounded;
     let mut response = with_mode(describe_crdt(target, explained, is_sealed)?, target, explained);
+    let is_exempt = match explained {
+        Explained::Update(update) => Changes::parse(target.schema, update)?.only_removes(),
+        Explained::Seal(_) => is_sealed || seal_is_exempt(&local, key).await?,
+        _ => true,
+    };
     let obstacle = match explained {
         Explained::Update(_) if is_sealed => Some("only an erase ends a seal"),
         Explained::Update(_) if is_frozen => Some("the key is being sealed"),
-        Explained::Update(update)
-            if check_quota(target, &Changes::parse(target.schema, update)?).is_err() =>
-        {
-            Some("the keyspace is over its quota")
-        }
+        _ if target.check_quota(is_exempt).is_err() => Some("the keyspace is over its quota"),
         Explained::Update(update) if is_bounded && subtracted(update) > 0 => {
             let (counter, amount) = (local.counter(key).await?, i128::from(subtracted(update)));
             if counter.rights(local.writer.id) < amount && response.nodes.len() > 1 {

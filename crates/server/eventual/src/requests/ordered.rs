@@ -33,11 +33,13 @@ pub async fn seal(
 async fn serve_seal(local: Local<'_>, key: &Bytes) -> Result<SealResponse, Failure> {
     let (target, _parked) = (local.target, local.park());
     let is_sealed = local.is_sealed(key).await?;
+    let is_exempt = is_sealed || seal_is_exempt(&local, key).await?;
+    target.check_quota(is_exempt)?;
     target.choose_path(Operation::Seal, is_sealed);
     let mut is_done = false;
     // A concurrent erase ends a freeze without sealing the key.
     while !is_done {
-        target.node_ctx().check_capacity(false, key.len() as u64)?;
+        target.node_ctx().check_capacity(is_exempt, key.len() as u64)?;
         let (index, _) = local.commit(&Command::Freeze { key: key.clone() }).await?;
         is_done = wait_for_seal(&local, key, index).await.map_err(|cause| {
             let message = format!(
@@ -49,6 +51,14 @@ async fn serve_seal(local: Local<'_>, key: &Bytes) -> Result<SealResponse, Failu
     }
     let (receipt, seen) = acknowledge(&local, 0);
     Ok(SealResponse { receipt: Some(Receipt { is_final: true, ..receipt }), seen })
+}
+
+/// Whether the seal of an unsealed key passes the quota and may use the disk reserve: if it has
+/// begun, or is that of an existing bounded counter, which could otherwise not be erased.
+pub(super) async fn seal_is_exempt(local: &Local<'_>, key: &Bytes) -> Result<bool, Failure> {
+    let is_frozen = local.writer.replica.ledger().frozen.contains_key(key);
+    let is_bounded = local.target.schema.crdt_type == CrdtType::Bounded;
+    Ok(is_frozen || is_bounded && !local.counter(key).await?.is_empty())
 }
 
 /// Waits until the freeze at `index` has ended, and returns whether the key is sealed.
@@ -113,6 +123,7 @@ pub async fn reclaim_rights(
 
 async fn serve_reclaim(local: Local<'_>, key: &Bytes) -> Result<ReclaimRightsResponse, Failure> {
     let _parked = local.park();
+    local.target.check_quota(false)?;
     local.target.node_ctx().check_capacity(false, key.len() as u64)?;
     // Any writer may hold subtractions of the lost one, whose rights must not be spent again.
     settle_before(&local, Operation::Reclaim).await?;

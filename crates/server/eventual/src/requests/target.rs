@@ -65,6 +65,14 @@ impl<'a> Target<'a> {
         Instant::now() + self.deadline().saturating_duration_since(Instant::now()) / 2
     }
 
+    /// Fails with QUOTA if the keyspace is full, unless the request `is_exempt`.
+    pub fn check_quota(&self, is_exempt: bool) -> Result<(), Failure> {
+        match self.map.proto().keyspace(self.schema.keyspace) {
+            Some(full) if full.over_quota && !is_exempt => Err(keyspace::over_quota(full)),
+            _ => Ok(()),
+        }
+    }
+
     pub fn is_forwarded(&self) -> bool {
         self.context.caller.is_none()
     }

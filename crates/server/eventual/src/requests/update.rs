@@ -6,11 +6,12 @@ use prost::Message;
 use quorate_crdt::calm::{Demand, Operation};
 use quorate_crdt::replica::{Observed, Staged};
 use quorate_crdt::{Changes, Dot};
+use quorate_proto::v1::crdt_change::Action;
 use quorate_proto::v1::{
     Coordination, Copies, Failure, Reason, Receipt, UpdateRequest, UpdateResponse,
 };
 use quorate_store::context::RequestContext;
-use quorate_store::keyspace::over_quota;
+use quorate_store::validate::check_value;
 use tokio::time::{Instant, timeout_at};
 
 use super::escrow::{self, Subtraction};
@@ -32,6 +33,11 @@ pub async fn update(
 ) -> Result<UpdateResponse, Failure> {
     let target = Target::of_key(service, context, &request.keyspace, &request.key).await?;
     let changes = Arc::new(Changes::parse(target.schema, &request)?);
+    for change in &request.changes {
+        if let Some(Action::Put(value)) = &change.action {
+            check_value("put", value, &target.node_ctx().rules)?;
+        }
+    }
     let mut required = target.decode_seen(&request.seen)?;
     required.dots.extend(changes.context_dots());
     route(&target, &request, &required, |local| serve(local, &request, &changes)).await
@@ -45,7 +51,7 @@ async fn serve(
     let (target, operation) = (local.target, Operation::update(request));
     let mut writers = local.writer_count();
     let wanted = replica_count("copies", request.copies, writers)?;
-    check_quota(target, changes)?;
+    target.check_quota(changes.only_removes())?;
     target.node_ctx().check_capacity(changes.only_removes(), request.encoded_len() as u64)?;
     let coordination = target.choose_path(operation, false);
 
@@ -70,15 +76,6 @@ async fn serve(
         receipt: Some(receipt),
         seen: target.encode_seen(&seen),
     })
-}
-
-pub(super) fn check_quota(target: &Target<'_>, changes: &Changes) -> Result<(), Failure> {
-    match target.map.proto().keyspace(target.schema.keyspace) {
-        Some(keyspace) if keyspace.over_quota && !changes.only_removes() => {
-            Err(over_quota(keyspace))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Makes the update durable in the local journal, acquiring escrow rights as needed.

@@ -11,6 +11,7 @@ use quorate_store::validate::over_limit;
 
 use crate::middleware::{Middleware, RequestInfo};
 
+#[derive(Clone)]
 pub(super) struct CrdtRequest<R> {
     message: R,
     bytes: usize,
@@ -89,6 +90,10 @@ impl<R: RequiredPermissions> RequiredPermissions for CrdtRequest<R> {
 
     fn keyspace(&self) -> &str {
         self.message.keyspace()
+    }
+
+    fn is_long_lived(&self) -> bool {
+        self.message.is_long_lived()
     }
 
     fn serves_unconfirmed(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Requests that outlast the checks made at their start: watches, and waits for locks.
+//! Requests that last until others act: watches, and waits for locks and thresholds.
 //!
 //! They are authorized again whenever the auth state changes, and before every response, which also
 //! covers an expired token and an unconfirmed state. The TLS layer closes a connection whose
@@ -13,7 +13,6 @@ use futures::{FutureExt, StreamExt};
 use prost::Message;
 use quorate_auth::{AccessRule, AuthPermit, AuthRequest, Principal};
 use quorate_multiraft::batching::waker::with_batch_waker;
-use quorate_proto::duration::non_negative;
 use quorate_proto::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_store::context::{RequestContext, ResponseStream};
@@ -29,7 +28,7 @@ impl Middleware {
     /// the context's deadline and when the node drains. It is cancelled if the caller loses access.
     pub(crate) async fn long_poll<R, T, F>(
         &self,
-        wait: Option<prost_types::Duration>,
+        wait: Option<Duration>,
         request: Request<R>,
         run: impl FnOnce(RequestContext, R) -> F,
     ) -> Result<Response<T>, Status>
@@ -38,7 +37,7 @@ impl Middleware {
         T: Message,
         F: Future<Output = Result<T, Failure>>,
     {
-        let Some(wait) = wait.and_then(non_negative).filter(|wait| !wait.is_zero()) else {
+        let Some(wait) = wait else {
             return self.unary(request, |_, context, request| run(context, request)).await;
         };
         let origin = RequestOrigin::of(&request);
@@ -60,7 +59,7 @@ impl Middleware {
             result = running => access.check().and(result),
         };
         match result {
-            Ok(response) => Ok(call.respond(response)),
+            Ok(response) => call.respond(response),
             Err(failure) => Err(call.fail(failure)),
         }
     }
