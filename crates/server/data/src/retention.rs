@@ -100,7 +100,9 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
         replica.node_ctx.map.observe_epoch(history.map_epoch);
         return None;
     }
-    let recording = (history.recording != retention.is_some()).then(|| HistorySettings {
+    // Otherwise an etcd keyspace that is created by a restore could claim to have no past.
+    let is_new = keyspace.etcd && history.map_epoch == 0;
+    let recording = (is_new || history.recording != retention.is_some()).then(|| HistorySettings {
         recording: retention.is_some(),
         map_epoch: map.epoch(),
         // A newly listed value gets a shard, which must not end watches or earlier snapshots.
