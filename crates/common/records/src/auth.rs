@@ -209,9 +209,8 @@ impl Token {
     }
 
     fn decode(&self) -> Result<api::StaticToken, String> {
-        let time = humantime::parse_rfc3339(&self.expires).map_err(|_| {
-            format!("expires must be a time such as 2027-01-31T18:00:00Z, not {:?}", self.expires)
-        })?;
+        let time = quorate_units::parse_time(&self.expires)
+            .map_err(|error| format!("expires must be a time, not {:?}: {error}", self.expires))?;
         let digest = binary("sha256", &self.sha256)?;
         Ok(api::StaticToken { name: self.name.clone(), expires: Some(time.into()), digest })
     }

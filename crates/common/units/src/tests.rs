@@ -56,3 +56,43 @@ fn sizes_take_fractions_and_every_spelling_of_a_unit() {
     assert_eq!(parse_size_in("1Ki", 16..=1024), Ok(1024));
     assert_eq!(parse_size_in("4Gi", 0..=1024).unwrap_err(), "4294967296 is not in 0..=1024");
 }
+
+#[test]
+fn every_spelling_of_a_time_names_the_same_instant() {
+    let noon = std::time::UNIX_EPOCH + Duration::from_secs(1_935_403_200);
+    for text in [
+        "2031-05-01T12:00:00Z",
+        " 2031-05-01t12:00z ",
+        "2031-05-01 12:00:00 UTC",
+        "2031-05-01\u{a0}12:00 gmt",
+        "2031-05-01T14:00:00+02:00",
+        "2031-05-01 14:00:00 +0200",
+        "2031-05-01 14:00:00+02",
+        "2031-05-01 14:00 UTC+2",
+        "2031-05-01T08:30-0330",
+        "2031-05-01T07:00\u{2212}05:00",
+        "2031-05-02T00:45+12:45",
+        "@1935403200",
+    ] {
+        assert_eq!(parse_time(text), Ok(noon), "{text}");
+    }
+    for text in ["2031-05-01T12:00:00.25Z", "2031-05-01T13:00:00,250+01:00", "@1935403200.25"] {
+        assert_eq!(parse_time(text), Ok(noon + Duration::from_millis(250)), "{text}");
+    }
+    assert_eq!(parse_time("2031-05-01 12:00"), Err(TimeError::NoZone { in_utc: noon }));
+}
+
+#[test]
+fn ambiguous_and_impossible_times_are_rejected() {
+    let dates = ["2031-05-01", "01/05/2031 12:00Z", "2031-02-30T12:00Z", "2031-05-01T12.30Z"];
+    for text in dates.into_iter().chain(["", "@", "@-1", "1935403200", "2031-05-é 12:00Z"]) {
+        assert_eq!(parse_time(text), Err(TimeError::Malformed), "{text}");
+    }
+    for zone in ["CST", "PM", "+24:00", "+02:60", "+020", "+-2", "+", "Z+02", "+1é1"] {
+        let text = format!("2031-05-01 11:00 {zone}");
+        assert_eq!(parse_time(&text), Err(TimeError::UnknownZone), "{text}");
+    }
+    for text in ["@1935403200000", "1970-01-01T00:00+01", "9999-12-31T23:59-01"] {
+        assert_eq!(parse_time(text), Err(TimeError::OutOfRange), "{text}");
+    }
+}

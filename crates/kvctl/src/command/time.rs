@@ -3,6 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use clap::Subcommand;
+use quorate_units::{TimeError, parse_time};
 use serde_json::json;
 
 use crate::cli::Format;
@@ -20,24 +21,27 @@ pub enum TimeCommand {
 Correct the wrong clock first. Log times never move back, and the sessions of a shard do not expire
 while its log time is ahead of the clocks.")]
     Accept {
-        /// UTC time such as 2031-05-01T12:00:00Z, or Unix milliseconds; 0 withdraws an earlier one
+        /// Time such as 2031-05-01T12:00:00Z, or Unix milliseconds; 0 withdraws an earlier one
         #[arg(value_parser = unix_millis)]
         time: u64,
     },
 }
 
-fn unix_millis(text: &str) -> Result<u64, &'static str> {
-    let from_date = || {
-        let time = humantime::parse_rfc3339_weak(text).ok()?;
-        time.duration_since(UNIX_EPOCH).ok().map(millis_up)
-    };
+fn unix_millis(text: &str) -> Result<u64, String> {
     // Seconds and microseconds have other lengths, and would be far from what was meant.
-    let millis = text
-        .parse()
-        .ok()
-        .filter(|ms| *ms == 0 || (13..=15).contains(&text.len()))
-        .or_else(from_date);
-    millis.ok_or("expected a UTC time such as 2031-05-01T12:00:00Z, or Unix milliseconds")
+    if let Ok(millis) = text.parse::<u64>()
+        && (millis == 0 || (13..=15).contains(&text.len()))
+    {
+        return Ok(millis);
+    }
+    match parse_time(text) {
+        // Scripts rely on this command's default of UTC.
+        Ok(time) | Err(TimeError::NoZone { in_utc: time }) => {
+            Ok(millis_up(time.duration_since(UNIX_EPOCH).unwrap_or_default()))
+        }
+        Err(error @ TimeError::Malformed) => Err(format!("{error}, or Unix milliseconds")),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 pub async fn run(context: &mut Context, TimeCommand::Accept { time }: TimeCommand) -> Result<Exit> {
@@ -53,4 +57,17 @@ pub async fn run(context: &mut Context, TimeCommand::Accept { time }: TimeComman
         }
     }
     Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_in_utc_unless_it_has_an_offset() {
+        for text in ["2031-05-01 12:00:00", "2031-05-01T14:00+02:00", "1935403200000"] {
+            assert_eq!(unix_millis(text), Ok(1_935_403_200_000), "{text}");
+        }
+        assert!(unix_millis("1935403200").is_err());
+    }
 }

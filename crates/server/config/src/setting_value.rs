@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use quorate_raft::NodeId;
-use quorate_units::{parse_duration, parse_size};
+use quorate_units::{parse_duration, parse_size, parse_time};
 
 use super::audit::{AuditFull, AuditKeys, AuditLevels};
 use super::home::expand_home;
@@ -78,8 +78,7 @@ values! {
     LogFilter, "LEVEL", str::parse, LogFilter::to_string;
     LogFormat, "FORMAT", str::parse, LogFormat::to_string;
     SystemTime, "TIME",
-        |text| humantime::parse_rfc3339(text)
-            .map_err(|_| "expected a time in UTC, such as 2027-01-31T18:00:00Z".to_owned()),
+        |text| parse_time(text).map_err(|error| error.to_string()),
         |time: &SystemTime| humantime::format_rfc3339_seconds(*time).to_string();
     AuditLevels, "VERB=LEVEL,…", str::parse, AuditLevels::to_string;
     AuditKeys, "FORM", str::parse, AuditKeys::to_string;

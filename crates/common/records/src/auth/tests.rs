@@ -25,6 +25,12 @@ fn files_saved_on_windows_are_read() {
 }
 
 #[test]
+fn an_expiry_takes_an_offset() {
+    let content = decode(VERSION_1.replace("007Z", "007+02:00").as_bytes()).unwrap();
+    assert_eq!(content.users[0].tokens[0].expires.unwrap().seconds, 1_800_000_000 - 7_200);
+}
+
+#[test]
 fn errors_name_the_cause() {
     for (from, to, expected) in [
         (r#""version": 1"#, r#""version": 2, "groups": []"#, "it has version 2"),

@@ -37,3 +37,11 @@ fn a_pasted_character_that_breaks_the_syntax_is_named() {
         assert!(error.contains(name), "{error}");
     }
 }
+
+#[test]
+fn a_time_takes_an_offset_and_needs_no_quotes() {
+    for text in ["'2020-05-01 14:00 +0200'", "2020-05-01T14:00:00+02:00", "'@1588334400'"] {
+        let (shown, _) = effective(&file(&format!("tls-migrate = {text}")), Key::TlsMigrate);
+        assert_eq!(shown, "2020-05-01T12:00:00Z");
+    }
+}
