@@ -44,7 +44,7 @@ mod keyspace;
 mod lease;
 mod limits;
 mod load;
-mod lock;
+pub mod lock;
 mod mirror;
 mod put;
 pub mod retry;

@@ -22,6 +22,7 @@ use quorate_output::{self as output, duration, view, wire};
 use quorate_records::encoding;
 
 use crate::cli::Format;
+use crate::command::lock::watchdog;
 use crate::command::{Cli, retry};
 use crate::context::Context;
 use crate::exit::Exit;
@@ -34,6 +35,10 @@ const GRACE: Duration = Duration::from_millis(250);
 
 fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
+    if matches!(&words[..], [_, only] if only == watchdog::ARGUMENT) {
+        watchdog::run();
+        return Exit::Done.into();
+    }
     let (mut cli, name) = match parse(&words) {
         Ok(parsed) => parsed,
         Err(error) if error.use_stderr() && asks_for_json(&words) => {

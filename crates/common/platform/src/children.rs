@@ -10,12 +10,27 @@ pub fn adopt_orphans() {
     let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
 }
 
-/// Returns whether SIGHUP is known to be ignored, as under `nohup`.
+/// Returns the signals that are known to be ignored, as SIGHUP is under `nohup`.
 #[must_use]
-pub fn ignores_hangups() -> bool {
+pub fn ignored_signals() -> Vec<i32> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok()).is_some_and(|it| it & 1 == 1)
+    let mask = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    (1..=128).filter(|signal| (mask >> (signal - 1)) & 1 == 1).collect()
+}
+
+/// Returns the signals that end a process on this system, but not on every Unix. The C library
+/// reserves the first real-time signals, and refuses handlers for them.
+#[must_use]
+pub fn system_fatal_signals() -> Vec<i32> {
+    cfg_select! {
+        target_os = "linux" => {
+            use rustix::process::Signal;
+            let named = [Signal::IO, Signal::POWER, Signal::STKFLT].map(Signal::as_raw);
+            named.into_iter().chain(32..=64).collect()
+        }
+        _ => Vec::new(),
+    }
 }
 
 /// Returns the id of each visible process, with that of its parent.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-pub use children::{adopt_orphans, ignores_hangups, process_parents};
+pub use children::{adopt_orphans, ignored_signals, process_parents, system_fatal_signals};
 pub use memory::memory_limit;
 pub use proc::{boot_id, machine_cpu_seconds, open_files, process_cpu_seconds, resident_bytes};
 

@@ -11,6 +11,7 @@ use quorate_client::{Error, Lease, Lock};
 
 use self::job::Job;
 use self::signals::Signals;
+use self::watchdog::Watchdog;
 use crate::cli::Encodings;
 use crate::context::Context;
 use crate::duration;
@@ -21,6 +22,8 @@ use crate::wire::LockHolder;
 
 mod job;
 mod signals;
+mod tree;
+pub mod watchdog;
 
 /// How long to wait for the revocation, which needs every shard, once the lock is released.
 const REVOKE_WAIT: Duration = Duration::from_secs(2);
@@ -165,7 +168,7 @@ impl Contender {
         context.run_indefinitely();
         let mut lease = context.wait_for("a lease", context.client.lease(self.args.ttl)).await?;
         // From here on, no signal may end the process before it has cleaned up.
-        let mut signals = Signals::listen()?;
+        let mut signals = Signals::fatal()?;
         context.interrupt.defer_all_signals();
         let acquired = tokio::select! {
             biased;
@@ -268,7 +271,14 @@ impl Contender {
         let mut command = Command::new(program);
         command.args(arguments).env("QUORATE_FENCE", fence.to_string());
         context.global.export_to(command.env("QUORATE_LEASE", lease_id.to_string()));
-        Job::spawn(&mut command, self.args.kill_after)?.supervise(lost, signals).await
+        // An upgrade may have replaced the binary during the wait, which must not fail the job.
+        let watchdog = Watchdog::spawn().inspect_err(|error| {
+            context
+                .remark(format!("no watchdog will stop the command if kvctl is killed: {error}"));
+        });
+        Job::spawn(&mut command, self.args.kill_after, watchdog.ok())?
+            .supervise(lost, signals)
+            .await
     }
 
     /// Not "unavailable" even in an outage: that code promises that nothing was done.
