@@ -121,7 +121,7 @@ impl Columns {
                 escape(&[other]),
                 self.flags_for(other)
             ),
-            _ if count == 1 => "remove titles and comments, or skip a first line with --header; \
+            _ if count == 1 => "remove titles and comments, or skip them with --skip-lines N; \
                                 with --key-field 1 a line is both key and value"
                 .into(),
             _ => "choose two with --key-field N and --value-field N; with --key-field alone the \

@@ -1,4 +1,4 @@
-//! Examines the beginning of a file for a `sep=` line, a header and a wrong delimiter.
+//! Examines the beginning of a file for a `sep=` line, a title, a header and a wrong delimiter.
 //!
 //! A dump has no signature, and its first record may look like any of these. A file that `dump`
 //! could have written is therefore loaded whole, with a notice, unless a flag says otherwise.
@@ -11,6 +11,9 @@ use super::notices::Notices;
 use super::{Layout, RecordError, bom, csv_text, write_record};
 use crate::RecordFormat::{self, Csv, Jsonl, Tsv};
 use crate::encoding::escape;
+
+/// How much of a skipped line a notice shows.
+const QUOTED_BYTES_MAX: usize = 80;
 
 /// Adjusts `columns` to a file, and consumes the lines before its first record.
 pub struct Detector<'a, R> {
@@ -28,10 +31,11 @@ impl<R: BufRead> Detector<'_, R> {
             self.detect_tsv_dump()?;
         }
         if self.columns.dialect.format == Jsonl {
-            return Ok(());
+            return self.lines.skip_through(self.layout.skip_lines);
         }
         let delimiter_known = self.skip_sep_line()? || self.layout.delimiter.is_some();
-        if self.layout.header.is_none() {
+        self.lines.skip_through(self.layout.skip_lines)?;
+        if self.layout.header != Some(false) {
             self.check_title()?;
         }
         if !self.skip_header(delimiter_known)? && !delimiter_known {
@@ -82,7 +86,10 @@ impl<R: BufRead> Detector<'_, R> {
     /// Skips Excel's `sep=;`. Returns whether there was such a line.
     fn skip_sep_line(&mut self) -> Result<bool, RecordError> {
         let dialect = self.columns.dialect;
-        let Some(line) = self.lines.peek(dialect)? else { return Ok(false) };
+        // A line that is about to be skipped may have a stray quote, which only CSV interprets.
+        let first =
+            if self.layout.skip_lines > 0 { Dialect { format: Jsonl, ..dialect } } else { dialect };
+        let Some(line) = self.lines.peek(first)? else { return Ok(false) };
         let Some(declared) = declared_delimiter(&line.text) else { return Ok(false) };
         let is_pair = self.layout.has_pairs() && declared == dialect.delimiter;
         let no_header = self.layout.header == Some(false);
@@ -99,22 +106,32 @@ impl<R: BufRead> Detector<'_, R> {
         Ok(true)
     }
 
-    /// Rejects a title above the header, which would read as a record with an empty value.
+    /// Finds a title above a header that names `key` and `value`. Skips it with `--header`, and
+    /// otherwise rejects it, because it would read as a record.
     fn check_title(&mut self) -> Result<(), RecordError> {
         let dialect = self.columns.dialect;
         let Some(first) = self.lines.peek(dialect)? else { return Ok(()) };
         let mut header = None;
         self.lines.all_ahead(dialect, |line| {
             header = Header::parse(line, dialect).map(|_| line.number);
-            header.is_none() && line.text.ends_with(&[dialect.delimiter])
+            header.is_none()
+                && (line.text.ends_with(&[dialect.delimiter]) || filled_fields(line, dialect) == 1)
         })?;
         let Some(number) = header.filter(|number| *number > first.number) else { return Ok(()) };
+        if self.layout.header == Some(true) {
+            while self.lines.peek(dialect)?.is_some_and(|line| line.number < number) {
+                self.lines.next(dialect)?;
+            }
+            self.notices
+                .add(&first, &format!("skipped the title above the header in line {number}"));
+            return Ok(());
+        }
         let message = format!("this looks like a title above the header in line {number}");
         if self.could_be_dump(dialect.format)? {
             self.notices.add(&first, &format!("{message}; both are stored, as in a dump"));
             return Ok(());
         }
-        let message = format!("{message}; remove it, or store both with --no-header");
+        let message = format!("{message}; skip both with --header, or store both with --no-header");
         Err(RecordError::Malformed { line: first.number, message })
     }
 
@@ -140,6 +157,7 @@ impl<R: BufRead> Detector<'_, R> {
         let Some(header) = header else {
             let width = fields(&line.text, dialect).map_or(0, |names| names.len());
             self.columns.width = (width > 1).then_some(width);
+            self.report_unknown_header(&line)?;
             return Ok(false);
         };
         if self.layout.header.is_none() {
@@ -157,6 +175,29 @@ impl<R: BufRead> Detector<'_, R> {
             }
         }
         Ok(true)
+    }
+
+    /// Names the line that `--header` skipped. If that was a title, the next line may be the header
+    /// or a record. Skipping a record would lose data, so the line is stored.
+    fn report_unknown_header(&mut self, skipped: &Line) -> Result<(), RecordError> {
+        let dialect = self.columns.dialect;
+        let text = escape(&skipped.text[..skipped.text.len().min(QUOTED_BYTES_MAX)]);
+        let mut notice = format!("skipped '{text}' as the header");
+        let (filled, mut wider) = (filled_fields(skipped, dialect), None);
+        self.lines.all_ahead(dialect, |line| {
+            let count = filled_fields(line, dialect);
+            wider = (count > filled).then_some(line.number);
+            wider.is_none() && count == 1
+        })?;
+        if let Some(number) = wider {
+            notice += &format!(
+                ", but it may be a title; line {number} is read as a record, so if that is the \
+                 header, use --skip-lines {}",
+                number - 1
+            );
+        }
+        self.notices.add(skipped, &notice);
+        Ok(())
     }
 
     /// Returns whether a line that looks like a header must be stored, because the file may be a
@@ -209,6 +250,12 @@ impl<R: BufRead> Detector<'_, R> {
         }
         Err(RecordError::Malformed { line: line.number, message })
     }
+}
+
+/// Counts the fields that are not blank.
+fn filled_fields(line: &Line, dialect: Dialect) -> usize {
+    let all = fields(&line.text, dialect).unwrap_or_default();
+    all.iter().filter(|field| !field.trim_ascii().is_empty()).count()
 }
 
 /// Returns the delimiter of a line such as `sep=;`, which may be quoted or padded with empty

@@ -102,6 +102,8 @@ pub struct Layout {
     pub key_prefix: Bytes,
     /// The number of the value field, counting from 1.
     pub value_field: Option<usize>,
+    /// The number of lines to ignore at the beginning, including blank ones.
+    pub skip_lines: u64,
     /// Whether the first line is a header; `None` detects it.
     pub header: Option<bool>,
     /// Whether earlier releases dumped TSV to a file of this name, which now implies `format`.
@@ -119,6 +121,7 @@ impl Layout {
             key_field: None,
             key_prefix: Bytes::new(),
             value_field: None,
+            skip_lines: 0,
             header: None,
             may_be_tsv_dump: false,
             repeats_keys: false,

@@ -102,14 +102,26 @@ impl<R: BufRead> Lines<R> {
     /// Consumes the next record.
     pub fn next(&mut self, dialect: Dialect) -> Result<Option<Line>, RecordError> {
         loop {
-            if self.position > self.buffer.len() / 2 {
-                self.buffer.drain(..self.position);
-                self.discarded += std::mem::take(&mut self.position) as u64;
-            }
+            self.discard_consumed();
             match self.read(dialect)? {
                 Some(line) if dialect.is_blank(&line.text) => {}
                 line => return Ok(line),
             }
+        }
+    }
+
+    /// Consumes the lines up to and including `last`, whatever quotes they contain.
+    pub fn skip_through(&mut self, last: u64) -> Result<(), RecordError> {
+        while self.number <= last && self.read(Dialect::of(RecordFormat::Jsonl))?.is_some() {
+            self.discard_consumed();
+        }
+        Ok(())
+    }
+
+    fn discard_consumed(&mut self) {
+        if self.position > self.buffer.len() / 2 {
+            self.buffer.drain(..self.position);
+            self.discarded += std::mem::take(&mut self.position) as u64;
         }
     }
 

@@ -45,7 +45,8 @@ impl Notices {
             return;
         }
         if let Some(title) = self.possible_title.filter(|title| line.number > title + 1) {
-            self.pending.push(format!("line {title}: stored, but may be a title; see --header"));
+            self.pending
+                .push(format!("line {title}: stored, but may be a title; see --skip-lines"));
         }
         self.possible_title = (is_first && value.is_empty()).then_some(line.number);
         if self.header_skipped

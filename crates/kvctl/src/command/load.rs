@@ -81,6 +81,10 @@ pub struct LoadArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub value_field: Option<u32>,
 
+    /// Ignore the first N lines, such as a title above the header
+    #[arg(long, value_name = "N")]
+    pub skip_lines: Option<u64>,
+
     /// Skip the first record as a header
     #[arg(long, conflicts_with = "no_header")]
     pub header: bool,
@@ -245,6 +249,7 @@ fn layout_of(args: &LoadArgs) -> Result<Layout> {
         key_prefix: decode(Encoding::Utf8, &args.key_prefix)?,
         value_field: args.value_field.map(|number| number as usize),
         header: (args.header || args.no_header).then_some(args.header),
+        skip_lines: args.skip_lines.unwrap_or(0),
         repeats_keys: false,
         may_be_tsv_dump: upper_case && args.format.is_none() && format != RecordFormat::Tsv,
     };

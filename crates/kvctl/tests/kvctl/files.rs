@@ -77,7 +77,7 @@ fn a_header_is_skipped_with_a_notice() {
     load("x.csv -o json", "key,value\na,1\n", 0, "a=1", "{\"message\":\"line 1: ");
     load("x.csv --no-header", "key,value\na,1\n", 0, "a=1|key=value", "");
     load("x.csv --header", "key,value\nz,1\n", 0, "z=1", "");
-    load("x.csv --header --key-field 2 --value-field 1", "id,name\n1,a\n", 0, "a=1", "");
+    load("x.csv --header --key-field 2 --value-field 1", "id,name\n1,a\n", 0, "a=1", "'id,name'");
     load("x.csv", "b,\"x;key;value;y\"\na,1\n", 0, "a=1|b=x;key;value;y", "");
     load("x.tsv", "b\tid,key,value\na\t1\n", 0, "a=1|b=id,key,value", "");
 }
@@ -128,6 +128,22 @@ fn doubtful_records_are_stored_with_a_notice() {
 fn a_title_above_the_header_is_an_error_except_in_a_dump() {
     load("x.csv", "Title,\n,\nkey,value\na,1\n", 2, "", "above the header in line 3");
     load("x.csv", "Title,\nkey,value\n", 0, "Title=|key=value", "both are stored");
+}
+
+#[test]
+fn with_the_header_flag_a_title_is_skipped_or_reported() {
+    for title in ["Stock,\n,\n", "Stock\nMay\n"] {
+        load("x.csv --header", &format!("{title}value,key\n1,a\n"), 0, "a=1", "skipped the title");
+        load("x.csv --key-field 1", &format!("{title}key,value\na,1\n"), 2, "", "a title above");
+    }
+    let sheet = "Stock,\n,\nid,name\na,1\n";
+    load("x.csv --header", sheet, 0, "a=1|id=name", "use --skip-lines 2");
+    load("x.csv --header --skip-lines 2", sheet, 0, "a=1", "line 3: skipped 'id,name'");
+    load("x.csv --header", "Stock, May\nid,name\n", 0, "id=name", "'Stock, May' as the header");
+    load("x.csv --header", ",name\na,1\n", 0, "a=1", "skipped ',name'");
+    load("x.csv --skip-lines 1", "\"Stock\ra,1\r", 0, "a=1", "");
+    load("x.csv --skip-lines 2", "sep=;\nStock\na;1\n", 0, "a=1", "skipped 'sep=;'");
+    load("x.jsonl --skip-lines 1", "# May\n{\"key\":\"a\",\"value\":\"1\"}\n", 0, "a=1", "");
 }
 
 #[test]
