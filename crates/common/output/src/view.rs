@@ -14,6 +14,7 @@ use crate::wire::{ReplicaStatus, std_duration};
 
 mod clocks;
 mod journals;
+mod links;
 mod summary;
 mod tolerance;
 
@@ -71,6 +72,17 @@ impl NodeView {
     /// Returns whether neither this client nor any reachable node can reach the node.
     fn is_down(&self) -> bool {
         self.status.is_err() && !self.reachable_via_peers && !self.refused
+    }
+
+    /// Returns whether the node's replicas can vote, now and from now on.
+    fn takes_part(&self) -> bool {
+        self.status.as_ref().map_or(!self.is_down(), |status| {
+            status.live
+                && !matches!(
+                    status.phase(),
+                    NodePhase::Forming | NodePhase::Draining | NodePhase::StorageFailed
+                )
+        })
     }
 }
 
@@ -252,6 +264,7 @@ fn nodes(responses: Vec<NodeResponse>, connected: &BTreeSet<u64>) -> Vec<NodeVie
             }
         })
         .collect();
+    links::add_problems(&mut nodes);
     let clock_is_right = |node: &NodeView| !node.clock_ahead_ms.is_some_and(clocks::is_skewed);
     nodes.sort_by_key(|node| {
         (node.problem.is_none(), clock_is_right(node), node.id.unwrap_or(u64::MAX))

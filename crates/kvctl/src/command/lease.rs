@@ -66,8 +66,9 @@ async fn grant(context: &mut Context, ttl: Duration) -> Result<Exit> {
 
 async fn keep_alive(context: &mut Context, id: u64, once: bool) -> Result<Exit> {
     let lease = context.wait_for("a renewal", context.client.keep_alive(id)).await?;
-    let [ttl, remaining] = [lease.ttl(), lease.remaining()].map(|time| time.try_into().ok());
-    context.output.leases(&[LeaseStatus { id, ttl, remaining }], Format::Table)?;
+    // A renewal restores the whole TTL. `Lease::remaining` is less, by the client's safety margin.
+    let ttl = lease.ttl().try_into().ok();
+    context.output.leases(&[LeaseStatus { id, ttl, remaining: ttl }], Format::Table)?;
     if once {
         return Ok(Exit::Done);
     }

@@ -30,6 +30,13 @@ fn in_zones(zones: &str) -> FakeCluster {
 #[test]
 fn status_names_the_zone_the_groups_and_the_blocker() {
     let fake = in_zones("aabc");
+    fake.state().leader = 0;
+    let text = call(&fake, &["status"]).ends(0);
+    assert!(
+        text.contains("none: no leader serves shards 1 2") && !text.contains("survives"),
+        "{text}"
+    );
+    fake.state().leader = 2;
     let blocker = "balancing is off; run `kvctl balance now` or `kvctl balance on`";
     let text = call(&fake, &["status"]).ends(0);
     let section = format!(

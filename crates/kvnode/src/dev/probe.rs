@@ -29,7 +29,7 @@ pub(super) struct NodeSummary {
     pub(super) leads: BTreeSet<u64>,
     /// The epoch of its map; 0 if it has none.
     map_epoch: u64,
-    /// The shards in its map.
+    /// The shards of all keyspaces in its map, except those being created or dropped.
     shards: Vec<u64>,
 }
 
@@ -70,7 +70,10 @@ pub(super) fn led_shards(reports: &[Option<NodeSummary>]) -> (usize, usize) {
 }
 
 fn report(status: &GetStatusResponse, map: &ClusterMap) -> NodeSummary {
-    let (map_epoch, shards) = (map.epoch, map.shards.iter().map(|shard| shard.id).collect());
+    let in_service = map.all_shards().filter(|shard| {
+        !shard.is_creating() && !map.keyspace(shard.keyspace).is_some_and(|it| it.is_dropping())
+    });
+    let (map_epoch, shards) = (map.epoch, in_service.map(|shard| shard.id).collect());
     let leads = status
         .replicas
         .iter()
@@ -107,18 +110,19 @@ mod tests {
             })
             .collect();
         let shards = (1..=4).map(|id| MapShard { id, ..MapShard::default() }).collect();
-        let map = ClusterMap { shards, ..ClusterMap::default() };
+        let keyspace_shards = vec![MapShard { id: 5, keyspace: 1, ..MapShard::default() }];
+        let map = ClusterMap { shards, keyspace_shards, ..ClusterMap::default() };
         Some(report(&GetStatusResponse { replicas, ..GetStatusResponse::default() }, &map))
     }
 
     #[test]
-    fn a_shard_counts_once_and_the_meta_group_not_at_all() {
+    fn a_shard_of_any_keyspace_counts_once_and_the_meta_group_not_at_all() {
         use ReplicaRole::{Follower, Leader};
         let reports = [
             status(&[(0, Leader), (1, Leader), (2, Follower), (3, Leader)]),
             None,
             status(&[(0, Follower), (1, Leader), (2, Leader), (3, Follower)]),
         ];
-        assert_eq!(led_shards(&reports), (3, 4));
+        assert_eq!(led_shards(&reports), (3, 5));
     }
 }

@@ -18,6 +18,8 @@ pub struct Faults {
     pub full: BTreeSet<u64>,
     /// Missing, empty or damaged replicas on reachable nodes, as (node, group).
     pub unusable: BTreeSet<(u64, u64)>,
+    /// Pairs of running nodes whose link fails in at least one direction.
+    pub cuts: BTreeSet<(u64, u64)>,
 }
 
 impl Faults {
@@ -28,6 +30,32 @@ impl Faults {
             self.full.insert(node);
         }
     }
+
+    fn is_cut(&self, a: u64, b: u64) -> bool {
+        self.cuts.contains(&(a, b)) || self.cuts.contains(&(b, a))
+    }
+
+    /// Returns whether one of the `live` voters reaches enough of them to lead.
+    fn has_quorum(&self, live: &[u64], quorum: usize) -> bool {
+        live.iter().any(|a| live.iter().filter(|b| !self.is_cut(*a, **b)).count() >= quorum)
+    }
+
+    /// Returns the size of the smallest set of `live` voters whose loss leaves no quorum.
+    fn fatal_losses(&self, live: &[u64], quorum: usize) -> usize {
+        if !self.has_quorum(live, quorum) {
+            return 0;
+        }
+        if !live.iter().any(|a| live.iter().any(|b| self.is_cut(*a, *b))) {
+            return live.len() + 1 - quorum;
+        }
+        // A group has at most seven voters, so every order of losses can be tried.
+        let after = |lost: &u64| self.fatal_losses(&without(live, |it| it == *lost), quorum);
+        1 + live.iter().map(after).min().unwrap_or(0)
+    }
+}
+
+fn without(nodes: &[u64], is_lost: impl Fn(u64) -> bool) -> Vec<u64> {
+    nodes.iter().copied().filter(|node| !is_lost(*node)).collect()
 }
 
 /// The failures after which every group still has a quorum. Group 0 is the meta group.
@@ -71,17 +99,20 @@ impl Tolerance {
             };
             let voters = replicas.iter().filter(|it| it.is_voter()).map(|it| it.node_id);
             let live: Vec<u64> = voters.filter(is_live).collect();
-            result.node_failures = result.node_failures.min(live.len().saturating_sub(quorum));
-            if live.len() < quorum {
+            let fatal_losses = faults.fatal_losses(&live, quorum);
+            result.node_failures = result.node_failures.min(fatal_losses.saturating_sub(1));
+            if fatal_losses == 0 {
                 result.without_quorum.insert(group);
-            } else if live.len() == quorum {
+            } else if fatal_losses == 1 {
                 for node in &live {
-                    result.critical_nodes.entry(*node).or_default().insert(group);
+                    if !faults.has_quorum(&without(&live, |it| it == *node), quorum) {
+                        result.critical_nodes.entry(*node).or_default().insert(group);
+                    }
                 }
             }
             for (zone, groups) in &mut result.zones {
-                let outside = live.iter().filter(|node| zones.get(node) != Some(&zone.as_str()));
-                if outside.count() < quorum {
+                let outside = without(&live, |node| zones.get(&node) == Some(&zone.as_str()));
+                if !faults.has_quorum(&outside, quorum) {
                     groups.insert(group);
                 }
             }
@@ -100,6 +131,13 @@ impl Tolerance {
         let mut blockers = Vec::new();
         if placed != *self {
             blockers.extend(unreachable_hint(&faults.unreachable));
+            if !faults.cuts.is_empty() {
+                let links = Vec::from_iter(faults.cuts.iter().map(|(a, b)| format!("n{a}-n{b}")));
+                blockers.push(format!(
+                    "links are down: {} (check the network and the peer addresses)",
+                    links.join(", ")
+                ));
+            }
             let nodes: BTreeSet<u64> = faults.unusable.iter().map(|(node, _)| *node).collect();
             if !nodes.is_empty() {
                 let nodes = node_names(&nodes);

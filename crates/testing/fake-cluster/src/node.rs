@@ -274,6 +274,14 @@ impl Node {
     fn replica(&self, state: &State, shard: u64, of: &[MapReplica]) -> Option<ReplicaStatus> {
         let here = of.iter().find(|replica| replica.node_id == self.id)?;
         let leader = if shard == 0 { of[0].node_id } else { state.leader };
+        let followers = of.iter().filter(|it| leader == self.id && it.node_id != leader);
+        let progress = |it: &MapReplica| ReplicaProgress {
+            replica_id: it.replica_id,
+            node_id: it.node_id,
+            matched: state.store.index,
+            active: true,
+            snapshot: false,
+        };
         Some(ReplicaStatus {
             shard,
             replica_id: here.replica_id,
@@ -286,6 +294,7 @@ impl Node {
             applied: state.store.index,
             keys: state.store.rows.len() as u64,
             voters: of.to_vec(),
+            progress: followers.map(progress).collect(),
             health: ReplicaHealth::Ok.into(),
             leaderless_for: match leader {
                 0 => LEADERLESS_FOR.try_into().ok(),

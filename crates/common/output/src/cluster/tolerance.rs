@@ -10,10 +10,12 @@ use crate::view::{ClusterView, group_names};
 /// Returns the section as text, starting with a blank line.
 pub fn lines(view: &ClusterView) -> Vec<String> {
     let Some((tolerance, blockers)) = view.tolerance() else { return Vec::new() };
-    let mut facts = if tolerance.without_quorum.is_empty() {
-        [vec![node_failures(&tolerance)], zone_failures(&tolerance)].concat()
-    } else {
+    let mut facts = if !tolerance.without_quorum.is_empty() {
         vec![format!("none: no quorum is left in {}", group_names(&tolerance.without_quorum))]
+    } else if tolerance.node_failures == 0 && tolerance.critical_nodes.is_empty() {
+        vec![format!("none: no leader serves {}", group_names(&view.unavailable_groups()))]
+    } else {
+        [vec![node_failures(&tolerance)], zone_failures(&tolerance)].concat()
     };
     facts.extend(blockers.iter().map(|blocker| format!("cause: {blocker}")));
     let heading = [String::new(), "Fault tolerance:".to_owned()];

@@ -354,3 +354,48 @@ fn a_dead_node_without_replicas_gets_a_removal_hint() {
     assert!(!has_hint(answer(4, Vec::new()), false));
     assert!(!has_hint(NodeResponse { refused: true, ..silent(4) }, false));
 }
+
+/// Three nodes that all answer, where the first of each pair cannot connect to the second.
+fn with_cuts(cuts: &[(usize, u64)]) -> ClusterView {
+    let mut answers = healthy_three();
+    for &(from, node_id) in cuts {
+        let (address, detail) = ("old:1".into(), "refused".into());
+        let peer = PeerStatus { node_id, address, detail, ..Default::default() };
+        answers[from - 1].status.as_mut().unwrap().peers.push(peer);
+    }
+    ClusterView::new(answers, Some(map(2)))
+}
+
+#[test]
+fn broken_links_are_problems_and_use_up_the_tolerance() {
+    let critical =
+        |view: &ClusterView| Vec::from_iter(view.tolerance().unwrap().0.critical_nodes.into_keys());
+    assert_eq!(with_cuts(&[]).tolerance().unwrap().0.node_failures, 1);
+    let isolated = with_cuts(&[(1, 2), (3, 2)]);
+    let problem = "n2 (127.0.0.1:7402) is cut off from n1 n3: n1 cannot reach n2 at old:1: refused";
+    assert_eq!(isolated.problems(), [problem]);
+    assert_eq!(critical(&isolated), [1, 3]);
+    let one_link = with_cuts(&[(1, 3), (3, 1)]);
+    assert_eq!((one_link.problems().len(), critical(&one_link)), (1, vec![2]));
+    let (tolerance, causes) = with_cuts(&[(1, 2), (2, 3), (3, 1)]).tolerance().unwrap();
+    assert_eq!(tolerance.without_quorum, [0, 1, 2].into());
+    assert!(causes[0].starts_with("links are down: n1-n2, n1-n3, n2-n3"), "{causes:?}");
+}
+
+#[test]
+fn a_node_that_answers_but_cannot_replicate_uses_up_the_tolerance() {
+    let faults: [fn(&mut GetStatusResponse); 6] = [
+        |it| it.live = false,
+        |it| it.set_phase(NodePhase::Draining),
+        |it| it.disk.get_or_insert_default().set_level(DiskLevel::Critical),
+        |it| it.replicas[1].set_health(ReplicaHealth::Installing),
+        |it| it.replicas[2] = leader(2, 2, &[1]),
+        |it| it.replicas[2] = follower(2, 0),
+    ];
+    for (number, fault) in faults.into_iter().enumerate() {
+        let mut answers = healthy_three();
+        fault(answers[1].status.as_mut().unwrap());
+        let (tolerance, _) = ClusterView::new(answers, Some(map(2))).tolerance().unwrap();
+        assert_eq!(tolerance.node_failures, 0, "fault {number}");
+    }
+}

@@ -26,6 +26,19 @@ fn current_faults_use_up_the_tolerance() {
 }
 
 #[test]
+fn a_quorum_needs_links_to_one_voter() {
+    let mut world = World::new(5, 1);
+    world.set_replicas(5);
+    let with = |cuts: &[(u64, u64)]| {
+        Tolerance::of(&world.map, &Faults { cuts: cuts.iter().copied().collect(), ..down(&[]) })
+    };
+    assert_eq!(with(&[(1, 2), (3, 4)]).node_failures, 2);
+    assert_eq!(with(&[(1, 2), (1, 3)]).node_failures, 1);
+    let star = with(&[(1, 2), (1, 3), (1, 4), (2, 3), (2, 4), (3, 4)]);
+    assert_eq!((star.node_failures, Vec::from_iter(star.critical_nodes.into_keys())), (0, vec![5]));
+}
+
+#[test]
 fn lost_replicas_and_learners_do_not_vote() {
     let mut world = World::new(4, 1);
     moves::mark_node_lost(&mut world.map, 3, MapNodeState::Removed);

@@ -1,0 +1,52 @@
+//! Finds the broken links between running nodes, all of which may still answer this client.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{NodeView, node_names};
+use crate::wire::MemberState;
+
+/// Returns each pair of nodes, lower id first, whose link fails in some direction, with the cause.
+pub(super) fn cuts(nodes: &[NodeView]) -> BTreeMap<(u64, u64), String> {
+    let running =
+        BTreeSet::from_iter(nodes.iter().filter(|it| it.takes_part()).filter_map(|it| it.id));
+    let statuses = || nodes.iter().filter_map(|node| node.status.as_ref().ok());
+    let answering = BTreeSet::from_iter(statuses().map(|status| status.node_id));
+    let mut cuts = BTreeMap::new();
+    let mut add = |from: u64, to: u64, detail: &str| {
+        if from != to && running.contains(&from) && running.contains(&to) {
+            let cause = || format!("n{from} cannot reach n{to}{detail}");
+            cuts.entry((from.min(to), from.max(to))).or_insert_with(cause);
+        }
+    };
+    for status in statuses() {
+        for peer in status.peers.iter().filter(|peer| !peer.connected && !peer.address.is_empty()) {
+            add(status.node_id, peer.node_id, &format!(" at {}: {}", peer.address, peer.detail));
+        }
+    }
+    // Gossip lags, so it counts only for the nodes that did not answer.
+    for member in statuses().flat_map(|status| &status.members) {
+        if member.state() == MemberState::Alive && !answering.contains(&member.node_id) {
+            member.cannot_reach.iter().for_each(|to| add(member.node_id, *to, ""));
+        }
+    }
+    cuts
+}
+
+/// Reports each broken link once, as a problem of the end that has more of them.
+pub(super) fn add_problems(nodes: &mut [NodeView]) {
+    let cuts = cuts(nodes);
+    let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
+    for end in cuts.keys().flat_map(|(low, high)| [*low, *high]) {
+        *counts.entry(end).or_default() += 1;
+    }
+    let mut by_node: BTreeMap<u64, (Vec<u64>, String)> = BTreeMap::new();
+    for ((low, high), cause) in cuts {
+        let (node, other) = if counts[&low] > counts[&high] { (low, high) } else { (high, low) };
+        by_node.entry(node).or_insert((Vec::new(), cause)).0.push(other);
+    }
+    for node in nodes {
+        let Some((others, cause)) = node.id.and_then(|id| by_node.remove(&id)) else { continue };
+        let earlier = node.problem.take().map(|it| it + "; it ").unwrap_or_default();
+        node.problem = Some(format!("{earlier}is cut off from {}: {cause}", node_names(&others)));
+    }
+}
