@@ -1,8 +1,12 @@
 //! Atomic execution of a write. All conditions are checked against the state before the write, and
 //! then either every operation is applied or none.
+//!
+//! A small write can name gigabytes of stored values, so it holds one at a time, apart from those
+//! in its response.
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
     limits::{BATCH_ANSWER_BYTES_MAX, KEY_BYTES_MAX},
@@ -107,14 +111,7 @@ pub(crate) fn execute(
 ) -> Result<Result<WriteResult, NotANumber>, ApplyError> {
     let mut steps = Vec::with_capacity(write.operations.len());
     for operation in &write.operations {
-        let mut step = PendingOperation::read(operation, entry.index, rows)?;
-        if !step.condition_held
-            && step.was_just_written(entry.log_time)
-            && bugs.is(Bug::IgnoresCondition)
-        {
-            step.condition_held = true;
-        }
-        steps.push(step);
+        steps.push(PendingOperation::check(operation, entry, rows, bugs)?);
     }
     let applied = steps.iter().all(|step| step.condition_held);
     let mut evaluate = applied || steps[0].condition_held && bugs.is(Bug::AppliesBatchInPart);
@@ -123,6 +120,7 @@ pub(crate) fn execute(
     let mut budget = ResponseBudget(BATCH_ANSWER_BYTES_MAX);
     let mut results = Vec::with_capacity(steps.len());
     for (position, step) in steps.iter_mut().enumerate() {
+        step.current = read(&step.row_key, rows)?;
         let mut result = step.initial_result(&mut budget);
         evaluate &= step.condition_held;
         if evaluate && let Some(kind) = &step.operation.kind {
@@ -133,6 +131,9 @@ pub(crate) fn execute(
                 Ok(mutation) => step.mutation = mutation,
                 Err(error) => return Ok(Err(error)),
             }
+        }
+        if let Some(record) = &mut step.current {
+            record.value = Bytes::new();
         }
         results.push(result);
     }
@@ -148,36 +149,45 @@ pub(crate) fn execute(
     }))
 }
 
+fn read(key: &RowKey, rows: &mut impl RowTransaction) -> Result<Option<Record>, ApplyError> {
+    Ok(rows.get(key)?.map(Record::decode).transpose()?)
+}
+
 /// An operation, the state of its key before the write, and the change to make.
 struct PendingOperation<'a> {
     operation: &'a CommandOperation,
     row_key: RowKey,
+    /// Read when the operation is evaluated, and then kept without its value.
     current: Option<Record>,
     condition_held: bool,
     mutation: Mutation,
 }
 
 impl<'a> PendingOperation<'a> {
-    fn read(
+    /// Evaluates the operation's condition.
+    fn check(
         operation: &'a CommandOperation,
-        index: u64,
+        entry: EntryPosition,
         rows: &mut impl RowTransaction,
+        bugs: Bugs,
     ) -> Result<Self, ApplyError> {
-        let created = append::created_key(operation, index);
+        let created = append::created_key(operation, entry.index);
         let key = created.as_ref().unwrap_or(&operation.key);
         let row_key = RowKey::new(RowKind::User, operation.keyspace, key);
-        let current = rows.get(&row_key)?.map(Record::decode).transpose()?;
         let expect = operation.condition.as_ref().and_then(|condition| condition.expect.as_ref());
-        let condition_held = match created {
+        let condition_held = match (created, expect) {
             // An append never overwrites.
-            Some(_) => current.is_none(),
-            None => expect.is_none_or(|expect| holds(expect, current.as_ref())),
+            (Some(_), _) => rows.get(&row_key)?.is_none(),
+            (None, None) => true,
+            (None, Some(expect)) => {
+                let current = read(&row_key, rows)?;
+                let is_recent =
+                    |it: Record| LogTime(it.log_time).millis() == entry.log_time.millis();
+                holds(expect, current.as_ref())
+                    || current.is_some_and(is_recent) && bugs.is(Bug::IgnoresCondition)
+            }
         };
-        Ok(Self { operation, row_key, current, condition_held, mutation: Mutation::None })
-    }
-
-    fn was_just_written(&self, now: LogTime) -> bool {
-        self.current.as_ref().is_some_and(|row| LogTime(row.log_time).millis() == now.millis())
+        Ok(Self { operation, row_key, current: None, condition_held, mutation: Mutation::None })
     }
 
     /// Returns the result as it stands if the write is not applied.
@@ -222,6 +232,9 @@ impl<'a> PendingOperation<'a> {
             (Mutation::Put(value), _) => (Some(value), own),
             (Mutation::Update(value), _) => (Some(value), own.or_kept(current)),
         };
+        // Only a change row needs the previous value.
+        let whole = if derived.history.records(log_time) { read(key, rows)? } else { None };
+        let current = whole.as_ref().or(current);
         let (commit_time, cause) = (log_time, ChangeCause::Write);
         let written =
             Change { key, current, value, lifetime, revision, commit_time, cause, position: 0 };

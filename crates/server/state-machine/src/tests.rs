@@ -10,6 +10,7 @@ mod expiry;
 mod formats;
 mod history;
 mod keyspaces;
+mod large_values;
 mod leases;
 mod map;
 mod model;

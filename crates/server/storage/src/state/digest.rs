@@ -38,12 +38,18 @@ impl Digest {
         self.sum = self.sum.wrapping_sub(self.row(key, record));
     }
 
+    /// Subtracts a row by its [hash](Self::row).
+    pub(crate) fn subtract_hash(&mut self, hash: u128) {
+        self.sum = self.sum.wrapping_sub(hash);
+    }
+
     /// Returns the digest of the rows added.
     pub(crate) fn sum(&self) -> u128 {
         self.sum
     }
 
-    fn row(&mut self, key: &RowKey, record: &[u8]) -> u128 {
+    /// Returns the hash of a row, and leaves the sum unchanged.
+    pub(crate) fn row(&mut self, key: &RowKey, record: &[u8]) -> u128 {
         let key = key.as_bytes();
         if record.len() > SCRATCH_BYTES {
             // Streaming costs a few hundred nanoseconds more, but keeps each shard's buffer small.

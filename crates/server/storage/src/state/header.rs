@@ -74,9 +74,9 @@ impl RowCounts {
 
     /// Subtracts a row. Wraps on underflow: wrong counts are corruption for a scrub to report, and
     /// must not crash the process.
-    pub(crate) fn subtract(&mut self, key: &RowKey, record: &[u8]) {
+    pub(crate) fn subtract(&mut self, key: &RowKey, record_len: usize) {
         self.rows = self.rows.wrapping_sub(1);
-        let bytes = (key.key().len() + record.len()) as u64;
+        let bytes = (key.key().len() + record_len) as u64;
         match key.kind() {
             RowKind::User => {
                 self.keys = self.keys.wrapping_sub(1);

@@ -382,7 +382,7 @@ impl Child {
     /// Replaces a row whose record is `old`, and updates counts and digest.
     fn set(&mut self, key: &RowKey, old: Option<&[u8]>, new: Option<&[u8]>) -> Result<()> {
         if let Some(old) = old {
-            self.counts.subtract(key, old);
+            self.counts.subtract(key, old.len());
             self.digest.subtract(key, old);
         }
         new.inspect(|new| self.count(key, new));

@@ -69,8 +69,28 @@ pub(super) type Slots = BTreeMap<RowKey, Slot>;
 /// A row that a transaction has read, and its new record if it was written.
 #[derive(Debug)]
 pub(super) struct Slot {
-    pub(super) old: Option<Bytes>,
+    pub(super) old: Option<OldRecord>,
     pub(super) new: Option<Option<Bytes>>,
+}
+
+/// The record of a row before a transaction.
+#[derive(Debug)]
+pub(super) enum OldRecord {
+    Retained(Bytes),
+    /// Only what the counts and the digest need if the row is replaced.
+    Released {
+        len: usize,
+        hash: u128,
+    },
+}
+
+impl OldRecord {
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Self::Retained(record) => record.len(),
+            Self::Released { len, .. } => *len,
+        }
+    }
 }
 
 impl ShardStore {

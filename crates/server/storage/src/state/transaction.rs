@@ -9,10 +9,14 @@ use quorate_raft::{LogId, Membership};
 use super::delta::RowWrite;
 use super::header::AppliedState;
 use super::scan::{Scan, ScanRange};
-use super::store::{ShardStore, Slot, Slots};
+use super::store::{OldRecord, ShardStore, Slot, Slots};
 use super::versions::RECORD_BYTES_MAX;
 use crate::error::{Result, check_len};
 use crate::keys::{ROW_KEY_BYTES_MAX, RowKey};
+
+/// The most bytes of stored records that a transaction keeps after reading them. The size of an
+/// entry does not bound them.
+const RETAINED_BYTES_MAX: usize = 4 << 20;
 
 /// The application of one log entry: reads see its own writes, and [`commit`](Transaction::commit)
 /// makes all of them visible atomically, together with the new applied index. Dropping it changes
@@ -25,6 +29,7 @@ pub struct Transaction<'a> {
     at: LogId,
     log_time: u64,
     slots: Slots,
+    retained_bytes: usize,
     membership: Option<Membership>,
 }
 
@@ -49,7 +54,7 @@ impl ShardStore {
 impl<'a> Transaction<'a> {
     fn new(store: &'a mut ShardStore, at: LogId, log_time: u64) -> Transaction<'a> {
         let slots = std::mem::take(&mut store.slots);
-        Transaction { store, at, log_time, slots, membership: None }
+        Transaction { store, at, log_time, slots, retained_bytes: 0, membership: None }
     }
 
     /// Returns the entry being applied.
@@ -69,8 +74,17 @@ impl<'a> Transaction<'a> {
     /// # Errors
     /// A failed read, or [`crate::StorageError::Damaged`].
     pub fn get(&mut self, key: &RowKey) -> Result<Option<Bytes>> {
-        let slot = self.slot(key)?;
-        Ok(slot.new.as_ref().unwrap_or(&slot.old).clone())
+        match self.slots.get(key) {
+            Some(Slot { new: Some(new), .. }) => Ok(new.clone()),
+            Some(Slot { old: None, .. }) => Ok(None),
+            Some(Slot { old: Some(OldRecord::Retained(old)), .. }) => Ok(Some(old.clone())),
+            Some(Slot { old: Some(OldRecord::Released { .. }), .. }) => self.store.get(key),
+            None => {
+                let stored = self.store.get(key)?;
+                self.add_slot(key, stored.clone(), None);
+                Ok(stored)
+            }
+        }
     }
 
     /// Visits the rows of a range, including the writes of this transaction, until `visit` breaks.
@@ -122,8 +136,7 @@ impl<'a> Transaction<'a> {
     pub fn put(&mut self, key: &RowKey, record: impl Into<Vec<u8>>) -> Result<()> {
         let record = record.into();
         check_lengths(key, &record)?;
-        self.slot(key)?.new = Some(Some(record.into_boxed_slice().into()));
-        Ok(())
+        self.write(key, Some(record.into_boxed_slice().into()))
     }
 
     /// Writes a row that is known not to exist, skipping the lookup of the old record. Debug builds
@@ -149,15 +162,16 @@ impl<'a> Transaction<'a> {
     /// # Errors
     /// A failed read of the row's old record.
     pub fn delete(&mut self, key: &RowKey) -> Result<()> {
-        self.slot(key)?.new = Some(None);
-        Ok(())
+        self.write(key, None)
     }
 
     /// Deletes a row that is known to hold `record`, without reading it or adding it to the cache.
     /// Any other record would corrupt the counts and digest.
     pub fn delete_known(&mut self, key: &RowKey, record: Bytes) {
-        let slot = self.slots.entry(key.clone()).or_insert(Slot { old: Some(record), new: None });
-        slot.new = Some(None);
+        match self.slots.get_mut(key) {
+            Some(slot) => slot.new = Some(None),
+            None => self.add_slot(key, Some(record), Some(None)),
+        }
     }
 
     /// Sets the membership of the group, as a membership entry does.
@@ -167,14 +181,17 @@ impl<'a> Transaction<'a> {
 
     /// Atomically publishes the writes and advances the applied index.
     pub fn commit(self) {
-        let Transaction { store, at, log_time, mut slots, membership } = self;
+        let Transaction { store, at, log_time, mut slots, membership, .. } = self;
         let mut counts = store.applied_state().counts;
         let digest = store.digest_mut();
         for (key, slot) in &slots {
             let Some(new) = &slot.new else { continue };
             if let Some(old) = &slot.old {
-                digest.subtract(key, old);
-                counts.subtract(key, old);
+                match old {
+                    OldRecord::Retained(record) => digest.subtract(key, record),
+                    OldRecord::Released { hash, .. } => digest.subtract_hash(*hash),
+                }
+                counts.subtract(key, old.len());
             }
             if let Some(new) = new {
                 digest.add(key, new);
@@ -192,14 +209,27 @@ impl<'a> Transaction<'a> {
         store.slots = slots;
     }
 
-    fn slot(&mut self, key: &RowKey) -> Result<&mut Slot> {
-        match self.slots.entry(key.clone()) {
-            btree_map::Entry::Occupied(slot) => Ok(slot.into_mut()),
-            btree_map::Entry::Vacant(slot) => {
-                let old = self.store.get(key)?;
-                Ok(slot.insert(Slot { old, new: None }))
-            }
+    fn write(&mut self, key: &RowKey, record: Option<Bytes>) -> Result<()> {
+        match self.slots.get_mut(key) {
+            Some(slot) => slot.new = Some(record),
+            None => self.add_slot(key, self.store.get(key)?, Some(record)),
         }
+        Ok(())
+    }
+
+    fn add_slot(&mut self, key: &RowKey, stored: Option<Bytes>, new: Option<Option<Bytes>>) {
+        let old = stored.map(|record| {
+            let len = record.len();
+            if self.retained_bytes + len > RETAINED_BYTES_MAX {
+                return OldRecord::Released {
+                    len,
+                    hash: self.store.digest_mut().row(key, &record),
+                };
+            }
+            self.retained_bytes += len;
+            OldRecord::Retained(record)
+        });
+        self.slots.insert(key.clone(), Slot { old, new });
     }
 }
 

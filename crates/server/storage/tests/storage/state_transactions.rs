@@ -223,3 +223,25 @@ fn a_copy_that_lacks_any_new_row_fails_its_digest_check() {
         tree.insert(&key, &value).unwrap();
     }
 }
+
+#[test]
+fn a_transaction_keeps_few_of_the_large_records_that_it_reads() {
+    let mut shard = Shard::new();
+    let large = |key: u8| Bytes::from(vec![key; 1 << 20]);
+    shard.apply((0..9).map(|key| Write::Put(user([key]), large(key))));
+    checkpoint(&mut shard.store);
+
+    let mut entry = shard.store.begin(log_id(2), stamp(2));
+    let mut read = || Vec::from_iter((0..9).map(|key| entry.get(&user([key])).unwrap().unwrap()));
+    let (first, again) = (read(), read());
+    assert!(first == again && first.iter().zip(0..).all(|(record, key)| *record == large(key)));
+    assert_eq!(first.iter().filter(|record| !record.is_unique()).count(), 4);
+    drop(entry);
+
+    // The counts and the digest must not depend on which records were kept.
+    shard.apply((0..9).map(|key| match key % 2 {
+        0 => Write::Delete(user([key])),
+        _ => Write::Put(user([key]), vec![key].into()),
+    }));
+    assert_state(&shard.store, 2, shard.model.newest());
+}
