@@ -1,5 +1,7 @@
-//! A client of the etcd API that uses random nodes, never retries, and trusts reported outcomes.
+//! A client of the etcd API that uses random nodes, retries as etcd's Go client does, and trusts
+//! the outcome that the last attempt reports.
 
+use std::error::Error;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,15 +12,42 @@ use quorate_proto::etcdserverpb::request_op::Request as Operation;
 use quorate_proto::etcdserverpb::response_op::Response as OperationResponse;
 use quorate_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
-    ResponseHeader, TxnRequest,
+    ResponseHeader, TxnRequest, TxnResponse,
 };
 use rand::seq::IndexedRandom;
+use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::Completion;
 use super::convert::Parsed;
 use crate::values;
+
+/// The pause between two attempts.
+const BACKOFF: Duration = Duration::from_millis(25);
+
+/// How the Go client classifies a method.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Policy {
+    /// Range, and the methods of leases.
+    Repeatable,
+    /// Put, DeleteRange, Txn and Compact.
+    NonRepeatable,
+}
+
+impl Policy {
+    fn retries(self, status: &Status) -> bool {
+        // tonic has several codes for a broken connection, which is UNAVAILABLE in Go.
+        match if status.source().is_some() { Code::Unavailable } else { status.code() } {
+            Code::DeadlineExceeded | Code::Cancelled => true,
+            Code::Unavailable => self == Policy::Repeatable,
+            _ => matches!(
+                status.message(),
+                "etcdserver: invalid auth token" | "etcdserver: user name is empty"
+            ),
+        }
+    }
+}
 
 /// The client of one process.
 #[derive(Clone)]
@@ -37,14 +66,37 @@ impl Etcd {
         self.nodes.choose(&mut rand::rng()).expect("there are nodes").clone()
     }
 
-    pub(crate) fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.any_node())
+    /// Makes a unary call. It outlasts the timeout that a node sees, like a Go call that has no
+    /// deadline, so that there is time to repeat an attempt that the node has given up.
+    pub(crate) async fn call<R: Clone, T, F>(
+        &self,
+        policy: Policy,
+        message: R,
+        send: impl Fn(Channel, tonic::Request<R>) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<tonic::Response<T>, Status>>,
+    {
+        let until = Instant::now() + self.timeout;
+        loop {
+            let mut request = tonic::Request::new(message.clone());
+            request.set_timeout(self.timeout);
+            match send(self.any_node(), request).await {
+                Err(status) if policy.retries(&status) && Instant::now() < until => {}
+                result => return result.map(tonic::Response::into_inner),
+            }
+            sleep(BACKOFF).await;
+        }
     }
 
-    pub(crate) fn with_timeout<T>(&self, message: T) -> tonic::Request<T> {
-        let mut request = tonic::Request::new(message);
-        request.set_timeout(self.timeout);
-        request
+    pub(crate) async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
+        let send = |node, it| async move { KvClient::new(node).range(it).await };
+        self.call(Policy::Repeatable, range, send).await
+    }
+
+    pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
+        let send = |node, it| async move { KvClient::new(node).txn(it).await };
+        self.call(Policy::NonRepeatable, txn, send).await
     }
 
     /// Executes a request of the register workload.
@@ -59,18 +111,19 @@ impl Etcd {
     }
 
     async fn attempt(&self, step: &Step) -> Result<Parsed<Response>, Status> {
-        let mut node = self.kv();
         let (header, response) = match (step.expect, operation(step, 0)) {
             (None, Operation::RequestRange(it)) => {
-                let found = node.range(self.with_timeout(it)).await?.into_inner();
+                let found = self.range(it).await?;
                 (found.header, OperationResponse::ResponseRange(found))
             }
             (None, Operation::RequestPut(it)) => {
-                let put = node.put(self.with_timeout(it)).await?.into_inner();
+                let send = |node, it| async move { KvClient::new(node).put(it).await };
+                let put = self.call(Policy::NonRepeatable, it, send).await?;
                 (put.header, OperationResponse::ResponsePut(put))
             }
             (None, Operation::RequestDeleteRange(it)) => {
-                let deleted = node.delete_range(self.with_timeout(it)).await?.into_inner();
+                let send = |node, it| async move { KvClient::new(node).delete_range(it).await };
+                let deleted = self.call(Policy::NonRepeatable, it, send).await?;
                 (deleted.header, OperationResponse::ResponseDeleteRange(deleted))
             }
             (expect, success) => {
@@ -79,7 +132,7 @@ impl Etcd {
                     success: vec![RequestOp { request: Some(success) }],
                     failure: vec![RequestOp { request: Some(operation(&Step::get(&step.key), 0)) }],
                 };
-                let mut done = node.txn(self.with_timeout(txn)).await?.into_inner();
+                let mut done = self.txn(txn).await?;
                 let Some(response) = done.responses.pop().and_then(|it| it.response) else {
                     return Ok(Err("a transaction has no response".to_owned()));
                 };
@@ -148,5 +201,37 @@ pub(crate) fn revision(header: Option<ResponseHeader>) -> u64 {
 /// Whether a failed write may take effect, according to docs/etcd.md.
 pub(crate) fn may_have_applied(status: &Status) -> bool {
     let is_from_node = status.message().starts_with("etcdserver: ");
-    !is_from_node || matches!(status.code(), Code::Unknown | Code::DeadlineExceeded)
+    !is_from_node || status.code() == Code::Unknown
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn calls_are_repeated_as_in_go() {
+        // The channel is never used.
+        let nodes = vec![Channel::from_static("http://127.0.0.1:0").connect_lazy()];
+        let etcd = Etcd::new(nodes, Duration::from_secs(60));
+        for (status, of_write, of_read) in [
+            (Status::deadline_exceeded(""), true, true),
+            (Status::cancelled(""), true, true),
+            (Status::unauthenticated("etcdserver: invalid auth token"), true, true),
+            (Status::unavailable(""), false, true),
+            (Status::from_error(std::io::Error::other("reset").into()), false, true),
+            (Status::unknown("etcdserver: request timed out"), false, false),
+            (Status::resource_exhausted(""), false, false),
+        ] {
+            for (policy, repeats) in
+                [(Policy::NonRepeatable, of_write), (Policy::Repeatable, of_read)]
+            {
+                let first = Cell::new(Some(status.clone()));
+                let send = |_, _| ready(first.take().map_or(Ok(tonic::Response::new(())), Err));
+                assert_eq!(etcd.call(policy, (), send).await.is_ok(), repeats, "{status:?}");
+            }
+        }
+    }
 }

@@ -18,7 +18,7 @@ use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use crate::clients::etcd::{Etcd, may_have_applied, operation, revision};
+use crate::clients::etcd::{Etcd, Policy, may_have_applied, operation, revision};
 use crate::values;
 use crate::workers::{LoadConfig, WorkerState};
 
@@ -207,13 +207,14 @@ impl Actor {
 async fn send_etcd(etcd: &Etcd, write: &Write) -> Result<Reply, Failed> {
     let mut lease = 0;
     if write.expires {
-        let grant = etcd.with_timeout(LeaseGrantRequest { ttl: 1, id: 0 });
-        let granted = LeaseClient::new(etcd.any_node()).lease_grant(grant).await;
-        lease = granted.map_err(|it| Failed { is_unknown: false, ..it.into() })?.get_ref().id;
+        let send = |node, it| async move { LeaseClient::new(node).lease_grant(it).await };
+        let granted =
+            etcd.call(Policy::Repeatable, LeaseGrantRequest { ttl: 1, id: 0 }, send).await;
+        lease = granted.map_err(|it| Failed { is_unknown: false, ..it.into() })?.id;
     }
     let success = write.steps.iter().map(|it| RequestOp { request: Some(operation(it, lease)) });
     let txn = TxnRequest { success: success.collect(), ..TxnRequest::default() };
-    Ok(Reply::at(revision(etcd.kv().txn(etcd.with_timeout(txn)).await?.get_ref().header)))
+    Ok(Reply::at(revision(etcd.txn(txn).await?.header)))
 }
 
 /// Why a request has no response.

@@ -13,7 +13,7 @@ use quorate_proto::etcdserverpb::{
     WatchResponse,
 };
 use tokio::time::{sleep, timeout};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::actor::{Actor, Failed};
 use crate::clients::etcd::{Etcd, revision};
@@ -43,8 +43,7 @@ pub(super) async fn list(actor: &Actor, etcd: &Etcd, mut at: u64) -> Result<Repl
     loop {
         let (range_end, limit) = (range_end.clone(), PAGE_KEYS);
         let page = RangeRequest { key, range_end, limit, ..RangeRequest::default() };
-        let page = etcd.with_timeout(RangeRequest { revision: at.cast_signed(), ..page });
-        let page = etcd.kv().range(page).await?.into_inner();
+        let page = etcd.range(RangeRequest { revision: at.cast_signed(), ..page }).await?;
         at = if at == 0 { revision(page.header) } else { at };
         if *total.get_or_insert(page.count) != page.count + rows.len() as i64 {
             actor.report_violation(&format!("the pages at revision {at} have different counts"));
@@ -84,7 +83,13 @@ impl Watcher {
             return Ok(());
         };
         // A node that is cut off sends nothing, not even progress.
-        let Ok(Ok(Some(response))) = timeout(INTERVAL * 3, responses.message()).await else {
+        let received = timeout(INTERVAL * 3, responses.message()).await;
+        if let Ok(Err(status)) = &received
+            && ends_watchers(status)
+        {
+            actor.report_violation(&format!("the Go client would not resume after: {status}"));
+        }
+        let Ok(Ok(Some(response))) = received else {
             self.disconnect();
             return Ok(());
         };
@@ -113,6 +118,13 @@ impl Watcher {
         self.responses = Some(opened.into_inner());
         Ok(Reply::default())
     }
+}
+
+/// Whether a node has ended a stream in a way that the Go client takes as final.
+fn ends_watchers(status: &Status) -> bool {
+    let is_temporary = matches!(status.code(), Code::Unavailable | Code::Internal);
+    let text = status.message().strip_prefix("etcdserver: ");
+    text.is_some_and(|text| !is_temporary || text == "no leader")
 }
 
 fn convert(actor: &Actor, response: &WatchResponse) -> Result<Reply, Failed> {
