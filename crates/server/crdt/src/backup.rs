@@ -22,6 +22,13 @@ use crate::view::{Resolver, View};
 /// at most two cells beyond their own size. All replicas must agree on it.
 const REWRITTEN_BYTES_MAX: usize = 4 * CELL_BYTES_MAX;
 
+/// Imported sums are below 2 to this power, so that 2^63 further updates keep the value exact.
+const SUM_BITS: u32 = 126;
+/// Imported times are below 2 to this power, so that later writes can have later times.
+const TIME_BITS: u32 = 63;
+/// Imported positions are below 2 to this power, so that a context can name all siblings.
+const SIBLING_BITS: u32 = 11;
+
 impl<R: Rows> View<'_, R> {
     /// Visits the content in key order, until `visit` returns `false`.
     pub fn export(&mut self, mut visit: impl FnMut(CrdtRow) -> bool) -> Result<(), R::Error> {
@@ -69,11 +76,20 @@ fn export_cell(
 /// # Errors
 /// A field is missing, too large, or of another type.
 pub fn check_import(crdt_type: CrdtType, imported: &[CrdtRow]) -> Result<(), Failure> {
+    check_rows(crdt_type, imported, check_numbers)
+}
+
+/// Checks the form of each row, and then applies `further` to it.
+fn check_rows(
+    crdt_type: CrdtType,
+    imported: &[CrdtRow],
+    further: fn(&CrdtRow) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     if crdt_type == CrdtType::Unspecified && !imported.is_empty() {
         return Err(invalid(Reason::WrongKind, "crdt_rows", "the keyspace has no CRDT type"));
     }
     imported.iter().enumerate().try_for_each(|(at, row)| {
-        check_row(crdt_type, row).map_err(|failure| Failure {
+        check_row(crdt_type, row).and_then(|()| further(row)).map_err(|failure| Failure {
             field: format!("crdt_rows[{at}].{}", failure.field),
             message: format!("CRDT row {at}: {}", failure.message),
             ..failure
@@ -113,6 +129,22 @@ fn check_row(crdt_type: CrdtType, row: &CrdtRow) -> Result<(), Failure> {
     Ok(())
 }
 
+fn check_numbers(row: &CrdtRow) -> Result<(), Failure> {
+    let sum = |bytes: &[u8]| decode_number(bytes).unwrap_or(u128::MAX);
+    for (field, number, bits) in [
+        ("increments", sum(&row.increments), SUM_BITS),
+        ("decrements", sum(&row.decrements), SUM_BITS),
+        ("time", u128::from(row.time), TIME_BITS),
+        ("sibling", u128::from(row.sibling), SIBLING_BITS),
+    ] {
+        if number >> bits != 0 {
+            let message = format!("`{field}` is {number}; it must be below 2^{bits}");
+            return Err(invalid(Reason::BadRequest, field, message));
+        }
+    }
+    Ok(())
+}
+
 impl Ledger {
     /// Adds exported rows in the entry at `index`. Their order and repetitions do not matter.
     ///
@@ -128,7 +160,8 @@ impl Ledger {
         nonce: u64,
         rows: &mut R,
     ) -> Result<Result<(), Failure>, R::Error> {
-        if let Err(failure) = check_import(crdt_type, imported) {
+        // Entries of feature level 5 may have any numbers, so only requests are checked for them.
+        if let Err(failure) = check_rows(crdt_type, imported, |_| Ok(())) {
             return Ok(Err(failure));
         }
         let check = |size, limit, unit| at_most(Reason::TooLarge, "crdt_rows", size, limit, unit);

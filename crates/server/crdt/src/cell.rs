@@ -14,7 +14,8 @@ use crate::update::{Delta, Effect, OVERHEAD_BYTES};
 
 /// A counter, a register, a member of a set or a field of a map. The default is an absent cell.
 ///
-/// Each type uses some of the fields. The sums cannot saturate in fewer than 2^64 updates.
+/// Each type uses some of the fields. Arithmetic on them saturates, which takes 2^63 updates or an
+/// import by a node of feature level 5.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cell {
     /// Whether it exists without siblings: a counter, or a member of a grow-only set.
@@ -69,6 +70,12 @@ impl Cell {
     #[must_use]
     pub fn rights(&self, writer: u64) -> i128 {
         self.rights.get(&writer).copied().unwrap_or(0)
+    }
+
+    /// Returns how much these writers may subtract together.
+    #[must_use]
+    pub fn rights_of(&self, writers: impl IntoIterator<Item = u64>) -> i128 {
+        writers.into_iter().map(|writer| self.rights(writer).max(0)).fold(0, i128::saturating_add)
     }
 
     /// Returns the writers with positive rights, and those rights.

@@ -9,7 +9,7 @@ use rand::prelude::*;
 
 use super::site::{KEY, Site, add, change, erase, increment, put, remove, sites, with};
 use crate::limits::VALUE_BYTES_MAX;
-use crate::{Applied, Command, Refusal, clear_page};
+use crate::{Applied, Command, Refusal, check_import, clear_page};
 
 fn export(site: &mut Site) -> Vec<CrdtRow> {
     let mut rows = Vec::new();
@@ -175,4 +175,56 @@ fn a_large_key_is_cleared_in_pages_and_not_exported_while_it_is_erased() {
 
     assert_eq!(source.apply(&erase(false)), Ok(Applied::Erased { more: true }));
     assert_eq!(export(&mut source), []);
+}
+
+fn sum(number: u128) -> Bytes {
+    number.to_be_bytes().to_vec().into()
+}
+
+#[test]
+fn extreme_numbers_are_refused_in_requests_but_replay_from_the_log() {
+    use CrdtType::{Bounded, Counter, Lww, Register};
+    let row = || CrdtRow { key: KEY, ..CrdtRow::default() };
+    for less in [0u8, 1] {
+        let sum = sum((1 << 126) - u128::from(less));
+        for (crdt_type, field, row) in [
+            (Bounded, "increments", CrdtRow { increments: sum.clone(), ..row() }),
+            (Counter, "decrements", CrdtRow { decrements: sum.clone(), ..row() }),
+            (Lww, "time", CrdtRow { time: (1 << 63) - u64::from(less), ..row() }),
+            (Register, "sibling", CrdtRow { sibling: 2_048 - u32::from(less), ..row() }),
+        ] {
+            let ([mut site], rows) = (sites(crdt_type), [row]);
+            let refused = check_import(crdt_type, &rows).err().map(|it| it.field);
+            assert_eq!(refused, (less == 0).then(|| format!("crdt_rows[0].{field}")));
+            import(&mut site, &rows).unwrap();
+            assert_eq!(export(&mut site).len(), 1);
+        }
+    }
+}
+
+#[test]
+fn one_context_replaces_the_most_siblings_that_a_request_imports() {
+    let [mut site] = sites(CrdtType::Register);
+    // The nonce, at its greatest encoded size.
+    site.index = 1 << 63;
+    let rows = (0..).map(|sibling| CrdtRow { key: KEY, sibling, ..CrdtRow::default() });
+    let is_valid =
+        |row: &CrdtRow| check_import(CrdtType::Register, std::slice::from_ref(row)).is_ok();
+    import(&mut site, &Vec::from_iter(rows.take(10_000).filter(is_valid))).unwrap();
+    let context = site.context();
+    site.update(with(&context, put("one")));
+    site.settle();
+    assert_eq!(site.values(), ["one"]);
+}
+
+#[test]
+fn the_rights_of_an_extreme_stored_counter_saturate() {
+    let [mut site] = sites(CrdtType::Bounded);
+    let row = CrdtRow { key: KEY, increments: sum(u128::MAX), ..CrdtRow::default() };
+    import(&mut site, &[row]).unwrap();
+    site.update(increment(5));
+    assert_eq!(site.view().cell(&KEY, &[]).unwrap().rights_of([0, 1]), i128::MAX);
+    site.settle();
+    site.apply(&Command::Claim { key: KEY, to: 1, lost: false }).unwrap();
+    site.update(increment(-1));
 }

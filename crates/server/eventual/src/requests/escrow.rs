@@ -30,7 +30,7 @@ pub(super) fn subtracted(request: &UpdateRequest) -> u64 {
 pub(super) fn obtainable(local: &Local<'_>, counter: &Cell) -> i128 {
     let (target, ledger) = (local.target, local.writer.replica.ledger());
     let reachable = ledger.writers.iter().filter(|(_, writer)| target.can_reach(writer.node));
-    let held: i128 = reachable.map(|(id, _)| counter.rights(*id).max(0)).sum();
+    let held = counter.rights_of(reachable.map(|(id, _)| *id));
     let claimable = if target.reaches_majority() { ledger.claimable(counter, false) } else { 0 };
     held.saturating_add_unsigned(claimable)
 }
