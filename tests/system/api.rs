@@ -1,6 +1,7 @@
 //! The key-value API, as clients see it.
 
 mod bad_input;
+mod bounds;
 mod bulk_load;
 mod exactly_once;
 mod overload;

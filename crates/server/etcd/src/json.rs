@@ -13,13 +13,19 @@ use prost_reflect::{
     SerializeOptions,
 };
 use quorate_auth::AccessRule;
-use quorate_proto::etcd::FILE_DESCRIPTOR_SET;
+use quorate_proto::etcd::{EtcdError, FILE_DESCRIPTOR_SET};
+use quorate_proto::limits::TXN_STEPS_MAX;
 use quorate_proto::method::Method;
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value, json};
 use tonic::Status;
 
 use crate::status::{CAUSE, http_status};
+
+/// The most objects and arrays in a request. A step of a transaction has at most 5.
+const CONTAINERS_MAX: usize = 6 * TXN_STEPS_MAX;
+/// The most values in a request. A step of a transaction has at most 18.
+const VALUES_MAX: usize = 24 * TXN_STEPS_MAX;
 
 static DESCRIPTORS: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(FILE_DESCRIPTOR_SET).expect("they compiled"));
@@ -73,11 +79,20 @@ pub fn first_value(input: &[u8]) -> Result<Option<usize>, Status> {
 /// Converts a request to protobuf. An empty one has only default values.
 ///
 /// # Errors
-/// It is not JSON, or a field has the wrong type.
+/// It is not JSON, it has too many values, or a field has the wrong type.
 pub fn decode_request(method: Method, text: &[u8]) -> Result<Bytes, Status> {
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     if text.trim_ascii().is_empty() {
         return Ok(Bytes::new());
+    }
+    if text.len() > CONTAINERS_MAX && has_too_many_values(text) {
+        return Err(Status::invalid_argument(match method {
+            Method::EtcdTxn => EtcdError::TooManyOps.failure().message,
+            _ => format!(
+                "the JSON request has too many values; the limit is {VALUES_MAX}, of which \
+                 {CONTAINERS_MAX} may be objects or arrays"
+            ),
+        }));
     }
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let input: Value = serde_json::from_slice(text).map_err(|error| invalid(&error))?;
@@ -90,6 +105,22 @@ pub fn decode_request(method: Method, text: &[u8]) -> Result<Bytes, Status> {
             ))
         })?;
     Ok(message.encode_to_vec().into())
+}
+
+/// Counts values without parsing them, which takes up to several hundred bytes for each.
+fn has_too_many_values(text: &[u8]) -> bool {
+    let (mut containers, mut commas, mut in_string) = (0, 0, false);
+    let mut bytes = text.iter();
+    while let Some(byte) = bytes.next() {
+        match (byte, in_string) {
+            (b'"', _) => in_string = !in_string,
+            (b'\\', true) => _ = bytes.next(),
+            (b'{' | b'[', false) => containers += 1,
+            (b',', false) => commas += 1,
+            _ => {}
+        }
+    }
+    containers > CONTAINERS_MAX || containers + commas > VALUES_MAX
 }
 
 /// Rejects what the decoder would accept with another meaning: plain text as base64 without
@@ -167,4 +198,33 @@ pub fn encode_stream_error(status: &Status) -> Bytes {
         "message": message,
     });
     format!("{}\n", json!({ "error": error })).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decode(method: Method, request: &Value) -> Result<Bytes, Status> {
+        decode_request(method, request.to_string().as_bytes())
+    }
+
+    #[test]
+    fn values_are_counted_before_they_are_parsed() {
+        let txn = json!({ "success": vec![json!({}); CONTAINERS_MAX] });
+        let status = decode(Method::EtcdTxn, &txn).unwrap_err();
+        assert_eq!(status.message(), "etcdserver: too many operations in txn request");
+        let unknown = json!({ "a": "\"\\", "b": vec![0; VALUES_MAX] });
+        assert!(decode(Method::EtcdPut, &unknown).unwrap_err().message().contains("the limit is"));
+        decode(Method::EtcdPut, &json!({ "a": "{[,\"".repeat(VALUES_MAX) })).unwrap();
+    }
+
+    #[test]
+    fn the_largest_transactions_pass_with_every_field_present() {
+        let range = descriptor(Method::EtcdRange).unwrap().input();
+        let range: Value = range.fields().map(|it| (it.name().to_owned(), Value::Null)).collect();
+        let nested = json!({ "compare": [], "success": [], "failure": [] });
+        for step in [json!({ "request_range": range }), json!({ "request_txn": nested })] {
+            decode(Method::EtcdTxn, &json!({ "success": vec![step; TXN_STEPS_MAX] })).unwrap();
+        }
+    }
 }

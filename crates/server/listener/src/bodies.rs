@@ -17,10 +17,16 @@
 //!
 //! The `quorate.raft` services are exempt, because the transport has its own queues,
 //! acknowledgements and timeouts.
+//!
+//! Every gRPC request passes through [`framing`], which bounds what decoding it takes.
 
 mod drained;
+mod elements;
+mod framing;
+mod peer;
 mod request;
 mod response;
+mod schema;
 mod timer;
 mod watches;
 
@@ -40,6 +46,7 @@ use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+pub(crate) use self::peer::PeerBody;
 pub(crate) use self::request::RequestBody;
 use self::response::TAIL_BYTES;
 pub(crate) use self::response::{ResponseBody, with_response_timeout};
@@ -218,6 +225,7 @@ impl Drop for Reservation {
 /// The properties of a request that are needed to limit or reject it.
 #[derive(Clone)]
 pub(crate) struct RequestInfo {
+    method: Option<Method>,
     request_id: Option<HeaderValue>,
     /// Whether the client streams messages, and so may be idle between them.
     streams: bool,
@@ -241,6 +249,7 @@ impl RequestInfo {
         let name = path.rsplit('/').next().unwrap_or_default();
         let method = Method::named(name);
         Some(Self {
+            method,
             request_id: request.headers().get(REQUEST_ID).cloned(),
             streams: matches!(name, "Pipeline" | "ServerReflectionInfo"),
             prepaid: method == Some(Method::Pipeline),
@@ -256,6 +265,7 @@ impl RequestInfo {
     pub(crate) fn of_etcd(headers: &HeaderMap, method: Method, is_grpc: bool) -> Self {
         let streams = quorate_etcd::is_streaming(method);
         Self {
+            method: Some(method),
             request_id: headers.get(REQUEST_ID).cloned(),
             streams,
             prepaid: !is_grpc,
@@ -283,8 +293,13 @@ impl RequestInfo {
     }
 
     /// Returns the status for a request that was not fully received and therefore had no effect.
+    fn refusal(&self, failure: Failure) -> Status {
+        self.status(&self.scope.report(failure))
+    }
+
+    /// Like [`Self::refusal`], for a request that can be sent again later.
     fn rejection(&self, message: String) -> Status {
-        self.status(&self.scope.report(Failure::of(Reason::Overloaded, message)))
+        self.refusal(Failure::of(Reason::Overloaded, message))
     }
 
     /// Translates tonic's decoding error in the response `headers`, if there is one. Call this only
@@ -296,7 +311,7 @@ impl RequestInfo {
             Code::OutOfRange => oversized(&status),
             _ => return None,
         };
-        Some(self.status(&self.scope.report(failure)))
+        Some(self.refusal(failure))
     }
 
     /// Returns the status for a response that cannot be sent. A write may have been applied.

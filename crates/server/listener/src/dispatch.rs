@@ -22,7 +22,7 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use crate::acceptor::{ConnectionAcceptor, is_peer_call};
-use crate::bodies::{BodyBudget, RequestBody, RequestInfo, ResponseBody};
+use crate::bodies::{BodyBudget, PeerBody, RequestBody, RequestInfo, ResponseBody};
 use crate::limiter::{ConnectionSlot, RequestGuard};
 use crate::protocol::NotGrpc;
 
@@ -117,7 +117,10 @@ impl Dispatcher {
                         }
                     }
                 }
-                (Ok(caller), None) => self.route(head, Body::new(body), caller, None, None).await,
+                (Ok(caller), None) => {
+                    let body = Body::new(PeerBody::new(head.uri.path(), body));
+                    self.route(head, body, caller, None, None).await
+                }
             };
             let response =
                 response.map(|body| ResponseBody::new(body, limited, self.bodies.clone()));

@@ -5,63 +5,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
-use quorate_service::direct::PREFIX_BYTES;
+use quorate_auth::AccessRule;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::PollSemaphore;
 use tonic::Status;
 
 use super::drained::DrainOnDrop;
+use super::framing::Framing;
 use super::timer::LazyTimer;
 use super::{BodyBudget, RequestInfo, Reservation};
-
-/// Tracks gRPC message boundaries in a body.
-#[derive(Default)]
-struct Framing {
-    prefix: BytesMut,
-    /// Length of the latest message.
-    length: usize,
-    /// Bytes of that message still to arrive.
-    left: usize,
-    /// Whether the last frame completed a message.
-    ended: bool,
-}
-
-impl Framing {
-    fn is_between(&self) -> bool {
-        self.begun() == 0
-    }
-
-    /// Returns the bytes received of the current incomplete message.
-    fn begun(&self) -> usize {
-        match self.left {
-            0 => self.prefix.len(),
-            left => PREFIX_BYTES + self.length - left,
-        }
-    }
-
-    fn advance(&mut self, mut data: &[u8]) {
-        self.ended = false;
-        while !data.is_empty() {
-            if self.left == 0 {
-                let missing = PREFIX_BYTES - self.prefix.len();
-                let (now, later) = data.split_at(missing.min(data.len()));
-                self.prefix.extend_from_slice(now);
-                data = later;
-                let &[_, a, b, c, d] = &self.prefix[..] else { return };
-                self.prefix.clear();
-                self.length = u32::from_be_bytes([a, b, c, d]) as usize;
-                self.left = self.length;
-            }
-            let taken = self.left.min(data.len());
-            self.left -= taken;
-            data = &data[taken..];
-            self.ended |= self.left == 0;
-        }
-    }
-}
 
 /// A request body that is charged to the budget as it arrives.
 pub(crate) struct RequestBody {
@@ -102,7 +57,8 @@ impl RequestBody {
         from_peer: bool,
     ) -> Self {
         let deadline = (!call.starts_idle).then(|| Instant::now() + budget.timeouts.request);
-        let (reservation, framing) = (Reservation::new(budget), Framing::default());
+        let path = call.method.map(|method| AccessRule::of(method).path);
+        let (reservation, framing) = (Reservation::new(budget), Framing::new(path, call.streams));
         Self {
             body: DrainOnDrop::new(body, from_peer && !call.streams),
             call,
@@ -157,9 +113,11 @@ impl RequestBody {
     }
 
     /// Stores a received frame and updates the framing and the deadline.
-    fn received(&mut self, frame: Frame<Bytes>) {
+    fn received(&mut self, frame: Frame<Bytes>) -> Result<(), Status> {
         match frame.data_ref() {
-            Some(data) if self.call.is_framed => self.framing.advance(data),
+            Some(data) if self.call.is_framed => {
+                self.framing.advance(data).map_err(|it| self.call.refusal(it))?;
+            }
             // Its reader limits the size of an incomplete message.
             Some(_) => self.framing.ended = true,
             None => {}
@@ -173,6 +131,7 @@ impl RequestBody {
             }
         }
         self.next = Some(frame);
+        Ok(())
     }
 
     /// Reserves budget for the stored frame. A stream may wait; other requests are rejected.
@@ -251,7 +210,7 @@ impl HttpBody for RequestBody {
         }
         if me.next.is_none() {
             match Pin::new(&mut me.body).poll_frame(context) {
-                Poll::Ready(Some(Ok(frame))) => me.received(frame),
+                Poll::Ready(Some(Ok(frame))) => me.received(frame)?,
                 Poll::Ready(None) => {
                     me.deadline = None;
                     return Poll::Ready(None);

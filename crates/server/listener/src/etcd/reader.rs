@@ -42,7 +42,7 @@ impl MessageReader {
         if !self.is_grpc {
             return json::decode_request(self.method, &self.buffer);
         }
-        let message = self.split_message()?.filter(|_| self.buffer.is_empty());
+        let message = self.split_message()?;
         message.ok_or_else(|| Status::invalid_argument("the request must have one whole message"))
     }
 
