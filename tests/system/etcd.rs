@@ -8,6 +8,7 @@ mod gateway;
 mod kubernetes;
 mod mirror;
 mod patroni;
+mod retries;
 mod watches;
 mod workloads;
 

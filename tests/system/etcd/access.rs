@@ -13,7 +13,8 @@ use quorate_proto::etcdserverpb::{
     RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };
 use quorate_proto::method::Method;
-use quorate_proto::v1::{Grant, Right};
+use quorate_proto::v1::history_client::HistoryClient;
+use quorate_proto::v1::{Grant, Right, WatchRequest};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::send_raw;
 use quorate_tests::{Cluster, until, until_async};
@@ -107,4 +108,29 @@ async fn users_are_checked_limited_and_audited() {
     assert!(lines.contains(&json!(["ada", "EtcdPut", ["a/1"], "OK"])), "{text}");
     assert!(lines.contains(&json!(["ada", "EtcdPut", ["b/1"], "PERMISSION_DENIED"])), "{text}");
     assert!(!text.contains("hunter2") && !text.contains("horse"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_user_leaves_watches_to_others_in_both_apis() {
+    let mut cluster = prepare(1, &["--max-watches", "4"]);
+    cluster.secure();
+    let cluster = start_prepared(cluster).await;
+    let grants = [Right::Read, Right::Watch].map(|it| Grant::of(it).in_keyspace(KEYSPACE));
+    cluster.add_user("ada", grants.into()).await;
+    cluster.enable_auth().await;
+    let (ada, root) = (cluster.certificates().of_user("ada"), cluster.admin().unwrap());
+    let mut open = Vec::new();
+    for (user, is_served) in
+        [(&ada, true), (&ada, true), (&ada, true), (&ada, false), (&root, true)]
+    {
+        let node = Cluster::channel_to(&cluster.etcd_endpoint(KEYSPACE, 1), Some(user));
+        let watcher = WatchCreateRequest { key: bytes("a"), ..Default::default() };
+        let (watch, created) = Watch::open(&node, watcher).await;
+        assert_eq!(!created.canceled, is_served, "{created:?}");
+        let mut node = HistoryClient::new(Cluster::channel_to(&cluster.endpoint(1), Some(user)));
+        let native =
+            node.watch(WatchRequest { keyspace: KEYSPACE.into(), ..Default::default() }).await;
+        assert_eq!(native.is_ok(), is_served, "{native:?}");
+        open.push((watch, native));
+    }
 }

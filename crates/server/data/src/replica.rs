@@ -18,11 +18,11 @@ use quorate_storage::{Lookup, RowKey, RowKind};
 use quorate_store::context::RequestContext;
 use quorate_store::node_context::NodeContext;
 use quorate_store::read::from_disk;
+use quorate_store::shares::Slots;
 use quorate_store::time::{self, ExpiryClocks};
 use quorate_store::txn::PinnedRows;
 use quorate_store::write::{LocalProposal, propose_exempt};
 use quorate_txn::{Applied, Replica};
-use tokio::sync::Semaphore;
 
 /// The number of keys up to which a Prepare reads cached rows without changing threads.
 const INLINE_KEYS_MAX: usize = 64;
@@ -62,7 +62,7 @@ impl LocalReplica {
     /// Reads the shard on one of `threads`.
     pub async fn read<T: Send + 'static>(
         &self,
-        threads: &Arc<Semaphore>,
+        threads: &Slots,
         read: impl FnOnce(&Shard) -> Result<T, ApplyError> + Send + 'static,
     ) -> Result<T, Failure> {
         let shard = self.shard.clone();

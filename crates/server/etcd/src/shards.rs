@@ -229,11 +229,13 @@ impl EtcdShards {
         let Some((shard, LeaderLocation::Local)) = target.voter() else {
             return Err(node_ctx.complete(target.no_leader()));
         };
-        let leader = &target.leader(node_ctx, context, shard);
+        let target = &target;
         let propose = |command: EtcdCommand| async move {
+            // Each command has its own permit.
+            let context = &context.clone();
             let bytes = command.encoded_len() as u64;
             let _permit = node_ctx.admission.admit(Method::EtcdTxn, context, bytes)?;
-            leader.propose(command).await
+            target.leader(node_ctx, context, shard).propose(command).await
         };
         let results = join_all(request.commands.into_iter().map(propose)).await;
         let results = results.into_iter().map(|result| match result {

@@ -48,7 +48,7 @@ const REQUIRE_LEADER: &str = "hasleader";
 
 struct Watcher {
     permit: OngoingPermit<Incoming<WatchRequest>>,
-    _slot: WatcherSlot,
+    slot: WatcherSlot,
     omits_puts: bool,
     omits_deletes: bool,
     prev_kv: bool,
@@ -183,7 +183,7 @@ impl WatchStream {
         let (keyspace, watches) = (&self.keyspace, &self.watches);
         let open = |node_ctx, context| async {
             let call = keyspace.begin(node_ctx, context).await?;
-            let slot = watches.reserve(&call.node_ctx)?;
+            let slot = watches.reserve(&call.node_ctx, call.context.principal)?;
             Ok((call.state(false).await?, slot, call.node_ctx, call.id))
         };
         let request = Incoming::new(request, keyspace.name.clone());
@@ -211,7 +211,7 @@ impl WatchStream {
         let omits = |filter: FilterType| create.filters.contains(&(filter as i32));
         let watcher = Watcher {
             permit,
-            _slot: slot,
+            slot,
             omits_puts: omits(FilterType::Noput),
             omits_deletes: omits(FilterType::Nodelete),
             prev_kv: create.prev_kv,
@@ -324,7 +324,8 @@ impl WatchStream {
 
     async fn catch_up(&mut self, id: i64, changes: EtcdChanges) {
         let Some(subscription) = &self.subscription else { return };
-        match subscription.read(Query::Changes(changes)).await {
+        let user = self.watchers.get(&id).and_then(|watcher| watcher.slot.user);
+        match subscription.read(Query::Changes(changes), user).await {
             Ok(page) if page.compacted => {
                 self.cancel_compacted(id, &page.state.unwrap_or_default());
             }

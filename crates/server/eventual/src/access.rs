@@ -12,9 +12,8 @@ use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, KeyspaceMode, Reason};
 use quorate_state_machine::wrong_mode;
 use quorate_store::outcome::retry_after;
+use quorate_store::shares::{Slots, User};
 use quorate_store::txn::PinnedRows;
-use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 
 use crate::rows::{RowsError, ShardRows};
 use crate::writer::{Host, Writer};
@@ -41,10 +40,11 @@ pub(crate) enum AccessError {
 pub(crate) async fn read<T: Send + 'static>(
     writer: &Arc<Writer>,
     schema: Schema,
-    threads: &Arc<Semaphore>,
+    threads: &Slots,
+    user: User,
     query: impl Fn(&mut ShardView<'_, '_>) -> Result<T, RowsError> + Send + 'static,
 ) -> Result<Observed<T>, AccessError> {
-    run(writer, schema, threads, move |writer, rows| writer.replica.read(rows, &query)).await
+    run(writer, schema, threads, user, move |writer, rows| writer.replica.read(rows, &query)).await
 }
 
 /// Makes an update and waits until it is durable. Dropping the future leaves its outcome unknown.
@@ -91,7 +91,7 @@ async fn stage<T: Send + 'static>(
         return Err(AccessError::Failed(wrong_mode(mode)));
     }
     check_room(writer).map_err(AccessError::Failed)?;
-    run(writer, schema, &writer.host.node_ctx.read_threads, move |writer, rows| {
+    run(writer, schema, &writer.host.node_ctx.read_threads, None, move |writer, rows| {
         // The closure holds the turn and flushes, because it can outlive a cancelled request.
         let _turn = &turn;
         operation(writer, rows).inspect(|_| writer.flush())
@@ -117,7 +117,8 @@ fn check_room(writer: &Writer) -> Result<(), Failure> {
 async fn run<T: Send + 'static>(
     writer: &Arc<Writer>,
     schema: Schema,
-    threads: &Arc<Semaphore>,
+    threads: &Slots,
+    user: User,
     operation: impl Fn(&Arc<Writer>, &mut Pinned<ShardRows>) -> Attempt<T> + Send + 'static,
 ) -> Result<T, AccessError> {
     let shard = writer.local_shard().ok_or(AccessError::NotOpen)?;
@@ -125,9 +126,8 @@ async fn run<T: Send + 'static>(
     if let Some(result) = conclude(writer, &shard, attempt) {
         return result;
     }
-    let (writer, permit) = (writer.clone(), threads.clone().acquire_owned().await);
-    let blocking = spawn_blocking(move || {
-        let _permit = permit;
+    let writer = writer.clone();
+    let blocking = threads.acquire(user).await.run(move || {
         loop {
             let rows = ShardRows::pin(&shard, schema).map_err(Error::Rows);
             let attempt = rows.and_then(|mut rows| operation(&writer, &mut rows));

@@ -7,8 +7,8 @@ use parking_lot::RwLock;
 use quorate_crdt::replica::Phase;
 use quorate_raft::GroupId;
 use quorate_store::node_context::NodeContext;
+use quorate_store::shares::Slots;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 
 use crate::outbox::Outboxes;
 use crate::writer::{Host, Writer};
@@ -20,7 +20,7 @@ pub(crate) struct EventualContext {
     pub node_ctx: Arc<NodeContext>,
     pub host: Arc<Host>,
     pub outboxes: Outboxes,
-    pub exports: Arc<Semaphore>,
+    pub exports: Slots,
     /// The runtime that serves clients.
     pub runtime: Handle,
     /// One writer for every journal on disk, by shard and id.
@@ -33,7 +33,7 @@ impl EventualContext {
             node_ctx: host.node_ctx.clone(),
             host: Arc::new(host),
             outboxes: Outboxes::default(),
-            exports: Arc::new(Semaphore::new(EXPORTS_MAX)),
+            exports: Slots::new(EXPORTS_MAX),
             runtime: Handle::current(),
             writers: RwLock::default(),
         }

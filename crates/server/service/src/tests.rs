@@ -15,6 +15,7 @@ mod routes;
 mod scripted;
 mod session_owner;
 mod sessions;
+mod shares;
 mod store;
 mod time;
 mod transfers;
@@ -56,6 +57,7 @@ use quorate_store::node_context::{MapSync, NodeContext, NodeContextCell, Respons
 use quorate_store::pinned_leaders::PinnedLeaders;
 use quorate_store::routing;
 use quorate_store::scan::merge_scripted;
+use quorate_store::shares::Slots;
 use quorate_store::validate::RequestRules;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
@@ -228,8 +230,8 @@ impl Node {
             is_connected: Box::new(|_| true),
             is_draining: Box::new(|_| false),
             members: Default::default(),
-            read_threads: Arc::new(Semaphore::new(16)),
-            scan_threads: Arc::new(Semaphore::new(SCAN_THREADS)),
+            read_threads: Slots::new(16),
+            scan_threads: Slots::new(SCAN_THREADS),
             sessions: SessionIdGenerator::new(id),
             budget,
             rules: RequestRules {
@@ -496,7 +498,8 @@ fn a_scan_that_gets_no_thread_in_time_is_refused() {
     run(|node| async {
         node.put("key", vec![1]).await;
         let threads = node.shared.scan_threads.clone();
-        let busy = threads.acquire_many_owned(SCAN_THREADS as u32).await.expect("all of them");
+        let busy =
+            futures::future::join_all((0..SCAN_THREADS).map(|_| threads.acquire(None))).await;
         let mut refused = node.scan("200m", ScanRequest::default()).await;
         let failure = refused.next().await.expect("an answer").expect_err("no thread was free");
         assert_eq!(failure.reason(), Reason::Overloaded);

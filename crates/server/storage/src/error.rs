@@ -121,6 +121,9 @@ pub enum StorageError {
         /// The limit.
         limit: usize,
     },
+    /// The read's [`ReadInterest`](crate::ReadInterest) was dropped.
+    #[error("the read was interrupted, because its request has ended")]
+    Interrupted,
     /// A snapshot from another node cannot be used; the state is unchanged.
     #[error("the snapshot {what}")]
     BadSnapshot {
@@ -149,6 +152,7 @@ impl StorageError {
             Self::TooLarge { .. }
                 | Self::Invalid { .. }
                 | Self::TooManyPins { .. }
+                | Self::Interrupted
                 | Self::BadSnapshot { .. }
                 | Self::Damaged { .. }
                 | Self::NewerFormat { .. }

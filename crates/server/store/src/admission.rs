@@ -16,10 +16,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::{Failure, Reason};
-use quorate_raft::{QuotaUsage, limit_for};
 use tokio::time::Instant;
 
 use crate::context::RequestContext;
+pub use crate::permit::{AdmissionPermit, Parked, PermitHandle};
+use crate::permit::{Full, Pools};
+use crate::shares::{Registry, Shares};
 
 /// The acceptable queueing delay.
 const TARGET: Duration = Duration::from_millis(50);
@@ -29,8 +31,6 @@ const WINDOW: Duration = Duration::from_millis(100);
 const FLOOR: usize = 256;
 /// The maximum limit.
 const CEILING: usize = 4_096;
-/// The maximum number of parked requests. Further ones count towards the limit while they wait.
-const PARKED_MAX: usize = 4_096;
 /// The retry delay suggested to a rejected caller.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -39,13 +39,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 pub struct ConcurrencyLimiter {
     /// The name of the class, for error messages.
     what: &'static str,
-    in_flight: AtomicUsize,
-    /// How many of the requests in flight are [`Parked`].
-    parked: AtomicUsize,
     limit: AtomicUsize,
-    /// The bytes of the requests in flight.
-    usage: Mutex<QuotaUsage>,
-    held_max: u64,
+    pools: Arc<Mutex<Pools>>,
     window: Mutex<DelayWindow>,
 }
 
@@ -71,6 +66,8 @@ pub struct AdmissionControl {
     pub reads: Arc<ConcurrencyLimiter>,
     /// The limit for long polls. Their delay says nothing about load, so only their bytes count.
     long_polls: Arc<ConcurrencyLimiter>,
+    /// The users' pins for scans, by shard.
+    pub(crate) scan_pins: Registry<u64, Shares>,
 }
 
 impl AdmissionControl {
@@ -81,7 +78,8 @@ impl AdmissionControl {
         let reads = ConcurrencyLimiter::of("reads", held_max / 4);
         let long_polls = ConcurrencyLimiter::of("lock requests", held_max);
         long_polls.limit.store(u32::MAX as usize, Ordering::Release);
-        Self { writes: ConcurrencyLimiter::of("writes", held_max), reads, long_polls }
+        let writes = ConcurrencyLimiter::of("writes", held_max);
+        Self { writes, reads, long_polls, scan_pins: Registry::default() }
     }
 
     /// The limit for a method. Those without one are cheap, limited elsewhere, or needed to
@@ -107,39 +105,6 @@ impl AdmissionControl {
     ) -> Result<Option<AdmissionPermit>, Failure> {
         self.of(method).map(|admission| admission.admit(context, bytes)).transpose()
     }
-
-    /// [Parks](ConcurrencyLimiter::park) an admitted request of this method.
-    #[must_use]
-    pub fn park(&self, method: Method) -> Option<Parked> {
-        self.of(method)?.park()
-    }
-}
-
-/// The permit of one request in flight, released on drop.
-#[derive(Debug)]
-pub struct AdmissionPermit {
-    admission: Arc<ConcurrencyLimiter>,
-    /// The request bytes charged to the limit.
-    bytes: u64,
-}
-
-impl Drop for AdmissionPermit {
-    fn drop(&mut self) {
-        let admission = &self.admission;
-        admission.in_flight.fetch_sub(1, Ordering::AcqRel);
-        let mut usage = admission.usage.lock();
-        *usage = usage.without(self.bytes);
-    }
-}
-
-/// Exempts one request from the concurrency limit until it is dropped. Its bytes still count.
-#[derive(Debug)]
-pub struct Parked(Arc<ConcurrencyLimiter>);
-
-impl Drop for Parked {
-    fn drop(&mut self) {
-        self.0.parked.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 impl ConcurrencyLimiter {
@@ -154,11 +119,8 @@ impl ConcurrencyLimiter {
         };
         Arc::new(Self {
             what,
-            in_flight: AtomicUsize::new(0),
-            parked: AtomicUsize::new(0),
             limit: AtomicUsize::new(FLOOR),
-            usage: Mutex::default(),
-            held_max,
+            pools: Arc::new(Mutex::new(Pools { bytes_max: held_max, ..Pools::default() })),
             window: Mutex::new(window),
         })
     }
@@ -167,31 +129,23 @@ impl ConcurrencyLimiter {
     ///
     /// # Errors
     /// OVERLOADED if a limit is reached, or the deadline is nearer than the minimum delay.
-    pub fn admit(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        bytes: u64,
-    ) -> Result<AdmissionPermit, Failure> {
-        let in_flight = self.without_parked(self.in_flight.fetch_add(1, Ordering::AcqRel)) + 1;
-        // Created first, so that every early return undoes the increment.
-        let mut permit = AdmissionPermit { admission: self.clone(), bytes: 0 };
-        let limit = limit_for(bytes, self.limit.load(Ordering::Acquire) as u64) as usize;
+    pub fn admit(&self, context: &RequestContext, bytes: u64) -> Result<AdmissionPermit, Failure> {
         let what = self.what;
-        if in_flight > limit {
-            let message = format!(
-                "this node has {limit} {what} in flight, the limit while each waits longer than \
-                 {TARGET:?}; try again later"
-            );
-            return Err(overloaded(message));
-        }
-        if !self.hold(&mut permit, bytes) {
-            let message = format!(
-                "this node holds too many bytes of {what} in flight to admit another of {bytes} \
-                 bytes; the limit is {} bytes, a share of --memory; try again later",
-                self.held_max
-            );
-            return Err(overloaded(message));
-        }
+        let taken = AdmissionPermit::take(&self.pools, context.principal, bytes, self.limit());
+        let (permit, in_flight) = taken.map_err(|full| {
+            overloaded(match full {
+                Full::Places(limit) => format!(
+                    "this node has {limit} {what} in flight, the limit while each waits longer \
+                     than {TARGET:?}; try again later"
+                ),
+                Full::Bytes(limit) => format!(
+                    "this node holds too many bytes of {what} in flight to admit another of \
+                     {bytes} bytes; the limit is {limit} bytes, a share of --memory; try again \
+                     later"
+                ),
+            })
+        })?;
+        context.permit.get_or_init(|| permit.handle());
         let now = Instant::now();
         let mut window = self.window.lock();
         self.roll_window(&mut window, now);
@@ -209,34 +163,10 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// Parks an admitted request that waits for something other than the node's capacity, so that
-    /// one locked key cannot shed the requests for all others. Returns `None` if too many wait.
-    #[must_use]
-    pub fn park(self: &Arc<Self>) -> Option<Parked> {
-        let before = self.parked.fetch_add(1, Ordering::Relaxed);
-        let parked = Parked(self.clone());
-        (before < PARKED_MAX).then_some(parked)
-    }
-
-    fn without_parked(&self, in_flight: usize) -> usize {
-        in_flight.saturating_sub(self.parked.load(Ordering::Relaxed))
-    }
-
-    /// Charges `bytes` to the permit, and returns whether they fit.
-    fn hold(&self, permit: &mut AdmissionPermit, bytes: u64) -> bool {
-        let mut usage = self.usage.lock();
-        let fits = usage.has_room(bytes, self.held_max);
-        if fits {
-            *usage = usage.with(bytes);
-            permit.bytes = bytes;
-        }
-        fits
-    }
-
-    /// The bytes of large requests in flight.
+    /// The bytes of large requests that are not parked.
     #[must_use]
     pub fn large_bytes(&self) -> u64 {
-        self.usage.lock().large
+        self.pools.lock().active.total.bytes.large
     }
 
     /// Records how long a request waited for the engine.
@@ -269,14 +199,15 @@ impl ConcurrencyLimiter {
             ends: now + WINDOW,
             min_delay: None,
             previous_min_delay: window.min_delay.filter(|_| recent),
-            peak: self.without_parked(self.in_flight.load(Ordering::Acquire)).min(limit),
+            peak: self.pools.lock().active.total.count.min(limit),
         };
     }
 
     /// The number of requests in flight.
-    #[cfg(feature = "testing")]
+    #[cfg(any(test, feature = "testing"))]
     pub fn in_flight(&self) -> usize {
-        self.in_flight.load(Ordering::Acquire)
+        let pools = self.pools.lock();
+        pools.active.total.count + pools.parked.total.count
     }
 
     /// The current concurrency limit.
@@ -309,6 +240,7 @@ mod tests {
     use tonic::metadata::MetadataMap;
 
     use super::*;
+    use crate::permit::PARKED_MAX;
 
     fn context(timeout: &str) -> RequestContext {
         let mut metadata = MetadataMap::new();
@@ -361,6 +293,49 @@ mod tests {
         load
     }
 
+    /// Admits and tries to park a user's requests until one is refused.
+    fn flood(
+        control: &AdmissionControl,
+        method: Method,
+        user: u8,
+        bytes: u64,
+    ) -> Vec<(Option<AdmissionPermit>, Option<Parked>)> {
+        let admit = || {
+            let context = RequestContext { principal: Some([user; 16]), ..context("5S") };
+            Some((control.admit(method, &context, bytes).ok()?, context.park()))
+        };
+        std::iter::from_fn(admit).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_user_that_fills_every_limit_leaves_room_for_another() {
+        let control = AdmissionControl::new(4 << 20);
+        for &method in Method::ALL.iter().filter(|it| control.of(**it).is_some()) {
+            let sizes = [2 << 20, SMALL_BYTES, 8 << 10];
+            let _held = sizes.map(|bytes| flood(&control, method, 1, bytes));
+            for bytes in sizes {
+                let others = flood(&control, method, 2, bytes);
+                assert!(others.first().is_some_and(|it| it.1.is_some()), "{method:?} {bytes}");
+            }
+        }
+        let held = [1, 2].map(|user| flood(&control, Method::Get, user, 0));
+        assert_eq!(held.each_ref().map(Vec::len), [PARKED_MAX + FLOOR, (PARKED_MAX + FLOOR) / 4]);
+        drop(held);
+        assert_eq!(control.reads.in_flight(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_frees_its_bytes_until_its_last_wait_ends() {
+        let (reads, waiter) = (ConcurrencyLimiter::of("reads", 1_000), context("5S"));
+        let has_room = || reads.admit(&context("5S"), 0).is_ok();
+        let _permit = reads.admit(&waiter, 1_000).unwrap();
+        assert!(!has_room());
+        for _wait in [waiter.park(), waiter.park()] {
+            assert!(has_room());
+        }
+        assert!(!has_room());
+    }
+
     const FAST: Duration = Duration::from_millis(1);
 
     #[tokio::test(start_paused = true)]
@@ -409,7 +384,7 @@ mod tests {
         assert!(refused.message.starts_with("the call has 18.0ms left, and reads now take 30.0ms"));
         tokio::time::advance(3 * WINDOW).await;
         assert!(admission.admit(&context("20m"), 0).is_ok(), "the delay was long ago");
-        assert_eq!(admission.in_flight.load(Ordering::Acquire), 0, "each place was given back");
+        assert_eq!(admission.in_flight(), 0, "each place was given back");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! The context of a request (deadline, id, caller and hop count), and its encoding in gRPC headers.
 
 use std::pin::Pin;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
+use crate::permit::{Parked, PermitHandle};
 use crate::stream::StreamSlot;
 
 /// A stream of gRPC responses.
@@ -74,6 +75,8 @@ pub struct RequestContext {
     pub stream_slot: Option<Arc<StreamSlot>>,
     /// The stages passed so far and their times since arrival, for the slow-request log.
     pub stages: Arc<Mutex<Stages>>,
+    /// Set when the request is admitted.
+    pub permit: OnceLock<PermitHandle>,
 }
 
 impl RequestContext {
@@ -106,6 +109,7 @@ impl RequestContext {
             own_leases_only: false,
             stream_slot: None,
             stages: Arc::default(),
+            permit: OnceLock::new(),
         }
     }
 
@@ -148,7 +152,15 @@ impl RequestContext {
             own_leases_only: false,
             stream_slot: Some(stream_slot),
             stages: Arc::default(),
+            permit: OnceLock::new(),
         }
+    }
+
+    /// Frees the request's place and bytes in admission control while it waits for something other
+    /// than the node's capacity. Returns `None`, and frees nothing, if too many wait.
+    #[must_use]
+    pub fn park(&self) -> Option<Parked> {
+        self.permit.get().cloned().unwrap_or_default().park()
     }
 
     /// Records that the request has passed a stage.

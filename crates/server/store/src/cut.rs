@@ -154,8 +154,7 @@ pub(crate) async fn fix_level(
         return Ok(level);
     };
     if *at == 0 {
-        // A scan holds no admission permit.
-        let _parked = matches!(scope, CutScope::Keys(_)).then(|| node_ctx.admission.reads.park());
+        let _parked = context.park();
         let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope };
         let (time, _) = Box::pin(cut.fresh(LogTime(0))).await?;
         *at = time.0;

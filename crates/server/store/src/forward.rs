@@ -4,7 +4,6 @@ mod crdt;
 mod leader_cache;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -19,12 +18,12 @@ use quorate_proto::v1::{
 };
 use quorate_raft::NodeId;
 use quorate_tls::Dialer;
-use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use crate::context::{PRINCIPAL, REQUEST_ID, RequestContext, TRACEPARENT};
+use crate::shares::{Slot, Slots};
 use leader_cache::LeaderCache;
 
 /// The interval between pings on an idle connection.
@@ -137,7 +136,9 @@ pub struct Forwarder {
     /// What responses have revealed about leaders and unreachable nodes.
     pub leaders: LeaderCache,
     /// Limits the scans that read remote shards.
-    pub scans: Arc<Semaphore>,
+    pub scans: Slots,
+    /// The streams of the connections whose requests may wait.
+    streams: Mutex<BTreeMap<(NodeId, ConnectionClass), Slots>>,
     credentials: AddCredentials,
     dialer: Dialer,
 }
@@ -218,7 +219,8 @@ impl Forwarder {
             channels: Mutex::default(),
             pipelines: Mutex::default(),
             leaders: LeaderCache::default(),
-            scans: Arc::new(Semaphore::new(SCANS_MAX)),
+            scans: Slots::new(SCANS_MAX),
+            streams: Mutex::default(),
             credentials,
             dialer,
         }
@@ -276,6 +278,26 @@ impl Forwarder {
     /// Makes later requests open a new connection. Those in flight keep the old one.
     pub fn reconnect(&self, node: NodeId, class: ConnectionClass) {
         self.channels.lock().remove(&(node, class));
+    }
+
+    /// Waits until the request's user may occupy another of a connection's `count` streams.
+    pub(crate) async fn stream(
+        &self,
+        context: &RequestContext,
+        connection: (NodeId, ConnectionClass),
+        count: usize,
+    ) -> Result<Slot, Failure> {
+        let create = || Slots::new(count);
+        let streams = self.streams.lock().entry(connection).or_insert_with(create).clone();
+        let stream = tokio::time::timeout_at(context.deadline, streams.acquire(context.principal));
+        stream.await.map_err(|_| {
+            let message = format!(
+                "too many requests wait at node {}; the limit is {count} \
+                 (--max-calls-per-connection), and three quarters of that for one user",
+                connection.0.0
+            );
+            Failure::of(Reason::Overloaded, message)
+        })
     }
 
     /// Forwards a request to `node`.
@@ -476,6 +498,8 @@ fn endpoint(class: ConnectionClass, address: &str) -> Result<Endpoint, Failure> 
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use quorate_proto::raft::v1::{CommandOperation, command_operation::Kind};
     use quorate_state_machine::SessionKey;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};

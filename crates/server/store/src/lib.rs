@@ -21,7 +21,7 @@
 //! | [`members`] | Liveness and load of other nodes, from gossip |
 //! | [`context`], [`stream`] | Per-request state: deadline, identity, position in a Pipeline |
 //! | [`outcome`] | What a failure says about whether a write was applied |
-//! | [`admission`] | Adaptive concurrency limits |
+//! | [`admission`], [`shares`], `permit` | Adaptive concurrency limits, and each user's share |
 //! | [`node_context`], [`admin`], [`pinned_leaders`] | What the services and the controller share |
 //! | [`metrics`] | Request and load-shedding metrics |
 //!
@@ -47,11 +47,13 @@ pub mod metrics;
 mod multi_get;
 pub mod node_context;
 pub mod outcome;
+mod permit;
 pub mod pinned_leaders;
 pub mod read;
 mod recording;
 pub mod routing;
 pub mod scan;
+pub mod shares;
 mod store;
 pub mod stream;
 pub mod time;

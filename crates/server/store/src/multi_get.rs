@@ -5,7 +5,7 @@
 //! thread or stream to another node. Remote shards are fetched in chunks, one RPC each.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -260,13 +260,13 @@ impl MultiGetState {
     /// Establishes the read level on each local shard. Returns `false` if one was split or merged.
     async fn open(&mut self) -> bool {
         let (node_ctx, context, level) = (&self.node_ctx, self.shard_context(), &self.level);
-        let (keys, parked) = (&self.keys, &OnceLock::new());
+        let keys = &self.keys;
         let opened = join_all(self.parts.iter().map(|part| {
             let shard = node_ctx.engine.shards().get(GroupId(part.owner.id));
             let context = &context;
             async move {
                 let shard = shard.filter(|shard| shard.is_serving())?;
-                let selection = KeySelection { keys, positions: &part.keys, parked };
+                let selection = KeySelection { keys, positions: &part.keys };
                 let scope = ReadScope::Keys(&selection);
                 let ready = ready_for(node_ctx, context, &shard, level, &scope).await;
                 Some((shard, ready))

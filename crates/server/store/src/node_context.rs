@@ -25,7 +25,7 @@ use quorate_state_machine::Map;
 use quorate_state_machine::SessionIdGenerator;
 use quorate_storage::{DeltaBudget, Disk, DiskLevel};
 use quorate_txn::WaitQueues;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 
 use crate::admission::AdmissionControl;
 use crate::append_turns::AppendTurns;
@@ -35,6 +35,7 @@ use crate::members::MemberHints;
 use crate::metrics::{ServiceMetrics, ShedReason};
 use crate::outcome::retry_after;
 use crate::pinned_leaders::PinnedLeaders;
+use crate::shares::{Share, Slots, User};
 use crate::validate::RequestRules;
 
 /// The shared state of a node that has opened its storage.
@@ -65,9 +66,9 @@ pub struct NodeContext {
     pub members: MemberHints,
     /// Limits the blocking threads of point reads. They have their own quota, because other
     /// blocking work, notably DNS resolution, can hang indefinitely.
-    pub read_threads: Arc<Semaphore>,
+    pub read_threads: Slots,
     /// Limits the blocking threads of all scans.
-    pub scan_threads: Arc<Semaphore>,
+    pub scan_threads: Slots,
     /// Mints session ids.
     pub sessions: SessionIdGenerator,
     /// The memory budget of the deltas.
@@ -122,6 +123,11 @@ pub trait ResponseBudget: Send + Sync {
     /// Reserves `bytes`, and returns whether they fit.
     fn try_reserve(&self, bytes: u64) -> bool;
 
+    /// Charges `bytes` to a user. Returns `None` if they exceed its share.
+    fn share(&self, _user: User, _bytes: u64) -> Option<Share> {
+        Some(Share::default())
+    }
+
     /// Releases a reservation.
     fn release(&self, bytes: u64);
 
@@ -133,13 +139,21 @@ pub trait ResponseBudget: Send + Sync {
 pub struct ResponseReservation {
     budget: Arc<dyn ResponseBudget>,
     bytes: u64,
+    _share: Share,
 }
 
 impl ResponseReservation {
     /// Reserves `bytes`, or returns `None` if they do not fit.
     #[must_use]
     pub fn take(budget: &Arc<dyn ResponseBudget>, bytes: u64) -> Option<Self> {
-        budget.try_reserve(bytes).then(|| Self { budget: budget.clone(), bytes })
+        Self::take_for(budget, None, bytes)
+    }
+
+    /// Like [`Self::take`], within a user's share. For reservations that the user can prolong.
+    #[must_use]
+    pub fn take_for(budget: &Arc<dyn ResponseBudget>, user: User, bytes: u64) -> Option<Self> {
+        let _share = budget.share(user, bytes)?;
+        budget.try_reserve(bytes).then(|| Self { budget: budget.clone(), bytes, _share })
     }
 }
 

@@ -18,7 +18,7 @@ use quorate_proto::v1::{
 use quorate_raft::{GroupId, Index};
 use quorate_state_machine::{Record, wrong_mode};
 use quorate_storage::{Lookup, RowKey, RowKind, StorageError};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::{RequestContext, read_timeout};
@@ -27,6 +27,7 @@ use crate::metrics::ShedReason;
 use crate::node_context::{NodeContext, duration};
 use crate::outcome::retry_after;
 use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, no_leader, wait_for_change};
+use crate::shares::Slots;
 use crate::validate::check_key;
 
 pub use consistency::Consistency;
@@ -459,6 +460,7 @@ async fn wait_for_token(
         wait_applied(context, shard, wanted).await?;
         return Ok(true);
     }
+    let _parked = context.park();
     let half = Instant::now() + context.remaining() / 2;
     let reached = timeout_at(half, shard.applied_index.wait(wanted)).await.is_ok();
     Ok(reached || node_ctx.config.bugs.is(Bug::AnswersBehindToken))
@@ -487,21 +489,16 @@ pub async fn row(
     }
 }
 
-/// Runs `read` on a blocking thread.
+/// Runs `read` on a blocking thread. The deadline, or dropping the future, interrupts it.
 ///
 /// # Errors
 /// READ_TIMEOUT if it does not start and finish before the deadline.
 pub async fn from_disk<T: Send + 'static>(
     context: &RequestContext,
-    threads: &Arc<Semaphore>,
+    threads: &Slots,
     read: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
-    let on_a_thread = async {
-        let permit = threads.clone().acquire_owned().await.ok()?;
-        // The read can outlive the request, so it owns the permit.
-        let work = tokio::task::spawn_blocking(move || (read(), permit));
-        work.await.ok().map(|(read, _)| read)
-    };
+    let on_a_thread = async { threads.acquire(context.principal).await.run(read).await };
     match timeout_at(context.deadline, on_a_thread).await {
         Ok(Some(read)) => Ok(read),
         Ok(None) => Err(Failure::of(Reason::Internal, "the reader was stopped")),
@@ -511,6 +508,9 @@ pub async fn from_disk<T: Send + 'static>(
 
 /// Handles a storage error during a read: marks the replica as damaged, or stops the node if fatal.
 pub fn storage_failure(node_ctx: &NodeContext, shard: &Shard, error: &StorageError) -> Failure {
+    if matches!(error, StorageError::Interrupted) {
+        return read_timeout("the disk");
+    }
     if error.is_fatal() {
         node_ctx.engine.fail(error);
     }
@@ -532,7 +532,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_that_gets_no_thread_in_time_ends_with_its_call() {
-        let threads = Arc::new(Semaphore::new(1));
+        let threads = Slots::new(1);
         let (release, busy) = std::sync::mpsc::channel::<()>();
         let hangs = {
             let (threads, context) = (threads.clone(), context("50m"));

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::RequestContext;
-use crate::forward::{Forward, Forwarded, LostResponse, is_not_serving};
+use crate::forward::{ConnectionClass, Forward, Forwarded, LostResponse, is_not_serving};
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 
@@ -237,6 +237,16 @@ pub async fn forward_to<R: Forward>(
     else {
         let message = format!("the cluster map has no node {node}");
         return Forwarded::NotSent(Failure::of(Reason::NoLeader, message));
+    };
+    let _stream = match (context.principal, request.connection()) {
+        (Some(_), class @ (ConnectionClass::Waiting | ConnectionClass::Coordinated)) => {
+            let count = node_ctx.config.max_calls_per_connection as usize;
+            match Box::pin(node_ctx.forwarder.stream(context, (node, class), count)).await {
+                Ok(stream) => Some(stream),
+                Err(failure) => return Forwarded::Failed(failure),
+            }
+        }
+        _ => None,
     };
     node_ctx.metrics.calls.forwarded.inc();
     let forwarded = node_ctx.forwarder.forward(context, node, &address.peer_address, request).await;

@@ -85,7 +85,7 @@ pub(crate) async fn client_after(
         node_ctx.metrics.calls.after_ignored.inc();
         return LogTime(0);
     }
-    let _parked = node_ctx.admission.writes.park();
+    let _parked = context.park();
     sleep_until(now + missing).await;
     after
 }

@@ -194,7 +194,7 @@ impl Commit<'_> {
         let Self { node_ctx, context, .. } = *self;
         sleep(BLOCKED_AFTER).await;
         // Blocked transactions must not use up the concurrency limit of other writes.
-        let _parked = node_ctx.admission.writes.park();
+        let _parked = context.park();
         loop {
             if write::is_replay(node_ctx, context, shard, write).await
                 && let Some(cached) = Box::pin(write.replay(node_ctx, context, shard)).await

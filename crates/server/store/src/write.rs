@@ -105,7 +105,7 @@ pub(crate) async fn write(
             let written = write_to(node_ctx, context, target, command).await;
             if written.as_ref().is_err_and(|it| waiting::should_resend(context, command, it)) {
                 command.mark_blocked(context);
-                _parked = node_ctx.admission.writes.park();
+                _parked = context.park();
                 continue;
             }
             if let (Some(cross_shard), Ok(_)) = (cross_shard, &written)

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_store::outcome::retry_after;
+use quorate_store::shares::{Share, Shares, User};
 use quorate_token_bucket::TokenBucket;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
@@ -50,6 +51,8 @@ struct Watches {
     by_id: BTreeMap<u64, Arc<Notify>>,
     cursors: usize,
     next_id: u64,
+    shares: Arc<Shares>,
+    cursor_shares: Arc<Shares>,
 }
 
 impl Hub {
@@ -105,7 +108,7 @@ impl Hub {
     }
 
     /// Admits a watch that starts with this many shards.
-    pub fn register(self: &Arc<Self>, cursors: usize) -> Result<Registration, Failure> {
+    pub fn register(self: &Arc<Self>, user: User, cursors: usize) -> Result<Registration, Failure> {
         let (mut watches, limit) = (self.watches.lock(), self.limits.watches_max);
         if watches.by_id.len() >= limit {
             return Err(overloaded(limit, "watches; use another node, or raise --max-watches"));
@@ -113,12 +116,16 @@ impl Hub {
         if watches.cursors + cursors > CURSORS_MAX {
             return Err(overloaded(CURSORS_MAX, "shards over all watches; use another node"));
         }
+        let _shares = [
+            watches.shares.take(user, 1, limit, "watches of this node (--max-watches)")?,
+            watches.cursor_shares.take(user, cursors, CURSORS_MAX, "shards over all watches")?,
+        ];
         let (id, wake) = (watches.next_id, Arc::<Notify>::default());
         watches.next_id += 1;
         watches.cursors += cursors;
         watches.by_id.insert(id, wake.clone());
         self.source.metrics.watches.inc();
-        Ok(Registration { hub: self.clone(), id, cursors, wake })
+        Ok(Registration { hub: self.clone(), id, cursors, user, _shares, wake })
     }
 
     /// Returns the pump of a shard, starting it if necessary.
@@ -161,6 +168,8 @@ pub(crate) struct Registration {
     hub: Arc<Hub>,
     id: u64,
     cursors: usize,
+    pub user: User,
+    _shares: [Share; 2],
     /// Notified whenever the watch may have something to do.
     pub wake: Arc<Notify>,
 }

@@ -59,7 +59,7 @@ async fn fill(source: &Source, shard: u64, feed: &Feed) {
         head = head.filter(|_| paused <= PAUSE_MAX);
         request.from = head.clone().map(Into::into);
         let started = Instant::now();
-        let page = match source.read(&request).await {
+        let page = match source.read(&request, None).await {
             Ok(page) => page,
             // Each watch finds out from the rows whether it has lost anything.
             Err(failure) if failure.reason() == Reason::Compacted && head.is_some() => {

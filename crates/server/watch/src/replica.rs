@@ -14,7 +14,7 @@ use quorate_store::context::RequestContext;
 use quorate_store::cut;
 use quorate_store::node_context::NodeContext;
 use quorate_store::read::{damaged_failure, from_disk, is_current, storage_failure};
-use tokio::sync::Semaphore;
+use quorate_store::shares::{Slots, User};
 use tokio::time::{Instant, timeout_at};
 
 use crate::keys::KeyRange;
@@ -31,20 +31,19 @@ const CATCH_UP_THREADS: usize = 2;
 
 pub(crate) struct LocalReplicas {
     node_ctx: Arc<NodeContext>,
-    feed_threads: Arc<Semaphore>,
-    catch_up_threads: Arc<Semaphore>,
+    feed_threads: Slots,
+    catch_up_threads: Slots,
 }
 
 impl LocalReplicas {
     pub fn new(node_ctx: Arc<NodeContext>) -> Self {
-        let [feed_threads, catch_up_threads] =
-            [FEED_THREADS, CATCH_UP_THREADS].map(|count| Arc::new(Semaphore::new(count)));
+        let [feed_threads, catch_up_threads] = [FEED_THREADS, CATCH_UP_THREADS].map(Slots::new);
         Self { node_ctx, feed_threads, catch_up_threads }
     }
 
     /// Reads a page, which is empty if nothing becomes final within [`POLL_TIMEOUT`]. Any failure
     /// but COMPACTED concerns only this replica.
-    pub async fn read(&self, request: &ReadChangesRequest) -> Result<Page, Failure> {
+    pub async fn read(&self, request: &ReadChangesRequest, user: User) -> Result<Page, Failure> {
         let deadline = Instant::now() + POLL_TIMEOUT;
         let shard = self.current_replica(request.shard, deadline).await?;
         let from = request.from.clone().map(Position::from);
@@ -54,7 +53,7 @@ impl LocalReplicas {
             if watermark.history.recording {
                 let Some(from) = &from else { return Ok(Page::empty(Position::after(resolved.0))) };
                 if from.time <= resolved.0 {
-                    return self.read_rows(&shard, request, from.clone(), resolved).await;
+                    return self.read_rows(&shard, request, user, from.clone(), resolved).await;
                 }
             }
             if watermark.sealed {
@@ -82,6 +81,7 @@ impl LocalReplicas {
         &self,
         shard: &Arc<Shard>,
         request: &ReadChangesRequest,
+        user: User,
         from: Position,
         resolved: LogTime,
     ) -> Result<Page, Failure> {
@@ -90,7 +90,8 @@ impl LocalReplicas {
         let bytes_max = (request.bytes_max as usize).clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX);
         let (replica, wanted) = (shard.clone(), LogTime(from.time.saturating_sub(1)));
         let read = move || read_page(&replica, &keys, from, resolved, bytes_max);
-        from_disk(&RequestContext::internal(), threads, read).await?.map_err(|error| match error {
+        let context = RequestContext { principal: user, ..RequestContext::internal() };
+        from_disk(&context, threads, read).await?.map_err(|error| match error {
             HistoryError::NotRecording => not_recording(request.shard),
             HistoryError::Compacted { point } => cut::compacted(request.shard, wanted, point),
             HistoryError::Failed(ApplyError::Storage(error)) => {

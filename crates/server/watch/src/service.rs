@@ -73,7 +73,7 @@ impl WatchService {
             () = node_ctx.lifecycle.wait_until_rejecting() => {
                 Err(node_ctx.failure(Reason::Draining, "the node is shutting down"))
             }
-            page = local.read(request) => page.map_err(|failure| node_ctx.complete(failure)),
+            page = local.read(request, None) => page.map_err(|failure| node_ctx.complete(failure)),
         }
     }
 }

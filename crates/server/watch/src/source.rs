@@ -17,6 +17,7 @@ use quorate_state_machine::LogTime;
 use quorate_store::forward::ConnectionClass;
 use quorate_store::node_context::NodeContext;
 use quorate_store::routing::other_replicas;
+use quorate_store::shares::User;
 use tokio::time::{Instant, timeout};
 use tonic::Request;
 
@@ -51,7 +52,7 @@ impl Source {
     }
 
     /// Tries each replica once. Any failure but COMPACTED is temporary.
-    pub async fn read(&self, request: &ReadChangesRequest) -> Result<Page, Failure> {
+    pub async fn read(&self, request: &ReadChangesRequest, user: User) -> Result<Page, Failure> {
         let (map, shard, this) = (self.node_ctx.map()?, request.shard, self.node_ctx.node);
         let owner = map.shard(GroupId(shard)).ok_or_else(|| unavailable(shard, "is gone"))?;
         let mut nodes = other_replicas(&self.node_ctx, owner);
@@ -64,7 +65,7 @@ impl Source {
         });
         for node in nodes {
             let result = match node == this {
-                true => self.local.read(request).await,
+                true => self.local.read(request, user).await,
                 false => Box::pin(self.read_remote(map.proto(), node, request)).await,
             };
             match result {

@@ -101,7 +101,7 @@ impl Watch {
         cut::check_retention(node_ctx, context, keyspace).await?;
         let (map, keys) = (node_ctx.map()?, plan.span.keys.clone());
         let layout = plan.layout(map.proto())?;
-        let registration = hub.register(layout.shards.len())?;
+        let registration = hub.register(context.principal, layout.shards.len())?;
         let range = TxnRange { start: keys.start.clone(), end: keys.end.clone() };
         let codec = TokenCodec::new(&node_ctx.cluster_id, &map.proto().history, keyspace, keys);
         let bookmark = match request.after {
@@ -294,8 +294,9 @@ impl Watch {
         let KeyRange { start, end } = self.plan.span.keys.clone();
         let (from, bytes_max) = (Some(from.into()), self.merge.page_bytes(self.window) as u32);
         let request = ReadChangesRequest { shard, from, start, end, bytes_max, catch_up: true };
+        let user = self.registration.user;
         self.jobs.spawn(async move {
-            let page = source.read(&request).await.map_err(Box::new);
+            let page = source.read(&request, user).await.map_err(Box::new);
             if page.is_err() {
                 sleep(RETRY_DELAY).await;
             }

@@ -29,8 +29,7 @@ impl Leader<'_> {
         self.check(&command)?;
         if shard.has_intents() {
             // A strict cut holds all keys for up to a second. Apply checks this again.
-            let (mut watermark, _parked) =
-                (shard.watch_watermark(), node_ctx.admission.writes.park());
+            let (mut watermark, _parked) = (shard.watch_watermark(), context.park());
             let is_free = |now: &Watermark| now.sealed || now.intents.is_empty();
             let _ = timeout(context.remaining() / 2, watermark.wait_for(is_free)).await;
         }

@@ -17,8 +17,8 @@ use quorate_storage::{Lookup, RowKey, RowKind, ScanPin};
 use quorate_store::context::RequestContext;
 use quorate_store::node_context::{NodeContext, ResponseBudget, ResponseReservation};
 use quorate_store::read::{self, Consistency, ReadRoute, from_disk};
+use quorate_store::shares::{Slots, User};
 use quorate_store::txn::PinnedRows;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::listings::Listings;
@@ -44,12 +44,12 @@ pub(super) enum Served {
 /// What the reads of all local replicas share.
 pub(super) struct Replicas {
     listings: Listings,
-    catch_up_threads: Arc<Semaphore>,
+    catch_up_threads: Slots,
 }
 
 impl Default for Replicas {
     fn default() -> Self {
-        let catch_up_threads = Arc::new(Semaphore::new(CATCH_UP_THREADS));
+        let catch_up_threads = Slots::new(CATCH_UP_THREADS);
         Self { listings: Listings::default(), catch_up_threads }
     }
 }
@@ -81,6 +81,7 @@ impl Replicas {
         }
         let read = Read {
             replicas: self.clone(),
+            user: context.principal,
             budget: node_ctx.response_budget.clone(),
             shard: shard.clone(),
             min_revision: keyspace.min_revision,
@@ -103,11 +104,7 @@ impl Replicas {
         }
     }
 
-    fn threads<'a>(
-        &'a self,
-        node_ctx: &'a NodeContext,
-        request: &ReadEtcdRequest,
-    ) -> &'a Arc<Semaphore> {
+    fn threads<'a>(&'a self, node_ctx: &'a NodeContext, request: &ReadEtcdRequest) -> &'a Slots {
         match &request.query {
             // Only a node's feed reads all keys. A watcher's range has a start.
             Some(Query::Changes(changes)) if changes.start.is_empty() => &node_ctx.read_threads,
@@ -152,6 +149,7 @@ fn single_key(txn: &TxnRequest) -> Option<&[u8]> {
 /// One read of a replica that is ready for it.
 struct Read {
     replicas: Arc<Replicas>,
+    user: User,
     budget: Arc<dyn ResponseBudget>,
     shard: Arc<Shard>,
     min_revision: u64,
@@ -194,7 +192,7 @@ impl Read {
             Some(Query::Txn(txn)) => {
                 let listings = &self.replicas.listings;
                 let mut listing = single_range(txn).and_then(|page| listings.take(keyspace, page));
-                let mut reserve = reservations(&self.budget);
+                let mut reserve = reservations(&self.budget, self.user);
                 response.txn = Some(Evaluator::read(rows, txn, &mut listing, &mut reserve)?);
                 listing.into_iter().for_each(|listing| listings.insert(keyspace, listing));
             }
@@ -209,7 +207,9 @@ impl Read {
             Some(Query::LeaseKeys(id)) => {
                 response.keys = leases::attached_keys(pin, keyspace, *id, LEASE_KEYS_MAX + 1)?;
                 let bytes = response.keys.iter().map(|key| key.len()).sum();
-                if response.keys.len() > LEASE_KEYS_MAX || !reservations(&self.budget)(bytes) {
+                if response.keys.len() > LEASE_KEYS_MAX
+                    || !reservations(&self.budget, self.user)(bytes)
+                {
                     return Err(EtcdError::ResponseTooLarge.into());
                 }
             }
@@ -223,11 +223,12 @@ impl Read {
 }
 
 /// Returns a function that grows a reservation to a given size, and says whether that fits.
-fn reservations(budget: &Arc<dyn ResponseBudget>) -> impl FnMut(usize) -> bool {
+fn reservations(budget: &Arc<dyn ResponseBudget>, user: User) -> impl FnMut(usize) -> bool {
     let mut held = Vec::new();
     move |bytes| {
         while held.len() < bytes / RESERVATION_BYTES {
-            let Some(step) = ResponseReservation::take(budget, RESERVATION_BYTES as u64) else {
+            let Some(step) = ResponseReservation::take_for(budget, user, RESERVATION_BYTES as u64)
+            else {
                 budget.record_rejection();
                 return false;
             };

@@ -12,6 +12,7 @@ use quorate_proto::raft::v1::{EtcdChanges, EtcdState, ReadEtcdRequest, ReadEtcdR
 use quorate_proto::v1::{Failure, Reason};
 use quorate_store::context::RequestContext;
 use quorate_store::node_context::NodeContext;
+use quorate_store::shares::{Share, Shares, User};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
@@ -31,19 +32,26 @@ const BUFFER_DIVISOR: u64 = 8;
 pub(crate) struct Watches {
     pub(super) metrics: EtcdMetrics,
     count: AtomicUsize,
+    shares: Arc<Shares>,
     feed: Mutex<Weak<RunningFeed>>,
 }
 
 impl Watches {
     pub fn new(metrics: EtcdMetrics) -> Self {
-        Self { metrics, count: AtomicUsize::new(0), feed: Mutex::default() }
+        Self { metrics, count: AtomicUsize::new(0), shares: Arc::default(), feed: Mutex::default() }
     }
 
     pub(super) fn reserve(
         self: &Arc<Self>,
         node_ctx: &NodeContext,
+        user: User,
     ) -> Result<WatcherSlot, Failure> {
-        let (limit, slot) = (node_ctx.config.max_watches, WatcherSlot(self.clone()));
+        let limit = node_ctx.config.max_watches;
+        let share = self.shares.take(user, 1, limit, "watchers of this listener (--max-watches)");
+        // A refused watcher has no header for the cause, so the prefix keeps the text.
+        let _share =
+            share.map_err(|it| Failure { message: format!("etcdserver: {}", it.message), ..it })?;
+        let slot = WatcherSlot { watches: self.clone(), user, _share };
         self.metrics.etcd_watchers.inc();
         if self.count.fetch_add(1, Ordering::Relaxed) < limit {
             return Ok(slot);
@@ -83,12 +91,16 @@ impl Watches {
 }
 
 /// Counts a watcher until it is dropped.
-pub(super) struct WatcherSlot(Arc<Watches>);
+pub(super) struct WatcherSlot {
+    watches: Arc<Watches>,
+    pub user: User,
+    _share: Share,
+}
 
 impl Drop for WatcherSlot {
     fn drop(&mut self) {
-        self.0.count.fetch_sub(1, Ordering::Relaxed);
-        self.0.metrics.etcd_watchers.dec();
+        self.watches.count.fetch_sub(1, Ordering::Relaxed);
+        self.watches.metrics.etcd_watchers.dec();
     }
 }
 
@@ -104,9 +116,10 @@ struct Feed {
 }
 
 impl Feed {
-    async fn read(&self, query: Query) -> Result<ReadEtcdResponse, Failure> {
+    async fn read(&self, query: Query, user: User) -> Result<ReadEtcdResponse, Failure> {
         let request = ReadEtcdRequest { keyspace: self.id, serializable: true, query: Some(query) };
-        self.keyspace.shards.read(&self.node_ctx, &RequestContext::internal(), request).await
+        let context = RequestContext { principal: user, ..RequestContext::internal() };
+        self.keyspace.shards.read(&self.node_ctx, &context, request).await
     }
 
     async fn run(self: Arc<Self>) {
@@ -114,7 +127,7 @@ impl Feed {
         loop {
             let Point { revision: after, log_time: after_time } = self.cursors.lock().head();
             let changes = EtcdChanges { after, after_time, ..EtcdChanges::default() };
-            match self.read(Query::Changes(changes)).await {
+            match self.read(Query::Changes(changes), None).await {
                 Ok(ReadEtcdResponse { state, events, compacted, .. }) => {
                     let state = state.unwrap_or_default();
                     self.term.fetch_max(state.term, Ordering::Relaxed);
@@ -191,8 +204,8 @@ impl Subscription {
         keyspace.header(node_ctx, *id, (revision, term.load(Ordering::Relaxed)))
     }
 
-    pub async fn read(&self, query: Query) -> Result<ReadEtcdResponse, Failure> {
-        self.running.feed.read(query).await
+    pub async fn read(&self, query: Query, user: User) -> Result<ReadEtcdResponse, Failure> {
+        self.running.feed.read(query, user).await
     }
 
     pub fn add(&self, id: i64, keys: &KeyRange, start: u64, now: &EtcdState) {

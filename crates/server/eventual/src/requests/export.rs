@@ -3,7 +3,6 @@
 //! An export is one read. A read keeps old rows and journal records in memory, so it runs at the
 //! speed of the disk, and leaves what the client has not yet received in a [`Spool`].
 
-use std::sync::Arc;
 use std::time::Duration;
 use std::{future, io};
 
@@ -23,8 +22,9 @@ use quorate_store::context::RequestContext;
 use quorate_store::forward::{ConnectionClass, Forward, LostResponse};
 use quorate_store::keyspace;
 use quorate_store::outcome::retry_after;
+use quorate_store::shares::Slots;
 use quorate_store::validate::invalid;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Channel;
@@ -115,7 +115,8 @@ async fn is_shard_empty(target: Target<'_>, name: &str) -> Result<bool, Failure>
 }
 
 async fn open(target: &Target<'_>, request: ExportCrdtRequest) -> Result<Pages, Failure> {
-    let permit = timeout_at(target.halfway(), target.ctx.exports.clone().acquire_owned()).await;
+    let permit =
+        timeout_at(target.halfway(), target.ctx.exports.acquire(target.context.principal)).await;
     let permit = permit.map_err(|_| {
         let message = format!("this node is serving its limit of {EXPORTS_MAX} CRDT exports");
         retry_after(target.failure(Reason::Overloaded, message), 1_000)
@@ -145,8 +146,9 @@ async fn serve(local: Local<'_>) -> Result<Pages, Failure> {
             spool.lock().push(page.encode_to_vec().into(), disk.level() == DiskLevel::Ok)
         };
         // The read is repeated only before its first row, and must not occupy a thread of scans.
-        let thread = Arc::new(Semaphore::new(1));
-        match access::read(&writer, schema, &thread, move |view| paginate(view, exact, &push)).await
+        let thread = Slots::new(1);
+        match access::read(&writer, schema, &thread, None, move |view| paginate(view, exact, &push))
+            .await
         {
             Ok(observed) => observed.value.map_err(spool_failure),
             Err(AccessError::Failed(failure)) => Err(failure),

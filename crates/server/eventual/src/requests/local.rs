@@ -50,7 +50,7 @@ impl<'a> Local<'a> {
     /// Frees the request's place in admission control while it waits for other nodes. Otherwise, a
     /// partition would let coordinated requests crowd out those that need no coordination.
     pub fn park(&self) -> Option<Parked> {
-        self.target.node_ctx().admission.park(self.method)
+        self.target.context.park()
     }
 
     /// Waits for the `required` updates, leaving time to try other writers. Returns whether they
@@ -109,7 +109,8 @@ impl<'a> Local<'a> {
             Method::ListKeys | Method::AwaitThreshold => &node_ctx.scan_threads,
             _ => &node_ctx.read_threads,
         };
-        let read = access::read(&self.writer, self.target.schema, threads, query);
+        let user = self.target.context.principal;
+        let read = access::read(&self.writer, self.target.schema, threads, user, query);
         match timeout_at(self.target.context.deadline, read).await {
             Ok(result) => result.map_err(|error| self.access_failure(error)),
             Err(_) => Err(not_applied(read_timeout("the disk"))),

@@ -60,7 +60,7 @@ where
             result => return result,
         };
         // Boxed to keep the futures of local requests small.
-        match Box::pin(forward(method, target, request, failure)).await {
+        match Box::pin(forward(target, request, failure)).await {
             Err(failure) if is_no_writer(&failure) => {}
             result => return result,
         }
@@ -83,7 +83,6 @@ fn needs_another_writer(failure: &Failure) -> bool {
 
 /// Tries each other replica once. Returns the last rejection by a writer if none serves.
 async fn forward<R, T>(
-    method: Method,
     target: &Target<'_>,
     request: &R,
     mut rejection: Failure,
@@ -93,7 +92,7 @@ where
 {
     let node_ctx = target.node_ctx();
     let may_wait = request.connection() != ConnectionClass::Unary;
-    let _parked = may_wait.then(|| node_ctx.admission.park(method));
+    let _parked = may_wait.then(|| target.context.park());
     let is_read = R::ON_LOSS == LostResponse::Read;
     let mut nodes = nearest_replicas(target).into_iter().peekable();
     while let Some(node) = nodes.next().filter(|_| Instant::now() < target.deadline()) {

@@ -8,7 +8,6 @@ use std::time::Duration;
 use quorate_crdt::Seen;
 use quorate_crdt::calm::Operation;
 use quorate_crdt::replica::Observed;
-use quorate_proto::method::Method;
 use quorate_proto::v1::{AwaitThresholdRequest, AwaitThresholdResponse, Failure, Reason, Receipt};
 use quorate_store::context::RequestContext;
 use quorate_store::outcome::retry_after;
@@ -52,8 +51,9 @@ pub async fn await_threshold(
     if no_wait || is_final(&first) {
         return Ok(first);
     }
-    let Some(_parked) = target.node_ctx().admission.park(Method::AwaitThreshold) else {
-        let message = "too many reads are waiting on this node; retry later";
+    let Some(_parked) = context.park() else {
+        let message = "too many reads are waiting on this node, or their bytes exceed a share of \
+                       --memory; retry later";
         return Err(retry_after(Failure::of(Reason::Overloaded, message), 1_000));
     };
     tokio::select! {

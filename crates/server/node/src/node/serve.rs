@@ -26,10 +26,11 @@ use quorate_store::map_sync::MetaGroupSync;
 use quorate_store::members::MemberHints;
 use quorate_store::node_context::NodeContext;
 use quorate_store::pinned_leaders::PinnedLeaders;
+use quorate_store::shares::Slots;
 use quorate_store::validate::RequestRules;
 use quorate_transport::{LocalNode, Transport, TransportConfig};
 use quorate_watch::WatchLimits;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tracing::warn;
 
 use super::{Node, RunningNode};
@@ -274,8 +275,8 @@ impl Node {
             is_draining: Box::new(move |node| peers.is_shutting_down(node)),
             is_connected: Box::new(move |node| links.is_connected(node)),
             members: MemberHints::default(),
-            read_threads: Arc::new(Semaphore::new(READ_THREADS)),
-            scan_threads: Arc::new(Semaphore::new(SCAN_THREADS)),
+            read_threads: Slots::new(READ_THREADS),
+            scan_threads: Slots::new(SCAN_THREADS),
             sessions: SessionIdGenerator::new(self.config.node_id.0),
             budget: budget.clone(),
             rules: RequestRules {

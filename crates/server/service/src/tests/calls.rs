@@ -150,7 +150,8 @@ fn a_scan_is_counted_at_its_end_and_once() {
             ]
         );
         let threads = node.shared.scan_threads.clone();
-        let _busy = threads.acquire_many_owned(SCAN_THREADS as u32).await.expect("all of them");
+        let _busy =
+            futures::future::join_all((0..SCAN_THREADS).map(|_| threads.acquire(None))).await;
         let mut request = Request::new(ScanRequest::default());
         request.set_timeout(Duration::from_millis(200));
         let mut refused = kv.scan(request).await.expect("it begins").into_inner();

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_bugs::Bug;
 
 use super::delta::Layer;
+use super::interrupt;
 use super::page::{Page, RowSpan};
 use super::scan_pin::ScanPin;
 use crate::error::Result;
@@ -58,6 +59,7 @@ impl Source {
     fn fill(&mut self, pin: &ScanPin, reverse: bool) -> Result<()> {
         while self.buffer.is_empty() {
             let Some(span) = self.rest.take() else { return Ok(()) };
+            interrupt::check()?;
             let page = self.page(pin, &span, reverse)?;
             self.buffer.extend(page.rows);
             self.rest = page.rest;

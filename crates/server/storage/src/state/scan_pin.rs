@@ -7,6 +7,7 @@ use quorate_bugs::Bugs;
 use quorate_raft::Index;
 
 use super::header::AppliedState;
+use super::interrupt;
 use super::view::{Lookup, PinGuard, View};
 use crate::error::Result;
 use crate::keys::RowKey;
@@ -60,8 +61,9 @@ impl ScanPin {
     /// Returns the row at the pinned index. It may block on the disk.
     ///
     /// # Errors
-    /// A failed read, or [`Damaged`](crate::StorageError::Damaged).
+    /// A failed or interrupted read, or [`Damaged`](crate::StorageError::Damaged).
     pub fn get(&self, key: &RowKey) -> Result<Option<Bytes>> {
+        interrupt::check()?;
         match self.try_get(key) {
             Lookup::Found(record) => return Ok(Some(record)),
             Lookup::Absent => return Ok(None),

@@ -4,8 +4,6 @@
 //! an exclusive intent. It can ignore intents that appear after it has reached its level: it is
 //! ordered before those transactions, and so cannot be starved. A scan also checks its pin.
 
-use std::sync::OnceLock;
-
 use bytes::Bytes;
 use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
@@ -17,7 +15,6 @@ use quorate_txn::{WaitKind, key_locks};
 use tokio::time::Instant;
 
 use super::consistency::Consistency;
-use crate::admission::Parked;
 use crate::context::RequestContext;
 use crate::intents::{WaitEnd, key_locked, wait_deadline, wait_for_holder};
 use crate::node_context::NodeContext;
@@ -37,8 +34,6 @@ pub(crate) struct KeySelection<'a> {
     pub keys: &'a [Bytes],
     /// The indexes of the shard's keys in `keys`.
     pub positions: &'a [u32],
-    /// Shared by all shards, because the request has only one admission permit.
-    pub parked: &'a OnceLock<Option<Parked>>,
 }
 
 impl ReadScope<'_> {
@@ -47,7 +42,7 @@ impl ReadScope<'_> {
         match self {
             Self::Unchecked => Vec::new(),
             Self::Key(key) => watermark.read_conflict(key).into_iter().collect(),
-            Self::Keys(KeySelection { keys, positions, .. }) => {
+            Self::Keys(KeySelection { keys, positions }) => {
                 let keys = positions.iter().map(|at| &keys[*at as usize]);
                 keys.filter_map(|key| watermark.read_conflict(key)).collect()
             }
@@ -79,7 +74,7 @@ impl ReadScope<'_> {
             return Ok(true);
         }
         node_ctx.metrics.calls.intent_waits.inc();
-        let _parked = self.park(node_ctx);
+        let _parked = context.park();
         let _ticket = node_ctx.waits.enter(shard.group.0, WaitKind::Read, self.locks(&conflicts));
         // These levels need no contact with the leader, so this follower may just be lagging.
         let may_forward = matches!(level, Consistency::Session(_) | Consistency::Bounded(_))
@@ -98,18 +93,6 @@ impl ReadScope<'_> {
         }
         context.record_stage("unlocked");
         Ok(true)
-    }
-
-    pub(super) fn park(self, node_ctx: &NodeContext) -> Option<Parked> {
-        match self {
-            Self::Key(_) => node_ctx.admission.reads.park(),
-            Self::Keys(selection) => {
-                selection.parked.get_or_init(|| node_ctx.admission.reads.park());
-                None
-            }
-            // A scan holds no admission permit.
-            Self::Unchecked | Self::Range(_) => None,
-        }
     }
 
     /// What the read is listed as waiting for.

@@ -32,7 +32,7 @@ pub(super) async fn wait_for_cut(
     if is_final(&shard.watermark()) {
         return Ok(true);
     }
-    let _parked = scope.park(node_ctx);
+    let _parked = context.park();
     match close(node_ctx, context, shard.group.0, at).await {
         // After WRONG_SHARD, this replica is about to apply the seal.
         Err(failure) if failure.reason() != Reason::WrongShard => return Err(failure),

@@ -140,30 +140,28 @@ impl ScanMerge {
     /// Sends all messages except the last, releases the pins, and returns the last message, or
     /// `None` if the client has disconnected.
     pub(super) async fn run(self) -> Result<Option<ScanResponse>, Failure> {
-        let deadline = self.context.deadline;
-        match timeout_at(deadline, self.messages()).await {
-            Ok(ended) => ended,
-            Err(_) => Err(read_timeout("the disk")),
+        let (deadline, responses) = (self.context.deadline, self.responses.clone());
+        tokio::select! {
+            ended = timeout_at(deadline, self.messages()) => {
+                ended.unwrap_or_else(|_| Err(read_timeout("the disk")))
+            }
+            () = responses.closed() => Ok(None),
         }
     }
 
     async fn messages(mut self) -> Result<Option<ScanResponse>, Failure> {
         while !self.responses.is_closed() {
             let deadline = if self.has_advanced() { self.page_until } else { self.pinned_until };
-            let threads = self.node_ctx.scan_threads.clone();
-            let Ok(Ok(thread)) = timeout_at(deadline, threads.acquire_owned()).await else {
+            let thread = self.node_ctx.scan_threads.acquire(self.context.principal);
+            let Ok(thread) = timeout_at(deadline, thread).await else {
                 self.node_ctx.metrics.shed(ShedReason::ScanThreads).inc();
                 let message = "too many scans are in progress; retry later";
                 let overloaded = Failure::of(Reason::Overloaded, message);
                 return self.end_early(retry_after(overloaded, 1_000));
             };
-            let (merge, step) = tokio::task::spawn_blocking(move || {
-                let step = self.step();
-                drop(thread);
-                (self, step)
-            })
-            .await
-            .map_err(|_| Failure::of(Reason::Internal, "the scan was stopped"))?;
+            let stepped = thread.run(move || (self.step(), self)).await;
+            let (step, merge) =
+                stepped.ok_or_else(|| Failure::of(Reason::Internal, "the scan was stopped"))?;
             self = merge;
             match step? {
                 MergeStep::Full => {

@@ -12,11 +12,11 @@ use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest};
 use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::history::PastRows;
 use quorate_storage::ScanRange;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit};
+use tokio::sync::OnceCell;
 use tokio::time::timeout_at;
 use tonic::Request;
 
-use super::pin::{Pinned, pin, pin_unlocked};
+use super::pin::{Pinned, pin, pin_share, pin_unlocked};
 use super::plan::ScanPlan;
 use super::source::{RemoteScan, RowSource};
 use crate::context::RequestContext;
@@ -25,6 +25,7 @@ use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::read::{Consistency, ReadRoute, ReadScope, from_disk, history_failure, ready_for};
+use crate::shares::Slot;
 use crate::{keyspace, routing};
 
 /// The header that restricts a forwarded scan to one shard. Every response then has the receipt.
@@ -41,7 +42,7 @@ enum OpenedShard {
 #[derive(Default)]
 struct RemoteStreams {
     /// One permit for all of the scan's streams. Permits per stream could deadlock two scans.
-    permit: OnceCell<Arc<OwnedSemaphorePermit>>,
+    permit: OnceCell<Arc<Slot>>,
     /// The number of streams opened to each node.
     opened: Mutex<BTreeMap<NodeId, usize>>,
 }
@@ -118,6 +119,7 @@ impl ScanOpener<'_> {
                 return Err(not_in_map(owner.id));
             }
         };
+        let _share = pin_share(node_ctx, context, &shard)?;
         // The pin may include entries of a later term than the receipt's.
         let term = receipt.term.max(shard.leadership().term.0);
         let index = shard.clamp_to_seal(pin.index()).0;
@@ -131,11 +133,11 @@ impl ScanOpener<'_> {
             let rows = from_disk(context, &node_ctx.scan_threads, open).await?;
             let rows =
                 Box::new(rows.map_err(|error| history_failure(node_ctx, &shard, at, error))?);
-            return Ok(RowSource::Past { shard, rows, receipt });
+            return Ok(RowSource::Past { shard, rows, receipt, _share });
         }
         receipt.log_time = shard.clamp_time_to_seal(pin.applied_state().log_time);
         let rows = Box::new(pin.scan(&plan.range, plan.reverse));
-        Ok(RowSource::Local { shard, rows, receipt })
+        Ok(RowSource::Local { shard, rows, receipt, _share })
     }
 
     async fn open(&self, remote: &RemoteStreams, owner: &MapShard) -> Result<OpenedShard, Failure> {
@@ -151,16 +153,12 @@ impl ScanOpener<'_> {
         self.open_remote(remote, owner).await.map(OpenedShard::Remote)
     }
 
-    async fn permit(&self, remote: &RemoteStreams) -> Result<Arc<OwnedSemaphorePermit>, Failure> {
-        let take = async {
-            let permits = self.node_ctx.forwarder.scans.clone();
-            // The semaphore is never closed.
-            permits.acquire_owned().await.map(Arc::new).map_err(|_| ())
-        };
-        let permit = remote.permit.get_or_try_init(|| take);
-        match timeout_at(self.context.deadline, permit).await {
-            Ok(Ok(permit)) => Ok(permit.clone()),
-            Ok(Err(())) | Err(_) => {
+    async fn permit(&self, remote: &RemoteStreams) -> Result<Arc<Slot>, Failure> {
+        let slots = &self.node_ctx.forwarder.scans;
+        let take = || async { Arc::new(slots.acquire(self.context.principal).await) };
+        match timeout_at(self.context.deadline, remote.permit.get_or_init(take)).await {
+            Ok(permit) => Ok(permit.clone()),
+            Err(_) => {
                 self.node_ctx.metrics.shed(ShedReason::RemoteScans).inc();
                 let message = "too many scans over other nodes are in progress; retry later";
                 Err(retry_after(Failure::of(Reason::Overloaded, message), 1_000))

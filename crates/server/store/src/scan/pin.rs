@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::{Conflict, IntentTable};
-use quorate_storage::{RowKind, ScanPin, ScanRange, StorageError};
+use quorate_storage::{RowKind, SCAN_PINS_MAX, ScanPin, ScanRange, StorageError};
 use quorate_txn::WaitKind;
 use tokio::time::{Instant, timeout_at};
 
@@ -18,6 +18,7 @@ use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::read::{ReadScope, damaged_failure, from_disk, storage_failure};
+use crate::shares::{Share, Shares};
 
 /// The result of [`pin_unlocked`].
 pub(super) enum Pinned {
@@ -41,6 +42,17 @@ pub(super) fn pin(node_ctx: &NodeContext, shard: &Shard) -> Result<ScanPin, Fail
     })
 }
 
+/// Charges a pin to its user, who can keep it by reading slowly.
+pub(super) fn pin_share(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    shard: &Shard,
+) -> Result<Share, Failure> {
+    let shares = node_ctx.admission.scan_pins.get(shard.group.0, Shares::default);
+    let share = shares.take(context.principal, 1, SCAN_PINS_MAX, "scans of a shard");
+    share.inspect_err(|_| _ = node_ctx.metrics.shed(ShedReason::ScanPins).inc())
+}
+
 /// Pins a state without exclusive intents in `range`. While it waits for one, younger Prepares give
 /// way as they do to a read-only transaction, so the scan cannot starve.
 pub(super) async fn pin_unlocked(
@@ -51,11 +63,12 @@ pub(super) async fn pin_unlocked(
 ) -> Result<Pinned, Failure> {
     let (until, mut ticket) = (wait_deadline(context), None);
     loop {
+        let share = pin_share(node_ctx, context, shard)?;
         let pin = pin(node_ctx, shard)?;
         let conflicts = conflicts(node_ctx, context, shard, &pin, range).await?;
         let Some(first) = conflicts.first() else { return Ok(Pinned::Local(pin)) };
         let index = pin.index();
-        drop(pin);
+        drop((pin, share));
         if shard.seal().is_some() {
             return Ok(Pinned::Sealed);
         }

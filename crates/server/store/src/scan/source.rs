@@ -10,19 +10,19 @@ use quorate_proto::v1::{Failure, Reason, Receipt, ScanResponse, ScanRow};
 use quorate_state_machine::history::PastScan;
 use quorate_state_machine::{LogTime, Record};
 use quorate_storage::{RowKey, Scan, ScanPin};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::page_token::PageToken;
 use crate::context::ResponseStream;
 use crate::node_context::NodeContext;
 use crate::read::{history_failure, storage_failure};
+use crate::shares::{Share, Slot};
 
 /// One shard's rows, in the order of the scan.
 pub(crate) enum RowSource {
     /// A shard of this node, pinned.
-    Local { shard: Arc<Shard>, rows: Box<Scan>, receipt: Receipt },
+    Local { shard: Arc<Shard>, rows: Box<Scan>, receipt: Receipt, _share: Share },
     /// A shard of this node, at the cut in its receipt.
-    Past { shard: Arc<Shard>, rows: Box<PastScan<ScanPin>>, receipt: Receipt },
+    Past { shard: Arc<Shard>, rows: Box<PastScan<ScanPin>>, receipt: Receipt, _share: Share },
     /// A shard that another node reads.
     Remote(RemoteScan),
 }
@@ -37,7 +37,7 @@ pub(crate) struct RemoteScan {
     /// Where a truncated page of a snapshot ended, which can be beyond its last row.
     passed: Option<Bytes>,
     /// The scan's permit for remote streams.
-    _permit: Option<Arc<OwnedSemaphorePermit>>,
+    _permit: Option<Arc<Slot>>,
 }
 
 /// What follows the buffered rows.
@@ -72,7 +72,7 @@ impl RowSource {
                 Some(Ok((key, record))) => row(shard, &key, record, keys_only).map(NextRow::Row),
                 Some(Err(error)) => Err(storage_failure(node_ctx, shard, &error)),
             },
-            Self::Past { shard, rows, receipt } => match rows.next() {
+            Self::Past { shard, rows, receipt, .. } => match rows.next() {
                 None => Ok(NextRow::End),
                 Some(Ok((key, None))) => Ok(NextRow::Passed(key)),
                 Some(Ok((key, Some(record)))) => Ok(NextRow::Row(to_row(key, record, keys_only))),
@@ -112,10 +112,7 @@ impl RowSource {
 
 impl RemoteScan {
     /// Wraps the response stream of a forwarded scan.
-    pub(crate) fn new(
-        responses: ResponseStream<ScanResponse>,
-        permit: Option<Arc<OwnedSemaphorePermit>>,
-    ) -> Self {
+    pub(crate) fn new(responses: ResponseStream<ScanResponse>, permit: Option<Arc<Slot>>) -> Self {
         let (buffer, receipts) = (Vec::new(), Vec::new());
         Self {
             responses,

@@ -69,7 +69,7 @@ impl ValidatedWrite {
         context: &RequestContext,
         ids: Vec<u64>,
     ) -> Result<Vec<LiveLease>, Failure> {
-        let _parked = node_ctx.admission.writes.park();
+        let _parked = context.park();
         let services = leases::services(node_ctx)?;
         services.live_leases(for_other_shards(context), self.destination.keyspace, ids).await
     }

@@ -115,7 +115,7 @@ impl<'a> WaitingWrite<'a> {
             if self.ticket.is_none() && is_replay(node_ctx, context, shard, write).await {
                 break;
             }
-            let _parked = node_ctx.admission.writes.park();
+            let _parked = context.park();
             self.enqueue(write);
             let end = wait_for_holder(shard, &conflict, self.deadline(), |now| now.is_leader).await;
             write.mark_blocked(context);
