@@ -166,7 +166,7 @@ impl ClientInner {
             }
         }
         if let Some(token) = response.token() {
-            self.tokens.merge(token);
+            self.merge_token(token);
         }
     }
 }

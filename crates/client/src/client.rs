@@ -141,7 +141,7 @@ impl Client {
 
     /// Merges a session token, so that later session reads are at least as recent as `token`.
     pub fn absorb_token(&self, token: &SessionToken) {
-        self.inner.tokens.merge(token);
+        self.inner.tokens.merge(token, &self.inner.router);
     }
 
     /// Clears the session token. Call this after a forced recovery has changed the cluster's

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::map::CHANGES_KNOWN;
 use quorate_proto::v1::cluster_client::ClusterClient;
-use quorate_proto::v1::{ClusterMap, GetMapRequest, GetMapResponse};
+use quorate_proto::v1::{ClusterMap, GetMapRequest, GetMapResponse, SessionToken};
 
 use crate::affinity::Affinity;
 use crate::attempt::AttemptError;
@@ -144,6 +144,15 @@ impl ClientInner {
         }
     }
 
+    /// Merges the session token of a response.
+    pub fn merge_token(&self, token: &SessionToken) {
+        self.tokens.merge(token, &self.router);
+        // After a rollback, a new map need not have a greater epoch.
+        if token.history_mark > self.router.history_mark() {
+            self.refresh_if_due();
+        }
+    }
+
     /// Fetches the map in the background, unless that was tried recently.
     pub fn refresh_if_due(&self) {
         let is_due =
@@ -252,8 +261,12 @@ async fn get_full_map(
     // A partial map can be outdated at the same epoch, and is no base for changes.
     let (newer_than, changes_known) =
         if known.partial { (0, 0) } else { (known.epoch, CHANGES_KNOWN) };
-    let request =
-        |changes_known| GetMapRequest { newer_than, changes_known, ..GetMapRequest::default() };
+    let request = |changes_known| GetMapRequest {
+        newer_than,
+        changes_known,
+        history_mark: known.history_mark(),
+        ..GetMapRequest::default()
+    };
     let mut response = get_map(connection, request(changes_known), deadline).await?;
     connection.record_map_served();
     response.map = response.take_map(known);

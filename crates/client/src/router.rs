@@ -210,6 +210,10 @@ impl Router {
         self.table.read().map.epoch
     }
 
+    pub fn history_mark(&self) -> u64 {
+        self.table.read().map.history_mark()
+    }
+
     /// Applies a `GetMap` response. Ignores it and returns `false` if it is from another cluster.
     pub fn update_map(&self, response: GetMapResponse, pool: &Pool) -> bool {
         let mut table = self.table.write();
@@ -338,7 +342,12 @@ fn rotated(len: usize, turn: usize) -> impl Iterator<Item = usize> {
 /// Returns whether `map` should replace `known`. A grant changes which keyspaces a partial map
 /// shows, but not its epoch.
 pub(crate) fn supersedes(map: &ClusterMap, known: &ClusterMap) -> bool {
-    map.epoch > known.epoch || (map.epoch == known.epoch && known.partial && map != known)
+    let is_rolled_back = map.history == known.history
+        && !map.descends_from(known.history_mark())
+        && !known.descends_from(map.history_mark());
+    is_rolled_back
+        || map.epoch > known.epoch
+        || (map.epoch == known.epoch && known.partial && map != known)
 }
 
 /// Builds the routing table for a new map, keeping known leaders that still hold a replica.

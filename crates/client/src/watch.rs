@@ -90,6 +90,13 @@ impl Watch<'_> {
         self
     }
 
+    /// Fails the watch with `TOKEN_FOREIGN` if a rollback or recovery has discarded this mark. Pass
+    /// that of the cut or receipt whose time is given to [`after`](Self::after).
+    pub fn history_mark(mut self, mark: u64) -> Self {
+        self.request.history_mark = mark;
+        self
+    }
+
     /// Continues an earlier watch of the same keys at its [token](Watcher::resume_token).
     pub fn resume(mut self, token: impl Into<Bytes>) -> Self {
         self.request.resume_token = token.into();

@@ -272,7 +272,11 @@ impl Context {
     fn has_foreign_token(&self) -> bool {
         let token = self.client.session_token();
         let map = self.client.known_map().filter(|_| !token.cluster_id.is_empty());
-        map.is_some_and(|map| token.cluster_id != map.cluster_id || token.history != map.history)
+        map.is_some_and(|map| {
+            token.cluster_id != map.cluster_id
+                || token.history != map.history
+                || map.rules_out(token.history_mark)
+        })
     }
 
     /// Saves the session token for the next command.

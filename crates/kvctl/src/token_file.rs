@@ -43,6 +43,8 @@ struct StoredToken {
     parts: Vec<StoredPart>,
     #[serde(skip_serializing_if = "Option::is_none")]
     log_time: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    history_mark: Option<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     seen: Vec<(u64, String)>,
 }
@@ -110,6 +112,7 @@ impl TokenFile {
             history: hex::encode(&token.history),
             map_epoch: token.map_epoch,
             log_time: Some(token.log_time).filter(|time| *time != 0),
+            history_mark: Some(token.history_mark).filter(|mark| *mark != 0),
             seen: saved.iter().map(|(shard, seen)| (*shard, hex::encode(seen))).collect(),
             parts: (token.parts.iter())
                 .map(|part| StoredPart { shard: part.shard, index: part.index })
@@ -150,6 +153,7 @@ impl TokenFile {
             history: id("history", &stored.history)?,
             map_epoch: stored.map_epoch,
             log_time: stored.log_time.unwrap_or(0),
+            history_mark: stored.history_mark.unwrap_or(0),
             parts: (stored.parts.iter())
                 .map(|part| SessionTokenPart { shard: part.shard, index: part.index })
                 .collect(),
@@ -172,6 +176,7 @@ mod tests {
             history: vec![7; 16].into(),
             map_epoch: 3,
             log_time: 0,
+            history_mark: 5,
             parts: (parts.iter())
                 .map(|&(shard, index)| SessionTokenPart { shard, index })
                 .collect(),

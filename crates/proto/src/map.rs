@@ -4,6 +4,7 @@
 //! preserved, and routing depends only on the spans of the shards.
 
 mod changes;
+mod runs;
 
 pub use changes::CHANGES_KNOWN;
 

@@ -32,6 +32,7 @@ impl SessionToken {
         }
         self.map_epoch = self.map_epoch.max(other.map_epoch);
         self.log_time = self.log_time.max(other.log_time);
+        self.history_mark = self.history_mark.max(other.history_mark);
         if !self.parts.is_sorted_by(|a, b| a.shard < b.shard) {
             let unsorted = std::mem::take(&mut self.parts);
             for part in unsorted {
@@ -78,6 +79,7 @@ impl SessionToken {
             map_epoch: receipt.map_epoch,
             parts: vec![SessionTokenPart { shard: receipt.shard, index: receipt.index }],
             log_time: receipt.log_time,
+            history_mark: receipt.history_mark,
         }
     }
 
@@ -104,7 +106,7 @@ mod tests {
             history: Bytes::from_static(b"h"),
             map_epoch: epoch,
             parts: parts.iter().map(part).collect(),
-            log_time: 0,
+            ..SessionToken::default()
         }
     }
 

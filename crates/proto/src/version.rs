@@ -44,6 +44,9 @@ pub const GOSSIP_LEVEL: u32 = 5;
 /// The feature level from which imports carry leases, create revisions and etcd versions.
 pub const IMPORT_ATTRIBUTES_LEVEL: u32 = 6;
 
+/// The feature level that introduces the map's runs, and history marks in tokens.
+pub const MARK_LEVEL: u32 = 6;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

@@ -25,12 +25,13 @@ pub(crate) struct ReadConsistency {
     pub max_staleness: Option<Duration>,
     /// The cut of a snapshot read; 0 = a fresh one.
     pub at: u64,
+    pub history_mark: u64,
 }
 
 impl ReadConsistency {
     pub fn new(client: &ClientInner) -> ReadConsistency {
         let level = (!client.config.keyspace_level).then_some(client.config.level);
-        ReadConsistency { level, token: None, max_staleness: None, at: 0 }
+        ReadConsistency { level, token: None, max_staleness: None, at: 0, history_mark: 0 }
     }
 
     /// Returns the preferred destination of the read.
@@ -47,7 +48,9 @@ impl ReadConsistency {
         key: Option<&Bytes>,
     ) -> Option<ReadOptions> {
         // Without options a read is linearizable.
-        if self.level.is_some_and(|level| level.row().level == ReadLevel::Linearizable) {
+        if self.history_mark == 0
+            && self.level.is_some_and(|level| level.row().level == ReadLevel::Linearizable)
+        {
             return None;
         }
         let seen = || match key {
@@ -69,6 +72,7 @@ impl ReadConsistency {
             max_staleness: self.max_staleness.and_then(|d| d.try_into().ok()),
             keyspace_default: self.level.is_none(),
             at: if self.level == Some(ReadLevel::Snapshot) { self.at } else { 0 },
+            history_mark: self.history_mark,
         })
     }
 }
@@ -125,6 +129,13 @@ macro_rules! read_methods {
         pub fn at(mut self, time: u64) -> Self {
             self.consistency.level = Some(ReadLevel::Snapshot);
             self.consistency.at = time;
+            self
+        }
+
+        /// Fails the read with `TOKEN_FOREIGN` if a rollback or recovery has discarded this mark,
+        /// which comes from a cut or a receipt.
+        pub fn history_mark(mut self, mark: u64) -> Self {
+            self.consistency.history_mark = mark;
             self
         }
 

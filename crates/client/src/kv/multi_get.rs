@@ -155,7 +155,7 @@ impl<'a> MultiGet<'a> {
         results: &mut Results,
     ) -> Vec<(usize, AttemptError)> {
         let inner = self.client;
-        inner.tokens.merge(&response.token);
+        inner.merge_token(&response.token);
         for receipt in &response.receipts {
             inner.router.update_leader(receipt.shard, receipt.leader_node_id);
             inner.observe_epoch(receipt.map_epoch);

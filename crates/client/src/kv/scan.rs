@@ -304,7 +304,7 @@ impl Rows {
 
     fn finish_page(&mut self, message: &ScanResponse) {
         if let Some(token) = &message.token {
-            self.client.tokens.merge(token);
+            self.client.merge_token(token);
         }
         for receipt in &message.receipts {
             self.client.router.update_leader(receipt.shard, receipt.leader_node_id);

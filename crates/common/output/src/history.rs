@@ -16,7 +16,8 @@ impl Output {
             Format::Raw => self.line(cut.time.to_string()),
             Format::Json => {
                 let object = Object::new().with_time(cut.time).with_log_time(cut.time);
-                self.json(&object.with("strict", cut.strict).into())
+                let object = object.with("strict", cut.strict);
+                self.json(&object.with("history_mark", cut.history_mark.to_string()).into())
             }
             Format::Tsv | Format::Table => self.stream_row(
                 &["CUT", "TIME", "STRICT"],

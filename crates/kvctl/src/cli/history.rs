@@ -24,9 +24,18 @@ pub struct SnapshotArgs {
     /// Read all shards at TIME: a cut, an RFC 3339 time, or a duration ago such as 5m
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     at: Option<u64>,
+
+    /// Fail if a rollback has discarded MARK, which kvctl cut -o json prints
+    #[arg(long, value_name = "MARK", requires = "at")]
+    history_mark: Option<u64>,
 }
 
 impl SnapshotArgs {
+    /// Returns the history mark to check, or 0.
+    pub fn mark(self) -> u64 {
+        self.history_mark.unwrap_or(0)
+    }
+
     /// Returns the time to read at, or `None` for an ordinary read.
     pub fn time(self) -> Option<u64> {
         self.at.or(self.snapshot.then_some(NOW))

@@ -99,7 +99,7 @@ impl Dump<'_> {
             scan = scan.max_staleness(staleness);
         }
         if let Some(time) = args.snapshot.time() {
-            scan = scan.at(time);
+            scan = scan.at(time).history_mark(args.snapshot.mark());
         }
         let (mut rows, mut leased) = (scan.rows(), 0);
         while let Some(row) = context.wait_for("the next rows", rows.next()).await? {

@@ -60,7 +60,7 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
         call = call.max_staleness(staleness);
     }
     if let Some(time) = args.snapshot.time() {
-        call = call.at(time);
+        call = call.at(time).history_mark(args.snapshot.mark());
     }
     let responses = context.wait_for("a response", call.into_future()).await;
     let mut exit = Exit::Done;
@@ -88,7 +88,7 @@ async fn read(context: &Context, key: Bytes, snapshot: SnapshotArgs) -> Result<G
         get = get.max_staleness(staleness);
     }
     if let Some(time) = snapshot.time() {
-        get = get.at(time);
+        get = get.at(time).history_mark(snapshot.mark());
     }
     Ok(get.await?)
 }

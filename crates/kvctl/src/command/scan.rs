@@ -93,7 +93,7 @@ pub async fn run(context: &mut Context, args: ScanArgs) -> Result<Exit> {
         scan = scan.end(decode(encodings.key_encoding, end)?);
     }
     if let Some(time) = args.snapshot.time() {
-        scan = scan.at(time);
+        scan = scan.at(time).history_mark(args.snapshot.mark());
     }
     if args.reverse {
         scan = scan.reverse();

@@ -258,11 +258,12 @@ fn an_event_is_one_line() {
 
 #[test]
 fn cuts_and_lease_ids_are_strings_in_json() {
-    let text = printed(|output| output.cut(&CutResponse { time: 65_538, strict: true }));
+    let text =
+        printed(|output| output.cut(&CutResponse { time: 65_538, strict: true, history_mark: 9 }));
     assert_eq!(text[..3], ["65538\n", "65538\n", "65538\t1970-01-01T00:00:00.001Z\ttrue\n"]);
     assert_eq!(
         text[4].trim(),
-        r#"{"time":"65538","log_time_ms":1,"log_time_logical":2,"strict":true}"#
+        r#"{"time":"65538","log_time_ms":1,"log_time_logical":2,"strict":true,"history_mark":"9"}"#
     );
 
     let [ttl, remaining] = [10, 4].map(|seconds| Duration::from_secs(seconds).try_into().ok());

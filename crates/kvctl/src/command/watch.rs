@@ -52,6 +52,10 @@ pub struct WatchKeysArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "now")]
     after: u64,
 
+    /// Fail if a rollback has discarded MARK, which kvctl cut -o json prints
+    #[arg(long, value_name = "MARK")]
+    history_mark: Option<u64>,
+
     /// Exit after the last change up to TIME
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<u64>,
@@ -97,6 +101,7 @@ async fn start(context: &Context, args: &WatchKeysArgs, token: Bytes) -> Result<
     let starts_now = args.after == NOW && token.is_empty();
     let start = if token.is_empty() { args.after } else { NOW };
     let watch = context.client.watch().after(args.after).resume(token);
+    let watch = watch.history_mark(args.history_mark.unwrap_or(0));
     let mut watch = match &args.prefix {
         Some(exact) if args.exact => watch.key(args.encodings.key(exact).map_err(Failure::usage)?),
         Some(_) => watch.prefix(key(&args.prefix)?),

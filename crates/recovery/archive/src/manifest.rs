@@ -34,6 +34,8 @@ pub struct Manifest {
     pub strict: bool,
     /// The greatest revision at this or an earlier cut.
     pub max_revision: u64,
+    /// The cluster's history mark after the cut, or 0.
+    pub history_mark: u64,
     /// Every keyspace that can be restored to `time`.
     pub keyspaces: Vec<Keyspace>,
     /// What the backup leaves out.
@@ -117,6 +119,7 @@ impl Manifest {
             time: stored.time,
             strict: stored.strict,
             max_revision: stored.max_revision,
+            history_mark: stored.history_mark,
             keyspaces: keyspaces.collect(),
             omitted: omitted.collect(),
             objects: stored.objects,

@@ -39,7 +39,7 @@ fn row(at: u64) -> Row {
 }
 
 fn cut(at: u64, keyspaces: Vec<Keyspace>) -> Commit {
-    Commit { time: second(at), strict: true, max_revision: at, keyspaces, omitted: Vec::new() }
+    Commit { time: second(at), strict: true, max_revision: at, keyspaces, ..Commit::default() }
 }
 
 /// Commits a backup in which each plain keyspace changes at `at - 5` and at `at`.

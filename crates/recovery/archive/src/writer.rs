@@ -32,6 +32,8 @@ pub struct Commit {
     pub strict: bool,
     /// The greatest revision at the cut.
     pub max_revision: u64,
+    /// The cluster's history mark after the cut, or 0.
+    pub history_mark: u64,
     /// Every keyspace that can be restored to `time`, including those without new rows.
     pub keyspaces: Vec<Keyspace>,
     /// What the backup leaves out.
@@ -257,6 +259,7 @@ impl Writer {
             after: previous.time,
             time: commit.time,
             strict: commit.strict,
+            history_mark: commit.history_mark,
             max_revision: commit.max_revision.max(previous.max_revision),
             keyspaces: keyspaces.collect(),
             omitted: commit.omitted,

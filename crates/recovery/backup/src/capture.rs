@@ -90,7 +90,8 @@ impl Job<'_> {
             self.observer.begin(coverage.base_bytes.filter(|_| writer.last().is_none()));
         }
 
-        let mut source = Source::new(self.cluster.clone(), history.to_vec().into(), plain);
+        let cluster = self.cluster.continuing(writer.last().map_or(0, |last| last.history_mark));
+        let mut source = Source::new(cluster, history.to_vec().into(), plain);
         source.rate = self.rate.clone();
         let mut capture = Capture { job: self, writer, options, keys: 0, changes: 0 };
         let reached = capture.copy_bases(&source, new).await?;
@@ -104,7 +105,20 @@ impl Job<'_> {
         let Capture { keys, changes, .. } = capture;
         coverage.confirm(Coverage::read(self.cluster, &self.selection, &[]).await?)?;
         let Coverage { keyspaces, omitted, .. } = coverage;
-        let commit = Commit { time, strict, max_revision: cut.max_revision, keyspaces, omitted };
+        if !options.periodic {
+            // This changes the map, so that even a copy of running nodes lacks the next mark unless
+            // it has the cut.
+            self.hold.place(&source.keyspaces).await?;
+        }
+        let history_mark = source.cluster.cut(&[], false).await?.history_mark;
+        let commit = Commit {
+            time,
+            strict,
+            max_revision: cut.max_revision,
+            history_mark,
+            keyspaces,
+            omitted,
+        };
         let manifest = writer.commit(commit).await?;
         self.hold.committed(&manifest);
         let hold = self.hold.lasting_name().filter(|_| !source.keyspaces.is_empty());

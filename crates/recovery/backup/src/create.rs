@@ -253,6 +253,10 @@ impl Run<'_> {
                 }
                 writer => {
                     let result = self.capture(slot.insert(writer?), &source, options).await;
+                    if matches!(result, Err(Error::Cluster(TransferError::HistoryChanged))) {
+                        let reason = "the cluster was rolled back to a state before the last one";
+                        return self.start_chain(slot, source, Some(reason.to_owned())).await;
+                    }
                     let Some(keyspace) = result.as_ref().err().and_then(Error::lost_history) else {
                         return result;
                     };

@@ -31,8 +31,8 @@ impl Error {
     pub(crate) fn of_source(error: TransferError) -> Error {
         match error {
             TransferError::HistoryChanged => Error::Refused(
-                "the source is now another cluster, or was recovered by force; the standby keeps \
-                 its data and can be promoted"
+                "the source is now another cluster, or was rolled back or recovered by force; the \
+                 standby keeps its data and can be promoted"
                     .into(),
             ),
             error => Error::Source(error),

@@ -10,6 +10,9 @@ use crate::config::{Mirror, Replace};
 use crate::error::{Error, Result};
 use crate::site::{Site, Survey, Target};
 
+const SOURCE_ROLLED_BACK: Verdict =
+    Verdict::Occupied("is ahead of its source, which was rolled back");
+
 /// Both clusters of a mirror.
 #[derive(Clone)]
 pub(crate) struct Sites {
@@ -95,6 +98,12 @@ impl Sites {
         let (standby, name) = (&self.standby.cluster, mirror.standby_name(&source.name));
         let target = survey.find(name).cloned();
         let mut verdict = judge(&self.source.history, &source, target.as_ref());
+        let mark = target.as_ref().map_or(0, |target| target.checkpoint.source_mark);
+        if verdict == Verdict::Resume
+            && self.source.has_lost(mark).await.map_err(Error::of_source)?
+        {
+            verdict = SOURCE_ROLLED_BACK;
+        }
         if verdict == Verdict::Start
             && target.is_some()
             && !self.standby.is_empty(name).await.map_err(Error::of_standby)?
@@ -216,6 +225,9 @@ pub(crate) fn needed_consent(source_history: &Bytes, pairs: &[Pair]) -> Replace 
         state.extend(keyspace.standby_epoch.to_be_bytes());
         state.extend(keyspace.mode.to_be_bytes());
         state.extend(&checkpoint.source_history);
+        if pair.verdict == SOURCE_ROLLED_BACK {
+            state.extend(checkpoint.source_mark.to_be_bytes());
+        }
     }
     Replace::Confirmed(format!("{:08x}", xxh3_64(&state) as u32))
 }

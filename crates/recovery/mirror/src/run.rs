@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_client::api::{KeyspaceMode, KeyspaceStatus, MapKeyspace};
-use quorate_transfer::Error::Unavailable;
+use quorate_transfer::Error::{HistoryChanged, Unavailable};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::config::{EventKind, Mirror, Replace};
@@ -45,7 +45,8 @@ pub async fn run(mirror: &Mirror<'_>, replace: &Replace) -> Result<Infallible> {
         ..mirror.clone()
     };
     loop {
-        match follow(mirror, replace).await {
+        let mut has_started = false;
+        match follow(mirror, replace, &mut has_started).await {
             // A node with an outdated map can fail a request that is not retried.
             Err(Error::Source(Unavailable(error)) | Error::Standby(Unavailable(error))) => {
                 mirror.emit(EventKind::Waiting, None, &format!("starting again: {error}"));
@@ -53,15 +54,25 @@ pub async fn run(mirror: &Mirror<'_>, replace: &Replace) -> Result<Infallible> {
             }
             // The source has begun to restore a keyspace since it was listed.
             Err(Error::Source(error)) if is_fenced(&error) => sleep(IDLE_INTERVAL).await,
+            // The checkpoints went back together with the keys.
+            Err(error @ Error::Standby(HistoryChanged)) if has_started => {
+                mirror.emit(EventKind::Waiting, None, &format!("starting again: {error}"));
+                sleep(IDLE_INTERVAL).await;
+            }
             result => return result,
         }
     }
 }
 
-async fn follow(mirror: &Mirror<'_>, replace: &Replace) -> Result<Infallible> {
+async fn follow(
+    mirror: &Mirror<'_>,
+    replace: &Replace,
+    has_started: &mut bool,
+) -> Result<Infallible> {
     let mut omitted = Omitted::default();
     let mut session =
         monitored(mirror, &[], Box::pin(start(mirror, replace, &mut omitted))).await?;
+    *has_started = true;
     let mut interval = BUSY_INTERVAL;
     loop {
         let started = Instant::now();

@@ -240,6 +240,7 @@ impl<'a> Session<'a> {
             checkpoint.switchover_time = time.filter(|_| self.is_switchover).unwrap_or_default();
             if is_consistent {
                 checkpoint.source_time = link.position;
+                checkpoint.source_mark = self.sites.source.cluster.history_mark();
                 checkpoint.standby_time = time.unwrap_or(checkpoint.standby_time);
                 checkpoint.has_attributes = link.with_attributes;
                 checkpoint.has_leased_keys = link.with_attributes;

@@ -94,7 +94,15 @@ impl Site {
     pub async fn open(cluster: &Cluster) -> Result<Site> {
         let map = cluster.retry(|| cluster.client().map()).await?;
         let imports_attributes = map.cluster_version >= IMPORT_ATTRIBUTES_LEVEL;
-        Ok(Site { cluster: cluster.clone(), history: map.history, imports_attributes })
+        Ok(Site { cluster: cluster.continuing(0), history: map.history, imports_attributes })
+    }
+
+    /// Returns whether a rollback has discarded the state with this history mark.
+    pub async fn has_lost(&self, mark: u64) -> Result<bool> {
+        match self.cluster.continuing(mark).cut(&[], false).await {
+            Err(Error::HistoryChanged) => Ok(true),
+            result => result.map(|_| false),
+        }
     }
 
     pub fn reader<'a>(&self, keyspaces: impl IntoIterator<Item = &'a MapKeyspace>) -> Source {
@@ -180,7 +188,8 @@ impl Site {
         &self,
         targets: impl IntoIterator<Item = &'a mut Target>,
     ) -> Result<()> {
-        let mut request = RecordMirrorRequest::default();
+        let mut request =
+            RecordMirrorRequest { history_mark: self.cluster.history_mark(), ..Default::default() };
         for target in targets.into_iter().filter(|target| target.has_source()) {
             target.checkpoint.keyspace = Some(target.keyspace.version());
             target.checkpoint.sequence = target.checkpoint.sequence.saturating_add(1);

@@ -232,6 +232,7 @@ impl<'a> Switchover<'a> {
         let reversed = unclaimed.map(|(old, new)| {
             old.checkpoint = MirrorCheckpoint {
                 source_history: standby.history.clone(),
+                source_mark: standby.cluster.history_mark(),
                 source_keyspace: new.keyspace.name.clone(),
                 source_keyspace_id: new.keyspace.id,
                 source_time: new.checkpoint.standby_time,

@@ -1,6 +1,7 @@
 //! A client that retries through elections, restarts, splits and merges.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_client::api::{
@@ -20,11 +21,15 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 pub(crate) const IMPORT_BYTES_MAX: usize = 4 << 20;
 
 /// A client that retries transient failures for a limited time.
+///
+/// Its cuts, windows, imports and mode changes fail with [`Error::HistoryChanged`] once a rollback
+/// has discarded an earlier cut or import.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     client: Client,
     pub(crate) patience: Duration,
     pub(crate) budget: ImportBudget,
+    history_mark: Arc<AtomicU64>,
 }
 
 /// The memory of all importers of a cluster. A permit is one byte.
@@ -45,13 +50,45 @@ impl Cluster {
     /// Creates a cluster that gives up after two minutes without progress.
     #[must_use]
     pub fn new(client: Client) -> Cluster {
-        Cluster { client, patience: PATIENCE_DEFAULT, budget: ImportBudget::default() }
+        Cluster {
+            client,
+            patience: PATIENCE_DEFAULT,
+            budget: ImportBudget::default(),
+            history_mark: Arc::default(),
+        }
     }
 
     /// Sets how long to retry without progress.
     #[must_use]
     pub fn with_patience(self, patience: Duration) -> Cluster {
         Cluster { patience, ..self }
+    }
+
+    /// Returns a separate handle that continues from a stored history mark; 0 = from any state.
+    #[must_use]
+    pub fn continuing(&self, history_mark: u64) -> Cluster {
+        Cluster { history_mark: Arc::new(history_mark.into()), ..self.clone() }
+    }
+
+    /// Returns the history mark of the last cut or import.
+    #[must_use]
+    pub fn history_mark(&self) -> u64 {
+        self.history_mark.load(Ordering::Relaxed)
+    }
+
+    /// Adopts the mark of a response, which is known to descend only from that of its request.
+    pub(crate) fn advance_mark(&self, sent: u64, received: u64) -> Result<()> {
+        // Only a rollback returns a cluster to a version without marks, which checks nothing.
+        if received < sent {
+            return Err(Error::HistoryChanged);
+        }
+        let _ = self.history_mark.compare_exchange(
+            sent,
+            received,
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+        );
+        Ok(())
     }
 
     /// Returns the client.
@@ -117,17 +154,19 @@ impl Cluster {
         strict: bool,
     ) -> Result<CutKeyspacesResponse> {
         let names = keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect();
-        let request = CutKeyspacesRequest { keyspaces: names, strict, ..Default::default() };
+        let history_mark = self.history_mark();
+        let request =
+            CutKeyspacesRequest { keyspaces: names, strict, history_mark, ..Default::default() };
         match self.retry(|| self.client.cut_keyspaces(request.clone())).await {
             Err(Error::Client(error)) => Err(self.explain(error, keyspaces).await),
-            result => result,
+            Err(error) => Err(error),
+            Ok(cut) => self.advance_mark(history_mark, cut.history_mark).map(|()| cut),
         }
     }
 
     /// Classifies a permanent failure to read these keyspaces.
     pub(crate) async fn explain(&self, error: ClientError, keyspaces: &[MapKeyspace]) -> Error {
         match error.reason() {
-            Some(Reason::TokenForeign) => Error::HistoryChanged,
             Some(Reason::PermissionDenied | Reason::Unauthenticated) => Error::Client(error),
             _ => {
                 self.map().await.map_or_else(|error| error, |map| classify(error, keyspaces, &map))

@@ -27,8 +27,8 @@ pub enum Error {
         /// The name.
         keyspace: String,
     },
-    /// The cluster's history id is not the expected one.
-    #[error("the source is another cluster, or has undergone a forced recovery")]
+    /// The cluster's history is not the expected one.
+    #[error("the cluster is another one, or has undergone a rollback or a forced recovery")]
     HistoryChanged,
     /// Another client has changed the mode epoch.
     #[error("another command has taken over keyspace {keyspace}, or has changed its mode")]
@@ -65,7 +65,11 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Error {
-        if is_transient(&error) { Error::Unavailable(error) } else { Error::Client(error) }
+        match error.reason() {
+            Some(Reason::TokenForeign) => Error::HistoryChanged,
+            _ if is_transient(&error) => Error::Unavailable(error),
+            _ => Error::Client(error),
+        }
     }
 }
 

@@ -248,8 +248,9 @@ impl Importer {
     }
 }
 
-async fn import(cluster: Cluster, request: ImportRequest) -> Result<ImportResponse> {
+async fn import(cluster: Cluster, mut request: ImportRequest) -> Result<ImportResponse> {
     use Reason::{BadKeyspace, NoPartition, WrongMode};
+    request.history_mark = cluster.history_mark();
     let mut retries = 0..STALE_MAP_RETRIES;
     loop {
         let error = match cluster.retry(|| cluster.client().import(request.clone())).await {
@@ -258,7 +259,11 @@ async fn import(cluster: Cluster, request: ImportRequest) -> Result<ImportRespon
             {
                 error
             }
-            result => return result,
+            Err(error) => return Err(error),
+            Ok(response) => {
+                cluster.advance_mark(request.history_mark, response.history_mark)?;
+                return Ok(response);
+            }
         };
         let KeyspaceVersion { name, id, mode_epoch } = request.keyspace.clone().unwrap_or_default();
         if find(&cluster.map().await?, &name, Some(id))?.mode_epoch > mode_epoch {

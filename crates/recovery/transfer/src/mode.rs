@@ -14,6 +14,7 @@ impl Cluster {
     /// [`Error::Fenced`] if another client has set a mode since the versions in `request`. After
     /// [`Error::Unavailable`], the mode may have changed.
     pub async fn set_mode(&self, mut request: SetModeRequest) -> Result<Vec<KeyspaceVersion>> {
+        request.history_mark = self.history_mark();
         request.change_id = rand::random::<u64>().max(1);
         let mut backoff = Backoff::new(self.patience);
         loop {

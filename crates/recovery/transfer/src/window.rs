@@ -70,7 +70,8 @@ impl Reader {
     async fn read(&self, keyspace: usize, sender: &Sender<Changes>) -> Result<()> {
         let (cluster, name) = (&self.source.cluster, &self.source.keyspaces[keyspace].name);
         let client = cluster.client().keyspace(name);
-        let open = || client.watch().after(self.after).until(self.until).into_future();
+        let watch = || client.watch().history_mark(cluster.history_mark());
+        let open = || watch().after(self.after).until(self.until).into_future();
         let mut watcher = cluster.retry(open).await?;
         loop {
             // The watcher resumes by itself, and would wait for a lost shard without limit.

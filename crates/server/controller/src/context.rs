@@ -16,6 +16,7 @@ use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::command::{encode_change_map, encode_map_changes};
 use quorate_state_machine::{CommandResponse, Map, map_rules};
 use quorate_store::forward::ConnectionClass;
+use quorate_store::history_mark::{needs_run, start_run};
 use quorate_store::node_context::NodeContext;
 use quorate_transport::{PeerCredentials, Transport};
 use tokio::sync::{Notify, oneshot};
@@ -197,6 +198,9 @@ pub(crate) async fn propose(
     for event in new.events.iter_mut().filter(|event| event.clock_ms == 0) {
         event.clock_ms = node_ctx.clock.unix_millis();
         events.push(event.sentence.clone());
+    }
+    if needs_run(node_ctx, old.unwrap_or(&new)) {
+        start_run(node_ctx, &mut new);
     }
     let (checked, payload) = match old {
         Some(old) if old.cluster_version >= SHAPE_LEVEL => (

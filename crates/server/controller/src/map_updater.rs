@@ -3,8 +3,8 @@
 //! Every node passes the map to the transport, persists it so that it can serve its shards without
 //! the meta group, and reconciles its replicas. The meta leader also proposes the initial map, and
 //! an update whenever a node announces new addresses or labels or all nodes reach a higher feature
-//! level. It gives the default retention to the keyspaces that have none, and removes expired
-//! holds.
+//! level. It gives the default retention to the keyspaces that have none, removes expired holds,
+//! and starts a run when it first leads.
 
 mod version;
 
@@ -26,6 +26,7 @@ use quorate_proto::version::HISTORY_LEVEL;
 use quorate_raft::NodeId;
 use quorate_state_machine::Map;
 use quorate_storage::{NodeRecords, StorageError};
+use quorate_store::history_mark::needs_run;
 use quorate_store::node_context::NodeContext;
 use quorate_store::time;
 use quorate_transport::Transport;
@@ -96,8 +97,12 @@ impl MapUpdater {
                             .await?;
                 }
             }
+            let leadership =
+                self.node_ctx.engine.shards().get(META).map(|it| it.watch_leadership());
             self.propose_changes(started).await;
             tokio::select! {
+                // Until the new run starts, responses carry the mark from before a restart.
+                Some(()) = async { leadership?.changed().await.ok() } => {}
                 _ = map_changed.changed() => {}
                 _ = peers_changed.changed() => {}
                 () = tokio::time::sleep(if is_done { POLL_INTERVAL } else { WORK_INTERVAL }) => {}
@@ -220,7 +225,7 @@ impl MapUpdater {
         }
         let level = min_feature_level(&next.nodes, self.node_ctx.config.node_id, &connected);
         next.cluster_version = next.cluster_version.max(level);
-        if next == *map.proto() {
+        if next == *map.proto() && !needs_run(&self.node_ctx, &next) {
             return None;
         }
         next.epoch += 1;

@@ -67,16 +67,27 @@ pub struct Seen {
 impl Seen {
     /// Encodes the value for a response.
     #[must_use]
-    pub fn encode(&self, keyspace: u32, shard: u64) -> Bytes {
+    pub fn encode(&self, keyspace: u32, shard: u64, history_mark: u64) -> Bytes {
         let dots = dots_to_proto(self.dots.iter().copied());
-        Scope::seen(keyspace).encode(&CrdtToken { dots, shard, ordered_index: self.ordered_index })
+        Scope::seen(keyspace).encode(&CrdtToken {
+            dots,
+            shard,
+            ordered_index: self.ordered_index,
+            history_mark,
+        })
     }
 
     /// Returns the union of the values that belong to `shard`.
     ///
     /// # Errors
-    /// A value is malformed or from another keyspace, or the shard has too many.
-    pub fn decode(values: &[Bytes], keyspace: u32, shard: u64) -> Result<Self, Failure> {
+    /// A value is malformed, is from another keyspace or fails `check_mark`, or the shard has too
+    /// many.
+    pub fn decode(
+        values: &[Bytes],
+        keyspace: u32,
+        shard: u64,
+        check_mark: impl Fn(u64) -> Result<(), Failure>,
+    ) -> Result<Self, Failure> {
         let (mut union, mut ordered_index, mut count) = (Frontier::default(), 0, 0);
         for value in values.iter().filter(|value| !value.is_empty()) {
             let token = Scope::seen(keyspace).decode(value).ok_or_else(|| {
@@ -84,6 +95,7 @@ impl Seen {
                 invalid(Reason::BadContext, "seen", message)
             })?;
             if token.shard == shard {
+                check_mark(token.history_mark)?;
                 count += 1;
                 dots_from_proto(&token.dots).into_iter().for_each(|dot| union.advance(dot));
                 ordered_index = token.ordered_index.max(ordered_index);

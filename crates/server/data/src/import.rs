@@ -33,7 +33,7 @@ pub(crate) async fn run(
     context: &RequestContext,
     request: ImportRequest,
 ) -> Result<ImportResponse, Failure> {
-    let (version, mut pending) = validate::request(request, &ctx.node_ctx.rules)?;
+    let (version, mut pending) = validate::request(request)?;
     let check = |map: &Arc<Map>, it: &MapKeyspace| {
         check_cluster_version("this import", pending.feature_level(), map.cluster_version())?;
         validate::target(it, &version, &pending).map(|()| it.crdt_type)

@@ -26,8 +26,8 @@ use quorate_store::admin::KeyspaceSwapper;
 use quorate_store::context::{RequestContext, ResponseStream};
 use quorate_store::cut::{self, StrictCuts};
 use quorate_store::import::Importer;
-use quorate_store::keyspace;
 use quorate_store::node_context::NodeContext;
+use quorate_store::{history_mark, keyspace};
 use tonic::{Request, Response, Status};
 
 use self::map::MapEditor;
@@ -95,6 +95,7 @@ impl Backup for BackupService {
     ) -> RpcResult<CutKeyspacesResponse> {
         self.unary(request, |node_ctx, context, request| async move {
             map::check_names("keyspaces", &request.keyspaces)?;
+            history_mark::confirm(&node_ctx, &context, request.history_mark).await?;
             let mut ids = Vec::new();
             for name in &request.keyspaces {
                 ids.push(keyspace::resolve(&node_ctx, &context, name, None).await?);
@@ -102,7 +103,8 @@ impl Backup for BackupService {
             let strict = request.strict.then_some(&*self.strict_cuts);
             let (time, max_revision) = cut::take_across(&node_ctx, &context, &ids, strict).await?;
             let history = node_ctx.map()?.proto().history.clone();
-            Ok(CutKeyspacesResponse { time: time.0, max_revision, history })
+            let history_mark = node_ctx.map.history_mark();
+            Ok(CutKeyspacesResponse { time: time.0, max_revision, history, history_mark })
         })
         .await
     }
@@ -135,6 +137,7 @@ impl Backup for BackupService {
 
     async fn set_mode(&self, request: Request<SetModeRequest>) -> RpcResult<SetModeResponse> {
         self.unary(request, |node_ctx, context, request| async move {
+            history_mark::confirm(&node_ctx, &context, request.history_mark).await?;
             let (importer, eventual) = (self.importer.clone(), self.eventual.clone());
             let change = ModeChange { editor: self.editor(node_ctx), importer, eventual, request };
             Ok(SetModeResponse { keyspaces: change.run(&context).await? })
@@ -143,10 +146,16 @@ impl Backup for BackupService {
     }
 
     async fn import(&self, request: Request<ImportRequest>) -> RpcResult<ImportResponse> {
-        self.unary(request, |_, context, mut request| async move {
+        self.unary(request, |node_ctx, context, mut request| async move {
+            history_mark::confirm(&node_ctx, &context, request.history_mark).await?;
             let auth = self.middleware.guard().state().unwrap_or_default();
             let unknown_owners = owners::resolve_names(&mut request.leases, &auth.users);
-            Ok(ImportResponse { unknown_owners, ..self.importer.import(&context, request).await? })
+            let response = self.importer.import(&context, request).await?;
+            Ok(ImportResponse {
+                unknown_owners,
+                history_mark: node_ctx.map.history_mark(),
+                ..response
+            })
         })
         .await
     }
@@ -156,6 +165,7 @@ impl Backup for BackupService {
         request: Request<RecordMirrorRequest>,
     ) -> RpcResult<RecordMirrorResponse> {
         self.unary(request, |node_ctx, context, request| async move {
+            history_mark::confirm(&node_ctx, &context, request.history_mark).await?;
             mirrors::record(&node_ctx, &context, &request.checkpoints).await?;
             Ok(RecordMirrorResponse {})
         })

@@ -18,7 +18,8 @@ use quorate_proto::v1::{
     ClusterMap, Condition, ImportRow, MapChange, Program, condition::Expect, map_change::Change,
 };
 use quorate_proto::version::{
-    AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL, feature_level,
+    AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, KEYSPACE_LEVEL, MARK_LEVEL, SHAPE_LEVEL, TXN_LEVEL,
+    feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -177,8 +178,13 @@ pub fn cancel(session: CommandSession) -> Command {
 /// first map). Validate the map first with [`crate::map_rules::check_change`].
 #[must_use]
 pub fn encode_change_map(expected_epoch: u64, map: ClusterMap) -> Bytes {
+    let has_runs = !map.runs().is_empty();
     let change = ChangeMap { expected_epoch, map: Some(map), changes: Vec::new() };
-    new_command(Action::ChangeMap(change), None).encode_to_vec().into()
+    let mut command = new_command(Action::ChangeMap(change), None);
+    if has_runs {
+        command.feature_level = MARK_LEVEL;
+    }
+    command.encode_to_vec().into()
 }
 
 /// Encodes incremental changes to the map at `expected_epoch`, at the lowest feature level that has
@@ -197,6 +203,7 @@ pub(crate) fn level_of(change: &MapChange) -> u32 {
         Some(Change::PutKeyspace(_) | Change::RemoveKeyspace(_) | Change::NextKeyspaceId(_)) => {
             true
         }
+        Some(Change::Policy(policy)) if !policy.runs.is_empty() => return MARK_LEVEL,
         Some(Change::Policy(policy)) if policy.accepted_time_ms != 0 => return TXN_LEVEL,
         Some(Change::PutShard(shard)) => requires_keyspace_level(shard),
         Some(Change::PutResharding(one)) => one.standby.iter().any(requires_keyspace_level),

@@ -13,7 +13,7 @@ use quorate_proto::{
     limits::{ID_BYTES, READERS_MAX, REPLICAS_MAX, SHARDS_MAX},
     map::voters,
     v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
-    version::{SHAPE_LEVEL, TXN_LEVEL},
+    version::{MARK_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
 };
 use thiserror::Error;
 
@@ -54,6 +54,8 @@ pub fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
         "{} replicas are wanted; the number must be odd and at most {REPLICAS_MAX}",
         map.replicas_wanted
     );
+    let version = map.cluster_version;
+    rule!(version >= MARK_LEVEL || map.runs().is_empty(), "cluster version {version} has no runs");
     check_nodes(&map.nodes)?;
     check_shards(map)?;
     keyspaces::check(map)?;
@@ -131,12 +133,12 @@ fn check_successor(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap>
     check_replicas_follow(old, new)
 }
 
-/// Checks that a map uses only features of levels 1 and 2.
+/// Checks that a map uses only features of levels 1 and 2, apart from the first map's run.
 fn check_base_features(map: &ClusterMap) -> Result<(), InvalidMap> {
     let is_plain = map.moves.is_empty()
         && map.reshardings.is_empty()
         && map.events.is_empty()
-        && map.policy.is_none();
+        && (map.policy.is_none() || map.epoch == 1 && !map.runs().is_empty());
     rule!(is_plain, "it has moves, events or a policy, which require an incremental change");
     rule!(!keyspaces::are_used(map), "it has keyspaces, which require an incremental change");
     for MapNode { id, state, .. } in &map.nodes {

@@ -25,7 +25,7 @@ use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::read::{Consistency, ReadRoute, ReadScope, ready_for};
 use crate::routing::{LEADER_TIMEOUT, RETRY_DELAY};
-use crate::{keyspace, time};
+use crate::{history_mark, keyspace, time};
 
 pub use crate::closing::close;
 pub use crate::recording::{
@@ -61,7 +61,11 @@ pub async fn take(
         true => strict::take(&cut, LogTime(0), strict).await?,
         false => cut.fresh(LogTime(0)).await?.0,
     };
-    Ok(CutResponse { time: time.0, strict: request.strict })
+    Ok(CutResponse {
+        time: time.0,
+        strict: request.strict,
+        history_mark: node_ctx.map.history_mark(),
+    })
 }
 
 /// Takes one cut across distinct keyspaces, no earlier than [`time::now`]. Returns its time and an
@@ -150,6 +154,8 @@ pub(crate) async fn fix_level(
     options: &mut Option<ReadOptions>,
 ) -> Result<Consistency, Failure> {
     let level = Consistency::of(node_ctx, keyspace, options.as_ref())?;
+    history_mark::confirm(node_ctx, context, options.as_ref().map_or(0, |it| it.history_mark))
+        .await?;
     let (Consistency::Snapshot(_), Some(ReadOptions { at, .. })) = (&level, options) else {
         return Ok(level);
     };

@@ -18,6 +18,7 @@
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
 //! | [`keyspace`], [`map_sync`], [`append_turns`] | Finding the keyspace, shard and lane |
 //! | [`routing`], [`forward`] | Locating a leader, and sending requests to other nodes |
+//! | [`history_mark`] | Whether a rollback has discarded a client's position |
 //! | [`members`] | Liveness and load of other nodes, from gossip |
 //! | [`context`], [`stream`] | Per-request state: deadline, identity, position in a Pipeline |
 //! | [`outcome`] | What a failure says about whether a write was applied |
@@ -37,6 +38,7 @@ pub mod context;
 pub mod coordinator;
 pub mod cut;
 pub mod forward;
+pub mod history_mark;
 pub mod import;
 mod intents;
 pub mod keyspace;

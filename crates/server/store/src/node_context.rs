@@ -387,6 +387,7 @@ impl NodeContext {
             index: index.0,
             node_id: self.node.0,
             map_epoch: map.as_ref().map_or(0, |map| map.epoch()),
+            history_mark: map.as_ref().map_or(0, |map| map.proto().history_mark()),
             history: map.map_or_else(Bytes::new, |map| map.proto().history.clone()),
             age_bound: None,
             leader_node_id: leader.map_or(0, |leader| leader.0),

@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::{RequestContext, read_timeout};
+use crate::history_mark;
 use crate::keyspace;
 use crate::metrics::ShedReason;
 use crate::node_context::{NodeContext, duration};
@@ -63,6 +64,8 @@ pub(crate) async fn get(
     let name = &request.keyspace;
     let keyspace = keyspace::resolve(node_ctx, context, name, request.route.as_ref()).await?;
     let level = Consistency::of(node_ctx, keyspace, request.read.as_ref())?;
+    history_mark::confirm(node_ctx, context, request.read.as_ref().map_or(0, |it| it.history_mark))
+        .await?;
     let has_owner =
         |map: &ClusterMap, it: &MapKeyspace| keyspace::owner(map, it.id, &request.key).map(drop);
     loop {

@@ -232,7 +232,7 @@ impl Merge {
     }
 
     pub fn token(&self, codec: &TokenCodec) -> Bytes {
-        let Bookmark { after, progress, parts } = &self.bookmark;
+        let Bookmark { after, progress, parts, .. } = &self.bookmark;
         let unowned = parts.iter().map(|(span, position)| (span, position));
         let parts = self.cursors.iter().flat_map(Cursor::positions).chain(unowned);
         codec.encode(*after, *progress, parts)

@@ -1,7 +1,8 @@
 //! Resume tokens. Every response has one, so they are small and are encoded in one pass.
 //!
-//! A token is a version byte, the origin, the fingerprint, two times, any number of parts and a
-//! checksum. A part starts with flags, and omits what follows from the part before it.
+//! A token is a version byte, the origin, the fingerprint, two times, in version 2 a history mark,
+//! any number of parts and a checksum. A part starts with flags, and omits what follows from the
+//! part before it.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{decode_varint, encode_varint};
@@ -14,6 +15,7 @@ use crate::keys::{KeyRange, Span};
 use crate::page::Position;
 
 const VERSION: u8 = 1;
+const VERSION_WITH_MARK: u8 = 2;
 
 /// The range starts at the previous end.
 const NEXT_RANGE: u8 = 1;
@@ -32,13 +34,15 @@ pub(crate) struct Bookmark {
     /// The time after which the watch began. It applies to the keys that no shard has owned yet.
     pub after: u64,
     pub progress: u64,
+    /// The history mark of the token that it was decoded from, or 0.
+    pub history_mark: u64,
     /// Disjoint spans and their positions.
     pub parts: Vec<(Span, Position)>,
 }
 
 impl Bookmark {
     pub fn after(time: u64) -> Self {
-        Self { after: time, progress: time, parts: Vec::new() }
+        Self { after: time, progress: time, history_mark: 0, parts: Vec::new() }
     }
 }
 
@@ -47,6 +51,8 @@ pub(crate) struct TokenCodec {
     origin: u64,
     fingerprint: u64,
     keys: KeyRange,
+    /// The history mark for new tokens.
+    pub history_mark: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -112,7 +118,7 @@ impl TokenCodec {
     pub fn new(cluster_id: &[u8], history: &[u8], keyspace: u32, keys: KeyRange) -> Self {
         let origin = xxh3_64_with_seed(history, xxh3_64(cluster_id));
         let start = xxh3_64_with_seed(&keys.start, keyspace.into());
-        Self { origin, fingerprint: xxh3_64_with_seed(&keys.end, start), keys }
+        Self { origin, fingerprint: xxh3_64_with_seed(&keys.end, start), keys, history_mark: 0 }
     }
 
     /// Encodes the fields of a [`Bookmark`], joining neighbours that have the same position.
@@ -123,9 +129,12 @@ impl TokenCodec {
         parts: impl Iterator<Item = (&'a Span, &'a Position)>,
     ) -> Bytes {
         let mut out = Vec::with_capacity(128);
-        out.push(VERSION);
+        out.push(if self.history_mark == 0 { VERSION } else { VERSION_WITH_MARK });
         for number in [self.origin, self.fingerprint, after, progress] {
             out.put_u64(number);
+        }
+        if self.history_mark != 0 {
+            out.put_u64(self.history_mark);
         }
         let KeyRange { start, end } = &self.keys;
         let mut previous = Part { start, end, first: 0, last: u64::MAX, time: 0, key: &[] };
@@ -156,16 +165,26 @@ impl TokenCodec {
 
     fn parse(&self, token: &[u8]) -> Option<(u64, u64, Bookmark)> {
         let (body, _) = token.split_last_chunk().filter(|(body, sum)| checksum(body) == **sum)?;
-        let input = &mut body.strip_prefix(&[VERSION])?;
+        let input = &mut &*body;
+        let version = input.try_get_u8().ok()?;
         let mut number = || input.try_get_u64().ok();
         let (origin, fingerprint, after, progress) = (number()?, number()?, number()?, number()?);
+        let history_mark = match version {
+            VERSION => 0,
+            VERSION_WITH_MARK => number()?,
+            _ => return None,
+        };
         let mut span = Span { keys: self.keys.clone(), first: 0, last: u64::MAX };
         let mut parts = Vec::new();
         while !input.is_empty() && parts.len() < PARTS_MAX {
             let position = parse_part(input, &mut span, progress)?;
             parts.push((span.clone(), position));
         }
-        input.is_empty().then_some((origin, fingerprint, Bookmark { after, progress, parts }))
+        input.is_empty().then_some((
+            origin,
+            fingerprint,
+            Bookmark { after, progress, history_mark, parts },
+        ))
     }
 }
 

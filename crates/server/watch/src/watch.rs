@@ -14,7 +14,7 @@ use quorate_proto::v1::{Failure, Reason, TxnRange, WatchEvent, WatchRequest, Wat
 use quorate_state_machine::LogTime;
 use quorate_store::context::RequestContext;
 use quorate_store::outcome::retry_after;
-use quorate_store::{cut, keyspace};
+use quorate_store::{cut, history_mark, keyspace};
 use tokio::task::{JoinError, JoinSet, coop};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
@@ -96,6 +96,7 @@ impl Watch {
         request: &WatchRequest,
     ) -> Result<Box<Self>, Failure> {
         let node_ctx = &hub.source.node_ctx;
+        history_mark::confirm(node_ctx, context, request.history_mark).await?;
         let keyspace = keyspace::resolve(node_ctx, context, &request.keyspace, None).await?;
         let plan = Plan::new(keyspace, request)?;
         cut::check_retention(node_ctx, context, keyspace).await?;
@@ -118,6 +119,7 @@ impl Watch {
             let start = LogTime(bookmark.after);
             Box::pin(cut::ensure_past(node_ctx, context, keyspace, &range, start)).await?;
         }
+        history_mark::confirm(node_ctx, context, bookmark.history_mark).await?;
         let mut merge = Merge::new(bookmark, plan.ordered, plan.until);
         merge.horizon = 0;
         let mut watch = Box::new(Self {
@@ -213,6 +215,7 @@ impl Watch {
         }
         let layout = self.plan.layout(map.proto())?;
         (self.map_epoch, self.schedule.retention) = (map.epoch(), layout.retention);
+        self.codec.history_mark = map.proto().history_mark();
         if layout.is_complete {
             self.merge.horizon = u64::MAX;
         }

@@ -1,6 +1,6 @@
 //! Validation, routing and limits of imports.
 
-use quorate_proto::limits::{IMPORT_ROWS_MAX, VALUE_BYTES_MAX};
+use quorate_proto::limits::{IMPORT_ROWS_MAX, VALUE_BYTES_CEILING, VALUE_BYTES_MAX};
 use quorate_proto::v1::CrdtRow;
 use quorate_proto::v1::backup_client::BackupClient;
 use quorate_tests::disks::SmallDisk;
@@ -39,7 +39,7 @@ async fn an_invalid_or_delayed_import_writes_nothing() {
     client.import(import(&version, 2, vec![row("k", "kept")])).await.unwrap();
 
     let with = |more: Vec<_>| import(&version, 3, [vec![row("k", "lost")], more].concat());
-    let (largest, empty) = ("v".repeat(VALUE_BYTES_MAX), import(&version, 3, vec![]));
+    let (largest, empty) = ("v".repeat(VALUE_BYTES_CEILING), import(&version, 3, vec![]));
     let recreated = KeyspaceVersion { id: 9, ..version.clone() };
     for (request, reason) in [
         (ImportRequest { round: 1, ..with(vec![]) }, Reason::WrongMode),

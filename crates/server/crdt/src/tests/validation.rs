@@ -80,7 +80,7 @@ fn a_context_is_bound_to_its_keyspace_key_and_member() {
     a.update(add("x"));
     a.try_update("other".into(), vec![add("x")]).unwrap();
     let (context, of_other_key) = (a.context(), a.read("other".into()).entries.remove(0).context);
-    for bad in corruptions(&context).chain([of_other_key, Seen::default().encode(7, 1)]) {
+    for bad in corruptions(&context).chain([of_other_key, Seen::default().encode(7, 1, 0)]) {
         assert_eq!(a.refusal(with(&bad, remove("x"))), Reason::BadContext);
     }
     assert_eq!(a.refusal(with(&context, remove("y"))), Reason::BadContext);
@@ -95,11 +95,12 @@ fn seen_values_of_one_shard_are_joined() {
         dots: vec![Origin::default().dot(sequence)],
         ordered_index,
     };
-    let values = [seen(2, 1).encode(7, 5), seen(1, 3).encode(7, 5), seen(9, 9).encode(7, 6)];
-    assert_eq!(Seen::decode(&values, 7, 5), Ok(seen(2, 3)));
-    assert_eq!(Seen::decode(&values, 8, 5).unwrap_err().reason(), Reason::BadContext);
-    assert_eq!(Seen::decode(&vec![values[0].clone(); 65], 7, 5).unwrap_err().limit, 64);
-    assert!(corruptions(&values[0]).all(|bad| Seen::decode(&[bad], 7, 5).is_err()));
+    let values =
+        [seen(2, 1).encode(7, 5, 0), seen(1, 3).encode(7, 5, 0), seen(9, 9).encode(7, 6, 0)];
+    assert_eq!(Seen::decode(&values, 7, 5, |_| Ok(())), Ok(seen(2, 3)));
+    assert_eq!(Seen::decode(&values, 8, 5, |_| Ok(())).unwrap_err().reason(), Reason::BadContext);
+    assert_eq!(Seen::decode(&vec![values[0].clone(); 65], 7, 5, |_| Ok(())).unwrap_err().limit, 64);
+    assert!(corruptions(&values[0]).all(|bad| Seen::decode(&[bad], 7, 5, |_| Ok(())).is_err()));
 }
 
 #[test]

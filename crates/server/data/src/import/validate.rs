@@ -2,19 +2,18 @@
 
 use prost::Message;
 use quorate_proto::grant::ShownKey;
-use quorate_proto::limits::{IMPORT_ROWS_MAX, MIN_REVISION_MAX, REQUEST_BYTES_MAX};
+use quorate_proto::limits::{
+    IMPORT_ROWS_MAX, MIN_REVISION_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_CEILING,
+};
 use quorate_proto::raft::v1::ImportBatch;
 use quorate_proto::v1::{
     Failure, ImportRequest, ImportRow, KeyspaceMode, KeyspaceVersion, LeaseRow, MapKeyspace, Reason,
 };
 use quorate_state_machine::check_crdt_import;
-use quorate_store::validate::{RequestRules, check_key, check_value, invalid, over_limit};
+use quorate_store::validate::{check_key, invalid, over_limit};
 
 /// Checks what does not depend on the map. Returns the keyspace, and all rows in one sorted batch.
-pub(super) fn request(
-    request: ImportRequest,
-    rules: &RequestRules,
-) -> Result<(KeyspaceVersion, ImportBatch), Failure> {
+pub(super) fn request(request: ImportRequest) -> Result<(KeyspaceVersion, ImportBatch), Failure> {
     let ImportRequest {
         keyspace,
         round,
@@ -36,7 +35,7 @@ pub(super) fn request(
     }
     at_most(count, IMPORT_ROWS_MAX, "rows")?;
     for (at, row) in rows.iter().enumerate() {
-        check_row(row, rules).map_err(|failure| Failure {
+        check_row(row).map_err(|failure| Failure {
             field: format!("rows[{at}].{}", failure.field),
             message: format!("the row of key {}: {}", ShownKey(&row.key), failure.message),
             ..failure
@@ -122,7 +121,7 @@ pub(super) fn version(keyspace: &MapKeyspace, id: u32, mode_epoch: u64) -> Resul
     Err(Failure::of(Reason::WrongMode, format!("the keyspace \"{}\" {change}", keyspace.name)))
 }
 
-fn check_row(row: &ImportRow, rules: &RequestRules) -> Result<(), Failure> {
+fn check_row(row: &ImportRow) -> Result<(), Failure> {
     check_key("key", &row.key)?;
     if row.overwrites > MIN_REVISION_MAX {
         return Err(bad("overwrites", &format!("the limit on overwrites is {MIN_REVISION_MAX}")));
@@ -130,7 +129,13 @@ fn check_row(row: &ImportRow, rules: &RequestRules) -> Result<(), Failure> {
     if row.deleted && (!row.value.is_empty() || row.expires_at_ms != 0) {
         return Err(bad("deleted", "a deleted key has no value and no deadline"));
     }
-    check_value("value", &row.value, rules)
+    // `--max-value-size` does not apply: another cluster or the etcd API has accepted the value.
+    let (size, limit) = (row.value.len(), VALUE_BYTES_CEILING);
+    if size > limit {
+        let message = format!("value is {size} bytes long; the limit is {limit} bytes");
+        return Err(over_limit(Reason::BadValue, "value", message, limit));
+    }
+    Ok(())
 }
 
 fn at_most(count: usize, limit: usize, what: &str) -> Result<(), Failure> {

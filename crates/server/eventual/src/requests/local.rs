@@ -268,6 +268,7 @@ impl<'a> Local<'a> {
             node_id: self.target.node_ctx().node.0,
             map_epoch: map.epoch(),
             history: map.proto().history.clone(),
+            history_mark: map.proto().history_mark(),
             replicas: self.writer_count() as u32,
             unsettled,
             ..Receipt::default()

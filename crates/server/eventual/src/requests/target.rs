@@ -11,9 +11,9 @@ use quorate_proto::v1::{Coordination, Copies, CopiesRule, Failure, MapKeyspace, 
 use quorate_raft::NodeId;
 use quorate_state_machine::Map;
 use quorate_store::context::RequestContext;
-use quorate_store::keyspace;
 use quorate_store::node_context::NodeContext;
 use quorate_store::validate::{invalid, over_limit};
+use quorate_store::{history_mark, keyspace};
 use tokio::time::Instant;
 
 use crate::context::EventualContext;
@@ -92,11 +92,12 @@ impl<'a> Target<'a> {
     }
 
     pub fn decode_seen(&self, seen: &[Bytes]) -> Result<Seen, Failure> {
-        Seen::decode(seen, self.schema.keyspace, self.shard)
+        let check_mark = |mark| history_mark::check(self.node_ctx(), mark);
+        Seen::decode(seen, self.schema.keyspace, self.shard, check_mark)
     }
 
     pub fn encode_seen(&self, seen: &Seen) -> Bytes {
-        seen.encode(self.schema.keyspace, self.shard)
+        seen.encode(self.schema.keyspace, self.shard, self.map.proto().history_mark())
     }
 
     pub fn classify(&self, operation: Operation, is_sealed: bool) -> Class {

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 use quorate_state_machine::Map;
@@ -17,6 +18,7 @@ pub struct MapCell {
     stored: watch::Sender<Option<Arc<Map>>>,
     newer: Arc<Notify>,
     earlier: Arc<Mutex<VecDeque<Arc<Map>>>>,
+    own_run: Arc<AtomicU64>,
 }
 
 impl Default for MapCell {
@@ -26,6 +28,7 @@ impl Default for MapCell {
             stored: watch::Sender::new(None),
             newer: Arc::default(),
             earlier: Arc::default(),
+            own_run: Arc::default(),
         }
     }
 }
@@ -41,6 +44,18 @@ impl MapCell {
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.sender.borrow().as_ref().map_or(0, |map| map.epoch())
+    }
+
+    /// The history mark of the newest map; 0 if it has none.
+    #[must_use]
+    pub fn history_mark(&self) -> u64 {
+        self.sender.borrow().as_ref().map_or(0, |map| map.proto().history_mark())
+    }
+
+    /// The first mark of the run that this node last proposed since its start, or 0.
+    #[must_use]
+    pub fn own_run(&self) -> &AtomicU64 {
+        &self.own_run
     }
 
     /// Stores the map if it is newer than the one held; returns whether it was.

@@ -88,6 +88,8 @@ impl Recovery {
         }
         map.meta_replicas = new(first);
         map.moves.clear();
+        // Any shard may have lost writes, so no earlier history mark stays valid.
+        map.policy.iter_mut().for_each(|policy| policy.runs.clear());
         for (shard, (_, saved)) in self.map.all_shards().zip(&self.shards) {
             if let Some(saved) = saved {
                 keyspaces::adopt_mode(&mut map, shard.keyspace, saved.tip.mode);

@@ -19,7 +19,9 @@ pub(super) fn update(
     let current = node_ctx.map.get()?;
     let map = current.proto();
     let mut response = GetMapResponse { map_epoch: map.epoch, ..GetMapResponse::default() };
-    if request.newer_than != 0 && request.newer_than >= map.epoch {
+    // After a rollback, the caller's epoch names another map than it does here.
+    let is_successor = map.descends_from(request.history_mark);
+    if is_successor && request.newer_than != 0 && request.newer_than >= map.epoch {
         return Some(response);
     }
     let changes_used = match map.keyspaces.is_empty() && map.next_keyspace_id == 0 {
@@ -28,7 +30,8 @@ pub(super) fn update(
     };
     if let Some(partial) = viewer.and_then(|viewer| partial_for(map, viewer)) {
         response.map = Some(partial);
-    } else if request.changes_known >= changes_used
+    } else if is_successor
+        && request.changes_known >= changes_used
         && let Some(earlier) = node_ctx.map.earlier(request.newer_than)
     {
         response.cluster_id = map.cluster_id.clone();

@@ -167,7 +167,7 @@ fn the_bytes_of_crdt_commands_and_rows_are_fixed() {
 fn the_bytes_of_contexts_and_seen_values_are_fixed() {
     let schema = Schema { crdt_type: CrdtType::Set, ..SCHEMA };
     let context = schema.context_of(&update(1, KEY, "m", Effect::None));
-    let seen = Seen { dots: vec![ORIGIN.dot(1)], ordered_index: 8 }.encode(KEYSPACE, 5);
+    let seen = Seen { dots: vec![ORIGIN.dot(1)], ordered_index: 8 }.encode(KEYSPACE, 5, 0);
     let expected = [
         "01 0a0f080110021903000000000000002001 0f3acc6eeb62752e",
         "02 0a0f080110021903000000000000002001 1005 1808 3ade95c723149215",

@@ -10,6 +10,7 @@ use quorate_proto::limits::TOKEN_PARTS_MAX;
 use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason, SessionToken};
 use quorate_state_machine::LogTime;
 
+use crate::history_mark;
 use crate::node_context::NodeContext;
 
 /// An upper bound on the size of a valid session token, whose parts take at most 24 bytes each.
@@ -140,5 +141,5 @@ fn check_token(node_ctx: &NodeContext, token: &SessionToken) -> Result<(), Failu
         return Err(Failure::of(Reason::TokenForeign, message));
     }
     node_ctx.map.observe_epoch(token.map_epoch);
-    Ok(())
+    history_mark::check(node_ctx, token.history_mark)
 }

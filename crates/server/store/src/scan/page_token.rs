@@ -8,6 +8,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// The first byte of a token.
 const FORMAT: u8 = 2;
+/// Adds the history mark before the key.
+const FORMAT_WITH_MARK: u8 = 3;
 /// Format, cluster id, history, map epoch, level, rows left, fingerprint; then the cut of a
 /// snapshot scan, the key and the checksum. Nodes without snapshots reject that level.
 const FIXED_BYTES: usize = 1 + 2 * ID_BYTES + 8 + 4 + 8 + 8;
@@ -29,6 +31,8 @@ pub struct PageToken {
     pub origin: TokenOrigin,
     /// The map epoch at which the page was read.
     pub map_epoch: u64,
+    /// The history mark of that map, or 0.
+    pub history_mark: u64,
     /// The read level, which must be the same for all pages.
     pub level: i32,
     /// The cut of a snapshot scan; otherwise 0.
@@ -59,6 +63,7 @@ impl PageToken {
         Self {
             origin,
             map_epoch: 0,
+            history_mark: 0,
             level: request.read.as_ref().map_or(0, |read| read.level),
             at: request.read.as_ref().map_or(0, |read| read.at),
             rows_left: if request.limit == 0 { u64::MAX } else { request.limit },
@@ -101,7 +106,7 @@ impl PageToken {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(FIXED_BYTES + self.last_key.len() + CHECKSUM_BYTES);
-        out.put_u8(FORMAT);
+        out.put_u8(if self.history_mark == 0 { FORMAT } else { FORMAT_WITH_MARK });
         out.put_slice(&self.origin.cluster_id);
         out.put_slice(&self.origin.history);
         out.put_u64(self.map_epoch);
@@ -110,6 +115,9 @@ impl PageToken {
         out.put_u64(self.fingerprint);
         if self.level == ReadLevel::Snapshot as i32 {
             out.put_u64(self.at);
+        }
+        if self.history_mark != 0 {
+            out.put_u64(self.history_mark);
         }
         out.put_slice(&self.last_key);
         let checksum = xxh3_64(&out);
@@ -126,11 +134,11 @@ impl PageToken {
         }
         // Every format starts with its number and ends with the checksum.
         match content.first() {
-            Some(&FORMAT) => {}
+            Some(&(FORMAT | FORMAT_WITH_MARK)) => {}
             Some(format) => {
                 return Err(format!(
-                    "the page token has format {format}, but this node reads only format \
-                     {FORMAT}; restart the scan"
+                    "the page token has format {format}, but this node reads only formats \
+                     {FORMAT} and {FORMAT_WITH_MARK}; restart the scan"
                 ));
             }
             None => return Err(damaged()),
@@ -146,10 +154,21 @@ impl PageToken {
         let (rows_left, fingerprint) = (rest.get_u64(), rest.get_u64());
         let has_cut = level == ReadLevel::Snapshot as i32;
         let at = if has_cut { rest.try_get_u64().map_err(|_| damaged())? } else { 0 };
+        let has_mark = content[0] == FORMAT_WITH_MARK;
+        let history_mark = if has_mark { rest.try_get_u64().map_err(|_| damaged())? } else { 0 };
         if rest.len() > KEY_BYTES_MAX {
             return Err(damaged());
         }
-        Ok(Self { origin, map_epoch, level, at, rows_left, fingerprint, last_key: rest })
+        Ok(Self {
+            origin,
+            map_epoch,
+            history_mark,
+            level,
+            at,
+            rows_left,
+            fingerprint,
+            last_key: rest,
+        })
     }
 }
 
@@ -204,7 +223,11 @@ mod tests {
         let bytes = token.encode();
         let content = hex::decode(expected.replace(' ', "")).unwrap();
         assert_eq!(hex::encode(&bytes), hex::encode(sealed(content)));
+        let marked = PageToken { history_mark: 9, ..token.clone() };
         assert_eq!(PageToken::decode(&bytes), Ok(token));
+        let content = [&[3], &bytes[1..FIXED_BYTES], b"\0\0\0\0\0\0\0\x09pq"].concat();
+        assert_eq!(marked.encode(), sealed(content));
+        assert_eq!(PageToken::decode(&marked.encode()), Ok(marked));
         let fingerprint = first().fingerprint;
         assert_eq!(fingerprint, 0x15d4_bb52_4051_8ae3, "{fingerprint:#018x}");
     }
@@ -216,12 +239,12 @@ mod tests {
         let content = hex::decode(first_format.replace(' ', "")).unwrap();
         let good = token().encode();
         let mut newer = good[..good.len() - CHECKSUM_BYTES].to_vec();
-        newer[0] = FORMAT + 1;
-        for (content, format) in [(content, 1), (newer, 3)] {
+        newer[0] = FORMAT_WITH_MARK + 1;
+        for (content, format) in [(content, 1), (newer, 4)] {
             let error = first().resume(&sealed(content)).unwrap_err();
             let message = format!(
-                "the page token has format {format}, but this node reads only format 2; restart \
-                 the scan"
+                "the page token has format {format}, but this node reads only formats 2 and 3; \
+                 restart the scan"
             );
             assert_eq!(error, message);
         }

@@ -10,6 +10,7 @@ use quorate_storage::{RowKind, ScanRange};
 use super::page_token::{PageToken, TokenOrigin};
 use crate::context::RequestContext;
 use crate::cut::{self, CutScope};
+use crate::history_mark;
 use crate::node_context::NodeContext;
 use crate::read::Consistency;
 
@@ -55,6 +56,7 @@ impl ScanPlan {
                 ..Failure::of(Reason::BadPageToken, message)
             };
             token = token.resume(&request.page_token).map_err(bad)?;
+            history_mark::check(node_ctx, token.history_mark).map_err(|it| bad(it.message))?;
             rows_left = token.rows_left;
             // Tokens can be forged, and permissions were checked only for the requested range.
             match &token.last_key {
@@ -73,6 +75,7 @@ impl ScanPlan {
         range.start.truncate(KEY_BYTES_MAX + 1);
         range.end.iter_mut().for_each(|end| end.truncate(KEY_BYTES_MAX + 2));
         token.map_epoch = node_ctx.map.epoch();
+        token.history_mark = token.history_mark.max(node_ctx.map.history_mark());
         Ok(ScanPlan {
             range,
             reverse: request.reverse,
@@ -96,6 +99,9 @@ impl ScanPlan {
         context: &RequestContext,
         options: &mut Option<ReadOptions>,
     ) -> Result<Consistency, Failure> {
+        if self.token.at != 0 {
+            history_mark::confirm(node_ctx, context, self.token.history_mark).await?;
+        }
         if let Some(options) = options {
             options.at = self.token.at;
         }

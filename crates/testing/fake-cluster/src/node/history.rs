@@ -18,7 +18,7 @@ impl History for Node {
     async fn cut(&self, call: Request<CutRequest>) -> RpcResult<CutResponse> {
         let cut = |state: &mut State| {
             state.cuts += 1;
-            Ok(CutResponse { time: state.cuts, strict: call.get_ref().strict })
+            Ok(CutResponse { time: state.cuts, strict: call.get_ref().strict, history_mark: 0 })
         };
         self.serve(Calls::Reads, false, cut).await.map(Response::new)
     }
