@@ -2,10 +2,14 @@
 //!
 //! Clients compare the whole text with etcd's. Where it replaces a more specific one, that goes
 //! into the header [`CAUSE`].
+//!
+//! etcd's Go client sends any request again after DEADLINE_EXCEEDED, CANCELLED or a rejected token,
+//! and proxies do so after UNAVAILABLE. A write that may be applied therefore fails with UNKNOWN.
 
 use quorate_auth::{FIELD_CREDENTIALS, FIELD_TOKEN};
 use quorate_proto::escape;
-use quorate_proto::v1::{Failure, Reason};
+use quorate_proto::method::Method;
+use quorate_proto::v1::{Failure, Outcome, Reason};
 use quorate_store::context::REQUEST_ID;
 use tonic::{Code, Status};
 
@@ -13,6 +17,9 @@ use tonic::{Code, Status};
 pub const CAUSE: &str = "quorate-cause";
 
 const PREFIX: &str = "etcdserver: ";
+
+/// The header with which a client asks to be disconnected from a node that has no leader.
+pub const REQUIRE_LEADER: &str = "hasleader";
 
 /// Converts a status of the middleware or the listener. Any other is returned unchanged.
 #[must_use]
@@ -25,20 +32,42 @@ pub fn translate(status: Status) -> Status {
     translated
 }
 
+/// Like [`translate`], for the status that ends a call. It keeps a temporary failure from ending
+/// the watchers of the Go client, which resumes them after UNAVAILABLE unless it reads "no leader".
+#[must_use]
+pub fn conclude(status: Status, method: Method, requires_leader: bool) -> Status {
+    let status = translate(status);
+    let text = match (method, status.code(), status.message().strip_prefix(PREFIX)) {
+        (Method::EtcdWatch, Code::Unavailable, Some("no leader")) if !requires_leader => {
+            "leader changed".to_owned()
+        }
+        (Method::EtcdWatch, Code::ResourceExhausted, Some(text @ "too many requests"))
+        // The client would reconnect without a pause.
+        | (Method::EtcdWatch, Code::Internal, Some(text))
+        // It logs in before it resumes, and there loses the code of any text that it knows.
+        | (Method::EtcdAuthenticate, Code::Unavailable, Some(text)) => format!("{text}; try again"),
+        _ => return status,
+    };
+    Status::with_metadata(Code::Unavailable, [PREFIX, &text].concat(), status.metadata().clone())
+}
+
 pub(crate) fn of_failure(failure: &Failure) -> Status {
     let code = Code::from_i32(failure.code);
-    if failure.message.starts_with(PREFIX) {
+    // Methods that are safe to repeat report no outcome, but their reason has one.
+    let may_be_applied = [failure.outcome(), failure.reason().outcome()]
+        .iter()
+        .any(|outcome| matches!(outcome, Outcome::Unknown | Outcome::Applied));
+    if failure.message.starts_with(PREFIX) && !may_be_applied {
         return Status::new(code, &failure.message);
     }
     let own = |code| Status::new(code, [PREFIX, &failure.message].concat());
     let (code, text) = match (failure.reason(), failure.field.as_str()) {
+        _ if may_be_applied => (Code::Unknown, "request timed out"),
         (Reason::NoLeader | Reason::NoQuorum | Reason::WrongShard | Reason::KeyLocked, _) => {
             (Code::Unavailable, "no leader")
         }
         (Reason::Draining, _) => (Code::Unavailable, "server stopped"),
         (Reason::ReadTimeout, _) => (Code::Unavailable, "request timed out"),
-        // etcd has UNAVAILABLE here, which proxies would take as permission to write again.
-        (Reason::OutcomeUnknown, _) => (code, "request timed out"),
         (Reason::Overloaded, _) => (Code::ResourceExhausted, "too many requests"),
         (Reason::Quota | Reason::DiskFull, _) => {
             (Code::ResourceExhausted, "mvcc: database space exceeded")
@@ -77,5 +106,47 @@ pub fn http_status(code: Code) -> u16 {
         Code::Unimplemented => 501,
         Code::Unavailable => 503,
         Code::DeadlineExceeded => 504,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::reason::REASONS;
+    use quorate_store::context::RequestContext;
+
+    use super::*;
+
+    fn sent(failure: &Failure, method: Method, requires_leader: bool) -> Status {
+        conclude(RequestContext::internal().status(failure), method, requires_leader)
+    }
+
+    #[test]
+    fn a_write_that_may_be_applied_is_unknown_whatever_its_reason() {
+        for row in &REASONS {
+            let failure = Failure { field: FIELD_TOKEN.into(), ..Failure::of(row.reason, "why") };
+            let code = sent(&failure, Method::EtcdPut, false).code();
+            assert!(!matches!(code, Code::DeadlineExceeded | Code::Cancelled), "{row:?}");
+            for code in [failure.code, Code::DeadlineExceeded as i32] {
+                let failure = Failure { code, outcome: Outcome::Unknown as i32, ..failure.clone() };
+                let status = sent(&failure, Method::EtcdPut, false);
+                assert_eq!(status.code(), Code::Unknown, "{row:?}");
+                assert_eq!(status.message(), "etcdserver: request timed out");
+            }
+        }
+    }
+
+    #[test]
+    fn watchers_resume_after_temporary_failures() {
+        let unavailable = REASONS.iter().filter(|row| row.code == Code::Unavailable);
+        let others = [Reason::ReadTimeout, Reason::Overloaded, Reason::WrongShard];
+        for reason in unavailable.map(|row| row.reason).chain(others) {
+            let status = sent(&Failure::of(reason, "why"), Method::EtcdWatch, false);
+            assert_eq!(status.code(), Code::Unavailable, "{reason:?}");
+            assert_ne!(status.message(), "etcdserver: no leader");
+        }
+        let strict = sent(&Failure::of(Reason::NoLeader, "why"), Method::EtcdWatch, true);
+        assert_eq!(strict.message(), "etcdserver: no leader");
+        let login = sent(&Failure::of(Reason::Draining, "why"), Method::EtcdAuthenticate, false);
+        assert_eq!(login.message(), "etcdserver: server stopped; try again");
     }
 }

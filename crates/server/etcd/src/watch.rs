@@ -34,7 +34,7 @@ use tonic::{Code, Status};
 
 use crate::access::Incoming;
 use crate::keyspace::{Keyspace, Messages, StreamOrigin, decode};
-use crate::status;
+use crate::status::{self, REQUIRE_LEADER};
 use cursors::{Delivery, Work};
 pub(crate) use feed::Watches;
 use feed::{RETRY_DELAY, Subscription, WatcherSlot};
@@ -43,8 +43,6 @@ use feed::{RETRY_DELAY, Subscription, WatcherSlot};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The `watch_id` of a response that is for no single watcher.
 const NO_WATCHER: i64 = -1;
-/// The header with which a client asks to be disconnected from a node that has no leader.
-const REQUIRE_LEADER: &str = "hasleader";
 
 struct Watcher {
     permit: OngoingPermit<Incoming<WatchRequest>>,
