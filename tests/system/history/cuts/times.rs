@@ -84,13 +84,16 @@ async fn a_lost_shard_ends_a_strict_cut() {
     cluster.kill(3);
     pending.await.unwrap().unwrap_err();
     put(&cluster, &first, "free").await;
-    put(&cluster, &second, "free").await;
+    let freed = put(&cluster, &second, "free").await;
 
     // While the shard is lost, no barrier is raised at all.
     let refused = HistoryClient::new(cluster.channel(1)).cut(strict()).await.unwrap_err();
     assert_eq!(failure(&refused).reason(), Reason::NoLeader);
     assert_eq!(cluster.metric(1, "quorate_strict_cut_aborts_total"), 0.0);
-    assert_eq!(get(&cluster, 1, &second, FRESH).await.unwrap().value, "free");
+    assert_eq!(get(&cluster, 1, &second, freed).await.unwrap().value, "free");
+    // No cut is known to include the writes of the lost shard.
+    let refused = cluster.kv(1).get(within(RPC_TIMEOUT, get_request(&second, FRESH))).await;
+    assert_eq!(failure(&refused.unwrap_err()).reason(), Reason::NoLeader);
 }
 
 #[tokio::test(flavor = "multi_thread")]
