@@ -2,7 +2,7 @@
 
 mod address_change;
 mod bootstrap;
-mod clocks;
+pub(crate) mod clocks;
 mod dns;
 mod gossip;
 mod labs;

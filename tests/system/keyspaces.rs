@@ -7,5 +7,6 @@ mod placement;
 mod ranges;
 pub(crate) mod recovery;
 mod replication;
+mod reuse;
 mod tools;
 mod workloads;

@@ -47,6 +47,13 @@ pub const IMPORT_ATTRIBUTES_LEVEL: u32 = 6;
 /// The feature level that introduces the map's runs, and history marks in tokens.
 pub const MARK_LEVEL: u32 = 6;
 
+/// The feature level from which neither the takeover of a lock nor the reuse of a keyspace's name
+/// repeats a fence.
+pub const SUCCESSION_LEVEL: u32 = 6;
+
+/// The feature level from which a lease without renewals ends whatever the wall clocks show.
+pub const LEASE_TIMER_LEVEL: u32 = 6;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

@@ -12,6 +12,7 @@ use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::{RPC_TIMEOUT, at, failure, key_in, seen, within, within_age};
 use quorate_tests::{Cluster, ClusterOptions, until_async};
 
+use crate::cluster::clocks::write_alone;
 use crate::cluster::membership::{kvctl, map_where};
 
 const HOUR_MS: i64 = 3_600_000;
@@ -77,8 +78,8 @@ fn start_with_offset(cluster: &mut Cluster, id: u64, offset_ms: i64) {
     cluster.start_node_with(id, &["--clock-offset-ms", &offset_ms.to_string()]);
 }
 
-/// Starts three nodes that have one unreplicated shard each, so that node 1's wrong clock alone
-/// determines its shard's log time. Returns the shards of nodes 1 and 2.
+/// Starts three nodes that have one unreplicated shard each, with a wrong clock on node 1.
+/// Returns the shards of nodes 1 and 2.
 async fn unreplicated(offset_ms: i64) -> (Cluster, [u64; 2]) {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 3, &["--replicas=1"]));
     start_with_offset(&mut cluster, 1, offset_ms);
@@ -225,7 +226,7 @@ async fn the_wrong_clock_of_a_shards_only_voter_expires_nothing_early() {
 async fn log_time_a_year_ahead_expires_no_key_and_lifts_no_other_shard() {
     let (mut cluster, shards) = unreplicated(YEAR_MS).await;
     let [wrong, other] = shards.map(|shard| key_in(shard, 3, "key"));
-    let ahead = put_after(&cluster, &wrong, 0).await;
+    let ahead = write_alone(&mut cluster, &wrong, YEAR_MS).await;
     assert!(ahead >> 16 > now_ms() + YEAR_MS as u64 / 2);
     assert!(put_after(&cluster, &other, ahead).await >> 16 <= now_ms());
     assert!(cluster.metric(2, "quorate_after_ignored_total") >= 1.0);

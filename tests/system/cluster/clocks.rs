@@ -1,5 +1,7 @@
 //! One skewed clock does not block session writes: every shard accepts sessions from every node.
 
+mod minority;
+
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -51,6 +53,18 @@ async fn session_writes_continue(offset: i64) {
     let limit = sound.max(Duration::from_secs(2)) * 10;
     assert!(took < limit, "{offset} ms off: {took:?}, and with no clock off {sound:?}");
     cluster.wait_converged().await;
+}
+
+/// Writes an unreplicated key of node 1 while that knows only its own wrong clock, and then starts
+/// the other nodes again. Returns the log time.
+pub async fn write_alone(cluster: &mut Cluster, key: &str, offset_ms: i64) -> u64 {
+    cluster.ids().into_iter().for_each(|id| _ = cluster.stop(id));
+    cluster.start_node_with(OFF, &["--clock-offset-ms", &offset_ms.to_string()]);
+    let put = PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
+    let attempt = || async { cluster.kv(OFF).put(within(RPC_TIMEOUT, put.clone())).await.ok() };
+    let written = until_async("the key is written", TIMEOUT, attempt).await;
+    cluster.start_all().await;
+    written.into_inner().log_time
 }
 
 /// Waits until each node leads a shard, the one whose clock is off among them.

@@ -209,3 +209,16 @@ async fn a_restore_keeps_the_keys_and_invalidates_old_revisions() {
     let (mut watch, _) = Watch::open(&node, resumed).await;
     assert!(watch.next().await.compact_revision > lost);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_lease_changes_the_fence_of_a_lock_but_not_its_create_revision() {
+    let cluster = start(1).await;
+    let (client, mut kv) =
+        (cluster.client().keyspace(KEYSPACE), KvClient::new(connect(&cluster, 1)));
+    let grant = async || client.grant_lease(10 * TIMEOUT).await.unwrap().id;
+    let (old, lease) = (client.lock("job", grant().await).await.unwrap(), grant().await);
+    kv.put(PutRequest { lease: lease.cast_signed(), ..put("job", "next") }).await.unwrap();
+    assert!(client.lock("job", lease).await.unwrap().fence() > old.fence());
+    let found = kv.range(get("job")).await.unwrap().into_inner();
+    assert_eq!(found.kvs[0].create_revision, old.fence().cast_signed());
+}

@@ -347,6 +347,7 @@ fn key_response(
         expires_at_ms: result.expires_at_ms,
         lease_id: result.lease_id,
         overwrites: result.overwrites,
+        takeover_revision: result.takeover_revision,
         receipt,
         token,
     }

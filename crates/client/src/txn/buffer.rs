@@ -17,6 +17,8 @@ pub(super) struct Buffer {
     /// number rules out phantoms.
     ranges: BTreeSet<(Bytes, Bytes, u64)>,
     writes: BTreeMap<Bytes, Write>,
+    /// The keys that were put after a delete, which must give them a new create revision.
+    recreated: BTreeSet<Bytes>,
     /// Whether a key was read at two revisions, so that the run cannot commit.
     has_conflict: bool,
 }
@@ -67,11 +69,17 @@ impl Buffer {
     }
 
     pub fn write(&mut self, key: Bytes, write: Write) {
+        if matches!(write, Write::Delete) {
+            self.recreated.remove(&key);
+        } else if matches!(self.writes.get(&key), Some(Write::Delete)) {
+            self.recreated.insert(key.clone());
+        }
         self.writes.insert(key, write);
     }
 
     pub fn discard_writes(&mut self) {
         self.writes.clear();
+        self.recreated.clear();
     }
 
     pub fn record_read(&mut self, key: Bytes, value: Option<Bytes>, revision: u64) {
@@ -93,14 +101,15 @@ impl Buffer {
     /// Returns the program that applies the writes if all reads are still current, or `None` if
     /// they are known not to be.
     pub fn into_program(self) -> Option<Program> {
-        let Buffer { reads, ranges, writes, has_conflict } = self;
+        let Buffer { reads, ranges, writes, recreated, has_conflict } = self;
+        let writes = recreated.into_iter().map(|key| (key, Write::Delete)).chain(writes);
         let keys = reads.into_iter().map(|(key, it)| compare::key(key).revision().eq(it.revision));
         let ranges = ranges
             .into_iter()
             .map(|(start, end, keys)| compare::range(start, end).count().eq(keys));
         (!has_conflict).then(|| Program {
             compares: keys.chain(ranges).collect(),
-            then: writes.into_iter().map(|(key, write)| write.into_operation(key)).collect(),
+            then: writes.map(|(key, write)| write.into_operation(key)).collect(),
             otherwise: Vec::new(),
         })
     }

@@ -228,3 +228,16 @@ async fn a_run_is_not_repeated_after_an_unknown_outcome() {
     let Err(Error::Unknown { write: Some(id), .. }) = result else { panic!("{result:?}") };
     assert_eq!((runs, slot.get(), slot.anchor()), (1, Some(id), Some("a".into())));
 }
+
+#[tokio::test]
+async fn a_put_does_not_hide_an_earlier_delete_of_its_key() {
+    let (fake, client) = with_keys(&["a"]).await;
+    let body = |tx: txn::Transaction| async move {
+        tx.delete("a");
+        tx.put("a", "new");
+        tx.get("a").await
+    };
+    client.transact(body).await.unwrap();
+    let expected = txn::program().then(txn::delete("a")).then(txn::put("a", "new"));
+    assert_eq!(programs(&fake), [expected.build()]);
+}

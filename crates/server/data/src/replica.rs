@@ -131,6 +131,8 @@ impl Replica for LocalReplica {
             _ => AckPolicy::Quorum,
         };
         let shard = self.shard.group.0;
+        let version = self.node_ctx.map.get().map_or(0, |map| map.cluster_version());
+        command::upgrade_to(&mut command, version);
         let payload = command::encode(&mut command, shard, self.shard.epoch);
         // A Decide must not share the outcome of another attempt of its session.
         let proposal = LocalProposal { payload, write: None, ack, after };

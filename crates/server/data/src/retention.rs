@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use quorate_proto::raft::v1::{HistorySettings, ModeSettings, Tick, TrimHistory};
 use quorate_proto::v1::{MapShard, Partitioner};
+use quorate_proto::version::SUCCESSION_LEVEL;
 use quorate_raft::GroupId;
 use quorate_state_machine::{LogTime, command};
 use quorate_storage::DiskLevel;
@@ -22,7 +23,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
 
 use crate::environment::DataContext;
-use crate::expiry::clock_ms;
 use crate::replica::{LocalReplica, is_led};
 use policy::{Limits, Retained, Trim, Window};
 
@@ -109,6 +109,9 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
         backdate: keyspace.partitioner() == Partitioner::List
             && map.shard(replica.shard.group).is_some_and(MapShard::is_creating),
         etcd: keyspace.etcd,
+        has_predecessor: map.cluster_version() >= SUCCESSION_LEVEL
+            && keyspace.min_revision > 0
+            && map.proto().shards_in(keyspace.id).iter().all(MapShard::is_creating),
     });
     let mode = (watermark.mode.epoch < keyspace.mode_epoch)
         .then_some(ModeSettings { mode: keyspace.mode, mode_epoch: keyspace.mode_epoch });
@@ -130,7 +133,9 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
     let margin = retention.filter(|_| !keyspace.etcd).map(resume_margin);
     let age = retention.unwrap_or_default() + margin.unwrap_or_default();
     let limits = Limits { age, released, held_after, bytes };
-    limits.trim(&retained, clock_ms(&replica.node_ctx)).map(Step::Trim)
+    // No change is old by this node's clock alone.
+    let now_ms = replica.expiry_clocks().map_or(0, |clocks| clocks.fire_ms);
+    limits.trim(&retained, now_ms).map(Step::Trim)
 }
 
 fn history_bytes(replica: &LocalReplica) -> u64 {
@@ -185,7 +190,7 @@ async fn run_trim(
 /// Proposes copies of a Tick without waiting in between.
 async fn propose(replica: &LocalReplica, tick: Tick, copies: u64) -> Option<()> {
     // A backdated shard claims to be empty at all earlier cuts, which can be ahead of its clock.
-    let is_backdated = tick.settings.as_ref().is_some_and(|settings| settings.backdate);
+    let is_backdated = tick.settings.as_ref().is_some_and(|it| it.backdate && !it.has_predecessor);
     let after = if is_backdated { replica.ceiling() } else { LogTime(0) };
     let tick = command::tick(tick, 0);
     try_join_all((0..copies).map(|_| replica.propose(tick.clone(), after))).await.ok()?;

@@ -101,6 +101,7 @@ impl LedShard {
     ) -> Result<Box<LeaseResponse>, Failure> {
         let Self { node_ctx, shard, .. } = self;
         let mut command = command::lease(change, clock_ms);
+        command::upgrade_to(&mut command, node_ctx.map()?.cluster_version());
         let payload = command::encode(&mut command, shard.group.0, shard.epoch);
         let outcome = propose_exempt(node_ctx, shard, LocalProposal::new(payload));
         match timeout_at(context.deadline, outcome).await {

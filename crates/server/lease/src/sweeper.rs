@@ -6,6 +6,7 @@
 mod cleanup;
 mod expiry;
 mod schedule;
+mod timers;
 mod tracked;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate_raft::GroupId;
+use quorate_state_machine::CLOCK_SKEW_MAX_MS;
 use quorate_state_machine::leases::home_key;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
@@ -29,8 +31,11 @@ const ROUND_PAUSE: Duration = Duration::from_millis(100);
 /// A longer gap between rounds means that the process was paused, and could renew nothing.
 const STALL_MIN: Duration = Duration::from_secs(1);
 
-/// The pause between two counts of the leases.
-const COUNT_PAUSE: Duration = Duration::from_secs(5);
+/// The pause between two surveys of all leases, unless a clock is or was wrong.
+const SURVEY_PAUSE: Duration = Duration::from_secs(5);
+
+/// Otherwise the pause is this many times as long as the survey.
+const SURVEY_PAUSE_FACTOR: u32 = 10;
 
 /// The most leases that a round asks about, which keeps each answer within one message.
 const ROUND_CHECKS_MAX: usize = 65_536;
@@ -38,7 +43,8 @@ const ROUND_CHECKS_MAX: usize = 65_536;
 /// Runs until it is dropped.
 pub(crate) async fn run(router: Arc<Router>, metrics: Arc<LeaseMetrics>) {
     let (shards, tasks) = Default::default();
-    let mut sweeper = Sweeper { router, metrics, shards, tasks, counting: None };
+    let mut sweeper =
+        Sweeper { router, metrics, shards, tasks, surveying: None, surveyed: Instant::now() };
     let mut last_round = Instant::now();
     loop {
         sleep(ROUND_PAUSE).await;
@@ -50,8 +56,9 @@ pub(crate) async fn run(router: Arc<Router>, metrics: Arc<LeaseMetrics>) {
         }
         while sweeper.tasks.try_join_next().is_some() {}
         sweeper.follow_leaderships();
-        sweeper.start_expiry(now_ms);
+        sweeper.start_expiry(last_round, now_ms);
         sweeper.start_checks();
+        sweeper.start_survey();
         sweeper.update_gauges(now_ms);
     }
 }
@@ -61,7 +68,8 @@ struct Sweeper {
     metrics: Arc<LeaseMetrics>,
     shards: BTreeMap<GroupId, Entry>,
     tasks: JoinSet<()>,
-    counting: Option<AbortHandle>,
+    surveying: Option<AbortHandle>,
+    surveyed: Instant,
 }
 
 struct Entry {
@@ -69,6 +77,7 @@ struct Entry {
     needs_load: bool,
     loading: Option<AbortHandle>,
     expiring: Option<AbortHandle>,
+    timing_out: Option<AbortHandle>,
 }
 
 impl Entry {
@@ -106,17 +115,27 @@ impl Sweeper {
             let Some(led) = LedShard::find(node_ctx, *group) else { continue };
             let entry = self.shards.entry(*group).or_insert_with(|| {
                 let shard = Arc::new(Tracked::new(led));
-                Entry { shard, needs_load: true, loading: None, expiring: None }
+                Entry { shard, needs_load: true, loading: None, expiring: None, timing_out: None }
             });
             entry.take_hints(&mut self.tasks);
         }
     }
 
-    fn start_expiry(&mut self, now_ms: u64) {
-        for Entry { shard, expiring, .. } in self.shards.values_mut() {
+    fn start_expiry(&mut self, now: Instant, now_ms: u64) {
+        for Entry { shard, expiring, timing_out, .. } in self.shards.values_mut() {
             if !shard.led.shard.is_active() {
                 shard.overdue_ms.store(NEVER, Relaxed);
-            } else if is_idle(expiring.as_ref()) && shard.earliest_ms.load(Relaxed) <= now_ms {
+                continue;
+            }
+            if is_idle(timing_out.as_ref()) && !shard.is_in_grace() {
+                let due: BTreeMap<_, _> =
+                    shard.timers.lock().due(now).take(ENTRY_LEASES_MAX).collect();
+                if !due.is_empty() {
+                    let pass = expiry::end_unrenewed(shard.clone(), self.metrics.clone(), due);
+                    *timing_out = Some(self.tasks.spawn(pass));
+                }
+            }
+            if is_idle(expiring.as_ref()) && shard.earliest_ms.load(Relaxed) <= now_ms {
                 let pass = expiry::pass(shard.clone(), self.metrics.clone(), now_ms);
                 *expiring = Some(self.tasks.spawn(pass));
             }
@@ -146,18 +165,29 @@ impl Sweeper {
         }
     }
 
-    fn update_gauges(&mut self, now_ms: u64) {
+    fn update_gauges(&self, now_ms: u64) {
         let shards = || self.shards.values().map(|entry| &entry.shard);
         let lag_ms = shards().map(|it| now_ms.saturating_sub(it.overdue_ms.load(Relaxed))).max();
         self.metrics.expiry_lag.set(Duration::from_millis(lag_ms.unwrap_or(0)).as_secs_f64());
         self.metrics.counts.leases.set(shards().map(|it| it.count.load(Relaxed) as i64).sum());
-        if is_idle(self.counting.as_ref()) {
-            let shards: Vec<_> = shards().cloned().collect();
-            self.counting = Some(self.tasks.spawn(async move {
+    }
+
+    fn start_survey(&mut self) {
+        let node_ctx = &self.router.node_ctx;
+        let clocks =
+            node_ctx.clocks.for_expiry(node_ctx.clock.moment(), node_ctx.node, &[node_ctx.node]);
+        let is_due = self.surveyed.elapsed() >= SURVEY_PAUSE
+            || clocks.is_some_and(|it| it.set_ms.abs_diff(it.fire_ms) > CLOCK_SKEW_MAX_MS)
+            || self.shards.values().any(|entry| !entry.shard.timers.lock().is_empty());
+        if is_due && is_idle(self.surveying.as_ref()) {
+            let shards: Vec<_> = self.shards.values().map(|entry| entry.shard.clone()).collect();
+            let started = Instant::now();
+            self.surveyed = started;
+            self.surveying = Some(self.tasks.spawn(async move {
                 for shard in shards {
-                    shard.count_leases().await;
+                    shard.survey().await;
                 }
-                sleep(COUNT_PAUSE).await;
+                sleep(SURVEY_PAUSE.min(started.elapsed() * SURVEY_PAUSE_FACTOR)).await;
             }));
         }
     }

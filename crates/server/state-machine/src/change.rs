@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::v1::ChangeCause;
+use quorate_proto::version::SUCCESSION_LEVEL;
 use quorate_storage::RowKey;
 
 use crate::error::ApplyError;
@@ -54,6 +55,37 @@ impl Lifetime {
     }
 }
 
+/// Whether a write to an existing key makes a new holder of it, with a new fence.
+#[derive(Clone, Copy)]
+pub(crate) enum Succession {
+    Never,
+    /// If it attaches another lease. The create revision stays, as it does in etcd.
+    ByLease,
+    /// The same transaction has deleted the key, so it is created again.
+    Recreated,
+}
+
+impl Succession {
+    /// Returns the rule for the commands of a feature level.
+    pub fn at(level: u32) -> Self {
+        if level >= SUCCESSION_LEVEL { Self::ByLease } else { Self::Never }
+    }
+
+    /// Completes the record that replaces `current`.
+    pub fn adjust(self, current: Option<&Record>, record: Record) -> Record {
+        let Record { revision, lease, .. } = record;
+        match self {
+            Self::ByLease if lease.is_some() && current.is_some_and(|it| it.lease != lease) => {
+                Record { takeover: Some(revision), ..record }
+            }
+            Self::ByLease | Self::Never => record,
+            Self::Recreated => {
+                Record { create_revision: revision, overwrites: 0, takeover: None, ..record }
+            }
+        }
+    }
+}
+
 /// The in-memory state of the derived rows.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Derived {
@@ -93,6 +125,7 @@ pub(crate) fn change_with(
         expiry: lifetime.expiry,
         lease: lifetime.lease,
         overwrites: counted.map_or(0, |record| record.overwrites + 1),
+        takeover: current.and_then(|record| record.takeover),
         value,
     });
     let record = record.map(adjust);

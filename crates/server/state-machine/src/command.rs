@@ -18,8 +18,8 @@ use quorate_proto::v1::{
     ClusterMap, Condition, ImportRow, MapChange, Program, condition::Expect, map_change::Change,
 };
 use quorate_proto::version::{
-    AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, KEYSPACE_LEVEL, MARK_LEVEL, SHAPE_LEVEL, TXN_LEVEL,
-    feature_level,
+    AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, KEYSPACE_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL, SHAPE_LEVEL,
+    SUCCESSION_LEVEL, TXN_LEVEL, feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -113,7 +113,10 @@ pub fn decide(decide: Decide, session: Option<CommandSession>) -> Command {
 /// Creates a command that removes intents. Its entry must be stamped after every commit time in it.
 #[must_use]
 pub fn resolve(resolve: Resolve) -> Command {
-    at_txn_level(Action::Resolve(resolve), None)
+    // Such a write proves the cluster version, even if this node's map is stale.
+    let recreates = resolve.resolutions.iter().flat_map(|it| &it.writes).any(|it| it.recreates);
+    let feature_level = if recreates { SUCCESSION_LEVEL } else { TXN_LEVEL };
+    Command { feature_level, ..new_command(Action::Resolve(resolve), None) }
 }
 
 /// Creates a command that changes leases. `clock_ms` sets and fires their deadlines.
@@ -204,6 +207,7 @@ pub(crate) fn level_of(change: &MapChange) -> u32 {
             true
         }
         Some(Change::Policy(policy)) if !policy.runs.is_empty() => return MARK_LEVEL,
+        Some(Change::Policy(it)) if !it.revision_floors.is_empty() => return SUCCESSION_LEVEL,
         Some(Change::Policy(policy)) if policy.accepted_time_ms != 0 => return TXN_LEVEL,
         Some(Change::PutShard(shard)) => requires_keyspace_level(shard),
         Some(Change::PutResharding(one)) => one.standby.iter().any(requires_keyspace_level),
@@ -276,6 +280,21 @@ pub fn downgrade_to(command: &mut Command, cluster_version: u32) {
     if let Some(Action::Write(write)) = &mut command.action {
         write.content_digest = Bytes::new();
         write.content_hash = content_hash(&write.operations);
+    }
+}
+
+/// Selects the newest rules for a command that all nodes at `cluster_version` can apply.
+pub fn upgrade_to(command: &mut Command, cluster_version: u32) {
+    let level = match &command.action {
+        Some(Action::Txn(_) | Action::Decide(_) | Action::Resolve(_) | Action::Etcd(_)) => {
+            SUCCESSION_LEVEL
+        }
+        Some(Action::Tick(tick)) if tick.settings.is_some() => SUCCESSION_LEVEL,
+        Some(Action::Lease(_)) => LEASE_TIMER_LEVEL,
+        _ => return,
+    };
+    if level <= cluster_version {
+        command.feature_level = command.feature_level.max(level);
     }
 }
 

@@ -13,7 +13,7 @@ use quorate_proto::{
     limits::{ID_BYTES, READERS_MAX, REPLICAS_MAX, SHARDS_MAX},
     map::voters,
     v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
-    version::{MARK_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
+    version::{MARK_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL},
 };
 use thiserror::Error;
 
@@ -128,6 +128,10 @@ fn check_successor(old: &ClusterMap, new: &ClusterMap) -> Result<(), InvalidMap>
     rule!(
         version >= TXN_LEVEL || new.policy.as_ref().is_none_or(|it| it.accepted_time_ms == 0),
         "cluster version {version} has no accepted time"
+    );
+    rule!(
+        version >= SUCCESSION_LEVEL || new.policy.iter().all(|it| it.revision_floors.is_empty()),
+        "cluster version {version} has no revision floors"
     );
     check_shards_follow(old, new)?;
     check_replicas_follow(old, new)

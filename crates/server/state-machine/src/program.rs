@@ -24,8 +24,9 @@ use quorate_proto::v1::{
     BatchOperation, BatchResult, Program, ProgramResult, StoredValue, TxnRange, TxnResult, TxnScan,
     TxnScanResult, txn_operation, txn_result,
 };
+use quorate_proto::version::SUCCESSION_LEVEL;
 
-use crate::change::Lifetime;
+use crate::change::{Lifetime, Succession};
 use crate::operation::increment::parse_number;
 use crate::record::Record;
 use buffer::{Halt, WriteBuffer};
@@ -47,6 +48,8 @@ pub struct CommitStamp {
     pub log_time: u64,
     /// The Unix time in milliseconds from which TTLs count.
     pub clock_ms: u64,
+    /// The feature level whose rules apply.
+    pub level: u32,
 }
 
 /// The response and the effect of a program.
@@ -192,18 +195,22 @@ impl<S: RowSource> Evaluator<'_, S> {
             }
         };
         self.guards.check_lease(operation.lease_id)?;
-        let CommitStamp { revision, log_time, .. } = self.stamp;
-        let change = self.rows.change(key.clone(), current.map(|record| record.create_revision));
-        let create_revision = change.stored_create_revision.unwrap_or(revision);
-        change.record = content.map(|(value, Lifetime { expiry, lease })| Record {
+        let CommitStamp { revision, log_time, level, .. } = self.stamp;
+        let change = self.rows.change(key.clone(), current.as_ref().map(|it| it.create_revision));
+        let stored = change.stored_create_revision;
+        change.is_recreated |= level >= SUCCESSION_LEVEL && stored.is_some() && current.is_none();
+        let create_revision = stored.filter(|_| !change.is_recreated).unwrap_or(revision);
+        let record = content.map(|(value, Lifetime { expiry, lease })| Record {
             create_revision,
             revision,
             log_time,
             expiry,
             lease,
             overwrites: 0,
+            takeover: current.as_ref().and_then(|it| it.takeover),
             value,
         });
+        change.record = record.map(|it| Succession::at(level).adjust(current.as_ref(), it));
         let create_revision = if change.record.is_some() { create_revision } else { 0 };
         Ok(BatchResult { revision, create_revision, log_time, ..result })
     }

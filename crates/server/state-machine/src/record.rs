@@ -5,13 +5,14 @@
 //! | bytes | field |
 //! |---|---|
 //! | 1 | format = 1 |
-//! | 1 | flags: bits 0, 1 and 2 select the optional fields; the others are 0 |
+//! | 1 | flags: bits 0 to 3 select the optional fields; the others are 0 |
 //! | 8 | create revision |
 //! | 8 | revision |
 //! | 8 | log time |
 //! | 8 | expiry in Unix milliseconds, only with flag bit 0 |
 //! | 8 | lease id, only with flag bit 1 |
 //! | 8 | overwrites, only with flag bit 2; never 0 |
+//! | 8 | takeover revision, only with flag bit 3 |
 //! | rest | the value |
 //!
 //! A row that fails to decode is treated as corrupt even if its storage checksum is valid.
@@ -25,6 +26,7 @@ const FORMAT: u8 = 1;
 const FLAG_EXPIRY: u8 = 1;
 const FLAG_LEASE: u8 = 2;
 const FLAG_OVERWRITES: u8 = 4;
+const FLAG_TAKEOVER: u8 = 8;
 const HEADER_BYTES: usize = 26;
 
 /// A key's current value and its revisions.
@@ -43,11 +45,19 @@ pub struct Record {
     pub lease: Option<u64>,
     /// The number of writes since the key was created. Only etcd keyspaces count them.
     pub overwrites: u64,
+    /// The Raft index of the last write that attached the existing key to another lease.
+    pub takeover: Option<u64>,
     /// The value.
     pub value: Bytes,
 }
 
 impl Record {
+    /// Returns the fence of the key's holder, if the key is used as a lock.
+    #[must_use]
+    pub fn fence(&self) -> u64 {
+        self.create_revision.max(self.takeover.unwrap_or(0))
+    }
+
     /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -63,9 +73,14 @@ impl Record {
     /// The flag and the value of each optional field that is present.
     fn optional_fields(&self) -> impl Iterator<Item = (u8, u64)> {
         let overwrites = (self.overwrites != 0).then_some(self.overwrites);
-        [(FLAG_EXPIRY, self.expiry), (FLAG_LEASE, self.lease), (FLAG_OVERWRITES, overwrites)]
-            .into_iter()
-            .filter_map(|(flag, field)| Some((flag, field?)))
+        [
+            (FLAG_EXPIRY, self.expiry),
+            (FLAG_LEASE, self.lease),
+            (FLAG_OVERWRITES, overwrites),
+            (FLAG_TAKEOVER, self.takeover),
+        ]
+        .into_iter()
+        .filter_map(|(flag, field)| Some((flag, field?)))
     }
 
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
@@ -81,7 +96,8 @@ impl Record {
     /// Converts the record of `key` to its form in the API.
     #[must_use]
     pub fn into_row(self, key: Bytes) -> ScanRow {
-        let Self { create_revision, revision, log_time, expiry, lease, overwrites, value } = self;
+        let Self { create_revision, revision, log_time, expiry, lease, overwrites, value, .. } =
+            self;
         let (expires_at_ms, lease_id) = (expiry.unwrap_or(0), lease.unwrap_or(0));
         ScanRow {
             key,
@@ -92,6 +108,7 @@ impl Record {
             expires_at_ms,
             lease_id,
             overwrites,
+            takeover_revision: self.takeover.unwrap_or(0),
         }
     }
 
@@ -105,7 +122,7 @@ impl Record {
             return Err(reader.damaged("its format is not 1"));
         }
         let flags = reader.u8()?;
-        if flags & !(FLAG_EXPIRY | FLAG_LEASE | FLAG_OVERWRITES) != 0 {
+        if flags & !(FLAG_EXPIRY | FLAG_LEASE | FLAG_OVERWRITES | FLAG_TAKEOVER) != 0 {
             return Err(reader.damaged("it has unknown flags"));
         }
         let create_revision = reader.u64()?;
@@ -120,8 +137,9 @@ impl Record {
         if overwrites == Some(0) {
             return Err(reader.damaged("it stores 0 overwrites"));
         }
+        let takeover = if flags & FLAG_TAKEOVER != 0 { Some(reader.u64()?) } else { None };
         let (overwrites, value) = (overwrites.unwrap_or(0), reader.rest());
-        Ok(Self { create_revision, revision, log_time, expiry, lease, overwrites, value })
+        Ok(Self { create_revision, revision, log_time, expiry, lease, overwrites, takeover, value })
     }
 }
 
@@ -136,17 +154,24 @@ mod tests {
             1..u64::MAX / 2,
             0..u64::MAX / 2,
             any::<u64>(),
-            any::<[Option<u64>; 3]>(),
+            any::<[Option<u64>; 4]>(),
             any::<Vec<u8>>(),
         )
             .prop_map(
-                |(create_revision, more, log_time, [expiry, lease, overwrites], value)| Record {
+                |(
+                    create_revision,
+                    more,
+                    log_time,
+                    [expiry, lease, overwrites, takeover],
+                    value,
+                )| Record {
                     create_revision,
                     revision: create_revision + more,
                     log_time,
                     expiry,
                     lease,
                     overwrites: overwrites.unwrap_or(0),
+                    takeover,
                     value: Bytes::from(value),
                 },
             )
@@ -176,6 +201,7 @@ mod tests {
             expiry: None,
             lease: None,
             overwrites: 0,
+            takeover: None,
             value: Bytes::from_static(b"v"),
         };
         assert_eq!(
@@ -197,7 +223,10 @@ mod tests {
         let overwritten = Record { lease: Some(3), overwrites: 4, ..record.clone() };
         let bytes = hex::encode(overwritten.encode());
         assert_eq!((&bytes[..4], &bytes[52..]), ("0106", "0300000000000000040000000000000076"));
-        for record in [record, with_expiry, overwritten] {
+        let taken_over = Record { takeover: Some(6), ..overwritten.clone() };
+        let bytes = hex::encode(taken_over.encode());
+        assert_eq!((&bytes[..4], &bytes[84..]), ("010e", "060000000000000076"));
+        for record in [record, with_expiry, overwritten, taken_over] {
             assert_eq!(Record::decode(record.encode().into()), Ok(record));
         }
     }
@@ -211,6 +240,7 @@ mod tests {
             expiry: None,
             lease: None,
             overwrites: 0,
+            takeover: None,
             value: Bytes::new(),
         }
         .encode();

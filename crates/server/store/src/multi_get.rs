@@ -552,6 +552,7 @@ fn found(record: Record) -> MultiGetResult {
         expires_at_ms: record.expiry.unwrap_or(0),
         lease_id: record.lease.unwrap_or(0),
         overwrites: record.overwrites,
+        takeover_revision: record.takeover.unwrap_or(0),
         failure: None,
     }
 }

@@ -160,6 +160,7 @@ fn response(token: SessionToken, receipt: Receipt, record: Option<Record>) -> Ge
         expires_at_ms: record.expiry.unwrap_or(0),
         lease_id: record.lease.unwrap_or(0),
         overwrites: record.overwrites,
+        takeover_revision: record.takeover.unwrap_or(0),
         receipt,
         token,
     }

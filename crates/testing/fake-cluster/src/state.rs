@@ -237,6 +237,7 @@ impl State {
                 expires_at_ms: self.store.deadline(key),
                 lease_id: 0,
                 overwrites: 0,
+                takeover_revision: 0,
                 failure,
             },
             _ => MultiGetResult { failure, ..MultiGetResult::default() },

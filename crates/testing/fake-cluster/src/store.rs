@@ -224,6 +224,7 @@ impl Store {
                 expires_at_ms: self.deadline(key),
                 lease_id: 0,
                 overwrites: 0,
+                takeover_revision: 0,
             });
         }
         if scan.reverse {

@@ -5,10 +5,11 @@ use std::cell::Cell;
 use quorate_proto::v1::ListTransactionsRequest;
 
 use super::*;
+use crate::cluster::clocks::write_alone;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 
-/// Starts three nodes that have one unreplicated shard each, so that node 1's clock alone
-/// determines its shard's log time. Returns a key of each node, in key order.
+/// Starts three nodes that have one unreplicated shard each, with a fast clock on node 1.
+/// Returns a key of each node, in key order.
 async fn unreplicated(offset_ms: u64) -> (Cluster, [String; 3]) {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 3, &["--replicas=1", RETAIN]));
     use_seeded(&mut cluster);
@@ -114,8 +115,8 @@ async fn a_barrier_that_was_dropped_gives_no_cut() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn a_cut_does_not_spread_a_wrong_clock() {
-    let (cluster, [wrong, other, _]) = unreplicated(3_600_000).await;
-    let ahead = put(&cluster, &wrong, "ahead").await;
+    let (mut cluster, [wrong, other, _]) = unreplicated(0).await;
+    let ahead = write_alone(&mut cluster, &wrong, 3_600_000).await;
     let refused = cut(&cluster, 2, false).await.unwrap_err();
     assert_eq!(refused.reason(), Reason::TimeAhead);
     assert!(put(&cluster, &other, "on time").await < ahead);

@@ -1,6 +1,7 @@
 //! Queues, observers and fences.
 
 use futures::future::join_all;
+use quorate_client::txn;
 
 use super::*;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
@@ -112,4 +113,29 @@ async fn a_key_that_commits_after_the_revocation_of_its_lease_is_deleted() {
         tokio::join!(client.txn().then(first).then(second).timeout(TIMEOUT), revoke);
     assert!(committed.unwrap().applied);
     wait_deleted(&client, &keys).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_takes_over_a_lock_ends_its_fence() {
+    let ((_cluster, client), name) = (start(1).await, key(2, "lock"));
+    let mut old = client.lock(name.clone(), grant_in(&client, 1, LONG).await).await.unwrap();
+    for (anchor, deletes) in [(2, true), (2, false), (1, true), (1, false)] {
+        let mut takeover = client.txn().then(txn::put(key(anchor, "a"), "1"));
+        let mut lease = old.lease_id();
+        if deletes {
+            takeover = takeover.then(txn::delete(name.clone()));
+        } else {
+            lease = grant_in(&client, 1, LONG).await;
+        }
+        takeover.then(txn::put(name.clone(), "next").lease(lease)).await.unwrap();
+        let new = client.lock(name.clone(), lease).await.unwrap();
+        assert!(new.fence() > old.fence(), "{anchor} {deletes}");
+        for shard in [1, 2] {
+            let put = || client.put(key(shard, "report"), "1");
+            assert_eq!(refusal(put().guarded_by(&old).await), Some(Reason::Fenced));
+            put().guarded_by(&new).await.unwrap();
+        }
+        assert!(!old.release().await.unwrap());
+        old = new;
+    }
 }

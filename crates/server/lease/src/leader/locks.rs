@@ -87,11 +87,11 @@ impl LockCall<'_> {
         let (store, context, route) = self.store();
         let (key, keyspace) = (key.clone(), keyspace.to_owned());
         let get = GetRequest { key, keyspace, route, ..GetRequest::default() };
-        let GetResponse { found, value, revision, create_revision, lease_id, log_time, .. } =
-            store.read(&context, &get).await?;
+        let key = store.read(&context, &get).await?;
+        let fence = key.create_revision.max(key.takeover_revision);
+        let GetResponse { found, value, revision, lease_id, log_time, .. } = key;
         lock.report(revision);
-        let holder =
-            found.then_some(LockHolder { fence: create_revision, lease_id, value, revision });
+        let holder = found.then_some(LockHolder { fence, lease_id, value, revision });
         Ok(AcquireLockResponse { acquired: false, holder, log_time })
     }
 

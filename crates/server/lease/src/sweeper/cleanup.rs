@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
+use quorate_proto::raft::v1::LiveLease;
 use quorate_state_machine::leases;
 use quorate_store::context::RequestContext;
 use tokio::time::Instant;
@@ -16,6 +17,10 @@ use crate::router::Router;
 /// The longest time between two checks of a lease. It bounds the life of a key that a revocation
 /// did not reach.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// The same while a lease shows its whole TTL as remaining, as one with a wrong deadline does until
+/// it ends.
+const UNCERTAIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A local shard, and leases whose checks it has started.
 pub(super) type Checks = (Arc<Tracked>, Vec<u64>);
@@ -28,8 +33,12 @@ pub(super) async fn check(router: Arc<Router>, keyspace: u32, checks: Vec<Checks
     let Ok(alive) = answer else {
         return checks.iter().for_each(|(shard, ids)| finish(shard, ids, |_| Some(Instant::now())));
     };
-    let due = |millis| context.started + CHECK_INTERVAL_MAX.min(Duration::from_millis(millis));
-    let next: BTreeMap<_, _> = alive.iter().map(|it| (it.id, due(it.remaining_ms))).collect();
+    let due = |it: &LiveLease| {
+        let limit =
+            if it.remaining_ms < it.ttl_ms { CHECK_INTERVAL_MAX } else { UNCERTAIN_INTERVAL };
+        context.started + limit.min(Duration::from_millis(it.remaining_ms))
+    };
+    let next: BTreeMap<_, _> = alive.iter().map(|it| (it.id, due(it))).collect();
     let mut work = Vec::new();
     for (shard, ids) in &checks {
         let (alive, ended) = ids.iter().partition(|id| next.contains_key(id));

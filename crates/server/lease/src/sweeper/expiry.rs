@@ -1,6 +1,7 @@
 //! Ends the overdue leases of one shard. Apply checks every deadline again, so nothing here can end
 //! a lease that was renewed meanwhile.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -54,12 +55,35 @@ async fn expire(
     if expire.is_empty() || shard.is_in_grace() {
         return Ok(earliest_ms);
     }
+    let change = LeaseChange { expire, ..LeaseChange::default() };
+    end(shard, metrics, change, led.clocks()?.fire_ms).await?;
+    Ok(earliest_ms)
+}
+
+/// Ends the leases whose timers have run out, given with their deadlines.
+pub(super) async fn end_unrenewed(
+    shard: Arc<Tracked>,
+    metrics: Arc<LeaseMetrics>,
+    due: BTreeMap<u64, u64>,
+) {
+    let change = LeaseChange { unrenewed: due.clone(), ..LeaseChange::default() };
+    if end(&shard, &metrics, change, 0).await.is_ok() {
+        shard.timers.lock().stop(&due);
+    }
+}
+
+async fn end(
+    shard: &Tracked,
+    metrics: &LeaseMetrics,
+    change: LeaseChange,
+    clock_ms: u64,
+) -> Result<(), Failure> {
+    let (led, context) = (&shard.led, &RequestContext::internal());
     // Without a quorum, holders cannot renew, and the entry could commit ahead of their renewals
     // once the outage is over.
     led.confirm(context).await?;
-    let change = LeaseChange { expire, ..LeaseChange::default() };
-    let done = led.change(context, change, led.clocks()?.fire_ms).await?;
+    let done = led.change(context, change, clock_ms).await?;
     metrics.counts.leases_expired.inc_by(done.expired as u64);
     shard.check_soon(done.unfinished);
-    Ok(earliest_ms)
+    Ok(())
 }

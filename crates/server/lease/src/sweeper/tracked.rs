@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::v1::Failure;
+use quorate_proto::version::LEASE_TIMER_LEVEL;
 use quorate_state_machine::leases;
 use quorate_store::context::RequestContext;
 use tokio::time::Instant;
 
 use super::schedule::Schedule;
-use crate::replica::LedShard;
+use super::timers::{Timers, is_overlong};
+use crate::replica::{LedShard, clock_ms};
 
 /// How long a new leader expires no lease, so that holders can renew after an outage. With the
 /// delays of the sweeper, keys are deleted within 3 s.
@@ -27,9 +29,10 @@ pub(super) struct Tracked {
     pub earliest_ms: AtomicU64,
     /// The deadline of the most overdue lease, or [`NEVER`].
     pub overdue_ms: AtomicU64,
-    /// The number of leases at the last count.
+    /// The number of leases at the last survey.
     pub count: AtomicU64,
     pub checks: Mutex<Schedule>,
+    pub timers: Mutex<Timers>,
     grace_until: Mutex<Instant>,
 }
 
@@ -41,6 +44,7 @@ impl Tracked {
             overdue_ms: AtomicU64::new(NEVER),
             count: AtomicU64::new(0),
             checks: Mutex::default(),
+            timers: Mutex::default(),
             grace_until: Mutex::new(Instant::now() + GRACE),
         }
     }
@@ -85,15 +89,27 @@ impl Tracked {
         Ok(())
     }
 
-    /// Updates `count`, unless a read fails.
-    pub async fn count_leases(&self) {
+    /// Updates `count` and `timers`, unless a read fails.
+    pub async fn survey(&self) {
+        let LedShard { node_ctx, shard, .. } = &self.led;
+        // The holders of imported leases cannot renew them here yet.
+        let has_timers = !shard.mode().accepts_imports()
+            && node_ctx.map.get().is_some_and(|map| map.cluster_version() >= LEASE_TIMER_LEVEL);
+        let mut timed = Vec::new();
         let (mut next, mut count) = (self.may_have_leases().then_some(0), 0);
         while let Some(after) = next {
             let read = move |pin: &_, keyspace| leases::list(pin, keyspace, after, PAGE_LEASES);
             let Ok(page) = self.led.read(&RequestContext::internal(), read).await else { return };
             count += page.iter().filter(|lease| lease.is_alive()).count() as u64;
             next = page.last().map(|lease| lease.id);
+            if has_timers {
+                let (now_ms, timers) = (clock_ms(node_ctx), self.timers.lock());
+                timed.extend(
+                    page.into_iter().filter(|it| is_overlong(it, now_ms) || timers.is_running(it)),
+                );
+            }
         }
+        self.timers.lock().update(&timed, Instant::now());
         self.count.store(count, Ordering::Relaxed);
     }
 }

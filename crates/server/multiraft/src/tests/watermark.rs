@@ -75,8 +75,12 @@ fn the_start_of_a_history_and_new_leases_wake_the_sweeper() {
     let node = Node::start();
     let shard = node.lead(GROUP, 1);
     let notifies = |payload| apply(&node, &shard, payload);
-    let settings =
-        Some(HistorySettings { recording: true, map_epoch: 1, backdate: true, etcd: false });
+    let settings = Some(HistorySettings {
+        recording: true,
+        map_epoch: 1,
+        backdate: true,
+        ..Default::default()
+    });
     assert!(notifies(encode(command::tick(Tick { settings, ..Tick::default() }, 0))));
     assert_eq!(shard.watermark().history.compacted.0, 0, "the shard was empty");
     assert_eq!([1, 2].map(|len| notifies(put(GROUP, "key", len))), [true, false]);

@@ -145,6 +145,7 @@ impl Recovery {
                     expiry: None,
                     lease: None,
                     overwrites: 0,
+                    takeover: None,
                     value,
                 };
                 rows.put(&RowKey::new(RowKind::User, 0, AUTH_KEY.as_bytes()), record.encode())?;

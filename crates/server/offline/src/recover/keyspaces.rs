@@ -1,5 +1,7 @@
 //! The parts of a recovery that depend on a shard's keyspace.
 
+use quorate_placement::NodeReports;
+use quorate_placement::keyspaces::retire_revisions;
 use quorate_proto::lane::Lane;
 use quorate_proto::raft::v1::ModeSettings;
 use quorate_proto::v1::{ClusterMap, KeyspaceMode, MapShard, MapShardState, Partitioner};
@@ -7,8 +9,10 @@ use quorate_proto::version::BACKUP_LEVEL;
 
 /// Completes the drops and creations in progress, as the lost nodes may have done.
 pub(super) fn finish_changes(map: &mut ClusterMap) {
-    for dropped in map.keyspaces.extract_if(.., |keyspace| keyspace.is_dropping()) {
-        map.keyspace_shards.retain(|shard| shard.keyspace != dropped.id);
+    while let Some(id) = map.keyspaces.iter().find(|it| it.is_dropping()).map(|it| it.id) {
+        retire_revisions(map, &NodeReports::default(), id);
+        map.keyspaces.retain(|keyspace| keyspace.id != id);
+        map.keyspace_shards.retain(|shard| shard.keyspace != id);
     }
     for shard in map.all_shards_mut().filter(|shard| shard.state() == MapShardState::Creating) {
         shard.set_state(MapShardState::Unspecified);

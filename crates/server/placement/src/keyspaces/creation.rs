@@ -13,7 +13,7 @@ use quorate_proto::v1::{
 };
 
 use super::validate::{self, invalid, require};
-use super::{put, refused, shard_count};
+use super::{floors, put, refused, shard_count};
 use crate::reports::NodeReports;
 use crate::resharding::check_boundary;
 use crate::{check_satisfiable, journals, place_new_shards};
@@ -37,7 +37,8 @@ pub(crate) fn create(
     let ranges = key_ranges(&keyspace, request)?;
     check_available(map, name)?;
     map.next_keyspace_id = id + 1;
-    put(map, keyspace);
+    let min_revision = keyspace.min_revision.max(floors::of(map, &keyspace));
+    put(map, MapKeyspace { min_revision, ..keyspace });
     let per_range = match request.shards {
         0 if partitioner == Partitioner::Hash && !request.etcd => SHARDS_DEFAULT,
         shards => shards.max(1),
@@ -258,7 +259,18 @@ pub fn has_started(
 
 /// Ends the creation of `shards`, which makes them available to requests.
 pub fn activate(map: &mut ClusterMap, shards: &BTreeSet<u64>) {
-    let creating = map.keyspace_shards.iter_mut().filter(|shard| shard.is_creating());
+    // Once a list keyspace serves, new shards backdate their history. The first ones must not, if
+    // earlier times may belong to another keyspace, so they start together.
+    let is_incomplete = |keyspace: &&MapKeyspace| {
+        let all = map.shards_in(keyspace.id);
+        keyspace.partitioner() == Partitioner::List
+            && keyspace.min_revision > 0
+            && all.iter().all(MapShard::is_creating)
+            && !all.iter().all(|shard| shards.contains(&shard.id))
+    };
+    let waiting: Vec<u32> = map.keyspaces.iter().filter(is_incomplete).map(|it| it.id).collect();
+    let all = map.keyspace_shards.iter_mut();
+    let creating = all.filter(|shard| shard.is_creating() && !waiting.contains(&shard.keyspace));
     for shard in creating.filter(|shard| shards.contains(&shard.id)) {
         shard.set_state(MapShardState::Unspecified);
     }

@@ -7,7 +7,7 @@ use quorate_proto::v1::{
     ClusterMap, DropKeyspaceRequest, Failure, MapKeyspace, MapKeyspaceState, MapShard,
 };
 
-use super::{find, put, refused, shard_count};
+use super::{find, put, refused, retire_revisions, shard_count};
 use crate::reports::{NodeReports, group_names};
 use crate::{moves, resharding};
 
@@ -77,7 +77,10 @@ pub(super) fn remove_sealed(map: &mut ClusterMap, reports: &NodeReports) {
             && unsealed(map, reports, keyspace.id).all(|it| keyspace.drop_forced && !can_seal(it))
     };
     let due: Vec<u32> = map.keyspaces.iter().filter(is_due).map(|keyspace| keyspace.id).collect();
-    due.into_iter().for_each(|id| remove(map, id));
+    for id in due {
+        retire_revisions(map, reports, id);
+        remove(map, id);
+    }
 }
 
 /// Removes every trace of a keyspace, which makes the nodes delete its replicas.

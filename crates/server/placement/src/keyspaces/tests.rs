@@ -230,6 +230,25 @@ fn a_drop_waits_for_every_seal_and_leaves_nothing_behind() {
 }
 
 #[test]
+fn a_reused_name_starts_above_the_revisions_of_the_dropped_keyspace() {
+    for (version, is_sealed, floor) in [(5, true, 0), (6, true, 501), (6, false, (1 << 42) + 3)] {
+        let mut map = ClusterMap { cluster_version: version, ..created(Partitioner::Hash, |_| {}) };
+        run(&mut map, &dropping(true)).unwrap();
+        round(&mut map, |_, it| match is_sealed {
+            true => it.sealed_at = it.shard * 100,
+            false => it.damaged = true,
+        });
+        let first_revision = |edit: Edit| {
+            let mut map = map.clone();
+            run(&mut map, &creation(Partitioner::Hash, edit)).unwrap();
+            map.shards_in(2).iter().map(|shard| shard.min_revision).min().unwrap()
+        };
+        assert_eq!(first_revision(|_| {}), floor);
+        assert_eq!(first_revision(|it| it.name = "other".into()), 0);
+    }
+}
+
+#[test]
 fn a_forced_drop_skips_only_the_shards_without_a_majority() {
     let mut map = created(Partitioner::Hash, |it| it.shards = 2);
     let damage = |node, it: &mut HeldReplica| it.damaged = it.shard == 2 && node > 1;

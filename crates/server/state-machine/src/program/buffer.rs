@@ -27,6 +27,8 @@ impl<E> Halt<E> {
 pub(super) struct Change {
     /// `None` if the key was absent before the program.
     pub stored_create_revision: Option<u64>,
+    /// Whether the program has deleted the stored key, and then written it.
+    pub is_recreated: bool,
     /// `None` if the key is deleted.
     pub record: Option<Record>,
 }
@@ -113,7 +115,8 @@ impl<'s, S: RowSource> WriteBuffer<'s, S> {
 
     /// Returns the change of a key for the caller to set, given the key's current create revision.
     pub fn change(&mut self, key: Bytes, create_revision: Option<u64>) -> &mut Change {
-        let first = Change { stored_create_revision: create_revision, record: None };
+        let first =
+            Change { stored_create_revision: create_revision, is_recreated: false, record: None };
         self.changes.entry(key).or_insert(first)
     }
 
@@ -121,8 +124,9 @@ impl<'s, S: RowSource> WriteBuffer<'s, S> {
         let has_effect = |it: &Change| it.stored_create_revision.is_some() || it.record.is_some();
         (self.changes.into_iter())
             .filter(|(_, change)| has_effect(change))
-            .map(|(key, Change { record, .. })| TxnWrite {
+            .map(|(key, Change { record, is_recreated, .. })| TxnWrite {
                 key,
+                recreates: is_recreated && record.is_some(),
                 expires_at_ms: record.as_ref().and_then(|record| record.expiry).unwrap_or(0),
                 lease_id: record.as_ref().and_then(|record| record.lease).unwrap_or(0),
                 value: record.map(|record| record.value),

@@ -24,7 +24,7 @@ impl Guards {
         rows: &mut WriteBuffer<'_, S>,
     ) -> Result<(), Halt<S::Error>> {
         let Some(Fence { lock, fence }) = &self.fence else { return Ok(()) };
-        if rows.get(lock)?.is_some_and(|holder| holder.create_revision == *fence) {
+        if rows.get(lock)?.is_some_and(|holder| holder.fence() == *fence) {
             return Ok(());
         }
         let key = lock.clone();

@@ -64,8 +64,21 @@ fn read<S: RowSource>(
 pub fn collect_rows(rows: impl IntoIterator<Item = ScanRow>) -> BTreeMap<Bytes, Record> {
     let entry = |row: ScanRow| {
         let Lifetime { expiry, lease } = Lifetime::new(row.expires_at_ms, row.lease_id);
+        let takeover = Some(row.takeover_revision).filter(|it| *it != 0);
         let ScanRow { key, value, revision, create_revision, log_time, .. } = row;
-        (key, Record { create_revision, revision, log_time, expiry, lease, overwrites: 0, value })
+        (
+            key,
+            Record {
+                create_revision,
+                revision,
+                log_time,
+                expiry,
+                lease,
+                overwrites: 0,
+                takeover,
+                value,
+            },
+        )
     };
     rows.into_iter().map(entry).collect()
 }

@@ -17,7 +17,7 @@ use super::*;
 
 type Rows = BTreeMap<Bytes, Record>;
 
-const STAMP: CommitStamp = CommitStamp { revision: 9, log_time: 90, clock_ms: 5_000 };
+const STAMP: CommitStamp = CommitStamp { revision: 9, log_time: 90, clock_ms: 5_000, level: 5 };
 
 fn record(value: impl Into<Bytes>) -> Record {
     Record {
@@ -27,6 +27,7 @@ fn record(value: impl Into<Bytes>) -> Record {
         expiry: Some(4),
         lease: None,
         overwrites: 0,
+        takeover: None,
         value: value.into(),
     }
 }
@@ -70,7 +71,7 @@ fn run(program: &Program, mut rows: Rows) -> Evaluation {
 }
 
 fn write(key: &'static str, value: Option<&'static str>, expires_at_ms: u64) -> TxnWrite {
-    TxnWrite { key: key.into(), value: value.map(Bytes::from), expires_at_ms, lease_id: 0 }
+    TxnWrite { key: key.into(), value: value.map(Bytes::from), expires_at_ms, ..Default::default() }
 }
 
 #[test]

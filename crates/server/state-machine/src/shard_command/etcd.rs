@@ -10,7 +10,7 @@ use quorate_proto::v1::ChangeCause;
 use quorate_storage::{RowKey, RowKind};
 
 use super::{CommandResult, ShardCommand};
-use crate::change::{Change, change};
+use crate::change::{Change, Succession, change_with};
 use crate::etcd::{EtcdFailure, EtcdRows, Evaluator, Mutation, Position};
 use crate::response::{CommandResponse, EtcdResponse, Rejection};
 use crate::rows::{RowTransaction, TransactionView};
@@ -57,6 +57,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     ) -> Result<TxnResponse, EtcdFailure> {
         txn.check()?;
         let (at, entry) = (self.etcd_position(command), self.position);
+        let succession = Succession::at(self.level);
         let (rows, derived) = (RefCell::new(&mut *self.rows), &mut self.state.derived);
         let mut apply = |Mutation { key, current, value, lifetime, position }: Mutation<'_>| {
             let written = Change {
@@ -69,7 +70,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                 cause: ChangeCause::Write,
                 position,
             };
-            change(written, &mut **rows.borrow_mut(), derived).map(drop)
+            let adjust = |record| succession.adjust(current, record);
+            change_with(adjust, written, &mut **rows.borrow_mut(), derived).map(drop)
         };
         Evaluator::write(
             EtcdRows::new(TransactionView(&rows), at),

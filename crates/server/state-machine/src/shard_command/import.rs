@@ -8,7 +8,7 @@ use quorate_proto::v1::{ChangeCause, CrdtType, ImportRow, KeyspaceMode, LeaseRow
 use quorate_storage::{RowKey, RowKind};
 
 use super::{CommandResult, ShardCommand, validate};
-use crate::change::{Change, Lifetime, change_with};
+use crate::change::{Change, Lifetime, Succession, change_with};
 use crate::codec::split_number;
 use crate::command::import_locks;
 use crate::error::ApplyError;
@@ -97,9 +97,10 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             };
             let is_etcd = self.state.derived.history.revisions.is_some();
             let adjust = |record: Record| match row.create_revision {
-                0 => record,
+                0 => Succession::ByLease.adjust(current.as_ref(), record),
                 created => Record {
                     create_revision: created.min(record.revision),
+                    takeover: Some(row.takeover_revision.min(record.revision)).filter(|it| *it > 0),
                     overwrites: if is_etcd { row.overwrites } else { 0 },
                     ..record
                 },

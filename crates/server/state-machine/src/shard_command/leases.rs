@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_proto::limits::TXN_VISITED_BYTES_MAX;
 use quorate_proto::raft::v1::{LeaseChange, LeaseClaim, LeaseGrant};
 use quorate_proto::v1::ChangeCause;
+use quorate_proto::version::LEASE_TIMER_LEVEL;
 use quorate_storage::RowKind;
 
 use super::{CommandResult, ShardCommand, validate};
@@ -28,7 +29,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let clock_ms = self.position.clock_ms;
         validate::lease(change, clock_ms)?;
         self.check_epoch()?;
-        let LeaseChange { grant, renew, revoke, expire, detach } = change;
+        let LeaseChange { grant, renew, revoke, expire, detach, unrenewed } = change;
+        let expire: &Vec<u64> = &expire.iter().chain(unrenewed.keys()).copied().collect();
         let claimed = renew.iter().chain(revoke).map(|claim| &claim.id);
         let mut ids = grant.iter().map(|grant| &grant.id).chain(claimed).chain(expire);
         if let Some(id) = ids.find(|id| !self.is_home_of(**id)) {
@@ -43,9 +45,13 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         for grant in grant {
             response.granted.push(self.grant(grant)?);
         }
+        // An unchanged deadline proves that there was no renewal.
+        let step = u64::from(self.level >= LEASE_TIMER_LEVEL);
         for claim in renew {
             // A leader with a slower clock must not take back what its predecessor promised.
-            let deadline = |it: &Lease| it.deadline_ms.max(clock_ms.saturating_add(it.ttl_ms));
+            let deadline = |it: &Lease| {
+                it.deadline_ms.saturating_add(step).max(clock_ms.saturating_add(it.ttl_ms))
+            };
             response.renewed.push(self.claim(claim, deadline)?);
         }
         for claim in revoke {
@@ -53,7 +59,10 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         }
         for &id in expire {
             // It may have been renewed since the expiry was proposed.
-            if let Some(due) = self.live_lease(id)?.filter(|it| it.deadline_ms <= clock_ms) {
+            let is_due = |it: &Lease| {
+                it.deadline_ms <= clock_ms || unrenewed.get(&id) == Some(&it.deadline_ms)
+            };
+            if let Some(due) = self.live_lease(id)?.filter(is_due) {
                 self.set_deadline(due, ENDING)?;
                 response.expired += 1;
             }

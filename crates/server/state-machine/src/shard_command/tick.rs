@@ -39,7 +39,9 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let (history, now) = (&mut self.state.derived.history, self.position.log_time);
         let keyspace = self.ownership.span.keyspace();
         if let Some(settings) = &tick.settings {
-            let mut has_no_past = (settings.backdate || settings.etcd) && history.map_epoch == 0;
+            let mut has_no_past = (settings.backdate || settings.etcd)
+                && !settings.has_predecessor
+                && history.map_epoch == 0;
             if has_no_past {
                 self.rows.scan(RowKind::User, keyspace, b"", b"", false, &mut |_, _| {
                     has_no_past = false;

@@ -17,7 +17,7 @@ use quorate_storage::{RowKey, RowKind};
 
 use super::{CommandResult, ShardCommand, validate};
 use crate::cached_response::CachedOutcome;
-use crate::change::{Change, Lifetime, change};
+use crate::change::{Change, Lifetime, Succession, change_with};
 use crate::command::fits_in;
 use crate::conflict;
 use crate::decisions::{DECISIONS_BYTES_MAX, Decision};
@@ -45,7 +45,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         self.run_once(session.as_ref(), owned, Bug::AppliesRetryAgain, |this| {
             this.check_mode(|| has_exclusive(&locks))?;
             this.check_unlocked(&locks, &[])?;
-            let stamp = CommitStamp { revision: index, log_time: log_time.0, clock_ms };
+            let stamp =
+                CommitStamp { revision: index, log_time: log_time.0, clock_ms, level: this.level };
             let mut ended_leases = this.ended_here(program.lease_ids())?;
             ended_leases.extend(&txn.ended_leases);
             let guards = Guards { fence: txn.fence.clone(), ended_leases };
@@ -239,7 +240,10 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             cause: ChangeCause::Write,
             position: 0,
         };
-        change(written, self.rows, &mut self.state.derived)?;
+        let succession =
+            if write.recreates { Succession::Recreated } else { Succession::at(self.level) };
+        let adjust = |record| succession.adjust(current.as_ref(), record);
+        change_with(adjust, written, self.rows, &mut self.state.derived)?;
         Ok(())
     }
 

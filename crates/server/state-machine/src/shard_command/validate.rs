@@ -97,9 +97,9 @@ pub(super) fn import(batch: &ImportBatch, has_cells: bool) -> Result<(), Rejecti
 }
 
 pub(super) fn lease(change: &LeaseChange, clock_ms: u64) -> Result<(), Rejection> {
-    let LeaseChange { grant, renew, revoke, expire, detach } = change;
+    let LeaseChange { grant, renew, revoke, expire, detach, unrenewed } = change;
     let count = grant.len() + renew.len() + revoke.len() + expire.len() + detach.len();
-    at_most(count, LEASES_PER_ENTRY_MAX, "leases")?;
+    at_most(count + unrenewed.len(), LEASES_PER_ENTRY_MAX, "leases")?;
     require(clock_ms != 0 || grant.is_empty() && renew.is_empty(), "it has a TTL but no clock")?;
     grant.iter().try_for_each(|it| {
         require(it.id != 0 && it.ttl_ms != 0, "it grants a lease without an id or a TTL")?;

@@ -21,7 +21,8 @@ pub const HIGH: u64 = (b'x' as u64) << 56;
 pub const TTL_MS: u64 = 1_000;
 
 pub fn record(recording: bool, map_epoch: u64) -> Command {
-    let settings = Some(HistorySettings { recording, map_epoch, backdate: false, etcd: false });
+    let settings =
+        Some(HistorySettings { recording, map_epoch, backdate: false, ..Default::default() });
     command::tick(Tick { settings, ..Tick::default() }, 0)
 }
 

@@ -104,7 +104,7 @@ pub fn prepare(number: u64, steps: impl IntoIterator<Item = Kind>) -> Command {
 
 /// The Decide of a coordinator that found all keys absent.
 pub fn decision(number: u64, program: &Program) -> Decide {
-    let stamp = CommitStamp { revision: 0, log_time: PENDING_TIME, clock_ms: START_MS };
+    let stamp = CommitStamp { revision: 0, log_time: PENDING_TIME, clock_ms: START_MS, level: 5 };
     let Ok(Evaluation { outcome, writes }) = evaluate(program, &mut BTreeMap::new(), stamp);
     Decide {
         attempt: Some(attempt(number)),

@@ -207,8 +207,12 @@ fn outdated_and_repeated_settings_keep_the_history() {
     shard.accepts(record(false, 4));
     assert!(matches!(read(&shard.rows, "k", shard.now()), Err(HistoryError::NotRecording)));
 
-    let settings =
-        Some(HistorySettings { recording: true, map_epoch: 5, backdate: true, etcd: false });
+    let settings = Some(HistorySettings {
+        recording: true,
+        map_epoch: 5,
+        backdate: true,
+        ..Default::default()
+    });
     shard.accepts(command::tick(Tick { settings, ..Tick::default() }, 0));
     assert!(is_compacted(&read(&shard.rows, "k", start), shard.now()), "the shard is not new");
 }
@@ -220,8 +224,12 @@ fn only_an_empty_shard_is_backdated_whatever_its_index() {
         for _ in 0..3 {
             set(&mut shard, "k", value);
         }
-        let settings =
-            Some(HistorySettings { recording: true, map_epoch: 1, backdate: true, etcd: false });
+        let settings = Some(HistorySettings {
+            recording: true,
+            map_epoch: 1,
+            backdate: true,
+            ..Default::default()
+        });
         shard.accepts(command::tick(Tick { settings, ..Tick::default() }, 0));
         assert_eq!(read(&shard.rows, "k", LogTime(1)).is_ok(), value.is_none());
     }

@@ -325,6 +325,15 @@ fn a_read_replica_never_votes_and_leaves_by_a_move() {
 }
 
 #[test]
+fn revision_floors_need_level_6() {
+    let retire: Edit = |map| map.policy.get_or_insert_default().revision_floors = [(1, 9)].into();
+    let mut meta = Meta::at_version(6);
+    assert_eq!(meta.command(retire).feature_level, 6);
+    meta.accepts(retire);
+    Meta::at_version(5).rejects("has no revision floors", retire);
+}
+
+#[test]
 fn an_accepted_time_needs_the_level_of_transactions() {
     let accept: Edit = |map| map.policy.get_or_insert_default().accepted_time_ms = 1;
     let mut meta = Meta::at_version(TXN_LEVEL);

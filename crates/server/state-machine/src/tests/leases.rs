@@ -1,6 +1,6 @@
 //! Leases and fences.
 
-use quorate_proto::raft::v1::{Command, Fence, RefusalCause, Resolution, Resolve};
+use quorate_proto::raft::v1::{Command, Fence, LeaseChange, RefusalCause, Resolution, Resolve};
 use quorate_proto::v1::compare::{Subject, Target};
 use quorate_proto::v1::{Compare, Program, Reason};
 use quorate_storage::RowKind;
@@ -10,7 +10,7 @@ use super::build_history::{
     HIGH, LOW, TTL_MS, attach, detach, expire_lease, grant, leased, renew, revoke,
 };
 use super::build_txn::{
-    abort, bytes, id, increments, prepare, program, reads, sets, span, txn, with_ttl,
+    abort, bytes, clears, id, increments, prepare, program, reads, sets, span, txn, with_ttl,
 };
 use crate::leases::{self, LeaseHints, LeaseResult};
 use crate::program::{CommitStamp, Guards, collect_rows, evaluate, read_locked};
@@ -165,6 +165,66 @@ fn a_fence_needs_its_lock_in_the_shard_and_without_an_exclusive_intent() {
     shard.accepts(prepare(1, [sets("lock", "v")]));
     let conflict = shard.watermark().command_conflict(&fenced("lock", 2, 1)).unwrap();
     assert_eq!(shard.rejects(fenced("lock", 2, 1)), Rejection::KeyLocked(conflict));
+}
+
+fn at_version(version: u32, mut command: Command) -> Command {
+    command::upgrade_to(&mut command, version);
+    command
+}
+
+#[test]
+fn from_level_6_every_new_holder_has_a_new_fence() {
+    let (delete, put) = (|| clears("lock", "locl"), |lease| leased(sets("lock", "1"), lease));
+    for (steps, is_new_holder, is_new_key) in [
+        (vec![delete(), put(HIGH)], true, true),
+        (vec![delete(), put(LOW), put(LOW)], true, true),
+        (vec![delete(), increments("lock", None)], true, true),
+        (vec![put(HIGH)], true, false),
+        (vec![put(0), leased(increments("lock", None), HIGH)], true, false),
+        (vec![put(LOW)], false, false),
+        (vec![put(0)], false, false),
+    ] {
+        for (level, is_across_shards) in [(5, false), (5, true), (6, false), (6, true)] {
+            let (mut shard, program) = (home(), program(steps.clone()));
+            let locked = |shard: &Shard| {
+                let Ok(rows) = read_locked(&program.lock_set(), &mut shard.records());
+                collect_rows(rows.unwrap())
+            };
+            let mut command = txn(&program);
+            if is_across_shards {
+                shard.accepts(prepare(1, steps.clone()));
+                let stamp = CommitStamp { level, ..CommitStamp::default() };
+                let Ok(done) = evaluate(&program, &mut locked(&shard), stamp);
+                let (commit_time, writes) = (shard.now().next().0, done.writes);
+                let resolutions = vec![Resolution { id: id(1), commit_time, writes }];
+                command = command::resolve(Resolve { resolutions });
+            }
+            shard.accepts(at_version(level, command));
+            let expected = [is_new_holder, is_new_key]
+                .map(|is_new| if is_new && level == 6 { shard.index } else { 2 });
+            shard.accepts(write(vec![add("lock", 1)]));
+            let lock = &locked(&shard)[&bytes("lock")];
+            assert_eq!([lock.fence(), lock.create_revision], expected, "{level}: {steps:?}");
+            assert_eq!(shard.answers(fenced("lock", 2, 1)).outcome.applied, expected[0] == 2);
+            assert!(shard.answers(fenced("lock", expected[0], 2)).outcome.applied);
+        }
+    }
+}
+
+#[test]
+fn a_lease_ends_before_its_deadline_only_if_it_was_not_renewed() {
+    let mut shard = home();
+    let unrenewed = |deadline_ms| {
+        let change = LeaseChange { unrenewed: [(LOW, deadline_ms)].into(), ..Default::default() };
+        at_version(6, command::lease(change, 0))
+    };
+    // A fast clock sets the deadline, and a correct one renews it at each level.
+    for (version, clock_ms) in [(6, 3_600_000), (5, 10), (6, 10)] {
+        shard.accepts(at_version(version, renew(LOW, "", clock_ms)));
+    }
+    assert_eq!(shard.leases(unrenewed(3_601_000)), Default::default());
+    let ended = shard.leases(unrenewed(3_601_001));
+    assert_eq!((ended.expired, ended.deleted_keys, shard.rows.all().count()), (1, 1, 0));
 }
 
 #[test]

@@ -78,6 +78,7 @@ impl Model {
             expiry,
             lease: None,
             overwrites: 0,
+            takeover: None,
             value: value.into(),
         };
         self.cells.iter().map(|(key, cell)| (key.clone().into(), record(cell.clone()))).collect()

@@ -87,6 +87,6 @@ fn run(
     if watermark.lock_conflict(locks, b"").is_some() {
         return Ok(None);
     }
-    let stamp = CommitStamp { revision: 0, log_time: state.log_time, clock_ms: 0 };
+    let stamp = CommitStamp { log_time: state.log_time, ..CommitStamp::default() };
     Ok(Some((state, evaluate(program, &mut rows, stamp)?.outcome)))
 }

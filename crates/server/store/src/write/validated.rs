@@ -257,6 +257,7 @@ impl ValidatedWrite {
     /// a cluster of this version can apply.
     pub fn encode(&mut self, shard: u64, shard_epoch: u64, cluster_version: u32) -> Bytes {
         command::downgrade_to(&mut self.command, cluster_version);
+        command::upgrade_to(&mut self.command, cluster_version);
         command::encode(&mut self.command, shard, shard_epoch)
     }
 }

@@ -139,7 +139,8 @@ impl<'a> Attempt<'a> {
     fn evaluate(&mut self) -> Result<Evaluation, Failure> {
         let Transaction { program, guards, .. } = &self.request.txn;
         let clock_ms = if program.has_ttl() { self.replica.deadline_clock_ms()? } else { 0 };
-        let stamp = CommitStamp { revision: 0, log_time: PENDING_TIME, clock_ms };
+        let level = self.node.env.map().cluster_version();
+        let stamp = CommitStamp { revision: 0, log_time: PENDING_TIME, clock_ms, level };
         let mut rows = collect_rows(take(&mut self.prepares.rows));
         let Ok(evaluation) = evaluate_guarded(program, guards, &mut rows, stamp);
         if evaluation.writes.len() > CROSS_SHARD_WRITES_MAX {

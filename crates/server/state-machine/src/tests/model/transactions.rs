@@ -104,7 +104,12 @@ impl Model {
     fn txn(&mut self, program: &Program) -> Result<CommandResponse, Rejection> {
         self.check_free(&Access::of_locks(&program.lock_set()), &[])?;
         let (index, log_time) = (self.index, self.now());
-        let stamp = CommitStamp { revision: index, log_time: log_time.0, clock_ms: self.clock_ms };
+        let stamp = CommitStamp {
+            revision: index,
+            log_time: log_time.0,
+            clock_ms: self.clock_ms,
+            level: 5,
+        };
         let Ok(done) = evaluate(program, &mut self.records(), stamp);
         done.writes.iter().for_each(|write| self.store(write, log_time));
         let (outcome, prepared) = (done.outcome, Vec::new());
