@@ -13,9 +13,10 @@ use quorate_proto::etcdserverpb::{
 };
 use quorate_proto::v1::{AuthMode, Failure, MapKeyspace, MapNode, Reason};
 use quorate_raft::NodeId;
+use quorate_store::context::read_timeout;
 use quorate_store::keyspace::over_quota;
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::keyspace::Call;
 use crate::shards::EtcdShards;
@@ -39,14 +40,18 @@ impl Members {
         let header = call.header(&call.state(!request.linearizable).await?);
         let map = call.node_ctx.map()?;
         let nodes: Vec<&MapNode> = map.proto().nodes.iter().filter(|it| !it.is_gone()).collect();
-        let (asked, urls) = &mut *self.0.lock().await;
+        let deadline = call.context.deadline;
+        let late = |_| read_timeout("the other members");
+        let (asked, urls) = &mut *timeout_at(deadline, self.0.lock()).await.map_err(late)?;
         if asked.is_none_or(|at| at.elapsed() >= MEMBERS_TTL) {
             let ask = |node: &&MapNode| {
-                EtcdShards::urls(&call.node_ctx, NodeId(node.id), &call.keyspace.name)
+                let urls = EtcdShards::urls(&call.node_ctx, NodeId(node.id), &call.keyspace.name);
+                timeout_at(deadline, urls)
             };
             let answers = nodes.iter().zip(join_all(nodes.iter().map(ask)).await);
-            urls.extend(answers.filter_map(|(node, answer)| Some((node.id, answer?))));
-            *asked = Some(Instant::now());
+            urls.extend(answers.filter_map(|(node, answer)| Some((node.id, answer.ok()??))));
+            // A short deadline must not hide members from the next caller.
+            *asked = Some(Instant::now()).filter(|now| *now < deadline);
         }
         let scheme = if call.node_ctx.config.peer_ca.is_some() { "https" } else { "http" };
         let member = |node: &MapNode| {

@@ -13,12 +13,14 @@ use quorate_proto::raft::v1::call_shard_request::Call;
 use quorate_proto::raft::v1::{CallShardResponse, LiveLease, ProgramRefusal, RefusalCause};
 use quorate_proto::v1::{
     ExportLeasesRequest, ExportLeasesResponse, Failure, GetLeaseRequest, GetLeaseResponse,
-    GrantLeaseRequest, GrantLeaseResponse, KeepAliveRequest, KeepAliveResponse, LeaseRow,
-    LeaseStatus, ListLeasesRequest, ListLeasesResponse, Reason, RevokeLeaseRequest,
+    GrantLeaseRequest, GrantLeaseResponse, KeepAliveRequest, KeepAliveResponse, KeyspaceMode,
+    LeaseRow, LeaseStatus, ListLeasesRequest, ListLeasesResponse, Reason, RevokeLeaseRequest,
     RevokeLeaseResponse,
 };
 use quorate_state_machine::leases::home_key;
+use quorate_state_machine::wrong_mode;
 use quorate_store::context::RequestContext;
+use quorate_store::keyspace;
 use quorate_store::node_context::duration;
 use quorate_store::validate::{invalid, over_limit};
 use tokio::time::{Instant, timeout_at};
@@ -128,6 +130,7 @@ pub(crate) async fn get(
 ) -> Result<GetLeaseResponse, Failure> {
     let id = check_id("id", request.id)?;
     let calls = router.for_client(context, &request.keyspace).await?;
+    check_readable(router, context, &request.keyspace).await?;
     let lease = Some(status(&find_usable(&calls, id).await?));
     let (mut keys, mut more) = (Vec::new(), false);
     if request.keys {
@@ -148,6 +151,7 @@ pub(crate) async fn list(
     request: ListLeasesRequest,
 ) -> Result<ListLeasesResponse, Failure> {
     let calls = router.for_client(context, &request.keyspace).await?;
+    check_readable(router, context, &request.keyspace).await?;
     let (leases, more) = page_after(&calls, request.after_id).await?;
     Ok(ListLeasesResponse { leases: leases.iter().map(status).collect(), more })
 }
@@ -159,6 +163,7 @@ pub(crate) async fn export(
 ) -> Result<ExportLeasesResponse, Failure> {
     let keyspace =
         quorate_store::leases::resolve(&router.node_ctx, context, &request.keyspace).await?;
+    check_readable(router, context, &request.keyspace).await?;
     let (leases, more) = page_after(&router.calls(context, keyspace), request.after_id).await?;
     let row = |LiveLease { id, ttl_ms, remaining_ms, principal: owner_tag }| LeaseRow {
         id,
@@ -168,6 +173,19 @@ pub(crate) async fn export(
         owner: String::new(),
     };
     Ok(ExportLeasesResponse { leases: leases.into_iter().map(row).collect(), more })
+}
+
+/// Fails with WRONG_MODE during a restore. The shards do not, because sweepers read leases too.
+async fn check_readable(
+    router: &Router,
+    context: &RequestContext,
+    name: &str,
+) -> Result<(), Failure> {
+    keyspace::query(&router.node_ctx, context, name, |_, keyspace| match keyspace.mode() {
+        mode @ KeyspaceMode::Restoring => Err(wrong_mode(mode)),
+        _ => Ok(()),
+    })
+    .await
 }
 
 /// Returns the next leases of all shards, and whether more follow.

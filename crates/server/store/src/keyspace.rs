@@ -8,11 +8,13 @@
 
 use std::sync::Arc;
 
+use quorate_multiraft::Shard;
 use quorate_proto::grant::ShownKey;
 use quorate_proto::keyspace::{DEFAULT_KEYSPACE_ID, is_default, is_valid_name};
 use quorate_proto::limits::KEYSPACE_NAME_BYTES_MAX;
 use quorate_proto::v1::{
-    ClusterMap, Failure, MapKeyspace, MapShard, MapShardState, Partitioner, Reason, RouteHint,
+    ClusterMap, Failure, KeyspaceMode, MapKeyspace, MapShard, MapShardState, Partitioner, Reason,
+    RouteHint,
 };
 use quorate_proto::version::KEYSPACE_LEVEL;
 use quorate_state_machine::Map;
@@ -21,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
-use crate::routing::{LEADER_TIMEOUT, RETRY_DELAY};
+use crate::routing::{LEADER_TIMEOUT, RETRY_DELAY, no_leader};
 use crate::validate::invalid;
 
 /// Returns the id of the keyspace that a request names.
@@ -221,6 +223,16 @@ pub fn check_created(shard: &MapShard) -> Result<(), Failure> {
     }
     let message = format!("shard {} is still being created; retry later", shard.id);
     Err(retry_after(Failure { shard: shard.id, ..Failure::of(Reason::NoLeader, message) }, 100))
+}
+
+/// Fails with NO_LEADER until a shard enforces the mode of an inactive keyspace. A shard that a
+/// recovery has created starts without one.
+pub fn check_mode_applied(keyspace: &MapKeyspace, shard: &Shard) -> Result<(), Failure> {
+    if keyspace.mode() != KeyspaceMode::Active && shard.watermark().mode.epoch < keyspace.mode_epoch
+    {
+        return Err(no_leader(shard, "it is changing its mode"));
+    }
+    Ok(())
 }
 
 /// The failure of a write that would add to a keyspace over its quota.

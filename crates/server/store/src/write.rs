@@ -21,9 +21,7 @@ use std::sync::Arc;
 
 use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
-use quorate_proto::v1::{
-    ClusterMap, Failure, KeyspaceMode, MapKeyspace, MapShard, Reason, Receipt,
-};
+use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, MapShard, Reason, Receipt};
 use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, Rejection};
 use quorate_storage::{RowKey, RowKind};
@@ -174,12 +172,7 @@ async fn write_to(
         let location = routing::leader_of(shard, now);
         let cause = match location {
             LeaderLocation::Local => {
-                // A shard that a recovery has created starts without a mode.
-                if keyspace.mode() != KeyspaceMode::Active
-                    && shard.watermark().mode.epoch < keyspace.mode_epoch
-                {
-                    return Err(no_leader(shard, "it is changing its mode"));
-                }
+                crate::keyspace::check_mode_applied(keyspace, shard)?;
                 if keyspace.over_quota {
                     Box::pin(quota::check_exempt(node_ctx, context, keyspace, shard, command))
                         .await?;

@@ -5,10 +5,10 @@ use quorate_multiraft::Shard;
 use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
 use quorate_proto::raft::v1::EtcdCommand;
 use quorate_proto::raft::v1::etcd_command::Action;
-use quorate_proto::v1::{Failure, KeyspaceMode, MapKeyspace, MapShard};
+use quorate_proto::v1::{Failure, MapKeyspace, MapShard};
 use quorate_state_machine::{CommandResponse, EtcdResponse, Watermark, command};
 use quorate_store::context::RequestContext;
-use quorate_store::keyspace::over_quota;
+use quorate_store::keyspace::{check_mode_applied, over_quota};
 use quorate_store::node_context::NodeContext;
 use quorate_store::routing::no_leader;
 use quorate_store::write::{LocalProposal, propose_local, rejected};
@@ -53,12 +53,7 @@ impl Leader<'_> {
         if stores && keyspace.over_quota {
             return Err(over_quota(keyspace));
         }
-        // A shard that a recovery has created starts without a mode.
-        if keyspace.mode() != KeyspaceMode::Active
-            && shard.watermark().mode.epoch < keyspace.mode_epoch
-        {
-            return Err(no_leader(shard, "it is changing its mode"));
-        }
+        check_mode_applied(keyspace, shard)?;
         node_ctx.check_quorum(owner)?;
         node_ctx.check_capacity(!stores, command.encoded_len() as u64)
     }

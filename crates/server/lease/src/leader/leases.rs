@@ -8,7 +8,7 @@ use quorate_proto::v1::{Failure, MapKeyspace, Reason};
 use quorate_state_machine::leases::{self, Lease, LeaseResult, home_key};
 use quorate_state_machine::{Watermark, wrong_mode};
 use quorate_store::context::RequestContext;
-use quorate_store::keyspace::over_quota;
+use quorate_store::keyspace::{check_mode_applied, over_quota};
 use quorate_store::leases::foreign_lease;
 use tokio::time::timeout;
 
@@ -34,6 +34,7 @@ pub(super) struct LeaseCall<'a> {
 impl LeaseCall<'_> {
     pub async fn grant(&self, lease: LiveLease) -> Result<Vec<LiveLease>, Failure> {
         let Self { context, led, .. } = *self;
+        self.check_mode_applied()?;
         let map = led.node_ctx.map()?;
         if let Some(keyspace) = map.proto().keyspace(led.keyspace()) {
             self.check_quota(keyspace)?;
@@ -46,6 +47,12 @@ impl LeaseCall<'_> {
             done(&[id], &led.change(context, change, led.clocks()?.set_ms).await?.granted);
         self.counts.leases_granted.inc_by(granted.len() as u64);
         Ok(granted)
+    }
+
+    fn check_mode_applied(&self) -> Result<(), Failure> {
+        let map = self.led.node_ctx.map()?;
+        let keyspace = map.proto().keyspace(self.led.keyspace());
+        keyspace.map_or(Ok(()), |keyspace| check_mode_applied(keyspace, &self.led.shard))
     }
 
     /// A keyspace's usage omits leases, so each shard limits them to the quota separately.
@@ -80,6 +87,7 @@ impl LeaseCall<'_> {
     }
 
     pub async fn revoke(&self, id: u64) -> Result<Vec<LiveLease>, Failure> {
+        self.check_mode_applied()?;
         let change = LeaseChange { revoke: vec![self.claim(id)], ..LeaseChange::default() };
         let results = self.led.change(self.context, change, 0).await?.revoked;
         if matches!(results[..], [LeaseResult::Denied]) {
