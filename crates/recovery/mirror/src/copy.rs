@@ -23,7 +23,13 @@ fn to_import(row: ScanRow, with_attributes: bool) -> ImportRow {
     let ScanRow { key, value, expires_at_ms, lease_id, create_revision, overwrites, .. } = row;
     let plain = ImportRow { key, value, expires_at_ms, ..ImportRow::default() };
     match lease_id {
-        _ if with_attributes => ImportRow { lease_id, create_revision, overwrites, ..plain },
+        _ if with_attributes => ImportRow {
+            lease_id,
+            create_revision,
+            overwrites,
+            takeover_revision: row.takeover_revision,
+            ..plain
+        },
         0 => plain,
         _ => ImportRow { key: plain.key, deleted: true, ..ImportRow::default() },
     }

@@ -55,6 +55,7 @@ async fn read_checkpoint(site: &Site, target: &Target) -> Result<Writes> {
                         lease_id: state.lease_id,
                         create_revision: state.create_revision,
                         overwrites: state.overwrites,
+                        takeover_revision: state.takeover_revision,
                         ..ScanRow::default()
                     },
                     site.imports_attributes,

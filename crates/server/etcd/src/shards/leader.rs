@@ -34,7 +34,9 @@ impl Leader<'_> {
             let _ = timeout(context.remaining() / 2, watermark.wait_for(is_free)).await;
         }
         let command = EtcdCommand { min_revision: keyspace.min_revision, ..command };
-        let payload = command::encode(&mut command::etcd(command), shard.group.0, shard.epoch);
+        let mut command = command::etcd(command);
+        command::upgrade_to(&mut command, node_ctx.map()?.cluster_version());
+        let payload = command::encode(&mut command, shard.group.0, shard.epoch);
         match propose_local(node_ctx, context, shard, LocalProposal::new(payload)).await? {
             Some((receipt, CommandResponse::Etcd(EtcdResponse(result)))) => {
                 let (revision, raft_term) = (receipt.index.cast_signed(), receipt.term);
