@@ -5,6 +5,7 @@ mod bad_input;
 mod cuts;
 mod login;
 mod long_lived;
+mod reported;
 mod watch_faults;
 mod watcher;
 mod watches;

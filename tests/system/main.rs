@@ -9,6 +9,7 @@ mod crdt;
 mod disaster;
 mod durability;
 mod etcd;
+mod guards;
 mod history;
 mod keyspaces;
 mod leases;

@@ -8,11 +8,13 @@ use quorate_proto::etcdserverpb::auth_client::AuthClient;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::request_op::Request;
+use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{
     AuthenticateRequest, CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };
 use quorate_proto::method::Method;
+use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::history_client::HistoryClient;
 use quorate_proto::v1::{Grant, Right, WatchRequest};
 use quorate_tests::cluster::TIMEOUT;
@@ -108,6 +110,11 @@ async fn users_are_checked_limited_and_audited() {
     assert!(lines.contains(&json!(["ada", "EtcdPut", ["a/1"], "OK"])), "{text}");
     assert!(lines.contains(&json!(["ada", "EtcdPut", ["b/1"], "PERMISSION_DENIED"])), "{text}");
     assert!(!text.contains("hunter2") && !text.contains("horse"));
+
+    // The stream has no watcher left whose check would end it.
+    cluster.change_auth(Change::RemoveUser("ada".into())).await;
+    watch.send(RequestUnion::ProgressRequest(Default::default()));
+    assert_fails(watch.try_next().await, Code::Unavailable, "not a user");
 }
 
 #[tokio::test(flavor = "multi_thread")]

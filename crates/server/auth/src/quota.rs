@@ -58,7 +58,7 @@ impl PrincipalQuota {
         let is_full = in_flight > 0 && used.in_flight[lifetime as usize] >= in_flight;
         let counted = match lifetime {
             Lifetime::Short => "requests in flight",
-            Lifetime::Long => "watches and lock waits",
+            Lifetime::Long => "watches and waits",
             Lifetime::Renewal => "keep-alives in flight",
         };
         let waits = [
@@ -186,7 +186,7 @@ mod tests {
         let (quota, now) = (quota(0, 0, 1), Instant::now());
         let _watch = quota.take("ada", Long, now).unwrap();
         let refused = quota.take("ada", Long, now).unwrap_err();
-        assert!(refused.message.contains("1 watches and lock waits"), "{refused:?}");
+        assert!(refused.message.contains("1 watches and waits"), "{refused:?}");
         assert!(quota.take("ada", Short, now).is_ok());
     }
 

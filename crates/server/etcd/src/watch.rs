@@ -279,6 +279,9 @@ impl WatchStream {
 
     async fn request_progress(&mut self) -> Result<(), Status> {
         let keyspace = &self.keyspace;
+        // The stream outlives its watchers, and with them their checks.
+        let viewer = keyspace.middleware.guard().viewer(Some(&self.origin.caller));
+        viewer.map_err(|failure| Status::unavailable(status::of_failure(&failure).message()))?;
         let current = async {
             let call =
                 keyspace.begin(keyspace.shards.node_ctx()?, RequestContext::internal()).await?;
