@@ -6,7 +6,7 @@ use std::future::Future;
 use bytes::Bytes;
 use quorate_pipeline::{Answer as StreamAnswer, Operation};
 use quorate_proto::hash::key_hash;
-use quorate_proto::limits::TXN_DEPTH_MAX;
+use quorate_proto::limits::{BATCH_OPERATIONS_MAX, TXN_DEPTH_MAX};
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{
     self, AckLevel, CommitRequest, CommitResponse, Feature, MultiGetRequest, MultiGetResponse,
@@ -107,6 +107,11 @@ fn is_guarded(features: &[u32]) -> bool {
     [Feature::Lease, Feature::Fence].iter().any(|feature| features.contains(&(*feature as u32)))
 }
 
+/// Returns whether a node may refuse to decode the operation, which would end a shared pipeline.
+fn is_overlong(operation: &Operation) -> bool {
+    matches!(operation, Operation::Batch(batch) if batch.operations.len() > BATCH_OPERATIONS_MAX)
+}
+
 /// The key by which a request is routed.
 macro_rules! routing_key {
     (batch, $request:ident) => {
@@ -153,7 +158,9 @@ macro_rules! rpc {
             }
 
             $(fn operation(&self) -> Option<Operation> {
-                (!is_guarded(&self.required_features)).then(|| Operation::$kind(self.clone()))
+                (!is_guarded(&self.required_features))
+                    .then(|| Operation::$kind(self.clone()))
+                    .filter(|operation| !is_overlong(operation))
             }
 
             fn in_answer(answer: StreamAnswer) -> Option<$answer> {

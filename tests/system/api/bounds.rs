@@ -30,7 +30,7 @@ async fn a_call_with_a_second_message_is_refused() {
         assert!(status.message().contains("more than one message"), "{path}: {status:?}");
     }
     let put = send_raw(&native, "/quorate.v1.Kv/Put", vec![b"\x0a\x01a", b"\x0a\x01b"]).await;
-    assert_eq!(failure(&put.unwrap_err()).outcome(), Outcome::NotApplied);
+    assert_eq!(failure(&put.unwrap_err()).outcome(), Outcome::AttemptNotApplied);
     assert!(!cluster.client().get("a").await.unwrap().found);
 }
 
@@ -48,6 +48,12 @@ async fn a_long_list_is_refused_before_it_is_decoded() {
         let failure = failure(&sent.expect_err(&path));
         assert_eq!(failure.reason(), Reason::TooLarge, "{path}: {failure:?}");
     }
+    let client = cluster.client();
+    client.put("opens", "a pipeline").await.unwrap();
+    let error = (0..300_000).fold(client.batch(), |batch, _| batch.delete("k")).await.unwrap_err();
+    // The count of a unary call, which ends no stream.
+    assert!(error.to_string().contains("than 32768 elements; the limit is 4096"), "{error}");
+
     let etcd = connect(&cluster, 1);
     let sent = send_raw(&etcd, "/etcdserverpb.KV/Txn", list(b"", b"\x12\x00")).await;
     assert_eq!(sent.unwrap_err().message(), "etcdserver: too many operations in txn request");

@@ -424,16 +424,14 @@ async fn one_plain_message_goes_directly_and_all_else_to_the_routes_whole() {
     assert_eq!(read_by_routes(&[GET]).await, Some(GET.len()), "the connection has no place yet");
     assert_eq!(read_by_routes(&[GET]).await, None);
     let (twice, compressed) = (GET.repeat(2), [&[1], &GET[1..]].concat());
-    let unusual: [&[&[u8]]; 7] = [
-        &[],
-        &[&GET[..6]],
-        &[&GET[..6], &GET[6..]],
-        &[GET, GET],
-        &[&twice],
-        &[&compressed],
-        &[b"\0\0\0\0\x01\xff"],
-    ];
+    let unusual: [&[&[u8]]; 5] =
+        [&[], &[&GET[..6]], &[&GET[..6], &GET[6..]], &[&compressed], &[b"\0\0\0\0\x01\xff"]];
     for parts in unusual {
         assert_eq!(read_by_routes(parts).await, Some(parts.concat().len()), "{parts:?}");
+    }
+    for parts in [vec![GET.to_vec(); 2], vec![twice]] {
+        let body = Body::new(Sending { parts, ends: true });
+        let response = post(&sender, "quorate.v1.Kv/Get", body).await.unwrap();
+        assert_eq!(response.headers()["grpc-status"], "3", "a second message is refused");
     }
 }
