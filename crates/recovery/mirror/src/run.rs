@@ -131,8 +131,8 @@ async fn start<'a>(
         };
         return Err(Error::Refused(problems.join("; ") + hint));
     }
-    let message = "not mirrored: users and roles (kvctl auth export). Only a switchover carries over \
-                   leases, locks and later changes of keyspace settings";
+    let message = "not mirrored: users and roles (kvctl auth export). Only a switchover carries \
+                   over leases, locks and later changes of keyspace settings";
     mirror.emit(EventKind::Omitted, None, message);
     rejected.iter().for_each(|pair| omitted.add(mirror, pair, &hint));
     for pair in accepted.iter().filter(|pair| pair.is_occupied()) {
