@@ -155,8 +155,9 @@ async fn a_cut_never_splits_a_transaction() {
 
     // Only the reads that the intent can affect wait for it.
     assert_eq!(multi_get(&cluster, 1, &keys, before).await, ["", ""]);
-    assert!(!get(&cluster, 1, &key_in(2, 2, "other"), FRESH).await.unwrap().found);
     let ticks = total(&cluster, "closing_ticks_total");
+    let other = get(&cluster, 1, &key_in(2, 2, "other"), FRESH).await.unwrap();
+    assert!(!other.found && other.receipt.unwrap().log_time >= committed);
     let (past, fresh, ()) = tokio::join!(
         scan(&cluster, 1, scan_request(committed, 0)),
         get(&cluster, 1, &keys[1], FRESH),
