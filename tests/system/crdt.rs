@@ -5,6 +5,7 @@ mod calm;
 mod dev;
 mod durability;
 mod errors;
+mod links;
 mod operations;
 mod replication;
 

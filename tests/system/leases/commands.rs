@@ -87,6 +87,7 @@ async fn the_basic_commands_work_without_options() {
     assert_eq!(sh.ok("kvctl scan account/ --snapshot"), "account/a\t1\naccount/b\t2");
 
     let lease = sh.ok("kvctl lease grant 10s");
+    assert_eq!(sh.json(&format!("kvctl lease keep-alive {lease} --once"))["remaining_ms"], 10_000);
     sh.ok(&format!("kvctl put config/a 1 --lease {lease} && kvctl lease revoke {lease}"));
     watch.line(&[r#"{"type":"put","key":"config/a","value":"1","#, &lease]);
     watch.line(&[r#"{"type":"delete","key":"config/a","cause":"lease","#]);

@@ -13,8 +13,8 @@ use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::wire::explain_request::Operation;
 use crate::wire::{
-    AckLevel, ExplainRequest, ExplainResponse, ListKeysRequest, ReadLevel, ReadRequest,
-    UpdateRequest,
+    AckLevel, ExplainRequest, ExplainResponse, ListKeysRequest, Partitioner, ReadLevel,
+    ReadRequest, UpdateRequest,
 };
 
 /// The commands that can be explained, with their usual arguments.
@@ -101,6 +101,21 @@ impl Explained {
         }?)
     }
 
+    /// Returns why a plain keyspace would refuse the value. The node cannot tell, because a put and
+    /// a delete are explained by the same request.
+    async fn refusal(&self, context: &Context) -> Option<&'static str> {
+        if !matches!(self, Self::Put(_) | Self::Cas(_) | Self::Incr(_)) {
+            return None;
+        }
+        let map = context.wait_for("the cluster map", context.client.map()).await.ok()?;
+        let keyspace =
+            map.keyspace_named(context.client.keyspace_name()).filter(|it| !it.is_crdt())?;
+        if keyspace.partitioner() == Partitioner::RoundRobin {
+            return Some("only append stores values in a round-robin keyspace");
+        }
+        keyspace.over_quota.then_some("the keyspace is over its quota")
+    }
+
     fn plain_request(&self, context: &Context, key: Bytes) -> Result<ExplainRequest> {
         // Only an unconditional put or del can be acknowledged early.
         let (ack, may_be_early) = match self {
@@ -135,7 +150,13 @@ pub async fn run(context: &mut Context, command: &Explained) -> Result<Exit> {
     let keyspace = command.keyspace(context).await?;
     for key in command.keys().map_err(Failure::usage)? {
         let explained = Box::pin(command.explain(context, keyspace.as_ref(), key));
-        let explanation = context.wait_for("a response", explained).await?;
+        let mut explanation = context.wait_for("a response", explained).await?;
+        if explanation.available
+            && let Some(refusal) = command.refusal(context).await
+        {
+            explanation.available = false;
+            explanation.reason += &format!("; {refusal}");
+        }
         context.output.explanation(&explanation)?;
     }
     if let Some(lock) = command.lock()? {

@@ -1,8 +1,11 @@
 //! `kvctl lock` and `elect`, and the processes that they run.
 
+use std::os::unix::process::CommandExt as _;
+
+use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
-use quorate_tests::watched::process_state;
-use quorate_tests::{Exit, WatchedProcess};
+use quorate_tests::watched::{process_state, until_gone};
+use quorate_tests::{Exit, WatchedProcess, until};
 use rustix::process::Signal;
 
 use super::Shell;
@@ -96,4 +99,53 @@ async fn the_command_can_use_the_terminal() {
 
     let hang_up = "nohup kvctl lock l -- sh -c 'kill -HUP $PPID $$; echo alive'";
     assert_eq!(sh.ok(hang_up), "alive");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn every_fatal_signal_ends_the_job_before_the_lock_is_released() {
+    let sh = &mut Shell::start().await;
+    for name in ["ALRM", "VTALRM", "PROF", "IO", "PWR", "USR1", "RTMIN", "RTMAX"] {
+        let exit =
+            end_job(sh, |sh, holder| drop(sh.ok(&format!("kill -s {name} {}", holder.pid()))));
+        assert!(matches!(exit, Exit::Code(129..)), "{name}: {exit:?}");
+    }
+    let ignored = "trap '' ALRM; kvctl lock l -- sh -c 'kill -ALRM $PPID $$; echo alive'";
+    assert_eq!(sh.ok(ignored), "alive");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_job_ends_even_if_kvctl_is_killed() {
+    let sh = Shell::start().await;
+    // The signal is passed on only once the watchdog knows the command.
+    let job = "\
+        trap '' TERM; sleep 60 & trap 'echo pid $!; echo pid $$' USR1\n\
+        kill -USR1 $PPID; wait; wait";
+    sh.write("job", job);
+    for (name, signal) in [("a", Signal::FPE), ("b", Signal::KILL)] {
+        let mut holder = sh.spawn(&format!("kvctl elect {name} v --kill-after 100ms -- sh job"));
+        let pids = [(); 2].map(|()| holder.line(&["pid "])[4..].parse().expect("a process id"));
+        holder.signal(signal);
+        until_gone(&pids);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kvctl_is_suspended_and_resumed_with_its_job() {
+    let sh = Shell::start().await;
+    sh.write("job", "(trap '' TSTP TTIN TTOU; sleep 60 & echo pid $!); echo pid $$; exec sleep 60");
+    let mut holder =
+        WatchedProcess::spawn(sh.command("exec kvctl lock l -- sh job").process_group(0));
+    let [orphan, command] = [(); 2].map(|()| holder.line(&["pid "])[4..].parse().expect("an id"));
+    for stop in [Signal::TSTP, Signal::TTIN, Signal::TTOU] {
+        for (signal, is_stopped) in [(stop, true), (Signal::CONT, false)] {
+            holder.signal(signal);
+            until(&format!("all follow {signal:?}"), TIMEOUT, || {
+                let states = [holder.pid(), command, orphan].map(process_state);
+                states.iter().all(|it| (*it == Some('T')) == is_stopped).then_some(())
+            });
+        }
+    }
+    holder.signal(Signal::TERM);
+    assert_eq!(holder.wait_exit(), Exit::Code(143));
 }

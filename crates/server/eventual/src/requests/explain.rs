@@ -11,8 +11,12 @@ use quorate_proto::v1::{
     AckLevel, Coordination, Copies, CrdtType, ExplainRequest, ExplainResponse, Failure,
     MapKeyspace, ReadLevel, Reason,
 };
+use quorate_raft::{GroupId, NodeId};
 use quorate_store::context::RequestContext;
+use quorate_store::forward::Forwarded;
 use quorate_store::keyspace;
+use quorate_store::node_context::NodeContext;
+use quorate_store::routing::{LeaderLocation, forward_to, leader_of, other_replicas};
 use quorate_store::validate::{check_key, invalid};
 use tokio::time::{Instant, timeout_at};
 
@@ -22,10 +26,10 @@ use super::local::Local;
 use super::mode;
 use super::ordered::seal_is_exempt;
 use super::route::route;
-use super::target::{Target, not_crdt, replica_count};
+use super::target::{Target, node_names, not_crdt, replica_count};
 use crate::service::EventualService;
 
-/// How long to look for a writer, before the map alone has to do.
+/// How long to wait for the writer or leader that would serve the operation.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Explains an operation. For a CRDT key, the writer that would serve it responds if it can,
@@ -41,6 +45,10 @@ pub async fn explain(
     let from_map = explain_from_map(service, context, &request).await?;
     let key = key_of(operation_of(&request)?);
     let is_crdt = from_map.crdt_type() != CrdtType::Unspecified;
+    if !is_crdt && key.is_some() && from_map.coordination() != Coordination::None {
+        let node_ctx = &service.ctx()?.node_ctx;
+        return Ok(Box::pin(ask_leader(node_ctx, context, &request, from_map)).await);
+    }
     let Some(key) = key.filter(|_| is_crdt && from_map.unreachable != from_map.nodes) else {
         return Ok(from_map);
     };
@@ -51,6 +59,62 @@ pub async fn explain(
         Ok(result) if result.is_ok() || target.is_forwarded() => result,
         _ => Ok(ruled_out(from_map, "no writer has responded")),
     }
+}
+
+/// Takes the verdict from the node that the operation would go to, because the leader's links
+/// decide whether there is a quorum.
+async fn ask_leader(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    request: &ExplainRequest,
+    own: ExplainResponse,
+) -> ExplainResponse {
+    let Some(node) = next_hop(node_ctx, context, own.shard) else { return own };
+    let deadline = Instant::now() + WRITER_TIMEOUT.min(context.remaining() / 2);
+    match timeout_at(deadline, forward_to(node_ctx, context, node, request)).await {
+        Ok(Forwarded::Ok(ExplainResponse { available, reason, unreachable, node_id, .. })) => {
+            let response = ExplainResponse { available, reason, ..own };
+            if available || unreachable.iter().all(|it| response.unreachable.contains(it)) {
+                return response;
+            }
+            ruled_out(response, &format!("n{node_id} cannot reach {}", node_names(unreachable)))
+        }
+        // The rejection of an explanation says nothing about the operation.
+        Ok(Forwarded::Failed(_)) => own,
+        _ => ruled_out(own, &format!("n{} does not respond", node.0)),
+    }
+}
+
+/// Returns the connected node to which this one would forward a write.
+fn next_hop(node_ctx: &NodeContext, context: &RequestContext, shard: u64) -> Option<NodeId> {
+    let nodes = match leader_at_voter(node_ctx, shard) {
+        Some(LeaderLocation::Remote(leader)) => vec![leader],
+        None if context.caller.is_some() => {
+            let map = node_ctx.map.get()?;
+            other_replicas(node_ctx, map.shard(GroupId(shard))?)
+        }
+        _ => return None,
+    };
+    nodes.into_iter().find(|node| (node_ctx.is_connected)(*node))
+}
+
+/// Locates the leader if this node has a voter, which forwards to no other node.
+fn leader_at_voter(node_ctx: &NodeContext, shard: u64) -> Option<LeaderLocation> {
+    let replica = node_ctx.engine.shards().get(GroupId(shard))?;
+    let leadership = replica.leadership();
+    (!leadership.is_non_voter).then(|| leader_of(&replica, leadership))
+}
+
+/// Rules out an operation that needs the leader, if this node has no contact with one.
+fn with_leader(response: ExplainResponse, target: &Target<'_>) -> ExplainResponse {
+    let obstacle = match leader_at_voter(target.node_ctx(), target.shard) {
+        Some(LeaderLocation::Unknown) => "hears from no leader".to_owned(),
+        Some(LeaderLocation::Remote(NodeId(leader))) if !target.can_reach(leader) => {
+            format!("cannot reach the leader, n{leader}")
+        }
+        _ => return response,
+    };
+    ruled_out(response, &format!("n{} {obstacle}", target.node_ctx().node.0))
 }
 
 /// Explains an operation without looking at stored data. A listing is described by its first
@@ -213,11 +277,14 @@ fn describe_crdt(
     }
     let field = if matches!(explained, Explained::Update(_)) { "copies" } else { "reads" };
     let requested = replica_count(field, copies, writers.len())?;
-    Ok(ExplainResponse {
+    let response = ExplainResponse {
         reason: class.reason.to_owned(),
         finality: class.finality.text().to_owned(),
         ..predict(target, class.coordination, writers, requested)
-    })
+    };
+    let is_logged = class.coordination == Coordination::Majority
+        || matches!(explained, Explained::Seal(_) | Explained::Erase(_));
+    Ok(if is_logged { with_leader(response, target) } else { response })
 }
 
 fn describe_plain(
@@ -253,7 +320,7 @@ fn describe_plain(
     if request.level() == ReadLevel::Snapshot && !keyspace.records_changes() {
         return Ok(ruled_out(response, "the keyspace has no retention"));
     }
-    Ok(response)
+    Ok(if coordination == Coordination::None { response } else { with_leader(response, target) })
 }
 
 fn plain_write(ack: AckLevel) -> (Coordination, &'static str) {
