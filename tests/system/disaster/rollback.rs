@@ -119,11 +119,9 @@ async fn a_causal_session_notices_a_lost_seal() {
     kvctl(&cluster, "-k votes incr a");
     copy(&mut cluster).await;
     let session = format!("-k votes --session-token-file {}", location(&cluster));
-    kvctl(&cluster, "keyspace alter default --retention 1h");
     kvctl(&cluster, &format!("{session} seal a"));
     kvctl(&cluster, &format!("{session} get a"));
     roll_back(&mut cluster).await;
-    kvctl(&cluster, "keyspace alter default --retention 1h");
     for key in ["b", "c", "d"] {
         kvctl(&cluster, &format!("-k votes seal {key}"));
     }

@@ -233,6 +233,9 @@ impl<'a> Session<'a> {
             standby.hold(STANDBY_HOLD, new, 0).await?;
             let reader = standby.reader(consistent.map(|link| &link.target.keyspace));
             time = Some(reader.cut(false).await?.time);
+        } else {
+            // The last import may have got its history mark from a node with an outdated map.
+            standby.reader([]).cut(false).await?;
         }
         for link in &mut self.links {
             let is_consistent = link.is_consistent();
