@@ -84,7 +84,9 @@ async fn only_logged_crdt_operations_need_the_leader() {
 async fn links_do_not_suffice_if_the_keyspace_refuses_values() {
     let cluster = start(1, &[]).await;
     kvctl(&cluster, "keyspace create lanes --partition round-robin", 0);
-    will_say(&cluster, "-k lanes explain put k v", "only append stores");
+    let appended = cluster.kvctl(&["-k", "lanes", "append", "v"]);
+    let key = String::from_utf8_lossy(&appended.stdout);
+    will_say(&cluster, &format!("-k lanes explain put {} v", key.trim()), "only append stores");
     kvctl(&cluster, "keyspace create full --shards 1 --max-bytes 1", 0);
     kvctl(&cluster, "-k full put key value", 0);
     will_say(&cluster, "-k full explain put k v", "over its quota");

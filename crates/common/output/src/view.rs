@@ -460,8 +460,9 @@ fn leader_if_available(
                 Err(Unavailability::LeaderUnreachable { leader })
             };
         }
+        // A replica that was cut off earlier has missed the leaders since.
         let since = replicas.iter().filter_map(|(_, replica)| replica.leaderless_for.as_ref());
-        return Err(Unavailability::NoLeader { since: since.map(std_duration).max() });
+        return Err(Unavailability::NoLeader { since: since.map(std_duration).min() });
     };
     let is_active = |progress: &&crate::wire::ReplicaProgress| {
         progress.active && voters.contains(&progress.node_id) && progress.node_id != leader

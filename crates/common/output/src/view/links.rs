@@ -14,19 +14,22 @@ pub(super) fn cuts(nodes: &[NodeView]) -> BTreeMap<(u64, u64), String> {
     let mut cuts = BTreeMap::new();
     let mut add = |from: u64, to: u64, detail: &str| {
         if from != to && running.contains(&from) && running.contains(&to) {
-            let cause = || format!("n{from} cannot reach n{to}{detail}");
+            let cause = || format!("n{from} to n{to}: {detail}");
             cuts.entry((from.min(to), from.max(to))).or_insert_with(cause);
         }
     };
     for status in statuses() {
         for peer in status.peers.iter().filter(|peer| !peer.connected && !peer.address.is_empty()) {
-            add(status.node_id, peer.node_id, &format!(" at {}: {}", peer.address, peer.detail));
+            add(status.node_id, peer.node_id, &peer.detail);
         }
     }
     // Gossip lags, so it counts only for the nodes that did not answer.
     for member in statuses().flat_map(|status| &status.members) {
         if member.state() == MemberState::Alive && !answering.contains(&member.node_id) {
-            member.cannot_reach.iter().for_each(|to| add(member.node_id, *to, ""));
+            member
+                .cannot_reach
+                .iter()
+                .for_each(|to| add(member.node_id, *to, "gossip reports no link"));
         }
     }
     cuts
@@ -47,6 +50,6 @@ pub(super) fn add_problems(nodes: &mut [NodeView]) {
     for node in nodes {
         let Some((others, cause)) = node.id.and_then(|id| by_node.remove(&id)) else { continue };
         let earlier = node.problem.take().map(|it| it + "; it ").unwrap_or_default();
-        node.problem = Some(format!("{earlier}is cut off from {}: {cause}", node_names(&others)));
+        node.problem = Some(format!("{earlier}is cut off from {} ({cause})", node_names(&others)));
     }
 }

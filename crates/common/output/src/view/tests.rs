@@ -372,7 +372,7 @@ fn broken_links_are_problems_and_use_up_the_tolerance() {
         |view: &ClusterView| Vec::from_iter(view.tolerance().unwrap().0.critical_nodes.into_keys());
     assert_eq!(with_cuts(&[]).tolerance().unwrap().0.node_failures, 1);
     let isolated = with_cuts(&[(1, 2), (3, 2)]);
-    let problem = "n2 (127.0.0.1:7402) is cut off from n1 n3: n1 cannot reach n2 at old:1: refused";
+    let problem = "n2 (127.0.0.1:7402) is cut off from n1 n3 (n1 to n2: refused)";
     assert_eq!(isolated.problems(), [problem]);
     assert_eq!(critical(&isolated), [1, 3]);
     let one_link = with_cuts(&[(1, 3), (3, 1)]);
@@ -398,4 +398,14 @@ fn a_node_that_answers_but_cannot_replicate_uses_up_the_tolerance() {
         let (tolerance, _) = ClusterView::new(answers, Some(map(2))).tolerance().unwrap();
         assert_eq!(tolerance.node_failures, 0, "fault {number}");
     }
+}
+
+#[test]
+fn an_outage_begins_when_the_last_replica_loses_its_leader() {
+    let answers = [(1, 4), (2, 600)].map(|(node, seconds)| {
+        let leaderless_for = Duration::from_secs(seconds).try_into().ok();
+        answer(node, vec![ReplicaStatus { leaderless_for, ..follower(1, 0) }])
+    });
+    let summary = ClusterView::new(answers.into(), Some(map(1))).summary();
+    assert!(summary.contains("shard 1 has no leader for 4 s"), "{summary}");
 }
