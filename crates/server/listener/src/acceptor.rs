@@ -11,6 +11,7 @@ use quorate_proto::method::Method;
 use quorate_store::context::{REQUEST_ID, REQUEST_ID_MAX, RequestContext};
 use quorate_store::node_context::NodeContextCell;
 use quorate_store::outcome::OutcomeScope;
+use quorate_store::shares::User;
 use quorate_tls::{Acceptor, CertIdentity, MaybeTlsStream, TlsStatus};
 use quorate_transport::{FORWARD_PROOF_HEADER, PeerService};
 use tokio::net::TcpStream;
@@ -86,6 +87,14 @@ impl ConnectionAcceptor {
             || !cell.authorizer.is_unauthenticated(caller)
     }
 
+    /// Returns the user of a client's request.
+    pub(crate) fn user(&self, caller: &Caller) -> User {
+        match &self.audience {
+            Audience::Clients(cell) | Audience::Shared(cell) => user_of(cell, caller),
+            _ => None,
+        }
+    }
+
     /// Checks a request's headers and returns its caller. A method without an access rule is always
     /// rejected.
     pub(crate) fn screen(
@@ -121,6 +130,10 @@ impl ConnectionAcceptor {
 pub(crate) fn is_peer_call(request: &Parts) -> bool {
     request.headers.contains_key(FORWARD_PROOF_HEADER)
         || AccessRule::of_path(request.uri.path()).is_some_and(|rule| rule.access == Access::Nodes)
+}
+
+pub(crate) fn user_of(cell: &NodeContextCell, caller: &Caller) -> User {
+    Some(cell.authorizer.viewer(Some(caller)).ok()??.tag)
 }
 
 fn screen_client(

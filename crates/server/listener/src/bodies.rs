@@ -4,7 +4,7 @@
 //! response until HTTP/2 has taken it. A body that does not fit is rejected as `OVERLOADED`. Bodies
 //! above [`quorate_raft::SMALL_BYTES`] may use only three quarters of the budget, so that stalled
 //! large bodies cannot starve small ones. A request is classified by its length prefix, not by the
-//! bytes received so far.
+//! bytes received so far. Each user has a [share](Shares) of the budget.
 //!
 //! Rejecting a streamed message would fail the whole stream, so the stream waits for the
 //! *overdraft* instead: a permit that lets one message at a time exceed the budget. Pipeline
@@ -42,6 +42,7 @@ use quorate_service::middleware::{oversized, undecodable};
 use quorate_store::context::{REQUEST_ID, RequestContext as CallContext};
 use quorate_store::node_context::ResponseBudget;
 use quorate_store::outcome::OutcomeScope;
+use quorate_store::shares::{Share, Shares, User};
 use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -82,6 +83,7 @@ impl BodyTimeouts {
 pub struct BodyBudget {
     limit: u64,
     used: AtomicU64,
+    shares: Arc<Shares>,
     /// Limits the number of streams that wait for the overdraft.
     waiting: Arc<Semaphore>,
     /// The single permit to exceed the budget with a streamed message.
@@ -108,6 +110,7 @@ impl BodyBudget {
         Self {
             limit,
             used: AtomicU64::new(0),
+            shares: Arc::default(),
             waiting: Arc::new(Semaphore::new((limit / STREAM_WINDOW) as usize)),
             overdraft: Arc::new(Semaphore::new(1)),
             watches: Arc::new(WatchBudget::new(watch_limit)),
@@ -161,7 +164,8 @@ impl BodyBudget {
         self.metrics.bodies_refused.inc();
         format!(
             "cannot buffer {what}: too many bytes of unfinished requests and unread responses; \
-             the limit is {} bytes, a share of --memory; retry later",
+             the limit is {} bytes, a share of --memory, and three quarters of that for one \
+             user; retry later",
             self.limit
         )
     }
@@ -171,6 +175,11 @@ impl BodyBudget {
 impl ResponseBudget for BodyBudget {
     fn try_reserve(&self, bytes: u64) -> bool {
         Self::take(self, bytes, bytes)
+    }
+
+    fn share(&self, user: User, bytes: u64) -> Option<Share> {
+        let mut share = self.shares.of(user);
+        share.grow(bytes, self.limit).then_some(share)
     }
 
     fn record_rejection(&self) {
@@ -186,31 +195,39 @@ impl ResponseBudget for BodyBudget {
 struct Reservation {
     budget: Arc<BodyBudget>,
     bytes: u64,
+    share: Share,
 }
 
 impl Reservation {
-    fn new(budget: Arc<BodyBudget>) -> Self {
-        Self { budget, bytes: 0 }
+    fn new(budget: Arc<BodyBudget>, user: User) -> Self {
+        Self { share: budget.shares.of(user), budget, bytes: 0 }
     }
 
     /// Reserves `bytes` more for a body with an expected total length of `announced`.
     fn take(&mut self, announced: usize, bytes: usize) -> bool {
         let (announced, bytes) = (announced as u64, bytes as u64);
+        if !self.share.grow(bytes, self.budget.limit) {
+            return false;
+        }
         let fits = self.budget.take(announced.max(self.bytes + bytes), bytes);
         if fits {
             self.bytes += bytes;
+        } else {
+            self.share.shrink(bytes);
         }
         fits
     }
 
     fn force_take(&mut self, bytes: usize) {
         self.budget.force_take(bytes as u64);
+        self.share.grow(bytes as u64, u64::MAX);
         self.bytes += bytes as u64;
     }
 
     fn release(&mut self, bytes: u64) {
         if bytes > 0 {
             self.bytes -= bytes;
+            self.share.shrink(bytes);
             self.budget.return_bytes(bytes);
         }
     }
@@ -226,6 +243,8 @@ impl Drop for Reservation {
 #[derive(Clone)]
 pub(crate) struct RequestInfo {
     method: Option<Method>,
+    /// Set once the caller is known.
+    pub(crate) user: User,
     request_id: Option<HeaderValue>,
     /// Whether the client streams messages, and so may be idle between them.
     streams: bool,
@@ -250,6 +269,7 @@ impl RequestInfo {
         let method = Method::named(name);
         Some(Self {
             method,
+            user: None,
             request_id: request.headers().get(REQUEST_ID).cloned(),
             streams: matches!(name, "Pipeline" | "ServerReflectionInfo"),
             prepaid: method == Some(Method::Pipeline),
@@ -266,6 +286,7 @@ impl RequestInfo {
         let streams = quorate_etcd::is_streaming(method);
         Self {
             method: Some(method),
+            user: None,
             request_id: headers.get(REQUEST_ID).cloned(),
             streams,
             prepaid: !is_grpc,
@@ -278,7 +299,7 @@ impl RequestInfo {
 
     /// Checks that the budget has room for a response.
     pub(crate) fn check_fits(&self, budget: &Arc<BodyBudget>, bytes: usize) -> Result<(), Status> {
-        if bytes <= TAIL_BYTES || Reservation::new(budget.clone()).take(bytes, bytes) {
+        if bytes <= TAIL_BYTES || Reservation::new(budget.clone(), self.user).take(bytes, bytes) {
             return Ok(());
         }
         Err(self.response_dropped(budget.refuse("this response")))
@@ -321,5 +342,21 @@ impl RequestInfo {
             OutcomeScope::Write | OutcomeScope::Attempt => Reason::OutcomeUnknown,
         };
         self.status(&self.scope.report(Failure::of(reason, message)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stalled_bodies_of_one_user_leave_room_for_another() {
+        let budget = Arc::new(BodyBudget::new(1_000, 0, &ListenerMetrics::unregistered()));
+        let [mut ada, mut bob] = [1, 2].map(|it| Reservation::new(budget.clone(), Some([it; 16])));
+        while ada.take(10, 10) {}
+        assert_eq!(budget.used(), 750);
+        assert!(budget.share(Some([1; 16]), 10).is_none() && bob.take(100, 100));
+        ada.release(500);
+        assert!(ada.take(10, 10));
     }
 }

@@ -101,6 +101,7 @@ impl Protocol for RouteTable {
 impl Protocol for EtcdRoutes {
     async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
         let Connection { executor, calls_max, slot, caller, bodies, stop, .. } = connection;
+        let stalled = executor.stalled.clone();
         let mut server = auto::Builder::new(executor);
         configure_http2!(server.http2(), calls_max, bodies);
         server.http1().max_buf_size(2 * HEADER_BYTES_MAX as usize);
@@ -111,8 +112,14 @@ impl Protocol for EtcdRoutes {
             let serving = pin!(server.serve_connection(TokioIo::new(stream), dispatcher));
             ended = supervise(serving, |it| it.graceful_shutdown(), &slot, &stop).await;
         });
-        // HTTP/1.1 runs its requests as part of the connection, and not on the executor.
-        with_response_timeout(serving, bodies).await;
+        tokio::select! {
+            biased;
+            // Closes the connection before the stream is reset. The Go client would take a reset
+            // for CANCELLED, after which it repeats a write and gives up a watch.
+            () = stalled.notified() => {}
+            // HTTP/1.1 runs its requests as part of the connection, and not on the executor.
+            _ = with_response_timeout(serving, bodies) => {}
+        }
         ended.map_err(io::Error::other)
     }
 }

@@ -86,7 +86,7 @@ impl Dispatcher {
         let path = request.uri().path();
         // Count the request now, in case it is cancelled before its first poll.
         let tracker = RequestTracker::of(path, self.slot.metrics());
-        let limited = RequestInfo::of(&request);
+        let mut limited = RequestInfo::of(&request);
         let (mut head, body) = request.into_parts();
         let not_grpc = NotGrpc::of(&head);
         let caller = match not_grpc {
@@ -95,6 +95,9 @@ impl Dispatcher {
         };
         if let (Err(status), Some(tracker)) = (&caller, &tracker) {
             tracker.answered(status.code() as i32);
+        }
+        if let (Ok(caller), Some(limited)) = (&caller, &mut limited) {
+            limited.user = self.acceptor.user(caller);
         }
         // A Pipeline tracks its operations individually.
         let call = (caller.is_ok() && head.uri.path() != PIPELINE).then(|| self.slot.begin());

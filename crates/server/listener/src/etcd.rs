@@ -14,7 +14,7 @@ use hyper::http::request::Parts;
 use hyper::http::{self, Request, Response, StatusCode};
 use quorate_auth::{Access, AccessRule, Caller};
 use quorate_config::Config;
-use quorate_etcd::status::{http_status, translate};
+use quorate_etcd::status::{REQUIRE_LEADER, conclude, http_status, translate};
 use quorate_etcd::{EtcdApi, StreamOrigin, is_streaming, json};
 use quorate_proto::method::Method;
 use quorate_service::direct::PREFIX_BYTES;
@@ -24,7 +24,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 
-use crate::acceptor::screen_caller;
+use crate::acceptor::{screen_caller, user_of};
 use crate::bodies::{BodyBudget, RequestBody, RequestInfo, ResponseBody};
 use crate::dispatch::{Payload, TrackedBody, unary_response};
 use crate::limiter::{CallerKind, ConnectionSlot};
@@ -96,7 +96,12 @@ impl EtcdDispatcher {
             let method =
                 if is_grpc { quorate_etcd::method_at(path) } else { json::method_at(path) };
             limits = method.map(|method| RequestInfo::of_etcd(&head.headers, method, is_grpc));
-            self.serve(head, body, method.zip(limits.as_ref()), is_grpc, &mut tracker).await
+            let requires_leader = head.headers.get(REQUIRE_LEADER).is_some_and(|it| it == "true");
+            let served = self.serve(head, body, method.zip(limits.as_mut()), is_grpc, &mut tracker);
+            served.await.map_err(|status| match method {
+                Some(method) => conclude(status, method, requires_leader),
+                None => status,
+            })
         };
         let mut response = result.unwrap_or_else(|status| failure(translate(status), is_grpc));
         if let Some(origin) = origin.filter(|_| !is_refused) {
@@ -112,15 +117,17 @@ impl EtcdDispatcher {
         &self,
         head: Parts,
         body: Incoming,
-        known: Option<(Method, &RequestInfo)>,
+        known: Option<(Method, &mut RequestInfo)>,
         is_grpc: bool,
         tracker: &mut Option<Arc<RequestTracker>>,
     ) -> Result<Response<Payload>, Status> {
-        let track = || RequestTracker::of_method(known.map(|it| it.0), self.slot.metrics());
+        let method = known.as_ref().map(|it| it.0);
+        let track = || RequestTracker::of_method(method, self.slot.metrics());
         let admitted = known.ok_or_else(|| unimplemented(head.uri.path()));
-        let admitted = admitted.and_then(|known| Ok((known, self.admit(known.0, &head)?)));
-        let ((method, limits), caller) =
+        let admitted = admitted.and_then(|known| Ok((self.admit(known.0, &head)?, known)));
+        let (caller, (method, limits)) =
             admitted.inspect_err(|status| track().answered(status.code() as i32))?;
+        limits.user = user_of(&self.routes.cell, &caller);
         let body = RequestBody::new(body, limits.clone(), self.bodies.clone(), false);
         let messages = MessageReader::new(body, method, is_grpc);
         let metadata = MetadataMap::from_headers(head.headers);
@@ -180,8 +187,10 @@ impl EtcdDispatcher {
 
     async fn stream(&self, call: Call<'_>) -> Result<Response<Payload>, Status> {
         let Call { method, is_grpc, metadata, caller, messages, .. } = call;
+        let requires_leader = metadata.get(REQUIRE_LEADER).is_some_and(|it| it == "true");
         let origin = StreamOrigin { metadata, caller, closing: self.slot.leaving().clone() };
-        let responses = self.routes.api.stream(method, origin, messages.all()).map_err(translate);
+        let responses = self.routes.api.stream(method, origin, messages.all());
+        let responses = responses.map_err(move |it| conclude(it, method, requires_leader));
         let (body, kind) = if is_grpc {
             (Body::new(StreamBody::grpc(responses)), GRPC_CONTENT_TYPE)
         } else {
@@ -205,7 +214,8 @@ async fn to_json(method: Method, message: Bytes) -> Result<Bytes, Status> {
         return convert();
     }
     let converted = tokio::task::spawn_blocking(convert).await;
-    converted.map_err(|_| Status::unavailable("etcdserver: server stopped"))?
+    // The response may be that of an applied write.
+    converted.map_err(|_| Status::unknown("etcdserver: server stopped"))?
 }
 
 fn unimplemented(path: &str) -> Status {

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use hyper::rt::Executor;
 use parking_lot::Mutex;
 use quorate_multiraft::batching::waker::BatchWaker;
+use tokio::sync::Notify;
 use tokio::task::coop::unconstrained;
 
 use crate::bodies::{BodyBudget, with_response_timeout};
@@ -27,19 +28,27 @@ type Task = BoxFuture<'static, ()>;
 pub(crate) struct ConnectionExecutor {
     spawned: Arc<Mutex<Vec<Task>>>,
     round: Arc<AtomicU64>,
+    /// Notified when a request is cancelled because its response stays unread.
+    pub stalled: Arc<Notify>,
     bodies: Arc<BodyBudget>,
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor {
     fn execute(&self, task: F) {
         let task = with_response_timeout(Box::pin(task), self.bodies.clone());
+        let stalled = self.stalled.clone();
+        let task = task.map(move |is_complete| {
+            if !is_complete {
+                stalled.notify_one();
+            }
+        });
         self.spawned.lock().push(Box::pin(task));
     }
 }
 
 impl ConnectionExecutor {
     pub(crate) fn new(bodies: Arc<BodyBudget>) -> Self {
-        Self { spawned: Arc::default(), round: Arc::default(), bodies }
+        Self { spawned: Arc::default(), round: Arc::default(), stalled: Arc::default(), bodies }
     }
 
     /// Returns the current round. A round polls the connection, then the requests that it spawned.

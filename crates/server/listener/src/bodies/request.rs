@@ -58,7 +58,8 @@ impl RequestBody {
     ) -> Self {
         let deadline = (!call.starts_idle).then(|| Instant::now() + budget.timeouts.request);
         let path = call.method.map(|method| AccessRule::of(method).path);
-        let (reservation, framing) = (Reservation::new(budget), Framing::new(path, call.streams));
+        let (reservation, framing) =
+            (Reservation::new(budget, call.user), Framing::new(path, call.streams));
         Self {
             body: DrainOnDrop::new(body, from_peer && !call.streams),
             call,

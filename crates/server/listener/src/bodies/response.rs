@@ -42,7 +42,8 @@ impl<B> ResponseBody<B> {
     pub(crate) fn new(body: B, call: Option<RequestInfo>, budget: Arc<BodyBudget>) -> Self {
         let is_watch = call.as_ref().is_some_and(|call| call.is_watch);
         let watch = is_watch.then(|| Box::new(WatchShare::new(budget.watches.clone())));
-        let (reservation, rest) = (Reservation::new(budget), Bytes::new());
+        let user = call.as_ref().and_then(|call| call.user);
+        let (reservation, rest) = (Reservation::new(budget, user), Bytes::new());
         Self { body, call, reservation, watch, rest, given: 0, ended: false }
     }
 
@@ -182,18 +183,19 @@ fn poll_overdue(timer: &mut LazyTimer, budget: &BodyBudget, context: &mut Contex
 }
 
 /// Runs a request and cancels it if its response stays unread. Starts a timer only if the client
-/// makes it wait.
+/// makes it wait. Returns whether the request has completed.
 pub(crate) fn with_response_timeout(
     mut call: impl Future<Output = ()> + Unpin,
     budget: Arc<BodyBudget>,
-) -> impl Future<Output = ()> {
+) -> impl Future<Output = bool> {
     let mut timer = LazyTimer::default();
     let watched = poll_fn(move |context| {
         if Pin::new(&mut call).poll(context).is_pending() {
             ready!(poll_overdue(&mut timer, &budget, context));
             budget.metrics.answers_unread.inc();
+            return Poll::Ready(false);
         }
-        Poll::Ready(())
+        Poll::Ready(true)
     });
     WAIT.scope(Cell::new(None), watched)
 }

@@ -33,6 +33,7 @@ use quorate_proto::v1::{
 use quorate_store::context::RequestContext;
 use quorate_store::node_context::{DrainGuard, ResponseReservation};
 use quorate_store::outcome::{OutcomeScope, retry_after};
+use quorate_store::shares::User;
 use quorate_store::stream::sequencer::{self, ShardLock, WriteSequencer};
 use quorate_store::stream::{STREAM_BUFFER_BYTES, StreamSlot};
 use quorate_store::validate::over_limit;
@@ -271,6 +272,7 @@ impl PipelineDriver {
         let stream = Arc::new(StreamSlot::new(self.buffer.clone()));
         let context = self.context.of_operation(&mut operation, stream.clone());
         let job = PipelinedOperation {
+            user: self.context.principal,
             middleware: self.middleware.clone(),
             stream,
             id,
@@ -353,10 +355,9 @@ impl PipelineDriver {
         if bytes <= TINY_BYTES {
             return (None, TINY_BYTES);
         }
-        let share = self
-            .middleware
-            .response_budget()
-            .and_then(|all| ResponseReservation::take(&all, bytes as u64));
+        let share = self.middleware.response_budget().and_then(|all| {
+            ResponseReservation::take_for(&all, self.context.principal, bytes as u64)
+        });
         let free = if share.is_some() { bytes } else { TINY_BYTES };
         (share, free)
     }
@@ -407,6 +408,7 @@ impl Completed {
 
 /// An operation in flight.
 struct PipelinedOperation {
+    user: User,
     middleware: Middleware,
     stream: Arc<StreamSlot>,
     id: u64,
@@ -459,7 +461,7 @@ impl PipelinedOperation {
         if length > TINY_BYTES
             && let Some(all) = self.middleware.response_budget()
         {
-            share = ResponseReservation::take(&all, length as u64);
+            share = ResponseReservation::take_for(&all, self.user, length as u64);
             if share.is_none() {
                 all.record_rejection();
                 answer.result = answer.result.map(without_values);
