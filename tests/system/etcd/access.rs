@@ -119,7 +119,7 @@ async fn users_are_checked_limited_and_audited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_user_leaves_watches_to_others_in_both_apis() {
-    let mut cluster = prepare(1, &["--max-watches", "4"]);
+    let mut cluster = prepare(1, &["--max-watches", "3"]);
     cluster.secure();
     let cluster = start_prepared(cluster).await;
     let grants = [Right::Read, Right::Watch].map(|it| Grant::of(it).in_keyspace(KEYSPACE));

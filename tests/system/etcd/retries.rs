@@ -3,6 +3,8 @@
 use quorate_proto::etcdserverpb::WatchCreateRequest;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate_tests::cluster::TIMEOUT;
+use quorate_tests::until;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -22,7 +24,10 @@ async fn without_a_majority_a_write_is_unknown_and_watchers_resume() {
     let leader = leader(&cluster).await;
     let node = connect(&cluster, leader);
     let (mut watch, _) = Watch::open(&node, watcher()).await;
-    cluster.ids().into_iter().filter(|id| *id != leader).for_each(|id| cluster.pause(id));
+    for id in cluster.ids().into_iter().filter(|id| *id != leader) {
+        cluster.pause(id);
+        until("the follower is paused", TIMEOUT, || cluster.is_paused(id).then_some(()));
+    }
     assert_fails(KvClient::new(node).put(put("a", "1")).await, Code::Unknown, "request timed out");
     watch.send(RequestUnion::CreateRequest(watcher()));
     assert_fails(watch.try_next().await, Code::Unavailable, "etcdserver: leader changed");

@@ -110,15 +110,18 @@ impl Hub {
     /// Admits a watch that starts with this many shards.
     pub fn register(self: &Arc<Self>, user: User, cursors: usize) -> Result<Registration, Failure> {
         let (mut watches, limit) = (self.watches.lock(), self.limits.watches_max);
-        if watches.by_id.len() >= limit {
-            return Err(overloaded(limit, "watches; use another node, or raise --max-watches"));
-        }
-        if watches.cursors + cursors > CURSORS_MAX {
-            return Err(overloaded(CURSORS_MAX, "shards over all watches; use another node"));
-        }
+        // One user may use all of a limit, so the others' reserve comes on top of it.
+        let take = |shares: &Arc<Shares>, used: usize, amount: usize, limit: usize, of: &str| {
+            let capacity = limit.saturating_add(user.map_or(0, |_| limit.div_ceil(3)));
+            let mut share = shares.of(user);
+            let fits = used + amount <= capacity && share.grow(amount as u64, capacity as u64);
+            fits.then_some(share).ok_or_else(|| overloaded(limit, of))
+        };
+        let of_watches = "watches; use another node, or raise --max-watches";
+        let of_cursors = "shards over all watches; use another node";
         let _shares = [
-            watches.shares.take(user, 1, limit, "watches of this node (--max-watches)")?,
-            watches.cursor_shares.take(user, cursors, CURSORS_MAX, "shards over all watches")?,
+            take(&watches.shares, watches.by_id.len(), 1, limit, of_watches)?,
+            take(&watches.cursor_shares, watches.cursors, cursors, CURSORS_MAX, of_cursors)?,
         ];
         let (id, wake) = (watches.next_id, Arc::<Notify>::default());
         watches.next_id += 1;

@@ -47,13 +47,13 @@ impl Watches {
         user: User,
     ) -> Result<WatcherSlot, Failure> {
         let limit = node_ctx.config.max_watches;
-        let share = self.shares.take(user, 1, limit, "watchers of this listener (--max-watches)");
-        // A refused watcher has no header for the cause, so the prefix keeps the text.
-        let _share =
-            share.map_err(|it| Failure { message: format!("etcdserver: {}", it.message), ..it })?;
-        let slot = WatcherSlot { watches: self.clone(), user, _share };
+        // One user may use all of the limit, so the others' reserve comes on top of it.
+        let capacity = limit.saturating_add(user.map_or(0, |_| limit.div_ceil(3)));
+        let mut slot = WatcherSlot { watches: self.clone(), user, share: self.shares.of(user) };
         self.metrics.etcd_watchers.inc();
-        if self.count.fetch_add(1, Ordering::Relaxed) < limit {
+        if self.count.fetch_add(1, Ordering::Relaxed) < capacity
+            && slot.share.grow(1, capacity as u64)
+        {
             return Ok(slot);
         }
         let message = format!(
@@ -94,7 +94,7 @@ impl Watches {
 pub(super) struct WatcherSlot {
     watches: Arc<Watches>,
     pub user: User,
-    _share: Share,
+    share: Share,
 }
 
 impl Drop for WatcherSlot {
