@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use quorate_client::Client;
-use quorate_client::api::{ReadLevel, Reason, ScanRequest};
+use quorate_client::api::{
+    ImportRequest, ReadLevel, Reason, RecordMirrorRequest, ScanRequest, SetModeRequest,
+};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::failure;
 use quorate_tests::{Cluster, ClusterOptions, Exit, files, until_async};
@@ -85,6 +87,18 @@ async fn only_the_positions_after_the_copy_are_refused() {
     assert_eq!(kept(&cluster).await, [None; 6]);
     assert!(client.map().await.unwrap().keyspace_named("lost").is_none());
     let [time, mark] = ["time", "history_mark"].map(|field| cut[field].as_str().unwrap());
+    // An unknown outcome would make a mirror or restore repeat these for ever.
+    let history_mark = mark.parse().unwrap();
+    for error in [
+        client.import(ImportRequest { history_mark, ..Default::default() }).await.err(),
+        client.set_mode(SetModeRequest { history_mark, ..Default::default() }).await.err(),
+        client
+            .record_mirror(RecordMirrorRequest { history_mark, ..Default::default() })
+            .await
+            .err(),
+    ] {
+        assert_eq!(error.unwrap().reason(), Some(Reason::TokenForeign));
+    }
     for command in
         ["get a --at", "get a b --at", "scan --at", "dump --at", "watch --until now --after"]
     {

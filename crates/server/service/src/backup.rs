@@ -19,8 +19,8 @@ use quorate_proto::v1::backup_server::Backup;
 use quorate_proto::v1::{
     CutKeyspacesRequest, CutKeyspacesResponse, ExportCrdtRequest, ExportCrdtResponse,
     ExportLeasesRequest, ExportLeasesResponse, Failure, HoldRequest, HoldResponse, ImportRequest,
-    ImportResponse, ListMirrorsRequest, ListMirrorsResponse, NodePhase, Reason,
-    RecordMirrorRequest, RecordMirrorResponse, SetModeRequest, SetModeResponse,
+    ImportResponse, ListMirrorsRequest, ListMirrorsResponse, RecordMirrorRequest,
+    RecordMirrorResponse, SetModeRequest, SetModeResponse,
 };
 use quorate_store::admin::KeyspaceSwapper;
 use quorate_store::context::{RequestContext, ResponseStream};
@@ -80,14 +80,6 @@ impl BackupService {
     }
 }
 
-/// A node that is not ready yet may have the history mark from before a restart.
-fn check_started(node_ctx: &NodeContext) -> Result<(), Failure> {
-    match node_ctx.lifecycle.phase() {
-        NodePhase::Starting => Err(Failure::of(Reason::Starting, "the node is starting")),
-        _ => Ok(()),
-    }
-}
-
 #[tonic::async_trait]
 impl Backup for BackupService {
     async fn hold(&self, request: Request<HoldRequest>) -> RpcResult<HoldResponse> {
@@ -104,7 +96,6 @@ impl Backup for BackupService {
         self.unary(request, |node_ctx, context, request| async move {
             map::check_names("keyspaces", &request.keyspaces)?;
             history_mark::confirm(&node_ctx, &context, request.history_mark).await?;
-            check_started(&node_ctx)?;
             let mut ids = Vec::new();
             for name in &request.keyspaces {
                 ids.push(keyspace::resolve(&node_ctx, &context, name, None).await?);
@@ -156,7 +147,6 @@ impl Backup for BackupService {
 
     async fn import(&self, request: Request<ImportRequest>) -> RpcResult<ImportResponse> {
         self.unary(request, |node_ctx, context, mut request| async move {
-            check_started(&node_ctx)?;
             history_mark::confirm(&node_ctx, &context, request.history_mark).await?;
             let auth = self.middleware.guard().state().unwrap_or_default();
             let unknown_owners = owners::resolve_names(&mut request.leases, &auth.users);

@@ -71,7 +71,7 @@ fn is_rejection(failure: &Failure) -> bool {
             | Code::Unauthenticated
             | Code::PermissionDenied
             | Code::Unimplemented
-    ) || failure.reason() == Reason::WrongMode
+    ) || matches!(failure.reason(), Reason::WrongMode | Reason::TokenForeign)
 }
 
 /// Adds the delay after which a retry may succeed.
