@@ -6,6 +6,6 @@ pub mod archive;
 mod cluster;
 mod commands;
 mod data;
-mod features;
+pub mod features;
 mod tools;
 mod wire;

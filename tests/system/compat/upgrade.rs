@@ -1,6 +1,7 @@
 //! Rolling upgrade and rollback in a mixed-version cluster. New formats are enabled only after the
 //! last node is upgraded.
 
+mod features;
 pub mod keyspaces;
 
 use std::path::PathBuf;

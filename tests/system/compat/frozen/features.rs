@@ -95,7 +95,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("lease revoke", "-k logs LEASE"),
 ];
 
-fn prepare() -> Cluster {
+pub fn prepare() -> Cluster {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &["--memory", "256MiB"]));
     cluster.serve_etcd(KEYSPACE);
     cluster
@@ -127,7 +127,7 @@ pub fn run(cluster: &Cluster, commands: &[(&str, &str)], seen: &mut BTreeSet<Str
 }
 
 /// Creates the keyspaces and the notes.
-async fn set_up(cluster: &Cluster, seen: &mut BTreeSet<String>) {
+pub async fn set_up(cluster: &Cluster, seen: &mut BTreeSet<String>) {
     let note =
         |name: &str, text: &str| fs::write(cluster.directory().join(name), text).expect("a file");
     let program = r#"{"then": [{"op": "increment", "key": "a"}, {"op": "increment", "key": "z"}]}"#;
@@ -149,7 +149,7 @@ async fn set_up(cluster: &Cluster, seen: &mut BTreeSet<String>) {
     note("COMPACTED", &revision.to_string());
 }
 
-async fn write(cluster: &Cluster, round: &str, seen: &mut BTreeSet<String>) {
+pub async fn write(cluster: &Cluster, round: &str, seen: &mut BTreeSet<String>) {
     for (command, arguments) in WRITES {
         run(cluster, &[(command, &arguments.replace('N', round))], seen);
     }
@@ -161,7 +161,7 @@ async fn write(cluster: &Cluster, round: &str, seen: &mut BTreeSet<String>) {
 }
 
 /// One line for each result of a read.
-async fn served(cluster: &Cluster, directory: &Path) -> Vec<String> {
+pub async fn served(cluster: &Cluster, directory: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     for (command, arguments) in READS {
         let line = format!("{command} {}", expand(arguments, directory));

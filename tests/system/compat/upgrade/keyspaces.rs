@@ -51,7 +51,7 @@ async fn keyspaces_wait_for_the_upgrade_of_the_last_node() {
 }
 
 /// Runs a released kvctl until it succeeds, and returns its output.
-fn run_released(version: &Path, cluster: &Cluster, line: &str) -> String {
+pub fn run_released(version: &Path, cluster: &Cluster, line: &str) -> String {
     let mut command = Command::new(programs::released(version, "kvctl"));
     command.args(["--endpoints", &cluster.endpoints()]).args(line.split(' '));
     let attempt = || Some(command.output().expect("kvctl starts")).filter(|it| it.status.success());
