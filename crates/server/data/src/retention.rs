@@ -190,7 +190,7 @@ async fn run_trim(
 /// Proposes copies of a Tick without waiting in between.
 async fn propose(replica: &LocalReplica, tick: Tick, copies: u64) -> Option<()> {
     // A backdated shard claims to be empty at all earlier cuts, which can be ahead of its clock.
-    let is_backdated = tick.settings.as_ref().is_some_and(|it| it.backdate && !it.has_predecessor);
+    let is_backdated = tick.settings.as_ref().is_some_and(|settings| settings.backdate);
     let after = if is_backdated { replica.ceiling() } else { LogTime(0) };
     let tick = command::tick(tick, 0);
     try_join_all((0..copies).map(|_| replica.propose(tick.clone(), after))).await.ok()?;

@@ -37,7 +37,8 @@ async fn a_lease_lasts_as_long_as_its_renewals_whatever_one_clock_shows() {
             tokio::time::sleep(ttl / 10).await;
         }
         until_async("the keys are deleted", TIMEOUT, || async {
-            (kvctl(&cluster, "scan --count", 0).trim() == "0").then_some(())
+            let is_found = async |shard| client.get(key_in(shard, 2, "key")).await.unwrap().found;
+            (!is_found(1).await && !is_found(2).await).then_some(())
         })
         .await;
         assert!(renewed.elapsed() >= ttl, "{nodes} nodes, {offsets:?}");
