@@ -50,7 +50,7 @@ async fn a_long_list_is_refused_before_it_is_decoded() {
     }
     let client = cluster.client();
     client.put("opens", "a pipeline").await.unwrap();
-    let error = (0..300_000).fold(client.batch(), |batch, _| batch.delete("k")).await.unwrap_err();
+    let error = (0..40_000).fold(client.batch(), |batch, _| batch.delete("k")).await.unwrap_err();
     // The count of a unary call, which ends no stream.
     assert!(error.to_string().contains("than 32768 elements; the limit is 4096"), "{error}");
 
