@@ -283,10 +283,11 @@ impl Context {
     pub fn save_session_token(&self) -> Result<()> {
         let Some(file) = &self.token_file else { return Ok(()) };
         if self.has_foreign_token() {
-            self.remark(
+            self.remark(format!(
                 "the token file holds the token of another cluster, or of this one before a \
-                 restore; it was neither used nor changed",
-            );
+                 restore or rollback; it was not changed, so remove {} to start a new session",
+                file.path.display()
+            ));
             return Ok(());
         }
         let mut token = self.client.session_token();

@@ -26,7 +26,7 @@ use crate::wire::{SessionToken, SessionTokenPart};
 /// The file named by `--session-token-file`.
 #[derive(Debug)]
 pub struct TokenFile {
-    path: PathBuf,
+    pub path: PathBuf,
     /// The session for CRDT keyspaces, which is read and saved with the token.
     pub session: CausalSession,
     /// The `seen` values that the session started with.

@@ -123,6 +123,15 @@ async fn list(context: &mut Context, archive: &Archive, all: bool) -> Result<Exi
             ChainState::Complete if all => {
                 print::backups(&mut context.output, &archive.manifests(&chain.name).await?)?;
             }
+            ChainState::Complete => {
+                let names = Vec::from_iter(archive.earlier_keyspaces(chain).await?).join(", ");
+                if !names.is_empty() {
+                    context.remark(format!(
+                        "{} also has {names} at earlier times; see --all",
+                        chain.name
+                    ));
+                }
+            }
             _ => {}
         }
     }
@@ -158,7 +167,16 @@ async fn prune(context: &mut Context, args: &PruneArgs) -> Result<Exit> {
     let PruneArgs { keep, older_than, grace, dry_run, .. } = *args;
     let forget = args.forget.clone();
     let policy = PrunePolicy { keep: keep.map(usize::from), older_than, grace, forget, dry_run };
-    let chains = args.location.open()?.prune(&policy).await?;
+    let mut chains = args.location.open()?.prune(&policy).await?;
+    // Not an error, so that a scheduled prune continues once the copy is gone.
+    for name in &args.forget {
+        if !chains.iter().any(|it| it.last_copy_of.contains(name)) {
+            context.remark(format!("--forget {name}: no chain is kept for that keyspace"));
+        }
+    }
+    for kept in chains.iter_mut().filter(|it| !it.removed) {
+        kept.last_copy_of.retain(|name| !args.forget.contains(name));
+    }
     print::pruned(&mut context.output, &chains, dry_run)?;
     context.output.flush()?;
     for kept in chains.iter().filter(|it| !it.removed && !it.last_copy_of.is_empty()) {

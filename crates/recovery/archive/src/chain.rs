@@ -1,5 +1,7 @@
 //! Finds chains and their last manifests.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use quorate_proto::escape;
@@ -14,6 +16,9 @@ use crate::name::{self, Name, SEQUENCE_MAX};
 use crate::store::sequences;
 
 const HEAD_BYTES_MAX: u64 = 64 << 10;
+
+/// How many manifests of a chain are searched for earlier keyspaces.
+const SAMPLES_MAX: u64 = 64;
 
 /// A full backup and its increments.
 #[derive(Clone, Debug)]
@@ -100,6 +105,24 @@ impl Archive {
             manifest
         });
         manifests.try_collect().await
+    }
+
+    /// Returns the keyspaces that a chain has, but not in its last backup. A long chain is sampled,
+    /// so a keyspace that existed only briefly can be missed.
+    ///
+    /// # Errors
+    /// The store fails. Damaged manifests are skipped.
+    pub async fn earlier_keyspaces(&self, chain: &Chain) -> Result<BTreeSet<String>> {
+        let mut names = BTreeSet::new();
+        let Some(last) = &chain.last else { return Ok(names) };
+        let step = last.sequence.div_ceil(SAMPLES_MAX) as usize;
+        let mut manifests = self.read_manifests(&chain.name, (1..last.sequence).step_by(step));
+        while let Some(manifest) = manifests.next().await {
+            let Some(manifest) = record(manifest, &mut Vec::new())? else { continue };
+            let definitions = manifest.keyspaces.into_iter().map(|it| it.definition);
+            names.extend(definitions.filter(|it| last.keyspace(it.id).is_none()).map(|it| it.name));
+        }
+        Ok(names)
     }
 
     /// Returns the chain with this name, or all if there is no name.

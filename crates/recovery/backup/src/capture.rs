@@ -150,10 +150,12 @@ impl Job<'_> {
                 at a checkpoint of their mirror";
             coverage.omitted.extend(standbys(source).map(|it| omission(&it.name, reason)));
         } else if options.strict && !source.keyspaces.is_empty() {
-            if let Ok(Ok(cut)) = timeout(STRICT_TIMEOUT, source.cut(true)).await {
-                return Ok((cut, true));
+            match timeout(STRICT_TIMEOUT, source.cut(true)).await {
+                Ok(Ok(cut)) => return Ok((cut, true)),
+                // A causal cut reports any cause other than contention.
+                Ok(Err(_)) => drop(source.cut(false).await?),
+                Err(_) => {}
             }
-            // The causal cut reports any cause other than contention.
             self.observer.notice(&format!(
                 "no strict cut succeeded within {} s, so this backup ends at a causal one: it \
                  splits no transaction, but clock skew can reorder its last unrelated writes",

@@ -171,7 +171,7 @@ impl TokenCodec {
         let (origin, fingerprint, after, progress) = (number()?, number()?, number()?, number()?);
         let history_mark = match version {
             VERSION => 0,
-            VERSION_WITH_MARK => number()?,
+            VERSION_WITH_MARK => number().filter(|mark| *mark != 0)?,
             _ => return None,
         };
         let mut span = Span { keys: self.keys.clone(), first: 0, last: u64::MAX };

@@ -114,6 +114,9 @@ async fn the_last_intact_copy_of_a_dropped_keyspace_is_kept_until_it_is_forgotte
         .unwrap();
     writer.finish().await;
 
+    let listed = archive.list().await.unwrap();
+    assert_eq!(Vec::from_iter(archive.earlier_keyspaces(&listed[1]).await.unwrap()), ["votes"]);
+
     let (damaged, copy) = store.copy();
     let data = copy.names(&last).pop().unwrap();
     let mut bytes = copy.take(&last, data);

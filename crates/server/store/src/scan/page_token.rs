@@ -156,7 +156,7 @@ impl PageToken {
         let at = if has_cut { rest.try_get_u64().map_err(|_| damaged())? } else { 0 };
         let has_mark = content[0] == FORMAT_WITH_MARK;
         let history_mark = if has_mark { rest.try_get_u64().map_err(|_| damaged())? } else { 0 };
-        if rest.len() > KEY_BYTES_MAX {
+        if rest.len() > KEY_BYTES_MAX || has_mark && history_mark == 0 {
             return Err(damaged());
         }
         Ok(Self {
