@@ -195,6 +195,11 @@ impl ClusterView {
         self.user_shards().filter(|shard| shard.unavailable.is_none()).count()
     }
 
+    /// Returns the pairs of running nodes whose link is broken, lower id first.
+    fn cuts(&self) -> Vec<(u64, u64)> {
+        links::cuts(&self.nodes).into_keys().collect()
+    }
+
     /// Returns the number of nodes that reported their status.
     pub fn responding(&self) -> usize {
         self.nodes.iter().filter(|node| node.status.is_ok()).count()

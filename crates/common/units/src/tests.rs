@@ -92,7 +92,9 @@ fn ambiguous_and_impossible_times_are_rejected() {
         let text = format!("2031-05-01 11:00 {zone}");
         assert_eq!(parse_time(&text), Err(TimeError::UnknownZone), "{text}");
     }
-    for text in ["@1935403200000", "1970-01-01T00:00+01", "9999-12-31T23:59-01"] {
+    for text in
+        ["@1935403200000", "1960-01-01T00:00:00Z", "1970-01-01T00:00+01", "9999-12-31T23:59-01"]
+    {
         assert_eq!(parse_time(text), Err(TimeError::OutOfRange), "{text}");
     }
 }

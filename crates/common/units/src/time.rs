@@ -53,6 +53,7 @@ pub fn parse_time(text: &str) -> Result<SystemTime, TimeError> {
     let text = text.trim().to_ascii_uppercase();
     let nanos = match text.strip_prefix('@') {
         Some(seconds) => scale(seconds, 1_000_000_000).ok_or(TimeError::Malformed)?,
+        None if year(&text).is_some_and(|year| year < 1970) => return Err(TimeError::OutOfRange),
         None => {
             let (in_utc, zone) = date_and_time(&text).ok_or(TimeError::Malformed)?;
             if zone.is_empty() {
@@ -67,6 +68,10 @@ pub fn parse_time(text: &str) -> Result<SystemTime, TimeError> {
         return Err(TimeError::OutOfRange);
     }
     Ok(UNIX_EPOCH + Duration::from_nanos_u128(nanos))
+}
+
+fn year(text: &str) -> Option<u16> {
+    text.split_once('-').filter(|(year, _)| year.len() == 4)?.0.parse().ok()
 }
 
 /// Reads the date and the time of day as UTC, and returns the text after them.

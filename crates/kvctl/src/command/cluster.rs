@@ -225,6 +225,13 @@ pub async fn version(context: &mut Context) -> Result<Exit> {
     nodes.sort_unstable();
     if nodes.is_empty() {
         context.remark(format!("no node answers ({})", context.global.endpoints.join(", ")));
+    } else {
+        for node in &view.nodes {
+            if let (Some(id), Err(why)) = (node.id, &node.status) {
+                let why = crate::encoding::escape(why.as_bytes());
+                context.remark(format!("the version of n{id} is unknown: {why}"));
+            }
+        }
     }
     match context.output.format_or(Format::Table) {
         Format::Json => {

@@ -80,6 +80,14 @@ fn status_counts_nodes_that_are_already_down() {
 }
 
 #[test]
+fn version_names_a_node_that_is_down() {
+    let fake = in_zones("abc");
+    fake.always(3, Step::Refuse(Reason::Internal));
+    let called = call(&fake, &["version"]);
+    assert!(called.stderr.contains("the version of n3 is unknown"), "{called:?}");
+}
+
+#[test]
 fn lowering_the_replica_count_warns() {
     let fake = FakeCluster::start(3);
     let stderr = |words: &[&str]| {

@@ -35,21 +35,20 @@ pub(super) fn cuts(nodes: &[NodeView]) -> BTreeMap<(u64, u64), String> {
     cuts
 }
 
-/// Reports each broken link once, as a problem of the end that has more of them.
+/// Adds each node's broken links to its problem, unless all their other ends have more of them.
 pub(super) fn add_problems(nodes: &mut [NodeView]) {
-    let cuts = cuts(nodes);
-    let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
-    for end in cuts.keys().flat_map(|(low, high)| [*low, *high]) {
-        *counts.entry(end).or_default() += 1;
-    }
     let mut by_node: BTreeMap<u64, (Vec<u64>, String)> = BTreeMap::new();
-    for ((low, high), cause) in cuts {
-        let (node, other) = if counts[&low] > counts[&high] { (low, high) } else { (high, low) };
-        by_node.entry(node).or_insert((Vec::new(), cause)).0.push(other);
+    for ((low, high), cause) in cuts(nodes) {
+        for (node, other) in [(low, high), (high, low)] {
+            by_node.entry(node).or_insert_with(|| (Vec::new(), cause.clone())).0.push(other);
+        }
     }
     for node in nodes {
-        let Some((others, cause)) = node.id.and_then(|id| by_node.remove(&id)) else { continue };
+        let Some((others, cause)) = node.id.and_then(|id| by_node.get(&id)) else { continue };
+        if others.iter().all(|other| by_node[other].0.len() > others.len()) {
+            continue;
+        }
         let earlier = node.problem.take().map(|it| it + "; it ").unwrap_or_default();
-        node.problem = Some(format!("{earlier}is cut off from {} ({cause})", node_names(&others)));
+        node.problem = Some(format!("{earlier}is cut off from {} ({cause})", node_names(others)));
     }
 }

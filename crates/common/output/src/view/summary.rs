@@ -221,7 +221,8 @@ impl ClusterView {
                 None => groups.push((kind, vec![shard])),
             }
         }
-        groups.into_iter().filter_map(|(_, members)| describe_outage(&members)).collect()
+        let cuts = self.cuts();
+        groups.into_iter().filter_map(|(_, members)| describe_outage(&members, &cuts)).collect()
     }
 }
 
@@ -233,7 +234,7 @@ impl ShardView {
 }
 
 /// Describes shards that are unavailable for the same reason, with the longest outage among them.
-fn describe_outage(members: &[&ShardView]) -> Option<String> {
+fn describe_outage(members: &[&ShardView], cuts: &[(u64, u64)]) -> Option<String> {
     let shard = members.iter().max_by_key(|shard| &shard.unavailable)?;
     let ids: Vec<u64> = members.iter().map(|shard| shard.id).collect();
     let (names, has) = (shards(&ids), if ids.len() == 1 { "has" } else { "have" });
@@ -243,8 +244,12 @@ fn describe_outage(members: &[&ShardView]) -> Option<String> {
         [] => String::new(),
         voters => {
             let present = Vec::from_iter(present.iter().copied().filter(|it| voters.contains(it)));
+            let among = cuts.iter().filter(|(a, b)| present.contains(a) && present.contains(b));
+            let links: String =
+                among.map(|(a, b)| format!(" n{a}-n{b}")).collect::<Vec<_>>().concat();
+            let but = if links.is_empty() { "" } else { ", but no link" };
             let present = if present.is_empty() { "none".into() } else { node_names(&present) };
-            format!(" (needs {quorum} of {}; has {present})", node_names(voters))
+            format!(" (needs {quorum} of {}; has {present}{but}{links})", node_names(voters))
         }
     };
     Some(match shard.unavailable.as_ref()? {

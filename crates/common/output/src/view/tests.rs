@@ -376,8 +376,14 @@ fn broken_links_are_problems_and_use_up_the_tolerance() {
     assert_eq!(isolated.problems(), [problem]);
     assert_eq!(critical(&isolated), [1, 3]);
     let one_link = with_cuts(&[(1, 3), (3, 1)]);
-    assert_eq!((one_link.problems().len(), critical(&one_link)), (1, vec![2]));
-    let (tolerance, causes) = with_cuts(&[(1, 2), (2, 3), (3, 1)]).tolerance().unwrap();
+    assert_eq!((one_link.problems().len(), critical(&one_link)), (2, vec![2]));
+    let mut apart = with_cuts(&[(1, 2), (2, 3), (3, 1)]);
+    apart.shards[1].unavailable = Some(Unavailability::NoLeader { since: None });
+    let problems = apart.problems().concat();
+    for part in ["but no link n1-n2 n1-n3 n2-n3)", "from n2 n3", "from n1 n3", "from n1 n2"] {
+        assert!(problems.contains(part), "{problems}");
+    }
+    let (tolerance, causes) = apart.tolerance().unwrap();
     assert_eq!(tolerance.without_quorum, [0, 1, 2].into());
     assert!(causes[0].starts_with("links are down: n1-n2, n1-n3, n2-n3"), "{causes:?}");
 }

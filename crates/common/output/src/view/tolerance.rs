@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_placement::{Faults, Tolerance};
 
-use super::{ClusterView, links};
+use super::ClusterView;
 use crate::wire::{ClusterMap, DiskLevel, ReplicaHealth};
 
 impl ClusterView {
@@ -56,7 +56,7 @@ impl ClusterView {
             let lacks_it = |node: &u64| usable.get(node).is_some_and(|it| !it.contains(&group));
             faults.unusable.extend(nodes.filter(lacks_it).map(|node| (node, group)));
         }
-        faults.cuts.extend(links::cuts(&self.nodes).into_keys());
+        faults.cuts.extend(self.cuts());
         self.add_silent_followers(&mut faults);
         faults
     }
