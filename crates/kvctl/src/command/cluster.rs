@@ -237,7 +237,13 @@ pub async fn version(context: &mut Context) -> Result<Exit> {
         Format::Json => {
             let nodes: Vec<Value> = nodes
                 .iter()
-                .map(|(id, version, commit)| json!({ "node_id": id, "version": version, "commit": commit }))
+                .map(|(id, version, commit)| {
+                    json!({
+                        "node_id": id,
+                        "version": version,
+                        "commit": commit,
+                    })
+                })
                 .collect();
             let version = view.map.as_ref().map(|map| map.cluster_version);
             let all = json!({
