@@ -53,6 +53,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(out.join("all.bin"), every.encode_to_vec())?;
 
     let builder = tonic_prost_build::configure().codec_path("crate::codec::Codec");
+    // It was released with these traits, which prost omits once a message has repeated messages.
+    let builder = builder.type_attribute(".quorate.v1.MapPolicy", "#[derive(Eq, Hash)]");
     builder.bytes(".").btree_map(".").compile_fds(every)?;
     fix_etcd_paths(&out.join("quorate.raft.v1.rs"))?;
     add_default_bodies(&out.join("quorate.v1.rs"))

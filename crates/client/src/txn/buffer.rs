@@ -4,10 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message;
+use quorate_proto::limits::{REQUEST_BYTES_MAX, TXN_STEPS_MAX};
 use quorate_proto::span::is_before;
 use quorate_proto::v1::{Program, ScanRow, TxnOperation, TxnRange};
 
 use super::{compare, operation};
+
+/// Room for the fields of a commit besides its program.
+const ENVELOPE_BYTES_MAX: usize = 16 << 10;
 
 /// What a run has read, and what it will write.
 #[derive(Debug, Default)]
@@ -102,15 +107,40 @@ impl Buffer {
     /// they are known not to be.
     pub fn into_program(self) -> Option<Program> {
         let Buffer { reads, ranges, writes, recreated, has_conflict } = self;
-        let writes = recreated.into_iter().map(|key| (key, Write::Delete)).chain(writes);
         let keys = reads.into_iter().map(|(key, it)| compare::key(key).revision().eq(it.revision));
         let ranges = ranges
             .into_iter()
             .map(|(start, end, keys)| compare::range(start, end).count().eq(keys));
-        (!has_conflict).then(|| Program {
+        let count = recreated.len();
+        let writes = recreated.into_iter().map(|key| (key, Write::Delete)).chain(writes);
+        let mut program = Program {
             compares: keys.chain(ranges).collect(),
             then: writes.map(|(key, write)| write.into_operation(key)).collect(),
             otherwise: Vec::new(),
-        })
+        };
+        // A run whose net writes are within the limits must still commit.
+        if program.compares.len() + program.then.len() > TXN_STEPS_MAX
+            || program.encoded_len() + ENVELOPE_BYTES_MAX > REQUEST_BYTES_MAX
+        {
+            program.then.drain(..count);
+        }
+        (!has_conflict).then_some(program)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deletes_before_puts_are_sent_only_within_the_limit() {
+        for (keys, steps) in [(2_048, 4_096), (2_049, 2_049)] {
+            let mut buffer = Buffer::default();
+            for key in (0..keys).map(|key: u32| Bytes::from(key.to_string())) {
+                buffer.write(key.clone(), Write::Delete);
+                buffer.write(key, Write::Put { value: Bytes::new(), ttl: None });
+            }
+            assert_eq!(buffer.into_program().unwrap().then.len(), steps);
+        }
     }
 }

@@ -95,6 +95,8 @@ pub(crate) struct LoopState {
     /// The number of quiesced groups, and when to check them next.
     quiesced: usize,
     next_quiesce_check: Ticks,
+    /// The node's median clock, which takes a lock and so is read once per tick.
+    median_ms: (Ticks, Option<u64>),
 }
 
 impl LoopBody for EventLoop {
@@ -254,11 +256,11 @@ impl EventLoop {
     fn propose_waiting(&mut self, now: Ticks) {
         let LoopState { batcher, groups, .. } = &mut self.state;
         let has_uncommitted = |id| groups.get(&id).is_some_and(|group| group.has_uncommitted());
-        let mut median_ms = None;
         for proposal in batcher.take_batch(now, self.cpu_pressure.is_high(), has_uncommitted) {
-            let read = || self.clocks.shared_median_ms(self.clock.moment());
-            let median_ms = *median_ms.get_or_insert_with(read);
-            self.propose(now, median_ms, proposal);
+            if self.state.median_ms.0 != now {
+                self.state.median_ms = (now, self.clocks.shared_median_ms(self.clock.moment()));
+            }
+            self.propose(now, self.state.median_ms.1, proposal);
         }
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_multiraft::Shard;
+use quorate_multiraft::clock::offsets::CEILING_ROOM_MS;
 pub use quorate_multiraft::clock::offsets::ExpiryClocks;
 use quorate_proto::duration::non_negative;
 use quorate_proto::v1::cluster_client::ClusterClient;
@@ -23,8 +24,6 @@ use crate::forward::ConnectionClass;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 
-/// The distance of the ceiling from the median clock.
-const CEILING_ROOM_MS: u64 = 2_000;
 /// The longest wait for the ceiling to rise, or for the voters to report their clocks.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often a write with a TTL checks whether the voters have reported their clocks.

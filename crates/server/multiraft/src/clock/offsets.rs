@@ -26,6 +26,9 @@ const KNOWN_MS: u64 = 3_600_000;
 /// The minimum interval between requests for clock reports, without and with a recent one.
 const PROBE_INTERVALS_MS: [u64; 2] = [250, 1_000];
 
+/// How far above the median a request may raise a log time.
+pub const CEILING_ROOM_MS: u64 = 2_000;
+
 /// How far tokens and commits can raise a log time above correct clocks.
 const LOG_TIME_LEAD_MS: u64 = 8_000;
 
@@ -168,9 +171,10 @@ impl ClockOffsets {
         }
     }
 
-    /// Raises the floor to a time that two clocks had passed by `boot_ms`.
+    /// Raises the floor to what a stamp from before `boot_ms` proves. A request may have raised
+    /// that stamp to the ceiling, which must not raise the next ceiling.
     pub(crate) fn raise_floor(&self, time_ms: u64, boot_ms: u64) {
-        let floor = time_ms.saturating_sub(boot_ms);
+        let floor = time_ms.saturating_sub(boot_ms + CEILING_ROOM_MS);
         // Every event loop calls this, and it rarely has an effect.
         if floor > self.floor_from_boot_ms.load(Ordering::Relaxed) {
             self.floor_from_boot_ms.fetch_max(floor, Ordering::Relaxed);
@@ -413,8 +417,8 @@ mod tests {
     fn of_two_clocks_the_slow_one_cannot_undo_a_time_that_has_passed() {
         for (own, other, logged, expected) in [
             (10_000, 900_000, 0, 10_000),
-            (10_000, 900_000, 800_000, 801_000),
-            (900_000, 10_000, 800_000, 801_000),
+            (10_000, 900_000, 800_000, 799_000),
+            (900_000, 10_000, 800_000, 799_000),
             (10_000, 900_000, 902_000, 900_000),
             (10_000, 900_000, 990_000, 10_000),
             (900_000, 5_000_000, 800_000, 900_000),
@@ -431,6 +435,17 @@ mod tests {
         offsets.record(PEER, 900_000, at(900_000, 0));
         offsets.publish(at(900_000, 0));
         assert_eq!(offsets.median_ms(at(10_000, 1_000)), 901_000, "the own clock was set back");
+    }
+
+    #[test]
+    fn stamps_at_the_ceiling_do_not_move_the_median_towards_a_fast_clock() {
+        let (offsets, now) = (ClockOffsets::default(), at(900_000, 500));
+        offsets.record(PEER, 5_000_000, now);
+        for _ in 0..10 {
+            offsets.raise_floor(offsets.median_ms(now) + CEILING_ROOM_MS, now.boot_ms);
+            offsets.publish(now);
+        }
+        assert_eq!(offsets.median_ms(now), 900_000);
     }
 
     #[test]

@@ -1,26 +1,30 @@
 //! Keeps the revisions of a keyspace above those of the dropped ones that had its name.
 
+use std::collections::BTreeMap;
+
 use quorate_proto::hash::key_hash;
 use quorate_proto::v1::{ClusterMap, MapKeyspace, MapShard};
 use quorate_proto::version::SUCCESSION_LEVEL;
 
 use crate::reports::NodeReports;
 
-/// Bounds the size of the map. Names that share a slot only start higher than they need to.
-const SLOTS: u64 = 1_024;
+/// Bounds the size of the map. Beyond it, the lowest floors apply to [`ALL_NAMES`].
+const FLOORS_MAX: usize = 1_024;
+const ALL_NAMES: u32 = 0;
 
 /// How far a shard without a seal is assumed to have gone beyond what is known: 100,000 entries per
 /// second for more than a year.
 const UNSEALED_ENTRIES: u64 = 1 << 42;
 
 fn slot(name: &str) -> u32 {
-    (key_hash(name.as_bytes()) % SLOTS) as u32
+    key_hash(name.as_bytes()) as u32
 }
 
 /// Returns the least `min_revision` of a new keyspace.
 pub(super) fn of(map: &ClusterMap, keyspace: &MapKeyspace) -> u64 {
     let policy = map.policy.as_ref().filter(|_| !keyspace.is_crdt());
-    policy.and_then(|it| it.revision_floors.get(&slot(&keyspace.name))).copied().unwrap_or(0)
+    let floor = |slot: u32| policy.and_then(|it| it.revision_floors.get(&slot).copied());
+    floor(slot(&keyspace.name)).max(floor(ALL_NAMES)).unwrap_or(0)
 }
 
 /// Records the revisions that keyspace `id` has used. Call it before the keyspace leaves the map.
@@ -36,6 +40,27 @@ pub fn retire_revisions(map: &mut ClusterMap, reports: &NodeReports, id: u32) {
     let served = map.shards_in(id).iter().filter(|shard| !shard.is_creating());
     let last = served.map(last_index).fold(keyspace.min_revision, u64::max);
     let slot = slot(&keyspace.name);
-    let floor = map.policy.get_or_insert_default().revision_floors.entry(slot).or_default();
-    *floor = (last + 1).max(*floor);
+    raise(&mut map.policy.get_or_insert_default().revision_floors, slot, last + 1);
+}
+
+fn raise(floors: &mut BTreeMap<u32, u64>, slot: u32, revision: u64) {
+    let floor = floors.entry(slot).or_default();
+    *floor = revision.max(*floor);
+    let lowest = floors.range(ALL_NAMES + 1..).map(|(slot, floor)| (*floor, *slot)).min();
+    if let Some((floor, slot)) = lowest.filter(|_| floors.len() > FLOORS_MAX) {
+        floors.remove(&slot);
+        raise(floors, ALL_NAMES, floor);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_table_shares_only_its_lowest_floors() {
+        let mut floors = BTreeMap::new();
+        (1..=1_030).for_each(|slot: u32| raise(&mut floors, slot, u64::from(slot) * 10));
+        assert_eq!((floors.len(), floors[&ALL_NAMES], floors[&8]), (FLOORS_MAX, 70, 80));
+    }
 }

@@ -225,7 +225,9 @@ pub fn txn_log(steps: usize) -> impl Strategy<Value = Vec<Step>> {
                 if is_put { super::build::put(key, "1") } else { super::build::add(key, 1) };
             with_ttl(operation, ttl, 1)
         }),
-        2 => random_steps().prop_map(|steps| Command { clock_ms: 1, ..txn(&program(steps)) }),
+        2 => (random_steps(), 5..=6u32).prop_map(|(steps, feature_level)| {
+            Command { clock_ms: 1, feature_level, ..txn(&program(steps)) }
+        }),
         3 => (0..3u64, random_steps(), time(), prop::bool::weighted(0.1)).prop_map(
             |(number, steps, not_after, is_deposed)| {
                 let coordinator_term = u64::from(!is_deposed);

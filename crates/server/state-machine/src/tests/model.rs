@@ -46,6 +46,7 @@ pub struct Model {
     /// The commit time of each decided attempt.
     pub decisions: BTreeMap<Bytes, LogTime>,
     clock_ms: u64,
+    level: u32,
     limits: SessionLimits,
     said: Vec<Said>,
     floors: BTreeMap<SessionId, u64>,
@@ -61,6 +62,7 @@ impl Model {
             intents: Vec::new(),
             decisions: BTreeMap::new(),
             clock_ms: 0,
+            level: 0,
             limits,
             said: Vec::new(),
             floors: BTreeMap::new(),
@@ -91,7 +93,7 @@ impl Model {
         if command.shard != OWNERSHIP.shard {
             return wrong_shard;
         }
-        self.clock_ms = command.clock_ms;
+        (self.clock_ms, self.level) = (command.clock_ms, command.feature_level);
         let action = command.action.as_ref().unwrap();
         if let Action::Decide(decide) = action
             && let Some(response) = self.decided(decide)

@@ -251,6 +251,7 @@ impl Replica for LocalReplica {
         mut command: Command,
         after: LogTime,
     ) -> BoxFuture<'static, Result<Applied, Failure>> {
+        command::upgrade_to(&mut command, 6);
         let payload = command::encode(&mut command, self.shard, 1);
         let proposal =
             Proposal { payload, after, clock_ms: command.clock_ms, request: current_request() };

@@ -124,7 +124,7 @@ impl Oracle {
         check(Property::Truthful, !is_denied && !operation.is_barred, "after `not applied`");
         check(Property::Causal, time > after, "before its token");
 
-        let stamp = CommitStamp { revision: 0, log_time: time.0, clock_ms, level: 5 };
+        let stamp = CommitStamp { revision: 0, log_time: time.0, clock_ms, level: 6 };
         let Ok(evaluation) = evaluate(&operation.program, &mut self.model, stamp);
         operation.commit = Some((request, time, evaluation.outcome));
         let locks = operation.program.lock_set();

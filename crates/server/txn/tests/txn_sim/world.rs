@@ -151,7 +151,11 @@ impl State {
     pub fn publish_map(&mut self) {
         let mut shards: Vec<_> = self.live_shards().map(Shard::in_map).collect();
         shards.sort_by_key(|shard| (shard.start.clone(), shard.first));
-        self.map = Arc::new(Map::new(ClusterMap { shards, ..self.map.proto().clone() }));
+        self.map = Arc::new(Map::new(ClusterMap {
+            shards,
+            cluster_version: 6,
+            ..self.map.proto().clone()
+        }));
     }
 
     /// Returns a node that believes that it leads the shard, or else any node.

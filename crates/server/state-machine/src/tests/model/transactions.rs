@@ -108,7 +108,7 @@ impl Model {
             revision: index,
             log_time: log_time.0,
             clock_ms: self.clock_ms,
-            level: 5,
+            level: self.level,
         };
         let Ok(done) = evaluate(program, &mut self.records(), stamp);
         done.writes.iter().for_each(|write| self.store(write, log_time));
@@ -173,7 +173,7 @@ impl Model {
     }
 
     fn store(&mut self, write: &TxnWrite, time: LogTime) {
-        let old = self.cells.remove(&write.key[..]);
+        let old = self.cells.remove(&write.key[..]).filter(|_| !write.recreates);
         let Some(value) = &write.value else { return };
         let cell = Cell {
             value: value.to_vec(),
