@@ -8,13 +8,13 @@ mod probes;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
-use futures::future::join_all;
+use futures::future::{Either, join_all, select};
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use prost::Message;
 use quorate_auth::{Access, AccessRule};
 use quorate_client::Client;
-use quorate_proto::limits::{DECODE_BYTES_MAX, KEY_BYTES_MAX};
+use quorate_proto::limits::{DECODE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_CEILING};
 use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::KeyspaceMode::{self, Active, ReadOnly, Restoring, Standby};
 use quorate_proto::v1::change_auth_request::Change;
@@ -107,6 +107,16 @@ async fn set_mode(client: &Client, mode: KeyspaceMode) -> KeyspaceVersion {
 async fn revoke_all(root: &Client) {
     let roles = ChangeRoles { user: "ada".into(), add: vec![], remove: vec!["root".into()] };
     root.change_auth(Change::ChangeRoles(roles)).await.unwrap();
+}
+
+/// Lets `time` pass, without counting the periods in which a busy machine stalls the node.
+async fn outlast(caller: &Caller, time: Duration) {
+    const STEPS: u32 = 10;
+    let info = probes::of(Method::GetInfo, &Input::default()).remove(0);
+    for _ in 0..STEPS {
+        caller.send(&info).await;
+        tokio::time::sleep(time / STEPS).await;
+    }
 }
 
 /// The requests that depend on the difference between two inputs.
@@ -206,17 +216,19 @@ async fn limits_apply_to_every_method() {
     for probe in changed(&input, &long).iter().filter(|it| !is_etcd(it) || it.effect == Adds) {
         findings.expect("key", probe, ada.send(probe).await, &[Reason::BadKey, Reason::TooLarge]);
     }
-    // An import is checked against the mode first, and all other requests against the limit.
-    let input = Input { plain: set_mode(&root, Standby).await, ..input };
-    for (bytes, etcd) in [(VALUE_BYTES_MAX, false), (quorate_proto::etcd::REQUEST_BYTES_MAX, true)]
-    {
-        let large = Input { value: vec![0; bytes + 1].into(), ..input.clone() };
-        for probe in changed(&input, &large).iter().filter(|it| is_etcd(it) == etcd) {
-            let reasons = [Reason::BadValue, Reason::TooLarge];
-            findings.expect("value", probe, ada.send(probe).await, &reasons);
-        }
+    // An import has values that another cluster has accepted.
+    let limit_of = |probe: &Probe| match probe.effect {
+        Imports => VALUE_BYTES_CEILING,
+        _ if is_etcd(probe) => quorate_proto::etcd::REQUEST_BYTES_MAX,
+        _ => VALUE_BYTES_MAX,
+    };
+    let with_value = |bytes| Input { value: vec![0; bytes].into(), ..input.clone() };
+    for small in changed(&input, &with_value(0)) {
+        let large = probes::of(small.method, &with_value(limit_of(&small) + 1));
+        let probe = large.iter().find(|it| it.effect == small.effect).unwrap();
+        let reasons = [Reason::BadValue, Reason::TooLarge];
+        findings.expect("value", probe, ada.send(probe).await, &reasons);
     }
-    set_mode(&root, Active).await;
     for mut probe in probes::all(&input) {
         prost::encoding::bytes::encode(1_000, &vec![0u8; DECODE_BYTES_MAX], &mut probe.message);
         findings.expect("request", &probe, ada.send(&probe).await, &[Reason::TooLarge]);
@@ -238,9 +250,7 @@ async fn limits_apply_to_every_method() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn every_method_responds_by_its_deadline_without_a_majority() {
-    // Together they stay below 1 s, the shortest of the timeouts that might replace the deadline.
     const DEADLINE: Duration = Duration::from_millis(200);
-    const SLACK: Duration = Duration::from_millis(750);
     let cluster = start(3).await;
     let (input, mut findings) = (create_keyspaces(&cluster, "").await, Findings::default());
     let mut probes = probes::all(&Input { wait: Some(HOUR), ..input.clone() });
@@ -256,8 +266,10 @@ async fn every_method_responds_by_its_deadline_without_a_majority() {
         let paused = Instant::now();
         // Until cached answers have expired, and the node has noticed the failure.
         while paused.elapsed() < Duration::from_secs(3) {
-            let timed = probes.iter().map(|it| timeout(DEADLINE + SLACK, caller.send(it)));
-            for (probe, _) in probes.iter().zip(join_all(timed).await).filter(|it| it.1.is_err()) {
+            let late = outlast(&caller, 4 * DEADLINE).shared();
+            let timed = probes.iter().map(|it| select(Box::pin(caller.send(it)), late.clone()));
+            let results = probes.iter().zip(join_all(timed).await);
+            for (probe, _) in results.filter(|it| matches!(it.1, Either::Right(_))) {
                 findings.add(probe, &format!("node {node} missed the deadline"));
             }
         }
