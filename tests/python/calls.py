@@ -599,7 +599,8 @@ def standby(at):
     ).keyspaces
     node.call("Backup.Hold", keyspaces=[name], name="standby")
     node.call("Backup.Import", keyspace=version, round=1, rows=[{"key": b"k", "value": b"v"}])
-    node.call("Backup.Import", keyspace=version, round=1, leases=[{"id": 7, "ttl_ms": 1000}])
+    leases = [{"id": 7, "ttl": {"seconds": 1}}]
+    node.call("Backup.Import", keyspace=version, round=1, leases=leases)
     assert [it.id for it in other.call("Backup.ExportLeases", keyspace=name).leases] == [7]
     cut = node.call("Backup.CutKeyspaces", keyspaces=[name])
     found = other.call("Kv.Get", keyspace=name, key=b"k")

@@ -1,5 +1,6 @@
 //! Keyspace modes and imports.
 
+use crate::duration::non_negative;
 use crate::limits::PRINCIPAL_TAG_BYTES;
 use crate::raft::v1::ImportBatch;
 use crate::v1::{KeyspaceMode, KeyspaceVersion, LeaseRow, MapKeyspace, Partitioner};
@@ -51,11 +52,22 @@ impl LeaseRow {
     /// The longest time to live, which is that of the etcd API.
     pub const TTL_MS_MAX: u64 = 9_000_000_000_000;
 
+    /// Returns `ttl` and `remaining` in milliseconds, or `None` if either is negative or overflows.
+    #[must_use]
+    pub fn millis(&self) -> Option<(u64, u64)> {
+        let millis = |it: Option<prost_types::Duration>| {
+            u64::try_from(non_negative(it.unwrap_or_default())?.as_millis()).ok()
+        };
+        millis(self.ttl).zip(millis(self.remaining))
+    }
+
     /// Returns whether a cluster could have granted this lease.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.id != 0
-            && (self.remaining_ms.max(1)..=Self::TTL_MS_MAX).contains(&self.ttl_ms)
+            && self
+                .millis()
+                .is_some_and(|(ttl, left)| (left.max(1)..=Self::TTL_MS_MAX).contains(&ttl))
             && matches!(self.owner_tag.len(), 0 | PRINCIPAL_TAG_BYTES)
     }
 }

@@ -165,12 +165,10 @@ pub(crate) async fn export(
         quorate_store::leases::resolve(&router.node_ctx, context, &request.keyspace).await?;
     check_readable(router, context, &request.keyspace).await?;
     let (leases, more) = page_after(&router.calls(context, keyspace), request.after_id).await?;
-    let row = |LiveLease { id, ttl_ms, remaining_ms, principal: owner_tag }| LeaseRow {
-        id,
-        ttl_ms,
-        remaining_ms: remaining_ms.min(ttl_ms),
-        owner_tag,
-        owner: String::new(),
+    let row = |mut lease: LiveLease| {
+        lease.remaining_ms = lease.remaining_ms.min(lease.ttl_ms);
+        let LeaseStatus { id, ttl, remaining } = status(&lease);
+        LeaseRow { id, ttl, remaining, owner_tag: lease.principal, owner: String::new() }
     };
     Ok(ExportLeasesResponse { leases: leases.into_iter().map(row).collect(), more })
 }

@@ -43,7 +43,7 @@ pub(super) fn request(request: ImportRequest) -> Result<(KeyspaceVersion, Import
     }
     if let Some(LeaseRow { id, .. }) = leases.iter().find(|it| !it.is_valid()) {
         let message = format!(
-            "lease {id} needs a positive id, a ttl_ms from 1 to {} and not below remaining_ms, and \
+            "lease {id} needs a positive id, a ttl from 1 to {} ms and not below remaining, and \
              an owner_tag of 0 or 16 bytes",
             LeaseRow::TTL_MS_MAX
         );

@@ -112,9 +112,10 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
 
     fn import_lease(&mut self, row: &LeaseRow) -> Result<(), ApplyError> {
         self.remove_lease(row.id)?;
-        let deadline_ms = self.position.clock_ms.saturating_add(row.remaining_ms);
+        let (ttl_ms, remaining_ms) = row.millis().unwrap_or_default();
+        let deadline_ms = self.position.clock_ms.saturating_add(remaining_ms);
         self.state.derived.lease_hints.note_deadline(deadline_ms);
-        Lease { id: row.id, ttl_ms: row.ttl_ms, deadline_ms, owner: row.owner_tag.clone() }
+        Lease { id: row.id, ttl_ms, deadline_ms, owner: row.owner_tag.clone() }
             .store(self.ownership.span.keyspace(), self.rows)
     }
 

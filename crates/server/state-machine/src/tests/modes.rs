@@ -127,7 +127,8 @@ fn an_import_maintains_history_deadlines_and_attachments() {
 }
 
 fn import_leases(ids: impl IntoIterator<Item = u64>, clock_ms: u64) -> Command {
-    let lease = |id| LeaseRow { id, ttl_ms: 900, remaining_ms: 400, ..LeaseRow::default() };
+    let (ttl, remaining) = ("0.9s".parse().ok(), "0.4s".parse().ok());
+    let lease = |id| LeaseRow { id, ttl, remaining, ..LeaseRow::default() };
     let leases = ids.into_iter().map(lease).collect();
     let batch = ImportBatch { mode_epoch: 1, round: 1, leases, ..ImportBatch::default() };
     Command { clock_ms, ..command::import(batch) }
