@@ -176,7 +176,7 @@ mod tests {
             history: vec![7; 16].into(),
             map_epoch: 3,
             log_time: 0,
-            history_mark: 5,
+            history_mark: 0,
             parts: (parts.iter())
                 .map(|&(shard, index)| SessionTokenPart { shard, index })
                 .collect(),
@@ -221,6 +221,11 @@ mod tests {
         let newer = text.replace("\"parts\"", "\"added\":true,\"parts\"");
         std::fs::write(&path, newer).unwrap();
         assert_eq!(file.read().unwrap(), Some(token(1, &[(1, 812), (2, 5)])), "a field is added");
+
+        let marked = SessionToken { history_mark: 5, ..token(1, &[(1, 813), (2, 5)]) };
+        file.merge(&marked).unwrap();
+        assert!(std::fs::read_to_string(&path).unwrap().ends_with("],\"history_mark\":5}\n"));
+        assert_eq!(file.read().unwrap(), Some(marked));
     }
 
     #[test]

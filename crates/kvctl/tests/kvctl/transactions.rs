@@ -120,10 +120,15 @@ fn txns_shows_what_is_held_and_what_waits() {
 fn time_accept_takes_a_date_or_milliseconds() {
     let fake = FakeCluster::single();
     let accept = |time| call(&fake, &["time", "accept", time, "-o", "json"]);
-    for time in ["2033-05-18T03:33:20Z", "2033-05-18 03:33:20", "2000000000000"] {
+    for time in [
+        "2033-05-18T03:33:20Z",
+        "2033-05-18 03:33:20",
+        "2033-05-18T05:33:20+02:00",
+        "2000000000000",
+    ] {
         assert_eq!(accept(time).ends(0), "{\"time_ms\":2000000000000}\n");
     }
-    for time in ["2000000000", "2033-05-18T03:33:20+02:00", "tomorrow"] {
+    for time in ["2000000000", "2033-05-18 03:33:20 CST", "tomorrow"] {
         accept(time).ends(2);
     }
 }
