@@ -128,6 +128,8 @@ async fn intents_survive_restarts_and_moves() {
     .await;
 
     let mut cluster = start(3).await;
+    // A held step keeps its replica open, so a shard that left that node could not return to it.
+    kvctl(&cluster, "balance off", 0);
     check_intents_survive(&mut cluster, "move", async |cluster| {
         let new = cluster.add_node();
         use_seeded(cluster);
