@@ -49,3 +49,6 @@ pub use needs::{
 pub use policy::Principal;
 pub use request::{AuthRequest, Caller};
 pub use rules::{Access, AccessRule, AuditVerb, RULES};
+
+/// The key under which the meta group stores the auth state.
+pub const AUTH_KEY: &str = "auth";

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use prost::Message;
-use quorate_auth::{Principal, RequiredPermissions, change, export};
+use quorate_auth::{AUTH_KEY, Principal, RequiredPermissions, change, export};
 use quorate_proto::grant::{ALL_KEYSPACES, ShownKey};
 use quorate_proto::keyspace::is_default;
 use quorate_proto::v1::auth_server::Auth;
@@ -27,7 +27,6 @@ use quorate_store::node_context::{NodeContext, duration};
 use tonic::{Request, Response, Status};
 
 use self::cache::AuthCache;
-use self::records::AUTH_KEY;
 use crate::middleware::Middleware;
 
 type RpcResult<T> = Result<Response<T>, Status>;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message;
+use quorate_auth::AUTH_KEY;
 use quorate_datadir::{MAP_RECORD, open_offline, superseded};
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::{replica_init, reset_conflicting_logs, restored};
@@ -15,7 +16,6 @@ use quorate_proto::version::SHAPE_LEVEL;
 use quorate_raft::{
     Entry, EntryKind, GroupId, HardState, Index, LogId, Membership, NodeId, Replica, Term,
 };
-use quorate_service::auth::records::AUTH_KEY;
 use quorate_state_machine::{Record, row_destination, rows_of_map, voters_of};
 use quorate_storage::{
     Database, DatabaseOptions, DeltaBudget, NodeRecords, OrphanTree, RecordLog, ReshardCopy,

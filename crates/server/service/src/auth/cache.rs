@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use quorate_auth::AUTH_KEY;
 use quorate_auth::change;
 use quorate_proto::raft::v1::records_server::{Records, RecordsServer};
 use quorate_proto::raft::v1::{
@@ -24,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use tracing::{debug, info, warn};
 
-use super::records::{self, AUTH_KEY, META};
+use super::records::{self, META};
 use super::{RpcResult, commit};
 
 /// The delay after a failed refresh.

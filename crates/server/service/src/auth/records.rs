@@ -26,8 +26,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-/// The key of the auth state.
-pub const AUTH_KEY: &str = "auth";
 pub(super) const META: GroupId = GroupId(0);
 /// How long one voter may take to read, before another is asked.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
