@@ -223,7 +223,7 @@ fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec
 /// A paused process cannot read its input, so on Linux the kernel is also asked to kill it. That
 /// signal is sent when the *thread* that spawned this process exits.
 pub fn exit_with_parent() {
-    if let Err(error) = quorate_platform::kill_on_parent_exit() {
+    if let Err(error) = quorate_util::platform::kill_on_parent_exit() {
         tracing::warn!("cannot set the parent-death signal: {error}");
     }
     // End of input also catches a parent that exited before the call above.

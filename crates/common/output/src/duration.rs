@@ -9,7 +9,7 @@ const WAIT_MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3_600);
 
 /// Parses a timeout or an interval.
 pub fn parse(text: &str) -> Result<Duration, String> {
-    Ok(quorate_units::parse_duration(text)?.min(WAIT_MAX))
+    Ok(quorate_util::units::parse_duration(text)?.min(WAIT_MAX))
 }
 
 /// Parses a duration greater than zero.

@@ -209,7 +209,7 @@ impl Token {
     }
 
     fn decode(&self) -> Result<api::StaticToken, String> {
-        let time = quorate_units::parse_time(&self.expires)
+        let time = quorate_util::units::parse_time(&self.expires)
             .map_err(|error| format!("expires must be a time, not {:?}: {error}", self.expires))?;
         let digest = binary("sha256", &self.sha256)?;
         Ok(api::StaticToken { name: self.name.clone(), expires: Some(time.into()), digest })

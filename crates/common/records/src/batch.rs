@@ -172,7 +172,7 @@ fn condition(line: &BatchLine) -> Result<Option<Condition>, String> {
 
 /// Parses the time to live of a key.
 pub fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let ttl = Some(quorate_units::parse_duration(text)?);
+    let ttl = Some(quorate_util::units::parse_duration(text)?);
     let ttl = ttl.filter(|ttl| (TTL_MIN..=TTL_MAX).contains(ttl));
     ttl.ok_or_else(|| "must be from 1s to 10 years".into())
 }

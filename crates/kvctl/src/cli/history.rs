@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use quorate_units::TimeError;
+use quorate_util::units::TimeError;
 
 /// The time `now`, which stands for a fresh cut, as in the API.
 pub const NOW: u64 = 0;
@@ -51,9 +51,10 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
     if let Ok(cut) = text.parse::<u64>() {
         return if cut >= CUT_MIN { Ok(cut) } else { Err(EXPECTED.into()) };
     }
-    let time = match quorate_units::parse_duration(text.strip_suffix(" ago").unwrap_or(text)) {
+    let time = match quorate_util::units::parse_duration(text.strip_suffix(" ago").unwrap_or(text))
+    {
         Ok(ago) => SystemTime::now().checked_sub(ago),
-        Err(_) => match quorate_units::parse_time(text) {
+        Err(_) => match quorate_util::units::parse_time(text) {
             Err(TimeError::Malformed) => None,
             time => Some(time.map_err(|error| error.to_string())?),
         },

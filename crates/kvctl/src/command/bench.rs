@@ -91,7 +91,7 @@ pub struct WorkloadArgs {
 
     /// Size of each value in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 256)]
-    #[arg(value_parser = |text: &str| quorate_units::parse_size_in(text, 16..=1_048_576))]
+    #[arg(value_parser = |text: &str| quorate_util::units::parse_size_in(text, 16..=1_048_576))]
     pub value_size: u32,
 
     /// Number of distinct keys

@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use clap::Subcommand;
-use quorate_units::{TimeError, parse_time};
+use quorate_util::units::{TimeError, parse_time};
 use serde_json::json;
 
 use crate::cli::Format;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_token_bucket::TokenBucket;
+use quorate_util::token_bucket::TokenBucket;
 use tokio::time::Instant;
 
 /// An optional limit on bytes per second, which clones share.

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, Hash, RandomState};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use quorate_token_bucket::TokenBucket;
+use quorate_util::token_bucket::TokenBucket;
 
 /// The burst of failed attempts allowed before the rate applies.
 const BURST: f64 = 10.0;

@@ -20,7 +20,7 @@ use quorate_proto::code::name_of_number;
 use quorate_proto::escape;
 use quorate_proto::limits::KEYSPACE_NAME_BYTES_MAX;
 use quorate_proto::v1::{AuditAnchor, Failure, Reason};
-use quorate_token_bucket::TokenBucket;
+use quorate_util::token_bucket::TokenBucket;
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{info, warn};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_proto::escape;
 use quorate_proto::v1::{Failure, PrincipalLimits, Reason};
-use quorate_token_bucket::TokenBucket;
+use quorate_util::token_bucket::TokenBucket;
 
 /// The retry delay suggested at the in-flight limit.
 const IN_FLIGHT_WAIT: Duration = Duration::from_millis(10);

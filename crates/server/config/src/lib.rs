@@ -52,7 +52,7 @@ pub use home::{expand_home, path_parser};
 pub use layers::{CONFIG_VARIABLE, Environment, Layers, decode_utf8};
 pub use log::{LogFilter, LogFormat};
 pub use memory::{MEMORY_MIN, MemoryPlan, default_memory};
-pub use quorate_units::parse_duration;
+pub use quorate_util::units::parse_duration;
 pub use resolve::{EffectiveSetting, Resolved, resolve};
 pub use show::table;
 pub use source::Source;

@@ -167,7 +167,7 @@ impl MemoryPlan {
 /// between [`MEMORY_MIN`] and 2 GiB.
 #[must_use]
 pub fn default_memory() -> u64 {
-    default_for(quorate_platform::memory_limit().unwrap_or(FALLBACK_MEMORY))
+    default_for(quorate_util::platform::memory_limit().unwrap_or(FALLBACK_MEMORY))
 }
 
 /// The default for a machine of `available` bytes.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use quorate_raft::NodeId;
-use quorate_units::{parse_duration, parse_size, parse_time};
+use quorate_util::units::{parse_duration, parse_size, parse_time};
 
 use super::audit::{AuditFull, AuditKeys, AuditLevels};
 use super::home::expand_home;

@@ -480,6 +480,6 @@ fn errors_of_limits_and_combinations_name_the_flag() {
 #[test]
 fn a_formatted_size_parses_to_itself() {
     for bytes in [0, 1, 1000, 1024, 1536 << 10, 512 << 20, 3 << 30] {
-        assert_eq!(quorate_units::parse_size(&value::format_bytes(bytes)), Ok(bytes));
+        assert_eq!(quorate_util::units::parse_size(&value::format_bytes(bytes)), Ok(bytes));
     }
 }

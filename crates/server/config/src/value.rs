@@ -247,7 +247,7 @@ impl FromStr for Size {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        Ok(Self(usize::try_from(quorate_units::parse_size(text)?).unwrap_or(usize::MAX)))
+        Ok(Self(usize::try_from(quorate_util::units::parse_size(text)?).unwrap_or(usize::MAX)))
     }
 }
 

@@ -18,7 +18,7 @@ use quorate_storage::{
     Database, DiskLevel, OrphanTree, ReshardCopy, RowKey, ShardInit, ShardStore, StorageError,
 };
 use quorate_store::node_context::NodeContext;
-use quorate_token_bucket::TokenBucket;
+use quorate_util::token_bucket::TokenBucket;
 use tracing::{info, warn};
 
 use crate::consistency_checker::verify_rows;

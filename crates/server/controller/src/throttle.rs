@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_multiraft::Shards;
-use quorate_platform::machine_cpu_seconds;
 use quorate_proto::v1::{ClusterMap, MapReplica};
-use quorate_token_bucket::TokenBucket;
+use quorate_util::platform::machine_cpu_seconds;
+use quorate_util::token_bucket::TokenBucket;
 
 use crate::context::META;
 

@@ -7,7 +7,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use quorate_platform::{open_files, process_cpu_seconds, resident_bytes};
+use quorate_util::platform::{open_files, process_cpu_seconds, resident_bytes};
 
 /// A collector that queries the system at each scrape; unreadable values are left out.
 #[derive(Debug)]

@@ -41,7 +41,7 @@ impl Clock {
     }
 
     fn boot_nanos(self) -> u64 {
-        quorate_platform::uptime().as_nanos() as u64
+        quorate_util::platform::uptime().as_nanos() as u64
     }
 
     /// The wall clock in Unix milliseconds; 0 for a clock that shows a time before 1970.

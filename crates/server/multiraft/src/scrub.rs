@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_platform::boot_id;
 use quorate_raft::GroupId;
 use quorate_storage::{NodeRecords, StorageError};
+use quorate_util::platform::boot_id;
 use tracing::{info, warn};
 
 use crate::error::ScrubError;

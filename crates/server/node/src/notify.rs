@@ -14,9 +14,9 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_platform::abstract_socket_address;
 use quorate_proto::v1::NodePhase;
 use quorate_store::node_context::Lifecycle;
+use quorate_util::platform::abstract_socket_address;
 use tracing::warn;
 
 /// The environment variable that holds the service manager's socket address.

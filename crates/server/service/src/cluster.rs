@@ -11,7 +11,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_config::Config;
 use quorate_multiraft::Shard;
-use quorate_platform::resident_bytes;
 use quorate_proto::feature::FEATURES;
 use quorate_proto::level::LEVELS;
 use quorate_proto::limits;
@@ -28,6 +27,7 @@ use quorate_raft::{GroupId, NodeId, ProgressKind, RoleKind, Status as RaftStatus
 use quorate_storage::{Disk, DiskLevel, Space};
 use quorate_store::admin;
 use quorate_store::node_context::{NodeContext, duration};
+use quorate_util::platform::resident_bytes;
 use tonic::{Request, Response, Status};
 
 use crate::health::Health;

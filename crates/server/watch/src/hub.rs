@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_store::outcome::retry_after;
 use quorate_store::shares::{Share, Shares, User};
-use quorate_token_bucket::TokenBucket;
+use quorate_util::token_bucket::TokenBucket;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
 

@@ -169,7 +169,7 @@ pub enum UserCommand {
         #[arg(long, value_name = "N")]
         requests: Option<u64>,
         /// Request and response bytes per second (0: unlimited)
-        #[arg(long, value_name = "N", value_parser = quorate_units::parse_size)]
+        #[arg(long, value_name = "N", value_parser = quorate_util::units::parse_size)]
         bytes: Option<u64>,
         /// Concurrent requests (0: unlimited)
         #[arg(long, value_name = "N")]
@@ -300,6 +300,7 @@ fn right(text: &str) -> Result<Right, String> {
 
 fn lifetime(text: &str) -> Result<Duration, String> {
     let limits = Duration::from_secs(1)..=Duration::from_secs(100 * 366 * 24 * 3_600);
-    let parsed = quorate_units::parse_duration(text).ok().filter(|time| limits.contains(time));
+    let parsed =
+        quorate_util::units::parse_duration(text).ok().filter(|time| limits.contains(time));
     parsed.ok_or_else(|| "expected a duration such as 12h, 90days or 1year, up to 100years".into())
 }

@@ -37,7 +37,7 @@ pub struct SettingsArgs {
     #[arg(long, value_name = "[PARTITION:][LABELS:]N", value_parser = readers)]
     readers: Vec<Scoped<ReaderPlacement>>,
     /// Quota, counting one replica; above it, the only writes accepted are deletes (0: none)
-    #[arg(long, value_name = "SIZE", value_parser = quorate_units::parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = quorate_util::units::parse_size)]
     max_bytes: Option<u64>,
     /// Level of reads that name none: linearizable, lease, session, bounded:DURATION or stale
     #[arg(long, value_name = "LEVEL", value_parser = read_level)]
@@ -52,7 +52,7 @@ pub struct SettingsArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     retention: Option<Duration>,
     /// Limit on each shard's change history, which overrides --retention (default: 64MiB)
-    #[arg(long, value_name = "SIZE", value_parser = quorate_units::parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = quorate_util::units::parse_size)]
     retention_bytes: Option<u64>,
     /// With authentication on, let a cut-off node serve this CRDT keyspace with the users and roles
     /// that it last knew

@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate_platform::adopt_orphans;
+use quorate_util::platform::adopt_orphans;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, test_kill_process, wait};
 use tokio::signal::unix;
 

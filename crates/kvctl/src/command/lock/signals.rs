@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::task::Poll;
 
-use quorate_platform::{ignored_signals, system_fatal_signals};
+use quorate_util::platform::{ignored_signals, system_fatal_signals};
 use rustix::process::{Signal, getpgrp};
 use rustix::termios::tcgetpgrp;
 use tokio::signal::unix::{self, SignalKind};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_platform::process_parents;
+use quorate_util::platform::process_parents;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// How often to look for processes that are being stopped.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_token_bucket::TokenBucket;
+use quorate_util::token_bucket::TokenBucket;
 
 /// The keys of one Tick. Later entries wait while it is applied, so it is small.
 pub(super) const TICK_KEYS: usize = 64;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use quorate_token_bucket::TokenBucket;
+use quorate_util::token_bucket::TokenBucket;
 use tracing::Event;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};

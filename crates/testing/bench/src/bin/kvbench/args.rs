@@ -379,12 +379,12 @@ pub(super) enum Output {
 }
 
 fn value_size(text: &str) -> Result<u32, String> {
-    quorate_units::parse_size_in(text, VALUE_SIZE_MIN as u32..=1_048_576)
+    quorate_util::units::parse_size_in(text, VALUE_SIZE_MIN as u32..=1_048_576)
 }
 
 /// Parses a duration from 1 ms to 1 h.
 fn duration(text: &str) -> Result<Duration, String> {
-    let parsed = quorate_units::parse_duration(text);
+    let parsed = quorate_util::units::parse_duration(text);
     let expected = "expected a duration from 1ms to 1h, such as 500ms or 4s";
     let duration = parsed.map_err(|_| expected)?;
     if !(Duration::from_millis(1)..=Duration::from_secs(3_600)).contains(&duration) {

@@ -13,7 +13,7 @@ use quorate_harness::run::Plan;
 use quorate_harness::workload::Workload;
 use quorate_harness::{Network, namespaces};
 use quorate_proto::v1::Partitioner;
-use quorate_units::parse_duration;
+use quorate_util::units::parse_duration;
 use rand::Rng;
 
 /// Injects faults into a Quorate cluster under load, and checks the history for consistency.

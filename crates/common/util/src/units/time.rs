@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::{scale, split_while};
+use crate::units::{scale, split_while};
 
 /// The start of the year 10000, which RFC 3339 cannot express.
 const END: Duration = Duration::from_secs(253_402_300_800);

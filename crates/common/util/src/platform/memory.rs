@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::proc::size_field;
+use crate::platform::proc::size_field;
 
 /// Returns the smallest of the machine's memory and the limits of this process's control groups, in
 /// bytes, or `None` if the system reports none of them.

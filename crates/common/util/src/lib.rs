@@ -1,0 +1,5 @@
+//! Small utilities that several crates share. None of them knows about Quorate.
+
+pub mod platform;
+pub mod token_bucket;
+pub mod units;
