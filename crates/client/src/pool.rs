@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_pipeline::PipelineSender;
+use quorate_proto::pipeline::PipelineSender;
 use quorate_tls::Dialer;
 use tonic::transport::{Endpoint, Uri};
 

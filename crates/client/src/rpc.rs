@@ -4,9 +4,9 @@
 use std::future::Future;
 
 use bytes::Bytes;
-use quorate_pipeline::{Answer as StreamAnswer, Operation};
 use quorate_proto::hash::key_hash;
 use quorate_proto::limits::{BATCH_OPERATIONS_MAX, TXN_DEPTH_MAX};
+use quorate_proto::pipeline::{Answer as StreamAnswer, Operation};
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{
     self, AckLevel, CommitRequest, CommitResponse, Feature, MultiGetRequest, MultiGetResponse,

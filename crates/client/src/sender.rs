@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_pipeline::{Answer, PipelineError};
+use quorate_proto::pipeline::{Answer, PipelineError};
 use quorate_proto::v1::PipelineOperation;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};

@@ -25,6 +25,8 @@ pub mod method;
 mod mode;
 pub mod order;
 #[doc(hidden)]
+pub mod pipeline;
+#[doc(hidden)]
 pub mod program;
 pub mod reason;
 pub mod secret;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_pipeline::{Answer, Operation, PipelineError, PipelineSender};
 use quorate_proto::limits::DECODE_BYTES_MAX;
+use quorate_proto::pipeline::{Answer, Operation, PipelineError, PipelineSender};
 use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::kv_client::KvClient;
@@ -22,9 +22,10 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
+use leader_cache::LeaderCache;
+
 use crate::context::{PRINCIPAL, REQUEST_ID, RequestContext, TRACEPARENT};
 use crate::shares::{Slot, Slots};
-use leader_cache::LeaderCache;
 
 /// The interval between pings on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use quorate_auth::{Authorizer, AuthorizerConfig, Caller};
-use quorate_pipeline::{Answer, Operation, PipelineError, PipelineSender};
 use quorate_proto::limits::{DECODE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use quorate_proto::pipeline::{Answer, Operation, PipelineError, PipelineSender};
 use quorate_proto::v1::condition::Expect;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{

@@ -6,9 +6,9 @@
 //! differently: it has a lower size limit, cannot use the disk reserve, and has its own metrics.
 //! Append has its own too, because a Batch names its keys. A transaction is forwarded as a Commit.
 
-use quorate_pipeline::{Answer, Operation};
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::method::Method;
+use quorate_proto::pipeline::{Answer, Operation};
 use quorate_proto::raft::v1::Fence;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::txn_client::TxnClient;

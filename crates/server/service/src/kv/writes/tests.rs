@@ -407,7 +407,7 @@ fn an_append_and_its_cancel_require_the_whole_keyspace() {
 
 #[test]
 fn a_forwarded_command_is_the_request_that_arrived() {
-    use quorate_pipeline::Operation;
+    use quorate_proto::pipeline::Operation;
     use quorate_store::forward::Forward;
     macro_rules! check {
         ($method:ident, $request:ident { $($fields:tt)* }) => {

@@ -5,7 +5,7 @@
 //! frames, and stays within the credit that the node grants. If an operation gets no response,
 //! [`PipelineError`] says whether the node may have received it.
 //!
-//! This crate neither interprets nor retries operations.
+//! This module neither interprets nor retries operations.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -15,18 +15,19 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use prost::Message;
-use quorate_proto::limits::DECODE_BYTES_MAX;
-use quorate_proto::v1::kv_client::KvClient;
-use quorate_proto::v1::{
-    PipelineCredit, PipelineOperation, PipelineRequest, PipelineResponse, pipeline_answer,
-    pipeline_operation,
-};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Extensions, Request, Status, Streaming};
+
+use crate::limits::DECODE_BYTES_MAX;
+use crate::v1::kv_client::KvClient;
+use crate::v1::{
+    PipelineCredit, PipelineOperation, PipelineRequest, PipelineResponse, pipeline_answer,
+    pipeline_operation,
+};
 
 pub use pipeline_answer::Result as Answer;
 pub use pipeline_operation::Operation;
