@@ -43,8 +43,8 @@ const DATA_NAMES: [&str; 7] = [
     "log",
     "MARK",
     "snapshots",
-    quorate_journal::DIRECTORY,
-    quorate_journal::REPLACEMENT,
+    quorate_storage::journal::DIRECTORY,
+    quorate_storage::journal::REPLACEMENT,
     SUPERSEDED_FILE,
 ];
 const README_FILE: &str = "README";

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_config::{Config, LogStore};
-use quorate_journal::{Journal, RecoveredJournals};
 use quorate_multiraft::panic_guard::guarded_open;
 use quorate_multiraft::reset_conflicting_logs;
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::GroupId;
+use quorate_storage::journal::{Journal, RecoveredJournals};
 use quorate_storage::{
     Database, DatabaseOptions, DeltaBudget, FatalHook, LogBackend, NodeRecords, OrphanTree,
     RecordLog, RecoveredGroup, ReplicaKey, ShardStore, StorageError, log_backend,

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use quorate_crdt::replica::Phase;
-use quorate_journal::RecoveredJournal;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{ClusterMap, MapShard};
 use quorate_raft::GroupId;
+use quorate_storage::journal::RecoveredJournal;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::info;

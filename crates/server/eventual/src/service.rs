@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_journal::{Journal, RecoveredJournal};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::limits::{DECODE_BYTES_MAX, TIMEOUT_MAX};
 use quorate_proto::raft::v1::journal_server::{self, JournalServer};
@@ -15,6 +14,7 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Failure, Reason};
 use quorate_storage::ReplicaKey;
+use quorate_storage::journal::{Journal, RecoveredJournal};
 use quorate_store::node_context::NodeContext;
 use tokio::task::JoinSet;
 use tokio::time::timeout;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use quorate_controller::{META, ReplicaReconciler};
 use quorate_datadir::ClusterIdentity;
-use quorate_journal::RecoveredJournals;
 use quorate_multiraft::scrub::LastRun;
 use quorate_multiraft::{Engine, Shard, create_replicas, replica_init};
 use quorate_placement::meta_replicas;
 use quorate_process::Fatal;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_state_machine::voters_of;
+use quorate_storage::journal::RecoveredJournals;
 use quorate_storage::{Database, NodeRecords, RecoveredGroup, ReplicaKey, ShardSpan, ShardStore};
 use quorate_store::node_context::NodeContext;
 use tracing::error;

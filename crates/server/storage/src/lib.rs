@@ -8,6 +8,7 @@
 //! | `codec` | Checksummed framing of records |
 //! | `pieces` | Splitting records that exceed sled's value limit |
 //! | `log` | Entries and hard states of all Raft groups |
+//! | [`journal`] | CRDT updates that are not settled, in a second log |
 //! | `node_records` | Node-local metadata |
 //! | [`keys`], `state` | A shard's rows, tables, checkpoints and snapshots |
 //! | `space` | Free space and the disk reserve |
@@ -45,6 +46,7 @@ mod database;
 mod error;
 #[cfg(test)]
 mod golden;
+pub mod journal;
 pub mod keys;
 mod log;
 mod node_records;

@@ -13,8 +13,13 @@ use tempfile::TempDir;
 use super::report::{Problem, ProblemKind};
 
 /// The files and directories that make up the storage.
-const PARTS: [&str; 5] =
-    ["MARK", "log", "sled", quorate_journal::DIRECTORY, quorate_journal::REPLACEMENT];
+const PARTS: [&str; 5] = [
+    "MARK",
+    "log",
+    "sled",
+    quorate_storage::journal::DIRECTORY,
+    quorate_storage::journal::REPLACEMENT,
+];
 /// Maximum attempts to remove the copy.
 const REMOVE_ATTEMPTS: usize = 10;
 /// Extra space needed to open the copy: the database allocates a few 8 MiB segments.

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use quorate_crdt::{Ledger, Update};
-use quorate_journal::RecoveredJournal;
 use quorate_raft::Entry;
 use quorate_state_machine::{ApplyError, StateMachine};
+use quorate_storage::journal::RecoveredJournal;
 use quorate_storage::{ReplicaKey, ShardStore};
 use serde::Serialize;
 

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use prost::Message;
 use quorate_datadir::{IdentityRecord, MAP_RECORD, peer_watermarks};
-use quorate_journal::read_journals;
 use quorate_multiraft::panic_guard::guarded_open;
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_process::Fatal;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::GroupId;
+use quorate_storage::journal::read_journals;
 use quorate_storage::{
     DataLoss, Database, DatabaseOptions, DeltaBudget, LogBackend, LogContents, NodeRecords,
     ShardStore, StorageError, formats, log_backend, read_log,
@@ -204,7 +204,7 @@ impl Inspector<'_> {
     }
 
     fn read_journals(&mut self, database: &Database) {
-        let dir = self.copy.join(quorate_journal::DIRECTORY);
+        let dir = self.copy.join(quorate_storage::journal::DIRECTORY);
         let (journals, damage) = match attempt(|| read_journals(database, self.copy)) {
             Ok(read) => read,
             Err((kind, what)) => return self.add_problem(self.problem(&dir, kind, &what)),

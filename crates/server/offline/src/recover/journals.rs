@@ -12,10 +12,10 @@ use std::path::Path;
 
 use prost::Message;
 use quorate_crdt::{Frontier, Ledger, Update};
-use quorate_journal::{RecoveredJournal, RecoveredJournals, replace_journals};
 use quorate_proto::raft::v1::CrdtSettle;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::{GroupId, ReplicaId};
+use quorate_storage::journal::{RecoveredJournal, RecoveredJournals, replace_journals};
 use quorate_storage::{Database, StorageError};
 
 use crate::inspect::Journal;
@@ -130,10 +130,10 @@ fn set_aside(
 #[cfg(test)]
 mod tests {
     use quorate_crdt::{Dot, Origin, Writer};
-    use quorate_journal::read_journals;
     use quorate_proto::ids::Incarnation;
     use quorate_proto::v1::{MapReplica, MapShard};
     use quorate_storage::DatabaseOptions;
+    use quorate_storage::journal::read_journals;
 
     use super::*;
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use quorate_storage::ReplicaKey;
+
+use crate::ReplicaKey;
 
 /// Runs once an operation is durable.
 pub(crate) type Callback = Box<dyn FnOnce() + Send>;

@@ -8,11 +8,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 use quorate_raft::{Entry, EntryKind, GroupId, HardState, Index, ReplicaId, Term};
-use quorate_storage::{
+
+use crate::journal::catalog::Catalog;
+use crate::{
     Database, LogBackend, RecordLog, Result, Section, SectionKind, StorageError, salvage_log,
 };
-
-use crate::catalog::Catalog;
 
 /// The group id alone identifies a journal.
 const REPLICA: ReplicaId = ReplicaId(0);

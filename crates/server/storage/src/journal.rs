@@ -6,13 +6,13 @@
 //! the first journal. Records are read only at startup; the caller keeps them in memory.
 
 mod catalog;
-mod journal;
+mod handle;
 mod log;
 mod queue;
 mod recovery;
 mod writer;
 
-pub use journal::Journal;
+pub use handle::Journal;
 pub use recovery::{
     DIRECTORY, REPLACEMENT, RecoveredJournal, RecoveredJournals, read_journals, replace_journals,
 };

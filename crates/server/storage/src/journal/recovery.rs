@@ -5,13 +5,13 @@ use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
-use quorate_storage::{
-    Database, LogBackend, NodeRecords, ReplicaKey, Result, StorageError, log_backend, read_log,
-};
 use tracing::error;
 
-use crate::catalog::{self, Catalog, CatalogEntry};
-use crate::log::{JournalLog, Records, salvage};
+use crate::journal::catalog::{self, Catalog, CatalogEntry};
+use crate::journal::log::{JournalLog, Records, salvage};
+use crate::{
+    Database, LogBackend, NodeRecords, ReplicaKey, Result, StorageError, log_backend, read_log,
+};
 
 /// The journals' subdirectory in the data directory.
 pub const DIRECTORY: &str = "journal";

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_storage::{Database, NodeRecords, ReplicaKey, Result, StorageError};
 
-use crate::catalog;
-use crate::queue::{Operation, Queue};
-use crate::recovery::{DIRECTORY, RecoveredJournals, recover};
-use crate::writer::Writer;
+use crate::journal::catalog;
+use crate::journal::queue::{Operation, Queue};
+use crate::journal::recovery::{DIRECTORY, RecoveredJournals, recover};
+use crate::journal::writer::Writer;
+use crate::{Database, NodeRecords, ReplicaKey, Result, StorageError};
 
 /// A handle to the journals of a node. Only [`Journal::open`] and [`Journal::close`] block.
 ///

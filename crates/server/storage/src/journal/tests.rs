@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId};
-use quorate_storage::{Database, DatabaseOptions, NodeRecords, ReplicaKey, StorageError};
 
 use super::*;
+use crate::{Database, DatabaseOptions, NodeRecords, ReplicaKey, StorageError};
 
 const A: ReplicaKey = (GroupId(1), ReplicaId(11));
 const B: ReplicaKey = (GroupId(2), ReplicaId(12));

@@ -4,11 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_storage::{Database, NodeRecords, ReplicaKey, Result};
-
-use crate::catalog::{self, Catalog, CatalogEntry};
-use crate::log::JournalLog;
-use crate::queue::{Operation, Queue};
+use crate::journal::catalog::{self, Catalog, CatalogEntry};
+use crate::journal::log::JournalLog;
+use crate::journal::queue::{Operation, Queue};
+use crate::{Database, NodeRecords, ReplicaKey, Result};
 
 /// The interval of maintenance while no operation arrives.
 const MAINTAIN_INTERVAL: Duration = Duration::from_millis(200);

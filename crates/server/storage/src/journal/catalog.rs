@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use quorate_raft::{GroupId, ReplicaId};
-use quorate_storage::{NodeRecords, ReplicaKey, Result, StorageError};
+
+use crate::{NodeRecords, ReplicaKey, Result, StorageError};
 
 const RECORD: &str = "journals";
 const FORMAT: u8 = 1;
