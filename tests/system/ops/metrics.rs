@@ -122,10 +122,10 @@ fn registered() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for file in [
         "crates/server/auth/src/metrics.rs",
-        "crates/server/data/src/metrics.rs",
+        "crates/server/shard-leader/src/metrics.rs",
         "crates/server/etcd/src/metrics.rs",
         "crates/server/eventual/src/metrics.rs",
-        "crates/server/lease/src/metrics.rs",
+        "crates/server/shard-leader/src/lease/metrics.rs",
         "crates/server/watch/src/metrics.rs",
         "crates/server/multiraft/src/metrics.rs",
         "crates/server/store/src/metrics.rs",

@@ -83,11 +83,11 @@ pub struct Services {
     /// Controller requests from peers.
     pub controller: quorate_controller::ControllerService,
     /// Two-phase commit requests from peers.
-    pub data: quorate_data::DataService,
+    pub data: quorate_shard_leader::DataService,
     /// Requests for changes from peers.
     pub changes: quorate_watch::WatchService,
     /// Lease and lock requests from peers.
-    pub lease_shards: quorate_lease::LeaseService,
+    pub lease_shards: quorate_shard_leader::lease::LeaseService,
     /// CRDT replication requests from peers.
     pub eventual: quorate_eventual::EventualService,
     /// Requests that peers have received over the etcd API.

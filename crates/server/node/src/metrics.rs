@@ -17,15 +17,15 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quorate_auth::AuthMetrics;
-use quorate_data::DataMetrics;
 use quorate_etcd::EtcdMetrics;
 use quorate_eventual::EventualMetrics;
-use quorate_lease::LeaseMetrics;
 use quorate_listener::ListenerMetrics;
 use quorate_metrics::{metrics, process, registered};
 use quorate_multiraft::EngineMetrics;
 use quorate_process::log;
 use quorate_proto::version::VERSION;
+use quorate_shard_leader::DataMetrics;
+use quorate_shard_leader::lease::LeaseMetrics;
 use quorate_store::metrics::ServiceMetrics;
 use quorate_watch::WatchMetrics;
 

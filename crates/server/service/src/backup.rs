@@ -14,7 +14,6 @@ mod tests;
 use std::sync::Arc;
 
 use quorate_eventual::{EventualService, requests};
-use quorate_lease::LeaseService;
 use quorate_proto::v1::backup_server::Backup;
 use quorate_proto::v1::{
     CutKeyspacesRequest, CutKeyspacesResponse, ExportCrdtRequest, ExportCrdtResponse,
@@ -22,6 +21,7 @@ use quorate_proto::v1::{
     ImportResponse, ListMirrorsRequest, ListMirrorsResponse, RecordMirrorRequest,
     RecordMirrorResponse, SetModeRequest, SetModeResponse,
 };
+use quorate_shard_leader::lease::LeaseService;
 use quorate_store::admin::KeyspaceSwapper;
 use quorate_store::context::{RequestContext, ResponseStream};
 use quorate_store::cut::{self, StrictCuts};

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_lease::LeaseService;
 use quorate_proto::duration::non_negative;
 use quorate_proto::v1::leases_server::Leases;
 use quorate_proto::v1::locks_server::Locks;
 use quorate_proto::v1::{self, Grant, Right};
+use quorate_shard_leader::lease::LeaseService;
 use tonic::{Request, Response, Status};
 
 use crate::middleware::Middleware;

@@ -17,8 +17,8 @@ use quorate_store::validate::{check_key, check_value, invalid};
 use quorate_store::write::{WriteCommand, WriteGuards};
 use tokio::time::Instant;
 
-use crate::leases::{check_id, find_usable};
-use crate::router::Router;
+use crate::lease::leases::{check_id, find_usable};
+use crate::lease::router::Router;
 
 /// The longest wait in one call to the leader. Between calls, a waiter notices that its lease has
 /// ended or that the leader does not respond.

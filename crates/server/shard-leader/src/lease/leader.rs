@@ -12,9 +12,10 @@ use quorate_proto::raft::v1::{CallShardRequest, CallShardResponse};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_store::context::RequestContext;
 
-use crate::metrics::LeaseMetrics;
-use crate::replica::LedShard;
 use leases::LeaseCall;
+
+use crate::lease::metrics::LeaseMetrics;
+use crate::lease::replica::LedShard;
 pub(crate) use leases::{PAGE_ITEMS, trim_keys};
 use locks::LockCall;
 use waits::LockWaits;

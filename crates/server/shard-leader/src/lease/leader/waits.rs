@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
 use super::queue::Queue;
-use crate::replica::LedShard;
+use crate::lease::replica::LedShard;
 
 /// How often a monitor checks its leadership and drops what nobody waits for.
 const PRUNE_INTERVAL: Duration = Duration::from_millis(100);

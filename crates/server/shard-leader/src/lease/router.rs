@@ -24,10 +24,11 @@ use quorate_store::routing::other_replicas;
 use quorate_store::txn::TxnCoordinator;
 use tokio::time::Instant;
 
-use crate::leader::Leaders;
-use crate::replica::LedShard;
 use peers::Peers;
 use retry::Retry;
+
+use crate::lease::leader::Leaders;
+use crate::lease::replica::LedShard;
 
 /// How long a node that does not observe a shard's elections first waits for the presumed leader.
 const GUESS_TIMEOUT: Duration = Duration::from_secs(1);

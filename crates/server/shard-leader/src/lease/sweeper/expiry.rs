@@ -11,8 +11,8 @@ use quorate_state_machine::leases;
 use quorate_store::context::RequestContext;
 
 use super::tracked::{NEVER, Tracked};
-use crate::metrics::LeaseMetrics;
-use crate::replica::ENTRY_LEASES_MAX;
+use crate::lease::metrics::LeaseMetrics;
+use crate::lease::replica::ENTRY_LEASES_MAX;
 
 /// How far a pass looks for the next deadline. Every renewal leaves a tombstone in the future, and
 /// the read has to step over each.

@@ -26,6 +26,7 @@ mod environment;
 mod expiry;
 mod gauges;
 mod import;
+pub mod lease;
 mod listing;
 mod metrics;
 mod peers;

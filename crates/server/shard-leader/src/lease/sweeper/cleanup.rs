@@ -12,7 +12,7 @@ use quorate_store::context::RequestContext;
 use tokio::time::Instant;
 
 use super::tracked::Tracked;
-use crate::router::Router;
+use crate::lease::router::Router;
 
 /// The longest time between two checks of a lease. It bounds the life of a key that a revocation
 /// did not reach.

@@ -15,11 +15,11 @@ use quorate_store::coordinator::{GuardServices, TxnCoordinator};
 use quorate_store::node_context::NodeContext;
 use tonic::{Request, Response, Status};
 
-use crate::leader::Leaders;
-use crate::metrics::LeaseMetrics;
-use crate::replica::LedShard;
-use crate::router::{Router, not_led};
-use crate::{leases, locks, sweeper};
+use crate::lease::leader::Leaders;
+use crate::lease::metrics::LeaseMetrics;
+use crate::lease::replica::LedShard;
+use crate::lease::router::{Router, not_led};
+use crate::lease::{leases, locks, sweeper};
 
 /// Leases and locks on one node. Requests succeed only after [`attach`](Self::attach).
 ///

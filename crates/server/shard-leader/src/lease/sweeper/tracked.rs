@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::schedule::Schedule;
 use super::timers::{Timers, is_overlong};
-use crate::replica::{LedShard, clock_ms};
+use crate::lease::replica::{LedShard, clock_ms};
 
 /// How long a new leader expires no lease, so that holders can renew after an outage. With the
 /// delays of the sweeper, keys are deleted within 3 s.

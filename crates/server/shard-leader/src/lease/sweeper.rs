@@ -20,11 +20,12 @@ use quorate_state_machine::leases::home_key;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-use crate::metrics::LeaseMetrics;
-use crate::replica::{ENTRY_LEASES_MAX, LedShard, clock_ms};
-use crate::router::Router;
 use cleanup::Checks;
 use tracked::{NEVER, Tracked};
+
+use crate::lease::metrics::LeaseMetrics;
+use crate::lease::replica::{ENTRY_LEASES_MAX, LedShard, clock_ms};
+use crate::lease::router::Router;
 
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 

@@ -25,8 +25,8 @@ use quorate_store::node_context::duration;
 use quorate_store::validate::{invalid, over_limit};
 use tokio::time::{Instant, timeout_at};
 
-use crate::leader::{PAGE_ITEMS, trim_keys};
-use crate::router::{Calls, Router};
+use crate::lease::leader::{PAGE_ITEMS, trim_keys};
+use crate::lease::router::{Calls, Router};
 
 /// After one shard has answered a keep-alive, the others get at most this long, and at most a tenth
 /// of the TTL of any renewed lease. The client may send no further renewal until the response.

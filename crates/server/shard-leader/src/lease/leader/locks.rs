@@ -15,8 +15,8 @@ use quorate_store::write::{WriteCommand, WriteGuards, WriteOutput};
 use tokio::time::Instant;
 
 use super::waits::{LockState, LockWaits, Subscription};
-use crate::metrics::Counts;
-use crate::replica::LedShard;
+use crate::lease::metrics::Counts;
+use crate::lease::replica::LedShard;
 
 pub(super) struct LockCall<'a> {
     pub context: &'a RequestContext,

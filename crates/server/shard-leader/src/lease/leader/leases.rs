@@ -12,8 +12,8 @@ use quorate_store::keyspace::{check_mode_applied, over_quota};
 use quorate_store::leases::foreign_lease;
 use tokio::time::timeout;
 
-use crate::metrics::Counts;
-use crate::replica::{LedShard, clock_ms};
+use crate::lease::metrics::Counts;
+use crate::lease::replica::{LedShard, clock_ms};
 
 /// The most leases or keys in a listing.
 pub(crate) const PAGE_ITEMS: usize = 1_024;
