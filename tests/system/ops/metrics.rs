@@ -124,7 +124,7 @@ fn registered() -> BTreeSet<String> {
         "crates/server/auth/src/metrics.rs",
         "crates/server/shard-leader/src/metrics.rs",
         "crates/server/etcd/src/metrics.rs",
-        "crates/server/eventual/src/metrics.rs",
+        "crates/server/crdt-replica/src/metrics.rs",
         "crates/server/shard-leader/src/lease/metrics.rs",
         "crates/server/watch/src/metrics.rs",
         "crates/server/multiraft/src/metrics.rs",

@@ -89,7 +89,7 @@ pub struct Services {
     /// Lease and lock requests from peers.
     pub lease_shards: quorate_shard_leader::lease::LeaseService,
     /// CRDT replication requests from peers.
-    pub eventual: quorate_eventual::EventualService,
+    pub eventual: quorate_crdt_replica::EventualService,
     /// Requests that peers have received over the etcd API.
     pub etcd: quorate_etcd::EtcdShards,
     /// The state of the gRPC health service.

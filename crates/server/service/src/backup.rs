@@ -13,7 +13,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use quorate_eventual::{EventualService, requests};
+use quorate_crdt_replica::{EventualService, requests};
 use quorate_proto::v1::backup_server::Backup;
 use quorate_proto::v1::{
     CutKeyspacesRequest, CutKeyspacesResponse, ExportCrdtRequest, ExportCrdtResponse,

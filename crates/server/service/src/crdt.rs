@@ -1,4 +1,4 @@
-//! The Crdt service, whose requests [`quorate_eventual::requests`] executes.
+//! The Crdt service, whose requests [`quorate_crdt_replica::requests`] executes.
 
 mod request;
 
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_auth::RequiredPermissions;
-use quorate_eventual::{EventualService, requests};
+use quorate_crdt_replica::{EventualService, requests};
 use quorate_proto::v1::crdt_server::Crdt;
 use quorate_proto::v1::explain_request::Operation;
 use quorate_proto::v1::{

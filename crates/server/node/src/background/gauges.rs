@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_eventual::EventualService;
+use quorate_crdt_replica::EventualService;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock::offsets::ClockOffsets;
 use quorate_placement::{Faults, Tolerance, count_misplaced_shards, groups_at_zone_risk};

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use futures::future::try_join_all;
-use quorate_eventual::{EventualService, requests};
+use quorate_crdt_replica::{EventualService, requests};
 use quorate_proto::limits::{MIN_REVISION_MAX, TIMEOUT_MAX};
 use quorate_proto::v1::KeyspaceMode::{self, Promoting, ReadOnly, Restoring, Standby};
 use quorate_proto::v1::{
