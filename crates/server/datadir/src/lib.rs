@@ -6,6 +6,7 @@
 pub mod auth_file;
 mod identity;
 mod membership;
+pub mod offline;
 pub mod peer_watermarks;
 pub mod secret;
 pub mod secret_policy;

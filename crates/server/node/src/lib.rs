@@ -79,10 +79,10 @@ mod security;
 pub use metrics::Metrics;
 pub use metrics::http::serve as serve_metrics;
 pub use node::run;
+pub use quorate_datadir::offline::{inspect, migrate_log, recover};
 pub use quorate_multiraft::clock::inject_wall_clock_skew;
 /// The former name of [`inject_wall_clock_skew`].
 pub use quorate_multiraft::clock::inject_wall_clock_skew as make_wall_clock_wrong;
-pub use quorate_offline::{inspect, migrate_log, recover};
 pub use quorate_process::{Fatal, install_panic_hook};
 pub use quorate_proto::version::pretend_feature_level;
 pub use quorate_storage::Migrated;

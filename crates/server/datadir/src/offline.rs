@@ -1,6 +1,6 @@
 //! Tools for the data directory of a stopped node: inspection, recovery and log migration.
 //!
-//! A running node never calls this crate. `quorate-node` re-exports all of it, so every public item
+//! A running node never calls this module. `quorate-node` re-exports all of it, so every public item
 //! here is part of the released API.
 
 pub mod inspect;

@@ -3,9 +3,10 @@
 use std::path::Path;
 
 use quorate_config::LogStore;
-use quorate_datadir::{OpenFailure, backend_of, open_offline};
 use quorate_process::Fatal;
 use quorate_storage::{Database, DatabaseOptions, Migrated, StorageError, log_backend};
+
+use crate::{OpenFailure, backend_of, open_offline};
 
 /// Migrates the Raft log in the data directory `path`. Returns `None` if it already uses that
 /// store. An interruption leaves either the old or the new log in effect.

@@ -5,12 +5,12 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use quorate_datadir::{DirLock, IdentityRecord, open_offline};
 use quorate_process::{Fatal, log};
 use quorate_storage::{Space, SpaceProbe, StorageError};
 use tempfile::TempDir;
 
 use super::report::{Problem, ProblemKind};
+use crate::{DirLock, IdentityRecord, open_offline};
 
 /// The files and directories that make up the storage.
 const PARTS: [&str; 5] = [

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use prost::Message;
 use quorate_auth::AUTH_KEY;
-use quorate_datadir::{MAP_RECORD, open_offline, superseded};
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::{replica_init, reset_conflicting_logs, restored};
 use quorate_placement::moves::{mark_node_lost, rebalance};
@@ -24,7 +23,8 @@ use quorate_storage::{
 };
 
 use super::{RECOVERED, Recovery, journals, keyspaces, transactions};
-use crate::migrate::fatal;
+use crate::offline::migrate::fatal;
+use crate::{MAP_RECORD, open_offline, superseded};
 
 /// Added to the epochs and the next replica id. Lost nodes may have advanced further than any
 /// survivor knows, and the values that they and their clients hold must compare as older.

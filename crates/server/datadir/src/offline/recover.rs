@@ -12,7 +12,6 @@ mod transactions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quorate_datadir::{auth_file, unsupported_version};
 use quorate_placement::resharding;
 use quorate_process::Fatal;
 use quorate_proto::ids::Incarnation;
@@ -20,8 +19,12 @@ use quorate_proto::v1::{AuthMode, AuthState, ClusterMap, MapShard};
 use quorate_raft::ReplicaId;
 use quorate_state_machine::{LogTime, SessionId};
 
+use crate::{auth_file, unsupported_version};
+
 pub use self::journals::UnsettledUpdates;
-use crate::inspect::{self, CopyPlace, Health, Journal, LOST_TAIL, LogTip, Report, Source};
+use crate::offline::inspect::{
+    self, CopyPlace, Health, Journal, LOST_TAIL, LogTip, Report, Source,
+};
 
 /// The map event that marks a recovery. Later recoveries match on this text.
 const RECOVERED: &str = "the cluster was recovered from its survivors, with a new history";

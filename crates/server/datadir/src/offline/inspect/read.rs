@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use prost::Message;
-use quorate_datadir::{IdentityRecord, MAP_RECORD, peer_watermarks};
 use quorate_multiraft::panic_guard::guarded_open;
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_process::Fatal;
@@ -24,6 +23,7 @@ use super::journals::Journal;
 use super::keyspaces::{self, Keyspace};
 use super::report::{Group, LogSummary, Member, Problem, ProblemKind, Report};
 use super::transactions::PendingRows;
+use crate::{IdentityRecord, MAP_RECORD, peer_watermarks};
 
 /// A minimal delta budget. Replaying the log of a CRDT shard may exceed it.
 const BUDGET_BYTES: u64 = 1 << 20;

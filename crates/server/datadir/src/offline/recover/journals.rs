@@ -18,7 +18,7 @@ use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::journal::{RecoveredJournal, RecoveredJournals, replace_journals};
 use quorate_storage::{Database, StorageError};
 
-use crate::inspect::Journal;
+use crate::offline::inspect::Journal;
 
 /// What a recovery does with the unsettled updates of a CRDT shard.
 pub struct UnsettledUpdates {
