@@ -196,9 +196,9 @@ impl From<Error> for Failure {
     }
 }
 
-impl From<quorate_transfer::Error> for Failure {
-    fn from(error: quorate_transfer::Error) -> Failure {
-        use quorate_transfer::Error::*;
+impl From<quorate_backup::transfer::Error> for Failure {
+    fn from(error: quorate_backup::transfer::Error) -> Failure {
+        use quorate_backup::transfer::Error::*;
         let reason = match error {
             Client(error) => return error.into(),
             // A transfer can be repeated whatever became of its last request.

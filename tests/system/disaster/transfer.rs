@@ -5,6 +5,9 @@
 use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;
+use quorate_backup::transfer::{
+    Cluster, DefineOptions, Error, Importer, Item, LeasedKeys, Source, restore_min_revision,
+};
 use quorate_client::api::{
     HoldRequest, ImportRow, KeyspaceMode, KeyspaceVersion, SetModeRequest, WatchEvent,
 };
@@ -12,9 +15,6 @@ use quorate_client::{Client, ClientConfig};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::stepper::Stepper;
 use quorate_tests::{ClusterOptions, until_async};
-use quorate_transfer::{
-    Cluster, DefineOptions, Error, Importer, Item, LeasedKeys, Source, restore_min_revision,
-};
 
 use super::support::{assert_same, command, kvctl, kvctl_fails, kvctl_json, small_cluster};
 

@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use quorate_archive::{Archive, ChainState, Error as ArchiveError, PrunePolicy};
+use quorate_backup::transfer::{Cluster, Error as TransferError};
 use quorate_backup::{Backup, CreateOptions, Error, RestoreOptions, Schedule};
 use quorate_client::escape::controls;
-use quorate_transfer::{Cluster, Error as TransferError};
 
 pub use self::args::BackupCommand;
 use self::args::{CreateArgs, LocationArgs, PruneArgs, RestoreArgs};

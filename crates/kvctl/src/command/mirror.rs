@@ -6,10 +6,10 @@ mod print;
 use std::cell::RefCell;
 use std::time::Duration;
 
-use quorate_mirror::{
+use quorate_backup::mirror::{
     Error, Event, EventKind, Mirror, Promotable, Replace, Switchover, with_source_flags,
 };
-use quorate_transfer::Cluster;
+use quorate_backup::transfer::Cluster;
 
 pub use self::args::MirrorCommand;
 use self::args::SourceArgs;
@@ -40,12 +40,12 @@ async fn follow(context: &mut Context, args: SourceArgs, replace: &Replace) -> R
     // Replication continues if its log cannot be written.
     let report = |event: Event<'_>| drop(print::event(&mut output.borrow_mut(), event));
     let mirror = mirror(&context.global, standby, args, &report)?;
-    match Box::pin(quorate_mirror::run(&mirror, replace)).await? {}
+    match Box::pin(quorate_backup::mirror::run(&mirror, replace)).await? {}
 }
 
 async fn status(context: &mut Context, keyspaces: Vec<String>) -> Result<Exit> {
     let (standby, keyspaces) = (standby(context, TIMEOUT), selection(&context.global, keyspaces));
-    let statuses = Box::pin(quorate_mirror::status(&standby, &keyspaces));
+    let statuses = Box::pin(quorate_backup::mirror::status(&standby, &keyspaces));
     let statuses = context.wait_for("the checkpoints", statuses).await?;
     if statuses.is_empty() {
         context.remark("this cluster has no standby keyspace");
@@ -63,7 +63,7 @@ async fn promote(
 ) -> Result<Exit> {
     let standby = standby(context, REQUEST_TIMEOUT);
     let keyspaces = selection(&context.global, keyspaces);
-    let work = Box::pin(quorate_mirror::promote(&standby, &keyspaces, inconsistent));
+    let work = Box::pin(quorate_backup::mirror::promote(&standby, &keyspaces, inconsistent));
     let promotions = interruptible(context, work).await.map_err(|failure| match failure.exit {
         Exit::Usage | Exit::Refused => failure,
         _ => advise(failure, "The promotion may be incomplete; repeat the command"),
@@ -116,7 +116,7 @@ async fn switchover(context: &mut Context, args: SourceArgs, abort: bool) -> Res
 /// Turns Ctrl-C into a failure, so that the caller can say what state it leaves.
 async fn interruptible<T>(
     context: &Context,
-    work: impl Future<Output = quorate_mirror::Result<T>>,
+    work: impl Future<Output = quorate_backup::mirror::Result<T>>,
 ) -> Result<T> {
     context.interrupt.defer_first_signal();
     tokio::select! {

@@ -7,7 +7,6 @@ use quorate_archive::{Commit, Keyspace, Manifest, Row, Selection, Writer};
 use quorate_client::api::{
     CutKeyspacesResponse as Cut, ExportCrdtRequest, MapKeyspace, ScanRow, WatchEvent,
 };
-use quorate_transfer::{Cluster, Error as TransferError, Item, RateLimit, Source};
 use tokio::time::timeout;
 
 use crate::coverage::{Coverage, inexact_copy, is_crdt, omission};
@@ -15,6 +14,7 @@ use crate::error::{Error, Result};
 use crate::hold::Hold;
 use crate::observer::Observer;
 use crate::standby::{checkpoint_time, standbys};
+use crate::transfer::{Cluster, Error as TransferError, Item, RateLimit, Source};
 
 /// How long to try for a strict cut, whose every attempt delays writers.
 const STRICT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,10 +2,10 @@
 
 use quorate_archive::{Keyspace, Omission, Selection};
 use quorate_client::api::{CrdtType, KeyspaceMode, KeyspaceStatus, MapKeyspace, MirrorCheckpoint};
-use quorate_transfer::Cluster;
 
 use crate::error::{Error, Result};
 use crate::standby::checkpoint_of;
+use crate::transfer::Cluster;
 
 /// What no backup contains.
 const NEVER_COVERED: [(&str, &str); 2] = [

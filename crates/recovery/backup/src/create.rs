@@ -7,7 +7,6 @@ use std::time::Duration;
 use quorate_archive::{
     Archive, ChainState, Error as ArchiveError, Manifest, Selection, Source, Writer,
 };
-use quorate_transfer::{Cluster, Error as TransferError, RateLimit};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -16,6 +15,7 @@ use crate::coverage::Coverage;
 use crate::error::{Error, Result};
 use crate::hold::{Hold, LocationId};
 use crate::observer::Observer;
+use crate::transfer::{Cluster, Error as TransferError, RateLimit};
 
 /// How often a single backup starts before it gives up on concurrent changes.
 const ATTEMPTS: u32 = 3;

@@ -2,7 +2,8 @@
 
 use quorate_archive::Error as ArchiveError;
 use quorate_client::api::Reason;
-use quorate_transfer::Error as TransferError;
+
+use crate::transfer::Error as TransferError;
 
 /// The result of a backup or restore.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use quorate_archive::{Manifest, Selection};
 use quorate_client::api::{HoldRequest, MapKeyspace};
-use quorate_transfer::Cluster;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::Result;
 use crate::observer::Observer;
+use crate::transfer::Cluster;
 
 /// The least lifetime of a hold while a backup runs.
 const RUNNING_TTL_MIN: Duration = Duration::from_secs(3_600);

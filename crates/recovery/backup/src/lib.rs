@@ -13,9 +13,11 @@ mod coverage;
 mod create;
 mod error;
 mod hold;
+pub mod mirror;
 mod observer;
 mod restore;
 mod standby;
+pub mod transfer;
 
 pub use capture::Backup;
 pub use create::{CreateOptions, Schedule, create, follow};

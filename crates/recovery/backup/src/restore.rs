@@ -5,7 +5,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use quorate_archive::{Archive, Omission, Plan, Query, ReaderMarker, Selection, format_time};
 use quorate_client::api::KeyspaceMode;
-use quorate_transfer::{Cluster, Importer, LeasedKeys, RateLimit, restore_min_revision};
 
 use self::replay::Replay;
 pub use self::replay::RestoredKeyspace;
@@ -14,6 +13,7 @@ pub use self::targets::abandon;
 use crate::coverage::{inexact_copy, is_crdt, omission};
 use crate::error::{Error, Result};
 use crate::observer::Observer;
+use crate::transfer::{Cluster, Importer, LeasedKeys, RateLimit, restore_min_revision};
 
 mod limits;
 mod replay;

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use quorate_client::api::{KeyspaceMode, MapKeyspace, MirrorCheckpoint};
-use quorate_transfer::{Error, Result, Source};
 use tokio::time::{sleep, timeout};
+
+use crate::transfer::{Error, Result, Source};
 
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,7 +1,7 @@
 //! `keyspace mode`.
 
 use clap::{Args, ValueEnum};
-use quorate_transfer::Cluster;
+use quorate_backup::transfer::Cluster;
 use serde_json::json;
 
 use crate::cli::Format;
@@ -52,7 +52,7 @@ pub async fn run(context: &mut Context, args: ModeArgs) -> Result<Exit> {
         let keyspaces = vec![keyspace.version()];
         let request = SetModeRequest { keyspaces, mode: mode.into(), ..Default::default() };
         match context.wait_for("the shards", Box::pin(cluster.set_mode(request))).await {
-            Err(quorate_transfer::Error::Unavailable(error)) => {
+            Err(quorate_backup::transfer::Error::Unavailable(error)) => {
                 let cause = &error.detail().message;
                 let message = format!("the mode may have changed; repeat the command: {cause}");
                 return Err(Failure::unknown(message, None));

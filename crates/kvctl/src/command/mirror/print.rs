@@ -2,8 +2,8 @@
 
 use std::io;
 
+use quorate_backup::mirror::{Event, Promotable, Promotion, Status};
 use quorate_client::escape::controls;
-use quorate_mirror::{Event, Promotable, Promotion, Status};
 
 use crate::cli::Format;
 use crate::duration;

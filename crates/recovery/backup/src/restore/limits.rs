@@ -3,9 +3,9 @@
 use quorate_archive::KeyspacePlan;
 use quorate_client::api::{ClusterMap, ImportRequest, ImportRow, KeyspaceVersion, Reason};
 use quorate_client::limits::{KEYSPACES_MAX, MIN_REVISION_MAX, SHARDS_MAX};
-use quorate_transfer::{Cluster, Error as TransferError, reduced_shard_count};
 
 use crate::error::{Error, Result};
+use crate::transfer::{Cluster, Error as TransferError, reduced_shard_count};
 
 /// Checks that the cluster has room for all `new` keyspaces together, and for their revisions.
 pub(super) fn check<'a>(

@@ -6,12 +6,12 @@ use std::time::UNIX_EPOCH;
 use futures::TryStreamExt as _;
 use quorate_archive::{Archive, KeyspacePlan, ObjectRef, Row};
 use quorate_client::api::{CrdtRow, ScanRow, WatchEvent};
-use quorate_transfer::{Importer, RateLimit};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::coverage::is_crdt;
 use crate::error::Result;
 use crate::observer::Observer;
+use crate::transfer::{Importer, RateLimit};
 
 /// The most keys that a [`Tally`] remembers, in about 5 MiB.
 const TALLY_KEYS_MAX: usize = 400_000;

@@ -6,13 +6,13 @@ use quorate_archive::{KeyspacePlan, Plan, Selection};
 use quorate_client::api::{
     KeyspaceMode, KeyspaceStatus, KeyspaceVersion, MapKeyspace, ReadLevel, Reason, SetModeRequest,
 };
-use quorate_transfer::{
-    Cluster, DefineOptions, Defined, Error as TransferError, Importer, LeasedKeys,
-};
 
 use crate::coverage::is_crdt;
 use crate::error::{Error, Result};
 use crate::observer::Observer;
+use crate::transfer::{
+    Cluster, DefineOptions, Defined, Error as TransferError, Importer, LeasedKeys,
+};
 
 /// A keyspace to restore.
 pub(super) struct Target<'a> {
