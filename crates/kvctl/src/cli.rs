@@ -11,10 +11,10 @@ use std::time::Duration;
 use clap::builder::{NonEmptyStringValueParser, PossibleValue};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
+pub use quorate_cli_format::output::format::{Encodings, Format};
+pub use quorate_cli_format::records::RecordFormat;
 use quorate_client::WriteId;
 use quorate_client::level::{LEVELS, LevelRow};
-pub use quorate_output::format::{Encodings, Format};
-pub use quorate_records::RecordFormat;
 
 use crate::duration;
 use crate::wire::{AckLevel, ReadLevel};

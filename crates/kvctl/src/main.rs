@@ -18,8 +18,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{CommandFactory as _, FromArgMatches as _};
-use quorate_output::{self as output, duration, view, wire};
-use quorate_records::encoding;
+use quorate_cli_format::output::{self, duration, view, wire};
+use quorate_cli_format::records::encoding;
 
 use crate::cli::Format;
 use crate::command::lock::watchdog;

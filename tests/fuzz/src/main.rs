@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 mod bodies {
     use {
-        quorate_auth as auth, quorate_config as config, quorate_records as records,
+        quorate_auth as auth, quorate_config as config, quorate_cli_format::records as records,
         quorate_service as service, quorate_storage as storage, quorate_transport as transport,
     };
 

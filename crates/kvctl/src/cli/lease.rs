@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::{Args, value_parser};
-use quorate_records::batch::parse_lease_id;
+use quorate_cli_format::records::batch::parse_lease_id;
 
 use crate::encoding::Encoding;
 use crate::failure::{Failure, Result};

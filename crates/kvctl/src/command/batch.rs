@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
-use quorate_records::batch::operations;
+use quorate_cli_format::records::batch::operations;
 
 use super::write::{fenced, single_write};
 use crate::cli::lease::{FenceArgs, LeaseArgs};

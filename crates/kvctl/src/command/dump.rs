@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::Args;
-use quorate_records::write_record;
+use quorate_cli_format::records::write_record;
 
 use self::file::DumpFile;
 use super::crdt::CrdtKeyspace;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use quorate_records::batch::parse_lease_id;
+use quorate_cli_format::records::batch::parse_lease_id;
 
 use crate::cli::{Encodings, Format};
 use crate::context::Context;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::future::Either;
-use quorate_records::{Layout, Record};
+use quorate_cli_format::records::{Layout, Record};
 use serde_json::json;
 
 use self::batcher::Batcher;

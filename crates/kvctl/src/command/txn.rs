@@ -60,7 +60,8 @@ pub struct TxnArgs {
 }
 
 pub async fn run(context: &mut Context, args: TxnArgs) -> Result<Exit> {
-    let mut program = quorate_records::txn::document(&context.input).map_err(Failure::usage)?;
+    let mut program =
+        quorate_cli_format::records::txn::document(&context.input).map_err(Failure::usage)?;
     // Unset shell variables leave both bounds empty.
     let mut ranges = program.lock_set().ranges.into_iter();
     if !args.yes && ranges.any(|it| it.deletes && it.start.is_empty() && it.end.is_empty()) {

@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
+use quorate_cli_format::records::auth::{decode, encode};
 use quorate_client::api::{
     AuthConflict, AuthMode, AuthReport, ImportAuthRequest, ImportAuthResponse,
 };
-use quorate_records::auth::{decode, encode};
 
 use super::args::ImportArgs;
 use crate::command::dump::file::DumpFile;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use quorate_records::Record;
+use quorate_cli_format::records::Record;
 use tokio::sync::{Notify, oneshot};
 
 use super::loader::{StoredRecord, record_bytes};

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use quorate_cli_format::records::{Layout, Record, RecordError, RecordReader};
 use quorate_client::Client;
-use quorate_records::{Layout, Record, RecordError, RecordReader};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

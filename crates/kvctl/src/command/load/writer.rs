@@ -6,9 +6,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::future::join_all;
+use quorate_cli_format::records::Record;
 use quorate_client::limits::TTL_MIN;
 use quorate_client::{Client, Error};
-use quorate_records::Record;
 use tokio::sync::Semaphore;
 
 use super::loader::StoredRecord;

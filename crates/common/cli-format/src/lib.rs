@@ -1,0 +1,4 @@
+//! What `kvctl` reads and prints: [`records`] for files, and [`output`] for responses.
+
+pub mod output;
+pub mod records;
