@@ -31,7 +31,7 @@ mod bodies {
     pub mod of_transport;
 }
 
-#[path = "../../../crates/server/transport/src"]
+#[path = "../../../crates/core/transport/src"]
 mod private {
     pub mod convert;
     pub mod peer_auth;

@@ -121,13 +121,13 @@ fn registered() -> BTreeSet<String> {
     let read = |file: &str| fs::read_to_string(repository().join(file)).expect("a source file");
     let mut names = BTreeSet::new();
     for file in [
-        "crates/server/auth/src/metrics.rs",
+        "crates/core/auth/src/metrics.rs",
         "crates/server/shard-leader/src/metrics.rs",
         "crates/server/etcd/src/metrics.rs",
         "crates/server/crdt-replica/src/metrics.rs",
         "crates/server/shard-leader/src/lease/metrics.rs",
         "crates/server/watch/src/metrics.rs",
-        "crates/server/multiraft/src/metrics.rs",
+        "crates/core/multiraft/src/metrics.rs",
         "crates/server/store/src/metrics.rs",
         "crates/server/store/src/metrics/requests.rs",
         "crates/server/node/src/metrics.rs",
@@ -157,7 +157,7 @@ fn registered() -> BTreeSet<String> {
             }
         }
     }
-    let process = read("crates/server/metrics/src/process.rs");
+    let process = read("crates/common/metrics/src/process.rs");
     let literals = process.split('"').skip(1).step_by(2);
     names.extend(literals.filter(|name| name.starts_with("process_")).map(str::to_owned));
     names

@@ -71,7 +71,10 @@ mod tests {
             let name = name.trim_start_matches("quorate_").replace('_', "-");
             let file = format!("{name}/src/{}.rs", module.replace("::", "/"));
             let exists = |group| crates.join(group).join(&file).exists();
-            assert!([".", "common", "server"].into_iter().any(exists), "{current} has moved");
+            assert!(
+                [".", "common", "core", "server"].into_iter().any(exists),
+                "{current} has moved"
+            );
         }
     }
 }
