@@ -19,8 +19,8 @@ use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
 };
 use quorate_proto::version::{KEYSPACE_LEVEL, SHAPE_LEVEL, TXN_LEVEL};
-use quorate_store::context::RequestContext;
-use quorate_store::routing::LEADER_TIMEOUT;
+use quorate_router::context::RequestContext;
+use quorate_router::routing::LEADER_TIMEOUT;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;

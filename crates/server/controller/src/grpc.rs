@@ -8,7 +8,7 @@ use quorate_proto::raft::v1::{
     FindSplitKeyResponse, OrderRequest, OrderResponse, OutvoteRequest, OutvoteResponse,
     ReshapeRequest, ReshapeResponse, SealRequest, SealResponse, SurveyRequest, SurveyResponse,
 };
-use quorate_store::admin::{AdminHandler, KeyspaceLister, KeyspaceSwapper};
+use quorate_router::admin::{AdminHandler, KeyspaceLister, KeyspaceSwapper};
 use tonic::{Request, Response, Status};
 
 use crate::context::{ControllerContext, no_leader};

@@ -11,8 +11,8 @@ use quorate_proto::v1::{
     ClusterMap, Failure, KeyspaceStatus, MapKeyspace, MapReplica, MapShard, Reason,
 };
 use quorate_proto::version::KEYSPACE_LEVEL;
-use quorate_store::context::RequestContext;
-use quorate_store::cut;
+use quorate_router::context::RequestContext;
+use quorate_router::cut;
 use tokio::time::{timeout, timeout_at};
 
 use crate::context::{ControllerContext, RPC_TIMEOUT, STALL_TIMEOUT};

@@ -11,7 +11,7 @@ use quorate_multiraft::{Engine, Shard};
 use quorate_proto::raft::v1::Departure;
 use quorate_proto::v1::NodePhase;
 use quorate_raft::{GroupId, NodeId, ProgressKind, Replica, ReplicaId, Status, Term};
-use quorate_store::node_context::NodeContext;
+use quorate_router::node_context::NodeContext;
 use quorate_transport::{PeerView, Transport};
 use tracing::{debug, info, warn};
 
@@ -284,7 +284,7 @@ mod tests {
     use quorate_multiraft::testing::{GROUP, Node};
     use quorate_multiraft::{ProposalOutcome, ProposalRejection};
     use quorate_raft::Message;
-    use quorate_store::routing::{LeaderLocation, leader_of};
+    use quorate_router::routing::{LeaderLocation, leader_of};
 
     use super::*;
 

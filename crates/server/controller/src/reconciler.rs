@@ -10,12 +10,12 @@ use quorate_multiraft::create_replicas;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, MapShard, NodePhase};
 use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, ReplicaId};
+use quorate_router::node_context::NodeContext;
 use quorate_state_machine::voters_of;
 use quorate_storage::{
     Database, DiskLevel, NodeRecords, OpenHandles, OrphanTree, ShardInit, ShardSpan, StorageError,
     TABLES_LEVEL,
 };
-use quorate_store::node_context::NodeContext;
 use tracing::{error, info};
 
 use crate::creation_mark::CreationMark;

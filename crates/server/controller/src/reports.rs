@@ -10,7 +10,7 @@ use quorate_proto::raft::v1::{HeldReplica, SurveyRequest, SurveyResponse};
 use quorate_proto::v1::{ClusterMap, DigestMark, MapMove, MapNode, MemberState};
 use quorate_proto::version::feature_level;
 use quorate_raft::NodeId;
-use quorate_store::context::RequestContext;
+use quorate_router::context::RequestContext;
 use tokio::time::{sleep, timeout};
 
 use crate::context::{ControllerContext, RPC_TIMEOUT};

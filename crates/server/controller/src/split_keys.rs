@@ -10,8 +10,8 @@ use quorate_placement::{NodeReports, resharding};
 use quorate_proto::raft::v1::{FindSplitKeyRequest, SplitKeyOffer};
 use quorate_proto::v1::{ClusterMap, Partitioner, SplitShardRequest};
 use quorate_raft::GroupId;
+use quorate_router::read::storage_failure;
 use quorate_storage::StorageError;
-use quorate_store::read::storage_failure;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 

@@ -13,11 +13,11 @@ use quorate_multiraft::{Shard, replica_init};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapResharding, MapShard};
 use quorate_raft::{GroupId, Index, LogId, NodeId, Replica, ReplicaId, Term};
+use quorate_router::node_context::NodeContext;
 use quorate_state_machine::{ApplyError, Seal, inherited_rows, row_destination};
 use quorate_storage::{
     Database, DiskLevel, OrphanTree, ReshardCopy, RowKey, ShardInit, ShardStore, StorageError,
 };
-use quorate_store::node_context::NodeContext;
 use quorate_util::token_bucket::TokenBucket;
 use tracing::{info, warn};
 

@@ -10,10 +10,10 @@ use quorate_crdt::replica::{Error, Observed, Pinned, Staged};
 use quorate_crdt::{Changes, Dot, Refusal, Schema, View};
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, KeyspaceMode, Reason};
+use quorate_router::outcome::retry_after;
+use quorate_router::shares::{Slots, User};
+use quorate_router::txn::PinnedRows;
 use quorate_state_machine::wrong_mode;
-use quorate_store::outcome::retry_after;
-use quorate_store::shares::{Slots, User};
-use quorate_store::txn::PinnedRows;
 
 use crate::rows::{RowsError, ShardRows};
 use crate::writer::{Host, Writer};

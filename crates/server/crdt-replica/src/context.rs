@@ -6,8 +6,8 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use quorate_crdt::replica::Phase;
 use quorate_raft::GroupId;
-use quorate_store::node_context::NodeContext;
-use quorate_store::shares::Slots;
+use quorate_router::node_context::NodeContext;
+use quorate_router::shares::Slots;
 use tokio::runtime::Handle;
 
 use crate::outbox::Outboxes;

@@ -12,7 +12,7 @@ use quorate_crdt::Dot;
 use quorate_crdt::replica::{Ack, Phase, Push};
 use quorate_proto::raft::v1::ExchangeRequest;
 use quorate_raft::NodeId;
-use quorate_store::forward::ConnectionClass;
+use quorate_router::forward::ConnectionClass;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

@@ -8,8 +8,8 @@ use quorate_proto::raft::v1::{GetHeadsRequest, ProposeCrdtRequest, TransferRight
 use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::{GroupId, NodeId};
-use quorate_store::forward::ConnectionClass;
-use quorate_store::node_context::NodeContext;
+use quorate_router::forward::ConnectionClass;
+use quorate_router::node_context::NodeContext;
 use rand::seq::SliceRandom;
 use tonic::{Code, Request, Response, Status};
 

@@ -4,9 +4,9 @@ use quorate_crdt::{Applied, Command, Rejected};
 use quorate_multiraft::{ProposalOutcome, ProposalRejection};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::GroupId;
+use quorate_router::node_context::NodeContext;
+use quorate_router::write::{LocalProposal, propose_exempt};
 use quorate_state_machine::{CommandResponse, Rejection, command};
-use quorate_store::node_context::NodeContext;
-use quorate_store::write::{LocalProposal, propose_exempt};
 
 /// A command that the leader has applied.
 #[derive(Clone, Debug, PartialEq)]

@@ -9,7 +9,7 @@ use quorate_crdt::{Command, Dot};
 use quorate_multiraft::{ReadGrant, ReadIndexRequest};
 use quorate_proto::v1::Failure;
 use quorate_raft::GroupId;
-use quorate_store::context::read_timeout;
+use quorate_router::context::read_timeout;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 

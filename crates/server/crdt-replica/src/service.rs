@@ -13,9 +13,9 @@ use quorate_proto::raft::v1::{
     ProposeCrdtResponse, TransferRightsRequest, TransferRightsResponse,
 };
 use quorate_proto::v1::{Failure, Reason};
+use quorate_router::node_context::NodeContext;
 use quorate_storage::ReplicaKey;
 use quorate_storage::journal::{Journal, RecoveredJournal};
-use quorate_store::node_context::NodeContext;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_crdt::replica::Phase;
 use quorate_proto::v1::{JournalStatus, WriterState};
-use quorate_store::node_context::duration;
+use quorate_router::node_context::duration;
 
 use crate::context::EventualContext;
 use crate::writer::{Host, Writer};

@@ -10,9 +10,9 @@ use quorate_crdt::replica::{Identity, Phase, Position, Replica};
 use quorate_multiraft::Shard;
 use quorate_proto::ids::Incarnation;
 use quorate_raft::{GroupId, Index, ReplicaId};
+use quorate_router::node_context::NodeContext;
 use quorate_storage::journal::{Journal, RecoveredJournal};
 use quorate_storage::{DiskLevel, ReplicaKey};
-use quorate_store::node_context::NodeContext;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
 

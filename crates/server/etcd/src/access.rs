@@ -11,8 +11,8 @@ use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{self as wire, watch_request::RequestUnion};
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Grant, ReadLevel, Right};
+use quorate_router::outcome::OutcomeScope;
 use quorate_service::middleware::RequestInfo;
-use quorate_store::outcome::OutcomeScope;
 
 /// The request message of a method.
 pub(crate) trait MethodRequest: Message + Default + 'static {

@@ -8,10 +8,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 use quorate_auth::AccessRule;
 use quorate_proto::method::Method;
 use quorate_proto::v1::Failure;
+use quorate_router::context::RequestContext;
 use quorate_service::direct::encode;
 use quorate_service::middleware::{Middleware, RequestOrigin};
 use quorate_shard_leader::lease::LeaseService;
-use quorate_store::context::RequestContext;
 use tonic::{Response, Status};
 
 use crate::access::Access;

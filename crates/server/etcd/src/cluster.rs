@@ -13,8 +13,8 @@ use quorate_proto::etcdserverpb::{
 };
 use quorate_proto::v1::{AuthMode, Failure, MapKeyspace, MapNode, Reason};
 use quorate_raft::NodeId;
-use quorate_store::context::read_timeout;
-use quorate_store::keyspace::over_quota;
+use quorate_router::context::read_timeout;
+use quorate_router::keyspace::over_quota;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 

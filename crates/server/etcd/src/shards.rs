@@ -24,11 +24,11 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Outcome, Reason};
 use quorate_raft::{GroupId, Index, NodeId};
+use quorate_router::context::RequestContext;
+use quorate_router::forward::Forwarded;
+use quorate_router::node_context::{NodeContext, NodeContextCell};
+use quorate_router::routing::{self, LEADER_TIMEOUT, LeaderLocation, RETRY_DELAY};
 use quorate_state_machine::Map;
-use quorate_store::context::RequestContext;
-use quorate_store::forward::Forwarded;
-use quorate_store::node_context::{NodeContext, NodeContextCell};
-use quorate_store::routing::{self, LEADER_TIMEOUT, LeaderLocation, RETRY_DELAY};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Response, Status};
 

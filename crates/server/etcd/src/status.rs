@@ -10,7 +10,7 @@ use quorate_auth::{FIELD_CREDENTIALS, FIELD_TOKEN};
 use quorate_proto::escape;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, Outcome, Reason};
-use quorate_store::context::REQUEST_ID;
+use quorate_router::context::REQUEST_ID;
 use tonic::{Code, Status};
 
 /// The response header that has Quorate's own description of a failure.
@@ -112,7 +112,7 @@ pub fn http_status(code: Code) -> u16 {
 #[cfg(test)]
 mod tests {
     use quorate_proto::reason::REASONS;
-    use quorate_store::context::RequestContext;
+    use quorate_router::context::RequestContext;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use quorate_store::metrics::ServiceMetrics;
+use quorate_router::metrics::ServiceMetrics;
 
 /// Handles to metrics that the node has registered.
 pub struct ListenerMetrics {

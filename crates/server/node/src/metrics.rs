@@ -24,9 +24,9 @@ use quorate_metrics::{metrics, process, registered};
 use quorate_multiraft::EngineMetrics;
 use quorate_process::log;
 use quorate_proto::version::VERSION;
+use quorate_router::metrics::ServiceMetrics;
 use quorate_shard_leader::DataMetrics;
 use quorate_shard_leader::lease::LeaseMetrics;
-use quorate_store::metrics::ServiceMetrics;
 use quorate_watch::WatchMetrics;
 
 use self::backup::BackupMetrics;

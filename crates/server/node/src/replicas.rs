@@ -10,10 +10,10 @@ use quorate_multiraft::{Engine, Shard, create_replicas, replica_init};
 use quorate_placement::meta_replicas;
 use quorate_process::Fatal;
 use quorate_raft::{GroupId, ReplicaId};
+use quorate_router::node_context::NodeContext;
 use quorate_state_machine::voters_of;
 use quorate_storage::journal::RecoveredJournals;
 use quorate_storage::{Database, NodeRecords, RecoveredGroup, ReplicaKey, ShardSpan, ShardStore};
-use quorate_store::node_context::NodeContext;
 use tracing::error;
 
 /// Adds the stored replicas to the engine and records unusable ones as damaged. Returns those that

@@ -38,10 +38,10 @@ mod ext {
         quorate_engine => { quorate_multiraft::{EngineMetrics, OpenReplicaError} }
         quorate_machine => { quorate_state_machine::{ApplyError, SessionId} }
         quorate_multiraft => { quorate_multiraft::{EngineMetrics, OpenReplicaError} }
-        quorate_service => { quorate_store::metrics::ServiceMetrics }
+        quorate_service => { quorate_router::metrics::ServiceMetrics }
         quorate_state_machine => { quorate_state_machine::{ApplyError, SessionId} }
         quorate_storage => { quorate_storage::StorageError }
-        quorate_store => { quorate_store::metrics::ServiceMetrics }
+        quorate_store => { quorate_router::metrics::ServiceMetrics }
         quorate_tls => { quorate_tls::Acceptor }
 
         bytes => { bytes::{Buf, BufMut, Bytes} }

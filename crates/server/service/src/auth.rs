@@ -22,8 +22,8 @@ use quorate_proto::v1::auth_server::Auth;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, AuthMode, AuthReport, AuthState, Failure, Reason, Right};
 use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL};
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::{NodeContext, duration};
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::{NodeContext, duration};
 use tonic::{Request, Response, Status};
 
 use self::cache::AuthCache;

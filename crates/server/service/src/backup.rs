@@ -21,13 +21,13 @@ use quorate_proto::v1::{
     ImportResponse, ListMirrorsRequest, ListMirrorsResponse, RecordMirrorRequest,
     RecordMirrorResponse, SetModeRequest, SetModeResponse,
 };
+use quorate_router::admin::KeyspaceSwapper;
+use quorate_router::context::{RequestContext, ResponseStream};
+use quorate_router::cut::{self, StrictCuts};
+use quorate_router::import::Importer;
+use quorate_router::node_context::NodeContext;
+use quorate_router::{history_mark, keyspace};
 use quorate_shard_leader::lease::LeaseService;
-use quorate_store::admin::KeyspaceSwapper;
-use quorate_store::context::{RequestContext, ResponseStream};
-use quorate_store::cut::{self, StrictCuts};
-use quorate_store::import::Importer;
-use quorate_store::node_context::NodeContext;
-use quorate_store::{history_mark, keyspace};
 use tonic::{Request, Response, Status};
 
 use self::map::MapEditor;

@@ -24,9 +24,9 @@ use quorate_proto::v1::{
 };
 use quorate_proto::version::{VERSION, build, commit};
 use quorate_raft::{GroupId, NodeId, ProgressKind, RoleKind, Status as RaftStatus};
+use quorate_router::admin;
+use quorate_router::node_context::{NodeContext, duration};
 use quorate_storage::{Disk, DiskLevel, Space};
-use quorate_store::admin;
-use quorate_store::node_context::{NodeContext, duration};
 use quorate_util::platform::resident_bytes;
 use tonic::{Request, Response, Status};
 

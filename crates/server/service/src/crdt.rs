@@ -14,7 +14,7 @@ use quorate_proto::v1::{
     self as wire, ExplainRequest, ExplainResponse, Grant, ReadRequest, ReadResponse, Right,
     UpdateRequest, UpdateResponse,
 };
-use quorate_store::context::RequestContext;
+use quorate_router::context::RequestContext;
 use tonic::{Request, Response, Status};
 
 use crate::middleware::{Middleware, RequestOrigin};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::v1::{DiskStatus, NodePhase, PeerStatus};
-use quorate_store::node_context::{Lifecycle, NodeContextCell};
+use quorate_router::node_context::{Lifecycle, NodeContextCell};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::v1::history_server::History;
 use quorate_proto::v1::{CutRequest, CutResponse, WatchRequest, WatchResponse};
-use quorate_store::context::ResponseStream;
-use quorate_store::cut::{self, StrictCuts};
+use quorate_router::context::ResponseStream;
+use quorate_router::cut::{self, StrictCuts};
 use quorate_watch::WatchService;
 use tonic::{Request, Response, Status};
 

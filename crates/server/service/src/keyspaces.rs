@@ -9,8 +9,8 @@ use quorate_proto::v1::{
     CreateKeyspaceResponse, DropKeyspaceRequest, DropKeyspaceResponse, Failure,
     ListKeyspacesRequest, ListKeyspacesResponse, Reason, ShapeReport,
 };
-use quorate_store::admin::{AdminHandler, KeyspaceLister};
-use quorate_store::validate::invalid;
+use quorate_router::admin::{AdminHandler, KeyspaceLister};
+use quorate_router::validate::invalid;
 use tonic::{Request, Response, Status};
 
 use crate::middleware::{Middleware, RequestInfo};

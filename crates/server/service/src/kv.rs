@@ -16,12 +16,12 @@ use quorate_proto::v1::{
     OpenSessionResponse, PipelineRequest, PipelineResponse, ReadOptions, ScanRequest, ScanResponse,
 };
 use quorate_raft::GroupId;
+use quorate_router::context::{RequestContext, ResponseStream};
+use quorate_router::forward::CHUNK_HEADER;
+use quorate_router::node_context::{NodeContext, duration};
+use quorate_router::scan::ONLY_SHARD_HEADER;
+use quorate_router::{Store, keyspace};
 use quorate_state_machine::{CreationBounds, LogTime};
-use quorate_store::context::{RequestContext, ResponseStream};
-use quorate_store::forward::CHUNK_HEADER;
-use quorate_store::node_context::{NodeContext, duration};
-use quorate_store::scan::ONLY_SHARD_HEADER;
-use quorate_store::{Store, keyspace};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -189,7 +189,7 @@ fn open_session(
         not_before: LogTime(request.not_before),
         not_after: LogTime(request.not_after),
     };
-    let suffix = quorate_store::write::session_suffix(rand::random(), &node_ctx.cluster_id);
+    let suffix = quorate_router::write::session_suffix(rand::random(), &node_ctx.cluster_id);
     let id = node_ctx.sessions.generate(clock.max(LogTime(applied)), bounds, suffix);
     let key = &node_ctx.rules.session_key;
     let client = key.client(context.caller.as_ref().and_then(|caller| caller.address));

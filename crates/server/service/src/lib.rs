@@ -3,7 +3,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`middleware`] | What every request passes: authorization, admission, metrics, error mapping |
-//! | [`kv`] | The Kv service, which converts requests and calls [`quorate_store::Store`] |
+//! | [`kv`] | The Kv service, which converts requests and calls [`quorate_router::Store`] |
 //! | [`txn`] | The Txn service |
 //! | [`history`] | The History service: cuts and watches |
 //! | [`leases`] | The Leases and Locks services |
@@ -16,7 +16,7 @@
 //! | [`health`] | Liveness and readiness |
 //!
 //! This crate knows nothing about listeners or the command line. Routing and forwarding belong to
-//! [`quorate_store`].
+//! [`quorate_router`].
 
 pub mod auth;
 pub mod backup;

@@ -22,15 +22,15 @@ use quorate_proto::escape;
 use quorate_proto::limits::VALUE_BYTES_CEILING;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason};
-use quorate_state_machine::Map;
-use quorate_store::Store;
-use quorate_store::admission::AdmissionPermit;
-use quorate_store::context::{ANONYMOUS, RequestContext, ResponseStream};
-use quorate_store::metrics::{ServiceMetrics, ShedReason};
-use quorate_store::node_context::{
+use quorate_router::Store;
+use quorate_router::admission::AdmissionPermit;
+use quorate_router::context::{ANONYMOUS, RequestContext, ResponseStream};
+use quorate_router::metrics::{ServiceMetrics, ShedReason};
+use quorate_router::node_context::{
     DrainGuard, Lifecycle, NodeContext, NodeContextCell, ResponseBudget, duration,
 };
-use quorate_store::outcome::OutcomeScope;
+use quorate_router::outcome::OutcomeScope;
+use quorate_state_machine::Map;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};

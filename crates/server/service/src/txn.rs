@@ -13,12 +13,12 @@ use quorate_proto::v1::{
     Reason, Right, TxnRange,
 };
 use quorate_raft::SMALL_BYTES;
-use quorate_store::admin::AdminHandler;
-use quorate_store::node_context::{ResponseBudget, ResponseReservation};
-use quorate_store::outcome::{OutcomeScope, retry_after};
-use quorate_store::txn::TxnCoordinator;
-use quorate_store::validate::invalid;
-use quorate_store::{Store, keyspace};
+use quorate_router::admin::AdminHandler;
+use quorate_router::node_context::{ResponseBudget, ResponseReservation};
+use quorate_router::outcome::{OutcomeScope, retry_after};
+use quorate_router::txn::TxnCoordinator;
+use quorate_router::validate::invalid;
+use quorate_router::{Store, keyspace};
 use tonic::{Request, Response, Status};
 
 use crate::keyspaces::check_visible;

@@ -15,8 +15,8 @@ use quorate_proto::raft::v1::{
     ResolveShardRequest, TxnAttempt,
 };
 use quorate_proto::v1::{Failure, Reason};
+use quorate_router::cut::Barrier;
 use quorate_state_machine::LogTime;
-use quorate_store::cut::Barrier;
 use tokio::time::{sleep, timeout};
 
 use crate::environment::DataContext;

@@ -3,9 +3,9 @@
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{AckLevel, Failure, ReadLevel, Reason, Receipt};
 use quorate_raft::{Index, Term};
+use quorate_router::node_context::NodeContext;
+use quorate_router::txn::{CrossShardTxn, Decided};
 use quorate_state_machine::{CommandResponse, LogTime};
-use quorate_store::node_context::NodeContext;
-use quorate_store::txn::{CrossShardTxn, Decided};
 use quorate_txn::{Committed, Transaction};
 
 use crate::environment::DataContext;

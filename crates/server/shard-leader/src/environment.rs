@@ -12,8 +12,8 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::GroupId;
+use quorate_router::node_context::NodeContext;
 use quorate_state_machine::Map;
-use quorate_store::node_context::NodeContext;
 use quorate_txn::{Environment, Event, Protocol, Replica};
 use tokio::time::Instant;
 

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use quorate_proto::raft::v1::Tick;
 use quorate_proto::v1::Failure;
+use quorate_router::node_context::NodeContext;
+use quorate_router::write::rejected;
 use quorate_state_machine::{CommandResponse, LogTime, command};
-use quorate_store::node_context::NodeContext;
-use quorate_store::write::rejected;
 use quorate_txn::Replica;
 use tokio::time::{Instant, sleep};
 

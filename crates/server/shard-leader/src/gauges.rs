@@ -1,7 +1,7 @@
 //! Samples the gauges of transactions, log time and the change history.
 
-use quorate_store::node_context::NodeContext;
-use quorate_store::time;
+use quorate_router::node_context::NodeContext;
+use quorate_router::time;
 
 use crate::listing::intent_age_ms;
 use crate::metrics::DataMetrics;

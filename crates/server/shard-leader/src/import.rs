@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use quorate_proto::raft::v1::{ConfirmModeRequest, ImportBatch, ImportShardRequest};
 use quorate_proto::v1::{Failure, ImportRequest, ImportResponse, MapKeyspace};
+use quorate_router::context::RequestContext;
+use quorate_router::import::ModeStatus;
+use quorate_router::keyspace;
+use quorate_router::validate::check_cluster_version;
 use quorate_state_machine::Map;
-use quorate_store::context::RequestContext;
-use quorate_store::import::ModeStatus;
-use quorate_store::keyspace;
-use quorate_store::validate::check_cluster_version;
 use tokio::time::Instant;
 
 use crate::environment::DataContext;

@@ -2,7 +2,7 @@
 //!
 //! A lease is a row in its *home* shard, which owns the lease's id as a key. A lock is a key with a
 //! lease. The node creates one [`LeaseService`], calls it for its clients and serves it to its
-//! peers. Writes with a lease or a fence are in `quorate-store`.
+//! peers. Writes with a lease or a fence are in `quorate-router`.
 //!
 //! | Module | Responsibility |
 //! |---|---|

@@ -11,10 +11,10 @@ use futures::future::join_all;
 use quorate_proto::raft::v1::{ListIntentsRequest, ListIntentsResponse};
 use quorate_proto::v1::{Failure, ListTransactionsRequest, ListTransactionsResponse};
 use quorate_raft::NodeId;
-use quorate_store::context::RequestContext;
-use quorate_store::keyspace;
-use quorate_store::node_context::NodeContext;
-use quorate_store::read::from_disk;
+use quorate_router::context::RequestContext;
+use quorate_router::keyspace;
+use quorate_router::node_context::NodeContext;
+use quorate_router::read::from_disk;
 use tokio::time::timeout;
 
 use crate::environment::DataContext;

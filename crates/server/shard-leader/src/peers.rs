@@ -12,8 +12,8 @@ use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::data_client::DataClient;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::{GroupId, NodeId};
-use quorate_store::forward::ConnectionClass;
-use quorate_store::node_context::NodeContext;
+use quorate_router::forward::ConnectionClass;
+use quorate_router::node_context::NodeContext;
 use tokio::sync::Semaphore;
 use tonic::Request;
 

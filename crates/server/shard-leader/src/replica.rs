@@ -12,16 +12,16 @@ use quorate_proto::raft::v1::command::Action;
 use quorate_proto::raft::v1::{Command, LockSet, ProgramRefusal};
 use quorate_proto::v1::{Failure, Reason, ScanRow};
 use quorate_raft::GroupId;
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContext;
+use quorate_router::read::from_disk;
+use quorate_router::shares::Slots;
+use quorate_router::time::{self, ExpiryClocks};
+use quorate_router::txn::PinnedRows;
+use quorate_router::write::{LocalProposal, propose_exempt};
 use quorate_state_machine::program::read_locked;
 use quorate_state_machine::{ApplyError, LogTime, Ownership, Record, Watermark, command};
 use quorate_storage::{Lookup, RowKey, RowKind};
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::NodeContext;
-use quorate_store::read::from_disk;
-use quorate_store::shares::Slots;
-use quorate_store::time::{self, ExpiryClocks};
-use quorate_store::txn::PinnedRows;
-use quorate_store::write::{LocalProposal, propose_exempt};
 use quorate_txn::{Applied, Replica};
 
 /// The number of keys up to which a Prepare reads cached rows without changing threads.

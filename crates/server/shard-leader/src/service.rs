@@ -16,12 +16,12 @@ use quorate_proto::v1::{
     Failure, ImportRequest, ImportResponse, ListTransactionsRequest, ListTransactionsResponse,
     Reason,
 };
+use quorate_router::context::RequestContext;
+use quorate_router::cut::{self, Barrier, StrictCuts};
+use quorate_router::import::{Importer, ModeStatus};
+use quorate_router::node_context::NodeContext;
+use quorate_router::txn::{CrossShardTxn, Decided, TxnCoordinator};
 use quorate_state_machine::LogTime;
-use quorate_store::context::RequestContext;
-use quorate_store::cut::{self, Barrier, StrictCuts};
-use quorate_store::import::{Importer, ModeStatus};
-use quorate_store::node_context::NodeContext;
-use quorate_store::txn::{CrossShardTxn, Decided, TxnCoordinator};
 use tonic::{Request, Response, Status};
 
 use crate::environment::DataContext;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_proto::v1::{Failure, Reason};
-use quorate_store::outcome::retry_after;
-use quorate_store::shares::{Share, Shares, User};
+use quorate_router::outcome::retry_after;
+use quorate_router::shares::{Share, Shares, User};
 use quorate_util::token_bucket::TokenBucket;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};

@@ -7,8 +7,8 @@ use quorate_proto::duration::non_negative;
 use quorate_proto::limits::{KEY_BYTES_MAX, PROGRESS_INTERVAL_MIN};
 use quorate_proto::span::is_before;
 use quorate_proto::v1::{ClusterMap, Failure, Grant, Partitioner, Reason, Right, WatchRequest};
-use quorate_store::cut;
-use quorate_store::validate::{check_key, invalid};
+use quorate_router::cut;
+use quorate_router::validate::{check_key, invalid};
 
 use crate::keys::{KeyRange, Span};
 

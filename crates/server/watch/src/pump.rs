@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use quorate_proto::raft::v1::ReadChangesRequest;
 use quorate_proto::v1::Reason;
+use quorate_router::context::RequestContext;
+use quorate_router::cut;
 use quorate_state_machine::LogTime;
-use quorate_store::context::RequestContext;
-use quorate_store::cut;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -8,13 +8,13 @@ use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::ReadChangesRequest;
 use quorate_proto::v1::{Failure, Reason, ScanRow, StoredValue, WatchEvent};
 use quorate_raft::{GroupId, Index};
+use quorate_router::context::RequestContext;
+use quorate_router::cut;
+use quorate_router::node_context::NodeContext;
+use quorate_router::read::{damaged_failure, from_disk, is_current, storage_failure};
+use quorate_router::shares::{Slots, User};
 use quorate_state_machine::history::{ChangeEvent, ChangePosition, HistoryError, read_changes};
 use quorate_state_machine::{ApplyError, LogTime};
-use quorate_store::context::RequestContext;
-use quorate_store::cut;
-use quorate_store::node_context::NodeContext;
-use quorate_store::read::{damaged_failure, from_disk, is_current, storage_failure};
-use quorate_store::shares::{Slots, User};
 use tokio::time::{Instant, timeout_at};
 
 use crate::keys::KeyRange;

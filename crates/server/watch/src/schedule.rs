@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_proto::limits::WATCH_HEARTBEAT;
+use quorate_router::cut::resume_margin;
 use quorate_state_machine::LogTime;
-use quorate_store::cut::resume_margin;
 use tokio::time::Instant;
 
 pub(crate) struct Schedule {

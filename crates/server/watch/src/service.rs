@@ -6,8 +6,8 @@ use futures::stream::{self, BoxStream, StreamExt};
 use quorate_proto::raft::v1::changes_server::{Changes, ChangesServer};
 use quorate_proto::raft::v1::{ReadChangesRequest, ReadChangesResponse};
 use quorate_proto::v1::{Failure, Reason, WatchRequest, WatchResponse};
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::NodeContext;
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContext;
 use tonic::{Request, Response, Status};
 
 use crate::hub::{Hub, WatchLimits};

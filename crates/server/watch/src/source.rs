@@ -13,11 +13,11 @@ use quorate_proto::raft::v1::changes_client::ChangesClient;
 use quorate_proto::raft::v1::{ReadChangesRequest, ReadChangesResponse};
 use quorate_proto::v1::{ClusterMap, Failure, Reason, WatchEvent};
 use quorate_raft::{GroupId, NodeId};
+use quorate_router::forward::ConnectionClass;
+use quorate_router::node_context::NodeContext;
+use quorate_router::routing::other_replicas;
+use quorate_router::shares::User;
 use quorate_state_machine::LogTime;
-use quorate_store::forward::ConnectionClass;
-use quorate_store::node_context::NodeContext;
-use quorate_store::routing::other_replicas;
-use quorate_store::shares::User;
 use tokio::time::{Instant, timeout};
 use tonic::Request;
 

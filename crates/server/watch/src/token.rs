@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{decode_varint, encode_varint};
 use quorate_proto::limits::{KEY_BYTES_MAX, SHARDS_MAX};
 use quorate_proto::v1::{Failure, Reason};
-use quorate_store::validate::invalid;
+use quorate_router::validate::invalid;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::keys::{KeyRange, Span};

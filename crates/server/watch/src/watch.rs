@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use quorate_proto::raft::v1::ReadChangesRequest;
 use quorate_proto::v1::{Failure, Reason, TxnRange, WatchEvent, WatchRequest, WatchResponse};
+use quorate_router::context::RequestContext;
+use quorate_router::outcome::retry_after;
+use quorate_router::{cut, history_mark, keyspace};
 use quorate_state_machine::LogTime;
-use quorate_store::context::RequestContext;
-use quorate_store::outcome::retry_after;
-use quorate_store::{cut, history_mark, keyspace};
 use tokio::task::{JoinError, JoinSet, coop};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 

@@ -5,10 +5,10 @@ use quorate_auth::{RequiredPermission, RequiredPermissions};
 use quorate_proto::span::ShardSpan;
 use quorate_proto::v1::*;
 use quorate_raft::{Entry, EntryKind, Index, Term};
+use quorate_router::scan::{PageToken, TokenOrigin};
+use quorate_router::validate::RequestRules;
+use quorate_router::write::{Destination, ValidatedWrite};
 use quorate_state_machine::*;
-use quorate_store::scan::{PageToken, TokenOrigin};
-use quorate_store::validate::RequestRules;
-use quorate_store::write::{Destination, ValidatedWrite};
 
 use super::service::kv::writes::WriteRequest;
 

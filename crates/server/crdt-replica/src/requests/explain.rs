@@ -12,12 +12,12 @@ use quorate_proto::v1::{
     MapKeyspace, ReadLevel, Reason,
 };
 use quorate_raft::{GroupId, NodeId};
-use quorate_store::context::RequestContext;
-use quorate_store::forward::Forwarded;
-use quorate_store::keyspace;
-use quorate_store::node_context::NodeContext;
-use quorate_store::routing::{LeaderLocation, forward_to, leader_of, other_replicas};
-use quorate_store::validate::{check_key, invalid};
+use quorate_router::context::RequestContext;
+use quorate_router::forward::Forwarded;
+use quorate_router::keyspace;
+use quorate_router::node_context::NodeContext;
+use quorate_router::routing::{LeaderLocation, forward_to, leader_of, other_replicas};
+use quorate_router::validate::{check_key, invalid};
 use tokio::time::{Instant, timeout_at};
 
 use super::escrow::{obtainable, subtracted};

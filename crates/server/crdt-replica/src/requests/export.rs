@@ -16,14 +16,14 @@ use quorate_proto::v1::backup_client::BackupClient;
 use quorate_proto::v1::{
     ExportCrdtRequest, ExportCrdtResponse, Failure, KeyspaceMode, ListKeysRequest, Reason,
 };
+use quorate_router::context::RequestContext;
+use quorate_router::forward::{ConnectionClass, Forward, LostResponse};
+use quorate_router::keyspace;
+use quorate_router::outcome::retry_after;
+use quorate_router::shares::Slots;
+use quorate_router::validate::invalid;
 use quorate_state_machine::wrong_mode;
 use quorate_storage::DiskLevel;
-use quorate_store::context::RequestContext;
-use quorate_store::forward::{ConnectionClass, Forward, LostResponse};
-use quorate_store::keyspace;
-use quorate_store::outcome::retry_after;
-use quorate_store::shares::Slots;
-use quorate_store::validate::invalid;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};

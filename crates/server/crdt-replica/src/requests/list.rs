@@ -11,9 +11,9 @@ use quorate_proto::v1::{
     ClusterMap, Coordination, Failure, ListKeysRequest, ListKeysResponse, MapKeyspace, Reason,
     Receipt,
 };
-use quorate_store::context::RequestContext;
-use quorate_store::keyspace;
-use quorate_store::validate::invalid;
+use quorate_router::context::RequestContext;
+use quorate_router::keyspace;
+use quorate_router::validate::invalid;
 
 use super::local::Local;
 use super::route::route;

@@ -10,9 +10,9 @@ use quorate_crdt::{Applied, Cell, Command, Dot, Rejected, Seen};
 use quorate_proto::map::voters;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Coordination, Copies, Failure, Outcome, ReadLevel, Reason, Receipt};
-use quorate_store::admission::Parked;
-use quorate_store::context::read_timeout;
-use quorate_store::routing::{LEADER_TIMEOUT, RETRY_DELAY};
+use quorate_router::admission::Parked;
+use quorate_router::context::read_timeout;
+use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::target::{Target, node_names, replica_count};

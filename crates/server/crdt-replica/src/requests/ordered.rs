@@ -7,8 +7,8 @@ use quorate_proto::v1::{
     Coordination, CrdtType, EraseRequest, EraseResponse, Failure, Reason, Receipt,
     ReclaimRightsRequest, ReclaimRightsResponse, SealRequest, SealResponse,
 };
-use quorate_store::context::RequestContext;
-use quorate_store::validate::invalid;
+use quorate_router::context::RequestContext;
+use quorate_router::validate::invalid;
 use tokio::time::timeout_at;
 
 use super::local::Local;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_crdt::calm::{Finality, Operation};
 use quorate_crdt::replica::Observed;
 use quorate_proto::v1::{Coordination, CrdtValue, Failure, ReadRequest, ReadResponse, Receipt};
-use quorate_store::context::RequestContext;
+use quorate_router::context::RequestContext;
 
 use super::local::Local;
 use super::route::route;

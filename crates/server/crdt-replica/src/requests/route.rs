@@ -9,10 +9,10 @@ use quorate_crdt::Seen;
 use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::v1::{Failure, MapNode, Reason};
 use quorate_raft::NodeId;
-use quorate_store::context::RequestContext;
-use quorate_store::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
-use quorate_store::outcome::retry_after;
-use quorate_store::routing::{LEADER_TIMEOUT, RETRY_DELAY, forward_to};
+use quorate_router::context::RequestContext;
+use quorate_router::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
+use quorate_router::outcome::retry_after;
+use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY, forward_to};
 use tokio::time::{Instant, sleep};
 
 use super::local::Local;

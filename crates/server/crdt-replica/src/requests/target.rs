@@ -9,11 +9,11 @@ use quorate_crdt::{Schema, Seen};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{Coordination, Copies, CopiesRule, Failure, MapKeyspace, Outcome, Reason};
 use quorate_raft::NodeId;
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContext;
+use quorate_router::validate::{invalid, over_limit};
+use quorate_router::{history_mark, keyspace};
 use quorate_state_machine::Map;
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::NodeContext;
-use quorate_store::validate::{invalid, over_limit};
-use quorate_store::{history_mark, keyspace};
 use tokio::time::Instant;
 
 use crate::context::EventualContext;

@@ -9,8 +9,8 @@ use quorate_crdt::Seen;
 use quorate_crdt::calm::Operation;
 use quorate_crdt::replica::Observed;
 use quorate_proto::v1::{AwaitThresholdRequest, AwaitThresholdResponse, Failure, Reason, Receipt};
-use quorate_store::context::RequestContext;
-use quorate_store::outcome::retry_after;
+use quorate_router::context::RequestContext;
+use quorate_router::outcome::retry_after;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::local::Local;

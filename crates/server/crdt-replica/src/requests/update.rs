@@ -10,8 +10,8 @@ use quorate_proto::v1::crdt_change::Action;
 use quorate_proto::v1::{
     Coordination, Copies, Failure, Reason, Receipt, UpdateRequest, UpdateResponse,
 };
-use quorate_store::context::RequestContext;
-use quorate_store::validate::check_value;
+use quorate_router::context::RequestContext;
+use quorate_router::validate::check_value;
 use tokio::time::{Instant, timeout_at};
 
 use super::escrow::{self, Subtraction};

@@ -16,10 +16,10 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::NodeId;
-use quorate_store::context::RequestContext;
-use quorate_store::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
-use quorate_store::node_context::NodeContext;
-use quorate_store::routing::forward_to;
+use quorate_router::context::RequestContext;
+use quorate_router::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
+use quorate_router::node_context::NodeContext;
+use quorate_router::routing::forward_to;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;

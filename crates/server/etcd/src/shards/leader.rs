@@ -6,12 +6,12 @@ use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
 use quorate_proto::raft::v1::EtcdCommand;
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard};
+use quorate_router::context::RequestContext;
+use quorate_router::keyspace::{check_mode_applied, over_quota};
+use quorate_router::node_context::NodeContext;
+use quorate_router::routing::no_leader;
+use quorate_router::write::{LocalProposal, propose_local, rejected};
 use quorate_state_machine::{CommandResponse, EtcdResponse, Watermark, command};
-use quorate_store::context::RequestContext;
-use quorate_store::keyspace::{check_mode_applied, over_quota};
-use quorate_store::node_context::NodeContext;
-use quorate_store::routing::no_leader;
-use quorate_store::write::{LocalProposal, propose_local, rejected};
 use tokio::time::timeout;
 
 pub(super) struct Leader<'a> {

@@ -13,7 +13,7 @@ use quorate_proto::limits::{
     TXN_STEPS_MAX,
 };
 use quorate_proto::v1::{Failure, Reason};
-use quorate_store::validate::over_limit;
+use quorate_router::validate::over_limit;
 
 /// The most elements that are decoded for one field, over all its occurrences in a request. The
 /// handlers enforce lower limits exactly.

@@ -286,7 +286,7 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 async fn with_hops(channel: &Channel) -> Result<(), tonic::Status> {
     let questions = futures::stream::iter([ServerReflectionRequest::default()]);
     let mut request = tonic::Request::new(questions);
-    request.metadata_mut().insert(quorate_store::context::HOPS, 1.into());
+    request.metadata_mut().insert(quorate_router::context::HOPS, 1.into());
     let mut client = ServerReflectionClient::new(channel.clone());
     client.server_reflection_info(request).await.map(drop)
 }

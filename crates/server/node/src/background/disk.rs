@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_controller::leadership::evict_leaders;
+use quorate_router::node_context::NodeContext;
 use quorate_service::cluster::disk_status;
 use quorate_service::health::Health;
 use quorate_storage::{Database, DiskLevel, StorageError};
-use quorate_store::node_context::NodeContext;
 use tracing::warn;
 
 use crate::metrics::Metrics;

@@ -9,7 +9,7 @@ use quorate_multiraft::clock::offsets::ClockOffsets;
 use quorate_placement::{Faults, Tolerance, count_misplaced_shards, groups_at_zone_risk};
 use quorate_proto::map::voters;
 use quorate_proto::v1::ClusterMap;
-use quorate_store::node_context::NodeContext;
+use quorate_router::node_context::NodeContext;
 use quorate_transport::{PeerService, Transport};
 
 use crate::metrics::{Metrics, NodeMetrics};

@@ -8,8 +8,8 @@ use quorate_auth::Authorizer;
 use quorate_proto::v1::NodePhase;
 use quorate_proto::version::MARK_LEVEL;
 use quorate_raft::{GroupId, Term};
-use quorate_store::history_mark::needs_run;
-use quorate_store::node_context::NodeContext;
+use quorate_router::history_mark::needs_run;
+use quorate_router::node_context::NodeContext;
 use tracing::info;
 
 /// Interval at which a starting node checks whether it is ready.

@@ -9,11 +9,11 @@ use prometheus_client::registry::Registry;
 use quorate_metrics::registered;
 use quorate_proto::raft::v1::StoredMirrors;
 use quorate_proto::v1::{KeyspaceMode, MapKeyspace};
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContext;
+use quorate_router::time;
 use quorate_service::backup::mirrors;
 use quorate_state_machine::LogTime;
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::NodeContext;
-use quorate_store::time;
 
 use super::RealGauge;
 use super::keyspaces::KeyspaceLabel;

@@ -16,18 +16,18 @@ use quorate_multiraft::{Engine, EngineLimits, EngineOptions, FatalHook, SYNC_TIM
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::v1::ClusterMap;
 use quorate_proto::version::feature_level;
+use quorate_router::admission::AdmissionControl;
+use quorate_router::append_turns::AppendTurns;
+use quorate_router::forward::Forwarder;
+use quorate_router::map_sync::MetaGroupSync;
+use quorate_router::members::MemberHints;
+use quorate_router::node_context::NodeContext;
+use quorate_router::pinned_leaders::PinnedLeaders;
+use quorate_router::shares::Slots;
+use quorate_router::validate::RequestRules;
 use quorate_service::auth::anchor;
 use quorate_state_machine::{Map, SessionIdGenerator, SessionKey};
 use quorate_storage::{Database, DeltaBudget};
-use quorate_store::admission::AdmissionControl;
-use quorate_store::append_turns::AppendTurns;
-use quorate_store::forward::Forwarder;
-use quorate_store::map_sync::MetaGroupSync;
-use quorate_store::members::MemberHints;
-use quorate_store::node_context::NodeContext;
-use quorate_store::pinned_leaders::PinnedLeaders;
-use quorate_store::shares::Slots;
-use quorate_store::validate::RequestRules;
 use quorate_transport::{LocalNode, Transport, TransportConfig};
 use quorate_watch::WatchLimits;
 use tokio::sync::mpsc;
@@ -235,7 +235,7 @@ impl Node {
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
         let eventual = self.eventual.clone();
         tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service, eventual));
-        let clocks = quorate_store::time::keep_witnesses(node_ctx.clone());
+        let clocks = quorate_router::time::keep_witnesses(node_ctx.clone());
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(clocks));
         tokio::spawn(self.metrics.backup.clone().run(node_ctx.clone()));
         tokio::spawn(disk::run(

@@ -7,8 +7,8 @@ use prost::Message;
 use quorate_auth::audit::{self, AuditLog};
 use quorate_proto::v1::{AuditAnchor, Failure};
 use quorate_proto::version::AUTH_LEVEL;
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::NodeContext;
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContext;
 use tracing::error;
 
 use super::records;

@@ -19,8 +19,8 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{AuthMode, AuthState, Failure, Reason};
 use quorate_proto::version::AUTH_LEVEL;
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::{NodeContext, NodeContextCell};
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::{NodeContext, NodeContextCell};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use tracing::{debug, info, warn};

@@ -12,10 +12,10 @@ use quorate_proto::limits::{
 use quorate_proto::v1::{
     ClusterMap, Failure, HistoryHold, HoldRequest, HoldResponse, KeyspaceMode, MapKeyspace, Reason,
 };
+use quorate_router::context::RequestContext;
+use quorate_router::validate::invalid;
+use quorate_router::{cut, time};
 use quorate_state_machine::LogTime;
-use quorate_store::context::RequestContext;
-use quorate_store::validate::invalid;
-use quorate_store::{cut, time};
 
 use super::map::{MapEditor, check_names, find};
 

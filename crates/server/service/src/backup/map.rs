@@ -9,13 +9,13 @@ use quorate_proto::limits::KEYSPACES_MAX;
 use quorate_proto::raft::v1::SwapKeyspaces;
 use quorate_proto::v1::{ClusterMap, Failure, KeyspaceVersion, MapKeyspace, Reason};
 use quorate_proto::version::BACKUP_LEVEL;
+use quorate_router::admin::KeyspaceSwapper;
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContext;
+use quorate_router::outcome::retry_after;
+use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY};
+use quorate_router::validate::{invalid, over_limit};
 use quorate_state_machine::Map;
-use quorate_store::admin::KeyspaceSwapper;
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::NodeContext;
-use quorate_store::outcome::retry_after;
-use quorate_store::routing::{LEADER_TIMEOUT, RETRY_DELAY};
-use quorate_store::validate::{invalid, over_limit};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The number of keyspaces that an event names.

@@ -14,10 +14,10 @@ use quorate_proto::raft::v1::StoredMirrors;
 use quorate_proto::v1::{
     ClusterMap, Failure, KeyspaceMode, ListMirrorsResponse, MapKeyspace, MirrorCheckpoint, Reason,
 };
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::NodeContext;
-use quorate_store::time;
-use quorate_store::validate::{invalid, over_limit};
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContext;
+use quorate_router::time;
+use quorate_router::validate::{invalid, over_limit};
 
 use super::map::{back_off, check_names, current, find_version};
 use crate::auth::records;

@@ -13,12 +13,12 @@ use quorate_proto::v1::KeyspaceMode::{self, Promoting, ReadOnly, Restoring, Stan
 use quorate_proto::v1::{
     ClusterMap, Failure, KeyspaceVersion, MapKeyspace, Reason, SetModeRequest,
 };
+use quorate_router::context::RequestContext;
+use quorate_router::import::Importer;
+use quorate_router::routing::RETRY_DELAY;
+use quorate_router::time;
+use quorate_router::validate::invalid;
 use quorate_state_machine::LogTime;
-use quorate_store::context::RequestContext;
-use quorate_store::import::Importer;
-use quorate_store::routing::RETRY_DELAY;
-use quorate_store::time;
-use quorate_store::validate::invalid;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::map::{MapEditor, check_names, current, find_version};

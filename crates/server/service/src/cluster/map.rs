@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_auth::Principal;
 use quorate_proto::map::CHANGES_KNOWN;
 use quorate_proto::v1::{ClusterMap, GetMapRequest, GetMapResponse, MapShard, Right};
-use quorate_store::node_context::NodeContext;
+use quorate_router::node_context::NodeContext;
 
 /// The value of [`CHANGES_KNOWN`] in versions without keyspaces.
 const CHANGES_WITHOUT_KEYSPACES: u32 = 19;

@@ -11,14 +11,14 @@ use std::time::Duration;
 use quorate_multiraft::{Leadership, Shard};
 use quorate_proto::v1::{Failure, MapShard, Reason, TransferLeaderRequest, TransferLeaderResponse};
 use quorate_raft::{GroupId, NodeId, ProgressKind, Replica, Status, Term, TransferError};
-use quorate_state_machine::{Map, voters_of};
-use quorate_store::context::RequestContext;
-use quorate_store::forward::Forwarded;
-use quorate_store::node_context::NodeContext;
-use quorate_store::outcome::retry_after;
-use quorate_store::routing::{
+use quorate_router::context::RequestContext;
+use quorate_router::forward::Forwarded;
+use quorate_router::node_context::NodeContext;
+use quorate_router::outcome::retry_after;
+use quorate_router::routing::{
     LEADER_TIMEOUT, LeaderLocation, forward_to, forward_to_replicas, no_leader, wait_for_change,
 };
+use quorate_state_machine::{Map, voters_of};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The time that each hop reserves for its response, so that a failed transfer can report why.

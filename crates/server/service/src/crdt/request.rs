@@ -6,8 +6,8 @@ use quorate_proto::limits::{CRDT_PAGE_BYTES, REQUEST_BYTES_MAX};
 use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::v1::crdt_change::Action;
 use quorate_proto::v1::{CrdtType, Failure, MapKeyspace, Reason, Right, UpdateRequest};
-use quorate_store::outcome::OutcomeScope;
-use quorate_store::validate::over_limit;
+use quorate_router::outcome::OutcomeScope;
+use quorate_router::validate::over_limit;
 
 use crate::middleware::{Middleware, RequestInfo};
 

@@ -30,13 +30,13 @@ use quorate_proto::v1::{
     self, Failure, PipelineAnswer, PipelineCredit, PipelineOperation, PipelineRequest,
     PipelineResponse, Reason,
 };
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::{DrainGuard, ResponseReservation};
-use quorate_store::outcome::{OutcomeScope, retry_after};
-use quorate_store::shares::User;
-use quorate_store::stream::sequencer::{self, ShardLock, WriteSequencer};
-use quorate_store::stream::{STREAM_BUFFER_BYTES, StreamSlot};
-use quorate_store::validate::over_limit;
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::{DrainGuard, ResponseReservation};
+use quorate_router::outcome::{OutcomeScope, retry_after};
+use quorate_router::shares::User;
+use quorate_router::stream::sequencer::{self, ShardLock, WriteSequencer};
+use quorate_router::stream::{STREAM_BUFFER_BYTES, StreamSlot};
+use quorate_router::validate::over_limit;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::coop::unconstrained;
 use tokio::time::timeout_at;

@@ -12,11 +12,11 @@ use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::raft::v1::{CommandOperation, DeleteKey};
 use quorate_proto::v1::{self, Failure, Reason, StoredValue, WriteSession};
-use quorate_store::Store;
-use quorate_store::context::RequestContext;
-use quorate_store::outcome::OutcomeScope;
-use quorate_store::validate::invalid;
-use quorate_store::write::{
+use quorate_router::Store;
+use quorate_router::context::RequestContext;
+use quorate_router::outcome::OutcomeScope;
+use quorate_router::validate::invalid;
+use quorate_router::write::{
     WriteAction, WriteCommand, WriteGuards, WriteOptions, WriteOutput, from_batch_operations,
 };
 

@@ -15,9 +15,9 @@ use quorate_auth::{AccessRule, AuthPermit, AuthRequest, Principal};
 use quorate_multiraft::batching::waker::with_batch_waker;
 use quorate_proto::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use quorate_proto::v1::{Failure, Reason};
-use quorate_store::context::{RequestContext, ResponseStream};
-use quorate_store::node_context::NodeContext;
-use quorate_store::outcome::OutcomeScope;
+use quorate_router::context::{RequestContext, ResponseStream};
+use quorate_router::node_context::NodeContext;
+use quorate_router::outcome::OutcomeScope;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 

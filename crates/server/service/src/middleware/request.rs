@@ -4,11 +4,11 @@ use quorate_auth::RequiredPermissions;
 use quorate_proto::limits::{REQUEST_BYTES_MAX, TXN_DEPTH_MAX};
 use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::v1::{Failure, Feature, ReadLevel, ReadOptions, Reason};
-use quorate_store::Store;
-use quorate_store::context::RequestContext;
-use quorate_store::outcome::OutcomeScope;
-use quorate_store::validate::over_limit;
-use quorate_store::write::WriteCommand;
+use quorate_router::Store;
+use quorate_router::context::RequestContext;
+use quorate_router::outcome::OutcomeScope;
+use quorate_router::validate::over_limit;
+use quorate_router::write::WriteCommand;
 use tonic::{Code, Status};
 
 /// What a request for a lock is charged beyond its message, which bounds the number of waiters.

@@ -10,8 +10,8 @@ use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
     AuthMode, AuthState, Condition, PipelineOperation, PrincipalLimits, ReadOptions, User,
 };
-use quorate_store::context::TRACEPARENT;
-use quorate_store::stream::StreamSlot;
+use quorate_router::context::TRACEPARENT;
+use quorate_router::stream::StreamSlot;
 use quorate_tls::{CertIdentity, TlsStatus};
 
 use super::*;

@@ -4,8 +4,8 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use quorate_proto::v1::cluster_server::Cluster;
 use quorate_proto::v1::{GetInfoRequest, MultiGetRequest, NodePhase};
-use quorate_store::node_context::Lifecycle;
-use quorate_store::read::{self, Consistency};
+use quorate_router::node_context::Lifecycle;
+use quorate_router::read::{self, Consistency};
 
 use super::*;
 use crate::cluster::ClusterService;

@@ -12,8 +12,8 @@ use quorate_proto::v1::{
     CancelRequest, GetResponse, MultiGetRequest, ProgramResult, ReadLevel, ReadOptions,
     SessionTokenPart,
 };
+use quorate_router::write::{LocalProposal, propose_exempt};
 use quorate_state_machine::{CommandResponse, command};
-use quorate_store::write::{LocalProposal, propose_exempt};
 use quorate_txn::{WaitKind, key_locks};
 
 use super::paths::{Common, Ended, Sent, one, session, writes};

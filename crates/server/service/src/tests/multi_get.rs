@@ -20,7 +20,7 @@ fn at(level: ReadLevel, token: Option<SessionToken>) -> Option<ReadOptions> {
 async fn begin(
     kv: &KvService,
     request: MultiGetRequest,
-) -> Result<quorate_store::context::ResponseStream<MultiGetResponse>, Status> {
+) -> Result<quorate_router::context::ResponseStream<MultiGetResponse>, Status> {
     let mut request = Request::new(request);
     request.set_timeout(Duration::from_secs(5));
     kv.multi_get(request).await.map(tonic::Response::into_inner)

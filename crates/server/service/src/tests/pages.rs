@@ -1,7 +1,7 @@
 //! Scan pagination: page sizes and page tokens.
 
 use quorate_proto::v1::{ReadLevel, ReadOptions, SessionTokenPart};
-use quorate_store::scan::ScanPlan;
+use quorate_router::scan::ScanPlan;
 
 use super::*;
 

@@ -9,8 +9,8 @@ use quorate_proto::v1::{
     BatchOperation, BatchRequest, CancelRequest, CompareAndSetRequest, Condition, DeleteAction,
     DeleteRequest, IncrementRequest, PipelineOperation, PipelineRequest, RouteHint,
 };
-use quorate_store::context::{HOPS, REQUEST_ID};
-use quorate_store::outcome::OutcomeScope;
+use quorate_router::context::{HOPS, REQUEST_ID};
+use quorate_router::outcome::OutcomeScope;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;

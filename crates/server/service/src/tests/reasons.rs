@@ -15,8 +15,8 @@ use quorate_proto::v1::{
     Outcome, ReadLevel, ReadOptions, RouteHint, SessionTokenPart,
 };
 use quorate_raft::{Envelope, Index, Message};
+use quorate_router::outcome::OutcomeScope;
 use quorate_storage::{DiskLevel, Space};
-use quorate_store::outcome::OutcomeScope;
 use tonic::Code;
 
 use super::paths::{

@@ -2,9 +2,9 @@
 
 use futures::FutureExt;
 use quorate_proto::v1::{DeleteRequest, ReadLevel, ReadOptions, RouteHint};
+use quorate_router::context::{HOPS, REQUEST_ID, TRACEPARENT};
+use quorate_router::read::{self, Consistency, ReadRoute};
 use quorate_storage::{RowKey, RowKind};
-use quorate_store::context::{HOPS, REQUEST_ID, TRACEPARENT};
-use quorate_store::read::{self, Consistency, ReadRoute};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Tests with a scripted server, which implements only the released methods of the `Kv` trait.
 
 use quorate_proto::v1;
-use quorate_store::context::ResponseStream;
+use quorate_router::context::ResponseStream;
 use tonic::{Code, Response, Status, Streaming};
 
 use super::*;

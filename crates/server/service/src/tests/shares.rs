@@ -1,7 +1,7 @@
 //! Work ends with its request, and one user cannot hold what all need.
 
+use quorate_router::read::{from_disk, storage_failure};
 use quorate_storage::{RowKey, RowKind, SCAN_PINS_MAX, ScanPin, StorageError};
-use quorate_store::read::{from_disk, storage_failure};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -52,7 +52,7 @@ fn the_scans_of_one_user_leave_pins_and_end_with_their_client() {
         assert!(store.scan(&bob, ScanRequest::default(), None).await.is_ok());
         drop(scans);
         until("the scans end", || node.shared.lifecycle.in_flight() == 0).await;
-        let timed_out = node.shared.metrics.shed(quorate_store::metrics::ShedReason::ScanThreads);
+        let timed_out = node.shared.metrics.shed(quorate_router::metrics::ShedReason::ScanThreads);
         assert_eq!(timed_out.get(), 0);
         assert!(store.scan(&ada, ScanRequest::default(), None).await.is_ok());
     });

@@ -3,7 +3,7 @@
 use quorate_proto::raft::v1::CommandOperation;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::{CancelRequest, IncrementRequest, IncrementResponse};
-use quorate_store::write::{WriteCommand, WriteOutput};
+use quorate_router::write::{WriteCommand, WriteOutput};
 
 use super::*;
 

@@ -29,7 +29,7 @@ async fn ask(
     let message = TransferLeaderRequest { shard, to_node_id, ..TransferLeaderRequest::default() };
     let mut request = Request::new(message);
     request.metadata_mut().insert("grpc-timeout", "500m".parse().expect("ascii"));
-    request.metadata_mut().insert(quorate_store::context::HOPS, hops.into());
+    request.metadata_mut().insert(quorate_router::context::HOPS, hops.into());
     service.transfer_leader(request).await.map(Response::into_inner)
 }
 

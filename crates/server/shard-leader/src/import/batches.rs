@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use prost::Message;
 use quorate_proto::raft::v1::{ImportBatch, ImportShardRequest};
 use quorate_proto::v1::{ClusterMap, Failure};
+use quorate_router::keyspace::owner;
 use quorate_state_machine::leases::home_key;
-use quorate_store::keyspace::owner;
 
 /// The most rows in an entry. Shards share the apply threads, so a long entry delays others.
 const ENTRY_ROWS_MAX: usize = 2_048;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use quorate_proto::v1::{Failure, Reason};
-use quorate_store::context::RequestContext;
-use quorate_store::outcome::retry_after;
-use quorate_store::routing::RETRY_DELAY;
+use quorate_router::context::RequestContext;
+use quorate_router::outcome::retry_after;
+use quorate_router::routing::RETRY_DELAY;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::leader::{CALL_TIMEOUT, LeaderCall};

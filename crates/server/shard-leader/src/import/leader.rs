@@ -9,9 +9,9 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::SMALL_BYTES;
+use quorate_router::time::expiry_clocks;
+use quorate_router::write::rejected;
 use quorate_state_machine::{CommandResponse, LogTime, Rejection, Watermark, command};
-use quorate_store::time::expiry_clocks;
-use quorate_store::write::rejected;
 use quorate_txn::{Replica, WaitKind};
 use tokio::time::{Instant, timeout, timeout_at};
 

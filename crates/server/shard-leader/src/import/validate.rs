@@ -9,8 +9,8 @@ use quorate_proto::raft::v1::ImportBatch;
 use quorate_proto::v1::{
     Failure, ImportRequest, ImportRow, KeyspaceMode, KeyspaceVersion, LeaseRow, MapKeyspace, Reason,
 };
+use quorate_router::validate::{check_key, invalid, over_limit};
 use quorate_state_machine::check_crdt_import;
-use quorate_store::validate::{check_key, invalid, over_limit};
 
 /// Checks what does not depend on the map. Returns the keyspace, and all rows in one sorted batch.
 pub(super) fn request(request: ImportRequest) -> Result<(KeyspaceVersion, ImportBatch), Failure> {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use quorate_proto::raft::v1::call_shard_request::Call;
 use quorate_proto::raft::v1::{CallShardRequest, CallShardResponse};
 use quorate_proto::v1::{Failure, Reason};
-use quorate_store::context::RequestContext;
+use quorate_router::context::RequestContext;
 
 use leases::LeaseCall;
 

@@ -17,12 +17,12 @@ use quorate_proto::v1::{
     LeaseRow, LeaseStatus, ListLeasesRequest, ListLeasesResponse, Reason, RevokeLeaseRequest,
     RevokeLeaseResponse,
 };
+use quorate_router::context::RequestContext;
+use quorate_router::keyspace;
+use quorate_router::node_context::duration;
+use quorate_router::validate::{invalid, over_limit};
 use quorate_state_machine::leases::home_key;
 use quorate_state_machine::wrong_mode;
-use quorate_store::context::RequestContext;
-use quorate_store::keyspace;
-use quorate_store::node_context::duration;
-use quorate_store::validate::{invalid, over_limit};
 use tokio::time::{Instant, timeout_at};
 
 use crate::lease::leader::{PAGE_ITEMS, trim_keys};
@@ -162,7 +162,7 @@ pub(crate) async fn export(
     request: ExportLeasesRequest,
 ) -> Result<ExportLeasesResponse, Failure> {
     let keyspace =
-        quorate_store::leases::resolve(&router.node_ctx, context, &request.keyspace).await?;
+        quorate_router::leases::resolve(&router.node_ctx, context, &request.keyspace).await?;
     check_readable(router, context, &request.keyspace).await?;
     let (leases, more) = page_after(&router.calls(context, keyspace), request.after_id).await?;
     let row = |mut lease: LiveLease| {

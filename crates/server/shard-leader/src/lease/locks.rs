@@ -10,11 +10,11 @@ use quorate_proto::v1::{
     AcquireLockRequest, AcquireLockResponse, Failure, ObserveLockRequest, ObserveLockResponse,
     Reason, ReleaseLockRequest, ReleaseLockResponse,
 };
-use quorate_store::Store;
-use quorate_store::context::RequestContext;
-use quorate_store::node_context::duration;
-use quorate_store::validate::{check_key, check_value, invalid};
-use quorate_store::write::{WriteCommand, WriteGuards};
+use quorate_router::Store;
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::duration;
+use quorate_router::validate::{check_key, check_value, invalid};
+use quorate_router::write::{WriteCommand, WriteGuards};
 use tokio::time::Instant;
 
 use crate::lease::leases::{check_id, find_usable};
@@ -81,7 +81,7 @@ pub(crate) async fn release(
 ) -> Result<ReleaseLockResponse, Failure> {
     let ReleaseLockRequest { key, fence, keyspace, .. } = request;
     check_key("key", &key)?;
-    quorate_store::leases::resolve(&router.node_ctx, context, &keyspace).await?;
+    quorate_router::leases::resolve(&router.node_ctx, context, &keyspace).await?;
     let (guards, kind) =
         (WriteGuards::of([], key.clone(), fence), Some(Kind::Delete(DeleteKey {})));
     let mut delete =

@@ -16,12 +16,12 @@ use quorate_proto::raft::v1::call_shard_request::Call;
 use quorate_proto::raft::v1::{CallShardRequest, CallShardResponse, LeaseIds, LiveLease};
 use quorate_proto::v1::{Failure, MapShard, Reason};
 use quorate_raft::GroupId;
+use quorate_router::context::RequestContext;
+use quorate_router::leases::LeaseUser;
+use quorate_router::node_context::NodeContext;
+use quorate_router::routing::other_replicas;
+use quorate_router::txn::TxnCoordinator;
 use quorate_state_machine::leases::home_key;
-use quorate_store::context::RequestContext;
-use quorate_store::leases::LeaseUser;
-use quorate_store::node_context::NodeContext;
-use quorate_store::routing::other_replicas;
-use quorate_store::txn::TxnCoordinator;
 use tokio::time::Instant;
 
 use peers::Peers;
@@ -64,7 +64,7 @@ impl Router {
         context: &'a RequestContext,
         name: &str,
     ) -> Result<Calls<'a>, Failure> {
-        let keyspace = quorate_store::leases::resolve(&self.node_ctx, context, name).await?;
+        let keyspace = quorate_router::leases::resolve(&self.node_ctx, context, name).await?;
         Ok(Calls { user: LeaseUser::of(context), ..self.calls(context, keyspace) })
     }
 

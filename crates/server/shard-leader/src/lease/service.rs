@@ -10,9 +10,9 @@ use quorate_proto::raft::v1::lease_shards_server::{LeaseShards, LeaseShardsServe
 use quorate_proto::raft::v1::{CallShardRequest, CallShardResponse, LiveLease};
 use quorate_proto::v1::{self, Failure, Reason};
 use quorate_raft::GroupId;
-use quorate_store::context::RequestContext;
-use quorate_store::coordinator::{GuardServices, TxnCoordinator};
-use quorate_store::node_context::NodeContext;
+use quorate_router::context::RequestContext;
+use quorate_router::coordinator::{GuardServices, TxnCoordinator};
+use quorate_router::node_context::NodeContext;
 use tonic::{Request, Response, Status};
 
 use crate::lease::leader::Leaders;

@@ -11,8 +11,8 @@ use quorate_proto::raft::v1::ListIntentsResponse;
 use quorate_proto::v1::{
     ClusterMap, ListTransactionsRequest, PreparedTransaction, TxnIntent, TxnWaiter,
 };
+use quorate_router::node_context::{NodeContext, duration};
 use quorate_state_machine::Holder;
-use quorate_store::node_context::{NodeContext, duration};
 
 use crate::replica::LocalReplica;
 

@@ -2,7 +2,7 @@
 
 use futures::FutureExt;
 use quorate_raft::NodeId;
-use quorate_store::forward::{ConnectionClass, Forwarder};
+use quorate_router::forward::{ConnectionClass, Forwarder};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::oneshot;
 

@@ -14,11 +14,11 @@ use quorate_proto::{
         batch_operation::Action as Asked, condition::Expect,
     },
 };
+use quorate_router::validate::RequestRules;
+use quorate_router::write::{Destination, ValidatedWrite};
 use quorate_state_machine::{
     CommandResponse, LogTime, MemoryRows, SessionId, SessionKey, SessionLimits, StateMachine,
 };
-use quorate_store::validate::RequestRules;
-use quorate_store::write::{Destination, ValidatedWrite};
 
 use super::*;
 
@@ -408,7 +408,7 @@ fn an_append_and_its_cancel_require_the_whole_keyspace() {
 #[test]
 fn a_forwarded_command_is_the_request_that_arrived() {
     use quorate_proto::pipeline::Operation;
-    use quorate_store::forward::Forward;
+    use quorate_router::forward::Forward;
     macro_rules! check {
         ($method:ident, $request:ident { $($fields:tt)* }) => {
             let request = v1::$request {

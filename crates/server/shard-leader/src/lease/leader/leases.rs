@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::raft::v1::{CallShardResponse, LeaseChange, LeaseClaim, LeaseGrant, LiveLease};
 use quorate_proto::v1::{Failure, MapKeyspace, Reason};
+use quorate_router::context::RequestContext;
+use quorate_router::keyspace::{check_mode_applied, over_quota};
+use quorate_router::leases::foreign_lease;
 use quorate_state_machine::leases::{self, Lease, LeaseResult, home_key};
 use quorate_state_machine::{Watermark, wrong_mode};
-use quorate_store::context::RequestContext;
-use quorate_store::keyspace::{check_mode_applied, over_quota};
-use quorate_store::leases::foreign_lease;
 use tokio::time::timeout;
 
 use crate::lease::metrics::Counts;

@@ -9,9 +9,9 @@ use quorate_proto::v1::{
     AcquireLockRequest, AcquireLockResponse, Condition, Failure, GetRequest, GetResponse,
     LockHolder, ObserveLockRequest, RouteHint,
 };
-use quorate_store::Store;
-use quorate_store::context::RequestContext;
-use quorate_store::write::{WriteCommand, WriteGuards, WriteOutput};
+use quorate_router::Store;
+use quorate_router::context::RequestContext;
+use quorate_router::write::{WriteCommand, WriteGuards, WriteOutput};
 use tokio::time::Instant;
 
 use super::waits::{LockState, LockWaits, Subscription};

@@ -10,10 +10,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_raft::{GroupId, Index, Term};
+use quorate_router::context::RequestContext;
+use quorate_router::read;
 use quorate_state_machine::Record;
 use quorate_storage::{RowKey, RowKind};
-use quorate_store::context::RequestContext;
-use quorate_store::read;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 

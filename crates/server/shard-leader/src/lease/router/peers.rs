@@ -10,10 +10,10 @@ use quorate_proto::raft::v1::lease_shards_client::LeaseShardsClient;
 use quorate_proto::raft::v1::{CallShardRequest, CallShardResponse};
 use quorate_proto::v1::Failure;
 use quorate_raft::NodeId;
-use quorate_store::context::RequestContext;
-use quorate_store::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
-use quorate_store::node_context::NodeContext;
-use quorate_store::routing::forward_to;
+use quorate_router::context::RequestContext;
+use quorate_router::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
+use quorate_router::node_context::NodeContext;
+use quorate_router::routing::forward_to;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 

@@ -1,9 +1,9 @@
 //! When to repeat a call to a shard. Every call is safe to repeat.
 
 use quorate_proto::v1::{Failure, Reason};
-use quorate_store::context::RequestContext;
-use quorate_store::outcome::retry_after;
-use quorate_store::routing::{LEADER_TIMEOUT, RETRY_DELAY};
+use quorate_router::context::RequestContext;
+use quorate_router::outcome::retry_after;
+use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY};
 use tokio::time::{Instant, sleep};
 
 /// The failed attempts of one call.

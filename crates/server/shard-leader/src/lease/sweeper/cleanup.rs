@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use quorate_proto::raft::v1::LiveLease;
+use quorate_router::context::RequestContext;
 use quorate_state_machine::leases;
-use quorate_store::context::RequestContext;
 use tokio::time::Instant;
 
 use super::tracked::Tracked;

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_proto::raft::v1::LeaseChange;
 use quorate_proto::v1::Failure;
+use quorate_router::context::RequestContext;
 use quorate_state_machine::leases;
-use quorate_store::context::RequestContext;
 
 use super::tracked::{NEVER, Tracked};
 use crate::lease::metrics::LeaseMetrics;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_proto::v1::Failure;
 use quorate_proto::version::LEASE_TIMER_LEVEL;
+use quorate_router::context::RequestContext;
 use quorate_state_machine::leases;
-use quorate_store::context::RequestContext;
 use tokio::time::Instant;
 
 use super::schedule::Schedule;
