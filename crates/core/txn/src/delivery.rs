@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::batch::{Batch, Completion};
 use crate::event::Event;
-use crate::node::{Backoff, Node, accepted, timed};
+use crate::node::{BACKOFF, Node, accepted, timed};
 use crate::routing;
 
 /// How long delivered decisions are collected for one Tick. For as long again, the Tick waits to
@@ -35,15 +35,18 @@ pub(crate) fn start(node: &Arc<Node>, shard: u64, id: &Bytes) {
     let id = id.clone();
     node.spawn(|node| async move {
         let _claim = claim;
-        let (mut resolved, mut backoff) = (BTreeSet::new(), Backoff::default());
+        let (mut resolved, mut backoff) = (BTreeSet::new(), BACKOFF);
         while let Some(decision) = stored_decision(&node, shard, &id) {
-            if deliver(&node, &decision, &mut resolved).await.is_ok() {
+            let finished = async {
+                deliver(&node, &decision, &mut resolved).await?;
                 node.env.observe(Event::Resolved);
-                if forget(&node, shard, id.clone()).wait().await.is_ok() {
-                    return;
-                }
+                forget(&node, shard, id.clone()).wait().await
+            };
+            match finished.await {
+                Ok(()) => return,
+                Err(failure) => node.env.report(shard, &failure),
             }
-            sleep(backoff.next_pause()).await;
+            sleep(backoff.next_delay()).await;
         }
     });
 }

@@ -51,6 +51,9 @@ pub trait Environment: Send + Sync + 'static {
     /// Runs a task until it finishes or the node stops.
     fn spawn(&self, task: BoxFuture<'static, ()>);
 
+    /// Reports that a delivery or recovery in `shard` has failed, and will be repeated.
+    fn report(&self, _shard: u64, _failure: &Failure) {}
+
     /// Reports a step, for metrics and crash points.
     fn observe(&self, event: Event);
 }

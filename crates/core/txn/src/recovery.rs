@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_bugs::Bug;
 use quorate_proto::raft::v1::{GetOutcomeRequest, Resolution, TxnAttempt};
+use quorate_proto::v1::Failure;
 use quorate_state_machine::Watermark;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -92,44 +93,49 @@ fn start_recovery(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) {
     let Some(claim) = node.recovering.claim((shard, attempt.id.clone())) else { return };
     node.spawn(|node| async move {
         let _claim = claim;
-        if recover(&node, shard, attempt).await.is_none() {
-            sleep(PENDING_PAUSE).await;
+        match recover(&node, shard, attempt).await {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(failure) => node.env.report(shard, &failure),
         }
+        sleep(PENDING_PAUSE).await;
     });
 }
 
-/// Asks for an attempt's outcome and resolves its intents. Returns `None` if they remain.
-async fn recover(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) -> Option<()> {
+/// Asks for an attempt's outcome and resolves its intents. Returns `false` if they remain.
+async fn recover(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) -> Result<bool, Failure> {
     if attempt.anchor.is_empty() {
         // A strict cut has no outcome.
         let abort = Resolution { id: attempt.id, ..Resolution::default() };
-        return resolver::resolve(node, shard, vec![abort]).await.ok();
+        return resolver::resolve(node, shard, vec![abort]).await.map(|()| true);
     }
-    let mut resolution = find_outcome(node, attempt).await?;
+    let Some(mut resolution) = find_outcome(node, attempt).await? else { return Ok(false) };
     node.env.observe(Event::OutcomeLearned { committed: resolution.commit_time != 0 });
-    let span = node.env.replica(shard)?.ownership().span;
+    let Some(replica) = node.env.replica(shard) else { return Ok(false) };
+    let span = replica.ownership().span;
+    drop(replica);
     resolution.writes.retain(|write| span.contains(&write.key));
-    resolver::resolve(node, shard, vec![resolution]).await.ok()
+    resolver::resolve(node, shard, vec![resolution]).await.map(|()| true)
 }
 
-async fn find_outcome(node: &Node, attempt: TxnAttempt) -> Option<Resolution> {
+async fn find_outcome(node: &Node, attempt: TxnAttempt) -> Result<Option<Resolution>, Failure> {
     let (keyspace, mut map) = (attempt.keyspace, node.env.map());
     if routing::is_unowned(&map, keyspace, &attempt.anchor) {
-        map = timed(0, node.env.current_map()).await.ok()?;
+        map = timed(0, node.env.current_map()).await?;
         if routing::is_unowned(&map, keyspace, &attempt.anchor) {
-            return Some(Resolution { id: attempt.id, ..Resolution::default() });
+            return Ok(Some(Resolution { id: attempt.id, ..Resolution::default() }));
         }
     }
-    let owner = map.proto().shard_in(keyspace, &attempt.anchor)?.id;
-    match outcome(node, owner, &attempt) {
-        Some(resolution) => Some(resolution),
-        None => ask(node, owner, attempt).await,
+    let Some(owner) = map.proto().shard_in(keyspace, &attempt.anchor) else { return Ok(None) };
+    match outcome(node, owner.id, &attempt) {
+        Some(resolution) => Ok(Some(resolution)),
+        None => ask(node, owner.id, attempt).await,
     }
 }
 
 /// Asks the leader of the anchor's shard. A paused leader never answers, so the question is asked
 /// again meanwhile, to reach its successor as soon as there is one.
-async fn ask(node: &Node, shard: u64, attempt: TxnAttempt) -> Option<Resolution> {
+async fn ask(node: &Node, shard: u64, attempt: TxnAttempt) -> Result<Option<Resolution>, Failure> {
     let request = GetOutcomeRequest { shard, attempt: Some(attempt) };
     let repeated = async {
         sleep(RECOVERY_AGE).await;
@@ -145,5 +151,5 @@ async fn ask(node: &Node, shard: u64, attempt: TxnAttempt) -> Option<Resolution>
         response = timed(shard, node.env.get_outcome(request.clone())) => response,
         response = repeated => response,
     };
-    response.ok()?.resolution
+    Ok(response?.resolution)
 }

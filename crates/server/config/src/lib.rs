@@ -184,7 +184,7 @@ macros::settings! {
         MaxCallsPerConnection "max-calls-per-connection" max_calls_per_connection: u32 = 256,
             check within(1..=1 << 16);
 
-        /// Maximum number of watches that this node serves
+        /// Maximum number of watches of the native API, and of each etcd listener
         MaxWatches "max-watches" max_watches: usize = 10_000, check within(1..=1 << 20);
 
         /// Close client connections that have been idle for this long, with ±10% jitter

@@ -22,7 +22,10 @@ fn row(flag: &Arg) -> String {
     let (meaning, default) = help.split_once(" [default: ").unwrap_or((&help, "none"));
     let value = &flag.get_value_names().expect("every setting has a value")[0];
     let (default, meaning) = (cell(default.trim_end_matches(']')), cell(meaning));
-    format!("| `{}` | `{}` | {default} | {meaning} |\n", flag.get_id(), cell(value))
+    // An alias is the newer name, which the manual uses.
+    let alias = flag.get_all_aliases().and_then(|aliases| aliases.first().copied());
+    let name = alias.unwrap_or(flag.get_id().as_str());
+    format!("| `{name}` | `{}` | {default} | {meaning} |\n", cell(value))
 }
 
 #[test]

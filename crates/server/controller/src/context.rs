@@ -159,11 +159,10 @@ impl ControllerContext {
         node: u64,
         message: T,
     ) -> Option<(ShapeClient<Channel>, Request<T>)> {
-        let (node, mut request) = (NodeId(node), Request::new(message));
+        let (node, forwarder) = (NodeId(node), &self.node_ctx.forwarder);
         let peer = self.transport.peer(node).filter(|peer| peer.connected)?;
-        self.node_ctx.forwarder.add_credentials(node, request.metadata_mut()).ok()?;
-        let channel =
-            self.node_ctx.forwarder.channel(node, ConnectionClass::Unary, &peer.address).ok()?;
+        let (channel, request) =
+            forwarder.request(node, ConnectionClass::Unary, &peer.address, message).ok()?;
         Some((ShapeClient::new(channel), request))
     }
 

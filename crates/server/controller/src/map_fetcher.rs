@@ -16,7 +16,6 @@ use quorate_state_machine::{Map, map_rules};
 use quorate_transport::PeerView;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use tonic::Request;
 use tracing::warn;
 
 use crate::context::{ControllerContext, RPC_TIMEOUT};
@@ -162,13 +161,13 @@ impl MapFetcher {
         let (forwarder, known, none) =
             (&self.ctx.node_ctx.forwarder, self.ctx.node_ctx.map.get(), ClusterMap::default());
         let known = known.as_ref().map_or(&none, |map| map.proto());
-        let mut request = Request::new(GetMapRequest {
+        let message = GetMapRequest {
             newer_than: known.epoch,
             changes_known: CHANGES_KNOWN,
             ..GetMapRequest::default()
-        });
-        forwarder.add_credentials(peer.node, request.metadata_mut()).ok()?;
-        let channel = forwarder.channel(peer.node, ConnectionClass::Unary, &peer.address).ok()?;
+        };
+        let (channel, request) =
+            forwarder.request(peer.node, ConnectionClass::Unary, &peer.address, message).ok()?;
         let response = ClusterClient::new(channel).get_map(request).await.ok()?;
         Some((peer.address.clone(), response.into_inner().take_map(known)?))
     }

@@ -226,7 +226,7 @@ impl ChildBuilder {
         if config.bugs.is(loses) {
             rows = &rows[..rows.len() - 1];
         }
-        let inherited = inherited_rows(rows, config.bugs)?;
+        let inherited = inherited_rows(rows)?;
         self.start_children(copy.finish((at, log_time), &inherited, budget)?, &inherited);
         Ok(())
     }

@@ -1,47 +1,30 @@
-//! The methods of the `Journal` service: how each is sent, and how it is served.
+//! The methods of the `Journal` service: how each is served.
 
 use quorate_crdt::replica::Phase;
 use quorate_crdt::{Command, Malformed, Schema, dots_to_proto};
-use quorate_proto::raft::v1::journal_client::JournalClient;
 use quorate_proto::raft::v1::{
     ExchangeRequest, ExchangeResponse, GetHeadsRequest, GetHeadsResponse, ProposeCrdtRequest,
-    ProposeCrdtResponse, TransferRightsRequest, TransferRightsResponse,
+    TransferRightsRequest, TransferRightsResponse,
 };
-use quorate_proto::v1::CrdtType;
+use quorate_proto::v1::{CrdtType, Failure, Reason};
+use quorate_router::forward::Forward;
+use quorate_router::leader::not_led;
 use quorate_storage::DiskLevel;
-use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
 
 use crate::context::EventualContext;
 use crate::outbox::Urgency;
 use crate::{access, proposal, wire};
 
-type Client = JournalClient<Channel>;
-pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
-
 /// A request to a node, which may be this one.
-pub(crate) trait Call: Sized + Send + 'static {
-    type Response: Send + 'static;
-
-    fn send(
-        client: Client,
-        request: Request<Self>,
-    ) -> impl Future<Output = RpcResult<Self::Response>> + Send;
-
+pub(crate) trait Call: Forward<Response: 'static> + Send + 'static {
     fn serve(
         self,
         ctx: &EventualContext,
-    ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
+    ) -> impl Future<Output = Result<Self::Response, Failure>> + Send;
 }
 
 impl Call for ExchangeRequest {
-    type Response = ExchangeResponse;
-
-    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
-        client.exchange(request).await
-    }
-
-    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Status> {
+    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Failure> {
         // All writes start before the first wait, so that they can share a sync.
         let mut received = Vec::new();
         for push in self.pushes {
@@ -64,13 +47,7 @@ impl Call for ExchangeRequest {
 }
 
 impl Call for GetHeadsRequest {
-    type Response = GetHeadsResponse;
-
-    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
-        client.get_heads(request).await
-    }
-
-    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Status> {
+    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Failure> {
         let Some(writer) = ctx.find(self.shard, self.writer) else {
             let map = ctx.node_ctx.map.stored();
             return match map.is_some_and(|map| map.proto().is_tombstoned(self.shard, self.writer)) {
@@ -95,13 +72,7 @@ impl Call for GetHeadsRequest {
 }
 
 impl Call for TransferRightsRequest {
-    type Response = TransferRightsResponse;
-
-    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
-        client.transfer_rights(request).await
-    }
-
-    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Status> {
+    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Failure> {
         let Self { shard, key, to, wanted } = self;
         let has_space = ctx.node_ctx.disk.level() != DiskLevel::Critical;
         let writer = ctx.writer(shard).filter(|_| has_space).ok_or_else(no_writer)?;
@@ -115,26 +86,21 @@ impl Call for TransferRightsRequest {
 }
 
 impl Call for ProposeCrdtRequest {
-    type Response = ProposeCrdtResponse;
-
-    async fn send(mut client: Client, request: Request<Self>) -> RpcResult<Self::Response> {
-        client.propose_crdt(request).await
-    }
-
-    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Status> {
+    async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Failure> {
         let command = Command::from_proto(self.command.unwrap_or_default()).map_err(invalid)?;
         let crdt_type = ctx.node_ctx.map.get().and_then(|it| it.proto().crdt_type_of(self.shard));
-        Ok(wire::encode_outcome(match crdt_type {
+        let outcome = match crdt_type {
             Some(_) => proposal::propose(&ctx.node_ctx, self.shard, &command).await,
-            None => Err(proposal::no_leader(self.shard)),
-        }))
+            None => Err(not_led(self.shard)),
+        };
+        Ok(wire::encode_outcome(outcome.map_err(|failure| ctx.node_ctx.complete(failure))))
     }
 }
 
-fn invalid(error: Malformed) -> Status {
-    Status::invalid_argument(error.to_string())
+fn invalid(error: Malformed) -> Failure {
+    Failure::of(Reason::BadRequest, error.to_string())
 }
 
-fn no_writer() -> Status {
-    Status::unavailable("the writer is not available")
+fn no_writer() -> Failure {
+    Failure::of(Reason::NoLeader, "the writer is not available")
 }

@@ -13,10 +13,11 @@ use quorate_crdt::replica::{Ack, Phase, Push};
 use quorate_proto::raft::v1::ExchangeRequest;
 use quorate_raft::NodeId;
 use quorate_router::forward::ConnectionClass;
+use quorate_util::backoff::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::backoff::Backoff;
+use crate::backoff::BACKOFF;
 use crate::context::EventualContext;
 use crate::outbox::{Outbox, Pair, Urgency};
 use crate::writer::Writer;
@@ -76,13 +77,7 @@ struct Session {
 
 impl Session {
     fn new(writer: Arc<Writer>) -> Self {
-        Self {
-            writer,
-            needs_probe: false,
-            is_probed: false,
-            paused_until: None,
-            backoff: Backoff::default(),
-        }
+        Self { writer, needs_probe: false, is_probed: false, paused_until: None, backoff: BACKOFF }
     }
 
     fn acknowledge(&mut self, peer: u64, push: &Push, ack: Option<Ack>) {

@@ -9,11 +9,15 @@ use quorate_crdt::replica::Replica;
 use quorate_crdt::{Applied, Command};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1::GetHeadsRequest;
-use quorate_proto::v1::ClusterMap;
+use quorate_proto::v1::{ClusterMap, Failure};
+use quorate_raft::GroupId;
+use quorate_router::jobs::Job;
+use quorate_router::led::LedShard;
+use quorate_util::backoff::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::backoff::Backoff;
+use crate::backoff::BACKOFF;
 use crate::context::EventualContext;
 use crate::writer::Writer;
 use crate::{peers, proposal, rounds};
@@ -57,9 +61,15 @@ impl Leader<'_> {
     /// Proposes a command, and returns its result if it took effect.
     async fn commit(&self, command: &Command) -> Option<Applied> {
         let committed = proposal::propose(&self.ctx.node_ctx, self.writer.shard, command).await;
-        let committed = committed.ok()?;
+        let committed = committed.inspect_err(|failure| self.report(failure)).ok()?;
         self.writer.wait_applied(committed.index).await;
         committed.result.ok()
+    }
+
+    fn report(&self, failure: &Failure) {
+        if let Some(led) = LedShard::find(&self.ctx.node_ctx, GroupId(self.writer.shard)) {
+            led.report(Job::CrdtSettling, failure);
+        }
     }
 
     /// Proposes commands in turn, and pauses unless all took effect.
@@ -68,7 +78,7 @@ impl Leader<'_> {
         for command in commands {
             succeeded &= self.commit(command).await.is_some();
         }
-        if succeeded { backoff.reset() } else { backoff.wait().await }
+        if succeeded { backoff.reset() } else { sleep(backoff.next_delay()).await }
     }
 
     async fn settle(&self) {
@@ -86,7 +96,7 @@ impl Leader<'_> {
     }
 
     async fn erase(&self) {
-        let mut backoff = Backoff::default();
+        let mut backoff = BACKOFF;
         loop {
             let pages = self.next(|replica| non_empty(replica.erase_pages())).await;
             self.commit_all(&pages, &mut backoff).await;
@@ -95,11 +105,12 @@ impl Leader<'_> {
 
     /// Finishes seals and retires origins.
     async fn run_rounds(&self) {
-        let mut backoff = Backoff::default();
+        let mut backoff = BACKOFF;
         loop {
             let round = self.next(Replica::leader_round).await;
             let deadline = Instant::now() + ROUND_TIMEOUT;
             let commands = rounds::run(self.ctx, self.writer, round, deadline).await;
+            let commands = commands.inspect_err(|failure| self.report(failure));
             self.commit_all(&commands.unwrap_or_default(), &mut backoff).await;
         }
     }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::backoff::Backoff;
+use crate::backoff::BACKOFF;
 use crate::context::EventualContext;
 use crate::outbox::Urgency;
 use crate::writer::Writer;
@@ -92,7 +92,7 @@ async fn maintain(ctx: &EventualContext, writer: &Arc<Writer>) {
 
 /// Has OpenWriter and CloseWriter committed when they are due. Returns once the writer is closed.
 async fn open_and_close(ctx: &EventualContext, writer: &Writer) {
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF;
     loop {
         let command = writer.wait_for(|replica| due_command(writer, replica)).await;
         let outcome = timeout(PROPOSAL_TIMEOUT, peers::propose(ctx, writer.shard, &command)).await;
@@ -106,7 +106,7 @@ async fn open_and_close(ctx: &EventualContext, writer: &Writer) {
             }
             Some(Err(_)) | None => {}
         }
-        backoff.wait().await;
+        sleep(backoff.next_delay()).await;
     }
 }
 

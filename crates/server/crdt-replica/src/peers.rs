@@ -2,47 +2,31 @@
 
 use bytes::Bytes;
 use quorate_crdt::{Command, Dot, dots_from_proto};
-use quorate_proto::limits::DECODE_BYTES_MAX;
-use quorate_proto::raft::v1::journal_client::JournalClient;
 use quorate_proto::raft::v1::{GetHeadsRequest, ProposeCrdtRequest, TransferRightsRequest};
-use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::{GroupId, NodeId};
-use quorate_router::forward::ConnectionClass;
-use quorate_router::node_context::NodeContext;
-use rand::seq::SliceRandom;
-use tonic::{Code, Request, Response, Status};
+use quorate_router::context::RequestContext;
+use quorate_router::forward::LostResponse;
+use quorate_router::leader::{Candidate, call_leader};
+use quorate_router::led::{LedShard, failure};
+use quorate_router::routing::send_to;
 
 use crate::calls::Call;
 use crate::context::EventualContext;
-use crate::proposal::{Committed, failure, no_leader};
+use crate::proposal::Committed;
 use crate::wire;
 use crate::writer::Writer;
 
-/// Sends a request once. Fails with NO_LEADER if it was not sent, and else with OUTCOME_UNKNOWN.
+/// Sends a request once to a node, which may be this one.
 pub(crate) async fn call<C: Call>(
     ctx: &EventualContext,
     node: u64,
     call: C,
 ) -> Result<C::Response, Failure> {
-    let failed = |status: Status| {
-        let is_refused = is_unsent(&status) || status.code() == Code::Unauthenticated;
-        let reason = if is_refused { Reason::NoLeader } else { Reason::OutcomeUnknown };
-        Failure::of(reason, format!("the request to node {node} failed: {}", status.message()))
-    };
     if node == ctx.node_ctx.node.0 {
-        return call.serve(ctx).await.map_err(failed);
+        return call.serve(ctx).await;
     }
-    let (map, forwarder, id) = (ctx.node_ctx.map()?, &ctx.node_ctx.forwarder, NodeId(node));
-    let Some(peer) = map.node(id).filter(|peer| !peer.is_gone()) else {
-        return Err(Failure::of(Reason::NoLeader, format!("the cluster map has no node {node}")));
-    };
-    // Forwarded requests that wait for this one can fill the unary connection.
-    let channel = forwarder.channel(id, ConnectionClass::Operations, &peer.peer_address)?;
-    let client = JournalClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX);
-    let mut request = Request::new(call);
-    forwarder.add_credentials(id, request.metadata_mut())?;
-    C::send(client, request).await.map(Response::into_inner).map_err(failed)
+    send_to(&ctx.node_ctx, &RequestContext::untimed(), NodeId(node), &call).await.into_result()
 }
 
 /// Returns the heads of a writer, once it has applied `min_index`.
@@ -78,28 +62,15 @@ pub(crate) async fn propose(
     shard: u64,
     command: &Command,
 ) -> Result<Committed, Failure> {
-    for node in possible_leaders(&ctx.node_ctx, shard)? {
-        let request = ProposeCrdtRequest { shard, command: Some(command.to_proto()) };
-        match call(ctx, node, request).await.and_then(wire::decode_outcome) {
-            Err(failure) if failure.reason() == Reason::NoLeader => {}
-            outcome => return outcome,
-        }
-    }
-    Err(no_leader(shard))
-}
-
-fn possible_leaders(node_ctx: &NodeContext, shard: u64) -> Result<Vec<u64>, Failure> {
-    let local = node_ctx.engine.shards().get(GroupId(shard)).filter(|local| local.is_serving());
-    if let Some(known) = local.map(|local| local.leadership()).filter(|it| !it.is_outside_group()) {
-        return Ok(Vec::from_iter(known.leader.map(|node| node.0)));
-    }
-    let map = node_ctx.map()?;
-    let replicas = map.proto().replicas_of(shard).iter().filter(|it| !it.is_lost() && !it.reader);
-    let mut nodes: Vec<_> = replicas.map(|replica| replica.node_id).collect();
-    // A node that never responds must not come first in every attempt.
-    nodes.shuffle(&mut rand::rng());
-    nodes.sort_by_key(|node| node_ctx.members.is_down(NodeId(*node)));
-    Ok(nodes)
+    let (node_ctx, context) = (&ctx.node_ctx, RequestContext::untimed());
+    let request = ProposeCrdtRequest { shard, command: Some(command.to_proto()) };
+    let response = if LedShard::find(node_ctx, GroupId(shard)).is_some() {
+        request.serve(ctx).await
+    } else {
+        let send = |to: Candidate| send_to(node_ctx, &context, to.node, &request);
+        call_leader(node_ctx, shard, LostResponse::Write, send).await.into_result()
+    };
+    wire::decode_outcome(response?)
 }
 
 /// The failure of a request that needs the writers on `nodes`.

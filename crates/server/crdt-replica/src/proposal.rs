@@ -1,12 +1,14 @@
 //! Proposes CRDT commands to a shard that this node leads.
 
+use std::sync::Arc;
+
 use quorate_crdt::{Applied, Command, Rejected};
-use quorate_multiraft::{ProposalOutcome, ProposalRejection};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::GroupId;
+use quorate_router::leader::not_led;
+use quorate_router::led::{LedShard, failure};
 use quorate_router::node_context::NodeContext;
-use quorate_router::write::{LocalProposal, propose_exempt};
-use quorate_state_machine::{CommandResponse, Rejection, command};
+use quorate_state_machine::{CommandResponse, LogTime, Rejection, command};
 
 /// A command that the leader has applied.
 #[derive(Clone, Debug, PartialEq)]
@@ -18,42 +20,16 @@ pub(crate) struct Committed {
 /// Proposes a command once. Quotas and the disk reserve do not apply, because settling stores
 /// updates that are already acknowledged.
 pub(crate) async fn propose(
-    node_ctx: &NodeContext,
+    node_ctx: &Arc<NodeContext>,
     shard: u64,
     command: &Command,
 ) -> Result<Committed, Failure> {
-    let local = node_ctx.engine.shards().get(GroupId(shard));
-    let outcome = local.filter(|local| local.leadership().is_leader).map(|local| {
-        let payload = command::encode(&mut command::crdt(command), shard, local.epoch);
-        propose_exempt(node_ctx, &local, LocalProposal::new(payload))
-    });
-    let (reason, predicate) = match outcome.ok_or_else(|| no_leader(shard))?.await {
-        ProposalOutcome::Applied { at, answer, .. } => {
-            let result = match answer {
-                CommandResponse::Crdt(applied) => Ok(applied),
-                CommandResponse::Rejected(Rejection::Crdt(rejected)) => Err(rejected),
-                _ => return Err(failure(Reason::NoLeader, shard, "is being dropped")),
-            };
-            return Ok(Committed { index: at.index.0, result });
-        }
-        ProposalOutcome::Rejected(ProposalRejection::Full) => {
-            (Reason::Overloaded, "has too many uncommitted entries; retry later")
-        }
-        ProposalOutcome::Rejected(_) | ProposalOutcome::Lost => {
-            (Reason::NoLeader, "has changed its leader")
-        }
-        ProposalOutcome::Unknown | ProposalOutcome::Synced { .. } => {
-            (Reason::OutcomeUnknown, "lost its leader before it could report the outcome")
-        }
+    let led = LedShard::find(node_ctx, GroupId(shard)).ok_or_else(|| not_led(shard))?;
+    let applied = led.propose(command::crdt(command), LogTime(0)).await?;
+    let result = match applied.response {
+        CommandResponse::Crdt(applied) => Ok(applied),
+        CommandResponse::Rejected(Rejection::Crdt(rejected)) => Err(rejected),
+        _ => return Err(failure(Reason::NoLeader, shard, "is being dropped")),
     };
-    Err(failure(reason, shard, predicate))
-}
-
-pub(crate) fn no_leader(shard: u64) -> Failure {
-    failure(Reason::NoLeader, shard, "has no reachable leader")
-}
-
-/// Creates a failure whose message has the shard as its subject.
-pub(crate) fn failure(reason: Reason, shard: u64, predicate: &str) -> Failure {
-    Failure { shard, ..Failure::of(reason, format!("shard {shard} {predicate}")) }
+    Ok(Committed { index: applied.index, result })
 }

@@ -10,13 +10,13 @@ use quorate_multiraft::{ReadGrant, ReadIndexRequest};
 use quorate_proto::v1::Failure;
 use quorate_raft::GroupId;
 use quorate_router::context::read_timeout;
+use quorate_router::leader::not_led;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::backoff::Backoff;
+use crate::backoff::BACKOFF;
 use crate::context::EventualContext;
 use crate::peers;
-use crate::proposal::no_leader;
 use crate::writer::Writer;
 
 /// Returns the commands that conclude the round, or what it was waiting for at the deadline.
@@ -38,7 +38,7 @@ pub(crate) async fn run(
             }
             Step::ReadIndex => {
                 let index = timeout_at(deadline, apply_read_index(ctx, writer)).await;
-                round.confirm(index.map_err(|_| no_leader(shard))?);
+                round.confirm(index.map_err(|_| not_led(shard))?);
             }
             Step::Wait => {
                 let late = |_| Failure { shard, ..read_timeout("the updates of other writers") };
@@ -73,18 +73,18 @@ async fn ask(
 }
 
 async fn heads(ctx: &EventualContext, node: u64, shard: u64, id: u64, min_index: u64) -> Vec<Dot> {
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF;
     loop {
         if let Ok(heads) = peers::heads(ctx, node, shard, id, min_index).await {
             return heads;
         }
-        backoff.wait().await;
+        sleep(backoff.next_delay()).await;
     }
 }
 
 /// Takes a ReadIndex, and returns it once the writer has observed it.
 pub(crate) async fn apply_read_index(ctx: &EventualContext, writer: &Writer) -> u64 {
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF;
     loop {
         let (grant, granted) = oneshot::channel();
         let request = ReadIndexRequest { group: GroupId(writer.shard), by_lease: false, grant };
@@ -94,6 +94,6 @@ pub(crate) async fn apply_read_index(ctx: &EventualContext, writer: &Writer) -> 
             writer.wait_applied(index.0).await;
             return index.0;
         }
-        backoff.wait().await;
+        sleep(backoff.next_delay()).await;
     }
 }

@@ -13,6 +13,7 @@ use quorate_proto::raft::v1::{
     ProposeCrdtResponse, TransferRightsRequest, TransferRightsResponse,
 };
 use quorate_proto::v1::{Failure, Reason};
+use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
 use quorate_storage::ReplicaKey;
 use quorate_storage::journal::{Journal, RecoveredJournal};
@@ -21,12 +22,14 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use crate::budget::Budget;
-use crate::calls::{Call, RpcResult};
+use crate::calls::Call;
 use crate::context::EventualContext;
 use crate::metrics::EventualMetrics;
 use crate::outbox::Urgency;
 use crate::writer::{Host, Writer};
 use crate::{exchange, registry, status};
+
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// How long a node that shuts down tries to send the updates that only it has.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -103,12 +106,13 @@ impl EventualService {
 
     /// Serves a peer on the clients' runtime, where a large request cannot delay heartbeats.
     async fn serve<C: Call>(&self, request: Request<C>) -> RpcResult<C::Response> {
-        let ctx = self.ctx().map_err(|failure| Status::unavailable(failure.message))?;
+        let status = |failure| RequestContext::internal().status(&failure);
+        let ctx = self.ctx().map_err(status)?;
         // Dropping the set cancels the task.
         let (mut task, shared) = (JoinSet::new(), ctx.clone());
         task.spawn_on(async move { request.into_inner().serve(&shared).await }, &ctx.runtime);
         match timeout(TIMEOUT_MAX, task.join_next()).await {
-            Ok(Some(Ok(response))) => response.map(Response::new),
+            Ok(Some(Ok(response))) => response.map(Response::new).map_err(status),
             _ => Err(Status::deadline_exceeded("the request did not finish")),
         }
     }

@@ -169,7 +169,6 @@ fn open_all(
     let options = DatabaseOptions {
         cache_bytes: config.memory.sled_cache,
         on_fatal: exit_once_opened(&opened),
-        bugs: config.bugs,
         ..DatabaseOptions::default()
     };
     let sled = Database::open(&dir.sled_dir(), options)

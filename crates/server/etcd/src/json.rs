@@ -68,7 +68,9 @@ fn descriptor(method: Method) -> Result<MethodDescriptor, Status> {
 /// # Errors
 /// The input is not JSON.
 pub fn first_value(input: &[u8]) -> Result<Option<usize>, Status> {
-    let mut values = Deserializer::from_slice(input).into_iter::<IgnoredAny>();
+    // The parser reports a number that ends with one of these as invalid, not as incomplete.
+    let end = input.iter().rposition(|byte| !b"+-.eE".contains(byte)).map_or(0, |last| last + 1);
+    let mut values = Deserializer::from_slice(&input[..end]).into_iter::<IgnoredAny>();
     match values.next() {
         Some(Ok(_)) => Ok(Some(values.byte_offset())),
         Some(Err(error)) if !error.is_eof() => Err(invalid(&error)),
@@ -206,6 +208,16 @@ mod tests {
 
     fn decode(method: Method, request: &Value) -> Result<Bytes, Status> {
         decode_request(method, request.to_string().as_bytes())
+    }
+
+    #[test]
+    fn a_streamed_message_may_be_divided_anywhere() {
+        let message = br#"{"ID":-1,"a":[1.5e+3,2E-1,true,"\u00e9"]}"#;
+        for end in 0..message.len() {
+            assert_eq!(first_value(&message[..end]).unwrap(), None, "after {end} bytes");
+        }
+        assert_eq!(first_value(message).unwrap(), Some(message.len()));
+        first_value(br#"{"ID":-}"#).unwrap_err();
     }
 
     #[test]

@@ -22,12 +22,14 @@ use quorate_proto::raft::v1::{
     EtcdCommand, EtcdWriteResult, GetEtcdUrlRequest, GetEtcdUrlResponse, ReadEtcdRequest,
     ReadEtcdResponse, WriteEtcdRequest, WriteEtcdResponse,
 };
-use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Outcome, Reason};
+use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Reason};
 use quorate_raft::{GroupId, Index, NodeId};
 use quorate_router::context::RequestContext;
-use quorate_router::forward::Forwarded;
+use quorate_router::forward::{Forwarded, LostResponse};
+use quorate_router::leader::{Candidate, Retry, call_leader, not_led};
+use quorate_router::led::LedShard;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
-use quorate_router::routing::{self, LEADER_TIMEOUT, LeaderLocation, RETRY_DELAY};
+use quorate_router::routing;
 use quorate_state_machine::Map;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Response, Status};
@@ -68,26 +70,8 @@ impl<'m> Target<'m> {
         Ok(Self { keyspace, owner, local: node_ctx.engine.shards().get(GroupId(owner.id)) })
     }
 
-    /// The local replica and its view of the leader, unless it takes no part in elections.
-    fn voter(&self) -> Option<(&Shard, LeaderLocation)> {
-        let shard = self.local.as_deref()?;
-        let leadership = shard.leadership();
-        (!leadership.is_non_voter).then(|| (shard, routing::leader_of(shard, leadership)))
-    }
-
-    fn leader(
-        &self,
-        node_ctx: &'m NodeContext,
-        context: &'m RequestContext,
-        shard: &'m Shard,
-    ) -> Leader<'m> {
-        Leader { node_ctx, context, keyspace: self.keyspace, owner: self.owner, shard }
-    }
-
-    fn no_leader(&self) -> Failure {
-        let shard = self.owner.id;
-        let message = format!("shard {shard} is unavailable: it has no known leader");
-        Failure { shard, ..Failure::of(Reason::NoLeader, message) }
+    fn leader(&self, led: &'m LedShard, context: &'m RequestContext) -> Leader<'m> {
+        Leader { led, context, keyspace: self.keyspace, owner: self.owner }
     }
 }
 
@@ -156,44 +140,30 @@ impl EtcdShards {
         keyspace: u32,
         command: EtcdCommand,
     ) -> Result<TxnResponse, Failure> {
-        let until = context.deadline.min(context.started + LEADER_TIMEOUT);
-        let mut attempts: usize = 0;
+        let mut retry = Retry::at_most_once(context);
         loop {
             let map = node_ctx.map()?;
             let target = Target::find(node_ctx, &map, keyspace)?;
             // Subscribed first, so that a change during the attempt ends the pause after it.
             let mut leadership = target.local.as_ref().map(|shard| shard.watch_leadership());
-            let forward = |node| self.batcher.forward(node_ctx, context, node, keyspace, &command);
-            let attempt = match target.voter() {
-                Some((shard, LeaderLocation::Local)) => {
-                    target.leader(node_ctx, context, shard).propose(command.clone()).await
-                }
-                Some((_, LeaderLocation::Remote(node))) => forward(node).await,
-                Some(_) => Err(target.no_leader()),
+            let shard = target.owner.id;
+            let attempt = match LedShard::find(node_ctx, GroupId(shard)) {
+                Some(led) => target.leader(&led, context).propose(command.clone()).await,
                 None => {
-                    // The likeliest node may respond and yet know no leader, so others get a turn.
-                    let turn = if attempts.is_multiple_of(2) { attempts / 2 } else { 0 };
-                    let nodes = routing::other_replicas(node_ctx, target.owner);
-                    match nodes.into_iter().cycle().nth(turn) {
-                        Some(node) => forward(node).await,
-                        None => Err(target.no_leader()),
-                    }
+                    let send = |to: Candidate| {
+                        self.batcher.forward(node_ctx, context, to.node, keyspace, &command)
+                    };
+                    call_leader(node_ctx, shard, LostResponse::Write, send).await.into_result()
                 }
             };
-            match attempt {
-                Err(failure) if may_repeat(&failure) && Instant::now() + RETRY_DELAY < until => {}
-                Err(failure) if may_repeat(&failure) => {
-                    return Err(Failure::of(Reason::NoLeader, failure.message));
-                }
-                done => return done,
-            }
+            let delay = match attempt {
+                Ok(response) => return Ok(response),
+                Err(failure) => retry.delay(context, failure)?,
+            };
             match &mut leadership {
-                Some(leadership) => _ = timeout(RETRY_DELAY, leadership.changed()).await,
-                // The first failure usually names the leader.
-                None if attempts == 0 => {}
-                None => sleep(RETRY_DELAY).await,
+                Some(leadership) => _ = timeout(delay, leadership.changed()).await,
+                None => sleep(delay).await,
             }
-            attempts += 1;
         }
     }
 
@@ -226,16 +196,16 @@ impl EtcdShards {
         let node_ctx = &self.cell.serving()?;
         let map = node_ctx.map()?;
         let target = Target::find(node_ctx, &map, request.keyspace)?;
-        let Some((shard, LeaderLocation::Local)) = target.voter() else {
-            return Err(node_ctx.complete(target.no_leader()));
+        let Some(led) = LedShard::find(node_ctx, GroupId(target.owner.id)) else {
+            return Err(node_ctx.complete(not_led(target.owner.id)));
         };
-        let target = &target;
+        let (target, led) = (&target, &led);
         let propose = |command: EtcdCommand| async move {
             // Each command has its own permit.
             let context = &context.clone();
             let bytes = command.encoded_len() as u64;
             let _permit = node_ctx.admission.admit(Method::EtcdTxn, context, bytes)?;
-            target.leader(node_ctx, context, shard).propose(command).await
+            target.leader(led, context).propose(command).await
         };
         let results = join_all(request.commands.into_iter().map(propose)).await;
         let results = results.into_iter().map(|result| match result {
@@ -244,16 +214,6 @@ impl EtcdShards {
         });
         Ok(WriteEtcdResponse { results: results.collect() })
     }
-}
-
-/// Whether a write was not applied for a reason that another leader, or a moment, may remove.
-fn may_repeat(failure: &Failure) -> bool {
-    use Reason::{Draining, KeyLocked, NoLeader, Starting, StorageFailed, WrongShard};
-    failure.outcome() == Outcome::NotApplied
-        && matches!(
-            failure.reason(),
-            NoLeader | WrongShard | KeyLocked | Starting | Draining | StorageFailed
-        )
 }
 
 #[tonic::async_trait]

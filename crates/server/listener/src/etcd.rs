@@ -2,6 +2,8 @@
 
 mod pages;
 mod reader;
+#[cfg(test)]
+mod tests;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -61,7 +63,7 @@ struct Call<'a> {
     metadata: MetadataMap,
     caller: Arc<Caller>,
     limits: &'a RequestInfo,
-    messages: MessageReader,
+    messages: MessageReader<RequestBody>,
 }
 
 impl EtcdDispatcher {

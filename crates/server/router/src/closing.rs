@@ -9,7 +9,7 @@ use quorate_multiraft::{AckPolicy, CancelFlag, Proposal, ProposalOutcome, Shard}
 use quorate_proto::raft::v1::data_client::DataClient;
 use quorate_proto::raft::v1::{CloseTimeRequest, CloseTimeResponse, Tick};
 use quorate_proto::v1::{Failure, Reason, TxnRange};
-use quorate_raft::{GroupId, NodeId};
+use quorate_raft::GroupId;
 use quorate_state_machine::{LogTime, Watermark, command};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -19,6 +19,7 @@ use tonic::{Request, Status};
 use crate::context::{RequestContext, read_timeout};
 use crate::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
 use crate::intents::{key_locked, wait_deadline};
+use crate::leader::{Candidate, call_leader};
 use crate::node_context::NodeContext;
 use crate::recording::wait_until;
 use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, RETRY_DELAY, no_leader};
@@ -91,9 +92,12 @@ pub(crate) async fn resolve(
             _ if Instant::now() >= leader_deadline => {
                 return Err(no_leader(&shard, "no leader can be reached to close a time"));
             }
-            LeaderLocation::Remote(leader) => {
-                if let Some(result) = ask_leader(node_ctx, context, &shard, leader, request).await {
-                    return result;
+            LeaderLocation::Remote(_) => {
+                let send = |to: Candidate| routing::forward_to(node_ctx, context, to.node, request);
+                match call_leader(node_ctx, request.shard, LostResponse::Read, send).await {
+                    Forwarded::Ok(response) => return Ok(response),
+                    Forwarded::Failed(failure) => return Err(failure),
+                    Forwarded::Lost(_) | Forwarded::NotSent(_) => {}
                 }
             }
             LeaderLocation::LocalNotReady | LeaderLocation::Unknown => {}
@@ -122,25 +126,6 @@ pub(crate) async fn forward(
     let owner = map.shard(GroupId(request.shard)).ok_or_else(|| replaced(request.shard))?;
     let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
     routing::forward_to_replicas(node_ctx, context, owner, request, leader_deadline).await
-}
-
-/// Returns `None` if the leader did not respond, or was replaced meanwhile.
-async fn ask_leader(
-    node_ctx: &NodeContext,
-    context: &RequestContext,
-    shard: &Shard,
-    leader: NodeId,
-    request: &CloseTimeRequest,
-) -> Option<Result<CloseTimeResponse, Failure>> {
-    let mut leadership = shard.watch_leadership();
-    tokio::select! {
-        forwarded = routing::forward_to(node_ctx, context, leader, request) => match forwarded {
-            Forwarded::Ok(response) => Some(Ok(response)),
-            Forwarded::Failed(failure) => Some(Err(failure)),
-            Forwarded::Lost(_) | Forwarded::NotSent(_) => None,
-        },
-        _ = leadership.wait_for(|now| now.leader != Some(leader)) => None,
-    }
 }
 
 /// Requests a Tick above `time`, unless the ceiling has yet to rise that far.

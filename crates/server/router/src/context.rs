@@ -86,6 +86,12 @@ impl RequestContext {
         Self::of(&MetadataMap::new())
     }
 
+    /// Like [`Self::internal`] with the longest timeout, for a caller that has its own.
+    #[must_use]
+    pub fn untimed() -> Self {
+        Self { deadline: Instant::now() + TIMEOUT_MAX, ..Self::internal() }
+    }
+
     /// Reads the context from request headers.
     #[must_use]
     pub fn of(metadata: &MetadataMap) -> Self {

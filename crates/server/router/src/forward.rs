@@ -2,6 +2,8 @@
 
 mod crdt;
 mod leader_cache;
+mod requests;
+mod steps;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,19 +12,16 @@ use parking_lot::Mutex;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::pipeline::{Answer, Operation, PipelineError, PipelineSender};
 use quorate_proto::sent::is_unsent;
-use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::kv_client::KvClient;
-use quorate_proto::v1::{
-    Failure, GetRequest, GetResponse, MultiGetRequest, MultiGetResponse, Outcome,
-    PipelineOperation, Reason, Receipt, TransferLeaderRequest, TransferLeaderResponse,
-};
+use quorate_proto::v1::{Failure, Outcome, PipelineOperation, Reason, Receipt};
 use quorate_raft::NodeId;
 use quorate_tls::Dialer;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use leader_cache::LeaderCache;
+pub use leader_cache::LeaderCache;
+pub(crate) use leader_cache::Search;
 
 use crate::context::{PRINCIPAL, REQUEST_ID, RequestContext, TRACEPARENT};
 use crate::shares::{Slot, Slots};
@@ -39,6 +38,8 @@ pub enum LostResponse {
     Write,
     /// The leadership may have moved; a retry will show whether it did.
     Transfer,
+    /// A step of a protocol between nodes, which is safe to repeat.
+    Step,
 }
 
 /// A request with a single response that another node can serve.
@@ -63,6 +64,11 @@ pub trait Forward: Sync {
         None
     }
 
+    /// The failure, for a method that returns it as a part of its response.
+    fn failure(_response: &Self::Response) -> Option<&Failure> {
+        None
+    }
+
     /// Encodes the request for the Pipeline to the other node, or returns `None` to use a separate
     /// RPC. Reads never use the stream, because a large response would block everything behind it.
     fn to_pipelined(&self, _is_ordered: bool) -> Option<Operation> {
@@ -80,47 +86,6 @@ pub trait Forward: Sync {
         channel: Channel,
         head: Request<()>,
     ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
-}
-
-impl Forward for GetRequest {
-    type Response = GetResponse;
-    const ON_LOSS: LostResponse = LostResponse::Read;
-
-    fn receipt(response: &GetResponse) -> Option<&Receipt> {
-        response.receipt.as_ref()
-    }
-
-    async fn call(&self, channel: Channel, head: Request<()>) -> Result<GetResponse, Status> {
-        Ok(kv(channel).get(head.map(|()| self.clone())).await?.into_inner())
-    }
-}
-
-/// The keys must be in one shard. The response is a single message with the receipt and the results
-/// for a prefix of the keys; the caller requests the rest when it needs them.
-impl Forward for MultiGetRequest {
-    type Response = MultiGetResponse;
-    const ON_LOSS: LostResponse = LostResponse::Read;
-
-    fn receipt(response: &MultiGetResponse) -> Option<&Receipt> {
-        response.receipts.first()
-    }
-
-    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
-        let mut request = head.map(|()| self.clone());
-        request.metadata_mut().insert(CHUNK_HEADER, CHUNK_BYTES.into());
-        let mut responses = kv(channel).multi_get(request).await?.into_inner();
-        responses.message().await?.ok_or_else(|| Status::unavailable("the response is empty"))
-    }
-}
-
-impl Forward for TransferLeaderRequest {
-    type Response = TransferLeaderResponse;
-    const ON_LOSS: LostResponse = LostResponse::Transfer;
-
-    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
-        let request = head.map(|()| self.clone());
-        Ok(ClusterClient::new(channel).transfer_leader(request).await?.into_inner())
-    }
 }
 
 pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
@@ -198,6 +163,17 @@ pub enum Forwarded<T> {
 }
 
 impl<T> Forwarded<T> {
+    /// Returns the response, or the failure of whichever kind.
+    ///
+    /// # Errors
+    /// The failure's outcome says whether a write may have been applied.
+    pub fn into_result(self) -> Result<T, Failure> {
+        match self {
+            Self::Ok(response) => Ok(response),
+            Self::Failed(failure) | Self::Lost(failure) | Self::NotSent(failure) => Err(failure),
+        }
+    }
+
     /// Classifies a failure that the other node returned.
     fn of_failure(failure: Failure) -> Self {
         match is_not_serving(&failure) {
@@ -227,38 +203,27 @@ impl Forwarder {
         }
     }
 
-    /// Adds peer credentials to a request for `node`.
+    /// Returns the connection to a node, and a request with this node's credentials.
     ///
     /// # Errors
     /// NO_LEADER if this node has never been connected to `node`, which would reject the request.
-    pub fn add_credentials(&self, node: NodeId, metadata: &mut MetadataMap) -> Result<(), Failure> {
-        match (self.credentials)(node, metadata) {
-            true => Ok(()),
-            false => {
-                let message = format!("this node was never connected to node {}", node.0);
-                Err(Failure::of(Reason::NoLeader, message))
-            }
-        }
-    }
-
-    /// The client of a node's Kv service.
-    ///
-    /// # Errors
-    /// `address` is not HOST:PORT.
-    pub fn client(
+    /// INTERNAL if `address` is not HOST:PORT.
+    pub fn request<T>(
         &self,
         node: NodeId,
         class: ConnectionClass,
         address: &str,
-    ) -> Result<KvClient<Channel>, Failure> {
-        self.channel(node, class, address).map(kv)
+        message: T,
+    ) -> Result<(Channel, Request<T>), Failure> {
+        let mut request = Request::new(message);
+        if !(self.credentials)(node, request.metadata_mut()) {
+            let message = format!("this node was never connected to node {}", node.0);
+            return Err(Failure::of(Reason::NoLeader, message));
+        }
+        Ok((self.channel(node, class, address)?, request))
     }
 
-    /// The connection to a node.
-    ///
-    /// # Errors
-    /// `address` is not HOST:PORT.
-    pub fn channel(
+    fn channel(
         &self,
         node: NodeId,
         class: ConnectionClass,
@@ -335,16 +300,17 @@ impl Forwarder {
         address: &str,
         message: &R,
     ) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
-        let mut request = Request::new(());
+        let (channel, mut request) =
+            self.request(node, message.connection(), address, ()).map_err(Forwarded::NotSent)?;
         context.forward_into(request.metadata_mut()).map_err(Forwarded::Failed)?;
-        self.add_credentials(node, request.metadata_mut()).map_err(Forwarded::NotSent)?;
-        let channel =
-            self.channel(node, message.connection(), address).map_err(Forwarded::NotSent)?;
         let left = context.remaining();
         request.set_timeout(left);
         // Also enforce the timeout locally, because a paused node never responds.
         Ok(match tokio::time::timeout(left, message.call(channel, request)).await {
-            Ok(Ok(response)) => Forwarded::Ok(response),
+            Ok(Ok(response)) => match R::failure(&response) {
+                Some(failure) => Forwarded::of_failure(failure.clone()),
+                None => Forwarded::Ok(response),
+            },
             Ok(Err(status)) => classify_status::<R>(node, &status),
             Err(_) => Forwarded::Lost(lost(R::ON_LOSS, true, node, "deadline exceeded")),
         })
@@ -400,15 +366,15 @@ impl Forwarder {
         {
             return Ok(pipeline.clone());
         }
-        let mut metadata = MetadataMap::new();
+        let request = self.request(node, ConnectionClass::Operations, address, ());
+        let (channel, request) = request.map_err(Forwarded::NotSent)?;
+        let mut metadata = request.into_parts().0;
         context.forward_into(&mut metadata).map_err(Forwarded::Failed)?;
         // These are sent with each operation.
         metadata.remove(REQUEST_ID);
         metadata.remove(TRACEPARENT);
         metadata.remove(PRINCIPAL);
-        self.add_credentials(node, &mut metadata).map_err(Forwarded::NotSent)?;
-        let client = self.client(node, ConnectionClass::Operations, address);
-        let pipeline = PipelineSender::open(client.map_err(Forwarded::NotSent)?, metadata);
+        let pipeline = PipelineSender::open(kv(channel), metadata);
         pipelines.insert((node, context.hops), (address.to_owned(), pipeline.clone()));
         Ok(pipeline)
     }
@@ -444,7 +410,7 @@ fn classify_status<R: Forward>(node: NodeId, status: &Status) -> Forwarded<R::Re
     Forwarded::Lost(lost(R::ON_LOSS, timed_out, node, status.message()))
 }
 
-fn lost(loss: LostResponse, timed_out: bool, node: NodeId, why: &str) -> Failure {
+pub(crate) fn lost(loss: LostResponse, timed_out: bool, node: NodeId, why: &str) -> Failure {
     match loss {
         LostResponse::Read => {
             let message =
@@ -465,6 +431,10 @@ fn lost(loss: LostResponse, timed_out: bool, node: NodeId, why: &str) -> Failure
             );
             Failure::of(Reason::NotTransferred, message)
         }
+        LostResponse::Step => Failure::of(
+            Reason::OutcomeUnknown,
+            format!("the call to node {} failed: {why}", node.0),
+        ),
     }
 }
 

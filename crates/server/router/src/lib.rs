@@ -12,12 +12,13 @@
 //! | `closing`, [`closers`] | Closing a time in one shard |
 //! | [`txn`] | Transactions: validation, and the choice between one entry and two phases |
 //! | [`leases`], [`coordinator`] | Who may use a lease; hooks for leases and two-phase commit |
-//! | [`import`] | Hooks for imports and changes of mode |
 //! | `intents` | Waiting for keys that a transaction holds |
 //! | [`time`] | The ceiling of log time, and the clocks for TTLs |
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
 //! | [`keyspace`], [`map_sync`], [`append_turns`] | Finding the keyspace, shard and lane |
 //! | [`routing`], [`forward`] | Locating a leader, and sending requests to other nodes |
+//! | [`leader`], [`led`] | Calling the leader of a shard; a shard that this node leads |
+//! | [`jobs`] | Logging and counting the failures of background jobs |
 //! | [`history_mark`] | Whether a rollback has discarded a client's position |
 //! | [`members`] | Liveness and load of other nodes, from gossip |
 //! | [`context`], [`stream`] | Per-request state: deadline, identity, position in a Pipeline |
@@ -39,10 +40,12 @@ pub mod coordinator;
 pub mod cut;
 pub mod forward;
 pub mod history_mark;
-pub mod import;
 mod intents;
+pub mod jobs;
 pub mod keyspace;
+pub mod leader;
 pub mod leases;
+pub mod led;
 pub mod map_sync;
 pub mod members;
 pub mod metrics;

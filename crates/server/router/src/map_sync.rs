@@ -17,7 +17,6 @@ use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::{Map, map_rules};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
-use tonic::Request;
 
 use crate::context::RequestContext;
 use crate::forward::ConnectionClass;
@@ -75,21 +74,21 @@ async fn sync(node_ctx: &Arc<NodeContext>) -> bool {
 /// Makes a voter's map current, and adopts it if it is newer than `known`.
 async fn sync_with(node_ctx: &NodeContext, known: &ClusterMap, voter: NodeId) -> Option<()> {
     let (forwarder, address) = (&node_ctx.forwarder, &known.node(voter.0)?.peer_address);
-    let channel = forwarder.channel(voter, ConnectionClass::Unary, address).ok()?;
+    let class = ConnectionClass::Unary;
 
-    let mut barrier = Request::new(ReadRecordRequest { key: BARRIER_KEY.to_owned(), known: 0 });
-    forwarder.add_credentials(voter, barrier.metadata_mut()).ok()?;
-    let response = RecordsClient::new(channel.clone()).read_record(barrier).await.ok()?;
+    let barrier = ReadRecordRequest { key: BARRIER_KEY.to_owned(), known: 0 };
+    let (channel, barrier) = forwarder.request(voter, class, address, barrier).ok()?;
+    let response = RecordsClient::new(channel).read_record(barrier).await.ok()?;
     if response.into_inner().failure.is_some() {
         return None;
     }
 
-    let mut request = Request::new(GetMapRequest {
+    let message = GetMapRequest {
         newer_than: known.epoch,
         changes_known: CHANGES_KNOWN,
         ..GetMapRequest::default()
-    });
-    forwarder.add_credentials(voter, request.metadata_mut()).ok()?;
+    };
+    let (channel, request) = forwarder.request(voter, class, address, message).ok()?;
     let mut response = ClusterClient::new(channel).get_map(request).await.ok()?.into_inner();
     if response.map_epoch > known.epoch {
         let map = response.take_map(known).filter(|map| map.cluster_id == node_ctx.cluster_id)?;

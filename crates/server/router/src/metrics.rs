@@ -12,12 +12,14 @@ use quorate_metrics::{metrics, registered};
 
 pub use requests::Requests;
 
+use crate::jobs::JobFailures;
+
 metrics! {
     /// Metrics without a method label.
     pub struct CallMetrics {
         /// Time from proposing a write to its answer.
         proposal_seconds: latency,
-        /// Requests passed on to another node.
+        /// Requests forwarded to another node.
         forwarded: counter,
         /// Writes acknowledged after every voter had synced them.
         ack_all: counter,
@@ -122,6 +124,8 @@ pub struct ServiceMetrics {
     pub requests: Requests,
     /// Metrics without a method label.
     pub calls: CallMetrics,
+    /// The failures of background jobs.
+    pub jobs: JobFailures,
     shed: Family<ReasonLabel, Counter>,
     commits: [Counter; CommitPath::LABELS.len()],
     coordination: Family<[(&'static str, &'static str); 2], Counter>,
@@ -140,10 +144,14 @@ impl ServiceMetrics {
         let help = "Transactions executed by this node, by path";
         let commits: Family<_, Counter> =
             registered(registry, "txn_commits", help, Family::default());
+        let help = "Failed passes of the background work in the shards led here, by task";
+        let jobs: Family<_, Counter> =
+            registered(registry, "background_failures", help, Family::default());
         let help = "CRDT requests executed by this node, by the replicas that they need";
         Self {
             coordination: registered(registry, "coordination", help, Family::default()),
             commits: CommitPath::LABELS.map(|path| commits.get_or_create_owned(&[("path", path)])),
+            jobs: JobFailures::new(|task| jobs.get_or_create_owned(&[("task", task)])),
             requests: Requests::register(registry),
             calls: CallMetrics::register(registry),
             shed,

@@ -143,10 +143,9 @@ pub async fn wait_for_change(
 pub fn other_replicas(node_ctx: &NodeContext, owner: &MapShard) -> Vec<NodeId> {
     let shard = node_ctx.engine.shards().get(GroupId(owner.id));
     let known = &node_ctx.forwarder.leaders;
-    let leader = match shard {
-        Some(shard) => shard.leadership().leader,
-        None => known.leader(owner.id),
-    };
+    // A removed replica never hears of later elections.
+    let observed = shard.map(|shard| shard.leadership()).filter(|it| !it.is_outside_group());
+    let leader = observed.and_then(|it| it.leader).or_else(|| known.leader(owner.id));
     let mut nodes: Vec<NodeId> =
         owner.replicas.iter().filter(|r| !r.is_lost()).map(|r| NodeId(r.node_id)).collect();
     nodes.retain(|node| *node != node_ctx.node);
@@ -225,8 +224,19 @@ async fn try_replicas<R: Forward>(
     Err(retry_after(failure, 100))
 }
 
-/// Forwards a request to a node in the map.
-pub async fn forward_to<R: Forward>(
+/// Forwards a client's request to a node in the map, and counts it.
+pub fn forward_to<R: Forward>(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    node: NodeId,
+    request: &R,
+) -> impl Future<Output = Forwarded<R::Response>> + Send {
+    node_ctx.metrics.calls.forwarded.inc();
+    send_to(node_ctx, context, node, request)
+}
+
+/// Sends a request once to a node in the map.
+pub async fn send_to<R: Forward>(
     node_ctx: &NodeContext,
     context: &RequestContext,
     node: NodeId,
@@ -248,7 +258,6 @@ pub async fn forward_to<R: Forward>(
         }
         _ => None,
     };
-    node_ctx.metrics.calls.forwarded.inc();
     let forwarded = node_ctx.forwarder.forward(context, node, &address.peer_address, request).await;
     if let Forwarded::Failed(failure) = &forwarded {
         node_ctx.map.observe_epoch(failure.map_epoch);

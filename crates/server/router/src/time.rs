@@ -17,7 +17,6 @@ use quorate_raft::NodeId;
 use quorate_state_machine::LogTime;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tonic::Request;
 
 use crate::context::RequestContext;
 use crate::forward::ConnectionClass;
@@ -131,11 +130,10 @@ pub fn has_witness(node_ctx: &NodeContext) -> bool {
 /// Records a node's clock in the background, if it answers.
 fn request_clock(node_ctx: &NodeContext, node: &MapNode) {
     let (id, forwarder) = (NodeId(node.id), &node_ctx.forwarder);
-    let mut request = Request::new(GetStatusRequest { omit_replicas: true, ..Default::default() });
-    let channel = forwarder
-        .add_credentials(id, request.metadata_mut())
-        .and_then(|()| forwarder.channel(id, ConnectionClass::Unary, &node.peer_address));
-    let Ok(mut client) = channel.map(ClusterClient::new) else { return };
+    let message = GetStatusRequest { omit_replicas: true, ..Default::default() };
+    let request = forwarder.request(id, ConnectionClass::Unary, &node.peer_address, message);
+    let Ok((channel, request)) = request else { return };
+    let mut client = ClusterClient::new(channel);
     let (clock, clocks) = (node_ctx.clock, node_ctx.clocks.clone());
     tokio::spawn(async move {
         let asked = clock.moment();

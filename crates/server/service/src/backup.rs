@@ -24,9 +24,9 @@ use quorate_proto::v1::{
 use quorate_router::admin::KeyspaceSwapper;
 use quorate_router::context::{RequestContext, ResponseStream};
 use quorate_router::cut::{self, StrictCuts};
-use quorate_router::import::Importer;
 use quorate_router::node_context::NodeContext;
 use quorate_router::{history_mark, keyspace};
+use quorate_shard_leader::DataService;
 use quorate_shard_leader::lease::LeaseService;
 use tonic::{Request, Response, Status};
 
@@ -42,7 +42,7 @@ pub struct BackupService {
     middleware: Middleware,
     swapper: KeyspaceSwapper,
     strict_cuts: Arc<dyn StrictCuts>,
-    importer: Arc<dyn Importer>,
+    importer: DataService,
     eventual: EventualService,
     leases: LeaseService,
 }
@@ -54,7 +54,7 @@ impl BackupService {
         middleware: Middleware,
         swapper: KeyspaceSwapper,
         strict_cuts: Arc<dyn StrictCuts>,
-        importer: Arc<dyn Importer>,
+        importer: DataService,
         eventual: EventualService,
         leases: LeaseService,
     ) -> Self {

@@ -59,6 +59,7 @@ use quorate_router::shares::Slots;
 use quorate_router::validate::RequestRules;
 use quorate_state_machine::{LogTime, Map, SessionId, SessionIdGenerator, SessionKey, voters_of};
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, LogBackend, RecordLog};
+use quorate_testkit::wait::until_true as until;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -628,13 +629,4 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
         asked.stop();
         holder.stop();
     });
-}
-
-/// Waits for a condition that is looked at again and again.
-async fn until(what: &str, reached: impl Fn() -> bool) {
-    let begun = std::time::Instant::now();
-    while !reached() {
-        assert!(begun.elapsed() < Duration::from_secs(10), "waited in vain: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }

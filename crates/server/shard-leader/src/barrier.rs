@@ -16,11 +16,12 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::cut::Barrier;
+use quorate_router::led::failure;
 use quorate_state_machine::LogTime;
 use tokio::time::{sleep, timeout};
 
 use crate::environment::DataContext;
-use crate::replica::{HOLD_INTERVAL, failure};
+use crate::replica::HOLD_INTERVAL;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -79,7 +80,7 @@ impl Attempt {
         let request = PrepareShardRequest { shard, prepare, ..Default::default() };
         let response = match self.ctx.leads(shard) {
             true => self.ctx.prepare(request).await,
-            false => self.ctx.peers.call_leader(shard, request).await?,
+            false => self.ctx.peers.call_waiting(shard, request).await?,
         };
         match response.result {
             Some(Vote::Prepared(prepared)) => Ok(prepared.log_time),
@@ -92,7 +93,7 @@ impl Attempt {
         let request = ReleaseBarrierRequest { shard, id: self.id.clone(), time };
         let response = match self.ctx.leads(shard) {
             true => self.ctx.protocol.release_barrier(request).await,
-            false => self.ctx.peers.call_leader(shard, request).await?,
+            false => self.ctx.peers.call(shard, request).await?,
         };
         response.failure.map_or(Ok(()), Err)
     }
@@ -102,7 +103,7 @@ impl Attempt {
         let request = ResolveShardRequest { shard, resolve: Some(Resolve { resolutions }) };
         let response = match self.ctx.leads(shard) {
             true => self.ctx.protocol.resolve_shard(request).await,
-            false => self.ctx.peers.call_leader(shard, request).await?,
+            false => self.ctx.peers.call(shard, request).await?,
         };
         response.failure.map_or(Ok(()), Err)
     }

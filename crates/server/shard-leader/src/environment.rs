@@ -12,6 +12,8 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::GroupId;
+use quorate_router::jobs::Job;
+use quorate_router::led::LedShard;
 use quorate_router::node_context::NodeContext;
 use quorate_state_machine::Map;
 use quorate_txn::{Environment, Event, Protocol, Replica};
@@ -103,7 +105,7 @@ impl Environment for NodeEnvironment {
     ) -> BoxFuture<'_, Result<PrepareShardResponse, Failure>> {
         match self.local_leader(request.shard) {
             Some(ctx) => Box::pin(async move { Ok(ctx.prepare(request).await) }),
-            None => Box::pin(self.peers.call_leader(request.shard, request)),
+            None => Box::pin(self.peers.call_waiting(request.shard, request)),
         }
     }
 
@@ -113,7 +115,7 @@ impl Environment for NodeEnvironment {
     ) -> BoxFuture<'_, Result<ResolveShardResponse, Failure>> {
         match self.local_leader(request.shard) {
             Some(ctx) => Box::pin(async move { Ok(ctx.protocol.resolve_shard(request).await) }),
-            None => Box::pin(self.peers.call_leader(request.shard, request)),
+            None => Box::pin(self.peers.call(request.shard, request)),
         }
     }
 
@@ -123,7 +125,7 @@ impl Environment for NodeEnvironment {
     ) -> BoxFuture<'_, Result<GetOutcomeResponse, Failure>> {
         match self.local_leader(request.shard) {
             Some(ctx) => Box::pin(async move { Ok(ctx.protocol.get_outcome(request).await) }),
-            None => Box::pin(self.peers.call_leader(request.shard, request)),
+            None => Box::pin(self.peers.call(request.shard, request)),
         }
     }
 
@@ -137,6 +139,12 @@ impl Environment for NodeEnvironment {
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         tokio::spawn(task);
+    }
+
+    fn report(&self, shard: u64, failure: &Failure) {
+        if let Some(led) = LedShard::find(&self.node_ctx, GroupId(shard)) {
+            led.report(Job::TxnRecovery, failure);
+        }
     }
 
     fn observe(&self, event: Event) {

@@ -7,6 +7,7 @@
 mod cursor;
 mod pacer;
 mod page;
+mod schedule;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,19 +15,18 @@ use std::time::Duration;
 
 use quorate_proto::raft::v1::Tick;
 use quorate_proto::v1::Failure;
-use quorate_router::node_context::NodeContext;
+use quorate_router::jobs::Job;
+use quorate_router::led::{LedShard, clock_ms};
 use quorate_router::write::rejected;
 use quorate_state_machine::{CommandResponse, LogTime, command};
-use quorate_txn::Replica;
 use tokio::time::{Instant, sleep};
 
 use crate::metrics::DataMetrics;
-use crate::replica::{LocalReplica, is_led};
+use crate::replica::read_shard;
 use cursor::Cursor;
-pub(crate) use pacer::Pacer;
-use pacer::{Backlog, Pace, TICK_KEYS};
-pub(crate) use page::NEVER;
-use page::{Page, Position};
+use pacer::{Backlog, Pace, Pacer, TICK_KEYS};
+use page::{NEVER, Page, Position};
+pub(crate) use schedule::KeyExpiry;
 
 /// The pause of a pass that has caught up, so that keys with close deadlines share a Tick.
 const CAUGHT_UP_PAUSE: Duration = Duration::from_millis(25);
@@ -34,18 +34,11 @@ const CAUGHT_UP_PAUSE: Duration = Duration::from_millis(25);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The deadline of the most overdue key that a pass knows, or [`NEVER`].
-pub(crate) type OldestDue = Arc<AtomicU64>;
-
-/// Returns the time by which this node looks for due keys. To delete them, it must also know the
-/// clocks of a majority of their shard's voters.
-pub(crate) fn clock_ms(node_ctx: &NodeContext) -> u64 {
-    let (now, node) = (node_ctx.clock.moment(), node_ctx.node);
-    node_ctx.clocks.for_expiry(now, node, &[node]).map_or(now.wall_ms, |clocks| clocks.fire_ms)
-}
+type OldestDue = Arc<AtomicU64>;
 
 /// Works on a shard until it has no due key, it is not active, or this node no longer leads it.
-pub(crate) struct ExpiryPass {
-    replica: LocalReplica,
+struct ExpiryPass {
+    led: LedShard,
     pacer: Arc<Pacer>,
     metrics: Arc<DataMetrics>,
     cursor: Cursor,
@@ -54,18 +47,15 @@ pub(crate) struct ExpiryPass {
 }
 
 impl ExpiryPass {
-    pub fn new(replica: LocalReplica, pacer: Arc<Pacer>, metrics: Arc<DataMetrics>) -> Self {
-        let cursor = Cursor::new(replica.node_ctx.waits.clone(), replica.shard.group.0);
+    fn new(led: LedShard, pacer: Arc<Pacer>, metrics: Arc<DataMetrics>) -> Self {
+        let cursor = Cursor::new(led.node_ctx.waits.clone(), led.shard.group.0);
         let oldest_due = Arc::new(AtomicU64::new(NEVER));
-        Self { replica, pacer, metrics, cursor, backlog: Backlog::default(), oldest_due }
+        Self { led, pacer, metrics, cursor, backlog: Backlog::default(), oldest_due }
     }
 
-    pub fn oldest_due(&self) -> OldestDue {
-        self.oldest_due.clone()
-    }
-
-    pub async fn run(mut self) {
-        while self.is_led() && self.replica.shard.is_active() {
+    /// Retries by itself, because the cursor remembers the locked keys that it has passed.
+    async fn run(mut self) {
+        while self.led.is_led() && self.led.shard.is_active() {
             match self.step().await {
                 Ok(Progress::Behind) => {}
                 Ok(Progress::CaughtUp) => {
@@ -76,7 +66,8 @@ impl ExpiryPass {
                         break;
                     }
                 }
-                Err(_) => {
+                Err(failure) => {
+                    self.led.report(Job::KeyExpiry, &failure);
                     // Transactions must not give way to an expiry that cannot proceed.
                     self.cursor.stop_waiting();
                     sleep(RETRY_DELAY).await;
@@ -85,19 +76,12 @@ impl ExpiryPass {
         }
         self.cursor.stop_waiting();
         let bound = self.cursor.position().deadline_ms;
-        self.replica.shard.earliest_deadline.fetch_min(bound, Ordering::AcqRel);
-    }
-
-    fn is_led(&self) -> bool {
-        // The handle of a removed replica keeps its last leadership.
-        let LocalReplica { node_ctx, shard } = &self.replica;
-        let current = node_ctx.engine.shards().get(shard.group);
-        current.is_some_and(|current| Arc::ptr_eq(&current, shard)) && is_led(shard)
+        self.led.shard.earliest_deadline.fetch_min(bound, Ordering::AcqRel);
     }
 
     /// Deletes one page of due keys.
     async fn step(&mut self) -> Result<Progress, Failure> {
-        let LocalReplica { node_ctx, shard } = &self.replica;
+        let LedShard { node_ctx, shard, .. } = &self.led;
         // Taken before the rows are read, so that a deadline is in the page or in the next bound.
         self.cursor.rewind(Position::before(shard.earliest_deadline.swap(NEVER, Ordering::AcqRel)));
         let watermark = shard.watermark();
@@ -108,7 +92,8 @@ impl ExpiryPass {
         }
 
         let read = move |shard: &_| Page::read(shard, &start, now_ms);
-        let Page { free, locked, next } = self.replica.read(&node_ctx.scan_threads, read).await?;
+        let Page { free, locked, next } =
+            read_shard(node_ctx, shard, &node_ctx.scan_threads, read).await?;
         let first_ms = free.first().map_or(NEVER, |first| first.deadline_ms);
         self.oldest_due.store(first_ms.min(self.cursor.oldest_locked_ms()), Ordering::Relaxed);
         if self.delete(&free).await? < free.len() {
@@ -128,10 +113,10 @@ impl ExpiryPass {
         for keys in due.chunks(TICK_KEYS) {
             self.pace(keys.len()).await;
             // Read again, because the clocks that made the keys due may have lacked a majority.
-            let clock_ms = self.replica.expiry_clocks()?.fire_ms;
+            let clock_ms = self.led.clocks()?.fire_ms;
             let expire = keys.iter().map(|position| position.key.clone()).collect();
             let tick = command::tick(Tick { expire, ..Tick::default() }, clock_ms);
-            ticks.push(self.replica.propose(tick, LogTime(0)));
+            ticks.push(self.led.propose(tick, LogTime(0)));
         }
         let mut deleted = 0;
         for tick in ticks {
@@ -147,9 +132,9 @@ impl ExpiryPass {
 
     async fn pace(&mut self, keys: usize) {
         // Expiry itself adds to the change history.
-        let counts = self.replica.shard.reader.status().counts;
+        let counts = self.led.shard.reader.status().counts;
         let index_bytes = counts.other_bytes.saturating_sub(counts.history_bytes);
-        let budget = &self.replica.node_ctx.budget;
+        let budget = &self.led.node_ctx.budget;
         let pace = Pace::of(self.backlog.is_growing(index_bytes), budget.used(), budget.limit());
         if let Some(delay) = self.pacer.delay(keys, pace, std::time::Instant::now()) {
             sleep(delay).await;

@@ -1,15 +1,17 @@
 //! Samples the gauges of transactions, log time and the change history.
 
+use quorate_router::led::LedShard;
 use quorate_router::node_context::NodeContext;
 use quorate_router::time;
+use std::sync::Arc;
 
 use crate::listing::intent_age_ms;
 use crate::metrics::DataMetrics;
-use crate::replica::is_led;
 
-pub(crate) fn update(node_ctx: &NodeContext, metrics: &DataMetrics) {
+pub(crate) fn update(node_ctx: &Arc<NodeContext>, metrics: &DataMetrics) {
     let shards = node_ctx.engine.shards().all();
-    let led: Vec<_> = shards.values().filter(|it| is_led(it)).map(|it| it.watermark()).collect();
+    let leaders: Vec<_> = shards.keys().filter_map(|it| LedShard::find(node_ctx, *it)).collect();
+    let led: Vec<_> = leaders.iter().map(|it| it.shard.watermark()).collect();
     let now_ms = node_ctx.clocks.median_ms(node_ctx.clock.moment());
     let ceiling_ms = time::ceiling(node_ctx).millis();
 
@@ -27,9 +29,8 @@ pub(crate) fn update(node_ctx: &NodeContext, metrics: &DataMetrics) {
     metrics.time_ahead.set(max_seconds(ahead));
 
     // Even an empty history has a row for its settings.
-    let retaining =
-        shards.values().filter(|it| is_led(it) && it.watermark().history.oldest.is_some());
-    let statuses = retaining.map(|it| it.reader.status());
+    let retaining = leaders.iter().zip(&led).filter(|(_, it)| it.history.oldest.is_some());
+    let statuses = retaining.map(|(it, _)| it.shard.reader.status());
     counts.history_bytes.set(statuses.map(|it| it.counts.history_bytes as i64).sum());
     let oldest = led.iter().filter_map(|it| it.history.oldest);
     metrics.history_oldest.set(max_seconds(oldest.map(|it| now_ms.saturating_sub(it.millis()))));

@@ -14,7 +14,6 @@ use std::time::Duration;
 use quorate_proto::raft::v1::{ConfirmModeRequest, ImportBatch, ImportShardRequest};
 use quorate_proto::v1::{Failure, ImportRequest, ImportResponse, MapKeyspace};
 use quorate_router::context::RequestContext;
-use quorate_router::import::ModeStatus;
 use quorate_router::keyspace;
 use quorate_router::validate::check_cluster_version;
 use quorate_state_machine::Map;
@@ -26,6 +25,13 @@ pub(crate) use leader::LeaderCall;
 
 /// How long an import is retried without progress. The client then tries another node.
 const STALL_MAX: Duration = Duration::from_secs(5);
+
+/// The state of a keyspace's shards, each read linearizably.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ModeStatus {
+    /// Whether none has a key or an exclusive intent.
+    pub is_empty: bool,
+}
 
 /// Validates and applies an import.
 pub(crate) async fn run(

@@ -11,19 +11,20 @@
 //! | `router` | Reaching the leader of a shard through elections, splits and merges |
 //! | `leader` | Those calls on the leader, and the queues of locks |
 //! | `sweeper` | Expiry, and deleting the keys of leases that ended in other shards |
-//! | `replica` | Reading and changing a shard that this node leads |
+//! | `change` | Changing the leases of a shard that this node leads |
 //! | `metrics` | Metrics |
 //!
 //! Nothing here is durable. A new leader finds all unfinished work in the shard's rows.
 
+mod change;
 mod leader;
 mod leases;
 mod locks;
 mod metrics;
-mod replica;
 mod router;
 mod service;
 mod sweeper;
 
 pub use metrics::LeaseMetrics;
 pub use service::LeaseService;
+pub(crate) use sweeper::LeaseJobs;

@@ -1,4 +1,5 @@
-//! Runs transactions across shards, the expiry of keys and the retention of changes on a node.
+//! The work of the shards that a node leads: transactions across shards, leases, the expiry of keys,
+//! the retention of changes, and imports.
 //!
 //! The rules of two-phase commit are in `quorate-txn`, which does no I/O. This crate connects them
 //! to the node's replicas, clocks and peers. The node creates one [`DataService`], serves it to its
@@ -8,10 +9,11 @@
 //! |---|---|
 //! | `service` | The entry points for the store and for peers |
 //! | `environment`, `replica` | The node and its replicas, as the commit protocol sees them |
-//! | `peers` | Finding and calling the leader of any shard |
+//! | `peers` | Sending the steps of commits and imports to other nodes |
 //! | `commit` | Turning the protocol's result into a response |
 //! | `barrier` | Stopping the writers of all shards for a strict cut |
-//! | `sweeper` | Starting recovery, expiry and retention in the shards that need them |
+//! | `sweeper`, `passes` | Driving the background jobs, and reporting their failures |
+//! | [`lease`] | Leases and locks |
 //! | `expiry` | Finding due keys, and deleting them at a limited rate |
 //! | `retention` | Setting modes; starting, stopping and trimming the change history |
 //! | `import` | Sending imported rows to their shards, and waiting for a mode |
@@ -29,11 +31,13 @@ mod import;
 pub mod lease;
 mod listing;
 mod metrics;
+mod passes;
 mod peers;
 mod replica;
 mod retention;
 mod service;
 mod sweeper;
 
+pub use import::ModeStatus;
 pub use metrics::DataMetrics;
 pub use service::DataService;

@@ -15,6 +15,7 @@ use quorate_router::context::RequestContext;
 use quorate_router::keyspace;
 use quorate_router::node_context::NodeContext;
 use quorate_router::read::from_disk;
+use quorate_router::routing::send_to;
 use tokio::time::timeout;
 
 use crate::environment::DataContext;
@@ -47,7 +48,8 @@ async fn ask(
     if node == ctx.node_ctx.node {
         return of_node(&ctx.node_ctx, filter).await;
     }
-    ctx.peers.call(node, ListIntentsRequest { filter: Some(filter) }).await
+    let request = ListIntentsRequest { filter: Some(filter) };
+    send_to(&ctx.node_ctx, &RequestContext::internal(), node, &request).await.into_result()
 }
 
 pub(crate) async fn of_node(

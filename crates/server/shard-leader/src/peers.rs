@@ -1,29 +1,20 @@
-//! Calls the `Data` service of other nodes. Timeouts and retries are up to the caller.
-
-mod calls;
-mod hints;
+//! Sends the steps of commits and imports to other nodes. Timeouts and retries are up to the caller.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_multiraft::Leadership;
-use quorate_proto::limits::DECODE_BYTES_MAX;
-use quorate_proto::raft::v1::data_client::DataClient;
-use quorate_proto::v1::{Failure, Reason};
-use quorate_raft::{GroupId, NodeId};
-use quorate_router::forward::ConnectionClass;
+use quorate_proto::v1::Failure;
+use quorate_raft::NodeId;
+use quorate_router::context::RequestContext;
+use quorate_router::forward::Forward;
+use quorate_router::leader::{Candidate, call_leader};
 use quorate_router::node_context::NodeContext;
+use quorate_router::routing::send_to;
 use tokio::sync::Semaphore;
-use tonic::Request;
-
-use crate::replica::failure;
-pub(crate) use calls::{Call, RpcResult};
-use hints::LeaderHints;
 
 pub(crate) struct Peers {
     node_ctx: Arc<NodeContext>,
-    hints: LeaderHints,
     /// Keeps waiting Prepares from taking all streams to a node, which the Resolves that they wait
     /// for need too.
     waiting_calls: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
@@ -31,76 +22,38 @@ pub(crate) struct Peers {
 
 impl Peers {
     pub fn new(node_ctx: Arc<NodeContext>) -> Self {
-        Self { node_ctx, hints: LeaderHints::default(), waiting_calls: Mutex::default() }
+        Self { node_ctx, waiting_calls: Mutex::default() }
     }
 
-    /// Sends a request once, to the other node that most likely leads `shard`.
-    pub async fn call_leader<C: Call>(&self, shard: u64, call: C) -> Result<C::Response, Failure> {
-        let local = self.node_ctx.engine.shards().get(GroupId(shard));
-        let Some(local) = local else { return self.call_guessed(shard, call).await };
-        let mut changes = local.watch_leadership();
-        let known = *changes.borrow();
-        // A removed replica never hears of later elections.
-        let is_usable = |node: &NodeId| *node != self.node_ctx.node && !known.is_outside_group();
-        let leader = known.leader.filter(is_usable);
-        let response = async {
-            match leader {
-                Some(node) => self.call(node, call).await,
-                None => self.call_guessed(shard, call).await,
-            }
-        };
-        let is_replaced = |now: &Leadership| now.leader.is_some() && now.leader != known.leader;
-        tokio::select! {
-            biased;
-            response = response => response,
-            // A paused leader does not respond at all.
-            _ = changes.wait_for(is_replaced) => {
-                Err(failure(Reason::OutcomeUnknown, shard, "has changed its leader"))
-            }
-        }
+    /// Sends a request once to the leader of `shard`.
+    pub async fn call<R: Forward>(&self, shard: u64, request: R) -> Result<R::Response, Failure> {
+        self.send(shard, request, false).await
     }
 
-    async fn call_guessed<C: Call>(&self, shard: u64, call: C) -> Result<C::Response, Failure> {
-        let map = self.node_ctx.map()?;
-        // A learner in this node's map may have become the leader.
-        let replicas = map.proto().replicas_of(shard).iter().filter(|it| !it.is_lost());
-        let nodes = replicas.map(|replica| NodeId(replica.node_id));
-        let nodes: Vec<_> = nodes.filter(|node| *node != self.node_ctx.node).collect();
-        let Some(guess) = self.hints.guess(shard, &nodes) else {
-            return Err(failure(Reason::NoLeader, shard, "has no known leader"));
-        };
-        let response = self.call(guess.node, call).await?;
-        let leader = C::failure(&response).map_or(guess.node.0, |failure| failure.leader_node_id);
-        if nodes.contains(&NodeId(leader)) {
-            guess.learn(NodeId(leader));
-        }
-        Ok(response)
+    /// Like [`Self::call`], for a request that may wait for other transactions.
+    pub async fn call_waiting<R: Forward>(
+        &self,
+        shard: u64,
+        request: R,
+    ) -> Result<R::Response, Failure> {
+        self.send(shard, request, true).await
     }
 
-    /// Sends a request to `node`.
-    pub async fn call<C: Call>(&self, node: NodeId, call: C) -> Result<C::Response, Failure> {
-        let (map, forwarder) = (self.node_ctx.map()?, &self.node_ctx.forwarder);
-        let Some(peer) = map.node(node).filter(|peer| !peer.is_gone()) else {
-            let message = format!("the cluster map has no node {}", node.0);
-            return Err(Failure::of(Reason::NoLeader, message));
+    async fn send<R: Forward>(
+        &self,
+        shard: u64,
+        request: R,
+        may_wait: bool,
+    ) -> Result<R::Response, Failure> {
+        let request = &request;
+        let send = |Candidate { node, .. }| async move {
+            let _permit = match may_wait {
+                true => self.waiting_limit(node).acquire_owned().await.ok(),
+                false => None,
+            };
+            send_to(&self.node_ctx, &RequestContext::untimed(), node, request).await
         };
-        // Forwarded requests that wait for intents can fill the unary connection.
-        let channel = forwarder.channel(node, ConnectionClass::Operations, &peer.peer_address)?;
-        let client = DataClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX);
-        let mut request = Request::new(call);
-        forwarder.add_credentials(node, request.metadata_mut())?;
-        let _permit = match C::MAY_WAIT {
-            true => self.waiting_limit(node).acquire_owned().await.ok(),
-            false => None,
-        };
-        let response = C::send(client, request).await.map_err(|status| {
-            let message = format!("the call to node {} failed: {}", node.0, status.message());
-            Failure::of(Reason::OutcomeUnknown, message)
-        })?;
-        if let Some(failure) = C::failure(response.get_ref()) {
-            self.node_ctx.map.observe_epoch(failure.map_epoch);
-        }
-        Ok(response.into_inner())
+        call_leader(&self.node_ctx, shard, R::ON_LOSS, send).await.into_result()
     }
 
     fn waiting_limit(&self, node: NodeId) -> Arc<Semaphore> {

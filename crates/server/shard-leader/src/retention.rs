@@ -12,21 +12,24 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use quorate_proto::raft::v1::{HistorySettings, ModeSettings, Tick, TrimHistory};
-use quorate_proto::v1::{MapShard, Partitioner};
+use quorate_proto::v1::{Failure, MapShard, Partitioner};
 use quorate_proto::version::SUCCESSION_LEVEL;
 use quorate_raft::GroupId;
 use quorate_router::cut::{resume_margin, retention_of};
+use quorate_router::jobs::Job;
+use quorate_router::led::LedShard;
+use quorate_router::time;
 use quorate_state_machine::{LogTime, command};
 use quorate_storage::DiskLevel;
-use quorate_txn::Replica;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, sleep};
 
-use crate::environment::DataContext;
-use crate::replica::{LocalReplica, is_led};
 use policy::{Limits, Retained, Trim, Window};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use crate::environment::DataContext;
+use crate::passes::Passes;
+
+/// The longest pause between the Ticks of a small backlog.
+const TRIM_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The pause between the Ticks of a shrinking backlog while checkpoints are behind.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(500);
@@ -36,53 +39,32 @@ pub(crate) struct Retention {
     ctx: Arc<DataContext>,
     /// The shards to examine at the next poll.
     polled: BTreeSet<GroupId>,
-    polls: Interval,
-    /// The shards with a pass in `tasks`.
-    passes: BTreeSet<GroupId>,
-    tasks: JoinSet<GroupId>,
 }
 
 impl Retention {
     pub fn new(ctx: Arc<DataContext>) -> Self {
-        let mut polls = interval(POLL_INTERVAL);
-        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (polled, passes, tasks) = Default::default();
-        Self { ctx, polled, polls, passes, tasks }
+        Self { ctx, polled: BTreeSet::new() }
     }
 
     /// Starts a pass if the shard needs one.
-    pub fn examine(&mut self, group: GroupId) {
-        let replica = led_replica(&self.ctx, group).filter(|_| !self.passes.contains(&group));
-        let Some(replica) = replica else { return };
-        if next_step(&replica).is_some() {
-            let ctx = self.ctx.clone();
-            self.passes.insert(group);
-            self.tasks.spawn(async move {
-                run_pass(&ctx, group).await;
-                group
-            });
-        } else if replica.watermark().history.oldest.is_some() {
-            self.polled.insert(group);
+    pub fn examine(&mut self, led: &LedShard, passes: &mut Passes) {
+        if passes.is_running(Job::Retention, led.shard.group) {
+            return;
+        }
+        if next_step(led).is_some() {
+            passes.start(Job::Retention, led, run_pass(self.ctx.clone(), led.clone()));
+        } else if led.shard.watermark().history.oldest.is_some() {
+            self.poll_soon(led.shard.group);
         }
     }
 
-    /// Handles the next poll or finished pass. Cancel-safe.
-    pub async fn advance(&mut self) {
-        tokio::select! {
-            Some(Ok(group)) = self.tasks.join_next() => {
-                self.passes.remove(&group);
-                self.polled.insert(group);
-            }
-            _ = self.polls.tick(), if !self.polled.is_empty() => {
-                std::mem::take(&mut self.polled).into_iter().for_each(|group| self.examine(group));
-            }
-            else => std::future::pending().await,
-        }
+    pub fn poll_soon(&mut self, group: GroupId) {
+        self.polled.insert(group);
     }
-}
 
-fn led_replica(ctx: &DataContext, group: GroupId) -> Option<LocalReplica> {
-    LocalReplica::find(&ctx.node_ctx, group.0).filter(|replica| is_led(&replica.shard))
+    pub fn take_polled(&mut self) -> BTreeSet<GroupId> {
+        std::mem::take(&mut self.polled)
+    }
 }
 
 enum Step {
@@ -90,14 +72,14 @@ enum Step {
     Trim(Trim),
 }
 
-fn next_step(replica: &LocalReplica) -> Option<Step> {
-    let (map, watermark) = (replica.node_ctx.map.get()?, replica.watermark());
-    let keyspace = map.proto().keyspace(replica.shard.span.keyspace())?;
+fn next_step(led: &LedShard) -> Option<Step> {
+    let (map, watermark) = (led.node_ctx.map.get()?, led.shard.watermark());
+    let keyspace = map.proto().keyspace(led.shard.span.keyspace())?;
     let settings = keyspace.settings();
     let (history, retention) = (watermark.history, retention_of(keyspace).ok());
     if map.epoch() < history.map_epoch {
         // An earlier leader had a newer map, whose settings this one must not undo.
-        replica.node_ctx.map.observe_epoch(history.map_epoch);
+        led.node_ctx.map.observe_epoch(history.map_epoch);
         return None;
     }
     // Otherwise an etcd keyspace that is created by a restore could claim to have no past.
@@ -107,7 +89,7 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
         map_epoch: map.epoch(),
         // A newly listed value gets a shard, which must not end watches or earlier snapshots.
         backdate: keyspace.partitioner() == Partitioner::List
-            && map.shard(replica.shard.group).is_some_and(MapShard::is_creating),
+            && map.shard(led.shard.group).is_some_and(MapShard::is_creating),
         etcd: keyspace.etcd,
         has_predecessor: map.cluster_version() >= SUCCESSION_LEVEL
             && keyspace.min_revision > 0
@@ -123,9 +105,9 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
         oldest: history.oldest?,
         readable_after: history.recording.then_some(history.compacted),
         resolved: watermark.resolved_time(b"", b""),
-        bytes: history_bytes(replica),
+        bytes: history_bytes(led),
     };
-    let has_room = replica.node_ctx.disk.level() == DiskLevel::Ok;
+    let has_room = led.node_ctx.disk.level() == DiskLevel::Ok;
     let bytes = if has_room { settings.history_bytes_max() } else { 0 };
     let held_after = keyspace.held_after().map(LogTime);
     let released = history.revisions.unwrap_or_default().released;
@@ -134,46 +116,47 @@ fn next_step(replica: &LocalReplica) -> Option<Step> {
     let age = retention.unwrap_or_default() + margin.unwrap_or_default();
     let limits = Limits { age, released, held_after, bytes };
     // No change is old by this node's clock alone.
-    let now_ms = replica.expiry_clocks().map_or(0, |clocks| clocks.fire_ms);
+    let now_ms = led.clocks().map_or(0, |clocks| clocks.fire_ms);
     limits.trim(&retained, now_ms).map(Step::Trim)
 }
 
-fn history_bytes(replica: &LocalReplica) -> u64 {
-    replica.shard.reader.status().counts.history_bytes
+fn history_bytes(led: &LedShard) -> u64 {
+    led.shard.reader.status().counts.history_bytes
 }
 
 /// Works on a shard until nothing is due or a step has no effect.
-async fn run_pass(ctx: &DataContext, group: GroupId) -> Option<()> {
+async fn run_pass(ctx: Arc<DataContext>, led: LedShard) -> Result<(), Failure> {
     let mut window = Window::default();
-    loop {
-        let replica = led_replica(ctx, group)?;
-        let state = || {
-            let now = replica.watermark();
-            (now.history, now.mode.epoch, history_bytes(&replica))
-        };
+    let state = || {
+        let now = led.shard.watermark();
+        (now.history, now.mode.epoch, history_bytes(&led))
+    };
+    while led.is_led() {
         let before = state();
-        match next_step(&replica)? {
-            Step::Configure(tick) => propose(&replica, tick, 1).await?,
-            Step::Trim(trim) => run_trim(ctx, &replica, trim, &mut window).await?,
+        match next_step(&led) {
+            Some(Step::Configure(tick)) => propose(&led, tick, 1).await?,
+            Some(Step::Trim(trim)) => run_trim(&ctx, &led, trim, &mut window).await?,
+            None => break,
         }
         if state() == before {
-            return None;
+            break;
         }
     }
+    Ok(())
 }
 
 async fn run_trim(
     ctx: &DataContext,
-    replica: &LocalReplica,
+    led: &LedShard,
     trim: Trim,
     window: &mut Window,
-) -> Option<()> {
-    let (started, point) = (Instant::now(), replica.watermark().history.compacted);
-    let ticks = window.ticks(history_bytes(replica));
+) -> Result<(), Failure> {
+    let (started, point) = (Instant::now(), led.shard.watermark().history.compacted);
+    let ticks = window.ticks(history_bytes(led));
     let each = TrimHistory { up_to: trim.up_to.0, free_bytes: trim.free_bytes.div_ceil(ticks) };
-    propose(replica, Tick { trim: Some(each), ..Tick::default() }, ticks).await?;
+    propose(led, Tick { trim: Some(each), ..Tick::default() }, ticks).await?;
     ctx.metrics.counts.history_trims.inc_by(ticks);
-    if replica.watermark().history.compacted > point.max(trim.up_to) {
+    if led.shard.watermark().history.compacted > point.max(trim.up_to) {
         ctx.metrics.counts.history_early_trims.inc_by(ticks);
     }
     // Unless writers outpace it, trimming leaves them half of the shard's time. Its deletions also
@@ -182,17 +165,17 @@ async fn run_trim(
     if used >= if ticks == 1 { limit / 8 * 5 } else { limit } {
         sleep(THROTTLED_PAUSE).await;
     } else if ticks == 1 {
-        sleep(started.elapsed().min(POLL_INTERVAL)).await;
+        sleep(started.elapsed().min(TRIM_PAUSE_MAX)).await;
     }
-    Some(())
+    Ok(())
 }
 
 /// Proposes copies of a Tick without waiting in between.
-async fn propose(replica: &LocalReplica, tick: Tick, copies: u64) -> Option<()> {
+async fn propose(led: &LedShard, tick: Tick, copies: u64) -> Result<(), Failure> {
     // A backdated shard claims to be empty at all earlier cuts, which can be ahead of its clock.
     let is_backdated = tick.settings.as_ref().is_some_and(|settings| settings.backdate);
-    let after = if is_backdated { replica.ceiling() } else { LogTime(0) };
+    let after = if is_backdated { time::ceiling(&led.node_ctx) } else { LogTime(0) };
     let tick = command::tick(tick, 0);
-    try_join_all((0..copies).map(|_| replica.propose(tick.clone(), after))).await.ok()?;
-    Some(())
+    try_join_all((0..copies).map(|_| led.propose(tick.clone(), after))).await?;
+    Ok(())
 }

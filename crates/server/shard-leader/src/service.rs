@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::data_server::{Data, DataServer};
@@ -18,19 +19,21 @@ use quorate_proto::v1::{
 };
 use quorate_router::context::RequestContext;
 use quorate_router::cut::{self, Barrier, StrictCuts};
-use quorate_router::import::{Importer, ModeStatus};
+use quorate_router::leader::not_led;
 use quorate_router::node_context::NodeContext;
 use quorate_router::txn::{CrossShardTxn, Decided, TxnCoordinator};
 use quorate_state_machine::LogTime;
 use tonic::{Request, Response, Status};
 
 use crate::environment::DataContext;
-use crate::import::{self, LeaderCall};
+use crate::import::{self, LeaderCall, ModeStatus};
+use crate::lease::{LeaseMetrics, LeaseService};
 use crate::metrics::DataMetrics;
-use crate::peers::RpcResult;
 use crate::{barrier, commit, listing, sweeper};
 
-/// Transactions and expiry on one node. It can be served before storage is open, but requests
+type RpcResult<T> = Result<Response<T>, Status>;
+
+/// Transactions, imports and expiry on one node. It can be served before storage is open, but requests
 /// succeed only after [`attach`](Self::attach).
 #[derive(Clone, Default)]
 pub struct DataService {
@@ -38,14 +41,42 @@ pub struct DataService {
 }
 
 impl DataService {
-    /// Connects the service to the running node. Returns the sweeper, which the caller must run
-    /// until the node stops.
+    /// Connects this service and `leases` to the running node. Returns the background work of both,
+    /// which the caller must run until the node stops.
     pub fn attach(
         &self,
-        node_ctx: Arc<NodeContext>,
+        node_ctx: &Arc<NodeContext>,
         metrics: Arc<DataMetrics>,
+        leases: &LeaseService,
+        lease_metrics: Arc<LeaseMetrics>,
     ) -> impl Future<Output = ()> + Send + use<> {
-        sweeper::run(self.ctx.get_or_init(|| DataContext::new(node_ctx, metrics)).clone())
+        let ctx = self.ctx.get_or_init(|| DataContext::new(node_ctx.clone(), metrics)).clone();
+        sweeper::run(ctx, leases.attach(node_ctx.clone(), lease_metrics, Arc::new(self.clone())))
+    }
+
+    /// Validates and applies an import, following elections, splits and merges.
+    ///
+    /// # Errors
+    /// Some of the rows may be applied.
+    pub async fn import(
+        &self,
+        context: &RequestContext,
+        request: ImportRequest,
+    ) -> Result<ImportResponse, Failure> {
+        import::run(self.ctx()?, context, request).boxed().await
+    }
+
+    /// Waits until every shard of a keyspace enforces `mode_epoch`.
+    ///
+    /// # Errors
+    /// WRONG_MODE if it is superseded.
+    pub async fn wait_for_mode(
+        &self,
+        context: &RequestContext,
+        keyspace: u32,
+        mode_epoch: u64,
+    ) -> Result<ModeStatus, Failure> {
+        import::wait_for_mode(self.ctx()?, context, keyspace, mode_epoch).boxed().await
     }
 
     /// Returns the gRPC server. The peer listener authenticates its callers.
@@ -84,34 +115,13 @@ impl StrictCuts for DataService {
     }
 }
 
-impl Importer for DataService {
-    fn import<'a>(
-        &'a self,
-        context: &'a RequestContext,
-        request: ImportRequest,
-    ) -> BoxFuture<'a, Result<ImportResponse, Failure>> {
-        Box::pin(async move { import::run(self.ctx()?, context, request).await })
-    }
-
-    fn wait_for_mode<'a>(
-        &'a self,
-        context: &'a RequestContext,
-        keyspace: u32,
-        mode_epoch: u64,
-    ) -> BoxFuture<'a, Result<ModeStatus, Failure>> {
-        Box::pin(
-            async move { import::wait_for_mode(self.ctx()?, context, keyspace, mode_epoch).await },
-        )
-    }
-}
-
 #[tonic::async_trait]
 impl Data for DataService {
     async fn prepare_shard(
         &self,
         request: Request<PrepareShardRequest>,
     ) -> RpcResult<PrepareShardResponse> {
-        let ctx = self.ctx().map_err(unavailable)?;
+        let ctx = self.ctx().map_err(status)?;
         let result = ctx.prepare(request.into_inner()).await.result.map(|vote| match vote {
             Vote::Failure(failure) => Vote::Failure(ctx.node_ctx.complete(failure)),
             vote => vote,
@@ -123,7 +133,7 @@ impl Data for DataService {
         &self,
         request: Request<ResolveShardRequest>,
     ) -> RpcResult<ResolveShardResponse> {
-        let ctx = self.ctx().map_err(unavailable)?;
+        let ctx = self.ctx().map_err(status)?;
         let response = ctx.protocol.resolve_shard(request.into_inner()).await;
         let failure = response.failure.map(|failure| ctx.node_ctx.complete(failure));
         Ok(Response::new(ResolveShardResponse { failure }))
@@ -133,11 +143,11 @@ impl Data for DataService {
         &self,
         request: Request<GetOutcomeRequest>,
     ) -> RpcResult<GetOutcomeResponse> {
-        let (ctx, shard) = (self.ctx().map_err(unavailable)?, request.get_ref().shard);
+        let (ctx, shard) = (self.ctx().map_err(status)?, request.get_ref().shard);
         let response = ctx.protocol.get_outcome(request.into_inner()).await;
         // Only the leader knows the aborts of its own term, so the caller must try another node.
         if response.resolution.is_none() && !ctx.leads(shard) {
-            return Err(Status::unavailable(format!("this node does not lead shard {shard}")));
+            return Err(status(ctx.node_ctx.complete(not_led(shard))));
         }
         Ok(Response::new(response))
     }
@@ -146,9 +156,9 @@ impl Data for DataService {
         &self,
         request: Request<ListIntentsRequest>,
     ) -> RpcResult<ListIntentsResponse> {
-        let ctx = self.ctx().map_err(unavailable)?;
+        let ctx = self.ctx().map_err(status)?;
         let filter = request.into_inner().filter.unwrap_or_default();
-        listing::of_node(&ctx.node_ctx, filter).await.map(Response::new).map_err(unavailable)
+        listing::of_node(&ctx.node_ctx, filter).await.map(Response::new).map_err(status)
     }
 
     async fn close_time(&self, request: Request<CloseTimeRequest>) -> RpcResult<CloseTimeResponse> {
@@ -162,7 +172,7 @@ impl Data for DataService {
         &self,
         request: Request<ImportShardRequest>,
     ) -> RpcResult<ImportShardResponse> {
-        let ctx = self.ctx().map_err(unavailable)?;
+        let ctx = self.ctx().map_err(status)?;
         Ok(Response::new(request.into_inner().serve(ctx).await.unwrap_or_else(|failure| {
             let failure = Some(ctx.node_ctx.complete(failure));
             ImportShardResponse { failure, ..Default::default() }
@@ -173,7 +183,7 @@ impl Data for DataService {
         &self,
         request: Request<ConfirmModeRequest>,
     ) -> RpcResult<ConfirmModeResponse> {
-        let ctx = self.ctx().map_err(unavailable)?;
+        let ctx = self.ctx().map_err(status)?;
         Ok(Response::new(request.into_inner().serve(ctx).await.unwrap_or_else(|failure| {
             let failure = Some(ctx.node_ctx.complete(failure));
             ConfirmModeResponse { failure, ..Default::default() }
@@ -184,13 +194,14 @@ impl Data for DataService {
         &self,
         request: Request<ReleaseBarrierRequest>,
     ) -> RpcResult<ReleaseBarrierResponse> {
-        let ctx = self.ctx().map_err(unavailable)?;
+        let ctx = self.ctx().map_err(status)?;
         let response = ctx.protocol.release_barrier(request.into_inner()).await;
         let failure = response.failure.map(|failure| ctx.node_ctx.complete(failure));
         Ok(Response::new(ReleaseBarrierResponse { failure }))
     }
 }
 
-fn unavailable(failure: Failure) -> Status {
-    Status::unavailable(failure.message)
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
+fn status(failure: Failure) -> Status {
+    RequestContext::internal().status(&failure)
 }

@@ -8,8 +8,8 @@ use quorate_proto::v1::Reason;
 use quorate_router::context::RequestContext;
 use quorate_router::cut;
 use quorate_state_machine::LogTime;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::feed::Feed;
 use crate::page::{PAGE_BYTES_MAX, Position};
@@ -25,7 +25,7 @@ const UNAVAILABLE_AFTER: Duration = Duration::from_secs(5);
 /// A feed and its task, which ends when this is dropped.
 pub(crate) struct Pump {
     pub feed: Arc<Feed>,
-    task: JoinHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl Pump {
@@ -34,13 +34,7 @@ impl Pump {
         let task = tokio::spawn(async move {
             tokio::join!(fill(&source, shard, &shared), close_times(&source, shard, &shared));
         });
-        Self { feed, task }
-    }
-}
-
-impl Drop for Pump {
-    fn drop(&mut self) {
-        self.task.abort();
+        Self { feed, _task: AbortOnDropHandle::new(task) }
     }
 }
 

@@ -19,7 +19,6 @@ use quorate_router::routing::other_replicas;
 use quorate_router::shares::User;
 use quorate_state_machine::LogTime;
 use tokio::time::{Instant, timeout};
-use tonic::Request;
 
 use crate::metrics::WatchMetrics;
 use crate::page::Page;
@@ -91,12 +90,12 @@ impl Source {
         let unreachable = || unavailable(request.shard, "has a replica that does not answer");
         let (peer, forwarder) =
             (map.node(node.0).ok_or_else(unreachable)?, &self.node_ctx.forwarder);
-        let channel = forwarder.channel(node, self.connection(map, request), &peer.peer_address)?;
+        let class = self.connection(map, request);
+        let (channel, call) =
+            forwarder.request(node, class, &peer.peer_address, request.clone())?;
         // A page can end with an event that has two values of the largest size.
         let mut client =
             ChangesClient::new(channel).max_decoding_message_size(2 * DECODE_BYTES_MAX);
-        let mut call = Request::new(request.clone());
-        forwarder.add_credentials(node, call.metadata_mut())?;
         let Ok(Ok(response)) = timeout(CALL_TIMEOUT, client.read_changes(call)).await else {
             return Err(unreachable());
         };

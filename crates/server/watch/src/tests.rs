@@ -1,5 +1,6 @@
 //! Tests of the modules that do no I/O.
 
+mod corpus;
 mod feeds;
 mod merges;
 mod model;

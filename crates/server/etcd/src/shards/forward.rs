@@ -85,7 +85,7 @@ impl Forward for PeerWrite {
 struct Waiting {
     command: EtcdCommand,
     deadline: Instant,
-    reply: oneshot::Sender<Result<TxnResponse, Failure>>,
+    reply: oneshot::Sender<Forwarded<TxnResponse>>,
 }
 
 /// The writes for one node and keyspace. Admission limits their number.
@@ -109,7 +109,7 @@ impl Batcher {
         node: NodeId,
         keyspace: u32,
         command: &EtcdCommand,
-    ) -> Result<TxnResponse, Failure> {
+    ) -> Forwarded<TxnResponse> {
         let create = || {
             let (waiting, batches) = (Mutex::default(), Semaphore::new(BATCHES_MAX));
             Arc::new(Queue { node, keyspace, waiting, batches })
@@ -126,7 +126,7 @@ impl Batcher {
                 let message =
                     format!("the write was forwarded to node {node}, which did not respond");
                 let code = Code::DeadlineExceeded as i32;
-                Err(Failure { code, ..Failure::of(Reason::OutcomeUnknown, message) })
+                Forwarded::Lost(Failure { code, ..Failure::of(Reason::OutcomeUnknown, message) })
             }
         }
     }
@@ -174,17 +174,20 @@ impl Queue {
             batch.into_iter().map(|it| (it.command, it.reply)).unzip();
         let request = PeerWrite(Mutex::new(WriteEtcdRequest { keyspace: self.keyspace, commands }));
         let context = RequestContext { deadline, ..RequestContext::internal() };
-        // A send fails if the caller has given up.
-        match forward_to(node_ctx, &context, self.node, &request).await {
-            Forwarded::Ok(response) => {
-                for (reply, result) in replies.into_iter().zip(response.results) {
-                    let _ =
-                        reply.send(result.txn.ok_or_else(|| result.failure.unwrap_or_default()));
+        let (failure, kind): (_, fn(_) -> _) =
+            match forward_to(node_ctx, &context, self.node, &request).await {
+                Forwarded::Ok(response) => {
+                    for (reply, result) in replies.into_iter().zip(response.results) {
+                        let failed = || Forwarded::Failed(result.failure.unwrap_or_default());
+                        // A send fails if the caller has given up.
+                        let _ = reply.send(result.txn.map_or_else(failed, Forwarded::Ok));
+                    }
+                    return;
                 }
-            }
-            Forwarded::Failed(it) | Forwarded::Lost(it) | Forwarded::NotSent(it) => {
-                replies.into_iter().for_each(|reply| _ = reply.send(Err(it.clone())));
-            }
-        }
+                Forwarded::Failed(it) => (it, Forwarded::Failed),
+                Forwarded::Lost(it) => (it, Forwarded::Lost),
+                Forwarded::NotSent(it) => (it, Forwarded::NotSent),
+            };
+        replies.into_iter().for_each(|reply| _ = reply.send(kind(failure.clone())));
     }
 }

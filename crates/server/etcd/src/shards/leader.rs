@@ -1,37 +1,34 @@
 //! Proposes commands on a shard that this node leads.
 
 use prost::Message;
-use quorate_multiraft::Shard;
 use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
 use quorate_proto::raft::v1::EtcdCommand;
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard};
 use quorate_router::context::RequestContext;
 use quorate_router::keyspace::{check_mode_applied, over_quota};
-use quorate_router::node_context::NodeContext;
-use quorate_router::routing::no_leader;
+use quorate_router::led::LedShard;
 use quorate_router::write::{LocalProposal, propose_local, rejected};
-use quorate_state_machine::{CommandResponse, EtcdResponse, Watermark, command};
-use tokio::time::timeout;
+use quorate_state_machine::{CommandResponse, EtcdResponse, command};
+use tokio::time::Instant;
 
 pub(super) struct Leader<'a> {
-    pub node_ctx: &'a NodeContext,
+    pub led: &'a LedShard,
     pub context: &'a RequestContext,
     pub keyspace: &'a MapKeyspace,
     pub owner: &'a MapShard,
-    pub shard: &'a Shard,
 }
 
 impl Leader<'_> {
     /// Proposes a command once. The response's header has the index and term of its entry.
     pub async fn propose(&self, command: EtcdCommand) -> Result<TxnResponse, Failure> {
-        let Self { node_ctx, context, keyspace, shard, .. } = *self;
+        let Self { led: led @ LedShard { node_ctx, shard, .. }, context, keyspace, .. } = *self;
         self.check(&command)?;
         if shard.has_intents() {
             // A strict cut holds all keys for up to a second. Apply checks this again.
-            let (mut watermark, _parked) = (shard.watch_watermark(), context.park());
-            let is_free = |now: &Watermark| now.sealed || now.intents.is_empty();
-            let _ = timeout(context.remaining() / 2, watermark.wait_for(is_free)).await;
+            let _parked = context.park();
+            led.wait_for(Instant::now() + context.remaining() / 2, |now| now.intents.is_empty())
+                .await;
         }
         let command = EtcdCommand { min_revision: keyspace.min_revision, ..command };
         let mut command = command::etcd(command);
@@ -44,13 +41,13 @@ impl Leader<'_> {
                 Ok(TxnResponse { header, ..*result? })
             }
             Some((_, response)) => Err(rejected(response, false)),
-            None => Err(no_leader(shard, "its leader has just changed")),
+            None => Err(led.deposed()),
         }
     }
 
     /// Deletes and compactions free space, so they pass the quota and may use the disk reserve.
     fn check(&self, command: &EtcdCommand) -> Result<(), Failure> {
-        let Self { node_ctx, keyspace, owner, shard, .. } = *self;
+        let Self { led: LedShard { node_ctx, shard, .. }, keyspace, owner, .. } = *self;
         let stores = matches!(&command.action, Some(Action::Txn(txn)) if txn.stores_values());
         if stores && keyspace.over_quota {
             return Err(over_quota(keyspace));

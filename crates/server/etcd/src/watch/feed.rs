@@ -14,8 +14,8 @@ use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
 use quorate_router::shares::{Share, Shares, User};
 use tokio::sync::Notify;
-use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::cursors::{Cursors, Point, Work};
 use crate::keyspace::Keyspace;
@@ -81,7 +81,8 @@ impl Watches {
                 term: AtomicU64::new(now.term),
                 stalled: Mutex::default(),
             });
-            Arc::new(RunningFeed { task: tokio::spawn(feed.clone().run()).abort_handle(), feed })
+            let task = AbortOnDropHandle::new(tokio::spawn(feed.clone().run()));
+            Arc::new(RunningFeed { feed, _task: task })
         });
         *current = Arc::downgrade(&running);
         let wake = Arc::new(Notify::new());
@@ -152,13 +153,7 @@ impl Feed {
 /// Ends the feed with its last stream.
 struct RunningFeed {
     feed: Arc<Feed>,
-    task: AbortHandle,
-}
-
-impl Drop for RunningFeed {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: AbortOnDropHandle<()>,
 }
 
 /// One stream's use of a feed. The methods on watchers are those of [`Cursors`].

@@ -12,21 +12,19 @@ use quorate_proto::method::Method;
 use quorate_service::direct::PREFIX_BYTES;
 use tonic::Status;
 
-use crate::bodies::RequestBody;
-
 /// The maximum size of a streamed message, and of a login, which anyone may send.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
-pub(super) struct MessageReader {
-    body: RequestBody,
+pub(super) struct MessageReader<B> {
+    body: B,
     method: Method,
     is_grpc: bool,
     buffer: BytesMut,
     bytes_max: usize,
 }
 
-impl MessageReader {
-    pub fn new(body: RequestBody, method: Method, is_grpc: bool) -> Self {
+impl<B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static> MessageReader<B> {
+    pub fn new(body: B, method: Method, is_grpc: bool) -> Self {
         let bytes_max = match is_grpc {
             _ if is_streaming(method) || method == Method::EtcdAuthenticate => SMALL_BYTES_MAX,
             true => REQUEST_BYTES_MAX,

@@ -11,6 +11,7 @@ use futures::StreamExt;
 use hyper_util::rt::TokioExecutor;
 use hyper_util::rt::TokioIo;
 use quorate_proto::v1::{Failure, Outcome};
+use quorate_testkit::wait::until_true as until;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -271,15 +272,6 @@ impl Busy {
             answer.unwrap();
         }
     }
-}
-
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let waited = timeout(TIMEOUT * 20, async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    });
-    assert!(waited.await.is_ok(), "never: {what}");
 }
 
 /// The header by which a node says that it passes a call on; a client can say so too.

@@ -141,7 +141,7 @@ impl Node {
                 middleware.clone(),
                 self.controller.keyspace_swapper(),
                 Arc::new(self.data.clone()),
-                Arc::new(self.data.clone()),
+                self.data.clone(),
                 self.eventual.clone(),
                 self.leases.clone(),
             ),

@@ -23,6 +23,25 @@ pub struct LeaderCache {
     leaders: Mutex<BTreeMap<u64, NodeId>>,
     /// Unreachable nodes, with the time at which each entry expires.
     unreachable: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The shards whose leader was missed by the last guess.
+    searches: Mutex<BTreeMap<u64, Search>>,
+}
+
+/// The progress of the search for a shard's leader among its replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Search {
+    /// Counts through the replicas. The likeliest may respond and yet know no leader.
+    turn: usize,
+    /// Whether the last replica named a leader, which is now the likeliest.
+    has_hint: bool,
+}
+
+impl Search {
+    /// Picks one of `replicas`, which are ordered by likelihood.
+    pub fn pick(self, replicas: &[NodeId]) -> Option<NodeId> {
+        let turn = if self.has_hint { 0 } else { self.turn };
+        Some(replicas[turn.checked_rem(replicas.len())?])
+    }
 }
 
 impl LeaderCache {
@@ -56,6 +75,29 @@ impl LeaderCache {
     pub(crate) fn record_unreachable(&self, node: NodeId, waited: Option<Duration>) {
         if waited.is_none_or(|waited| waited >= TIMEOUT_MIN) {
             self.unreachable.lock().insert(node, Instant::now() + UNREACHABLE_TTL);
+        }
+    }
+
+    pub(crate) fn search(&self, shard: u64) -> Search {
+        self.searches.lock().get(&shard).copied().unwrap_or_default()
+    }
+
+    /// Records that `node` has served a call as the leader of a shard.
+    pub(crate) fn record_hit(&self, shard: u64, node: NodeId) {
+        self.searches.lock().remove(&shard);
+        self.learn(shard, node.0);
+    }
+
+    /// Records that the node which `search` picked was not the leader, or did not respond.
+    pub(crate) fn record_miss(&self, shard: u64, search: Search, named_leader: bool) {
+        let mut searches = self.searches.lock();
+        let now = searches.entry(shard).or_default();
+        // Concurrent calls advance the search once, so that they skip no replica.
+        if *now == search {
+            *now = match named_leader && !search.has_hint {
+                true => Search { has_hint: true, ..search },
+                false => Search { turn: search.turn.wrapping_add(1), has_hint: false },
+            };
         }
     }
 

@@ -5,7 +5,6 @@
 //! ordered before those transactions, and so cannot be starved. A scan also checks its pin.
 
 use bytes::Bytes;
-use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
 use quorate_proto::raft::v1::{LockSet, RangeLock};
 use quorate_proto::v1::Failure;
@@ -55,9 +54,7 @@ impl ReadScope<'_> {
 
     /// An exclusive intent in the scope whose transaction may commit at or before `time`.
     pub(super) fn conflict_at(self, watermark: &Watermark, time: LogTime) -> Option<Conflict> {
-        let conflict =
-            self.conflicts(watermark).into_iter().find(|it| it.holder.prepared_at() < time);
-        conflict.filter(|_| !watermark.bugs.is(Bug::IntentHoldsNoTime))
+        self.conflicts(watermark).into_iter().find(|it| it.holder.prepared_at() < time)
     }
 
     /// Waits until the exclusive intents now in the scope are resolved, or the shard is sealed.

@@ -14,13 +14,12 @@ use quorate_state_machine::history::PastRows;
 use quorate_storage::ScanRange;
 use tokio::sync::OnceCell;
 use tokio::time::timeout_at;
-use tonic::Request;
 
 use super::pin::{Pinned, pin, pin_share, pin_unlocked};
 use super::plan::ScanPlan;
 use super::source::{RemoteScan, RowSource};
 use crate::context::RequestContext;
-use crate::forward::{ConnectionClass, SCANS_PER_CONNECTION, is_not_serving};
+use crate::forward::{ConnectionClass, SCANS_PER_CONNECTION, is_not_serving, kv};
 use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
@@ -184,7 +183,6 @@ impl ScanOpener<'_> {
             let Some(address) = map.node(node).map(|node| node.peer_address.clone()) else {
                 continue;
             };
-            let mut client = node_ctx.forwarder.client(node, remote.connection(node), &address)?;
             let message = ScanRequest {
                 prefix: Bytes::new(),
                 start: plan.range.start.clone(),
@@ -198,19 +196,23 @@ impl ScanOpener<'_> {
                 route: keyspace::pin(None, plan.range.keyspace),
                 ..request.clone()
             };
-            let mut call = Request::new(message);
+            let class = remote.connection(node);
+            let (channel, mut call) =
+                match node_ctx.forwarder.request(node, class, &address, message) {
+                    Ok(prepared) => prepared,
+                    Err(failure) => {
+                        last = failure.message;
+                        continue;
+                    }
+                };
             if let Err(failure) = context.forward_into(call.metadata_mut()) {
                 return Err(Failure { shard: owner.id, ..failure });
-            }
-            if let Err(failure) = node_ctx.forwarder.add_credentials(node, call.metadata_mut()) {
-                last = failure.message;
-                continue;
             }
             if let Ok(shard) = owner.id.to_string().parse() {
                 call.metadata_mut().insert(ONLY_SHARD_HEADER, shard);
             }
             call.set_timeout(context.remaining());
-            match client.scan(call).await {
+            match kv(channel).scan(call).await {
                 Ok(response) => {
                     let responses = Box::pin(response.into_inner());
                     return Ok(RemoteScan::new(responses, permit));

@@ -36,11 +36,11 @@ pub(super) fn call<T>(
     node: u64,
     message: T,
 ) -> Option<(RecordsClient<Channel>, Request<T>)> {
-    let (node, mut request, map) = (NodeId(node), Request::new(message), node_ctx.map.get()?);
-    node_ctx.forwarder.add_credentials(node, request.metadata_mut()).ok()?;
-    let channel =
-        node_ctx.forwarder.channel(node, ConnectionClass::Unary, &map.node(node)?.peer_address);
-    Some((RecordsClient::new(channel.ok()?), request))
+    let (node, map) = (NodeId(node), node_ctx.map.get()?);
+    let address = &map.node(node)?.peer_address;
+    let (channel, request) =
+        node_ctx.forwarder.request(node, ConnectionClass::Unary, address, message).ok()?;
+    Some((RecordsClient::new(channel), request))
 }
 
 /// The nodes of the meta group's voters: this node first, the others shuffled so that an

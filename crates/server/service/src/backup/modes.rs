@@ -4,8 +4,6 @@
 //! checked once as it is, which refuses a keyspace in use without disturbing it. It is then made
 //! read-only and checked again. If a write came in between, it gets its old mode back.
 
-use std::sync::Arc;
-
 use futures::future::try_join_all;
 use quorate_crdt_replica::{EventualService, requests};
 use quorate_proto::limits::{MIN_REVISION_MAX, TIMEOUT_MAX};
@@ -14,10 +12,10 @@ use quorate_proto::v1::{
     ClusterMap, Failure, KeyspaceVersion, MapKeyspace, Reason, SetModeRequest,
 };
 use quorate_router::context::RequestContext;
-use quorate_router::import::Importer;
 use quorate_router::routing::RETRY_DELAY;
 use quorate_router::time;
 use quorate_router::validate::invalid;
+use quorate_shard_leader::DataService;
 use quorate_state_machine::LogTime;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -28,7 +26,7 @@ use super::mirrors;
 #[derive(Clone)]
 pub(super) struct ModeChange {
     pub editor: MapEditor,
-    pub importer: Arc<dyn Importer>,
+    pub importer: DataService,
     pub eventual: EventualService,
     pub request: SetModeRequest,
 }

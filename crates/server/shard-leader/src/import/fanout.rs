@@ -6,6 +6,8 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
+use quorate_router::leader::transient;
+use quorate_router::led::failure;
 use quorate_router::outcome::retry_after;
 use quorate_router::routing::RETRY_DELAY;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -13,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::leader::{CALL_TIMEOUT, LeaderCall};
 use super::validate;
 use crate::environment::DataContext;
-use crate::replica::failure;
 
 /// The most calls that one request has in flight.
 const CALLS_AT_ONCE: usize = 32;
@@ -117,21 +118,8 @@ async fn call_leader<C: LeaderCall>(
         if ctx.leads(shard) {
             return call.serve(ctx).await;
         }
-        let response = ctx.peers.call_leader(shard, call).await?;
-        C::failure(&response).cloned().map_or(Ok(response), Err)
+        ctx.peers.call_waiting(shard, call).await
     };
     let response = timeout_at(deadline.min(Instant::now() + CALL_TIMEOUT), response).await;
     response.map_err(|_| failure(Reason::NoLeader, shard, "did not respond in time"))?
-}
-
-/// Returns what to report if a failure lasts, or the failure as an error if no retry can help.
-fn transient(failure: Failure) -> Result<Failure, Failure> {
-    match failure.reason() {
-        Reason::NoLeader | Reason::Overloaded | Reason::KeyLocked => Ok(failure),
-        // These describe the call, not the client's request.
-        Reason::WrongShard | Reason::OutcomeUnknown => {
-            Ok(Failure::of(Reason::NoLeader, failure.message))
-        }
-        _ => Err(failure),
-    }
 }

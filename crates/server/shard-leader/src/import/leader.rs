@@ -8,16 +8,15 @@ use quorate_proto::raft::v1::{
     ImportShardResponse, Tick,
 };
 use quorate_proto::v1::{Failure, Reason};
-use quorate_raft::SMALL_BYTES;
-use quorate_router::time::expiry_clocks;
+use quorate_raft::{GroupId, SMALL_BYTES};
+use quorate_router::forward::Forward;
+use quorate_router::led::{LedShard, failure};
 use quorate_router::write::rejected;
-use quorate_state_machine::{CommandResponse, LogTime, Rejection, Watermark, command};
-use quorate_txn::{Replica, WaitKind};
-use tokio::time::{Instant, timeout, timeout_at};
+use quorate_state_machine::{CommandResponse, Rejection, Watermark, command};
+use quorate_txn::WaitKind;
+use tokio::time::Instant;
 
 use crate::environment::DataContext;
-use crate::peers::Call;
-use crate::replica::{LocalReplica, failure, is_led};
 
 /// How long a call to a leader may take.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +25,7 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A request that the leader of a shard serves, on this node or another.
-pub(crate) trait LeaderCall: Call + Clone + Sync {
+pub(crate) trait LeaderCall: Forward + Clone + Send {
     fn shard(&self) -> u64;
 
     fn serve(
@@ -42,7 +41,7 @@ impl LeaderCall for ImportShardRequest {
 
     async fn serve(self, ctx: &DataContext) -> Result<ImportShardResponse, Failure> {
         let (shard, batch) = (self.shard, self.batch.unwrap_or_default());
-        let replica = leader_at(ctx, shard, batch.mode_epoch).await?;
+        let led = leader_at(ctx, shard, batch.mode_epoch).await?;
         let only_deletes = batch.rows.iter().filter(|row| row.deleted).count() == batch.row_count();
         // An import never uses the memory that is reserved for small writes.
         let bytes = (batch.encoded_len() as u64).max(SMALL_BYTES + 1);
@@ -52,12 +51,9 @@ impl LeaderCall for ImportShardRequest {
             room.map_err(|failure| Failure { shard, ..failure })?;
             let mut import = command::import(batch.clone());
             if command::needs_clock(&import) {
-                let unknown =
-                    || failure(Reason::NoLeader, shard, "knows too few clocks for leases");
-                import.clock_ms =
-                    expiry_clocks(&ctx.node_ctx, &replica.shard).ok_or_else(unknown)?.set_ms;
+                import.clock_ms = led.clocks()?.set_ms;
             }
-            let response = propose(&replica, import).await?;
+            let response = propose(&led, import).await?;
             if let CommandResponse::Imported { rows, more } = response {
                 count(ctx, &batch, rows);
                 return Ok(ImportShardResponse { failure: None, rows: rows as u32, more });
@@ -67,7 +63,7 @@ impl LeaderCall for ImportShardRequest {
                 let (locks, waits) = (command::import_locks(&batch), &ctx.node_ctx.waits);
                 ticket.get_or_insert_with(|| waits.enter(shard, WaitKind::Write, locks.clone()));
                 let is_free = |now: &Watermark| now.lock_conflict(&locks, &[]).is_none();
-                if Instant::now() < until && wait_for(&replica, until, is_free).await {
+                if Instant::now() < until && led.wait_for(until, is_free).await {
                     continue;
                 }
             }
@@ -84,54 +80,37 @@ impl LeaderCall for ConfirmModeRequest {
     async fn serve(self, ctx: &DataContext) -> Result<ConfirmModeResponse, Failure> {
         let Self { shard, mode_epoch, map_epoch } = self;
         ctx.node_ctx.map.observe_epoch(map_epoch);
-        let replica = leader_at(ctx, shard, mode_epoch).await?;
+        let led = leader_at(ctx, shard, mode_epoch).await?;
         // Unlike a ReadIndex, an entry also follows the writes that were acknowledged early.
-        let response = propose(&replica, command::tick(Tick::default(), 0)).await?;
+        let response = propose(&led, command::tick(Tick::default(), 0)).await?;
         if !matches!(response, CommandResponse::Ticked { .. }) {
             return Err(Failure { shard, ..rejected(response, false) });
         }
         // Taken first, so that a committed write is either an intent here or a key below.
-        let watermark = replica.watermark();
+        let watermark = led.shard.watermark();
         if watermark.mode.epoch != mode_epoch {
             let cause =
                 format!("was set to {} mode by a later request", watermark.mode.mode.name());
             return Err(failure(Reason::WrongMode, shard, &cause));
         }
         let empty = watermark.scan_conflicts(b"", b"").is_empty()
-            && replica.shard.reader.status().counts.keys == 0;
+            && led.shard.reader.status().counts.keys == 0;
         Ok(ConfirmModeResponse { failure: None, empty })
     }
 }
 
-/// Returns the local leader of a shard, once it has reached `mode_epoch` or is sealed.
-async fn leader_at(
-    ctx: &DataContext,
-    shard: u64,
-    mode_epoch: u64,
-) -> Result<LocalReplica, Failure> {
-    let replica = LocalReplica::find(&ctx.node_ctx, shard).filter(|it| is_led(&it.shard));
-    let moved = "has no leader, or is being split or merged";
-    let replica = replica.ok_or_else(|| failure(Reason::NoLeader, shard, moved))?;
-    if !wait_for(&replica, Instant::now() + WAIT_MAX, |now| now.mode.epoch >= mode_epoch).await {
+/// Returns the local leader of a shard, once it has reached `mode_epoch`.
+async fn leader_at(ctx: &DataContext, shard: u64, mode_epoch: u64) -> Result<LedShard, Failure> {
+    let moved = || failure(Reason::NoLeader, shard, "has no leader, or is being split or merged");
+    let led = LedShard::find(&ctx.node_ctx, GroupId(shard)).ok_or_else(moved)?;
+    if !led.wait_for(Instant::now() + WAIT_MAX, |now| now.mode.epoch >= mode_epoch).await {
         return Err(failure(Reason::NoLeader, shard, "has not yet changed its mode"));
     }
-    Ok(replica)
+    led.check_led().map(|()| led)
 }
 
-/// Returns whether the watermark `is_reached` in time, or the shard is sealed.
-async fn wait_for(
-    replica: &LocalReplica,
-    until: Instant,
-    is_reached: impl Fn(&Watermark) -> bool,
-) -> bool {
-    let mut watermark = replica.shard.watch_watermark();
-    timeout_at(until, watermark.wait_for(|now| now.sealed || is_reached(now))).await.is_ok()
-}
-
-async fn propose(replica: &LocalReplica, command: Command) -> Result<CommandResponse, Failure> {
-    let applied = timeout(CALL_TIMEOUT, replica.propose(command, LogTime(0))).await;
-    let late = |_| failure(Reason::OutcomeUnknown, replica.shard.group.0, "did not commit in time");
-    Ok(applied.map_err(late)??.response)
+async fn propose(led: &LedShard, command: Command) -> Result<CommandResponse, Failure> {
+    Ok(led.commit(command, Instant::now() + CALL_TIMEOUT).await?.response)
 }
 
 fn count(ctx: &DataContext, batch: &ImportBatch, applied: usize) {

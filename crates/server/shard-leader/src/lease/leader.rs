@@ -11,11 +11,11 @@ use quorate_proto::raft::v1::call_shard_request::Call;
 use quorate_proto::raft::v1::{CallShardRequest, CallShardResponse};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
+use quorate_router::led::LedShard;
 
 use leases::LeaseCall;
 
 use crate::lease::metrics::LeaseMetrics;
-use crate::lease::replica::LedShard;
 pub(crate) use leases::{PAGE_ITEMS, trim_keys};
 use locks::LockCall;
 use waits::LockWaits;

@@ -2,7 +2,6 @@
 //! follow splits and merges.
 
 mod peers;
-mod retry;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,25 +9,24 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, select_all};
 use futures::{FutureExt, StreamExt};
-use quorate_multiraft::Leadership;
 use quorate_proto::duration::non_negative;
 use quorate_proto::raft::v1::call_shard_request::Call;
 use quorate_proto::raft::v1::{CallShardRequest, CallShardResponse, LeaseIds, LiveLease};
 use quorate_proto::v1::{Failure, MapShard, Reason};
 use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
+use quorate_router::forward::LostResponse;
+use quorate_router::leader::{Candidate, Retry, call_leader, not_led};
 use quorate_router::leases::LeaseUser;
+use quorate_router::led::LedShard;
 use quorate_router::node_context::NodeContext;
-use quorate_router::routing::other_replicas;
 use quorate_router::txn::TxnCoordinator;
 use quorate_state_machine::leases::home_key;
 use tokio::time::Instant;
 
 use peers::Peers;
-use retry::Retry;
 
 use crate::lease::leader::Leaders;
-use crate::lease::replica::LedShard;
 
 /// How long a node that does not observe a shard's elections first waits for the presumed leader.
 const GUESS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -83,32 +81,19 @@ impl Router {
     async fn send(
         &self,
         mut context: RequestContext,
-        owner: &MapShard,
         request: CallShardRequest,
         retry: Retry,
     ) -> Answer {
-        let node_ctx = &*self.node_ctx;
-        let local = node_ctx.engine.shards().get(GroupId(owner.id));
-        let Some(local) = local.filter(|it| !it.leadership().is_non_voter) else {
-            // The likeliest node may respond and yet know no leader, so the others get a turn.
-            let turn = if retry.count.is_multiple_of(2) { retry.count as usize / 2 } else { 0 };
-            let node = other_replicas(node_ctx, owner).into_iter().cycle().nth(turn);
-            let timeout = wait_of(&request) + GUESS_TIMEOUT * (1 + retry.count.min(1));
-            context.deadline = context.deadline.min(Instant::now() + timeout);
-            return self
-                .peers
-                .call(node_ctx, &context, node.ok_or_else(|| not_led(owner.id))?, request)
-                .await;
+        let (node_ctx, shard) = (&*self.node_ctx, request.shard);
+        let send = |Candidate { node, is_guess }| async move {
+            if is_guess {
+                let patience = if retry.is_first() { GUESS_TIMEOUT } else { 2 * GUESS_TIMEOUT };
+                context.deadline =
+                    context.deadline.min(Instant::now() + wait_of(&request) + patience);
+            }
+            self.peers.call(node_ctx, &context, node, request).await
         };
-        let mut changes = local.watch_leadership();
-        let leader = changes.borrow().leader.filter(|node| *node != node_ctx.node);
-        let node = leader.ok_or_else(|| not_led(owner.id))?;
-        tokio::select! {
-            biased;
-            answer = self.peers.call(node_ctx, &context, node, request) => answer,
-            // A paused leader does not respond at all.
-            _ = changes.wait_for(|now: &Leadership| now.leader != leader) => Err(not_led(owner.id)),
-        }
+        call_leader(node_ctx, shard, LostResponse::Read, send).await.into_result()
     }
 }
 
@@ -123,7 +108,7 @@ pub(crate) struct Calls<'a> {
 impl Calls<'_> {
     /// Calls the owner of a key. `next` returns the key and the call of each attempt.
     pub async fn to_key<K: AsRef<[u8]>>(&self, mut next: impl FnMut() -> (K, Call)) -> Answer {
-        let mut retry = Retry::default();
+        let mut retry = Retry::idempotent();
         loop {
             let (key, call) = next();
             match self.attempt(self.router.owner(self.keyspace, key.as_ref()), call, retry).await {
@@ -135,7 +120,7 @@ impl Calls<'_> {
 
     /// Calls the homes of leases independently, and yields each answer as it arrives.
     pub fn to_homes(&self, ids: Vec<u64>, call: fn(LeaseIds) -> Call) -> BoxStream<'_, HomeAnswer> {
-        self.scatter(ids, call, Retry::default())
+        self.scatter(ids, call, Retry::idempotent())
     }
 
     fn scatter(
@@ -195,7 +180,7 @@ impl Calls<'_> {
         call: Call,
         mut each: impl FnMut(CallShardResponse),
     ) -> Result<(), Failure> {
-        let (mut done, mut retry) = (BTreeSet::new(), Retry::default());
+        let (mut done, mut retry) = (BTreeSet::new(), Retry::idempotent());
         loop {
             let map = self.router.node_ctx.map()?;
             let mut attempts = Vec::new();
@@ -226,13 +211,13 @@ impl Calls<'_> {
         if map.proto().keyspace(self.keyspace).is_none_or(|it| it.is_dropping()) {
             return Err(Failure::of(Reason::BadKeyspace, "the keyspace was dropped"));
         }
-        let owner = map.shard(GroupId(shard)).ok_or_else(|| not_led(shard))?;
+        map.shard(GroupId(shard)).ok_or_else(|| not_led(shard))?;
         let request = CallShardRequest { shard, owner: self.user.0.clone(), call: Some(call) };
         let (started, context) = (Instant::now(), self.context.clone());
         let context = RequestContext { started, hops: 0, own_leases_only: false, ..context };
         match LedShard::find(node_ctx, GroupId(shard)) {
             Some(led) => Box::pin(leaders.serve(&context, &led, request)).await,
-            None => Box::pin(self.router.send(context, owner, request, retry)).await,
+            None => Box::pin(self.router.send(context, request, retry)).await,
         }
     }
 }
@@ -245,9 +230,4 @@ fn wait_of(request: &CallShardRequest) -> Duration {
         _ => None,
     };
     wait.and_then(non_negative).unwrap_or_default()
-}
-
-pub(crate) fn not_led(shard: u64) -> Failure {
-    let message = format!("shard {shard} is unavailable: it has no known leader");
-    Failure { shard, ..Failure::of(Reason::NoLeader, message) }
 }

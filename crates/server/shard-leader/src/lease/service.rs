@@ -12,16 +12,19 @@ use quorate_proto::v1::{self, Failure, Reason};
 use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::coordinator::{GuardServices, TxnCoordinator};
+use quorate_router::leader::not_led;
+use quorate_router::led::LedShard;
 use quorate_router::node_context::NodeContext;
 use tonic::{Request, Response, Status};
 
 use crate::lease::leader::Leaders;
 use crate::lease::metrics::LeaseMetrics;
-use crate::lease::replica::LedShard;
-use crate::lease::router::{Router, not_led};
-use crate::lease::{leases, locks, sweeper};
+use crate::lease::router::Router;
+use crate::lease::sweeper::LeaseJobs;
+use crate::lease::{leases, locks};
 
-/// Leases and locks on one node. Requests succeed only after [`attach`](Self::attach).
+/// Leases and locks on one node. Requests succeed only after
+/// [`DataService::attach`](crate::DataService::attach).
 ///
 /// Its methods validate and route a request, and check the owner of its leases. Permissions on keys
 /// and admission are up to the caller. Their futures may be dropped at any time.
@@ -47,19 +50,18 @@ macro_rules! methods {
 }
 
 impl LeaseService {
-    /// Connects the service to the running node. Returns the sweeper, which the caller must run
-    /// until the node stops.
-    pub fn attach(
+    /// Connects the service to the running node. Returns the jobs for its sweeper.
+    pub(crate) fn attach(
         &self,
         node_ctx: Arc<NodeContext>,
         metrics: Arc<LeaseMetrics>,
         coordinator: Arc<dyn TxnCoordinator>,
-    ) -> impl Future<Output = ()> + Send + use<> {
+    ) -> LeaseJobs {
         let leaders = Leaders::new(metrics.clone());
         let router =
             self.router.get_or_init(|| Arc::new(Router::new(node_ctx, leaders, coordinator)));
         router.node_ctx.guards.get_or_init(|| Arc::<Router>::downgrade(router));
-        sweeper::run(router.clone(), metrics)
+        LeaseJobs::new(router.clone(), metrics)
     }
 
     /// Returns the gRPC server. The peer listener authenticates its callers.

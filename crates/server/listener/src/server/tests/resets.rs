@@ -69,7 +69,7 @@ async fn wait_for(socket: &mut TcpStream, kind: u8, stream: u32) -> Result<(), S
 
 fn forwarding_channel(address: SocketAddr) -> Channel {
     let forwarder = Forwarder::new(Box::new(|_, _| true), Default::default());
-    forwarder.channel(NodeId(2), ConnectionClass::Unary, &address.to_string()).unwrap()
+    forwarder.request(NodeId(2), ConnectionClass::Unary, &address.to_string(), ()).unwrap().0
 }
 
 #[tokio::test]

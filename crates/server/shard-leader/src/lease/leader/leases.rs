@@ -8,12 +8,13 @@ use quorate_proto::v1::{Failure, MapKeyspace, Reason};
 use quorate_router::context::RequestContext;
 use quorate_router::keyspace::{check_mode_applied, over_quota};
 use quorate_router::leases::foreign_lease;
+use quorate_router::led::{LedShard, clock_ms};
 use quorate_state_machine::leases::{self, Lease, LeaseResult, home_key};
 use quorate_state_machine::{Watermark, wrong_mode};
 use tokio::time::timeout;
 
+use crate::lease::change;
 use crate::lease::metrics::Counts;
-use crate::lease::replica::{LedShard, clock_ms};
 
 /// The most leases or keys in a listing.
 pub(crate) const PAGE_ITEMS: usize = 1_024;
@@ -44,7 +45,7 @@ impl LeaseCall<'_> {
         let grant = vec![LeaseGrant { id, ttl_ms, owner }];
         let change = LeaseChange { grant, ..LeaseChange::default() };
         let granted =
-            done(&[id], &led.change(context, change, led.clocks()?.set_ms).await?.granted);
+            done(&[id], &change::commit(led, context, change, led.clocks()?.set_ms).await?.granted);
         self.counts.leases_granted.inc_by(granted.len() as u64);
         Ok(granted)
     }
@@ -76,7 +77,8 @@ impl LeaseCall<'_> {
         let Self { context, led, .. } = *self;
         let renew = ids.iter().map(|id| self.claim(*id)).collect();
         let change = LeaseChange { renew, ..LeaseChange::default() };
-        let renewed = done(&ids, &led.change(context, change, led.clocks()?.set_ms).await?.renewed);
+        let renewed =
+            done(&ids, &change::commit(led, context, change, led.clocks()?.set_ms).await?.renewed);
         // After a switchover, the lease expires in the other cluster whatever this one promises.
         // Checked last, because a new leader may not have applied the mode before.
         if led.shard.mode().accepts_imports() {
@@ -89,7 +91,7 @@ impl LeaseCall<'_> {
     pub async fn revoke(&self, id: u64) -> Result<Vec<LiveLease>, Failure> {
         self.check_mode_applied()?;
         let change = LeaseChange { revoke: vec![self.claim(id)], ..LeaseChange::default() };
-        let results = self.led.change(self.context, change, 0).await?.revoked;
+        let results = change::commit(self.led, self.context, change, 0).await?.revoked;
         if matches!(results[..], [LeaseResult::Denied]) {
             return Err(foreign_lease(id));
         }
@@ -151,10 +153,12 @@ impl LeaseCall<'_> {
         if self.attached_keys(id, 1).await?.is_empty() {
             return Ok(());
         }
-        self.led.purge(self.context, vec![id]).await.map_err(|failure| match failure.reason() {
-            // The lease has ended already, so its revocation must not count as refused.
-            Reason::WrongMode => Failure::of(Reason::OutcomeUnknown, failure.message),
-            _ => failure,
+        change::purge(self.led, self.context, vec![id]).await.map_err(|failure| {
+            match failure.reason() {
+                // The lease has ended already, so its revocation must not count as refused.
+                Reason::WrongMode => Failure::of(Reason::OutcomeUnknown, failure.message),
+                _ => failure,
+            }
         })
     }
 
@@ -165,7 +169,9 @@ impl LeaseCall<'_> {
         let writers = led.shard.watermark().scan_conflicts(b"", b"");
         let are_resolved =
             |now: &Watermark| !writers.iter().any(|it| now.intents.contains(&it.holder.attempt.id));
-        timeout(RESOLVE_WAIT_MAX, led.wait_for(context, are_resolved)).await.unwrap_or(Ok(()))?;
+        timeout(RESOLVE_WAIT_MAX, change::wait_for_intents(led, context, are_resolved))
+            .await
+            .unwrap_or(Ok(()))?;
         led.read(context, move |pin, keyspace| leases::attached_keys(pin, keyspace, id, limit))
             .await
     }

@@ -11,12 +11,12 @@ use quorate_proto::v1::{
 };
 use quorate_router::Store;
 use quorate_router::context::RequestContext;
+use quorate_router::led::LedShard;
 use quorate_router::write::{WriteCommand, WriteGuards, WriteOutput};
 use tokio::time::Instant;
 
 use super::waits::{LockState, LockWaits, Subscription};
 use crate::lease::metrics::Counts;
-use crate::lease::replica::LedShard;
 
 pub(super) struct LockCall<'a> {
     pub context: &'a RequestContext,

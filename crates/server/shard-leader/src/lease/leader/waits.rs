@@ -11,6 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_raft::{GroupId, Index, Term};
 use quorate_router::context::RequestContext;
+use quorate_router::led::LedShard;
 use quorate_router::read;
 use quorate_state_machine::Record;
 use quorate_storage::{RowKey, RowKind};
@@ -18,7 +19,6 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
 use super::queue::Queue;
-use crate::lease::replica::LedShard;
 
 /// How often a monitor checks its leadership and drops what nobody waits for.
 const PRUNE_INTERVAL: Duration = Duration::from_millis(100);

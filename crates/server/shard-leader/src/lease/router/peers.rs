@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::lease_shards_client::LeaseShardsClient;
 use quorate_proto::raft::v1::{CallShardRequest, CallShardResponse};
-use quorate_proto::v1::Failure;
 use quorate_raft::NodeId;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
@@ -31,12 +30,9 @@ impl Peers {
         context: &RequestContext,
         node: NodeId,
         request: CallShardRequest,
-    ) -> Result<CallShardResponse, Failure> {
+    ) -> Forwarded<CallShardResponse> {
         let connection = self.reserve(node, node_ctx.config.max_calls_per_connection as usize);
-        match forward_to(node_ctx, context, node, &PeerCall { request, connection }).await {
-            Forwarded::Ok(response) => Ok(response),
-            Forwarded::Failed(it) | Forwarded::Lost(it) | Forwarded::NotSent(it) => Err(it),
-        }
+        forward_to(node_ctx, context, node, &PeerCall { request, connection }).await
     }
 
     fn reserve(&self, node: NodeId, calls_max: usize) -> Arc<u32> {

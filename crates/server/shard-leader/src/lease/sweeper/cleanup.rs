@@ -7,11 +7,14 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use quorate_proto::raft::v1::LiveLease;
+use quorate_proto::v1::Failure;
 use quorate_router::context::RequestContext;
+use quorate_router::jobs::Job;
 use quorate_state_machine::leases;
 use tokio::time::Instant;
 
 use super::tracked::Tracked;
+use crate::lease::change;
 use crate::lease::router::Router;
 
 /// The longest time between two checks of a lease. It bounds the life of a key that a revocation
@@ -30,8 +33,9 @@ pub(super) async fn check(router: Arc<Router>, keyspace: u32, checks: Vec<Checks
     let ids: BTreeSet<u64> = checks.iter().flat_map(|(_, ids)| ids).copied().collect();
     let context = RequestContext::internal();
     let answer = router.calls(&context, keyspace).live_leases(ids.into_iter().collect()).await;
-    let Ok(alive) = answer else {
-        return checks.iter().for_each(|(shard, ids)| finish(shard, ids, |_| Some(Instant::now())));
+    let alive = match answer {
+        Ok(alive) => alive,
+        Err(failure) => return checks.iter().for_each(|(shard, ids)| fail(shard, ids, &failure)),
     };
     let due = |it: &LiveLease| {
         let limit =
@@ -62,13 +66,23 @@ async fn reschedule(shard: &Tracked, alive: Vec<u64>, next: &BTreeMap<u64, Insta
         }
         Ok(unused)
     };
-    let unused = shard.led.read(&RequestContext::internal(), read).await.unwrap_or_default();
+    let unused = shard.led.read(&RequestContext::internal(), read).await;
+    let unused =
+        unused.inspect_err(|it| shard.led.report(Job::LeaseCleanup, it)).unwrap_or_default();
     finish(shard, &alive, |id| next.get(&id).copied().filter(|_| !unused.contains(&id)));
 }
 
 async fn purge(shard: &Tracked, ended: Vec<u64>) {
-    let purged = shard.led.purge(&RequestContext::internal(), ended.clone()).await;
-    finish(shard, &ended, |_| purged.is_err().then(Instant::now));
+    match change::purge(&shard.led, &RequestContext::internal(), ended.clone()).await {
+        Ok(()) => finish(shard, &ended, |_| None),
+        Err(failure) => fail(shard, &ended, &failure),
+    }
+}
+
+/// Reports the failure, and repeats the checks at the next poll.
+fn fail(shard: &Tracked, ids: &[u64], failure: &Failure) {
+    shard.led.report(Job::LeaseCleanup, failure);
+    finish(shard, ids, |_| Some(Instant::now()));
 }
 
 fn finish(shard: &Tracked, ids: &[u64], again: impl Fn(u64) -> Option<Instant>) {

@@ -11,19 +11,24 @@ use quorate_router::context::RequestContext;
 use quorate_state_machine::leases;
 
 use super::tracked::{NEVER, Tracked};
+use crate::lease::change::{ENTRY_LEASES_MAX, commit};
 use crate::lease::metrics::LeaseMetrics;
-use crate::lease::replica::ENTRY_LEASES_MAX;
 
 /// How far a pass looks for the next deadline. Every renewal leaves a tombstone in the future, and
 /// the read has to step over each.
 const LOOKAHEAD_MS: u64 = 1_000;
 
 /// Ends one page of the leases that are due at `now_ms`.
-pub(super) async fn pass(shard: Arc<Tracked>, metrics: Arc<LeaseMetrics>, now_ms: u64) {
+pub(super) async fn pass(
+    shard: Arc<Tracked>,
+    metrics: Arc<LeaseMetrics>,
+    now_ms: u64,
+) -> Result<(), Failure> {
     // Taken before the rows are read, so that a deadline is in the page or in the next bound.
     let from_ms = shard.earliest_ms.swap(NEVER, Relaxed);
-    let next_ms = expire(&shard, &metrics, from_ms, now_ms).await.unwrap_or(from_ms);
-    shard.earliest_ms.fetch_min(next_ms, Relaxed);
+    let next_ms = expire(&shard, &metrics, from_ms, now_ms).await;
+    shard.earliest_ms.fetch_min(*next_ms.as_ref().unwrap_or(&from_ms), Relaxed);
+    next_ms.map(drop)
 }
 
 /// Returns a lower bound on the remaining deadlines.
@@ -65,11 +70,11 @@ pub(super) async fn end_unrenewed(
     shard: Arc<Tracked>,
     metrics: Arc<LeaseMetrics>,
     due: BTreeMap<u64, u64>,
-) {
+) -> Result<(), Failure> {
     let change = LeaseChange { unrenewed: due.clone(), ..LeaseChange::default() };
-    if end(&shard, &metrics, change, 0).await.is_ok() {
-        shard.timers.lock().stop(&due);
-    }
+    end(&shard, &metrics, change, 0).await?;
+    shard.timers.lock().stop(&due);
+    Ok(())
 }
 
 async fn end(
@@ -82,7 +87,7 @@ async fn end(
     // Without a quorum, holders cannot renew, and the entry could commit ahead of their renewals
     // once the outage is over.
     led.confirm(context).await?;
-    let done = led.change(context, change, clock_ms).await?;
+    let done = commit(led, context, change, clock_ms).await?;
     metrics.counts.leases_expired.inc_by(done.expired as u64);
     shard.check_soon(done.unfinished);
     Ok(())

@@ -21,6 +21,11 @@ impl Schedule {
         self.by_time.insert((*due, lease));
     }
 
+    /// Whether no check is pending or running.
+    pub fn is_empty(&self) -> bool {
+        self.by_lease.is_empty() && self.running.is_empty()
+    }
+
     /// Returns up to `limit` due leases. Each must be passed to [`Self::finish`].
     pub fn start(&mut self, now: Instant, limit: usize) -> Vec<u64> {
         let due = self.by_time.range(..=(now, u64::MAX)).map(|(_, lease)| *lease);

@@ -1,18 +1,18 @@
 //! What the sweeper knows about a shard during one term as its leader.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::v1::Failure;
 use quorate_proto::version::LEASE_TIMER_LEVEL;
 use quorate_router::context::RequestContext;
+use quorate_router::led::{LedShard, clock_ms};
 use quorate_state_machine::leases;
 use tokio::time::Instant;
 
 use super::schedule::Schedule;
 use super::timers::{Timers, is_overlong};
-use crate::lease::replica::{LedShard, clock_ms};
 
 /// How long a new leader expires no lease, so that holders can renew after an outage. With the
 /// delays of the sweeper, keys are deleted within 3 s.
@@ -31,6 +31,8 @@ pub(super) struct Tracked {
     pub overdue_ms: AtomicU64,
     /// The number of leases at the last survey.
     pub count: AtomicU64,
+    /// Whether the leases that have keys here must be read from the rows.
+    pub needs_load: AtomicBool,
     pub checks: Mutex<Schedule>,
     pub timers: Mutex<Timers>,
     grace_until: Mutex<Instant>,
@@ -43,10 +45,19 @@ impl Tracked {
             earliest_ms: AtomicU64::new(NEVER),
             overdue_ms: AtomicU64::new(NEVER),
             count: AtomicU64::new(0),
+            needs_load: AtomicBool::new(true),
             checks: Mutex::default(),
             timers: Mutex::default(),
             grace_until: Mutex::new(Instant::now() + GRACE),
         }
+    }
+
+    /// Whether nothing can become due until apply reports a change.
+    pub fn is_idle(&self) -> bool {
+        self.earliest_ms.load(Ordering::Relaxed) == NEVER
+            && !self.needs_load.load(Ordering::Relaxed)
+            && self.checks.lock().is_empty()
+            && self.timers.lock().is_empty()
     }
 
     pub fn restart_grace(&self) {
@@ -89,8 +100,8 @@ impl Tracked {
         Ok(())
     }
 
-    /// Updates `count` and `timers`, unless a read fails.
-    pub async fn survey(&self) {
+    /// Updates `count` and `timers`.
+    pub async fn survey(&self) -> Result<(), Failure> {
         let LedShard { node_ctx, shard, .. } = &self.led;
         // The holders of imported leases cannot renew them here yet.
         let has_timers = !shard.mode().accepts_imports()
@@ -99,7 +110,7 @@ impl Tracked {
         let (mut next, mut count) = (self.may_have_leases().then_some(0), 0);
         while let Some(after) = next {
             let read = move |pin: &_, keyspace| leases::list(pin, keyspace, after, PAGE_LEASES);
-            let Ok(page) = self.led.read(&RequestContext::internal(), read).await else { return };
+            let page = self.led.read(&RequestContext::internal(), read).await?;
             count += page.iter().filter(|lease| lease.is_alive()).count() as u64;
             next = page.last().map(|lease| lease.id);
             if has_timers {
@@ -111,5 +122,6 @@ impl Tracked {
         }
         self.timers.lock().update(&timed, Instant::now());
         self.count.store(count, Ordering::Relaxed);
+        Ok(())
     }
 }

@@ -1,0 +1,67 @@
+//! How the steps of commits, imports and CRDT replication are sent to other nodes.
+
+use quorate_proto::limits::DECODE_BYTES_MAX;
+use quorate_proto::raft::v1 as wire;
+use quorate_proto::raft::v1::data_client::DataClient;
+use quorate_proto::raft::v1::journal_client::JournalClient;
+use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
+use quorate_proto::raft::v1::propose_crdt_response::Result as Proposed;
+use quorate_proto::v1::Failure;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+use super::{ConnectionClass, Forward, LostResponse};
+
+/// Each row ends with the failure that its response can contain.
+macro_rules! steps {
+    ($($client:ident.$function:ident($request:ident) -> $response:ident, $loss:ident,
+        |$it:ident| $failure:expr;)+) => {$(
+        impl Forward for wire::$request {
+            type Response = wire::$response;
+            const ON_LOSS: LostResponse = LostResponse::$loss;
+
+            fn is_idempotent(&self) -> bool {
+                Self::ON_LOSS == LostResponse::Step
+            }
+
+            // Forwarded requests that wait for a step can fill the unary connection.
+            fn connection(&self) -> ConnectionClass {
+                ConnectionClass::Operations
+            }
+
+            fn failure($it: &Self::Response) -> Option<&Failure> {
+                $failure
+            }
+
+            async fn call(
+                &self,
+                channel: Channel,
+                head: Request<()>,
+            ) -> Result<Self::Response, Status> {
+                let mut client = $client::new(channel).max_decoding_message_size(DECODE_BYTES_MAX);
+                Ok(client.$function(head.map(|()| self.to_owned())).await?.into_inner())
+            }
+        }
+    )+};
+}
+
+steps! {
+    DataClient.prepare_shard(PrepareShardRequest) -> PrepareShardResponse, Step,
+        |it| if let Some(Vote::Failure(failure)) = &it.result { Some(failure) } else { None };
+    DataClient.resolve_shard(ResolveShardRequest) -> ResolveShardResponse, Step,
+        |it| it.failure.as_ref();
+    DataClient.release_barrier(ReleaseBarrierRequest) -> ReleaseBarrierResponse, Step,
+        |it| it.failure.as_ref();
+    DataClient.import_shard(ImportShardRequest) -> ImportShardResponse, Step,
+        |it| it.failure.as_ref();
+    DataClient.confirm_mode(ConfirmModeRequest) -> ConfirmModeResponse, Step,
+        |it| it.failure.as_ref();
+    DataClient.get_outcome(GetOutcomeRequest) -> GetOutcomeResponse, Step, |_it| None;
+    DataClient.list_intents(ListIntentsRequest) -> ListIntentsResponse, Step, |_it| None;
+    JournalClient.exchange(ExchangeRequest) -> ExchangeResponse, Step, |_it| None;
+    JournalClient.get_heads(GetHeadsRequest) -> GetHeadsResponse, Step, |_it| None;
+    JournalClient.transfer_rights(TransferRightsRequest) -> TransferRightsResponse, Write,
+        |_it| None;
+    JournalClient.propose_crdt(ProposeCrdtRequest) -> ProposeCrdtResponse, Write,
+        |it| if let Some(Proposed::Failure(failure)) = &it.result { Some(failure) } else { None };
+}

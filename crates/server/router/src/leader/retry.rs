@@ -1,0 +1,99 @@
+//! When to repeat a call to the leader of a shard.
+
+use std::time::Duration;
+
+use quorate_proto::v1::{Failure, Outcome, Reason};
+use tokio::time::{Instant, sleep};
+
+use crate::context::RequestContext;
+use crate::outcome::retry_after;
+use crate::routing::{LEADER_TIMEOUT, RETRY_DELAY};
+
+/// The failed attempts of one call.
+#[derive(Clone, Copy, Debug)]
+pub struct Retry {
+    is_idempotent: bool,
+    failures: u32,
+    /// After this, the client is better off trying another node.
+    until: Option<Instant>,
+}
+
+impl Retry {
+    /// For a call that is safe to repeat. It may wait long, so its time counts from its first
+    /// failure.
+    #[must_use]
+    pub fn idempotent() -> Self {
+        Self { is_idempotent: true, failures: 0, until: None }
+    }
+
+    /// For a write that is repeated only if it was certainly not applied, and not if it was shed.
+    #[must_use]
+    pub fn at_most_once(context: &RequestContext) -> Self {
+        Self { is_idempotent: false, failures: 0, until: Some(context.started + LEADER_TIMEOUT) }
+    }
+
+    /// Whether no attempt has failed yet.
+    #[must_use]
+    pub fn is_first(&self) -> bool {
+        self.failures == 0
+    }
+
+    /// Returns the delay before the next attempt.
+    ///
+    /// # Errors
+    /// The failure to report, if another attempt is unsafe, cannot help or has no time.
+    pub fn delay(
+        &mut self,
+        context: &RequestContext,
+        failure: Failure,
+    ) -> Result<Duration, Failure> {
+        let is_shed = matches!(failure.reason(), Reason::Overloaded | Reason::NoQuorum);
+        if !self.is_idempotent && (is_shed || failure.outcome() != Outcome::NotApplied) {
+            return Err(failure);
+        }
+        let (failure, now) = (transient(failure)?, Instant::now());
+        let until = *self.until.get_or_insert(now + LEADER_TIMEOUT);
+        if now + RETRY_DELAY >= context.deadline.min(until) {
+            let reason = if self.is_idempotent { failure.reason() } else { Reason::NoLeader };
+            return Err(retry_after(Failure::of(reason, failure.message), 100));
+        }
+        self.failures += 1;
+        // The first failure usually names the leader.
+        Ok(if self.failures == 1 { Duration::ZERO } else { RETRY_DELAY })
+    }
+
+    /// Waits for the next attempt.
+    ///
+    /// # Errors
+    /// Those of [`Self::delay`].
+    pub async fn pause(
+        &mut self,
+        context: &RequestContext,
+        failure: Failure,
+    ) -> Result<(), Failure> {
+        let delay = self.delay(context, failure)?;
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        Ok(())
+    }
+}
+
+/// Returns what to report if the failure of a call that is safe to repeat lasts.
+///
+/// # Errors
+/// The failure itself, if no other attempt can help.
+pub fn transient(failure: Failure) -> Result<Failure, Failure> {
+    match failure.reason() {
+        Reason::NoLeader | Reason::Overloaded | Reason::KeyLocked | Reason::NoQuorum => Ok(failure),
+        // These describe another node or an inner request, not the client's.
+        Reason::WrongShard
+        | Reason::Starting
+        | Reason::Draining
+        | Reason::StorageFailed
+        | Reason::ReplicaDamaged
+        | Reason::ReadTimeout
+        | Reason::OutcomeUnknown => Ok(Failure::of(Reason::NoLeader, failure.message)),
+        _ => Err(failure),
+    }
+}
