@@ -1,11 +1,13 @@
 //! Resolution of keyspace names, and of the owners of keys in named keyspaces.
 //!
-//! A request resolves its keyspace's name once, and keeps the id through retries and forwarding.
+//! A request resolves its keyspace's name once, and keeps the id through retries and forwarding. A
+//! write also keeps the [`Resolved`] entry, and looks it up again only in a newer map.
 //! Ids are never reused, so it cannot reach a keyspace that was created again under that name.
 //!
 //! This node's map may lag, so a request that the map rejects is checked again after a sync with
 //! the meta group. Errors mention only the keyspace that the caller named.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use quorate_multiraft::Shard;
@@ -25,6 +27,52 @@ use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::routing::{LEADER_TIMEOUT, RETRY_DELAY, no_leader};
 use crate::validate::invalid;
+
+/// A keyspace of plain values, and the map in which it was found.
+#[derive(Clone)]
+pub struct Resolved {
+    map: Arc<Map>,
+    /// Its place in the map, which omits the default keyspace until that is altered.
+    position: Option<usize>,
+}
+
+impl Resolved {
+    /// Looks up a keyspace that is in use. It must have the `pinned` id, if there is one.
+    pub(crate) fn find(map: &Arc<Map>, name: &str, pinned: Option<u32>) -> Result<Self, Failure> {
+        let position = map.proto().keyspaces.element_offset(find(map.proto(), name, pinned)?);
+        Ok(Self { map: map.clone(), position })
+    }
+
+    /// The same keyspace in `map`. It is looked up only if that is another map.
+    pub(crate) fn in_map(&self, map: &Arc<Map>) -> Result<Self, Failure> {
+        match Arc::ptr_eq(map, &self.map) {
+            true => Ok(self.clone()),
+            false => Self::find(map, &self.name, Some(self.id)),
+        }
+    }
+
+    pub(crate) fn map(&self) -> &Arc<Map> {
+        &self.map
+    }
+}
+
+impl Deref for Resolved {
+    type Target = MapKeyspace;
+
+    fn deref(&self) -> &MapKeyspace {
+        let map = self.map.proto();
+        match self.position {
+            Some(position) => &map.keyspaces[position],
+            None => map.keyspace(DEFAULT_KEYSPACE_ID).expect("every map has the default keyspace"),
+        }
+    }
+}
+
+impl std::fmt::Debug for Resolved {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "keyspace {} in map {}", self.id, self.map.epoch())
+    }
+}
 
 /// Returns the id of the keyspace that a request names.
 ///

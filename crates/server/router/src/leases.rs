@@ -11,7 +11,7 @@ use quorate_state_machine::Map;
 
 use crate::context::RequestContext;
 use crate::coordinator::GuardServices;
-use crate::keyspace;
+use crate::keyspace::{self, Resolved};
 use crate::node_context::NodeContext;
 use crate::validate::{check_cluster_version, invalid};
 
@@ -29,20 +29,26 @@ pub async fn resolve(
     name: &str,
 ) -> Result<u32, Failure> {
     keyspace::pinned_id(name, None)?;
-    let query = |map: &Arc<Map>| {
-        check_cluster_version("a lease or lock", LEASE_LEVEL, map.cluster_version())?;
-        let keyspace = keyspace::find(map.proto(), name, None)?;
-        let partitioner = keyspace.partitioner();
-        if !matches!(partitioner, Partitioner::List | Partitioner::RoundRobin) {
-            return Ok(keyspace.id);
-        }
-        let message = format!(
-            "leases and locks need a hash or range keyspace, but \"{name}\" is partitioned by {}",
-            partitioner.name()
-        );
-        Err(invalid(Reason::WrongKind, "keyspace", message))
-    };
+    let query = |map: &Arc<Map>| check(map, || Resolved::find(map, name, None));
     keyspace::with_current_map(node_ctx, context, query).await
+}
+
+/// Returns the id of the keyspace, if it can have leases. The cluster version is checked first.
+pub(crate) fn check(
+    map: &Map,
+    keyspace: impl FnOnce() -> Result<Resolved, Failure>,
+) -> Result<u32, Failure> {
+    check_cluster_version("a lease or lock", LEASE_LEVEL, map.cluster_version())?;
+    let keyspace = keyspace()?;
+    let (name, partitioner) = (&keyspace.name, keyspace.partitioner());
+    if !matches!(partitioner, Partitioner::List | Partitioner::RoundRobin) {
+        return Ok(keyspace.id);
+    }
+    let message = format!(
+        "leases and locks need a hash or range keyspace, but \"{name}\" is partitioned by {}",
+        partitioner.name()
+    );
+    Err(invalid(Reason::WrongKind, "keyspace", message))
 }
 
 /// The tag of the principal to whose leases a request is confined; empty = it may use all.

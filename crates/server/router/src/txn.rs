@@ -86,11 +86,12 @@ async fn resolve(
     let pinned = keyspace::pinned_id(&request.keyspace, request.route.as_ref())?;
     let query = |map: &Arc<Map>| {
         check_cluster_version("a transaction", TXN_LEVEL, map.cluster_version())?;
-        let keyspace = keyspace::find(map.proto(), &request.keyspace, pinned)?;
+        let keyspace = keyspace::Resolved::find(map, &request.keyspace, pinned)?;
         let session = request.session.as_ref();
         let session =
             session.map(|it| check_session(it, keyspace.id, &node_ctx.rules)).transpose()?;
-        Ok((keyspace.id, anchor::choose(map.proto(), keyspace, program)?, session))
+        let anchor = anchor::choose(map.proto(), &keyspace, program)?;
+        Ok((keyspace, anchor, session))
     };
     let (keyspace, anchor, mut session) =
         keyspace::with_current_map(node_ctx, context, query).await?;

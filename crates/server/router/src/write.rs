@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
-use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, MapShard, Reason, Receipt};
+use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Reason, Receipt};
 use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, Rejection};
 use quorate_storage::{RowKey, RowKind};
@@ -71,15 +71,13 @@ pub(crate) async fn write(
     }
     let mut _parked = None;
     loop {
-        let (name, id) = (&command.options.keyspace, command.destination.keyspace);
-        let have_owners = |map: &ClusterMap, _: &MapKeyspace| command.check_owners(map);
-        let map = keyspace::map_for(node_ctx, context, name, id, have_owners).await?;
+        let resolved = command.current_keyspace(node_ctx, context).await?;
+        let (map, keyspace) = (resolved.map(), &*resolved);
         command.check_version(map.cluster_version())?;
-        let keyspace = keyspace::find(map.proto(), name, Some(id))?;
         if let Some(session) = command.session_id() {
             session_origin::check(session, keyspace, &node_ctx.cluster_id)?;
         }
-        let owner = keyspace::owner(map.proto(), id, command.key())?;
+        let owner = keyspace::owner(map.proto(), keyspace.id, command.key())?;
         let cross_shard = command.check_one_shard(map.proto(), owner).err();
         command.shard = owner.id;
         // A retry may span shards that were one when it was first applied. Every child has the

@@ -41,9 +41,7 @@ impl<'a> AllVoters<'a> {
         write: &'a ValidatedWrite,
         program: &Program,
     ) -> Result<Option<Self>, Failure> {
-        let map = node_ctx.map()?;
-        let keyspace =
-            keyspace::find(map.proto(), &write.options().keyspace, Some(write.keyspace()))?;
+        let keyspace = write.destination().keyspace_in(&node_ctx.map()?)?;
         if !write.needs_all_voters(keyspace.settings()) {
             return Ok(None);
         }
@@ -109,7 +107,8 @@ impl<'a> AllVoters<'a> {
         let mut probe = WriteCommand::batch(vec![get]);
         probe.options.keyspace.clone_from(&self.write.options().keyspace);
         probe.options.ack = AckLevel::All.into();
-        let mut probe = ValidatedWrite::new(probe, self.write.destination(), &node_ctx.rules)?;
+        let mut probe =
+            ValidatedWrite::new(probe, self.write.destination().clone(), &node_ctx.rules)?;
         match write::write(node_ctx, context, &mut probe).await? {
             WriteOutput::Operations(BatchResponse { receipt: Some(it), .. })
                 if it.shard == shard =>

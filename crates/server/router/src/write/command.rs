@@ -15,6 +15,7 @@ use quorate_proto::v1::{AckLevel, Failure, Grant, Right, RouteHint, WriteSession
 
 use super::guards::WriteGuards;
 use super::operation::returns_value;
+use crate::keyspace::Resolved;
 use crate::outcome::OutcomeScope;
 
 /// A write to one shard, not yet validated.
@@ -26,6 +27,8 @@ pub struct WriteCommand {
     pub options: WriteOptions,
     /// An error that was found during conversion. Validation reports it before any other.
     pub invalid: Option<Box<Failure>>,
+    /// The keyspace, if [`Self::locate`] has already resolved it.
+    pub(super) located: Option<Resolved>,
 }
 
 /// The effect of a [`WriteCommand`].
@@ -88,7 +91,13 @@ impl WriteCommand {
     /// Creates a command.
     #[must_use]
     pub fn new(action: WriteAction, options: WriteOptions) -> Self {
-        Self { action, options, invalid: None }
+        Self { action, options, invalid: None, located: None }
+    }
+
+    /// Records an error that was found during conversion, in place of an earlier one.
+    #[must_use]
+    pub fn with_invalid(self, invalid: Option<Box<Failure>>) -> Self {
+        Self { invalid: invalid.or(self.invalid), ..self }
     }
 
     /// Creates a command of the node itself, in the default keyspace and without a session.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_proto::keyspace::is_default;
+use quorate_proto::keyspace::{DEFAULT_KEYSPACE_ID, is_default};
 use quorate_proto::lane::Lane;
 use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, MapShard, Partitioner, Reason};
 use quorate_proto::version::KEYSPACE_LEVEL;
@@ -11,17 +11,31 @@ use quorate_state_machine::{Map, SessionKey};
 use super::command::{WriteAction, WriteCommand};
 use super::operation::stores_value;
 use crate::context::RequestContext;
-use crate::keyspace;
+use crate::keyspace::{self, Resolved};
 use crate::node_context::NodeContext;
 use crate::validate::{check_cluster_version, check_session_keyspace, invalid};
 
 /// The part of a write's route that no split or merge changes. The default is the default keyspace.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Destination {
-    /// The id of the keyspace.
-    pub(super) keyspace: u32,
+    /// `None` for the default keyspace, if nothing had to be checked before validation.
+    pub(super) keyspace: Option<Resolved>,
     /// The lane of an append, or of the append that a Cancel names.
     pub(super) lane: Option<Lane>,
+}
+
+impl Destination {
+    pub(crate) fn keyspace_id(&self) -> u32 {
+        self.keyspace.as_ref().map_or(DEFAULT_KEYSPACE_ID, |keyspace| keyspace.id)
+    }
+
+    /// The keyspace as `map` has it.
+    pub(crate) fn keyspace_in(&self, map: &Arc<Map>) -> Result<Resolved, Failure> {
+        match &self.keyspace {
+            Some(keyspace) => keyspace.in_map(map),
+            None => Resolved::find(map, "", None),
+        }
+    }
 }
 
 impl WriteCommand {
@@ -37,21 +51,24 @@ impl WriteCommand {
         context: &RequestContext,
     ) -> Result<Destination, Failure> {
         let pinned = keyspace::pinned_id(&self.options.keyspace, self.options.route.as_ref())?;
-        let query = |map: &Arc<Map>| self.resolve_in(node_ctx, map.proto(), pinned);
+        let query = |map: &Arc<Map>| self.resolve_in(node_ctx, map, pinned);
         keyspace::with_current_map(node_ctx, context, query).await
     }
 
     fn resolve_in(
         &mut self,
         node_ctx: &NodeContext,
-        map: &ClusterMap,
+        map: &Arc<Map>,
         pinned: Option<u32>,
     ) -> Result<Destination, Failure> {
         if matches!(self.action, WriteAction::Append { .. }) {
-            check_cluster_version("an append", KEYSPACE_LEVEL, map.cluster_version)?;
+            check_cluster_version("an append", KEYSPACE_LEVEL, map.cluster_version())?;
         }
-        let keyspace = keyspace::find(map, &self.options.keyspace, pinned)?;
-        self.check_partitioner(keyspace)?;
+        let keyspace = match self.located.take().filter(|it| Arc::ptr_eq(it.map(), map)) {
+            Some(keyspace) => keyspace,
+            None => Resolved::find(map, &self.options.keyspace, pinned)?,
+        };
+        self.check_partitioner(&keyspace)?;
         // Validation checks this too, but here a session that is newer than the map causes a sync.
         if let Some(session) = &self.options.session
             && SessionKey::keyspace_of(&session.id) > keyspace.id
@@ -60,20 +77,26 @@ impl WriteCommand {
             let field = if is_cancel { "session_id" } else { "session.id" };
             check_session_keyspace(field, &session.id, keyspace.id)?;
         }
-        let lane = self.choose_lane(node_ctx, map, keyspace);
-        Ok(Destination { keyspace: keyspace.id, lane })
+        let lane = self.choose_lane(node_ctx, map.proto(), &keyspace);
+        Ok(Destination { keyspace: Some(keyspace), lane })
     }
 
     /// Returns the shard to which `map` routes the write, if any. This fixes the lane of an append.
     pub fn locate<'m>(
         &mut self,
         node_ctx: &NodeContext,
-        map: &'m ClusterMap,
+        map: &'m Arc<Map>,
     ) -> Option<&'m MapShard> {
-        let keyspace = map.keyspace_named(&self.options.keyspace)?;
-        match self.choose_lane(node_ctx, map, keyspace) {
-            Some(lane) => map.shard_in(keyspace.id, &lane.tail()),
-            None => map.shard_in(keyspace.id, self.routing_key()?),
+        let (name, hint) = (&self.options.keyspace, self.options.route.as_ref());
+        if self.has_default_destination() {
+            return map.proto().shard_in(DEFAULT_KEYSPACE_ID, self.routing_key()?);
+        }
+        let keyspace = Resolved::find(map, name, keyspace::pinned_id(name, hint).ok()?).ok()?;
+        let (id, lane) = (keyspace.id, self.choose_lane(node_ctx, map.proto(), &keyspace));
+        self.located = Some(keyspace);
+        match lane {
+            Some(lane) => map.proto().shard_in(id, &lane.tail()),
+            None => map.proto().shard_in(id, self.routing_key()?),
         }
     }
 

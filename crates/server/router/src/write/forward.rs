@@ -33,7 +33,7 @@ impl ValidatedWrite {
     fn forwarded_options(&self) -> WriteOptions {
         let mut options = self.options.clone();
         options.keyspace = keyspace::forwarded_name(&options.keyspace);
-        options.route = keyspace::pin(options.route, self.destination.keyspace);
+        options.route = keyspace::pin(options.route, self.destination.keyspace_id());
         if self.destination.lane.is_some() && options.session.is_none() {
             options.route = options.route.map(|hint| RouteHint { shard: self.shard, ..hint });
         }

@@ -10,11 +10,13 @@ use quorate_multiraft::Shard;
 use quorate_proto::raft::v1::LiveLease;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::v1::{Failure, Program};
+use quorate_state_machine::Map;
 use quorate_state_machine::leases::home_key;
 
 use super::is_replay;
 use super::validated::ValidatedWrite;
 use crate::context::RequestContext;
+use crate::keyspace;
 use crate::leases::{self, LeaseUser, for_other_shards};
 use crate::node_context::NodeContext;
 
@@ -29,11 +31,12 @@ impl ValidatedWrite {
         node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
     ) -> Result<(), Failure> {
-        let (ids, keyspace) = (self.lease_ids(), &self.options.keyspace);
+        let ids = self.lease_ids();
         if ids.is_empty() {
             return Ok(());
         }
-        leases::resolve(node_ctx, context, keyspace).await?;
+        let query = |map: &Arc<Map>| leases::check(map, || self.destination.keyspace_in(map));
+        keyspace::with_current_map(node_ctx, context, query).await?;
         let user = LeaseUser::of(context);
         if !user.is_restricted() {
             return Ok(());
@@ -71,6 +74,6 @@ impl ValidatedWrite {
     ) -> Result<Vec<LiveLease>, Failure> {
         let _parked = context.park();
         let services = leases::services(node_ctx)?;
-        services.live_leases(for_other_shards(context), self.destination.keyspace, ids).await
+        services.live_leases(for_other_shards(context), self.destination.keyspace_id(), ids).await
     }
 }

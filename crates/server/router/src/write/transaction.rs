@@ -18,6 +18,7 @@ use super::guards::check_fence;
 use super::proposal::{LocalProposal, propose_local};
 use super::validated::{ValidatedWrite, check_ack};
 use crate::context::RequestContext;
+use crate::keyspace::Resolved;
 use crate::node_context::NodeContext;
 use crate::time;
 use crate::validate::{check_lease, within};
@@ -26,7 +27,7 @@ impl ValidatedWrite {
     /// Wraps a transaction whose program and session are already validated.
     pub(crate) fn of_transaction(
         request: CommitRequest,
-        keyspace: u32,
+        keyspace: Resolved,
         anchor: Bytes,
         session: Option<CommandSession>,
     ) -> Result<Self, Failure> {
@@ -45,8 +46,13 @@ impl ValidatedWrite {
         let guards =
             Guards { fence: check_fence(request.lock, request.fence)?, ..Guards::default() };
         let program = request.program.unwrap_or_default();
-        let command = command::guarded_txn(keyspace, program, guards, session);
-        Ok(Self::unrouted(command, anchor, options, Destination { keyspace, lane: None }))
+        let command = command::guarded_txn(keyspace.id, program, guards, session);
+        Ok(Self::unrouted(
+            command,
+            anchor,
+            options,
+            Destination { keyspace: Some(keyspace), lane: None },
+        ))
     }
 
     /// Validates the leases and the fence of a write, and replaces its command with a program.
@@ -97,11 +103,11 @@ impl ValidatedWrite {
     }
 
     pub(crate) fn keyspace(&self) -> u32 {
-        self.destination.keyspace
+        self.destination.keyspace_id()
     }
 
-    pub(crate) fn destination(&self) -> Destination {
-        self.destination
+    pub(crate) fn destination(&self) -> &Destination {
+        &self.destination
     }
 
     pub(crate) fn options(&self) -> &WriteOptions {

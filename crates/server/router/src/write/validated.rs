@@ -1,10 +1,12 @@
 //! Validation of a write command, and its encoding for the log.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::grant::ShownKey;
 use quorate_proto::hash::hash_tag;
+use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::lane::Lane;
 use quorate_proto::limits::{BATCH_OPERATIONS_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::method::Method;
@@ -17,14 +19,15 @@ use quorate_proto::v1::{
 };
 use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL};
 use quorate_state_machine::program::{Guards, lock_set};
-use quorate_state_machine::{ClientTag, SessionId, WriteKey, command};
+use quorate_state_machine::{ClientTag, Map, SessionId, WriteKey, command};
 use tokio::time::Instant;
 
 use super::command::{WriteAction, WriteCommand, WriteOptions};
 use super::destination::Destination;
 use super::operation::{check_kind, program_stores_value, stores_value, to_batch_operation};
 use crate::context::RequestContext;
-use crate::keyspace;
+use crate::keyspace::{self, Resolved};
+use crate::node_context::NodeContext;
 use crate::routing::LEADER_TIMEOUT;
 use crate::validate::{
     RequestRules, check_cluster_version, check_condition, check_key, check_keys_once,
@@ -57,12 +60,12 @@ impl ValidatedWrite {
         destination: Destination,
         rules: &RequestRules,
     ) -> Result<Self, Failure> {
-        let WriteCommand { action, options, invalid } = write;
+        let WriteCommand { action, options, invalid, .. } = write;
         if let Some(failure) = invalid {
             return Err(*failure);
         }
         check_ack(options.ack)?;
-        let Destination { keyspace, lane } = destination;
+        let (keyspace, lane) = (destination.keyspace_id(), destination.lane);
         let (key, command) = match action {
             WriteAction::Operations(mut operations) => {
                 let session = match &mut operations[..] {
@@ -204,9 +207,24 @@ impl ValidatedWrite {
         Some(lock_set(txn.program.as_ref()?, txn.fence.as_ref()))
     }
 
-    /// Checks that every key has a shard that serves it.
-    pub(super) fn check_owners(&self, map: &ClusterMap) -> Result<(), Failure> {
-        let id = self.destination.keyspace;
+    /// Returns the keyspace for one attempt, from a map in which every key has a shard that serves
+    /// it. That is the entry which the write already has, unless the map has changed.
+    pub(super) async fn current_keyspace(
+        &self,
+        node_ctx: &Arc<NodeContext>,
+        context: &RequestContext,
+    ) -> Result<Resolved, Failure> {
+        let query = |map: &Arc<Map>| {
+            let keyspace = self.destination.keyspace_in(map)?;
+            if keyspace.id != DEFAULT_KEYSPACE_ID {
+                self.check_owners(map.proto(), keyspace.id)?;
+            }
+            Ok(keyspace)
+        };
+        keyspace::with_current_map(node_ctx, context, query).await
+    }
+
+    fn check_owners(&self, map: &ClusterMap, id: u32) -> Result<(), Failure> {
         if self.options.method != Method::Batch {
             return keyspace::owner(map, id, &self.key).map(drop);
         }

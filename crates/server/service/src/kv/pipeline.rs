@@ -319,7 +319,7 @@ impl PipelineDriver {
             && let Some(node_ctx) = self.middleware.node_ctx()
             && let Some(map) = node_ctx.map.get()
         {
-            let owner = command.locate(&node_ctx, map.proto());
+            let owner = command.locate(&node_ctx, &map);
             job.shard_lock = Some(self.sequencer.lock_for(&map, owner));
         }
         Box::pin(job.execute(context, request, wrap))

@@ -68,7 +68,7 @@ macro_rules! single_key_command {
             kind: Some($kind),
             ttl_ms,
         };
-        WriteCommand { action: WriteAction::Operations(vec![operation]), options, invalid }
+        WriteCommand::new(WriteAction::Operations(vec![operation]), options).with_invalid(invalid)
     }};
 }
 
@@ -129,7 +129,7 @@ impl WriteRequest for v1::CompareAndSetRequest {
             self.ttl,
             self.lease_id
         );
-        WriteCommand { invalid: invalid.or(command.invalid), ..command }
+        command.with_invalid(invalid)
     }
 
     single_key_response!();
@@ -154,7 +154,7 @@ impl WriteRequest for v1::BatchRequest {
         let lease_ids = self.operations.iter().map(|operation| operation.lease_id);
         let options = options!(self, WriteGuards::of(lease_ids, self.lock, self.fence));
         let (operations, invalid) = from_batch_operations(self.operations);
-        WriteCommand { action: WriteAction::Operations(operations), options, invalid }
+        WriteCommand::new(WriteAction::Operations(operations), options).with_invalid(invalid)
     }
 
     fn response(output: WriteOutput) -> Option<Self::Response> {
@@ -176,7 +176,7 @@ impl WriteRequest for v1::AppendRequest {
         let options = options!(self, None);
         let (ttl_ms, invalid) = convert_ttl(self.ttl);
         let action = WriteAction::Append { value: self.value, ttl_ms, turn: None };
-        WriteCommand { action, options, invalid }
+        WriteCommand::new(action, options).with_invalid(invalid)
     }
 
     fn response(output: WriteOutput) -> Option<Self::Response> {
