@@ -2,6 +2,7 @@
 
 mod listen;
 mod serve;
+mod tasks;
 
 use std::num::NonZeroUsize;
 use std::os::unix::process::CommandExt;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::v1::NodePhase;
-use quorate_router::node_context::Lifecycle;
+use quorate_router::lifecycle::Lifecycle;
 use quorate_util::platform::abstract_socket_address;
 use tracing::warn;
 

@@ -25,6 +25,7 @@
 //! | [`outcome`] | What a failure says about whether a write was applied |
 //! | [`admission`], [`shares`], `permit` | Adaptive concurrency limits, and each user's share |
 //! | [`node_context`], [`admin`], [`pinned_leaders`] | What the services and the controller share |
+//! | [`lifecycle`], [`response_budget`] | The phase of the node; memory for unread responses |
 //! | [`metrics`] | Request and load-shedding metrics |
 //!
 //! This crate serves no RPC. It uses gRPC only as a client of other nodes, and to carry a request
@@ -46,6 +47,7 @@ pub mod keyspace;
 pub mod leader;
 pub mod leases;
 pub mod led;
+pub mod lifecycle;
 pub mod map_sync;
 pub mod members;
 pub mod metrics;
@@ -56,6 +58,7 @@ mod permit;
 pub mod pinned_leaders;
 pub mod read;
 mod recording;
+pub mod response_budget;
 pub mod routing;
 pub mod scan;
 pub mod shares;

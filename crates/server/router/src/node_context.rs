@@ -1,9 +1,8 @@
-//! The node's lifecycle, and the state that its services and background tasks share.
+//! The state that a node's services and background tasks share.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -25,17 +24,18 @@ use quorate_state_machine::Map;
 use quorate_state_machine::SessionIdGenerator;
 use quorate_storage::{DeltaBudget, Disk, DiskLevel};
 use quorate_txn::WaitQueues;
-use tokio::sync::Notify;
 
 use crate::admission::AdmissionControl;
 use crate::append_turns::AppendTurns;
 use crate::closers::Closers;
 use crate::forward::Forwarder;
+use crate::lifecycle::Lifecycle;
 use crate::members::MemberHints;
 use crate::metrics::{ServiceMetrics, ShedReason};
 use crate::outcome::retry_after;
 use crate::pinned_leaders::PinnedLeaders;
-use crate::shares::{Share, Slots, User};
+use crate::response_budget::ResponseBudget;
+use crate::shares::Slots;
 use crate::validate::RequestRules;
 
 /// The shared state of a node that has opened its storage.
@@ -116,166 +116,6 @@ pub trait MapSync: Send + Sync {
         node_ctx: &'a Arc<NodeContext>,
         since: tokio::time::Instant,
     ) -> BoxFuture<'a, bool>;
-}
-
-/// The node-wide memory budget for responses that clients have not yet read.
-pub trait ResponseBudget: Send + Sync {
-    /// Reserves `bytes`, and returns whether they fit.
-    fn try_reserve(&self, bytes: u64) -> bool;
-
-    /// Charges `bytes` to a user. Returns `None` if they exceed its share.
-    fn share(&self, _user: User, _bytes: u64) -> Option<Share> {
-        Some(Share::default())
-    }
-
-    /// Releases a reservation.
-    fn release(&self, bytes: u64);
-
-    /// Counts a response that was rejected or stripped of its values because it did not fit.
-    fn record_rejection(&self);
-}
-
-/// A reservation in the response budget, released on drop.
-pub struct ResponseReservation {
-    budget: Arc<dyn ResponseBudget>,
-    bytes: u64,
-    _share: Share,
-}
-
-impl ResponseReservation {
-    /// Reserves `bytes`, or returns `None` if they do not fit.
-    #[must_use]
-    pub fn take(budget: &Arc<dyn ResponseBudget>, bytes: u64) -> Option<Self> {
-        Self::take_for(budget, None, bytes)
-    }
-
-    /// Like [`Self::take`], within a user's share. For reservations that the user can prolong.
-    #[must_use]
-    pub fn take_for(budget: &Arc<dyn ResponseBudget>, user: User, bytes: u64) -> Option<Self> {
-        let _share = budget.share(user, bytes)?;
-        budget.try_reserve(bytes).then(|| Self { budget: budget.clone(), bytes, _share })
-    }
-}
-
-impl Drop for ResponseReservation {
-    fn drop(&mut self) {
-        self.budget.release(self.bytes);
-    }
-}
-
-/// The lifecycle of a node: its phase, and its calls in flight.
-#[derive(Debug)]
-pub struct Lifecycle {
-    phase: AtomicU8,
-    detail: Mutex<String>,
-    /// Client calls being served.
-    in_flight: AtomicUsize,
-    /// Set when a draining node rejects new calls.
-    refusing: AtomicBool,
-    /// Notified when `refusing` is set.
-    refuses: Notify,
-    /// When the process started.
-    pub started: Instant,
-}
-
-impl Default for Lifecycle {
-    fn default() -> Self {
-        Self {
-            phase: AtomicU8::new(NodePhase::Forming as u8),
-            detail: Mutex::default(),
-            in_flight: AtomicUsize::new(0),
-            refusing: AtomicBool::new(false),
-            refuses: Notify::new(),
-            started: Instant::now(),
-        }
-    }
-}
-
-impl Lifecycle {
-    /// The current phase.
-    #[must_use]
-    pub fn phase(&self) -> NodePhase {
-        NodePhase::try_from(i32::from(self.phase.load(Ordering::Acquire)))
-            .unwrap_or(NodePhase::Unspecified)
-    }
-
-    /// Enters a phase. `detail` describes what the node is waiting for, or what failed.
-    pub fn enter(&self, phase: NodePhase, detail: impl Into<String>) {
-        let mut now = self.detail.lock();
-        *now = detail.into();
-        self.phase.store(phase as u8, Ordering::Release);
-    }
-
-    /// Enters `to` only if the node is still in `from`, and returns whether it was.
-    pub fn advance(&self, from: NodePhase, to: NodePhase, detail: impl Into<String>) -> bool {
-        let mut now = self.detail.lock();
-        let (from, to) = (from as u8, to as u8);
-        let phase = &self.phase;
-        let advanced =
-            phase.compare_exchange(from, to, Ordering::AcqRel, Ordering::Acquire).is_ok();
-        if advanced {
-            *now = detail.into();
-        }
-        advanced
-    }
-
-    /// Starts rejecting new requests; until then a draining node keeps serving.
-    ///
-    /// A request is counted before it checks this flag, and both use `SeqCst`. It is therefore
-    /// either rejected or visible to [`Self::in_flight`].
-    pub fn start_rejecting(&self) {
-        self.refusing.store(true, Ordering::SeqCst);
-        self.refuses.notify_waiters();
-    }
-
-    /// Waits until new calls are rejected.
-    pub async fn wait_until_rejecting(&self) {
-        let refuses = self.refuses.notified();
-        if !self.refuses() {
-            refuses.await;
-        }
-    }
-
-    /// Whether new calls are rejected.
-    #[must_use]
-    pub fn refuses(&self) -> bool {
-        self.refusing.load(Ordering::SeqCst)
-    }
-
-    /// What the node is waiting for, or what failed.
-    #[must_use]
-    pub fn detail(&self) -> String {
-        self.detail.lock().clone()
-    }
-
-    /// Locks the detail, which blocks a request that is about to be rejected.
-    #[cfg(feature = "testing")]
-    pub fn hold_detail(&self) -> parking_lot::MutexGuard<'_, String> {
-        self.detail.lock()
-    }
-
-    /// Counts a client call for as long as the guard lives.
-    #[must_use]
-    pub fn call(self: &Arc<Self>) -> DrainGuard {
-        self.in_flight.fetch_add(1, Ordering::SeqCst);
-        DrainGuard(self.clone())
-    }
-
-    /// How many client calls are being served.
-    #[must_use]
-    pub fn in_flight(&self) -> usize {
-        self.in_flight.load(Ordering::SeqCst)
-    }
-}
-
-/// Counts one client call.
-#[derive(Debug)]
-pub struct DrainGuard(Arc<Lifecycle>);
-
-impl Drop for DrainGuard {
-    fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::SeqCst);
-    }
 }
 
 impl NodeContext {

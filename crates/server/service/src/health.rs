@@ -6,7 +6,8 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::v1::{DiskStatus, NodePhase, PeerStatus};
-use quorate_router::node_context::{Lifecycle, NodeContextCell};
+use quorate_router::lifecycle::Lifecycle;
+use quorate_router::node_context::NodeContextCell;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 

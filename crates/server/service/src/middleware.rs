@@ -25,11 +25,11 @@ use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason};
 use quorate_router::Store;
 use quorate_router::admission::AdmissionPermit;
 use quorate_router::context::{ANONYMOUS, RequestContext, ResponseStream};
+use quorate_router::lifecycle::{DrainGuard, Lifecycle};
 use quorate_router::metrics::{ServiceMetrics, ShedReason};
-use quorate_router::node_context::{
-    DrainGuard, Lifecycle, NodeContext, NodeContextCell, ResponseBudget, duration,
-};
+use quorate_router::node_context::{NodeContext, NodeContextCell, duration};
 use quorate_router::outcome::OutcomeScope;
+use quorate_router::response_budget::ResponseBudget;
 use quorate_state_machine::Map;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;

@@ -14,8 +14,8 @@ use quorate_proto::v1::{
 };
 use quorate_raft::SMALL_BYTES;
 use quorate_router::admin::AdminHandler;
-use quorate_router::node_context::{ResponseBudget, ResponseReservation};
 use quorate_router::outcome::{OutcomeScope, retry_after};
+use quorate_router::response_budget::{ResponseBudget, ResponseReservation};
 use quorate_router::txn::TxnCoordinator;
 use quorate_router::validate::invalid;
 use quorate_router::{Store, keyspace};

@@ -12,8 +12,9 @@ use quorate_proto::raft::v1::{EtcdChanges, EtcdState, ReadEtcdRequest, ReadEtcdR
 use quorate_proto::v1::{Failure, KeyspaceMode, MapKeyspace};
 use quorate_raft::Index;
 use quorate_router::context::RequestContext;
-use quorate_router::node_context::{NodeContext, ResponseBudget, ResponseReservation};
+use quorate_router::node_context::NodeContext;
 use quorate_router::read::{self, Consistency, ReadRoute, from_disk};
+use quorate_router::response_budget::{ResponseBudget, ResponseReservation};
 use quorate_router::shares::{Slots, User};
 use quorate_router::txn::PinnedRows;
 use quorate_state_machine::etcd::{EtcdFailure, EtcdRows, Evaluator, EventPage, Position};

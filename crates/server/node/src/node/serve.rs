@@ -4,15 +4,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_config::Config;
-use quorate_controller::{
-    ConnectedPeers, ControllerContext, CopyRateLimiter, MapFetcher, MapUpdater,
-    consistency_checker, leadership, peer_targets, scheduler,
-};
+use quorate_controller::{CopyRateLimiter, peer_targets};
 use quorate_datadir::{ClusterIdentity, NodeStorage, peer_watermarks};
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::scrub;
-use quorate_multiraft::{Engine, EngineLimits, EngineOptions, FatalHook, SYNC_TIMEOUT};
+use quorate_multiraft::{
+    Engine, EngineLimits, EngineOptions, FatalHook, SYNC_TIMEOUT, SnapshotRequest,
+};
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::v1::ClusterMap;
 use quorate_proto::version::feature_level;
@@ -25,19 +24,17 @@ use quorate_router::node_context::NodeContext;
 use quorate_router::pinned_leaders::PinnedLeaders;
 use quorate_router::shares::Slots;
 use quorate_router::validate::RequestRules;
-use quorate_service::auth::anchor;
 use quorate_state_machine::{Map, SessionIdGenerator, SessionKey};
-use quorate_storage::{Database, DeltaBudget};
-use quorate_transport::{LocalNode, Transport, TransportConfig};
-use quorate_watch::WatchLimits;
+use quorate_storage::{Database, DeltaBudget, RecordLog};
+use quorate_transport::{LocalNode, StoredWatermarks, Transport, TransportConfig};
 use tokio::sync::mpsc;
 use tracing::warn;
 
+use super::tasks::GossipInbox;
 use super::{Node, RunningNode};
-use crate::background::{disk, gauges, readiness};
 use crate::peers::{self, EngineInbound, EngineOutbox, PeerStatusSource, send_snapshots};
 use crate::raft_config::raft_config;
-use crate::{address_check, limits, replicas};
+use crate::{address_check, replicas};
 
 /// Threads that may wait for the disk on behalf of reads.
 const READ_THREADS: usize = 16;
@@ -53,100 +50,31 @@ impl Node {
         formed: ClusterIdentity,
         storage: NodeStorage,
     ) -> Result<RunningNode, Fatal> {
-        let config = &self.config;
         let NodeStorage { sled, budget, records, log, recovered, stores, .. } = storage;
         let NodeStorage { damaged, map, watermarks, promised, last_run, .. } = storage;
         let members = |map: &ClusterMap| map.nodes.iter().filter(|node| !node.is_gone()).count();
         let nodes = map.as_ref().map_or(formed.members.len(), members);
-        let map_cell = MapCell::default();
-        let peers = Arc::new(ConnectedPeers::default());
-        let outgoing = Arc::new(EngineOutbox::default());
-        let (orders, snapshot_requests) = mpsc::channel(SNAPSHOT_QUEUE_MAX);
-        let incarnation = self.identity.incarnation().0;
         let named_shards = map.as_ref().map_or(0, |map| map.keyspace_shards.len() as u32);
-        let raft = raft_config(config, formed.shards + named_shards, nodes, promised);
+        let raft = raft_config(&self.config, formed.shards + named_shards, nodes, promised);
         let retain_bytes = raft.receiver_retain_bytes;
-        let engine = Engine::start(EngineOptions {
-            node: config.node_id,
-            seed: (incarnation as u64) ^ self.identity.boot_counter().rotate_left(32),
-            raft,
-            limits: EngineLimits {
-                log_node: config.memory.log_node,
-                log_group: config.memory.log_group,
-                request_queue: config.memory.proposal_budget(),
-            },
-            log,
-            budget: budget.clone(),
-            outbox: outgoing.clone(),
-            map: map_cell.clone(),
-            snapshots: orders,
-            metrics: self.metrics.engine.clone(),
-            fatal: FatalHook(exit_on_storage_error),
-            sync_timeout: SYNC_TIMEOUT,
-        })
-        .map_err(|error| Fatal::Bug(format!("the engine cannot be started: {error}")))?;
+        let (map_cell, outgoing) = (MapCell::default(), Arc::new(EngineOutbox::default()));
+        let (engine, snapshot_requests) =
+            self.start_engine(raft, log, &budget, &map_cell, outgoing.clone())?;
         if let Some(map) = map {
-            if let Some(mismatch_warning) = address_check::mismatch_warning(config, &map) {
-                warn!("map: not equal to the flags; {mismatch_warning}");
-            }
-            map_cell.offer(Map::new(map));
-            // A node with journals has not just joined, so this map came from its disk.
-            if let Some(stored) = map_cell.get().filter(|_| !storage.journals.is_empty()) {
-                map_cell.set_stored(stored);
-            }
+            self.adopt_map(&map_cell, map, !storage.journals.is_empty());
         }
         engine.clocks().set_awaits_reports(true);
-        let (gossip, gossip_inbox) = mpsc::channel(peers::GOSSIP_QUEUE_MAX);
-        let inbound = Arc::new(EngineInbound {
-            engine: engine.clone(),
-            peers: peers.clone(),
-            disk: sled.disk().clone(),
-            clocks: engine.clocks().clone(),
-            map: map_cell.clone(),
-            map_source: Arc::default(),
-            gossip,
-            copy_limiter: Arc::new(CopyRateLimiter::new(
-                config.move_rate.0,
-                config.move_rate_busy.0,
-            )),
-            lifecycle: self.cell.lifecycle.clone(),
-        });
-        let targets = match map_cell.get() {
-            Some(map) => peer_targets(map.proto()),
-            None => peers::initial_targets(config, &formed.members),
-        };
-        let transport_config = TransportConfig {
-            cluster_version: map_cell.get().map_or(0, |map| map.cluster_version()),
-            ..peers::transport_config(config, nodes)
-        };
-        let stored_watermarks = peer_watermarks::with_store(watermarks, records.clone());
-        let local = LocalNode {
-            node: self.identity.node_id(),
-            incarnation: self.identity.incarnation(),
-            boot_counter: self.identity.boot_counter(),
-            cluster_id: formed.cluster_id,
-            cluster_name: formed.cluster_name.clone(),
-            feature_level: feature_level(),
-            credentials: self.credentials.clone(),
-        };
-        let transport = {
-            let _entered = self.peers.enter();
-            Transport::start(transport_config, local, &targets, stored_watermarks, inbound.clone())
-        };
-        let transport = transport.map_err(Fatal::Bug)?;
+        let (inbound, gossip_inbox) = self.build_inbound(&engine, &sled, &map_cell);
+        let watermarks = peer_watermarks::with_store(watermarks, records.clone());
+        let transport = self.start_transport(&formed, nodes, watermarks, &inbound)?;
         outgoing.attach(transport.clone());
         self.peer_service.attach(&transport);
         self.health.set_peers(Box::new(PeerStatusSource(transport.clone())));
-        let node_ctx = self.build_context(&inbound, &map_cell, &budget, &formed, transport.clone());
+        let node_ctx = self.build_context(&inbound, &budget, &formed, transport.clone());
         self.cell.set(node_ctx.clone());
+        let founding = (self.identity.joined_epoch() == 0).then_some(&formed);
         let waiting = replicas::open_replicas(
-            &node_ctx,
-            &sled,
-            (self.identity.joined_epoch() == 0).then_some(&formed),
-            stores,
-            recovered,
-            last_run,
-            damaged,
+            &node_ctx, &sled, founding, stores, recovered, last_run, damaged,
         )?;
         replicas::stop_with_damaged_journal(&engine, &storage.journals);
         if last_run == scrub::LastRun::MayHaveLost {
@@ -157,104 +85,121 @@ impl Node {
                 }
             });
         }
-        self.start_data_services(&node_ctx);
         // Before the controller starts, so that its first report lists every journal.
-        let writers = self.eventual.attach(
-            node_ctx.clone(),
-            self.identity.incarnation(),
-            storage.journal.clone(),
-            storage.journals,
-            self.metrics.eventual.clone(),
-        );
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(writers));
-        tokio::spawn(scrub::run(engine.clone(), last_run));
-        let metrics = self.metrics.clone();
+        self.start_data_services(&node_ctx, storage.journal.clone(), storage.journals);
+        tokio::spawn(scrub::run(engine, last_run));
         tokio::spawn(send_snapshots(
             node_ctx.clone(),
             transport.clone(),
             retain_bytes,
-            metrics,
+            self.metrics.clone(),
             snapshot_requests,
         ));
-        let reconciler = replicas::reconciler(&node_ctx, &sled, records.clone(), &formed);
-        let updater = MapUpdater {
-            node_ctx: node_ctx.clone(),
-            identity: self.identity.clone(),
-            formed,
-            transport: transport.clone(),
-            peers: peers.clone(),
-            records: records.clone(),
-            removed: self.removed.clone(),
-            history: map_cell.get().map(|map| map.proto().history.clone()),
-        };
-        tokio::spawn(updater.run(reconciler));
-        let (incarnation, key) = (self.identity.incarnation(), self.credentials.clone());
-        let ctx =
-            Arc::new(ControllerContext::new(node_ctx.clone(), transport.clone(), incarnation, key));
-        self.controller.attach(&ctx);
-        tokio::spawn(MapFetcher { ctx: ctx.clone(), map_source: inbound.map_source.clone() }.run());
-        tokio::spawn(consistency_checker::run(ctx.clone()));
-        tokio::spawn(scheduler::run(ctx));
-        let gossip = peers::GossipDriver {
-            node_ctx: node_ctx.clone(),
-            identity: self.identity.clone(),
-            transport: transport.clone(),
-            peers: peers.clone(),
-            map_source: inbound.map_source.clone(),
-            metrics: self.metrics.clone(),
-        };
-        self.peers.spawn(gossip.run(gossip_inbox));
-        tokio::spawn(limits::follow_map(config.clone(), map_cell.clone()));
-        tokio::spawn(leadership::run(node_ctx.clone(), peers));
-        self.start_monitors(&node_ctx, &transport, &sled);
-        Ok(RunningNode { node_ctx, transport, records, database: sled, journal: storage.journal })
+        let running =
+            RunningNode { node_ctx, transport, records, database: sled, journal: storage.journal };
+        self.start_controller(&running, formed, &inbound, gossip_inbox);
+        self.start_monitors(&running);
+        Ok(running)
     }
 
-    /// Starts the tasks of expiry, transactions, watches and leases.
-    fn start_data_services(&self, node_ctx: &Arc<NodeContext>) {
-        let sweeper = self.data.attach(node_ctx.clone(), self.metrics.data.clone());
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(sweeper));
-        let limits = WatchLimits {
-            watches_max: self.config.max_watches,
-            buffer_bytes: self.config.memory.watch_buffer_budget() as usize,
-        };
-        let watches = self.watches.attach(node_ctx.clone(), limits, self.metrics.watch.clone());
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(watches));
-        let coordinator = Arc::new(self.data.clone());
-        let leases = self.leases.attach(node_ctx.clone(), self.metrics.lease.clone(), coordinator);
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(leases));
-    }
-
-    /// Starts the tasks that follow the gauges, the disk, the auth state and readiness.
-    fn start_monitors(
+    /// Returns the engine, and its requests to send snapshots.
+    fn start_engine(
         &self,
-        node_ctx: &Arc<NodeContext>,
-        transport: &Transport,
-        database: &Database,
-    ) {
-        let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
-        let eventual = self.eventual.clone();
-        tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service, eventual));
-        let clocks = quorate_router::time::keep_witnesses(node_ctx.clone());
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(clocks));
-        tokio::spawn(self.metrics.backup.clone().run(node_ctx.clone()));
-        tokio::spawn(disk::run(
-            node_ctx.clone(),
-            self.metrics.clone(),
-            self.health.clone(),
-            database.clone(),
-        ));
-        tokio::spawn(self.auth.clone().run(node_ctx.clone()));
-        if let Some(audit) = self.cell.authorizer.audit() {
-            tokio::spawn(anchor::run(node_ctx.clone(), audit.clone()));
+        raft: quorate_raft::Config,
+        log: RecordLog,
+        budget: &Arc<DeltaBudget>,
+        map: &MapCell,
+        outbox: Arc<EngineOutbox>,
+    ) -> Result<(Arc<Engine>, mpsc::Receiver<SnapshotRequest>), Fatal> {
+        let (memory, identity) = (&self.config.memory, &self.identity);
+        let (snapshots, requests) = mpsc::channel(SNAPSHOT_QUEUE_MAX);
+        let engine = Engine::start(EngineOptions {
+            node: self.config.node_id,
+            seed: (identity.incarnation().0 as u64) ^ identity.boot_counter().rotate_left(32),
+            raft,
+            limits: EngineLimits {
+                log_node: memory.log_node,
+                log_group: memory.log_group,
+                request_queue: memory.proposal_budget(),
+            },
+            log,
+            budget: budget.clone(),
+            outbox,
+            map: map.clone(),
+            snapshots,
+            metrics: self.metrics.engine.clone(),
+            fatal: FatalHook(exit_on_storage_error),
+            sync_timeout: SYNC_TIMEOUT,
+        });
+        let failed = |error| Fatal::Bug(format!("the engine cannot be started: {error}"));
+        Ok((engine.map_err(failed)?, requests))
+    }
+
+    fn adopt_map(&self, cell: &MapCell, map: ClusterMap, has_journals: bool) {
+        if let Some(mismatch_warning) = address_check::mismatch_warning(&self.config, &map) {
+            warn!("map: not equal to the flags; {mismatch_warning}");
         }
-        tokio::spawn(readiness::become_ready(node_ctx.clone(), self.cell.authorizer.clone()));
+        cell.offer(Map::new(map));
+        // A node with journals has not just joined, so this map came from its disk.
+        if let Some(stored) = cell.get().filter(|_| has_journals) {
+            cell.set_stored(stored);
+        }
+    }
+
+    fn build_inbound(
+        &self,
+        engine: &Arc<Engine>,
+        database: &Database,
+        map: &MapCell,
+    ) -> (Arc<EngineInbound>, GossipInbox) {
+        let (gossip, gossip_inbox) = mpsc::channel(peers::GOSSIP_QUEUE_MAX);
+        let (idle_rate, busy_rate) = (self.config.move_rate.0, self.config.move_rate_busy.0);
+        let inbound = EngineInbound {
+            engine: engine.clone(),
+            peers: Arc::default(),
+            disk: database.disk().clone(),
+            clocks: engine.clocks().clone(),
+            map: map.clone(),
+            map_source: Arc::default(),
+            gossip,
+            copy_limiter: Arc::new(CopyRateLimiter::new(idle_rate, busy_rate)),
+            lifecycle: self.cell.lifecycle.clone(),
+        };
+        (Arc::new(inbound), gossip_inbox)
+    }
+
+    fn start_transport(
+        &self,
+        formed: &ClusterIdentity,
+        nodes: usize,
+        watermarks: StoredWatermarks,
+        inbound: &Arc<EngineInbound>,
+    ) -> Result<Transport, Fatal> {
+        let map = inbound.map.get();
+        let targets = match &map {
+            Some(map) => peer_targets(map.proto()),
+            None => peers::initial_targets(&self.config, &formed.members),
+        };
+        let config = TransportConfig {
+            cluster_version: map.map_or(0, |map| map.cluster_version()),
+            ..peers::transport_config(&self.config, nodes)
+        };
+        let local = LocalNode {
+            node: self.identity.node_id(),
+            incarnation: self.identity.incarnation(),
+            boot_counter: self.identity.boot_counter(),
+            cluster_id: formed.cluster_id,
+            cluster_name: formed.cluster_name.clone(),
+            feature_level: feature_level(),
+            credentials: self.credentials.clone(),
+        };
+        let _entered = self.peers.enter();
+        Transport::start(config, local, &targets, watermarks, inbound.clone()).map_err(Fatal::Bug)
     }
 
     fn build_context(
         &self,
         inbound: &EngineInbound,
-        map: &MapCell,
         budget: &Arc<DeltaBudget>,
         formed: &ClusterIdentity,
         transport: Transport,
@@ -265,7 +210,7 @@ impl Node {
             node: self.config.node_id,
             cluster_id: formed.cluster_id.to_bytes().to_vec().into(),
             engine: inbound.engine.clone(),
-            map: map.clone(),
+            map: inbound.map.clone(),
             map_sync: Arc::new(MetaGroupSync::default()),
             append_turns: AppendTurns::default(),
             forwarder: Forwarder::new(

@@ -31,8 +31,9 @@ use quorate_proto::v1::{
     PipelineResponse, Reason,
 };
 use quorate_router::context::RequestContext;
-use quorate_router::node_context::{DrainGuard, ResponseReservation};
+use quorate_router::lifecycle::DrainGuard;
 use quorate_router::outcome::{OutcomeScope, retry_after};
+use quorate_router::response_budget::ResponseReservation;
 use quorate_router::shares::User;
 use quorate_router::stream::sequencer::{self, ShardLock, WriteSequencer};
 use quorate_router::stream::{STREAM_BUFFER_BYTES, StreamSlot};

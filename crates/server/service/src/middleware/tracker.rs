@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use quorate_proto::method::Method;
+use quorate_router::lifecycle::DrainGuard;
 use quorate_router::metrics::ServiceMetrics;
-use quorate_router::node_context::DrainGuard;
 use tonic::Code;
 
 /// Tracks a client request from its arrival. If no handler ever sees the request, because it is

@@ -4,7 +4,7 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use quorate_proto::v1::cluster_server::Cluster;
 use quorate_proto::v1::{GetInfoRequest, MultiGetRequest, NodePhase};
-use quorate_router::node_context::Lifecycle;
+use quorate_router::lifecycle::Lifecycle;
 use quorate_router::read::{self, Consistency};
 
 use super::*;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming};
-use quorate_router::node_context::ResponseBudget;
+use quorate_router::response_budget::ResponseBudget;
 
 use super::*;
 

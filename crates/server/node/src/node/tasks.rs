@@ -1,0 +1,119 @@
+//! Starts the background tasks of a node whose replicas are open.
+
+use std::sync::Arc;
+
+use quorate_controller::{
+    ControllerContext, MapFetcher, MapUpdater, consistency_checker, leadership, scheduler,
+};
+use quorate_datadir::ClusterIdentity;
+use quorate_proto::raft::v1::GossipMessage;
+use quorate_raft::NodeId;
+use quorate_router::node_context::NodeContext;
+use quorate_service::auth::anchor;
+use quorate_storage::journal::{Journal, RecoveredJournals};
+use quorate_watch::WatchLimits;
+use tokio::sync::mpsc;
+
+use super::{Node, RunningNode};
+use crate::background::{disk, gauges, readiness};
+use crate::peers::{EngineInbound, GossipDriver};
+use crate::{limits, replicas};
+
+pub(super) type GossipInbox = mpsc::Receiver<(NodeId, GossipMessage)>;
+
+impl Node {
+    fn run_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(task));
+    }
+
+    /// Starts the work of shard leaders, watches and CRDT writers.
+    pub(super) fn start_data_services(
+        &self,
+        node_ctx: &Arc<NodeContext>,
+        journal: Journal,
+        journals: RecoveredJournals,
+    ) {
+        let metrics = &self.metrics;
+        let (data, lease) = (metrics.data.clone(), metrics.lease.clone());
+        self.run_until_stopped(self.data.attach(node_ctx, data, &self.leases, lease));
+        let limits = WatchLimits {
+            watches_max: self.config.max_watches,
+            buffer_bytes: self.config.memory.watch_buffer_budget() as usize,
+        };
+        self.run_until_stopped(self.watches.attach(
+            node_ctx.clone(),
+            limits,
+            metrics.watch.clone(),
+        ));
+        self.run_until_stopped(self.eventual.attach(
+            node_ctx.clone(),
+            self.identity.incarnation(),
+            journal,
+            journals,
+            metrics.eventual.clone(),
+        ));
+    }
+
+    /// Starts the tasks that follow and change the cluster map, and gossip.
+    pub(super) fn start_controller(
+        &self,
+        RunningNode { node_ctx, transport, records, database, .. }: &RunningNode,
+        formed: ClusterIdentity,
+        EngineInbound { peers, map_source, .. }: &EngineInbound,
+        gossip_inbox: GossipInbox,
+    ) {
+        let reconciler = replicas::reconciler(node_ctx, database, records.clone(), &formed);
+        let updater = MapUpdater {
+            node_ctx: node_ctx.clone(),
+            identity: self.identity.clone(),
+            formed,
+            transport: transport.clone(),
+            peers: peers.clone(),
+            records: records.clone(),
+            removed: self.removed.clone(),
+            history: node_ctx.map.get().map(|map| map.proto().history.clone()),
+        };
+        tokio::spawn(updater.run(reconciler));
+        let (incarnation, key) = (self.identity.incarnation(), self.credentials.clone());
+        let ctx =
+            Arc::new(ControllerContext::new(node_ctx.clone(), transport.clone(), incarnation, key));
+        self.controller.attach(&ctx);
+        tokio::spawn(MapFetcher { ctx: ctx.clone(), map_source: map_source.clone() }.run());
+        tokio::spawn(consistency_checker::run(ctx.clone()));
+        tokio::spawn(scheduler::run(ctx));
+        let gossip = GossipDriver {
+            node_ctx: node_ctx.clone(),
+            identity: self.identity.clone(),
+            transport: transport.clone(),
+            peers: peers.clone(),
+            map_source: map_source.clone(),
+            metrics: self.metrics.clone(),
+        };
+        self.peers.spawn(gossip.run(gossip_inbox));
+        tokio::spawn(limits::follow_map(self.config.clone(), node_ctx.map.clone()));
+        tokio::spawn(leadership::run(node_ctx.clone(), peers.clone()));
+    }
+
+    /// Starts the tasks that follow the gauges, the disk, the auth state and readiness.
+    pub(super) fn start_monitors(
+        &self,
+        RunningNode { node_ctx, transport, database, .. }: &RunningNode,
+    ) {
+        let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
+        let eventual = self.eventual.clone();
+        tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service, eventual));
+        self.run_until_stopped(quorate_router::time::keep_witnesses(node_ctx.clone()));
+        tokio::spawn(self.metrics.backup.clone().run(node_ctx.clone()));
+        tokio::spawn(disk::run(
+            node_ctx.clone(),
+            self.metrics.clone(),
+            self.health.clone(),
+            database.clone(),
+        ));
+        tokio::spawn(self.auth.clone().run(node_ctx.clone()));
+        if let Some(audit) = self.cell.authorizer.audit() {
+            tokio::spawn(anchor::run(node_ctx.clone(), audit.clone()));
+        }
+        tokio::spawn(readiness::become_ready(node_ctx.clone(), self.cell.authorizer.clone()));
+    }
+}
