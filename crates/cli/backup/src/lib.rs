@@ -1,7 +1,7 @@
-//! Creates and restores backups.
+//! Creates and restores backups, and keeps a standby cluster current with a [`mirror`].
 //!
-//! `quorate-archive` defines what a backup stores, and `quorate-transfer` moves rows out of and
-//! into a cluster. This crate orders those steps so that the process can die between any two:
+//! `quorate-archive` defines what a backup stores, and [`transfer`] moves rows out of and into a
+//! cluster. The functions here order those steps so that the process can die between any two:
 //!
 //! - [`create()`] and [`follow`] place a hold, copy, commit a manifest, and only then move the hold
 //!   and report the backup to the cluster.
