@@ -21,7 +21,7 @@ struct Link {
 fn text_files() -> Vec<Source> {
     let top = fs::read_dir(repository()).expect("the repository");
     let mut paths: Vec<PathBuf> = top.map(|entry| entry.expect("its entry").path()).collect();
-    for under in ["docs", "crates", "tests", "deploy", "proto", ".ci", ".cargo"] {
+    for under in ["docs", "crates", "tests", "deploy", "proto", ".ci", ".cargo", ".github"] {
         walk(&repository().join(under), &mut paths);
     }
     paths.sort();
@@ -211,13 +211,20 @@ fn paths_in_documents_exist() {
 }
 
 #[test]
-fn every_document_is_in_docs_and_listed_in_the_readme() {
-    let readme = fs::read_to_string(repository().join("README.md")).expect("the README");
-    let listed = links(&readme);
-    let is_page = |path: &str| path.starts_with("docs/") && listed.iter().any(|l| l.target == path);
-    let paths = documents().into_iter().map(|document| document.path);
-    let stray: Vec<String> = paths.filter(|path| path != "README.md" && !is_page(path)).collect();
-    assert_none("Markdown belongs in docs/, with a link from the README", &stray);
+fn every_page_is_in_docs_and_listed_in_the_index() {
+    const INDEX: &str = "docs/README.md";
+    /// Files that readers and hosts look for by name.
+    const ENTRY_POINTS: [&str; 4] =
+        [INDEX, "README.md", ".github/CONTRIBUTING.md", ".github/SECURITY.md"];
+    let listed = links(&fs::read_to_string(repository().join(INDEX)).expect("the index"));
+    let is_listed = |page: &str| listed.iter().any(|link| link.target == page);
+    let stray: Vec<String> = documents()
+        .into_iter()
+        .map(|document| document.path)
+        .filter(|path| !ENTRY_POINTS.contains(&path.as_str()))
+        .filter(|path| !path.strip_prefix("docs/").is_some_and(is_listed))
+        .collect();
+    assert_none("Markdown belongs in docs/, with a link from docs/README.md", &stray);
 }
 
 /// Messages, comments, scripts and alerts name pages by their path from the top.
