@@ -37,12 +37,21 @@ fn cluster() -> Shell {
 fn quick_start() {
     let mut shell = Shell::new();
     let blocks = page::blocks(&page::read("README.md"));
-    let steps: Vec<_> = blocks.iter().flat_map(page::Block::steps).collect();
-    let [install, dev, put, get, status, test] = &steps[..] else { panic!("{steps:#?}") };
+    let mut steps: Vec<_> = blocks.iter().flat_map(page::Block::steps).collect();
+    // Cargo has already built the binaries under test.
+    assert!(page::read(".cargo/config.toml").contains("\nkvctl = \"run --bin kvctl --\"\n"));
+    for step in &mut steps {
+        step.command = step.command.replace("cargo kvctl ", "kvctl ");
+    }
+    let [dev, test, put, get, status, install] = &steps[..] else { panic!("{steps:#?}") };
     assert!(install.command.starts_with("cargo install "), "tests/install.sh runs it");
     assert!(page::read(".ci/run").contains(&test.command), "CI runs it");
 
-    let mut dev = WatchedProcess::spawn(&mut shell.server(&dev.command));
+    let arguments = dev.command.strip_prefix("cargo run --bin kvnode -- ").expect("it builds too");
+    let mut dev = WatchedProcess::spawn(&mut shell.server(&format!("kvnode {arguments}")));
+    if std::env::var_os("QUORATE_BIN_DIR").is_none() && cfg!(debug_assertions) {
+        dev.line(&["not for benchmarks"]);
+    }
     let kill = dev.line(&["kill -9 "]);
     dev.line(&["ready: 8 of 8 shards have leaders"]);
     [put, get, status].into_iter().for_each(|step| shell.step(step));

@@ -134,6 +134,11 @@ impl Supervisor {
         print_line(&format!("data {}{note}", dir.directory().display()));
         let here = if self.shows_logs { "" } else { " (--logs shows them here)" };
         print_line(&format!("logs {}{here}", dir.directory().join("n*.log").display()));
+        if cfg!(debug_assertions) {
+            print_line(
+                "note this is a debug build, not for benchmarks; add --release to cargo run",
+            );
+        }
         self.print_examples();
         if interactive {
             print_line("type help for commands, quit or Ctrl-C to exit");
@@ -385,7 +390,8 @@ fn kvctl_command(clients: &[SocketAddr]) -> String {
         }
         // A `deps` directory identifies Cargo's output directory.
         _ if sibling("deps").is_some_and(|deps| deps.is_dir()) => {
-            "cargo run --release --bin kvctl --".to_owned()
+            let profile = if cfg!(debug_assertions) { "" } else { " --release" };
+            format!("cargo run{profile} --bin kvctl --")
         }
         _ => "kvctl".to_owned(),
     };
