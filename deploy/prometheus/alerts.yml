@@ -410,6 +410,17 @@ groups:
           description: >-
             Their keys remain, and their locks do not pass to the next waiter.
           runbook: "docs/monitoring.md#quorateleaseexpirylag"
+      - alert: QuorateBackgroundTaskFailing
+        expr: rate(quorate_background_failures_total[2m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The task {{ $labels.task }} keeps failing on {{ $labels.instance }}
+          description: >-
+            The node logs the cause as "background task: failed".
+          runbook: "docs/monitoring.md#quoratebackgroundtaskfailing"
       - alert: QuorateBackupOld
         expr: >-
           time() - max without (instance) (quorate_backup_last_timestamp_seconds) > 26 * 3600

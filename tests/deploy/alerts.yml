@@ -629,6 +629,23 @@ tests:
               ALERTS{alertname="QuorateLeaseExpiryLag", alertstate="firing",
               instance="bad", job="quorate", severity="warning"}
             value: 1
+  - name: QuorateBackgroundTaskFailing
+    interval: 1m
+    input_series:
+      - series: 'quorate_background_failures_total{job="quorate", instance="bad", task="retention"}'
+        values: '0+5x60'
+      - series: 'quorate_background_failures_total{job="quorate", instance="ok", task="retention"}'
+        values: '0 9+0x59'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 13m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateBackgroundTaskFailing", alertstate="firing",
+              instance="bad", job="quorate", severity="warning", task="retention"}
+            value: 1
   - name: QuorateBackupOld
     interval: 1m
     input_series:

@@ -62,6 +62,7 @@ const CONSTANT: [(&str, &str); 73] = [
     ("quorate_watch_remote_pages", "no keyspace has a change history here"),
     ("quorate_watch_compacted", "the same"),
     ("quorate_strict_cut_aborts", "the same"),
+    ("quorate_background_failures", "no shard is lost here; the suite `leases` checks it"),
     ("quorate_lease_expiry_lag_seconds", "there are no leases here"),
     ("quorate_journal_bytes", "the suite `crdt::replication` checks it"),
     ("quorate_journal_unsettled", "the same"),

@@ -53,19 +53,24 @@ async fn an_old_leader_expires_no_renewed_lease() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn elections_do_not_extend_a_lease() {
+async fn elections_do_not_move_the_deadline_of_a_lease() {
     let ((cluster, client), ttl) = (start(3).await, Duration::from_secs(8));
     let (before, lease) = (Instant::now(), grant_in(&client, 1, ttl).await);
     let (granted, keys) = (Instant::now(), attach(&client, lease).await);
     for node in cluster.ids().into_iter().cycle().take_while(|_| granted.elapsed() < ttl) {
         assert!(count_present(&client, &keys).await == 2 || before.elapsed() >= ttl);
         kvctl(&cluster, &format!("transfer 1 n{node}"), 0);
+        // A slow response only lowers the remaining time. The margin is for rounded clocks.
+        let left = ttl.saturating_sub(granted.elapsed()) + Duration::from_millis(100);
+        match client.describe_lease(lease, false).await {
+            Ok(described) => {
+                let remaining = described.lease.unwrap().remaining.unwrap_or_default();
+                assert!(Duration::try_from(remaining).unwrap() <= left, "{remaining} remain");
+            }
+            Err(error) => assert!(before.elapsed() >= ttl, "{error}"),
+        }
     }
-    let elected = Instant::now();
     wait_deleted(&client, &keys).await;
-    println!("the keys were deleted {:?} after the last election", elected.elapsed());
-    // The bound is 3 s. The rest allows for a busy machine.
-    assert!(elected.elapsed() < Duration::from_secs(5));
     assert_eq!(client.renew_leases([lease]).await.unwrap().ended, [lease]);
 }
 
@@ -139,6 +144,14 @@ async fn a_dead_home_delays_no_other_renewal_and_loses_no_key() {
     }
     cluster.kill(home);
     assert_eq!(count_present(&client, &keys[1..]).await, 1);
+    let other = client.get(keys[1].clone()).await.unwrap().receipt.unwrap().node_id;
+    let failures = "quorate_background_failures_total{task=\"lease_cleanup\"}";
+    until_async("the failed clean-up is counted and logged", TIMEOUT, || async {
+        let log = cluster.log(other);
+        let is_logged = |line: &str| line.contains("lease_cleanup") && line.contains("error");
+        (cluster.metric(other, failures) > 0.0 && log.lines().any(is_logged)).then_some(())
+    })
+    .await;
     for _ in 0..8 {
         client.grant_lease(SHORT).await.expect("a lease in the other shard");
     }
