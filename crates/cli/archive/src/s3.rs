@@ -13,6 +13,7 @@ use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode};
 use quorate_proto::escape;
+use quorate_util::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
 use self::failure::Failure;
@@ -26,8 +27,7 @@ use crate::store::{Entry, Listing, Request, Store, too_large};
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 /// The same before any request has succeeded, when a wrong endpoint is the likelier cause.
 const FIRST_CONTACT_MAX: Duration = Duration::from_secs(10);
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// Leaves room for the chain and object in a key of 1,024 bytes.
 const PREFIX_BYTES_MAX: usize = 900;
 
@@ -69,7 +69,7 @@ impl Bucket {
         request: impl Fn() -> F + Send + 'a,
     ) -> Request<'a, T> {
         Box::pin(async move {
-            let (mut backoff, mut first_failure) = (BACKOFF_MIN, None);
+            let (mut backoff, mut first_failure) = (BACKOFF, None);
             loop {
                 let failure = match request().await {
                     Ok(response) => {
@@ -90,8 +90,7 @@ impl Bucket {
                     }
                     return Err(failure.to_error(&escape::controls(message)));
                 }
-                sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
-                backoff = BACKOFF_MAX.min(backoff * 2);
+                sleep(backoff.next_delay().mul_f64(rand::random_range(0.5..1.0))).await;
             }
         })
     }

@@ -1,5 +1,6 @@
 //! Small utilities that several crates share. None of them knows about Quorate.
 
+pub mod backoff;
 pub mod platform;
 pub mod token_bucket;
 pub mod units;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_proto::raft::v1 as wire;
+use quorate_util::backoff::Backoff;
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, info, warn};
 use wire::link_response::Content;
@@ -89,7 +90,7 @@ impl<Q: LaneQueue> Link<Q> {
     async fn reconnect_loop(&self) {
         let mut target_changes = self.peer.target.subscribe();
         let (pause_min, pause_max) = self.shared.config.backoff;
-        let mut pause = pause_min;
+        let mut pauses = Backoff::new(pause_min, pause_max);
         let mut failed_at: Option<Instant> = None;
         loop {
             let target = target_changes.borrow_and_update().clone();
@@ -99,7 +100,7 @@ impl<Q: LaneQueue> Link<Q> {
                 LinkOutcome::Disconnected(since, message) => {
                     self.disconnected(&message);
                     failed_at = Some(Instant::now());
-                    pause = pause_min;
+                    pauses.reset();
                     if since.elapsed() >= STABLE_AFTER {
                         continue;
                     }
@@ -129,8 +130,7 @@ impl<Q: LaneQueue> Link<Q> {
                     continue;
                 }
             }
-            self.pause(pause, &mut target_changes).await;
-            pause = (pause * 2).min(pause_max);
+            self.pause(pauses.next_delay(), &mut target_changes).await;
         }
     }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::ceiling;
 use crate::event::{AbortCause, Event};
-use crate::node::{Backoff, Node};
+use crate::node::{BACKOFF, Node};
 use abort::{Abort, Next, unknown};
 use attempt::Attempt;
 use request::Request;
@@ -38,7 +38,7 @@ pub(crate) async fn commit(
 async fn coordinate(node: &Arc<Node>, request: &mut Request) -> Result<Committed, Failure> {
     limit_after(node, &mut request.txn).await?;
     let deadline = request.prepare_deadline;
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF;
     let (mut previous, mut refusal) = (None, None);
     loop {
         let attempt = Attempt::begin(node, request)?;
@@ -54,7 +54,7 @@ async fn coordinate(node: &Arc<Node>, request: &mut Request) -> Result<Committed
             Next::Retry(failure) => {
                 // After a conflict, the next attempt waits in the participant's queue instead.
                 if cause != AbortCause::Conflict {
-                    sleep_until(deadline.min(Instant::now() + backoff.next_pause())).await;
+                    sleep_until(deadline.min(Instant::now() + backoff.next_delay())).await;
                 }
                 *failure
             }

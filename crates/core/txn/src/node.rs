@@ -10,6 +10,7 @@ use quorate_bugs::Bugs;
 use quorate_proto::raft::v1::Resolution;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::{CommandResponse, LogTime, Rejection};
+use quorate_util::backoff::Backoff;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -19,6 +20,10 @@ use crate::wait_queue::WaitQueues;
 
 /// The time limit of an RPC, and of any proposal but Decide.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The delays between retries.
+pub(crate) const BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
 /// How many Prepares with ranges a node's attempts may have outstanding. Each can return megabytes
 /// of rows for a request of a few bytes.
@@ -148,17 +153,6 @@ impl RecentIds {
 
     pub fn contains(&self, id: &[u8]) -> bool {
         self.ids.contains(id)
-    }
-}
-
-/// Growing pauses between retries.
-#[derive(Default)]
-pub(crate) struct Backoff(Duration);
-
-impl Backoff {
-    pub fn next_pause(&mut self) -> Duration {
-        self.0 = (self.0 * 2).clamp(Duration::from_millis(5), Duration::from_millis(200));
-        self.0
     }
 }
 

@@ -8,14 +8,14 @@ use quorate_client::api::{
     ClusterMap, CutKeyspacesRequest, CutKeyspacesResponse, KeyspaceStatus, MapKeyspace, Reason,
 };
 use quorate_client::{Client, Error as ClientError};
+use quorate_util::backoff::Backoff;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::transfer::error::{Error, Result, is_transient};
 
 const PATIENCE_DEFAULT: Duration = Duration::from_secs(120);
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The size of all imports in flight, and also that of all rows that wait for a full batch.
 pub(crate) const IMPORT_BYTES_MAX: usize = 4 << 20;
@@ -105,13 +105,13 @@ impl Cluster {
     where
         F: Future<Output = quorate_client::Result<T>>,
     {
-        let mut backoff = Backoff::new(self.patience);
+        let mut retries = Retries::new(self.patience);
         loop {
             let error = match Box::pin(call()).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            backoff.wait(error).await?;
+            retries.wait(error).await?;
         }
     }
 
@@ -216,30 +216,30 @@ fn classify(error: ClientError, keyspaces: &[MapKeyspace], map: &ClusterMap) -> 
 }
 
 /// The waits between attempts, since the last progress.
-pub(crate) struct Backoff {
+pub(crate) struct Retries {
     since: Instant,
     patience: Duration,
-    next: Duration,
+    backoff: Backoff,
 }
 
-impl Backoff {
-    pub fn new(patience: Duration) -> Backoff {
-        Backoff { since: Instant::now(), patience, next: BACKOFF_MIN }
+impl Retries {
+    pub fn new(patience: Duration) -> Retries {
+        Retries { since: Instant::now(), patience, backoff: BACKOFF }
     }
 
     pub fn reset(&mut self) {
-        *self = Backoff::new(self.patience);
+        *self = Retries::new(self.patience);
     }
 
     /// Waits before the next attempt, unless `error` is permanent or the patience has ended.
     pub async fn wait(&mut self, error: ClientError) -> Result<()> {
-        if !is_transient(&error) || self.since.elapsed() + self.next > self.patience {
+        let delay = self.backoff.next_delay();
+        if !is_transient(&error) || self.since.elapsed() + delay > self.patience {
             return Err(error.into());
         }
         // Released `KVCTL_LOG` filters select this target.
         tracing::debug!(target: "quorate_transfer::cluster", %error, "transfer: retrying");
-        tokio::time::sleep(self.next).await;
-        self.next = BACKOFF_MAX.min(self.next * 2);
+        tokio::time::sleep(delay).await;
         Ok(())
     }
 }
@@ -257,13 +257,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_transient_errors_are_retried_and_only_within_the_patience() {
-        let (mut backoff, started) = (Backoff::new(Duration::from_secs(10)), Instant::now());
-        assert!(matches!(backoff.wait(refused(Reason::WrongMode)).await, Err(Error::Client(_))));
-        while backoff.wait(stalled(String::new())).await.is_ok() {}
+        let (mut retries, started) = (Retries::new(Duration::from_secs(10)), Instant::now());
+        assert!(matches!(retries.wait(refused(Reason::WrongMode)).await, Err(Error::Client(_))));
+        while retries.wait(stalled(String::new())).await.is_ok() {}
         assert_eq!(started.elapsed().as_secs(), 9);
-        assert!(matches!(backoff.wait(stalled(String::new())).await, Err(Error::Unavailable(_))));
-        backoff.reset();
-        backoff.wait(refused(Reason::WrongShard)).await.unwrap();
+        assert!(matches!(retries.wait(stalled(String::new())).await, Err(Error::Unavailable(_))));
+        retries.reset();
+        retries.wait(refused(Reason::WrongShard)).await.unwrap();
     }
 
     #[test]

@@ -10,7 +10,7 @@ use quorate_client::api::{KeyspaceStatus, MapKeyspace, MapShard, Reason};
 
 pub use self::plan::{DefineOptions, reduced_shard_count};
 use self::plan::{plan, plan_settings};
-use crate::transfer::cluster::{Backoff, Cluster, find};
+use crate::transfer::cluster::{Cluster, Retries, find};
 use crate::transfer::error::{Result, stalled};
 
 /// The result of [`Cluster::ensure_keyspace`].
@@ -55,7 +55,7 @@ impl Cluster {
         let mut map = self.map().await?;
         let created = find(&map, name, None).is_err();
         let (mut request, adaptations) = plan(&map, name, source, options)?;
-        let (mut backoff, mut maybe_applied) = (Backoff::new(self.patience), false);
+        let (mut retries, mut maybe_applied) = (Retries::new(self.patience), false);
         while let Some(attempt) = request.clone() {
             let result = Box::pin(self.client().admin(attempt)).await;
             map = self.map().await?;
@@ -70,19 +70,19 @@ impl Cluster {
                     break;
                 }
             }
-            backoff.wait(error).await?;
+            retries.wait(error).await?;
         }
         if options.dry_run {
             let keyspace = find(&map, name, None).cloned().unwrap_or_default();
             return Ok(Defined { keyspace, created, adaptations });
         }
-        backoff.reset();
+        retries.reset();
         loop {
             let keyspace = find(&map, name, None)?.clone();
             if !map.shards_in(keyspace.id).iter().any(MapShard::is_creating) {
                 return Ok(Defined { keyspace, created, adaptations });
             }
-            backoff.wait(stalled(format!("shards of keyspace {name} have not started"))).await?;
+            retries.wait(stalled(format!("shards of keyspace {name} have not started"))).await?;
             map = self.map().await?;
         }
     }

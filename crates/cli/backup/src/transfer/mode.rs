@@ -2,7 +2,7 @@
 
 use quorate_client::api::{ClusterMap, KeyspaceVersion, Reason, SetModeRequest};
 
-use crate::transfer::cluster::{Backoff, Cluster, find};
+use crate::transfer::cluster::{Cluster, Retries, find};
 use crate::transfer::error::{Error, Result, is_transient, stalled};
 
 impl Cluster {
@@ -16,7 +16,7 @@ impl Cluster {
     pub async fn set_mode(&self, mut request: SetModeRequest) -> Result<Vec<KeyspaceVersion>> {
         request.history_mark = self.history_mark();
         request.change_id = rand::random::<u64>().max(1);
-        let mut backoff = Backoff::new(self.patience);
+        let mut retries = Retries::new(self.patience);
         loop {
             let error = match self.client().set_mode(request.clone()).await {
                 Ok(response) => return Ok(response.keyspaces),
@@ -32,9 +32,9 @@ impl Cluster {
             loop {
                 let left = follow_own_changes(&mut request, &self.map().await?)?;
                 if left != before {
-                    backoff.reset();
+                    retries.reset();
                 }
-                backoff.wait(error.clone()).await?;
+                retries.wait(error.clone()).await?;
                 if left == 0 {
                     break;
                 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_client::api::{ReadLevel, ScanRow};
 use tokio::sync::mpsc::Sender;
 
-use crate::transfer::cluster::Backoff;
+use crate::transfer::cluster::Retries;
 use crate::transfer::error::Result;
 use crate::transfer::prefetch::Prefetch;
 use crate::transfer::source::{Source, row_bytes};
@@ -75,14 +75,14 @@ impl Reader {
         };
         let (mut last, mut rows) = (Bytes::new(), open(&Bytes::new()));
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        let mut backoff = Backoff::new(cluster.patience);
+        let mut retries = Retries::new(cluster.patience);
         loop {
             let row = match rows.next().await {
                 Ok(Some(row)) if row.key == last => continue,
                 Ok(Some(row)) => row,
                 Ok(None) => break,
                 Err(error) => {
-                    backoff.wait(error).await?;
+                    retries.wait(error).await?;
                     rows = open(&last);
                     continue;
                 }
@@ -95,7 +95,7 @@ impl Reader {
                     return Ok(());
                 }
                 bytes = 0;
-                backoff.reset();
+                retries.reset();
                 if rows.receipts().len() >= RECEIPTS_MAX {
                     rows = open(&last);
                 }
