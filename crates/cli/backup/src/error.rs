@@ -5,10 +5,10 @@ use quorate_client::api::Reason;
 
 use crate::transfer::Error as TransferError;
 
-/// The result of a backup or restore.
+/// The result of a backup, restore or mirror command.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// The failure of a backup or restore.
+/// The failure of a backup, restore or mirror command.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The options do not fit the cluster or the backup.
@@ -29,9 +29,18 @@ pub enum Error {
     /// The backup's location failed.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
-    /// The cluster failed.
+    /// The cluster of a backup or restore failed.
     #[error(transparent)]
     Cluster(#[from] TransferError),
+    /// A request to a mirror's source failed.
+    #[error("source: {0}")]
+    Source(TransferError),
+    /// A request to a mirror's standby failed.
+    #[error("standby: {0}")]
+    Standby(TransferError),
+    /// Someone else has raised a mode epoch of the standby.
+    #[error("another mirror, a switchover or a promotion has taken over the standby")]
+    Fenced,
 }
 
 impl From<quorate_client::Error> for Error {

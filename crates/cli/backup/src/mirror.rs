@@ -24,7 +24,7 @@ mod status;
 mod switchover;
 
 pub use config::{Event, EventKind, Mirror, Replace};
-pub use error::{Error, Result, with_source_flags};
+pub use error::with_source_flags;
 pub use promote::{Promotion, promote};
 pub use run::run;
 pub use status::{Promotable, Status, status};

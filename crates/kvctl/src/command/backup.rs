@@ -280,7 +280,7 @@ impl From<Error> for Failure {
         };
         let exit = match error {
             Error::Invalid(_) => Exit::Usage,
-            Error::Refused(_) => Exit::Refused,
+            Error::Refused(_) | Error::Fenced => Exit::Refused,
             Error::Aborted(_) => Exit::Unavailable,
             Error::Interrupted => Exit::Interrupted,
             Error::Archive(error) => return error.into(),
@@ -288,6 +288,11 @@ impl From<Error> for Failure {
                 return advise(error.into(), "label the nodes, or use --ignore-placement");
             }
             Error::Cluster(error) => return error.into(),
+            Error::Source(error) => return super::mirror::of_source(error.into()),
+            Error::Standby(error) => {
+                let failure = Failure::from(error);
+                return Failure { message: format!("standby: {}", failure.message), ..failure };
+            }
             Error::Unfinished(error)
                 if matches!(*error, Error::Archive(ArchiveError::Damaged { .. })) =>
             {

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use quorate_backup::mirror::{
-    Error, Event, EventKind, Mirror, Promotable, Replace, Switchover, with_source_flags,
+    Event, EventKind, Mirror, Promotable, Replace, Switchover, with_source_flags,
 };
 use quorate_backup::transfer::Cluster;
 
@@ -116,7 +116,7 @@ async fn switchover(context: &mut Context, args: SourceArgs, abort: bool) -> Res
 /// Turns Ctrl-C into a failure, so that the caller can say what state it leaves.
 async fn interruptible<T>(
     context: &Context,
-    work: impl Future<Output = quorate_backup::mirror::Result<T>>,
+    work: impl Future<Output = quorate_backup::Result<T>>,
 ) -> Result<T> {
     context.interrupt.defer_first_signal();
     tokio::select! {
@@ -175,20 +175,7 @@ fn source(global: &GlobalArgs, args: &SourceArgs) -> Result<Cluster> {
     Ok(Cluster::new(client).with_patience(timeout))
 }
 
-fn of_source(failure: Failure) -> Failure {
+/// Attributes a failure to the source.
+pub(super) fn of_source(failure: Failure) -> Failure {
     Failure { message: format!("source: {}", with_source_flags(&failure.message)), ..failure }
-}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        match error {
-            Error::Invalid(message) => Failure::usage(message),
-            Error::Refused(_) | Error::Fenced => Failure::new(Exit::Refused, error.to_string()),
-            Error::Source(error) => of_source(error.into()),
-            Error::Standby(error) => {
-                let failure = Failure::from(error);
-                Failure { message: format!("standby: {}", failure.message), ..failure }
-            }
-        }
-    }
 }

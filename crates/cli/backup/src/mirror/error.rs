@@ -1,31 +1,9 @@
-//! Errors, which name the cluster that they come from.
+//! Classifies the errors of a mirror, and names the cluster that they come from.
 
 use quorate_client::api::Reason;
 
+use crate::error::Error;
 use crate::transfer::Error as TransferError;
-
-/// The result of a mirror command.
-pub type Result<T, E = Error> = std::result::Result<T, E>;
-
-/// Why a mirror command ended.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The arguments are wrong.
-    #[error("{0}")]
-    Invalid(String),
-    /// The state of a keyspace excludes the command.
-    #[error("{0}")]
-    Refused(String),
-    /// Someone else has raised a mode epoch of the standby.
-    #[error("another mirror, a switchover or a promotion has taken over the standby")]
-    Fenced,
-    /// A request to the source failed.
-    #[error("source: {0}")]
-    Source(TransferError),
-    /// A request to the standby failed.
-    #[error("standby: {0}")]
-    Standby(TransferError),
-}
 
 impl Error {
     /// Wraps an error of the source.

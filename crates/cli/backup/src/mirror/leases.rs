@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_client::api::{ExportLeasesRequest, ExportLeasesResponse, MapKeyspace};
 
+use crate::error::{Error, Result};
 use crate::mirror::copy::Writes;
-use crate::mirror::error::{Error, Result};
 use crate::mirror::site::{Site, Target};
 use crate::transfer::{Importer, Result as TransferResult};
 

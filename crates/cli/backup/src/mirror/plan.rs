@@ -5,8 +5,8 @@ use quorate_client::api::{CrdtType, KeyspaceMode, KeyspaceStatus, MapKeyspace};
 use quorate_client::keyspace::is_valid_name;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::error::{Error, Result};
 use crate::mirror::config::{Mirror, Replace};
-use crate::mirror::error::{Error, Result};
 use crate::mirror::site::{Site, Survey, Target};
 use crate::transfer::{DefineOptions, Error as TransferError};
 

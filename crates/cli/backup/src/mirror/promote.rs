@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use quorate_client::api::{KeyspaceMode, SetModeRequest};
 use quorate_client::keyspace::STANDBY_HOLD;
 
-use crate::mirror::error::{Error, Result};
+use crate::error::{Error, Result};
 use crate::mirror::site::{Site, Target, demote, enter, names};
 use crate::mirror::status::{obstacle, select};
 use crate::mirror::{leases, rewind};

@@ -8,8 +8,9 @@ use quorate_client::Client;
 use quorate_client::api::{KeyspaceMode, KeyspaceStatus, MapKeyspace};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::error::{Error, Result};
 use crate::mirror::config::{EventKind, Mirror, Replace};
-use crate::mirror::error::{Error, Result, is_fenced, is_gone, with_source_flags};
+use crate::mirror::error::{is_fenced, is_gone, with_source_flags};
 use crate::mirror::plan::{Pair, Sites, Verdict, is_restoring, needed_consent};
 use crate::mirror::session::{Session, Step};
 use crate::mirror::site::{TEN_YEARS, Target, age};

@@ -13,9 +13,10 @@ use futures::future::try_join_all;
 use quorate_client::api::{KeyspaceMode, KeyspaceStatus};
 use quorate_client::keyspace::STANDBY_HOLD;
 
+use crate::error::{Error, Result};
 use crate::mirror::config::{EventKind, Mirror};
 use crate::mirror::copy::{Chunk, Page};
-use crate::mirror::error::{Error, Result, is_fenced, is_gone, is_history_lost};
+use crate::mirror::error::{is_fenced, is_gone, is_history_lost};
 use crate::mirror::link::{Link, Phase};
 use crate::mirror::plan::{Sites, exclusion, is_restoring};
 use crate::mirror::site::{Survey, names};

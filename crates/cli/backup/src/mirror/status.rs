@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_client::api::{MapKeyspace, MirrorCheckpoint};
 
-use crate::mirror::error::{Error, Result};
+use crate::error::{Error, Result};
 use crate::mirror::rewind;
 use crate::mirror::site::{Site, Survey, Target, age};
 use crate::transfer::Cluster;

@@ -18,8 +18,9 @@ use std::time::{Duration, Instant};
 use quorate_client::api::{KeyspaceMode, MapKeyspace, MirrorCheckpoint};
 use quorate_client::keyspace::STANDBY_HOLD;
 
+use crate::error::{Error, Result};
 use crate::mirror::config::{EventKind, Mirror};
-use crate::mirror::error::{Error, Result, is_fenced};
+use crate::mirror::error::is_fenced;
 use crate::mirror::leases;
 use crate::mirror::plan::{Pair, Sites, Verdict, check_named};
 use crate::mirror::promote::{Promotion, activate};

@@ -5,8 +5,8 @@ use std::time::Instant;
 use quorate_client::api::{KeyspaceMode, KeyspaceStatus, MapKeyspace, MirrorCheckpoint};
 
 use super::Session;
+use crate::error::{Error, Result};
 use crate::mirror::config::{EventKind, Mirror};
-use crate::mirror::error::{Error, Result};
 use crate::mirror::link::Link;
 use crate::mirror::plan::{Pair, Sites, Verdict, define_options};
 use crate::mirror::site::{Target, demote, enter, names};
