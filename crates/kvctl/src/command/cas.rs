@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 
-use super::write::{
-    WriteOutput, fenced, impl_write_output, print_stored, report_write, single_write,
-};
+use super::write::{impl_write_output, print_stored, report_write, store};
 use crate::cli::lease::{FenceArgs, LeaseArgs};
 use crate::cli::{Encodings, WriteArgs};
 use crate::context::Context;
@@ -68,21 +66,14 @@ pub async fn run(context: &mut Context, args: CasArgs) -> Result<Exit> {
     let key = encodings.key(&args.key).map_err(Failure::usage)?;
     let value = encodings.value(args.value.as_bytes()).map_err(Failure::usage)?;
     let call = context.client.compare_and_set(key.clone(), value).return_previous();
-    let mut call = match (&args.expect, args.expect_revision) {
+    let call = match (&args.expect, args.expect_revision) {
         (Some(expect), _) => {
             call.if_value(encodings.value(expect.as_bytes()).map_err(Failure::usage)?)
         }
         (None, Some(revision)) => call.if_revision(revision),
         (None, None) => call.if_absent(),
     };
-    if let Some(ttl) = args.ttl {
-        call = call.ttl(ttl);
-    }
-    if let Some(lease) = args.lease.id {
-        call = call.lease(lease);
-    }
-    let call = fenced!(call, args.fence.decode(args.encodings.key_encoding)?);
-    let written: WriteOutput = single_write!(context, call)?.into();
+    let written = store!(context, call, args);
     print_stored(&mut context.output, &key, &written, &encodings)?;
     Ok(report_write(context, &written))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::write::{WriteOutput, fenced, impl_write_output, report_write, single_write};
+use super::write::{WriteOutput, impl_write_output, report_write, store};
 use crate::cli::crdt::UpdateArgs;
 use crate::cli::lease::{FenceArgs, LeaseArgs};
 use crate::cli::{Encodings, Format, WriteArgs};
@@ -52,15 +52,8 @@ impl_write_output!(IncrementResponse, |response| response.applied.then_some(resp
 
 pub async fn run(context: &mut Context, args: IncrArgs) -> Result<Exit> {
     let key = args.encodings.key(&args.key).map_err(Failure::usage)?;
-    let mut call = context.client.increment(key.clone(), args.by);
-    if let Some(ttl) = args.ttl {
-        call = call.ttl(ttl);
-    }
-    if let Some(lease) = args.lease.id {
-        call = call.lease(lease);
-    }
-    let call = fenced!(call, args.fence.decode(args.encodings.key_encoding)?);
-    let written: WriteOutput = single_write!(context, call)?.into();
+    let call = context.client.increment(key.clone(), args.by);
+    let written = store!(context, call, args);
     print_sum(&mut context.output, &key, &written, &args.encodings)?;
     Ok(report_write(context, &written))
 }

@@ -7,8 +7,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 
 use super::write::{
-    WriteOutput, condition_from_flags, fenced, impl_write_output, print_stored, report_write,
-    single_write, value_from,
+    condition_from_flags, impl_write_output, print_stored, report_write, store, value_from,
 };
 use crate::cli::crdt::{HEADING, ReplaceArgs};
 use crate::cli::lease::{FenceArgs, LeaseArgs};
@@ -82,14 +81,7 @@ pub async fn run(context: &mut Context, args: PutArgs) -> Result<Exit> {
     if let Some(condition) = condition_from_flags(args.if_absent, args.if_revision) {
         call = call.condition(condition).return_previous();
     }
-    if let Some(ttl) = args.ttl {
-        call = call.ttl(ttl);
-    }
-    if let Some(lease) = args.lease.id {
-        call = call.lease(lease);
-    }
-    let call = fenced!(call, args.fence.decode(args.encodings.key_encoding)?);
-    let written: WriteOutput = single_write!(context, call)?.into();
+    let written = store!(context, call, args);
     print_stored(&mut context.output, &key, &written, &encodings)?;
     Ok(report_write(context, &written))
 }

@@ -21,7 +21,7 @@ use crate::wire::{AckLevel, Condition, Receipt, StoredValue};
 /// flight. The optional closure tells whether the response is that of an applied write.
 macro_rules! single_write {
     ($context:expr, $call:expr) => {
-        single_write!($context, $call, |response| response.applied)
+        $crate::command::write::single_write!($context, $call, |response| response.applied)
     };
     ($context:expr, $call:expr, $is_applied:expr) => {{
         let context: &Context = $context;
@@ -50,6 +50,24 @@ macro_rules! fenced {
             None => $call,
         }
     };
+}
+
+/// Sends the write of `put`, `cas` or `incr` with the TTL, lease and fence of its arguments, and
+/// returns its [`WriteOutput`]. It is a macro because the client's builders share no trait.
+macro_rules! store {
+    ($context:expr, $call:expr, $args:expr) => {{
+        let mut call = $call;
+        if let Some(ttl) = $args.ttl {
+            call = call.ttl(ttl);
+        }
+        if let Some(lease) = $args.lease.id {
+            call = call.lease(lease);
+        }
+        let fence = $args.fence.decode($args.encodings.key_encoding)?;
+        let call = $crate::command::write::fenced!(call, fence);
+        let response = $crate::command::write::single_write!($context, call)?;
+        $crate::command::write::WriteOutput::from(response)
+    }};
 }
 
 /// The fields common to the responses of all single-key writes.
@@ -99,7 +117,7 @@ macro_rules! impl_write_output {
     };
 }
 
-pub(super) use {fenced, impl_write_output, single_write};
+pub(super) use {fenced, impl_write_output, single_write, store};
 
 impl WriteOutput {
     pub fn json(&self, key: &[u8]) -> Value {
