@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use quorate_proto::limits::TTL_MAX;
 use quorate_proto::v1::LeaseStatus;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::renewals::{Registration, SHARD_UNAVAILABLE, Validity, ended_error, unconfirmed_error};
 use crate::retry::Backoff;
-use crate::task::Task;
 
 impl Client {
     /// Creates a lease in this handle's keyspace, and keeps it alive.
@@ -71,7 +71,8 @@ impl Client {
             return None;
         }
         let validity = Validity::new(status.id, ttl, sent);
-        let spawn = |schedule| Task::spawn(keeper::run(self.clone(), schedule));
+        let spawn =
+            |schedule| AbortOnDropHandle::new(tokio::spawn(keeper::run(self.clone(), schedule)));
         let registration = self.inner.keepers.register(self.keyspace_name(), validity, sent, spawn);
         Some(Lease { client: self.clone(), registration })
     }

@@ -150,7 +150,6 @@ mod sender;
 mod session;
 mod stream_pool;
 mod stub;
-mod task;
 #[cfg(test)]
 mod tests;
 mod token;

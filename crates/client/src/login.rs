@@ -7,10 +7,10 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_proto::v1::LoginResponse;
 use tokio::sync::Notify;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::{Error, Result};
 use crate::pool::Pool;
-use crate::task::Task;
 
 /// The minimum time between two logins, each of which makes a node hash the password.
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
@@ -21,7 +21,7 @@ pub(crate) struct LoginRenewal(Mutex<Option<Renewer>>);
 
 #[derive(Debug)]
 struct Renewer {
-    task: Task,
+    task: AbortOnDropHandle<()>,
     rejected: Arc<Notify>,
     /// Emptied on stop, so that a login in flight cannot replace newer credentials.
     pool: Arc<Mutex<Option<Arc<Pool>>>>,
@@ -40,7 +40,7 @@ impl LoginRenewal {
             Ok(half_life(&login))
         };
         let mut wait = half_life(first);
-        let task = Task::spawn(async move {
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 tokio::time::sleep(INTERVAL_MIN).await;
                 let rest = wait.saturating_sub(INTERVAL_MIN);
@@ -52,7 +52,7 @@ impl LoginRenewal {
                     Err(error) => return tracing::warn!(%error, "login: cannot be renewed"),
                 };
             }
-        });
+        }));
         *self.0.lock() = Some(Renewer { task, rejected, pool });
     }
 
@@ -65,7 +65,7 @@ impl LoginRenewal {
     /// Reports that a node rejected the token. Returns whether a new one can be expected.
     pub fn report_rejection(&self) -> bool {
         let renewer = self.0.lock();
-        let running = renewer.as_ref().filter(|renewer| renewer.task.is_running());
+        let running = renewer.as_ref().filter(|renewer| !renewer.task.is_finished());
         running.inspect(|renewer| renewer.rejected.notify_waiters()).is_some()
     }
 }

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_proto::v1::KeepAliveResponse;
 use tokio::sync::Notify;
+use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::validity::{Validity, ended_error, unconfirmed_error};
-use crate::task::Task;
 
 /// The number of renewals per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
@@ -30,7 +30,7 @@ pub(crate) struct Keepers(Mutex<HashMap<String, Weak<Keeper>>>);
 #[derive(Debug)]
 struct Keeper {
     schedule: Arc<Schedule>,
-    task: Task,
+    task: AbortOnDropHandle<()>,
 }
 
 /// Keeps a lease in the schedule, and the keeper running, until it is dropped.
@@ -47,11 +47,11 @@ impl Keepers {
         keyspace: &str,
         validity: Validity,
         sent: Instant,
-        spawn: impl FnOnce(Arc<Schedule>) -> Task,
+        spawn: impl FnOnce(Arc<Schedule>) -> AbortOnDropHandle<()>,
     ) -> Arc<Registration> {
         let mut keepers = self.0.lock();
         let running = keepers.get(keyspace).and_then(Weak::upgrade);
-        let keeper = running.filter(|keeper| keeper.task.is_running()).unwrap_or_else(|| {
+        let keeper = running.filter(|keeper| !keeper.task.is_finished()).unwrap_or_else(|| {
             let schedule = Arc::<Schedule>::default();
             let keeper = Arc::new(Keeper { task: spawn(Arc::clone(&schedule)), schedule });
             keepers.retain(|_, other| other.strong_count() > 0);
@@ -181,7 +181,8 @@ mod tests {
     const TTL: Duration = Duration::from_secs(3);
 
     fn register(keepers: &Keepers, id: u64, sent: Instant) -> (Arc<Registration>, Arc<Schedule>) {
-        let spawn = |_: Arc<Schedule>| Task::spawn(std::future::pending::<()>());
+        let spawn =
+            |_: Arc<Schedule>| AbortOnDropHandle::new(tokio::spawn(std::future::pending::<()>()));
         let lease = keepers.register("", Validity::new(id, TTL, sent), sent, spawn);
         let keeper = keepers.0.lock()[""].upgrade().unwrap();
         (lease, Arc::clone(&keeper.schedule))

@@ -2,13 +2,14 @@
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand_distr::Zipf;
 
 /// The distribution from which keys are drawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Distribution {
     /// All keys are equally likely.
     Uniform,
-    /// The key of rank r has a probability roughly proportional to 1/r^0.99.
+    /// The key of rank r has a probability proportional to 1/r^0.99.
     Zipf,
 }
 
@@ -20,7 +21,7 @@ const ZIPF_EXPONENT: f64 = 0.99;
 pub struct KeyChooser {
     random: StdRng,
     keys: u64,
-    zipf: Option<Zipf>,
+    zipf: Option<Zipf<f64>>,
 }
 
 impl KeyChooser {
@@ -29,16 +30,17 @@ impl KeyChooser {
         assert!(keys >= 1, "no keys to choose from");
         let zipf = match distribution {
             Distribution::Uniform => None,
-            Distribution::Zipf => Some(Zipf::new(keys)),
+            Distribution::Zipf => Some(Zipf::new(keys as f64, ZIPF_EXPONENT).expect("keys >= 1")),
         };
         KeyChooser { random: StdRng::seed_from_u64(seed), keys, zipf }
     }
 
     /// Returns the index of the next key.
     pub fn next_key(&mut self) -> u64 {
-        match &self.zipf {
+        match self.zipf {
             None => self.random.random_range(0..self.keys),
-            Some(zipf) => zipf.rank(self.random.random::<f64>()),
+            // Ranks start at 1, and rounding can take one past the last.
+            Some(zipf) => (self.random.sample(zipf) as u64).min(self.keys) - 1,
         }
     }
 
@@ -46,54 +48,6 @@ impl KeyChooser {
     pub fn chance(&mut self, percent: u8) -> bool {
         self.random.random_range(0..100) < percent
     }
-}
-
-/// Samples Zipf-distributed ranks by inversion, following Gray et al., "Quickly generating
-/// billion-record synthetic databases" (SIGMOD 1994), §3.2.
-#[derive(Clone, Debug)]
-struct Zipf {
-    keys: u64,
-    alpha: f64,
-    zeta: f64,
-    eta: f64,
-}
-
-impl Zipf {
-    fn new(keys: u64) -> Self {
-        let n = keys as f64;
-        let zeta = harmonic(keys);
-        let zeta_two = harmonic(2.min(keys));
-        let eta = (1.0 - (2.0 / n).powf(1.0 - ZIPF_EXPONENT)) / (1.0 - zeta_two / zeta);
-        Zipf { keys, alpha: 1.0 / (1.0 - ZIPF_EXPONENT), zeta, eta }
-    }
-
-    /// Maps `uniform`, in `0.0..1.0`, to a zero-based rank.
-    fn rank(&self, uniform: f64) -> u64 {
-        let place = uniform * self.zeta;
-        if place < 1.0 || self.keys == 1 {
-            return 0;
-        }
-        if place < 1.0 + 0.5f64.powf(ZIPF_EXPONENT) || self.keys == 2 {
-            return 1;
-        }
-        let spread = (self.eta * uniform - self.eta + 1.0).powf(self.alpha);
-        ((self.keys as f64 * spread) as u64).min(self.keys - 1)
-    }
-}
-
-/// Returns the sum of 1/i^0.99 for i in `1..=n`. Terms after the first 10,000 use the
-/// Euler-Maclaurin approximation, whose error is negligible here.
-fn harmonic(n: u64) -> f64 {
-    const EXACT: u64 = 10_000;
-    let exact = n.min(EXACT);
-    let mut sum: f64 = (1..=exact).map(|i| (i as f64).powf(-ZIPF_EXPONENT)).sum();
-    if n > EXACT {
-        let (low, high) = (EXACT as f64, n as f64);
-        let power = 1.0 - ZIPF_EXPONENT;
-        sum += (high.powf(power) - low.powf(power)) / power;
-        sum += (high.powf(-ZIPF_EXPONENT) - low.powf(-ZIPF_EXPONENT)) / 2.0;
-    }
-    sum
 }
 
 /// Generates unique values. A store may skip a write that does not change the value, which would
@@ -152,8 +106,8 @@ mod tests {
         for _ in 0..draws {
             counts[chooser.next_key() as usize] += 1;
         }
-        // The first two ranks are exact in the method: 1/zeta and 0.5^0.99/zeta.
-        let first = f64::from(draws) / harmonic(keys);
+        let harmonic: f64 = (1..=keys).map(|rank| (rank as f64).powf(-0.99)).sum();
+        let first = f64::from(draws) / harmonic;
         assert!((f64::from(counts[0]) / first - 1.0).abs() < 0.05, "{} {first}", counts[0]);
         let second = first * 0.5f64.powf(0.99);
         assert!((f64::from(counts[1]) / second - 1.0).abs() < 0.05, "{} {second}", counts[1]);
@@ -164,14 +118,17 @@ mod tests {
 
     #[test]
     fn zipf_holds_at_its_edges() {
-        for keys in [1, 2, 3, 10_000, 10_001, 100_000_000] {
-            let zipf = Zipf::new(keys);
-            for uniform in [0.0, 0.5, 0.999_999_999_999] {
-                assert!(zipf.rank(uniform) < keys, "{keys} {uniform}");
-            }
+        let draw = |keys| {
+            let mut chooser = KeyChooser::new(Distribution::Zipf, keys, 1);
+            (0..1_000).map(|_| chooser.next_key()).collect::<BTreeSet<_>>()
+        };
+        for keys in [1, 2, 3] {
+            assert_eq!(draw(keys), (0..keys).collect());
         }
-        let by_hand: f64 = (1..=20_000).map(|i| f64::from(i).powf(-0.99)).sum();
-        assert!((harmonic(20_000) / by_hand - 1.0).abs() < 1e-9);
+        for keys in [100_000_000, u64::MAX] {
+            let highest = draw(keys).pop_last().unwrap();
+            assert!((keys / 10..keys).contains(&highest), "{highest} of {keys}");
+        }
     }
 
     #[test]

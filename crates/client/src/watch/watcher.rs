@@ -7,11 +7,11 @@ use bytes::Bytes;
 use futures::Stream;
 use quorate_proto::v1::{Reason, WatchEvent, WatchResponse};
 use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::follower::Follower;
 use crate::attempt::AttemptError;
 use crate::error::Result;
-use crate::task::Task;
 
 /// A running watch, which ends when it is dropped.
 ///
@@ -30,7 +30,7 @@ pub struct Watcher {
     /// The position before the last response.
     previous: Position,
     end: Option<Result<()>>,
-    _follower: Task,
+    _follower: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl Watcher {
     pub(super) fn new(mut follower: Follower, first: WatchResponse) -> Watcher {
         let (sender, responses) = mpsc::channel(1);
         // A task of its own, so that a cancelled read does not interrupt a failover.
-        let task = Task::spawn(async move {
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 let next = follower.next().await;
                 let is_last = !matches!(next, Ok(Some(_)));
@@ -51,7 +51,7 @@ impl Watcher {
                     return;
                 }
             }
-        });
+        }));
         Watcher {
             responses,
             pending: first.events.into(),

@@ -2,9 +2,9 @@
 //! are ECDSA P-256.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -244,15 +244,14 @@ fn pair(directory: &Path, stem: &str) -> (PathBuf, PathBuf) {
 
 /// Replaces a file atomically, so that a node never reads a partial one.
 fn replace(file: &Path, text: &str, mode: u32) -> Result<(), String> {
-    let temporary = file.with_added_extension("new");
     let write = || -> io::Result<()> {
-        // A leftover temporary file may have a different mode.
-        let _ = fs::remove_file(&temporary);
-        let mut new =
-            OpenOptions::new().create_new(true).write(true).mode(mode).open(&temporary)?;
+        let mut new = tempfile::Builder::new()
+            .permissions(Permissions::from_mode(mode))
+            .tempfile_in(file.parent().unwrap_or(file))?;
         new.write_all(text.as_bytes())?;
-        new.sync_all()?;
-        fs::rename(&temporary, file)
+        new.as_file().sync_all()?;
+        new.persist(file)?;
+        Ok(())
     };
     write().map_err(|error| format!("{} cannot be written: {error}", file.display()))
 }

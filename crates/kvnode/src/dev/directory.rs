@@ -1,8 +1,8 @@
 //! The data directory of a dev cluster.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -140,7 +140,7 @@ impl ClusterDir {
             Ok(stored) if stored == wanted => Ok(()),
             // From the first release. The nodes find their new peer ports in --initial-cluster.
             Ok(stored) if stored == flags => {
-                write_marker(&self.directory, &wanted).map_err(directory_error(&self.directory))
+                replace(&path, &wanted).map_err(directory_error(&self.directory))
             }
             Ok(stored) => Err(Fatal::Usage(format!(
                 "the cluster in {} was created with {}, not with {}; use the original flags, \
@@ -150,7 +150,7 @@ impl ClusterDir {
                 as_flags(&flags),
             ))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                write_marker(&self.directory, &wanted).map_err(directory_error(&self.directory))
+                replace(&path, &wanted).map_err(directory_error(&self.directory))
             }
             Err(error) => Err(directory_error(&self.directory)(error)),
         }
@@ -180,13 +180,15 @@ fn directory_error(directory: &Path) -> impl Fn(io::Error) -> Fatal {
     move |error| Fatal::Usage(format!("cannot use {directory} as the data directory: {error}"))
 }
 
-/// Writes the marker atomically, by renaming a temporary file.
-fn write_marker(directory: &Path, text: &str) -> io::Result<()> {
-    let temp_path = directory.join(format!("{MARKER}.new"));
-    let mut file = File::create(&temp_path)?;
+/// Replaces a file atomically. The umask decides its mode, as for any other file.
+pub(super) fn replace(path: &Path, text: &str) -> io::Result<()> {
+    let mut file = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(0o666))
+        .tempfile_in(path.parent().unwrap_or(path))?;
     file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temp_path, directory.join(MARKER))
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
 }
 
 /// Returns the default, persistent directory.

@@ -6,7 +6,7 @@ use std::{fmt, fs, io};
 
 use quorate_tls::firewall;
 
-use super::NodeSpec;
+use super::{NodeSpec, directory};
 
 /// A set of cut links, each with the lower node id first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -62,9 +62,7 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     if text.is_empty() {
         return if path.exists() { fs::remove_file(path) } else { Ok(()) };
     }
-    let temporary = path.with_extension("firewall.new");
-    fs::write(&temporary, text)?;
-    fs::rename(temporary, path)
+    directory::replace(path, text)
 }
 
 #[cfg(test)]
