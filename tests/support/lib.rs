@@ -9,10 +9,10 @@ pub mod python;
 pub mod raw;
 pub mod runs;
 pub mod stepper;
-pub mod watched;
 
 pub use quorate_harness::seed::from_env as seed;
 pub use quorate_harness::{Cluster, ClusterOptions, Exit, Network};
-pub use quorate_harness::{binaries, cluster, disks, logs, ports, slow_disk, wait};
+pub use quorate_harness::{binaries, cluster, disks, logs, slow_disk};
+pub use quorate_testkit::{http, ports, process, wait, watched};
 pub use wait::{until, until_async};
 pub use watched::WatchedProcess;

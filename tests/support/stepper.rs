@@ -26,8 +26,8 @@ use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::TIMEOUT;
+use crate::process::process_state;
 use crate::raw::RawCodec;
-use crate::watched::process_state;
 use crate::{Cluster, Exit, WatchedProcess, until};
 
 /// Counts the steps of the requests that pass through its proxies. It has its own thread, so the

@@ -11,6 +11,7 @@ use quorate_proto::v1::{GetMapRequest, GetRequest, NodePhase, PutRequest, ReadLe
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::{check, fill};
 use quorate_tests::ports::lease;
+use quorate_tests::process::Process;
 use quorate_tests::raw::{at, every_node_serves, within};
 use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, until, until_async};
 
@@ -155,45 +156,26 @@ async fn a_data_directory_alone_is_a_cluster_of_one() {
         let mut kvnode = Command::new(binaries::path("kvnode"));
         kvnode.arg("start").arg("--data-dir").arg(&data).args(["--listen", &address]);
         kvnode.stdin(Stdio::null()).stderr(Stdio::null());
-        Running(kvnode.spawn().expect("kvnode starts"))
+        Process::spawn(&mut kvnode).expect("kvnode starts")
     };
     let client =
         || Client::new(ClientConfig::new([&address]).expect("an endpoint").timeout(TIMEOUT));
     let mut process = start();
     let put = client().put("alone", "and well").await.expect("one node is a quorum of one");
     assert!(put.applied);
-    assert_eq!(process.stop(), Some(0));
+    assert_eq!(process.terminate(), Exit::Code(0));
     let mut process = start();
     assert_eq!(client().get("alone").await.expect("a read").value, "and well");
     let unasked: Vec<_> = entries(&data);
     for name in ["IDENTITY", "LOCK", "README", "secret", "sled"] {
         assert!(unasked.iter().any(|entry| entry == name), "{unasked:?}");
     }
-    assert_eq!(process.stop(), Some(0));
+    assert_eq!(process.terminate(), Exit::Code(0));
 }
 
 fn entries(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).expect("it is a directory").flatten();
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
-}
-
-/// A process that does not outlive its test.
-struct Running(std::process::Child);
-
-impl Running {
-    fn stop(&mut self) -> Option<i32> {
-        let pid = rustix::process::Pid::from_raw(self.0.id() as i32).expect("a process id");
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it runs");
-        self.0.wait().expect("a child").code()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // It has ended already where the test did not fail.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_proto::v1::cluster_client::ClusterClient;
@@ -11,6 +11,7 @@ use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::files::{copy, copy_consistent};
 use quorate_tests::named::{check, fill};
 use quorate_tests::ports::{Port, lease};
+use quorate_tests::process::Process;
 use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, until, until_async};
 use tonic::transport::Endpoint;
 
@@ -21,7 +22,7 @@ fn options(arguments: &[&str]) -> ClusterOptions {
 
 /// A second process for a node of a cluster, with a directory and addresses of its own.
 struct Second {
-    process: Child,
+    process: Process,
     log: PathBuf,
     client: Port,
 }
@@ -44,14 +45,14 @@ impl Second {
         }
         let log = data.with_extension("log");
         let file = File::create(&log).expect("a log file");
-        let process = Command::new(binaries::path("kvnode"))
+        let mut command = Command::new(binaries::path("kvnode"));
+        command
             .arg("start")
             .args(arguments)
             .stdin(Stdio::null())
             .stdout(file.try_clone().expect("the log file is open"))
-            .stderr(file)
-            .spawn()
-            .expect("kvnode starts");
+            .stderr(file);
+        let process = Process::spawn(&mut command).expect("kvnode starts");
         Second { process, log, client }
     }
 
@@ -82,9 +83,7 @@ impl Second {
 
 impl Drop for Second {
     fn drop(&mut self) {
-        // It has ended already where the test ended it.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        self.process.stop();
         if std::thread::panicking() {
             let log = fs::read_to_string(&self.log).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();

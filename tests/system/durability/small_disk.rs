@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -17,9 +17,10 @@ use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::disks::SmallDisk;
 use quorate_tests::named::{check, fill};
 use quorate_tests::needs::{Need, met};
+use quorate_tests::process::Process;
 use quorate_tests::raw::RPC_TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, Exit, until, until_async};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 const MIB: u64 = 1 << 20;
 
@@ -313,34 +314,16 @@ fn write_without_end(directory: &Path) {
     }
 }
 
-/// The writer, which is killed when this is dropped.
-struct Writer(Child);
-
-impl Drop for Writer {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-impl Writer {
-    fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(self.0.id() as i32).expect("a process id is not 0");
-        kill_process(pid, signal).expect("the writer is this test's own");
-    }
-
-    /// Stops it in its tracks: all its threads stand still when this returns.
-    fn pause(&self) {
-        self.signal(Signal::STOP);
-        let threads = format!("/proc/{}/task", self.0.id());
-        until("the writer stands still", TIMEOUT, || {
-            let threads = std::fs::read_dir(&threads).expect("its threads").flatten();
-            let still =
-                |stat: String| stat.rsplit_once(") ").is_some_and(|(_, s)| s.starts_with('T'));
-            let stats = threads.map(|thread| std::fs::read_to_string(thread.path().join("stat")));
-            stats.map(Result::unwrap_or_default).all(still).then_some(())
-        });
-    }
+/// Pauses the writer, and waits until all its threads have stopped.
+fn pause(writer: &Process) {
+    writer.signal(Signal::STOP);
+    let threads = format!("/proc/{}/task", writer.id());
+    until("the writer stands still", TIMEOUT, || {
+        let threads = std::fs::read_dir(&threads).expect("its threads").flatten();
+        let still = |stat: String| stat.rsplit_once(") ").is_some_and(|(_, s)| s.starts_with('T'));
+        let stats = threads.map(|thread| std::fs::read_to_string(thread.path().join("stat")));
+        stats.map(Result::unwrap_or_default).all(still).then_some(())
+    });
 }
 
 /// The shards that a node leads, as the others see it.
@@ -410,18 +393,17 @@ fn a_power_cut_while_pages_are_moved_loses_nothing() {
     }
     let disk = SmallDisk::new(DISK_BYTES);
     let program = std::env::current_exe().expect("this program");
-    let mut writer = Command::new(program)
+    let mut command = Command::new(program);
+    command
         .args([
             "--exact",
             "durability::small_disk::a_power_cut_while_pages_are_moved_loses_nothing",
         ])
         .args(["--ignored", "--nocapture"])
         .env(WRITER, disk.path())
-        .stdout(Stdio::piped())
-        .spawn()
-        .map(Writer)
-        .expect("it starts again");
-    let output = writer.0.stdout.take().expect("its output is a pipe");
+        .stdout(Stdio::piped());
+    let mut writer = Process::spawn(&mut command).expect("it starts again");
+    let output = writer.stdout.take().expect("its output is a pipe");
     let durable = Arc::new(AtomicU64::new(0));
     let reported = Arc::clone(&durable);
     std::thread::spawn(move || {
@@ -437,7 +419,7 @@ fn a_power_cut_while_pages_are_moved_loses_nothing() {
         until("the writer continues", TIMEOUT, || {
             (durable.load(Ordering::SeqCst) >= from).then_some(())
         });
-        writer.pause();
+        pause(&writer);
         let acknowledged = durable.load(Ordering::SeqCst);
         let left = disk.after_power_cut();
         writer.signal(Signal::CONT);

@@ -1,10 +1,11 @@
 //! The JSON gateway, and `kvnode dev --etcd`.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
 use quorate_tests::cluster::TIMEOUT;
+use quorate_tests::http::{finish, send};
 use quorate_tests::ports::lease_at;
 use quorate_tests::{Exit, WatchedProcess, binaries};
 use rustix::process::Signal;
@@ -12,22 +13,9 @@ use serde_json::{Value, json};
 
 use super::{KEYSPACE, prepare, start, start_prepared};
 
-/// Sends a request over HTTP/1.0, which has no chunks. Returns the response's head and its body.
-fn send(address: &str, line: &str, headers: &str, body: &str) -> Option<(String, impl BufRead)> {
-    let mut stream = TcpStream::connect(address).ok()?;
-    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
-    let length = body.len();
-    write!(stream, "{line} HTTP/1.0\r\n{headers}Content-Length: {length}\r\n\r\n{body}").ok()?;
-    let (mut response, mut head) = (BufReader::new(stream), String::new());
-    while response.read_line(&mut head).ok()? > 2 {}
-    Some((head, response))
-}
-
 /// Returns the status code and the body, or `None` if the server is unreachable.
 pub fn http(address: &str, line: &str, body: &str) -> Option<(u16, String)> {
-    let ((head, mut response), mut text) = (send(address, line, "", body)?, String::new());
-    response.read_to_string(&mut text).ok()?;
-    Some((head.split(' ').nth(1)?.parse().ok()?, text))
+    send(address, line, "", body, TIMEOUT).and_then(finish).ok()
 }
 
 #[track_caller]
@@ -42,7 +30,8 @@ async fn the_gateway_speaks_json_and_refuses_other_origins() {
     let cluster = start_prepared(prepare(1, &["--etcd-origins", "https://admin.example"])).await;
     let address = &cluster.etcd_endpoint(KEYSPACE, 1);
     let create = r#"{"create_request": {"key": "YQ=="}}"#;
-    let mut events = send(address, "POST /v3/watch", "", create).expect("a stream").1.lines();
+    let mut events =
+        send(address, "POST /v3/watch", "", create, TIMEOUT).expect("a stream").1.lines();
     let mut next = || events.next().expect("a line").unwrap().parse::<Value>().expect("JSON");
     assert_eq!(next()["result"]["created"], true);
 
@@ -92,7 +81,9 @@ async fn the_gateway_speaks_json_and_refuses_other_origins() {
 
     let put_from = |origin: &str| {
         let origin = format!("Origin: {origin}\r\n");
-        send(address, "POST /v3/kv/put", &origin, r#"{"key": "Yg=="}"#).expect("a response").0
+        send(address, "POST /v3/kv/put", &origin, r#"{"key": "Yg=="}"#, TIMEOUT)
+            .expect("a response")
+            .0
     };
     for origin in ["https://other.example", "https://admin.example.org", "null"] {
         let head = put_from(origin);

@@ -9,7 +9,7 @@ use quorate_tests::binaries;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::ports::{Port, lease_at};
-use quorate_tests::watched::{process_state, until_gone};
+use quorate_tests::process::{process_state, until_gone};
 use quorate_tests::{Exit, WatchedProcess, until};
 use rustix::process::Signal;
 

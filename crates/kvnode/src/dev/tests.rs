@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Parser;
+use quorate_testkit::wait::until_async;
 use tokio::sync::mpsc;
 
 use super::console::ConsoleCommand;
@@ -24,14 +25,7 @@ while read -r line; do :; done
 ";
 
 async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    until_async(what, Duration::from_secs(30), || std::future::ready(look())).await
 }
 
 /// Returns the pids that a node has had, oldest first.

@@ -10,13 +10,13 @@ mod transactions;
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use quorate_testkit::process::{Process, process_state};
+use rustix::process::Signal;
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
@@ -28,12 +28,10 @@ use crate::ports::{Port, lease};
 use crate::wait::until;
 
 pub use crate::clients::RPC_TIMEOUT;
+pub use crate::wait::TIMEOUT;
+pub use quorate_testkit::process::Exit;
 pub use secure::{ADMIN, Certificates};
 pub(crate) use status::leaders;
-
-/// The timeout for conditions that normally hold within a second or two. It is generous because
-/// tests run concurrently on noisy machines.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How peers and clients reach the nodes of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,15 +71,6 @@ impl ClusterOptions {
         let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
         Self { nodes, shards, arguments, ..Self::default() }
     }
-}
-
-/// How a process exited.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
-    /// It exited with this code.
-    Code(i32),
-    /// This signal terminated it.
-    Signal(i32),
 }
 
 /// The ports of a node.
@@ -143,7 +132,7 @@ pub struct Node {
     program: Option<PathBuf>,
     /// Extra environment variables.
     environment: Vec<(String, String)>,
-    process: Option<Child>,
+    process: Option<Process>,
     /// The channel for status requests.
     status_channel: OnceLock<Channel>,
 }
@@ -332,16 +321,15 @@ impl Cluster {
             }
             None => Command::new(kvnode),
         };
-        let process = command
+        command
             .arg("start")
             .args(arguments)
             .args(more)
             .envs(node.environment.iter().cloned())
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("the log file is open"))
-            .stderr(log)
-            .spawn()
-            .expect("kvnode starts");
+            .stderr(log);
+        let process = Process::spawn(&mut command).expect("kvnode starts");
         let pid = process.id();
         node.process = Some(process);
         self.links.set_process(id, pid);
@@ -367,19 +355,11 @@ impl Cluster {
     /// Whether the node's process has exited. [`Cluster::wait_exit`] returns its status.
     #[must_use]
     pub fn has_exited(&self, id: u64) -> bool {
-        // An exited process is a zombie until it is reaped.
-        self.state(id).is_none_or(|state| state == 'Z')
-    }
-
-    /// Returns the state letter from `/proc/PID/stat`.
-    fn state(&self, id: u64) -> Option<char> {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid(id))).ok()?;
-        stat.rsplit_once(") ")?.1.chars().next()
+        process_state(self.pid(id)).is_none()
     }
 
     fn signal(&self, id: u64, signal: Signal) {
-        let pid = Pid::from_raw(self.pid(id) as i32).expect("a process id is not 0");
-        kill_process(pid, signal).expect("the process is this test's own");
+        self.node(id).process.as_ref().expect("the node runs").signal(signal);
     }
 
     /// Kills a node with SIGKILL.
@@ -428,7 +408,7 @@ impl Cluster {
     /// First waits for the signal handler, since the signal would kill a newly started process.
     pub fn send_sigterm(&self, id: u64) {
         until(&format!("node {id} handles signals, or has ended"), TIMEOUT, || {
-            (self.handles(id, Signal::TERM) || self.state(id) == Some('Z')).then_some(())
+            (self.handles(id, Signal::TERM) || self.has_exited(id)).then_some(())
         });
         self.signal(id, Signal::TERM);
     }
@@ -445,14 +425,7 @@ impl Cluster {
 
     /// Waits for a node to exit.
     pub fn wait_exit(&mut self, id: u64) -> Exit {
-        let node = self.node_mut(id);
-        let mut process = node.process.take().expect("the node runs");
-        let status = process.wait().expect("the process is this test's child");
-        match (status.code(), status.signal()) {
-            (Some(code), _) => Exit::Code(code),
-            (None, Some(signal)) => Exit::Signal(signal),
-            (None, None) => unreachable!("a process ends with a code or by a signal"),
-        }
+        self.node_mut(id).process.take().expect("the node runs").wait_exit()
     }
 
     /// Waits for a node to exit.
@@ -475,7 +448,7 @@ impl Cluster {
     /// Whether [`Cluster::pause`] has taken effect.
     #[must_use]
     pub fn is_paused(&self, id: u64) -> bool {
-        self.state(id) == Some('T')
+        process_state(self.pid(id)) == Some('T')
     }
 
     /// Resumes a paused node with SIGCONT.
@@ -582,13 +555,7 @@ fn node_with_ports(id: u64, directory: &Path, ports: NodePorts) -> Node {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for node in &mut self.nodes {
-            if let Some(process) = &mut node.process {
-                // The process may have exited already.
-                let _ = process.kill();
-                let _ = process.wait();
-            }
-        }
+        self.nodes.iter_mut().for_each(|node| node.process = None);
         if std::thread::panicking() {
             for node in &self.nodes {
                 let log = fs::read_to_string(&node.log).unwrap_or_default();

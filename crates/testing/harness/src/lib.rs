@@ -26,10 +26,9 @@ pub mod slow_disk;
 mod sockets;
 pub mod transactions;
 mod values;
-pub mod wait;
 pub mod workers;
 pub mod workload;
 
 pub use clients::ClientKind;
 pub use cluster::{Cluster, ClusterOptions, Exit, Network};
-pub use quorate_ports as ports;
+pub use quorate_testkit::{ports, wait};

@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt as _;
 
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
-use quorate_tests::watched::{process_state, until_gone};
+use quorate_tests::process::{process_state, until_gone};
 use quorate_tests::{Exit, WatchedProcess, until};
 use rustix::process::Signal;
 

@@ -1,11 +1,11 @@
 //! Access to the nodes through gRPC, `kvctl` and HTTP.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
 use quorate_client::Client;
 use quorate_proto::v1::kv_client::KvClient;
+use quorate_testkit::http;
 use tonic::transport::Channel;
 
 use super::{Certificates, Cluster};
@@ -94,17 +94,7 @@ impl Cluster {
     /// Fetches a path from a node's metrics listener, and returns the status code and body.
     #[must_use]
     pub fn page(&self, id: u64, path: &str) -> (u16, String) {
-        let address: SocketAddr = self.metrics_address(id).parse().expect("an address");
-        let mut stream = TcpStream::connect(address).expect("the metrics listener is there");
-        stream.set_read_timeout(Some(RPC_TIMEOUT)).expect("a time limit can be set");
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).expect("the listener takes a request");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("the listener answers");
-        let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
-        let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-        (code.expect("a status code"), body.to_owned())
+        http::get(&self.metrics_address(id), path, RPC_TIMEOUT).expect("the listener responds")
     }
 
     /// The value of a metric without labels.

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quorate_testkit::ports;
 use tempfile::TempDir;
 
 use self::proxy::DelayProxy;
@@ -91,7 +92,7 @@ struct NodeAddresses {
     etcd: String,
     /// The proxy in front of `peer`, if a delay is configured.
     proxy: Option<DelayProxy>,
-    _leases: Vec<quorate_ports::Port>,
+    _leases: Vec<ports::Port>,
 }
 
 impl NodeAddresses {
@@ -246,6 +247,24 @@ impl Cluster {
         self.nodes.iter().filter_map(|node| node.process.peak_resident()).max()
     }
 
+    /// Sums a metric over all nodes.
+    ///
+    /// # Errors
+    /// A node does not respond, or lacks the metric.
+    pub(super) async fn total(&self, name: &str) -> Result<f64, KvbenchError> {
+        let mut sum = 0.0;
+        for (node, number) in self.nodes.iter().zip(1..) {
+            let store = self.kind.name();
+            let context = || format!("cannot read the metrics of node {number} of {store}");
+            let page = http::get(&node.addresses.metrics, "/metrics").await;
+            let page = page.map_err(KvbenchError::io(context()))?;
+            let absent = || std::io::Error::other(format!("metric {name} is missing"));
+            let count = http::metric(&page, name).ok_or_else(absent);
+            sum += count.map_err(KvbenchError::io(context()))?;
+        }
+        Ok(sum)
+    }
+
     /// Returns the client addresses, as `host:port`.
     pub(super) fn endpoints(&self) -> Vec<String> {
         let address = |node: &Node| match self.kind {
@@ -279,18 +298,8 @@ impl Servers for Cluster {
     }
 
     async fn syncs(&self) -> Result<f64, KvbenchError> {
-        let mut sum = 0.0;
-        let Some(name) = self.kind.syncs() else { return Ok(sum) };
-        for (node, number) in self.nodes.iter().zip(1..) {
-            let store = self.kind.name();
-            let context = || format!("cannot read the metrics of node {number} of {store}");
-            let page = http::get(&node.addresses.metrics, "/metrics").await;
-            let page = page.map_err(KvbenchError::io(context()))?;
-            let absent = || std::io::Error::other(format!("metric {name} is missing"));
-            let count = http::metric(&page, name).ok_or_else(absent);
-            sum += count.map_err(KvbenchError::io(context()))?;
-        }
-        Ok(sum)
+        let Some(name) = self.kind.syncs() else { return Ok(0.0) };
+        self.total(name).await
     }
 
     fn disk(&self) -> Result<u64, KvbenchError> {
@@ -323,7 +332,7 @@ fn data(home: &Path, id: usize) -> PathBuf {
 /// Reserves four ports per node. Ephemeral ports would not do: an outgoing connection could take
 /// one before the server binds it, or while the server is down.
 fn lease(delay: Option<Duration>) -> std::io::Result<Vec<NodeAddresses>> {
-    let ports = quorate_ports::try_lease(4 * NODES)?;
+    let ports = ports::try_lease(4 * NODES)?;
     let addresses = ports.chunks_exact(4).map(|four| {
         Ok(NodeAddresses {
             client: four[0].address(),

@@ -1,46 +1,22 @@
-//! A minimal HTTP client for health checks and metrics.
+//! Health checks and metrics of the servers.
 
 use std::io;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
+use quorate_testkit::http;
 
 /// Enough for a local server under any load.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longer responses are truncated, to bound memory use.
-const RESPONSE_BYTES_MAX: u64 = 8 << 20;
-
 /// Fetches `path` from `address` and returns the body.
 ///
-/// Uses HTTP/1.0, so the response is not chunked and ends when the connection closes.
-///
 /// # Errors
-/// The server is unreachable, returns a status other than 200, or takes longer than 10 s.
+/// The server is unreachable, returns a status other than 200, or is silent for 10 s.
 pub(super) async fn get(address: &str, path: &str) -> io::Result<String> {
-    let fetch = async {
-        let mut stream = TcpStream::connect(address).await?;
-        let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut response = Vec::new();
-        stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
-        body(&String::from_utf8_lossy(&response))
-    };
-    let late = || io::Error::new(io::ErrorKind::TimedOut, format!("no response in {TIMEOUT:?}"));
-    timeout(TIMEOUT, fetch).await.unwrap_or_else(|_| Err(late()))
-}
-
-/// Extracts the body of a response, which must have status 200.
-fn body(response: &str) -> io::Result<String> {
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((response, ""));
-    match head.split_whitespace().nth(1) {
-        Some("200") => Ok(body.to_owned()),
-        _ => {
-            let line = head.lines().next().unwrap_or_default();
-            Err(io::Error::other(format!("unexpected response `{line}`")))
-        }
+    let (address, path) = (address.to_owned(), path.to_owned());
+    match tokio::task::spawn_blocking(move || http::get(&address, &path, TIMEOUT)).await?? {
+        (200, body) => Ok(body),
+        (code, _) => Err(io::Error::other(format!("unexpected HTTP status {code}"))),
     }
 }
 
@@ -84,16 +60,5 @@ mod tests {
         for absent in ["etcd_syncs", "syncs_count", "odd", "none"] {
             assert_eq!(metric(PAGE, absent), None, "{absent}");
         }
-    }
-
-    #[test]
-    fn only_a_status_of_200_has_a_body() {
-        assert_eq!(
-            body("HTTP/1.0 200 OK\r\nA: b\r\n\r\nall\r\n\r\nof it").unwrap(),
-            "all\r\n\r\nof it"
-        );
-        let error = body("HTTP/1.0 503 Service Unavailable\r\n\r\nno").unwrap_err();
-        assert_eq!(error.to_string(), "unexpected response `HTTP/1.0 503 Service Unavailable`");
-        assert!(body("").is_err());
     }
 }

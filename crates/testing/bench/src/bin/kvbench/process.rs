@@ -4,8 +4,10 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+
+use quorate_testkit::process::Process;
 
 use super::usage::{self, Usage};
 
@@ -26,7 +28,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A running server.
 #[derive(Debug)]
 pub(super) struct ServerProcess {
-    child: Child,
+    child: Process,
     log: PathBuf,
 }
 
@@ -55,16 +57,15 @@ impl ServerProcess {
                 command.env_remove(&name);
             }
         }
-        let child = command
+        command
             .args(arguments)
             // The pipe closes when this process exits, for any reason.
             .stdin(Stdio::piped())
             .stdout(output.try_clone()?)
             .stderr(output)
             // Ctrl-C must reach only this process, which then stops its children.
-            .process_group(0)
-            .spawn()?;
-        Ok(ServerProcess { child, log })
+            .process_group(0);
+        Ok(ServerProcess { child: Process::spawn(&mut command)?, log })
     }
 
     /// Returns the exit status, or `None` if the process is still running.
@@ -78,9 +79,7 @@ impl ServerProcess {
 
     /// Sends SIGKILL and waits for the process to exit.
     pub(super) fn kill(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.child.stop();
     }
 
     /// Closes standard input, which makes `kvnode` exit, and waits up to [`EXIT_TIMEOUT`].
@@ -129,13 +128,11 @@ impl ServerProcess {
 }
 
 impl Drop for ServerProcess {
-    /// Kills and reaps the process, so that its files can be deleted. The data is discarded, so a
-    /// graceful shutdown is unnecessary.
+    /// The data is discarded, so only a profile needs a graceful shutdown.
     fn drop(&mut self) {
         if std::env::var_os(PROFILE).is_some() {
             self.request_exit();
         }
-        self.kill();
     }
 }
 

@@ -1,135 +1,93 @@
 //! Tests of a node's logging when the reader is slow or stalled, or when unauthenticated callers
 //! try to flood it.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
-use std::process::{Child, ChildStderr, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{ChildStderr, Stdio};
+use std::time::Instant;
 
 use quorate_proto::v1::PutRequest;
 use quorate_proto::v1::kv_client::KvClient;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use quorate_testkit::http;
+use quorate_testkit::ports::lease_until_exit;
+use quorate_testkit::process::{Exit, Process};
+use quorate_testkit::wait::{until, until_async};
+use rustix::process::Signal;
 use tokio::net::TcpStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
+
+use crate::support::{TIMEOUT, listening, raise_file_limit, start};
 
 /// More than a pipe holds, whatever its size.
 const FULL: usize = 1 << 20;
-/// A test that waits for longer than this fails.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A node process that is killed on drop.
 struct Node {
-    process: Child,
+    process: Process,
     /// Read by the test alone.
     stderr: Option<ChildStderr>,
     address: String,
     metrics: String,
 }
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
 impl Node {
     fn start(data: &Path, more: &[&str]) -> Self {
-        let (address, metrics) =
-            (quorate_ports::lease_until_exit(), quorate_ports::lease_until_exit());
-        let mut process = Command::new(env!("CARGO_BIN_EXE_kvnode"))
-            .args(["start", "--shards=1", "--listen", &address, "--metrics-listen", &metrics])
-            .arg(format!("--data-dir={}", data.display()))
-            .args(more)
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
+        let (address, metrics) = (lease_until_exit(), lease_until_exit());
+        let mut command = start(data, &address);
+        command.args(["--shards=1", "--metrics-listen", &metrics]).args(more);
+        let mut process = Process::spawn(command.stderr(Stdio::piped())).unwrap();
         let stderr = process.stderr.take();
         Self { process, stderr, address, metrics }
     }
 
     async fn kv(&self) -> KvClient<Channel> {
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).unwrap();
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let connected = endpoint.connect().await;
-            if let Ok(channel) = connected {
-                return KvClient::new(channel);
-            }
-            assert!(Instant::now() < deadline, "the node never listened");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        KvClient::new(listening(&self.address).await)
     }
 
-    /// A page of the metrics' listener, with its head.
-    async fn page(&self, path: &str) -> String {
+    /// Returns a page of the metrics listener, which must have status 200.
+    fn page(&self, path: &str) -> String {
         // It opens after the listener of the clients.
-        let deadline = Instant::now() + PATIENCE;
-        let mut stream = loop {
-            match TcpStream::connect(&self.metrics).await {
-                Ok(stream) => break stream,
-                Err(error) => assert!(Instant::now() < deadline, "no page of metrics: {error}"),
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        };
-        let host = &self.metrics;
-        let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        let read = tokio::time::timeout(PATIENCE, stream.read_to_string(&mut answer));
-        read.await.expect("the page ends").unwrap();
-        answer
+        let get = || http::get(&self.metrics, path, TIMEOUT).ok();
+        let (code, page) = until("the metrics listener responds", TIMEOUT, get);
+        assert_eq!(code, 200, "{path}: {page}");
+        page
     }
 
-    async fn dropped(&self, reason: &str) -> u64 {
-        let page = self.page("/metrics").await;
-        assert!(page.starts_with("HTTP/1.1 200"), "{page}");
+    fn dropped(&self, reason: &str) -> u64 {
+        let page = self.page("/metrics");
         let series = format!("quorate_log_lines_dropped_total{{reason=\"{reason}\"}} ");
         let value = page.lines().find_map(|line| line.strip_prefix(&series));
         value.map_or(0, |value| value.parse().unwrap())
     }
 
     /// Lets it log until lines are lost.
-    async fn fill(&self, kv: &mut KvClient<Channel>) {
-        let deadline = Instant::now() + PATIENCE;
-        while self.dropped("unread").await == 0 {
+    async fn fill(&self, kv: &KvClient<Channel>) {
+        let deadline = Instant::now() + TIMEOUT;
+        while self.dropped("unread") == 0 {
             put(kv).await;
             assert!(Instant::now() < deadline, "nothing was lost: is the pipe read?");
         }
     }
 
-    fn terminate(&self) {
-        let pid = rustix::process::Pid::from_raw(self.process.id().try_into().unwrap()).unwrap();
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-    }
-
-    async fn ended(&mut self) -> Option<i32> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            if let Some(status) = self.process.try_wait().unwrap() {
-                return status.code();
-            }
-            assert!(Instant::now() < deadline, "the node never ended");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    /// Shuts the node down gracefully.
+    async fn terminate(&mut self) {
+        self.process.signal(Signal::TERM);
+        // The runtime keeps running, so that open connections can acknowledge the shutdown.
+        let exited = || std::future::ready(self.process.try_wait().unwrap());
+        until_async("the node exits", TIMEOUT, exited).await;
+        assert_eq!(self.process.wait_exit(), Exit::Code(0));
     }
 }
 
-async fn put(kv: &mut KvClient<Channel>) {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
+async fn put(kv: &KvClient<Channel>) {
+    until_async("a put succeeds", TIMEOUT, || async {
         let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
         let mut request = tonic::Request::new(put);
-        request.set_timeout(PATIENCE);
+        request.set_timeout(TIMEOUT);
         // A node that stands still does not answer at all.
-        match tokio::time::timeout(PATIENCE, kv.put(request)).await.expect("an answer") {
-            Ok(_) => return,
-            Err(status) => assert!(Instant::now() < deadline, "no put succeeded: {status}"),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        tokio::time::timeout(TIMEOUT, kv.clone().put(request)).await.expect("an answer").ok()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -137,15 +95,14 @@ async fn a_reader_that_stands_still_stops_neither_the_node_nor_its_end() {
     let home = tempfile::tempdir().unwrap();
     // Each frame of HTTP/2 is a line.
     let mut node = Node::start(&home.path().join("data"), &["--log-level=trace"]);
-    let mut kv = node.kv().await;
-    node.fill(&mut kv).await;
+    let kv = node.kv().await;
+    node.fill(&kv).await;
     // Nothing of this finds room in the log.
     for _ in 0..50 {
-        put(&mut kv).await;
+        put(&kv).await;
     }
-    assert!(node.page("/livez").await.starts_with("HTTP/1.1 200"), "the node is not live");
-    node.terminate();
-    assert_eq!(node.ended().await, Some(0));
+    node.page("/livez");
+    node.terminate().await;
     let mut log = Vec::new();
     node.stderr.take().unwrap().read_to_end(&mut log).unwrap();
     assert!(log.len() < FULL, "the pipe was read");
@@ -155,8 +112,8 @@ async fn a_reader_that_stands_still_stops_neither_the_node_nor_its_end() {
 async fn a_reader_that_reads_again_sees_what_it_missed_and_the_end() {
     let home = tempfile::tempdir().unwrap();
     let mut node = Node::start(&home.path().join("data"), &["--log-level=trace"]);
-    let mut kv = node.kv().await;
-    node.fill(&mut kv).await;
+    let kv = node.kv().await;
+    node.fill(&kv).await;
     let stderr = node.stderr.take().unwrap();
     let reader = std::thread::spawn(move || {
         let lines = BufReader::new(stderr).lines().map(Result::unwrap);
@@ -164,19 +121,18 @@ async fn a_reader_that_reads_again_sees_what_it_missed_and_the_end() {
             lines.filter(|line| line.contains("log: ") || line.contains("node: stopped")).collect();
         kept
     });
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut lost = 0;
     loop {
-        let now = node.dropped("unread").await;
+        let now = node.dropped("unread");
         if now == lost {
             break;
         }
         lost = now;
         assert!(Instant::now() < deadline, "lines are still lost");
     }
-    put(&mut kv).await;
-    node.terminate();
-    assert_eq!(node.ended().await, Some(0));
+    put(&kv).await;
+    node.terminate().await;
     let lines = reader.join().unwrap();
     let missed = lines.iter().find(|line| line.contains("log: lines lost"));
     let missed = missed.unwrap_or_else(|| panic!("{lines:?}"));
@@ -189,14 +145,13 @@ async fn logged(more: &[&str]) -> String {
     let home = tempfile::tempdir().unwrap();
     let mut node = Node::start(&home.path().join("data"), more);
     let mut kv = node.kv().await;
-    put(&mut kv).await;
+    put(&kv).await;
     for key in ["KEY\nFORGED".to_owned(), "KEY".repeat(5_000)] {
         let put = PutRequest { key: key.into(), value: "VALUE".into(), ..PutRequest::default() };
         // The second is too long.
         let _ = kv.put(put).await;
     }
-    node.terminate();
-    assert_eq!(node.ended().await, Some(0));
+    node.terminate().await;
     let mut log = String::new();
     node.stderr.take().unwrap().read_to_string(&mut log).unwrap();
     log
@@ -227,6 +182,7 @@ async fn at_no_level_does_a_key_begin_a_line_or_a_value_show() {
 
 #[tokio::test]
 async fn strangers_do_not_fill_the_log() {
+    raise_file_limit();
     let home = tempfile::tempdir().unwrap();
     let mut node = Node::start(&home.path().join("data"), &[]);
     node.kv().await;
@@ -235,12 +191,10 @@ async fn strangers_do_not_fill_the_log() {
     for _ in 0..600 {
         silent.push(TcpStream::connect(&node.address).await.unwrap());
     }
-    let deadline = Instant::now() + PATIENCE;
-    while node.dropped("repeated").await < 200 {
-        assert!(Instant::now() < deadline, "every line was logged");
-    }
-    node.terminate();
-    assert_eq!(node.ended().await, Some(0));
+    until("repeated lines are dropped", TIMEOUT, || {
+        (node.dropped("repeated") >= 200).then_some(())
+    });
+    node.terminate().await;
     let mut log = String::new();
     node.stderr.take().unwrap().read_to_string(&mut log).unwrap();
     let logged = log.lines().filter(|line| line.contains("connection: rejected\"")).count();

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use std::process::{Command, Stdio};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use quorate_proto::v1::batch_operation::Action;
@@ -15,8 +15,13 @@ use quorate_proto::v1::{
     BatchOperation, BatchRequest, CancelRequest, Condition, DeleteRequest, GetStatusRequest,
     GetStatusResponse, IncrementRequest, OpenSessionRequest, PutAction, PutRequest, WriteSession,
 };
+use quorate_testkit::ports::lease_until_exit;
+use quorate_testkit::process::{Exit, Process, process_state};
+use quorate_testkit::wait::until_async;
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
+
+use crate::support::{KVNODE, TIMEOUT, output, start};
 
 /// Both back ends of the log.
 pub const STORES: [&str; 2] = ["sled", "file"];
@@ -25,19 +30,10 @@ pub const SHARD: u64 = 1;
 /// A value that is found in the files.
 pub const VALUE: &str = "lasting-value";
 
-const PATIENCE: Duration = Duration::from_secs(30);
-
 /// Killed when it is dropped.
 pub struct Node {
-    process: Child,
+    process: Process,
     channel: Channel,
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
 }
 
 /// A directory for `data` and for the copies.
@@ -50,22 +46,17 @@ pub fn home() -> TempDir {
 impl Node {
     /// Starts a node of two shards, and waits until it serves.
     pub async fn start(home: &Path, store: &str) -> Node {
-        let address = quorate_ports::lease_until_exit();
-        let process = Command::new(env!("CARGO_BIN_EXE_kvnode"))
-            .args(["start", "--shards=2", "--cluster-name=of-the-test", "--log-store", store])
-            .arg(format!("--listen={address}"))
-            .arg(format!("--data-dir={}", home.join("data").display()))
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
+        let address = lease_until_exit();
+        let mut command = start(&home.join("data"), &address);
+        command.args(["--shards=2", "--cluster-name=of-the-test", "--log-store", store]);
+        let process = Process::spawn(command.stderr(Stdio::null())).unwrap();
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-        let mut node = Node { process, channel: endpoint.connect_lazy() };
-        let deadline = Instant::now() + PATIENCE;
-        while !node.serves().await {
-            assert!(node.process.try_wait().unwrap().is_none(), "the node has ended");
-            assert!(Instant::now() < deadline, "the node never served");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let node = Node { process, channel: endpoint.connect_lazy() };
+        until_async("the node serves", TIMEOUT, || async {
+            assert!(process_state(node.process.id()).is_some(), "the node has ended");
+            node.serves().await.then_some(())
+        })
+        .await;
         node
     }
 
@@ -81,17 +72,13 @@ impl Node {
 
     /// Its status once all that is committed is applied.
     pub async fn status(&self) -> GetStatusResponse {
-        let mut cluster = ClusterClient::new(self.channel.clone());
-        let deadline = Instant::now() + PATIENCE;
-        loop {
+        until_async("every entry is applied", TIMEOUT, || async {
+            let mut cluster = ClusterClient::new(self.channel.clone());
             let status = cluster.get_status(GetStatusRequest::default()).await.unwrap();
             let status = status.into_inner();
-            if status.replicas.iter().all(|replica| replica.applied == replica.last) {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "not applied: {status:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            status.replicas.iter().all(|replica| replica.applied == replica.last).then_some(status)
+        })
+        .await
     }
 
     pub fn kv(&self) -> KvClient<Channel> {
@@ -100,9 +87,7 @@ impl Node {
 
     /// Shuts the node down gracefully.
     pub fn terminate(mut self) {
-        let pid = rustix::process::Pid::from_raw(self.process.id().try_into().unwrap()).unwrap();
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        assert_eq!(self.process.wait().unwrap().code(), Some(0));
+        assert_eq!(self.process.terminate(), Exit::Code(0));
     }
 }
 
@@ -209,15 +194,9 @@ fn of_the_shard(name: &str) -> String {
 /// Runs `kvnode inspect` on `home/data` with its copies in `home/copies`; gives exit code, stdout,
 /// stderr.
 pub fn inspect(home: &Path, arguments: &[&str]) -> (i32, String, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_kvnode"))
-        .arg("inspect")
-        .arg(format!("--data-dir={}", home.join("data").display()))
-        .args(arguments)
-        .env("TMPDIR", home.join("copies"))
-        .output()
-        .unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
+    let mut command = Command::new(KVNODE);
+    command.args(["inspect", "--data-dir"]).arg(home.join("data")).args(arguments);
+    output(command.env("TMPDIR", home.join("copies")))
 }
 
 /// A file or folder: when it was last changed, and the bytes of a file.

@@ -2,39 +2,52 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
-use std::os::unix::process::ExitStatusExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags, open};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 
-use crate::cluster::{Exit, TIMEOUT};
-use crate::wait::until;
+use crate::process::{Exit, Process};
+use crate::wait::TIMEOUT;
 
 /// A child process, killed on drop.
 #[derive(Debug)]
 pub struct WatchedProcess {
-    child: Child,
+    child: Process,
+    /// The limit on each wait.
+    pub timeout: Duration,
     /// The master side of its pseudo-terminal.
     terminal: Option<File>,
     lines: Receiver<String>,
     /// Lines received but not yet matched.
-    seen: Vec<String>,
+    pub seen: Vec<String>,
 }
 
 impl WatchedProcess {
     /// Spawns the command without input, capturing standard output and standard error.
     pub fn spawn(command: &mut Command) -> WatchedProcess {
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap_or_else(|e| panic!("{command:?} starts: {e}"));
+        WatchedProcess::spawn_piped(command.stdin(Stdio::null()))
+    }
+
+    /// Like [`WatchedProcess::spawn`], and returns a pipe to the standard input.
+    pub fn spawn_with_input(command: &mut Command) -> (WatchedProcess, ChildStdin) {
+        let mut process = WatchedProcess::spawn_piped(command.stdin(Stdio::piped()));
+        let input = process.child.stdin.take().expect("its input is a pipe");
+        (process, input)
+    }
+
+    fn spawn_piped(command: &mut Command) -> WatchedProcess {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child =
+            Process::spawn(command).unwrap_or_else(|e| panic!("{command:?} starts: {e}"));
         let (sender, lines) = channel();
         watch(child.stdout.take().expect("its output is a pipe"), sender.clone());
         watch(child.stderr.take().expect("its errors are a pipe"), sender);
-        WatchedProcess { child, terminal: None, lines, seen: Vec::new() }
+        WatchedProcess { child, timeout: TIMEOUT, terminal: None, lines, seen: Vec::new() }
     }
 
     /// Spawns the command on a new pseudo-terminal.
@@ -48,17 +61,23 @@ impl WatchedProcess {
         let theirs = open(&*name, flags, Mode::empty()).expect("its other end opens");
         let again = || Stdio::from(theirs.try_clone().expect("an open file can be duplicated"));
         command.stdin(again()).stdout(again()).stderr(again());
-        let child = command.spawn().unwrap_or_else(|e| panic!("{command:?} starts: {e}"));
+        let child = Process::spawn(command).unwrap_or_else(|e| panic!("{command:?} starts: {e}"));
         // Close this process's copies of the child's side.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let terminal = File::from(ours);
         let (sender, lines) = channel();
         watch(terminal.try_clone().expect("an open file can be duplicated"), sender);
-        WatchedProcess { child, terminal: Some(terminal), lines, seen: Vec::new() }
+        WatchedProcess {
+            child,
+            timeout: TIMEOUT,
+            terminal: Some(terminal),
+            lines,
+            seen: Vec::new(),
+        }
     }
 
     /// Like [`WatchedProcess::spawn_on_terminal`], but with a controlling terminal, so that Ctrl-C
-    /// sends a signal. Needs `Need::Setsid`.
+    /// sends a signal. Needs the program `setsid`.
     pub fn spawn_controlled(command: &Command) -> WatchedProcess {
         // setsid execs the command, so the process id is the command's.
         let mut controlled = Command::new("setsid");
@@ -84,16 +103,24 @@ impl WatchedProcess {
     /// On timeout.
     pub fn line(&mut self, parts: &[&str]) -> String {
         let wanted = |line: &String| parts.iter().all(|part| line.contains(part));
-        if let Some(at) = self.seen.iter().position(wanted) {
+        self.line_where(&format!("with {parts:?}"), wanted)
+    }
+
+    /// Waits for an unmatched line that is `wanted`.
+    ///
+    /// # Panics
+    /// On timeout, with `what` in the message.
+    pub fn line_where(&mut self, what: &str, wanted: impl Fn(&String) -> bool) -> String {
+        if let Some(at) = self.seen.iter().position(&wanted) {
             return self.seen.remove(at);
         }
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + self.timeout;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(left) {
                 Ok(line) if wanted(&line) => return line,
                 Ok(line) => self.seen.push(line),
-                Err(_) => panic!("no line with {parts:?} among:\n{}", self.seen.join("\n")),
+                Err(_) => panic!("no line {what} among:\n{}", self.seen.join("\n")),
             }
         }
     }
@@ -118,61 +145,24 @@ impl WatchedProcess {
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
-        kill_process(pid(self.child.id()), signal).expect("the process is this test's own");
+        self.child.signal(signal);
     }
 
     /// Waits for the process to exit.
     pub fn wait_exit(&mut self) -> Exit {
-        let status = until("the program ends", TIMEOUT, || {
-            self.child.try_wait().expect("the process is this test's child")
-        });
-        match (status.code(), status.signal()) {
-            (Some(code), _) => Exit::Code(code),
-            (None, Some(signal)) => Exit::Signal(signal),
-            (None, None) => unreachable!("a process ends with a code or by a signal"),
-        }
+        self.child.wait_exit_within(self.timeout)
     }
 }
 
 impl Drop for WatchedProcess {
     fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.child.stop();
         if thread::panicking() {
             self.seen.extend(self.lines.try_iter());
             let tail = &self.seen[self.seen.len().saturating_sub(60)..];
             eprintln!("--- the end of the process's output\n{}", tail.join("\n"));
         }
     }
-}
-
-/// Returns the state letter of a process, or `None` if it has exited or is a zombie.
-#[must_use]
-pub fn process_state(pid: u32) -> Option<char> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let letter = stat.rsplit_once(')')?.1.trim_start().chars().next()?;
-    (!['Z', 'X'].contains(&letter)).then_some(letter)
-}
-
-/// Waits until all of these processes have exited.
-///
-/// # Panics
-/// On timeout.
-pub fn until_gone(pids: &[u32]) {
-    until("the processes end", Duration::from_secs(20), || {
-        pids.iter().all(|pid| has_exited(*pid)).then_some(())
-    });
-}
-
-/// Whether all threads of a process have exited, and so released its files and ports.
-fn has_exited(pid: u32) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
-    threads == 0 || (threads == 1 && process_state(pid).is_none())
-}
-
-fn pid(number: u32) -> Pid {
-    Pid::from_raw(number as i32).expect("a process id is not 0")
 }
 
 /// Forwards a stream's lines until its end, which a terminal reports as an error.

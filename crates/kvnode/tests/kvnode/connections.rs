@@ -1,9 +1,6 @@
 //! Tests of the connection limit on a real node: excess sockets must not lock clients out.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
 use quorate_proto::raft::v1::peer_client::PeerClient;
 use quorate_proto::raft::v1::{AskRequest, AskResponse, Proof};
@@ -11,35 +8,12 @@ use quorate_proto::secret::{self, ClusterSecret, PEER_LABEL};
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{GetInfoRequest, PutRequest};
-use tonic::transport::{Channel, Endpoint};
+use quorate_testkit::ports::lease_until_exit;
+use quorate_testkit::process::Process;
+use quorate_testkit::wait::until_async;
+use tonic::transport::Channel;
 
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A node process that is killed on drop.
-struct Node(Child);
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-async fn channel(address: &str) -> Option<Channel> {
-    Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.ok()
-}
-
-/// A connection to a node that has just been started.
-async fn listening(address: &str) -> Channel {
-    let deadline = Instant::now() + START_TIMEOUT;
-    loop {
-        if let Some(channel) = channel(address).await {
-            return channel;
-        }
-        assert!(Instant::now() < deadline, "the node never listened");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
+use crate::support::{KVNODE, TIMEOUT, channel, listening, output, raise_file_limit, start};
 
 fn question() -> AskRequest {
     AskRequest { nonce: vec![1; 32].into(), ..AskRequest::default() }
@@ -71,21 +45,17 @@ async fn ask_with_proof(channel: &Channel, secret: &ClusterSecret) -> AskRespons
 
 /// Returns the open-file limit that these arguments require, parsed from the startup error.
 fn files_needed(arguments: &[String]) -> u64 {
-    let kvnode = env!("CARGO_BIN_EXE_kvnode");
-    let refused = Command::new("sh")
-        .args(["-c", "ulimit -n 100; exec \"$@\"", "sh", kvnode])
-        .args(arguments)
-        .output()
-        .unwrap();
-    let sentence = String::from_utf8(refused.stderr).unwrap();
+    let limited = ["-c", "ulimit -n 100; exec \"$@\"", "sh", KVNODE];
+    let (_, _, sentence) = output(Command::new("sh").args(limited).args(arguments));
     let (_, rest) = sentence.split_once(" needs ").unwrap_or_else(|| panic!("{sentence}"));
     rest.split_once(';').unwrap().0.parse().unwrap()
 }
 
 #[tokio::test]
 async fn every_place_may_be_taken_within_the_limit_of_files() {
+    raise_file_limit();
     let home = tempfile::tempdir().unwrap();
-    let [address, nodes, metrics] = [(); 3].map(|()| quorate_ports::lease_until_exit());
+    let [address, nodes, metrics] = [(); 3].map(|()| lease_until_exit());
     let arguments = [
         "start".to_owned(),
         "--max-connections=5".to_owned(),
@@ -97,13 +67,9 @@ async fn every_place_may_be_taken_within_the_limit_of_files() {
     ];
     let limit = format!("ulimit -n {}; exec \"$@\"", files_needed(&arguments));
     let log = std::fs::File::create(home.path().join("log")).unwrap();
-    let node = Command::new("sh")
-        .args(["-c", &limit, "sh", env!("CARGO_BIN_EXE_kvnode")])
-        .args(&arguments)
-        .stderr(log)
-        .spawn()
-        .unwrap();
-    let _node = Node(node);
+    let mut command = Command::new("sh");
+    command.args(["-c", &limit, "sh", KVNODE]).args(&arguments).stderr(log);
+    let _node = Process::spawn(&mut command).unwrap();
     let mut kv = KvClient::new(listening(&address).await);
     // Too large for a page of the tree: each is a file of its own.
     let put = |number: u32| PutRequest {
@@ -111,11 +77,7 @@ async fn every_place_may_be_taken_within_the_limit_of_files() {
         value: vec![7; 600_000].into(),
         ..PutRequest::default()
     };
-    let deadline = Instant::now() + START_TIMEOUT;
-    while kv.put(put(0)).await.is_err() {
-        assert!(Instant::now() < deadline, "the node never served");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    until_async("the node serves", TIMEOUT, || async { kv.clone().put(put(0)).await.ok() }).await;
 
     let mut sockets = Vec::new();
     for _ in 0..100 {
@@ -144,16 +106,12 @@ async fn every_place_may_be_taken_within_the_limit_of_files() {
 
 #[tokio::test]
 async fn more_connections_than_the_limit_keep_neither_clients_nor_peers_out() {
+    raise_file_limit();
     let home = tempfile::tempdir().unwrap();
-    let [address, peers] = [(); 2].map(|()| quorate_ports::lease_until_exit());
-    let node = Command::new(env!("CARGO_BIN_EXE_kvnode"))
-        .args(["start", "--max-connections=5", "--shards=1", "--listen", &address])
-        .args(["--peer-listen", &peers])
-        .arg(format!("--data-dir={}", home.path().join("data").display()))
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let _node = Node(node);
+    let [address, peers] = [(); 2].map(|()| lease_until_exit());
+    let mut command = start(&home.path().join("data"), &address);
+    command.args(["--max-connections=5", "--shards=1", "--peer-listen", &peers]);
+    let _node = Process::spawn(command.stderr(Stdio::null())).unwrap();
     listening(&address).await;
 
     let mut idle = Vec::new();

@@ -1,5 +1,4 @@
 //! Checks the API conventions against the compiled descriptors.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 

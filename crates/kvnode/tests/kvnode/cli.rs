@@ -1,15 +1,17 @@
 //! Black-box tests of the command line's output and exit codes.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-
 use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
+use quorate_testkit::ports::lease_until_exit;
+
+use crate::support::{KVNODE, output};
+
 /// Runs `kvnode` with only these `QUORATE_*` variables. Returns the exit code, stdout and stderr.
 fn kvnode(variables: &[(&str, &str)], arguments: &[&str]) -> (i32, String, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
+    let mut command = Command::new(KVNODE);
     command.args(arguments);
     run(variables, &mut command)
 }
@@ -20,9 +22,7 @@ fn run(variables: &[(&str, &str)], command: &mut Command) -> (i32, String, Strin
             command.env_remove(name);
         }
     }
-    let output = command.envs(variables.iter().copied()).output().unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
+    output(command.envs(variables.iter().copied()))
 }
 
 fn write(directory: &Path, name: &str, text: &str) -> String {
@@ -223,8 +223,7 @@ fn a_low_open_file_limit_is_reported() {
     let home = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}", home.path().join("data").display());
     let mut command = Command::new("sh");
-    let kvnode = env!("CARGO_BIN_EXE_kvnode");
-    command.args(["-c", "ulimit -n 300; exec \"$@\"", "sh", kvnode, "start", &data_dir]);
+    command.args(["-c", "ulimit -n 300; exec \"$@\"", "sh", KVNODE, "start", &data_dir]);
     let (code, _, err) = run(&[("QUORATE_LOG_FORMAT", "json")], &mut command);
     assert_eq!(code, 2, "{err}");
     // Logging has started by this point, so the error is a JSON line.
@@ -240,7 +239,7 @@ fn a_low_open_file_limit_is_reported() {
 fn a_path_that_cannot_be_a_data_directory_is_a_usage_error() {
     let home = tempfile::tempdir().unwrap();
     let file = write(home.path(), "file", "");
-    let free = quorate_ports::lease_until_exit();
+    let free = lease_until_exit();
     for path in ["/proc/quorate", &file] {
         let (code, _, err) = kvnode(&[], &["start", "--data-dir", path, "--listen", &free]);
         assert!(code == 2 && err.contains(path) && err.contains("--data-dir"), "{code}: {err}");

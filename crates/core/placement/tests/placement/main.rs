@@ -2,19 +2,13 @@
 
 #![allow(clippy::unwrap_used)]
 
-#[path = "moves/constraints.rs"]
 mod constraints;
-#[path = "moves/crdt.rs"]
 mod crdt;
-#[path = "moves/decommission.rs"]
 mod decommission;
-#[path = "moves/frozen.rs"]
 mod frozen;
-#[path = "moves/tolerance.rs"]
+mod planner;
 mod tolerance;
-#[path = "moves/transactions.rs"]
 mod transactions;
-#[path = "moves/zones.rs"]
 mod zones;
 
 use std::collections::BTreeMap;

@@ -1,32 +1,29 @@
 //! Tests of process supervision in `kvnode dev`, mostly with shell scripts as nodes. The system
 //! tests cover the resulting cluster.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
+use std::ops::{Deref, DerefMut};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
-use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
+use std::process::{ChildStdin, Command};
 
+use quorate_testkit::ports::lease_at;
+use quorate_testkit::process::{Exit, process_state};
+use quorate_testkit::wait::until;
+use quorate_testkit::watched::WatchedProcess;
 use rustix::process::{Pid, Signal, kill_process};
 
-/// A generous timeout that only a failing test reaches.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::support::{KVNODE, TIMEOUT};
 
 /// A fake node that exits when its input closes, like a real one.
 const NODE: &str = "#!/bin/sh\necho \"up $*\"\nwhile read -r line; do :; done\n";
 
 /// A running `kvnode dev` and its output.
 struct Dev {
-    child: Child,
+    process: WatchedProcess,
     stdin: Option<ChildStdin>,
-    lines: Receiver<String>,
-    seen: Vec<String>,
     home: tempfile::TempDir,
 }
 
@@ -50,62 +47,20 @@ impl Dev {
     }
 
     fn run(home: tempfile::TempDir, flags: &[&str]) -> Self {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_kvnode"))
-            .arg("dev")
-            .args(flags)
-            .env("XDG_DATA_HOME", home.path().join("data"))
-            .env("TMPDIR", home.path())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let (sender, lines) = channel();
-        let out = BufReader::new(child.stdout.take().unwrap());
-        let err = BufReader::new(child.stderr.take().unwrap());
-        let other = sender.clone();
-        std::thread::spawn(move || {
-            out.lines().map_while(Result::ok).for_each(|l| drop(sender.send(l)));
-        });
-        std::thread::spawn(move || {
-            err.lines().map_while(Result::ok).for_each(|l| drop(other.send(l)));
-        });
-        let stdin = child.stdin.take();
-        Self { child, stdin, lines, seen: Vec::new(), home }
-    }
-
-    /// Waits for a line that contains all parts, among those not yet waited for.
-    fn line(&mut self, parts: &[&str]) -> String {
-        let wanted = |line: &String| parts.iter().all(|part| line.contains(part));
-        if let Some(at) = self.seen.iter().position(wanted) {
-            return self.seen.remove(at);
-        }
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.lines.recv_timeout(left) {
-                Ok(line) if wanted(&line) => return line,
-                Ok(line) => self.seen.push(line),
-                Err(_) => panic!("no line with {parts:?} among {:#?}", self.seen),
-            }
-        }
+        let mut command = Command::new(KVNODE);
+        command.arg("dev").args(flags);
+        command.env("XDG_DATA_HOME", home.path().join("data")).env("TMPDIR", home.path());
+        let (mut process, stdin) = WatchedProcess::spawn_with_input(&mut command);
+        process.timeout = TIMEOUT;
+        Self { process, stdin: Some(stdin), home }
     }
 
     /// Returns a node's pid, parsed from the banner.
-    fn pid(&mut self, node: &str) -> Pid {
+    fn node_pid(&mut self, node: &str) -> Pid {
         let line = self.line(&[node, "pid "]);
         let rest = line.split("pid ").nth(1).unwrap();
         let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
         Pid::from_raw(digits.parse().unwrap()).unwrap()
-    }
-
-    fn signal(&self, signal: Signal) {
-        let pid = i32::try_from(self.child.id()).unwrap();
-        kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
-    }
-
-    fn wait(&mut self) -> ExitStatus {
-        wait(&mut self.child)
     }
 
     fn data(&self) -> PathBuf {
@@ -113,41 +68,28 @@ impl Dev {
     }
 }
 
-impl Drop for Dev {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+impl Deref for Dev {
+    type Target = WatchedProcess;
+
+    fn deref(&self) -> &WatchedProcess {
+        &self.process
     }
 }
 
-fn wait(child: &mut Child) -> ExitStatus {
-    let mut status = None;
-    until("the process ends", || {
-        status = child.try_wait().unwrap();
-        status.is_some()
-    });
-    status.unwrap()
-}
-
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "never: {what}");
-        std::thread::sleep(Duration::from_millis(10));
+impl DerefMut for Dev {
+    fn deref_mut(&mut self) -> &mut WatchedProcess {
+        &mut self.process
     }
 }
 
-/// Returns the state letter of a process, or `None` if it has exited or is a zombie.
 fn state(pid: Pid) -> Option<char> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
-    let letter = stat.rsplit_once(')')?.1.trim_start().chars().next()?;
-    (!['Z', 'X'].contains(&letter)).then_some(letter)
+    process_state(pid.as_raw_pid().unsigned_abs())
 }
 
 /// A first port such that all three ports of `nodes` nodes are leased until the process ends.
 fn base_port(nodes: u16) -> String {
     let distances: Vec<u16> = (0..nodes).flat_map(|node| [node, node + 50, node + 100]).collect();
-    quorate_ports::lease_at(&distances).leak()[0].number().to_string()
+    lease_at(&distances).leak()[0].number().to_string()
 }
 
 #[test]
@@ -176,25 +118,25 @@ fn it_starts_every_node_with_its_own_addresses_and_ends_with_all_of_them() {
     ] {
         assert!(started.contains(&flag), "{flag} is missing in {started}");
     }
-    let pids: Vec<_> = ["n1", "n2", "n3"].iter().map(|node| dev.pid(node)).collect();
+    let pids: Vec<_> = ["n1", "n2", "n3"].iter().map(|node| dev.node_pid(node)).collect();
     dev.line(&["data ", "quorate/dev"]);
     dev.line(&[&format!("--endpoints 127.0.0.1:{base},127.0.0.1:"), "put greeting hello"]);
     dev.line(&[&format!("kill -9 {}", pids[1].as_raw_pid())]);
     assert!(pids.iter().all(|pid| state(*pid).is_some()));
     dev.signal(Signal::TERM);
-    assert_eq!(dev.wait().code(), Some(0));
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
     assert!(pids.iter().all(|pid| state(*pid).is_none()));
 }
 
 #[test]
 fn a_node_that_dies_is_reported_and_stays_dead() {
     let mut dev = Dev::start(NODE, &["--base-port", &base_port(3)]);
-    let (first, second) = (dev.pid("n1"), dev.pid("n2"));
+    let (first, second) = (dev.node_pid("n1"), dev.node_pid("n2"));
     kill_process(second, Signal::KILL).unwrap();
     dev.line(&["n2 was killed (signal 9); start 2 starts it again"]);
     assert_eq!((state(first).is_some(), state(second)), (true, None));
     dev.signal(Signal::INT);
-    assert_eq!(dev.wait().code(), Some(0));
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
     assert!(!dev.seen.iter().any(|line| line.contains("n2 started")));
 }
 
@@ -212,19 +154,19 @@ fn without_a_terminal_it_ends_with_its_last_node() {
     let mut dev = Dev::start(node, &["--base-port", &base_port(3)]);
     dev.line(&["n3 | storage failed"]);
     dev.line(&["all nodes have exited"]);
-    assert_eq!(dev.wait().code(), Some(1));
+    assert_eq!(dev.wait_exit(), Exit::Code(1));
 }
 
 #[test]
 fn killed_itself_it_leaves_no_node_behind_not_even_a_paused_one() {
     let mut dev = Dev::start_real(&["--ephemeral", "--logs", "--base-port", &base_port(3)]);
-    let pids: Vec<_> = ["n1", "n2", "n3"].iter().map(|node| dev.pid(node)).collect();
+    let pids: Vec<_> = ["n1", "n2", "n3"].iter().map(|node| dev.node_pid(node)).collect();
     dev.line(&["n3 | ", "node: listening"]);
     kill_process(pids[2], Signal::STOP).unwrap();
-    until("the node is stopped", || state(pids[2]) == Some('T'));
+    until("the node is stopped", TIMEOUT, || (state(pids[2]) == Some('T')).then_some(()));
     dev.signal(Signal::KILL);
-    assert_eq!(dev.wait().signal(), Some(9));
-    until("all nodes end", || pids.iter().all(|pid| state(*pid).is_none()));
+    assert_eq!(dev.wait_exit(), Exit::Signal(9));
+    until("all nodes end", TIMEOUT, || pids.iter().all(|pid| state(*pid).is_none()).then_some(()));
 }
 
 #[test]
@@ -232,12 +174,12 @@ fn a_node_that_does_not_end_is_killed_by_the_second_signal() {
     // This node ignores SIGTERM and the end of its input.
     let node = "#!/bin/sh\ntrap '' TERM\necho up\nwhile :; do read -r line || :; done\n";
     let mut dev = Dev::start(node, &["--nodes", "1", "--base-port", &base_port(1)]);
-    let pid = dev.pid("n1");
+    let pid = dev.node_pid("n1");
     dev.line(&["n1 | up"]);
     dev.signal(Signal::TERM);
     dev.line(&["stopping the nodes; press Ctrl-C again to kill them"]);
     dev.signal(Signal::TERM);
-    assert_eq!(dev.wait().code(), Some(0));
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
     assert_eq!(state(pid), None);
     dev.line(&["n1 was killed (signal 9)"]);
 }
@@ -245,7 +187,7 @@ fn a_node_that_does_not_end_is_killed_by_the_second_signal() {
 #[test]
 fn input_that_is_no_terminal_is_neither_read_nor_waited_for() {
     let mut dev = Dev::start(NODE, &["--base-port", &base_port(3)]);
-    let pid = dev.pid("n1");
+    let pid = dev.node_pid("n1");
     let mut stdin = dev.stdin.take().unwrap();
     stdin.write_all(b"quit\n").unwrap();
     drop(stdin);
@@ -253,7 +195,7 @@ fn input_that_is_no_terminal_is_neither_read_nor_waited_for() {
     // this.
     kill_process(pid, Signal::KILL).unwrap();
     dev.line(&["n1 was killed (signal 9); start 1 starts it again"]);
-    assert!(state(dev.pid("n2")).is_some());
+    assert!(state(dev.node_pid("n2")).is_some());
 }
 
 #[test]
@@ -265,7 +207,7 @@ fn a_port_that_is_taken_is_a_sentence_and_exit_13() {
     let said = dev.line(&["kvnode: "]);
     assert!(said.contains(&format!("node 2 cannot listen on 127.0.0.1:{second}: ")), "{said}");
     assert!(said.contains("--base-port"), "{said}");
-    assert_eq!(dev.wait().code(), Some(13));
+    assert_eq!(dev.wait_exit(), Exit::Code(13));
 }
 
 #[test]
@@ -278,13 +220,13 @@ fn data_is_found_again_compared_and_only_deleted_when_asked() {
     };
     // The first line of the node may come after the report that it runs: only then may it be ended.
     let end = |mut dev: Dev, starts| {
-        dev.pid("n1");
+        dev.node_pid("n1");
         let log = dev.home.path().join("data/quorate/dev/n1.log");
-        until(&format!("the log of n1 holds {starts} starts"), || {
-            fs::read_to_string(&log).is_ok_and(|text| text.matches("up start").count() == starts)
+        until(&format!("the log of n1 holds {starts} starts"), TIMEOUT, || {
+            fs::read_to_string(&log).ok().filter(|text| text.matches("up start").count() == starts)
         });
         dev.signal(Signal::TERM);
-        assert_eq!(dev.wait().code(), Some(0), "{:?}", dev.seen);
+        assert_eq!(dev.wait_exit(), Exit::Code(0), "{:?}", dev.seen);
         std::mem::replace(&mut dev.home, tempfile::tempdir().unwrap())
     };
     let home = end(run(tempfile::tempdir().unwrap(), &[]), 1);
@@ -306,7 +248,7 @@ fn data_is_found_again_compared_and_only_deleted_when_asked() {
         )),
         "{said}"
     );
-    assert_eq!(refused.wait().code(), Some(2));
+    assert_eq!(refused.wait_exit(), Exit::Code(2));
     let home = std::mem::replace(&mut refused.home, tempfile::tempdir().unwrap());
     assert!(kept.exists());
 
@@ -317,7 +259,7 @@ fn data_is_found_again_compared_and_only_deleted_when_asked() {
     let sentence =
         format!(" --base-port {port}, not with --nodes 3 --shards 8 --base-port {other};");
     assert!(said.contains(&sentence) && said.contains("--fresh"), "{said}");
-    assert_eq!(refused.wait().code(), Some(2));
+    assert_eq!(refused.wait_exit(), Exit::Code(2));
     let home = std::mem::replace(&mut refused.home, tempfile::tempdir().unwrap());
     let mut found = Dev::start_at(home, NODE, &[]);
     found.line(&["n1 | up", &format!("--listen=127.0.0.1:{port} ")]);
@@ -338,18 +280,14 @@ fn data_is_found_again_compared_and_only_deleted_when_asked() {
 #[test]
 fn a_second_one_on_the_same_data_is_refused() {
     let mut first = Dev::start(NODE, &["--base-port", &base_port(3)]);
-    first.pid("n3");
-    let mut second = Command::new(env!("CARGO_BIN_EXE_kvnode"))
-        .args(["dev", "--base-port", &base_port(3)])
-        .env("XDG_DATA_HOME", first.home.path().join("data"))
-        .stdin(Stdio::null())
-        .stderr(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
-    assert_eq!(wait(&mut second).code(), Some(11));
-    let said = std::io::read_to_string(second.stderr.take().unwrap()).unwrap();
-    assert!(said.contains("another kvnode dev is using the data in "), "{said}");
+    first.node_pid("n3");
+    let mut second = Command::new(KVNODE);
+    second.args(["dev", "--base-port", &base_port(3)]);
+    let mut second =
+        WatchedProcess::spawn(second.env("XDG_DATA_HOME", first.home.path().join("data")));
+    second.timeout = TIMEOUT;
+    assert_eq!(second.wait_exit(), Exit::Code(11));
+    second.line(&["another kvnode dev is using the data in "]);
 }
 
 #[test]
@@ -359,7 +297,7 @@ fn ephemeral_data_is_gone_at_the_end() {
     let path = said.trim_start_matches("data ").trim_end_matches(" (deleted on exit)").to_owned();
     assert!(Path::new(&path).starts_with(dev.home.path()) && Path::new(&path).is_dir(), "{path}");
     dev.signal(Signal::TERM);
-    assert_eq!(dev.wait().code(), Some(0));
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
     assert!(!Path::new(&path).exists());
     assert!(!dev.data().exists());
 }
@@ -379,7 +317,7 @@ fn a_first_start_is_one_screen_without_log_lines_and_names_their_files() {
     let noisy: Vec<_> = dev.seen.iter().filter(|line| line.contains(" | ")).collect();
     assert!(noisy.is_empty(), "{noisy:#?}");
     dev.signal(Signal::TERM);
-    assert_eq!(dev.wait().code(), Some(0));
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
     for id in 1..=3 {
         let log = fs::read_to_string(dev.data().join(format!("n{id}.log"))).unwrap();
         for line in ["node: listening", "role: changed", "node: stopped"] {
@@ -394,9 +332,9 @@ fn with_logs_a_start_is_calm_and_ends_with_the_lines_to_copy() {
     dev.line(&["  kill -9 "]);
     dev.line(&["n2 | ", "INFO", "node: listening"]);
     dev.line(&["ready: 8 of 8 shards have leaders"]);
-    while dev.seen.last().is_none_or(|line| line != "try") {
-        let line = dev.lines.recv_timeout(TIMEOUT).unwrap();
-        dev.seen.push(line);
+    // The first was printed at the start.
+    for _ in 0..2 {
+        dev.line_where("`try`", |line| line == "try");
     }
     dev.line(&["put greeting hello"]);
     dev.line(&["  kill -9 "]);

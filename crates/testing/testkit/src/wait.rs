@@ -2,6 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+/// The timeout for conditions that normally hold within a second or two. It is generous because
+/// tests run concurrently on noisy machines.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Calls `poll` until it returns a value.
@@ -44,5 +48,17 @@ pub async fn try_until<T, F: Future<Output = Option<T>>>(
             return found;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits for a condition within this process, which is cheap enough to poll more often.
+///
+/// # Panics
+/// After 10 s, with `what` in the message.
+pub async fn until_true(what: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < Duration::from_secs(10), "timed out waiting until: {what}");
+        tokio::time::sleep(POLL_INTERVAL / 4).await;
     }
 }

@@ -1,8 +1,6 @@
 //! Tests of `kvnode inspect` on real data directories. The report must match the node's status and
 //! the writes made, and the directory must stay unchanged.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-
 mod damage;
 mod node;
 
@@ -14,6 +12,7 @@ use quorate_proto::hash::key_hash;
 use quorate_proto::v1::{GetStatusResponse, ReplicaStatus};
 use serde_json::{Value, json};
 
+use crate::support::KVNODE;
 use node::{Node, SHARD, STORES, Written, inspect, snapshot, write_everything};
 
 /// The entry of the report for a shard.
@@ -276,7 +275,7 @@ async fn what_is_no_data_directory_is_refused_as_start_refuses_it() {
     // Each of these is also what `start` says.
     let as_start = |expected: i32, sentence: &str| {
         let said = refused(expected, sentence);
-        let start = Command::new(env!("CARGO_BIN_EXE_kvnode"))
+        let start = Command::new(KVNODE)
             .args(["start", "--listen=127.0.0.1:0", "--advertise=127.0.0.1:9"])
             .args(["--log-format=text", "--log-level=error"])
             .arg(format!("--data-dir={}", home.path().join("data").display()))

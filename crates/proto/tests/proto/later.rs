@@ -1,6 +1,5 @@
 //! Pins the names, numbers and types that future versions must preserve. See
 //! docs/internals/formats.md.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 

@@ -7,8 +7,8 @@ use quorate_storage::testing::rot;
 use quorate_storage::{Database, DatabaseOptions};
 use serde_json::{Value, json};
 
-use crate::node::{Node, VALUE, home, inspect, write_everything};
-use crate::{group, report_of};
+use super::node::{Node, VALUE, home, inspect, write_everything};
+use super::{group, report_of};
 
 /// The directory of a node that shut down cleanly.
 async fn ended(store: &str) -> tempfile::TempDir {

@@ -1,0 +1,9 @@
+//! Ports, child processes, waiting and plain HTTP for tests and benchmarks.
+//!
+//! It depends on no other Quorate crate, so the tests of any crate can use it.
+
+pub mod http;
+pub mod ports;
+pub mod process;
+pub mod wait;
+pub mod watched;
