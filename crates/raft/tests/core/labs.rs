@@ -329,6 +329,19 @@ fn test_count() {
     assert!(idle <= 3 * 20, "{idle} messages in an idle second");
 }
 
+/// From lab 4B: sequential commands take at most 33.3 ms each, so they wait for no heartbeat.
+#[test]
+fn test_speed() {
+    let mut lab = Lab::new(3, Weather { disk: 0, apply: 0, ..Weather::FAIR });
+    lab.agree(3);
+    let start = lab.cluster.now;
+    for _ in 0..1_000 {
+        lab.agree(1);
+    }
+    let ticks = lab.cluster.now - start;
+    assert!(ticks <= 3_330, "{ticks} ticks of 10 ms");
+}
+
 // --- 3C: persistence -------------------------------------------------------------------------
 
 fn restart(lab: &mut Lab, servers: &[usize]) {

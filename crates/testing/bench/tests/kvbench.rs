@@ -5,12 +5,13 @@ use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use quorate_testkit::process::Process;
 use quorate_tests::needs::{self, Need};
 use quorate_tests::{binaries, until};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -242,9 +243,9 @@ fn a_table_has_every_figure_of_its_chapters() {
 }
 
 /// Starts a long run and waits until it is measuring.
-fn started(directory: &Path) -> Child {
-    let mut child =
-        kvbench(directory, &["--without-etcd", "--duration=300s"]).spawn().expect("kvbench runs");
+fn started(directory: &Path) -> Process {
+    let mut command = kvbench(directory, &["--without-etcd", "--duration=300s"]);
+    let mut child = Process::spawn(&mut command).expect("kvbench runs");
     let mut lines = BufReader::new(child.stderr.take().expect("it is a pipe"));
     let mut seen = String::new();
     while !seen.contains("load") {
@@ -256,18 +257,13 @@ fn started(directory: &Path) -> Child {
     child
 }
 
-fn signal(child: &Child, signal: Signal) {
-    let pid = Pid::from_raw(child.id() as i32).expect("a process id is not 0");
-    kill_process(pid, signal).expect("the process is this test's own");
-}
-
 #[test]
 #[ignore = "full tier"]
 fn signals_end_the_servers_and_remove_their_data() {
     for sent in [Signal::INT, Signal::TERM] {
         let directory = directory();
         let mut child = started(directory.path());
-        signal(&child, sent);
+        child.signal(sent);
         let status = child.wait().expect("it is this test's child");
         assert_eq!(status.code(), Some(130), "{sent:?}");
         let mut error = String::new();
@@ -283,7 +279,7 @@ fn signals_end_the_servers_and_remove_their_data() {
 fn a_kill_of_kvbench_ends_our_servers() {
     let directory = directory();
     let mut child = started(directory.path());
-    signal(&child, Signal::KILL);
+    child.signal(Signal::KILL);
     child.wait().expect("it is this test's child");
     until("the servers have ended", PATIENCE, || {
         servers(directory.path()).is_empty().then_some(())
@@ -411,6 +407,20 @@ fn backups_restores_and_mirrors_are_measured() {
     let rows = report["rows"].as_array().unwrap();
     assert_eq!(rows.len(), 21);
     assert!(rows.iter().all(|row| row["median"].as_f64().unwrap() > 0.0), "{report}");
+    assert_nothing_is_left(directory.path());
+}
+
+#[test]
+#[ignore = "full tier"]
+fn expiry_is_measured() {
+    let directory = directory();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+    command.args(["expiry", "--keys=500", "--shards=2", "--duration=1s", "--foreground-rate=50"]);
+    command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
+    let report = json(&command.arg("-ojson").output().unwrap());
+    let rows = list(&report, "rows");
+    assert_eq!(rows.len(), 7);
+    assert!(rows.iter().all(|row| row["median"].as_f64() > Some(0.0)), "{report}");
     assert_nothing_is_left(directory.path());
 }
 

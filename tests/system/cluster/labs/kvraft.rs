@@ -153,30 +153,19 @@ labs! {
         Lab { unreliable: true, crash: true, partitions: true, snapshots: true, ..Lab::FIFTEEN };
 }
 
-/// A thousand puts, one after the other, take 33.3 ms each at most.
-async fn thousand_puts(cluster: &Cluster) {
-    let client = cluster.client();
-    let begun = Instant::now();
-    for number in 0..1000 {
-        client.put("speed", number.to_string()).timeout(TIMEOUT).await.expect("a put");
-    }
-    let took = begun.elapsed();
-    eprintln!("a put took {:?}", took / 1000);
-    assert!(took < Duration::from_micros(33_300) * 1000, "{took:?}");
-}
-
+/// The load of the labs' `TestSpeed`. The Raft simulator checks its time limit, in virtual time.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn test_speed() {
-    thousand_puts(&start(3, 1).await).await;
-}
-
-/// Lab 4C also has a `TestSpeed`, in which the servers make snapshots meanwhile.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
-async fn test_speed_with_snapshots() {
+async fn sequential_puts_succeed_while_the_log_is_compacted() {
     let cluster = start(3, 1).await;
-    tokio::join!(thousand_puts(&cluster), drop_log(&cluster));
+    let client = cluster.client();
+    let puts = async {
+        for number in 0..1000 {
+            client.put("last", number.to_string()).timeout(TIMEOUT).await.expect("a put");
+        }
+    };
+    tokio::join!(puts, drop_log(&cluster));
+    assert_eq!(client.get("last").timeout(TIMEOUT).await.expect("a get").value, "999");
 }
 
 /// A request to the smaller side of a partition is not done there, and is soon once it is healed.

@@ -2,6 +2,7 @@
 
 mod backup;
 mod etcd_api;
+mod expiry;
 mod size;
 mod watch;
 
@@ -14,6 +15,7 @@ use quorate_loadgen::VALUE_SIZE_MIN;
 
 pub(super) use self::backup::{BackupArgs, BackupTrial};
 pub(super) use self::etcd_api::EtcdApiArgs;
+pub(super) use self::expiry::ExpiryArgs;
 pub(super) use self::size::{LoadArgs, SizeArgs};
 pub(super) use self::watch::{WatchArgs, WatchTrial};
 use super::cluster::{ClusterSetup, NODES};
@@ -195,6 +197,11 @@ pub(super) enum Command {
     /// cover whole commands with their default settings. Each restore and each put rate has a new
     /// cluster. The mirror's two clusters share this machine, while the peak rate is that of one.
     Backup(BackupArgs),
+    /// Measure how soon keys and leases expire, and what a mass expiry costs other writes
+    ///
+    /// First 50 keys expire one by one. Then --keys keys are due at once, while puts arrive at a
+    /// fixed rate. Finally a lease of 2 s becomes due just after its leader gets SIGKILL.
+    Expiry(ExpiryArgs),
     /// Measure throughput, memory, disk and restart time as the data grows, beside etcd
     ///
     /// One cluster of each store grows through all sizes. At each, one pass writes the new keys and

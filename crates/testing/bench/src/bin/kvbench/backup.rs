@@ -1,7 +1,5 @@
 //! `kvbench backup`: backups, restores and mirrors, as kvctl runs them.
 
-mod puts;
-
 use std::fs;
 use std::time::{Duration, Instant};
 
@@ -14,7 +12,8 @@ use super::args::{BackupArgs, BackupTrial};
 use super::cluster::{Cluster, ClusterSetup, StoreKind};
 use super::error::KvbenchError;
 use super::kvctl::{Cost, Kvctl};
-use super::load::{FILL_LIMIT, Failure, KEYS, closed_loop, key, until, value};
+use super::load::{FILL_LIMIT, Failure, KEYS, closed_loop, key, millis, until, value};
+use super::puts;
 use super::quantities::{self, Round, Row, compare};
 
 /// The time between two samples of a mirror's lag.
@@ -45,10 +44,6 @@ pub(super) async fn run(args: &BackupArgs, setup: &ClusterSetup) -> Result<Vec<R
         rows.extend(measured.map_err(|why| KvbenchError::Trial { trial, why: why.to_string() })?);
     }
     Ok(rows)
-}
-
-fn millis(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1e3
 }
 
 impl Bench<'_> {

@@ -1,4 +1,4 @@
-//! The loops that drive the CRDT and backup trials.
+//! The loops that drive the CRDT, backup and expiry trials.
 
 use std::time::{Duration, Instant};
 
@@ -39,8 +39,12 @@ pub(super) fn value() -> Vec<u8> {
     value
 }
 
+pub(super) fn millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1e3
+}
+
 pub(super) fn p50_ms(latencies: &Latencies) -> f64 {
-    latencies.summary().p50.as_secs_f64() * 1e3
+    millis(latencies.summary().p50)
 }
 
 /// Repeats an operation from each client. Returns the latencies of those that complete within

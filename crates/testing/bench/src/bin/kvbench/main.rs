@@ -12,9 +12,10 @@
 //! | `watch` | Watches, leases and the cost of the change history |
 //! | `etcd_api` | Quorate's etcd API, compared with etcd |
 //! | `backup` | Backups, restores and mirrors |
+//! | `expiry` | How soon keys and leases expire, and what that costs other writes |
 //! | `size` | Throughput, memory, disk and restart time as the data grows |
 //! | `bulk` | `kvctl load`, compared with `kvctl bench put` |
-//! | `load`, `kvctl` | The loops that `crdt` and `backup` share; running kvctl |
+//! | `load`, `puts`, `kvctl` | The loops that several trials share; running kvctl |
 //! | `versus`, `interleave` | Comparing two `kvnode` binaries under alternating load |
 //! | `trial` | One closed-loop measurement |
 //! | `store` | One trait over the three kinds of client |
@@ -44,6 +45,7 @@ mod cluster;
 mod crdt;
 mod error;
 mod etcd_api;
+mod expiry;
 mod http;
 mod interleave;
 mod kvctl;
@@ -51,6 +53,7 @@ mod load;
 mod noop;
 mod plot;
 mod process;
+mod puts;
 mod quantities;
 mod report;
 mod rounds;
@@ -114,6 +117,10 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
             let setup = args.common.setup(args.shards, None)?;
             measure_quantities(&setup, args.common.output, backup::run(args, &setup))
         }
+        Some(Command::Expiry(args)) => {
+            let setup = args.common.setup(args.shards, None)?;
+            measure_quantities(&setup, args.common.output, expiry::run(args, &setup))
+        }
         Some(Command::Load(args)) => {
             let setup = args.common.setup(args.shards, None)?;
             measure_quantities(&setup, args.common.output, bulk::run(args, &setup))
@@ -142,7 +149,7 @@ fn make_table(args: &TableArgs) -> Result<(), KvbenchError> {
     })
 }
 
-/// Runs `kvbench txn`, `watch`, `etcd`, `backup` or `load`.
+/// Runs `kvbench txn`, `watch`, `etcd`, `backup`, `expiry` or `load`.
 fn measure_quantities(
     setup: &ClusterSetup,
     output: Output,

@@ -1,4 +1,4 @@
-//! The puts that fill a cluster, and those that run beside a backup or mirror.
+//! The puts that fill a cluster, and those that run beside a backup, a mirror or an expiry.
 
 use std::ops::Range;
 use std::pin::pin;
