@@ -50,6 +50,7 @@ async fn leader_of(cluster: &Cluster, client: &Client, key: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn ten_thousand_increments_through_killed_leaders_add_up() {
     let mut cluster = Cluster::start(ClusterOptions::default()).await;
     let clients: Vec<Client> = (0..4).map(|_| patient(&cluster)).collect();

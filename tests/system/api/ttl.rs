@@ -133,7 +133,6 @@ async fn keys_expire_while_all_shards_are_quiescent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn deadlines_survive_failovers_and_restarts() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let (client, leader) = (cluster.client(), cluster.leader(1).await);

@@ -172,6 +172,7 @@ async fn three_nodes_become_five_and_three_again_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn each_founder_loses_its_disk_in_turn() {
     let mut cluster = start(3, 2, &[]).await;
     // The second time node 1 finds no founder's directory any more.

@@ -243,7 +243,6 @@ async fn a_chain_follows_new_dropped_recreated_and_altered_keyspaces() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_continuous_backup_survives_outages_and_its_chains_overlap() {
     let (mut old, new) = two_clusters().await;
     let at = location(&old);

@@ -159,6 +159,7 @@ async fn finish(cluster: &Cluster, work: Workers) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn splits_and_merges_continue_after_a_crash_at_each_step() {
     let (mut cluster, work) = start(3).await;
     let steps = [&OF_MAP[..], &OF_RESHARDING, &OF_END].concat();
@@ -180,6 +181,7 @@ async fn splits_and_merges_continue_after_a_crash_at_each_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn moves_continue_after_a_crash_at_each_step() {
     let (mut cluster, work) = start(4).await;
     for id in cluster.ids() {

@@ -279,6 +279,7 @@ async fn damage_of_the_engines_files_is_never_silent_and_never_a_panic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn damage_of_the_log_file_is_never_silent_and_never_a_panic() {
     let mut damages: Vec<Damage> = vec![("one bit of the log", flip_log); 3];
     damages.extend([

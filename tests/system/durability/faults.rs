@@ -51,6 +51,7 @@ async fn assert_all_valid(plans: impl IntoIterator<Item = Plan>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn transactions_and_counters_survive_partitions_and_resets() {
     for (workload, faults) in [
         (Workload::Append, vec![FaultKind::PartitionOne, FaultKind::KillLeader]),

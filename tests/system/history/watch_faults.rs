@@ -52,7 +52,6 @@ async fn expect_writes(watcher: &mut Watcher, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_watch_survives_leader_kills_and_restarts() {
     let mut cluster = start(ClusterOptions::of(4, 1, &[])).await;
     let leader = cluster.leader(1).await;

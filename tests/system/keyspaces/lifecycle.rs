@@ -236,7 +236,6 @@ async fn a_voter_that_missed_the_creation_catches_up_and_a_wiped_one_gets_a_new_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_new_meta_leader_completes_a_creation_and_a_drop() {
     let mut cluster = start(3, 1, &[]).await;
     let create = CreateKeyspaceRequest { name: "a".into(), ..Default::default() };

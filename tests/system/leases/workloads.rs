@@ -7,7 +7,6 @@ use quorate_harness::run::Plan;
 use quorate_tests::runs::{expect_verdict, short_plan};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_fenced_counter_stays_exact_while_holders_pause_and_leaders_fail() {
     let plan = short_plan(Subject::Lock, vec![KillLeader, PauseLeader, Split, Merge]);
     expect_verdict(&plan, Verdict::Valid).await;

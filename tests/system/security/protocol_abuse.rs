@@ -28,6 +28,7 @@ async fn strangers_that_watch_the_health_keep_no_client_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn floods_bombs_and_silence_cost_a_node_little() {
     if !met("floods_bombs_and_silence_cost_a_node_little", Need::PythonH2) {
         return;

@@ -84,7 +84,6 @@ async fn every_read_sees_the_state_at_its_cut_on_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_paged_scan_keeps_its_cut_through_a_split_a_merge_and_an_election() {
     let mut cluster = start(3, 1, &[]).await;
     let write_all = async |value| {
