@@ -3,7 +3,8 @@
 //! Single types and methods are banned in the crate's `.clippy.toml`. These searches cover what
 //! Clippy cannot express: whole crates and modules, strings, and rules from which tests are exempt.
 
-use super::sources::{assert_none, crate_sources, hits, sources, sources_outside};
+use super::crates::{dependencies, manifest, members};
+use super::sources::{assert_none, crate_name, crate_sources, hits, sources, sources_outside};
 
 #[test]
 fn the_raft_core_is_pure() {
@@ -22,6 +23,13 @@ fn apply_is_deterministic() {
 }
 
 #[test]
+fn the_state_machine_and_the_storage_name_no_seeded_bug() {
+    let code: Vec<_> = ["state-machine", "storage"].into_iter().flat_map(crate_sources).collect();
+    let found = hits(&code, &["Bug", "Bugs", "bugs"]);
+    assert_none("a seeded bug of these crates is a patch in tests/bugs", &found);
+}
+
+#[test]
 fn one_module_names_sled() {
     let mut code = sources_outside(&[]);
     code.retain(|source| !source.path.contains("/storage/src/database"));
@@ -29,11 +37,13 @@ fn one_module_names_sled() {
 }
 
 #[test]
-fn only_the_platform_crate_uses_linux_interfaces() {
-    // The harness and kvbench are not shipped.
-    let code = sources_outside(&["platform", "harness", "bench"]);
+fn only_the_platform_module_uses_linux_interfaces() {
+    // These test tools are not shipped.
+    let mut code = sources_outside(&["harness", "bench", "testkit"]);
+    let platform = ["crates/common/util/src/platform.rs", "crates/common/util/src/platform/"];
+    code.retain(|source| !platform.iter().any(|path| source.path.starts_with(path)));
     let found = hits(&code, &["os::linux", "target_os", "Boottime", "procfs", "\"/proc", "\"/sys"]);
-    assert_none("Linux-only code belongs in the platform crate, with a fallback", &found);
+    assert_none("Linux-only code belongs in util::platform, with a fallback", &found);
 }
 
 #[test]
@@ -58,21 +68,26 @@ fn statuses_stay_at_the_edge() {
         "bench",
         "client",
         "controller",
-        "data",
+        "crdt-replica",
         "etcd",
         "fake-cluster",
         "harness",
         "kvnode",
-        "lease",
         "listener",
         "proto",
+        "router",
         "service",
-        "store",
+        "shard-leader",
+        "tests",
         "transport",
+        "watch",
     ];
-    let banned = ["tonic::Status", "tonic::Code", "Status::new", "Status::with_details"];
-    let found = hits(&sources_outside(&edge), &banned);
-    assert_none("only gRPC servers and clients use a gRPC status", &found);
+    let mut found = members(&manifest("Cargo.toml"));
+    found.retain(|it| dependencies(it).contains("tonic") && !edge.contains(&crate_name(it)));
+    // This crate needs tonic only to open connections.
+    found.retain(|member| crate_name(member) != "tls");
+    found.extend(hits(&crate_sources("tls"), &["Status", "Code"]));
+    assert_none("only gRPC servers and clients depend on tonic and use its status", &found);
 }
 
 /// Durations are exempt, because they have no `Display` and their `Debug` form is `1.5s`.

@@ -1,4 +1,4 @@
-//! Rules for crates: lints, layering, required dependencies and doctests.
+//! Rules for crates: lints, required dependencies and doctests.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,88 +6,7 @@ use std::fs;
 use quorate_tests::binaries::repository;
 use toml::Table;
 
-use super::sources::{assert_none, crate_name, crate_sources, hits, sources};
-
-/// For each crate, the workspace crates that it may depend on.
-const LAYERS: &[(&str, &str)] = &[
-    ("archive", "proto tls"),
-    ("auth", "metrics proto tls token-bucket"),
-    ("backup", "archive client transfer"),
-    ("bench", "client loadgen ports proto units"),
-    ("bugs", ""),
-    ("checker", ""),
-    ("client", "pipeline proto tls"),
-    ("config", "bugs platform proto raft units"),
-    (
-        "controller",
-        "bugs datadir multiraft placement platform process proto raft state-machine storage store \
-         token-bucket transport",
-    ),
-    ("crdt", "bugs proto"),
-    ("data", "bugs metrics multiraft proto raft state-machine storage store token-bucket txn"),
-    ("datadir", "bugs config journal multiraft process proto raft storage tls transport"),
-    ("etcd", "auth lease metrics multiraft proto raft service state-machine storage store"),
-    ("eventual", "crdt journal metrics multiraft proto raft state-machine storage store"),
-    ("fake-cluster", "proto"),
-    ("gossip", "proto"),
-    ("harness", "checker client ports proto slow-disk tls units"),
-    ("journal", "raft storage"),
-    (
-        "kvctl",
-        "archive auth backup client loadgen mirror output platform records tls transfer units",
-    ),
-    ("kvnode", "bugs config node platform proto tls"),
-    ("lease", "metrics multiraft proto raft state-machine storage store txn"),
-    (
-        "listener",
-        "auth config controller data eventual multiraft proto raft service store tls transport \
-         etcd lease watch",
-    ),
-    ("loadgen", "client"),
-    ("metrics", "platform"),
-    ("mirror", "client transfer"),
-    ("multiraft", "bugs metrics platform raft state-machine storage"),
-    (
-        "node",
-        "auth bugs config controller data datadir eventual listener metrics multiraft offline \
-         placement platform process proto raft service state-machine storage store tls transport \
-         etcd gossip journal lease watch",
-    ),
-    (
-        "offline",
-        "config crdt datadir journal multiraft placement process proto raft service state-machine \
-         storage",
-    ),
-    ("output", "client loadgen placement records units"),
-    ("pipeline", "proto"),
-    ("placement", "proto"),
-    ("platform", ""),
-    ("ports", ""),
-    ("process", "multiraft storage token-bucket"),
-    ("proto", ""),
-    ("raft", "bugs"),
-    ("records", "client tls units"),
-    (
-        "service",
-        "auth bugs config eventual lease multiraft platform proto raft state-machine storage \
-         store watch",
-    ),
-    ("slow-disk", ""),
-    ("state-machine", "bugs crdt proto raft storage"),
-    ("storage", "bugs proto raft"),
-    (
-        "store",
-        "auth bugs config metrics multiraft pipeline proto raft state-machine storage tls txn",
-    ),
-    ("tests", "checker client harness proto"),
-    ("tls", ""),
-    ("token-bucket", ""),
-    ("transfer", "client placement token-bucket"),
-    ("transport", "proto raft tls"),
-    ("txn", "bugs proto state-machine"),
-    ("units", ""),
-    ("watch", "metrics multiraft proto raft state-machine store token-bucket"),
-];
+use super::sources::{crate_name, crate_sources, hits, sources};
 
 #[test]
 fn our_crates_forbid_unsafe_and_panics_on_input() {
@@ -100,21 +19,6 @@ fn our_crates_forbid_unsafe_and_panics_on_input() {
         let manifest = manifest(&format!("{member}/Cargo.toml"));
         assert_eq!(manifest["lints"]["workspace"].as_bool(), Some(true), "{member}: lints");
     }
-}
-
-#[test]
-fn crates_use_only_those_below_them() {
-    let mut found = Vec::new();
-    for member in members(&manifest("Cargo.toml")) {
-        let row = LAYERS.iter().find(|(name, _)| *name == crate_name(&member));
-        let (_, allowed) = row.unwrap_or_else(|| panic!("add {member} to LAYERS"));
-        for name in dependencies(&member).iter().filter_map(|it| it.strip_prefix("quorate-")) {
-            if !allowed.split(' ').any(|allowed| allowed == name) {
-                found.push(format!("{member} uses {name}"));
-            }
-        }
-    }
-    assert_none("a crate depends only on those listed in LAYERS", &found);
 }
 
 #[test]
@@ -183,7 +87,7 @@ pub fn members(workspace: &Table) -> Vec<String> {
 }
 
 /// Returns a crate's dependencies, excluding those for tests and build scripts.
-fn dependencies(member: &str) -> BTreeSet<String> {
+pub fn dependencies(member: &str) -> BTreeSet<String> {
     let manifest = manifest(&format!("{member}/Cargo.toml"));
     let names = manifest.get("dependencies").and_then(|value| value.as_table());
     names.map(|names| names.keys().cloned().collect()).unwrap_or_default()

@@ -4,6 +4,7 @@
 mod banned;
 mod crates;
 mod files;
+mod layers;
 mod links;
 mod modules;
 mod sources;

@@ -68,7 +68,7 @@ fn every_public_function_has_a_caller() {
     let all: Vec<Source> = ["crates", "tests"].into_iter().flat_map(sources).collect();
     // In these libraries, tests and examples count as callers.
     let is_library = |source: &&Source| {
-        source.is_in(&["client", "checker", "fake-cluster", "harness", "ports", "slow-disk"])
+        source.is_in(&["client", "checker", "fake-cluster", "harness", "testkit"])
     };
     let ours = all.iter().filter(|source| !source.is_test() && !is_library(source));
     let product = all.iter().filter(|source| !source.is_test());
