@@ -10,17 +10,25 @@ use std::sync::LazyLock;
 
 mod bodies {
     use {
-        quorate_auth as auth, quorate_config as config, quorate_cli_format::records as records,
-        quorate_service as service, quorate_storage as storage, quorate_transport as transport,
+        quorate_archive as archive, quorate_auth as auth, quorate_cli_format::records,
+        quorate_config as config, quorate_service as service, quorate_storage as storage,
+        quorate_transport as transport,
     };
 
     use crate::private::{convert, peer_auth};
-    use crate::{steps, support};
+    use crate::{steps, support, watch};
 
+    #[path = "../../../../crates/server/listener/src/etcd/reader.rs"]
+    mod reader;
+
+    #[path = "archive.rs"]
+    pub mod of_archive;
     #[path = "auth.rs"]
     pub mod of_auth;
     #[path = "config.rs"]
     pub mod of_config;
+    #[path = "gateway.rs"]
+    pub mod of_gateway;
     #[path = "records.rs"]
     pub mod of_records;
     #[path = "service.rs"]
@@ -29,7 +37,19 @@ mod bodies {
     pub mod of_storage;
     #[path = "transport.rs"]
     pub mod of_transport;
+    #[path = "watch.rs"]
+    pub mod of_watch;
 }
+
+// These private modules of `watch` refer to each other through the crate root.
+#[path = "../../../crates/server/watch/src"]
+mod watch {
+    pub mod keys;
+    pub mod merge;
+    pub mod page;
+    pub mod token;
+}
+use watch::{keys, merge, page, token};
 
 #[path = "../../../crates/core/transport/src"]
 mod private {
@@ -44,13 +64,16 @@ mod support;
 static BODY: LazyLock<fn(&[u8])> = LazyLock::new(|| {
     use bodies::*;
     match &std::env::var("QUORATE_FUZZ").unwrap_or_default()[..] {
+        "backup" => of_archive::backup,
         "config" => of_config::config,
+        "gateway" => of_gateway::gateway,
         "jwt" => of_auth::jwt,
         "link" => of_transport::link,
         "load_file" => of_records::load_file,
         "message" => of_transport::message,
         "page_token" => of_service::page_token,
         "request" => of_service::request,
+        "resume_token" => of_watch::resume_token,
         "snapshot" => of_storage::snapshot,
         "step" => of_transport::step,
         "token" => of_auth::token,

@@ -6,15 +6,19 @@ use std::panic::catch_unwind;
 /// Changed inputs for each body.
 const DRAWN: usize = 1_000;
 
-/// Runs a body on `tests/fuzz/corpus/NAME.txt`, which has a line of hexadecimal digits for each
-/// input, and then on drawn ones. `QUORATE_SEED` overrides the fixed seed.
-pub fn replay(name: &str, body: fn(&[u8])) {
+/// Reads `tests/fuzz/corpus/NAME.txt`, which has a line of hexadecimal digits for each input.
+pub fn corpus(name: &str) -> Vec<Vec<u8>> {
     let (top, _) = env!("CARGO_MANIFEST_DIR").rsplit_once("/crates/").expect("a crate's directory");
     let file = format!("{top}/tests/fuzz/corpus/{name}.txt");
     let byte = |line: &str, at| u8::from_str_radix(&line[at..at + 2], 16).expect("digits");
     let input = |line: &str| (0..line.len()).step_by(2).map(|at| byte(line, at)).collect();
     let text = std::fs::read_to_string(file).expect("the corpus");
-    let corpus: Vec<Vec<u8>> = text.lines().map(input).collect();
+    text.lines().map(input).collect()
+}
+
+/// Runs a body on its corpus, and then on drawn inputs. `QUORATE_SEED` overrides the fixed seed.
+pub fn replay(name: &str, body: fn(&[u8])) {
+    let corpus = corpus(name);
     assert!(!corpus.is_empty(), "inputs are missing");
 
     let seed = std::env::var("QUORATE_SEED");

@@ -1,0 +1,19 @@
+//! Replays the fuzzing corpus and mutations of it. See docs/internals/testing.md#fuzzing.
+
+use crate as archive;
+
+#[path = "../../../../../tests/fuzz/src/bodies/archive.rs"]
+mod bodies;
+#[path = "../../../../../tests/fuzz/src/replay.rs"]
+mod replay;
+
+#[test]
+fn a_backup_that_verifies_can_be_read() {
+    replay::replay("backup", bodies::backup);
+}
+
+#[test]
+fn the_target_gets_past_the_checksums() {
+    let rows: Vec<_> = replay::corpus("backup").iter().map(|it| bodies::restore(it)).collect();
+    assert_eq!(rows[..2], [2, 4]);
+}
