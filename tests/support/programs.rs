@@ -22,13 +22,13 @@ pub fn seeded() -> PathBuf {
     test_build("kvnode")
 }
 
-/// Returns a `kvnode` that also has the seeded bugs of the Raft core.
+/// Returns a `kvnode` that also has the seeded bugs of the patches in `tests/bugs`.
 ///
 /// # Panics
 /// If it has not been built.
 #[must_use]
 pub fn patched() -> PathBuf {
     let path = repository().join("target/bugs/kvnode");
-    assert!(path.is_file(), "run crates/raft/tests/bugs/hunt.sh --kvnode first");
+    assert!(path.is_file(), "run tests/bugs/hunt.sh --kvnode first");
     path
 }

@@ -1,12 +1,11 @@
-//! Shards split and merge. Four scenarios also have to catch the seeded bugs of this subject: three
-//! chosen by `QUORATE_SEED`, or all with `QUORATE_BUGS=all`.
+//! Shards split and merge. Four scenarios also have to catch the seeded bugs in `bugs`.
+
+mod bugs;
 
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::FutureExt;
 use quorate_proto::v1::{
     BatchOperation, BatchRequest, ClusterMap, GetRequest, GetResponse, IncrementRequest,
     OpenSessionRequest, PutAction, PutRequest, ReadLevel, ReadOptions, Reason, RouteHint,
@@ -15,10 +14,7 @@ use quorate_proto::v1::{
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::{check, fill};
 use quorate_tests::raw::{at, failure, key_in, seen, within};
-use quorate_tests::{Cluster, ClusterOptions, Exit, Network, until_async};
-use rand::SeedableRng;
-use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
+use quorate_tests::{Cluster, ClusterOptions, Exit, Network, programs, until_async};
 use tokio::task::block_in_place;
 use tonic::Status;
 
@@ -35,22 +31,6 @@ enum Scenario {
     Away,
 }
 
-/// Each seeded bug, the scenario that catches it, and words of the failure.
-const BUGS: [(&str, Scenario, &str); 12] = [
-    ("sealed-takes-writes", Scenario::Sealed, "takes a write"),
-    ("sealed-answers-reads", Scenario::Sealed, "answers a read"),
-    ("forgets-seal", Scenario::Sealed, "takes a write"),
-    ("parent-ignores-token", Scenario::Away, "goes back"),
-    ("keeps-removed-replica", Scenario::Away, "holds nothing"),
-    ("copy-misses-writes", Scenario::Busy, "finds damage"),
-    ("deletes-parents-early", Scenario::Heritage, "the end of merge"),
-    ("deletes-before-move", Scenario::Heritage, "the end of merge"),
-    ("child-index-restarts", Scenario::Heritage, "revisions grow"),
-    ("merge-takes-first-index", Scenario::Heritage, "revisions grow"),
-    ("split-loses-sessions", Scenario::Heritage, "counts once"),
-    ("merge-loses-sessions", Scenario::Heritage, "counts once"),
-];
-
 impl Scenario {
     async fn run(self, bug: Option<&str>) {
         let mut cluster = Cluster::prepare(match self {
@@ -61,10 +41,11 @@ impl Scenario {
                 ..ClusterOptions::of(4, 1, &["--repair-after=3s"])
             },
         });
-        if bug.is_some() || self == Self::Sealed {
+        if self == Self::Sealed {
             use_seeded(&mut cluster);
         }
         for (id, bug) in cluster.ids().into_iter().filter_map(|id| Some((id, bug?))) {
+            cluster.set_binary(id, Some(programs::patched()));
             cluster.set_env(id, "QUORATE_SEEDED_BUG", bug);
         }
         cluster.start_all().await;
@@ -277,26 +258,6 @@ async fn a_sealed_shard_answers_only_stale_reads() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_missed_a_split_takes_no_session_back() {
     Scenario::Away.run(None).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
-async fn seeded_bugs_are_caught() {
-    let count =
-        if std::env::var("QUORATE_BUGS").is_ok_and(|it| it == "all") { BUGS.len() } else { 3 };
-    let mut random = StdRng::seed_from_u64(quorate_harness::seed::from_env());
-    let drawn: Vec<_> = BUGS.choose_multiple(&mut random, count).collect();
-    let mut missed = Vec::new();
-    for (bug, scenario, words) in drawn {
-        let panic = AssertUnwindSafe(scenario.run(Some(bug))).catch_unwind().await.err();
-        let said = panic.as_ref().and_then(|it| {
-            it.downcast_ref::<String>().map(String::as_str).or(it.downcast_ref::<&str>().copied())
-        });
-        missed.extend(
-            (!said.is_some_and(|it| it.contains(words))).then(|| format!("{bug}: {said:?}")),
-        );
-    }
-    assert!(missed.is_empty(), "{missed:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

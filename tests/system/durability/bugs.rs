@@ -6,6 +6,7 @@
 //! `QUORATE_BUGS=all`, or a comma-separated list of names, requires those in a thorough search.
 
 use std::fs;
+use std::process::Command;
 
 use futures::{StreamExt, stream};
 use quorate_harness::cases::{CASES, Case, drawn};
@@ -58,6 +59,13 @@ fn chosen() -> Vec<Search> {
     }
 }
 
+#[test]
+fn the_patches_still_apply() {
+    let script = binaries::repository().join("tests/bugs/hunt.sh");
+    let output = Command::new(script).arg("--check").output().expect("the script starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn seeded_bugs_are_caught() {
@@ -88,7 +96,7 @@ fn a_release_has_none_of_them() {
         String::from_utf8_lossy(&fs::read(program).expect("it is there")).into_owned()
     });
     for Case { bug, .. } in CASES {
-        assert!(seeded.contains(bug), "{bug} is not in the program with the feature seeded-bugs");
+        assert!(seeded.contains(bug), "{bug} is not in the patched build");
         assert!(!release.contains(bug), "{bug} is in the release");
     }
 }

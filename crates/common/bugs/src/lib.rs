@@ -1,14 +1,14 @@
 //! Seeded bugs and crash points for test builds.
 //!
 //! Enabling one deliberate bug at a time shows that the tests can detect it; see
-//! docs/internals/testing.md#seeded-bugs. This file declares the server's bugs. Those of the Raft
-//! core are added by the patches in `crates/raft/tests/bugs`.
+//! docs/internals/testing.md#seeded-bugs. This file declares the bugs that are in the source. Those
+//! of the Raft core, the state machine and the storage are added by the patches in `tests/bugs`.
 //!
-//! Each layer gets a [`Bugs`] with its settings. Check it last in a condition, because every hit is
-//! counted:
+//! A layer gets a [`Bugs`] with its settings, and checks it last in a condition, because every hit
+//! is counted:
 //!
 //! ```text
-//! if record.is_some() || self.bugs.is(Bug::CheckpointLosesRemoval) { … }
+//! if entries > 0 && self.bugs.is(Bug::AcknowledgesBeforeWriting) { … }
 //! ```
 //!
 //! Without the `seeded` feature, `Bugs` is zero-sized and every check is constant, so the binary
@@ -47,35 +47,6 @@ bugs! {
     ForgetsHardState = "forgets-hard-state",
     /// The proposer of a replaced entry gets the result of the entry that replaced it.
     AnswersByIndexAlone = "answers-by-index-alone",
-    /// The session table is empty after a restart, and after the installation of a snapshot.
-    ForgetsSessions = "forgets-sessions",
-
-    // --- The storage -------------------------------------------------------------------------
-    /// A snapshot claims the newest applied index, and has the rows of the last checkpoint.
-    SnapshotLacksNewestRows = "snapshot-lacks-newest-rows",
-    /// A checkpoint claims the index that is applied when it ends, so a restart replays too little.
-    ReplayBeginsTooLate = "replay-begins-too-late",
-    /// A checkpoint has rows that are newer than its index, so a restart applies entries to rows
-    /// that have them already.
-    ReplayAppliesTwice = "replay-applies-twice",
-    /// A checkpoint does not write that a row was removed.
-    CheckpointLosesRemoval = "checkpoint-loses-removal",
-    /// Each page of a scan reads the latest rows instead of those at its pinned index.
-    ScanMixesMoments = "scan-mixes-moments",
-
-    // --- The state machine -------------------------------------------------------------------
-    /// A retried session write is executed again.
-    AppliesRetryAgain = "applies-retry-again",
-    /// A condition on a key that was written in the same millisecond counts as true.
-    IgnoresCondition = "ignores-condition",
-    /// A Batch applies the operations that precede a failed condition.
-    AppliesBatchInPart = "applies-batch-in-part",
-    /// A Cancel reports success but does not prevent the write.
-    CancelBarsNothing = "cancel-bars-nothing",
-    /// A Cancel overlooks a write that was applied less than a second before it.
-    CancelOverlooksWrite = "cancel-overlooks-write",
-    /// Sessions expire ten seconds after creation and are then accepted as new.
-    ForgetsSessionsEarly = "forgets-sessions-early",
 
     // --- The service -------------------------------------------------------------------------
     /// A follower that is still behind the session token at half the timeout serves the read.
@@ -96,18 +67,14 @@ bugs! {
     MultiGetOutOfOrder = "multi-get-out-of-order",
 
     // --- Moves, splits and merges ------------------------------------------------------------
-    /// A sealed shard still applies writes.
+    /// A sealed shard still applies writes. It also needs the patch of this name.
     SealedTakesWrites = "sealed-takes-writes",
     /// A sealed shard answers linearizable reads.
     SealedAnswersReads = "sealed-answers-reads",
-    /// A seal is forgotten at a restart.
-    ForgetsSeal = "forgets-seal",
     /// A replica that has missed a split answers a session that has seen a child.
     ParentIgnoresToken = "parent-ignores-token",
     /// A node that returns after its repair keeps running its old replicas.
     KeepsRemovedReplica = "keeps-removed-replica",
-    /// Rows that are written after their copy into a child are not copied again.
-    CopyMissesWrites = "copy-misses-writes",
     /// The parent of a split or merge is deleted before its children exist.
     DeletesParentsEarly = "deletes-parents-early",
     /// The old replica of a move is deleted when the move begins.
@@ -122,38 +89,16 @@ bugs! {
     MergeLosesSessions = "merge-loses-sessions",
 
     // --- Transactions ------------------------------------------------------------------------
-    /// The resolved time of a sealed shard advances past its seal.
-    SealedClosesTime = "sealed-closes-time",
-    /// The resolved time passes exclusive intents.
-    IntentHoldsNoTime = "intent-holds-no-time",
-    /// Resolved writes get the log time of the Resolve instead of the commit time.
-    ResolvesAtOwnTime = "resolves-at-own-time",
     /// A shard that a transaction only read does not advance to its commit time.
     ReaderSkipsCommitTime = "reader-skips-commit-time",
-    /// A write's log time ignores the lower bound from the client's token.
-    IgnoresAfter = "ignores-after",
-    /// A Decide applies outside its coordinator's term.
-    DecidesInAnyTerm = "decides-in-any-term",
     /// An attempt stops counting as running when its request times out.
     TimeoutEndsAttempt = "timeout-ends-attempt",
     /// A replica of a parent shard reports an attempt of its child as aborted.
     ParentAnswersAbort = "parent-answers-abort",
     /// A sealed participant's rejection counts as a completed Resolve.
     ForgetsAfterSeal = "forgets-after-seal",
-    /// A read does not wait for an exclusive intent.
-    ReadIgnoresIntent = "read-ignores-intent",
-    /// A range intent does not block writes.
-    IgnoresRangeIntents = "ignores-range-intents",
-    /// The Decide of a retried session transaction commits again.
-    DecidesDuplicate = "decides-duplicate",
     /// A Prepare waits for an older transaction instead of aborting.
     YoungerWaits = "younger-waits",
-
-    // --- Change history ----------------------------------------------------------------------
-    /// A merged shard takes the earlier of its parents' compaction points.
-    MergeTakesEarlierPoint = "merge-takes-earlier-point",
-    /// Trimming a deletion removes the marker of a later deletion of the same key.
-    TrimsNewerMarker = "trims-newer-marker",
 
     // --- CRDT keyspaces ----------------------------------------------------------------------
     /// A restarted writer continues its previous origin.
@@ -296,7 +241,7 @@ mod tests {
         }
         let unknown = Bugs::named("none").expect_err("there is none of this name");
         assert!(ALL.iter().all(|(name, ..)| unknown.contains(name)), "{unknown}");
-        assert!(!Bugs::default().is(Bug::ForgetsSeal));
+        assert!(!Bugs::default().is(Bug::ForgetsHardState));
     }
 
     #[cfg(not(feature = "seeded"))]

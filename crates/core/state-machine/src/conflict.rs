@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::Bugs;
 use quorate_proto::raft::v1::{CommandOperation, LockSet, Write};
 
 use crate::intents::{Holder, IntentTable};
@@ -31,22 +30,12 @@ pub(crate) fn find(
 }
 
 /// Returns the conflicts of `locks` with attempts other than `own_id`, oldest first.
-pub(crate) fn of_locks(
-    intents: &IntentTable,
-    locks: &LockSet,
-    own_id: &[u8],
-    bugs: Bugs,
-) -> Vec<Conflict> {
-    find(intents, |it| if it.attempt.id == own_id { None } else { it.blocked_key(locks, bugs) })
+pub(crate) fn of_locks(intents: &IntentTable, locks: &LockSet, own_id: &[u8]) -> Vec<Conflict> {
+    find(intents, |it| if it.attempt.id == own_id { None } else { it.conflict_with(locks) })
 }
 
 /// Returns the oldest conflict of a write at log index `index`.
-pub(crate) fn of_write(
-    intents: &IntentTable,
-    write: &Write,
-    index: u64,
-    bugs: Bugs,
-) -> Option<Conflict> {
+pub(crate) fn of_write(intents: &IntentTable, write: &Write, index: u64) -> Option<Conflict> {
     if intents.is_empty() {
         return None;
     }
@@ -54,13 +43,13 @@ pub(crate) fn of_write(
         let writes = dispatch(operation.kind.as_ref()?, |operation| operation.may_write());
         let created = append::created_key(operation, index);
         let key = created.as_ref().unwrap_or(&operation.key);
-        holder.blocks(key, writes, bugs).then(|| key.clone())
+        holder.blocks(key, writes).then(|| key.clone())
     };
     let first_blocked = |it: &Holder| write.operations.iter().find_map(|one| blocked(it, one));
     find(intents, first_blocked).into_iter().next()
 }
 
 /// Returns whether an intent of any kind covers `key`.
-pub(crate) fn is_locked(intents: &IntentTable, key: &[u8], bugs: Bugs) -> bool {
-    intents.iter().any(|holder| holder.blocks(key, true, bugs))
+pub(crate) fn is_locked(intents: &IntentTable, key: &[u8]) -> bool {
+    intents.iter().any(|holder| holder.blocks(key, true))
 }

@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
     limits::{BATCH_ANSWER_BYTES_MAX, KEY_BYTES_MAX},
     raft::v1::{CommandOperation, Write, command_operation::Kind},
@@ -107,14 +106,12 @@ pub(crate) fn execute(
     entry: EntryPosition,
     rows: &mut impl RowTransaction,
     derived: &mut Derived,
-    bugs: Bugs,
 ) -> Result<Result<WriteResult, NotANumber>, ApplyError> {
     let mut steps = Vec::with_capacity(write.operations.len());
     for operation in &write.operations {
-        steps.push(PendingOperation::check(operation, entry, rows, bugs)?);
+        steps.push(PendingOperation::check(operation, entry, rows)?);
     }
     let applied = steps.iter().all(|step| step.condition_held);
-    let mut evaluate = applied || steps[0].condition_held && bugs.is(Bug::AppliesBatchInPart);
 
     // Evaluate every operation before changing a row, because any of them may fail.
     let mut budget = ResponseBudget(BATCH_ANSWER_BYTES_MAX);
@@ -122,8 +119,7 @@ pub(crate) fn execute(
     for (position, step) in steps.iter_mut().enumerate() {
         step.current = read(&step.row_key, rows)?;
         let mut result = step.initial_result(&mut budget);
-        evaluate &= step.condition_held;
-        if evaluate && let Some(kind) = &step.operation.kind {
+        if applied && let Some(kind) = &step.operation.kind {
             let current = step.current.as_ref();
             let context =
                 EvalContext { position, current, result: &mut result, budget: &mut budget };
@@ -169,7 +165,6 @@ impl<'a> PendingOperation<'a> {
         operation: &'a CommandOperation,
         entry: EntryPosition,
         rows: &mut impl RowTransaction,
-        bugs: Bugs,
     ) -> Result<Self, ApplyError> {
         let created = append::created_key(operation, entry.index);
         let key = created.as_ref().unwrap_or(&operation.key);
@@ -179,13 +174,7 @@ impl<'a> PendingOperation<'a> {
             // An append never overwrites.
             (Some(_), _) => rows.get(&row_key)?.is_none(),
             (None, None) => true,
-            (None, Some(expect)) => {
-                let current = read(&row_key, rows)?;
-                let is_recent =
-                    |it: Record| LogTime(it.log_time).millis() == entry.log_time.millis();
-                holds(expect, current.as_ref())
-                    || current.is_some_and(is_recent) && bugs.is(Bug::IgnoresCondition)
-            }
+            (None, Some(expect)) => holds(expect, read(&row_key, rows)?.as_ref()),
         };
         Ok(Self { operation, row_key, current: None, condition_held, mutation: Mutation::None })
     }

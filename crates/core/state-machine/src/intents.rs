@@ -10,7 +10,6 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::{Bug, Bugs};
 use quorate_proto::raft::v1::{LockSet, RangeLock, TxnAttempt};
 use quorate_proto::span::is_before;
 use quorate_proto::v1::TxnRange;
@@ -77,7 +76,9 @@ impl Holder {
     /// Returns a key on which these intents conflict with `locks`.
     #[must_use]
     pub fn conflict_with(&self, locks: &LockSet) -> Option<Bytes> {
-        self.blocked_key(locks, Bugs::default())
+        let lock = locks.keys.iter().find(|lock| self.blocks(&lock.key, lock.exclusive));
+        let in_range = || locks.ranges.iter().find_map(|lock| self.blocked_in(lock));
+        lock.map(|lock| &lock.key).or_else(in_range).cloned()
     }
 
     /// Returns the priority in conflicts; the lower one is the older transaction.
@@ -85,30 +86,23 @@ impl Holder {
         (self.attempt.arrived_us, &self.attempt.first_id)
     }
 
-    pub(crate) fn blocked_key(&self, locks: &LockSet, bugs: Bugs) -> Option<Bytes> {
-        let lock = locks.keys.iter().find(|lock| self.blocks(&lock.key, lock.exclusive, bugs));
-        let in_range = || locks.ranges.iter().find_map(|lock| self.blocked_in(lock, bugs));
-        lock.map(|lock| &lock.key).or_else(in_range).cloned()
-    }
-
     /// Returns whether these intents keep another request from reading, or writing, a key.
-    pub(crate) fn blocks(&self, key: &[u8], writes: bool, bugs: Bugs) -> bool {
+    pub(crate) fn blocks(&self, key: &[u8], writes: bool) -> bool {
         match self.keys.get(key) {
             Some(grant) => writes || grant.exclusive,
-            None => writes && self.ranges.contains(key) && !bugs.is(Bug::IgnoresRangeIntents),
+            None => writes && self.ranges.contains(key),
         }
     }
 
     /// A range delete conflicts with every intent that it overlaps, whether or not the keys are
     /// present. A leader can therefore predict conflicts without reading rows.
-    fn blocked_in<'a>(&'a self, lock: &'a RangeLock, bugs: Bugs) -> Option<&'a Bytes> {
+    fn blocked_in<'a>(&'a self, lock: &'a RangeLock) -> Option<&'a Bytes> {
         let mut keys = self.keys_in(&lock.start, &lock.end);
         if let Some((key, _)) = keys.find(|(_, grant)| lock.deletes || grant.exclusive) {
             return Some(key);
         }
         let range = self.ranges.overlapping(&lock.start, &lock.end)?;
-        let conflicts = lock.deletes && !bugs.is(Bug::IgnoresRangeIntents);
-        conflicts.then(|| Ord::max(&range.start, &lock.start))
+        lock.deletes.then(|| Ord::max(&range.start, &lock.start))
     }
 
     /// Returns the key and stamp of each exclusive intent in `start..end`.

@@ -6,8 +6,6 @@
 
 use std::fmt;
 
-use quorate_bugs::{Bug, Bugs};
-
 /// The largest distance of a stamp from the median of the voters' clocks, in milliseconds. A clock
 /// that is further from the median than this is reported as wrong.
 pub const CLOCK_SKEW_MAX_MS: u64 = 500;
@@ -68,8 +66,8 @@ pub fn next_stamp(last: LogTime, own_ms: u64, voter_clocks_ms: &mut [u64]) -> Lo
 
 /// Raises `stamp` above `after`, the log time of something that the entry must follow.
 #[must_use]
-pub fn stamp_after(stamp: LogTime, after: LogTime, bugs: Bugs) -> LogTime {
-    if stamp > after || bugs.is(Bug::IgnoresAfter) { stamp } else { after.next() }
+pub fn stamp_after(stamp: LogTime, after: LogTime) -> LogTime {
+    if stamp > after { stamp } else { after.next() }
 }
 
 /// Returns the lower median, or `None` if `clocks` is empty.
@@ -184,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_stamp_is_strictly_above_its_lower_bound() {
-        let raised = |after| stamp_after(LogTime(10), LogTime(after), Bugs::default()).0;
+        let raised = |after| stamp_after(LogTime(10), LogTime(after)).0;
         assert_eq!([0, 9, 10, 50, u64::MAX].map(raised), [10, 10, 11, 51, u64::MAX]);
     }
 

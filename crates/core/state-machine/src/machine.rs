@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{
     raft::v1::{Command, Tick, Write, command::Action},
     v1::ClusterMap,
@@ -48,7 +47,6 @@ pub enum AppliedEntry {
 #[derive(Clone, Debug, PartialEq)]
 pub struct StateMachine {
     group: GroupState,
-    bugs: Bugs,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -70,7 +68,7 @@ impl StateMachine {
         store: &ShardStore,
         inherited: Option<&[(RowKey, Bytes)]>,
     ) -> Result<Self, ApplyError> {
-        let (header, bugs) = (store.header(), store.bugs());
+        let header = store.header();
         if header.group == GroupId(0) {
             return Self::load_meta(store.reader().pin_internal().rows(RowKind::Meta));
         }
@@ -79,12 +77,8 @@ impl StateMachine {
             shard_epoch: header.shard_epoch,
             span: header.span.clone(),
         };
-        let rows = rows_to_load(store, inherited).filter(|row| {
-            let is = |kind| row.as_ref().is_ok_and(|(key, _)| key.kind() == kind);
-            !bugs.when(Bug::ForgetsSessions, || is(RowKind::Session))
-                && !bugs.when(Bug::ForgetsSeal, || is(RowKind::Meta))
-        });
-        Ok(Self::load_shard(ownership, SessionLimits::LEVEL_1, rows)?.with_bugs(bugs))
+        let rows = rows_to_load(store, inherited);
+        Self::load_shard(ownership, SessionLimits::LEVEL_1, rows)
     }
 
     /// Builds a shard's state machine from the rows that it indexes in memory.
@@ -97,26 +91,18 @@ impl StateMachine {
         rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
     ) -> Result<Self, ApplyError> {
         let state = ShardState::load(limits, rows)?;
-        Ok(Self { group: GroupState::Shard { ownership, state }, bugs: Bugs::default() })
-    }
-
-    /// Enables a seeded bug.
-    #[must_use]
-    pub fn with_bugs(self, bugs: Bugs) -> Self {
-        Self { bugs, ..self }
+        Ok(Self { group: GroupState::Shard { ownership, state } })
     }
 
     /// Returns the watermark, given the id and log time of the last applied entry. It allocates
     /// nothing.
     #[must_use]
     pub fn watermark(&self, applied: LogId, log_time: u64) -> Watermark {
-        let (index, term, bugs) = (applied.index.0, applied.term.0, self.bugs);
-        let empty =
-            Watermark { index, term, log_time: LogTime(log_time), bugs, ..Watermark::default() };
+        let (index, term) = (applied.index.0, applied.term.0);
+        let empty = Watermark { index, term, log_time: LogTime(log_time), ..Watermark::default() };
         let GroupState::Shard { state, .. } = &self.group else { return empty };
         // The children continue from the seal's time, so later entries here close no time.
         let sealed_at = state.seal.map(|seal| seal.log_time);
-        let sealed_at = sealed_at.filter(|at| !bugs.when(Bug::SealedClosesTime, || *at < log_time));
         Watermark {
             log_time: LogTime(sealed_at.unwrap_or(log_time)),
             sealed: state.seal.is_some(),
@@ -162,7 +148,7 @@ impl StateMachine {
     pub fn load_meta(
         meta_rows: impl IntoIterator<Item = Result<(RowKey, Bytes), StorageError>>,
     ) -> Result<Self, ApplyError> {
-        Ok(Self { group: GroupState::Meta(MapState::load(meta_rows)?), bugs: Bugs::default() })
+        Ok(Self { group: GroupState::Meta(MapState::load(meta_rows)?) })
     }
 
     /// Returns the cluster map; `None` for a shard, and before the first map was committed.
@@ -206,7 +192,7 @@ impl StateMachine {
         if let GroupState::Shard { state, .. } = &mut self.group
             && state.seal.is_none()
         {
-            state.sessions.expire(log_time, rows, self.bugs)?;
+            state.sessions.expire(log_time, rows)?;
         }
         match entry.kind {
             EntryKind::Noop => Ok(AppliedEntry::Noop),
@@ -242,7 +228,6 @@ impl StateMachine {
         rows: &mut impl RowTransaction,
     ) -> Result<CommandResponse, CommandError> {
         let Command { shard, shard_epoch, session, action, feature_level: level, .. } = command;
-        let bugs = self.bugs;
         let Some(action) = action else {
             return Err(ApplyError::unknown(position.index, "its action is unknown").into());
         };
@@ -258,9 +243,7 @@ impl StateMachine {
                 let takes_writes = level >= AUTH_LEVEL && shard == 0 && session.is_none();
                 return match action {
                     Action::ChangeMap(change) => Ok(map.change(change, rows)?),
-                    Action::Write(write) if takes_writes => {
-                        write_meta(&write, position, rows, bugs)
-                    }
+                    Action::Write(write) if takes_writes => write_meta(&write, position, rows),
                     _ => {
                         let detail = "this is the meta group, which owns no client keys".to_owned();
                         Err(Rejection::WrongShard { detail }.into())
@@ -279,7 +262,6 @@ impl StateMachine {
             principal,
             position,
             rows,
-            bugs,
         };
         match action {
             Action::ChangeMap(_) => wrong_shard("only the meta group stores the map"),
@@ -287,7 +269,7 @@ impl StateMachine {
                 wrong_shard(&format!("the command is for shard {shard}"))
             }
             Action::Seal(_) => Ok(ownership.sealed()),
-            _ if is_sealed && !bugs.is(Bug::SealedTakesWrites) => Ok(ownership.sealed()),
+            _ if is_sealed => Ok(ownership.sealed()),
             Action::Crdt(crdt) => command.crdt(crdt),
             Action::Import(batch) => command.import(&batch),
             Action::Tick(tick) if tick == (Tick { mode: tick.mode, ..Tick::default() }) => {
@@ -339,12 +321,11 @@ fn write_meta(
     write: &Write,
     position: EntryPosition,
     rows: &mut impl RowTransaction,
-    bugs: Bugs,
 ) -> Result<CommandResponse, CommandError> {
     execute::check_write(write, position.index)??;
     if execute::has_ttl(write) {
         return Err(Rejection::malformed("the keys of the meta group do not expire").into());
     }
-    let result = execute::execute(write, position, rows, &mut Derived::default(), bugs)?;
+    let result = execute::execute(write, position, rows, &mut Derived::default())?;
     Ok(CachedOutcome::from(result).into())
 }

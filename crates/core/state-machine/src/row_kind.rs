@@ -16,7 +16,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::Bugs;
 use quorate_crdt::Ledger;
 use quorate_storage::{Destination, RowKey, RowKind, ShardSpan, ShardStore, StorageError};
 
@@ -149,10 +148,7 @@ pub fn row_destination(key: &RowKey) -> Destination<'_> {
 ///
 /// # Errors
 /// A row that has to be reconciled is corrupt.
-pub fn inherited_rows(
-    parents: &[BTreeMap<RowKey, Bytes>],
-    bugs: Bugs,
-) -> Result<Vec<Row>, ApplyError> {
+pub fn inherited_rows(parents: &[BTreeMap<RowKey, Bytes>]) -> Result<Vec<Row>, ApplyError> {
     let mut rows = Vec::new();
     for (parent, broadcast) in parents.iter().enumerate() {
         rows.extend(broadcast.iter().map(|(key, value)| ParentRow { parent, key, value }));
@@ -164,7 +160,7 @@ pub fn inherited_rows(
         policy(rows[0].key.kind()).merge(rows, &mut merged)?;
     }
     // This row has the last kind.
-    merged.extend(HistoryState::inherited_row(parents, bugs)?);
+    merged.extend(HistoryState::inherited_row(parents)?);
     Ok(merged)
 }
 
@@ -185,6 +181,6 @@ impl MemoryRows {
                 }
             }
         }
-        Ok(owned.into_iter().chain(inherited_rows(&broadcast, Bugs::default())?).collect())
+        Ok(owned.into_iter().chain(inherited_rows(&broadcast)?).collect())
     }
 }

@@ -22,7 +22,6 @@
 use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
 
 use bytes::Bytes;
-use quorate_bugs::{Bug, Bugs};
 use quorate_proto::{limits, raft::v1::CommandOperation};
 use quorate_storage::RowKey;
 
@@ -241,15 +240,11 @@ impl SessionTable {
         &mut self,
         now: LogTime,
         rows: &mut impl RowTransaction,
-        bugs: Bugs,
     ) -> Result<(), ApplyError> {
         let mut removed = 0;
         while removed < self.limits.expired_rows_per_entry {
             let Some(oldest) = self.sessions.first_entry() else { break };
-            let early = || expired(oldest.key(), now, 10_000);
-            if !expired(oldest.key(), now, self.limits.ttl_ms)
-                && !bugs.when(Bug::ForgetsSessionsEarly, early)
-            {
+            if !expired(oldest.key(), now, self.limits.ttl_ms) {
                 break;
             }
             let (id, session) = oldest.remove_entry();

@@ -11,7 +11,6 @@ mod tick;
 mod transactions;
 mod validate;
 
-use quorate_bugs::{Bug, Bugs};
 use quorate_proto::content::CONTENT_DIGEST_BYTES;
 use quorate_proto::raft::v1::{CommandSession, Write};
 use quorate_proto::v1::KeyspaceMode;
@@ -22,7 +21,7 @@ use crate::conflict;
 use crate::error::ApplyError;
 use crate::execute::{self, EntryPosition};
 use crate::ownership::Ownership;
-use crate::response::{CommandResponse, Rejection, WriteResult};
+use crate::response::{CommandResponse, Rejection};
 use crate::row_kind::ShardState;
 use crate::rows::RowTransaction;
 use crate::session_id::SessionId;
@@ -62,12 +61,11 @@ pub(crate) struct ShardCommand<'a, R> {
     pub principal: Option<PrincipalTag>,
     pub position: EntryPosition,
     pub rows: &'a mut R,
-    pub bugs: Bugs,
 }
 
 impl<R: RowTransaction> ShardCommand<'_, R> {
     pub fn write(&mut self, write: &Write) -> CommandResult {
-        let (position, bugs) = (self.position, self.bugs);
+        let position = self.position;
         execute::check_write(write, position.index)??;
         if execute::has_ttl(write) {
             validate::ttl(self.level, position.clock_ms)?;
@@ -75,13 +73,13 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let content = RequestContent::Write(&write.operations);
         let session = self.session_request(content, write.content_hash, &write.content_digest)?;
         let owned = self.ownership.check_write(write, position.index);
-        self.run_once(session.as_ref(), owned, Bug::AppliesRetryAgain, |this| {
+        self.run_once(session.as_ref(), owned, |this| {
             this.check_mode(|| execute::may_write(write))?;
             let ShardState { intents, derived, .. } = &mut *this.state;
-            if let Some(conflict) = conflict::of_write(intents, write, position.index, bugs) {
+            if let Some(conflict) = conflict::of_write(intents, write, position.index) {
                 return Err(Rejection::KeyLocked(conflict).into());
             }
-            Ok(execute::execute(write, position, this.rows, derived, bugs)?.into())
+            Ok(execute::execute(write, position, this.rows, derived)?.into())
         })
     }
 
@@ -91,35 +89,22 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let session = session.ok_or_else(|| Rejection::malformed("a Cancel names no session"))?;
         let admission = self.state.sessions.admit(&session, self.position.log_time);
         if admission == SessionCheck::Duplicate {
-            let outcome = self.state.sessions.replay(&session, self.rows)?;
-            let just_now = |result: &WriteResult| {
-                self.position.log_time.millis() < result.log_time.millis() + 1_000
-            };
-            if let CachedOutcome::Completed(result) = &outcome
-                && just_now(result)
-                && self.bugs.is(Bug::CancelOverlooksWrite)
-            {
-                return Ok(CommandResponse::Cancelled);
-            }
-            return Ok(outcome.into());
+            return Ok(self.state.sessions.replay(&session, self.rows)?.into());
         }
         self.check_epoch()?;
         if let SessionCheck::Rejected(rejection) = admission {
             return Err(rejection.into());
         }
-        if !self.bugs.is(Bug::CancelBarsNothing) {
-            self.state.sessions.record(&session, &CachedOutcome::Cancelled, self.rows)?;
-        }
+        self.state.sessions.record(&session, &CachedOutcome::Cancelled, self.rows)?;
         Ok(CommandResponse::Cancelled)
     }
 
     /// Calls `run` unless the command is a duplicate, and caches its outcome but not a rejection.
-    /// `owned` is the result of checking the keys, and `repeats` the bug that runs a duplicate.
+    /// `owned` is the result of checking the keys.
     fn run_once(
         &mut self,
         session: Option<&SessionRequest<'_>>,
         owned: Result<(), Rejection>,
-        repeats: Bug,
         run: impl FnOnce(&mut Self) -> CommandResult<CachedOutcome>,
     ) -> CommandResult {
         let owned = self.check_epoch().and(owned);
@@ -131,9 +116,6 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         // applied write could be reported as not applied.
         let admission = self.state.sessions.admit(session, self.position.log_time);
         if admission == SessionCheck::Duplicate {
-            if self.bugs.is(repeats) {
-                return Ok(run(self)?.into());
-            }
             return Ok(self.state.sessions.replay(session, self.rows)?.into());
         }
         owned?;

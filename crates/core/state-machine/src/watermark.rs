@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::{Bug, Bugs};
 use quorate_crdt::Ledger;
 use quorate_proto::raft::v1::{Command, LockSet, command::Action};
 
@@ -37,8 +36,6 @@ pub struct Watermark {
     pub history: HistoryState,
     /// The ledger of a CRDT shard, from its first command on.
     pub crdt: Option<Arc<Ledger>>,
-    /// The seeded bug, if any.
-    pub bugs: Bugs,
 }
 
 impl Watermark {
@@ -46,8 +43,7 @@ impl Watermark {
     /// of the range has a greater commit time.
     #[must_use]
     pub fn resolved_time(&self, start: &[u8], end: &[u8]) -> LogTime {
-        let stamps = self.intents.exclusive_stamps(start, end);
-        stamps.filter(|_| !self.bugs.is(Bug::IntentHoldsNoTime)).fold(self.log_time, LogTime::min)
+        self.intents.exclusive_stamps(start, end).fold(self.log_time, LogTime::min)
     }
 
     /// Returns the exclusive intent that a read of `key` waits for.
@@ -56,14 +52,15 @@ impl Watermark {
         if self.intents.is_empty() {
             return None;
         }
-        let blocks = |holder: &Holder| holder.blocks(key, false, self.bugs);
-        self.read_conflicts(|holder| blocks(holder).then(|| Bytes::copy_from_slice(key))).pop()
+        let blocked = |it: &Holder| it.blocks(key, false).then(|| Bytes::copy_from_slice(key));
+        conflict::find(&self.intents, blocked).pop()
     }
 
     /// Returns the attempts that a read of `start..end` waits for, oldest first.
     #[must_use]
     pub fn scan_conflicts(&self, start: &[u8], end: &[u8]) -> Vec<Conflict> {
-        self.read_conflicts(|holder| Some(holder.exclusive_in(start, end).next()?.0.clone()))
+        let blocked = |it: &Holder| Some(it.exclusive_in(start, end).next()?.0.clone());
+        conflict::find(&self.intents, blocked)
     }
 
     /// Returns the conflict for which apply would reject `command` as the next entry, unless it is
@@ -74,9 +71,7 @@ impl Watermark {
             return None;
         }
         match command.action.as_ref()? {
-            Action::Write(write) => {
-                conflict::of_write(&self.intents, write, self.index + 1, self.bugs)
-            }
+            Action::Write(write) => conflict::of_write(&self.intents, write, self.index + 1),
             Action::Txn(txn) => {
                 self.lock_conflict(&lock_set(txn.program.as_ref()?, txn.fence.as_ref()), &[])
             }
@@ -90,7 +85,7 @@ impl Watermark {
     /// Returns the attempts other than `own_id` that conflict with `locks`, oldest first.
     #[must_use]
     pub fn lock_conflicts(&self, locks: &LockSet, own_id: &[u8]) -> Vec<Conflict> {
-        conflict::of_locks(&self.intents, locks, own_id, self.bugs)
+        conflict::of_locks(&self.intents, locks, own_id)
     }
 
     /// Returns the first of [`Self::lock_conflicts`].
@@ -102,12 +97,6 @@ impl Watermark {
     /// Returns whether an intent of any kind covers `key`, which keeps it from expiring.
     #[must_use]
     pub fn is_locked(&self, key: &[u8]) -> bool {
-        conflict::is_locked(&self.intents, key, self.bugs)
-    }
-
-    fn read_conflicts(&self, blocked: impl Fn(&Holder) -> Option<Bytes>) -> Vec<Conflict> {
-        conflict::find(&self.intents, |holder| {
-            blocked(holder).filter(|_| !self.bugs.is(Bug::ReadIgnoresIntent))
-        })
+        conflict::is_locked(&self.intents, key)
     }
 }

@@ -33,8 +33,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use quorate_bugs::Bugs;
-
 use crate::crash;
 use crate::error::{Result, StorageError};
 use crate::space::{Disk, Space, SpaceProbe};
@@ -73,8 +71,6 @@ pub struct DatabaseOptions {
     pub space: SpaceProbe,
     /// Called before each file sync, so that tests can inject faults.
     pub before_sync: SyncHook,
-    /// The seeded bugs to enable, in builds that have them.
-    pub bugs: Bugs,
 }
 
 impl Default for DatabaseOptions {
@@ -85,7 +81,6 @@ impl Default for DatabaseOptions {
             on_fatal: Arc::new(|_| {}),
             space: Arc::new(Space::of),
             before_sync: Arc::new(|_| Ok(())),
-            bugs: Bugs::default(),
         }
     }
 }
@@ -121,7 +116,6 @@ struct Inner {
     bytes_per_access: usize,
     partition_bytes: u64,
     are_tables_enabled: AtomicBool,
-    bugs: Bugs,
 }
 
 impl fmt::Debug for Database {
@@ -174,7 +168,6 @@ impl Database {
             bytes_per_access: tree::bytes_per_access(options.cache_bytes),
             partition_bytes: options.partition_bytes,
             are_tables_enabled: AtomicBool::new(false),
-            bugs: options.bugs,
         }));
         database.check_blobs()?;
         // A killed process may have left the recovered data only in the page cache.
@@ -208,11 +201,6 @@ impl Database {
     /// See [`DatabaseOptions::partition_bytes`].
     pub(crate) fn partition_bytes(&self) -> u64 {
         self.0.partition_bytes
-    }
-
-    /// Returns the enabled seeded bugs.
-    pub(crate) fn bugs(&self) -> Bugs {
-        self.0.bugs
     }
 
     /// Opens the tree `name`, creating it if it does not exist. A new tree is durable after the

@@ -43,7 +43,7 @@ pub enum NotCaught {
 }
 
 /// Runs a case with up to `seeds` seeds until its bug is caught, and then without the bug, which
-/// must be valid. The `kvnode` must have the feature `seeded-bugs`.
+/// must be valid. The `kvnode` must contain the bug; `tests/bugs/hunt.sh --kvnode` builds one.
 ///
 /// # Errors
 /// A history cannot be written.

@@ -166,7 +166,7 @@ impl Group {
         let Some(proposal) = self.join(proposal) else { return };
         let last = LogTime(self.raft.last_stamp());
         let stamp = next_stamp(last, clock, &mut self.clocks(now, clock));
-        let stamp = stamp_after(stamp, proposal.after, self.raft.bugs()).0;
+        let stamp = stamp_after(stamp, proposal.after).0;
         let write = proposal.write.map(|key| (key, proposal.payload.clone()));
         match self.raft.propose(now, proposal.payload, stamp) {
             Ok(at @ LogId { term, index }) => {

@@ -14,7 +14,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_bugs::{Bug, Bugs};
 use quorate_storage::{RowKey, RowKind, StorageError};
 use thiserror::Error;
 
@@ -100,22 +99,18 @@ impl HistoryState {
     /// otherwise lack the past of some of its keys.
     pub(crate) fn inherited_row(
         parents: &[BTreeMap<RowKey, Bytes>],
-        bugs: Bugs,
     ) -> Result<Option<(RowKey, Bytes)>, DecodeError> {
         let states = parents.iter().map(|rows| Self::decode(rows.get(&Self::key()).cloned()));
         let states = states.collect::<Result<Vec<_>, _>>()?;
-        let merged = states.into_iter().reduce(|a, b| a.merge(b, bugs));
+        let merged = states.into_iter().reduce(Self::merge);
         Ok(merged.filter(|it| *it != Self::default()).map(|it| (Self::key(), it.encode().into())))
     }
 
-    fn merge(self, other: Self, bugs: Bugs) -> Self {
-        let is_seeded =
-            bugs.when(Bug::MergeTakesEarlierPoint, || self.compacted != other.compacted);
-        let choose = if is_seeded { LogTime::min } else { LogTime::max };
+    fn merge(self, other: Self) -> Self {
         Self {
             recording: self.recording && other.recording,
             map_epoch: self.map_epoch.max(other.map_epoch),
-            compacted: choose(self.compacted, other.compacted),
+            compacted: self.compacted.max(other.compacted),
             oldest: self.oldest.into_iter().chain(other.oldest).min(),
             revisions: self.revisions.max(other.revisions),
         }

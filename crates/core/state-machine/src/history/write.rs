@@ -3,7 +3,6 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_bugs::{Bug, Bugs};
 use quorate_proto::limits::TXN_VISITED_BYTES_MAX;
 use quorate_proto::raft::v1::{HistorySettings, TrimHistory};
 use quorate_storage::{RowKey, RowKind};
@@ -91,7 +90,6 @@ impl HistoryState {
         keyspace: u32,
         resolved: LogTime,
         rows: &mut impl RowTransaction,
-        bugs: Bugs,
     ) -> Result<(), ApplyError> {
         // Starting at the first key would step over the tombstones of earlier trims.
         let Some(start) = self.oldest.map(|time| time.0.to_be_bytes()) else { return Ok(()) };
@@ -115,7 +113,7 @@ impl HistoryState {
             let revision = ChangeRow::decode(last.clone())?.0.revision;
             bounds.compacted = bounds.compacted.max(revision + 1);
         }
-        removed.into_iter().try_for_each(|(key, row)| remove(&key, row, rows, bugs))?;
+        removed.into_iter().try_for_each(|(key, row)| remove(&key, row, rows))?;
         self.store(next, rows)
     }
 
@@ -129,16 +127,11 @@ impl HistoryState {
 }
 
 /// Removes a change row, and its deletion marker unless a later deletion has replaced that.
-fn remove(
-    row_key: &RowKey,
-    row: Bytes,
-    rows: &mut impl RowTransaction,
-    bugs: Bugs,
-) -> Result<(), ApplyError> {
+fn remove(row_key: &RowKey, row: Bytes, rows: &mut impl RowTransaction) -> Result<(), ApplyError> {
     let (time, key) = split_number(row_key)?;
     if ChangeRow::decode(row.clone())?.0.record.is_none() {
         let marker = marker_key(row_key.keyspace(), key);
-        if decode_marker(rows.get(&marker)?)?.0 == time || bugs.is(Bug::TrimsNewerMarker) {
+        if decode_marker(rows.get(&marker)?)?.0 == time {
             rows.delete(&marker)?;
         }
     }

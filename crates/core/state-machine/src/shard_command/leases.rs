@@ -160,7 +160,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let mut deleted = 0;
         for row_key in attached.iter().take(limit) {
             let (_, key) = split_number(row_key)?;
-            if conflict::is_locked(&self.state.intents, key, self.bugs) {
+            if conflict::is_locked(&self.state.intents, key) {
                 response.locked.push(Bytes::copy_from_slice(key));
             } else if *deleted_bytes < TXN_VISITED_BYTES_MAX {
                 let bytes = self.delete_if(key, ChangeCause::Lease, |it| it.lease == Some(id))?;

@@ -53,7 +53,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         }
         if let Some(trim) = &tick.trim {
             let resolved = self.state.intents.exclusive_stamps(b"", b"").fold(now, LogTime::min);
-            history.trim(trim, keyspace, resolved, self.rows, self.bugs)?;
+            history.trim(trim, keyspace, resolved, self.rows)?;
         }
         Ok(())
     }
@@ -69,7 +69,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             if bytes >= TXN_VISITED_BYTES_MAX && self.state.derived.history.recording {
                 break;
             }
-            if !conflict::is_locked(&self.state.intents, key, self.bugs)
+            if !conflict::is_locked(&self.state.intents, key)
                 && let Some(deleted) = self.delete_if(key, ChangeCause::Ttl, is_due)?
             {
                 expired += 1;

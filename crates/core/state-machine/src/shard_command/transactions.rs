@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_bugs::Bug;
 use quorate_proto::limits::{
     CROSS_SHARD_WRITES_MAX, INTENT_BYTES_MAX, PREPARED_TXNS_MAX, TXN_VISITED_BYTES_MAX,
 };
@@ -42,7 +41,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         }
         let session = self.session_request(RequestContent::Program, 0, &txn.content_digest)?;
         let owned = self.ownership.check_txn(txn.keyspace, |span| fits_in(&locks, span));
-        self.run_once(session.as_ref(), owned, Bug::AppliesRetryAgain, |this| {
+        self.run_once(session.as_ref(), owned, |this| {
             this.check_mode(|| has_exclusive(&locks))?;
             this.check_unlocked(&locks, &[])?;
             let stamp =
@@ -100,7 +99,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             return Ok(self.outcome_of(decide, decision.commit_time).into());
         }
         let owned = self.ownership.check_txn(attempt.keyspace, |it| it.contains(&attempt.anchor));
-        self.run_once(session.as_ref(), owned, Bug::DecidesDuplicate, |this| {
+        self.run_once(session.as_ref(), owned, |this| {
             this.check_mode(|| !decide.writes.is_empty())?;
             this.check_may_commit(attempt, LogTime(decide.not_after))?;
             let commit_time = this.position.log_time;
@@ -132,7 +131,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     }
 
     pub(super) fn check_unlocked(&self, locks: &LockSet, own_id: &[u8]) -> Result<(), Rejection> {
-        let conflicts = conflict::of_locks(&self.state.intents, locks, own_id, self.bugs);
+        let conflicts = conflict::of_locks(&self.state.intents, locks, own_id);
         conflicts.into_iter().next().map_or(Ok(()), |oldest| Err(Rejection::KeyLocked(oldest)))
     }
 
@@ -182,9 +181,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let EntryPosition { term, log_time, .. } = self.position;
         let shard = self.ownership.shard;
         // Recovery aborts an undecided attempt as soon as it sees a later term or shard.
-        if (shard, term) != (attempt.coordinator_shard, attempt.coordinator_term)
-            && !self.bugs.is(Bug::DecidesInAnyTerm)
-        {
+        if (shard, term) != (attempt.coordinator_shard, attempt.coordinator_term) {
             return Err(Rejection::WrongTerm { shard, term });
         }
         if not_after != LogTime(0) && log_time > not_after {
@@ -219,10 +216,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         writes: &[TxnWrite],
     ) -> Result<(), ApplyError> {
         let Some(holder) = self.state.intents.release(id, self.rows)? else { return Ok(()) };
-        let own_time = self.position.log_time;
         for write in writes.iter().filter(|write| holder.permits_write(&write.key, commit_time)) {
-            let is_seeded = self.bugs.when(Bug::ResolvesAtOwnTime, || own_time != commit_time);
-            self.apply_write(write, if is_seeded { own_time } else { commit_time })?;
+            self.apply_write(write, commit_time)?;
         }
         Ok(())
     }

@@ -1,9 +1,6 @@
 //! The change history, and the intent of a strict cut.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use quorate_bugs::Bugs;
 use quorate_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_CEILING};
 use quorate_proto::raft::v1::{Command, HistorySettings, Prepare, Tick, TxnAttempt};
 use quorate_storage::RowKind;
@@ -15,9 +12,7 @@ use super::build_txn::{
 };
 use super::storage::Replicated;
 use crate::history::{ChangePosition, HistoryError, PastRows, read_changes};
-use crate::{
-    CommandResponse, LogTime, Rejection, RowTransaction, RowView, command, inherited_rows,
-};
+use crate::{CommandResponse, LogTime, Rejection, RowTransaction, RowView, command};
 
 const END: LogTime = LogTime(u64::MAX);
 
@@ -51,15 +46,8 @@ fn a_merge_takes_the_later_compaction_point() {
     let (written, deleted) = (set(&mut right, "x", Some("1")), set(&mut right, "x", None));
     right.accepts(trim(deleted, 0));
     for parents in [[&left, &right], [&right, &left]] {
-        let mut child = Shard::child(6, span("", ""), &parents);
+        let child = Shard::child(6, span("", ""), &parents);
         assert!(is_compacted(&read(&child.rows, "x", written), deleted));
-
-        let rows = parents.map(|it| BTreeMap::from_iter(it.rows.all().flatten()));
-        let bug = Bugs::named("merge-takes-earlier-point").unwrap();
-        for (key, row) in inherited_rows(&rows, bug).unwrap() {
-            child.rows.put(&key, row.to_vec()).unwrap();
-        }
-        assert_eq!(read(&child.rows, "x", written).unwrap(), None, "the bug loses the value");
     }
 }
 
@@ -75,16 +63,10 @@ fn a_merge_with_a_shard_that_never_recorded_starts_a_new_history() {
 
 #[test]
 fn trimming_keeps_a_newer_marker() {
-    let value_between_deletions = |bugs| {
-        let mut shard = recording("", "");
-        let times = [Some("1"), None, Some("2"), None].map(|value| set(&mut shard, "k", value));
-        let tick = bound(trim(times[1], 0));
-        let mut machine = shard.machine.with_bugs(bugs);
-        machine.apply_entry(&entry(9, shard.now_ms + 1, &tick), &mut shard.rows).unwrap();
-        read(&shard.rows, "k", times[2]).unwrap()
-    };
-    assert_eq!(value_between_deletions(Bugs::default()), Some(bytes("2")));
-    assert_eq!(value_between_deletions(Bugs::named("trims-newer-marker").unwrap()), None);
+    let mut shard = recording("", "");
+    let times = [Some("1"), None, Some("2"), None].map(|value| set(&mut shard, "k", value));
+    shard.accepts(trim(times[1], 0));
+    assert_eq!(read(&shard.rows, "k", times[2]).unwrap(), Some(bytes("2")));
 }
 
 fn bound(command: Command) -> Command {

@@ -57,7 +57,7 @@ fn reshard(
         assert_eq!(StateMachine::load(parent, None).unwrap().seal(), Some(seal));
     }
     while !copy.copy(|_| false).unwrap() {}
-    let inherited = inherited_rows(copy.broadcast_rows(), Default::default()).unwrap();
+    let inherited = inherited_rows(copy.broadcast_rows()).unwrap();
     let children = copy.finish((seal.at, seal.log_time), &inherited, &Arc::default()).unwrap();
     for child in &children {
         child.reader().verify().unwrap();
@@ -146,6 +146,6 @@ fn an_append_is_applied_once_through_a_split_and_a_merge() {
 fn the_default_merge_prefers_the_first_parent() {
     let row = |key: &[u8], value| (RowKey::new(RowKind::User, 0, key), Bytes::from_static(value));
     let parents = [[row(b"b", b"1"), row(b"c", b"1")], [row(b"a", b"2"), row(b"b", b"2")]];
-    let merged = inherited_rows(&parents.map(BTreeMap::from), Default::default()).unwrap();
+    let merged = inherited_rows(&parents.map(BTreeMap::from)).unwrap();
     assert_eq!(merged, [row(b"a", b"2"), row(b"b", b"1"), row(b"c", b"1")]);
 }

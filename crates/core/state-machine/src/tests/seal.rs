@@ -18,7 +18,7 @@ fn child_of(parents: &[&Shard]) -> Shard {
     let mut child = Shard::new(parents[0].machine.sessions().unwrap().limits());
     let of = |parent: &&Shard| parent.rows.of_kind(RowKind::Session).map(Result::unwrap).collect();
     let rows: Vec<_> = parents.iter().map(of).collect();
-    inherited_rows(&rows, Default::default())
+    inherited_rows(&rows)
         .unwrap()
         .iter()
         .for_each(|(key, row)| child.rows.put(key, row.to_vec()).unwrap());

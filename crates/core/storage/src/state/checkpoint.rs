@@ -1,10 +1,8 @@
 //! Checkpointing: writes a frozen layer to the tree, and commits it by inserting the header.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use quorate_bugs::Bug;
-use quorate_raft::{GroupId, Index, LogId};
+use quorate_raft::{GroupId, LogId};
 
 use super::convert::{self, DividedWrites};
 use super::delta::{Layer, RowWrite};
@@ -73,11 +71,6 @@ impl CheckpointJob {
         self.header.manifest = stored.manifest_leaf();
         // Verify after writing: a row corrupted in memory before then has a valid checksum on disk.
         self.layer.audit()?;
-        let bugs = self.shared.database.bugs();
-        let applied = || Index(self.shared.applied.load(Ordering::Acquire));
-        if bugs.when(Bug::ReplayBeginsTooLate, || applied() > self.header.applied().index) {
-            self.header.applied_state.applied.index = applied();
-        }
         // An install that finished first has replaced this checkpoint's tree.
         let generations = self.shared.generations.lock();
         if generations.durable != self.header.generation {
@@ -120,22 +113,16 @@ impl CheckpointJob {
     /// precede dropping the frozen layer (see `view`).
     fn writes(&self) -> Vec<RowWrite> {
         let (cache, cache_id) = (self.shared.budget.cache(), self.stored.generation.cache_id);
-        let bugs = self.shared.database.bugs();
         let rows = self.layer.read();
         let mut writes = Vec::with_capacity(rows.len());
-        for mut write in rows.writes() {
-            let newest = || self.shared.view.load().active.read().newest(&write.key).cloned();
-            if bugs.when(Bug::ReplayAppliesTwice, || newest().is_some()) {
-                write.record = newest().unwrap_or(write.record);
-            }
+        for write in rows.writes() {
             // A bulk load of new rows must not evict the working set.
             if write.replaces.is_none() && !cache.is_mostly_empty() {
                 cache.remove(cache_id, &write.key);
             } else {
                 cache.put(cache_id, &write.key, write.record.as_ref(), || true);
             }
-            if write.record.is_some() || !(write.is_noop() || bugs.is(Bug::CheckpointLosesRemoval))
-            {
+            if !write.is_noop() {
                 writes.push(write);
             }
         }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::{Bug, CrashPoint, crash_point};
+use quorate_bugs::{CrashPoint, crash_point};
 use quorate_raft::LogId;
 
 use super::budget::DeltaBudget;
@@ -283,14 +283,11 @@ impl Parent {
     }
 
     fn copy_outdated(&mut self, children: &mut Children) -> Result<()> {
-        let bugs = self.reader.shared.database.bugs();
         for key in std::mem::take(&mut self.outdated) {
             let read = || self.reader.get(&key);
             match (children.route)(&key) {
                 Destination::OwnerOf(routing_key) => {
-                    if let Some(child) = children.owner_of(routing_key)
-                        && !bugs.is(Bug::CopyMissesWrites)
-                    {
+                    if let Some(child) = children.owner_of(routing_key) {
                         let old = child.rows.get(&key)?;
                         child.set(&key, old.as_deref(), read()?.as_deref())?;
                     }

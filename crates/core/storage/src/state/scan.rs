@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::iter::FusedIterator;
 
 use bytes::Bytes;
-use quorate_bugs::Bug;
 
 use super::delta::Layer;
 use super::interrupt;
@@ -68,12 +67,7 @@ impl Source {
     }
 
     fn page(&self, pin: &ScanPin, span: &RowSpan, reverse: bool) -> Result<Page> {
-        let of_layer = |layer: &Layer| {
-            let rows = layer.read();
-            let newest = rows.applied_state().applied.index;
-            let mixes = newest > pin.index() && pin.bugs().is(Bug::ScanMixesMoments);
-            rows.page(span, if mixes { newest.0 } else { pin.index().0 }, reverse)
-        };
+        let of_layer = |layer: &Layer| layer.read().page(span, pin.index().0, reverse);
         let view = pin.view();
         match self.origin {
             Origin::Active => Ok(of_layer(&view.active)),

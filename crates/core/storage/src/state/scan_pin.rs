@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::Bugs;
 use quorate_raft::Index;
 
 use super::header::AppliedState;
@@ -73,11 +72,6 @@ impl ScanPin {
         let record = view.stored.read(key)?;
         self.pinned.guard.shard().cache_row(view, key, record.as_ref());
         Ok(record)
-    }
-
-    /// Returns the enabled seeded bugs.
-    pub(super) fn bugs(&self) -> Bugs {
-        self.pinned.guard.shard().database.bugs()
     }
 
     pub(super) fn view(&self) -> &View {

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_bugs::{Bug, Bugs};
 use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, SnapshotMeta};
 
 use super::budget::DeltaBudget;
@@ -249,12 +248,6 @@ impl ShardStore {
         ShardStore { shared, view, applied_state, digest, slots: Slots::new(), membership }
     }
 
-    /// Returns the enabled seeded bugs.
-    #[must_use]
-    pub fn bugs(&self) -> Bugs {
-        self.shared.database.bugs()
-    }
-
     /// Returns the header of the last finished checkpoint.
     #[must_use]
     pub fn header(&self) -> &ShardHeader {
@@ -427,12 +420,7 @@ impl ShardStore {
     /// # Errors
     /// [`StorageError::TooManyPins`].
     pub fn pin_snapshot(&self) -> Result<SnapshotSource> {
-        let (mut view, guard) = self.shared.pin_checkpoint(PinKind::Snapshot)?;
-        let applied = self.applied_state.applied;
-        if applied > view.header.applied() && self.bugs().is(Bug::SnapshotLacksNewestRows) {
-            let header = &mut Arc::make_mut(&mut view).header;
-            Arc::make_mut(header).applied_state.applied = applied;
-        }
+        let (view, guard) = self.shared.pin_checkpoint(PinKind::Snapshot)?;
         Ok(SnapshotSource::new(view, guard))
     }
 

@@ -101,7 +101,7 @@ fn add_shard(world: &World, span: ShardSpan, parents: &[u64]) -> u64 {
     let mut state = world.state();
     let id = state.shards.len() as u64 + 1;
     let parents: Vec<_> = parents.iter().map(|parent| &state.shards[parent]).collect();
-    let shard = Shard::new(id, span, &parents, state.bugs);
+    let shard = Shard::new(id, span, &parents);
     state.shards.insert(id, shard);
     world.spawn(replicate(world.clone(), id));
     id

@@ -6,6 +6,7 @@
 //! - `QUORATE_SIM_MINUTES=6`: as many as there is time for.
 //! - `QUORATE_SEED=17` with either of the previous two: the first seed.
 
+mod bugs;
 mod chaos;
 mod client;
 mod cluster;

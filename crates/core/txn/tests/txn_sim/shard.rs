@@ -8,7 +8,6 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::Bugs;
 use quorate_proto::raft::v1::RefusalCause;
 use quorate_proto::span::ShardSpan;
 use quorate_proto::v1::{Failure, MapShard, Reason};
@@ -72,12 +71,11 @@ pub struct Shard {
     pub advanced: Arc<Notify>,
     machine: StateMachine,
     rows: MemoryRows,
-    bugs: Bugs,
 }
 
 impl Shard {
     /// Creates a shard that continues from its sealed parents, if it has any.
-    pub fn new(shard: u64, span: ShardSpan, parents: &[&Shard], bugs: Bugs) -> Self {
+    pub fn new(shard: u64, span: ShardSpan, parents: &[&Shard]) -> Self {
         let inherited: Vec<_> = parents.iter().map(|parent| &parent.rows).collect();
         let mut rows = MemoryRows::child_of(&inherited, &span).expect("valid rows");
         let seals = parents.iter().map(|parent| parent.machine.seal().expect("a seal"));
@@ -85,7 +83,7 @@ impl Shard {
             (seal.at.index.0.max(index), seal.log_time.max(stamp))
         });
         let ownership = Ownership { shard, shard_epoch: 1, span };
-        let machine = load(&ownership, &rows, bugs);
+        let machine = load(&ownership, &rows);
         let watermark = machine.watermark(LogId { term: Term(1), index: Index(index) }, stamp);
         let first = Snapshot {
             watermark,
@@ -113,7 +111,6 @@ impl Shard {
             advanced: Arc::default(),
             machine,
             rows,
-            bugs,
         }
     }
 
@@ -145,7 +142,7 @@ impl Shard {
         self.leader = Some(node);
         self.replicas[node].leader_term = Some(self.term);
         // As after a restart, only what is in the rows survives.
-        self.machine = load(&self.ownership, &self.rows, self.bugs);
+        self.machine = load(&self.ownership, &self.rows);
         self.append(Proposal::default(), clock_ms);
     }
 
@@ -171,7 +168,7 @@ impl Shard {
             term: Term(self.term),
             index: Index(self.committed().watermark.index + self.tail.len() as u64 + 1),
             kind: if proposal.payload.is_empty() { EntryKind::Noop } else { EntryKind::Command },
-            stamp: stamp_after(next_stamp(last, clock_ms, &mut []), proposal.after, self.bugs).0,
+            stamp: stamp_after(next_stamp(last, clock_ms, &mut []), proposal.after).0,
             payload: proposal.payload.clone(),
         };
         self.tail.push_back((entry, proposal));
@@ -245,9 +242,9 @@ fn is_execution(response: &CommandResponse) -> bool {
     }
 }
 
-fn load(ownership: &Ownership, rows: &MemoryRows, bugs: Bugs) -> StateMachine {
-    let loaded = StateMachine::load_shard(ownership.clone(), SessionLimits::LEVEL_1, rows.all());
-    loaded.expect("valid rows").with_bugs(bugs)
+fn load(ownership: &Ownership, rows: &MemoryRows) -> StateMachine {
+    StateMachine::load_shard(ownership.clone(), SessionLimits::LEVEL_1, rows.all())
+        .expect("valid rows")
 }
 
 fn user_rows(rows: &mut MemoryRows) -> Arc<Rows> {

@@ -1,11 +1,10 @@
-//! Checks that the simulator catches every seeded bug in `tests/bugs`. The test needs a patched
-//! core, so run it through `tests/bugs/hunt.sh`.
+//! Checks that the simulator catches every seeded bug in `tests/bugs/raft`. The test needs a
+//! patched core, so run it through `tests/bugs/hunt.sh`.
 //!
 //! Every search uses the same seeds, so the result depends only on the code. `QUORATE_BUGS` limits
 //! the test to a comma-separated list of names.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -43,13 +42,10 @@ fn catch(name: &str) -> Option<String> {
     Some(path.display().to_string())
 }
 
-fn patch_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/bugs")
-}
-
 /// Returns the names of the bugs to hunt. Each patch is named after its bug.
 fn chosen() -> Vec<String> {
-    let files = std::fs::read_dir(patch_dir()).expect("a readable directory");
+    let patches = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/bugs/raft");
+    let files = std::fs::read_dir(patches).expect("a readable directory");
     let files = files.map(|file| file.expect("a readable entry").file_name());
     let mut cases: Vec<_> =
         files.filter_map(|file| Some(file.to_str()?.strip_suffix(".patch")?.to_owned())).collect();
@@ -62,13 +58,6 @@ fn chosen() -> Vec<String> {
         assert_eq!(cases.len(), names.len(), "one of {names:?} is not a bug of the core");
     }
     cases
-}
-
-#[test]
-fn the_patches_still_apply() {
-    let output = Command::new(patch_dir().join("hunt.sh")).arg("--check").output();
-    let output = output.expect("the script starts");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]

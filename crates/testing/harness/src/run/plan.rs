@@ -52,7 +52,7 @@ pub struct Plan {
     pub older: Option<PathBuf>,
     /// Overrides the `kvnode` binary.
     pub program: Option<PathBuf>,
-    /// The seeded bug to enable. Needs a `kvnode` with the feature `seeded-bugs`.
+    /// The seeded bug to enable. Needs the `kvnode` of `tests/bugs/hunt.sh --kvnode`.
     pub bug: Option<String>,
     /// Whether lock holders omit their fences, which must lead to a violation.
     pub unfenced: bool,

@@ -198,7 +198,7 @@ pub(crate) struct RunArgs {
     /// The kvnode binary to test [default: the one next to kvharness]
     #[arg(long, value_name = "FILE")]
     kvnode: Option<PathBuf>,
-    /// Seeded bug to enable; needs a kvnode built with the seeded-bugs feature
+    /// Seeded bug to enable; needs the kvnode that `tests/bugs/hunt.sh --kvnode` builds
     #[arg(long, value_name = "NAME", requires = "kvnode")]
     bug: Option<String>,
     /// Omit the fences of the lock workload, which then ends in a violation
@@ -385,7 +385,7 @@ impl CampaignArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ProveArgs {
-    /// A kvnode with all seeded bugs, built by `crates/raft/tests/bugs/hunt.sh --kvnode`
+    /// A kvnode with all seeded bugs, built by `tests/bugs/hunt.sh --kvnode`
     #[arg(long, value_name = "FILE")]
     pub(crate) kvnode: PathBuf,
     /// Comma-separated seeded bugs [default: all]

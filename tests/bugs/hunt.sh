@@ -1,22 +1,24 @@
 #!/usr/bin/env bash
-# Applies the seeded bugs of the Raft core to a copy of the source, and fails if the simulator
-# misses one. See docs/internals/testing.md#seeded-bugs.
+# Applies the patches with seeded bugs to a copy of the source, and fails if a simulator or a unit
+# test misses one. See docs/internals/testing.md#seeded-bugs.
 #
-#   hunt.sh            hunt every bug, or those in QUORATE_BUGS (comma-separated)
-#   hunt.sh --kvnode   also build target/bugs/kvnode, for the fault-injection harness
+#   hunt.sh            hunt the bugs; QUORATE_BUGS (comma-separated) limits those of the Raft core
+#   hunt.sh --kvnode   also build target/bugs/kvnode, for the bugs that need real nodes
 #   hunt.sh --check    only check that the patches apply
 #
 # Each patch adds a branch that is selected at run time, so one build serves all bugs.
 set -euo pipefail
-cd "$(dirname "$0")/../../../.."
-patches=$PWD/crates/raft/tests/bugs
+cd "$(dirname "$0")/../.."
+patches=$PWD/tests/bugs
 out=$PWD/target/bugs
+# The test targets that have a test `bugs::seeded_bugs_are_caught`. setup.diff defines the last.
+targets=(core txn_sim state_machine)
 
 # Copies the given paths to $out/source and patches them there.
 patched_copy() {
     mkdir -p "$out/source"
     tar --format=posix -cf - "$@" | tar -xf - -C "$out/source"
-    for patch in "$patches/setup.diff" "$patches"/*.patch; do
+    for patch in "$patches/setup.diff" "$patches"/*/*.patch; do
         # Git must not find the enclosing repository, or it would resolve paths against that.
         env -u GIT_DIR -u GIT_WORK_TREE GIT_CEILING_DIRECTORIES="$out" \
             git -C "$out/source" apply --unidiff-zero "$patch" || {
@@ -28,7 +30,7 @@ patched_copy() {
 
 run_cargo() {
     cargo "$1" --quiet --locked --manifest-path "$out/source/Cargo.toml" --target-dir "$out" \
-        --workspace --test core "${@:2}"
+        --profile test --workspace "${targets[@]/#/--test=}" "${@:2}"
 }
 
 case "$*" in
@@ -36,7 +38,7 @@ case "$*" in
 --check)
     out=$(mktemp -d)
     trap 'rm -rf "$out"' EXIT
-    patched_copy crates/raft/src crates/common/bugs/src
+    patched_copy crates
     exit
     ;;
 *)
@@ -63,6 +65,10 @@ if [ "$*" = --kvnode ]; then
     run_cargo build --bin kvnode
     cp "$out/debug/kvnode" "$out/kvnode"
 fi
-run_cargo test -- --ignored --nocapture seeded_bugs_are_caught | tee "$out/hunt.log"
+run_cargo test --no-fail-fast -- --ignored --nocapture bugs::seeded_bugs_are_caught |
+    tee "$out/hunt.log"
 # A filter that matches no test also succeeds.
-grep -q 'ok\. 1 passed' "$out/hunt.log"
+if [ "$(grep -c 'ok\. 1 passed' "$out/hunt.log")" != ${#targets[@]} ]; then
+    echo "error: each of these targets must run exactly one test: ${targets[*]}" >&2
+    exit 1
+fi
