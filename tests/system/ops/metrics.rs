@@ -30,7 +30,7 @@ use crate::cluster::membership::kvctl;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 73] = [
+const CONSTANT: [(&str, &str); 74] = [
     ("quorate_etcd_watchers", "the suite `etcd::watches` checks it"),
     ("quorate_etcd_watch_events", "the same"),
     ("quorate_etcd_watchers_compacted", "the same"),

@@ -1,7 +1,7 @@
 //! Calls the leader of a shard on another node.
 //!
 //! [`call_leader`] makes one attempt, and [`Retry`] decides whether and when to make another. A
-//! caller that may lead the shard itself first tries [`LedShard::find`](crate::led::LedShard::find).
+//! caller that may lead the shard itself first looks for a [`LedShard`](crate::led::LedShard).
 
 mod retry;
 #[cfg(test)]

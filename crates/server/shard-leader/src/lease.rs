@@ -27,4 +27,4 @@ mod sweeper;
 
 pub use metrics::LeaseMetrics;
 pub use service::LeaseService;
-pub(crate) use sweeper::LeaseJobs;
+pub(crate) use sweeper::{GRACE, LeaseJobs};

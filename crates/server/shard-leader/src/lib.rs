@@ -1,5 +1,5 @@
-//! The work of the shards that a node leads: transactions across shards, leases, the expiry of keys,
-//! the retention of changes, and imports.
+//! The work of the shards that a node leads: transactions across shards, leases, the expiry of
+//! keys, the retention of changes, and imports.
 //!
 //! The rules of two-phase commit are in `quorate-txn`, which does no I/O. This crate connects them
 //! to the node's replicas, clocks and peers. The node creates one [`DataService`], serves it to its

@@ -1,4 +1,4 @@
-//! Sends the steps of commits and imports to other nodes. Timeouts and retries are up to the caller.
+//! Sends the steps of commits and imports to other nodes. The caller times and repeats them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -33,8 +33,8 @@ use crate::{barrier, commit, listing, sweeper};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-/// Transactions, imports and expiry on one node. It can be served before storage is open, but requests
-/// succeed only after [`attach`](Self::attach).
+/// Transactions, imports and expiry on one node. It can be served before storage is open, but
+/// requests succeed only after [`attach`](Self::attach).
 #[derive(Clone, Default)]
 pub struct DataService {
     ctx: Arc<OnceLock<Arc<DataContext>>>,

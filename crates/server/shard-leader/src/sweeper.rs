@@ -16,7 +16,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 use crate::environment::DataContext;
 use crate::expiry::KeyExpiry;
 use crate::gauges;
-use crate::lease::LeaseJobs;
+use crate::lease::{GRACE, LeaseJobs};
 use crate::passes::Passes;
 use crate::retention::Retention;
 
@@ -25,6 +25,11 @@ const CHANGE_PAUSE: Duration = Duration::from_millis(10);
 
 /// How often shards with leases or a change history are polled. Ordinary writes wake nobody.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+// The manual says that the keys of an overdue lease are deleted within 3 s of an election. After
+// the grace period, one poll ends the lease, and other shards need up to two more to notice.
+const _: () =
+    assert!(GRACE.as_millis() + CHANGE_PAUSE.as_millis() + 3 * POLL_INTERVAL.as_millis() < 3_000);
 
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -22,6 +22,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
 use cleanup::Checks;
+pub(crate) use tracked::GRACE;
 use tracked::{NEVER, Tracked};
 
 use crate::lease::change::ENTRY_LEASES_MAX;

@@ -16,7 +16,7 @@ use super::timers::{Timers, is_overlong};
 
 /// How long a new leader expires no lease, so that holders can renew after an outage. With the
 /// delays of the sweeper, keys are deleted within 3 s.
-const GRACE: Duration = Duration::from_millis(2_500);
+pub(crate) const GRACE: Duration = Duration::from_millis(2_500);
 
 /// Stands for the absence of a deadline.
 pub(super) const NEVER: u64 = u64::MAX;
