@@ -31,6 +31,8 @@ const NODE_FILES: &str = "quorate/raft/v1";
 const ADDED_METHODS: [&str; 4] =
     ["ExportLeasesRequest", "AppendRequest", "ExportAuthRequest", "ImportAuthRequest"];
 
+const CODEC: &str = "crate::codec::Codec";
+
 fn main() -> Result<(), Box<dyn Error>> {
     // A symbolic link to the top-level directory, which `cargo package` replaces with a copy.
     let root = Path::new("proto");
@@ -52,12 +54,33 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(out.join("etcd.bin"), protox::compile(ETCD_FILES, [root])?.encode_to_vec())?;
     fs::write(out.join("all.bin"), every.encode_to_vec())?;
 
-    let builder = tonic_prost_build::configure().codec_path("crate::codec::Codec");
+    let builder = tonic_prost_build::configure().codec_path(CODEC);
     // It was released with these traits, which prost omits once a message has repeated messages.
     let builder = builder.type_attribute(".quorate.v1.MapPolicy", "#[derive(Eq, Hash)]");
     builder.bytes(".").btree_map(".").compile_fds(every)?;
+    for package in ["quorate.v1.rs", "quorate.raft.v1.rs", "etcdserverpb.rs"] {
+        share_unary_calls(&out.join(package))?;
+    }
     fix_etcd_paths(&out.join("quorate.raft.v1.rs"))?;
     add_default_bodies(&out.join("quorate.v1.rs"))
+}
+
+/// Makes the unary methods of clients and servers go through the module `unary`.
+fn share_unary_calls(generated: &Path) -> Result<(), Box<dyn Error>> {
+    let (mut code, codec) = (fs::read_to_string(generated)?, format!("{CODEC}::default()"));
+    for (typed, untyped) in [
+        ("self.inner.unary(req, ", "crate::unary::call(&mut self.inner, req, "),
+        ("grpc.unary(method, ", "grpc.unary(crate::unary::Handler::new(method), "),
+    ] {
+        let (methods, rest) = code.rsplit_once(typed).ok_or(format!("no call is `{typed}`"))?;
+        let mut changed = String::with_capacity(code.len());
+        for method in methods.split(typed) {
+            let (before, after) = method.rsplit_once(&codec).ok_or("a call has no codec")?;
+            changed.extend([before, "crate::unary::Codec", after, untyped]);
+        }
+        code = changed + rest;
+    }
+    Ok(fs::write(generated, code)?)
 }
 
 /// prost expects one module per package segment, but this crate omits the `quorate` segment.

@@ -1,4 +1,4 @@
-//! The Protobuf codec for all RPCs, with buffers sized to their messages.
+//! The Protobuf codec for streaming RPCs, with buffers sized to their messages.
 //!
 //! By default tonic allocates 8 KiB per request and direction. A small message keeps that buffer
 //! alive as long as any of its fields, and a large message is copied each time the buffer doubles.
@@ -15,8 +15,13 @@ const BUFFER_BYTES: usize = 512;
 /// Stream messages that are ready are batched up to this size. This is tonic's default.
 const BATCH_BYTES: usize = 32 << 10;
 
-fn buffers() -> BufferSettings {
+pub(crate) fn buffers() -> BufferSettings {
     BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
+}
+
+pub(crate) fn encode(message: &impl Message, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+    buffer.reserve(message.encoded_len());
+    message.encode(buffer).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Encodes messages of type `T` and decodes those of type `U`.
@@ -51,8 +56,7 @@ impl<T: Message> tonic::codec::Encoder for Encoder<T> {
     type Error = Status;
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.reserve(message.encoded_len());
-        message.encode(buffer).map_err(|error| Status::internal(error.to_string()))
+        encode(&message, buffer)
     }
 
     fn buffer_settings(&self) -> BufferSettings {

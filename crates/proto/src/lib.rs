@@ -34,6 +34,7 @@ pub mod sent;
 #[doc(hidden)]
 pub mod span;
 pub mod token;
+mod unary;
 pub mod version;
 
 /// The client API, package `quorate.v1`.

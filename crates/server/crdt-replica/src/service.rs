@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::limits::{DECODE_BYTES_MAX, TIMEOUT_MAX};
 use quorate_proto::raft::v1::journal_server::{self, JournalServer};
@@ -51,7 +51,7 @@ impl EventualService {
         journal: Journal,
         recovered: BTreeMap<ReplicaKey, RecoveredJournal>,
         metrics: Arc<EventualMetrics>,
-    ) -> impl Future<Output = ()> + Send + use<> {
+    ) -> BoxFuture<'static, ()> {
         let budget = Budget::new(node_ctx.config.journal_bytes.0 as u64);
         let ctx = EventualContext::new(Host { node_ctx, incarnation, journal, budget, metrics });
         for (key, journal) in recovered {
@@ -65,9 +65,9 @@ impl EventualService {
         let ctx = self.ctx.get_or_init(|| Arc::new(ctx)).clone();
         let source = ctx.clone();
         ctx.node_ctx.journals.get_or_init(|| Box::new(move || status::journals(&source)));
-        async move {
+        Box::pin(async move {
             tokio::join!(registry::run(ctx.clone()), exchange::run(ctx));
-        }
+        })
     }
 
     /// Returns the gRPC server. The peer listener authenticates its callers.

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_config::Config;
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::limits::DECODE_BYTES_MAX;
@@ -98,7 +99,7 @@ pub struct Services {
 
 /// Serves the client API until `stop`, then finishes the requests in flight. Also serves peers if
 /// the acceptor is [shared](ConnectionAcceptor::shared).
-pub async fn serve_clients(
+pub fn serve_clients(
     listener: TcpListener,
     acceptor: ConnectionAcceptor,
     services: Services,
@@ -106,35 +107,38 @@ pub async fn serve_clients(
     bodies: Arc<BodyBudget>,
     metrics: Arc<ListenerMetrics>,
     stop: CancellationToken,
-) {
-    let (limits, peer) = (ConnectionLimits::of(config), services.peer.clone());
-    let limiter = Arc::new(ConnectionLimiter::new(limits, move || peer.peer_count(), metrics));
-    let peers = acceptor.is_shared().then(|| peer_routes(services.clone()));
-    let mut routes = Routes::builder();
-    routes
-        .add_service(limited_as(CallerKind::Client, kv(services.kv.clone())))
-        .add_service(limited_as(CallerKind::Client, txn(services.txn)))
-        .add_service(limited_as(CallerKind::Client, HistoryRoutes::new(services.history)))
-        .add_service(limited_as(CallerKind::Client, leases(services.leases.clone())))
-        .add_service(limited_as(CallerKind::Client, locks(services.leases)))
-        .add_service(limited_as(CallerKind::Client, crdt(services.crdt.clone())))
-        .add_service(limited_as(CallerKind::Client, backup(services.backup)))
-        .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
-        .add_service(limited_as(CallerKind::Client, keyspaces(services.keyspaces)))
-        .add_service(limited_as(CallerKind::Client, AuthRoutes(services.auth)))
-        .add_service(limited_as(CallerKind::Probe, health::server(services.health)));
-    if config.reflection {
+) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        let (limits, peer) = (ConnectionLimits::of(config), services.peer.clone());
+        let limiter = Arc::new(ConnectionLimiter::new(limits, move || peer.peer_count(), metrics));
+        let peers = acceptor.is_shared().then(|| peer_routes(services.clone()));
+        let mut routes = Routes::builder();
         routes
-            .add_service(limited_as(CallerKind::Client, reflection_v1()))
-            .add_service(limited_as(CallerKind::Client, reflection_v1alpha()));
-    }
-    let direct = Some(DirectServices { kv: services.kv, crdt: services.crdt });
-    let table = RouteTable { routes: routes.routes().prepare(), peers, direct };
-    serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop).await;
+            .add_service(limited_as(CallerKind::Client, kv(services.kv.clone())))
+            .add_service(limited_as(CallerKind::Client, txn(services.txn)))
+            .add_service(limited_as(CallerKind::Client, HistoryRoutes::new(services.history)))
+            .add_service(limited_as(CallerKind::Client, leases(services.leases.clone())))
+            .add_service(limited_as(CallerKind::Client, locks(services.leases)))
+            .add_service(limited_as(CallerKind::Client, crdt(services.crdt.clone())))
+            .add_service(limited_as(CallerKind::Client, backup(services.backup)))
+            .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
+            .add_service(limited_as(CallerKind::Client, keyspaces(services.keyspaces)))
+            .add_service(limited_as(CallerKind::Client, AuthRoutes(services.auth)))
+            .add_service(limited_as(CallerKind::Probe, health::server(services.health)));
+        if config.reflection {
+            routes
+                .add_service(limited_as(CallerKind::Client, reflection_v1()))
+                .add_service(limited_as(CallerKind::Client, reflection_v1alpha()));
+        }
+        let direct = Some(DirectServices { kv: services.kv, crdt: services.crdt });
+        let table = RouteTable { routes: routes.routes().prepare(), peers, direct };
+        serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop)
+            .await;
+    })
 }
 
 /// Serves peers and the requests that they forward until `stop`, then finishes those in flight.
-pub async fn serve_peers(
+pub fn serve_peers(
     listener: TcpListener,
     acceptor: ConnectionAcceptor,
     services: Services,
@@ -142,17 +146,20 @@ pub async fn serve_peers(
     bodies: Arc<BodyBudget>,
     metrics: Arc<ListenerMetrics>,
     stop: CancellationToken,
-) {
-    // Every caller of this listener counts as a peer.
-    let limits = ConnectionLimits { clients: 0, ..ConnectionLimits::of(config) };
-    let peer = services.peer.clone();
-    let limiter = Arc::new(ConnectionLimiter::new(limits, move || peer.peer_count(), metrics));
-    let table = RouteTable { routes: peer_routes(services), peers: None, direct: None };
-    serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop).await;
+) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        // Every caller of this listener counts as a peer.
+        let limits = ConnectionLimits { clients: 0, ..ConnectionLimits::of(config) };
+        let peer = services.peer.clone();
+        let limiter = Arc::new(ConnectionLimiter::new(limits, move || peer.peer_count(), metrics));
+        let table = RouteTable { routes: peer_routes(services), peers: None, direct: None };
+        serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop)
+            .await;
+    })
 }
 
 /// Serves the etcd API until `stop`, then finishes the requests in flight.
-pub async fn serve_etcd(
+pub fn serve_etcd(
     listener: TcpListener,
     acceptor: ConnectionAcceptor,
     routes: EtcdRoutes,
@@ -160,9 +167,12 @@ pub async fn serve_etcd(
     bodies: Arc<BodyBudget>,
     metrics: Arc<ListenerMetrics>,
     stop: CancellationToken,
-) {
-    let limiter = Arc::new(ConnectionLimiter::new(ConnectionLimits::of(config), || 0, metrics));
-    serve(listener, acceptor, config.max_calls_per_connection, routes, limiter, bodies, stop).await;
+) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        let limiter = Arc::new(ConnectionLimiter::new(ConnectionLimits::of(config), || 0, metrics));
+        serve(listener, acceptor, config.max_calls_per_connection, routes, limiter, bodies, stop)
+            .await;
+    })
 }
 
 fn peer_routes(services: Services) -> Routes {

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use quorate_multiraft::{AckPolicy, CancelFlag, Proposal, ProposalOutcome, Shard};
 use quorate_proto::raft::v1::data_client::DataClient;
 use quorate_proto::raft::v1::{CloseTimeRequest, CloseTimeResponse, Tick};
@@ -63,47 +64,50 @@ pub(crate) fn subrequest(context: &RequestContext) -> RequestContext {
 }
 
 /// Makes the resolved time of the request's range reach its time.
-pub(crate) async fn resolve(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
-    request: &CloseTimeRequest,
-) -> Result<CloseTimeResponse, Failure> {
-    let until = wait_deadline(context);
-    let leader_deadline = until.min(context.started + LEADER_TIMEOUT);
-    let is_resolved = |now: &Watermark| times(now, request).resolved_time >= request.time;
-    loop {
-        let shard = node_ctx.engine.shards().get(GroupId(request.shard));
-        let Some(shard) = shard.filter(|it| it.is_serving() && !it.leadership().is_non_voter)
-        else {
-            return forward(node_ctx, context, request).await;
-        };
-        let watermark = shard.watermark();
-        if is_resolved(&watermark) {
-            return Ok(times(&watermark, request));
-        } else if watermark.sealed {
-            return Err(replaced(request.shard));
-        }
-        match routing::leader_of(&shard, shard.leadership()) {
-            LeaderLocation::Local if Instant::now() >= until => {
-                return Err(unresolved(&shard, &watermark, request));
+pub(crate) fn resolve<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
+    request: &'a CloseTimeRequest,
+) -> BoxFuture<'a, Result<CloseTimeResponse, Failure>> {
+    Box::pin(async move {
+        let until = wait_deadline(context);
+        let leader_deadline = until.min(context.started + LEADER_TIMEOUT);
+        let is_resolved = |now: &Watermark| times(now, request).resolved_time >= request.time;
+        loop {
+            let shard = node_ctx.engine.shards().get(GroupId(request.shard));
+            let Some(shard) = shard.filter(|it| it.is_serving() && !it.leadership().is_non_voter)
+            else {
+                return forward(node_ctx, context, request).await;
+            };
+            let watermark = shard.watermark();
+            if is_resolved(&watermark) {
+                return Ok(times(&watermark, request));
+            } else if watermark.sealed {
+                return Err(replaced(request.shard));
             }
-            LeaderLocation::Local if watermark.log_time.0 >= request.time => {}
-            LeaderLocation::Local => request_tick(node_ctx, &shard, LogTime(request.time))?,
-            _ if Instant::now() >= leader_deadline => {
-                return Err(no_leader(&shard, "no leader can be reached to close a time"));
-            }
-            LeaderLocation::Remote(_) => {
-                let send = |to: Candidate| routing::forward_to(node_ctx, context, to.node, request);
-                match call_leader(node_ctx, request.shard, LostResponse::Read, send).await {
-                    Forwarded::Ok(response) => return Ok(response),
-                    Forwarded::Failed(failure) => return Err(failure),
-                    Forwarded::Lost(_) | Forwarded::NotSent(_) => {}
+            match routing::leader_of(&shard, shard.leadership()) {
+                LeaderLocation::Local if Instant::now() >= until => {
+                    return Err(unresolved(&shard, &watermark, request));
                 }
+                LeaderLocation::Local if watermark.log_time.0 >= request.time => {}
+                LeaderLocation::Local => request_tick(node_ctx, &shard, LogTime(request.time))?,
+                _ if Instant::now() >= leader_deadline => {
+                    return Err(no_leader(&shard, "no leader can be reached to close a time"));
+                }
+                LeaderLocation::Remote(_) => {
+                    let send =
+                        |to: Candidate| routing::forward_to(node_ctx, context, to.node, request);
+                    match call_leader(node_ctx, request.shard, LostResponse::Read, send).await {
+                        Forwarded::Ok(response) => return Ok(response),
+                        Forwarded::Failed(failure) => return Err(failure),
+                        Forwarded::Lost(_) | Forwarded::NotSent(_) => {}
+                    }
+                }
+                LeaderLocation::LocalNotReady | LeaderLocation::Unknown => {}
             }
-            LeaderLocation::LocalNotReady | LeaderLocation::Unknown => {}
+            wait_until(&shard, until.min(Instant::now() + RETRY_DELAY), is_resolved).await;
         }
-        wait_until(&shard, until.min(Instant::now() + RETRY_DELAY), is_resolved).await;
-    }
+    })
 }
 
 /// The times of the request's range in a watermark.

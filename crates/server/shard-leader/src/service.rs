@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::data_server::{Data, DataServer};
@@ -49,34 +48,39 @@ impl DataService {
         metrics: Arc<DataMetrics>,
         leases: &LeaseService,
         lease_metrics: Arc<LeaseMetrics>,
-    ) -> impl Future<Output = ()> + Send + use<> {
+    ) -> BoxFuture<'static, ()> {
         let ctx = self.ctx.get_or_init(|| DataContext::new(node_ctx.clone(), metrics)).clone();
-        sweeper::run(ctx, leases.attach(node_ctx.clone(), lease_metrics, Arc::new(self.clone())))
+        Box::pin(sweeper::run(
+            ctx,
+            leases.attach(node_ctx.clone(), lease_metrics, Arc::new(self.clone())),
+        ))
     }
 
     /// Validates and applies an import, following elections, splits and merges.
     ///
     /// # Errors
     /// Some of the rows may be applied.
-    pub async fn import(
-        &self,
-        context: &RequestContext,
+    pub fn import<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: ImportRequest,
-    ) -> Result<ImportResponse, Failure> {
-        import::run(self.ctx()?, context, request).boxed().await
+    ) -> BoxFuture<'a, Result<ImportResponse, Failure>> {
+        Box::pin(async move { import::run(self.ctx()?, context, request).await })
     }
 
     /// Waits until every shard of a keyspace enforces `mode_epoch`.
     ///
     /// # Errors
     /// WRONG_MODE if it is superseded.
-    pub async fn wait_for_mode(
-        &self,
-        context: &RequestContext,
+    pub fn wait_for_mode<'a>(
+        &'a self,
+        context: &'a RequestContext,
         keyspace: u32,
         mode_epoch: u64,
-    ) -> Result<ModeStatus, Failure> {
-        import::wait_for_mode(self.ctx()?, context, keyspace, mode_epoch).boxed().await
+    ) -> BoxFuture<'a, Result<ModeStatus, Failure>> {
+        Box::pin(
+            async move { import::wait_for_mode(self.ctx()?, context, keyspace, mode_epoch).await },
+        )
     }
 
     /// Returns the gRPC server. The peer listener authenticates its callers.

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use quorate_proto::raft::v1::changes_server::{Changes, ChangesServer};
 use quorate_proto::raft::v1::{ReadChangesRequest, ReadChangesResponse};
@@ -34,8 +35,10 @@ impl WatchService {
         node_ctx: Arc<NodeContext>,
         limits: WatchLimits,
         metrics: Arc<WatchMetrics>,
-    ) -> impl Future<Output = ()> + Send + use<> {
-        self.hub.get_or_init(|| Hub::new(Source::new(node_ctx, metrics), limits)).clone().run()
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(
+            self.hub.get_or_init(|| Hub::new(Source::new(node_ctx, metrics), limits)).clone().run(),
+        )
     }
 
     /// Returns the gRPC server. The peer listener authenticates its callers.
@@ -49,17 +52,19 @@ impl WatchService {
     /// # Errors
     /// The request or its token is invalid, the keyspace keeps no history, the node has too many
     /// watches, or a fresh cut is needed and fails.
-    pub async fn watch(
-        &self,
-        context: &RequestContext,
+    pub fn watch<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: WatchRequest,
-    ) -> Result<WatchStream, Failure> {
-        let mut watch = Box::pin(Watch::open(self.hub()?.clone(), context, &request)).await?;
-        let first = watch.respond(Vec::new());
-        let rest = stream::try_unfold(watch, |mut watch| async move {
-            Ok(Watch::next(&mut watch).await?.map(|response| (response, watch)))
-        });
-        Ok(stream::iter([Ok(first)]).chain(rest).boxed())
+    ) -> BoxFuture<'a, Result<WatchStream, Failure>> {
+        Box::pin(async move {
+            let mut watch = Box::pin(Watch::open(self.hub()?.clone(), context, &request)).await?;
+            let first = watch.respond(Vec::new());
+            let rest = stream::try_unfold(watch, |mut watch| async move {
+                Ok(Watch::next(&mut watch).await?.map(|response| (response, watch)))
+            });
+            Ok(stream::iter([Ok(first)]).chain(rest).boxed())
+        })
     }
 
     fn hub(&self) -> Result<&Arc<Hub>, Failure> {

@@ -3,7 +3,6 @@
 use std::num::NonZeroU64;
 use std::sync::{Arc, OnceLock};
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::lease_shards_server::{LeaseShards, LeaseShardsServer};
@@ -39,12 +38,12 @@ macro_rules! methods {
         ///
         /// # Errors
         /// The request is invalid or refused, or a shard is unavailable. It is safe to repeat.
-        pub async fn $name(
-            &self,
-            context: &RequestContext,
+        pub fn $name<'a>(
+            &'a self,
+            context: &'a RequestContext,
             request: v1::$request,
-        ) -> Result<v1::$response, Failure> {
-            $module::$name(self.router()?, context, request).boxed().await
+        ) -> BoxFuture<'a, Result<v1::$response, Failure>> {
+            Box::pin(async move { $module::$name(self.router()?, context, request).await })
         }
     )+};
 }
@@ -79,14 +78,14 @@ impl LeaseService {
     ///
     /// # Errors
     /// The request is refused, or a shard is unavailable.
-    pub async fn create(
-        &self,
-        context: &RequestContext,
-        keyspace: &str,
+    pub fn create<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        keyspace: &'a str,
         id: Option<NonZeroU64>,
         ttl_ms: u64,
-    ) -> Result<Option<v1::LeaseStatus>, Failure> {
-        leases::create(self.router()?, context, keyspace, id, ttl_ms).boxed().await
+    ) -> BoxFuture<'a, Result<Option<v1::LeaseStatus>, Failure>> {
+        Box::pin(async move { leases::create(self.router()?, context, keyspace, id, ttl_ms).await })
     }
 
     methods! {
