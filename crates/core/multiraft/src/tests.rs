@@ -120,9 +120,9 @@ fn a_checkpoint_that_finds_damage_stops_only_its_replica() {
     checkpoint(&node, &damaged);
     damage(&node, GROUP);
     drop(pin);
-    // It still applies a write of another row, whose checkpoint cleans up after the last one.
-    let written = node.propose(GROUP, put(GROUP, "other", 200 << 10));
-    assert!(matches!(written.blocking_recv(), Ok(ProposalOutcome::Applied { .. })));
+    // The checkpoint of this write cleans up after the last one. That one's own clean-up may be
+    // late, find the damage first, and have the write refused.
+    let _ = node.propose(GROUP, put(GROUP, "other", 200 << 10)).blocking_recv();
     wait("it is damaged", || damaged.is_damaged());
     checkpoint(&node, &sound);
     assert!(sound.is_serving());

@@ -200,10 +200,11 @@ impl ScanOpener<'_> {
             let (channel, mut call) =
                 match node_ctx.forwarder.request(node, class, &address, message) {
                     Ok(prepared) => prepared,
-                    Err(failure) => {
+                    Err(failure) if failure.reason() == Reason::NoLeader => {
                         last = failure.message;
                         continue;
                     }
+                    Err(failure) => return Err(failure),
                 };
             if let Err(failure) = context.forward_into(call.metadata_mut()) {
                 return Err(Failure { shard: owner.id, ..failure });
