@@ -25,6 +25,7 @@ struct Second {
     process: Process,
     log: PathBuf,
     client: Port,
+    _peer: Port,
 }
 
 impl Second {
@@ -53,7 +54,7 @@ impl Second {
             .stdout(file.try_clone().expect("the log file is open"))
             .stderr(file);
         let process = Process::spawn(&mut command).expect("kvnode starts");
-        Second { process, log, client }
+        Second { process, log, client, _peer: peer }
     }
 
     fn log(&self) -> String {
