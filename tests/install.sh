@@ -77,6 +77,16 @@ if [ "$(id -u)" != 0 ]; then
     exit
 fi
 
+# `cargo install` resolves features for each package, and builds a crate again if they differ.
+twice=$(for package in quorate-kvnode quorate-kvctl; do
+    cargo tree --locked --manifest-path "$top/Cargo.toml" --package $package --prefix none \
+        --edges normal,no-proc-macro --no-dedupe --format '{p}|{f}'
+done | LC_ALL=C sort -u | cut -d'|' -f1 | uniq -d)
+if [ -n "$twice" ]; then
+    echo "error: give these the same features in crates/common/features: $twice" >&2
+    exit 1
+fi
+
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
