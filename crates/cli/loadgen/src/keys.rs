@@ -1,6 +1,6 @@
 //! Key selection and value generation.
 
-use rand::rngs::StdRng;
+use rand::rngs::{SmallRng, StdRng};
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use rand_distr::Zipf;
 
@@ -50,13 +50,16 @@ impl KeyChooser {
     }
 }
 
-/// Generates unique values. A store may skip a write that does not change the value, which would
-/// distort the benchmark.
+/// Generates unique, incompressible values. A store may skip a write that does not change the
+/// value, or compress neighbouring values together, and either would distort the benchmark.
 #[derive(Debug)]
 pub struct ValueGenerator {
-    /// The run id (8 bytes), client id (4), counter (4) and padding.
-    template: Vec<u8>,
+    run: u64,
+    client: u32,
     written: u32,
+    size: usize,
+    /// Not cryptographic, and so about as fast as copying.
+    random: SmallRng,
 }
 
 /// The smallest value that fits the run id, client id and counter.
@@ -66,19 +69,19 @@ impl ValueGenerator {
     /// Creates a generator of `size`-byte values for one client in one run.
     pub fn new(run: u64, client: u32, size: usize) -> Self {
         assert!(size >= VALUE_SIZE_MIN, "values of {size} bytes cannot be unique");
-        let mut template = vec![0; size];
-        // Random padding keeps compression from improving the result.
-        StdRng::seed_from_u64(run ^ u64::from(client)).fill_bytes(&mut template);
-        template[..8].copy_from_slice(&run.to_be_bytes());
-        template[8..12].copy_from_slice(&client.to_be_bytes());
-        ValueGenerator { template, written: 0 }
+        let random = SmallRng::seed_from_u64(run.rotate_left(32) ^ u64::from(client));
+        ValueGenerator { run, client, written: 0, size, random }
     }
 
-    /// The next value.
+    /// Returns the next value: the run id, client id and counter, followed by random bytes.
     pub fn next_value(&mut self) -> Vec<u8> {
         self.written = self.written.wrapping_add(1);
-        self.template[12..16].copy_from_slice(&self.written.to_be_bytes());
-        self.template.clone()
+        let mut value = vec![0; self.size];
+        value[..8].copy_from_slice(&self.run.to_be_bytes());
+        value[8..12].copy_from_slice(&self.client.to_be_bytes());
+        value[12..16].copy_from_slice(&self.written.to_be_bytes());
+        self.random.fill_bytes(&mut value[VALUE_SIZE_MIN..]);
+        value
     }
 }
 
@@ -139,6 +142,18 @@ mod tests {
         };
         assert_eq!(draw(7), draw(7));
         assert_ne!(draw(7), draw(8));
+    }
+
+    #[test]
+    fn values_share_no_padding() {
+        let mut words = BTreeSet::new();
+        for (run, client) in [(0, 1), (1, 0), (1, 1)] {
+            let mut generator = ValueGenerator::new(run, client, 256);
+            for _ in 0..10 {
+                let value = generator.next_value();
+                assert!(value[VALUE_SIZE_MIN..].chunks(8).all(|word| words.insert(word.to_vec())));
+            }
+        }
     }
 
     #[test]
