@@ -78,6 +78,12 @@ fn list<'v>(of: &'v Value, name: &str) -> &'v Vec<Value> {
     of[name].as_array().unwrap_or_else(|| panic!("{name} is a list: {of}"))
 }
 
+/// Checks that this many rows report the errors of their load, and that there were none.
+fn assert_loads_without_errors(rows: &[Value], loads: usize) {
+    let errors: Vec<u64> = rows.iter().filter_map(|row| row["errors"].as_u64()).collect();
+    assert_eq!(errors, vec![0; loads], "{rows:?}");
+}
+
 /// Checks that every contender has results for every trial, and that they are plausible.
 fn assert_plausible(report: &Value, contenders: &[&str]) {
     let samples = list(report, "samples");
@@ -326,11 +332,9 @@ fn transactions_are_compared_with_puts() {
     command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
     let report = json(&command.output().unwrap());
     let rows = report["rows"].as_array().unwrap();
-    assert_eq!(rows.len(), 10);
-    for row in rows {
-        let is_zero = row["median"].as_f64().unwrap() == 0.0;
-        assert_eq!(is_zero, row["name"] == "failed operations", "{row}");
-    }
+    assert_eq!(rows.len(), 9);
+    assert!(rows.iter().all(|row| row["median"].as_f64() > Some(0.0)), "{report}");
+    assert_loads_without_errors(rows, 5);
     assert_nothing_is_left(directory.path());
 }
 
@@ -358,6 +362,7 @@ fn watches_and_leases_are_measured() {
         let is_zero = row["median"].as_f64().unwrap() == 0.0;
         assert_eq!(is_zero, row["name"].as_str().unwrap().starts_with("leases "), "{row}");
     }
+    assert_loads_without_errors(rows, if with_etcd { 8 } else { 5 });
     assert_nothing_is_left(directory.path());
 }
 
@@ -375,6 +380,7 @@ fn the_etcd_api_is_compared_with_etcd() {
     let report = json(&command.output().unwrap());
     let rows = report["rows"].as_array().unwrap();
     assert_eq!(rows.len(), 21, "{report}");
+    assert_loads_without_errors(rows, 8);
     assert!(rows.iter().all(|row| row["median"].as_f64().unwrap() > 0.0), "{report}");
     assert_nothing_is_left(directory.path());
 }
@@ -391,6 +397,7 @@ fn crdt_updates_are_compared_with_puts() {
     let rows = report["rows"].as_array().unwrap();
     assert_eq!(rows.len(), 7);
     assert!(rows.iter().all(|row| row["ratio"].as_f64().unwrap() > 0.0), "{report}");
+    assert!(rows[..5].iter().all(|row| row["errors"] == serde_json::json!([0, 0])), "{report}");
     assert!(rows[0]["baseline"].as_f64().unwrap() >= 50.0, "a put takes a round trip: {report}");
     assert_nothing_is_left(directory.path());
 }
@@ -406,6 +413,7 @@ fn backups_restores_and_mirrors_are_measured() {
     let report = json(&command.output().unwrap());
     let rows = report["rows"].as_array().unwrap();
     assert_eq!(rows.len(), 21);
+    assert_loads_without_errors(rows, 8);
     assert!(rows.iter().all(|row| row["median"].as_f64().unwrap() > 0.0), "{report}");
     assert_nothing_is_left(directory.path());
 }
@@ -420,6 +428,7 @@ fn expiry_is_measured() {
     let report = json(&command.arg("-ojson").output().unwrap());
     let rows = list(&report, "rows");
     assert_eq!(rows.len(), 7);
+    assert_loads_without_errors(rows, 2);
     assert!(rows.iter().all(|row| row["median"].as_f64() > Some(0.0)), "{report}");
     assert_nothing_is_left(directory.path());
 }
@@ -451,6 +460,79 @@ fn both_stores_are_measured_and_plotted_at_each_size() {
     assert_nothing_is_left(directory.path());
 }
 
+/// Returns `kvbench values` with a tiny plan.
+fn values(directory: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+    command.args(["values", "--keys=600", "--clients=4", "--rate=50", "--duration=2s"]);
+    command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory);
+    command
+}
+
+#[test]
+#[ignore = "full tier"]
+fn both_apis_are_compared_with_etcd_by_value_size() {
+    if !needs::met("kvbench::both_apis_are_compared_with_etcd_by_value_size", Need::Etcd) {
+        return;
+    }
+    let (directory, plot) = (directory(), tempfile::NamedTempFile::new().unwrap());
+    let mut command = values(directory.path());
+    command.args(["--sizes=256,16KiB", "--sweep-duration=1s", "--compact-every=1s", "-ojson"]);
+    let report = json(&command.arg("--plot").arg(plot.path()).output().unwrap());
+    let columns = list(&report, "columns");
+    let names: Vec<_> = columns.iter().filter_map(|column| column["name"].as_str()).collect();
+    assert_eq!(names, ["etcd API", "native API", "etcd", "etcd API / etcd", "native API / etcd"]);
+    let median = |column: usize, name: &str| {
+        let row = list(&columns[column], "rows").iter().find(|row| row["name"] == name);
+        row.and_then(|row| row["median"].as_f64()).unwrap_or_else(|| panic!("{name}: {report}"))
+    };
+    for (column, loads) in [(0, 10), (1, 8), (2, 10)] {
+        assert_loads_without_errors(list(&columns[column], "rows"), loads);
+        for name in [
+            "4 KiB: … in the first quarter",
+            "4 KiB: … in the last quarter",
+            "4 KiB: steady put p99, ms",
+            "4 KiB: first page of 500 keys, p50, ms",
+            "large, 64 KiB: puts/s",
+            "sweep, 256 B: gets/s",
+        ] {
+            assert!(median(column, name) > 0.0, "{name}: {report}");
+        }
+        assert!((25.0..100.0).contains(&median(column, "4 KiB: steady puts/s")), "{report}");
+        // Each node writes every value at least to its log. The kernel does not count tmpfs.
+        let written = median(column, "4 KiB: bytes written per byte put");
+        assert!(written > 0.9 || written == 0.0, "{report}");
+    }
+    assert!([0, 2].iter().all(|column| median(*column, "4 KiB: compactions") >= 1.0), "{report}");
+    let rate = |column| median(column, "4 KiB: puts/s");
+    assert!((rate(4) * rate(2) / rate(1) - 1.0).abs() < 1e-6, "{report}");
+    let svg = fs::read_to_string(plot.path()).unwrap();
+    assert_eq!(svg.matches("<circle").count(), 4 * 3 * 2, "panels, stores and sizes: {svg}");
+    assert!(svg.contains("16 KiB"), "{svg}");
+    assert_nothing_is_left(directory.path());
+}
+
+#[test]
+#[ignore = "full tier"]
+fn one_row_of_two_binaries_is_profiled_and_shows_its_errors() {
+    let (directory, beside) = (directory(), directory());
+    let mut command = values(directory.path());
+    command.args(["--only=puts", "--apis=native", "--without-etcd"]);
+    command.arg("--versus").arg(binaries::path("kvnode"));
+    let profiler = format!("--profiler=echo $1 $2 > {:?}/$3", beside.path());
+    let output = command.arg(profiler).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let table = String::from_utf8_lossy(&output.stdout);
+    assert!(table.contains("native API / other native API"), "{table}");
+    let rates = table.lines().find(|line| line.contains("4 KiB: puts/s")).expect("the rates");
+    assert_eq!(rates.matches("(0 errors)").count(), 2, "{table}");
+    for name in ["round-1-4-KiB-native-API-put", "round-1-4-KiB-other-native-API-put"] {
+        let arguments = fs::read_to_string(beside.path().join(name)).unwrap();
+        let (ids, seconds) = arguments.trim().split_once(' ').unwrap();
+        assert_eq!((ids.split(',').count(), seconds), (3, "2.5"));
+    }
+    assert_nothing_is_left(directory.path());
+}
+
 #[test]
 fn loads_are_compared_with_puts_on_the_default_number_of_shards() {
     let directory = directory();
@@ -460,6 +542,7 @@ fn loads_are_compared_with_puts_on_the_default_number_of_shards() {
     let report = json(&command.output().unwrap());
     let rows = list(&report, "rows");
     assert_eq!(rows.len(), 7);
+    assert_loads_without_errors(rows, 4);
     assert!(rows.iter().all(|row| row["median"].as_f64() > Some(0.0)), "{report}");
     assert_nothing_is_left(directory.path());
 

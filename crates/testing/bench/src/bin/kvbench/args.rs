@@ -4,6 +4,7 @@ mod backup;
 mod etcd_api;
 mod expiry;
 mod size;
+mod values;
 mod watch;
 
 use std::net::SocketAddr;
@@ -17,6 +18,7 @@ pub(super) use self::backup::{BackupArgs, BackupTrial};
 pub(super) use self::etcd_api::EtcdApiArgs;
 pub(super) use self::expiry::ExpiryArgs;
 pub(super) use self::size::{LoadArgs, SizeArgs};
+pub(super) use self::values::{Api, ValuesArgs, ValuesTrial};
 pub(super) use self::watch::{WatchArgs, WatchTrial};
 use super::cluster::{ClusterSetup, NODES};
 use super::error::KvbenchError;
@@ -39,12 +41,13 @@ How the stores are compared:
               empty, loads all keys, and runs each of --operations with each number of clients.
   Clients     A closed loop: each client has one operation in flight. For both stores, bare clients
               are generated gRPC stubs that make one attempt and rotate over the same number of
-              connections per node, without routing to leaders. The native client is Quorate's Rust
-              client, with routing, sessions and retries.
+              connections per node, without routing to leaders. Their deadline is 20 s. The native
+              client is Quorate's Rust client, with routing, sessions and retries.
+  Errors      Operations that failed, including during the warm-up, as a total of all rounds.
   Durability  Each store's default: a write is acknowledged after an fdatasync on a majority. Reads
               are linearizable, except in stale-get.
-  Keys        Chosen uniformly. No value is written twice.
-  Settings    etcd's defaults, without compaction, and with --quota-backend-bytes raised to 8 GiB
+  Keys        Chosen uniformly. Values are incompressible, and none is written twice.
+  Settings    etcd's defaults, without compaction, and with --quota-backend-bytes raised to 32 GiB
               for long runs. kvnode's defaults, with --shards. QUORATE_* and ETCD_* variables are
               not passed to the servers.
   CPU         utime + stime from /proc/PID/stat, per operation completed in the measured time.
@@ -166,6 +169,14 @@ impl CommonArgs {
 pub(super) enum Command {
     /// Run the full benchmark suite, which takes more than an hour
     Table(TableArgs),
+    /// Compare both of Quorate's APIs with etcd, with values of kilobytes and by value size
+    ///
+    /// Each API and value size has a new cluster, which is filled first; puts, steady and page
+    /// share one, in this order. Requests come from generated stubs that rotate over the nodes,
+    /// make one attempt and have a deadline of 20 s. Values are incompressible. Through the etcd
+    /// API, both stores get the same Compact requests; the native keyspace has no history. Bytes
+    /// written are a node's write_bytes in /proc/PID/io, per byte of the keys and values put.
+    Values(ValuesArgs),
     /// Compare transactions across shards with puts, on one Quorate cluster
     ///
     /// A transfer is a one-shot transaction that increments two accounts. Each round measures, with
@@ -207,9 +218,10 @@ pub(super) enum Command {
     /// One cluster of each store grows through all sizes. At each, one pass writes the new keys and
     /// another overwrites all keys, in scattered order and with values of 256 bytes. A pass writes
     /// bundles of 128 keys, and ends with single puts from 256 clients, which are measured. Quorate
-    /// uses the native client for both. Then 64 bare clients read 10,000 of the keys, and all of
-    /// them. Finally all nodes are killed with SIGKILL, and timed until they serve reads again.
-    /// Memory is the highest peak of a node, and disk the mean. etcd is not compacted.
+    /// uses the native client for both, and keeps no history, so etcd is then compacted and
+    /// defragmented. Then 64 bare clients read 10,000 of the keys, and all of them. Finally all
+    /// nodes are killed with SIGKILL, and timed until they serve reads again. Memory is the highest
+    /// peak of a node, and disk the mean.
     Size(SizeArgs),
     /// Compare kvctl load with kvctl bench put, on one cluster
     ///
@@ -451,10 +463,7 @@ impl Args {
     /// A binary is missing.
     pub(super) fn setup(&self) -> Result<ClusterSetup, KvbenchError> {
         let setup = self.common.setup(self.shards, self.log_store.clone())?;
-        if let Some(other) = self.versus.as_ref().filter(|other| !other.is_file()) {
-            let other = other.display();
-            return Err(KvbenchError::Usage(format!("kvnode not found at {other} (--versus)")));
-        }
+        check_versus(self.versus.as_ref())?;
         let with_etcd = !self.common.without_etcd && self.versus.is_none();
         let etcd = with_etcd.then(|| etcd(self.etcd.as_ref())).transpose()?;
         Ok(ClusterSetup { etcd, ..setup })
@@ -483,6 +492,11 @@ fn kvnode(named: Option<&PathBuf>) -> Result<PathBuf, KvbenchError> {
         )));
     }
     Ok(kvnode)
+}
+
+fn check_versus(named: Option<&PathBuf>) -> Result<(), KvbenchError> {
+    let Some(missing) = named.filter(|other| !other.is_file()) else { return Ok(()) };
+    Err(KvbenchError::Usage(format!("kvnode not found at {} (--versus)", missing.display())))
 }
 
 /// Locates etcd, by default in `PATH`.

@@ -14,7 +14,7 @@ use super::error::KvbenchError;
 use super::kvctl::{Cost, Kvctl};
 use super::load::{FILL_LIMIT, Failure, KEYS, closed_loop, key, millis, until, value};
 use super::puts;
-use super::quantities::{self, Round, Row, compare};
+use super::quantities::{self, Quantity, Round, Row, compare};
 
 /// The time between two samples of a mirror's lag.
 const LAG_INTERVAL: Duration = Duration::from_millis(37);
@@ -34,19 +34,23 @@ struct Bench<'a> {
 /// A command or request fails, or a restore has the wrong number of keys.
 pub(super) async fn run(args: &BackupArgs, setup: &ClusterSetup) -> Result<Vec<Row>, KvbenchError> {
     let bench = Bench { args, setup, kvctl: Kvctl::new(args.kvctl.as_ref(), setup)? };
+    let failed =
+        |why: Failure| KvbenchError::Trial { trial: "backup".into(), why: why.to_string() };
     let mut rows = Vec::new();
-    for trial in &args.only {
-        let measured = match trial {
-            BackupTrial::Copy => Box::pin(bench.copy()).await,
-            BackupTrial::Mirror => Box::pin(bench.mirror()).await,
-        };
-        let trial = format!("{trial:?}");
-        rows.extend(measured.map_err(|why| KvbenchError::Trial { trial, why: why.to_string() })?);
+    if bench.has(BackupTrial::Copy) || bench.has(BackupTrial::Latency) {
+        rows.extend(Box::pin(bench.copy()).await.map_err(failed)?);
+    }
+    if bench.has(BackupTrial::Mirror) {
+        rows.extend(Box::pin(bench.mirror()).await.map_err(failed)?);
     }
     Ok(rows)
 }
 
 impl Bench<'_> {
+    fn has(&self, trial: BackupTrial) -> bool {
+        self.args.only.contains(&trial)
+    }
+
     async fn start(&self) -> Result<(Cluster, Client), Failure> {
         let cluster = Cluster::start(StoreKind::Quorate, self.setup).await?;
         let client = Client::new(ClientConfig::new(cluster.endpoints())?);
@@ -54,12 +58,16 @@ impl Bench<'_> {
     }
 
     /// Measures puts per second on a new cluster.
-    async fn put_rate(&self, configure: fn(ClientConfig) -> ClientConfig) -> Result<f64, Failure> {
+    async fn put_rate(
+        &self,
+        name: &str,
+        configure: fn(ClientConfig) -> ClientConfig,
+    ) -> Result<Quantity, Failure> {
         let BackupArgs { clients, duration, .. } = *self.args;
         let (cluster, _) = self.start().await?;
         let client = Client::new(configure(ClientConfig::new(cluster.endpoints())?));
         let puts = closed_loop(clients, duration, &client, async |it| it.put(key(), value()).await);
-        Ok(puts.await?.count() as f64 / duration.as_secs_f64())
+        Ok(puts.await?.rate(name, duration))
     }
 
     async fn copy(&self) -> Result<Vec<Row>, Failure> {
@@ -71,26 +79,30 @@ impl Bench<'_> {
         puts::fill(&client, few..keys).await?;
         // This also warms the caches, for dumps and backups alike.
         let backup = self.back_up(&source, &large).await?;
-        let mut rounds = Vec::new();
-        for _ in 0..self.args.rounds {
-            rounds.push(self.backup_rate(&source).await?);
+        let mut rounds: Vec<Round> = (0..self.args.rounds).map(|_| Round::new()).collect();
+        for round in rounds.iter_mut().filter(|_| self.has(BackupTrial::Copy)) {
+            round.extend(self.backup_rate(&source).await?);
         }
-        for round in &mut rounds {
+        for round in rounds.iter_mut().filter(|_| self.has(BackupTrial::Latency)) {
             round.extend(self.foreground(&source, &client).await?);
         }
         drop((client, source));
+        if !self.has(BackupTrial::Copy) {
+            return Ok(quantities::rows(&rounds));
+        }
 
         let small_restore = self.restore(&small, few).await?;
-        let unary = ("unary puts", self.put_rate(ClientConfig::unary).await?);
+        let unary = self.put_rate("unary puts", ClientConfig::unary).await?;
         let restore = self.restore(&large, keys).await?;
-        let mut once = compare("keys/s", ("restore", f64::from(keys) / restore.seconds), unary);
+        let rate = Quantity::of_job("restore", f64::from(keys) / restore.seconds);
+        let mut once = compare("keys/s", &rate, &unary);
         for (name, large, small) in
             [("backup", backup, small_backup), ("restore", restore, small_restore)]
         {
             once.extend(compare(
                 &format!("peak MiB of {name}"),
-                (&format!("{keys} keys"), large.peak_mib),
-                (&format!("{few} keys"), small.peak_mib),
+                &Quantity::new(format!("{keys} keys"), large.peak_mib),
+                &Quantity::new(format!("{few} keys"), small.peak_mib),
             ));
         }
         Ok(quantities::rows(&rounds).into_iter().chain(quantities::rows(&[once])).collect())
@@ -110,7 +122,7 @@ impl Bench<'_> {
         fs::remove_file(file)?;
         fs::remove_dir_all(location)?;
         let [backup, dump] = [backup, dump].map(|cost| f64::from(self.args.keys) / cost.seconds);
-        Ok(compare("keys/s", ("backup", backup), ("dump", dump)))
+        Ok(compare("keys/s", &Quantity::of_job("backup", backup), &Quantity::of_job("dump", dump)))
     }
 
     async fn foreground(&self, source: &Cluster, client: &Client) -> Result<Round, Failure> {
@@ -120,8 +132,7 @@ impl Bench<'_> {
             puts::during(client, keys, rate, sleep(self.args.duration).map(Ok)).await?;
         let (_, beside) = puts::during(client, keys, rate, self.back_up(source, &location)).await?;
         fs::remove_dir_all(location)?;
-        let [beside, alone] = [beside, alone].map(|latencies| millis(latencies.summary().p99));
-        Ok(compare("put p99 in ms", ("during a backup", beside), ("alone", alone)))
+        Ok(compare("put p99 in ms", &beside.p99_ms("during a backup"), &alone.p99_ms("alone")))
     }
 
     async fn restore(&self, location: &str, keys: u32) -> Result<Cost, Failure> {
@@ -134,7 +145,7 @@ impl Bench<'_> {
     }
 
     async fn mirror(&self) -> Result<Vec<Row>, Failure> {
-        let peak = self.put_rate(|pipelined| pipelined).await?;
+        let peak = self.put_rate("peak", |pipelined| pipelined).await?;
         let ((source, writer), (standby, observer)) = (self.start().await?, self.start().await?);
         let from = source.endpoints().join(",");
         let mut mirror = self.kvctl.spawn(&standby, &["mirror", "run", "--from", &from])?;
@@ -150,14 +161,13 @@ impl Bench<'_> {
             }
             Ok(lags.summary())
         };
-        let (lags, puts) = puts::during(&writer, KEYS, peak / 2.0, sample).await?;
+        let (lags, puts) = puts::during(&writer, KEYS, peak.value() / 2.0, sample).await?;
         if let Some(status) = mirror.exit_status() {
             return Err(format!("kvctl mirror run: {status}\n{}", mirror.log_tail()).into());
         }
-        let rate = puts.count() as f64 / begun.elapsed().as_secs_f64();
-        let mut round = compare("puts/s", ("mirrored", rate), ("peak", peak));
+        let mut round = compare("puts/s", &puts.rate("mirrored", begun.elapsed()), &peak);
         for (name, lag) in [("p50", lags.p50), ("p99", lags.p99), ("highest", lags.max)] {
-            round.push((format!("mirror lag in ms: {name}"), millis(lag)));
+            round.push(Quantity::new(format!("mirror lag in ms: {name}"), millis(lag)));
         }
         Ok(quantities::rows(&[round]))
     }

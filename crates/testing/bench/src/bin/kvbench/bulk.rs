@@ -10,7 +10,7 @@ use super::cluster::{Cluster, ClusterSetup, StoreKind};
 use super::error::KvbenchError;
 use super::kvctl::{Cost, Kvctl};
 use super::load::Failure;
-use super::quantities::{self, Round, Row};
+use super::quantities::{self, Quantity, Round, Row};
 use super::table::VALUE_SIZE;
 use super::trial::TrialConfig;
 
@@ -39,7 +39,7 @@ async fn round(
     let duration = format!("--duration={}ms", args.duration.as_millis());
     let puts = kvctl.run(cluster, &["bench", "put", &duration, "--output=json"]).await?;
     let put_rate = count(&puts, "count")? as f64 / args.duration.as_secs_f64();
-    let mut round = vec![("keys/s: bench put".to_owned(), put_rate)];
+    let mut round = vec![Quantity::of_load("keys/s: bench put", put_rate, count(&puts, "failed")?)];
     let (path, config) =
         (kvctl.path("records.tsv"), TrialConfig { is_scattered: true, ..Default::default() });
     for (keys, fill, counted) in
@@ -56,8 +56,11 @@ async fn round(
             return Err(format!("expected {} {counted}: {}", args.keys, load.output).into());
         }
         let rate = args.keys as f64 / load.seconds;
-        round.push((format!("keys/s: load of {keys} keys"), rate));
-        round.push((format!("keys/s: load of {keys} keys / bench put"), rate / put_rate));
+        round.push(Quantity::of_job(format!("keys/s: load of {keys} keys"), rate));
+        round.push(Quantity::new(
+            format!("keys/s: load of {keys} keys / bench put"),
+            rate / put_rate,
+        ));
     }
     Ok(round)
 }

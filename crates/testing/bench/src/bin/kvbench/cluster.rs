@@ -247,6 +247,11 @@ impl Cluster {
         self.nodes.iter().filter_map(|node| node.process.peak_resident()).max()
     }
 
+    /// Returns the process ids of the nodes.
+    pub(super) fn process_ids(&self) -> impl Iterator<Item = u32> {
+        self.nodes.iter().map(|node| node.process.id())
+    }
+
     /// Sums a metric over all nodes.
     ///
     /// # Errors
@@ -293,6 +298,7 @@ impl Servers for Cluster {
             let usage = node.process.usage().map_err(KvbenchError::io(context))?;
             sum.cpu += usage.cpu;
             sum.resident += usage.resident;
+            sum.written += usage.written;
         }
         Ok(sum)
     }

@@ -11,7 +11,8 @@ use serde::Serialize;
 use super::args::{CrdtArgs, CrdtTrial};
 use super::cluster::{Cluster, ClusterSetup, NODES, StoreKind};
 use super::error::KvbenchError;
-use super::load::{FILL_LIMIT, Failure, closed_loop, fill, key, p50_ms, until, value};
+use super::load::{FILL_LIMIT, Failure, Tally, closed_loop, fill, key, p50_ms, until, value};
+use super::quantities::show;
 use super::stats::Quartiles;
 use super::trial::Servers;
 
@@ -28,24 +29,31 @@ pub(super) struct Row {
     value: f64,
     baseline: f64,
     ratio: f64,
+    /// The errors of the two loads, unless an error would have aborted the trial.
+    errors: Option<[u64; 2]>,
 }
 
 impl Row {
     fn new(name: String, value: f64, baseline: f64) -> Row {
-        Row { name, value, baseline, ratio: value / baseline }
+        Row { name, value, baseline, ratio: value / baseline, errors: None }
     }
 
-    /// Takes the medians of the values, of the baselines and of the ratios of several rounds.
-    fn of_rounds(name: String, rounds: &[(f64, f64)]) -> Row {
-        let median = |pick: fn(&(f64, f64)) -> f64| {
-            Quartiles::of(rounds.iter().map(pick).collect()).map_or(f64::NAN, |it| it.median)
+    /// Takes the medians of the values, of the baselines and of the ratios of several rounds, and
+    /// the totals of their errors.
+    fn of_rounds(name: String, rounds: &[[&Tally; 2]], read: impl Fn(&Tally) -> f64) -> Row {
+        let median = |pick: fn([f64; 2]) -> f64| {
+            let values = rounds.iter().map(|&[this, base]| pick([read(this), read(base)]));
+            Quartiles::of(values.collect()).map_or(f64::NAN, |it| it.median)
         };
-        let (value, baseline) = (median(|it| it.0), median(|it| it.1));
-        Row { name, value, baseline, ratio: median(|it| it.0 / it.1) }
+        let (value, baseline) = (median(|it| it[0]), median(|it| it[1]));
+        let errors = [0, 1].map(|side| rounds.iter().map(|round| round[side].errors).sum());
+        Row { name, value, baseline, ratio: median(|it| it[0] / it[1]), errors: Some(errors) }
     }
 
     pub(super) fn line(&self) -> String {
-        format!("{}: {:.3} / {:.3}, ratio {:.3}", self.name, self.value, self.baseline, self.ratio)
+        let side = |value, side: usize| show(value, self.errors.map(|errors| errors[side]));
+        let (value, baseline) = (side(self.value, 0), side(self.baseline, 1));
+        format!("{}: {value} / {baseline}, ratio {:.3}", self.name, self.ratio)
     }
 }
 
@@ -119,10 +127,10 @@ async fn latency(args: &CrdtArgs, client: &Client) -> Result<Row, Failure> {
     let updates =
         closed_loop(1, args.duration, &registers, async |it| it.put(key(), value()).await);
     let name = format!("round trips of {:?}: update / quorum put, p50 in ms", args.round_trip);
-    Ok(Row::new(name, p50_ms(&updates.await?), p50_ms(&puts)))
+    Ok(Row::of_rounds(name, &[[&updates.await?, &puts]], |it| p50_ms(&it.latencies)))
 }
 
-async fn puts(client: &Client, clients: u32, duration: Duration) -> Result<Latencies, Failure> {
+async fn puts(client: &Client, clients: u32, duration: Duration) -> Result<Tally, Failure> {
     closed_loop(clients, duration, client, async |it| it.put(key(), value()).await).await
 }
 
@@ -130,18 +138,18 @@ async fn throughput(args: &CrdtArgs, client: &Client, unary: &Client) -> Result<
     let CrdtArgs { clients, duration, shards, .. } = *args;
     let registers = create(client, "registers", CrdtType::Lww, shards).await?;
     let counters = create(client, "counters", CrdtType::Counter, shards).await?;
-    let rate = |latencies: Latencies| latencies.count() as f64 / duration.as_secs_f64();
+    let rate = |tally: &Tally| tally.latencies.count() as f64 / duration.as_secs_f64();
     let mut rounds = Vec::new();
     for _ in 0..args.rounds {
-        let unary_puts = rate(puts(unary, clients, duration).await?);
+        let unary_puts = puts(unary, clients, duration).await?;
         let writes =
             closed_loop(clients, duration, &registers, async |it| it.put(key(), value()).await);
-        let writes = rate(writes.await?);
+        let writes = writes.await?;
         wait_settled(&registers).await?;
-        let default_puts = rate(puts(client, clients, duration).await?);
+        let default_puts = puts(client, clients, duration).await?;
         let increments =
             closed_loop(clients, duration, &counters, async |it| it.increment(key(), 1).await);
-        let increments = rate(increments.await?);
+        let increments = increments.await?;
         wait_settled(&counters).await?;
         rounds.push(([writes, increments], [unary_puts, default_puts]));
     }
@@ -149,9 +157,9 @@ async fn throughput(args: &CrdtArgs, client: &Client, unary: &Client) -> Result<
     for (p, put) in ["unary puts", "pipelined puts"].into_iter().enumerate() {
         for (u, update) in ["register writes", "increments"].into_iter().enumerate() {
             let pairs: Vec<_> =
-                rounds.iter().map(|(updates, puts)| (updates[u], puts[p])).collect();
+                rounds.iter().map(|(updates, puts)| [&updates[u], &puts[p]]).collect();
             let name = format!("{clients} clients: {update} / {put}, per second");
-            rows.push(Row::of_rounds(name, &pairs));
+            rows.push(Row::of_rounds(name, &pairs, rate));
         }
     }
     Ok(rows)

@@ -7,15 +7,12 @@ use quorate_proto::etcdserverpb::RangeRequest;
 use super::args::EtcdApiArgs;
 use super::cluster::{ClusterSetup, NODES, StoreKind};
 use super::error::KvbenchError;
-use super::quantities::{self, Round, Row};
+use super::quantities::{self, Quantity, Round, Row};
 use super::store::{Etcd, OperationError};
 use super::table::{VALUE_SIZE, failover};
 use super::testbed::{ClientKind, Testbed};
-use super::trial::{TrialConfig, Workload};
+use super::trial::{PAGE_KEYS, TrialConfig, Workload};
 use super::watch;
-
-/// The page size of Kubernetes' clients.
-const PAGE_KEYS: i64 = 500;
 
 /// The number of clients that write the keys in bundles.
 const FILLERS: u32 = 8;
@@ -36,8 +33,8 @@ pub(super) async fn run(
         for (kind, figures) in order {
             *figures = Box::pin(measure(kind, args, setup)).await?;
         }
-        let compared = ours.into_iter().zip(theirs).flat_map(|((name, ours), (_, theirs))| {
-            quantities::compare(&name, ("quorate", ours), ("etcd", theirs))
+        let compared = ours.iter().zip(&theirs).flat_map(|(ours, theirs)| {
+            quantities::compare(ours.name(), &ours.named("quorate"), &theirs.named("etcd"))
         });
         rounds.push(compared.collect());
     }
@@ -60,23 +57,27 @@ async fn measure(
     };
     testbed.measure(ClientKind::Bare, Workload::Fill, FILLERS, &config).await?;
     let listed = list(testbed.etcd_client(), &config).await.map_err(failed)?;
-    let mut figures = vec![("keys listed per second".to_owned(), listed)];
+    let mut figures = vec![Quantity::of_job("keys listed per second", listed)];
     for (name, workload) in
         [("puts", Workload::Put), ("gets", Workload::Get), ("conditional updates", Workload::Swap)]
     {
         let result = testbed.measure(ClientKind::Bare, workload, args.clients, &config).await?;
-        figures.push((format!("{name} per second"), result.per_second));
+        figures.push(Quantity::of_load(
+            format!("{name} per second"),
+            result.per_second,
+            result.failed,
+        ));
     }
     figures.extend(watch::latency(kind, &testbed.cluster, args.duration).await.map_err(failed)?);
     let outage = failover::median(&mut testbed, args.kills).await?;
-    figures.push(("write outage, ms".to_owned(), outage.as_secs_f64() * 1e3));
+    figures.push(Quantity::new("write outage, ms", outage.as_secs_f64() * 1e3));
     Ok(figures)
 }
 
 /// Lists all keys from each node in turn, and returns the keys per second.
 async fn list(mut client: Etcd, config: &TrialConfig) -> Result<f64, OperationError> {
     let (key, range_end) = (config.key(0), config.key(config.keys));
-    let all = RangeRequest { key, range_end, limit: PAGE_KEYS, ..RangeRequest::default() };
+    let all = RangeRequest { key, range_end, limit: PAGE_KEYS as i64, ..RangeRequest::default() };
     let started = Instant::now();
     for _ in 0..NODES {
         let listed = client.list(all.clone()).await?;

@@ -12,7 +12,7 @@ use super::cluster::{Cluster, ClusterSetup, StoreKind};
 use super::error::KvbenchError;
 use super::load::{FILL_LIMIT, Failure, KEYS, millis, until};
 use super::puts;
-use super::quantities::{self, Round, Row, compare};
+use super::quantities::{self, Quantity, Round, Row, compare};
 
 const SINGLE_KEYS: u32 = 50;
 const BATCH_KEYS: u32 = 100;
@@ -30,7 +30,7 @@ pub(super) async fn run(args: &ExpiryArgs, setup: &ClusterSetup) -> Result<Vec<R
         |why: Failure| KvbenchError::Trial { trial: "expiry".into(), why: why.to_string() };
     let mut round = Box::pin(keys(args, setup)).await.map_err(failed)?;
     let delay = Box::pin(lease_after_failover(setup)).await.map_err(failed)?;
-    round.push(("ms from a new leader to the expiry of a lease".to_owned(), millis(delay)));
+    round.push(Quantity::new("ms from a new leader to the expiry of a lease", millis(delay)));
     Ok(quantities::rows(&[round]))
 }
 
@@ -61,11 +61,13 @@ async fn keys(args: &ExpiryArgs, setup: &ClusterSetup) -> Result<Round, Failure>
     if client.scan().prefix("mass/").count().await? > 0 {
         return Err(format!("keys are left, but none has expired for {STALL_LIMIT:?}").into());
     }
-    let [during, before] = [during, before].map(|latencies| millis(latencies.summary().p99));
-    let mut round = compare("put p99 in ms", ("during the expiry", during), ("before", before));
-    round.push((format!("seconds to expire {} keys", args.keys), (end - deadline).as_secs_f64()));
+    let (during, before) = (during.p99_ms("during the expiry"), before.p99_ms("before"));
+    let mut round = compare("put p99 in ms", &during, &before);
+    let seconds = (end - deadline).as_secs_f64();
+    round.push(Quantity::new(format!("seconds to expire {} keys", args.keys), seconds));
     for (name, at) in [("median", delays.len() / 2), ("highest", delays.len() - 1)] {
-        round.push((format!("ms from a key's deadline to its expiry: {name}"), millis(delays[at])));
+        let name = format!("ms from a key's deadline to its expiry: {name}");
+        round.push(Quantity::new(name, millis(delays[at])));
     }
     Ok(round)
 }

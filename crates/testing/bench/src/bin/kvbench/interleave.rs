@@ -22,6 +22,7 @@ const TURN_WARM_UP: Duration = Duration::from_millis(30);
 #[derive(Debug, Serialize)]
 pub(super) struct Mean {
     pub(super) per_second: f64,
+    pub(super) failed: u64,
     pub(super) server_cpu_us: f64,
 }
 
@@ -32,6 +33,7 @@ impl Mean {
         let operations = sum(|turn| turn.operations as f64);
         Mean {
             per_second: operations / sum(|turn| turn.seconds),
+            failed: turns.iter().map(|turn| turn.failed).sum(),
             server_cpu_us: sum(|turn| turn.server_cpu_us * turn.operations as f64) / operations,
         }
     }
@@ -41,7 +43,7 @@ impl Mean {
 /// duration. Returns the results of each cluster's turns, in input order.
 ///
 /// # Errors
-/// An operation fails, or a server exits.
+/// No operation of a turn succeeds, or a server exits.
 pub(super) async fn run(
     testbeds: &mut [Testbed],
     client_kind: ClientKind,
@@ -58,8 +60,8 @@ pub(super) async fn run(
     for _ in 0..config.duration.div_duration_f64(TURN).ceil() as usize {
         for (testbed, turns) in testbeds.iter_mut().zip(&mut all) {
             let (trial, result) = testbed.trial(client_kind, workload, clients, &turn).await?;
-            if let Some(why) = result.first_failure {
-                return Err(KvbenchError::Trial { trial, why });
+            if let Some(why) = &result.first_failure {
+                eprintln!("{trial}: {} errors, the first: {why}", result.failed);
             }
             turns.push(result);
         }

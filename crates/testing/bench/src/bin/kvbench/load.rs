@@ -1,5 +1,6 @@
-//! The loops that drive the CRDT, backup and expiry trials.
+//! The loops that drive the CRDT, watch, backup and expiry trials.
 
+use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
@@ -7,6 +8,8 @@ use quorate_client::Error;
 use quorate_client::crdt::Update;
 use quorate_loadgen::Latencies;
 use tokio::task::JoinSet;
+
+use crate::quantities::Quantity;
 
 /// The number of keys of puts and updates.
 pub(super) const KEYS: u32 = 10_000;
@@ -17,11 +20,10 @@ const VALUE_BYTES: usize = 256;
 /// The limit on each wait.
 const TIME_LIMIT: Duration = Duration::from_secs(35);
 
-/// The limit on the time to fill a journal or a set. Requests may use all of it, because nodes
-/// reject them while checkpoints catch up.
+/// The limit on the time to fill a journal or a set. Requests may use all of it.
 pub(super) const FILL_LIMIT: Duration = Duration::from_secs(300);
 
-/// The resolution of the convergence time.
+/// The resolution of the convergence time, and the pause after an error.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a trial failed.
@@ -47,38 +49,71 @@ pub(super) fn p50_ms(latencies: &Latencies) -> f64 {
     millis(latencies.summary().p50)
 }
 
-/// Repeats an operation from each client. Returns the latencies of those that complete within
-/// `duration`, after a warm-up.
-pub(super) async fn closed_loop<C, F, T>(
+/// The outcomes of a load's operations.
+#[derive(Default)]
+pub(super) struct Tally {
+    pub(super) latencies: Latencies,
+    pub(super) errors: u64,
+}
+
+impl Tally {
+    /// Counts an error, and prints the first.
+    pub(super) fn fail(&mut self, error: &impl Debug) {
+        if self.errors == 0 {
+            eprintln!("an operation failed: {error:?}");
+        }
+        self.errors += 1;
+    }
+
+    pub(super) fn merge(&mut self, other: &Tally) {
+        self.latencies.merge(&other.latencies);
+        self.errors += other.errors;
+    }
+
+    /// Returns the successful operations per second.
+    pub(super) fn rate(&self, name: &str, duration: Duration) -> Quantity {
+        let rate = self.latencies.count() as f64 / duration.as_secs_f64();
+        Quantity::of_load(name, rate, self.errors)
+    }
+
+    pub(super) fn p99_ms(&self, name: &str) -> Quantity {
+        Quantity::of_load(name, millis(self.latencies.summary().p99), self.errors)
+    }
+}
+
+/// Repeats an operation from each client. Returns all errors, and the latencies of the operations
+/// that complete within `duration`, after a warm-up.
+pub(super) async fn closed_loop<C, F, T, E>(
     clients: u32,
     duration: Duration,
     client: &C,
     operation: impl Fn(C) -> F + Copy + Send + 'static,
-) -> Result<Latencies, Failure>
+) -> Result<Tally, Failure>
 where
     C: Clone + Send + 'static,
-    F: Future<Output = Result<T, Error>> + Send + 'static,
+    F: Future<Output = Result<T, E>> + Send + 'static,
+    E: Debug,
 {
     let start = Instant::now() + duration / 4;
     let end = start + duration;
     let repeat = |client: C| async move {
-        let (mut latencies, mut begun) = (Latencies::default(), Instant::now());
-        while begun < end {
-            operation(client.clone()).await?;
+        let mut tally = Tally::default();
+        while Instant::now() < end {
+            let begun = Instant::now();
+            let has_failed = operation(client.clone()).await.map_err(|it| tally.fail(&it)).is_err();
             let now = Instant::now();
-            if (start..end).contains(&now) {
-                latencies.record(now - begun);
+            if has_failed {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            } else if (start..end).contains(&now) {
+                tally.latencies.record(now - begun);
             }
-            begun = now;
         }
-        Ok::<_, Error>(latencies)
+        tally
     };
     let tasks: JoinSet<_> = (0..clients).map(|_| repeat(client.clone())).collect();
-    let mut all = Latencies::default();
-    for latencies in tasks.join_all().await {
-        all.merge(&latencies?);
-    }
-    if all.count() == 0 {
+    let mut all = Tally::default();
+    tasks.join_all().await.iter().for_each(|tally| all.merge(tally));
+    if all.latencies.count() == 0 {
         return Err(format!("no operation succeeded in {duration:?} (--duration)").into());
     }
     Ok(all)

@@ -7,6 +7,7 @@
 //! | `rounds` | The order of measurements |
 //! | `testbed` | A fresh cluster and its client connections |
 //! | `table` | The full benchmark suite |
+//! | `values` | Values of kilobytes through both APIs, and a sweep by value size |
 //! | `transactions` | Transfers across shards, compared with puts |
 //! | `crdt` | Updates of CRDT keyspaces, compared with puts |
 //! | `watch` | Watches, leases and the cost of the change history |
@@ -17,7 +18,7 @@
 //! | `bulk` | `kvctl load`, compared with `kvctl bench put` |
 //! | `load`, `puts`, `kvctl` | The loops that several trials share; running kvctl |
 //! | `versus`, `interleave` | Comparing two `kvnode` binaries under alternating load |
-//! | `trial` | One closed-loop measurement |
+//! | `trial` | One measurement in a closed or open loop |
 //! | `store` | One trait over the three kinds of client |
 //! | `cluster`, `process` | Starting, monitoring and stopping servers |
 //! | `noop` | A server that shows the cost of gRPC alone |
@@ -65,6 +66,7 @@ mod testbed;
 mod transactions;
 mod trial;
 mod usage;
+mod values;
 mod versus;
 mod watch;
 
@@ -76,7 +78,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use args::{Args, Command, CrdtArgs, Output, SizeArgs, TableArgs};
+use args::{Args, Command, CrdtArgs, Output, SizeArgs, TableArgs, ValuesArgs};
 use cluster::ClusterSetup;
 use error::KvbenchError;
 use report::{BenchReport, MachineInfo};
@@ -101,6 +103,7 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
     match &args.command {
         None => compare(args),
         Some(Command::Table(args)) => make_table(args),
+        Some(Command::Values(args)) => measure_values(args),
         Some(Command::Txn(args)) => {
             let setup = args.common.setup(args.shards, None)?;
             measure_quantities(&setup, args.common.output, transactions::run(args, &setup))
@@ -161,8 +164,22 @@ fn measure_quantities(
         Output::Json => {
             serde_json::to_string(&serde_json::json!({"machine": machine, "rows": rows}))
         }
-        Output::Table => Ok(quantities::table(&rows)),
+        Output::Table => Ok(format!("{}\n\n{}", quantities::table(&rows), machine.versions())),
     })
+}
+
+/// Runs `kvbench values`.
+fn measure_values(args: &ValuesArgs) -> Result<(), KvbenchError> {
+    let setup = args.setup()?;
+    let machine = machine(&setup)?;
+    let columns = run_interruptible(Box::pin(values::run(args, &setup)))?;
+    print(match args.common.output {
+        Output::Json => {
+            serde_json::to_string(&serde_json::json!({"machine": machine, "columns": columns}))
+        }
+        Output::Table => Ok(values::markdown(&columns, args, &machine)),
+    })?;
+    args.plot.iter().try_for_each(|file| values::plot(file, &columns, &args.sizes))
 }
 
 /// Runs `kvbench size`.
@@ -175,7 +192,7 @@ fn measure_sizes(args: &SizeArgs) -> Result<(), KvbenchError> {
         Output::Json => {
             serde_json::to_string(&serde_json::json!({"machine": machine, "points": points}))
         }
-        Output::Table => Ok(size::table(&points)),
+        Output::Table => Ok(format!("{}\n\n{}", size::table(&points), machine.versions())),
     })?;
     args.plot.iter().try_for_each(|file| size::plot(file, &points))
 }
@@ -301,11 +318,10 @@ fn notes(directory: &Path) -> Vec<String> {
 
 /// Describes the run's parameters, for printing below the table.
 fn legend(args: &Args, machine: &MachineInfo) -> String {
-    let etcd = machine.etcd.as_deref().map(|version| format!(" and {version}"));
     let store = machine.log_store.as_deref().map(|store| format!(", log in {store}"));
     format!(
         "medians over {}; {} and {}; {}{}, {} keys, values of {} bytes, {}; \
-         {}{}; load average before the run {:.2}",
+         {}; load average before the run {:.2}",
         plural(args.rounds, "round"),
         format_args!("trials of {}", humantime::format_duration(args.duration)),
         format_args!("{} of warm-up", humantime::format_duration(args.warm_up)),
@@ -314,8 +330,7 @@ fn legend(args: &Args, machine: &MachineInfo) -> String {
         args.keys,
         args.value_size,
         plural(args.total_connections(), "connection"),
-        machine.kvnode,
-        etcd.unwrap_or_default(),
+        machine.versions(),
         machine.load,
     )
 }

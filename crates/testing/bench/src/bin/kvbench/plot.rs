@@ -70,8 +70,10 @@ fn draw(file: &Path, axis: &Axis, panels: &[Panel]) -> Result<(), Box<dyn Error>
             .x_desc(axis.title)
             .draw()?;
         for (at, Curve { name, kind, points }) in curves.iter().enumerate() {
-            let colours = if *kind == StoreKind::Quorate { QUORATE_COLOURS } else { OTHER_COLOURS };
-            let earlier = curves[..at].iter().filter(|curve| curve.kind == *kind).count();
+            let is_ours = |kind| matches!(kind, StoreKind::Quorate | StoreKind::QuorateEtcd);
+            let colours = if is_ours(*kind) { QUORATE_COLOURS } else { OTHER_COLOURS };
+            let earlier =
+                curves[..at].iter().filter(|it| is_ours(it.kind) == is_ours(*kind)).count();
             let style = colours[earlier % colours.len()].stroke_width(2);
             let line = LineSeries::new(points.iter().copied(), style).point_size(3);
             let legend = move |(x, y)| PathElement::new([(x, y), (x + 18, y)], style);

@@ -68,6 +68,11 @@ impl ServerProcess {
         Ok(ServerProcess { child: Process::spawn(&mut command)?, log })
     }
 
+    /// Returns the process id.
+    pub(super) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Returns the exit status, or `None` if the process is still running.
     pub(super) fn exit_status(&mut self) -> Option<String> {
         match self.child.try_wait() {

@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 use futures::TryFutureExt;
 use futures::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use quorate_client::{Client, Error};
-use quorate_loadgen::Latencies;
 
-use crate::load::{FILL_LIMIT, Failure, value};
+use crate::load::{FILL_LIMIT, Failure, Tally, value};
 
 const IN_FLIGHT_MAX: usize = 1_024;
 
@@ -32,9 +31,13 @@ pub(super) async fn during<T>(
     keys: u32,
     rate: f64,
     work: impl Future<Output = Result<T, Failure>>,
-) -> Result<(T, Latencies), Failure> {
+) -> Result<(T, Tally), Failure> {
     let (mut work, mut pending) = (pin!(work), FuturesUnordered::new());
-    let (begun, mut sent, mut latencies) = (Instant::now(), 0.0, Latencies::default());
+    let (begun, mut sent, mut tally) = (Instant::now(), 0.0, Tally::default());
+    let mut record = |result: Result<Duration, Error>| match result {
+        Ok(latency) => tally.latencies.record(latency),
+        Err(error) => tally.fail(&error),
+    };
     let mut ticks = tokio::time::interval(Duration::from_millis(1));
     let result = loop {
         while sent <= rate * begun.elapsed().as_secs_f64() && pending.len() < IN_FLIGHT_MAX {
@@ -43,12 +46,12 @@ pub(super) async fn during<T>(
         }
         tokio::select! {
             result = &mut work => break result?,
-            Some(latency) = pending.next() => latencies.record(latency?),
+            Some(outcome) = pending.next() => record(outcome),
             _ = ticks.tick() => {}
         }
     };
-    while let Some(latency) = pending.next().await {
-        latencies.record(latency?);
+    while let Some(outcome) = pending.next().await {
+        record(outcome);
     }
-    Ok((result, latencies))
+    Ok((result, tally))
 }

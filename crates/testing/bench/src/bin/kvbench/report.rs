@@ -17,7 +17,7 @@ struct Measure {
     show: fn(f64) -> String,
 }
 
-/// The failure count has no ratio, because it is usually 0.
+/// The count of errors is a total instead of a median, and has no ratio.
 const FAILED: &str = "failed";
 
 const MEASURES: [Measure; 9] = [
@@ -25,6 +25,12 @@ const MEASURES: [Measure; 9] = [
         name: "per_second",
         title: "operations/s",
         read: |result| Some(result.per_second),
+        show: |value| format!("{value:.0}"),
+    },
+    Measure {
+        name: FAILED,
+        title: "errors",
+        read: |result| Some(result.failed as f64),
         show: |value| format!("{value:.0}"),
     },
     Measure { name: "p50_us", title: "p50, ms", read: |result| Some(result.p50_us), show: milli },
@@ -59,12 +65,6 @@ const MEASURES: [Measure; 9] = [
         read: |result| Some(result.disk_bytes as f64),
         show: mebibytes,
     },
-    Measure {
-        name: FAILED,
-        title: "failed",
-        read: |result| Some(result.failed as f64),
-        show: |value| format!("{value:.0}"),
-    },
 ];
 
 fn milli(micros: f64) -> String {
@@ -90,6 +90,14 @@ pub(super) struct MachineInfo {
     pub(super) shards: u32,
     /// Quorate's log store, if overridden.
     pub(super) log_store: Option<String>,
+}
+
+impl MachineInfo {
+    /// Returns the versions of the servers.
+    pub(super) fn versions(&self) -> String {
+        let etcd = self.etcd.as_ref().map(|version| format!(" and {version}"));
+        format!("{}{}", self.kvnode, etcd.unwrap_or_default())
+    }
 }
 
 /// A report of all rounds.
@@ -143,6 +151,9 @@ impl<'a> BenchReport<'a> {
         let medians = first.iter().map(|sample| {
             let median = |measure: &Measure| {
                 let rounds = of(sample, sample.contender, measure);
+                if measure.name == FAILED {
+                    return rounds.into_values().sum();
+                }
                 Quartiles::of(rounds.into_values().flatten().collect())
                     .map(|quartiles| quartiles.median)
             };
@@ -210,9 +221,8 @@ impl<'a> BenchReport<'a> {
                     .iter()
                     .map(|contender| self.median(*contender, operation, clients, measure.name))
                     .collect();
-                // Omit uninformative rows: syncs for reads, and zero failures.
-                let none_failed = measure.name == FAILED && medians.iter().all(|m| *m == Some(0.0));
-                if none_failed || medians.iter().all(Option::is_none) {
+                // Reads have no syncs.
+                if medians.iter().all(Option::is_none) {
                     continue;
                 }
                 let medians = medians.into_iter().map(|median| median.map(measure.show));
@@ -271,17 +281,16 @@ mod tests {
         let result = TrialResult {
             operations: 10,
             failed: u64::from(round),
-            first_failure: None,
             seconds: 1.0,
             per_second,
             p50_us: 1_500.0,
             p99_us: 2_500.0,
-            max_us: 0.0,
             server_cpu_us: 100.0,
             client_cpu_us: 50.0,
             syncs_per_write: (operation != Workload::Get).then_some(0.5),
             memory_bytes: 3 << 20,
             disk_bytes: 5 << 20,
+            ..TrialResult::default()
         };
         Sample { round, contender, operation, clients: 64, result }
     }
@@ -334,12 +343,12 @@ mod tests {
             ["put 64 syncs per write 0.50 0.50 1.00 (1.00–1.00)"],
             "reads have no such line"
         );
-        assert_eq!(lines[9].join(" "), "put 64 failed 2 2 –");
+        assert_eq!(lines[2].join(" "), "put 64 errors 6 6 –");
         assert_eq!(lines.len(), 1 + 2 * MEASURES.len() - 1);
         let mut calm = samples.clone();
         calm.iter_mut().for_each(|sample| sample.result.failed = 0);
         let table = BenchReport::new(&machine, &plan, &calm).table();
-        assert!(!table.contains("failed"), "{table}");
+        assert_eq!(table.matches("errors").count(), 2, "{table}");
     }
 
     #[test]

@@ -35,11 +35,14 @@ pub(super) struct Point {
     new_rate: f64,
     overwrite_rate: f64,
     longest_put_ms: f64,
-    /// Puts and bundles that failed and were repeated.
-    failed_puts: u64,
+    /// Puts and bundles of each pass that failed and were repeated.
+    new_errors: u64,
+    overwrite_errors: u64,
     /// Gets per second of [`HOT_KEYS`].
     hot_get_rate: f64,
     get_rate: f64,
+    hot_get_errors: u64,
+    get_errors: u64,
     memory_mib: f64,
     disk_mib: f64,
     restart_seconds: f64,
@@ -103,6 +106,7 @@ async fn measure(
     let hot = TrialConfig { keys: HOT_KEYS.min(all.keys), ..all.clone() };
     let new = write(testbed, config, puts).await?;
     let overwrite = write(testbed, &all, puts).await?;
+    testbed.compact().await?;
     let hot_gets = testbed.measure(ClientKind::Bare, Workload::Get, READERS, &hot).await?;
     let gets = testbed.measure(ClientKind::Bare, Workload::Get, READERS, &all).await?;
     let memory = testbed.cluster.peak_resident().unwrap_or_default();
@@ -113,11 +117,14 @@ async fn measure(
         new_rate: new.per_second,
         overwrite_rate: overwrite.per_second,
         longest_put_ms: new.max_us.max(overwrite.max_us) / 1e3,
-        failed_puts: new.failed + overwrite.failed,
+        new_errors: new.failed,
+        overwrite_errors: overwrite.failed,
         hot_get_rate: hot_gets.per_second,
         get_rate: gets.per_second,
+        hot_get_errors: hot_gets.failed,
+        get_errors: gets.failed,
         memory_mib: memory as f64 / MIB,
-        disk_mib: overwrite.disk_bytes as f64 / NODES as f64 / MIB,
+        disk_mib: gets.disk_bytes as f64 / NODES as f64 / MIB,
         restart_seconds: restart(testbed, &all).await?.as_secs_f64(),
     })
 }
@@ -137,14 +144,17 @@ async fn restart(testbed: &mut Testbed, config: &TrialConfig) -> Result<Duration
 /// A quantity's name, its decimal places, and how to get it.
 type Quantity = (&'static str, usize, fn(&Point) -> f64);
 
-const QUANTITIES: [Quantity; 12] = [
+const QUANTITIES: [Quantity; 15] = [
     ("puts/s of new keys", 0, |it| it.new_rate),
+    ("… errors", 0, |it| it.new_errors as f64),
     ("puts/s that overwrite", 0, |it| it.overwrite_rate),
+    ("… errors", 0, |it| it.overwrite_errors as f64),
     ("… to new keys", 2, |it| it.overwrite_rate / it.new_rate),
     ("longest put, ms", 0, |it| it.longest_put_ms),
-    ("failed puts", 0, |it| it.failed_puts as f64),
     ("gets/s of 10,000 keys", 0, |it| it.hot_get_rate),
+    ("… errors", 0, |it| it.hot_get_errors as f64),
     ("gets/s of all keys", 0, |it| it.get_rate),
+    ("… errors", 0, |it| it.get_errors as f64),
     ("… to 10,000 keys", 2, |it| it.get_rate / it.hot_get_rate),
     ("memory of a node, MiB", 0, |it| it.memory_mib),
     ("disk of a node, MiB", 0, |it| it.disk_mib),

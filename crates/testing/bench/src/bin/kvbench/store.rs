@@ -5,6 +5,7 @@ mod etcd;
 mod native;
 
 use bytes::Bytes;
+use tonic::metadata::MetadataValue;
 
 pub(super) use bare::Bare;
 pub(super) use etcd::Etcd;
@@ -76,6 +77,13 @@ pub(super) trait StoreClient: Clone + Send + 'static {
         from: Bytes,
         rows: u64,
     ) -> impl Future<Output = Result<u64, OperationError>> + Send;
+}
+
+/// Gives a request of the generated stubs its deadline of 20 s.
+fn timed<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("grpc-timeout", MetadataValue::from_static("20S"));
+    request
 }
 
 /// Writes keys with concurrent single puts.

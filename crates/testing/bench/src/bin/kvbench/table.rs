@@ -48,6 +48,11 @@ impl Entrant {
 /// The measurements from one round, by name.
 pub(super) type Readings = BTreeMap<String, f64>;
 
+/// Returns the name of the reading that counts the errors of a rate.
+fn errors_of(rate: &str) -> String {
+    format!("{rate} errors")
+}
+
 /// The readings of all entrants and rounds.
 #[derive(Debug, Default)]
 pub(super) struct SuiteResults {

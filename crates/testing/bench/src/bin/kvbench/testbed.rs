@@ -69,7 +69,7 @@ impl Testbed {
         Ok(Testbed { cluster, kind, name: name.to_owned(), channels, natives })
     }
 
-    /// Runs a trial and prints its throughput to standard error.
+    /// Runs a trial and prints its throughput and errors to standard error.
     ///
     /// # Errors
     /// See [`trial::run`].
@@ -81,7 +81,12 @@ impl Testbed {
         config: &TrialConfig,
     ) -> Result<TrialResult, KvbenchError> {
         let (name, result) = self.trial(client_kind, workload, clients, config).await?;
-        eprintln!("{name}: {:.0} per second", result.per_second);
+        let TrialResult { per_second, failed, first_failure, .. } = &result;
+        let first = first_failure.as_ref().map(|first| format!(", the first: {first}"));
+        eprintln!(
+            "{name}: {per_second:.0} per second, {failed} errors{}",
+            first.unwrap_or_default()
+        );
         Ok(result)
     }
 
@@ -154,20 +159,22 @@ impl Testbed {
         }
     }
 
-    /// Compacts and defragments etcd. Quorate reclaims space automatically.
+    /// Makes etcd discard old revisions and return their space, as a Quorate keyspace without a
+    /// history does by itself.
     ///
     /// # Errors
     /// A node rejects the request.
     pub(super) async fn compact(&self) -> Result<(), KvbenchError> {
-        match self.kind {
-            StoreKind::Quorate | StoreKind::QuorateEtcd | StoreKind::Noop => Ok(()),
-            StoreKind::Etcd => {
-                let mut etcd = self.etcd_client();
-                let trial = format!("{}: compaction", self.name);
-                let refused = |error: OperationError| KvbenchError::Trial { trial, why: error.0 };
-                etcd.compact().await.map_err(refused)
-            }
+        if self.kind != StoreKind::Etcd {
+            return Ok(());
         }
+        let mut etcd = self.etcd_client();
+        let compact = async {
+            etcd.compact().await?;
+            etcd.defragment().await
+        };
+        let trial = format!("{}: compaction", self.name);
+        compact.await.map_err(|OperationError(why)| KvbenchError::Trial { trial, why })
     }
 }
 

@@ -5,9 +5,9 @@ mod bank;
 use super::args::TxnArgs;
 use super::cluster::{Cluster, ClusterSetup, StoreKind};
 use super::error::KvbenchError;
-use super::quantities::{self, Round, Row};
+use super::quantities::{self, Quantity, Round, Row};
 use super::trial::Servers;
-use bank::{Bank, Load};
+use bank::{Bank, Load, Measured};
 
 /// Runs all rounds on a new cluster.
 ///
@@ -39,19 +39,20 @@ async fn round(bank: &Bank, args: &TxnArgs) -> Result<Round, String> {
     let puts = bank.measure(Load::Put, clients, duration).await?;
     let transfers = bank.measure(Load::Among(accounts), clients, duration).await?;
     let hot = bank.measure(Load::Among(hot_accounts), clients, duration).await?;
-    let failed: u64 = [&put, &transfer, &puts, &transfers, &hot].map(|it| it.failed).iter().sum();
+    let p50 = |name: &str, of: &Measured| Quantity::of_load(name, of.p50_ms, of.failed);
+    let rate = |name: String, of: &Measured| Quantity::of_load(name, of.per_second, of.failed);
     let many = format!("{clients} clients, {accounts} accounts");
     let few = format!("{clients} clients, {hot_accounts} accounts");
+    let rate_ratio = transfers.per_second / puts.per_second;
     Ok(vec![
-        ("1 client: put p50, ms".into(), put.p50_ms),
-        ("1 client: two-shard transfer p50, ms".into(), transfer.p50_ms),
-        ("1 client: transfer / put latency".into(), transfer.p50_ms / put.p50_ms),
-        (format!("{many}: puts per second"), puts.per_second),
-        (format!("{many}: transfers per second"), transfers.per_second),
-        (format!("{many}: transfer / put rate"), transfers.per_second / puts.per_second),
-        (format!("{few}: transfers per second"), hot.per_second),
-        (format!("{few}: least commits of a client"), hot.least_per_client as f64),
-        (format!("{few}: median commits of a client"), hot.median_per_client as f64),
-        ("failed operations".into(), failed as f64),
+        p50("1 client: put p50, ms", &put),
+        p50("1 client: two-shard transfer p50, ms", &transfer),
+        Quantity::new("1 client: transfer / put latency", transfer.p50_ms / put.p50_ms),
+        rate(format!("{many}: puts per second"), &puts),
+        rate(format!("{many}: transfers per second"), &transfers),
+        Quantity::new(format!("{many}: transfer / put rate"), rate_ratio),
+        rate(format!("{few}: transfers per second"), &hot),
+        Quantity::new(format!("{few}: least commits of a client"), hot.least_per_client as f64),
+        Quantity::new(format!("{few}: median commits of a client"), hot.median_per_client as f64),
     ])
 }

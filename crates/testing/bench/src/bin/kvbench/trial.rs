@@ -1,8 +1,9 @@
-//! A trial: one closed-loop measurement of a workload with a fixed number of clients.
+//! A trial: one measurement of a workload with a fixed number of clients.
 //!
 //! An operation counts if it finishes between the two CPU time readings, which excludes the warm-up
-//! and the operations still in flight at the end. Sync counters are read while the cluster is idle,
-//! and divided by all writes acknowledged in between, including the warm-up.
+//! and the operations still in flight at the end. Errors count whenever they occur. Sync counters
+//! are read while the cluster is idle, and divided by all writes acknowledged in between, including
+//! the warm-up.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,14 +15,14 @@ use clap::ValueEnum;
 use quorate_loadgen::{Distribution, KeyChooser, Latencies, ValueGenerator};
 use serde::Serialize;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::error::KvbenchError;
 use super::store::{Freshness, OperationError, StoreClient};
 use super::usage::{self, Usage};
 
-/// How long to wait for operations in flight at the end of a trial.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for operations in flight at the end of a trial; longer than their deadline.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time limit for loading keys, to which each key adds a millisecond.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(600);
@@ -59,6 +60,9 @@ pub(super) trait Servers {
 /// The number of rows per scan.
 const ROWS: u64 = 1_000;
 
+/// The page size of Kubernetes' clients.
+pub(super) const PAGE_KEYS: u64 = 500;
+
 /// The number of keys per bundle.
 const BUNDLE: u64 = 128;
 
@@ -91,6 +95,9 @@ pub(super) enum Workload {
     Swap,
     /// Linearizable scans of 1,000 keys
     Scan,
+    /// Read the first 500 keys. The etcd API also counts the others.
+    #[value(skip)]
+    Page,
     /// Write 128 keys at a time, as one transaction in etcd, and in Quorate as concurrent puts or,
     /// with the native client, one batch per shard; each key counts as an operation
     Bundle,
@@ -108,13 +115,14 @@ impl Workload {
             Workload::Mixed => "mixed",
             Workload::Swap => "swap",
             Workload::Scan => "scan",
+            Workload::Page => "page",
             Workload::Bundle => "bundle",
         }
     }
 
     /// Whether the workload includes writes.
     pub(super) fn writes(self) -> bool {
-        !matches!(self, Workload::Get | Workload::StaleGet | Workload::Scan)
+        !matches!(self, Workload::Get | Workload::StaleGet | Workload::Scan | Workload::Page)
     }
 
     /// Returns how many operations each iteration of a client counts as.
@@ -141,6 +149,10 @@ pub(super) struct TrialConfig {
     pub(super) is_scattered: bool,
     /// The value size in bytes.
     pub(super) value_size: usize,
+    /// The operations per second of an open loop. Their latency runs from when they are due, and so
+    /// includes any wait for a free client.
+    #[serde(skip)]
+    pub(super) rate: Option<u32>,
     /// How long to run before measuring.
     #[serde(serialize_with = "seconds")]
     pub(super) warm_up: Duration,
@@ -178,11 +190,11 @@ pub(super) struct Trial {
 }
 
 /// The results of a trial.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct TrialResult {
     /// The number of operations that succeeded in the measurement window.
     pub(super) operations: u64,
-    /// The number of operations that failed in the window. Other results exclude them.
+    /// The number of operations that failed, also outside the window. Other results exclude them.
     pub(super) failed: u64,
     /// The first error message.
     pub(super) first_failure: Option<String>,
@@ -190,6 +202,8 @@ pub(super) struct TrialResult {
     pub(super) seconds: f64,
     /// Operations per second.
     pub(super) per_second: f64,
+    /// The same in the first and the last quarter of the window. `None` for a load.
+    pub(super) quarters_per_second: Option<[f64; 2]>,
     /// The median latency.
     pub(super) p50_us: f64,
     /// The 99th percentile latency.
@@ -202,6 +216,8 @@ pub(super) struct TrialResult {
     pub(super) client_cpu_us: f64,
     /// Log syncs per acknowledged write, summed over all servers. `None` for reads.
     pub(super) syncs_per_write: Option<f64>,
+    /// The bytes that all servers wrote to storage in the window.
+    pub(super) written_bytes: u64,
     /// The servers' total resident memory at the end.
     pub(super) memory_bytes: u64,
     /// The servers' total disk usage at the end.
@@ -221,6 +237,11 @@ struct TrialState {
     phase: AtomicU8,
     /// The next key to load.
     next_key: AtomicU64,
+    started: Instant,
+    /// The number of iterations that an open loop has scheduled.
+    scheduled: AtomicU64,
+    /// The number of iterations that have succeeded.
+    succeeded: AtomicU64,
     config: TrialConfig,
     trial: Trial,
 }
@@ -232,6 +253,23 @@ impl TrialState {
 
     fn enter(&self, phase: Phase) {
         self.phase.store(phase as u8, Ordering::Relaxed);
+    }
+
+    /// Waits until the next operation of an open loop is due, and returns when that was.
+    async fn wait_due(&self) -> Option<Instant> {
+        let rate = f64::from(self.config.rate?);
+        let number = self.scheduled.fetch_add(1, Ordering::Relaxed);
+        let due = self.started + Duration::from_secs_f64(number as f64 / rate);
+        sleep_until(due).await;
+        Some(due)
+    }
+
+    /// Waits for `duration`, and returns the operations per second meanwhile.
+    async fn rate_over(&self, duration: Duration) -> f64 {
+        let (before, started) = (self.succeeded.load(Ordering::Relaxed), Instant::now());
+        sleep(duration).await;
+        let iterations = self.succeeded.load(Ordering::Relaxed) - before;
+        (iterations * self.trial.workload.size()) as f64 / started.elapsed().as_secs_f64()
     }
 }
 
@@ -256,7 +294,7 @@ impl WorkerStats {
 
 /// Runs a trial against an otherwise idle cluster.
 ///
-/// Takes at most the warm-up and the duration plus 10 s, or [`LOAD_TIMEOUT`] when loading keys.
+/// Takes at most the warm-up and the duration plus 30 s, or [`LOAD_TIMEOUT`] when loading keys.
 ///
 /// # Errors
 /// No operation succeeded, the time limit was exceeded, or a server exited.
@@ -274,6 +312,9 @@ pub(super) async fn run<S: StoreClient>(
     let shared = Arc::new(TrialState {
         phase: AtomicU8::new(Phase::WarmUp as u8),
         next_key: AtomicU64::new(config.first_loaded),
+        started: Instant::now(),
+        scheduled: AtomicU64::new(0),
+        succeeded: AtomicU64::new(0),
         config: config.clone(),
         trial: trial.clone(),
     });
@@ -287,7 +328,7 @@ pub(super) async fn run<S: StoreClient>(
     for number in 0..trial.clients {
         clients.spawn(run_client(store.clone(), number, Arc::clone(&shared)));
     }
-    let mut sum = WorkerStats::default();
+    let (mut sum, mut quarters_per_second) = (WorkerStats::default(), None);
     let joined = |clients: JoinSet<WorkerStats>, limit| timeout(limit, clients.join_all());
     let after = if trial.workload.is_load() {
         let limit = LOAD_TIMEOUT + Duration::from_millis(config.keys);
@@ -304,7 +345,9 @@ pub(super) async fn run<S: StoreClient>(
         sleep(config.warm_up).await;
         before = (cluster.usage()?, this_process()?, Instant::now());
         shared.enter(Phase::Measured);
-        sleep(config.duration).await;
+        let first = shared.rate_over(config.duration / 4).await;
+        sleep(config.duration / 2).await;
+        quarters_per_second = Some([first, shared.rate_over(config.duration / 4).await]);
         shared.enter(Phase::Over);
         let after = (cluster.usage()?, this_process()?, Instant::now());
         let tallies = joined(clients, DRAIN_TIMEOUT).await.map_err(|_| {
@@ -332,12 +375,14 @@ pub(super) async fn run<S: StoreClient>(
         first_failure: sum.first_failure,
         seconds,
         per_second: operations as f64 / seconds,
+        quarters_per_second,
         p50_us: micros(latency.p50),
         p99_us: micros(latency.p99),
         max_us: micros(latency.max),
         server_cpu_us: each(after.0.cpu.saturating_sub(before.0.cpu)),
         client_cpu_us: each(after.1.cpu.saturating_sub(before.1.cpu)),
         syncs_per_write: trial.workload.writes().then(|| syncs / sum.writes.max(1) as f64),
+        written_bytes: after.0.written.saturating_sub(before.0.written),
         memory_bytes: after.0.resident,
         disk_bytes: cluster.disk()?,
     })
@@ -349,7 +394,8 @@ enum Operation {
     Get(Bytes, Freshness),
     /// A compare-and-set: the key index, expected revision and new value.
     Swap(u64, u64, Bytes),
-    Scan(u64),
+    /// The first key index and the most rows.
+    Scan(u64, u64),
     Bundle(Vec<(Bytes, Bytes)>),
 }
 
@@ -391,7 +437,8 @@ impl<S: StoreClient> Worker<S> {
                 };
                 Operation::Swap(own, revision, value())
             }
-            Workload::Scan => Operation::Scan(chosen),
+            Workload::Scan => Operation::Scan(chosen, ROWS),
+            Workload::Page => Operation::Scan(0, PAGE_KEYS),
             Workload::Fill => {
                 let numbers = chosen..self.shared.config.keys.min(chosen + BUNDLE);
                 Operation::Bundle(numbers.map(|number| (key(number), value())).collect())
@@ -421,16 +468,16 @@ impl<S: StoreClient> Worker<S> {
                 self.revisions.insert(own, revision);
                 Ok(1)
             }
-            Operation::Scan(from) => {
-                let rows = self.store.scan(key(from), ROWS).await?;
-                check(rows as usize, (keys - from).min(ROWS) as usize, "rows").map(|()| 0)
+            Operation::Scan(from, limit) => {
+                let rows = self.store.scan(key(from), limit).await?;
+                check(rows as usize, (keys - from).min(limit) as usize, "rows").map(|()| 0)
             }
             Operation::Bundle(bundle) => self.store.put_all(bundle).await.map(|()| BUNDLE),
         }
     }
 }
 
-/// Runs one client's operations back to back until the trial is over.
+/// Runs one client's operations until the trial is over.
 async fn run_client<S: StoreClient>(
     mut store: S,
     number: u32,
@@ -457,26 +504,27 @@ async fn run_client<S: StoreClient>(
         } else {
             client.keys.next_key()
         };
-        if chosen >= keys {
+        let due = shared.wait_due().await;
+        if chosen >= keys || shared.is(Phase::Over) {
             break;
         }
         let operation = client.prepare(chosen).await;
-        let started = Instant::now();
+        let started = due.unwrap_or_else(Instant::now);
         let result = match operation {
             Ok(operation) => client.execute(operation).await,
             Err(error) => Err(error),
         };
         let took = started.elapsed();
-        let counts = shared.is(Phase::Measured);
         match result {
             Ok(written) => {
                 stats.writes += written;
-                if counts {
+                shared.succeeded.fetch_add(1, Ordering::Relaxed);
+                if shared.is(Phase::Measured) {
                     stats.latencies.record(took);
                 }
             }
             Err(OperationError(message)) => {
-                stats.failed += u64::from(counts);
+                stats.failed += 1;
                 stats.first_failure.get_or_insert(message);
                 again = Some(chosen);
                 sleep(FAILURE_BACKOFF).await;

@@ -13,6 +13,8 @@ pub(super) struct Usage {
     pub(super) cpu: Duration,
     /// Resident memory in bytes, including resident pages of mapped files.
     pub(super) resident: u64,
+    /// The bytes written to storage, in whole pages. 0 if the kernel does not count them.
+    pub(super) written: u64,
 }
 
 /// Returns the resource usage of a process.
@@ -30,7 +32,9 @@ pub(super) fn of_process(pid: u32) -> io::Result<Usage> {
     let cpu = Duration::from_secs_f64(ticks as f64 / per_second as f64);
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let resident = resident_bytes(&status).ok_or_else(|| malformed("status"))?;
-    Ok(Usage { cpu, resident })
+    let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+    let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
+    Ok(Usage { cpu, resident, written: written.unwrap_or_default() })
 }
 
 /// Parses `utime` + `stime`, in clock ticks, from `/proc/PID/stat`.

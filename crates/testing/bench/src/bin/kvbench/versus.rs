@@ -29,7 +29,7 @@ pub(super) struct Comparison {
 /// Runs the plan on both binaries, printing progress to standard error.
 ///
 /// # Errors
-/// A cluster does not start, or an operation fails.
+/// A cluster does not start, or a trial fails.
 pub(super) async fn run(
     plan: &BenchPlan,
     this: &ClusterSetup,
@@ -79,7 +79,9 @@ pub(super) fn table(rows: &[Comparison]) -> String {
     let mut table = Table::new();
     let titles = ["WAY", "OPERATION", "CLIENTS", "THIS", "OTHER", "THIS / OTHER"];
     table.load_preset(presets::NOTHING).set_header(titles);
-    let show = |mean: &Mean| format!("{:.0}/s, {:.0} µs", mean.per_second, mean.server_cpu_us);
+    let show = |mean: &Mean| {
+        format!("{:.0}/s, {} errors, {:.0} µs", mean.per_second, mean.failed, mean.server_cpu_us)
+    };
     for row in rows {
         table.add_row([
             row.contender.name().to_owned(),
@@ -90,5 +92,8 @@ pub(super) fn table(rows: &[Comparison]) -> String {
             row.ratio.map(show_ratio).unwrap_or_default(),
         ]);
     }
-    format!("{}\n\nrates, and server CPU per operation; the ratio is of rates", table.trim_fmt())
+    format!(
+        "{}\n\nrates, errors and server CPU per operation; the ratio is of rates",
+        table.trim_fmt()
+    )
 }

@@ -10,7 +10,7 @@ use self::subject::Subject;
 use super::args::{WatchArgs, WatchTrial};
 use super::cluster::{Cluster, ClusterSetup, StoreKind};
 use super::error::KvbenchError;
-use super::quantities::{self, Round, Row};
+use super::quantities::{self, Quantity, Round, Row};
 use super::store::OperationError;
 use super::trial::Servers;
 
@@ -21,19 +21,22 @@ type Result<T, E = OperationError> = std::result::Result<T, E>;
 
 /// One store's result.
 struct Figure {
-    name: &'static str,
-    value: f64,
+    quantity: Quantity,
     /// Whether to report the ratio between the stores.
     is_compared: bool,
 }
 
 impl Figure {
     fn new(name: &'static str, value: f64) -> Figure {
-        Figure { name, value, is_compared: false }
+        Figure::of(Quantity::new(name, value))
     }
 
-    fn compared(name: &'static str, value: f64) -> Figure {
-        Figure { name, value, is_compared: true }
+    fn of(quantity: Quantity) -> Figure {
+        Figure { quantity, is_compared: false }
+    }
+
+    fn compared(quantity: Quantity) -> Figure {
+        Figure { quantity, is_compared: true }
     }
 }
 
@@ -72,7 +75,7 @@ pub(super) async fn latency(
 ) -> Result<Round> {
     let subject = Subject::connect(kind, cluster).await?;
     let figures = tokio::time::timeout(OVERRUN_MAX + duration, trials::latency(&subject, duration));
-    Ok(figures.await??.into_iter().map(|it| (it.name.to_owned(), it.value)).collect())
+    Ok(figures.await??.into_iter().map(|it| it.quantity).collect())
 }
 
 async fn round(
@@ -97,12 +100,14 @@ async fn round(
             measured.map_err(|it| KvbenchError::Trial { trial: kind.name().into(), why: it.0 })?;
     }
     let mut round = Round::new();
-    for Figure { name, value, is_compared } in ours {
-        round.push((format!("{name}: quorate"), value));
-        if let Some(etcd) = theirs.iter().find(|figure| figure.name == name) {
-            round.push((format!("{name}: etcd"), etcd.value));
+    for Figure { quantity, is_compared } in ours {
+        let name = quantity.name();
+        round.push(quantity.named(format!("{name}: quorate")));
+        if let Some(etcd) = theirs.iter().map(|it| &it.quantity).find(|it| it.name() == name) {
+            round.push(etcd.named(format!("{name}: etcd")));
+            let ratio = quantity.value() / etcd.value();
             round.extend(
-                is_compared.then(|| (format!("{name}: quorate / etcd"), value / etcd.value)),
+                is_compared.then(|| Quantity::new(format!("{name}: quorate / etcd"), ratio)),
             );
         }
     }
@@ -128,7 +133,7 @@ async fn measure(
             WatchTrial::History => trials::history(&subject, args).await?,
             WatchTrial::Leases => leases::run(&subject, cluster, args).await?,
         };
-        figures.iter().for_each(|it| eprintln!("{}: {}: {:.2}", kind.name(), it.name, it.value));
+        figures.iter().for_each(|it| eprintln!("{}: {}", kind.name(), it.quantity));
         all.extend(figures);
     }
     Ok(all)

@@ -17,7 +17,8 @@ pub(crate) struct BackupArgs {
     pub(crate) kvctl: Option<PathBuf>,
 
     /// Trials to run
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',', default_value = "copy,mirror")]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    #[arg(default_value = "copy,latency,mirror")]
     pub(crate) only: Vec<BackupTrial>,
 
     /// Number of shards, each with three replicas
@@ -53,8 +54,10 @@ pub(crate) struct BackupArgs {
 /// A trial of `kvbench backup`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum BackupTrial {
-    /// The rate and memory of backups and restores, and the latency of puts during a backup
+    /// The rate and memory of backups and restores
     Copy,
+    /// The latency of puts during a backup
+    Latency,
     /// The age of a standby's checkpoint at half of the source's peak put rate
     Mirror,
 }

@@ -8,7 +8,7 @@ use crate::http;
 
 /// etcd's backend quota in bytes. A long run would exceed the default of 2 GiB, and raising it
 /// costs nothing.
-const QUOTA: u64 = 8 << 30;
+const QUOTA: u64 = 32 << 30;
 
 /// Creates each node's directory and returns its binary and arguments.
 ///

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 
 use super::{
     Freshness, OperationError, ReadResult, RoundRobin, StoreClient, absent, put_concurrently,
-    revision_mismatch,
+    revision_mismatch, timed,
 };
 
 /// A bare Quorate client.
@@ -31,7 +31,7 @@ impl StoreClient for Bare {
 
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
         let request = PutRequest { key, value, ..PutRequest::default() };
-        let response = self.0.next().put(request).await;
+        let response = self.0.next().put(timed(request)).await;
         response.map(drop).map_err(OperationError::from)
     }
 
@@ -50,7 +50,7 @@ impl StoreClient for Bare {
             read
         });
         let request = GetRequest { key: key.clone(), read, ..GetRequest::default() };
-        let response = self.0.next().get(request).await;
+        let response = self.0.next().get(timed(request)).await;
         let response = response.map_err(OperationError::from)?.into_inner();
         let (value, revision) = (response.value, response.revision);
         if response.found { Ok(ReadResult { value, revision }) } else { Err(absent(&key)) }
@@ -65,14 +65,14 @@ impl StoreClient for Bare {
         let expect = Some(Condition { expect: Some(condition::Expect::Revision(revision)) });
         let rest = CompareAndSetRequest::default();
         let request = CompareAndSetRequest { key: key.clone(), value, expect, ..rest };
-        let response = self.0.next().compare_and_set(request).await;
+        let response = self.0.next().compare_and_set(timed(request)).await;
         let response = response.map_err(OperationError::from)?.into_inner();
         if response.applied { Ok(response.revision) } else { Err(revision_mismatch(&key)) }
     }
 
     async fn scan(&mut self, from: Bytes, rows: u64) -> Result<u64, OperationError> {
         let request = ScanRequest { start: from, limit: rows, ..ScanRequest::default() };
-        let responses = self.0.next().scan(request).await;
+        let responses = self.0.next().scan(timed(request)).await;
         let responses = responses.map_err(OperationError::from);
         let mut responses = responses?.into_inner();
         let mut count = 0;

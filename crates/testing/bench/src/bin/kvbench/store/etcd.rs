@@ -11,6 +11,7 @@ use tonic::transport::Channel;
 
 use super::{
     Freshness, OperationError, ReadResult, RoundRobin, StoreClient, absent, revision_mismatch,
+    timed,
 };
 
 /// A bare etcd client.
@@ -18,21 +19,24 @@ use super::{
 pub(crate) struct Etcd {
     keys: RoundRobin<KvClient<Channel>>,
     maintenance: RoundRobin<MaintenanceClient<Channel>>,
+    /// The revision of this client's last compaction.
+    compacted: i64,
 }
 
 impl Etcd {
     /// `channels` must not be empty.
     pub(crate) fn new(channels: Vec<Channel>) -> Etcd {
         let maintenance = channels.iter().cloned().map(MaintenanceClient::new).collect();
-        let keys = channels.into_iter().map(KvClient::new).collect();
-        Etcd { keys: RoundRobin::new(keys), maintenance: RoundRobin::new(maintenance) }
+        let client = |channel| KvClient::new(channel).max_decoding_message_size(usize::MAX);
+        let keys = RoundRobin::new(channels.into_iter().map(client).collect());
+        Etcd { keys, maintenance: RoundRobin::new(maintenance), compacted: 0 }
     }
 
     /// Reads a range from one node in pages at one revision, and returns the number of keys.
     pub(crate) async fn list(&mut self, mut page: RangeRequest) -> Result<u64, OperationError> {
         let (mut node, mut keys) = (self.keys.next().clone(), 0);
         loop {
-            let response = node.range(page.clone()).await?.into_inner();
+            let response = node.range(timed(page.clone())).await?.into_inner();
             keys += response.kvs.len() as u64;
             let Some(last) = response.kvs.last().filter(|_| response.more) else { return Ok(keys) };
             page.key = [&last.key[..], &[0]].concat().into();
@@ -42,14 +46,22 @@ impl Etcd {
         }
     }
 
-    /// Compacts to the latest revision, then defragments each node.
+    /// Compacts to the latest revision, and waits for that.
     pub(crate) async fn compact(&mut self) -> Result<(), OperationError> {
         let any = RangeRequest { key: Bytes::from_static(b"none"), ..RangeRequest::default() };
         let response =
             self.keys.next().range(any).await.map_err(OperationError::from)?.into_inner();
         let revision = response.header.unwrap_or_default().revision;
-        let request = CompactionRequest { revision, physical: true };
-        self.keys.next().compact(request).await.map_err(OperationError::from)?;
+        // Repeating a compaction is an error.
+        if revision > self.compacted {
+            self.keys.next().compact(CompactionRequest { revision, physical: true }).await?;
+            self.compacted = revision;
+        }
+        Ok(())
+    }
+
+    /// Makes each node return its free pages to the file system.
+    pub(crate) async fn defragment(&mut self) -> Result<(), OperationError> {
         for node in self.maintenance.all() {
             node.defragment(DefragmentRequest {}).await.map_err(OperationError::from)?;
         }
@@ -64,7 +76,7 @@ impl StoreClient for Etcd {
 
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
         let response =
-            self.keys.next().put(PutRequest { key, value, ..PutRequest::default() }).await;
+            self.keys.next().put(timed(PutRequest { key, value, ..PutRequest::default() })).await;
         response.map(drop).map_err(OperationError::from)
     }
 
@@ -77,7 +89,8 @@ impl StoreClient for Etcd {
             }))
         };
         let success = bundle.into_iter().map(|pair| RequestOp { request: put(pair) }).collect();
-        let response = self.keys.next().txn(TxnRequest { success, ..TxnRequest::default() }).await;
+        let response =
+            self.keys.next().txn(timed(TxnRequest { success, ..TxnRequest::default() })).await;
         response.map(drop).map_err(OperationError::from)
     }
 
@@ -88,7 +101,7 @@ impl StoreClient for Etcd {
     ) -> Result<ReadResult, OperationError> {
         let serializable = freshness == Freshness::Stale;
         let request = RangeRequest { key: key.clone(), serializable, ..RangeRequest::default() };
-        let response = self.keys.next().range(request).await;
+        let response = self.keys.next().range(timed(request)).await;
         let response = response.map_err(OperationError::from)?.into_inner();
         let found = response.kvs.into_iter().next().ok_or_else(|| absent(&key))?;
         Ok(ReadResult { value: found.value, revision: found.mod_revision.cast_unsigned() })
@@ -118,7 +131,7 @@ impl StoreClient for Etcd {
         });
         let request =
             TxnRequest { compare, success: vec![RequestOp { request: Some(put) }], failure };
-        let response = self.keys.next().txn(request).await;
+        let response = self.keys.next().txn(timed(request)).await;
         let response = response.map_err(OperationError::from)?.into_inner();
         let revision = response.header.unwrap_or_default().revision.cast_unsigned();
         if response.succeeded { Ok(revision) } else { Err(revision_mismatch(&key)) }
@@ -128,7 +141,7 @@ impl StoreClient for Etcd {
         // A range end of `\0` means no upper bound.
         let (range_end, limit) = (Bytes::from_static(b"\0"), rows.cast_signed());
         let request = RangeRequest { key: from, range_end, limit, ..RangeRequest::default() };
-        let response = self.keys.next().range(request).await;
+        let response = self.keys.next().range(timed(request)).await;
         let response = response.map_err(OperationError::from)?;
         Ok(response.into_inner().kvs.len() as u64)
     }

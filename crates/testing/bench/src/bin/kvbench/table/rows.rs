@@ -57,7 +57,7 @@ impl RowSpec {
 }
 
 use Baseline::{Etcd, Itself, Noop};
-use Scenario::{Age, Apart, Cache, Idle, Large, Leader, Shards, Speed};
+use Scenario::{Age, Apart, Cache, Idle, Leader, Shards, Speed};
 use Unit::{Bytes, CpuShare, CpuTime, Factor, PerSecond, Syncs, Time};
 
 /// All rows, in display order.
@@ -90,8 +90,6 @@ pub(super) const ROWS: &[RowSpec] = &[
     row(Speed, "9 gets for each put, 64 clients", PerSecond, "mixed 64 rate"),
     row(Speed, "compare-and-set, 64 clients", PerSecond, "swap 64 rate"),
     row(Speed, "scan of 1,000 keys, 8 clients", PerSecond, "scan 8 rate"),
-    row(Large, "put of 64 KiB, 64 clients", PerSecond, "large put 64 rate"),
-    row(Large, "get of 64 KiB, 64 clients", PerSecond, "large get 64 rate"),
     row(Apart, "1 ms apart: put, 1 client, p50", Time, "apart put 1 p50"),
     row(Apart, "1 ms apart: put, 64 clients", PerSecond, "apart put 64 rate"),
     row(Apart, "1 ms apart: get, 1 client, p50", Time, "apart get 1 p50"),

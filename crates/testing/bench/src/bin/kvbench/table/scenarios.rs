@@ -7,16 +7,13 @@ use clap::ValueEnum;
 use tokio::time::sleep;
 
 use super::failover;
-use super::{Entrant, Readings, Scale};
+use super::{Entrant, Readings, Scale, errors_of};
 use crate::cluster::{ClusterSetup, NODES, StoreKind};
 use crate::error::KvbenchError;
 use crate::interleave::{self, Mean};
 use crate::rounds::LOAD_CLIENTS;
 use crate::testbed::{ClientKind, Testbed};
 use crate::trial::{Servers as _, TrialConfig, Workload};
-
-/// The value size in the `large` scenario.
-const LARGE: usize = 64 << 10;
 
 /// Scenarios that need a small data set divide the number of keys by this.
 const KEY_DIVISOR: u64 = 50;
@@ -32,8 +29,6 @@ const LITTLE_MEMORY: &str = "128MiB";
 pub(in super::super) enum Scenario {
     /// Throughput and latency of every operation
     Speed,
-    /// Values of 64 KiB
-    Large,
     /// A one-way delay of 1 ms between nodes
     Apart,
     /// Ten times as many keys as the cache holds
@@ -84,7 +79,6 @@ impl Scenario {
     ) -> Result<Readings, KvbenchError> {
         match self {
             Scenario::Speed => speed(entrant, scale).await,
-            Scenario::Large => large(entrant, scale).await,
             Scenario::Apart => apart(entrant, scale).await,
             Scenario::Cache => cache(entrant, scale).await,
             Scenario::Age => age(entrant, scale).await,
@@ -110,6 +104,11 @@ async fn empty(entrant: &Entrant) -> Result<Testbed, KvbenchError> {
 /// Returns a copy of `entrant` with another number of shards. This affects only Quorate.
 fn with_shards(entrant: &Entrant, shards: u32) -> Entrant {
     Entrant { setup: ClusterSetup { shards, ..entrant.setup.clone() }, ..entrant.clone() }
+}
+
+/// Returns the readings of a rate and of its errors.
+fn rate(name: &str, per_second: f64, errors: u64) -> [(String, f64); 2] {
+    [(name.to_owned(), per_second), (errors_of(name), errors as f64)]
 }
 
 /// Pairs of workload and number of clients.
@@ -143,24 +142,12 @@ async fn speed(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErro
         let result = testbed.measure(client_kind, workload, clients, &scale.config).await?;
         let native = client_kind == ClientKind::Native && entrant.kind == StoreKind::Quorate;
         let name = format!("{}{} {clients}", if native { "native " } else { "" }, workload.name());
-        readings.insert(format!("{name} rate"), result.per_second);
+        readings.extend(rate(&format!("{name} rate"), result.per_second, result.failed));
         readings.insert(format!("{name} p50"), result.p50_us);
         readings.insert(format!("{name} p99"), result.p99_us);
         readings.insert(format!("{name} cpu"), result.server_cpu_us);
         let syncs = result.syncs_per_write.filter(|_| entrant.kind != StoreKind::Noop);
         readings.extend(syncs.map(|syncs| (format!("{name} syncs"), syncs)));
-    }
-    Ok(readings)
-}
-
-async fn large(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchError> {
-    let keys = scale.config.keys / KEY_DIVISOR;
-    let config = TrialConfig { keys, value_size: LARGE, ..scale.config.clone() };
-    let mut testbed = loaded(entrant, &config).await?;
-    let mut readings = Readings::new();
-    for workload in [Workload::Put, Workload::Get] {
-        let result = testbed.measure(ClientKind::Bare, workload, 64, &config).await?;
-        readings.insert(format!("large {} 64 rate", workload.name()), result.per_second);
     }
     Ok(readings)
 }
@@ -174,7 +161,11 @@ async fn apart(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErro
         let one = testbed.measure(ClientKind::Bare, workload, 1, &config).await?;
         readings.insert(format!("apart {} 1 p50", workload.name()), one.p50_us);
         let many = testbed.measure(ClientKind::Bare, workload, 64, &config).await?;
-        readings.insert(format!("apart {} 64 rate", workload.name()), many.per_second);
+        readings.extend(rate(
+            &format!("apart {} 64 rate", workload.name()),
+            many.per_second,
+            many.failed,
+        ));
     }
     Ok(readings)
 }
@@ -188,7 +179,7 @@ async fn cache(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErro
     // The first trial warms the cache and absorbs the checkpoints left over from loading.
     for (name, config) in [("cached", &few), ("cached", &few), ("uncached", &all)] {
         let result = testbed.measure(ClientKind::Bare, Workload::Get, 64, config).await?;
-        readings.insert(name.to_owned(), result.per_second);
+        readings.extend(rate(name, result.per_second, result.failed));
     }
     Ok(readings)
 }
@@ -202,10 +193,10 @@ async fn age(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchError>
     for minute in 1..=minutes {
         let result = testbed.measure(ClientKind::Bare, Workload::Put, 256, &config).await?;
         if minute == 1 {
-            readings.insert("first minute".to_owned(), result.per_second);
+            readings.extend(rate("first minute", result.per_second, result.failed));
         }
         // Overwritten by each later trial.
-        readings.insert("last minute".to_owned(), result.per_second);
+        readings.extend(rate("last minute", result.per_second, result.failed));
         let before = written;
         written += result.operations;
         if before < scale.overwritten && written >= scale.overwritten {
@@ -234,8 +225,10 @@ async fn shards(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErr
     }
     let all =
         interleave::run(&mut testbeds, ClientKind::Bare, Workload::Put, 256, &scale.config).await?;
-    let rates = all.iter().map(|turns| Mean::of(turns).per_second);
-    Ok(SHARDS.iter().map(|shards| format!("shards {shards}")).zip(rates).collect())
+    let means = SHARDS.iter().zip(all.iter().map(|turns| Mean::of(turns)));
+    Ok(means
+        .flat_map(|(n, mean)| rate(&format!("shards {n}"), mean.per_second, mean.failed))
+        .collect())
 }
 
 /// The numbers of clients on the plot's x axis.

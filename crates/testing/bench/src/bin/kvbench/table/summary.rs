@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::rows::{Baseline, ROWS, RowSpec, Unit};
 use super::scenarios::Scenario;
-use super::{Entrant, SuiteResults};
+use super::{Entrant, SuiteResults, errors_of};
 use crate::cluster::StoreKind;
 use crate::report::{MachineInfo, show_ratio};
 use crate::stats::{Quartiles, ratios};
@@ -20,6 +20,8 @@ struct RowResult {
     unit: Unit,
     /// Each entrant's median, if it was measured.
     medians: Vec<Option<f64>>,
+    /// Each entrant's errors in all rounds, if the row is a rate.
+    errors: Vec<Option<f64>>,
     /// The ratio of the best Quorate configuration to the baseline.
     ratio: Option<Quartiles>,
 }
@@ -78,11 +80,13 @@ impl RowSpec {
             Baseline::Etcd(name) | Baseline::Noop(name) => Some(name),
             Baseline::Itself(_) | Baseline::Nothing => None,
         };
-        let medians = entrants.iter().enumerate().map(|(at, entrant)| match entrant.kind {
-            StoreKind::Quorate => median(&results.by_round(at, self.ours)),
-            StoreKind::QuorateEtcd | StoreKind::Etcd | StoreKind::Noop => {
-                median(&results.by_round(at, their_name.unwrap_or(self.ours)))
-            }
+        let names = entrants.iter().enumerate().map(|(at, entrant)| match entrant.kind {
+            StoreKind::Quorate => (at, self.ours),
+            _ => (at, their_name.unwrap_or(self.ours)),
+        });
+        let medians = names.clone().map(|(at, name)| median(&results.by_round(at, name)));
+        let errors = names.map(|(at, name)| {
+            results.by_round(at, &errors_of(name)).into_values().reduce(|sum, more| sum + more)
         });
         let ours = self.best(results, of(StoreKind::Quorate), self.ours);
         let theirs = ours.as_ref().and_then(|(at, _)| match self.baseline {
@@ -100,7 +104,8 @@ impl RowSpec {
             let pair = |(round, mine): (&u32, &f64)| (Some(*mine), theirs.get(round).copied());
             Quartiles::of(ratios(ours.iter().map(pair)))
         });
-        RowResult { title: self.title, unit: self.unit, medians: medians.collect(), ratio }
+        let (medians, errors) = (medians.collect(), errors.collect());
+        RowResult { title: self.title, unit: self.unit, medians, errors, ratio }
     }
 }
 
@@ -131,8 +136,10 @@ impl Summary {
         table.set_header(head.chain(["ratio"]));
         for line in &self.lines {
             let none = || "–".to_owned();
-            let medians = line.medians.iter();
-            let medians = medians.map(|median| median.map_or_else(none, |it| line.unit.show(it)));
+            let medians = line.medians.iter().zip(&line.errors).map(|(median, errors)| {
+                let errors = errors.map(|errors| format!(" ({errors} errors)")).unwrap_or_default();
+                median.map_or_else(none, |it| line.unit.show(it) + &errors)
+            });
             let ratio = line.ratio.map_or_else(none, show_ratio);
             let cells = medians.chain([ratio]);
             let cells = cells.map(|text| Cell::new(text).set_alignment(CellAlignment::Right));

@@ -116,7 +116,8 @@ impl Servers for Idle {
     }
 
     fn usage(&self) -> Result<Usage, KvbenchError> {
-        Ok(Usage { cpu: self.started.elapsed() * 2 / 5, resident: 7 })
+        let written = 300 * self.asked.lock().unwrap().written.len() as u64;
+        Ok(Usage { cpu: self.started.elapsed() * 2 / 5, resident: 7, written })
     }
 
     async fn syncs(&self) -> Result<f64, KvbenchError> {
@@ -168,6 +169,31 @@ async fn the_warm_up_is_in_no_figure_but_that_of_syncs() {
     // The fake servers sync three times per write, including the warm-up.
     assert_eq!(result.syncs_per_write, Some(3.0));
     assert_eq!((result.memory_bytes, result.disk_bytes, result.failed), (7, 9, 0));
+    assert!(result.written_bytes.abs_diff(300 * result.operations) <= 300 * 8, "{result:?}");
+    let quarters = result.quarters_per_second.unwrap();
+    assert!(quarters.iter().all(|rate| (rate - 400.0).abs() < 20.0), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_open_loop_keeps_its_rate_and_counts_the_wait_for_a_client() {
+    let at_50_per_second = async |takes| {
+        let store = Scripted::new(Duration::from_millis(takes));
+        let trial = Trial { workload: Workload::Put, clients: 2, name: "it".into(), number: 3 };
+        let config = TrialConfig { rate: Some(50), ..config() };
+        run(&store, &mut Idle::of(&store), &config, trial).await.unwrap()
+    };
+    let result = at_50_per_second(10).await;
+    assert!((result.per_second - 50.0).abs() < 1.0 && result.p99_us < 13_000.0, "{result:?}");
+    // Two clients manage 20 per second, so after the warm-up they are 1.8 s behind.
+    let result = at_50_per_second(100).await;
+    assert!((result.per_second - 20.0).abs() < 1.5 && result.p50_us > 1.8e6, "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_outside_the_window_count_too() {
+    let store = Scripted { fails_each: 5, ..Scripted::new(Duration::from_millis(10)) };
+    let result = measure(&store, Workload::Put, 4).await.unwrap();
+    assert_eq!(result.failed, store.asked.lock().unwrap().written.len() as u64 / 5);
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,8 +229,8 @@ async fn an_operation_without_an_answer_ends_the_run() {
     let started = Instant::now();
     let store = Scripted::new(Duration::from_secs(3_600));
     let message = measure(&store, Workload::Put, 1).await.unwrap_err().to_string();
-    assert_eq!(message, "it: an operation was still in flight 10 s after the trial");
-    assert!(started.elapsed() < Duration::from_secs(16), "{:?}", started.elapsed());
+    assert_eq!(message, "it: an operation was still in flight 30 s after the trial");
+    assert!(started.elapsed() < Duration::from_secs(36), "{:?}", started.elapsed());
     let message = measure(&store, Workload::Load, 2).await.unwrap_err().to_string();
     assert_eq!(message, "it: 0 of 50 keys in 600 s; use fewer (--keys)");
 }

@@ -11,6 +11,9 @@ use super::subject::Subject;
 use super::{Figure, Result};
 use crate::args::WatchArgs;
 use crate::cluster::NODES;
+use crate::load::{Tally, closed_loop, millis};
+use crate::quantities::Quantity;
+use crate::store::OperationError;
 
 const KEYS: u32 = 100_000;
 const VALUE_BYTES: usize = 256;
@@ -42,8 +45,8 @@ pub(super) async fn latency(subject: &Subject, duration: Duration) -> Result<Vec
     }
     let summary = latencies.summary();
     Ok(vec![
-        Figure::compared("put to event p50, ms", millis(summary.p50)),
-        Figure::compared("put to event p99, ms", millis(summary.p99)),
+        Figure::compared(Quantity::new("put to event p50, ms", millis(summary.p50))),
+        Figure::compared(Quantity::new("put to event p99, ms", millis(summary.p99))),
     ])
 }
 
@@ -67,66 +70,42 @@ pub(super) async fn fan_out(subject: &Subject, args: &WatchArgs) -> Result<Vec<F
         result??;
     }
     let rate = f64::from(watchers) * f64::from(events) / started.elapsed().as_secs_f64();
-    Ok(vec![Figure::compared("events per second", rate)])
+    Ok(vec![Figure::compared(Quantity::of_job("events per second", rate))])
 }
 
 pub(super) async fn stalled(subject: &Subject, args: &WatchArgs) -> Result<Vec<Figure>> {
-    let mut latencies: [Latencies; 2] = Default::default();
-    put_load(subject, args.clients, args.duration / 4).await?;
+    let mut tallies: [Tally; 2] = Default::default();
     // This order cancels a steady drift.
     for (turn, watchers) in [0, 1, 1, 0].into_iter().enumerate() {
         let _unread = subject.watch("load", watchers, turn).await?;
         for _ in 0..FILL.0 {
             put(subject, "load", FILL.1).await?;
         }
-        latencies[watchers].merge(&put_load(subject, args.clients, args.duration / 2).await?);
+        tallies[watchers].merge(&put_load(subject, args.clients, args.duration / 2).await?);
     }
-    let [without, with] = latencies.map(|latencies| millis(latencies.summary().p99));
-    Ok(vec![
-        Figure::new("put p99 without a watcher, ms", without),
-        Figure::new("put p99 with a stalled watcher, ms", with),
-        Figure::new("put p99, stalled / without", with / without),
-    ])
+    let without = tallies[0].p99_ms("put p99 without a watcher, ms");
+    let with = tallies[1].p99_ms("put p99 with a stalled watcher, ms");
+    let ratio = Figure::new("put p99, stalled / without", with.value() / without.value());
+    Ok(vec![Figure::of(without), Figure::of(with), ratio])
 }
 
 pub(super) async fn history(subject: &Subject, args: &WatchArgs) -> Result<Vec<Figure>> {
-    let rate = async || -> Result<f64> {
-        put_load(subject, args.clients, args.duration / 2).await?;
-        let started = Instant::now();
-        let puts = put_load(subject, args.clients, args.duration).await?.count();
-        Ok(puts as f64 / started.elapsed().as_secs_f64())
-    };
+    let WatchArgs { clients, duration, .. } = *args;
     // Always in this order, because deleting the history would slow the puts without one.
-    let off = rate().await?;
+    let off = put_load(subject, clients, duration).await?;
     subject.record_history(args.retention).await?;
-    let on = rate().await?;
-    Ok(vec![
-        Figure::new("puts per second, history off", off),
-        Figure::new("puts per second, history on", on),
-        Figure::new("puts per second, on / off", on / off),
-    ])
+    let on = put_load(subject, clients, duration).await?;
+    let off = off.rate("puts per second, history off", duration);
+    let on = on.rate("puts per second, history on", duration);
+    let ratio = Figure::new("puts per second, on / off", on.value() / off.value());
+    Ok(vec![Figure::of(off), Figure::of(on), ratio])
 }
 
 /// Runs a closed loop of puts under `load/`.
-async fn put_load(subject: &Subject, clients: u32, duration: Duration) -> Result<Latencies> {
-    let end = Instant::now() + duration;
-    let client = |subject: Subject| async move {
-        let mut latencies = Latencies::default();
-        loop {
-            let sent = Instant::now();
-            put(&subject, "load", VALUE_BYTES).await?;
-            latencies.record(sent.elapsed());
-            if Instant::now() >= end {
-                return Ok(latencies);
-            }
-        }
-    };
-    let tasks: JoinSet<Result<Latencies>> = (0..clients).map(|_| client(subject.clone())).collect();
-    let mut all = Latencies::default();
-    for latencies in tasks.join_all().await {
-        all.merge(&latencies?);
-    }
-    Ok(all)
+async fn put_load(subject: &Subject, clients: u32, duration: Duration) -> Result<Tally> {
+    let operation = |subject: Subject| async move { put(&subject, "load", VALUE_BYTES).await };
+    let tally = closed_loop(clients, duration, subject, operation).await;
+    tally.map_err(|why| OperationError(why.to_string()))
 }
 
 /// Writes a random value to a random key under `directory`.
@@ -135,8 +114,4 @@ async fn put(subject: &Subject, directory: &str, bytes: usize) -> Result<()> {
     rand::fill(&mut value[..]);
     let key = format!("{directory}/{:06}", rand::random_range(0..KEYS));
     subject.put(key, Bytes::from(value)).await
-}
-
-fn millis(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1e3
 }
