@@ -20,7 +20,7 @@
 //!
 //! Files are preallocated with zeros. A write that does not extend the file changes no file system
 //! metadata, which makes `fdatasync` several times cheaper. Trailing zeros mark the end of the
-//! records.
+//! records. The zeros double the bytes written, so they are left out while records are long.
 //!
 //! Space is freed by removing whole files.
 
@@ -46,8 +46,11 @@ const ENVELOPE_BYTES: usize = 16;
 
 /// The maximum bytes preallocated at a time.
 const PREALLOCATE_BYTES: u64 = 1 << 20;
-/// Records of this size skip preallocation, which would double the bytes written for little gain.
-/// They are also written separately from their envelope, to avoid a copy.
+/// The average length of recent records from which preallocation stops. Their syncs are few, and
+/// the zeros would cost more than they save.
+const PREALLOCATE_BELOW_BYTES: usize = 32 << 10;
+/// Records of this size are never followed by zeros, and are written separately from their
+/// envelope, to avoid a copy.
 const LONG_RECORD_BYTES: usize = 256 << 10;
 
 /// One file of the log.
@@ -77,6 +80,8 @@ pub(super) struct FileStore {
     segments: BTreeMap<u64, Segment>,
     locations: BTreeMap<u64, RecordLocation>,
     buffer: Vec<u8>,
+    /// A moving average of the lengths of the records.
+    average_len: usize,
     /// The size at which a file is rotated.
     file_bytes: u64,
 }
@@ -106,6 +111,7 @@ impl FileStore {
             segments: BTreeMap::new(),
             locations: BTreeMap::new(),
             buffer: Vec::new(),
+            average_len: 0,
             file_bytes,
         };
         store.open_segments(broken)?;
@@ -354,6 +360,7 @@ impl LogStore for FileStore {
         let location = RecordLocation { segment: *first, offset: segment.end, len: record.len() };
         let end = segment.end + (ENVELOPE_BYTES + record.len()) as u64;
         let mut len = segment.len.max(end);
+        self.average_len = (self.average_len * 15 + record.len()) / 16;
         let written = if record.len() >= LONG_RECORD_BYTES {
             write_at(&segment.file, &envelope, segment.end)
                 .and_then(|()| write_at(&segment.file, record, end - record.len() as u64))
@@ -361,7 +368,7 @@ impl LogStore for FileStore {
             self.buffer.clear();
             self.buffer.extend_from_slice(&envelope);
             self.buffer.extend_from_slice(record);
-            if end > segment.len {
+            if end > segment.len && self.average_len < PREALLOCATE_BELOW_BYTES {
                 len = end.max(self.file_bytes.min(end + PREALLOCATE_BYTES));
                 self.buffer.resize((len - segment.end) as usize, 0);
             }
@@ -434,6 +441,22 @@ mod tests {
             assert_eq!((file.len(), store.stored_bytes()), (end as u64 + zeros, file.len()));
             assert_eq!(store.read(sequence).unwrap(), record);
         }
+    }
+
+    #[test]
+    fn zeros_stop_while_records_are_long_on_average() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
+        let mut store = FileStore::open(&database, dir.path(), 16 << 20).unwrap();
+        let mut sequences = 1..;
+        let mut zeros_after = |bytes: usize| {
+            store.add(sequences.next().unwrap(), &vec![7; bytes]).unwrap();
+            store.segments.values().map(|segment| segment.len - segment.end).sum::<u64>()
+        };
+        // Batches of 4 KiB values, with a short record now and then.
+        let long = [100 << 10, 60 << 10, 100].repeat(20).into_iter().map(&mut zeros_after);
+        assert_eq!(long.skip(30).max(), Some(0));
+        assert!((0..30).any(|_| zeros_after(100) > 0));
     }
 
     /// Pins the on-disk format: a change here is a new format version.
