@@ -54,6 +54,12 @@ pub const SUCCESSION_LEVEL: u32 = 6;
 /// The feature level from which a lease without renewals ends whatever the wall clocks show.
 pub const LEASE_TIMER_LEVEL: u32 = 6;
 
+/// The feature level from which a leader sends compacted entries to a lagging follower.
+pub const BACKLOG_LEVEL: u32 = 6;
+
+/// The feature level from which large values are stored apart from their keys.
+pub const VALUES_LEVEL: u32 = 6;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

@@ -8,7 +8,7 @@ use crate::progress::ProgressState;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::status::Status;
-use crate::types::{GroupId, Index, LogId, Replica, ReplicaId, Term, Ticks};
+use crate::types::{Entry, GroupId, Index, LogId, Replica, ReplicaId, Term, Ticks};
 
 impl Raft {
     /// Returns the replica's status, for operators and metrics.
@@ -168,6 +168,12 @@ impl Raft {
     #[must_use]
     pub fn entry_id(&self, index: Index) -> Option<LogId> {
         self.log.id_at(index)
+    }
+
+    /// Returns the entries in memory up to `through`, for a driver that keeps them beyond
+    /// [`Raft::compact`].
+    pub fn entries_through(&self, through: Index) -> impl Iterator<Item = &Entry> {
+        self.log.range(self.log.base().index.next(), through)
     }
 
     /// On a leader, returns each voter's last reported wall clock and its arrival time, including

@@ -30,7 +30,8 @@ use crate::cluster::membership::kvctl;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 74] = [
+const CONSTANT: [(&str, &str); 77] = [
+    ("quorate_throttled_seconds", "the suite `api::overload` checks it"),
     ("quorate_etcd_watchers", "the suite `etcd::watches` checks it"),
     ("quorate_etcd_watch_events", "the same"),
     ("quorate_etcd_watchers_compacted", "the same"),
@@ -104,6 +105,8 @@ const CONSTANT: [(&str, &str); 74] = [
     ("quorate_build", "the version of the program"),
     ("quorate_disk_level", "the disk has room; the suite `small_disk` looks at others"),
     ("quorate_replicas_damaged", "no replica is damaged here; the suite `damage` looks at it"),
+    ("quorate_backlog_bytes", "the shards are small here; the suite `etcd::scale` checks it"),
+    ("quorate_backlog_appends", "the same"),
     ("quorate_term_jumps", "no peer that knows the secret does it; a test of the engine does"),
 ];
 

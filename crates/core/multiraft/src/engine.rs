@@ -29,6 +29,7 @@ use crate::apply::checkpointer::{CheckpointControl, Checkpointer};
 use crate::apply::map_cell::MapCell;
 use crate::apply::pool::{Applier, ApplyInput, ApplyPool, ApplyThread};
 use crate::batching::cpu_pressure::CpuPressure;
+use crate::catch_up::CatchUpThread;
 use crate::clock::Clock;
 use crate::clock::offsets::ClockOffsets;
 use crate::engine::watchdog::Watchdog;
@@ -43,6 +44,7 @@ use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
 use crate::replica::change_replicas::{ChangeReplicas, ChangeReplicasStatus};
 use crate::replica::group::Group;
+use crate::replica::lagging::CatchUpInput;
 use crate::replica::restore::{OpenReplicaError, restore};
 use crate::replica::shard::{Shard, Shards};
 use crate::replica::snapshots::{SnapshotRequest, StagedSnapshots};
@@ -87,6 +89,7 @@ pub struct Engine {
     clocks: Arc<ClockOffsets>,
     loops: Vec<Arc<Combiner>>,
     log: Arc<Inbox<LogInput>>,
+    catch_up: Arc<Inbox<CatchUpInput>>,
     progress: Arc<LogProgress>,
     pub(crate) cpu_pressure: Arc<CpuPressure>,
     fatal: FatalHook,
@@ -106,6 +109,7 @@ struct Threads {
     checkpointer: Option<JoinHandle<()>>,
     loops: Vec<JoinHandle<()>>,
     apply: Vec<JoinHandle<()>>,
+    catch_up: Option<JoinHandle<()>>,
     log: Option<JoinHandle<()>>,
 }
 
@@ -122,6 +126,7 @@ impl Engine {
         let queue_bytes = parts.limits.request_queue as usize / loop_count;
         let (log, apply) =
             (Arc::new(Inbox::new(usize::MAX)), Arc::new(ApplyPool::new(apply_count)));
+        let catch_up = Arc::new(Inbox::new(parts.limits.log_node as usize / 4));
         let cpu_pressure = Arc::<CpuPressure>::default();
         let liveness = Arc::new(Mutex::new(Liveness::new(&parts.raft, parts.seed)));
         let clocks = Arc::<ClockOffsets>::default();
@@ -131,16 +136,13 @@ impl Engine {
             clocks: clocks.clone(),
             log: log.clone(),
             log_max: parts.limits.log_group,
+            budget: parts.budget.clone(),
             retained_max: parts.limits.log_node / 4 / loop_count as u64,
+            map: parts.map.clone(),
             outbox: parts.outbox.clone(),
             cpu_pressure: cpu_pressure.clone(),
             liveness: liveness.clone(),
-            out: Outputs::new(
-                number,
-                apply.clone(),
-                parts.snapshots.clone(),
-                parts.metrics.clone(),
-            ),
+            out: Outputs::new(number, apply.clone(), catch_up.clone(), parts.metrics.clone()),
             state: LoopState::default(),
         };
         let loops = (0..loop_count).map(event_loop);
@@ -155,6 +157,7 @@ impl Engine {
             clocks,
             loops,
             log,
+            catch_up,
             progress,
             cpu_pressure,
             fatal: parts.fatal,
@@ -191,6 +194,18 @@ impl Engine {
             };
             threads.apply.push(spawn(&format!("apply-{number}"), move || thread.run())?);
         }
+        let catch_up = CatchUpThread {
+            inbox: self.catch_up.clone(),
+            data_dir: parts.log.dir().to_owned(),
+            disk: sled.disk().clone(),
+            shards: self.shards.clone(),
+            loops: self.loops.clone(),
+            outbox: parts.outbox.clone(),
+            snapshots: parts.snapshots,
+            metrics: parts.metrics.clone(),
+            groups: Default::default(),
+        };
+        threads.catch_up = Some(spawn("catch-up", move || catch_up.run())?);
         // The recovered log is already durable.
         self.progress.set_durable(parts.log.last_sequence());
         let writer = LogWriter {
@@ -596,6 +611,8 @@ impl Engine {
             inbox.complete(Input::Stop);
         }
         join(threads.loops.drain(..));
+        self.catch_up.complete(CatchUpInput::Stop);
+        join(threads.catch_up.take());
         self.apply.stop();
         join(threads.apply.drain(..));
         self.log.complete(LogInput::Close);

@@ -12,16 +12,19 @@ use std::sync::atomic::Ordering;
 
 use fnv::FnvHashMap;
 use parking_lot::Mutex;
+use quorate_proto::version::BACKLOG_LEVEL;
 use quorate_raft::{
     Envelope, GroupId, Index, Liveness, Message, NodeId, Replica, ReplicaId, RoleKind, Term, Ticks,
     TransferError,
 };
 use quorate_state_machine::{CLOCK_SKEW_MAX_MS, LogTime};
+use quorate_storage::{DeltaBudget, DeltaLevel};
 use tokio::sync::oneshot;
 use tracing::{debug, warn};
 
 pub(crate) use self::outputs::Outputs;
 use crate::Outbox;
+use crate::apply::map_cell::MapCell;
 use crate::apply::pool::ApplyInput;
 use crate::batching::cpu_pressure::CpuPressure;
 use crate::batching::proposals::ProposalBatcher;
@@ -56,8 +59,11 @@ pub(crate) struct EventLoop {
     pub(crate) log: Arc<Inbox<LogInput>>,
     /// Log size, in bytes, at which a group that does not apply accepts no more entries.
     pub(crate) log_max: u64,
+    /// Tells whether apply is paused.
+    pub(crate) budget: Arc<DeltaBudget>,
     /// Total log bytes that this loop's groups retain for slow followers. Each gets at least 1 MiB.
     pub(crate) retained_max: u64,
+    pub(crate) map: MapCell,
     pub(crate) outbox: Arc<dyn Outbox>,
     pub(crate) cpu_pressure: Arc<CpuPressure>,
     /// Node liveness for quiesced groups, shared by all loops.
@@ -160,6 +166,7 @@ impl EventLoop {
                 let is_needed =
                     found.is_some_and(|g| g.raft.snapshot_begins(now, to, session, last));
                 if is_needed {
+                    self.with(group, |group| group.lagging.snapshot_begins(to, last));
                     // Release the earlier entries, which were retained while the snapshot was
                     // queued.
                     self.compact(group, last);
@@ -167,9 +174,10 @@ impl EventLoop {
                 // The sending task may have exited.
                 let _ = needed.send(is_needed);
             }
-            Input::SnapshotSent { group, to, session, ok } => {
-                self.with(group, |group| group.raft.snapshot_sent(now, to, session, ok));
-            }
+            Input::SnapshotSent { group, to, session, ok } => self.with(group, |group| {
+                group.lagging.request_ended(to);
+                group.raft.snapshot_sent(now, to, session, ok);
+            }),
             Input::BulkDropped { group, to } => {
                 self.with(group, |group| group.raft.unreachable(now, to));
             }
@@ -221,17 +229,23 @@ impl EventLoop {
             self.out.send.extend(response.map(|response| pulse(self.node, from, response)));
             return;
         }
-        let log_max = self.log_max;
+        let (log_max, is_paused) = (self.log_max, self.budget.level() == DeltaLevel::Double);
         self.prepare_to_wake(now, envelope.group);
         if let Some(group) = self.state.groups.get_mut(&envelope.group) {
             group.touch(envelope.group, &mut self.state.touched);
-            if carries_entries(&envelope) && group.is_full(log_max) {
-                // Drop the append. The leader continues with the other followers and retries.
+            if carries_entries(&envelope)
+                && (group.is_full(log_max)
+                    || group.is_overfed(&envelope.message, log_max)
+                    || (is_paused && group.raft.log_bytes() >= log_max))
+            {
+                // Drop the append. The leader continues with the other followers and retries. If
+                // it needs this one, its writers wait instead of filling this node's memory.
                 return;
             }
             if let Message::InstallSnapshot { session, .. } = &envelope.message {
                 group.announced = Some(*session);
             }
+            group.lagging.observe(&envelope, &mut self.out.catch_up);
             group.raft.set_clock(clock);
             // A lagging follower cannot win. Its pre-vote does show that it has given up on the
             // leader and would now grant ours, so retry immediately.
@@ -303,6 +317,7 @@ impl EventLoop {
         let Some(mut group) = self.state.groups.remove(&id) else { return };
         self.state.deadlines.remove(&(group.deadline, id));
         self.state.quiesced -= usize::from(group.quiesced.is_some());
+        group.lagging.release(id, &mut self.out.catch_up);
         group.raft.wake(now);
         self.liveness.lock().note(now, &mut group.quiesced, &group.raft);
         let term = group.raft.term();
@@ -340,9 +355,17 @@ impl EventLoop {
 
     fn compact(&mut self, id: GroupId, through: Index) {
         let share = self.retained_max / self.state.groups.len().max(1) as u64;
-        if let Some(group) = self.touch(id) {
+        // Older followers would accept a backlog faster than they apply it.
+        let is_offered =
+            self.map.get().is_none_or(|map| map.proto().cluster_version >= BACKLOG_LEVEL);
+        if let Some(group) = self.state.groups.get_mut(&id) {
+            group.touch(id, &mut self.state.touched);
             group.raft.retain_at_most(share.max(1 << 20));
-            let base = group.raft.compact(through);
+            // A snapshot of a smaller shard costs no more than the log in memory.
+            let size = group.shard.reader.header().applied_state.counts.total_bytes();
+            let size = (is_offered && size >= self.log_max).then_some(size);
+            let base =
+                group.lagging.compact(&mut group.raft, through, size, &mut self.out.catch_up);
             let kept = group.raft.kept_for_receivers(through);
             group.shard.stats.receiver_bytes.store(kept, Ordering::Relaxed);
             // Publish now, because a starting snapshot transfer speeds up while the log is long.
@@ -397,6 +420,7 @@ impl EventLoop {
         self.outbox.send_all(&mut self.out.send);
         self.out.send.clear();
         self.out.apply_pool.push_all(&mut self.out.apply);
+        self.out.flush_catch_up();
     }
 
     fn collect_group(&mut self, now: Ticks, id: GroupId) {
@@ -410,11 +434,12 @@ impl EventLoop {
         group.begin_reads(now);
         while group.raft.has_output() {
             let output = group.raft.take_output();
-            self.out.dispatch(now, id, group, output);
+            self.out.dispatch(id, group, output);
         }
         if let Some(session) = group.announced.take() {
             self.out.apply.push((id, ApplyInput::Decided { group: id, session }));
         }
+        group.lagging.check_leadership(&group.raft, &mut self.out.catch_up);
         group.send_acks();
         group.publish_if_ready();
         if group.raft.is_quiesced() || group.quiesced.is_some() {

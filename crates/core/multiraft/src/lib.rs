@@ -18,6 +18,7 @@
 mod ack_policy;
 mod apply;
 pub mod batching;
+mod catch_up;
 pub mod clock;
 mod engine;
 mod error;

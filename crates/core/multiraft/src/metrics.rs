@@ -25,6 +25,10 @@ quorate_metrics::metrics! {
         term_jumps: counter,
         /// Snapshots received in full and installed.
         snapshots_installed: counter,
+        /// Bytes of compacted entries that are kept in files for lagging replicas.
+        backlog_bytes: gauge,
+        /// Appends of up to about 1 MiB that were sent to lagging replicas from those files.
+        backlog_appends: counter,
     }
 }
 

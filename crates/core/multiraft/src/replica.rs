@@ -6,6 +6,7 @@ pub(crate) mod change_replicas;
 pub(crate) mod changes;
 pub(crate) mod group;
 pub(crate) mod key_sampler;
+pub(crate) mod lagging;
 pub(crate) mod restore;
 pub(crate) mod shard;
 pub(crate) mod snapshots;

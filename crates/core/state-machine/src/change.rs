@@ -10,19 +10,22 @@ use crate::expiry::{DeadlineHint, expiry_key};
 use crate::history::{HistoryState, row::ChangeRow};
 use crate::leases::{LeaseHints, attachment_key, lease_key};
 use crate::log_time::LogTime;
-use crate::record::Record;
+use crate::record::{Record, StoredRecord};
 use crate::rows::RowTransaction;
+use crate::value::RowValue;
 
 /// A change to one key.
 pub(crate) struct Change<'a> {
     pub key: &'a RowKey,
     /// The stored record, which callers have read already.
-    pub current: Option<&'a Record>,
+    pub current: Option<&'a StoredRecord>,
     /// The new value; `None` deletes the key.
     pub value: Option<Bytes>,
     pub lifetime: Lifetime,
     /// The index of the entry being applied.
     pub revision: u64,
+    /// The feature level of its command.
+    pub level: u32,
     /// The entry's log time, or the commit time of the transaction that it resolves.
     pub commit_time: LogTime,
     pub cause: ChangeCause,
@@ -46,11 +49,11 @@ impl Lifetime {
     }
 
     /// Returns the lifetime after an increment, which keeps the current one unless it sets its own.
-    pub fn or_kept(self, current: Option<&Record>) -> Self {
+    pub fn or_kept<V>(self, current: Option<&Record<V>>) -> Self {
         if self == Self::default() { Self::of(current) } else { self }
     }
 
-    pub fn of(record: Option<&Record>) -> Self {
+    pub fn of<V>(record: Option<&Record<V>>) -> Self {
         record.map(|it| Self { expiry: it.expiry, lease: it.lease }).unwrap_or_default()
     }
 }
@@ -72,7 +75,7 @@ impl Succession {
     }
 
     /// Completes the record that replaces `current`.
-    pub fn adjust(self, current: Option<&Record>, record: Record) -> Record {
+    pub fn adjust<V>(self, current: Option<&Record<V>>, record: Record) -> Record {
         let Record { revision, lease, .. } = record;
         match self {
             Self::ByLease if lease.is_some() && current.is_some_and(|it| it.lease != lease) => {
@@ -113,10 +116,12 @@ pub(crate) fn change(
 /// Like [`change`], but stores the record that `adjust` returns.
 pub(crate) fn change_with(
     adjust: impl FnOnce(Record) -> Record,
-    Change { key, current, value, lifetime, revision, commit_time, cause, position }: Change<'_>,
+    change: Change<'_>,
     rows: &mut impl RowTransaction,
     derived: &mut Derived,
 ) -> Result<u64, ApplyError> {
+    let Change { key, current, value, lifetime, revision, level, commit_time, cause, position } =
+        change;
     let counted = current.filter(|_| derived.history.revisions.is_some());
     let record = value.map(|value| Record {
         create_revision: current.map_or(revision, |record| record.create_revision),
@@ -128,7 +133,8 @@ pub(crate) fn change_with(
         takeover: current.and_then(|record| record.takeover),
         value,
     });
-    let record = record.map(adjust);
+    let store = |value| RowValue::store(value, key, (level, revision), rows);
+    let record = record.map(|record| adjust(record).try_map(store)).transpose()?;
     let record = record.as_ref();
     match (record, current) {
         (Some(record), _) => rows.put(key, record.encode())?,
@@ -139,6 +145,8 @@ pub(crate) fn change_with(
     if derived.history.records(commit_time) {
         let row = ChangeRow { cause, revision, position, record, previous: current };
         derived.history.append(key, commit_time, &row, rows)?;
+    } else if let Some(replaced) = current {
+        replaced.value.release(key.keyspace(), key.key(), rows);
     }
     Ok(record.map_or(0, |record| record.create_revision))
 }

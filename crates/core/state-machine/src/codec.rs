@@ -3,7 +3,7 @@
 //! Fixed-width integers are little-endian, counts and revisions are LEB128, and byte strings have a
 //! LEB128 length prefix.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use quorate_storage::RowKey;
 
 use super::error::DecodeError;
@@ -57,7 +57,7 @@ impl RowReader {
 
     /// Reads one byte.
     pub(super) fn u8(&mut self) -> Result<u8, DecodeError> {
-        Ok(self.take(1)?[0])
+        self.array().map(|[byte]| byte)
     }
 
     /// Reads a little-endian `u64`.
@@ -67,8 +67,8 @@ impl RowReader {
 
     /// Reads `N` bytes.
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        let mut array = [0; N];
-        array.copy_from_slice(&self.take(N)?);
+        let array = *self.rest.first_chunk().ok_or_else(|| self.damaged("it is truncated"))?;
+        self.rest.advance(N);
         Ok(array)
     }
 

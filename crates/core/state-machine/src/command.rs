@@ -19,7 +19,7 @@ use quorate_proto::v1::{
 };
 use quorate_proto::version::{
     AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, KEYSPACE_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL, SHAPE_LEVEL,
-    SUCCESSION_LEVEL, TXN_LEVEL, feature_level,
+    SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL, feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -28,6 +28,7 @@ use crate::map_rules::keyspaces::requires_keyspace_level;
 use crate::operation::dispatch;
 use crate::program::{self, Guards};
 use crate::range_set::ends_within;
+use crate::value::INLINE_BYTES_MAX;
 
 pub use quorate_proto::raft::v1::{CommandOperation, command_operation::Kind};
 
@@ -128,7 +129,12 @@ pub fn lease(change: LeaseChange, clock_ms: u64) -> Command {
 /// Creates a command for background work. It deletes only keys that are due at `clock_ms`.
 #[must_use]
 pub fn tick(tick: Tick, clock_ms: u64) -> Command {
-    Command { clock_ms, ..at_txn_level(Action::Tick(tick), None) }
+    let feature_level = level_of_tick(&tick);
+    Command { feature_level, clock_ms, ..new_command(Action::Tick(tick), None) }
+}
+
+pub(crate) fn level_of_tick(tick: &Tick) -> u32 {
+    if tick.is_separated || !tick.separate.is_empty() { VALUES_LEVEL } else { TXN_LEVEL }
 }
 
 /// Creates a command that imports rows.
@@ -285,7 +291,14 @@ pub fn downgrade_to(command: &mut Command, cluster_version: u32) {
 
 /// Selects the newest rules for a command that all nodes at `cluster_version` can apply.
 pub fn upgrade_to(command: &mut Command, cluster_version: u32) {
+    let is_large = |value: &Bytes| value.len() > INLINE_BYTES_MAX;
+    let stores_large = |operation: &CommandOperation| match &operation.kind {
+        Some(Kind::Put(value) | Kind::Append(value)) => is_large(value),
+        _ => false,
+    };
     let level = match &command.action {
+        Some(Action::Write(write)) if write.operations.iter().any(stores_large) => VALUES_LEVEL,
+        Some(Action::Import(it)) if it.rows.iter().any(|row| is_large(&row.value)) => VALUES_LEVEL,
         Some(Action::Txn(_) | Action::Decide(_) | Action::Resolve(_) | Action::Etcd(_)) => {
             SUCCESSION_LEVEL
         }

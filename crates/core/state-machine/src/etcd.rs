@@ -6,15 +6,18 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `deferred` | References to large values, in place of the values |
 //! | `rows` | Keys and changes by revision |
 //! | `range` | Counting, filtering and sorting a range |
 //! | `txn` | Compares, branches and writes |
 
+mod deferred;
 mod range;
 mod rows;
 mod txn;
 
-pub use range::Listing;
+pub use deferred::{Deferred, key_values, loaded_len};
+pub use range::{Extent, Listing};
 pub use rows::{EtcdFailure, EtcdRows, EventPage, Position};
 pub use txn::Evaluator;
 pub(crate) use txn::Mutation;

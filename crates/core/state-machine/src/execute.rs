@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_proto::{
     limits::{BATCH_ANSWER_BYTES_MAX, KEY_BYTES_MAX},
     raft::v1::{CommandOperation, Write, command_operation::Kind},
-    v1::ChangeCause,
+    v1::{ChangeCause, condition::Expect},
 };
 use quorate_storage::{RowKey, RowKind};
 
@@ -19,13 +19,14 @@ use super::{
     error::ApplyError,
     log_time::LogTime,
     operation::{
-        EvalContext, Mutation, NotANumber, OperationResult, PreviousValue, ReadValue,
-        ResponseBudget, append, dispatch,
+        EvalContext, Mutation, NotANumber, OperationResult, PreviousValue, ReadValue, append,
+        dispatch,
     },
     program::holds,
-    record::Record,
+    record::StoredRecord,
     response::{Rejection, WriteResult},
     rows::RowTransaction,
+    value::RowValue,
 };
 
 /// The position and the times of the entry being applied.
@@ -39,6 +40,8 @@ pub struct EntryPosition {
     pub log_time: LogTime,
     /// The proposer's clock in Unix milliseconds, which sets and fires deadlines; 0 means none.
     pub clock_ms: u64,
+    /// The command's feature level. It selects the rules, so that all versions agree on the result.
+    pub level: u32,
 }
 
 /// Returns whether any operation sets a TTL.
@@ -114,22 +117,22 @@ pub(crate) fn execute(
     let applied = steps.iter().all(|step| step.condition_held);
 
     // Evaluate every operation before changing a row, because any of them may fail.
-    let mut budget = ResponseBudget(BATCH_ANSWER_BYTES_MAX);
+    let mut budget = BATCH_ANSWER_BYTES_MAX;
     let mut results = Vec::with_capacity(steps.len());
     for (position, step) in steps.iter_mut().enumerate() {
         step.current = read(&step.row_key, rows)?;
-        let mut result = step.initial_result(&mut budget);
+        let mut value = step.returned_value(applied, &mut budget, rows)?;
+        let mut result = step.initial_result(&mut value);
         if applied && let Some(kind) = &step.operation.kind {
             let current = step.current.as_ref();
-            let context =
-                EvalContext { position, current, result: &mut result, budget: &mut budget };
+            let context = EvalContext { position, current, read: value, result: &mut result };
             match dispatch(kind, |operation| operation.evaluate(context)) {
                 Ok(mutation) => step.mutation = mutation,
                 Err(error) => return Ok(Err(error)),
             }
         }
-        if let Some(record) = &mut step.current {
-            record.value = Bytes::new();
+        if let Some(StoredRecord { value: RowValue::Inline(value), .. }) = &mut step.current {
+            *value = Bytes::new();
         }
         results.push(result);
     }
@@ -145,16 +148,16 @@ pub(crate) fn execute(
     }))
 }
 
-fn read(key: &RowKey, rows: &mut impl RowTransaction) -> Result<Option<Record>, ApplyError> {
-    Ok(rows.get(key)?.map(Record::decode).transpose()?)
+fn read(key: &RowKey, rows: &mut impl RowTransaction) -> Result<Option<StoredRecord>, ApplyError> {
+    Ok(rows.get(key)?.map(StoredRecord::decode).transpose()?)
 }
 
 /// An operation, the state of its key before the write, and the change to make.
 struct PendingOperation<'a> {
     operation: &'a CommandOperation,
     row_key: RowKey,
-    /// Read when the operation is evaluated, and then kept without its value.
-    current: Option<Record>,
+    /// Read when the operation is evaluated, and then kept without an inline value.
+    current: Option<StoredRecord>,
     condition_held: bool,
     mutation: Mutation,
 }
@@ -170,17 +173,44 @@ impl<'a> PendingOperation<'a> {
         let key = created.as_ref().unwrap_or(&operation.key);
         let row_key = RowKey::new(RowKind::User, operation.keyspace, key);
         let expect = operation.condition.as_ref().and_then(|condition| condition.expect.as_ref());
-        let condition_held = match (created, expect) {
+        let condition_held = match (&created, expect) {
             // An append never overwrites.
             (Some(_), _) => rows.get(&row_key)?.is_none(),
             (None, None) => true,
-            (None, Some(expect)) => holds(expect, read(&row_key, rows)?.as_ref()),
+            (None, Some(expect)) => {
+                let current = read(&row_key, rows)?.map(|record| match expect {
+                    Expect::Value(_) => record.load(operation.keyspace, key, |it| rows.get(it)),
+                    _ => Ok(record.unloaded()),
+                });
+                holds(expect, current.transpose()?.as_ref())
+            }
         };
         Ok(Self { operation, row_key, current: None, condition_held, mutation: Mutation::None })
     }
 
-    /// Returns the result as it stands if the write is not applied.
-    fn initial_result(&self, budget: &mut ResponseBudget) -> OperationResult {
+    fn is_read(&self) -> bool {
+        self.operation.kind.as_ref().is_some_and(|kind| dispatch(kind, |op| op.is_read()))
+    }
+
+    /// Reads the current value if the response includes it, and charges it to `budget`.
+    fn returned_value(
+        &self,
+        applied: bool,
+        budget: &mut usize,
+        rows: &mut impl RowTransaction,
+    ) -> Result<Option<Bytes>, ApplyError> {
+        let is_returned = if self.is_read() { applied } else { self.operation.return_previous };
+        let value = self.current.as_ref().map(|record| &record.value);
+        let Some(value) = value.filter(|it| is_returned && it.size() <= *budget) else {
+            return Ok(None);
+        };
+        *budget -= value.size();
+        value.clone().load(self.row_key.keyspace(), self.row_key.key(), |it| rows.get(it)).map(Some)
+    }
+
+    /// Returns the result as it stands if the write is not applied. Takes `value` if it is returned
+    /// as the previous one.
+    fn initial_result(&self, value: &mut Option<Bytes>) -> OperationResult {
         let mut result =
             OperationResult { condition_held: self.condition_held, ..OperationResult::default() };
         let Some(record) = &self.current else { return result };
@@ -188,13 +218,13 @@ impl<'a> PendingOperation<'a> {
         result.revision = record.revision;
         result.create_revision = record.create_revision;
         result.log_time = LogTime(record.log_time);
-        if self.operation.kind.as_ref().is_some_and(|kind| dispatch(kind, |op| op.is_read())) {
+        if self.is_read() {
             result.read = ReadValue::Omitted;
             result.expires_at_ms = record.expiry.unwrap_or(0);
             result.lease_id = record.lease.unwrap_or(0);
         } else if self.operation.return_previous {
             result.previous = Some(PreviousValue {
-                value: budget.take(&record.value),
+                value: value.take(),
                 revision: record.revision,
                 create_revision: record.create_revision,
                 log_time: LogTime(record.log_time),
@@ -211,7 +241,7 @@ impl<'a> PendingOperation<'a> {
         rows: &mut impl RowTransaction,
         derived: &mut Derived,
     ) -> Result<(), ApplyError> {
-        let EntryPosition { index: revision, log_time, clock_ms, .. } = entry;
+        let EntryPosition { index: revision, log_time, clock_ms, level, .. } = entry;
         let (key, current, ttl_ms) = (&self.row_key, self.current.as_ref(), self.operation.ttl_ms);
         let deadline = (ttl_ms != 0).then(|| clock_ms.saturating_add(ttl_ms));
         let own = Lifetime { expiry: deadline, lease: None };
@@ -225,8 +255,17 @@ impl<'a> PendingOperation<'a> {
         let whole = if derived.history.records(log_time) { read(key, rows)? } else { None };
         let current = whole.as_ref().or(current);
         let (commit_time, cause) = (log_time, ChangeCause::Write);
-        let written =
-            Change { key, current, value, lifetime, revision, commit_time, cause, position: 0 };
+        let written = Change {
+            key,
+            current,
+            value,
+            lifetime,
+            revision,
+            level,
+            commit_time,
+            cause,
+            position: 0,
+        };
         result.create_revision = change(written, rows, derived)?;
         (result.revision, result.log_time) = (revision, log_time);
         Ok(())

@@ -11,7 +11,8 @@
 //! | `shard_command`, `ownership` | The checks and effects of each command in a shard |
 //! | `execute` | Conditions and atomicity of a write |
 //! | `operation` | Put, delete and the other operations, one file each |
-//! | [`program`], `user_rows` | The evaluator of transactions, and its rows during apply |
+//! | [`program`], `user_rows` | The evaluator of transactions, and the records that it reads |
+//! | `value`, `separation` | Large values in rows of their own, and the conversion to them |
 //! | `change`, `expiry` | Every change to a user row, and the index of deadlines |
 //! | [`history`] | Change rows, and reads in the past |
 //! | [`leases`] | Leases, and the keys that are attached to them |
@@ -61,6 +62,7 @@ mod record;
 mod response;
 mod row_kind;
 mod rows;
+mod separation;
 mod session_id;
 mod session_key;
 mod sessions;
@@ -68,6 +70,7 @@ mod shard_command;
 mod summary;
 mod txn_table;
 mod user_rows;
+mod value;
 mod watermark;
 
 #[cfg(test)]
@@ -89,16 +92,18 @@ pub use operation::{NotANumber, OperationResult, PreviousValue, ReadValue};
 pub use ownership::Ownership;
 pub use quorate_crdt::check_import as check_crdt_import;
 pub use quorate_proto::v1::KeyspaceMode;
-pub use record::Record;
+pub use record::{Record, StoredRecord};
 pub use response::{
     CommandResponse, EtcdResponse, Rejection, SessionLimitExceeded, TxnResponse, WriteResult,
 };
 pub use row_kind::{inherited_rows, meta::Seal, row_destination, session::ResponseSummary};
 pub use rows::{MemoryRows, RowTransaction, RowView};
+pub use separation::{InlinePage, find_inline};
 pub use session_id::{CreationBounds, SessionId, SessionIdGenerator, WriteKey};
 pub use session_key::{ClientTag, SessionKey};
 pub use sessions::SessionLimits;
 pub use summary::{ActionSummary, CommandSummary, OperationSummary};
 pub use txn_table::TxnTable;
-pub use user_rows::UserRows;
+pub use user_rows::{UserRows, cached_record, latest_record};
+pub use value::{INLINE_BYTES_MAX, RowValue, ValueRef};
 pub use watermark::Watermark;

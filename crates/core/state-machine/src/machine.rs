@@ -203,7 +203,8 @@ impl StateMachine {
             }
             EntryKind::Command => {
                 let command = command::decode(index, entry.payload.clone())?;
-                let position = EntryPosition { index, term, log_time, clock_ms: command.clock_ms };
+                let (clock_ms, level) = (command.clock_ms, command.feature_level);
+                let position = EntryPosition { index, term, log_time, clock_ms, level };
                 if let Some(Action::Seal(_)) = command.action
                     && let GroupState::Shard { ownership, state } = &mut self.group
                     && ownership.shard == command.shard
@@ -253,16 +254,8 @@ impl StateMachine {
         };
         let wrong_shard = |reason: &str| Err(ownership.wrong_shard(reason).into());
         let (is_sealed, session) = (state.seal.is_some(), session.as_ref());
-        let mut command = ShardCommand {
-            ownership,
-            state,
-            shard_epoch,
-            level,
-            session,
-            principal,
-            position,
-            rows,
-        };
+        let mut command =
+            ShardCommand { ownership, state, shard_epoch, session, principal, position, rows };
         match action {
             Action::ChangeMap(_) => wrong_shard("only the meta group stores the map"),
             _ if shard != ownership.shard => {
@@ -305,7 +298,7 @@ fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError
             (level >= TXN_LEVEL, "transactions")
         }
         Action::Lease(_) => (level >= TXN_LEVEL, "leases"),
-        Action::Tick(_) => (level >= TXN_LEVEL, "ticks"),
+        Action::Tick(tick) => (level >= command::level_of_tick(tick), "this tick"),
         Action::Import(batch) => (level >= batch.feature_level(), "this import"),
         Action::Etcd(etcd) => (level >= ETCD_LEVEL && etcd.action.is_some(), "this etcd command"),
         Action::Crdt(crdt) => (level >= CRDT_LEVEL && crdt.action.is_some(), "this CRDT command"),

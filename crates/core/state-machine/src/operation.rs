@@ -16,7 +16,7 @@ use quorate_proto::raft::v1::command_operation::Kind;
 use crate::codec::{RowReader, put_bytes, put_varint};
 use crate::error::DecodeError;
 use crate::log_time::LogTime;
-use crate::record::Record;
+use crate::record::StoredRecord;
 
 /// Calls `f` with the implementation of an operation.
 pub(crate) fn dispatch<T>(kind: &Kind, f: impl FnOnce(&dyn Operation) -> T) -> T {
@@ -58,9 +58,10 @@ pub(crate) struct EvalContext<'a> {
     /// The operation's position in the write.
     pub position: usize,
     /// The key's record before the write.
-    pub current: Option<&'a Record>,
+    pub current: Option<&'a StoredRecord>,
+    /// Its value, if the operation [is a read](Operation::is_read) and the response has room.
+    pub read: Option<Bytes>,
     pub result: &'a mut OperationResult,
-    pub budget: &'a mut ResponseBudget,
 }
 
 /// An operation's change to its key.
@@ -71,17 +72,6 @@ pub(crate) enum Mutation {
     /// Replaces the value, and keeps the deadline or lease unless the operation sets one.
     Update(Bytes),
     Delete,
-}
-
-/// The bytes of values that a response can still hold.
-pub(crate) struct ResponseBudget(pub usize);
-
-impl ResponseBudget {
-    /// Charges and returns `value` if it fits.
-    pub fn take(&mut self, value: &Bytes) -> Option<Bytes> {
-        self.0 = self.0.checked_sub(value.len())?;
-        Some(value.clone())
-    }
 }
 
 /// The result of one operation.

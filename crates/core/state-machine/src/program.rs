@@ -218,7 +218,8 @@ impl<S: RowSource> Evaluator<'_, S> {
     fn scan(&mut self, scan: &TxnScan) -> Result<TxnScanResult, Halt<S::Error>> {
         let mut result = TxnScanResult::default();
         let range = scan.range.clone().unwrap_or_default();
-        self.rows.scan(&range, scan.reverse, &mut |key, record| {
+        let with_values = !(scan.keys_only || scan.count_only);
+        self.rows.scan(&range, scan.reverse, with_values, &mut |key, record| {
             result.more = scan.limit > 0 && result.count == scan.limit;
             if result.more || self.result_bytes > TXN_RESULT_BYTES_MAX {
                 return ControlFlow::Break(());
@@ -237,7 +238,7 @@ impl<S: RowSource> Evaluator<'_, S> {
     fn delete_range(&mut self, range: &TxnRange) -> Result<u64, Halt<S::Error>> {
         let mut present: Vec<(Bytes, u64)> = Vec::new();
         if self.applied {
-            self.rows.scan(range, false, &mut |key, record| {
+            self.rows.scan(range, false, false, &mut |key, record| {
                 present.push((key, record.create_revision));
                 ControlFlow::Continue(())
             })?;

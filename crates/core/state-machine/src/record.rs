@@ -15,12 +15,18 @@
 //! | 8 | takeover revision, only with flag bit 3 |
 //! | rest | the value |
 //!
+//! A record whose value is [stored apart](crate::value) begins with `0x80` and the value's length
+//! (4) instead of the format. In place of the value it has the row's index (8) and hash (16).
+//!
 //! A row that fails to decode is treated as corrupt even if its storage checksum is valid.
 
 use bytes::Bytes;
 use quorate_proto::v1::ScanRow;
+use quorate_storage::{OWNER_FORMAT, RowKey, StorageError};
 
-use super::{codec::RowReader, error::DecodeError};
+use crate::codec::RowReader;
+use crate::error::{ApplyError, DecodeError};
+use crate::value::{RowValue, ValueRef};
 
 const FORMAT: u8 = 1;
 const FLAG_EXPIRY: u8 = 1;
@@ -28,10 +34,12 @@ const FLAG_LEASE: u8 = 2;
 const FLAG_OVERWRITES: u8 = 4;
 const FLAG_TAKEOVER: u8 = 8;
 const HEADER_BYTES: usize = 26;
+/// What a [`ValueRef`] adds to a record.
+const REFERENCE_BYTES: usize = 4 + 8 + 16;
 
 /// A key's current value and its revisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct Record<V = Bytes> {
     /// The Raft index at which the key was created, or created again after a delete; never 0.
     pub create_revision: u64,
     /// The Raft index of the last write; never below `create_revision`.
@@ -48,51 +56,48 @@ pub struct Record {
     /// The Raft index of the last write that attached the existing key to another lease.
     pub takeover: Option<u64>,
     /// The value.
-    pub value: Bytes,
+    pub value: V,
 }
 
-impl Record {
+/// A record as its row holds it.
+pub type StoredRecord = Record<RowValue>;
+
+impl<V> Record<V> {
     /// Returns the fence of the key's holder, if the key is used as a lock.
     #[must_use]
     pub fn fence(&self) -> u64 {
         self.create_revision.max(self.takeover.unwrap_or(0))
     }
 
-    /// Encodes the record.
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(self.encoded_len());
-        self.encode_into(&mut out);
-        out
+    /// Replaces the value, and returns the old one too.
+    pub(crate) fn replace_value<W>(self, value: W) -> (Record<W>, V) {
+        let Self {
+            create_revision, revision, log_time, expiry, lease, overwrites, takeover, ..
+        } = self;
+        let record = Record {
+            create_revision,
+            revision,
+            log_time,
+            expiry,
+            lease,
+            overwrites,
+            takeover,
+            value,
+        };
+        (record, self.value)
     }
 
-    pub(crate) fn encoded_len(&self) -> usize {
-        HEADER_BYTES + 8 * self.optional_fields().count() + self.value.len()
+    /// Converts the value.
+    ///
+    /// # Errors
+    /// That of `convert`.
+    pub fn try_map<W, E>(self, convert: impl FnOnce(V) -> Result<W, E>) -> Result<Record<W>, E> {
+        let (record, value) = self.replace_value(());
+        Ok(record.replace_value(convert(value)?).0)
     }
+}
 
-    /// The flag and the value of each optional field that is present.
-    fn optional_fields(&self) -> impl Iterator<Item = (u8, u64)> {
-        let overwrites = (self.overwrites != 0).then_some(self.overwrites);
-        [
-            (FLAG_EXPIRY, self.expiry),
-            (FLAG_LEASE, self.lease),
-            (FLAG_OVERWRITES, overwrites),
-            (FLAG_TAKEOVER, self.takeover),
-        ]
-        .into_iter()
-        .filter_map(|(flag, field)| Some((flag, field?)))
-    }
-
-    pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
-        out.push(FORMAT);
-        out.push(self.optional_fields().fold(0, |flags, (flag, _)| flags | flag));
-        out.extend_from_slice(&self.create_revision.to_le_bytes());
-        out.extend_from_slice(&self.revision.to_le_bytes());
-        out.extend_from_slice(&self.log_time.to_le_bytes());
-        self.optional_fields().for_each(|(_, field)| out.extend_from_slice(&field.to_le_bytes()));
-        out.extend_from_slice(&self.value);
-    }
-
+impl Record {
     /// Converts the record of `key` to its form in the API.
     #[must_use]
     pub fn into_row(self, key: Bytes) -> ScanRow {
@@ -111,16 +116,90 @@ impl Record {
             takeover_revision: self.takeover.unwrap_or(0),
         }
     }
+}
+
+impl StoredRecord {
+    /// Returns the record of `key` with its value, reading a value row with `get` if necessary.
+    ///
+    /// # Errors
+    /// A failed read, or a missing row.
+    pub fn load(
+        self,
+        keyspace: u32,
+        key: &[u8],
+        get: impl FnOnce(&RowKey) -> Result<Option<Bytes>, StorageError>,
+    ) -> Result<Record, ApplyError> {
+        self.try_map(|value| value.load(keyspace, key, get))
+    }
+
+    /// Returns the record without reading anything. A value that is stored apart becomes empty.
+    #[must_use]
+    pub fn unloaded(self) -> Record {
+        match self.replace_value(Bytes::new()) {
+            (record, RowValue::Inline(value)) => Record { value, ..record },
+            (record, RowValue::Apart(_)) => record,
+        }
+    }
+
+    /// Encodes the record.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.encoded_len());
+        self.encode_into(&mut out);
+        out
+    }
+
+    pub(crate) fn encoded_len(&self) -> usize {
+        let value = match &self.value {
+            RowValue::Inline(value) => value.len(),
+            RowValue::Apart(_) => REFERENCE_BYTES,
+        };
+        HEADER_BYTES + 8 * self.optional_fields().count() + value
+    }
+
+    /// The flag and the value of each optional field that is present.
+    fn optional_fields(&self) -> impl Iterator<Item = (u8, u64)> {
+        let overwrites = (self.overwrites != 0).then_some(self.overwrites);
+        [
+            (FLAG_EXPIRY, self.expiry),
+            (FLAG_LEASE, self.lease),
+            (FLAG_OVERWRITES, overwrites),
+            (FLAG_TAKEOVER, self.takeover),
+        ]
+        .into_iter()
+        .filter_map(|(flag, field)| Some((flag, field?)))
+    }
+
+    pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
+        match &self.value {
+            RowValue::Inline(_) => out.push(FORMAT),
+            RowValue::Apart(reference) => reference.encode_owner(out),
+        }
+        out.push(self.optional_fields().fold(0, |flags, (flag, _)| flags | flag));
+        out.extend_from_slice(&self.create_revision.to_le_bytes());
+        out.extend_from_slice(&self.revision.to_le_bytes());
+        out.extend_from_slice(&self.log_time.to_le_bytes());
+        self.optional_fields().for_each(|(_, field)| out.extend_from_slice(&field.to_le_bytes()));
+        match &self.value {
+            RowValue::Inline(value) => out.extend_from_slice(value),
+            RowValue::Apart(ValueRef { index, hash, .. }) => {
+                out.extend_from_slice(&index.to_le_bytes());
+                out.extend_from_slice(&hash.to_le_bytes());
+            }
+        }
+    }
 
     /// Decodes a record without copying its value.
     ///
     /// # Errors
     /// The bytes are not a record.
-    pub fn decode(row: Bytes) -> Result<Record, DecodeError> {
+    pub fn decode(row: Bytes) -> Result<Self, DecodeError> {
         let mut reader = RowReader::new(row, "a value record");
-        if reader.u8()? != FORMAT {
-            return Err(reader.damaged("its format is not 1"));
-        }
+        let len = match reader.u8()? {
+            FORMAT => None,
+            OWNER_FORMAT => Some(u32::from_le_bytes(reader.array()?)),
+            _ => return Err(reader.damaged("it has an unknown format")),
+        };
         let flags = reader.u8()?;
         if flags & !(FLAG_EXPIRY | FLAG_LEASE | FLAG_OVERWRITES | FLAG_TAKEOVER) != 0 {
             return Err(reader.damaged("it has unknown flags"));
@@ -138,7 +217,15 @@ impl Record {
             return Err(reader.damaged("it stores 0 overwrites"));
         }
         let takeover = if flags & FLAG_TAKEOVER != 0 { Some(reader.u64()?) } else { None };
-        let (overwrites, value) = (overwrites.unwrap_or(0), reader.rest());
+        let value = match len {
+            None => RowValue::Inline(reader.rest()),
+            Some(len) => {
+                let (index, hash) = (reader.u64()?, u128::from_le_bytes(reader.array()?));
+                reader.end()?;
+                RowValue::Apart(ValueRef { index, len, hash })
+            }
+        };
+        let overwrites = overwrites.unwrap_or(0);
         Ok(Self { create_revision, revision, log_time, expiry, lease, overwrites, takeover, value })
     }
 }
@@ -149,7 +236,7 @@ mod tests {
 
     use super::*;
 
-    fn record() -> impl Strategy<Value = Record> {
+    fn record() -> impl Strategy<Value = StoredRecord> {
         (
             1..u64::MAX / 2,
             0..u64::MAX / 2,
@@ -172,7 +259,7 @@ mod tests {
                     lease,
                     overwrites: overwrites.unwrap_or(0),
                     takeover,
-                    value: Bytes::from(value),
+                    value: RowValue::Inline(value.into()),
                 },
             )
     }
@@ -202,7 +289,7 @@ mod tests {
             lease: None,
             overwrites: 0,
             takeover: None,
-            value: Bytes::from_static(b"v"),
+            value: RowValue::Inline("v".into()),
         };
         assert_eq!(
             hex::encode(record.encode()),
@@ -226,7 +313,18 @@ mod tests {
         let taken_over = Record { takeover: Some(6), ..overwritten.clone() };
         let bytes = hex::encode(taken_over.encode());
         assert_eq!((&bytes[..4], &bytes[84..]), ("010e", "060000000000000076"));
-        for record in [record, with_expiry, overwritten, taken_over] {
+        let value = RowValue::Apart(ValueRef { index: 9, len: 0x0300, hash: 0x0a0b });
+        let apart = Record { value, ..record.clone() };
+        assert_eq!(
+            hex::encode(apart.encode()),
+            concat!(
+                "800003000000",
+                "050000000000000002010000000000000700000000000000",
+                "0900000000000000",
+                "0b0a0000000000000000000000000000"
+            )
+        );
+        for record in [record, with_expiry, overwritten, taken_over, apart] {
             assert_eq!(Record::decode(record.encode().into()), Ok(record));
         }
     }
@@ -241,7 +339,7 @@ mod tests {
             lease: None,
             overwrites: 0,
             takeover: None,
-            value: Bytes::new(),
+            value: RowValue::Inline(Bytes::new()),
         }
         .encode();
         for cut in 0..good.len() {

@@ -43,6 +43,7 @@ fn policy(kind: RowKind) -> &'static dyn RowPolicy {
         RowKind::Change => &history::ChangeRows,
         RowKind::Deletion => &history::DeletionRows,
         RowKind::Recording => &history::RecordingRows,
+        RowKind::Value => &user::ValueRows,
     }
 }
 
@@ -159,7 +160,7 @@ pub fn inherited_rows(parents: &[BTreeMap<RowKey, Bytes>]) -> Result<Vec<Row>, A
     for rows in rows.chunk_by(|a, b| a.key.kind() == b.key.kind()) {
         policy(rows[0].key.kind()).merge(rows, &mut merged)?;
     }
-    // This row has the last kind.
+    // No later kind is broadcast.
     merged.extend(HistoryState::inherited_row(parents)?);
     Ok(merged)
 }

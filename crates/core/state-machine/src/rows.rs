@@ -6,7 +6,9 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_proto::span::is_before;
-use quorate_storage::{RowKey, RowKind, Scan, ScanPin, ScanRange, StorageError, Transaction};
+use quorate_storage::{
+    RowKey, RowKind, Scan, ScanPin, ScanRange, StorageError, Transaction, row_hash,
+};
 
 /// Access to a group's rows while one entry is applied. The entry sees its own writes immediately;
 /// readers see them atomically at commit.
@@ -47,6 +49,8 @@ pub trait RowTransaction {
     fn delete(&mut self, key: &RowKey) -> Result<(), StorageError>;
     /// Removes a row whose current value is `row`, skipping the lookup of that value.
     fn delete_known(&mut self, key: &RowKey, row: Bytes);
+    /// Removes a value row, given its length and its [hash](row_hash), without reading it.
+    fn delete_value(&mut self, key: &RowKey, len: usize, hash: u128);
 }
 
 /// Read access to a group's rows at one index.
@@ -59,6 +63,13 @@ pub trait RowView {
     /// # Errors
     /// A failed read.
     fn row(&self, key: &RowKey) -> Result<Option<Bytes>, StorageError>;
+    /// Like [`Self::row`], for one of many rows that should not displace others in a cache.
+    ///
+    /// # Errors
+    /// A failed read.
+    fn row_once(&self, key: &RowKey) -> Result<Option<Bytes>, StorageError> {
+        self.row(key)
+    }
     /// Returns the rows in `start..end`, like [`RowTransaction::scan`].
     fn range(
         &self,
@@ -68,6 +79,19 @@ pub trait RowView {
         end: &[u8],
         reverse: bool,
     ) -> Self::Range;
+    /// Returns the number of rows in `start..end`.
+    ///
+    /// # Errors
+    /// A failed read.
+    fn count_rows(
+        &self,
+        kind: RowKind,
+        keyspace: u32,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<u64, StorageError> {
+        self.range(kind, keyspace, start, end, false).try_fold(0, |n, row| row.map(|_| n + 1))
+    }
 }
 
 impl RowView for ScanPin {
@@ -77,8 +101,22 @@ impl RowView for ScanPin {
         self.get(key)
     }
 
+    fn row_once(&self, key: &RowKey) -> Result<Option<Bytes>, StorageError> {
+        self.get_once(key)
+    }
+
     fn range(&self, kind: RowKind, keyspace: u32, start: &[u8], end: &[u8], reverse: bool) -> Scan {
         self.scan(&scan_range(kind, keyspace, start, end), reverse)
+    }
+
+    fn count_rows(
+        &self,
+        kind: RowKind,
+        keyspace: u32,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<u64, StorageError> {
+        self.count(&scan_range(kind, keyspace, start, end))
     }
 }
 
@@ -119,6 +157,10 @@ impl RowTransaction for Transaction<'_> {
 
     fn delete_known(&mut self, key: &RowKey, row: Bytes) {
         Transaction::delete_known(self, key, row);
+    }
+
+    fn delete_value(&mut self, key: &RowKey, len: usize, hash: u128) {
+        Transaction::delete_value(self, key, len, hash);
     }
 }
 
@@ -286,5 +328,10 @@ impl RowTransaction for MemoryRows {
 
     fn delete_known(&mut self, key: &RowKey, row: Bytes) {
         assert_eq!(self.0.remove(key), Some(row), "{key:?} has another value");
+    }
+
+    fn delete_value(&mut self, key: &RowKey, len: usize, hash: u128) {
+        let removed = self.0.remove(key).map(|row| (row.len(), row_hash(key, &row)));
+        assert_eq!(removed, Some((len, hash)), "{key:?} has another value");
     }
 }

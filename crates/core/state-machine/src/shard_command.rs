@@ -55,8 +55,6 @@ pub(crate) struct ShardCommand<'a, R> {
     pub ownership: &'a Ownership,
     pub state: &'a mut ShardState,
     pub shard_epoch: u64,
-    /// The command's feature level. It selects the rules, so that all versions agree on the result.
-    pub level: u32,
     pub session: Option<&'a CommandSession>,
     pub principal: Option<PrincipalTag>,
     pub position: EntryPosition,
@@ -68,7 +66,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let position = self.position;
         execute::check_write(write, position.index)??;
         if execute::has_ttl(write) {
-            validate::ttl(self.level, position.clock_ms)?;
+            validate::ttl(self.position.level, position.clock_ms)?;
         }
         let content = RequestContent::Write(&write.operations);
         let session = self.session_request(content, write.content_hash, &write.content_digest)?;
@@ -153,7 +151,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             Rejection::malformed(format!("its {what} is {} bytes long", bytes.len()))
         };
         let id = SessionId::from_slice(id).ok_or_else(|| bad("session id", id))?;
-        let fingerprint = if self.level < DIGEST_LEVEL {
+        let fingerprint = if self.position.level < DIGEST_LEVEL {
             Fingerprint::Xxh3 { content: hash }
         } else {
             Fingerprint::Sha256 {

@@ -6,6 +6,7 @@ mod build_history;
 mod build_txn;
 mod crdt;
 mod determinism;
+mod etcd;
 mod expiry;
 mod formats;
 mod history;

@@ -69,6 +69,9 @@ pub enum RowKind {
     Attachment = 12,
     /// The settings and the extent of the change history.
     Recording = 13,
+    /// A large value, which a user row or a change [owns](crate::OWNER_FORMAT). These rows are
+    /// never overwritten. They sort last and in the order of their creation, so they are appended.
+    Value = 14,
 }
 
 impl RowKind {
@@ -85,6 +88,7 @@ impl RowKind {
         Self::Deletion,
         Self::Attachment,
         Self::Recording,
+        Self::Value,
     ];
 
     /// Returns the kind with this number, if there is one.

@@ -20,6 +20,7 @@
 //! |---|---|
 //! | `sled/`, tree `log` | records of the log: sequence (8) ‖ piece (2), big-endian |
 //! | `log/<first sequence>.log` | the same records, with `--log-store file` |
+//! | `backlog/` | compacted entries for lagging followers: see [`Backlog`] |
 //! | `sled/`, tree `node` | records of the node: see [`NodeRecords`] |
 //! | `sled/`, other trees | rows and headers of shards: see `state` |
 //! | `sled/WATERMARK`, `sled/LOST_*` | the count of syncs, and a [`DataLoss`] that was found |
@@ -65,7 +66,7 @@ pub use database::{
 pub use error::{Result, StorageError};
 pub use keys::{ROW_KEY_BYTES_MAX, RowKey, RowKind};
 pub use log::{
-    LogBackend, LogContents, LogProblem, LogTuning, Migrated, RecordLog, RecoveredGroup,
+    Backlog, LogBackend, LogContents, LogProblem, LogTuning, Migrated, RecordLog, RecoveredGroup,
     ReplicaKey, Section, SectionKind, log_backend, migrate_log, read_log, salvage_log,
 };
 pub use node_records::NodeRecords;
@@ -73,9 +74,9 @@ pub use space::{Disk, DiskLevel, Space, SpaceProbe};
 pub use state::snapshot::{Installed, Installer, SnapshotSource};
 pub use state::{
     AppliedState, CheckpointJob, DeltaBudget, DeltaLevel, Destination, FinishedCheckpoint, GcJob,
-    Lookup, OpenHandles, OrphanTree, RECORD_BYTES_MAX, ReadInterest, ReshardCopy, RowCounts,
-    SCAN_PINS_MAX, SNAPSHOT_PINS_MAX, Scan, ScanPin, ScanRange, ShardHeader, ShardInit,
-    ShardReader, ShardSpan, ShardStatus, ShardStore, Transaction,
+    Lookup, OWNER_FORMAT, OpenHandles, OrphanTree, RECORD_BYTES_MAX, ReadInterest, ReshardCopy,
+    RowCounts, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX, Scan, ScanPin, ScanRange, ShardHeader, ShardInit,
+    ShardReader, ShardSpan, ShardStatus, ShardStore, Transaction, row_hash, size_with_value,
 };
 
 /// Returns the name and version of each format. Some shards have a newer header; see

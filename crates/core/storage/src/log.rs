@@ -25,6 +25,7 @@
 //! surviving record, or `MARK`, shows that it was durable. Otherwise it is a torn tail, which is
 //! durably removed before the next write.
 
+mod backlog;
 mod file_store;
 mod inspect;
 mod live_bytes;
@@ -36,10 +37,11 @@ mod tree_store;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorate_raft::{Entry, GroupId, HardState, Index, LogId, ReplicaId};
 
+pub use self::backlog::Backlog;
 pub use self::inspect::{LogContents, LogProblem, log_backend, read_log, salvage_log};
 pub use self::migrate::{Migrated, migrate_log};
 
@@ -173,6 +175,7 @@ impl Default for LogTuning {
 /// The log of a node. One thread owns it.
 pub struct RecordLog {
     database: Database,
+    dir: PathBuf,
     tuning: LogTuning,
     in_database: bool,
     store: Box<dyn LogStore>,
@@ -257,6 +260,7 @@ impl RecordLog {
         liveness.advance_head();
         let log = Self {
             database: database.clone(),
+            dir: dir.to_owned(),
             tuning,
             in_database: backend == LogBackend::Sled,
             store,
@@ -373,6 +377,12 @@ impl RecordLog {
     #[must_use]
     pub fn database_bytes(&self) -> u64 {
         if self.in_database { self.store.stored_bytes() } else { 0 }
+    }
+
+    /// Returns the data directory.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// Returns the database, which log failures also poison.

@@ -7,14 +7,15 @@
 //! |---|---|
 //! | tree `s<shard>/<generation>` | the rows (`stored`): in `tables`, or as older `versions` |
 //! | tree `shards` | one header for each shard ([`ShardHeader`]), and the intent record beside it |
-//! | memory | one active and at most one frozen delta layer (`delta`), cached tree rows (`cache`) |
+//! | memory | one active and some frozen delta layers (`delta`), cached tree rows (`cache`) |
 //! | | the indexes and filters of the tables, or a `filter` for the versions |
 //!
 //! **A checkpoint** freezes the active layer, records its intent, writes the changed rows as new
 //! tables or versions, syncs, inserts the header and syncs again. Older ones are untouched until
 //! the header is durable. Those newer than the header are ignored, and removed at open. A crash
 //! therefore leaves exactly one of the two checkpoints, and log replay sees the same rows as the
-//! first time.
+//! first time. A layer is frozen early once it has many large values. Each frozen layer is a
+//! checkpoint of its own, so that memory is released in steps.
 //!
 //! **Readers** use an atomically replaced view and never wait for more than one entry's writes
 //! ([`ShardReader`]). A pin keeps the state of one index readable ([`ScanPin`]).
@@ -29,6 +30,7 @@ mod builder;
 mod cache;
 mod checkpoint;
 mod convert;
+mod counts;
 mod delta;
 mod digest;
 mod filter;
@@ -60,8 +62,10 @@ pub(crate) const FORMATS: [(&str, u8); 2] =
 
 pub use budget::{DeltaBudget, DeltaLevel};
 pub use checkpoint::{CheckpointJob, FinishedCheckpoint};
+pub use counts::{OWNER_FORMAT, RowCounts, size_with_value};
+pub use digest::row_hash;
 pub use gc::GcJob;
-pub use header::{AppliedState, RowCounts, ShardHeader, ShardSpan};
+pub use header::{AppliedState, ShardHeader, ShardSpan};
 pub use interrupt::ReadInterest;
 pub use pins::{SCAN_PINS_MAX, SNAPSHOT_PINS_MAX};
 pub use reader::{ShardReader, ShardStatus};

@@ -21,10 +21,12 @@
 //!
 //! Therefore a request's task reads each frame on arrival, and either charges it to `bodies` or
 //! rejects the request. The windows hold only data received since the task last ran, or sent by a
-//! Pipeline stream that is waiting for `bodies`: in total at most one more such share plus one
-//! message. Responses are sent in 16 KiB chunks that stay charged until they are consumed, except
-//! for the last KiB. A client that never reads thus pins that KiB and a task per request, for 30 s,
-//! and about 64 KiB of unsent data per connection.
+//! Pipeline stream that is waiting for `bodies`. Together with large requests that arrive while it
+//! is full, that is at most one more such share plus one message.
+//!
+//! Responses are sent in 16 KiB chunks that stay charged until they are consumed, except for the
+//! last KiB. A client that never reads thus pins that KiB and a task per request, for 30 s, and
+//! about 64 KiB of unsent data per connection.
 
 use super::value::format_bytes;
 
@@ -50,7 +52,7 @@ const OVERHEAD_PER_PEER: u64 = 2 * 2 * (2 << 20);
 const OVERHEAD_PER_REQUEST: u64 = 16 << 10;
 
 /// The shares of `--memory`, in bytes. They sum to less than the total, leaving room for code,
-/// stacks, connections and allocator overhead.
+/// stacks, connections, writes that wait for admission and allocator overhead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
     /// The total, as configured.
@@ -58,8 +60,8 @@ pub struct MemoryPlan {
     /// sled's page cache. It admits every page, including those of snapshots, and duplicates the OS
     /// page cache. Up to the largest default it is therefore sized only to keep the index pages.
     pub sled_cache: u64,
-    /// Applied state that is not yet checkpointed, over all shards. At this size proposals are
-    /// rejected; a follower stops applying at twice this size, so it counts twice in the sum.
+    /// Applied state that is not yet checkpointed, over all shards. At this size proposals must
+    /// wait; a follower stops applying at twice this size, so it counts twice in the sum.
     pub delta: u64,
     /// In-memory Raft log of all groups. Exceeding it forces checkpoints.
     pub log_node: u64,

@@ -11,8 +11,8 @@ use quorate_crdt::{Changes, Dot, Refusal, Schema, View};
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, KeyspaceMode, Reason};
 use quorate_router::outcome::retry_after;
+use quorate_router::read::read_failure;
 use quorate_router::shares::{Slots, User};
-use quorate_router::txn::PinnedRows;
 use quorate_state_machine::wrong_mode;
 
 use crate::rows::{RowsError, ShardRows};
@@ -156,7 +156,7 @@ fn conclude<T>(
             AccessError::NeedsRights { missing }
         }
         Err(Error::Rows(RowsError::Failed(error))) => {
-            AccessError::Failed(PinnedRows::failure(&writer.host.node_ctx, shard, &error))
+            AccessError::Failed(read_failure(&writer.host.node_ctx, shard, &error))
         }
     };
     Some(Err(error))

@@ -10,13 +10,13 @@ use quorate_proto::method::Method;
 use quorate_proto::v1::Failure;
 use quorate_router::context::RequestContext;
 use quorate_service::direct::encode;
-use quorate_service::middleware::{Middleware, RequestOrigin};
+use quorate_service::middleware::{Middleware, RequestOrigin, ResponseSize};
 use quorate_shard_leader::lease::LeaseService;
 use tonic::{Response, Status};
 
 use crate::access::Access;
 use crate::cluster::{self, Members};
-use crate::keyspace::{Call, Keyspace, Messages, StreamOrigin, decode};
+use crate::keyspace::{Call, Keyspace, Messages, Reply, StreamOrigin, decode};
 use crate::metrics::EtcdMetrics;
 use crate::shards::EtcdShards;
 use crate::watch::{WatchStream, Watches};
@@ -47,7 +47,7 @@ pub struct EtcdApi {
 }
 
 type Interruption = BoxFuture<'static, Status>;
-type Pending<'a> = BoxFuture<'a, Result<Response<Bytes>, Status>>;
+type Pending<'a> = BoxFuture<'a, Result<Response<Reply<Bytes>>, Status>>;
 
 impl EtcdApi {
     /// Creates the API. Its requests fail until the node is ready and the keyspace exists.
@@ -91,22 +91,26 @@ impl EtcdApi {
         }
     }
 
-    fn serve<'a, R: Access, F>(
+    fn serve<'a, R: Access, T, F>(
         &'a self,
         origin: RequestOrigin<'a>,
         message: Bytes,
         handler: impl FnOnce(Call<'a>, R) -> F + Send + 'a,
     ) -> Pending<'a>
     where
-        F: Future<Output = Result<R::Response, Failure>> + Send + 'a,
+        T: ResponseSize + Into<Reply<R::Response>> + Send + 'a,
+        F: Future<Output = Result<T, Failure>> + Send + 'a,
     {
         Box::pin(async move {
             let response = self.keyspace.serve(origin, decode(message)?, handler).await?;
-            Ok(response.map(|response| encode(&response)))
+            Ok(response.map(|response: T| match response.into() {
+                Reply::Whole(message) => Reply::Whole(encode(&message)),
+                Reply::InFrames { len, frames } => Reply::InFrames { len, frames },
+            }))
         })
     }
 
-    /// Serves a stream. The responses end at their first error.
+    /// Serves a stream. The responses end at their first error. A large one has several frames.
     #[must_use]
     pub fn stream(&self, method: Method, origin: StreamOrigin, requests: Messages) -> Messages {
         let (keyspace, origin) = (self.keyspace.clone(), Arc::new(origin));

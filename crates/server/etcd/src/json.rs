@@ -3,6 +3,8 @@
 //! It is protobuf's JSON mapping with the fields' own names: bytes are in base64, 64-bit numbers
 //! are strings, and fields with default values are omitted. Unknown fields are ignored, as in etcd.
 
+mod converter;
+
 use std::slice;
 use std::sync::LazyLock;
 
@@ -10,7 +12,6 @@ use bytes::Bytes;
 use prost::Message;
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor,
-    SerializeOptions,
 };
 use quorate_auth::AccessRule;
 use quorate_proto::etcd::{EtcdError, FILE_DESCRIPTOR_SET};
@@ -21,6 +22,7 @@ use serde_json::{Deserializer, Value, json};
 use tonic::Status;
 
 use crate::status::{CAUSE, http_status};
+pub use converter::Converter;
 
 /// The most objects and arrays in a request. A step of a transaction has at most 5.
 const CONTAINERS_MAX: usize = 6 * TXN_STEPS_MAX;
@@ -164,18 +166,15 @@ fn invalid(error: &serde_json::Error) -> Status {
 /// # Errors
 /// It is not a response of the method.
 pub fn encode_response(method: Method, encoded: Bytes) -> Result<Bytes, Status> {
-    let (method, mut text) = (descriptor(method)?, Vec::new());
-    let (open, close) =
-        if method.is_server_streaming() { ("{\"result\":", "}\n") } else { ("", "") };
-    let message = DynamicMessage::decode(method.output(), encoded);
-    let message = message.map_err(|error| Status::internal(error.to_string()))?;
-    let options = SerializeOptions::new().use_proto_field_name(true);
-    text.extend_from_slice(open.as_bytes());
-    message
-        .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
-        .map_err(|error| Status::internal(error.to_string()))?;
-    text.extend_from_slice(close.as_bytes());
-    Ok(text.into())
+    converter(method)?.whole(encoded)
+}
+
+/// Like [`encode_response`], for responses that arrive in frames.
+///
+/// # Errors
+/// It is not a method of etcd.
+pub fn converter(method: Method) -> Result<Converter, Status> {
+    descriptor(method).map(|it| Converter::new(it.output(), it.is_server_streaming()))
 }
 
 /// Returns the body of a failed request.
@@ -218,6 +217,25 @@ mod tests {
         }
         assert_eq!(first_value(message).unwrap(), Some(message.len()));
         first_value(br#"{"ID":-}"#).unwrap_err();
+    }
+
+    #[test]
+    fn a_response_in_frames_has_the_text_of_a_whole_one() {
+        use quorate_proto::etcdserverpb::{Event, KeyValue, WatchResponse};
+        let kv = |bytes| {
+            Some(KeyValue { version: 2, value: vec![7; bytes].into(), ..Default::default() })
+        };
+        let event = |new, old| Event { r#type: 1, kv: kv(new), prev_kv: kv(old) };
+        let events = vec![event(0, 3), event(70_000, 1), event(40_000, 40_000), Event::default()];
+        let header = Some(Default::default());
+        let response = WatchResponse { header, watch_id: -1, events, ..Default::default() };
+        let line = encode_response(Method::EtcdWatch, response.encode_to_vec().into()).unwrap();
+        let input = quorate_service::direct::encode(&response).repeat(2);
+        for frame_bytes in [1, 1_000, input.len()] {
+            let (mut converter, mut text) = (converter(Method::EtcdWatch).unwrap(), Vec::new());
+            input.chunks(frame_bytes).for_each(|frame| converter.push(frame, &mut text).unwrap());
+            assert!(converter.is_idle() && text == line.repeat(2), "frames of {frame_bytes}");
+        }
     }
 
     #[test]

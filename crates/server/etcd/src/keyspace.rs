@@ -16,7 +16,8 @@ use quorate_router::context::RequestContext;
 use quorate_router::keyspace;
 use quorate_router::leases::LeaseUser;
 use quorate_router::node_context::NodeContext;
-use quorate_service::middleware::{Middleware, RequestOrigin};
+use quorate_router::shares::Slots;
+use quorate_service::middleware::{Middleware, RequestOrigin, ResponseSize};
 use quorate_shard_leader::lease::LeaseService;
 use quorate_state_machine::Map;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +30,35 @@ use crate::status;
 
 /// Encoded messages.
 pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
+
+/// The response to a unary request.
+pub enum Reply<M> {
+    /// All of it.
+    Whole(M),
+    /// A large one, which is read as it is sent. Its frames have waited for the response budget,
+    /// and must not be refused.
+    InFrames {
+        /// The length of the message.
+        len: usize,
+        /// The message with its gRPC prefix. It is incomplete after an error.
+        frames: Messages,
+    },
+}
+
+impl<M> From<M> for Reply<M> {
+    fn from(message: M) -> Self {
+        Self::Whole(message)
+    }
+}
+
+impl<M: Message> ResponseSize for Reply<M> {
+    fn response_bytes(&self) -> usize {
+        match self {
+            Self::Whole(message) => message.encoded_len(),
+            Self::InFrames { len, .. } => *len,
+        }
+    }
+}
 
 /// What the listener knows about a stream, each of whose messages is admitted as a request.
 pub struct StreamOrigin {
@@ -69,6 +99,8 @@ pub(crate) struct Keyspace {
     pub middleware: Middleware,
     pub shards: EtcdShards,
     pub leases: LeaseService,
+    /// The queue of the reads that wait for memory.
+    pub large_reads: Slots,
     shown: Mutex<Shown>,
 }
 
@@ -79,18 +111,19 @@ impl Keyspace {
         shards: EtcdShards,
         leases: LeaseService,
     ) -> Self {
-        Self { name: name.into(), middleware, shards, leases, shown: Mutex::default() }
+        let (large_reads, shown) = (Slots::new(1), Mutex::default());
+        Self { name: name.into(), middleware, shards, leases, large_reads, shown }
     }
 
     /// Passes a request through the middleware to its handler.
-    pub async fn serve<'k, R: Access, F>(
+    pub async fn serve<'k, R: Access, T: ResponseSize, F>(
         &'k self,
         origin: RequestOrigin<'_>,
         request: R,
         handler: impl FnOnce(Call<'k>, R) -> F,
-    ) -> Result<Response<R::Response>, Status>
+    ) -> Result<Response<T>, Status>
     where
-        F: Future<Output = Result<R::Response, Failure>>,
+        F: Future<Output = Result<T, Failure>>,
     {
         let run = |node_ctx, context, incoming: Incoming<R>| async move {
             handler(self.begin(node_ctx, context).await?, incoming.request).await
@@ -176,7 +209,13 @@ impl Call<'_> {
             let revision = if shown.keyspace == *id { shown.revision } else { 0 };
             EtcdShards::catch_up(node_ctx, *id, revision).await;
         }
-        let request = ReadEtcdRequest { keyspace: *id, serializable, query };
+        let request = ReadEtcdRequest {
+            keyspace: *id,
+            serializable,
+            query,
+            defers: true,
+            ..Default::default()
+        };
         keyspace.shards.read(node_ctx, context, request).await
     }
 
@@ -202,7 +241,8 @@ impl Call<'_> {
 
     /// Returns the header of a response that reads no keys.
     pub async fn plain_header(&self) -> Result<Option<ResponseHeader>, Failure> {
-        let request = ReadEtcdRequest { keyspace: self.id, serializable: true, query: None };
+        let request =
+            ReadEtcdRequest { keyspace: self.id, serializable: true, ..Default::default() };
         let response = self.keyspace.shards.read(&self.node_ctx, &self.context, request).await?;
         Ok(self.header(&response.state.unwrap_or_default()))
     }

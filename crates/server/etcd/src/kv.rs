@@ -1,71 +1,214 @@
 //! The KV service. Every request but Compact runs as a transaction.
 
+use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use quorate_proto::etcd::{EtcdError, REQUEST_BYTES_MAX};
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::response_op::Response;
 use quorate_proto::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyValue,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
+use quorate_proto::raft::v1::ReadEtcdResponse;
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::v1::{Failure, Reason};
+use quorate_state_machine::etcd::{Deferred, key_values, loaded_len};
+use tokio::time::timeout_at;
 
-use crate::keyspace::Call;
+use crate::keyspace::{Call, Reply};
+use crate::outline::Outlined;
+use crate::shards::{FRAME_BYTES, single_range};
+use crate::status;
+use crate::transfer::{Rest, Source, Transfer};
 
-pub(crate) async fn txn(call: Call<'_>, request: TxnRequest) -> Result<TxnResponse, Failure> {
+/// How often a read is repeated after waiting for memory.
+const REPEATS_MAX: usize = 3;
+
+/// The results of a transaction.
+struct Results {
+    txn: TxnResponse,
+    /// Present if they are large, or incomplete.
+    transfer: Option<Box<Transfer>>,
+    is_write: bool,
+}
+
+/// The sizes of some keys.
+struct Sizes {
+    encoded: usize,
+    in_memory: usize,
+    has_deferred: bool,
+}
+
+impl Sizes {
+    fn of(txn: &mut TxnResponse) -> Self {
+        let mut sizes = Self { encoded: 0, in_memory: 0, has_deferred: false };
+        for kv in key_values(txn) {
+            sizes.encoded += loaded_len(kv);
+            sizes.in_memory += size_of::<KeyValue>() + kv.key.len() + kv.value.len();
+            sizes.has_deferred |= Deferred::of(kv).is_some();
+        }
+        sizes
+    }
+}
+
+fn source(call: &Call<'_>) -> Source {
+    let (shards, node_ctx) = (call.keyspace.shards.clone(), call.node_ctx.clone());
+    Source { shards, node_ctx, keyspace: call.id, user: call.context.principal }
+}
+
+async fn run(call: Call<'_>, request: TxnRequest) -> Result<Results, Failure> {
     request.check()?;
     if !request.is_read_only() {
-        if request.encoded_len() > REQUEST_BYTES_MAX {
-            return Err(EtcdError::RequestTooLarge.into());
-        }
-        return call.write(Action::Txn(request)).await;
+        return write(&call, request).await;
     }
+    match read(&call, &request).await? {
+        Ok(results) => Ok(results),
+        Err(bytes) => Box::pin(read_in_turn(&call, &request, bytes)).await,
+    }
+}
+
+async fn write(call: &Call<'_>, request: TxnRequest) -> Result<Results, Failure> {
+    if request.encoded_len() > REQUEST_BYTES_MAX {
+        return Err(EtcdError::RequestTooLarge.into());
+    }
+    let (mut txn, mut transfer) = (call.write(Action::Txn(request)).await?, None);
+    let sizes = Sizes::of(&mut txn);
+    if sizes.encoded > FRAME_BYTES {
+        // It cannot be repeated, so it is sent even if there is no room. Apply limits its size.
+        let source = source(call);
+        transfer =
+            Some(Box::new(Transfer { _held: source.hold(sizes.in_memory), source, rest: None }));
+    } else if sizes.has_deferred {
+        let source = source(call);
+        let resolved = timeout_at(call.context.deadline, source.resolve(key_values(&mut txn)));
+        let late = |_| Err(Failure::of(Reason::ReadTimeout, "the deadline has passed"));
+        Box::pin(resolved).await.unwrap_or_else(late).map_err(|it| applied(&it))?;
+    }
+    Ok(Results { txn, transfer, is_write: true })
+}
+
+/// Converts a failure to send the results of a write.
+fn applied(failure: &Failure) -> Failure {
+    let cause = &failure.message;
+    Failure::of(Reason::OutcomeUnknown, format!("the write's results cannot be sent: {cause}"))
+}
+
+/// Reads once. The inner error is the memory that the results need, which is not available now.
+async fn read(call: &Call<'_>, request: &TxnRequest) -> Result<Result<Results, usize>, Failure> {
     let allows_stale = |it: &Request| matches!(it, Request::RequestRange(it) if it.serializable);
     let serializable =
         request.operations().next().is_some() && request.operations().all(allows_stale);
-    let response = call.read(Some(Query::Txn(request)), serializable).await?;
-    let header = call.header(&response.state.unwrap_or_default());
-    Ok(TxnResponse { header, ..response.txn.unwrap_or_default() })
+    let ReadEtcdResponse { state, txn, rest, .. } =
+        match call.read(Some(Query::Txn(request.clone())), serializable).await {
+            Ok(response) => response,
+            Err(failure) if failure.message == EtcdError::ResponseTooLarge.failure().message => {
+                return Ok(Err(usize::MAX));
+            }
+            Err(failure) => return Err(failure),
+        };
+    let state = state.unwrap_or_default();
+    let mut txn = TxnResponse { header: call.header(&state), ..txn.unwrap_or_default() };
+    let sizes = Sizes::of(&mut txn);
+    if sizes.encoded <= FRAME_BYTES && !sizes.has_deferred && rest.is_none() {
+        return Ok(Ok(Results { txn, transfer: None, is_write: false }));
+    }
+    let source = source(call);
+    let Some(held) = source.hold(sizes.in_memory) else { return Ok(Err(sizes.in_memory)) };
+    let rest = match (rest, single_range(request), key_values(&mut txn).last()) {
+        (None, ..) => None,
+        (Some(rest), Some(range), Some(last)) => {
+            let past = u64::try_from(range.revision).ok().filter(|revision| *revision > 0);
+            Some(Rest::new(range.clone(), past.unwrap_or(state.revision), &last.key, rest))
+        }
+        _ => return Err(mismatch()),
+    };
+    let transfer = Some(Box::new(Transfer { source, rest, _held: Some(held) }));
+    Ok(Ok(Results { txn, transfer, is_write: false }))
 }
 
-async fn single(
-    call: Call<'_>,
-    request: Request,
-) -> Result<(Option<ResponseHeader>, Option<Response>), Failure> {
-    let TxnResponse { header, mut responses, .. } = txn(call, request.into()).await?;
-    Ok((header, responses.pop().and_then(|it| it.response)))
+/// Queues a read whose results did not fit. It holds nothing while it waits.
+async fn read_in_turn(
+    call: &Call<'_>,
+    request: &TxnRequest,
+    mut bytes: usize,
+) -> Result<Results, Failure> {
+    let (deadline, source) = (call.context.deadline, source(call));
+    if let Ok(_turn) = timeout_at(deadline, call.keyspace.large_reads.acquire(source.user)).await {
+        for _ in 0..REPEATS_MAX {
+            source.wait_to_hold(bytes, deadline).await?;
+            match read(call, request).await? {
+                Ok(results) => return Ok(results),
+                Err(needed) => bytes = needed,
+            }
+        }
+    }
+    call.node_ctx.response_budget.record_rejection();
+    Err(EtcdError::ResponseTooLarge.into())
+}
+
+impl Results {
+    /// Replies with the response that `select` makes of the transaction's.
+    fn reply<M: Outlined>(
+        self,
+        select: impl FnOnce(TxnResponse) -> Option<M>,
+    ) -> Result<Reply<M>, Failure> {
+        let Self { txn, transfer, is_write } = self;
+        let response = select(txn).ok_or_else(mismatch)?;
+        let Some(transfer) = transfer else { return Ok(Reply::Whole(response)) };
+        let outline = response.outline(transfer.rest.as_ref().map_or(0, |rest| rest.bytes));
+        let report = move |failure| if is_write { applied(&failure) } else { failure };
+        let (len, frames) = (outline.len, transfer.frames(outline).map_err(report)?);
+        let frames = frames.map_err(move |failure| status::of_failure(&report(failure))).boxed();
+        Ok(Reply::InFrames { len, frames })
+    }
+}
+
+fn only(mut txn: TxnResponse) -> (Option<ResponseHeader>, Option<Response>) {
+    (txn.header, txn.responses.pop().and_then(|it| it.response))
 }
 
 fn mismatch() -> Failure {
     Failure::of(Reason::OutcomeUnknown, "the shard returned the wrong kind of response")
 }
 
-pub(crate) async fn range(call: Call<'_>, request: RangeRequest) -> Result<RangeResponse, Failure> {
-    match single(call, Request::RequestRange(request)).await? {
-        (header, Some(Response::ResponseRange(it))) => Ok(RangeResponse { header, ..it }),
-        _ => Err(mismatch()),
-    }
+pub(crate) async fn txn(
+    call: Call<'_>,
+    request: TxnRequest,
+) -> Result<Reply<TxnResponse>, Failure> {
+    run(call, request).await?.reply(Some)
 }
 
-pub(crate) async fn put(call: Call<'_>, request: PutRequest) -> Result<PutResponse, Failure> {
-    match single(call, Request::RequestPut(request)).await? {
-        (header, Some(Response::ResponsePut(it))) => Ok(PutResponse { header, ..it }),
-        _ => Err(mismatch()),
-    }
+pub(crate) async fn range(
+    call: Call<'_>,
+    request: RangeRequest,
+) -> Result<Reply<RangeResponse>, Failure> {
+    run(call, Request::RequestRange(request).into()).await?.reply(|txn| match only(txn) {
+        (header, Some(Response::ResponseRange(it))) => Some(RangeResponse { header, ..it }),
+        _ => None,
+    })
+}
+
+pub(crate) async fn put(
+    call: Call<'_>,
+    request: PutRequest,
+) -> Result<Reply<PutResponse>, Failure> {
+    run(call, Request::RequestPut(request).into()).await?.reply(|txn| match only(txn) {
+        (header, Some(Response::ResponsePut(it))) => Some(PutResponse { header, ..it }),
+        _ => None,
+    })
 }
 
 pub(crate) async fn delete_range(
     call: Call<'_>,
     request: DeleteRangeRequest,
-) -> Result<DeleteRangeResponse, Failure> {
-    match single(call, Request::RequestDeleteRange(request)).await? {
+) -> Result<Reply<DeleteRangeResponse>, Failure> {
+    run(call, Request::RequestDeleteRange(request).into()).await?.reply(|txn| match only(txn) {
         (header, Some(Response::ResponseDeleteRange(it))) => {
-            Ok(DeleteRangeResponse { header, ..it })
+            Some(DeleteRangeResponse { header, ..it })
         }
-        _ => Err(mismatch()),
-    }
+        _ => None,
+    })
 }
 
 pub(crate) async fn compact(

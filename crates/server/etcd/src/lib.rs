@@ -9,6 +9,7 @@
 //! | `api` | The entry points of a listener |
 //! | `keyspace` | What its handlers share: the middleware, the shard and response headers |
 //! | `kv`, `lease`, `cluster`, `watch` | The handlers |
+//! | `outline`, `transfer` | Large responses, which are read and encoded as they are sent |
 //! | `access` | The permissions and audit descriptions of requests |
 //! | [`status`] | etcd's codes and texts for failures |
 //! | [`json`] | The routes and the encoding of the gateway |
@@ -23,11 +24,13 @@ mod keyspace;
 mod kv;
 mod lease;
 mod metrics;
+mod outline;
 mod shards;
 pub mod status;
+mod transfer;
 mod watch;
 
 pub use api::{EtcdApi, is_streaming, method_at};
-pub use keyspace::{Messages, StreamOrigin};
+pub use keyspace::{Messages, Reply, StreamOrigin};
 pub use metrics::EtcdMetrics;
 pub use shards::EtcdShards;

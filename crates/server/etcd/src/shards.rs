@@ -23,6 +23,7 @@ use quorate_proto::raft::v1::{
     ReadEtcdResponse, WriteEtcdRequest, WriteEtcdResponse,
 };
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Reason};
+use quorate_proto::version::VALUES_LEVEL;
 use quorate_raft::{GroupId, Index, NodeId};
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forwarded, LostResponse};
@@ -36,6 +37,7 @@ use tonic::{Request, Response, Status};
 
 use forward::{Batcher, PeerRead, PeerUrls};
 use leader::Leader;
+pub(crate) use replica::{FRAME_BYTES, single_range};
 use replica::{Replicas, Served};
 
 /// How long a serializable read waits for its replica to apply what its node has acknowledged.
@@ -113,6 +115,10 @@ impl EtcdShards {
                 Served::Here(response) => return Ok(response),
                 Served::Sealed => routing::wait_for_children(node_ctx, context, owner.id).await?,
                 Served::Elsewhere => {
+                    // An older replica could not continue the response of a newer one.
+                    let defers = request.defers && map.cluster_version() >= VALUES_LEVEL;
+                    let request =
+                        Box::new(ReadEtcdRequest { defers, ..Arc::unwrap_or_clone(request) });
                     let (read, until) = (PeerRead(&request), context.deadline);
                     return routing::forward_to_replicas(node_ctx, context, owner, &read, until)
                         .await;
@@ -204,7 +210,9 @@ impl EtcdShards {
             // Each command has its own permit.
             let context = &context.clone();
             let bytes = command.encoded_len() as u64;
-            let _permit = node_ctx.admission.admit(Method::EtcdTxn, context, bytes)?;
+            let name = &target.keyspace.name;
+            let mut permit = node_ctx.admission.admit(Method::EtcdTxn, name, context, bytes)?;
+            node_ctx.wait_for_turn(context, &mut permit).await?;
             target.leader(led, context).propose(command).await
         };
         let results = join_all(request.commands.into_iter().map(propose)).await;

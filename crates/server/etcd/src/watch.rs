@@ -4,6 +4,7 @@
 //! take recent events from the listener's feed, and older ones from the change history.
 
 mod cursors;
+mod events;
 mod feed;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -12,21 +13,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::OptionFuture;
+use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
-use prost::Message;
-use quorate_proto::etcd::{KeyRange, REQUEST_BYTES_MAX};
+use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::event::EventType;
 use quorate_proto::etcdserverpb::watch_create_request::FilterType;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{
-    Event, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+    ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::raft::v1::{EtcdChanges, EtcdState};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
-use quorate_service::direct::encode;
 use quorate_service::middleware::OngoingPermit;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
@@ -35,7 +35,9 @@ use tonic::{Code, Status};
 use crate::access::Incoming;
 use crate::keyspace::{Keyspace, Messages, StreamOrigin, decode};
 use crate::status::{self, REQUIRE_LEADER};
+use crate::transfer::Transfer;
 use cursors::{Delivery, Work};
+use events::{Outgoing, fragment_len};
 pub(crate) use feed::Watches;
 use feed::{RETRY_DELAY, Subscription, WatcherSlot};
 
@@ -66,7 +68,9 @@ pub(crate) struct WatchStream {
     subscription: Option<Subscription>,
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
-    outbox: VecDeque<WatchResponse>,
+    outbox: VecDeque<Outgoing>,
+    /// The rest of a large response.
+    sending: Option<BoxStream<'static, Result<Bytes, Failure>>>,
     /// The number of unanswered progress requests, and the revision that their answers must reach.
     progress_due: (usize, u64),
     /// The delay that the principal's byte limit imposes on the next response.
@@ -94,6 +98,7 @@ impl WatchStream {
             watchers: BTreeMap::new(),
             next_id: 0,
             outbox: VecDeque::new(),
+            sending: None,
             progress_due: (0, 0),
             pause: None,
             ticks,
@@ -101,21 +106,33 @@ impl WatchStream {
     }
 
     pub fn responses(self) -> Messages {
-        let next = |mut this: Box<Self>| async { Ok(Some((encode(&this.next().await?), this))) };
+        let next = |mut this: Box<Self>| async { Ok(Some((this.next().await?, this))) };
         stream::try_unfold(Box::new(self), next).boxed()
     }
 
-    async fn next(&mut self) -> Result<WatchResponse, Status> {
+    /// Returns the next response, or the next frame of a large one.
+    async fn next(&mut self) -> Result<Bytes, Status> {
         loop {
+            if let Some(frames) = &mut self.sending {
+                // With this code, the client resumes, and then learns of a compaction.
+                let failed = |it| Status::unavailable(status::of_failure(&it).message());
+                match frames.try_next().await.map_err(failed)? {
+                    Some(frame) => return Ok(frame),
+                    None => self.sending = None,
+                }
+            }
             if let Some(pause) = self.pause.take() {
                 sleep(pause).await;
             }
             if let Some(response) = self.outbox.pop_front() {
                 // Checked last, so that nothing written after a revocation is sent.
-                let is_control = response.created || response.canceled;
-                if is_control || self.authorize(response.watch_id, || response.encoded_len())? {
+                let is_control = response.head.created || response.head.canceled;
+                if is_control || self.authorize(response.head.watch_id, || response.size())? {
                     self.watches.metrics.etcd_watch_events.inc_by(response.events.len() as u64);
-                    return Ok(response);
+                    match response.whole() {
+                        Some(encoded) => return Ok(encoded),
+                        None => self.send_in_frames(response),
+                    }
                 }
                 continue;
             }
@@ -132,6 +149,18 @@ impl WatchStream {
                 }
                 _ = ticks.tick() => self.report_quiet_watchers()?,
                 Ok(()) = auth_changes.changed() => self.authorize_all()?,
+            }
+        }
+    }
+
+    fn send_in_frames(&mut self, response: Outgoing) {
+        let (id, Some(subscription)) = (response.head.watch_id, &self.subscription) else { return };
+        let source = subscription.source(self.watchers.get(&id).and_then(|it| it.slot.user));
+        match (Transfer { source, rest: None, _held: None }).frames(response.outline()) {
+            Ok(frames) => self.sending = Some(frames),
+            Err(failure) => {
+                let cancel_reason = refusal(&status::of_failure(&failure));
+                self.cancel(id, WatchResponse { cancel_reason, ..WatchResponse::default() });
             }
         }
     }
@@ -218,12 +247,11 @@ impl WatchStream {
             is_quiet: true,
         };
         self.watchers.insert(watch_id, watcher);
-        self.outbox.push_back(WatchResponse {
-            header,
-            watch_id,
-            created: true,
-            ..Default::default()
-        });
+        if create.prev_kv {
+            self.subscription.iter().for_each(Subscription::want_previous);
+        }
+        let created = WatchResponse { header, watch_id, created: true, ..Default::default() };
+        self.outbox.push_back(created.into());
         match u64::try_from(create.start_revision) {
             Ok(start) if start == 0 || start >= state.compact_revision => {
                 self.subscription.iter().for_each(|it| it.add(watch_id, &keys, start, &state));
@@ -250,7 +278,7 @@ impl WatchStream {
     fn refuse(&mut self, cancel_reason: String) -> Result<(), Status> {
         let (header, watch_id) = (self.header(), NO_WATCHER);
         let ended = WatchResponse { header, watch_id, cancel_reason, ..Default::default() };
-        self.outbox.push_back(WatchResponse { created: true, canceled: true, ..ended });
+        self.outbox.push_back(WatchResponse { created: true, canceled: true, ..ended }.into());
         Ok(())
     }
 
@@ -261,13 +289,9 @@ impl WatchStream {
         }
         self.subscription.iter().for_each(|it| it.remove(watch_id));
         // Its queued events are dropped, but the client must still learn its id.
-        self.outbox.retain(|it| it.watch_id != watch_id || it.created);
-        self.outbox.push_back(WatchResponse {
-            header: self.header(),
-            watch_id,
-            canceled: true,
-            ..last
-        });
+        self.outbox.retain(|it| it.head.watch_id != watch_id || it.head.created);
+        let last = WatchResponse { header: self.header(), watch_id, canceled: true, ..last };
+        self.outbox.push_back(last.into());
     }
 
     fn cancel_compacted(&mut self, watch_id: i64, state: &EtcdState) {
@@ -296,7 +320,7 @@ impl WatchStream {
             }
             None => {
                 let progress = WatchResponse { header, watch_id: NO_WATCHER, ..Default::default() };
-                self.outbox.push_back(progress);
+                self.outbox.push_back(progress.into());
             }
         }
         Ok(())
@@ -314,8 +338,8 @@ impl WatchStream {
         deliveries.into_iter().for_each(|delivery| self.deliver(delivery));
         if header.is_some() {
             let answer = WatchResponse { header, watch_id: NO_WATCHER, ..Default::default() };
-            self.outbox
-                .extend(std::iter::repeat_n(answer, std::mem::take(&mut self.progress_due.0)));
+            let answers = std::iter::repeat_n(answer, std::mem::take(&mut self.progress_due.0));
+            self.outbox.extend(answers.map(Outgoing::from));
         }
         if let Some((id, changes)) = behind {
             Box::pin(self.catch_up(id, changes)).await;
@@ -325,7 +349,10 @@ impl WatchStream {
 
     async fn catch_up(&mut self, id: i64, changes: EtcdChanges) {
         let Some(subscription) = &self.subscription else { return };
-        let user = self.watchers.get(&id).and_then(|watcher| watcher.slot.user);
+        let watcher = self.watchers.get(&id);
+        let user = watcher.and_then(|watcher| watcher.slot.user);
+        let changes =
+            EtcdChanges { defers_previous: !watcher.is_some_and(|it| it.prev_kv), ..changes };
         match subscription.read(Query::Changes(changes), user).await {
             Ok(page) if page.compacted => {
                 self.cancel_compacted(id, &page.state.unwrap_or_default());
@@ -333,7 +360,8 @@ impl WatchStream {
             Ok(page) => {
                 let state = page.state.unwrap_or_default();
                 subscription.resume(id, Some(&state));
-                self.deliver(Delivery { id, events: page.events, revision: state.revision });
+                let events = page.events.into_iter().map(Into::into).collect();
+                self.deliver(Delivery { id, events, revision: state.revision });
             }
             // The feed reports the failures that last.
             Err(_) => {
@@ -349,27 +377,19 @@ impl WatchStream {
         else {
             return;
         };
-        events.retain(|event| match event.r#type() {
+        events.retain(|event| match event.kind() {
             EventType::Put => !watcher.omits_puts,
             EventType::Delete => !watcher.omits_deletes,
         });
-        if !watcher.prev_kv {
-            events.iter_mut().for_each(|event| event.prev_kv = None);
-        }
         watcher.is_quiet &= events.is_empty();
-        let header = subscription.header(revision);
-        while !events.is_empty() {
-            let count = if watcher.fragment { fragment_len(&events) } else { events.len() };
-            let rest = events.split_off(count);
-            let fragment = !rest.is_empty();
-            self.outbox.push_back(WatchResponse {
-                header,
-                watch_id,
-                fragment,
-                events,
-                ..Default::default()
-            });
-            events = rest;
+        let (header, prev_kv) = (subscription.header(revision), watcher.prev_kv);
+        let mut events = events.into_iter();
+        while let left @ [_, ..] = events.as_slice() {
+            let count = if watcher.fragment { fragment_len(left, prev_kv) } else { left.len() };
+            let fragment = count < left.len();
+            let head = WatchResponse { header, watch_id, fragment, ..Default::default() };
+            let events = events.by_ref().take(count).collect();
+            self.outbox.push_back(Outgoing { head, events, prev_kv });
         }
     }
 
@@ -382,21 +402,12 @@ impl WatchStream {
                 && let Some(revision) = subscription.progress_of(watch_id)
             {
                 let header = subscription.header(revision);
-                self.outbox.push_back(WatchResponse { header, watch_id, ..Default::default() });
+                let progress = WatchResponse { header, watch_id, ..Default::default() };
+                self.outbox.push_back(progress.into());
             }
         }
         Ok(())
     }
-}
-
-/// Returns the number of events in the next fragment, which is at least 1.
-fn fragment_len(events: &[Event]) -> usize {
-    let mut bytes = 0;
-    let fitting = events.iter().take_while(|event| {
-        bytes += event.encoded_len();
-        bytes < REQUEST_BYTES_MAX
-    });
-    fitting.count().max(1)
 }
 
 /// Formats a status as Go does, which is the form that clients look for in `cancel_reason`.

@@ -10,6 +10,10 @@
 //! *overdraft* instead: a permit that lets one message at a time exceed the budget. Pipeline
 //! responses are admitted before they reach this module.
 //!
+//! A unary request cannot wait like that: its unread bytes would fill the window of its connection,
+//! which the requests that hold the budget may need to finish. A large one is instead read on if
+//! its rest fits in the *allowance* for the unread bytes of waiting streams.
+//!
 //! Requests and responses are subject to [`BodyTimeouts`]. A timed-out response is reset by
 //! dropping its task, which makes HTTP/2 discard its queued bytes.
 //!
@@ -43,7 +47,7 @@ use quorate_router::outcome::OutcomeScope;
 use quorate_router::response_budget::ResponseBudget;
 use quorate_router::shares::{Share, Shares, User};
 use quorate_service::middleware::{oversized, undecodable};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -84,8 +88,9 @@ pub struct BodyBudget {
     limit: u64,
     used: AtomicU64,
     shares: Arc<Shares>,
-    /// Limits the number of streams that wait for the overdraft.
-    waiting: Arc<Semaphore>,
+    /// The bytes beyond the budget: for the windows of streams that wait for the overdraft, and for
+    /// the rest of large unary requests.
+    allowance: Arc<Semaphore>,
     /// The single permit to exceed the budget with a streamed message.
     overdraft: Arc<Semaphore>,
     watches: Arc<WatchBudget>,
@@ -111,7 +116,7 @@ impl BodyBudget {
             limit,
             used: AtomicU64::new(0),
             shares: Arc::default(),
-            waiting: Arc::new(Semaphore::new((limit / STREAM_WINDOW) as usize)),
+            allowance: Arc::new(Semaphore::new(limit as usize)),
             overdraft: Arc::new(Semaphore::new(1)),
             watches: Arc::new(WatchBudget::new(watch_limit)),
             timeouts,
@@ -127,7 +132,13 @@ impl BodyBudget {
     /// Returns the number of streams waiting for the overdraft.
     #[cfg(test)]
     pub(crate) fn waiting(&self) -> usize {
-        (self.limit / STREAM_WINDOW) as usize - self.waiting.available_permits()
+        (self.limit as usize - self.allowance.available_permits()) / STREAM_WINDOW as usize
+    }
+
+    /// Takes `bytes` of the allowance, if that leaves `spare`.
+    fn allow(&self, bytes: u64, spare: u64) -> Option<OwnedSemaphorePermit> {
+        let permit = self.allowance.clone().try_acquire_many_owned(bytes.try_into().ok()?).ok()?;
+        (self.allowance.available_permits() as u64 >= spare).then_some(permit)
     }
 
     /// Returns the HTTP/2 connection window: the bytes that a client may send before any are read.
@@ -295,6 +306,11 @@ impl RequestInfo {
             starts_idle: streams,
             scope: OutcomeScope::of_method(method),
         }
+    }
+
+    /// Notes that the frames of the response wait for room in the budget themselves.
+    pub(crate) fn prepay(&mut self) {
+        self.prepaid = true;
     }
 
     /// Checks that the budget has room for a response.

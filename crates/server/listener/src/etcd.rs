@@ -17,7 +17,7 @@ use hyper::http::{self, Request, Response, StatusCode};
 use quorate_auth::{Access, AccessRule, Caller};
 use quorate_config::Config;
 use quorate_etcd::status::{REQUIRE_LEADER, conclude, http_status, translate};
-use quorate_etcd::{EtcdApi, StreamOrigin, is_streaming, json};
+use quorate_etcd::{EtcdApi, Messages, Reply, StreamOrigin, is_streaming, json};
 use quorate_proto::method::Method;
 use quorate_router::node_context::NodeContextCell;
 use quorate_service::direct::PREFIX_BYTES;
@@ -36,6 +36,10 @@ use reader::MessageReader;
 
 /// A larger message is converted to JSON on a blocking thread.
 const INLINE_JSON_BYTES_MAX: usize = 64 << 10;
+
+/// Some clients of the gateway parse each HTTP chunk of a stream on its own, so a response is
+/// divided only beyond this size.
+const CHUNK_BYTES_MAX: usize = 8 << 20;
 
 /// What an etcd listener serves.
 #[derive(Clone)]
@@ -62,7 +66,7 @@ struct Call<'a> {
     is_grpc: bool,
     metadata: MetadataMap,
     caller: Arc<Caller>,
-    limits: &'a RequestInfo,
+    limits: &'a mut RequestInfo,
     messages: MessageReader<RequestBody>,
 }
 
@@ -176,13 +180,22 @@ impl EtcdDispatcher {
         let origin =
             RequestOrigin { metadata: &metadata, caller: Some(&caller), tracker: Some(tracker) };
         let response = self.routes.api.unary(method, origin, messages.only().await?).await?;
-        if is_grpc {
-            return Ok(unary_response(response));
-        }
-        let (metadata, message, _) = response.into_parts();
-        let text = Box::pin(to_json(method, message)).await?;
-        limits.check_fits(&self.bodies, text.len())?;
-        let mut response = pages::json(StatusCode::OK, text);
+        let (metadata, reply, extensions) = response.into_parts();
+        let mut response = match reply {
+            Reply::Whole(message) if is_grpc => {
+                let response = tonic::Response::from_parts(metadata, message, extensions);
+                return Ok(unary_response(response));
+            }
+            Reply::Whole(message) => {
+                let text = Box::pin(to_json(method, message)).await?;
+                limits.check_fits(&self.bodies, text.len())?;
+                pages::json(StatusCode::OK, text)
+            }
+            Reply::InFrames { frames, .. } => {
+                limits.prepay();
+                Box::pin(streamed(method, is_grpc, frames, 0)).await?
+            }
+        };
         response.headers_mut().extend(metadata.into_headers());
         Ok(response)
     }
@@ -193,25 +206,58 @@ impl EtcdDispatcher {
         let origin = StreamOrigin { metadata, caller, closing: self.slot.leaving().clone() };
         let responses = self.routes.api.stream(method, origin, messages.all());
         let responses = responses.map_err(move |it| conclude(it, method, requires_leader));
-        let (body, kind) = if is_grpc {
-            (Body::new(StreamBody::grpc(responses)), GRPC_CONTENT_TYPE)
-        } else {
-            let mut lines = responses.and_then(move |message| to_json(method, message)).boxed();
-            // An error before the first line becomes the HTTP status.
-            let first = lines.try_next().await?;
-            let lines = stream::iter(first.map(Ok)).chain(lines);
-            (Body::new(StreamBody::json(lines)), pages::JSON)
-        };
-        let mut response = Response::new(Payload::Stream(body));
-        response.headers_mut().insert(header::CONTENT_TYPE, kind);
-        Ok(response)
+        streamed(method, is_grpc, responses.boxed(), CHUNK_BYTES_MAX).await
     }
+}
+
+/// Returns a response whose body is produced as it is sent. See [`json_chunks`] for `bytes_max`.
+async fn streamed(
+    method: Method,
+    is_grpc: bool,
+    frames: Messages,
+    bytes_max: usize,
+) -> Result<Response<Payload>, Status> {
+    let (body, kind) = if is_grpc {
+        (Body::new(StreamBody::grpc(frames)), GRPC_CONTENT_TYPE)
+    } else {
+        let mut chunks = json_chunks(method, frames, bytes_max)?;
+        // An error before the first chunk becomes the HTTP status.
+        let first = chunks.try_next().await?;
+        (Body::new(StreamBody::json(stream::iter(first.map(Ok)).chain(chunks))), pages::JSON)
+    };
+    let mut response = Response::new(Payload::Stream(body));
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    Ok(response)
 }
 
 /// Converts a response that has gRPC's prefix.
 async fn to_json(method: Method, message: Bytes) -> Result<Bytes, Status> {
     let is_small = message.len() <= INLINE_JSON_BYTES_MAX;
-    let convert = move || json::encode_response(method, message.slice(PREFIX_BYTES..));
+    run(is_small, move || json::encode_response(method, message.slice(PREFIX_BYTES..))).await
+}
+
+/// Converts the frames of responses. A chunk ends with a response, or once it exceeds `bytes_max`.
+fn json_chunks(method: Method, frames: Messages, bytes_max: usize) -> Result<Messages, Status> {
+    let next = move |(mut frames, mut converter): (Messages, json::Converter)| async move {
+        let mut text = Vec::new();
+        while let Some(frame) = frames.try_next().await? {
+            let is_small = frame.len() <= INLINE_JSON_BYTES_MAX;
+            let convert = move || converter.push(&frame, &mut text).map(|()| (converter, text));
+            (converter, text) = run(is_small, convert).await?;
+            if converter.is_idle() || text.len() > bytes_max {
+                return Ok(Some((Bytes::from(text), (frames, converter))));
+            }
+        }
+        Ok(None)
+    };
+    Ok(stream::try_unfold((frames, json::converter(method)?), next).boxed())
+}
+
+/// Runs a conversion, on a blocking thread unless it is small.
+async fn run<T: Send + 'static>(
+    is_small: bool,
+    convert: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
     if is_small {
         return convert();
     }

@@ -12,6 +12,7 @@
 //! | `journal` | The journals of CRDT shards | Disk |
 //! | `apply-N` | State machines | Reading old rows, syncing an installed header |
 //! | `checkpointer` | Writing frozen deltas | Disk |
+//! | `catch-up` | Backlogs for lagging followers | Disk |
 //! | `peer-memory` | Persisting peers' log positions | Disk |
 //! | `watchdog` | Detecting hung disk syncs | Nothing |
 //! | `audit` | The audit log, if enabled | Disk |
@@ -21,22 +22,26 @@
 //! # Queues
 //!
 //! Every queue is bounded. Completions never outnumber outstanding tokens, so they are never
-//! rejected and a cycle of full queues cannot deadlock. *Rejected* means `OVERLOADED`.
+//! rejected and a cycle of full queues cannot deadlock. *Rejected* means `OVERLOADED`, which is
+//! also how a write's wait ends when its deadline is near.
 //!
 //! Requests above [`quorate_raft::SMALL_BYTES`] may use three quarters of the write slots and of
 //! each byte limit between a client and the delta. The rest is reserved for small requests.
 //!
 //! | Queue | Bound | When full |
 //! |---|---|---|
-//! | Writes and point reads in flight | 256 to 4,096 each, adapted to latency | Rejected |
-//! | Bytes of writes in flight | Half the `request queues` share | Rejected |
-//! | Engine inbox: requests and messages | The other half | Rejected; dropped if from a peer |
+//! | Writes and point reads in flight | 256 to 4,096 each, by latency | Only writes queue |
+//! | Bytes of writes in flight | Half the `request queues` share | They queue |
+//! | Queued writes | 512, and twice those bytes up to 32 MiB | Rejected |
+//! | Proposed writes, per shard | 5.5 MiB | They wait |
+//! | Engine inbox: requests and messages | The other half | Only writes wait |
 //! | Engine inbox: completions | Outstanding tokens | – |
 //! | Writes acknowledged early | A quarter of the log's share | Wait for a quorum |
 //! | Log writer | `max_uncommitted_bytes` per group | – |
+//! | Catch-up thread | A quarter of the log's share | The backlog is dropped |
 //! | Journal thread | `--journal-bytes` | `JOURNAL_FULL` |
 //! | Apply pool | `max_committed_bytes` per group | Entries wait in the log |
-//! | Delta | The `delta` share | Writes are rejected; apply pauses at twice the bound |
+//! | Delta | The `delta` share | Paced from half; writes wait; apply pauses at twice the bound |
 //! | Control lane, per peer | One message per group, replica and kind | The latest wins |
 //! | Bulk lane, per peer | The `transport queues` share / peers | Dropped; the leader probes |
 //! | Snapshot requests | 4,096 | The leader retries |

@@ -8,6 +8,9 @@
 //!
 //! The limit never falls below `FLOOR`. On a slow disk the delay is not caused by queueing, and
 //! throughput depends on many writes sharing each sync.
+//!
+//! Writes beyond the limit wait in a short queue, which absorbs bursts and closed loops. They are
+//! rejected at once if it is full, or if its wait has grown beyond their deadline.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,11 +20,13 @@ use parking_lot::Mutex;
 use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::{Failure, Reason};
 use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::context::RequestContext;
 pub use crate::permit::{AdmissionPermit, Parked, PermitHandle};
-use crate::permit::{Full, Pools};
+use crate::permit::{Flow, Full, Pools};
 use crate::shares::{Registry, Shares};
+use crate::throttle::Throttle;
 
 /// The acceptable queueing delay.
 const TARGET: Duration = Duration::from_millis(50);
@@ -31,6 +36,8 @@ const WINDOW: Duration = Duration::from_millis(100);
 const FLOOR: usize = 256;
 /// The maximum limit.
 const CEILING: usize = 4_096;
+/// The most bytes of queued writes, however much memory the node has.
+const QUEUED_BYTES_MAX: u64 = 32 << 20;
 /// The retry delay suggested to a rejected caller.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -68,18 +75,24 @@ pub struct AdmissionControl {
     long_polls: Arc<ConcurrencyLimiter>,
     /// The users' pins for scans, by shard.
     pub(crate) scan_pins: Registry<u64, Shares>,
+    /// Slows admitted writes down to what the logs and the delta can take.
+    pub(crate) throttle: Throttle,
 }
 
 impl AdmissionControl {
     /// Allows `held_max` bytes of write requests in flight, as much for long polls, and a quarter
-    /// of that for MultiGet. A Get is small and counts only towards the concurrency.
+    /// of that for MultiGet. A Get is small and counts only towards the concurrency. Up to twice
+    /// as many bytes of writes may be queued.
     #[must_use]
     pub fn new(held_max: u64) -> Self {
         let reads = ConcurrencyLimiter::of("reads", held_max / 4);
         let long_polls = ConcurrencyLimiter::of("lock requests", held_max);
         long_polls.limit.store(u32::MAX as usize, Ordering::Release);
         let writes = ConcurrencyLimiter::of("writes", held_max);
-        Self { writes, reads, long_polls, scan_pins: Registry::default() }
+        let queued_max = held_max.saturating_mul(2).min(QUEUED_BYTES_MAX);
+        *writes.pools.lock() = Pools::new(held_max, queued_max);
+        let (scan_pins, throttle) = Default::default();
+        Self { writes, reads, long_polls, scan_pins, throttle }
     }
 
     /// The limit for a method. Those without one are cheap, limited elsewhere, or needed to
@@ -93,17 +106,19 @@ impl AdmissionControl {
         }
     }
 
-    /// Admits a request of `bytes`. Returns `None` if its method is not limited.
+    /// Admits a request of `bytes`. Returns `None` if its method is not limited. A write may only
+    /// be queued, and must pass `NodeContext::wait_for_turn` before it proceeds.
     ///
     /// # Errors
     /// OVERLOADED if a limit is reached, or the deadline is nearer than the minimum delay.
     pub fn admit(
         &self,
         method: Method,
+        keyspace: &str,
         context: &RequestContext,
         bytes: u64,
     ) -> Result<Option<AdmissionPermit>, Failure> {
-        self.of(method).map(|admission| admission.admit(context, bytes)).transpose()
+        self.of(method).map(|admission| admission.admit(keyspace, context, bytes)).transpose()
     }
 }
 
@@ -120,7 +135,7 @@ impl ConcurrencyLimiter {
         Arc::new(Self {
             what,
             limit: AtomicUsize::new(FLOOR),
-            pools: Arc::new(Mutex::new(Pools { bytes_max: held_max, ..Pools::default() })),
+            pools: Arc::new(Mutex::new(Pools::new(held_max, 0))),
             window: Mutex::new(window),
         })
     }
@@ -129,9 +144,20 @@ impl ConcurrencyLimiter {
     ///
     /// # Errors
     /// OVERLOADED if a limit is reached, or the deadline is nearer than the minimum delay.
-    pub fn admit(&self, context: &RequestContext, bytes: u64) -> Result<AdmissionPermit, Failure> {
+    fn admit(
+        &self,
+        keyspace: &str,
+        context: &RequestContext,
+        bytes: u64,
+    ) -> Result<AdmissionPermit, Failure> {
         let what = self.what;
-        let taken = AdmissionPermit::take(&self.pools, context.principal, bytes, self.limit());
+        let flow = Flow {
+            user: context.principal,
+            keyspace: xxh3_64(keyspace.as_bytes()),
+            is_forwarded: context.caller.is_none(),
+        };
+        let patience = || context.queue_deadline().saturating_duration_since(Instant::now());
+        let taken = AdmissionPermit::take(&self.pools, flow, bytes, self.limit(), patience);
         let (permit, in_flight) = taken.map_err(|full| {
             overloaded(match full {
                 Full::Places(limit) => format!(
@@ -145,7 +171,9 @@ impl ConcurrencyLimiter {
                 ),
             })
         })?;
-        context.permit.get_or_init(|| permit.handle());
+        if permit.turn.is_none() {
+            context.permit.get_or_init(|| permit.handle());
+        }
         let now = Instant::now();
         let mut window = self.window.lock();
         self.roll_window(&mut window, now);
@@ -161,12 +189,6 @@ impl ConcurrencyLimiter {
             }
             _ => Ok(permit),
         }
-    }
-
-    /// The bytes of large requests that are not parked.
-    #[must_use]
-    pub fn large_bytes(&self) -> u64 {
-        self.pools.lock().active.total.bytes.large
     }
 
     /// Records how long a request waited for the engine.
@@ -207,7 +229,7 @@ impl ConcurrencyLimiter {
     #[cfg(any(test, feature = "testing"))]
     pub fn in_flight(&self) -> usize {
         let pools = self.pools.lock();
-        pools.active.total.count + pools.parked.total.count
+        pools.active.total.count + pools.parked.total.count + pools.queued.total.count
     }
 
     /// The current concurrency limit.
@@ -240,7 +262,7 @@ mod tests {
     use tonic::metadata::MetadataMap;
 
     use super::*;
-    use crate::permit::PARKED_MAX;
+    use crate::permit::{PARKED_MAX, QUEUED_MAX};
 
     fn context(timeout: &str) -> RequestContext {
         let mut metadata = MetadataMap::new();
@@ -269,7 +291,7 @@ mod tests {
             (Load::default(), VecDeque::<(Instant, AdmissionPermit)>::new());
         for _ in 0..seconds * steps {
             for _ in 0..offered / steps {
-                match admission.admit(&context("5S"), 0) {
+                match admission.admit("", &context("5S"), 0) {
                     Ok(permit) => queue.push_back((Instant::now(), permit)),
                     Err(failure) => {
                         assert_eq!(failure.reason(), Reason::Overloaded);
@@ -302,7 +324,7 @@ mod tests {
     ) -> Vec<(Option<AdmissionPermit>, Option<Parked>)> {
         let admit = || {
             let context = RequestContext { principal: Some([user; 16]), ..context("5S") };
-            Some((control.admit(method, &context, bytes).ok()?, context.park()))
+            Some((control.admit(method, "", &context, bytes).ok()?, context.park()))
         };
         std::iter::from_fn(admit).collect()
     }
@@ -327,13 +349,47 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_frees_its_bytes_until_its_last_wait_ends() {
         let (reads, waiter) = (ConcurrencyLimiter::of("reads", 1_000), context("5S"));
-        let has_room = || reads.admit(&context("5S"), 0).is_ok();
-        let _permit = reads.admit(&waiter, 1_000).unwrap();
+        let has_room = || reads.admit("", &context("5S"), 0).is_ok();
+        let _permit = reads.admit("", &waiter, 1_000).unwrap();
         assert!(!has_room());
         for _wait in [waiter.park(), waiter.park()] {
             assert!(has_room());
         }
         assert!(!has_room());
+    }
+
+    fn is_active(permit: &mut AdmissionPermit) -> bool {
+        permit.turn.take_if(|turn| turn.try_recv().is_ok());
+        permit.turn.is_none()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_beyond_the_limit_queue_in_order_until_the_queue_is_full() {
+        let control = AdmissionControl::new(4 << 20);
+        let admit = |timeout| control.writes.admit("a", &context(timeout), 100).ok();
+        let mut permits: Vec<_> = std::iter::from_fn(|| admit("5S")).collect();
+        assert_eq!(permits.len(), FLOOR + QUEUED_MAX);
+        assert_eq!(permits.iter_mut().position(|it| !is_active(it)), Some(FLOOR));
+        // The first waiter gives up, and an active write ends.
+        drop((permits.remove(FLOOR), permits.remove(0)));
+        assert_eq!(permits.iter_mut().position(|it| !is_active(it)), Some(FLOOR));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(admit("1S").is_none(), "the wait is longer than its deadline");
+        assert!(admit("5S").is_some());
+        permits.clear();
+        assert_eq!(control.writes.in_flight(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_leaves_room_for_other_keyspaces_and_forwarded_writes() {
+        for bytes in [4 << 10, 1 << 20] {
+            let (writes, own) = (AdmissionControl::new(4 << 20).writes, context("5S"));
+            let _flood: Vec<_> =
+                std::iter::from_fn(|| writes.admit("a", &own, bytes).ok()).collect();
+            let forwarded = RequestContext { caller: None, ..context("5S") };
+            let others = [writes.admit("b", &own, bytes), writes.admit("a", &forwarded, bytes)];
+            assert!(others.map(|it| is_active(&mut it.unwrap())) == [true; 2], "{bytes}");
+        }
     }
 
     const FAST: Duration = Duration::from_millis(1);
@@ -378,12 +434,12 @@ mod tests {
     async fn a_call_without_enough_time_is_refused_at_once() {
         let admission = ConcurrencyLimiter::of("reads", u64::MAX);
         admission.observe(Duration::from_millis(30));
-        assert!(admission.admit(&context("100m"), 0).is_ok());
-        let refused = admission.admit(&context("20m"), 0).expect_err("30 ms are more");
+        assert!(admission.admit("", &context("100m"), 0).is_ok());
+        let refused = admission.admit("", &context("20m"), 0).expect_err("30 ms are more");
         assert_eq!(refused.reason(), Reason::Overloaded);
         assert!(refused.message.starts_with("the call has 18.0ms left, and reads now take 30.0ms"));
         tokio::time::advance(3 * WINDOW).await;
-        assert!(admission.admit(&context("20m"), 0).is_ok(), "the delay was long ago");
+        assert!(admission.admit("", &context("20m"), 0).is_ok(), "the delay was long ago");
         assert_eq!(admission.in_flight(), 0, "each place was given back");
     }
 
@@ -391,19 +447,19 @@ mod tests {
     async fn large_requests_leave_places_and_bytes_to_small_ones() {
         let (large, time) = (SMALL_BYTES + 1, context("5S"));
         let admitted = |admission: &Arc<ConcurrencyLimiter>, bytes: u64| -> Vec<AdmissionPermit> {
-            (0..1_000).map_while(|_| admission.admit(&time, bytes).ok()).collect()
+            (0..1_000).map_while(|_| admission.admit("", &time, bytes).ok()).collect()
         };
         // The byte limit is reached first.
         let admission = ConcurrencyLimiter::of("writes", 16 * large);
         let mut permits = admitted(&admission, large);
-        assert_eq!((permits.len() as u64, admission.large_bytes()), (12, 12 * large));
+        assert_eq!(permits.len(), 12);
         let small = admitted(&admission, 1_000);
         assert_eq!(small.len(), FLOOR - 12, "all other places");
         drop(small);
         permits.pop();
         assert_eq!(admitted(&admission, large).len(), 1, "what is given back is taken again");
         drop(permits);
-        assert_eq!(admission.large_bytes(), 0);
+        assert_eq!(admission.in_flight(), 0);
         // The concurrency limit is reached first.
         let admission = ConcurrencyLimiter::of("writes", u64::MAX);
         let permits = admitted(&admission, large);
@@ -415,7 +471,7 @@ mod tests {
     async fn lock_waits_are_limited_by_bytes_and_shed_nothing_else() {
         let (control, context) = (AdmissionControl::new(5_000 << 10), context("5S"));
         tokio::time::advance(WINDOW).await;
-        let admit = |method| control.admit(method, &context, 1 << 10).ok();
+        let admit = |method| control.admit(method, "", &context, 1 << 10).ok();
         let waits: Vec<_> = (0..6_000).map_while(|_| admit(Method::AcquireLock)).collect();
         assert_eq!(waits.len(), 5_000);
         for method in [Method::Put, Method::Get, Method::KeepAlive, Method::ReleaseLock] {

@@ -33,6 +33,8 @@ pub const PRINCIPAL: &str = "quorate-principal";
 pub const HOPS_MAX: u32 = 2;
 /// The part of the client's timeout that is reserved for returning the response.
 const MARGIN: Duration = Duration::from_millis(20);
+/// The most time that a throttled write keeps for its commit.
+const COMMIT_MARGIN: Duration = Duration::from_secs(1);
 /// The longest request id that is kept; a longer one is replaced.
 pub const REQUEST_ID_MAX: usize = 128;
 /// The longest trace context that is forwarded. A longer one is invalid (version 00 has 55 bytes)
@@ -189,6 +191,13 @@ impl RequestContext {
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// When a write stops waiting for capacity. If it were proposed later, it might not commit
+    /// before the deadline, and its outcome would be unknown.
+    #[must_use]
+    pub fn queue_deadline(&self) -> Instant {
+        self.deadline - COMMIT_MARGIN.min((self.deadline - self.started) / 4)
     }
 
     /// Writes the headers for forwarding the request. The hop count prevents forwarding loops.

@@ -29,11 +29,13 @@ pub enum Job {
     TxnRecovery,
     /// Settles, seals and erases CRDT keys, and closes lost writers.
     CrdtSettling,
+    /// Moves large values that were written below cluster version 6 to rows of their own.
+    ValueSeparation,
 }
 
 impl Job {
     /// The values of the label `task`, in the order of the variants. Prometheus reserves `job`.
-    const LABELS: [&str; 7] = [
+    const LABELS: [&str; 8] = [
         "key_expiry",
         "retention",
         "lease_expiry",
@@ -41,6 +43,7 @@ impl Job {
         "lease_cleanup",
         "txn_recovery",
         "crdt_settling",
+        "value_separation",
     ];
 }
 
@@ -86,7 +89,7 @@ mod tests {
         let failures = JobFailures::new(|_| Counter::default());
         let [full, slow] = [Reason::Overloaded, Reason::ReadTimeout].map(|it| Failure::of(it, ""));
         (0..3).for_each(|shard| failures.report(Job::Retention, shard, &full));
-        assert_eq!(failures.counts.each_ref().map(Counter::get), [0, 3, 0, 0, 0, 0, 0]);
+        assert_eq!(failures.counts.each_ref().map(Counter::get), [0, 3, 0, 0, 0, 0, 0, 0]);
         assert!(!failures.is_due(Job::Retention, &full));
         assert!(failures.is_due(Job::Retention, &slow) && failures.is_due(Job::KeyExpiry, &full));
         tokio::time::advance(LOG_INTERVAL).await;

@@ -19,7 +19,6 @@ use crate::node_context::NodeContext;
 use crate::read::{self, Consistency, ReadRoute, from_disk};
 use crate::routing::no_leader;
 use crate::time::{self, ExpiryClocks};
-use crate::txn::PinnedRows;
 use crate::write::{LocalProposal, propose_exempt};
 
 /// A local replica during one term as leader.
@@ -97,7 +96,7 @@ impl LedShard {
         let (reader, keyspace) = (self.shard.reader.clone(), self.keyspace());
         let pinned = move || read(&reader.pin_internal(), keyspace);
         let result = from_disk(context, &self.node_ctx.read_threads, pinned).await?;
-        result.map_err(|error| PinnedRows::failure(&self.node_ctx, &self.shard, &error))
+        result.map_err(|error| read::read_failure(&self.node_ctx, &self.shard, &error))
     }
 
     /// Queues a command with [`propose`].

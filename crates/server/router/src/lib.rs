@@ -24,6 +24,7 @@
 //! | [`context`], [`stream`] | Per-request state: deadline, identity, position in a Pipeline |
 //! | [`outcome`] | What a failure says about whether a write was applied |
 //! | [`admission`], [`shares`], `permit` | Adaptive concurrency limits, and each user's share |
+//! | [`throttle`] | Slowing writes down to what the logs and the delta can take |
 //! | [`node_context`], [`admin`], [`pinned_leaders`] | What the services and the controller share |
 //! | [`lifecycle`], [`response_budget`] | The phase of the node; memory for unread responses |
 //! | [`metrics`] | Request and load-shedding metrics |
@@ -64,6 +65,7 @@ pub mod scan;
 pub mod shares;
 mod store;
 pub mod stream;
+pub mod throttle;
 pub mod time;
 pub mod txn;
 pub mod validate;

@@ -19,6 +19,8 @@ metrics! {
     pub struct CallMetrics {
         /// Time from proposing a write to its answer.
         proposal_seconds: latency,
+        /// Time that a write waited for capacity, for each such wait.
+        throttled_seconds: latency,
         /// Requests forwarded to another node.
         forwarded: counter,
         /// Writes acknowledged after every voter had synced them.

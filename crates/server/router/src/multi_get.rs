@@ -19,8 +19,8 @@ use quorate_proto::v1::{
     Reason, Receipt, SessionToken,
 };
 use quorate_raft::GroupId;
-use quorate_state_machine::{LogTime, Record};
-use quorate_storage::{Lookup, RowKey, RowKind};
+use quorate_state_machine::{LogTime, Record, cached_record, latest_record};
+use quorate_storage::{RowKey, RowKind};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -31,8 +31,8 @@ use crate::keyspace;
 use crate::node_context::NodeContext;
 use crate::outcome::OutcomeScope;
 use crate::read::{
-    Consistency, KeySelection, ReadRoute, ReadScope, damaged_failure, from_disk, history_failure,
-    ready_for, record_at, storage_failure,
+    Consistency, KeySelection, ReadRoute, ReadScope, from_disk, history_failure, read_failure,
+    ready_for, record_at,
 };
 use crate::routing::{self, LEADER_TIMEOUT};
 use crate::validate::{check_key, over_limit};
@@ -376,20 +376,15 @@ impl MultiGetState {
             let Some(shard) = self.local_shard(at) else { break };
             shard.stats.accesses.record(&self.keys[at]);
             let key = RowKey::new(RowKind::User, self.keyspace, &self.keys[at]);
-            let row = match shard.reader.try_get(&key) {
-                Lookup::Found(row)
-                    if on_disk.is_empty()
-                        || self.node_ctx.config.bugs.is(Bug::MultiGetOutOfOrder) =>
-                {
-                    Some(row)
-                }
-                Lookup::Absent if on_disk.is_empty() => None,
-                Lookup::Found(_) | Lookup::Absent | Lookup::Tree => {
-                    on_disk.push((shard.clone(), key));
-                    continue;
-                }
+            let is_next = |record: &Option<Record>| {
+                on_disk.is_empty()
+                    || record.is_some() && self.node_ctx.config.bugs.is(Bug::MultiGetOutOfOrder)
             };
-            let result = self.result(&shard.clone(), row);
+            let Some(record) = cached_record(&shard.reader, &key).filter(is_next) else {
+                on_disk.push((shard.clone(), key));
+                continue;
+            };
+            let result = record.map(found).unwrap_or_default();
             bytes += charged_bytes(&result);
             self.pending.push_back(result);
             self.at += 1;
@@ -401,8 +396,8 @@ impl MultiGetState {
         let read = move || {
             let (mut bytes, mut rows) = (0, Vec::new());
             for (shard, key) in on_disk {
-                let row = shard.reader.get(&key);
-                bytes += row.iter().flatten().map(Bytes::len).sum::<usize>();
+                let row = latest_record(&shard.reader, &key);
+                bytes += row.iter().flatten().map(|it| it.value.len()).sum::<usize>();
                 rows.push((shard, row));
                 if bytes > bytes_max {
                     break;
@@ -413,9 +408,9 @@ impl MultiGetState {
         let rows = from_disk(&self.context, &self.node_ctx.read_threads, read).await?;
         for (shard, row) in rows {
             let result = match row {
-                Ok(row) => self.result(&shard, row),
+                Ok(record) => record.map(found).unwrap_or_default(),
                 Err(error) => {
-                    let failure = storage_failure(&self.node_ctx, &shard, &error);
+                    let failure = read_failure(&self.node_ctx, &shard, &error);
                     failed(OutcomeScope::Read.report(self.node_ctx.complete(failure)))
                 }
             };
@@ -453,17 +448,6 @@ impl MultiGetState {
         self.at += results.len();
         self.pending.extend(results);
         Ok(())
-    }
-
-    fn result(&self, shard: &Shard, row: Option<Bytes>) -> MultiGetResult {
-        let Some(row) = row else { return MultiGetResult::default() };
-        match Record::decode(row) {
-            Ok(record) => found(record),
-            Err(damaged) => {
-                shard.set_damaged(&damaged.to_string());
-                failed(OutcomeScope::Read.report(self.node_ctx.complete(damaged_failure(shard))))
-            }
-        }
     }
 
     /// Fetches chunks for the remote shards that are needed soonest, keeping at most

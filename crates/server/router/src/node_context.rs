@@ -24,10 +24,12 @@ use quorate_state_machine::Map;
 use quorate_state_machine::SessionIdGenerator;
 use quorate_storage::{DeltaBudget, Disk, DiskLevel};
 use quorate_txn::WaitQueues;
+use tokio::time::{Instant, timeout_at};
 
-use crate::admission::AdmissionControl;
+use crate::admission::{AdmissionControl, AdmissionPermit};
 use crate::append_turns::AppendTurns;
 use crate::closers::Closers;
+use crate::context::RequestContext;
 use crate::forward::Forwarder;
 use crate::lifecycle::Lifecycle;
 use crate::members::MemberHints;
@@ -36,6 +38,7 @@ use crate::outcome::retry_after;
 use crate::pinned_leaders::PinnedLeaders;
 use crate::response_budget::ResponseBudget;
 use crate::shares::Slots;
+use crate::throttle::{POLL_INTERVAL, WriteRoom};
 use crate::validate::RequestRules;
 
 /// The shared state of a node that has opened its storage.
@@ -111,11 +114,7 @@ pub type IsDraining = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
 pub trait MapSync: Send + Sync {
     /// Updates the node's map with every change that was committed before `since`. Returns whether
     /// that succeeded.
-    fn sync<'a>(
-        &'a self,
-        node_ctx: &'a Arc<NodeContext>,
-        since: tokio::time::Instant,
-    ) -> BoxFuture<'a, bool>;
+    fn sync<'a>(&'a self, node_ctx: &'a Arc<NodeContext>, since: Instant) -> BoxFuture<'a, bool>;
 }
 
 impl NodeContext {
@@ -171,19 +170,82 @@ impl NodeContext {
         }
     }
 
-    /// Checks that memory and disk can take an admitted write of `bytes`. A delete may use the disk
-    /// reserve, because it eventually frees at least as much as it needs.
+    /// Waits until a write that admission control has queued may proceed.
     ///
     /// # Errors
-    /// DISK_FULL or OVERLOADED, with a retry delay.
-    pub fn check_capacity(&self, frees_space: bool, bytes: u64) -> Result<(), Failure> {
-        // Other large writes in flight may reach the delta first.
-        let ahead = self.admission.writes.large_bytes().saturating_sub(bytes);
-        if !self.budget.has_room(bytes, ahead) {
-            self.metrics.shed(ShedReason::Delta).inc();
-            let message = "checkpoints are falling behind; retry later";
-            return Err(retry_after(self.failure(Reason::Overloaded, message), 100));
+    /// OVERLOADED if its deadline comes too near.
+    pub async fn wait_for_turn(
+        &self,
+        context: &RequestContext,
+        permit: &mut Option<AdmissionPermit>,
+    ) -> Result<(), Failure> {
+        let Some(permit) = permit else { return Ok(()) };
+        let Some(turn) = permit.turn.take() else { return Ok(()) };
+        let started = Instant::now();
+        // Boxed to keep the future of every request small.
+        let waited = Box::pin(timeout_at(context.queue_deadline(), turn)).await;
+        self.record_throttled(started);
+        if waited.is_err() {
+            return Err(self.out_of_time(ShedReason::Calls));
         }
+        context.permit.get_or_init(|| permit.handle());
+        context.record_stage("admitted");
+        Ok(())
+    }
+
+    /// Waits until a shard's log and the delta can take a write of `bytes`.
+    ///
+    /// # Errors
+    /// OVERLOADED if they cannot by `until`.
+    pub async fn wait_for_room(
+        &self,
+        shard: u64,
+        bytes: u64,
+        until: Instant,
+    ) -> Result<WriteRoom<'_>, Failure> {
+        let mut room = self.admission.throttle.enter(shard, bytes);
+        if !room.try_take(&self.budget) {
+            let started = Instant::now();
+            let taken = Box::pin(room.take(&self.budget, until)).await;
+            self.record_throttled(started);
+            taken.map_err(|reason| self.out_of_time(reason))?;
+        }
+        Ok(room)
+    }
+
+    /// Records a wait for capacity that began at `started`, unless it was negligible.
+    pub(crate) fn record_throttled(&self, started: Instant) {
+        let waited = started.elapsed();
+        if waited >= POLL_INTERVAL {
+            self.metrics.calls.throttled_seconds.observe_duration(waited);
+        }
+    }
+
+    /// Counts and describes a write that has waited for capacity for as long as it could.
+    pub(crate) fn out_of_time(&self, reason: ShedReason) -> Failure {
+        self.metrics.shed(reason).inc();
+        let cause = match reason {
+            ShedReason::Delta => format!(
+                "checkpoints are falling behind, and the limit of {} bytes for the writes that \
+                 await one is a share of --memory",
+                self.budget.limit()
+            ),
+            ShedReason::Uncommitted => "the shard has too many uncommitted entries".to_owned(),
+            ShedReason::Proposals => "the proposal queue, a share of --memory, is full".to_owned(),
+            _ => "this node has too many writes in flight".to_owned(),
+        };
+        let message = format!(
+            "the write could not be proposed in time: {cause}; retry later, or increase the timeout"
+        );
+        retry_after(self.failure(Reason::Overloaded, message), 100)
+    }
+
+    /// Checks that the disk can take a write. A delete may use the disk reserve, because it
+    /// eventually frees at least as much as it needs.
+    ///
+    /// # Errors
+    /// DISK_FULL, with a retry delay.
+    pub fn check_disk(&self, frees_space: bool) -> Result<(), Failure> {
         let message = match self.disk.level() {
             DiskLevel::Ok => return Ok(()),
             DiskLevel::Low if frees_space => return Ok(()),

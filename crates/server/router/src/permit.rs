@@ -1,19 +1,39 @@
-//! Accounts for the admitted requests of one class, by user.
+//! Accounts for the admitted requests of one class, by user and keyspace.
 //!
-//! A request is *active*, or *parked* while it waits for something other than the node's capacity.
-//! Each state has its own limits. One user may use all of a limit, since most nodes serve one
-//! application. The other users then still have a quarter as much.
+//! A request is *active*, *queued* until it may become so, or *parked* while it waits for something
+//! other than the node's capacity. Each state has its own limits. One user may use all of a limit,
+//! since most nodes serve one application. A quarter as much then remains for each of these:
+//!
+//! - the other users;
+//! - that user's other keyspaces;
+//! - forwarded requests. Otherwise two nodes could be full of writes that wait for each other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_raft::{QuotaUsage, limit_for};
+use quorate_raft::{QuotaUsage, SMALL_BYTES, limit_for};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::shares::User;
 
 /// The maximum number of parked requests. Further ones stay active while they wait.
 pub(crate) const PARKED_MAX: usize = 4_096;
+/// The maximum number of queued requests. It is small, so that overload is rejected at once.
+pub(crate) const QUEUED_MAX: usize = 512;
+/// The maximum number of queues, which bounds the work of choosing the next request.
+const QUEUES_MAX: usize = 64;
+
+/// The properties of a request that decide which reserves it may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Flow {
+    pub user: User,
+    /// A hash of the keyspace's name.
+    pub keyspace: u64,
+    pub is_forwarded: bool,
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
@@ -21,59 +41,174 @@ pub(crate) struct Usage {
     pub bytes: QuotaUsage,
 }
 
+impl Usage {
+    fn add(&mut self, bytes: u64) {
+        *self = Self { count: self.count + 1, bytes: self.bytes.with(bytes) };
+    }
+
+    fn remove(&mut self, bytes: u64) {
+        *self = Self { count: self.count - 1, bytes: self.bytes.without(bytes) };
+    }
+
+    fn except(self, part: Self) -> Self {
+        let (all, large) = (self.bytes.all - part.bytes.all, self.bytes.large - part.bytes.large);
+        Self { count: self.count - part.count, bytes: QuotaUsage { all, large } }
+    }
+}
+
 /// The requests in one state.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     pub total: Usage,
+    forwarded: Usage,
     by_user: BTreeMap<User, Usage>,
+    by_keyspace: BTreeMap<(User, u64), Usage>,
 }
 
 impl Pool {
-    fn has_place(&self, user: User, limit: usize) -> bool {
-        self.total.count < limit
-            || self
-                .heaviest_other(user, |it| it.count as u64)
-                .is_some_and(|it| self.total.count - it.count < limit / 4)
+    fn check(&self, flow: Flow, bytes: u64, places: usize, bytes_max: u64) -> Result<(), Full> {
+        let has_place = self.total.count < places
+            || self.reserves(flow, |it| it.count as u64).any(|it| it.count < places / 4);
+        if !has_place {
+            return Err(Full::Places(places));
+        }
+        let has_reserve = |it: Usage| it.bytes.has_room(bytes, bytes_max / 4);
+        let has_bytes = self.total.bytes.has_room(bytes, bytes_max)
+            || self.reserves(flow, |it| it.bytes.all).any(has_reserve);
+        if has_bytes { Ok(()) } else { Err(Full::Bytes(bytes_max)) }
     }
 
-    fn has_bytes(&self, user: User, bytes: u64, limit: u64) -> bool {
-        let QuotaUsage { all, large } = self.total.bytes;
-        self.total.bytes.has_room(bytes, limit)
-            || self.heaviest_other(user, |it| it.bytes.all).is_some_and(|it| {
-                let rest = QuotaUsage { all: all - it.bytes.all, large: large - it.bytes.large };
-                rest.has_room(bytes, limit / 4)
-            })
+    /// The usage of each reserve that is open to `flow`.
+    fn reserves(&self, flow: Flow, weight: fn(&Usage) -> u64) -> impl Iterator<Item = Usage> {
+        let heaviest = self.by_user.iter().max_by_key(|(_, usage)| weight(usage));
+        let others = heaviest.and_then(|(&user, &of_user)| {
+            if user != flow.user {
+                return Some(self.total.except(of_user));
+            }
+            let keyspaces = self.by_keyspace.range((user, 0)..=(user, u64::MAX));
+            let (&(_, keyspace), &usage) = keyspaces.max_by_key(|(_, usage)| weight(usage))?;
+            (keyspace != flow.keyspace).then(|| of_user.except(usage))
+        });
+        others.into_iter().chain(flow.is_forwarded.then_some(self.forwarded))
     }
 
-    /// The usage of the heaviest user, unless that is `user`.
-    fn heaviest_other(&self, user: User, weight: fn(&Usage) -> u64) -> Option<&Usage> {
-        let (heaviest, usage) = self.by_user.iter().max_by_key(|(_, usage)| weight(usage))?;
-        (*heaviest != user).then_some(usage)
-    }
-
-    fn add(&mut self, user: User, bytes: u64) {
-        for usage in [&mut self.total, self.by_user.entry(user).or_default()] {
-            *usage = Usage { count: usage.count + 1, bytes: usage.bytes.with(bytes) };
+    fn add(&mut self, flow: Flow, bytes: u64) {
+        self.total.add(bytes);
+        self.by_user.entry(flow.user).or_default().add(bytes);
+        self.by_keyspace.entry((flow.user, flow.keyspace)).or_default().add(bytes);
+        if flow.is_forwarded {
+            self.forwarded.add(bytes);
         }
     }
 
-    fn remove(&mut self, user: User, bytes: u64) {
-        let own = self.by_user.entry(user).or_default();
-        for usage in [&mut self.total, &mut *own] {
-            *usage = Usage { count: usage.count - 1, bytes: usage.bytes.without(bytes) };
-        }
-        if own.count == 0 {
-            self.by_user.remove(&user);
+    fn remove(&mut self, flow: Flow, bytes: u64) {
+        self.total.remove(bytes);
+        remove_from(&mut self.by_user, flow.user, bytes);
+        remove_from(&mut self.by_keyspace, (flow.user, flow.keyspace), bytes);
+        if flow.is_forwarded {
+            self.forwarded.remove(bytes);
         }
     }
+}
+
+fn remove_from<K: Ord + Copy>(usages: &mut BTreeMap<K, Usage>, key: K, bytes: u64) {
+    let usage = usages.entry(key).or_default();
+    usage.remove(bytes);
+    if usage.count == 0 {
+        usages.remove(&key);
+    }
+}
+
+/// Requests share a FIFO queue if the same limits apply to them: by flow, and whether it is large.
+type QueueKey = (Flow, bool);
+
+fn queue_key(flow: Flow, bytes: u64) -> QueueKey {
+    (flow, bytes > SMALL_BYTES)
+}
+
+#[derive(Debug)]
+struct Waiter {
+    ticket: u64,
+    bytes: u64,
+    since: Instant,
+    turn: oneshot::Sender<()>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Pools {
     pub active: Pool,
     pub parked: Pool,
-    /// The limit on the request bytes of each pool.
-    pub bytes_max: u64,
+    pub queued: Pool,
+    /// None of them is empty.
+    queues: BTreeMap<QueueKey, VecDeque<Waiter>>,
+    last_ticket: u64,
+    /// The limit on active requests when the last one arrived.
+    places: usize,
+    /// The limit on the bytes of active requests, and on those of parked ones.
+    bytes_max: u64,
+    /// The limit on the bytes of queued requests; 0 if they never queue.
+    queued_bytes_max: u64,
+}
+
+impl Pools {
+    pub(crate) fn new(bytes_max: u64, queued_bytes_max: u64) -> Self {
+        Self { bytes_max, queued_bytes_max, ..Self::default() }
+    }
+
+    fn check_active(&self, flow: Flow, bytes: u64) -> Result<(), Full> {
+        let places = limit_for(bytes, self.places as u64) as usize;
+        self.active.check(flow, bytes, places, self.bytes_max)
+    }
+
+    /// Queues a request, unless the queue is full or its wait has become longer than `patience`.
+    fn enqueue(
+        &mut self,
+        flow: Flow,
+        bytes: u64,
+        patience: Duration,
+    ) -> Option<(u64, oneshot::Receiver<()>)> {
+        let (key, since) = (queue_key(flow, bytes), Instant::now());
+        let is_open = match self.queues.get(&key).and_then(VecDeque::front) {
+            Some(first) => since - first.since < patience,
+            None => self.queued_bytes_max > 0 && self.queues.len() < QUEUES_MAX,
+        };
+        let places = limit_for(bytes, QUEUED_MAX as u64) as usize;
+        if !is_open || self.queued.check(flow, bytes, places, self.queued_bytes_max).is_err() {
+            return None;
+        }
+        self.queued.add(flow, bytes);
+        self.last_ticket += 1;
+        let (ticket, (turn, receiver)) = (self.last_ticket, oneshot::channel());
+        self.queues.entry(key).or_default().push_back(Waiter { ticket, bytes, since, turn });
+        Some((ticket, receiver))
+    }
+
+    /// Removes a request from its queue, if it is still there.
+    fn dequeue(&mut self, key: QueueKey, ticket: u64) -> Option<Waiter> {
+        let queue = self.queues.get_mut(&key)?;
+        let at = queue.binary_search_by_key(&ticket, |it| it.ticket).ok()?;
+        let waiter = queue.remove(at)?;
+        if queue.is_empty() {
+            self.queues.remove(&key);
+        }
+        self.queued.remove(key.0, waiter.bytes);
+        Some(waiter)
+    }
+
+    /// Activates the queued requests that fit, oldest first.
+    fn activate_queued(&mut self) {
+        loop {
+            let heads = self.queues.iter().filter_map(|(key, queue)| Some((*key, queue.front()?)));
+            let fitting = heads.filter(|(key, it)| self.check_active(key.0, it.bytes).is_ok());
+            let Some((ticket, key)) = fitting.map(|(key, it)| (it.ticket, key)).min() else {
+                return;
+            };
+            let Some(Waiter { bytes, turn, .. }) = self.dequeue(key, ticket) else { return };
+            self.active.add(key.0, bytes);
+            // A request that has just given up releases its place when its permit is dropped.
+            let _ = turn.send(());
+        }
+    }
 }
 
 /// The limit that a request has met.
@@ -84,71 +219,82 @@ pub(crate) enum Full {
 
 /// The permit of one request in flight, released on drop.
 #[derive(Debug)]
-pub struct AdmissionPermit(Arc<Admitted>);
+pub struct AdmissionPermit {
+    admitted: Arc<Admitted>,
+    /// Resolves when a queued request becomes active.
+    pub(crate) turn: Option<oneshot::Receiver<()>>,
+}
 
 #[derive(Debug)]
 struct Admitted {
     pools: Arc<Mutex<Pools>>,
-    user: User,
+    flow: Flow,
     bytes: u64,
+    /// Set if the request was queued at first.
+    ticket: Option<u64>,
     /// The number of its [`Parked`] guards. Locked before `pools`.
     waits: Mutex<usize>,
 }
 
 impl AdmissionPermit {
-    /// Also returns the number of active requests.
+    /// Makes a request active, or queues it if it can wait for `patience`. Also returns the number
+    /// of active requests.
     pub(crate) fn take(
         pools: &Arc<Mutex<Pools>>,
-        user: User,
+        flow: Flow,
         bytes: u64,
-        limit: usize,
+        places: usize,
+        patience: impl FnOnce() -> Duration,
     ) -> Result<(Self, usize), Full> {
-        let limit = limit_for(bytes, limit as u64) as usize;
-        let count = {
-            let Pools { active, bytes_max, .. } = &mut *pools.lock();
-            if !active.has_place(user, limit) {
-                return Err(Full::Places(limit));
+        let mut locked = pools.lock();
+        if std::mem::replace(&mut locked.places, places) < places {
+            locked.activate_queued();
+        }
+        // Whatever fits is activated at once, so a request that fits overtakes none of its queue.
+        let (ticket, turn) = match locked.check_active(flow, bytes) {
+            Ok(()) => {
+                locked.active.add(flow, bytes);
+                (None, None)
             }
-            if !active.has_bytes(user, bytes, *bytes_max) {
-                return Err(Full::Bytes(*bytes_max));
-            }
-            active.add(user, bytes);
-            active.total.count
+            Err(full) => Some(locked.enqueue(flow, bytes, patience()).ok_or(full)?).unzip(),
         };
-        let admitted = Admitted { pools: pools.clone(), user, bytes, waits: Mutex::new(0) };
-        Ok((Self(Arc::new(admitted)), count))
+        let count = locked.active.total.count;
+        drop(locked);
+        let admitted = Admitted { pools: pools.clone(), flow, bytes, ticket, waits: Mutex::new(0) };
+        Ok((Self { admitted: Arc::new(admitted), turn }, count))
     }
 
     pub(crate) fn handle(&self) -> PermitHandle {
-        PermitHandle(Arc::downgrade(&self.0))
+        PermitHandle(Arc::downgrade(&self.admitted))
     }
 }
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        let Pools { active, parked, .. } = &mut *self.pools.lock();
-        let pool = if *self.waits.get_mut() == 0 { active } else { parked };
-        pool.remove(self.user, self.bytes);
+        let (flow, bytes, pools) = (self.flow, self.bytes, &mut *self.pools.lock());
+        if self.ticket.and_then(|ticket| pools.dequeue(queue_key(flow, bytes), ticket)).is_some() {
+            return;
+        }
+        let pool = if *self.waits.get_mut() == 0 { &mut pools.active } else { &mut pools.parked };
+        pool.remove(flow, bytes);
+        pools.activate_queued();
     }
 }
 
-/// Refers to a permit without keeping it.
+/// Refers to the permit of a request that is not queued, without keeping it.
 #[derive(Clone, Debug, Default)]
 pub struct PermitHandle(Weak<Admitted>);
 
 impl PermitHandle {
     pub(crate) fn park(self) -> Option<Parked> {
         if let Some(admitted) = self.0.upgrade() {
-            let (user, bytes, mut waits) = (admitted.user, admitted.bytes, admitted.waits.lock());
+            let (flow, bytes, mut waits) = (admitted.flow, admitted.bytes, admitted.waits.lock());
             if *waits == 0 {
-                let Pools { active, parked, bytes_max } = &mut *admitted.pools.lock();
-                if !(parked.has_place(user, PARKED_MAX)
-                    && parked.has_bytes(user, bytes, *bytes_max))
-                {
-                    return None;
-                }
-                active.remove(user, bytes);
-                parked.add(user, bytes);
+                let pools = &mut *admitted.pools.lock();
+                pools.parked.check(flow, bytes, PARKED_MAX, pools.bytes_max).ok()?;
+                pools.active.remove(flow, bytes);
+                pools.parked.add(flow, bytes);
+                pools.activate_queued();
             }
             *waits += 1;
         }
@@ -167,8 +313,8 @@ impl Drop for Parked {
         *waits -= 1;
         if *waits == 0 {
             let mut pools = admitted.pools.lock();
-            pools.parked.remove(admitted.user, admitted.bytes);
-            pools.active.add(admitted.user, admitted.bytes);
+            pools.parked.remove(admitted.flow, admitted.bytes);
+            pools.active.add(admitted.flow, admitted.bytes);
         }
     }
 }

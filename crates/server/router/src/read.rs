@@ -16,7 +16,7 @@ use quorate_proto::v1::{
     Receipt, SessionToken,
 };
 use quorate_raft::{GroupId, Index};
-use quorate_state_machine::{Record, wrong_mode};
+use quorate_state_machine::{ApplyError, Record, cached_record, latest_record, wrong_mode};
 use quorate_storage::{Lookup, RowKey, RowKind, StorageError};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -92,8 +92,8 @@ pub(crate) async fn get(
                     return Ok(response(node_ctx.token(&receipt), receipt, record));
                 }
                 let key = RowKey::new(RowKind::User, keyspace, &request.key);
-                let row = row(node_ctx, context, &shard, key).await?;
-                respond(node_ctx, &shard, receipt, row)
+                let record = record(node_ctx, context, &shard, key).await?;
+                Ok(respond(node_ctx, &shard, receipt, record))
             }
             // This replica is behind and the leader is not. If the leader is unknown here, another
             // replica forwards the call.
@@ -131,19 +131,14 @@ async fn reserve_response(node_ctx: &NodeContext, context: &RequestContext) -> R
     }
 }
 
-/// Builds the response for a row that was read after `receipt` was created.
+/// Builds the response for a record that was read after `receipt` was created.
 pub fn respond(
     node_ctx: &NodeContext,
     shard: &Shard,
     mut receipt: Receipt,
-    row: Option<Bytes>,
-) -> Result<GetResponse, Failure> {
-    let token = node_ctx.token_of_rows(shard, &mut receipt);
-    let record = row.map(Record::decode).transpose().map_err(|damaged| {
-        shard.set_damaged(&damaged.to_string());
-        damaged_failure(shard)
-    })?;
-    Ok(response(token, receipt, record))
+    record: Option<Record>,
+) -> GetResponse {
+    response(node_ctx.token_of_rows(shard, &mut receipt), receipt, record)
 }
 
 fn response(token: SessionToken, receipt: Receipt, record: Option<Record>) -> GetResponse {
@@ -470,6 +465,27 @@ async fn wait_for_token(
     Ok(reached || node_ctx.config.bugs.is(Bug::AnswersBehindToken))
 }
 
+/// Like [`row`], for a user row and its value.
+///
+/// # Errors
+/// As [`row`].
+pub async fn record(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    shard: &Shard,
+    key: RowKey,
+) -> Result<Option<Record>, Failure> {
+    if let Some(record) = cached_record(&shard.reader, &key) {
+        return Ok(record);
+    }
+    let reader = shard.reader.clone();
+    let read = move || latest_record(&reader, &key);
+    match Box::pin(from_disk(context, &node_ctx.read_threads, read)).await {
+        Ok(record) => record.map_err(|error| read_failure(node_ctx, shard, &error)),
+        Err(failure) => Err(Failure { shard: shard.group.0, ..failure }),
+    }
+}
+
 /// Reads the latest version of a row, from memory if possible and otherwise on a blocking thread.
 ///
 /// # Errors
@@ -517,6 +533,15 @@ pub fn storage_failure(node_ctx: &NodeContext, shard: &Shard, error: &StorageErr
     }
     if error.is_fatal() {
         node_ctx.engine.fail(error);
+    }
+    shard.set_damaged(&error.to_string());
+    damaged_failure(shard)
+}
+
+/// Like [`storage_failure`], but also for a row that does not decode.
+pub fn read_failure(node_ctx: &NodeContext, shard: &Shard, error: &ApplyError) -> Failure {
+    if let ApplyError::Storage(error) = error {
+        return storage_failure(node_ctx, shard, error);
     }
     shard.set_damaged(&error.to_string());
     damaged_failure(shard)

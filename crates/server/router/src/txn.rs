@@ -8,7 +8,6 @@
 mod ack;
 mod anchor;
 mod pinned;
-mod rows;
 mod validate;
 
 use std::sync::Arc;
@@ -31,7 +30,6 @@ use crate::{keyspace, leases};
 use ack::AllVoters;
 
 pub use crate::coordinator::{CrossShardTxn, Decided, TxnCoordinator};
-pub use rows::PinnedRows;
 
 /// A two-phase commit that takes longer is probably blocked.
 const BLOCKED_AFTER: Duration = Duration::from_millis(250);

@@ -67,6 +67,18 @@ pub trait Connection: Send + Sync {
     fn closing(&self) -> &CancellationToken;
 }
 
+/// A response, which is charged to its principal's byte limit.
+pub trait ResponseSize {
+    /// Returns its encoded length.
+    fn response_bytes(&self) -> usize;
+}
+
+impl<M: Message> ResponseSize for M {
+    fn response_bytes(&self) -> usize {
+        self.encoded_len()
+    }
+}
+
 /// The request extension in which the listener passes the connection.
 #[derive(Clone)]
 pub struct CallerConnection(pub Arc<dyn Connection>);
@@ -151,14 +163,17 @@ impl Middleware {
     ) -> Result<Response<T>, Status>
     where
         R: RequestInfo,
-        T: Message,
+        T: ResponseSize,
         F: Future<Output = Result<T, Failure>>,
     {
         let mut call = self.begin(request.level(), origin, &request);
-        let (node_ctx, _in_flight) = match self.admit(&mut call, origin, &request) {
+        let (node_ctx, (_guard, mut permit)) = match self.admit(&mut call, origin, &request) {
             Ok(admitted) => admitted,
             Err(failure) => return Err(call.reject(request, failure).await),
         };
+        if let Err(failure) = node_ctx.wait_for_turn(&call.context, &mut permit).await {
+            return Err(call.fail(failure));
+        }
         match run(node_ctx, call.context.clone(), request).await {
             Ok(response) => call.respond(response),
             Err(failure) => Err(call.fail(failure)),
@@ -185,10 +200,13 @@ impl Middleware {
         request: R,
     ) -> Result<Response<R::Response>, Status> {
         let mut call = self.begin(self.level_of(&request), origin, &request);
-        let (node_ctx, _in_flight) = match self.admit(&mut call, origin, &request) {
+        let (node_ctx, (_guard, mut permit)) = match self.admit(&mut call, origin, &request) {
             Ok(admitted) => admitted,
             Err(failure) => return Err(Box::pin(call.reject(request, failure)).await),
         };
+        if let Err(failure) = node_ctx.wait_for_turn(&call.context, &mut permit).await {
+            return Err(call.fail(failure));
+        }
         match request.execute(&Store::new(node_ctx), &call.context).await {
             Ok(response) => call.respond(response),
             Err(failure) => Err(call.fail(failure)),
@@ -203,7 +221,7 @@ impl Middleware {
         request: R,
     ) -> (Result<R::Response, Failure>, Option<Arc<DrainGuard>>) {
         let mut call = self.call(self.level_of(&request), context, &request);
-        let (node_ctx, (guard, permit)) = match self.enter(&mut call, &request) {
+        let (node_ctx, (guard, mut permit)) = match self.enter(&mut call, &request) {
             Ok(entered) => entered,
             Err(failure) => {
                 call.context.stream_slot.iter().for_each(|stream| stream.mark_dispatched());
@@ -211,6 +229,9 @@ impl Middleware {
                 return (Err(call.report(failure)), None);
             }
         };
+        if let Err(failure) = node_ctx.wait_for_turn(&call.context, &mut permit).await {
+            return (Err(call.report(failure)), Some(guard));
+        }
         // The slot may release the permit early.
         match &call.context.stream_slot {
             Some(stream) => stream.hold_permit(permit),
@@ -457,7 +478,8 @@ impl Middleware {
             && !matches!(R::METHOD, Method::KeepAlive | Method::EtcdLeaseKeepAlive);
         let node_ctx = self.check_phase(needs_ready)?;
         check_features(request.required_features())?;
-        match node_ctx.admission.admit(method, context, request.held_bytes()) {
+        let keyspace = request.permissions().keyspace();
+        match node_ctx.admission.admit(method, keyspace, context, request.held_bytes()) {
             Ok(permit) => Ok((node_ctx, (guard, permit))),
             Err(failure) => {
                 node_ctx.metrics.shed(ShedReason::Calls).inc();
@@ -516,16 +538,16 @@ impl ActiveRequest {
     }
 
     /// Authorizes and charges a message that is about to be sent.
-    fn release<T: Message>(&mut self, reply: T) -> Result<T, Failure> {
+    fn release<T: ResponseSize>(&mut self, reply: T) -> Result<T, Failure> {
         let Self { context, middleware, permit, .. } = self;
         if let Some(caller) = &context.caller {
             middleware.guard().check_response(permit, caller, &context.request_id)?;
         }
-        permit.charge(|| reply.encoded_len());
+        permit.charge(|| reply.response_bytes());
         Ok(reply)
     }
 
-    fn respond<T: Message>(mut self, reply: T) -> Result<Response<T>, Status> {
+    fn respond<T: ResponseSize>(mut self, reply: T) -> Result<Response<T>, Status> {
         let mut response = match self.release(reply) {
             Ok(reply) => Response::new(reply),
             Err(failure) => return Err(self.fail(failure)),

@@ -1,6 +1,7 @@
 //! The node as the commit protocol sees it.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prost::Message;
@@ -22,6 +23,10 @@ use tokio::time::Instant;
 use crate::metrics::DataMetrics;
 use crate::peers::Peers;
 use crate::replica::LocalReplica;
+
+/// How long a Prepare waits for memory. Its transaction holds keys in other shards meanwhile, so it
+/// soon gives them up, and the coordinator tries again until its deadline.
+const ROOM_WAIT: Duration = Duration::from_secs(1);
 
 /// The commit protocol of a running node. It must not be used before the node has a map.
 pub(crate) struct DataContext {
@@ -55,13 +60,19 @@ impl DataContext {
     /// to refuse. Quotas cover a whole keyspace, so the store has checked them at the anchor.
     pub async fn prepare(&self, request: PrepareShardRequest) -> PrepareShardResponse {
         let (shard, bytes) = (request.shard, request.encoded_len() as u64);
-        if self.leads(shard)
-            && let Err(failure) = self.node_ctx.check_capacity(!request.stores_values, bytes)
-        {
-            let failure = Failure { shard, ..failure };
-            return PrepareShardResponse { result: Some(Vote::Failure(failure)) };
+        if !self.leads(shard) {
+            return self.protocol.prepare_shard(request).await;
         }
-        self.protocol.prepare_shard(request).await
+        let room = match self.node_ctx.check_disk(!request.stores_values) {
+            Ok(()) => self.node_ctx.wait_for_room(shard, bytes, Instant::now() + ROOM_WAIT).await,
+            Err(failure) => Err(failure),
+        };
+        match room {
+            Ok(_room) => self.protocol.prepare_shard(request).await,
+            Err(failure) => {
+                PrepareShardResponse { result: Some(Vote::Failure(Failure { shard, ..failure })) }
+            }
+        }
     }
 }
 

@@ -35,6 +35,7 @@ mod passes;
 mod peers;
 mod replica;
 mod retention;
+mod separation;
 mod service;
 mod sweeper;
 

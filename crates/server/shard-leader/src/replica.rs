@@ -15,13 +15,14 @@ use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::led::{self, failure};
 use quorate_router::node_context::NodeContext;
-use quorate_router::read::from_disk;
+use quorate_router::read::{from_disk, read_failure};
 use quorate_router::shares::Slots;
 use quorate_router::time;
-use quorate_router::txn::PinnedRows;
 use quorate_state_machine::program::read_locked;
-use quorate_state_machine::{ApplyError, LogTime, Ownership, Record, Watermark};
-use quorate_storage::{Lookup, RowKey, RowKind};
+use quorate_state_machine::{
+    ApplyError, LogTime, Ownership, Record, UserRows, Watermark, cached_record,
+};
+use quorate_storage::{RowKey, RowKind};
 use quorate_txn::{Applied, Replica};
 
 /// The number of keys up to which a Prepare reads cached rows without changing threads.
@@ -54,11 +55,8 @@ impl LocalReplica {
         let mut rows = BTreeMap::new();
         for lock in &locks.keys {
             let key = RowKey::new(RowKind::User, self.shard.span.keyspace(), &lock.key);
-            match self.shard.reader.try_get(&key) {
-                Lookup::Found(row) => rows.insert(lock.key.clone(), Record::decode(row).ok()?),
-                Lookup::Absent => continue,
-                Lookup::Tree => return None,
-            };
+            let record = cached_record(&self.shard.reader, &key)?;
+            rows.extend(record.map(|record| (lock.key.clone(), record)));
         }
         Some(rows)
     }
@@ -116,7 +114,10 @@ impl Replica for LocalReplica {
             }
             let NodeContext { read_threads, scan_threads, .. } = &*self.node_ctx;
             let threads = if locks.ranges.is_empty() { read_threads } else { scan_threads };
-            let read = move |shard: &_| read_locked(&locks, &mut PinnedRows::of(shard));
+            let read = move |shard: &Shard| {
+                let (pin, keyspace) = (shard.reader.pin_internal(), shard.span.keyspace());
+                read_locked(&locks, &mut UserRows::new(pin, keyspace))
+            };
             read_shard(&self.node_ctx, &self.shard, threads, read).await
         })
     }
@@ -150,5 +151,5 @@ pub(crate) async fn read_shard<T: Send + 'static>(
 ) -> Result<T, Failure> {
     let owned = shard.clone();
     let result = from_disk(&RequestContext::internal(), threads, move || read(&owned)).await?;
-    result.map_err(|error| PinnedRows::failure(node_ctx, shard, &error))
+    result.map_err(|error| read_failure(node_ctx, shard, &error))
 }

@@ -1,5 +1,5 @@
 //! Drives the background jobs of the shards that this node leads: recovery of transactions, expiry
-//! of keys, retention of changes, and leases.
+//! of keys, retention of changes, leases, and the separation of values.
 //!
 //! It follows the engine's reports of changed replicas, and polls only the memory of shards that
 //! have work ahead. It sends nothing to the others, so they stay quiescent.
@@ -19,6 +19,7 @@ use crate::gauges;
 use crate::lease::{GRACE, LeaseJobs};
 use crate::passes::Passes;
 use crate::retention::Retention;
+use crate::separation::Separation;
 
 /// The pause after changes. Every step of a transaction is one, and none is urgent here.
 const CHANGE_PAUSE: Duration = Duration::from_millis(10);
@@ -40,7 +41,8 @@ pub(crate) async fn run(ctx: Arc<DataContext>, leases: LeaseJobs) {
     // The sender lives as long as the node.
     let _ = maps.wait_for(Option::is_some).await;
     let (keys, retention) = (KeyExpiry::new(ctx.clone()), Retention::new(ctx.clone()));
-    let mut sweeper = Sweeper { ctx, passes: Passes::default(), keys, retention, leases };
+    let (passes, separation) = (Passes::default(), Separation::default());
+    let mut sweeper = Sweeper { ctx, passes, keys, retention, leases, separation };
     let (mut polls, mut samples) = (every(POLL_INTERVAL), every(GAUGE_INTERVAL));
     let shards = node_ctx.engine.shards();
     loop {
@@ -78,6 +80,7 @@ struct Sweeper {
     keys: KeyExpiry,
     retention: Retention,
     leases: LeaseJobs,
+    separation: Separation,
 }
 
 impl Sweeper {
@@ -90,6 +93,7 @@ impl Sweeper {
         let led = self.led(group);
         self.keys.examine(group, led.as_ref(), &self.passes);
         self.leases.examine(group, led.as_ref());
+        self.separation.examine(group, led.as_ref(), &mut self.passes);
         if let Some(led) = led {
             self.ctx.protocol.sweep(group.0);
             self.retention.examine(&led, &mut self.passes);
@@ -107,6 +111,8 @@ impl Sweeper {
         match job {
             Job::KeyExpiry => self.keys.examine(group, led.as_ref(), &self.passes),
             Job::Retention => self.retention.poll_soon(group),
+            // A failed search starts again when all shards are next examined.
+            Job::ValueSeparation => {}
             _ => self.leases.examine(group, led.as_ref()),
         }
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use quorate_raft::GroupId;
+use quorate_raft::{GroupId, Index};
 use quorate_storage::{Database, DeltaBudget, Disk, DiskLevel, ShardStore, StorageError};
 use tokio::sync::oneshot;
 use tracing::debug;
@@ -24,6 +24,8 @@ use crate::replica::shard::{Shard, Shards};
 
 /// How often the thread checks whether a checkpoint is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often it checks the delta budget while there are writes, which can fill a small one quickly.
+const DELTA_INTERVAL: Duration = Duration::from_millis(10);
 /// How often all shards are scanned while there are no writes.
 const QUIET_INTERVAL: Duration = Duration::from_secs(1);
 /// Database pages relocated per garbage collection step.
@@ -89,10 +91,10 @@ impl CheckpointControl {
         self.stop.load(Ordering::SeqCst)
     }
 
-    fn pause(&self) {
+    fn pause(&self, time: Duration) {
         let mut guard = self.sleep.lock();
         if !self.stopped() {
-            self.wake.wait_for(&mut guard, POLL_INTERVAL);
+            self.wake.wait_for(&mut guard, time);
         }
     }
 }
@@ -139,7 +141,7 @@ impl Checkpointer {
         while !self.control.stopped() {
             let written = [self.budget.used(), self.progress.stored_bytes()];
             if quiet.is_some_and(|(at, then)| then == written && at.elapsed() < QUIET_INTERVAL) {
-                self.control.pause();
+                self.control.pause(POLL_INTERVAL);
                 continue;
             }
             quiet = None;
@@ -152,9 +154,11 @@ impl Checkpointer {
                     refused.clear();
                     // One step for each pause, which throttles it.
                     self.shards.all().values().any(|shard| self.compact(shard));
+                    // Garbage that readers held, and a replaced tree, which goes in steps.
+                    self.shards.all().values().for_each(|shard| self.collect_garbage(shard));
                     // Nothing else frees the database's old buffers once writes have stopped.
                     self.database.reclaim_memory();
-                    self.control.pause();
+                    self.pause_while_delta_has_room();
                     quiet = Some((Instant::now(), written));
                 }
             }
@@ -186,6 +190,18 @@ impl Checkpointer {
             }
         }
         self.checkpoint_all();
+    }
+
+    /// Pauses for one poll, or until writes have taken the delta to where they are throttled.
+    fn pause_while_delta_has_room(&self) {
+        let started = Instant::now();
+        let threshold = self.budget.used().max(self.budget.limit() / 2);
+        while started.elapsed() < POLL_INTERVAL
+            && self.budget.used() <= threshold
+            && !self.control.stopped()
+        {
+            self.control.pause(DELTA_INTERVAL);
+        }
     }
 
     /// Returns the live bytes in the database, which determine the free space in its file, or
@@ -318,32 +334,47 @@ impl Checkpointer {
         self.write_checkpoint(group, ShardStore::freeze)
     }
 
+    /// Checkpoints the entries that are applied now. With many large values that takes several
+    /// steps, each of which releases its memory and its part of the log.
     fn write_checkpoint(&self, group: GroupId, freeze: Freeze) -> bool {
-        let started = Instant::now();
         // Holding the handle prevents a new replica of this group from being created here.
         let Some(shard) = self.shards.get(group) else { return false };
-        let waiters = shard.take_checkpoint_waiters();
+        let mut waiters = shard.take_checkpoint_waiters();
+        let applied = shard.reader.applied();
+        while let Some(through) = self.write_step(group, freeze) {
+            if through >= applied {
+                waiters.clear();
+            }
+            // The merged tables would otherwise take disk space until the shard's next checkpoint.
+            if !self.control.stopped() {
+                let peak = self.live_bytes();
+                self.collect_garbage(&shard);
+                self.disk.set_live_after_peak(self.live_bytes(), peak);
+            }
+            if through >= applied {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Writes the shard's oldest delta layer, and returns the last index that it covers.
+    fn write_step(&self, group: GroupId, freeze: Freeze) -> Option<Index> {
+        let started = Instant::now();
         let (reply, frozen) = oneshot::channel();
         self.apply.push(group, ApplyInput::Freeze { group, freeze, reply });
-        let Ok(Some(job)) = frozen.blocking_recv() else { return false };
+        let job = frozen.blocking_recv().ok()??;
         debug!(shard = group.0, "checkpoint: started");
-        let Some(finished) = self.run_job(group, || job.run()) else { return false };
+        let finished = Box::new(self.run_job(group, || job.run())?);
         let (reply, through) = oneshot::channel();
-        self.apply.push(group, ApplyInput::Finish { group, finished: Box::new(finished), reply });
-        let Ok(through) = through.blocking_recv() else { return false };
+        self.apply.push(group, ApplyInput::Finish { group, finished, reply });
+        let through = through.blocking_recv().ok()?.index;
         let number = group.0 as usize % self.loops.len();
-        self.loops[number].complete(Input::Compact(group, through.index));
+        self.loops[number].complete(Input::Compact(group, through));
         let took = started.elapsed();
         self.metrics.checkpoint_seconds.observe_duration(took);
-        debug!(shard = group.0, index = through.index.0, ?took, "checkpoint: written");
-        drop(waiters);
-        // The merged tables would otherwise take disk space until the shard's next checkpoint.
-        if !self.control.stopped() {
-            let peak = self.live_bytes();
-            self.collect_garbage(&shard);
-            self.disk.set_live_after_peak(self.live_bytes(), peak);
-        }
-        true
+        debug!(shard = group.0, index = through.0, ?took, "checkpoint: written");
+        Some(through)
     }
 }
 

@@ -34,7 +34,7 @@ use crate::replica::snapshots::StagedSnapshots;
 use crate::request::{ProposalOutcome, respond_all};
 
 /// How often a thread that is blocked on the delta budget checks it again.
-const RESUME_INTERVAL: Duration = Duration::from_millis(50);
+const RESUME_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Batched responses older than this are sent before the next entry is applied, since applying may
 /// read from disk.

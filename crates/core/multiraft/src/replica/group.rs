@@ -8,8 +8,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use quorate_bugs::Bug;
 use quorate_raft::{
-    Entry, Envelope, Event, GroupId, Index, LogId, ProposeError, Quiesced, Raft, ReadError, ReadId,
-    ReadOutcome, ReplicationSession, RoleKind, Term, Ticks, TransferEnd,
+    Entry, Envelope, Event, GroupId, Index, LogId, Message, ProposeError, Quiesced, Raft,
+    ReadError, ReadId, ReadOutcome, ReplicationSession, RoleKind, Term, Ticks, TransferEnd,
 };
 use quorate_state_machine::WriteKey;
 use quorate_state_machine::{LogTime, next_stamp, stamp_after};
@@ -20,6 +20,7 @@ use crate::ack_policy::AckPolicy;
 use crate::clock::TICK;
 use crate::metrics::EngineMetrics;
 use crate::replica::acks::PendingAcks;
+use crate::replica::lagging::Lagging;
 use crate::replica::shard::{Leadership, Shard};
 use crate::request::{Proposal, ProposalOutcome, ProposalRejection, ReadGrant, respond_all};
 
@@ -51,6 +52,7 @@ pub(crate) struct Group {
     /// Pending proposals by log position. A truncated one stays until a commit decides its outcome.
     waiting: BTreeMap<(Index, Term), PendingProposal>,
     pub(crate) acks: PendingAcks,
+    pub(crate) lagging: Lagging,
     /// The highest term of an entry that was committed here.
     committed_term: Term,
     /// The log position of each pending session write.
@@ -89,6 +91,7 @@ impl Group {
             touched: false,
             waiting: BTreeMap::new(),
             acks: PendingAcks::default(),
+            lagging: Lagging::default(),
             committed_term: Term::default(),
             writes: BTreeMap::new(),
             new_reads: Vec::new(),
@@ -277,6 +280,16 @@ impl Group {
     /// without bound. Once full, it drops appends until it can apply again.
     pub(crate) fn is_full(&self, log_max: u64) -> bool {
         !self.shard.is_serving() && self.raft.log_bytes() >= log_max
+    }
+
+    /// Whether to drop an append of committed entries until a checkpoint has shortened the log. A
+    /// follower that catches up receives entries faster than it can apply them.
+    pub(crate) fn is_overfed(&self, message: &Message, log_max: u64) -> bool {
+        let Message::Append { entries, commit, .. } = message else { return false };
+        self.raft.log_bytes() >= log_max
+            && entries.last().is_some_and(|last| last.index <= *commit)
+            // Otherwise no checkpoint would follow.
+            && self.raft.commit() > self.shard.reader.header().applied().index
     }
 
     /// Estimates the voters' current wall clocks, including ours. Each report is advanced by its

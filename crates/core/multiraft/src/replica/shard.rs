@@ -49,6 +49,8 @@ pub struct ShardStats {
     pub log_bytes: AtomicU64,
     /// Bytes of the log that are kept only for receivers of snapshots, as of the last checkpoint.
     pub receiver_bytes: AtomicU64,
+    /// Bytes of compacted entries that this leader keeps in files for lagging members.
+    pub backlog_bytes: AtomicU64,
     /// Applied bytes that no finished or running checkpoint covers.
     pub delta_bytes: AtomicU64,
     /// Sessions in the shard's state.

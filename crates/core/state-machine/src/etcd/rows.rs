@@ -10,14 +10,16 @@ use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::EtcdChanges;
 use quorate_storage::{RowKey, RowKind};
 
+use super::deferred::{Deferred, deferring};
 use crate::error::ApplyError;
 use crate::history::{
     ChangeEvent, HistoryError, HistoryState, PastRows, RevisionBounds, changes_in,
 };
 use crate::leases::{self, Lease};
 use crate::log_time::LogTime;
-use crate::record::Record;
+use crate::record::{Record, StoredRecord};
 use crate::rows::RowView;
+use crate::value::RowValue;
 
 /// A page of events ends with the revision that reaches this size.
 const PAGE_BYTES: usize = 256 << 10;
@@ -83,7 +85,7 @@ impl Position {
 /// The events of consecutive revisions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EventPage {
-    /// The events, with their previous values.
+    /// The events, with their previous values. Those that are stored apart are [`Deferred`].
     pub events: Vec<Event>,
     /// The last revision that the page covers.
     pub revision: u64,
@@ -91,7 +93,7 @@ pub struct EventPage {
     pub log_time: LogTime,
 }
 
-type Records<'v> = Box<dyn Iterator<Item = Result<(Bytes, Record), ApplyError>> + 'v>;
+type Records<'v> = Box<dyn Iterator<Item = Result<(Bytes, StoredRecord), ApplyError>> + 'v>;
 
 /// The rows of an etcd keyspace.
 #[derive(Debug)]
@@ -151,7 +153,7 @@ impl<V: RowView + Clone> EtcdRows<V> {
     }
 
     /// Returns the current record of a key.
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Record>, ApplyError> {
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<StoredRecord>, ApplyError> {
         if key.len() > KEY_BYTES_MAX {
             return Ok(None);
         }
@@ -160,12 +162,16 @@ impl<V: RowView + Clone> EtcdRows<V> {
     }
 
     /// Returns the record that a key had at a readable revision.
-    pub(super) fn get_at(&self, key: &[u8], revision: u64) -> Result<Option<Record>, EtcdFailure> {
+    pub(super) fn get_at(
+        &self,
+        key: &[u8],
+        revision: u64,
+    ) -> Result<Option<StoredRecord>, EtcdFailure> {
         let current = self.get(key)?;
         if key.len() > KEY_BYTES_MAX || current.as_ref().is_some_and(|it| it.revision <= revision) {
             return Ok(current);
         }
-        Ok(self.past(self.time_of(revision)?)?.get(key)?)
+        Ok(self.past(self.time_of(revision)?)?.stored(key)?)
     }
 
     /// Returns the records of a range in key order, as they are now or were at a time.
@@ -198,6 +204,34 @@ impl<V: RowView + Clone> EtcdRows<V> {
             return self.scan(&KeyRange::of(key, range_end), None);
         }
         Ok(Box::new(self.get(key)?.map(|record| Ok((key.clone(), record))).into_iter()))
+    }
+
+    /// Returns the number of keys that a range has now.
+    pub(super) fn count(&self, range: &KeyRange) -> Result<u64, ApplyError> {
+        if range.is_empty() {
+            return Ok(0);
+        }
+        Ok(self.rows.count_rows(RowKind::User, self.at.keyspace, &range.start, &range.end)?)
+    }
+
+    pub(super) fn load(&self, key: &[u8], record: StoredRecord) -> Result<Record, ApplyError> {
+        record.load(self.at.keyspace, key, |it| self.rows.row_once(it))
+    }
+
+    /// Reads the deferred values in results from these rows. Only a single key's enters the cache.
+    ///
+    /// # Errors
+    /// A failed read, or a missing row.
+    pub fn resolve(&self, kvs: &mut [&mut KeyValue]) -> Result<(), ApplyError> {
+        let get = if kvs.len() == 1 { V::row } else { V::row_once };
+        for kv in kvs {
+            if let Some(Deferred(reference)) = Deferred::of(kv) {
+                let value = RowValue::Apart(reference);
+                let value = value.load(self.at.keyspace, &kv.key, |it| get(&self.rows, it))?;
+                Deferred::resolve(kv, value);
+            }
+        }
+        Ok(())
     }
 
     fn past(&self, at: LogTime) -> Result<PastRows<V>, HistoryError> {
@@ -234,8 +268,7 @@ impl<V: RowView + Clone> EtcdRows<V> {
                 break;
             }
             last = (change.revision, change.time);
-            let values = change.record.iter().chain(&change.previous).map(|it| it.value.len());
-            let size = OVERHEAD_BYTES + change.key.len() + values.sum::<usize>();
+            let size = OVERHEAD_BYTES + change.size();
             if keys.contains(&change.key) {
                 bytes += size;
                 changes.push(change);
@@ -249,21 +282,10 @@ impl<V: RowView + Clone> EtcdRows<V> {
     }
 }
 
-pub(super) fn key_value(key: Bytes, record: Record) -> KeyValue {
-    KeyValue {
-        key,
-        create_revision: record.create_revision.cast_signed(),
-        mod_revision: record.revision.cast_signed(),
-        version: record.overwrites.cast_signed() + 1,
-        value: record.value,
-        lease: record.lease.unwrap_or(0).cast_signed(),
-    }
-}
-
-fn event(ChangeEvent { key, revision, record, previous, .. }: ChangeEvent) -> Event {
-    let prev_kv = previous.map(|record| key_value(key.clone(), record));
+fn event(ChangeEvent { key, revision, record, previous, .. }: ChangeEvent<RowValue>) -> Event {
+    let prev_kv = previous.map(|record| deferring(key.clone(), record));
     let (kind, kv) = match record {
-        Some(record) => (EventType::Put, key_value(key, record)),
+        Some(record) => (EventType::Put, deferring(key, record)),
         None => {
             let mod_revision = revision.cast_signed();
             (EventType::Delete, KeyValue { key, mod_revision, ..KeyValue::default() })

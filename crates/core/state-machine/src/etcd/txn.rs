@@ -14,18 +14,20 @@ use quorate_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse,
     RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
+use quorate_proto::raft::v1::EtcdRest;
 
-use super::range::{self, Listing, Meter};
-use super::rows::{EtcdFailure, EtcdRows, key_value};
+use super::deferred::{deferring, key_value};
+use super::range::{self, Extent, Listing, Meter};
+use super::rows::{EtcdFailure, EtcdRows};
 use crate::change::Lifetime;
 use crate::error::ApplyError;
-use crate::record::Record;
+use crate::record::StoredRecord;
 use crate::rows::RowView;
 
 /// A change to one key.
 pub(crate) struct Mutation<'a> {
     pub key: &'a [u8],
-    pub current: Option<&'a Record>,
+    pub current: Option<&'a StoredRecord>,
     /// `None` deletes the key.
     pub value: Option<Bytes>,
     pub lifetime: Lifetime,
@@ -42,7 +44,8 @@ struct Branch<'t> {
     steps: Vec<(&'t Request, Option<Branch<'t>>)>,
 }
 
-/// Runs one valid transaction.
+/// Runs one valid transaction. In its results, the values that are stored apart are
+/// [`Deferred`](super::Deferred).
 pub struct Evaluator<'m, V> {
     rows: EtcdRows<V>,
     meter: Meter<'m>,
@@ -55,20 +58,23 @@ pub struct Evaluator<'m, V> {
 
 impl<'m, V: RowView + Clone> Evaluator<'m, V> {
     /// Runs a transaction without writes. `reserve` returns whether the results may have a given
-    /// size. `listing` is that of an earlier page, and is replaced by that of this one.
+    /// size. `listing` is that of an earlier page, and is replaced by that of this one. Only a
+    /// transaction that is a single range may be read in parts.
     ///
     /// # Errors
     /// A revision is not readable, the results are too large, or a read failed.
     pub fn read(
         rows: EtcdRows<V>,
         txn: &TxnRequest,
+        extent: Extent,
         listing: &'m mut Option<Listing>,
         reserve: &'m mut dyn FnMut(usize) -> bool,
-    ) -> Result<TxnResponse, EtcdFailure> {
-        let mut this = Self::new(rows, Meter { visited: None, retained: 0, reserve });
-        this.listing = Some(listing);
+    ) -> Result<(TxnResponse, Option<EtcdRest>), EtcdFailure> {
+        let mut this = Self::new(rows, Meter::new(reserve));
+        (this.listing, this.meter.extent) = (Some(listing), extent);
         let (branch, _) = this.prepare(txn, &[])?;
-        this.run(&branch, &mut |_| Ok(()))
+        let response = this.run(&branch, &mut |_| Ok(()))?;
+        Ok((response, Some(this.meter.rest).filter(|rest| rest.keys > 0)))
     }
 
     /// Runs a transaction at apply. `apply` must make each change visible in `rows`.
@@ -78,8 +84,9 @@ impl<'m, V: RowView + Clone> Evaluator<'m, V> {
         lease_user: &[u8],
         apply: &mut Apply<'_>,
     ) -> Result<TxnResponse, EtcdFailure> {
-        let meter = Meter { visited: Some((0, 0)), retained: 0, reserve: &mut |_| true };
-        let mut this = Evaluator::new(rows, meter);
+        let reserve = &mut |_| true;
+        let mut this = Evaluator::new(rows, Meter::new(reserve));
+        this.meter.visited = Some((0, 0));
         let (branch, operations) = this.prepare(txn, lease_user)?;
         // A single operation reads everything before it writes. Several are first run without their
         // writes, to check the limits.
@@ -161,7 +168,11 @@ impl<'m, V: RowView + Clone> Evaluator<'m, V> {
         let mut found = false;
         for row in self.rows.select(&compare.key, &compare.range_end)? {
             let (key, record) = row?;
-            self.meter.visit(&key, &record.value)?;
+            self.meter.visit(&key, record.value.inline())?;
+            let record = match compare.target() {
+                CompareTarget::Value => self.meter.load(&self.rows, &key, record)?,
+                _ => record.unloaded(),
+            };
             if !holds(compare, &key_value(key, record)) {
                 return Ok(false);
             }
@@ -216,9 +227,11 @@ impl<'m, V: RowView + Clone> Evaluator<'m, V> {
 
     fn put(&mut self, put: &PutRequest, apply: &mut Apply<'_>) -> Result<PutResponse, EtcdFailure> {
         let (key, current) = (&put.key, self.rows.get(&put.key)?);
-        current.iter().try_for_each(|record| self.meter.visit(key, &record.value))?;
-        let kept = current.as_ref().filter(|_| put.ignore_value);
-        let value = Some(kept.map_or(&put.value, |record| &record.value).clone());
+        current.iter().try_for_each(|record| self.meter.visit(key, record.value.inline()))?;
+        let value = Some(match current.as_ref().filter(|_| put.ignore_value) {
+            Some(kept) => self.meter.load(&self.rows, key, kept.clone())?.value,
+            None => put.value.clone(),
+        });
         let lifetime = match put.ignore_lease {
             true => Lifetime::of(current.as_ref()),
             false => Lifetime::new(0, put.lease.cast_unsigned()),
@@ -231,7 +244,7 @@ impl<'m, V: RowView + Clone> Evaluator<'m, V> {
             position: self.position,
         })?;
         self.has_changed = true;
-        let prev_kv = current.filter(|_| put.prev_kv).map(|record| key_value(key.clone(), record));
+        let prev_kv = current.filter(|_| put.prev_kv).map(|record| deferring(key.clone(), record));
         Ok(PutResponse { header: self.header(), prev_kv })
     }
 
@@ -243,7 +256,7 @@ impl<'m, V: RowView + Clone> Evaluator<'m, V> {
         let mut present = Vec::new();
         for row in self.rows.select(&delete.key, &delete.range_end)? {
             let (key, record) = row?;
-            self.meter.visit(&key, &record.value)?;
+            self.meter.visit(&key, record.value.inline())?;
             present.push((key, record));
         }
         let (lifetime, position, deleted) = (Lifetime::default(), self.position, present.len());
@@ -252,7 +265,7 @@ impl<'m, V: RowView + Clone> Evaluator<'m, V> {
         }
         self.has_changed |= deleted > 0;
         let returned = present.into_iter().filter(|_| delete.prev_kv);
-        let prev_kvs = returned.map(|(key, record)| key_value(key, record)).collect();
+        let prev_kvs = returned.map(|(key, record)| deferring(key, record)).collect();
         Ok(DeleteRangeResponse { header: self.header(), deleted: deleted as i64, prev_kvs })
     }
 

@@ -11,6 +11,7 @@ use super::state::{HistoryError, HistoryState};
 use crate::error::ApplyError;
 use crate::log_time::LogTime;
 use crate::rows::RowView;
+use crate::value::RowValue;
 
 /// A place in the order of changes, valid on every replica and through splits and merges.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,8 +87,8 @@ pub fn read_changes(
             let next = ChangePosition { time: previous.time, key };
             return Ok(ChangePage { events, next, more: true });
         }
-        bytes += row_bytes;
-        events.push(event);
+        bytes += row_bytes.max(event.size());
+        events.push(event.load(rows, keyspace)?);
     }
     Ok(ChangePage { events, next: last, more: false })
 }
@@ -97,7 +98,7 @@ pub(crate) fn changes_in<V: RowView>(
     rows: &V,
     keyspace: u32,
     times: Range<u64>,
-) -> impl Iterator<Item = Result<ChangeEvent, ApplyError>> + use<V> {
+) -> impl Iterator<Item = Result<ChangeEvent<RowValue>, ApplyError>> + use<V> {
     let [start, end] = [times.start, times.end].map(u64::to_be_bytes);
     rows.range(RowKind::Change, keyspace, &start, &end, false).map(|row| {
         let (key, row) = row?;

@@ -10,7 +10,7 @@ use super::row::{ChangeRow, Links, change_key, decode_marker, marker_key};
 use super::state::{HistoryError, HistoryState};
 use crate::error::{ApplyError, DecodeError};
 use crate::log_time::LogTime;
-use crate::record::Record;
+use crate::record::{Record, StoredRecord};
 use crate::rows::RowView;
 
 /// The records of a keyspace after all changes up to a time. Reads may block on the disk.
@@ -37,6 +37,12 @@ impl<V: RowView + Clone> PastRows<V> {
     /// # Errors
     /// A failed read, or a corrupt row.
     pub fn get(&self, key: &[u8]) -> Result<Option<Record>, ApplyError> {
+        let load = |record: StoredRecord| record.load(self.keyspace, key, |it| self.rows.row(it));
+        self.stored(key)?.map(load).transpose()
+    }
+
+    /// Like [`PastRows::get`], without reading a value that is stored apart.
+    pub(crate) fn stored(&self, key: &[u8]) -> Result<Option<StoredRecord>, ApplyError> {
         match self.rows.row(&RowKey::new(RowKind::User, self.keyspace, key))? {
             Some(row) => self.rewind_record(key, row),
             None => self.rewind_marker(key, self.rows.row(&marker_key(self.keyspace, key))?),
@@ -51,20 +57,24 @@ impl<V: RowView + Clone> PastRows<V> {
         PastScan { past: self.clone(), records, markers, reverse }
     }
 
-    fn rewind_record(&self, key: &[u8], row: Bytes) -> Result<Option<Record>, ApplyError> {
+    fn rewind_record(&self, key: &[u8], row: Bytes) -> Result<Option<StoredRecord>, ApplyError> {
         let record = Record::decode(row)?;
         let time = LogTime(record.log_time);
         if time <= self.at { Ok(Some(record)) } else { self.rewind(key, time) }
     }
 
-    fn rewind_marker(&self, key: &[u8], row: Option<Bytes>) -> Result<Option<Record>, ApplyError> {
+    fn rewind_marker(
+        &self,
+        key: &[u8],
+        row: Option<Bytes>,
+    ) -> Result<Option<StoredRecord>, ApplyError> {
         let time = decode_marker(row)?;
         if time <= self.at { Ok(None) } else { self.rewind(key, time) }
     }
 
     /// Follows the links from the change at `time` to the key's first change after `self.at`, and
     /// returns the record that it replaced.
-    fn rewind(&self, key: &[u8], mut time: LogTime) -> Result<Option<Record>, ApplyError> {
+    fn rewind(&self, key: &[u8], mut time: LogTime) -> Result<Option<StoredRecord>, ApplyError> {
         while let Some(row) = self.rows.row(&change_key(self.keyspace, time, key))? {
             let (change, Links { before, skip }) = ChangeRow::decode(row)?;
             match [skip, before].into_iter().find(|earlier| *earlier > self.at) {
@@ -87,8 +97,15 @@ pub struct PastScan<V: RowView = ScanPin> {
     reverse: bool,
 }
 
+impl<V: RowView> PastScan<V> {
+    /// Returns the rows that hold the values of its records.
+    pub fn rows(&self) -> &V {
+        &self.past.rows
+    }
+}
+
 impl<V: RowView + Clone> Iterator for PastScan<V> {
-    type Item = Result<(Bytes, Option<Record>), ApplyError>;
+    type Item = Result<(Bytes, Option<StoredRecord>), ApplyError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let order = match (self.records.peek(), self.markers.peek()) {

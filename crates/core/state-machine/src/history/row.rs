@@ -12,30 +12,35 @@
 //! | var, n | the new record; empty for a deletion |
 //! | rest | the previous record; empty if the key was absent |
 //!
+//! If the previous value is [stored apart](crate::value), the change owns it, and all of this
+//! follows `0x80` and the value's length (4).
+//!
 //! A marker has the user key as its key. Its value is the format byte 1 and the time of the key's
 //! last deletion (8). It lasts as long as that change row, and is ignored while the key exists.
 
 use bytes::Bytes;
 use quorate_proto::limits::VALUE_BYTES_CEILING;
 use quorate_proto::v1::ChangeCause;
-use quorate_storage::{RECORD_BYTES_MAX, RowKey, RowKind};
+use quorate_storage::{OWNER_FORMAT, RECORD_BYTES_MAX, RowKey, RowKind};
 
 use crate::codec::{RowReader, put_varint, split_number};
-use crate::error::DecodeError;
+use crate::error::{ApplyError, DecodeError};
 use crate::log_time::LogTime;
-use crate::record::Record;
+use crate::record::{Record, StoredRecord};
+use crate::rows::RowView;
+use crate::value::RowValue;
 
 const FORMAT: u8 = 1;
 const FORMAT_WITH_POSITION: u8 = 2;
 
 /// An upper bound on the fields before the records.
-const HEADER_BYTES_MAX: usize = 40;
+const HEADER_BYTES_MAX: usize = 48;
 
 const _: () = assert!(2 * (VALUE_BYTES_CEILING + 1_024) <= RECORD_BYTES_MAX);
 
 /// One change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ChangeEvent {
+pub struct ChangeEvent<V = Bytes> {
     /// The key.
     pub key: Bytes,
     /// The commit time.
@@ -47,9 +52,9 @@ pub struct ChangeEvent {
     /// What changed the key.
     pub cause: ChangeCause,
     /// The new record; `None` for a deletion.
-    pub record: Option<Record>,
+    pub record: Option<Record<V>>,
     /// The record that was replaced, if any.
-    pub previous: Option<Record>,
+    pub previous: Option<Record<V>>,
 }
 
 /// The times of earlier changes of the same key; 0 if there is none.
@@ -61,8 +66,8 @@ pub(super) struct Links {
     pub skip: LogTime,
 }
 
-/// The value of a change row without its links. `R` is an owned or a borrowed [`Record`].
-pub(crate) struct ChangeRow<R = Record> {
+/// The value of a change row without its links. `R` is an owned or a borrowed [`StoredRecord`].
+pub(crate) struct ChangeRow<R = StoredRecord> {
     pub cause: ChangeCause,
     pub revision: u64,
     pub position: u64,
@@ -70,11 +75,14 @@ pub(crate) struct ChangeRow<R = Record> {
     pub previous: Option<R>,
 }
 
-impl ChangeRow<&Record> {
+impl ChangeRow<&StoredRecord> {
     pub(super) fn encode(&self, links: Links) -> Vec<u8> {
         let records = [self.record, self.previous];
         let [new_bytes, old_bytes] = records.map(|it| it.map_or(0, Record::encoded_len));
         let mut out = Vec::with_capacity(HEADER_BYTES_MAX + new_bytes + old_bytes);
+        if let Some(Record { value: RowValue::Apart(owned), .. }) = self.previous {
+            owned.encode_owner(&mut out);
+        }
         let format = if self.position == 0 { FORMAT } else { FORMAT_WITH_POSITION };
         out.extend_from_slice(&[format, self.cause as u8]);
         put_varint(&mut out, self.revision);
@@ -91,7 +99,12 @@ impl ChangeRow<&Record> {
 
 impl ChangeRow {
     pub(super) fn decode(row: Bytes) -> Result<(Self, Links), DecodeError> {
+        let is_owner = row.first() == Some(&OWNER_FORMAT);
         let mut reader = RowReader::new(row, "a change row");
+        if is_owner {
+            // The previous record repeats the length.
+            reader.array::<5>()?;
+        }
         let [format, cause] = reader.array()?;
         let cause = match (format, cause) {
             (FORMAT | FORMAT_WITH_POSITION, 1) => ChangeCause::Write,
@@ -108,13 +121,31 @@ impl ChangeRow {
     }
 }
 
-impl ChangeEvent {
+impl ChangeEvent<RowValue> {
     pub(super) fn decode(row_key: &RowKey, row: Bytes) -> Result<Self, DecodeError> {
         let (time, key) = split_number(row_key)?;
         let (ChangeRow { cause, revision, position, record, previous }, _) =
             ChangeRow::decode(row)?;
         let (key, time) = (Bytes::copy_from_slice(key), LogTime(time));
         Ok(Self { key, time, revision, position, cause, record, previous })
+    }
+
+    /// Returns the size of the key and of both values.
+    pub(crate) fn size(&self) -> usize {
+        let values = self.record.iter().chain(&self.previous).map(|it| it.value.size());
+        self.key.len() + values.sum::<usize>()
+    }
+
+    /// Reads the values that are stored apart. The change must be after the compaction point.
+    pub(crate) fn load(
+        self,
+        rows: &impl RowView,
+        keyspace: u32,
+    ) -> Result<ChangeEvent, ApplyError> {
+        let Self { key, time, revision, position, cause, record, previous } = self;
+        let load = |record: StoredRecord| record.load(keyspace, &key, |it| rows.row_once(it));
+        let (record, previous) = (record.map(load).transpose()?, previous.map(load).transpose()?);
+        Ok(ChangeEvent { key, time, revision, position, cause, record, previous })
     }
 }
 

@@ -5,14 +5,14 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_proto::limits::TXN_VISITED_BYTES_MAX;
 use quorate_proto::raft::v1::{HistorySettings, TrimHistory};
-use quorate_storage::{RowKey, RowKind};
+use quorate_storage::{RowKey, RowKind, size_with_value};
 
 use super::row::{ChangeRow, Links, change_key, decode_marker, encode_marker, marker_key};
 use super::state::{HistoryState, RevisionBounds};
 use crate::codec::split_number;
 use crate::error::ApplyError;
 use crate::log_time::LogTime;
-use crate::record::Record;
+use crate::record::StoredRecord;
 use crate::rows::RowTransaction;
 
 /// The most change rows that one Tick removes.
@@ -59,7 +59,7 @@ impl HistoryState {
         &mut self,
         key: &RowKey,
         time: LogTime,
-        change: &ChangeRow<&Record>,
+        change: &ChangeRow<&StoredRecord>,
         rows: &mut impl RowTransaction,
     ) -> Result<(), ApplyError> {
         let (keyspace, key) = (key.keyspace(), key.key());
@@ -94,11 +94,11 @@ impl HistoryState {
         // Starting at the first key would step over the tombstones of earlier trims.
         let Some(start) = self.oldest.map(|time| time.0.to_be_bytes()) else { return Ok(()) };
         let mut next = Self { oldest: None, ..*self };
-        let (mut removed, mut bytes) = (Vec::new(), 0);
+        let (mut removed, mut bytes, mut freed) = (Vec::new(), 0, 0);
         rows.scan(RowKind::Change, keyspace, &start, &[], false, &mut |key, row| {
             // `remove` reports a corrupt key.
             let time = LogTime(split_number(key).map_or(0, |(time, _)| time));
-            let is_requested = time.0 <= trim.up_to || (bytes as u64) < trim.free_bytes;
+            let is_requested = time.0 <= trim.up_to || (freed as u64) < trim.free_bytes;
             let qualifies = !next.records(time) || is_requested && time <= resolved;
             if !qualifies || removed.len() == TRIM_ROWS_MAX || bytes >= TXN_VISITED_BYTES_MAX {
                 next.oldest = Some(time);
@@ -106,6 +106,7 @@ impl HistoryState {
             }
             next.compacted = next.compacted.max(time);
             bytes += key.key().len() + row.len();
+            freed += key.key().len() + size_with_value(key, &row);
             removed.push((key.clone(), row));
             ControlFlow::Continue(())
         })?;
@@ -126,10 +127,15 @@ impl HistoryState {
     }
 }
 
-/// Removes a change row, and its deletion marker unless a later deletion has replaced that.
+/// Removes a change row and the value that it owns, and its deletion marker unless a later deletion
+/// has replaced that.
 fn remove(row_key: &RowKey, row: Bytes, rows: &mut impl RowTransaction) -> Result<(), ApplyError> {
     let (time, key) = split_number(row_key)?;
-    if ChangeRow::decode(row.clone())?.0.record.is_none() {
+    let (ChangeRow { record, previous, .. }, _) = ChangeRow::decode(row.clone())?;
+    if let Some(previous) = previous {
+        previous.value.release(row_key.keyspace(), key, rows);
+    }
+    if record.is_none() {
         let marker = marker_key(row_key.keyspace(), key);
         if decode_marker(rows.get(&marker)?)?.0 == time {
             rows.delete(&marker)?;

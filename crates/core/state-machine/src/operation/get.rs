@@ -22,7 +22,7 @@ impl Operation for Get {
     }
 
     fn evaluate(&self, context: EvalContext<'_>) -> Result<Mutation, NotANumber> {
-        if let Some(value) = context.current.and_then(|record| context.budget.take(&record.value)) {
+        if let Some(value) = context.read {
             context.result.read = ReadValue::Value(value);
         }
         Ok(Mutation::None)

@@ -15,7 +15,8 @@ impl Operation for Increment {
 
     fn evaluate(&self, context: EvalContext<'_>) -> Result<Mutation, NotANumber> {
         let error = |overflow| NotANumber { operation: context.position, overflow };
-        let before = context.current.map_or(Some(0), |record| parse_number(&record.value));
+        // A value that is stored apart is too long for a number.
+        let before = context.current.map_or(Some(0), |it| parse_number(it.value.inline()));
         let sum = before.ok_or(error(false))?.checked_add(self.0).ok_or(error(true))?;
         context.result.number = Some(sum);
         Ok(Mutation::Update(sum.to_string().into()))

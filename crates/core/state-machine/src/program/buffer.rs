@@ -82,6 +82,7 @@ impl<'s, S: RowSource> WriteBuffer<'s, S> {
         &mut self,
         TxnRange { start, end }: &TxnRange,
         reverse: bool,
+        with_values: bool,
         visit: &mut dyn FnMut(Bytes, Record) -> ControlFlow<()>,
     ) -> Result<(), Halt<S::Error>> {
         let mut emit = |key: Bytes, record: Option<Record>| {
@@ -102,7 +103,7 @@ impl<'s, S: RowSource> WriteBuffer<'s, S> {
             emit(key, changed.map_or(Some(stored), |(_, record)| record))
         };
         let mut flow = ControlFlow::Continue(());
-        let scanned = self.source.scan(start, end, reverse, &mut |key, stored| {
+        let scanned = self.source.scan(start, end, reverse, with_values, &mut |key, stored| {
             flow = merge(key, stored);
             flow
         });

@@ -38,7 +38,7 @@ pub(super) fn evaluate<S: RowSource>(
         (Subject::Key(key), _) => Ok(holds_for(rows.get(key)?.as_ref())),
         (Subject::Range(range), Target::Count(operand)) => {
             let mut count: u64 = 0;
-            rows.scan(range, false, &mut |_, _| {
+            rows.scan(range, false, false, &mut |_, _| {
                 count += 1;
                 continue_if(count <= *operand)
             })?;
@@ -46,7 +46,8 @@ pub(super) fn evaluate<S: RowSource>(
         }
         (Subject::Range(range), _) => {
             let mut all_hold = true;
-            rows.scan(range, false, &mut |_, record| {
+            let with_values = matches!(target, Target::Value(_) | Target::Number(_));
+            rows.scan(range, false, with_values, &mut |_, record| {
                 all_hold = holds_for(Some(&record));
                 continue_if(all_hold)
             })?;

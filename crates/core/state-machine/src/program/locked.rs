@@ -48,7 +48,7 @@ fn read<S: RowSource>(
     for lock in &locks.ranges {
         let range = TxnRange { start: lock.start.clone(), end: lock.end.clone() };
         let mut count: u64 = 0;
-        source.scan(&range, lock.reverse, &mut |key, record| {
+        source.scan(&range, lock.reverse, lock.with_values, &mut |key, record| {
             add(key, record, lock.with_values);
             count += 1;
             if count == lock.limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -20,6 +20,7 @@ pub trait RowSource {
     fn get(&mut self, key: &[u8]) -> Result<Option<Record>, Self::Error>;
 
     /// Visits the keys `start..end` in order, until `visit` breaks. An empty `end` is no bound.
+    /// Unless `with_values`, the values that are stored apart may be empty.
     ///
     /// # Errors
     /// A failed read.
@@ -28,6 +29,7 @@ pub trait RowSource {
         start: &[u8],
         end: &[u8],
         reverse: bool,
+        with_values: bool,
         visit: &mut dyn FnMut(Bytes, Record) -> ControlFlow<()>,
     ) -> Result<(), Self::Error>;
 }
@@ -44,6 +46,7 @@ impl RowSource for BTreeMap<Bytes, Record> {
         start: &[u8],
         end: &[u8],
         reverse: bool,
+        _: bool,
         visit: &mut dyn FnMut(Bytes, Record) -> ControlFlow<()>,
     ) -> Result<(), Infallible> {
         let _ = entries(self, start, end, reverse)

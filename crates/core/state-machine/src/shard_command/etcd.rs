@@ -57,7 +57,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     ) -> Result<TxnResponse, EtcdFailure> {
         txn.check()?;
         let (at, entry) = (self.etcd_position(command), self.position);
-        let succession = Succession::at(self.level);
+        let succession = Succession::at(self.position.level);
         let (rows, derived) = (RefCell::new(&mut *self.rows), &mut self.state.derived);
         let mut apply = |Mutation { key, current, value, lifetime, position }: Mutation<'_>| {
             let written = Change {
@@ -66,6 +66,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                 value,
                 lifetime,
                 revision: entry.index,
+                level: entry.level,
                 commit_time: entry.log_time,
                 cause: ChangeCause::Write,
                 position,

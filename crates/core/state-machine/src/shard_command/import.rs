@@ -18,8 +18,8 @@ use crate::record::Record;
 use crate::response::{CommandResponse, Rejection};
 use crate::rows::RowTransaction;
 
-/// An entry ends once it has replaced this much. Its own size does not bound the previous values,
-/// which it reads and which change rows copy.
+/// An entry ends once it has replaced this much. Its own size does not bound the previous values
+/// that are in their records, which it reads and which change rows copy.
 const REPLACED_BYTES_MAX: usize = 8 << 20;
 
 /// The most leases, and keys with a lease, that one entry clears.
@@ -52,7 +52,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     fn check_import(&self, batch: &ImportBatch) -> Result<(), Rejection> {
         validate::import(batch, self.state.crdt.is_some())?;
         if !batch.leases.is_empty() {
-            validate::ttl(self.level, self.position.clock_ms)?;
+            validate::ttl(self.position.level, self.position.clock_ms)?;
         }
         self.check_epoch()?;
         let crdt_keys = batch.crdt_rows.iter().map(|row| &row.key);
@@ -84,13 +84,14 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             }
             let key = RowKey::new(RowKind::User, self.ownership.span.keyspace(), &row.key);
             let current = self.rows.get(&key)?.map(Record::decode).transpose()?;
-            replaced_bytes += current.as_ref().map_or(0, |record| record.value.len());
+            replaced_bytes += current.as_ref().map_or(0, |record| record.value.inline().len());
             let imported = Change {
                 key: &key,
                 current: current.as_ref(),
                 value: (!row.deleted).then(|| row.value.clone()),
                 lifetime: Lifetime::new(row.expires_at_ms, row.lease_id),
                 revision: self.position.index,
+                level: self.position.level,
                 commit_time: self.position.log_time,
                 cause: ChangeCause::Write,
                 position: 0,

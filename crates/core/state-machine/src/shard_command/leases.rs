@@ -46,7 +46,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             response.granted.push(self.grant(grant)?);
         }
         // An unchanged deadline proves that there was no renewal.
-        let step = u64::from(self.level >= LEASE_TIMER_LEVEL);
+        let step = u64::from(self.position.level >= LEASE_TIMER_LEVEL);
         for claim in renew {
             // A leader with a slower clock must not take back what its predecessor promised.
             let deadline = |it: &Lease| {

@@ -1,4 +1,5 @@
-//! Tick: expires keys, forgets decisions, sets the mode and maintains the change history.
+//! Tick: expires keys, forgets decisions, sets the mode, maintains the change history and
+//! separates values.
 
 use std::ops::ControlFlow;
 
@@ -14,9 +15,11 @@ use crate::conflict;
 use crate::error::ApplyError;
 use crate::log_time::LogTime;
 use crate::mode::ModeState;
-use crate::record::Record;
+use crate::record::StoredRecord;
 use crate::response::CommandResponse;
 use crate::rows::RowTransaction;
+use crate::separation::mark_separated;
+use crate::value::RowValue;
 
 impl<R: RowTransaction> ShardCommand<'_, R> {
     pub fn tick(&mut self, tick: &Tick) -> CommandResult {
@@ -32,7 +35,24 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         for id in &tick.forget {
             self.state.decisions.forget(id, self.rows)?;
         }
+        tick.separate.iter().try_for_each(|key| self.separate(key))?;
+        if tick.is_separated {
+            mark_separated(self.rows)?;
+        }
         Ok(CommandResponse::Ticked { expired })
+    }
+
+    /// Moves a large value out of its record. The key does not change, so intents do not matter.
+    fn separate(&mut self, key: &[u8]) -> Result<(), ApplyError> {
+        let key = RowKey::new(RowKind::User, self.ownership.span.keyspace(), key);
+        let current = self.rows.get(&key)?.map(StoredRecord::decode).transpose()?;
+        if let Some(record @ StoredRecord { value: RowValue::Inline(_), .. }) = current {
+            let entry = (self.position.level, self.position.index);
+            let store = |value| RowValue::store(value, &key, entry, self.rows);
+            let record = record.unloaded().try_map(store)?;
+            self.rows.put(&key, record.encode())?;
+        }
+        Ok(())
     }
 
     fn maintain_history(&mut self, tick: &Tick) -> Result<(), ApplyError> {
@@ -62,10 +82,11 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     /// locked since they were proposed.
     fn expire(&mut self, keys: &[Bytes]) -> Result<usize, ApplyError> {
         let clock_ms = self.position.clock_ms;
-        let is_due = |record: &Record| record.expiry.is_some_and(|deadline| deadline <= clock_ms);
+        let is_due =
+            |record: &StoredRecord| record.expiry.is_some_and(|deadline| deadline <= clock_ms);
         let (mut expired, mut bytes) = (0, 0);
         for key in keys {
-            // Change rows copy the deleted values. The sweeper proposes the other keys again.
+            // Change rows copy inline values. The sweeper proposes the other keys again.
             if bytes >= TXN_VISITED_BYTES_MAX && self.state.derived.history.recording {
                 break;
             }
@@ -79,15 +100,16 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         Ok(expired)
     }
 
-    /// Deletes a key if its record `qualifies`, and returns the size of key and value.
+    /// Deletes a key if its record `qualifies`, and returns the size of the key and an inline
+    /// value.
     pub(super) fn delete_if(
         &mut self,
         key: &[u8],
         cause: ChangeCause,
-        qualifies: impl FnOnce(&Record) -> bool,
+        qualifies: impl FnOnce(&StoredRecord) -> bool,
     ) -> Result<Option<usize>, ApplyError> {
         let row_key = RowKey::new(RowKind::User, self.ownership.span.keyspace(), key);
-        let current = self.rows.get(&row_key)?.map(Record::decode).transpose()?;
+        let current = self.rows.get(&row_key)?.map(StoredRecord::decode).transpose()?;
         let Some(current) = current.filter(qualifies) else { return Ok(None) };
         let deletion = Change {
             key: &row_key,
@@ -95,11 +117,12 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             value: None,
             lifetime: Lifetime::default(),
             revision: self.position.index,
+            level: self.position.level,
             commit_time: self.position.log_time,
             cause,
             position: 0,
         };
         change(deletion, self.rows, &mut self.state.derived)?;
-        Ok(Some(key.len() + current.value.len()))
+        Ok(Some(key.len() + current.value.inline().len()))
     }
 }

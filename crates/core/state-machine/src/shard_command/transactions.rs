@@ -30,27 +30,33 @@ use crate::record::Record;
 use crate::response::{CommandResponse, Rejection, TxnResponse};
 use crate::rows::RowTransaction;
 use crate::sessions::RequestContent;
-use crate::user_rows::UserRows;
+use crate::user_rows::read_in;
 
 impl<R: RowTransaction> ShardCommand<'_, R> {
     pub fn txn(&mut self, txn: &RunProgram) -> CommandResult {
         let EntryPosition { index, log_time, clock_ms, .. } = self.position;
         let (program, locks) = validate::txn(txn)?;
         if program.has_ttl() {
-            validate::ttl(self.level, clock_ms)?;
+            validate::ttl(self.position.level, clock_ms)?;
         }
         let session = self.session_request(RequestContent::Program, 0, &txn.content_digest)?;
         let owned = self.ownership.check_txn(txn.keyspace, |span| fits_in(&locks, span));
         self.run_once(session.as_ref(), owned, |this| {
             this.check_mode(|| has_exclusive(&locks))?;
             this.check_unlocked(&locks, &[])?;
-            let stamp =
-                CommitStamp { revision: index, log_time: log_time.0, clock_ms, level: this.level };
+            let stamp = CommitStamp {
+                revision: index,
+                log_time: log_time.0,
+                clock_ms,
+                level: this.position.level,
+            };
             let mut ended_leases = this.ended_here(program.lease_ids())?;
             ended_leases.extend(&txn.ended_leases);
             let guards = Guards { fence: txn.fence.clone(), ended_leases };
             let Evaluation { outcome, writes } =
-                evaluate_guarded(program, &guards, &mut this.user_rows(), stamp)?;
+                read_in(this.rows, this.ownership.span.keyspace(), |rows| {
+                    evaluate_guarded(program, &guards, rows, stamp)
+                })?;
             for write in &writes {
                 this.apply_write(write, log_time)?;
             }
@@ -142,7 +148,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             locks.keys.iter().map(|lock| (lock.key.clone(), lock.exclusive)).collect();
         let (mut count, mut bytes, mut exceeded) = (0, 0, None);
         for range in RangeSet::of_locks(locks.ranges.iter().filter(|it| it.deletes)).ranges() {
-            self.user_rows().scan(&range.start, &range.end, false, &mut |key, record| {
+            let mut visit = |key: Bytes, record: Record| {
                 count += 1;
                 bytes += key.len() + record.value.len();
                 keys.insert(key, true);
@@ -152,6 +158,9 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                     exceeded = Some((RefusalCause::ReadBytes, TXN_VISITED_BYTES_MAX));
                 }
                 if exceeded.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            };
+            read_in(self.rows, self.ownership.span.keyspace(), |rows| {
+                rows.scan(&range.start, &range.end, false, false, &mut visit)
             })?;
             if let Some((cause, limit)) = exceeded {
                 return Err(Rejection::Refused(Box::new(ProgramRefusal::of(cause, limit))).into());
@@ -231,19 +240,19 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             value: write.value.clone(),
             lifetime: Lifetime::new(write.expires_at_ms, write.lease_id),
             revision: self.position.index,
+            level: self.position.level,
             commit_time,
             cause: ChangeCause::Write,
             position: 0,
         };
-        let succession =
-            if write.recreates { Succession::Recreated } else { Succession::at(self.level) };
+        let succession = if write.recreates {
+            Succession::Recreated
+        } else {
+            Succession::at(self.position.level)
+        };
         let adjust = |record| succession.adjust(current.as_ref(), record);
         change_with(adjust, written, self.rows, &mut self.state.derived)?;
         Ok(())
-    }
-
-    fn user_rows(&mut self) -> UserRows<'_, R> {
-        UserRows::new(self.rows, self.ownership.span.keyspace())
     }
 }
 

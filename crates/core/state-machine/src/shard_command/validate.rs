@@ -76,10 +76,11 @@ pub(super) fn resolve(resolve: &Resolve) -> Result<(), Rejection> {
 }
 
 pub(super) fn tick(tick: &Tick) -> Result<(), Rejection> {
-    at_most(tick.expire.len() + tick.forget.len(), TXN_ROWS_MAX, "keys and ids")?;
+    let count = tick.expire.len() + tick.separate.len() + tick.forget.len();
+    at_most(count, TXN_ROWS_MAX, "keys and ids")?;
     let is_known = tick.mode.is_none_or(|it| KeyspaceMode::try_from(it.mode).is_ok());
     require(is_known, "its mode is unknown")?;
-    tick.expire.iter().try_for_each(|it| key(it))?;
+    tick.expire.iter().chain(&tick.separate).try_for_each(|it| key(it))?;
     tick.forget.iter().try_for_each(|it| id(it))
 }
 

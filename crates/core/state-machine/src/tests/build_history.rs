@@ -12,7 +12,7 @@ use quorate_storage::RowKind;
 use super::build::Shard;
 use super::build_txn::{bytes, program, sets, txn};
 use crate::leases::LeaseResponse;
-use crate::{CommandResponse, LogTime, Record, command};
+use crate::{CommandResponse, LogTime, Record, RowView, StoredRecord, command};
 
 /// Leases whose homes are before and after the key `m`.
 pub const LOW: u64 = 1;
@@ -29,6 +29,17 @@ pub fn record(recording: bool, map_epoch: u64) -> Command {
 pub fn trim(up_to: LogTime, free_bytes: u64) -> Command {
     let trim = Some(TrimHistory { up_to: up_to.0, free_bytes });
     command::tick(Tick { trim, ..Tick::default() }, 0)
+}
+
+pub fn separate(keys: &[&str]) -> Command {
+    let separate = keys.iter().map(|key| bytes(key)).collect();
+    command::tick(Tick { separate, ..Tick::default() }, 0)
+}
+
+/// Returns the command as a leader proposes it at cluster version 6.
+pub fn at_version_6(mut command: Command) -> Command {
+    command::upgrade_to(&mut command, 6);
+    command
 }
 
 /// Grants a lease to `ann`.
@@ -75,7 +86,15 @@ impl Shard {
 
     pub fn records(&self) -> BTreeMap<Bytes, Record> {
         let rows = self.rows.of_kind(RowKind::User).map(Result::unwrap);
-        rows.map(|(key, row)| (key.key().to_vec().into(), Record::decode(row).unwrap())).collect()
+        rows.map(|(key, row)| {
+            (key.key().to_vec().into(), self.load(key.key(), Record::decode(row).unwrap()))
+        })
+        .collect()
+    }
+
+    pub fn load(&self, key: &[u8], record: StoredRecord) -> Record {
+        let keyspace = self.machine.ownership().unwrap().span.keyspace();
+        record.load(keyspace, key, |it| self.rows.row(it)).unwrap()
     }
 
     pub fn count(&self, kind: RowKind) -> usize {

@@ -189,7 +189,7 @@ impl Shard {
     }
 
     pub fn stored(&mut self, key: &str) -> Option<Record> {
-        UserRows::new(&mut self.rows, 0).get(key.as_bytes()).unwrap()
+        UserRows::new(self.rows.clone(), 0).get(key.as_bytes()).unwrap()
     }
 
     /// Returns the expiry rows.

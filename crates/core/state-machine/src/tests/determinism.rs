@@ -66,6 +66,10 @@ impl RowTransaction for Batched {
         self.delete(key).unwrap();
     }
 
+    fn delete_value(&mut self, key: &RowKey, _: usize, _: u128) {
+        self.delete(key).unwrap();
+    }
+
     fn delete(&mut self, key: &RowKey) -> Result<(), StorageError> {
         self.pending.insert(key.clone(), None);
         Ok(())

@@ -8,7 +8,8 @@ use quorate_storage::RowKind;
 
 use super::build::{SMALL, START_MS, Shard, add, delete, put, write};
 use super::build_history::{
-    HIGH, LOW, TTL_MS, attach, detach, expire_lease, grant, record, renew, revoke, trim,
+    HIGH, LOW, TTL_MS, at_version_6, attach, detach, expire_lease, grant, record, renew, revoke,
+    separate, trim,
 };
 use super::build_txn::{clears, expire, prepare, program, resolve, sets, span, txn, with_ttl};
 use super::model::history::History;
@@ -30,10 +31,11 @@ enum Event {
     SplitOrMerge,
 }
 
-/// Commands of all kinds that change the history or leases, except those of two-phase commit.
+/// Commands of all kinds that change the history, leases or value rows, except those of two-phase
+/// commit.
 pub fn random_command() -> impl Strategy<Value = Command> {
     let (keys, ids) = (prop::sample::select(KEYS), prop::sample::select(LEASES));
-    (0..24u8, keys, ids, 1..3_000u64).prop_map(|(choice, key, id, ms)| match choice {
+    (0..32u8, keys, ids, 1..3_000u64).prop_map(|(choice, key, id, ms)| match choice {
         0..3 => write(vec![put(key, ms.to_string())]),
         3..6 => write(vec![delete(key)]),
         6 => write(vec![add(key, 1)]),
@@ -48,6 +50,10 @@ pub fn random_command() -> impl Strategy<Value = Command> {
         18 => detach(id),
         19 => trim(LogTime::from_millis(START_MS + ms), 0),
         20 => trim(LogTime(0), ms / 10),
+        21..26 => at_version_6(write(vec![put(key, format!("{ms:600}"))])),
+        26 => at_version_6(txn(&program([clears("", key), sets(key, &format!("{ms:600}"))]))),
+        27 => write(vec![put(key, format!("{ms:600}"))]),
+        28 => separate(&[key]),
         _ => record(ms > 300, 1),
     })
 }
@@ -164,6 +170,11 @@ fn run(events: Vec<Event>) {
         shard.accepts(trim(LogTime(0), 0));
         assert_eq!(shard.count(RowKind::Change) + shard.count(RowKind::Deletion), 0);
         assert_eq!(shard.watermark().history.oldest, None);
+        for key in KEYS {
+            shard.run(separate(&[key]));
+        }
+        let large = shard.records().into_values().filter(|it| it.value.len() == 600).count();
+        assert_eq!(shard.count(RowKind::Value), large, "only the current values remain");
     }
 }
 

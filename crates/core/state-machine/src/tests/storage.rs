@@ -81,7 +81,7 @@ impl Replicated {
     }
 
     pub fn checkpoint(&mut self) {
-        if let Some(job) = self.store.freeze() {
+        while let Some(job) = self.store.freeze() {
             let finished = job.run().unwrap();
             self.store.finish(finished);
         }
@@ -172,6 +172,7 @@ proptest! {
             }
         }
         prop_assert_eq!(&replica.machine, &machine_of(&replica.store));
+        replica.store.reader().verify().unwrap();
         for &kind in RowKind::ALL {
             let stored: Vec<_> = replica.store.rows(kind).unwrap().map(Result::unwrap).collect();
             let expected: Vec<_> = rows.of_kind(kind).map(Result::unwrap).collect();

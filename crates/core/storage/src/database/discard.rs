@@ -1,14 +1,21 @@
-//! Deletion of trees that may have unreadable pages.
+//! Deletion of trees that may be large or have unreadable pages.
+//!
+//! sled loads a whole tree into memory to drop it, so a large one is emptied first.
 //!
 //! sled can free only a page that it can read, and stops dropping a tree at the first one that it
 //! cannot. The rows behind such a page are therefore deleted one by one. The page itself, a few
 //! rows after it and the tree's index pages stay in the file.
+
+use std::cell::Cell;
 
 use super::{Database, SLED_KEY_BYTES_MAX, Tree};
 use crate::error::{Result, StorageError};
 
 /// The number of rows deleted between two checks for a pause.
 const BATCH_ROWS: usize = 32;
+
+/// The number of rows that one step deletes or drops: 32 MiB of tables at most.
+const STEP_ROWS: usize = 8_192;
 
 /// The number of rows kept after an unreadable page; more than a leaf holds. sled merges a small
 /// leaf into its left sibling, and a merge that cannot finish makes their parent unreadable.
@@ -18,14 +25,35 @@ impl Database {
     /// Drops a tree that is no longer needed, as far as it can be read. If it cannot be dropped it
     /// stays in [`Database::tree_names`], so that its name is not reused.
     pub(crate) fn discard_tree(&self, name: &[u8]) -> Result<()> {
+        while !self.discard_step(name)? {}
+        Ok(())
+    }
+
+    /// Does a bounded part of [`Database::discard_tree`], and returns whether it was the last.
+    pub(crate) fn discard_step(&self, name: &[u8]) -> Result<bool> {
         let tree = self.tree(name)?;
-        if let Some(error) = tree.range::<&[u8]>(..).find_map(Result::err) {
-            tracing::warn!(%error, "tree: discarding it; its unreadable pages stay in the file");
-            tree.clear(&mut Vec::new(), || true)?;
+        let rows = tree.range::<&[u8]>(..).take(STEP_ROWS + 1);
+        match rows.map(|row| row.map(|_| 1)).sum::<Result<usize>>() {
+            Ok(rows) if rows > STEP_ROWS => {
+                let deleted = Cell::new(0);
+                tree.clear(&mut Vec::new(), || {
+                    deleted.set(deleted.get() + BATCH_ROWS);
+                    deleted.get() < STEP_ROWS
+                })?;
+                return Ok(false);
+            }
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    "tree: discarding it; its unreadable pages stay in the file"
+                );
+                tree.clear(&mut Vec::new(), || true)?;
+            }
         }
         match self.drop_tree(name) {
-            Err(StorageError::Damaged { .. }) => Ok(()),
-            result => result,
+            Ok(()) | Err(StorageError::Damaged { .. }) => Ok(true),
+            Err(error) => Err(error),
         }
     }
 }
@@ -79,5 +107,24 @@ impl Tree {
             }
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::database::DatabaseOptions;
+
+    #[test]
+    fn a_large_tree_is_emptied_in_steps_before_it_is_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
+        let tree = database.tree(b"t").unwrap();
+        (0..STEP_ROWS + 5).for_each(|row| tree.insert(&row.to_be_bytes(), b"").unwrap());
+        assert!(!database.discard_step(b"t").unwrap());
+        assert_eq!(tree.range::<&[u8]>(..).count(), 5);
+        drop(tree);
+        assert!(database.discard_step(b"t").unwrap());
+        assert!(!database.tree_names().contains(&b"t".to_vec()));
     }
 }

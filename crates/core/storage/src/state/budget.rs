@@ -11,7 +11,7 @@ use super::cache::ValueCache;
 pub enum DeltaLevel {
     /// Below the limit.
     Ok,
-    /// At the limit: checkpoints are due, and new proposals are rejected.
+    /// At the limit: checkpoints are due, and new proposals wait.
     Full,
     /// At twice the limit: apply pauses, and committed entries wait in the log.
     Double,
@@ -62,7 +62,7 @@ impl DeltaBudget {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Returns the bytes that deltas may hold before proposals are rejected.
+    /// Returns the bytes that deltas may hold before proposals must wait.
     #[must_use]
     pub fn limit(&self) -> u64 {
         self.limit

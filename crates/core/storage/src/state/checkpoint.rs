@@ -15,6 +15,7 @@ use super::stored::StoredRows;
 use super::versions;
 use super::view::SharedShard;
 use crate::error::Result;
+use crate::keys::RowKind;
 
 /// A frozen layer to be written to the tree, on any thread. Neither apply nor readers wait for it.
 #[derive(Debug)]
@@ -116,8 +117,13 @@ impl CheckpointJob {
         let rows = self.layer.read();
         let mut writes = Vec::with_capacity(rows.len());
         for write in rows.writes() {
-            // A bulk load of new rows must not evict the working set.
-            if write.replaces.is_none() && !cache.is_mostly_empty() {
+            // A bulk load of new rows must not evict the working set, nor must the deletion of
+            // rows that nothing looks up again.
+            let is_useless = match write.replaces {
+                None => !cache.is_mostly_empty(),
+                Some(_) => matches!(write.key.kind(), RowKind::Change | RowKind::Value),
+            };
+            if is_useless {
                 cache.remove(cache_id, &write.key);
             } else {
                 cache.put(cache_id, &write.key, write.record.as_ref(), || true);

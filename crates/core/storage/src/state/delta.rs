@@ -17,13 +17,17 @@ use super::budget::{DeltaBudget, SizeChange};
 use super::header::AppliedState;
 use super::page::{PAGE_BYTES, PAGE_ROWS, Page, RowSpan};
 use crate::error::{Result, StorageError};
-use crate::keys::RowKey;
+use crate::keys::{RowKey, RowKind};
 
 /// The overhead in bytes of the first version of a row: its slots in map and order (at a usual
 /// fill), and the header of its record.
 const ROW_OVERHEAD: u64 = 240;
 /// The overhead in bytes of each further version of a row.
 const VERSION_OVERHEAD: u64 = 112;
+
+/// A layer is full once its values take this fraction of the budget. Values are appended, so small
+/// checkpoints of them cause no additional merges, unlike those of other rows.
+const FULL_DIVISOR: u64 = 8;
 
 /// The maximum number of rows that one page visits while it holds the layer's lock.
 const VISITED_MAX: usize = 512;
@@ -152,6 +156,8 @@ pub(crate) struct LayerRows {
     bytes: u64,
     /// The part of `bytes` that is in large records.
     large: u64,
+    /// The part of `bytes` that is in value rows.
+    values: i64,
 }
 
 impl LayerRows {
@@ -241,6 +247,7 @@ impl LayerRows {
         for RowWrite { key, record, replaces } in writes {
             let version = Version { index, sum: checksum(&key, record.as_deref()), record };
             let slot = (2 * key.as_bytes().len() as u64 + ROW_OVERHEAD) as i64;
+            let is_value = key.kind() == RowKind::Value;
             let by = match self.map.entry(key) {
                 // The row never reached the tree, so it needs no tombstone. This is the usual case
                 // for cached responses.
@@ -263,6 +270,7 @@ impl LayerRows {
             };
             grown.all += by.all;
             grown.large += by.large;
+            self.values += if is_value { by.all } else { 0 };
         }
         self.applied_state = applied_state;
         for (count, by) in [(&mut self.bytes, grown.all), (&mut self.large, grown.large)] {
@@ -290,6 +298,7 @@ impl Layer {
             applied_state,
             bytes: 0,
             large: 0,
+            values: 0,
         };
         Layer { rows: RwLock::new(rows), budget }
     }
@@ -301,6 +310,11 @@ impl Layer {
     /// Returns the bytes that this layer counts against the budget.
     pub(crate) fn bytes(&self) -> u64 {
         self.rows.read().bytes
+    }
+
+    /// Returns whether it has so many values that it should be frozen.
+    pub(crate) fn is_full(&self) -> bool {
+        self.rows.read().values.cast_unsigned() > self.budget.limit() / FULL_DIVISOR
     }
 
     /// Verifies the checksum of each row's newest version, blocking apply for one page at a time.
@@ -338,7 +352,6 @@ impl Drop for Layer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::RowKind;
 
     #[test]
     fn an_audit_finds_any_row_whichever_other_is_removed_between_its_pages() {

@@ -15,6 +15,16 @@ use crate::keys::RowKey;
 /// Longer records are hashed in place instead of being copied to the scratch buffer.
 const SCRATCH_BYTES: usize = 16 << 10;
 
+/// Returns what a row adds to the digest of its shard.
+#[must_use]
+pub fn row_hash(key: &RowKey, record: &[u8]) -> u128 {
+    let (key, mut hash) = (key.as_bytes(), Xxh3::new());
+    hash.update(&(key.len() as u32).to_le_bytes());
+    hash.update(key);
+    hash.update(record);
+    hash.digest128()
+}
+
 /// A running digest. `scratch` is a buffer kept between rows.
 #[derive(Debug, Default)]
 pub(crate) struct Digest {
@@ -50,15 +60,11 @@ impl Digest {
 
     /// Returns the hash of a row, and leaves the sum unchanged.
     pub(crate) fn row(&mut self, key: &RowKey, record: &[u8]) -> u128 {
-        let key = key.as_bytes();
         if record.len() > SCRATCH_BYTES {
             // Streaming costs a few hundred nanoseconds more, but keeps each shard's buffer small.
-            let mut hash = Xxh3::new();
-            hash.update(&(key.len() as u32).to_le_bytes());
-            hash.update(key);
-            hash.update(record);
-            return hash.digest128();
+            return row_hash(key, record);
         }
+        let key = key.as_bytes();
         self.scratch.clear();
         self.scratch.extend_from_slice(&(key.len() as u32).to_le_bytes());
         self.scratch.extend_from_slice(key);

@@ -18,7 +18,8 @@ pub struct GcJob {
 }
 
 impl GcJob {
-    /// Removes all garbage that no reader still needs.
+    /// Removes the garbage that no reader still needs. A large replaced tree takes several runs,
+    /// so that it does not hold up checkpoints.
     ///
     /// # Errors
     /// A write error, which poisons the database, or corruption.
@@ -36,10 +37,8 @@ pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
     let mut left = Garbage::default();
     for generation in mem::take(&mut garbage.retired) {
         // Apart from this list only views hold it, and no new view of a replaced tree can be made.
-        if Arc::strong_count(&generation) == 1 {
-            let name = Generation::tree_name(shared.group, generation.number);
-            shared.database.discard_tree(&name)?;
-        } else {
+        let name = Generation::tree_name(shared.group, generation.number);
+        if Arc::strong_count(&generation) > 1 || !shared.database.discard_step(&name)? {
             left.retired.push(generation);
         }
     }

@@ -9,10 +9,10 @@ use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 pub use quorate_proto::span::ShardSpan;
 use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, Term};
 
+use super::counts::RowCounts;
 use super::generation::Generation;
 use crate::codec;
 use crate::error::{Result, StorageError};
-use crate::keys::{RowKey, RowKind};
 
 /// The base format of the header and of a snapshot's head.
 pub(crate) const FORMAT: u8 = 1;
@@ -20,83 +20,15 @@ pub(crate) const FORMAT: u8 = 1;
 const KEYSPACE_FORMAT: u8 = 2;
 /// The format while a shard has rows of transactions, expiry, leases or change history. It appends
 /// a [`KeyRange`], [`RowCounts::other_bytes`] and [`RowCounts::history_bytes`].
-pub(super) const TXN_FORMAT: u8 = 3;
+const TXN_FORMAT: u8 = 3;
 /// The format of a header whose tree has tables. It appends [`ShardHeader::manifest`] to
 /// [`TXN_FORMAT`]. Snapshots do not depend on the layout, so they never have it.
 const TABLES_FORMAT: u8 = 4;
-
-/// The size of a state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RowCounts {
-    /// Live rows of all kinds.
-    pub rows: u64,
-    /// Live user rows.
-    pub keys: u64,
-    /// The bytes of the keys and records of the live user rows.
-    pub bytes: u64,
-    /// The bytes of the keys and records of all other live rows. Session and meta rows are
-    /// excluded, because older headers do not record their size.
-    pub other_bytes: u64,
-    /// The part of `other_bytes` that is in the change history, including the row of its state.
-    pub history_bytes: u64,
-}
-
-impl RowCounts {
-    /// Returns the bytes that a copy of the shard needs.
-    #[must_use]
-    pub fn total_bytes(&self) -> u64 {
-        self.bytes.saturating_add(self.other_bytes)
-    }
-
-    /// Adds a live row.
-    pub(crate) fn add(&mut self, key: &RowKey, record: &[u8]) {
-        self.rows = self.rows.wrapping_add(1);
-        let bytes = (key.key().len() + record.len()) as u64;
-        match key.kind() {
-            RowKind::User => {
-                self.keys = self.keys.wrapping_add(1);
-                self.bytes = self.bytes.wrapping_add(bytes);
-            }
-            RowKind::Change | RowKind::Deletion | RowKind::Recording => {
-                self.other_bytes = self.other_bytes.wrapping_add(bytes);
-                self.history_bytes = self.history_bytes.wrapping_add(bytes);
-            }
-            RowKind::Lease
-            | RowKind::Intent
-            | RowKind::Decision
-            | RowKind::Expiry
-            | RowKind::Attachment => {
-                self.other_bytes = self.other_bytes.wrapping_add(bytes);
-            }
-            RowKind::Session | RowKind::Meta => {}
-        }
-    }
-
-    /// Subtracts a row. Wraps on underflow: wrong counts are corruption for a scrub to report, and
-    /// must not crash the process.
-    pub(crate) fn subtract(&mut self, key: &RowKey, record_len: usize) {
-        self.rows = self.rows.wrapping_sub(1);
-        let bytes = (key.key().len() + record_len) as u64;
-        match key.kind() {
-            RowKind::User => {
-                self.keys = self.keys.wrapping_sub(1);
-                self.bytes = self.bytes.wrapping_sub(bytes);
-            }
-            RowKind::Change | RowKind::Deletion | RowKind::Recording => {
-                self.other_bytes = self.other_bytes.wrapping_sub(bytes);
-                self.history_bytes = self.history_bytes.wrapping_sub(bytes);
-            }
-            RowKind::Lease
-            | RowKind::Intent
-            | RowKind::Decision
-            | RowKind::Expiry
-            | RowKind::Attachment => {
-                self.other_bytes = self.other_bytes.wrapping_sub(bytes);
-            }
-            RowKind::Session | RowKind::Meta => {}
-        }
-    }
-}
+/// The format while a shard has value rows. It appends [`RowCounts::values`] to [`TXN_FORMAT`], and
+/// in a header also the optional manifest.
+const VALUES_FORMAT: u8 = 5;
+/// The formats of a snapshot's head.
+pub(super) const SNAPSHOT_FORMATS: [u8; 4] = [FORMAT, KEYSPACE_FORMAT, TXN_FORMAT, VALUES_FORMAT];
 
 /// The position of a state in the log, with its size and digest. Equal on all replicas at equal
 /// `applied`.
@@ -179,6 +111,7 @@ pub(super) struct Extension {
     keys: KeyRange,
     other_bytes: u64,
     history_bytes: u64,
+    values: u64,
 }
 
 impl Extension {
@@ -186,11 +119,14 @@ impl Extension {
     pub fn append(header: &ShardHeader, format: u8, out: &mut Vec<u8>) -> Result<()> {
         let (keyspace, (start, end)) = (header.span.keyspace(), header.span.keys());
         let keys = KeyRange { keyspace, start: start.to_vec(), end: end.to_vec() };
-        let RowCounts { other_bytes, history_bytes, .. } = header.applied_state.counts;
+        let RowCounts { other_bytes, history_bytes, values, .. } = header.applied_state.counts;
         match format {
             FORMAT => Ok(()),
             KEYSPACE_FORMAT => codec::encode_body(out, &keys),
-            _ => codec::encode_body(out, &Self { keys, other_bytes, history_bytes }),
+            TXN_FORMAT | TABLES_FORMAT => {
+                codec::encode_body(out, &(keys, other_bytes, history_bytes))
+            }
+            _ => codec::encode_body(out, &Self { keys, other_bytes, history_bytes, values }),
         }
     }
 
@@ -206,8 +142,15 @@ impl Extension {
                 let (base, keys) = codec::decode_body(body, what)?;
                 Ok((base, Self { keys, ..Self::default() }))
             }
+            TXN_FORMAT => codec::decode_body(body, what).map(Self::without_values),
             _ => codec::decode_body(body, what),
         }
+    }
+
+    fn without_values<T>(
+        (base, keys, other_bytes, history_bytes): (T, KeyRange, u64, u64),
+    ) -> (T, Self) {
+        (base, Self { keys, other_bytes, history_bytes, values: 0 })
     }
 }
 
@@ -236,8 +179,8 @@ impl ReplicatedFields {
 
     pub fn applied_state(&self, extension: &Extension) -> AppliedState {
         let Self { rows, keys, bytes, .. } = *self;
-        let Extension { other_bytes, history_bytes, .. } = *extension;
-        let counts = RowCounts { rows, keys, bytes, other_bytes, history_bytes };
+        let Extension { other_bytes, history_bytes, values, .. } = *extension;
+        let counts = RowCounts { rows, keys, values, bytes, other_bytes, history_bytes };
         let applied = LogId::new(Term(self.applied_term), Index(self.applied_index));
         AppliedState { applied, log_time: self.log_time, counts, digest: self.digest }
     }
@@ -260,12 +203,14 @@ impl ShardHeader {
     /// versions can read the shards that use nothing new.
     #[must_use]
     pub fn format(&self) -> u8 {
-        if self.manifest.is_some() { TABLES_FORMAT } else { self.snapshot_format() }
+        self.snapshot_format().max(if self.manifest.is_some() { TABLES_FORMAT } else { FORMAT })
     }
 
     /// Returns the oldest format that can hold the head of its snapshot.
     pub(super) fn snapshot_format(&self) -> u8 {
-        match (self.applied_state.counts.other_bytes, self.span.keyspace()) {
+        let RowCounts { other_bytes, values, .. } = self.applied_state.counts;
+        match (other_bytes, self.span.keyspace()) {
+            _ if values > 0 => VALUES_FORMAT,
             (0, DEFAULT_KEYSPACE_ID) => FORMAT,
             (0, _) => KEYSPACE_FORMAT,
             _ => TXN_FORMAT,
@@ -286,7 +231,11 @@ impl ShardHeader {
         codec::begin_frame(&mut out);
         codec::encode_body(&mut out, &record)?;
         Extension::append(self, self.format(), &mut out)?;
-        self.manifest.iter().try_for_each(|leaf| codec::encode_body(&mut out, leaf))?;
+        match (self.format(), self.manifest) {
+            (VALUES_FORMAT, manifest) => codec::encode_body(&mut out, &manifest)?,
+            (_, Some(leaf)) => codec::encode_body(&mut out, &leaf)?,
+            (_, None) => {}
+        }
         codec::finish_frame(&mut out, self.format())?;
         Ok(out)
     }
@@ -298,8 +247,12 @@ impl ShardHeader {
             Ok(codec::Frame { format: format @ FORMAT..TABLES_FORMAT, body, .. }) => {
                 (Extension::decode_after::<StoredHeader>(format, body, &what)?, None)
             }
+            Ok(codec::Frame { format: TABLES_FORMAT, body, .. }) => {
+                let (rest, leaf) = codec::decode_body(body, &what)?;
+                (Extension::without_values(rest), Some(leaf))
+            }
             // This also reports a damaged frame or an unknown format.
-            _ => codec::decode(bytes, TABLES_FORMAT, &what).map(|(rest, at)| (rest, Some(at)))?,
+            _ => codec::decode(bytes, VALUES_FORMAT, &what)?,
         };
         if record.group != group.0 {
             return Err(StorageError::damaged(format!(
@@ -398,13 +351,22 @@ mod tests {
         assert_golden(&bytes, &["04 59993765 49000000", expected[1], appended].concat());
         assert_eq!(ShardHeader::decode(GroupId(7), &bytes).unwrap(), with_tables);
         assert_eq!(with_tables.snapshot_format(), FORMAT);
+
+        for (mut header, manifest) in [(header(), "00"), (with_tables, "01 fb2c01")] {
+            header.applied_state.counts.values = 2;
+            let bytes = header.encode().unwrap();
+            assert_eq!((bytes[0], header.snapshot_format()), (5, 5));
+            let body = [expected[1], "00 00 00 00 00 02", manifest].concat();
+            assert_golden(&bytes[codec::FRAME_BYTES..], &body);
+            assert_eq!(ShardHeader::decode(GroupId(7), &bytes).unwrap(), header);
+        }
     }
 
     #[test]
     fn a_newer_format_is_called_newer() {
         let mut bytes = header().encode().unwrap();
-        codec::finish_frame(&mut bytes, TABLES_FORMAT + 1).unwrap();
+        codec::finish_frame(&mut bytes, VALUES_FORMAT + 1).unwrap();
         let error = ShardHeader::decode(GroupId(7), &bytes).unwrap_err();
-        assert!(matches!(error, StorageError::NewerFormat { found: 5, known: 4, .. }), "{error}");
+        assert!(matches!(error, StorageError::NewerFormat { found: 6, known: 5, .. }), "{error}");
     }
 }

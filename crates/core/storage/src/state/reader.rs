@@ -7,9 +7,10 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, ReplicaId};
 
+use super::counts::RowCounts;
 use super::digest::Digest;
 use super::gc::GcJob;
-use super::header::{AppliedState, RowCounts, ShardHeader};
+use super::header::{AppliedState, ShardHeader};
 use super::page::RowSpan;
 use super::pins::PinKind;
 use super::removal::OpenHandles;
@@ -170,10 +171,8 @@ impl ShardReader {
     /// # Errors
     /// [`StorageError::Damaged`] if one differs.
     pub fn verify_delta(&self) -> Result<()> {
-        let view = self.shared.view.load();
-        let layers = [view.frozen.clone(), Some(view.active.clone())];
-        drop(view);
-        layers.iter().flatten().try_for_each(|layer| layer.audit())
+        let layers: Vec<_> = self.shared.view.load().layers().cloned().collect();
+        layers.iter().try_for_each(|layer| layer.audit())
     }
 
     /// Returns the status of the state, all figures at one index.
@@ -182,14 +181,13 @@ impl ShardReader {
         let view = self.shared.view.load();
         let AppliedState { applied, log_time, counts, digest } =
             *view.active.read().applied_state();
-        let frozen = view.frozen.as_ref().map_or(0, |layer| layer.bytes());
         ShardStatus {
             applied,
             log_time,
             checkpoint: view.header.applied(),
             counts,
             digest,
-            delta_bytes: view.active.bytes() + frozen,
+            delta_bytes: view.layers().map(|layer| layer.bytes()).sum(),
         }
     }
 

@@ -18,9 +18,10 @@ use quorate_raft::LogId;
 
 use super::budget::DeltaBudget;
 use super::builder::{FIRST_CHECKPOINT, TreeBuilder};
+use super::counts::{RowCounts, size_with_value};
 use super::digest::Digest;
 use super::generation::Generation;
-use super::header::{AppliedState, RowCounts, ShardHeader};
+use super::header::{AppliedState, ShardHeader};
 use super::intent::{CheckpointIntent, HEADERS, header_key, orphan_key};
 use super::page::RowSpan;
 use super::reader::ShardReader;
@@ -64,6 +65,9 @@ struct Parent {
     generation: u64,
     /// Where the first pass resumes, or `None` once it is complete.
     next: Option<RowKey>,
+    /// The last value row when the first pass reached them, and so the end of that pass. Each
+    /// overwrite appends one, so a throttled pass might never reach the current end.
+    last: Option<RowKey>,
     /// Rows that were written after they were copied.
     outdated: BTreeSet<RowKey>,
     /// The rows that no child gets, kept for the digest check.
@@ -87,6 +91,8 @@ struct Child {
     generation: u64,
     rows: TreeBuilder,
     counts: RowCounts,
+    /// The bytes of values that `counts` includes with their owners, less those that were copied.
+    missing_bytes: i64,
     digest: Digest,
 }
 
@@ -115,7 +121,8 @@ impl ReshardCopy {
     /// Returns the bytes copied so far, without those of broadcast rows.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.children.all.iter().map(|child| child.counts.total_bytes()).sum()
+        let copied = |it: &Child| it.counts.total_bytes().saturating_add_signed(-it.missing_bytes);
+        self.children.all.iter().map(copied).sum()
     }
 
     /// Returns each parent's broadcast rows as of the last [`copy`](ReshardCopy::copy).
@@ -177,7 +184,7 @@ impl ReshardCopy {
         let (database, headers) = (&self.database, self.database.tree(HEADERS)?);
         self.children.finish_broadcast(inherited)?;
         let mut written = Vec::new();
-        for Child { init, generation, rows, counts, digest } in self.children.all {
+        for Child { init, generation, rows, counts, digest, .. } in self.children.all {
             let ShardInit { group, replica, membership, span, shard_epoch } = init;
             let stored = rows.finish()?;
             let header = ShardHeader {
@@ -238,6 +245,7 @@ impl Parent {
             reader,
             generation,
             next: Some(next),
+            last: None,
             outdated: BTreeSet::new(),
             discarded: BTreeMap::new(),
         }
@@ -245,8 +253,11 @@ impl Parent {
 
     fn collect_writes(&mut self) {
         let written = self.reader.shared.written.lock().replace(Vec::new()).unwrap_or_default();
-        let is_copied = |key: &RowKey| self.next.as_ref().is_none_or(|next| key < next);
-        self.outdated.extend(written.into_iter().filter(is_copied));
+        let is_ahead = |key: &RowKey| {
+            self.next.as_ref().is_some_and(|next| key >= next)
+                && self.last.as_ref().is_none_or(|last| key <= last)
+        };
+        self.outdated.extend(written.into_iter().filter(|key| !is_ahead(key)));
     }
 
     /// Continues the first pass. Pins anew on each call, so that old deltas can be freed.
@@ -257,9 +268,17 @@ impl Parent {
     ) -> Result<()> {
         let Some(next) = self.next.clone() else { return Ok(()) };
         let span = RowSpan::new(next, None);
-        let mut has_time = true;
-        for row in Scan::over(self.reader.pin()?, &span, false) {
+        let (pin, mut has_time) = (self.reader.pin()?, true);
+        for row in Scan::over(pin.clone(), &span, false) {
             let (key, record) = row?;
+            if key.kind() == RowKind::Value && self.last.is_none() {
+                let values = RowSpan::new(key.clone(), Some(RowKey::after_kind(RowKind::Value)));
+                let last = Scan::over(pin.clone(), &values, true).next().transpose()?;
+                self.last = last.map(|(key, _)| key);
+            }
+            if self.last.as_ref().is_some_and(|last| key > *last) {
+                break;
+            }
             if !has_time {
                 self.next = Some(key);
                 return Ok(());
@@ -368,7 +387,8 @@ impl Child {
         let tree = database.tree(&Generation::tree_name(init.group, generation))?;
         database.tree(HEADERS)?.insert(&orphan_key(init.group, generation), b"")?;
         let rows = TreeBuilder::new(Arc::new(Generation::new(generation, tree)));
-        Ok(Self { init, generation, rows, counts: RowCounts::default(), digest: Digest::default() })
+        let (counts, digest) = Default::default();
+        Ok(Self { init, generation, rows, counts, missing_bytes: 0, digest })
     }
 
     fn count(&mut self, key: &RowKey, record: &[u8]) {
@@ -379,10 +399,15 @@ impl Child {
     /// Replaces a row whose record is `old`, and updates counts and digest.
     fn set(&mut self, key: &RowKey, old: Option<&[u8]>, new: Option<&[u8]>) -> Result<()> {
         if let Some(old) = old {
-            self.counts.subtract(key, old.len());
+            self.counts.subtract(key, size_with_value(key, old));
             self.digest.subtract(key, old);
         }
         new.inspect(|new| self.count(key, new));
+        let missing = |record: &[u8]| match key.kind() {
+            RowKind::Value => -(record.len() as i64),
+            _ => (size_with_value(key, record) - record.len()) as i64,
+        };
+        self.missing_bytes += new.map_or(0, missing) - old.map_or(0, missing);
         self.rows.set(key, old, new)
     }
 }

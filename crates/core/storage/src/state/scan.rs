@@ -1,7 +1,8 @@
-//! Range scans, which merge the active layer, the frozen layer and the tree at a pinned index.
+//! Range scans, which merge the delta layers and the tree at a pinned index.
 
 use std::collections::VecDeque;
 use std::iter::FusedIterator;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -36,18 +37,11 @@ impl ScanRange {
     }
 }
 
-/// The sources of a scan, in the order of precedence.
-#[derive(Clone, Copy, Debug)]
-enum Origin {
-    Active,
-    Frozen,
-    Tree,
-}
-
 /// One source, read a page at a time, so that a scan uses little memory and locks briefly.
 #[derive(Debug)]
 struct Source {
-    origin: Origin,
+    /// `None` is the tree.
+    layer: Option<Arc<Layer>>,
     buffer: VecDeque<(RowKey, Option<Bytes>)>,
     /// The part of the range that has not been read yet.
     rest: Option<RowSpan>,
@@ -67,12 +61,9 @@ impl Source {
     }
 
     fn page(&self, pin: &ScanPin, span: &RowSpan, reverse: bool) -> Result<Page> {
-        let of_layer = |layer: &Layer| layer.read().page(span, pin.index().0, reverse);
-        let view = pin.view();
-        match self.origin {
-            Origin::Active => Ok(of_layer(&view.active)),
-            Origin::Frozen => Ok(view.frozen.as_deref().map(of_layer).unwrap_or_default()),
-            Origin::Tree => view.stored.page(span, reverse),
+        match &self.layer {
+            Some(layer) => Ok(layer.read().page(span, pin.index().0, reverse)),
+            None => pin.view().stored.page(span, reverse),
         }
     }
 }
@@ -83,7 +74,8 @@ impl Source {
 pub struct Scan {
     pin: ScanPin,
     reverse: bool,
-    sources: [Source; 3],
+    /// In the order of precedence.
+    sources: Vec<Source>,
 }
 
 impl Scan {
@@ -92,35 +84,43 @@ impl Scan {
     }
 
     pub(super) fn over(pin: ScanPin, span: &RowSpan, reverse: bool) -> Scan {
-        let sources = [Origin::Active, Origin::Frozen, Origin::Tree].map(|origin| Source {
-            origin,
-            buffer: VecDeque::new(),
-            rest: Some(span.clone()),
-        });
+        let source = |layer| Source { layer, buffer: VecDeque::new(), rest: Some(span.clone()) };
+        let sources = pin.view().layers().cloned().map(Some).chain([None]).map(source).collect();
         Scan { pin, reverse, sources }
     }
 
-    fn step(&mut self) -> Result<Option<(RowKey, Bytes)>> {
-        loop {
-            for source in &mut self.sources {
-                source.fill(&self.pin, self.reverse)?;
-            }
-            let heads = self.sources.iter().filter_map(|source| source.buffer.front());
-            let keys = heads.map(|(key, _)| key);
-            let next = if self.reverse { keys.max() } else { keys.min() };
-            let Some(next) = next.cloned() else { return Ok(None) };
-            // The first source that has the row decides its record; the others are skipped.
-            let mut record = None;
-            for source in &mut self.sources {
-                if source.buffer.front().is_some_and(|(key, _)| *key == next) {
-                    let here = source.buffer.pop_front().and_then(|(_, record)| record);
-                    record.get_or_insert(here);
-                }
-            }
-            if let Some(record) = record.flatten() {
-                return Ok(Some((next, record)));
+    /// Returns the pin, to look up other rows at the same index.
+    #[must_use]
+    pub fn pin(&self) -> &ScanPin {
+        &self.pin
+    }
+
+    /// Returns the next row of any source, which may be a deleted one.
+    fn merge_next(&mut self) -> Result<Option<(RowKey, Option<Bytes>)>> {
+        for source in &mut self.sources {
+            source.fill(&self.pin, self.reverse)?;
+        }
+        let heads = self.sources.iter().enumerate();
+        let keys = heads.filter_map(|(at, source)| Some((at, &source.buffer.front()?.0)));
+        // The first source that has the row decides its record; the others are skipped.
+        let next = keys.min_by(|(_, a), (_, b)| if self.reverse { b.cmp(a) } else { a.cmp(b) });
+        let Some((first, _)) = next else { return Ok(None) };
+        let row = self.sources[first].buffer.pop_front();
+        for later in &mut self.sources[first + 1..] {
+            if later.buffer.front().map(|(key, _)| key) == row.as_ref().map(|(key, _)| key) {
+                later.buffer.pop_front();
             }
         }
+        Ok(row)
+    }
+
+    fn step(&mut self) -> Result<Option<(RowKey, Bytes)>> {
+        while let Some((key, record)) = self.merge_next()? {
+            if let Some(record) = record {
+                return Ok(Some((key, record)));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -154,5 +154,32 @@ impl ScanPin {
     #[must_use]
     pub fn scan(&self, range: &ScanRange, reverse: bool) -> Scan {
         Scan::new(self.clone(), range, reverse)
+    }
+
+    /// Returns the number of rows in a range. It is much faster than a scan, because it neither
+    /// copies nor reads the records in tables. It may block on the disk.
+    ///
+    /// # Errors
+    /// A failed or interrupted read, or [`Damaged`](crate::StorageError::Damaged).
+    pub fn count(&self, range: &ScanRange) -> Result<u64> {
+        let (span, stored, mut count) = (range.span(), &self.view().stored, 0);
+        let mut scan = Scan::over(self.clone(), &span, false);
+        if stored.boundary.is_some() || span.is_empty() {
+            return scan.try_fold(0, |count, row| row.map(|_| count + 1));
+        }
+        scan.sources.retain(|source| source.layer.is_some());
+        let mut changed = scan.merge_next()?;
+        stored.tables.visit_keys(stored.tree(), &span, &mut |key| {
+            let mut is_replaced = false;
+            while let Some((next, record)) = changed.as_ref().filter(|it| it.0.as_bytes() <= key) {
+                is_replaced = next.as_bytes() == key;
+                count += u64::from(record.is_some());
+                changed = scan.merge_next()?;
+            }
+            count += u64::from(!is_replaced);
+            Ok(())
+        })?;
+        count += u64::from(changed.is_some_and(|(_, record)| record.is_some()));
+        scan.try_fold(count, |count, row| row.map(|_| count + 1))
     }
 }

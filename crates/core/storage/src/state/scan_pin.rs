@@ -47,7 +47,7 @@ impl ScanPin {
     #[must_use]
     pub fn try_get(&self, key: &RowKey) -> Lookup {
         let (view, shard) = (self.view(), self.pinned.guard.shard());
-        for layer in std::iter::once(&view.active).chain(&view.frozen) {
+        for layer in view.layers() {
             if let Some(record) = layer.read().at(key, self.index().0) {
                 return Lookup::known(record.clone());
             }
@@ -62,6 +62,18 @@ impl ScanPin {
     /// # Errors
     /// A failed or interrupted read, or [`Damaged`](crate::StorageError::Damaged).
     pub fn get(&self, key: &RowKey) -> Result<Option<Bytes>> {
+        self.read(key, true)
+    }
+
+    /// Like [`ScanPin::get`], but leaves the cache as it is, as a scan does.
+    ///
+    /// # Errors
+    /// As [`ScanPin::get`].
+    pub fn get_once(&self, key: &RowKey) -> Result<Option<Bytes>> {
+        self.read(key, false)
+    }
+
+    fn read(&self, key: &RowKey, caches: bool) -> Result<Option<Bytes>> {
         interrupt::check()?;
         match self.try_get(key) {
             Lookup::Found(record) => return Ok(Some(record)),
@@ -70,7 +82,9 @@ impl ScanPin {
         }
         let view = self.view();
         let record = view.stored.read(key)?;
-        self.pinned.guard.shard().cache_row(view, key, record.as_ref());
+        if caches {
+            self.pinned.guard.shard().cache_row(view, key, record.as_ref());
+        }
         Ok(record)
     }
 

@@ -17,7 +17,6 @@ mod install;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -29,7 +28,7 @@ use crate::keys::RowKey;
 use crate::state::digest::Digest;
 use crate::state::header::{Extension, ReplicatedFields, ShardHeader};
 use crate::state::page::RowSpan;
-use crate::state::view::{PinGuard, View};
+use crate::state::view::{CheckpointView, PinGuard};
 
 pub use install::{Installed, Installer};
 
@@ -85,7 +84,7 @@ fn chunk(format: u8, part: Part, sequence: u32, payload: &[u8]) -> Result<Bytes>
 
 /// The source of a snapshot: a pinned checkpoint, read as chunks. Dropping it releases the pin.
 pub struct SnapshotSource {
-    view: Arc<View>,
+    view: CheckpointView,
     _guard: PinGuard,
     stage: Stage,
     sequence: u32,
@@ -115,7 +114,7 @@ impl fmt::Debug for SnapshotSource {
 }
 
 impl SnapshotSource {
-    pub(crate) fn new(view: Arc<View>, guard: PinGuard) -> SnapshotSource {
+    pub(crate) fn new(view: CheckpointView, guard: PinGuard) -> SnapshotSource {
         SnapshotSource {
             view,
             _guard: guard,
@@ -252,6 +251,7 @@ fn bad(what: impl Into<String>) -> StorageError {
 mod tests {
     use quorate_raft::{GroupId, Index, LogId, Membership, NodeId, Replica, ReplicaId, Term};
     use std::path::Path;
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
@@ -346,6 +346,23 @@ mod tests {
         let mut installer = store.begin_install(meta).unwrap();
         chunks.iter().for_each(|chunk| installer.write(chunk).unwrap());
         assert_eq!(installer.finish().unwrap().header().span, span);
+    }
+
+    #[test]
+    fn a_snapshot_in_transfer_holds_no_delta_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
+        let mut store = shard(&database);
+        let (_, expected) = chunks(&mut store);
+        let mut source = store.pin_snapshot().unwrap();
+        let mut entry = store.begin(LogId { term: Term(5), index: Index(2) }, 7);
+        entry.put(&RowKey::new(RowKind::User, 0, b"key"), vec![7u8; 100 << 10]).unwrap();
+        entry.commit();
+        let finished = store.freeze().unwrap().run().unwrap();
+        store.finish(finished);
+        store.gc_job().into_iter().for_each(|job| job.run().unwrap());
+        assert!(store.shared().budget.used() < 100 << 10);
+        assert!(std::iter::from_fn(|| source.next_chunk().unwrap()).eq(expected));
     }
 
     /// The thread that finishes an install applies the entries of other shards too.

@@ -1,6 +1,6 @@
 //! The single writer of a replica's state, which also creates its readers and background jobs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,6 +11,7 @@ use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, SnapshotMeta};
 
 use super::budget::DeltaBudget;
 use super::checkpoint::{CheckpointJob, FinishedCheckpoint};
+use super::counts::size_with_value;
 use super::delta::{Layer, RowWrite};
 use super::digest::{Digest, DigestHistory};
 use super::garbage::Garbage;
@@ -60,6 +61,8 @@ pub struct ShardStore {
     /// An empty map that transactions borrow to reuse its allocation.
     pub(super) slots: Slots,
     membership: Membership,
+    /// The membership after each frozen layer whose checkpoint has not begun, oldest first.
+    waiting: VecDeque<Membership>,
 }
 
 /// The rows of a transaction.
@@ -79,6 +82,7 @@ pub(super) enum OldRecord {
     /// Only what the counts and the digest need if the row is replaced.
     Released {
         len: usize,
+        size: usize,
         hash: u128,
     },
 }
@@ -88,6 +92,14 @@ impl OldRecord {
         match self {
             Self::Retained(record) => record.len(),
             Self::Released { len, .. } => *len,
+        }
+    }
+
+    /// See [`size_with_value`].
+    pub(super) fn size(&self, key: &RowKey) -> usize {
+        match self {
+            Self::Retained(record) => size_with_value(key, record),
+            Self::Released { size, .. } => *size,
         }
     }
 }
@@ -222,7 +234,7 @@ impl ShardStore {
         let view = Arc::new(View {
             stored: Arc::new(stored),
             header: Arc::new(header),
-            frozen: None,
+            frozen: Vec::new(),
             active: Arc::new(Layer::new(applied_state, Arc::clone(&budget))),
         });
         let shared = Arc::new(SharedShard {
@@ -245,7 +257,8 @@ impl ShardStore {
             occupied,
         });
         let digest = Digest::from_sum(applied_state.digest);
-        ShardStore { shared, view, applied_state, digest, slots: Slots::new(), membership }
+        let (slots, waiting) = (Slots::new(), VecDeque::new());
+        ShardStore { shared, view, applied_state, digest, slots, membership, waiting }
     }
 
     /// Returns the header of the last finished checkpoint.
@@ -287,13 +300,13 @@ impl ShardStore {
     /// Returns the bytes of the delta that no running checkpoint is writing.
     #[must_use]
     pub fn active_bytes(&self) -> u64 {
-        self.view.active.bytes()
+        self.view.layers().take(1 + self.waiting.len()).map(|layer| layer.bytes()).sum()
     }
 
     /// Returns whether a frozen layer waits for its checkpoint to be finished.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.view.frozen.is_some()
+        self.view.frozen.len() > self.waiting.len()
     }
 
     /// Returns a handle for readers on other threads.
@@ -349,11 +362,15 @@ impl ShardStore {
         }
         // Last, so that a reader that sees the index sees all writes up to it.
         self.shared.applied.store(applied_state.applied.index.0, Ordering::Release);
+        if self.view.active.is_full() {
+            self.freeze_active();
+        }
     }
 
     /// Freezes the delta so that a checkpoint of it can be written; further entries are applied to
     /// a new one. `None` if nothing was applied since the last checkpoint, or if the last one is
-    /// not finished.
+    /// not finished. After many large values, it covers only the [first](CheckpointJob::applied)
+    /// entries.
     pub fn freeze(&mut self) -> Option<CheckpointJob> {
         let is_due = self.applied_state.applied != self.header().applied();
         // Enough to convert a new or small shard at once, without delaying the checkpoint.
@@ -370,19 +387,25 @@ impl ShardStore {
         (is_due && !self.is_frozen()).then(|| self.begin_checkpoint(convert_bytes))
     }
 
-    fn begin_checkpoint(&mut self, convert_bytes: u64) -> CheckpointJob {
-        let layer = Arc::clone(&self.view.active);
-        let header = ShardHeader {
-            number: self.header().number + 1,
-            applied_state: self.applied_state,
-            membership: self.membership.clone(),
-            ..self.header().clone()
-        };
+    fn freeze_active(&mut self) {
         let active = Arc::new(Layer::new(self.applied_state, Arc::clone(&self.shared.budget)));
-        let frozen = Some(Arc::clone(&layer));
+        let frozen = self.view.layers().cloned().collect();
         self.replace(View { frozen, active, ..(*self.view).clone() });
+        self.waiting.push_back(self.membership.clone());
+    }
+
+    fn begin_checkpoint(&mut self, convert_bytes: u64) -> CheckpointJob {
+        if self.waiting.is_empty() {
+            self.freeze_active();
+        }
+        let (Some(membership), Some(layer)) = (self.waiting.pop_front(), self.view.frozen.last())
+        else {
+            unreachable!("a layer is frozen");
+        };
+        let (number, applied_state) = (self.header().number + 1, *layer.read().applied_state());
+        let header = ShardHeader { number, applied_state, membership, ..self.header().clone() };
         let (shared, stored) = (Arc::clone(&self.shared), Arc::clone(&self.view.stored));
-        CheckpointJob { shared, stored, layer, header, convert_bytes }
+        CheckpointJob { shared, stored, layer: Arc::clone(layer), header, convert_bytes }
     }
 
     /// Drops the frozen layer, whose checkpoint is durable. Returns the last entry in the last
@@ -402,7 +425,9 @@ impl ShardStore {
             );
             let (header, stored) = (Arc::new(header), Arc::new(stored));
             // Garbage is listed only after the view that needs none of it is published.
-            self.replace(View { header, stored, frozen: None, ..(*self.view).clone() });
+            let mut view = View { header, stored, ..(*self.view).clone() };
+            view.frozen.pop();
+            self.replace(view);
             self.shared.garbage.lock().merge(garbage);
         }
         self.header().applied()
@@ -458,7 +483,8 @@ impl ShardStore {
         self.shared.digest_history.lock().clear();
         let shared = Arc::clone(&self.shared);
         let mut garbage = shared.garbage.lock();
-        self.replace(View { stored, header, frozen: None, active });
+        self.waiting.clear();
+        self.replace(View { stored, header, frozen: Vec::new(), active });
         garbage.forget_contents();
         garbage.retire(replaced);
         drop(garbage);

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use bincode::{BorrowDecode, Encode};
 use bytes::Bytes;
 
+use super::counts::RowCounts;
 use super::generation::Generation;
-use super::header::{RowCounts, ShardHeader};
+use super::header::ShardHeader;
 use super::page::{Page, RowSpan};
 use super::tables::{StoredPartition, TableSet, Written, block};
 use super::versions;

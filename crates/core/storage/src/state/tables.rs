@@ -21,11 +21,12 @@ use bincode::{BorrowDecode, Encode};
 use bytes::Bytes;
 
 use self::partition::{Merge, Partition};
-use self::plan::Policy;
+use self::plan::{PartitionSizes, Policy};
 pub(crate) use self::table::Table;
 pub(crate) use self::writer::PartitionWriter;
 use super::bloom::KeyHash;
 use super::delta::RowWrite;
+use super::interrupt;
 use super::page::{PAGE_BYTES, PAGE_ENTRIES, PAGE_ROWS, Page, RowSpan, position_of};
 use crate::database::Tree;
 use crate::error::Result;
@@ -107,7 +108,7 @@ impl TableSet {
     /// Returns whether an update without writes would drop garbage.
     pub(crate) fn has_excess_garbage(&self, tree: &Tree) -> bool {
         let policy = Policy::current(tree.database());
-        self.partitions.iter().any(|it| policy.reclaims(it.stored_bytes(), it.live_bytes))
+        self.partitions.iter().any(|it| policy.reclaims(&PartitionSizes::of(it)))
     }
 
     pub(crate) fn live_bytes(&self) -> u64 {
@@ -142,6 +143,20 @@ impl TableSet {
             }
         }
         Ok(None)
+    }
+
+    /// Visits the keys of the rows in `span`, in order.
+    pub(crate) fn visit_keys(
+        &self,
+        tree: &Tree,
+        span: &RowSpan,
+        visit: &mut impl FnMut(&[u8]) -> Result<()>,
+    ) -> Result<()> {
+        for partition in &self.partitions[span.overlapping(&self.partitions, Partition::start)] {
+            interrupt::check()?;
+            partition.visit_keys(tree, span, visit)?;
+        }
+        Ok(())
     }
 
     /// Returns the next rows of `span`.

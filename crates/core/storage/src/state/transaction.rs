@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_raft::{LogId, Membership};
 
+use super::counts::size_with_value;
 use super::delta::RowWrite;
 use super::header::AppliedState;
 use super::scan::{Scan, ScanRange};
@@ -174,6 +175,13 @@ impl<'a> Transaction<'a> {
         }
     }
 
+    /// Like [`Transaction::delete_known`] for a value row, given only its length and its
+    /// [hash](super::row_hash).
+    pub fn delete_value(&mut self, key: &RowKey, len: usize, hash: u128) {
+        let old = Some(OldRecord::Released { len, size: len, hash });
+        self.slots.entry(key.clone()).or_insert(Slot { old, new: None }).new = Some(None);
+    }
+
     /// Sets the membership of the group, as a membership entry does.
     pub fn set_membership(&mut self, membership: Membership) {
         self.membership = Some(membership);
@@ -191,7 +199,7 @@ impl<'a> Transaction<'a> {
                     OldRecord::Retained(record) => digest.subtract(key, record),
                     OldRecord::Released { hash, .. } => digest.subtract_hash(*hash),
                 }
-                counts.subtract(key, old.len());
+                counts.subtract(key, old.size(key));
             }
             if let Some(new) = new {
                 digest.add(key, new);
@@ -221,10 +229,8 @@ impl<'a> Transaction<'a> {
         let old = stored.map(|record| {
             let len = record.len();
             if self.retained_bytes + len > RETAINED_BYTES_MAX {
-                return OldRecord::Released {
-                    len,
-                    hash: self.store.digest_mut().row(key, &record),
-                };
+                let hash = self.store.digest_mut().row(key, &record);
+                return OldRecord::Released { len, size: size_with_value(key, &record), hash };
             }
             self.retained_bytes += len;
             OldRecord::Retained(record)

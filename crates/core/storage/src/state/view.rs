@@ -2,14 +2,14 @@
 //!
 //! A [`View`] is immutable except for its active layer, to which entries are applied under that
 //! layer's lock. Freezing, finishing a checkpoint and adopting an install replace the view. A row
-//! is looked up in the active layer, the frozen one, the key filter, the value cache and the tree.
+//! is looked up in the active layer, the frozen ones, the key filter, the value cache and the tree.
 //!
-//! **The cache** holds, for a row that is in neither layer, the row of the tree at the view's
+//! **The cache** holds, for a row that is in no layer, the row of the tree at the view's
 //! checkpoint. It is never stale, because
 //! - a checkpoint replaces or drops every row of the frozen layer in the cache, after freezing and
 //!   before the view without that layer; until then the layer itself serves these rows;
 //! - a reader caches a row that it read from the tree only if, under the row's cache lock, the view
-//!   still has that checkpoint and its frozen layer does not have the row. (If the checkpoint had
+//!   still has that checkpoint and no frozen layer has the row. (If the checkpoint had
 //!   already put a newer record, the layer would be frozen, or the checkpoint would be another.)
 //!
 //! **Tables** are removed once no view references them.
@@ -63,14 +63,28 @@ pub(crate) struct View {
     pub(crate) stored: Arc<StoredRows>,
     /// The checkpoint; a view with the same `Arc` has the same checkpoint.
     pub(crate) header: Arc<ShardHeader>,
-    pub(crate) frozen: Option<Arc<Layer>>,
+    /// Newest first. A checkpoint writes the last one.
+    pub(crate) frozen: Vec<Arc<Layer>>,
     pub(crate) active: Arc<Layer>,
 }
 
 impl View {
+    /// Returns all layers, newest first.
+    pub(crate) fn layers(&self) -> impl Iterator<Item = &Arc<Layer>> {
+        std::iter::once(&self.active).chain(&self.frozen)
+    }
+
     pub(crate) fn same_checkpoint(&self, other: &View) -> bool {
         Arc::ptr_eq(&self.header, &other.header)
     }
+}
+
+/// A checkpoint without the layers on top of it. It may be held for minutes, during which those
+/// would exhaust the delta budget.
+#[derive(Debug)]
+pub(crate) struct CheckpointView {
+    pub(crate) stored: Arc<StoredRows>,
+    pub(crate) header: Arc<ShardHeader>,
 }
 
 /// The state shared by the writer, the readers and the jobs of a shard.
@@ -184,13 +198,10 @@ impl SharedShard {
 
     /// Looks a row up without touching the tree.
     pub(crate) fn lookup(&self, view: &View, key: &RowKey) -> Lookup {
-        if let Some(record) = view.active.read().newest(key) {
-            return Lookup::known(record.clone());
-        }
-        if let Some(frozen) = &view.frozen
-            && let Some(record) = frozen.read().newest(key)
-        {
-            return Lookup::known(record.clone());
+        for layer in view.layers() {
+            if let Some(record) = layer.read().newest(key) {
+                return Lookup::known(record.clone());
+            }
         }
         self.lookup_cached(view, key)
     }
@@ -244,8 +255,7 @@ impl SharedShard {
     /// Returns whether the cache and the key filter still describe a row at the view's checkpoint.
     pub(crate) fn cache_matches(&self, view: &View, key: &RowKey) -> bool {
         let now = self.view.load();
-        view.same_checkpoint(&now)
-            && !now.frozen.as_ref().is_some_and(|layer| layer.read().contains(key))
+        view.same_checkpoint(&now) && !now.frozen.iter().any(|layer| layer.read().contains(key))
     }
 
     /// Pins the state at the last applied index, unless `admit` refuses.
@@ -275,13 +285,17 @@ impl SharedShard {
     }
 
     /// Pins the published checkpoint.
-    pub(crate) fn pin_checkpoint(self: &Arc<Self>, kind: PinKind) -> Result<(Arc<View>, PinGuard)> {
+    pub(crate) fn pin_checkpoint(
+        self: &Arc<Self>,
+        kind: PinKind,
+    ) -> Result<(CheckpointView, PinGuard)> {
         let mut pins = self.pins.lock();
         let view = self.view.load_full();
         pins.check_limit(kind)?;
         let id = pins.add(kind, view.header.generation, view.header.number, None);
         drop(pins);
-        Ok((view, PinGuard::new(Arc::clone(self), id)))
+        let (stored, header) = (Arc::clone(&view.stored), Arc::clone(&view.header));
+        Ok((CheckpointView { stored, header }, PinGuard::new(Arc::clone(self), id)))
     }
 
     /// Replaces the view.

@@ -22,4 +22,5 @@ mod state_readers;
 mod state_reshard;
 mod state_tables;
 mod state_transactions;
+mod state_values;
 mod support;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, Membership, NodeId, Replica, ReplicaId, Term};
 use quorate_storage::{
     Database, DatabaseOptions, DeltaBudget, RowKey, RowKind, ScanPin, ScanRange, ShardInit,
-    ShardSpan, ShardStore, StorageError,
+    ShardSpan, ShardStore, StorageError, row_hash,
 };
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -89,12 +89,11 @@ fn apply_to_map(state: &mut State, write: &Write) -> bool {
 }
 
 /// Applies an entry to the store; returns for each write whether it took effect. A row that does
-/// not exist yet is inserted with `insert_new`.
+/// not exist yet is inserted with `insert_new`, and a value row is deleted by its hash.
 pub fn apply_to_store(store: &mut ShardStore, index: u64, writes: &[Write]) -> Vec<bool> {
     let reader = store.reader();
-    let is_new = |at: usize, key: &RowKey| {
-        writes[..at].iter().all(|write| write.key() != key) && reader.get(key).unwrap().is_none()
-    };
+    let is_first = |at: usize, key: &RowKey| writes[..at].iter().all(|write| write.key() != key);
+    let is_new = |at: usize, key: &RowKey| is_first(at, key) && reader.get(key).unwrap().is_none();
     let mut transaction = store.begin(log_id(index), stamp(index));
     let mut outcomes = Vec::new();
     for (at, write) in writes.iter().enumerate() {
@@ -106,6 +105,13 @@ pub fn apply_to_store(store: &mut ShardStore, index: u64, writes: &[Write]) -> V
             Write::Put(key, record) => {
                 transaction.put(key, &record[..]).unwrap();
                 true
+            }
+            Write::Delete(key) if key.kind() == RowKind::Value => {
+                let row = if is_first(at, key) { reader.get(key) } else { transaction.get(key) };
+                let delete = |row: Bytes| {
+                    transaction.delete_value(key, row.len(), row_hash(key, &row));
+                };
+                row.unwrap().map(delete).is_some()
             }
             Write::Delete(key) => {
                 let there = transaction.get(key).unwrap().is_some();
@@ -161,6 +167,27 @@ pub fn user(key: impl AsRef<[u8]>) -> RowKey {
     RowKey::new(RowKind::User, 0, key.as_ref())
 }
 
+/// The key of the value row that entry `index` writes for a user key.
+pub fn value_row(index: u64, key: impl AsRef<[u8]>) -> RowKey {
+    RowKey::new(RowKind::Value, 0, &[&index.to_be_bytes(), key.as_ref()].concat())
+}
+
+/// The start of a record that owns a value row of this length.
+pub fn owner(value_bytes: u32) -> Vec<u8> {
+    [&[0x80][..], &value_bytes.to_le_bytes()].concat()
+}
+
+/// The documented size of the rows of some kinds, in which a value counts towards its owner.
+fn bytes_of(state: &State, is_counted: impl Fn(RowKind) -> bool) -> u64 {
+    let size = |(key, record): (&RowKey, &Bytes)| {
+        let may_own = [RowKind::User, RowKind::Change].contains(&key.kind());
+        let length = record.strip_prefix(&[0x80]).and_then(<[u8]>::first_chunk).filter(|_| may_own);
+        (key.key().len() + record.len()) as u64
+            + length.map_or(0, |length| u64::from(u32::from_le_bytes(*length)))
+    };
+    state.iter().filter(|(key, _)| is_counted(key.kind())).map(size).sum()
+}
+
 /// Opens a database. A database that this process has just dropped may hold the directory's lock
 /// until its last thread has ended, so this waits for it.
 pub fn open_database(dir: &Path) -> Database {
@@ -204,7 +231,13 @@ pub fn open(database: &Database, budget: &Arc<DeltaBudget>) -> ShardStore {
     shards.remove(&GROUP).unwrap().unwrap()
 }
 
+/// Checkpoints all applied entries, and returns the last one if there was any to write.
 pub fn checkpoint(store: &mut ShardStore) -> Option<LogId> {
+    std::iter::from_fn(|| checkpoint_layer(store)).last()
+}
+
+/// Checkpoints only the oldest layer.
+pub fn checkpoint_layer(store: &mut ShardStore) -> Option<LogId> {
     let finished = store.freeze()?.run().unwrap();
     Some(store.finish(finished))
 }
@@ -244,17 +277,13 @@ pub fn assert_state(store: &ShardStore, index: u64, state: &State) {
     assert_eq!(store.digest(), digest(state), "digest at {index}");
     let counts = store.applied_state().counts;
     assert_eq!(counts.rows, state.len() as u64);
-    let users = state.iter().filter(|(key, _)| key.kind() == RowKind::User);
-    assert_eq!(counts.keys, users.clone().count() as u64);
-    let bytes: usize = users.map(|(key, record)| key.key().len() + record.len()).sum();
-    assert_eq!(counts.bytes, bytes as u64);
-    let others = state.iter().filter(|(key, _)| key.kind() > RowKind::Meta);
-    let bytes: usize = others.map(|(key, record)| key.key().len() + record.len()).sum();
-    assert_eq!(counts.other_bytes, bytes as u64);
-    let kinds = [RowKind::Change, RowKind::Deletion, RowKind::Recording];
-    let past = state.iter().filter(|(key, _)| kinds.contains(&key.kind()));
-    let bytes: usize = past.map(|(key, record)| key.key().len() + record.len()).sum();
-    assert_eq!(counts.history_bytes, bytes as u64);
+    let rows = |kind| state.keys().filter(|key| key.kind() == kind).count() as u64;
+    assert_eq!((counts.keys, counts.values), (rows(RowKind::User), rows(RowKind::Value)));
+    assert_eq!(counts.bytes, bytes_of(state, |kind| kind == RowKind::User));
+    let is_other = |kind| kind > RowKind::Meta && kind != RowKind::Value;
+    assert_eq!(counts.other_bytes, bytes_of(state, is_other));
+    let past = [RowKind::Change, RowKind::Deletion, RowKind::Recording];
+    assert_eq!(counts.history_bytes, bytes_of(state, |kind| past.contains(&kind)));
     let pin = store.reader().pin().unwrap();
     assert_eq!(pin.index().0, index);
     let expected: Vec<_> = state.iter().map(|(k, v)| (k.clone(), v.clone())).collect();

@@ -15,6 +15,8 @@ use tempfile::TempDir;
 
 /// So small that the few rows of a run are divided, merged and converted in many steps.
 const PARTITION_BYTES: u64 = 512;
+/// So small that two value rows freeze a layer.
+const DELTA_BYTES: u64 = 4 << 10;
 
 /// A step of a random run.
 #[derive(Clone, Debug)]
@@ -42,7 +44,13 @@ enum Step {
 }
 
 fn kind() -> impl Strategy<Value = RowKind> {
-    prop_oneof![4 => Just(RowKind::User), 1 => Just(RowKind::Session), 1 => Just(RowKind::Meta)]
+    prop_oneof![
+        4 => Just(RowKind::User),
+        1 => Just(RowKind::Session),
+        1 => Just(RowKind::Meta),
+        1 => Just(RowKind::Change),
+        3 => Just(RowKind::Value),
+    ]
 }
 
 fn keyspace() -> impl Strategy<Value = u32> {
@@ -68,7 +76,8 @@ fn record() -> impl Strategy<Value = Bytes> {
     let of = |length: Range<usize>| {
         (length, any::<u8>()).prop_map(|(length, byte)| Bytes::from(vec![byte; length]))
     };
-    prop_oneof![12 => of(0..40), 2 => of(5_900..6_100), 1 => of(11_900..40_000)]
+    let owns = (513..100_000u32).prop_map(|length| Bytes::from(owner(length)));
+    prop_oneof![10 => of(0..40), 2 => owns, 2 => of(5_900..6_100), 1 => of(11_900..40_000)]
 }
 
 fn write() -> impl Strategy<Value = Write> {
@@ -143,7 +152,7 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         let database = open_with_partitions(dir.path(), PARTITION_BYTES);
         // A small cache, so that rows are also read from the tree.
-        let budget = Arc::new(DeltaBudget::with_cache(1 << 20, 64 << 10));
+        let budget = Arc::new(DeltaBudget::with_cache(DELTA_BYTES, 64 << 10));
         let store = create(&database, replica, &budget);
         Node { dir, database, budget, store }
     }
@@ -232,6 +241,7 @@ impl Run {
                 let state = self.model.at(pin.index().0);
                 let rows: Vec<_> = pin.scan(&range, reverse).map(|row| row.unwrap()).collect();
                 assert_eq!(rows, expected(state, &range, reverse));
+                assert_eq!(pin.count(&range).unwrap(), rows.len() as u64);
                 for key in self.model.newest().keys() {
                     assert_eq!(pin.get(key).unwrap().as_ref(), state.get(key));
                 }
@@ -315,7 +325,8 @@ impl Run {
     fn catch_up(&mut self) {
         replay(&mut self.other.store, &self.model, self.model.applied());
         assert_eq!(self.other.store.digest(), self.node.store.digest());
-        checkpoint(&mut self.other.store);
+        // Its other layers stay frozen, and may meet an install.
+        checkpoint_layer(&mut self.other.store);
         self.other.store.reader().scrub(|_| {}).unwrap();
     }
 

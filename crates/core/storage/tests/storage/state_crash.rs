@@ -32,6 +32,9 @@ const LAST: u64 = 20;
 /// So small that a checkpoint converts one row.
 const PARTITION_BYTES: u64 = 256;
 
+/// So small that each value row freezes a layer, and a checkpoint takes several steps.
+const DELTA_BYTES: u64 = 8 << 10;
+
 /// The layout that the workload ends with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Layout {
@@ -54,7 +57,7 @@ impl Layout {
     }
 }
 
-/// Entries with puts, deletes and comparisons over few rows, one of them long.
+/// Entries with puts, deletes and comparisons over few rows, one of them long, and with values.
 fn workload() -> Model {
     let mut model = Model::default();
     let session = RowKey::new(RowKind::Session, 0, b"client");
@@ -77,6 +80,16 @@ fn workload() -> Model {
         }
         if index == 10 {
             writes.push(Write::Delete(user("long")));
+        }
+        let value = |index: u64| value_row(index, "apart");
+        match index {
+            5 | 12 | 16 => writes.extend([
+                Write::Put(user("apart"), owner(2_000).into()),
+                Write::Put(value(index), vec![index as u8; 2_000].into()),
+            ]),
+            8 => writes.extend([Write::Delete(user("apart")), Write::Delete(value(5))]),
+            18 => writes.push(Write::Delete(value(12))),
+            _ => {}
         }
         model.apply(writes);
     }
@@ -103,7 +116,7 @@ fn run(
     chunks: &[Bytes],
     note: impl Fn(u64),
 ) {
-    let budget = Arc::new(DeltaBudget::default());
+    let budget = Arc::new(DeltaBudget::with_cache(DELTA_BYTES, 1 << 20));
     let mut store = create(database, 1, &budget);
     note(0);
     for through in [3, 6, 8, 9] {
@@ -124,6 +137,8 @@ fn run(
     // A checkpoint that is written, and finished only after the install.
     replay(&mut store, model, 11);
     let job = store.freeze().unwrap();
+    // And a frozen layer whose checkpoint never begins.
+    replay(&mut store, model, 12);
     let mut installer = store.begin_install(meta.clone()).unwrap();
     let (first, rest) = chunks.split_at(2);
     first.iter().for_each(|chunk| installer.write(chunk).unwrap());
@@ -252,7 +267,7 @@ fn kill_at_each_point(layout: Layout) {
         seen.lock().unwrap().insert(left);
     });
     // Every possible state was left by some kill.
-    let expected = [None, Some(0), Some(3), Some(6), Some(8), Some(9), Some(11)];
-    let expected = expected.into_iter().chain([INSTALLED, 17, 19].map(Some)).collect();
+    let expected = [None, Some(0), Some(3), Some(5), Some(6), Some(8), Some(9), Some(11)];
+    let expected = expected.into_iter().chain([INSTALLED, 16, 17, 19].map(Some)).collect();
     assert_eq!(seen.into_inner().unwrap(), expected);
 }

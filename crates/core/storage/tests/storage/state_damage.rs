@@ -6,15 +6,19 @@ use crate::model::*;
 use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId, SnapshotMeta};
 use quorate_storage::{
-    Database, DeltaBudget, OrphanTree, RowKind, ScanRange, ShardInit, ShardSpan, ShardStore,
-    StorageError, Tree,
+    Database, DeltaBudget, OrphanTree, ScanRange, ShardInit, ShardSpan, ShardStore, StorageError,
+    Tree,
 };
 
-/// Twenty rows, one of them in pieces, in a checkpoint.
+/// Twenty rows in a checkpoint. Two are value rows, one of them in pieces.
 fn written(model: &mut Model, store: &mut ShardStore) {
     for n in 0..20u8 {
-        let length = if n == 5 { 20_000 } else { 50 };
-        model.apply(vec![Write::Put(user([b'k', n]), Bytes::from(vec![n; length]))]);
+        let (key, length) = match n {
+            5 => (value_row(6, "k"), 20_000),
+            6 => (value_row(7, "k"), 600),
+            _ => (user([b'k', n]), 50),
+        };
+        model.apply(vec![Write::Put(key, Bytes::from(vec![n; length]))]);
     }
     replay(store, model, model.applied());
     checkpoint(store).unwrap();
@@ -88,8 +92,7 @@ fn a_flipped_bit_in_a_row_is_an_error_of_that_row() {
             assert_eq!(reader.get(other).unwrap().as_ref(), fixture.model.newest().get(other));
         }
         for reverse in [false, true] {
-            let range =
-                ScanRange { kind: RowKind::User, keyspace: 0, start: Bytes::new(), end: None };
+            let range = ScanRange { kind: row.kind(), keyspace: 0, start: Bytes::new(), end: None };
             let mut scan = reader.pin().unwrap().scan(&range, reverse);
             assert!(is_damaged(scan.find(Result::is_err).unwrap()), "scan over {row:?}");
             assert!(scan.next().is_none(), "a scan ends with its error");
@@ -215,8 +218,8 @@ fn transfer() -> Transfer {
     let mut from = fixture();
     let mut store = from.open();
     for n in 0..6 {
-        let write = Write::Put(user(format!("long {n}")), Bytes::from(vec![n; 100_000]));
-        from.model.apply(vec![write]);
+        let key = if n % 2 == 0 { user([b'l', n]) } else { value_row(n.into(), "l") };
+        from.model.apply(vec![Write::Put(key, Bytes::from(vec![n; 100_000]))]);
     }
     replay(&mut store, &from.model, from.model.applied());
     checkpoint(&mut store).unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::{
-    Database, DeltaBudget, Destination, Lookup, ReshardCopy, RowKey, ShardInit, ShardSpan,
+    Database, DeltaBudget, Destination, Lookup, ReshardCopy, RowKey, RowKind, ShardInit, ShardSpan,
     ShardStore, StorageError,
 };
 
@@ -195,6 +195,7 @@ fn a_damaged_missing_or_misplaced_leaf_is_detected() {
     let mut shard = Shard::new();
     shard.write(0..50, Some(1));
     shard.apply([(key(0), Some(vec![2; 40_000].into())), (key(1), None)]);
+    shard.apply([(value_row(3, "key"), Some(vec![3; 600].into()))]);
     checkpoint(&mut shard.store);
     shard.check();
     let tree = shard.database.tree(b"s7/1").unwrap();
@@ -223,7 +224,7 @@ fn a_damaged_missing_or_misplaced_leaf_is_detected() {
 }
 
 /// Copies the parents to children with these ids and key ranges.
-fn start_copy(
+pub fn start_copy(
     database: &Database,
     parents: &[&ShardStore],
     children: &[(u64, &[u8], &[u8])],
@@ -236,8 +237,10 @@ fn start_copy(
         shard_epoch: 1,
     });
     let parents = parents.iter().map(|parent| parent.reader()).collect();
-    ReshardCopy::start(database, parents, children.collect(), |key| Destination::OwnerOf(key.key()))
-        .unwrap()
+    let copy = ReshardCopy::start(database, parents, children.collect(), |key| {
+        Destination::OwnerOf(&key.key()[if key.kind() == RowKind::Value { 8 } else { 0 }..])
+    });
+    copy.unwrap()
 }
 
 #[test]

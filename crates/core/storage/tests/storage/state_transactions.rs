@@ -132,8 +132,9 @@ fn a_shard_has_the_new_formats_only_while_it_has_new_rows() {
     shard.apply([Write::Put(RowKey::new(RowKind::Session, 0, b"s"), "response".into())]);
     for &kind in RowKind::ALL.iter().filter(|kind| **kind > RowKind::Meta) {
         let key = RowKey::new(kind, 0, &[0xff; ROW_KEY_BYTES_MAX]);
-        for (write, format) in [(Write::Put(key.clone(), Bytes::new()), 3), (Write::Delete(key), 1)]
-        {
+        let put =
+            (Write::Put(key.clone(), Bytes::new()), if kind == RowKind::Value { 5 } else { 3 });
+        for (write, format) in [put, (Write::Delete(key), 1)] {
             shard.apply([write]);
             checkpoint(&mut shard.store);
             shard.store = open(&shard.database, &Arc::default());

@@ -77,7 +77,7 @@ impl Shard {
     /// Creates a shard that continues from its sealed parents, if it has any.
     pub fn new(shard: u64, span: ShardSpan, parents: &[&Shard]) -> Self {
         let inherited: Vec<_> = parents.iter().map(|parent| &parent.rows).collect();
-        let mut rows = MemoryRows::child_of(&inherited, &span).expect("valid rows");
+        let rows = MemoryRows::child_of(&inherited, &span).expect("valid rows");
         let seals = parents.iter().map(|parent| parent.machine.seal().expect("a seal"));
         let (index, stamp) = seals.fold((0, 0), |(index, stamp), seal| {
             (seal.at.index.0.max(index), seal.log_time.max(stamp))
@@ -85,12 +85,8 @@ impl Shard {
         let ownership = Ownership { shard, shard_epoch: 1, span };
         let machine = load(&ownership, &rows);
         let watermark = machine.watermark(LogId { term: Term(1), index: Index(index) }, stamp);
-        let first = Snapshot {
-            watermark,
-            rows: user_rows(&mut rows),
-            response: None,
-            stamp: LogTime(stamp),
-        };
+        let first =
+            Snapshot { watermark, rows: user_rows(&rows), response: None, stamp: LogTime(stamp) };
         let now = Instant::now();
         let replica = |_| ReplicaState {
             applied: 0,
@@ -186,7 +182,7 @@ impl Shard {
         if response.as_ref().is_some_and(is_execution) {
             oracle.committed(proposal.request.expect("a client's request"), stamp);
         }
-        let (rows, before) = (user_rows(&mut self.rows), &self.committed().rows);
+        let (rows, before) = (user_rows(&self.rows), &self.committed().rows);
         for key in before.keys().filter(|key| !rows.contains_key(*key)) {
             if let Some(CommandResponse::Ticked { .. }) = response {
                 oracle.expired(key, stamp, proposal.clock_ms);
@@ -247,12 +243,12 @@ fn load(ownership: &Ownership, rows: &MemoryRows) -> StateMachine {
         .expect("valid rows")
 }
 
-fn user_rows(rows: &mut MemoryRows) -> Arc<Rows> {
+fn user_rows(rows: &MemoryRows) -> Arc<Rows> {
     let mut found = Rows::new();
     let mut visit = |key, record| {
         found.insert(key, record);
         ControlFlow::Continue(())
     };
-    UserRows::new(rows, 0).scan(b"", b"", false, &mut visit).expect("valid rows");
+    UserRows::new(rows.clone(), 0).scan(b"", b"", false, true, &mut visit).expect("valid rows");
     Arc::new(found)
 }

@@ -7,7 +7,7 @@ use quorate_multiraft::Shard;
 use quorate_placement::resharding::BoundarySearch;
 use quorate_proto::raft::v1::SplitKeyOffer;
 use quorate_raft::Index;
-use quorate_storage::{RowKind, ScanRange, StorageError};
+use quorate_storage::{RowKind, ScanRange, StorageError, size_with_value};
 
 /// How long one pin is held. Pins keep overwritten rows in memory.
 const PIN_TIME: Duration = Duration::from_millis(50);
@@ -67,7 +67,7 @@ fn read_rows(shard: &Shard, total: u64) -> Result<BoundarySearch, StorageError> 
     while !search.is_done()
         && let Some((row, record)) = rows.next().transpose()?
     {
-        search.push(row.key(), (row.key().len() + record.len()) as u64);
+        search.push(row.key(), (row.key().len() + size_with_value(&row, &record)) as u64);
         if pinned.elapsed() >= PIN_TIME {
             (rows, pinned) = scan_from([row.key(), &[0]].concat().into())?;
         }

@@ -39,7 +39,7 @@ async fn serve_seal(local: Local<'_>, key: &Bytes) -> Result<SealResponse, Failu
     let mut is_done = false;
     // A concurrent erase ends a freeze without sealing the key.
     while !is_done {
-        target.node_ctx().check_capacity(is_exempt, key.len() as u64)?;
+        target.wait_for_capacity(is_exempt, key.len()).await?;
         let (index, _) = local.commit(&Command::Freeze { key: key.clone() }).await?;
         is_done = wait_for_seal(&local, key, index).await.map_err(|cause| {
             let message = format!(
@@ -95,7 +95,7 @@ pub async fn erase(
 
 async fn serve_erase(local: Local<'_>, key: &Bytes) -> Result<EraseResponse, Failure> {
     let (target, _parked) = (local.target, local.park());
-    target.node_ctx().check_capacity(true, key.len() as u64)?;
+    target.wait_for_capacity(true, key.len()).await?;
     let after = settle_before(&local, Operation::Erase).await?;
     let only_sealed = target.schema.crdt_type == CrdtType::Bounded;
     let (index, _) = local.commit(&Command::Erase { key: key.clone(), only_sealed, after }).await?;
@@ -124,7 +124,7 @@ pub async fn reclaim_rights(
 async fn serve_reclaim(local: Local<'_>, key: &Bytes) -> Result<ReclaimRightsResponse, Failure> {
     let _parked = local.park();
     local.target.check_quota(false)?;
-    local.target.node_ctx().check_capacity(false, key.len() as u64)?;
+    local.target.wait_for_capacity(false, key.len()).await?;
     // Any writer may hold subtractions of the lost one, whose rights must not be spent again.
     settle_before(&local, Operation::Reclaim).await?;
     let claim = Command::Claim { key: key.clone(), to: local.writer.id, lost: true };

@@ -33,6 +33,13 @@ pub(super) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
+    /// Waits until disk and memory can take a write of `bytes`.
+    pub async fn wait_for_capacity(&self, frees_space: bool, bytes: usize) -> Result<(), Failure> {
+        let (node_ctx, until) = (self.node_ctx(), self.context.queue_deadline());
+        node_ctx.check_disk(frees_space)?;
+        node_ctx.wait_for_room(self.shard, bytes as u64, until).await.map(drop)
+    }
+
     /// Finds the shard of a key in the CRDT keyspace `name`.
     pub async fn of_key(
         service: &'a EventualService,

@@ -52,7 +52,7 @@ async fn serve(
     let mut writers = local.writer_count();
     let wanted = replica_count("copies", request.copies, writers)?;
     target.check_quota(changes.only_removes())?;
-    target.node_ctx().check_capacity(changes.only_removes(), request.encoded_len() as u64)?;
+    target.wait_for_capacity(changes.only_removes(), request.encoded_len()).await?;
     let coordination = target.choose_path(operation, false);
 
     let Observed { value: staged, seen, unsettled } = append(&local, request, changes).await?;

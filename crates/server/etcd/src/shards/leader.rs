@@ -1,6 +1,5 @@
 //! Proposes commands on a shard that this node leads.
 
-use prost::Message;
 use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
 use quorate_proto::raft::v1::EtcdCommand;
 use quorate_proto::raft::v1::etcd_command::Action;
@@ -54,6 +53,6 @@ impl Leader<'_> {
         }
         check_mode_applied(keyspace, shard)?;
         node_ctx.check_quorum(owner)?;
-        node_ctx.check_capacity(!stores, command.encoded_len() as u64)
+        node_ctx.check_disk(!stores)
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_multiraft::Shard;
 use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::request_op::Request;
-use quorate_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use quorate_proto::etcdserverpb::{KeyValue, RangeRequest, TxnRequest};
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::raft::v1::{EtcdChanges, EtcdState, ReadEtcdRequest, ReadEtcdResponse};
 use quorate_proto::v1::{Failure, KeyspaceMode, MapKeyspace};
@@ -16,15 +16,20 @@ use quorate_router::node_context::NodeContext;
 use quorate_router::read::{self, Consistency, ReadRoute, from_disk};
 use quorate_router::response_budget::{ResponseBudget, ResponseReservation};
 use quorate_router::shares::{Slots, User};
-use quorate_router::txn::PinnedRows;
-use quorate_state_machine::etcd::{EtcdFailure, EtcdRows, Evaluator, EventPage, Position};
-use quorate_state_machine::{LogTime, leases, wrong_mode};
+use quorate_state_machine::etcd::{
+    Deferred, EtcdFailure, EtcdRows, Evaluator, EventPage, Extent, Position, key_values,
+};
+use quorate_state_machine::{LogTime, RowValue, StoredRecord, leases, wrong_mode};
 use quorate_storage::{Lookup, RowKey, RowKind, ScanPin};
 use tokio::time::{Instant, timeout_at};
 
 use super::listings::Listings;
 
-/// How long a read of changes waits for one.
+/// The size of the frames of a large response. A smaller one has no deferred values.
+pub(crate) const FRAME_BYTES: usize = 256 << 10;
+/// The values that a page of changes has at most. Otherwise each watcher reads them for itself.
+const EVENT_VALUES_BYTES_MAX: usize = 4 << 20;
+/// How long a read of changes waits for one, and a continuation for its index.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Few, so that watchers that are far behind leave the CPU to writers.
 const CATCH_UP_THREADS: usize = 2;
@@ -34,6 +39,7 @@ const RESERVATION_BYTES: usize = 256 << 10;
 const LEASE_KEYS_MAX: usize = 1 << 20;
 
 /// The result of asking the local replica.
+#[expect(clippy::large_enum_variant, reason = "nearly every read has the large variant")]
 pub(super) enum Served {
     Here(ReadEtcdResponse),
     /// It is behind, joining or leaving.
@@ -69,6 +75,14 @@ impl Replicas {
                 return Ok(Served::Elsewhere);
             }
         } else {
+            let needed = Index(request.continues);
+            if shard.applied_index.applied() < needed {
+                let deadline = Instant::now() + POLL_TIMEOUT;
+                let _ = Box::pin(timeout_at(deadline, shard.applied_index.wait(needed))).await;
+                if shard.applied_index.applied() < needed {
+                    return Ok(Served::Elsewhere);
+                }
+            }
             let level =
                 if request.serializable { Consistency::Stale } else { Consistency::Linearizable };
             match read::ready(node_ctx, context, &shard, &level).await? {
@@ -101,7 +115,7 @@ impl Replicas {
             _ if shard.seal().is_some() => Ok(Served::Sealed),
             Ok(response) => Ok(Served::Here(response)),
             Err(EtcdFailure::Refused(error)) => Err(error.into()),
-            Err(EtcdFailure::Failed(error)) => Err(PinnedRows::failure(node_ctx, &shard, &error)),
+            Err(EtcdFailure::Failed(error)) => Err(read::read_failure(node_ctx, &shard, &error)),
         }
     }
 
@@ -111,6 +125,7 @@ impl Replicas {
             Some(Query::Changes(changes)) if changes.start.is_empty() => &node_ctx.read_threads,
             Some(Query::Changes(_)) => &self.catch_up_threads,
             Some(Query::Txn(txn)) if single_key(txn).is_some() => &node_ctx.read_threads,
+            None => &node_ctx.read_threads,
             _ => &node_ctx.scan_threads,
         }
     }
@@ -132,7 +147,7 @@ async fn wait_for_changes(node_ctx: &NodeContext, shard: &Shard, changes: &EtcdC
 }
 
 /// Returns the range of a transaction that consists of nothing else.
-fn single_range(txn: &TxnRequest) -> Option<&RangeRequest> {
+pub(crate) fn single_range(txn: &TxnRequest) -> Option<&RangeRequest> {
     match (&txn.compare[..], &txn.success[..]) {
         ([], [only]) => match &only.request {
             Some(Request::RequestRange(range)) => Some(range),
@@ -160,14 +175,26 @@ struct Read {
 impl Read {
     /// Returns a pin if the read needs nothing from the disk.
     fn pin_in_memory(&self) -> Option<ScanPin> {
-        let key = match &self.request.query {
+        let ReadEtcdRequest { keyspace, ref query, ref deferred, .. } = *self.request;
+        let key = match query {
             None => None,
             Some(Query::Txn(txn)) => Some(single_key(txn)?),
             Some(_) => return None,
         };
         let pin = self.shard.reader.pin_internal();
-        let key = key.map(|key| RowKey::new(RowKind::User, self.request.keyspace, key));
-        key.is_none_or(|key| !matches!(pin.try_get(&key), Lookup::Tree)).then_some(pin)
+        let is_known = |row: RowKey| !matches!(pin.try_get(&row), Lookup::Tree);
+        let has_record = |key| match pin.try_get(&RowKey::new(RowKind::User, keyspace, key)) {
+            Lookup::Found(row) => match StoredRecord::decode(row).map(|record| record.value) {
+                Ok(RowValue::Apart(value)) => is_known(value.row_key(keyspace, key)),
+                _ => true,
+            },
+            Lookup::Absent => true,
+            Lookup::Tree => false,
+        };
+        let has_value = |kv: &KeyValue| {
+            Deferred::of(kv).is_none_or(|it| is_known(it.row_key(keyspace, &kv.key)))
+        };
+        (key.is_none_or(has_record) && deferred.iter().all(has_value)).then_some(pin)
     }
 
     fn run(&self, pin: &ScanPin) -> Result<ReadEtcdResponse, EtcdFailure> {
@@ -179,7 +206,7 @@ impl Read {
             log_time: LogTime(log_time),
             min_revision: self.min_revision,
         };
-        let leadership = self.shard.leadership();
+        let (leadership, request) = (self.shard.leadership(), &*self.request);
         let mut state = EtcdState {
             revision,
             log_time,
@@ -191,14 +218,30 @@ impl Read {
         let (rows, mut response) = (EtcdRows::new(pin.clone(), at), ReadEtcdResponse::default());
         match &self.request.query {
             Some(Query::Txn(txn)) => {
-                let listings = &self.replicas.listings;
-                let mut listing = single_range(txn).and_then(|page| listings.take(keyspace, page));
+                let (listings, range) = (&self.replicas.listings, single_range(txn));
+                let extent = match range {
+                    Some(_) if request.continues > 0 => Extent::NextPart(LogTime(request.log_time)),
+                    Some(_) if request.defers => Extent::FirstPart,
+                    _ => Extent::Whole,
+                };
+                let page = range.filter(|_| request.continues == 0);
+                let mut listing = page.and_then(|page| listings.take(keyspace, page));
                 let mut reserve = reservations(&self.budget, self.user);
-                response.txn = Some(Evaluator::read(rows, txn, &mut listing, &mut reserve)?);
+                let view = EtcdRows::new(pin.clone(), at);
+                let (mut results, rest) =
+                    Evaluator::read(view, txn, extent, &mut listing, &mut reserve)?;
                 listing.into_iter().for_each(|listing| listings.insert(keyspace, listing));
+                let bytes_max = if single_key(txn).is_some() { usize::MAX } else { FRAME_BYTES };
+                self.resolve(&rows, key_values(&mut results), bytes_max)?;
+                (response.txn, response.rest) = (Some(results), rest);
             }
             Some(Query::Changes(changes)) => match rows.events(changes) {
-                Ok(EventPage { events, revision, log_time }) => {
+                Ok(EventPage { mut events, revision, log_time }) => {
+                    let has_previous = !(changes.defers_previous && request.defers);
+                    let kvs = events.iter_mut().flat_map(|event| {
+                        event.kv.iter_mut().chain(event.prev_kv.as_mut().filter(|_| has_previous))
+                    });
+                    self.resolve(&rows, kvs.collect(), EVENT_VALUES_BYTES_MAX)?;
                     (response.events, state.revision, state.log_time) =
                         (events, revision, log_time.0);
                 }
@@ -211,15 +254,37 @@ impl Read {
                 if response.keys.len() > LEASE_KEYS_MAX
                     || !reservations(&self.budget, self.user)(bytes)
                 {
+                    self.budget.record_rejection();
                     return Err(EtcdError::ResponseTooLarge.into());
                 }
             }
-            None => {}
+            None => {
+                for kv in &request.deferred {
+                    let value = Deferred::of(kv).map(|it| it.read(pin, keyspace, &kv.key));
+                    response.values.push(value.transpose()?.flatten().ok_or(EtcdError::Compacted)?);
+                }
+            }
         }
         if response.txn.is_none() {
             state.compact_revision = at.compact_revision(&self.shard.watermark().history);
         }
         Ok(ReadEtcdResponse { state: Some(state), ..response })
+    }
+
+    /// Reads the deferred values among `kvs`, unless they exceed `bytes_max` and may stay deferred.
+    fn resolve(
+        &self,
+        rows: &EtcdRows<ScanPin>,
+        mut kvs: Vec<&mut KeyValue>,
+        bytes_max: usize,
+    ) -> Result<(), EtcdFailure> {
+        let bytes: usize = kvs.iter().filter_map(|kv| Some(Deferred::of(kv)?.size())).sum();
+        let mut reserve = reservations(&self.budget, self.user);
+        match self.request.defers {
+            true if bytes > bytes_max => Ok(()),
+            false if !reserve(bytes) => Err(EtcdError::ResponseTooLarge.into()),
+            _ => Ok(rows.resolve(&mut kvs)?),
+        }
     }
 }
 
@@ -230,7 +295,6 @@ fn reservations(budget: &Arc<dyn ResponseBudget>, user: User) -> impl FnMut(usiz
         while held.len() < bytes / RESERVATION_BYTES {
             let Some(step) = ResponseReservation::take_for(budget, user, RESERVATION_BYTES as u64)
             else {
-                budget.record_rejection();
                 return false;
             };
             held.push(step);

@@ -9,11 +9,11 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use prost::Message;
 use quorate_proto::etcd::KeyRange;
-use quorate_proto::etcdserverpb::Event;
 use quorate_proto::raft::v1::EtcdChanges;
 use tokio::sync::Notify;
+
+use super::events::SharedEvent;
 
 /// A stream takes events until they reach this size.
 const WORK_BYTES: usize = 256 << 10;
@@ -31,7 +31,7 @@ pub(super) struct Point {
 #[derive(Debug, PartialEq)]
 pub(super) struct Delivery {
     pub id: i64,
-    pub events: Vec<Event>,
+    pub events: Vec<SharedEvent>,
     pub revision: u64,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Work {
 }
 
 struct Page {
-    events: Vec<Event>,
+    events: Vec<SharedEvent>,
     end: Point,
     bytes: usize,
 }
@@ -140,8 +140,8 @@ impl Cursors {
     }
 
     /// Appends all events after the head and up to `end`.
-    pub fn append(&mut self, events: Vec<Event>, end: Point) {
-        let mut keys: Vec<&[u8]> = events.iter().map(key_of).collect();
+    pub fn append(&mut self, events: Vec<SharedEvent>, end: Point) {
+        let mut keys: Vec<&[u8]> = events.iter().map(SharedEvent::key).collect();
         keys.sort_unstable();
         self.advance(end, |range| {
             let first = keys.partition_point(|key| **key < *range.start);
@@ -198,7 +198,8 @@ impl Cursors {
             let Point { revision: after, log_time: after_time } = cursor.served;
             if after < self.base {
                 let KeyRange { start, end } = cursor.keys.clone();
-                work.behind = Some((id, EtcdChanges { after, after_time, start, end }));
+                let changes = EtcdChanges { after, after_time, start, end, ..Default::default() };
+                work.behind = Some((id, changes));
                 continue;
             }
             let unread =
@@ -212,7 +213,7 @@ impl Cursors {
                     break;
                 }
                 let is_due =
-                    |it: &&Event| revision_of(it) > after && cursor.keys.contains(key_of(it));
+                    |it: &&SharedEvent| it.revision() > after && cursor.keys.contains(it.key());
                 events.extend(
                     page.events.iter().filter(is_due).inspect(|it| bytes += size(it)).cloned(),
                 );
@@ -240,14 +241,6 @@ impl Cursors {
     }
 }
 
-fn key_of(event: &Event) -> &[u8] {
-    event.kv.as_ref().map_or(&[], |kv| &kv.key)
-}
-
-fn revision_of(event: &Event) -> u64 {
-    event.kv.as_ref().map_or(0, |kv| kv.mod_revision.cast_unsigned())
-}
-
-fn size(event: &Event) -> usize {
-    OVERHEAD_BYTES + event.encoded_len()
+fn size(event: &SharedEvent) -> usize {
+    OVERHEAD_BYTES + event.size()
 }

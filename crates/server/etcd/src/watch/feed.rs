@@ -1,6 +1,6 @@
 //! Reads a keyspace's new changes once for all watchers of a listener.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::cursors::{Cursors, Point, Work};
 use crate::keyspace::Keyspace;
 use crate::metrics::EtcdMetrics;
+use crate::transfer::Source;
 
 /// The pause after no replica has served a read.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -79,6 +80,7 @@ impl Watches {
                 id,
                 cursors: Mutex::new(Cursors::new(point(now), bytes_max as usize)),
                 term: AtomicU64::new(now.term),
+                wants_previous: AtomicBool::new(false),
                 stalled: Mutex::default(),
             });
             let task = AbortOnDropHandle::new(tokio::spawn(feed.clone().run()));
@@ -112,13 +114,21 @@ struct Feed {
     id: u32,
     cursors: Mutex<Cursors>,
     term: AtomicU64,
+    /// Whether any watcher has asked for previous values. Until then, large ones stay deferred.
+    wants_previous: AtomicBool,
     /// Why no current replica is within reach.
     stalled: Mutex<Option<Failure>>,
 }
 
 impl Feed {
     async fn read(&self, query: Query, user: User) -> Result<ReadEtcdResponse, Failure> {
-        let request = ReadEtcdRequest { keyspace: self.id, serializable: true, query: Some(query) };
+        let request = ReadEtcdRequest {
+            keyspace: self.id,
+            serializable: true,
+            query: Some(query),
+            defers: true,
+            ..ReadEtcdRequest::default()
+        };
         let context = RequestContext { principal: user, ..RequestContext::internal() };
         self.keyspace.shards.read(&self.node_ctx, &context, request).await
     }
@@ -127,12 +137,15 @@ impl Feed {
         let mut succeeded = Instant::now();
         loop {
             let Point { revision: after, log_time: after_time } = self.cursors.lock().head();
-            let changes = EtcdChanges { after, after_time, ..EtcdChanges::default() };
+            let defers_previous = !self.wants_previous.load(Ordering::Relaxed);
+            let changes =
+                EtcdChanges { after, after_time, defers_previous, ..EtcdChanges::default() };
             match self.read(Query::Changes(changes), None).await {
                 Ok(ReadEtcdResponse { state, events, compacted, .. }) => {
                     let state = state.unwrap_or_default();
                     self.term.fetch_max(state.term, Ordering::Relaxed);
                     (*self.stalled.lock(), succeeded) = (None, Instant::now());
+                    let events = events.into_iter().map(Into::into).collect();
                     match compacted {
                         true => self.cursors.lock().skip_to(point(&state)),
                         false => self.cursors.lock().append(events, point(&state)),
@@ -201,6 +214,15 @@ impl Subscription {
 
     pub async fn read(&self, query: Query, user: User) -> Result<ReadEtcdResponse, Failure> {
         self.running.feed.read(query, user).await
+    }
+
+    pub fn source(&self, user: User) -> Source {
+        let Feed { keyspace, node_ctx, id, .. } = &*self.running.feed;
+        Source { shards: keyspace.shards.clone(), node_ctx: node_ctx.clone(), keyspace: *id, user }
+    }
+
+    pub fn want_previous(&self) {
+        self.running.feed.wants_previous.store(true, Ordering::Relaxed);
     }
 
     pub fn add(&self, id: i64, keys: &KeyRange, start: u64, now: &EtcdState) {

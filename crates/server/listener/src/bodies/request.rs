@@ -8,6 +8,8 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use quorate_auth::AccessRule;
+use quorate_raft::SMALL_BYTES;
+use quorate_service::direct::PREFIX_BYTES;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::PollSemaphore;
@@ -16,7 +18,7 @@ use tonic::Status;
 use super::drained::DrainOnDrop;
 use super::framing::Framing;
 use super::timer::LazyTimer;
-use super::{BodyBudget, RequestInfo, Reservation};
+use super::{BodyBudget, RequestInfo, Reservation, STREAM_WINDOW};
 
 /// A request body that is charged to the budget as it arrives.
 pub(crate) struct RequestBody {
@@ -35,7 +37,7 @@ pub(crate) struct RequestBody {
     timer: LazyTimer,
 }
 
-/// A stream's hold on the permit to exceed the budget.
+/// A request's hold on the right to exceed the budget.
 enum Overdraft {
     Unneeded,
     Waiting {
@@ -45,6 +47,10 @@ enum Overdraft {
     /// Held until the message is complete.
     Held {
         _permit: OwnedSemaphorePermit,
+    },
+    /// The rest of a unary request is charged to the allowance.
+    Allowed {
+        _rest: OwnedSemaphorePermit,
     },
 }
 
@@ -135,7 +141,7 @@ impl RequestBody {
         Ok(())
     }
 
-    /// Reserves budget for the stored frame. A stream may wait; other requests are rejected.
+    /// Reserves budget for the stored frame. Only a stream may wait for it.
     fn poll_reserve(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
         let data = self.next.as_ref().and_then(Frame::data_ref);
         let Some(bytes) = data.map(Bytes::len).filter(|bytes| *bytes > 0) else {
@@ -147,6 +153,7 @@ impl RequestBody {
                     self.reservation.force_take(bytes);
                     return Poll::Ready(Ok(()));
                 }
+                Overdraft::Allowed { .. } => return Poll::Ready(Ok(())),
                 _ if self.reservation.take(self.framing.length, bytes) => {
                     self.granted(Overdraft::Unneeded);
                     return Poll::Ready(Ok(()));
@@ -159,19 +166,28 @@ impl RequestBody {
                     }
                 }
                 Overdraft::Unneeded => {
-                    let budget = &self.reservation.budget;
-                    let waiter = self.call.streams.then(|| budget.waiting.clone());
-                    let waiter = waiter.and_then(|waiters| waiters.try_acquire_owned().ok());
-                    let Some(_waiter) = waiter else {
-                        return Poll::Ready(Err(self
-                            .call
-                            .rejection(budget.refuse("this request"))));
-                    };
-                    let overdraft = PollSemaphore::new(budget.overdraft.clone());
-                    self.overdraft = Overdraft::Waiting { overdraft, _waiter };
+                    let refuse =
+                        || self.call.rejection(self.reservation.budget.refuse("this request"));
+                    self.overdraft = self.exceed_budget().ok_or_else(refuse)?;
                 }
             }
         }
+    }
+
+    /// Lets a request go on that does not fit in the budget, if the allowance has room for it.
+    fn exceed_budget(&self) -> Option<Overdraft> {
+        let (budget, length) = (&self.reservation.budget, self.framing.length as u64);
+        if self.call.streams {
+            let _waiter = budget.allow(STREAM_WINDOW, 0)?;
+            let overdraft = PollSemaphore::new(budget.overdraft.clone());
+            return Some(Overdraft::Waiting { overdraft, _waiter });
+        }
+        // Small requests have their reserve, and streams keep a quarter of the allowance.
+        if length <= SMALL_BYTES {
+            return None;
+        }
+        let rest = (PREFIX_BYTES as u64 + length).saturating_sub(self.reservation.bytes);
+        Some(Overdraft::Allowed { _rest: budget.allow(rest, budget.limit / 4)? })
     }
 
     /// Records a successful reservation. Restarts the timeout if the client had to wait for it.
@@ -191,7 +207,8 @@ impl RequestBody {
         budget.metrics.requests_overdue.inc();
         let message = format!(
             "the request was incomplete after {:?}: received {} bytes",
-            budget.timeouts.request, self.reservation.bytes
+            budget.timeouts.request,
+            self.reservation.bytes.max(self.framing.begun() as u64)
         );
         Poll::Ready(self.call.rejection(message))
     }

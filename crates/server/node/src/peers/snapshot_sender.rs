@@ -55,9 +55,10 @@ impl SnapshotSender {
         is_wanted && to_voters.load(Ordering::Relaxed) == 0 && shard.seal().is_none()
     }
 
-    /// Returns the size of the shard's log as a fraction of `retain_bytes`.
+    /// Returns the size of the shard's log and backlog as a fraction of `retain_bytes`.
     fn log_fraction(&self, shard: &Shard) -> f64 {
-        shard.log_bytes() as f64 / self.retain_bytes as f64
+        let backlog = shard.stats.backlog_bytes.load(Ordering::Relaxed);
+        (shard.log_bytes() + backlog) as f64 / self.retain_bytes as f64
     }
 
     /// Lets the meta group's small snapshot go first. A peer receives one snapshot at a time, and a

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::history::{HistoryError, PastRows};
-use quorate_state_machine::{ApplyError, LogTime, Record, Watermark};
+use quorate_state_machine::{LogTime, Record, Watermark};
 use tokio::time::Instant;
 
 use super::scope::ReadScope;
-use super::{damaged_failure, from_disk, storage_failure};
+use super::{from_disk, read_failure};
 use crate::closing::close;
 use crate::context::{RequestContext, read_timeout};
 use crate::intents::{key_locked, wait_deadline};
@@ -89,12 +89,6 @@ pub(crate) fn history_failure(
             let keyspace = map.as_ref().and_then(|map| map.proto().keyspace(shard.span.keyspace()));
             not_recording(keyspace.map_or("NAME", |keyspace| &keyspace.name))
         }
-        HistoryError::Failed(ApplyError::Storage(error)) => {
-            storage_failure(node_ctx, shard, &error)
-        }
-        HistoryError::Failed(error) => {
-            shard.set_damaged(&error.to_string());
-            damaged_failure(shard)
-        }
+        HistoryError::Failed(error) => read_failure(node_ctx, shard, &error),
     }
 }

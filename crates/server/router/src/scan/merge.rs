@@ -330,7 +330,7 @@ impl ScanMerge {
 }
 
 /// Waits until the delta budget is half used. Pins retain old rows in the deltas, and writes are
-/// rejected once those are full, so a blocked scan must end first.
+/// throttled from then on, so a blocked scan must end first.
 async fn wait_for_memory_pressure(budget: &DeltaBudget) {
     while budget.used() < budget.limit() / 2 {
         sleep(PRESSURE_INTERVAL).await;

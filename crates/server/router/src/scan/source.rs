@@ -8,13 +8,13 @@ use quorate_multiraft::Shard;
 use quorate_proto::code::code_name;
 use quorate_proto::v1::{Failure, Reason, Receipt, ScanResponse, ScanRow};
 use quorate_state_machine::history::PastScan;
-use quorate_state_machine::{LogTime, Record};
+use quorate_state_machine::{ApplyError, Record, StoredRecord};
 use quorate_storage::{RowKey, Scan, ScanPin};
 
 use super::page_token::PageToken;
 use crate::context::ResponseStream;
 use crate::node_context::NodeContext;
-use crate::read::{history_failure, storage_failure};
+use crate::read::read_failure;
 use crate::shares::{Share, Slot};
 
 /// One shard's rows, in the order of the scan.
@@ -69,17 +69,19 @@ impl RowSource {
         match self {
             Self::Local { shard, rows, .. } => match rows.next() {
                 None => Ok(NextRow::End),
-                Some(Ok((key, record))) => row(shard, &key, record, keys_only).map(NextRow::Row),
-                Some(Err(error)) => Err(storage_failure(node_ctx, shard, &error)),
-            },
-            Self::Past { shard, rows, receipt, .. } => match rows.next() {
+                Some(Ok(row)) => {
+                    decode(row).and_then(|it| to_row(rows.pin(), shard, it, keys_only))
+                }
+                Some(Err(error)) => Err(error.into()),
+            }
+            .map_err(|error| read_failure(node_ctx, shard, &error)),
+            Self::Past { shard, rows, .. } => match rows.next() {
                 None => Ok(NextRow::End),
                 Some(Ok((key, None))) => Ok(NextRow::Passed(key)),
-                Some(Ok((key, Some(record)))) => Ok(NextRow::Row(to_row(key, record, keys_only))),
-                Some(Err(error)) => {
-                    Err(history_failure(node_ctx, shard, LogTime(receipt.log_time), error.into()))
-                }
-            },
+                Some(Ok((key, Some(it)))) => to_row(rows.rows(), shard, (key, it), keys_only),
+                Some(Err(error)) => Err(error),
+            }
+            .map_err(|error| read_failure(node_ctx, shard, &error)),
             Self::Remote(remote) => Ok(match (remote.buffer.pop(), remote.rest) {
                 (Some(row), _) => NextRow::Row(row),
                 (None, RemoteState::Streaming) => NextRow::Pending,
@@ -152,19 +154,21 @@ fn describe(status: &tonic::Status) -> String {
     format!("{} ({})", status.message(), code_name(status.code()))
 }
 
-fn row(shard: &Shard, key: &RowKey, record: Bytes, keys_only: bool) -> Result<ScanRow, Failure> {
-    let record = Record::decode(record).map_err(|damaged| {
-        shard.set_damaged(&damaged.to_string());
-        Failure::of(Reason::ReplicaDamaged, damaged.to_string())
-    })?;
-    Ok(to_row(Bytes::copy_from_slice(key.key()), record, keys_only))
+fn to_row(
+    pin: &ScanPin,
+    shard: &Shard,
+    (key, stored): (Bytes, StoredRecord),
+    keys_only: bool,
+) -> Result<NextRow, ApplyError> {
+    let record = match keys_only {
+        true => Record { value: Bytes::new(), ..stored.unloaded() },
+        false => stored.load(shard.span.keyspace(), &key, |it| pin.get_once(it))?,
+    };
+    Ok(NextRow::Row(record.into_row(key)))
 }
 
-fn to_row(key: Bytes, mut record: Record, keys_only: bool) -> ScanRow {
-    if keys_only {
-        record.value = Bytes::new();
-    }
-    record.into_row(key)
+fn decode((key, row): (RowKey, Bytes)) -> Result<(Bytes, StoredRecord), ApplyError> {
+    Ok((Bytes::copy_from_slice(key.key()), StoredRecord::decode(row)?))
 }
 
 #[cfg(test)]

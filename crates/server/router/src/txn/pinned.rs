@@ -10,13 +10,12 @@ use quorate_proto::raft::v1::{LockSet, ProgramOutcome};
 use quorate_proto::v1::{CommitResponse, Failure, KeyspaceMode, Program, Receipt};
 use quorate_raft::GroupId;
 use quorate_state_machine::program::{CommitStamp, evaluate};
-use quorate_state_machine::{ApplyError, IntentTable, command, wrong_mode};
+use quorate_state_machine::{ApplyError, IntentTable, RowView, UserRows, command, wrong_mode};
 use quorate_storage::{AppliedState, RowKind};
 
-use super::rows::PinnedRows;
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
-use crate::read::{Consistency, ReadRoute, from_disk, ready};
+use crate::read::{Consistency, ReadRoute, from_disk, read_failure, ready};
 use crate::routing;
 use crate::write::ValidatedWrite;
 
@@ -50,7 +49,7 @@ pub(super) async fn read(
         if locks.ranges.is_empty() { &node_ctx.read_threads } else { &node_ctx.scan_threads };
     let (replica, program) = (shard.clone(), program.clone());
     let evaluated = from_disk(context, threads, move || run(&replica, &program, &locks)).await?;
-    let evaluated = evaluated.map_err(|error| PinnedRows::failure(node_ctx, &shard, &error))?;
+    let evaluated = evaluated.map_err(|error| read_failure(node_ctx, &shard, &error))?;
     // An index or log time after a seal means nothing to the shard's children.
     let Some((state, outcome)) = evaluated.filter(|_| shard.seal().is_none()) else {
         return Ok(None);
@@ -77,16 +76,16 @@ fn run(
     program: &Program,
     locks: &LockSet,
 ) -> Result<Option<(AppliedState, ProgramOutcome)>, ApplyError> {
-    let mut rows = PinnedRows::of(shard);
-    let (state, mut watermark) = (rows.pin.applied_state(), shard.watermark());
+    let (pin, keyspace) = (shard.reader.pin_internal(), shard.span.keyspace());
+    let (state, mut watermark) = (pin.applied_state(), shard.watermark());
     // Entries were applied in between, so only the rows tell which intents the pin has.
     if watermark.index != state.applied.index.0 {
-        let intents = rows.pin.scan(&rows.range(RowKind::Intent, b"", b""), false);
+        let intents = pin.range(RowKind::Intent, keyspace, b"", b"", false);
         watermark.intents = IntentTable::load(intents)?;
     }
     if watermark.lock_conflict(locks, b"").is_some() {
         return Ok(None);
     }
     let stamp = CommitStamp { log_time: state.log_time, ..CommitStamp::default() };
-    Ok(Some((state, evaluate(program, &mut rows, stamp)?.outcome)))
+    Ok(Some((state, evaluate(program, &mut UserRows::new(pin, keyspace), stamp)?.outcome)))
 }

@@ -10,13 +10,14 @@ use quorate_proto::v1::{AckLevel, Failure, Outcome, ReadLevel, Reason, Receipt};
 use quorate_raft::{LogId, NodeId};
 use quorate_state_machine::{CommandResponse, LogTime, OperationResult, WriteKey, WriteResult};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
 use crate::context::RequestContext;
 use crate::metrics::ShedReason;
 use crate::node_context::{NodeContext, duration};
 use crate::outcome::retry_after;
+use crate::throttle::POLL_INTERVAL;
 
 /// The result of [`propose_local`].
 pub(super) type Proposed = Result<Option<(Receipt, CommandResponse)>, Failure>;
@@ -74,8 +75,30 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Proposes an encoded command once on a local replica. Returns `None` if it was definitely not
-/// proposed, so that it is safe to try the new leader.
+/// Offers a proposal until the engine's queue takes it. Each pass of the event loop empties that
+/// queue, so the wait is short.
+async fn wait_for_queue(
+    node_ctx: &NodeContext,
+    mut proposal: Box<Proposal>,
+    until: Instant,
+) -> Result<(), Failure> {
+    let started = Instant::now();
+    let result = loop {
+        if Instant::now() >= until {
+            break Err(node_ctx.out_of_time(ShedReason::Proposals));
+        }
+        sleep(POLL_INTERVAL).await;
+        match node_ctx.engine.propose(*proposal) {
+            Ok(()) => break Ok(()),
+            Err(refused) => proposal = refused,
+        }
+    };
+    node_ctx.record_throttled(started);
+    result
+}
+
+/// Proposes an encoded command once on a local replica, as soon as there is room for it. Returns
+/// `None` if it was definitely not proposed, so that it is safe to try the new leader.
 ///
 /// # Errors
 /// The failure's outcome says whether the command may have been applied.
@@ -89,14 +112,17 @@ pub async fn propose_local(
     let started = Instant::now();
     // Dropping this future, as a disconnecting client does, cancels the proposal.
     let cancel_guard = CancelOnDrop(CancelFlag::default());
+    let (bytes, until) = (proposal.payload.len() as u64, context.queue_deadline());
+    // The meta group must go on while user data is throttled.
+    let _room = match shard.group.0 {
+        0 => None,
+        group => Some(node_ctx.wait_for_room(group, bytes, until).await?),
+    };
     let proposal = proposal.bind(shard, sender, cancel_guard.0.clone());
-    let proposed = node_ctx.engine.propose(proposal);
-    context.mark_dispatched();
-    if proposed.is_err() {
-        node_ctx.metrics.shed(ShedReason::Proposals).inc();
-        let message = "the proposal queue is full; retry later";
-        return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
+    if let Err(proposal) = node_ctx.engine.propose(proposal) {
+        Box::pin(wait_for_queue(node_ctx, proposal, until)).await?;
     }
+    context.mark_dispatched();
     let answer = match timeout_at(context.deadline, receiver).await {
         Ok(Ok(answer)) => answer,
         // The replica stopped, or the node is shutting down.

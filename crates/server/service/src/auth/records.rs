@@ -109,8 +109,8 @@ pub(super) async fn read_local(
         return Err(no_leader());
     };
     let key = RowKey::new(RowKind::User, 0, request.key.as_bytes());
-    let row = read::row(node_ctx, context, &meta, key).await?;
-    let found = read::respond(node_ctx, &meta, receipt, row)?;
+    let record = read::record(node_ctx, context, &meta, key).await?;
+    let found = read::respond(node_ctx, &meta, receipt, record);
     let value = if found.revision == request.known { Bytes::new() } else { found.value };
     Ok(ReadRecordResponse { revision: found.revision, value, failure: None })
 }

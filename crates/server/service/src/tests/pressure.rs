@@ -49,23 +49,33 @@ async fn answer(node: &Node, row: usize, bytes: usize) -> Result<(), tonic::Stat
 }
 
 #[test]
-fn large_writes_fill_what_they_may_and_small_ones_are_still_taken() {
+fn large_writes_wait_for_memory_while_small_ones_are_taken() {
     run(|node| async move {
-        // A pin keeps every version in the deltas, so that no checkpoint makes room.
-        let pin = node.scan("30S", ScanRequest::default()).await;
-        let limit = node.shared.budget.limit();
-        let (mut filled, mut small) = (false, 0);
-        for row in 0..200 {
-            let large = answer(&node, row, 1 << 20).await;
-            filled |= large.is_err();
-            if filled {
-                small += 1;
-                let refused = answer(&node, 1_000 + row, 1).await.err();
-                assert!(refused.is_none(), "small write {small}: {refused:?}");
-            }
+        let (shard, budget) = (node.shared.engine.shards().get(GroupId(1)), &node.shared.budget);
+        let large = |row: usize, timeout: Duration| {
+            let value = vec![1; 1 << 20].into();
+            let put = PutRequest { key: key(row).into(), value, ..PutRequest::default() };
+            let mut request = Request::new(put);
+            request.set_timeout(timeout);
+            node.kv.put(request)
+        };
+        // The pins keep every layer of the delta, so that no checkpoint makes room.
+        let (shard, patient) = (shard.expect("its replica"), Duration::from_secs(20));
+        let mut pins = vec![shard.reader.pin_internal()];
+        while budget.used() < budget.limit() / 4 * 3 {
+            large(pins.len(), patient).await.expect("it has room");
+            pins.push(shard.reader.pin_internal());
         }
-        assert!(filled && node.shared.budget.used() <= limit + (1 << 20), "of {limit} bytes");
-        drop(pin);
+        let (waited, ()) = tokio::join!(large(100, patient), async {
+            let refused = large(101, Duration::from_millis(300)).await.expect_err("no room");
+            assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
+            assert!(refused.message().contains("checkpoints are falling behind"), "{refused:?}");
+            answer(&node, 102, 1).await.expect("a small write has room");
+            assert!(budget.used() < budget.limit(), "{} bytes are used", budget.used());
+            pins.clear();
+        });
+        waited.expect("it is written once there is room");
+        drop(shard);
         node.stop();
     });
 }
@@ -78,7 +88,7 @@ fn a_flood_of_large_writes_refuses_no_small_one() {
             let node = node.clone();
             tokio::spawn(async move {
                 let (mut taken, mut refused) = (0, 0);
-                for round in 0..8 {
+                for round in 0..3 {
                     match answer(&node, 64 * round + at, 1 << 20).await {
                         Ok(()) => taken += 1,
                         Err(status) => {
@@ -104,7 +114,7 @@ fn a_flood_of_large_writes_refuses_no_small_one() {
             all = (all.0 + taken, all.1 + refused);
         }
         assert!(all.0 > 0 && all.1 > 0, "{all:?} large writes taken and refused");
-        assert_eq!(node.shared.admission.writes.large_bytes(), 0, "all is given back");
+        assert_eq!(node.shared.admission.writes.in_flight(), 0, "all is given back");
         Arc::into_inner(node).expect("no client is left").stop();
     });
 }

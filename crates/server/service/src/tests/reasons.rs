@@ -176,6 +176,8 @@ impl Table {
         let timeout = match reason {
             // The end of the time is what provokes them.
             Reason::ReadTimeout | Reason::OutcomeUnknown => Duration::from_millis(300),
+            // Writes wait for capacity until their deadline is near.
+            Reason::Overloaded => Duration::from_secs(2),
             _ => Duration::from_secs(10),
         };
         let each = paths.iter().flat_map(|way| asked.iter().map(move |asked| (way, asked)));

@@ -63,8 +63,9 @@ fn the_token_of_a_read_has_seen_a_row_that_is_newer_than_the_receipt() {
             }
             let now = receipt.index + 1;
             let key = RowKey::new(RowKind::User, 0, &key);
-            let row = read::row(&node.shared, &context, &shard, key).await.expect("a row or none");
-            let answer = read::respond(&node.shared, &shard, receipt, row).expect("an answer");
+            let row =
+                read::record(&node.shared, &context, &shard, key).await.expect("a row or none");
+            let answer = read::respond(&node.shared, &shard, receipt, row);
             assert_eq!(answer.found, write);
             assert_eq!(answer.token.expect("a token").index_of(1), now);
         }

@@ -45,15 +45,18 @@ impl LeaderCall for ImportShardRequest {
         let only_deletes = batch.rows.iter().filter(|row| row.deleted).count() == batch.row_count();
         // An import never uses the memory that is reserved for small writes.
         let bytes = (batch.encoded_len() as u64).max(SMALL_BYTES + 1);
-        let (until, mut ticket) = (Instant::now() + WAIT_MAX, None);
+        let (mut until, mut ticket) = (None, None);
         loop {
-            let room = ctx.node_ctx.check_capacity(only_deletes, bytes);
-            room.map_err(|failure| Failure { shard, ..failure })?;
+            let of_shard = |failure| Failure { shard, ..failure };
+            ctx.node_ctx.check_disk(only_deletes).map_err(of_shard)?;
+            let room = ctx.node_ctx.wait_for_room(shard, bytes, Instant::now() + CALL_TIMEOUT / 2);
+            let room = room.await.map_err(of_shard)?;
             let mut import = command::import(batch.clone());
             if command::needs_clock(&import) {
                 import.clock_ms = led.clocks()?.set_ms;
             }
             let response = propose(&led, import).await?;
+            drop(room);
             if let CommandResponse::Imported { rows, more } = response {
                 count(ctx, &batch, rows);
                 return Ok(ImportShardResponse { failure: None, rows: rows as u32, more });
@@ -63,6 +66,7 @@ impl LeaderCall for ImportShardRequest {
                 let (locks, waits) = (command::import_locks(&batch), &ctx.node_ctx.waits);
                 ticket.get_or_insert_with(|| waits.enter(shard, WaitKind::Write, locks.clone()));
                 let is_free = |now: &Watermark| now.lock_conflict(&locks, &[]).is_none();
+                let until = *until.get_or_insert_with(|| Instant::now() + WAIT_MAX);
                 if Instant::now() < until && led.wait_for(until, is_free).await {
                     continue;
                 }

@@ -79,6 +79,7 @@ fn check_state(shard: &Shard, events: &[ChangeEvent], at: LogTime) {
     }
     let scan = |start: &[u8], end: &[u8], reverse| {
         let rows = past.scan(start, end, reverse).map(Result::unwrap);
+        let rows = rows.map(|(key, it)| (key.clone(), it.map(|it| shard.load(&key, it))));
         Vec::from_iter(rows.filter(|(_, record)| record.is_some()))
     };
     let mut present = Vec::from_iter(state.into_iter().filter(|(_, record)| record.is_some()));

@@ -15,7 +15,7 @@ use crate::keys::RowKey;
 use crate::state::builder::{FIRST_CHECKPOINT, TreeBuilder};
 use crate::state::digest::Digest;
 use crate::state::generation::Generation;
-use crate::state::header::{Extension, TXN_FORMAT};
+use crate::state::header::{Extension, SNAPSHOT_FORMATS};
 use crate::state::intent::header_key;
 use crate::state::stored::StoredRows;
 use crate::state::view::SharedShard;
@@ -145,8 +145,8 @@ impl Installer {
         }
         let frame = codec::open_frame(chunk)
             .map_err(|error| bad(format!("has a chunk that {}", error.as_str())))?;
-        let newest = if matches!(stage, Stage::Head) { TXN_FORMAT } else { FORMAT };
-        if !(FORMAT..=newest).contains(&frame.format) {
+        let known: &[u8] = if matches!(stage, Stage::Head) { &SNAPSHOT_FORMATS } else { &[FORMAT] };
+        if !known.contains(&frame.format) {
             return Err(bad(format!("has unknown format {}", frame.format)));
         }
         let (part, payload) =

@@ -132,6 +132,10 @@ impl RawRow<'_> {
         row_key(self.key)
     }
 
+    pub(super) fn is_tombstone(&self) -> bool {
+        self.length == TOMBSTONE
+    }
+
     /// Returns its cell, given the payload that it is part of.
     pub(super) fn cell(&self, payload: &Bytes) -> Cell {
         match (self.length, self.value.try_into()) {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::block::Cell;
-use super::table::{Cursor, Table};
+use super::table::{Cursor, KeyCursor, Table};
 use crate::database::Tree;
 use crate::error::Result;
-use crate::keys::RowKey;
+use crate::keys::{RowKey, RowKind};
 use crate::state::page::RowSpan;
 
 /// The tables of the keys from [`Partition::start`] to the start of the next partition. The first
@@ -23,6 +23,43 @@ impl Partition {
     /// Returns the first key of its oldest table.
     pub(super) fn start(&self) -> &[u8] {
         self.tables.last().map_or(&[], |table| table.first_key())
+    }
+
+    /// Returns whether it has only value rows.
+    pub(super) fn has_values(&self) -> bool {
+        self.start().first() == Some(&(RowKind::Value as u8))
+    }
+
+    /// Returns whether `key` is after all its rows and tombstones.
+    pub(super) fn ends_before(&self, key: &RowKey) -> bool {
+        self.tables.iter().all(|table| table.last_key < *key)
+    }
+
+    /// Visits the keys of its live rows in `span`, in order.
+    pub(super) fn visit_keys(
+        &self,
+        tree: &Tree,
+        span: &RowSpan,
+        visit: &mut impl FnMut(&[u8]) -> Result<()>,
+    ) -> Result<()> {
+        let mut cursors: Vec<_> = self.tables.iter().map(|table| table.keys(span)).collect();
+        cursors.iter_mut().try_for_each(|cursor| cursor.advance(tree))?;
+        let mut key = Vec::new();
+        // Of equal keys, the first is the newest.
+        while let Some((next, is_tombstone)) =
+            cursors.iter().filter_map(KeyCursor::current).min_by_key(|(key, _)| *key)
+        {
+            next.clone_into(&mut key);
+            if !is_tombstone {
+                visit(&key)?;
+            }
+            for cursor in &mut cursors {
+                if cursor.current().is_some_and(|(here, _)| here == key) {
+                    cursor.advance(tree)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the size of all its rows, live or not.

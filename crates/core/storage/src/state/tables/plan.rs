@@ -4,7 +4,11 @@
 //! which partitions are cut. Otherwise its newest tables are merged only when there are too many,
 //! so that a row is written about four times in all. A checkpoint does the most urgent merges that
 //! fit its allowance, and leaves the others to later ones.
+//!
+//! Value rows are appended and never overwritten. Their partitions are rewritten only once half of
+//! them is garbage, so that at most one byte is copied for each that is freed.
 
+use super::partition::Partition;
 use crate::database::Database;
 use crate::space::DiskLevel;
 
@@ -30,6 +34,20 @@ pub(super) struct PartitionSizes {
     pub(super) added: u64,
     /// The live bytes afterwards.
     pub(super) live: u64,
+    /// Whether it has only value rows.
+    pub(super) has_values: bool,
+}
+
+impl PartitionSizes {
+    /// Returns the sizes without added rows.
+    pub(super) fn of(partition: &Partition) -> PartitionSizes {
+        PartitionSizes {
+            tables: partition.tables.iter().map(|table| table.bytes).collect(),
+            added: 0,
+            live: partition.live_bytes,
+            has_values: partition.has_values(),
+        }
+    }
 }
 
 /// A merge that a partition needs.
@@ -48,19 +66,23 @@ struct Wanted {
 pub(super) struct Policy {
     /// The size at which a rewrite starts another partition.
     pub(super) partition_bytes: u64,
-    garbage_divisor: u64,
+    is_disk_low: bool,
     free_bytes: u64,
 }
 
 impl Policy {
     pub(super) fn current(database: &Database) -> Policy {
         let disk = database.disk();
-        let is_low = disk.level() > DiskLevel::Ok;
         Policy {
             partition_bytes: database.partition_bytes(),
-            garbage_divisor: if is_low { LOW_DISK_GARBAGE_DIVISOR } else { GARBAGE_DIVISOR },
+            is_disk_low: disk.level() > DiskLevel::Ok,
             free_bytes: disk.space().map_or(u64::MAX, |space| space.free),
         }
+    }
+
+    /// Returns the size below which rows do not justify a partition of their own.
+    pub(super) fn small_bytes(&self) -> u64 {
+        self.partition_bytes / 8
     }
 
     pub(super) fn block_bytes(&self) -> usize {
@@ -68,13 +90,19 @@ impl Policy {
     }
 
     /// Returns whether a checkpoint that adds nothing could rewrite a partition to drop garbage.
-    pub(super) fn reclaims(&self, stored: u64, live: u64) -> bool {
-        self.garbage_ratio(stored, live) > 1.0 && live <= self.free_bytes / FREE_SPACE_DIVISOR
+    pub(super) fn reclaims(&self, sizes: &PartitionSizes) -> bool {
+        self.garbage_ratio(sizes) > 1.0 && sizes.live <= self.free_bytes / FREE_SPACE_DIVISOR
     }
 
     /// Returns a partition's garbage relative to its limit.
-    fn garbage_ratio(&self, stored: u64, live: u64) -> f64 {
-        (stored.saturating_sub(live) * self.garbage_divisor) as f64 / live.max(1) as f64
+    fn garbage_ratio(&self, sizes: &PartitionSizes) -> f64 {
+        let divisor = match sizes.has_values {
+            _ if self.is_disk_low => LOW_DISK_GARBAGE_DIVISOR,
+            true => 1,
+            false => GARBAGE_DIVISOR,
+        };
+        let stored = sizes.tables.iter().sum::<u64>() + sizes.added;
+        (stored.saturating_sub(sizes.live) * divisor) as f64 / sizes.live.max(1) as f64
     }
 
     /// Returns for each partition how many of its newest tables to merge with the added rows. If
@@ -97,7 +125,7 @@ impl Policy {
         let is_rewritten =
             |at: usize| merged.get(at).is_some_and(|n| *n == partitions[at].tables.len());
         let is_absorbed = |at: usize| {
-            partitions[at].live < self.partition_bytes / 8
+            partitions[at].live < self.small_bytes()
                 && (at > 0 && is_rewritten(at - 1) || is_rewritten(at + 1))
         };
         let tables =
@@ -105,10 +133,10 @@ impl Policy {
         (0..partitions.len()).map(tables).collect()
     }
 
-    fn want(&self, PartitionSizes { tables, added, live }: &PartitionSizes) -> Option<Wanted> {
-        let stored = tables.iter().sum::<u64>() + added;
+    fn want(&self, sizes: &PartitionSizes) -> Option<Wanted> {
+        let PartitionSizes { tables, added, live, .. } = sizes;
         let size_ratio = *live as f64 / (2 * self.partition_bytes) as f64;
-        let urgency = self.garbage_ratio(stored, *live).max(size_ratio);
+        let urgency = self.garbage_ratio(sizes).max(size_ratio);
         if urgency > 1.0 {
             return Some(Wanted { tables: tables.len(), cost: *live, urgency });
         }
@@ -133,10 +161,10 @@ mod tests {
     use super::*;
 
     const POLICY: Policy =
-        Policy { partition_bytes: 8_000, garbage_divisor: GARBAGE_DIVISOR, free_bytes: u64::MAX };
+        Policy { partition_bytes: 8_000, is_disk_low: false, free_bytes: u64::MAX };
 
     fn sizes(tables: &[u64], added: u64, live: u64) -> PartitionSizes {
-        PartitionSizes { tables: tables.to_vec(), added, live }
+        PartitionSizes { tables: tables.to_vec(), added, live, has_values: false }
     }
 
     fn merged(tables: &[u64], added: u64, live: u64) -> usize {
@@ -150,6 +178,14 @@ mod tests {
         assert_eq!(merged(&[7_000, 8_000], 1_000, 16_000), 0);
         assert_eq!(merged(&[7_000, 8_000], 1_001, 16_001), 2);
         assert_eq!(merged(&[100, 6_000], 0, 0), 2, "all rows are deleted");
+    }
+
+    #[test]
+    fn values_are_rewritten_once_half_of_them_are_garbage_or_the_disk_is_low() {
+        let values = |live| PartitionSizes { has_values: true, ..sizes(&[8_000], 0, live) };
+        assert!(!POLICY.reclaims(&values(4_000)));
+        assert!(POLICY.reclaims(&values(3_999)));
+        assert!(Policy { is_disk_low: true, ..POLICY }.reclaims(&values(7_700)));
     }
 
     #[test]
@@ -168,8 +204,8 @@ mod tests {
         assert_eq!(POLICY.plan(&partitions), [0, 2, 0, 2]);
         assert_eq!(Policy { free_bytes: 20_000, ..POLICY }.plan(&partitions), [0, 0, 0, 2]);
         assert_eq!(Policy { free_bytes: 19_999, ..POLICY }.plan(&partitions), [0; 4]);
-        assert!(Policy { free_bytes: 20_000, ..POLICY }.reclaims(8_000, 5_000));
-        assert!(!Policy { free_bytes: 19_999, ..POLICY }.reclaims(8_000, 5_000));
+        assert!(Policy { free_bytes: 20_000, ..POLICY }.reclaims(&partitions[0]));
+        assert!(!Policy { free_bytes: 19_999, ..POLICY }.reclaims(&partitions[0]));
         partitions[2].added = 400;
         assert_eq!(POLICY.plan(&partitions), [2, 2, 0, 2]);
     }

@@ -3,7 +3,7 @@
 //! Its blocks of rows and long records are followed by one block with its index and Bloom filter,
 //! which stay in memory. A lookup therefore reads at most one block of rows.
 
-use std::ops::Range;
+use std::ops::{Range, RangeBounds};
 
 use bincode::{BorrowDecode, Encode};
 use bytes::Bytes;
@@ -50,7 +50,7 @@ pub(crate) struct Table {
     /// The [size](block::row_bytes) of its rows.
     pub(super) bytes: u64,
     blocks: Box<[BlockEntry]>,
-    last_key: RowKey,
+    pub(super) last_key: RowKey,
     filter: Bloom,
 }
 
@@ -98,11 +98,57 @@ impl Table {
 
     /// Returns a cursor over the rows in `span`.
     pub(super) fn cursor<'a>(&'a self, span: &'a RowSpan, reverse: bool) -> Cursor<'a> {
+        Cursor { blocks: self.blocks_of(span), span, reverse, rows: Vec::new() }
+    }
+
+    /// Returns a cursor over the keys in `span`.
+    pub(super) fn keys<'a>(&'a self, span: &'a RowSpan) -> KeyCursor<'a> {
+        KeyCursor { blocks: self.blocks_of(span), span, payload: Bytes::new(), rows: Vec::new() }
+    }
+
+    fn blocks_of(&self, span: &RowSpan) -> std::slice::Iter<'_, BlockEntry> {
         let is_before_end = |high: &RowKey| self.first_key() < high.as_bytes();
         let overlaps =
             span.starts_by(&self.last_key) && span.high.as_ref().is_none_or(is_before_end);
         let blocks = if overlaps { span.overlapping(&self.blocks, |it| &it.start) } else { 0..0 };
-        Cursor { blocks: self.blocks[blocks].iter(), span, reverse, rows: Vec::new() }
+        self.blocks[blocks].iter()
+    }
+}
+
+/// Reads the keys of a table in ascending order, without copying them or reading long records.
+pub(super) struct KeyCursor<'a> {
+    blocks: std::slice::Iter<'a, BlockEntry>,
+    span: &'a RowSpan,
+    payload: Bytes,
+    /// The place of each remaining key in `payload`, and whether its row is a tombstone. The next
+    /// one is last.
+    rows: Vec<(Range<usize>, bool)>,
+}
+
+impl KeyCursor<'_> {
+    /// Moves to the next key, which after the first call is the first one.
+    pub(super) fn advance(&mut self, tree: &Tree) -> Result<()> {
+        self.rows.pop();
+        let (low, high) = self.span.bounds();
+        let bounds = (low.map(RowKey::as_bytes), high.map(RowKey::as_bytes));
+        while self.rows.is_empty() {
+            let Some(entry) = self.blocks.next() else { break };
+            self.payload = block::read(tree, entry.leaf)?.0;
+            for row in block::rows(&self.payload) {
+                let row = row?;
+                if RangeBounds::<[u8]>::contains(&bounds, row.key) {
+                    let start = row.key.as_ptr().addr() - self.payload.as_ptr().addr();
+                    self.rows.push((start..start + row.key.len(), row.is_tombstone()));
+                }
+            }
+            self.rows.reverse();
+        }
+        Ok(())
+    }
+
+    /// Returns the current key, and whether its row is a tombstone.
+    pub(super) fn current(&self) -> Option<(&[u8], bool)> {
+        self.rows.last().map(|(key, is_tombstone)| (&self.payload[key.clone()], *is_tombstone))
     }
 }
 
@@ -180,6 +226,11 @@ impl TableWriter {
             hashes: Vec::new(),
             bytes: 0,
         }
+    }
+
+    /// Returns whether `key` is of another kind than the last row.
+    pub(super) fn changes_kind(&self, key: &RowKey) -> bool {
+        self.last_key.first() != key.as_bytes().first()
     }
 
     /// Adds a row, or a tombstone for `None`.

@@ -8,7 +8,7 @@ use super::plan::{PartitionSizes, Policy};
 use super::table::{Table, TableWriter};
 use crate::database::{LeafWriter, Tree};
 use crate::error::Result;
-use crate::keys::RowKey;
+use crate::keys::{RowKey, RowKind};
 use crate::state::delta::RowWrite;
 use crate::state::page::RowSpan;
 
@@ -43,6 +43,13 @@ impl PartitionWriter {
 
     /// Appends a row to new partitions. Its key must be greater than all before.
     pub(crate) fn push(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
+        // Kinds change at different rates, so a rewrite for one should not copy another.
+        let is_worth_a_cut = |open: &TableWriter| {
+            key.kind() == RowKind::Value || open.bytes >= self.policy.small_bytes()
+        };
+        if self.open.as_ref().is_some_and(|open| open.changes_kind(key) && is_worth_a_cut(open)) {
+            self.close()?;
+        }
         let begin = || TableWriter::new(&self.leaves, self.policy.block_bytes());
         let table = self.open.get_or_insert_with(begin);
         table.push(&mut self.leaves, key, Some(record))?;
@@ -64,32 +71,25 @@ impl PartitionWriter {
     }
 
     /// Produces the partitions that result from sorted `writes`, with the merges that are due.
-    pub(super) fn update(&mut self, old: &[Partition], mut writes: &[RowWrite]) -> Result<()> {
-        let none = [Partition::default()];
-        let old = if old.is_empty() { &none } else { old };
-        let ends = old[1..].iter().map(|next| Some(next.start())).chain([None]);
-        let writes_before = |end: Option<&[u8]>| {
-            let is_before = |write: &RowWrite| end.is_none_or(|end| write.key.as_bytes() < end);
-            let within;
-            (within, writes) = writes.split_at(writes.partition_point(is_before));
-            within
-        };
-        let writes: Vec<&[RowWrite]> = ends.map(writes_before).collect();
-        let sizes: Vec<_> = old.iter().zip(&writes).map(|(it, all)| sizes_after(it, all)).collect();
+    pub(super) fn update(&mut self, old: &[Partition], writes: &[RowWrite]) -> Result<()> {
+        let empty = Partition::default();
+        let parts = divide(old, &empty, writes, self.policy.small_bytes());
+        let sizes: Vec<_> = parts.iter().map(|(it, writes)| sizes_after(it, writes)).collect();
         for (at, merged) in self.policy.plan(&sizes).into_iter().enumerate() {
-            let (merged, kept) = old[at].tables.split_at(merged);
+            let (partition, writes) = parts[at];
+            let (merged, kept) = partition.tables.split_at(merged);
             self.retired.extend_from_slice(merged);
             let tree = self.tree.clone();
             if kept.is_empty() {
                 // No older table remains, so tombstones have nothing to hide.
-                merge(&tree, writes[at], merged, |key, record| {
+                merge(&tree, writes, merged, |key, record| {
                     record.map_or(Ok(()), |record| self.push(key, record))
                 })?;
                 continue;
             }
             self.close()?;
             let mut table = TableWriter::new(&self.leaves, self.policy.block_bytes());
-            merge(&tree, writes[at], merged, |key, it| table.push(&mut self.leaves, key, it))?;
+            merge(&tree, writes, merged, |key, it| table.push(&mut self.leaves, key, it))?;
             let tables = self.finish_table(table)?.into_iter().chain(kept.iter().cloned());
             self.partitions
                 .push(Partition { tables: tables.collect(), live_bytes: sizes[at].live });
@@ -98,16 +98,43 @@ impl PartitionWriter {
     }
 }
 
+/// Assigns sorted `writes` to partitions. If at least `small_bytes` of them follow the last row of
+/// a partition, they go to `empty` and so start a new one, which saves merging them later.
+fn divide<'a>(
+    old: &'a [Partition],
+    empty: &'a Partition,
+    mut writes: &'a [RowWrite],
+    small_bytes: u64,
+) -> Vec<(&'a Partition, &'a [RowWrite])> {
+    let mut parts = Vec::with_capacity(old.len() + 1);
+    for (at, partition) in old.iter().enumerate() {
+        let end = old.get(at + 1).map(Partition::start);
+        let is_before = |write: &RowWrite| end.is_none_or(|end| write.key.as_bytes() < end);
+        let within;
+        (within, writes) = writes.split_at(writes.partition_point(is_before));
+        let (inner, appended) =
+            within.split_at(within.partition_point(|write| !partition.ends_before(&write.key)));
+        if sizes_after(empty, appended).live < small_bytes {
+            parts.push((partition, within));
+        } else {
+            parts.extend([(partition, inner), (empty, appended)]);
+        }
+    }
+    if old.is_empty() {
+        parts.push((empty, writes));
+    }
+    parts
+}
+
 fn sizes_after(partition: &Partition, writes: &[RowWrite]) -> PartitionSizes {
-    let (mut added, mut live, mut replaced) = (0, partition.live_bytes, 0);
+    let (mut sizes, mut replaced) = (PartitionSizes::of(partition), 0);
     for RowWrite { key, record, replaces } in writes {
         let bytes = block::row_bytes(key, record.as_ref().map_or(0, |record| record.len()));
-        added += bytes;
-        live += if record.is_some() { bytes } else { 0 };
+        sizes.added += bytes;
+        sizes.live += if record.is_some() { bytes } else { 0 };
         replaced += replaces.map_or(0, |length| block::row_bytes(key, length as usize));
     }
-    let tables = partition.tables.iter().map(|table| table.bytes).collect();
-    PartitionSizes { tables, added, live: live.saturating_sub(replaced) }
+    PartitionSizes { live: sizes.live.saturating_sub(replaced), ..sizes }
 }
 
 /// Passes the newest record or tombstone of each row to `emit`, in key order.

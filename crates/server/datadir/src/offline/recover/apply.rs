@@ -15,7 +15,7 @@ use quorate_proto::version::SHAPE_LEVEL;
 use quorate_raft::{
     Entry, EntryKind, GroupId, HardState, Index, LogId, Membership, NodeId, Replica, Term,
 };
-use quorate_state_machine::{Record, row_destination, rows_of_map, voters_of};
+use quorate_state_machine::{Record, RowValue, row_destination, rows_of_map, voters_of};
 use quorate_storage::{
     Database, DatabaseOptions, DeltaBudget, NodeRecords, OrphanTree, RecordLog, ReshardCopy,
     RowKey, RowKind, Section, SectionKind, ShardInit, ShardSpan, ShardStore, StorageError,
@@ -137,7 +137,7 @@ impl Recovery {
             let mut rows = meta.begin(LogId { term: Term(1), index: Index(1) }, 1);
             rows_of_map(map).iter().try_for_each(|(key, row)| rows.put(key, row.to_vec()))?;
             if let Some(auth) = &self.auth {
-                let value = auth.encode_to_vec().into();
+                let value = RowValue::Inline(auth.encode_to_vec().into());
                 let record = Record {
                     create_revision: 1,
                     revision: 1,

@@ -1,6 +1,6 @@
 //! Compares the cursors with a full history, under random schedules.
 
-use quorate_proto::etcdserverpb::KeyValue;
+use quorate_proto::etcdserverpb::{Event, KeyValue};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -10,20 +10,20 @@ fn point(revision: u64) -> Point {
     Point { revision, log_time: revision * 10 }
 }
 
-fn between(history: &[Event], keys: &KeyRange, after: u64, up_to: u64) -> Vec<Event> {
+fn between(history: &[SharedEvent], keys: &KeyRange, after: u64, up_to: u64) -> Vec<SharedEvent> {
     let is_due =
-        |it: &&Event| (after + 1..=up_to).contains(&revision_of(it)) && keys.contains(key_of(it));
+        |it: &&SharedEvent| (after + 1..=up_to).contains(&it.revision()) && keys.contains(it.key());
     history.iter().filter(is_due).cloned().collect()
 }
 
 /// A watcher's keys, the revision before its first, and what it has received.
-type Client = (KeyRange, u64, Vec<Event>);
+type Client = (KeyRange, u64, Vec<SharedEvent>);
 
 struct World {
     random: StdRng,
     cursors: Cursors,
     stream: u64,
-    history: Vec<Event>,
+    history: Vec<SharedEvent>,
     revision: u64,
     clients: Vec<Client>,
 }
@@ -36,7 +36,7 @@ impl World {
                 let value = vec![0; self.random.random_range(0..2) * 100_000].into();
                 let (key, mod_revision) = (key.to_vec().into(), self.revision as i64);
                 let kv = Some(KeyValue { key, mod_revision, value, ..Default::default() });
-                self.history.push(Event { kv, ..Default::default() });
+                self.history.push(Event { kv, ..Default::default() }.into());
             }
         }
     }
@@ -60,7 +60,7 @@ impl World {
     fn serve(&mut self) -> Option<u64> {
         let Work { deliveries, progress, behind } = self.cursors.take(self.stream, true);
         deliveries.into_iter().for_each(|it| self.clients[it.id as usize].2.extend(it.events));
-        if let Some((id, EtcdChanges { after, after_time, start, end })) = behind {
+        if let Some((id, EtcdChanges { after, after_time, start, end, .. })) = behind {
             assert!([0, point(after).log_time].contains(&after_time));
             let up_to = self.random.random_range(after..=self.revision);
             let events = between(&self.history, &KeyRange { start, end }, after, up_to);

@@ -158,7 +158,8 @@ async fn beginnings_of_large_requests_leave_small_ones_their_part() {
     let settled = || {
         let refused = usize::try_from(metrics.bodies_refused.get()).unwrap();
         let guard = usize::try_from(bodies.used()).unwrap() / SENT;
-        refused + guard >= calls.len()
+        // The allowance has room for the rest of one.
+        refused + guard + 1 >= calls.len()
     };
     until("each is held or refused", settled).await;
     assert!(bodies.used() <= BUDGET / 4 * 3, "{} bytes are held", bodies.used());
@@ -266,6 +267,18 @@ fn message(length: u32) -> Vec<u8> {
 /// A message of this many bytes, which is the whole body.
 fn whole(length: u32) -> Body {
     Body::new(Sending { parts: vec![message(length)], ends: true })
+}
+
+#[tokio::test]
+async fn a_large_call_is_read_while_the_budget_is_full_if_the_allowance_has_room() {
+    let (address, metrics, bodies) = limited(BodyTimeouts::DEFAULT).await;
+    fill(&bodies);
+    let sender = plain_connection(address).await;
+    let response = post(&sender, "quorate.v1.Kv/Put", whole(MESSAGE)).await.unwrap();
+    assert_eq!(response.headers()["read"], (5 + MESSAGE).to_string().as_str());
+    let refused = post(&sender, CHECK, half(BUDGET as u32 - 100, 10)).await.unwrap();
+    assert_eq!(refused.headers()["grpc-status"], "8");
+    assert_eq!((metrics.requests_overdue.get(), bodies.waiting()), (0, 0));
 }
 
 #[tokio::test]

@@ -13,7 +13,6 @@ use quorate_raft::{GroupId, Index, Term};
 use quorate_router::context::RequestContext;
 use quorate_router::led::LedShard;
 use quorate_router::read;
-use quorate_state_machine::Record;
 use quorate_storage::{RowKey, RowKind};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
@@ -100,9 +99,7 @@ impl LockWaits {
         let context = RequestContext::internal();
         for (key, lock) in locks {
             let key = RowKey::new(RowKind::User, led.keyspace(), &key);
-            if let Ok(row) = read::row(&led.node_ctx, &context, &led.shard, key).await
-                && let Ok(record) = row.map(Record::decode).transpose()
-            {
+            if let Ok(record) = read::record(&led.node_ctx, &context, &led.shard, key).await {
                 publish(&lock, record.map_or(0, |record| record.revision));
             }
         }

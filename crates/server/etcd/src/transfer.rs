@@ -1,0 +1,210 @@
+//! Sends a large response, reading it as fast as the client does.
+//!
+//! No pin is held meanwhile. Deferred values never change, and the rest of a range is read at its
+//! revision, so any replica can supply both until that is compacted. Each frame waits for room in
+//! the response budget.
+
+use std::iter;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt};
+use quorate_proto::etcd::EtcdError;
+use quorate_proto::etcdserverpb::request_op::Request;
+use quorate_proto::etcdserverpb::response_op::Response;
+use quorate_proto::etcdserverpb::{KeyValue, RangeRequest};
+use quorate_proto::limits::TIMEOUT_MAX;
+use quorate_proto::raft::v1::read_etcd_request::Query;
+use quorate_proto::raft::v1::{EtcdRest, ReadEtcdRequest, ReadEtcdResponse};
+use quorate_proto::v1::{Failure, Reason};
+use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContext;
+use quorate_router::response_budget::ResponseReservation;
+use quorate_router::shares::User;
+use quorate_service::direct::PREFIX_BYTES;
+use quorate_state_machine::etcd::Deferred;
+use tokio::time::{Instant, sleep};
+
+use crate::outline::{Outline, Part, Parts};
+use crate::shards::{EtcdShards, FRAME_BYTES};
+
+/// What the keys of responses leave of the budget, so that frames can always proceed. It is also
+/// the most that a frame waits for.
+const HEADROOM_BYTES: usize = 1 << 20;
+/// The longest pause between two attempts to reserve memory.
+const PAUSE_MAX: Duration = Duration::from_millis(32);
+
+/// Where the remainder of a response comes from.
+pub(crate) struct Source {
+    pub shards: EtcdShards,
+    pub node_ctx: Arc<NodeContext>,
+    /// The keyspace's id.
+    pub keyspace: u32,
+    pub user: User,
+}
+
+impl Source {
+    async fn read(&self, request: ReadEtcdRequest) -> Result<ReadEtcdResponse, Failure> {
+        let keyspace = self.keyspace;
+        let request = ReadEtcdRequest { keyspace, serializable: true, defers: true, ..request };
+        let context = RequestContext { principal: self.user, ..RequestContext::untimed() };
+        Box::pin(self.shards.read(&self.node_ctx, &context, request)).await
+    }
+
+    /// Reads the deferred values among `kvs`.
+    pub async fn resolve(&self, mut kvs: Vec<&mut KeyValue>) -> Result<(), Failure> {
+        kvs.retain(|kv| Deferred::of(kv).is_some());
+        let indexes = kvs.iter().filter_map(|kv| Some(Deferred::of(kv)?.index()));
+        let Some(continues) = indexes.max() else { return Ok(()) };
+        let deferred = kvs.iter().map(|kv| KeyValue::clone(kv)).collect();
+        let request = ReadEtcdRequest { continues, deferred, ..ReadEtcdRequest::default() };
+        let values = self.read(request).await?.values;
+        if values.len() != kvs.len() {
+            return Err(changed());
+        }
+        iter::zip(kvs, values).for_each(|(kv, value)| Deferred::resolve(kv, value));
+        Ok(())
+    }
+
+    fn reserve(&self, bytes: usize) -> Option<ResponseReservation> {
+        ResponseReservation::take_for(&self.node_ctx.response_budget, self.user, bytes as u64)
+    }
+
+    /// Reserves memory for the keys of a response, for as long as it is being sent.
+    pub fn hold(&self, bytes: usize) -> Option<ResponseReservation> {
+        self.reserve(bytes).filter(|_| self.reserve(HEADROOM_BYTES).is_some())
+    }
+
+    /// Waits until `bytes` can be [held](Self::hold), or half of the budget is free.
+    pub async fn wait_to_hold(&self, bytes: usize, deadline: Instant) -> Result<(), Failure> {
+        let half = self.node_ctx.config.memory.bodies as usize / 2;
+        self.wait_for_room(bytes.saturating_add(HEADROOM_BYTES).min(half), deadline).await.map(drop)
+    }
+
+    async fn wait_for_room(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<ResponseReservation, Failure> {
+        let mut pause = Duration::from_millis(1);
+        loop {
+            if let Some(room) = self.reserve(bytes) {
+                return Ok(room);
+            }
+            if Instant::now() + pause >= deadline {
+                self.node_ctx.response_budget.record_rejection();
+                return Err(EtcdError::ResponseTooLarge.into());
+            }
+            sleep(pause).await;
+            pause = PAUSE_MAX.min(2 * pause);
+        }
+    }
+}
+
+/// The keys of a range that have not been read.
+pub(crate) struct Rest {
+    /// Selects them. Its limit is their number.
+    request: RangeRequest,
+    log_time: u64,
+    /// Their encoded length at the start.
+    pub bytes: usize,
+}
+
+impl Rest {
+    /// Describes what follows the key `last` in a range that was read at `revision`.
+    pub fn new(request: RangeRequest, revision: u64, last: &[u8], rest: EtcdRest) -> Self {
+        let (revision, limit) = (revision.cast_signed(), rest.keys.cast_signed());
+        let request = RangeRequest { key: after(last), revision, limit, ..request };
+        Self { request, log_time: rest.log_time, bytes: rest.bytes as usize }
+    }
+
+    async fn next_part(&mut self, source: &Source) -> Result<Parts, Failure> {
+        let query = Some(Query::Txn(Request::RequestRange(self.request.clone()).into()));
+        let (continues, log_time) = (self.request.revision.cast_unsigned(), self.log_time);
+        let request = ReadEtcdRequest { query, continues, log_time, ..ReadEtcdRequest::default() };
+        let only = source.read(request).await?.txn.and_then(|mut it| it.responses.pop()?.response);
+        let Some(Response::ResponseRange(part)) = only else { return Err(changed()) };
+        self.request.key = after(&part.kvs.last().ok_or_else(changed)?.key);
+        self.request.limit -= part.kvs.len() as i64;
+        Ok(Box::new(part.kvs.into_iter().map(Part::of_range)))
+    }
+}
+
+fn after(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+fn changed() -> Failure {
+    Failure::of(Reason::NoLeader, "a replica could not continue the response; retry")
+}
+
+/// What a response needs while it is being sent.
+pub(crate) struct Transfer {
+    pub source: Source,
+    pub rest: Option<Rest>,
+    pub _held: Option<ResponseReservation>,
+}
+
+impl Transfer {
+    /// Returns the frames of a message with its gRPC prefix. They end at their first error.
+    pub fn frames(
+        self,
+        Outline { len, parts }: Outline,
+    ) -> Result<BoxStream<'static, Result<Bytes, Failure>>, Failure> {
+        let Ok(announced) = u32::try_from(len) else {
+            let message = format!(
+                "the response has {len} bytes, and gRPC's limit is 4 GiB; set a limit on a \
+                 range, or ask for a watch in fragments"
+            );
+            return Err(Failure::of(Reason::TooLarge, message));
+        };
+        let prefix = Part::Encoded([&[0][..], &announced.to_be_bytes()].concat().into());
+        let parts = Box::new(iter::once(prefix).chain(parts));
+        let frames = Box::new(Frames { transfer: self, parts, left: PREFIX_BYTES + len });
+        let next = |mut frames: Box<Frames>| async move {
+            Ok(frames.next().await?.map(|frame| (frame, frames)))
+        };
+        Ok(stream::try_unfold(frames, next).boxed())
+    }
+}
+
+struct Frames {
+    transfer: Transfer,
+    parts: Parts,
+    /// The bytes that have not been sent.
+    left: usize,
+}
+
+impl Frames {
+    async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+        if self.left == 0 {
+            return Ok(None);
+        }
+        let Transfer { source, rest, .. } = &mut self.transfer;
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < FRAME_BYTES.min(self.left) {
+            match self.parts.next() {
+                Some(part) => {
+                    bytes += part.size();
+                    batch.push(part);
+                }
+                None => self.parts = rest.as_mut().ok_or_else(changed)?.next_part(source).await?,
+            }
+        }
+        // The listener charges the frame from the moment that it is returned.
+        let deadline = Instant::now() + TIMEOUT_MAX;
+        let _room = source.wait_for_room(bytes.min(HEADROOM_BYTES), deadline).await?;
+        let mut kvs = Vec::new();
+        for part in &mut batch {
+            if let Part::KeyValue(_, kv) = part {
+                kvs.push(kv);
+            }
+        }
+        source.resolve(kvs).await?;
+        let mut frame = Vec::with_capacity(bytes);
+        batch.into_iter().for_each(|part| part.encode(&mut frame));
+        self.left = self.left.checked_sub(frame.len()).ok_or_else(changed)?;
+        Ok(Some(frame.into()))
+    }
+}
