@@ -23,7 +23,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit on the shards of all watches together, each of which takes some memory.
 const CURSORS_MAX: usize = 1 << 20;
 /// The small responses per second and core beyond which watches batch their events.
-const RESPONSE_RATE: f64 = 10_000.0;
+const RESPONSE_RATE: f64 = 2_500.0;
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// The limits on the watches of a node.
