@@ -192,8 +192,6 @@ def unread_scan(cluster):
         write = {"key": b"scanned%d" % number, "value": os.urandom(MIB - 1)}
         patiently(cluster.nodes[:1], "Kv.Put", timeout=LARGE, **write)
     refused, slowest, written = [], [0.0], [0]
-    # Seconds; a quarter of the time for which a scan can hold its pin.
-    patience = 2.5
     lock = threading.Lock()
     stop = threading.Event()
 
@@ -204,11 +202,7 @@ def unread_scan(cluster):
         while not stop.is_set():
             began = time.monotonic()
             write = {"key": b"w%d-%d" % (writer, number % 32), "value": value}
-            # On a busy machine, a slow checkpoint rejects writes briefly even without scans.
             code = code_of(node, "Kv.Put", timeout=LARGE, **write)
-            while code == "RESOURCE_EXHAUSTED" and time.monotonic() - began < patience:
-                time.sleep(0.1)
-                code = code_of(node, "Kv.Put", timeout=LARGE, **write)
             took = time.monotonic() - began
             with lock:
                 slowest[0] = max(slowest[0], took)
@@ -240,7 +234,7 @@ def unread_scan(cluster):
     print(f"unread-scan: {written[0]} writes beside {len(scans)} scans, at most {slowest[0]:.1f} s")
     assert written[0] > 200, "the writers hardly wrote"
     assert not refused, f"{len(refused)} of {written[0]} writes were refused: {set(refused)}"
-    assert slowest[0] < patience, f"a write took {slowest[0]:.1f} s"
+    assert slowest[0] < 2.5, f"a write took {slowest[0]:.1f} s"
 
 
 def sessions(cluster):

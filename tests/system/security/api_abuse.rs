@@ -78,8 +78,8 @@ async fn half_sent_requests_and_unread_answers_take_no_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn a_scan_that_is_not_read_blocks_no_writer() {
-    if met("a_scan_that_is_not_read_blocks_no_writer", Need::PythonH2) {
+async fn a_scan_that_is_not_read_refuses_no_writer() {
+    if met("a_scan_that_is_not_read_refuses_no_writer", Need::PythonH2) {
         attack("unread-scan").await;
     }
 }
