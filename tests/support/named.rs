@@ -2,6 +2,18 @@
 
 use quorate_client::Client;
 
+/// Returns a version of a key's value. Its size depends only on the key: from a few bytes to
+/// 300 KB, and on both sides of the limit for values that stay in their records.
+#[must_use]
+pub fn mixed_value(key: u32, version: u32) -> String {
+    let bytes =
+        if key % 100 == 9 { 300_000 } else { [12, 512, 513, 4_096, 70_000][key as usize % 5] };
+    let mut value = format!("{version}/{key} ");
+    value = value.repeat(bytes / value.len() + 1);
+    value.truncate(bytes);
+    value
+}
+
 /// Writes the first `count` keys of this name.
 ///
 /// # Panics

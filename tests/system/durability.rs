@@ -12,4 +12,5 @@ mod power_cuts;
 mod restarts;
 mod silent_corruption;
 mod small_disk;
+mod space;
 mod undo_recovery;

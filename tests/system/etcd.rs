@@ -6,9 +6,11 @@ mod differential;
 mod etcdctl;
 mod gateway;
 mod kubernetes;
+mod large;
 mod mirror;
 mod patroni;
 mod retries;
+mod scale;
 mod watches;
 mod workloads;
 

@@ -7,6 +7,6 @@ mod login;
 mod long_lived;
 mod reported;
 mod watch_faults;
-mod watcher;
+pub(crate) mod watcher;
 mod watches;
 mod workloads;

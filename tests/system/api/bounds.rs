@@ -7,7 +7,9 @@ use quorate_tests::raw::{failure, methods, send_raw, within};
 use quorate_tests::{Cluster, ClusterOptions};
 use tonic::Code;
 
+use crate::cluster::membership::kvctl;
 use crate::etcd::{KEYSPACE, connect};
+use crate::ops::metrics::wait_for;
 
 async fn start() -> Cluster {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &["--memory", "128MiB"]));
@@ -68,7 +70,10 @@ async fn a_long_list_is_refused_before_it_is_decoded() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn a_batch_over_large_values_does_not_hold_them_all() {
+    // The budget, and the allowance that the manual adds to it.
+    const ALLOWED_MIB: u64 = 128 + 100;
     let mut cluster = start().await;
+    kvctl(&cluster, "keyspace alter default --retention 10m --retention-bytes 1GiB", 0);
     let (client, keys) = (cluster.client(), (0..200).map(|key: u32| key.to_string()));
     for key in keys.clone() {
         let put = || async { client.put(key.clone(), vec![7u8; 1 << 20]).await.ok() };
@@ -76,12 +81,12 @@ async fn a_batch_over_large_values_does_not_hold_them_all() {
     }
     cluster.stop(1);
     cluster.start_all().await;
-    let peak_mib = || {
+    let peak_mib = |cluster: &Cluster| {
         let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(1))).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() >> 10
     };
-    let before = peak_mib();
+    let before = peak_mib(&cluster);
     for action in [Action::Get(Default::default()), Action::Delete(Default::default())] {
         let operations = keys.clone().map(|key| BatchOperation {
             key: key.into(),
@@ -91,8 +96,15 @@ async fn a_batch_over_large_values_does_not_hold_them_all() {
         let batch = BatchRequest { operations: operations.collect(), ..Default::default() };
         let response = cluster.kv(1).batch(within(TIMEOUT, batch)).await.unwrap().into_inner();
         assert_eq!(response.results.iter().filter(|result| result.found).count(), 200);
-        let peak = peak_mib();
+        let peak = peak_mib(&cluster);
         println!("{action:?}: from {before} to {peak} MiB");
-        assert!(peak < before + 80);
+        assert!(peak < ALLOWED_MIB.min(before + 80));
     }
+    // The restart applies the deletions again, and the history still has all values.
+    cluster.kill(1);
+    cluster.start_all().await;
+    assert_eq!(cluster.client().scan().count().await.unwrap(), 0);
+    wait_for(&cluster, "history_bytes", |bytes| bytes > f64::from(200 << 20)).await;
+    let peak = peak_mib(&cluster);
+    assert!(peak < ALLOWED_MIB, "{peak} MiB after a restart");
 }

@@ -1,5 +1,7 @@
 //! Overloaded nodes keep serving, shed the excess, and report outcomes correctly.
 
+mod back_pressure;
+
 use std::env;
 use std::fs;
 use std::path::PathBuf;

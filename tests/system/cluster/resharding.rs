@@ -145,12 +145,15 @@ async fn page(cluster: &Cluster, scan: &mut ScanRequest) -> Vec<bytes::Bytes> {
     keys
 }
 
-/// Rows of several pieces change and go while they are copied. No row travels between nodes.
+/// Values of all sizes change and go while they are copied, and their history is trimmed. No row
+/// travels between nodes.
 async fn busy(cluster: &Cluster) {
+    const SIZES: [usize; 7] = [0, 20, 512, 513, 5_000, 20_000, 70_000];
+    kvctl(cluster, "keyspace alter default --retention 10m --retention-bytes 256KiB", 0);
     let (client, mut expected) = (cluster.client(), BTreeMap::new());
     let mut write = async |number: usize| {
         let (key, value) =
-            (format!("busy-{}", number % 100), vec![number as u8; number % 7 * 5_000]);
+            (format!("busy-{}", number % 100), vec![number as u8; SIZES[number % 7]]);
         match value.len() {
             0 => drop(client.delete(key.clone()).timeout(TIMEOUT).await.expect("a delete")),
             _ => {

@@ -10,6 +10,8 @@ use quorate_tests::named::{check, fill};
 use quorate_tests::raw::{at, key_in};
 use quorate_tests::{Cluster, ClusterOptions, Exit, until_async};
 
+use crate::cluster::membership::kvctl;
+
 async fn replica(cluster: &Cluster, id: u64, shard: u64) -> Option<ReplicaStatus> {
     let status = cluster.status(id).await?;
     status.replicas.into_iter().find(|replica| replica.shard == shard)
@@ -18,7 +20,8 @@ async fn replica(cluster: &Cluster, id: u64, shard: u64) -> Option<ReplicaStatus
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_was_away_while_the_others_compacted_catches_up_by_snapshot() {
     // Little memory makes short logs.
-    let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &["--memory", "128MiB"])).await;
+    let flags = ["--memory=128MiB", "--default-retention=10m"];
+    let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &flags)).await;
     fill(&cluster.client(), "before", 20).await;
     cluster.wait_converged().await;
     let had = replica(&cluster, 3, 1).await.expect("node 3 answers").last;
@@ -71,6 +74,7 @@ async fn a_node_that_was_away_while_the_others_compacted_catches_up_by_snapshot(
         assert_eq!(got.receipt.expect("a receipt").node_id, 3);
     }
     check(&client, "before", 20).await;
+    kvctl(&cluster, "verify", 0);
 }
 
 /// Keys and bytes of what the snapshot has to carry.

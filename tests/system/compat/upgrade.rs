@@ -3,6 +3,7 @@
 
 mod features;
 pub mod keyspaces;
+mod values;
 
 use std::path::PathBuf;
 

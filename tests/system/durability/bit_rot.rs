@@ -181,12 +181,13 @@ async fn survives_25_flips(log_store: &str, seed: u64) {
     const KEYS: u32 = 100;
     let (mut random, mut flipped) = (StdRng::seed_from_u64(seed), Vec::new());
     let mut subject = Subject::start(3, 2, log_store).await;
+    kvctl(&subject.cluster, "keyspace alter default --retention 1h --retention-bytes 2MiB", 0);
     for round in 0..25 {
         // Enough for several of sled's segments. Later rounds make older values wrong.
         let keys = (round..KEYS).step_by(if round == 0 { 1 } else { 10 });
-        subject
-            .put(keys.map(|key| (key, format!("{round:03}/{key:03} ").repeat(8_000).into())))
-            .await;
+        let repeats = |key: u32| [1, 65, 500, 8_000, 40_000][(key + key / 10) as usize % 5];
+        let value = |key| format!("{round:03}/{key:03} ").repeat(repeats(key));
+        subject.put(keys.map(|key| (key, value(key).into()))).await;
         // After a restart, the next open no longer replays most of the file.
         if random.random() {
             subject.stop();

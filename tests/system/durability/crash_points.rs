@@ -11,7 +11,7 @@ use quorate_harness::workers::{LoadConfig, Workers};
 use quorate_harness::workload::Workload;
 use quorate_proto::v1::{ClusterMap, MergeShardsRequest, SetZonesRequest, SplitShardRequest};
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::named::fill;
+use quorate_tests::named::{fill, mixed_value};
 use quorate_tests::{Cluster, ClusterOptions, Exit, programs};
 use tokio::task::block_in_place;
 
@@ -19,6 +19,9 @@ use crate::cluster::membership::{KEYS, holders, is_whole, kvctl};
 
 /// The exit code of a crash point.
 pub const CRASHED: Exit = Exit::Code(99);
+
+/// The number of keys with values of mixed sizes.
+const MIXED_KEYS: u32 = 10;
 
 const OF_MAP: [&str; 3] = ["MapDecided", "MapCommitted", "MapStored"];
 const OF_END: [&str; 3] = ["ReplicaEnded", "ReplicaMarked", "RowsDeleted"];
@@ -133,13 +136,18 @@ async fn bear<'a>(
     hit
 }
 
-/// A cluster of one shard, with clients at work.
+/// A cluster of one shard, with a change history, large values and clients at work.
 async fn start(nodes: u64) -> (Cluster, Workers) {
     let mut cluster = Cluster::prepare(ClusterOptions::of(nodes, 1, &[]));
     use_seeded(&mut cluster);
     cluster.start_all().await;
     fill(&cluster.client(), "before", KEYS).await;
     kvctl(&cluster, "balance off", 0);
+    kvctl(&cluster, "keyspace alter default --retention 1h --retention-bytes 1MiB", 0);
+    let client = cluster.client();
+    for (key, version) in (0..MIXED_KEYS).flat_map(|key| [(key, 0), (key, 1)]) {
+        client.put(format!("mixed-{key}"), mixed_value(key, version)).await.expect("a put");
+    }
     let endpoints = cluster.ids().into_iter().map(|id| cluster.endpoint(id)).collect();
     let load = LoadConfig { processes: 3, ..LoadConfig::new(Workload::Counter, 1) };
     let work = Workers::start(
@@ -155,6 +163,10 @@ async fn finish(cluster: &Cluster, work: Workers) {
     let recorded = work.finish().await.expect("the history can be read");
     let report = check(&recorded.history, &Options::default());
     assert_eq!((report.verdict, &recorded.violations[..]), (Verdict::Valid, &[][..]), "{report}");
+    for key in 0..MIXED_KEYS {
+        let got = cluster.client().get(format!("mixed-{key}")).await.expect("a read");
+        assert!(got.value == mixed_value(key, 1), "mixed-{key}");
+    }
     kvctl(cluster, "verify", 0);
 }
 

@@ -1,7 +1,8 @@
 //! A node loses power again and again while it overwrites and deletes keys, and restarts from what
-//! had reached the device. It has no peers that could repair it.
+//! had reached the device. It has no peers that could repair it. Its keys and its change history
+//! must have every acknowledged write.
 //!
-//! `QUORATE_POWER_CUTS=100 cargo suite power_cuts --ignored` cuts 100 times; the default is 8.
+//! `QUORATE_POWER_CUTS=200 cargo suite power_cuts --ignored` cuts 200 times; the default is 8.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::Notify;
 
 use crate::cluster::membership::kvctl;
+use crate::history::watcher::{self, changes_after};
 
 const DISK_BYTES: u64 = 900 << 20;
 /// Enough for several partitions in each shard.
@@ -26,14 +28,20 @@ const KEYS: u32 = 16_000;
 const WRITERS: u32 = 32;
 /// With so little memory, a checkpoint follows every few thousand writes.
 const FLAGS: [&str; 2] = ["--memory=128MiB", "--log-level=info,quorate_multiraft::apply=debug"];
+/// More history than is written between two cuts, and less than between eight.
+const RETAIN: &str = "keyspace alter default --retention 1h --retention-bytes 32MiB";
 
-/// Returns a key's value at a version; `None` if it is deleted. Some values span several leaves.
+/// Returns a key's value at a version; `None` if it is deleted. Some values stay in their records,
+/// and some span several leaves.
 fn value(key: u32, version: u32) -> Option<Vec<u8>> {
     let bytes = match (key + version) % 100 {
         _ if version == 0 => return None,
         0..10 => return None,
+        10 if (key + version) % 1_000 == 10 => 300_000,
         10 => 70_000,
         11..15 => 10_000,
+        // Half of the keys have short and long values in turn.
+        15.. if (key + version) % 2 == 1 && key.is_multiple_of(2) => 8 << (version % 7),
         _ => 1_000,
     };
     Some([key.to_le_bytes(), version.to_le_bytes()].concat().repeat(bytes / 8))
@@ -73,6 +81,22 @@ async fn compare(client: &Client, versions: &Versions, cut: u64) {
     assert!(rows.is_empty(), "cut {cut}: nothing wrote {:?}", rows.keys());
 }
 
+/// Compares the changes since the time `after` with the versions that each key had since then.
+async fn compare_history(cluster: &Cluster, after: u64, before: &[u32], now: &[u32], cut: u64) {
+    let mut changes: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for event in changes_after(cluster, after).await {
+        let row = event.row.expect("a row");
+        let new = (!event.deleted).then(|| Vec::from(row.value));
+        changes.entry(row.key).or_default().push((event.previous.map(|it| it.value.into()), new));
+    }
+    for (key, (before, now)) in (0..).zip(before.iter().zip(now)) {
+        let writes = (*before..*now).map(|version| (value(key, version), value(key, version + 1)));
+        let expected: Vec<_> = writes.filter(|write| *write != (None, None)).collect();
+        let found = changes.remove(format!("{key}").as_bytes()).unwrap_or_default();
+        assert!(found == expected, "cut {cut}: key {key} has other changes than {before} to {now}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn no_acknowledged_write_is_lost_in_power_cuts() {
@@ -88,11 +112,14 @@ async fn no_acknowledged_write_is_lost_in_power_cuts() {
     symlink(disk.path(), &mounted).expect("a link");
     cluster.set_data_dir(1, mounted.join("data"));
     cluster.start_all().await;
+    kvctl(&cluster, RETAIN, 0);
 
     let versions = RefCell::new(vec![(0, false); KEYS as usize]);
+    let settled = || Vec::from_iter(versions.borrow().iter().map(|(version, _)| *version));
     let (mut cut, mut in_checkpoints, writes) = (0, 0, Cell::new(0));
     while cut < cuts || in_checkpoints == 0 {
         assert!(cut < cuts + 100, "no cut interrupts a checkpoint");
+        let (after, before) = (watcher::cut(&cluster, 1, "").await, settled());
         let (client, enough) = (cluster.client(), Notify::new());
         let (last, seed) =
             (writes.get() + random.random_range(2_000..12_000), random.random::<u32>());
@@ -120,6 +147,7 @@ async fn no_acknowledged_write_is_lost_in_power_cuts() {
         fs::remove_file(&mounted).and_then(|()| symlink(disk.path(), &mounted)).expect("a link");
         cluster.start_all().await;
         compare(&cluster.client(), &versions, cut).await;
+        compare_history(&cluster, after, &before, &settled(), cut).await;
         kvctl(&cluster, "verify", 0);
     }
     println!("{cut} power cuts, {in_checkpoints} in a checkpoint, {} writes", writes.get());

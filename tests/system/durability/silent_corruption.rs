@@ -17,6 +17,11 @@ use crate::durability::damage::read_at_3;
 const RIGHT: &str = "a value of which one byte is flipped: 0";
 const WRONG: &str = "a value of which one byte is flipped: 1";
 
+/// Makes a value long enough for a row of its own.
+fn padded(text: &str) -> String {
+    format!("{text:600}")
+}
+
 /// A shard with the value, and more data in the checkpoint of node 3.
 async fn start(mebibytes: u8) -> Cluster {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
@@ -27,7 +32,7 @@ async fn start(mebibytes: u8) -> Cluster {
     cluster.wait_converged().await;
     assert_eq!(cluster.stop(3), Exit::Code(0));
     cluster.start_all().await;
-    client.put("key", RIGHT).await.expect("a put");
+    client.put("key", padded(RIGHT)).await.expect("a put");
     cluster.wait_converged().await;
     cluster
 }
@@ -43,13 +48,14 @@ fn places(bytes: &[u8]) -> impl Iterator<Item = usize> {
 
 async fn is_found_and_repaired(cluster: &Cluster) {
     let begun = Instant::now();
-    assert_eq!(read_at_3(cluster, "key").await.expect("it answers"), WRONG);
+    assert_eq!(read_at_3(cluster, "key").await.expect("it answers"), padded(WRONG));
     until_async("it is found", TIMEOUT, || async {
-        read_at_3(cluster, "key").await.is_none_or(|value| value == RIGHT).then_some(())
+        read_at_3(cluster, "key").await.is_none_or(|value| value == padded(RIGHT)).then_some(())
     })
     .await;
     println!("found after {:?}", begun.elapsed());
-    assert_eq!(until_async("it is rebuilt", TIMEOUT, || read_at_3(cluster, "key")).await, RIGHT);
+    let rebuilt = until_async("it is rebuilt", TIMEOUT, || read_at_3(cluster, "key")).await;
+    assert_eq!(rebuilt, padded(RIGHT));
     will_say(cluster, "events", "removed from n3 (replica damaged)");
     kvctl(cluster, "moves --wait", 0);
     kvctl(cluster, "verify", 0);

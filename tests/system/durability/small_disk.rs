@@ -116,7 +116,8 @@ async fn a_full_disk_is_left_by_deleting_and_nothing_is_lost() {
         return;
     }
     let disks: Vec<SmallDisk> = (0..3).map(|_| SmallDisk::new(DISK_BYTES)).collect();
-    let mut cluster = Cluster::prepare(ClusterOptions { shards: 2, ..ClusterOptions::default() });
+    // The history keeps the deleted values until a full disk trims it.
+    let mut cluster = Cluster::prepare(ClusterOptions::of(3, 2, &["--default-retention=10m"]));
     for (id, disk) in (1..).zip(&disks) {
         // The root of a file system, with its `lost+found`, as a disk of its own is mounted.
         cluster.set_data_dir(id, disk.path().to_owned());

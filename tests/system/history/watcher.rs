@@ -52,6 +52,20 @@ pub async fn call(
     .await
 }
 
+/// Returns the changes of the default keyspace from a cut until now, with their previous values.
+pub async fn changes_after(cluster: &Cluster, after: u64) -> Vec<WatchEvent> {
+    let until = cut(cluster, 1, "").await;
+    let request =
+        WatchRequest { after, until, previous: true, ordered: true, ..Default::default() };
+    let mut stream = call(cluster, 1, &request).await.expect("the watch starts");
+    let mut events = Vec::new();
+    loop {
+        let response = timeout(TIMEOUT, stream.message()).await.expect("a response in time");
+        let Some(response) = response.expect("no failure") else { return events };
+        events.extend(response.events);
+    }
+}
+
 pub struct Watcher {
     /// The request that resumes the watch.
     pub request: WatchRequest,

@@ -9,10 +9,14 @@ pub(crate) const LARGE: &str = "large-";
 const LARGE_BYTES: usize = 32 << 10;
 
 /// Encodes a number with a length and derived padding, so that corruption is detected. Counters,
-/// which the nodes encode, have neither.
+/// which the nodes encode, have neither. One value in three is long enough for a row of its own.
 pub(crate) fn of_number(key: &str, number: i64) -> Vec<u8> {
-    let small = 20 + number.unsigned_abs() as usize % 180;
-    filled(number, if key.contains(LARGE) { LARGE_BYTES } else { small })
+    let bytes = match number.unsigned_abs() as usize {
+        _ if key.contains(LARGE) => LARGE_BYTES,
+        n if n % 3 == 2 => 513 + n % 1_000,
+        n => 20 + n % 180,
+    };
+    filled(number, bytes)
 }
 
 /// Encodes the value of an append, which has no key to mark it as large. Negative numbers are.
@@ -72,7 +76,7 @@ mod tests {
 
     #[test]
     fn values_are_what_they_were() {
-        for number in [0, 7, -3, 41_001, i64::MAX, i64::MIN] {
+        for number in [0, 7, 8, -3, 41_001, i64::MAX, i64::MIN] {
             assert_eq!(read(&of_number("k", number)), Some(Value::Number(number)));
             assert_eq!(read(number.to_string().as_bytes()), Some(Value::Number(number)));
             assert_eq!(read(&of_number("large-1", number)), Some(Value::Number(number)));

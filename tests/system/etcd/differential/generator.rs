@@ -32,7 +32,8 @@ const KEYS: [&[u8]; 16] = [
     b"\xff",
     b"\xff\xff",
 ];
-const VALUES: [&[u8]; 5] = [b"", b"0", b"1", b"10", b"\xff\0"];
+/// The last two are stored apart from their keys.
+const VALUES: [&[u8]; 7] = [b"", b"0", b"1", b"10", b"\xff\0", &[b'0'; 513], &[b'1'; 600]];
 const LEASES: [i64; 5] = [1, 2, 3, i64::MAX, -5];
 
 pub struct Generator {

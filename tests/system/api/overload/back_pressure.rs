@@ -1,0 +1,110 @@
+//! Closed-loop writers that never retry are slowed down, and see no error.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use quorate_proto::etcdserverpb::kv_client::KvClient as EtcdClient;
+use quorate_proto::v1::kv_client::KvClient;
+use quorate_proto::{etcdserverpb, v1};
+use quorate_tests::raw::within;
+use quorate_tests::{Cluster, ClusterOptions};
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::ALONE;
+use crate::cluster::membership::kvctl;
+use crate::etcd::{KEYSPACE, connect, wait_serving};
+use crate::ops::metrics::total;
+
+const DEADLINE: Duration = Duration::from_secs(20);
+/// The default of `--max-value-size`.
+const VALUE_MAX: usize = 1 << 20;
+const LITTLE_MEMORY: [&str; 2] = ["--memory", "128MiB"];
+
+#[derive(Clone, Copy, Debug)]
+enum Api {
+    Native,
+    Etcd,
+}
+
+impl Api {
+    fn connect(self, cluster: &Cluster, id: u64) -> Channel {
+        match self {
+            Self::Native => cluster.channel(id),
+            Self::Etcd => connect(cluster, id),
+        }
+    }
+
+    async fn put(self, node: Channel, key: Bytes, value: Bytes) -> Result<(), Status> {
+        match self {
+            Self::Native => {
+                let put = v1::PutRequest { key, value, ..Default::default() };
+                KvClient::new(node).put(within(DEADLINE, put)).await.map(drop)
+            }
+            Self::Etcd => {
+                let put = etcdserverpb::PutRequest { key, value, ..Default::default() };
+                EtcdClient::new(node).put(within(DEADLINE, put)).await.map(drop)
+            }
+        }
+    }
+}
+
+async fn start(options: ClusterOptions) -> Cluster {
+    let mut cluster = Cluster::prepare(options);
+    cluster.serve_etcd(KEYSPACE);
+    cluster.start_all().await;
+    kvctl(&cluster, &format!("keyspace create {KEYSPACE} --etcd"), 0);
+    for id in cluster.ids() {
+        wait_serving(&connect(&cluster, id)).await;
+    }
+    cluster
+}
+
+/// Writes on each API for `time`, and at least twice per client. The clients are spread over the
+/// nodes, so that most writes are forwarded, and share one connection to each.
+async fn write(cluster: &Cluster, clients: usize, bytes: usize, time: Duration) {
+    let value: Bytes = std::iter::repeat_with(rand::random::<u8>).take(bytes).collect();
+    for api in [Api::Native, Api::Etcd] {
+        let nodes: Vec<_> = cluster.ids().into_iter().map(|id| api.connect(cluster, id)).collect();
+        let (started, nodes, value) = (Instant::now(), &nodes, &value);
+        let client = |client: usize| async move {
+            let mut count = 0;
+            while count < 2 || started.elapsed() < time {
+                let key = Bytes::from(format!("{client}/{}", count % 16));
+                let put = api.put(nodes[client % nodes.len()].clone(), key, value.clone()).await;
+                assert!(put.is_ok(), "{api:?}, {clients} clients, {bytes} bytes: {put:?}");
+                count += 1;
+            }
+        };
+        join_all((0..clients).map(client)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_writes_than_fit_in_memory_wait() {
+    let cluster = start(ClusterOptions::of(1, 1, &LITTLE_MEMORY)).await;
+    write(&cluster, 8, VALUE_MAX, Duration::ZERO).await;
+    assert!(total(&cluster, "quorate_throttled_seconds_count") > 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn closed_loops_see_no_error_with_default_settings() {
+    let _alone = ALONE.lock().await;
+    for (clients, bytes) in [(256, 4 << 10), (256, 64 << 10), (32, VALUE_MAX)] {
+        let cluster = start(ClusterOptions::default()).await;
+        write(&cluster, clients, bytes, Duration::from_secs(8)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn closed_loops_see_no_error_with_little_memory() {
+    let _alone = ALONE.lock().await;
+    let arguments = LITTLE_MEMORY.map(str::to_owned).into();
+    let cluster = start(ClusterOptions { arguments, ..ClusterOptions::default() }).await;
+    for bytes in [64 << 10, VALUE_MAX] {
+        write(&cluster, 8, bytes, Duration::from_secs(6)).await;
+    }
+}

@@ -1,0 +1,158 @@
+//! Responses that exceed a node's buffers.
+
+use bytes::Bytes;
+use futures::future::join_all;
+use quorate_proto::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcdserverpb::request_op::Request;
+use quorate_proto::etcdserverpb::{
+    DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest,
+};
+use quorate_tests::Cluster;
+use quorate_tests::cluster::TIMEOUT;
+use serde_json::Value;
+use tonic::transport::Channel;
+
+use super::gateway::http;
+use super::scale::peak_mib;
+use super::{KEYSPACE, Watch, bytes, connect, get, prepare, start_prepared};
+
+/// With the least memory, a node has 8 MiB for all requests and responses.
+async fn start_small(nodes: u64) -> Cluster {
+    start_prepared(prepare(nodes, &["--memory", "128MiB"])).await
+}
+
+fn client(cluster: &Cluster, id: u64) -> KvClient<Channel> {
+    KvClient::new(connect(cluster, id)).max_decoding_message_size(usize::MAX)
+}
+
+fn patient<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(TIMEOUT);
+    request
+}
+
+/// The keys under `s/`.
+#[derive(Clone, Copy)]
+struct Keys {
+    count: usize,
+    value_bytes: usize,
+}
+
+impl Keys {
+    fn entry(self, number: usize) -> (Bytes, Bytes) {
+        (format!("s/{number:06}").into(), vec![number as u8; self.value_bytes].into())
+    }
+
+    async fn fill(self, cluster: &Cluster) {
+        let (mut kv, numbers) = (client(cluster, 1), Vec::from_iter(0..self.count));
+        for numbers in numbers.chunks(((1 << 20) / self.value_bytes).min(1_000)) {
+            let put = |number: &usize| {
+                let (key, value) = self.entry(*number);
+                Request::RequestPut(PutRequest { key, value, ..Default::default() }).into()
+            };
+            let success = numbers.iter().map(put).collect();
+            kv.txn(patient(TxnRequest { success, ..Default::default() })).await.expect("the puts");
+        }
+    }
+
+    #[track_caller]
+    fn assert_are(self, kvs: impl IntoIterator<Item = KeyValue>) {
+        let found = kvs.into_iter().map(|kv| (kv.version, (kv.key, kv.value)));
+        assert!(found.eq((0..self.count).map(|number| (1, self.entry(number)))));
+    }
+
+    /// Lists them through each of `nodes`, all at once.
+    async fn list(self, cluster: &Cluster, nodes: &[u64], limit: i64) {
+        let list = |id: &u64| {
+            let mut kv = client(cluster, *id);
+            async move {
+                let request = RangeRequest { limit, ..prefix() };
+                let page = kv.range(patient(request)).await.expect("a page").into_inner();
+                assert_eq!((page.count, page.more), (self.count as i64, false));
+                self.assert_are(page.kvs);
+            }
+        };
+        join_all(nodes.iter().map(list)).await;
+    }
+
+    /// Deletes them through node `id`, which also has a watcher. Both get the previous values.
+    async fn delete(self, cluster: &Cluster, id: u64) {
+        let RangeRequest { key, range_end, .. } = prefix();
+        let delete =
+            DeleteRangeRequest { key: key.clone(), range_end: range_end.clone(), prev_kv: true };
+        let create = WatchCreateRequest {
+            key,
+            range_end,
+            prev_kv: true,
+            fragment: true,
+            ..Default::default()
+        };
+        let (mut watch, _) = Watch::open(&connect(cluster, id), create).await;
+        let deleted = client(cluster, id).delete_range(patient(delete)).await.expect("a deletion");
+        self.assert_are(deleted.into_inner().prev_kvs);
+        let mut previous = Vec::new();
+        while previous.len() < self.count {
+            previous.extend(watch.next().await.events.into_iter().flat_map(|it| it.prev_kv));
+        }
+        self.assert_are(previous);
+    }
+}
+
+fn prefix() -> RangeRequest {
+    RangeRequest { range_end: bytes("s0"), ..get("s/") }
+}
+
+/// Returns a node without a replica of the keyspace's shard.
+async fn outsider(cluster: &Cluster) -> u64 {
+    let map = cluster.newest_map().await.expect("the map");
+    let shard = &map.shards_in(map.keyspace_named(KEYSPACE).expect("the keyspace").id)[0];
+    let is_outside = |id: &u64| shard.replicas.iter().all(|replica| replica.node_id != *id);
+    cluster.ids().into_iter().find(is_outside).expect("a node without a replica")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_deletions_and_events_may_exceed_the_buffers() {
+    let (cluster, keys) = (start_small(4).await, Keys { count: 90, value_bytes: 100_000 });
+    keys.fill(&cluster).await;
+    keys.list(&cluster, &cluster.ids(), 0).await;
+    keys.delete(&cluster, outsider(&cluster).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_list_of_small_values_arrives_whole_also_as_json() {
+    let (cluster, keys) = (start_small(1).await, Keys { count: 3_000, value_bytes: 300 });
+    keys.fill(&cluster).await;
+    keys.list(&cluster, &[1], 0).await;
+    let (address, body) =
+        (cluster.etcd_endpoint(KEYSPACE, 1), r#"{"key": "cy8=", "range_end": "czA="}"#);
+    let (code, text) = http(&address, "POST /v3/kv/range", body).expect("a response");
+    let page: Value = text.parse().expect("JSON");
+    let kvs = page["kvs"].as_array().expect("keys");
+    assert_eq!((code, kvs.len(), page["count"].as_str()), (200, 3_000, Some("3000")));
+    assert_eq!(kvs[0]["value"], "A".repeat(400));
+}
+
+/// Kubernetes fills its caches with pages of 10,000 objects.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn pages_of_110_mb_take_little_memory() {
+    let (cluster, keys) = (start_small(4).await, Keys { count: 110, value_bytes: 1_000_000 });
+    keys.fill(&cluster).await;
+    let outsider = outsider(&cluster).await;
+    let other = if outsider == 1 { 2 } else { 1 };
+    let before = [outsider, other].map(|id| (id, peak_mib(&cluster, id)));
+    keys.list(&cluster, &[outsider, other].repeat(4), 10_000).await;
+    keys.delete(&cluster, outsider).await;
+    for (id, before) in before {
+        let after = peak_mib(&cluster, id);
+        assert!(after < before + 100, "node {id} grew from {before} to {after} MiB");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn many_unlimited_lists_of_many_keys_wait_for_each_other() {
+    let (cluster, keys) = (start_small(1).await, Keys { count: 60_000, value_bytes: 200 });
+    keys.fill(&cluster).await;
+    keys.list(&cluster, &[1; 16], 0).await;
+}
