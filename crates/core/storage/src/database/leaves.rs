@@ -12,6 +12,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use super::{Tree, Value};
 use crate::crash;
 use crate::error::{Result, StorageError, check_len};
@@ -46,7 +48,7 @@ pub(crate) struct LeafWriter {
     tree: Tree,
     next: u64,
     /// The values of the last leaves, which are not inserted yet.
-    pending: VecDeque<Vec<u8>>,
+    pending: VecDeque<Bytes>,
 }
 
 impl LeafWriter {
@@ -61,21 +63,21 @@ impl LeafWriter {
     }
 
     /// Appends a leaf, which is readable after [`LeafWriter::flush`].
-    pub(crate) fn push(&mut self, value: &[u8]) -> Result<()> {
+    pub(crate) fn push(&mut self, value: Bytes) -> Result<()> {
         check_len("a leaf", value.len(), LEAF_BYTES_MAX)?;
         let (tree, leaf) = (&self.tree, self.next);
         tree.charged(value.len().max(CHARGED_BYTES_MIN), || {
             (0..SLOTS).try_for_each(|slot| tree.set(&key(leaf, slot), Some(&[])))
         })?;
         self.next += 1;
-        self.pending.push_back(value.to_vec());
+        self.pending.push_back(value);
         self.insert_pending(LOOKAHEAD)
     }
 
     /// Inserts all values. They are durable after the next sync.
     pub(crate) fn flush(&mut self) -> Result<()> {
         // Their keys may have been synced since they were charged.
-        let bytes = self.pending.iter().map(Vec::len).sum();
+        let bytes = self.pending.iter().map(Bytes::len).sum();
         self.tree.clone().charged(bytes, || self.insert_pending(0))
     }
 
@@ -148,7 +150,7 @@ mod tests {
 
     fn write(tree: &Tree, leaves: Range<u64>, bytes: usize) {
         let mut writer = LeafWriter::new(tree.clone(), leaves.start);
-        leaves.for_each(|leaf| writer.push(&vec![leaf as u8; bytes]).unwrap());
+        leaves.for_each(|leaf| writer.push(vec![leaf as u8; bytes].into()).unwrap());
         writer.flush().unwrap();
     }
 

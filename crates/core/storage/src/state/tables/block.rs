@@ -39,7 +39,8 @@ pub(crate) fn write(leaves: &mut LeafWriter, payload: &[u8]) -> Result<u64> {
     frame.extend_from_slice(&first.to_le_bytes());
     frame.extend_from_slice(payload);
     codec::finish_frame(&mut frame, FORMAT)?;
-    frame.chunks(LEAF_BYTES_MAX).try_for_each(|leaf| leaves.push(leaf))?;
+    let frame = Bytes::from(frame);
+    frame.chunks(LEAF_BYTES_MAX).try_for_each(|leaf| leaves.push(frame.slice_ref(leaf)))?;
     Ok(first)
 }
 

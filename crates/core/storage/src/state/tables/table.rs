@@ -13,7 +13,7 @@ use super::block::{self, Cell};
 use crate::codec;
 use crate::database::{LeafWriter, Tree};
 use crate::error::Result;
-use crate::keys::RowKey;
+use crate::keys::{RowKey, RowKind};
 use crate::state::bloom::{Bloom, KeyHash};
 use crate::state::page::{RowSpan, position_of};
 
@@ -22,6 +22,10 @@ const ROWS_PER_WORD: u64 = 4;
 /// A block is at least this many times as long as its entry in the index, which bounds the memory
 /// that long keys take.
 const BLOCK_TO_INDEX_RATIO: usize = 16;
+
+/// How much longer the blocks of value rows are. sled's work for a leaf hardly depends on its size,
+/// and an overwrite reads no value.
+const VALUE_BLOCK_FACTOR: usize = 2;
 
 /// A block of rows.
 #[derive(Debug)]
@@ -247,7 +251,7 @@ impl TableWriter {
         assert!(self.last_key[..] < *plain, "the rows of a table are out of order");
         if self.hashes.is_empty() {
             plain.clone_into(&mut self.start);
-        } else if self.payload.len() >= self.block_bytes {
+        } else if self.payload.len() >= self.block_bytes * self.block_factor() {
             let shared = self.last_key.iter().zip(plain).take_while(|(a, b)| a == b).count();
             if self.payload.len() >= BLOCK_TO_INDEX_RATIO * shared {
                 self.write_block(leaves)?;
@@ -259,6 +263,10 @@ impl TableWriter {
         self.hashes.push(KeyHash::of(key));
         self.bytes += block::row_bytes(key, record.map_or(0, <[u8]>::len));
         Ok(())
+    }
+
+    fn block_factor(&self) -> usize {
+        if self.last_key.first() == Some(&(RowKind::Value as u8)) { VALUE_BLOCK_FACTOR } else { 1 }
     }
 
     fn write_block(&mut self, leaves: &mut LeafWriter) -> Result<()> {
