@@ -6,7 +6,9 @@
 //! fit its allowance, and leaves the others to later ones.
 //!
 //! Value rows are appended and never overwritten. Their partitions are rewritten only once half of
-//! them is garbage, so that at most one byte is copied for each that is freed.
+//! them is garbage, so that at most one byte is copied for each that is freed. They have a smaller
+//! allowance of their own: under even overwrites hundreds become due at once, and the checkpoint
+//! that rewrote them all would keep writers waiting for seconds.
 
 use super::partition::Partition;
 use crate::database::Database;
@@ -18,6 +20,8 @@ const TABLES_MAX: usize = 6;
 const BLOCK_BYTES_MAX: u64 = 12 << 10;
 /// A checkpoint may copy this many bytes for each that it adds, and one partition more.
 const COPIED_PER_ADDED: u64 = 6;
+/// The same for value rows, in halves of a byte. Reading and removing a byte counts as one half.
+const HALVES_PER_ADDED_VALUE_BYTE: u64 = 3;
 /// A partition may hold this fraction of its live bytes as garbage.
 const GARBAGE_DIVISOR: u64 = 2;
 /// The same while the disk's reserve is in use.
@@ -112,21 +116,34 @@ impl Policy {
             partitions.iter().enumerate().filter_map(|(at, it)| Some((at, self.want(it)?)));
         let mut wanted: Vec<(usize, Wanted)> = wanted.collect();
         wanted.sort_by(|(_, a), (_, b)| b.urgency.total_cmp(&a.urgency));
-        let added: u64 = partitions.iter().map(|partition| partition.added).sum();
-        let allowance = COPIED_PER_ADDED * added + self.partition_bytes;
+        let added = |has_values: bool| -> u64 {
+            partitions.iter().filter(|it| it.has_values == has_values).map(|it| it.added).sum()
+        };
+        let mut for_rows = COPIED_PER_ADDED * added(false) + self.partition_bytes;
+        let mut for_values = HALVES_PER_ADDED_VALUE_BYTE * added(true) / 2 + self.partition_bytes;
         let (mut merged, mut copied) = (vec![0; partitions.len()], 0);
         for (at, Wanted { tables, cost, .. }) in wanted {
-            if copied < allowance && copied + cost <= self.free_bytes / FREE_SPACE_DIVISOR {
+            let PartitionSizes { tables: sizes, has_values, .. } = &partitions[at];
+            let (allowance, work) = match *has_values && tables == sizes.len() {
+                true => (&mut for_values, cost + sizes.iter().sum::<u64>() / 2),
+                false => (&mut for_rows, cost),
+            };
+            if tables > 0 && *allowance > 0 && copied + cost <= self.free_bytes / FREE_SPACE_DIVISOR
+            {
                 merged[at] = tables;
                 copied += cost;
+                *allowance = allowance.saturating_sub(work);
             }
         }
         // A rewrite absorbs small neighbours, or deletions would leave ever more partitions.
-        let is_rewritten =
-            |at: usize| merged.get(at).is_some_and(|n| *n == partitions[at].tables.len());
+        // Values never share a partition with other rows, so that would only copy them.
+        let absorbs = |at: usize, small: usize| {
+            merged.get(at).is_some_and(|n| *n == partitions[at].tables.len())
+                && partitions[at].has_values == partitions[small].has_values
+        };
         let is_absorbed = |at: usize| {
             partitions[at].live < self.small_bytes()
-                && (at > 0 && is_rewritten(at - 1) || is_rewritten(at + 1))
+                && (at > 0 && absorbs(at - 1, at) || absorbs(at + 1, at))
         };
         let tables =
             |at: usize| if is_absorbed(at) { partitions[at].tables.len() } else { merged[at] };
@@ -189,6 +206,18 @@ mod tests {
     }
 
     #[test]
+    fn values_that_are_due_together_are_rewritten_over_many_checkpoints() {
+        let rewritten = |live, added| {
+            let values = |sizes| PartitionSizes { has_values: true, ..sizes };
+            let mut partitions = vec![values(sizes(&[8_000], 0, live)); 100];
+            partitions.push(values(sizes(&[], added, added)));
+            POLICY.plan(&partitions).into_iter().sum::<usize>()
+        };
+        assert_eq!([0, 16_000, 32_000].map(|added| rewritten(3_999, added)), [2, 5, 8]);
+        assert_eq!(rewritten(0, 16_000), 8 + 2, "two are absorbed by their neighbours");
+    }
+
+    #[test]
     fn the_newest_tables_are_merged_when_they_are_tiny_or_too_many() {
         assert_eq!(merged(&[31, 31, 32, 8_000], 100, 8_194), 2);
         assert_eq!(merged(&[31, 8_000], 0, 8_031), 0, "nothing is added");
@@ -216,5 +245,7 @@ mod tests {
         let rewritten = sizes(&[5_000, 5_000], 0, 5_000);
         let partitions = [&small, &small, &rewritten, &large, &small].map(Clone::clone);
         assert_eq!(POLICY.plan(&partitions), [0, 1, 2, 0, 0]);
+        let values = PartitionSizes { has_values: true, ..small };
+        assert_eq!(POLICY.plan(&[rewritten, values]), [2, 0]);
     }
 }

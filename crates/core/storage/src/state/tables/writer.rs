@@ -134,6 +134,8 @@ fn sizes_after(partition: &Partition, writes: &[RowWrite]) -> PartitionSizes {
         sizes.live += if record.is_some() { bytes } else { 0 };
         replaced += replaces.map_or(0, |length| block::row_bytes(key, length as usize));
     }
+    sizes.has_values |= partition.tables.is_empty()
+        && writes.first().is_some_and(|write| write.key.kind() == RowKind::Value);
     PartitionSizes { live: sizes.live.saturating_sub(replaced), ..sizes }
 }
 
