@@ -32,7 +32,9 @@ const OVERHEAD_BYTES: u64 = 512;
 /// In the middle of the paced range, the rate would fill the whole delta in this many seconds.
 const FILL_SECONDS: f64 = 2.0;
 /// The lowest rate, relative to that one. Writes stop altogether only if the delta is full.
-const RATE_MIN: f64 = 1.0 / 8.0;
+const RATE_MIN: f64 = 1.0 / 64.0;
+/// Below this relative rate it falls quadratically, so that the rest outlasts a slow checkpoint.
+const RATE_STEEP: f64 = 1.0 / 4.0;
 /// Unused rate is saved for this many seconds, which covers the resolution of timers.
 const BURST_SECONDS: f64 = 0.01;
 /// How often the first waiter of a queue tries again.
@@ -181,7 +183,8 @@ impl Drop for WriteRoom<'_> {
 fn paced_rate(used: u64, limit: u64, bytes: u64) -> Option<f64> {
     let excess = used.checked_sub(limit / 2).filter(|excess| *excess > 0)?;
     let left = limit_for(bytes, limit).saturating_sub(used);
-    Some(limit as f64 / FILL_SECONDS * (left as f64 / excess as f64).max(RATE_MIN))
+    let ratio = left as f64 / excess as f64;
+    Some(limit as f64 / FILL_SECONDS * ratio.min(ratio * ratio / RATE_STEEP).max(RATE_MIN))
 }
 
 /// A token bucket whose rate changes from call to call. It holds a debt in bytes rather than a
@@ -233,6 +236,18 @@ mod tests {
             let is_even = |it: &u64| (mean / 4..mean * 4).contains(it);
             assert!(written[50..].iter().all(is_even), "{written:?}");
         }
+    }
+
+    #[test]
+    fn writes_go_on_for_five_seconds_without_a_checkpoint() {
+        let (start, mut pace, mut used) = (Instant::now(), Pace::default(), LIMIT / 4 * 3);
+        for millis in 0..5_000 {
+            let now = start + Duration::from_millis(millis);
+            while paced_rate(used, LIMIT, 4_096).is_some_and(|it| pace.take(4_096, it, 0.0, now)) {
+                used += 4_096;
+            }
+        }
+        assert!((LIMIT / 16 * 15..LIMIT).contains(&used), "{used}");
     }
 
     #[tokio::test(start_paused = true)]
