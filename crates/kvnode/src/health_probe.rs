@@ -166,7 +166,10 @@ mod tests {
         // The listener never responds, so the probe times out.
         let silent = probe(&endpoint, ProbeKind::Ready, Duration::from_millis(50));
         assert_eq!(silent, Err(format!("not ready: {endpoint} did not respond within 50ms")));
-        drop(listener);
+        // A closed listener would live on in any child process that another test is starting.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let endpoint = HostPort::from(socket.local_addr().unwrap());
         let gone = probe(&endpoint, ProbeKind::Ready, TIMEOUT).unwrap_err();
         assert!(gone.contains("cannot connect: Connection refused"), "{gone}");
     }

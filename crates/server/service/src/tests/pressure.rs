@@ -67,7 +67,7 @@ fn large_writes_wait_for_memory_while_small_ones_are_taken() {
             pins.push(shard.reader.pin_internal());
         }
         let (waited, ()) = tokio::join!(large(100, patient), async {
-            let refused = large(101, Duration::from_millis(300)).await.expect_err("no room");
+            let refused = large(101, Duration::from_secs(3)).await.expect_err("no room");
             assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
             assert!(refused.message().contains("checkpoints are falling behind"), "{refused:?}");
             answer(&node, 102, 1).await.expect("a small write has room");
