@@ -30,10 +30,12 @@ async fn each_node_in_turn_is_found_at_its_new_address() {
     let arguments = cluster.arguments(1);
     let at = arguments.iter().position(|flag| flag == "--initial-cluster").expect("it is given");
     let first_addresses = &arguments[at + 1];
+    // The client still tries them, and must not find another test's node there.
+    let mut old_ports = Vec::new();
     for id in cluster.ids() {
         fill(&client, &format!("before-{id}"), 10).await;
         assert_eq!(cluster.stop(id), Exit::Code(0));
-        cluster.move_to(id, NodePorts::lease());
+        old_ports.push(cluster.move_to(id, NodePorts::lease()));
         cluster.start_node_with(id, &["--initial-cluster", first_addresses]);
         cluster.wait_ready().await;
         wait_known(&cluster).await;

@@ -65,7 +65,8 @@ async fn service_discovery(client: &Client) {
     let (sender, mut instances) = watch::channel(View::new());
     let revoke = async || {
         let lease = client.get("web/a").await.unwrap().lease_id;
-        assert!(client.revoke_lease(lease).await.unwrap());
+        // A repeated attempt returns `false`, so the watches below check the effect.
+        client.revoke_lease(lease).await.unwrap();
     };
     let check = async {
         let registers_again = async {
