@@ -1,11 +1,11 @@
-//! [`Engine`], which starts and stops the threads and accepts requests for them.
+//! [`Engine`], which holds the replicas and accepts requests for its threads.
 
 pub(crate) mod create;
+mod threads;
 pub(crate) mod watchdog;
 
 use std::io;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,19 +25,19 @@ use tracing::info;
 
 use crate::Outbox;
 use crate::ack_policy::EarlyAckBudget;
-use crate::apply::checkpointer::{CheckpointControl, Checkpointer};
+use crate::apply::checkpointer::CheckpointControl;
 use crate::apply::map_cell::MapCell;
-use crate::apply::pool::{Applier, ApplyInput, ApplyPool, ApplyThread};
+use crate::apply::pool::{Applier, ApplyInput, ApplyPool};
 use crate::batching::cpu_pressure::CpuPressure;
-use crate::catch_up::CatchUpThread;
 use crate::clock::Clock;
 use crate::clock::offsets::ClockOffsets;
+use crate::engine::threads::Threads;
 use crate::engine::watchdog::Watchdog;
 use crate::error::{InstallError, ScrubError};
 use crate::event_loop::{EventLoop, LoopState, Outputs};
 use crate::fatal::FatalHook;
 use crate::limits::EngineLimits;
-use crate::log_writer::{LogInput, LogProgress, LogWriter};
+use crate::log_writer::{LogInput, LogProgress};
 use crate::mailbox::combiner::Combiner;
 use crate::mailbox::inbox::{Inbox, OfferError};
 use crate::mailbox::input::Input;
@@ -104,15 +104,6 @@ pub struct Engine {
     watchdog: Watchdog,
 }
 
-#[derive(Default)]
-struct Threads {
-    checkpointer: Option<JoinHandle<()>>,
-    loops: Vec<JoinHandle<()>>,
-    apply: Vec<JoinHandle<()>>,
-    catch_up: Option<JoinHandle<()>>,
-    log: Option<JoinHandle<()>>,
-}
-
 impl Engine {
     /// Starts an engine with no replicas.
     ///
@@ -172,75 +163,6 @@ impl Engine {
         });
         engine.start_threads(parts)?;
         Ok(engine)
-    }
-
-    fn start_threads(&self, parts: EngineOptions) -> io::Result<()> {
-        let fatal = parts.fatal;
-        let mut threads = self.threads.lock();
-        let sled = parts.log.database().clone();
-        for (number, combiner) in self.loops.iter().cloned().enumerate() {
-            threads.loops.push(spawn(&format!("engine-{number}"), move || combiner.run())?);
-        }
-        for (number, inbox) in self.apply.inboxes().enumerate() {
-            let thread = ApplyThread {
-                inbox: inbox.clone(),
-                budget: parts.budget.clone(),
-                map: parts.map.clone(),
-                staged: self.staged.clone(),
-                metrics: parts.metrics.clone(),
-                fatal: parts.fatal,
-                responses: Default::default(),
-                appliers: Default::default(),
-            };
-            threads.apply.push(spawn(&format!("apply-{number}"), move || thread.run())?);
-        }
-        let catch_up = CatchUpThread {
-            inbox: self.catch_up.clone(),
-            data_dir: parts.log.dir().to_owned(),
-            disk: sled.disk().clone(),
-            shards: self.shards.clone(),
-            loops: self.loops.clone(),
-            outbox: parts.outbox.clone(),
-            snapshots: parts.snapshots,
-            metrics: parts.metrics.clone(),
-            groups: Default::default(),
-        };
-        threads.catch_up = Some(spawn("catch-up", move || catch_up.run())?);
-        // The recovered log is already durable.
-        self.progress.set_durable(parts.log.last_sequence());
-        let writer = LogWriter {
-            log: parts.log,
-            inbox: self.log.clone(),
-            loops: self.loops.clone(),
-            outbox: parts.outbox,
-            progress: self.progress.clone(),
-            cpu_pressure: self.cpu_pressure.clone(),
-            syncs: sled.sync_monitor().clone(),
-            metrics: parts.metrics.clone(),
-            #[allow(deprecated, reason = "selects the seeded bug")]
-            bugs: parts.raft.bugs,
-            last_was_batch: false,
-        };
-        threads.log = Some(spawn("log-writer", move || {
-            if let Err(error) = writer.run() {
-                fatal.exit(&error);
-            }
-        })?);
-        let checkpointer = Checkpointer {
-            control: self.checkpoints.clone(),
-            shards: self.shards.clone(),
-            budget: parts.budget,
-            limits: parts.limits,
-            fatal: parts.fatal,
-            apply: self.apply.clone(),
-            loops: self.loops.clone(),
-            metrics: parts.metrics,
-            progress: self.progress.clone(),
-            disk: sled.disk().clone(),
-            database: sled,
-        };
-        threads.checkpointer = Some(spawn("checkpointer", move || checkpointer.run())?);
-        Ok(())
     }
 
     /// Adds a replica from its state and recovered log. With `scrub`, it votes and appends but does
@@ -598,38 +520,5 @@ impl Engine {
     #[must_use]
     pub fn queued_bytes(&self) -> u64 {
         self.loops.iter().map(|combiner| combiner.queued_bytes() as u64).sum()
-    }
-
-    /// Shuts down cleanly: checkpoints all shards, closes the log and joins all threads. Blocks
-    /// until done.
-    pub fn stop(&self) {
-        let mut threads = self.threads.lock();
-        // The checkpointer needs the apply threads and the loops, so it stops first.
-        self.checkpoints.stop();
-        join(threads.checkpointer.take());
-        for inbox in &self.loops {
-            inbox.complete(Input::Stop);
-        }
-        join(threads.loops.drain(..));
-        self.catch_up.complete(CatchUpInput::Stop);
-        join(threads.catch_up.take());
-        self.apply.stop();
-        join(threads.apply.drain(..));
-        self.log.complete(LogInput::Close);
-        join(threads.log.take());
-    }
-}
-
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
-    std::thread::Builder::new()
-        .name(name.to_owned())
-        .spawn(run)
-        .map_err(|error| io::Error::new(error.kind(), format!("cannot start {name}: {error}")))
-}
-
-fn join(threads: impl IntoIterator<Item = JoinHandle<()>>) {
-    for thread in threads {
-        // A panic in the thread would already have exited the process.
-        let _ = thread.join();
     }
 }

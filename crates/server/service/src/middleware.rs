@@ -5,20 +5,17 @@
 //! it is counted once and logged if slow. Handlers return plain failures; the middleware adds
 //! routing details and the write's outcome, and converts them to a gRPC status.
 
+mod active;
 mod long_lived;
 mod request;
 mod tracker;
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{self, Poll};
-use std::time::Duration;
 
 use futures::Stream;
 use prost::Message;
 use quorate_auth::{AccessRule, AuthPermit, AuthRequest, Authorizer, Caller, Principal};
 use quorate_bugs::Bugs;
-use quorate_proto::escape;
 use quorate_proto::limits::VALUE_BYTES_CEILING;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason};
@@ -27,25 +24,17 @@ use quorate_router::admission::AdmissionPermit;
 use quorate_router::context::{ANONYMOUS, RequestContext, ResponseStream};
 use quorate_router::lifecycle::{DrainGuard, Lifecycle};
 use quorate_router::metrics::{ServiceMetrics, ShedReason};
-use quorate_router::node_context::{NodeContext, NodeContextCell, duration};
-use quorate_router::outcome::OutcomeScope;
+use quorate_router::node_context::{NodeContext, NodeContextCell};
 use quorate_router::response_budget::ResponseBudget;
 use quorate_state_machine::Map;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
+use active::{ActiveRequest, counted};
 pub use long_lived::OngoingPermit;
 pub use request::{KvOperation, RequestInfo, check_features, oversized, undecodable};
 pub use tracker::RequestTracker;
-
-/// Calls that take longer than this are logged.
-const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
-
-/// How long a rejection by a principal's limit or by the audit log is delayed. The request occupies
-/// a stream meanwhile, which throttles a flood. Token buckets hold one second's worth, so the delay
-/// does not reduce the permitted rate.
-const REJECTION_DELAY: Duration = Duration::from_millis(100);
 
 /// The middleware, shared by all services. Cheap to clone.
 #[derive(Clone)]
@@ -499,142 +488,3 @@ impl Middleware {
 
 /// What an admitted request holds: its drain guard and its admission permit.
 type InFlightGuards = (Arc<DrainGuard>, Option<AdmissionPermit>);
-
-/// A request in flight. It is counted on drop, as CANCELLED unless it has finished.
-struct ActiveRequest {
-    context: RequestContext,
-    method: Method,
-    level: Option<ReadLevel>,
-    scope: OutcomeScope,
-    middleware: Middleware,
-    code: i32,
-    reason: Reason,
-    permit: AuthPermit,
-    /// Whether a principal's limit or the audit log rejected the request.
-    is_limited: bool,
-    /// Whether its duration is a latency, rather than a wait for other clients.
-    is_timed: bool,
-}
-
-impl ActiveRequest {
-    /// Rejects a request that was not admitted.
-    async fn reject<R>(self, request: R, failure: Failure) -> Status {
-        let failure = self.delayed(request, failure).await;
-        self.fail(failure)
-    }
-
-    /// Delays a rate-limit rejection by [`REJECTION_DELAY`], but well within the deadline, so that
-    /// the caller still learns that its write was not applied.
-    async fn delayed<R>(&self, request: R, failure: Failure) -> Failure {
-        drop(request);
-        if !self.is_limited {
-            return failure;
-        }
-        let left = self.context.deadline.saturating_duration_since(tokio::time::Instant::now());
-        let delay = REJECTION_DELAY.min(left / 2);
-        tokio::time::sleep(delay).await;
-        let wait = failure.retry_after.and_then(|wait| Duration::try_from(wait).ok());
-        Failure { retry_after: wait.map(|wait| duration(wait.saturating_sub(delay))), ..failure }
-    }
-
-    /// Authorizes and charges a message that is about to be sent.
-    fn release<T: ResponseSize>(&mut self, reply: T) -> Result<T, Failure> {
-        let Self { context, middleware, permit, .. } = self;
-        if let Some(caller) = &context.caller {
-            middleware.guard().check_response(permit, caller, &context.request_id)?;
-        }
-        permit.charge(|| reply.response_bytes());
-        Ok(reply)
-    }
-
-    fn respond<T: ResponseSize>(mut self, reply: T) -> Result<Response<T>, Status> {
-        let mut response = match self.release(reply) {
-            Ok(reply) => Response::new(reply),
-            Err(failure) => return Err(self.fail(failure)),
-        };
-        self.code = Code::Ok as i32;
-        self.context.echo_request_id(response.metadata_mut());
-        Ok(response)
-    }
-
-    fn fail(mut self, failure: Failure) -> Status {
-        let failure = self.report(failure);
-        self.context.status(&failure)
-    }
-
-    /// Completes a failure for the caller, and records it as the request's result.
-    fn report(&mut self, failure: Failure) -> Failure {
-        let failure = match self.middleware.cell.get() {
-            Some(node_ctx) => node_ctx.complete(failure),
-            None => failure,
-        };
-        (self.code, self.reason) = (failure.code, failure.reason());
-        self.scope.report(failure)
-    }
-}
-
-impl Drop for ActiveRequest {
-    fn drop(&mut self) {
-        std::mem::take(&mut self.permit).end(self.code, self.reason);
-        let took = self.context.started.elapsed();
-        let Self { method, level, .. } = *self;
-        if !self.is_timed {
-            return self.middleware.metrics.requests.observe_untimed(method, self.code, level);
-        }
-        self.middleware.metrics.requests.observe(method, self.code, level, took);
-        // A Pipeline lives as long as its client.
-        if took >= SLOW_THRESHOLD && method != Method::Pipeline {
-            let (method, code, hops) = (method.name(), self.code, self.context.hops);
-            let request_id = escape::controls(&self.context.request_id);
-            let stages = self.context.stages.lock();
-            let stages = stages.iter().map(|(stage, after)| format!("{stage} {after:.1?}"));
-            let stages = format!("[{}]", stages.collect::<Vec<_>>().join(", "));
-            tracing::warn!(method, code, request_id, ?took, stages, hops, "request: slow");
-        }
-    }
-}
-
-/// Wraps a response stream so that the request is counted when the stream ends.
-fn counted<T: Message + 'static>(
-    call: ActiveRequest,
-    responses: impl Stream<Item = Result<T, Failure>> + Send + 'static,
-    in_flight: Option<Arc<DrainGuard>>,
-) -> Response<ResponseStream<T>> {
-    let context = call.context.clone();
-    let responses = CountedStream { responses: Box::pin(responses), call: Some((call, in_flight)) };
-    let mut response = Response::new(Box::pin(responses) as ResponseStream<T>);
-    context.echo_request_id(response.metadata_mut());
-    response
-}
-
-/// A response stream that owns its request's accounting.
-struct CountedStream<S> {
-    responses: Pin<Box<S>>,
-    /// The request and its drain guard; `None` once the stream has ended.
-    call: Option<(ActiveRequest, Option<Arc<DrainGuard>>)>,
-}
-
-impl<T: Message, S: Stream<Item = Result<T, Failure>>> Stream for CountedStream<S> {
-    type Item = Result<T, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { responses, call: Some((call, _)) } = &mut *self else {
-            return Poll::Ready(None);
-        };
-        let next = responses.as_mut().poll_next(cx);
-        match next.map(|next| next.map(|result| call.release(result?))) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(Some(Ok(response))) => Poll::Ready(Some(Ok(response))),
-            Poll::Ready(Some(Err(failure))) => {
-                let call = self.call.take();
-                Poll::Ready(call.map(|(call, _in_flight)| Err(call.fail(failure))))
-            }
-            Poll::Ready(None) => {
-                if let Some((mut call, _in_flight)) = self.call.take() {
-                    call.code = Code::Ok as i32;
-                }
-                Poll::Ready(None)
-            }
-        }
-    }
-}
