@@ -30,7 +30,7 @@ const LOOKAHEAD: usize = 2;
 /// The least that a leaf counts towards the limit on unsynced writes. Adding or removing one
 /// rewrites pages, and for each of them sled may relocate another.
 const CHARGED_BYTES_MIN: usize = 8 << 10;
-/// The keys that are removed together.
+/// The keys that are read together for a removal.
 const BATCH_KEYS: usize = 32 * SLOTS as usize;
 
 type LeafKey = [u8; 10];
@@ -85,7 +85,10 @@ impl LeafWriter {
         while self.pending.len() > keep {
             let leaf = self.next - self.pending.len() as u64;
             crash::point("database.leaf");
-            self.tree.set(&key(leaf, 0), self.pending.pop_front().as_deref())?;
+            let (key, value) = (key(leaf, 0), self.pending.pop_front().unwrap_or_default());
+            self.tree.set(&key, Some(&value))?;
+            // Each insert of the padding has looked a page up, and then changed it.
+            self.tree.drive_eviction(&key, value.len(), 2 * usize::from(SLOTS))?;
         }
         Ok(())
     }
@@ -96,7 +99,7 @@ impl Tree {
     pub(crate) fn leaf(&self, number: u64) -> Result<Option<Value>> {
         let key = key(number, 0);
         let value = self.get(&key)?;
-        self.drive_eviction(&key, value.as_ref().map_or(0, |value| value.len()))?;
+        self.drive_eviction(&key, value.as_ref().map_or(0, |value| value.len()), 1)?;
         Ok(value)
     }
 
@@ -109,24 +112,32 @@ impl Tree {
         self.charged(value.len(), || self.set(key, Some(value)))
     }
 
-    /// Removes the leaves that exist in a range, durably after the next sync.
-    pub(crate) fn remove_leaves(&self, leaves: Range<u64>) -> Result<()> {
+    /// Removes the leaves that exist in some ranges, durably after the next sync.
+    pub(crate) fn remove_leaves(&self, ranges: impl IntoIterator<Item = Range<u64>>) -> Result<()> {
+        // All values go first. Removing the padding merges pages, which would copy them. It also
+        // makes sled relocate the rest of each half-empty segment, most of which is to be removed.
+        let emptied = ranges.into_iter().map(|leaves| self.remove_values(leaves));
+        for mut padding in emptied.collect::<Result<Vec<_>>>()? {
+            // sled merges a nearly empty leaf into its left sibling, and rewrites that. The first
+            // leaves stay until the end, so that the sibling is not one with a value.
+            let kept = padding.len().min(LOOKAHEAD * usize::from(SLOTS - 1));
+            padding.rotate_left(kept);
+            self.remove_keys(&padding)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the values of the leaves in a range, and returns their other keys.
+    fn remove_values(&self, leaves: Range<u64>) -> Result<Vec<LeafKey>> {
         let (mut from, end) = (key(leaves.start, 0).to_vec(), key(leaves.end, 0).to_vec());
-        // sled merges a nearly empty leaf into its left sibling, and rewrites that. The first
-        // leaves stay until the end, so that the sibling is not one with a value.
-        let mut last: Vec<LeafKey> = Vec::new();
+        let mut padding = Vec::new();
         loop {
             let entries = self.range(&from[..]..&end[..]).take(BATCH_KEYS);
-            let keys = entries.map(|entry| parse(&entry?.0)).collect::<Result<Vec<_>>>()?;
-            let Some(greatest) = keys.last() else { return self.remove_keys(&last) };
+            let mut keys = entries.map(|entry| parse(&entry?.0)).collect::<Result<Vec<_>>>()?;
+            let Some(greatest) = keys.last() else { return Ok(padding) };
             from = [&greatest[..], &[0]].concat();
-            // Values go first, or the merges would copy them.
-            let (mut batch, mut padding): (Vec<_>, Vec<_>) =
-                keys.into_iter().partition(|key| key[9] == 0);
-            let kept = (LOOKAHEAD * usize::from(SLOTS - 1) - last.len()).min(padding.len());
-            last.extend(padding.drain(..kept));
-            batch.append(&mut padding);
-            self.remove_keys(&batch)?;
+            padding.extend(keys.extract_if(.., |key| key[9] != 0));
+            self.remove_keys(&keys)?;
         }
     }
 
@@ -145,13 +156,18 @@ fn parse(key: &[u8]) -> Result<LeafKey> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::{Database, DatabaseOptions};
+    use crate::database::{Database, DatabaseOptions, SEGMENT_BYTES};
     use crate::golden::assert_golden;
 
     fn write(tree: &Tree, leaves: Range<u64>, bytes: usize) {
         let mut writer = LeafWriter::new(tree.clone(), leaves.start);
         leaves.for_each(|leaf| writer.push(vec![leaf as u8; bytes].into()).unwrap());
         writer.flush().unwrap();
+    }
+
+    fn file_bytes(database: &Database) -> u64 {
+        database.sync().unwrap();
+        std::fs::metadata(database.dir().join("db")).unwrap().len()
     }
 
     /// Pins the on-disk format: a change here is a new format version.
@@ -176,22 +192,34 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
         let tree = database.tree(b"t").unwrap();
-        let file_bytes = || {
-            database.sync().unwrap();
-            std::fs::metadata(dir.path().join("db")).unwrap().len()
-        };
         let values = LEAVES * LEAF_BYTES_MAX as u64;
         write(&tree, 0..LEAVES, LEAF_BYTES_MAX);
-        let written = file_bytes();
+        let written = file_bytes(&database);
         assert!((values..values + values / 10).contains(&written), "{written} for {values}");
 
-        tree.remove_leaves(10..LEAVES - 10).unwrap();
-        let removal = file_bytes() - written;
+        tree.remove_leaves(Some(10..LEAVES - 10)).unwrap();
+        let removal = file_bytes(&database) - written;
         assert!(removal < values / 10, "{removal} for {values}");
         for leaf in 0..LEAVES {
             let expected = (!(10..LEAVES - 10).contains(&leaf)).then_some(leaf as u8);
             assert_eq!(tree.leaf(leaf).unwrap().map(|value| value[0]), expected);
         }
         assert_eq!(tree.range::<&[u8]>(..).count(), 20 * 8);
+    }
+
+    #[test]
+    fn removing_whole_segments_relocates_none_of_their_values() {
+        const SEGMENT: u64 = (SEGMENT_BYTES / LEAF_BYTES_MAX) as u64;
+        let dir = tempfile::tempdir().unwrap();
+        let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
+        let tree = database.tree(b"t").unwrap();
+        // sled relocates nothing from its newest segments.
+        write(&tree, 0..6 * SEGMENT, LEAF_BYTES_MAX);
+        let written = file_bytes(&database);
+        let halves = (0..12).map(|half| half * SEGMENT / 2..(half + 1) * SEGMENT / 2);
+        tree.remove_leaves(halves).unwrap();
+        let removal = file_bytes(&database) - written;
+        assert!(removal < written / 20, "{removal} for {written}");
+        assert_eq!(tree.range::<&[u8]>(..).count(), 0);
     }
 }

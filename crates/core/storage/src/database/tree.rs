@@ -74,7 +74,8 @@ impl Tree {
         check_len("a value", value.len(), SLED_VALUE_BYTES_MAX)?;
         self.charged(key.len() + value.len(), || {
             crash::point("database.insert");
-            self.set(key, Some(value))
+            self.set(key, Some(value))?;
+            self.drive_eviction(key, key.len() + value.len(), 0)
         })
     }
 
@@ -98,8 +99,8 @@ impl Tree {
         result
     }
 
-    /// Inserts a value, or removes it for `None`. The caller checks the lengths and is
-    /// [charged](Tree::charged).
+    /// Inserts a value, or removes it for `None`. The caller checks the lengths, is
+    /// [charged](Tree::charged) and [drives eviction](Tree::drive_eviction).
     pub(super) fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         let (database, name) = (&self.database, self.tree.name());
         let Some(value) = value else {
@@ -107,13 +108,13 @@ impl Tree {
                 .write("remove a value from", &name, || self.tree.remove(key))
                 .map(drop);
         };
-        database.write("insert a value into", &name, || self.tree.insert(key, value))?;
-        self.drive_eviction(key, key.len() + value.len())
+        database.write("insert a value into", &name, || self.tree.insert(key, value)).map(drop)
     }
 
-    /// Performs the extra lookups for `bytes` bytes; see [`bytes_per_access`].
-    pub(super) fn drive_eviction(&self, key: &[u8], bytes: usize) -> Result<()> {
-        (0..bytes / self.database.0.bytes_per_access).try_for_each(|_| {
+    /// Performs the lookups for `bytes` bytes, less the `accesses` that their page has just had;
+    /// see [`bytes_per_access`].
+    pub(super) fn drive_eviction(&self, key: &[u8], bytes: usize, accesses: usize) -> Result<()> {
+        (accesses..bytes / self.database.0.bytes_per_access).try_for_each(|_| {
             read("read a value of", &self.tree.name(), || self.tree.contains_key(key)).map(drop)
         })
     }
@@ -149,7 +150,7 @@ impl Iterator for TreeRange {
         let next = read(action, &name, || pairs.next().transpose()).and_then(|pair| {
             let Some((key, value)) = pair else { return Ok(None) };
             self.unaccessed += key.len() + value.len();
-            self.tree.drive_eviction(&key, self.unaccessed)?;
+            self.tree.drive_eviction(&key, self.unaccessed, 0)?;
             self.unaccessed %= self.tree.database.0.bytes_per_access;
             Ok(Some((key, value)))
         });

@@ -143,7 +143,6 @@ impl TableBuilder {
         }
         self.written = self.written.tables.update(&self.tree, self.written.next_leaf, &writes)?;
         // Nothing references them, and a crash discards the whole tree.
-        let mut retired = self.written.retired.drain(..);
-        retired.try_for_each(|table| self.tree.remove_leaves(table.leaves.clone()))
+        self.tree.remove_leaves(self.written.retired.drain(..).map(|table| table.leaves.clone()))
     }
 }

@@ -51,7 +51,7 @@ pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
             left.tables.push(table);
         }
     }
-    garbage.leaves.into_iter().try_for_each(|leaves| tree.remove_leaves(leaves))?;
+    tree.remove_leaves(garbage.leaves)?;
     let mut pass = GcPass::new(shared, &view);
     // An earlier checkpoint may have had the rows in versions.
     left.converted = garbage.converted && pass.pinned.iter().any(|it| *it < view.header.number);

@@ -202,7 +202,7 @@ impl ShardStore {
         let generation = Arc::new(Generation::new(header.generation, tree));
         let stored = StoredRows::open(generation, &header)?;
         // An unfinished checkpoint has written its leaves after those of the header.
-        stored.tree().remove_leaves(stored.manifest.end..u64::MAX)?;
+        stored.tree().remove_leaves(Some(stored.manifest.end..u64::MAX))?;
         // The intent may be among the lost writes.
         let may_have_begun = intent.begun > header.number || database.loss().is_some();
         if may_have_begun && stored.boundary.is_some() {
