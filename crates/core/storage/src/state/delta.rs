@@ -317,6 +317,26 @@ impl Layer {
         self.rows.read().values.cast_unsigned() > self.budget.limit() / FULL_DIVISOR
     }
 
+    /// Returns the rows that it creates in `span` less those that it deletes, as of a pinned
+    /// `index`. Blocks apply for one page at a time.
+    pub(crate) fn added_rows(&self, span: &RowSpan, index: u64) -> i64 {
+        let (mut rest, mut added) = (Some(span.clone()), 0);
+        while let Some(span) = rest.take() {
+            let rows = self.read();
+            for (visited, key) in rows.order.range::<RowKey, _>(span.bounds()).enumerate() {
+                let chain = &rows.map[key];
+                if let Some(Version { record, .. }) = chain.at(index) {
+                    added += i64::from(record.is_some()) - i64::from(chain.replaces.is_some());
+                }
+                if visited == VISITED_MAX {
+                    rest = span.after(key.clone(), false);
+                    break;
+                }
+            }
+        }
+        added
+    }
+
     /// Verifies the checksum of each row's newest version, blocking apply for one page at a time.
     pub(crate) fn audit(&self) -> Result<()> {
         let mut end = usize::MAX;

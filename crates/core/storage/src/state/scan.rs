@@ -156,30 +156,17 @@ impl ScanPin {
         Scan::new(self.clone(), range, reverse)
     }
 
-    /// Returns the number of rows in a range. It is much faster than a scan, because it neither
-    /// copies nor reads the records in tables. It may block on the disk.
+    /// Returns the number of rows in a range. It is much faster than a scan, because it reads only
+    /// the keys near the ends of the range. It may block on the disk.
     ///
     /// # Errors
     /// A failed or interrupted read, or [`Damaged`](crate::StorageError::Damaged).
     pub fn count(&self, range: &ScanRange) -> Result<u64> {
-        let (span, stored, mut count) = (range.span(), &self.view().stored, 0);
-        let mut scan = Scan::over(self.clone(), &span, false);
+        let (span, stored) = (range.span(), &self.view().stored);
         if stored.boundary.is_some() || span.is_empty() {
-            return scan.try_fold(0, |count, row| row.map(|_| count + 1));
+            return self.scan(range, false).try_fold(0, |count, row| row.map(|_| count + 1));
         }
-        scan.sources.retain(|source| source.layer.is_some());
-        let mut changed = scan.merge_next()?;
-        stored.tables.visit_keys(stored.tree(), &span, &mut |key| {
-            let mut is_replaced = false;
-            while let Some((next, record)) = changed.as_ref().filter(|it| it.0.as_bytes() <= key) {
-                is_replaced = next.as_bytes() == key;
-                count += u64::from(record.is_some());
-                changed = scan.merge_next()?;
-            }
-            count += u64::from(!is_replaced);
-            Ok(())
-        })?;
-        count += u64::from(changed.is_some_and(|(_, record)| record.is_some()));
-        scan.try_fold(count, |count, row| row.map(|_| count + 1))
+        let added = self.view().layers().map(|layer| layer.added_rows(&span, self.index().0));
+        Ok(stored.tables.count(stored.tree(), &span)?.saturating_add_signed(added.sum()))
     }
 }

@@ -11,10 +11,11 @@
 pub(crate) mod block;
 mod partition;
 mod plan;
+mod sections;
 mod table;
 mod writer;
 
-use std::ops::Range;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use bincode::{BorrowDecode, Encode};
@@ -77,10 +78,7 @@ impl TableSet {
     pub(crate) fn open(tree: &Tree, stored: Vec<StoredPartition>) -> Result<TableSet> {
         let open = |StoredPartition { live_bytes, tables }| {
             let open = |(first, index)| Table::open(tree, first, index).map(Arc::new);
-            Ok(Partition {
-                tables: tables.into_iter().map(open).collect::<Result<_>>()?,
-                live_bytes,
-            })
+            Ok(Partition::new(tables.into_iter().map(open).collect::<Result<_>>()?, live_bytes))
         };
         Ok(TableSet { partitions: stored.into_iter().map(open).collect::<Result<_>>()? })
     }
@@ -145,18 +143,15 @@ impl TableSet {
         Ok(None)
     }
 
-    /// Visits the keys of the rows in `span`, in order.
-    pub(crate) fn visit_keys(
-        &self,
-        tree: &Tree,
-        span: &RowSpan,
-        visit: &mut impl FnMut(&[u8]) -> Result<()>,
-    ) -> Result<()> {
-        for partition in &self.partitions[span.overlapping(&self.partitions, Partition::start)] {
+    /// Returns the number of rows in `span`.
+    pub(crate) fn count(&self, tree: &Tree, span: &RowSpan) -> Result<u64> {
+        let partitions = &self.partitions[span.overlapping(&self.partitions, Partition::start)];
+        partitions.iter().enumerate().try_fold(0, |count, (at, partition)| {
             interrupt::check()?;
-            partition.visit_keys(tree, span, visit)?;
-        }
-        Ok(())
+            let low = if at == 0 { span.low.clone() } else { Bound::Unbounded };
+            let high = span.high.clone().filter(|_| at + 1 == partitions.len());
+            Ok(count + partition.count(tree, &RowSpan { low, high })?)
+        })
     }
 
     /// Returns the next rows of `span`.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::{
-    Database, DeltaBudget, Destination, Lookup, ReshardCopy, RowKey, RowKind, ShardInit, ShardSpan,
-    ShardStore, StorageError,
+    Database, DeltaBudget, Destination, Lookup, ReshardCopy, RowKey, RowKind, ScanRange, ShardInit,
+    ShardSpan, ShardStore, StorageError,
 };
 
 use crate::layout::{assert_no_garbage, leaves};
@@ -34,8 +34,12 @@ fn key(number: u32) -> RowKey {
 
 impl Shard {
     fn with_versions() -> Shard {
+        Shard::with_partitions(PARTITION_BYTES)
+    }
+
+    fn with_partitions(bytes: u64) -> Shard {
         let dir = tempfile::tempdir().unwrap();
-        let database = open_with_partitions(dir.path(), PARTITION_BYTES);
+        let database = open_with_partitions(dir.path(), bytes);
         Shard { store: create(&database, 1, &budget()), state: State::new(), database, _dir: dir }
     }
 
@@ -141,6 +145,52 @@ fn overwrites_and_deletes_keep_the_tables_few_and_their_garbage_small() {
     shard.write(0..20, None);
     assert_eq!(shard.check(), [0; 0]);
     assert_eq!(shard.store.reader().occupied(), Some(0));
+}
+
+fn user_range(start: &[u8], end: Option<&[u8]>) -> ScanRange {
+    let (start, end) = (Bytes::copy_from_slice(start), end.map(Bytes::copy_from_slice));
+    ScanRange { kind: RowKind::User, keyspace: 0, start, end }
+}
+
+#[test]
+fn counts_of_large_ranges_follow_writes_checkpoints_and_pins() {
+    let mut shard = Shard::with_partitions(256 << 10);
+    shard.database.enable_tables();
+    shard.write(0..8_192, Some(0));
+    assert!(shard.check().len() > 2);
+    for step in 0..12 {
+        // Some of these create a row again, or delete an absent one.
+        let change = |n: u32| (key(n), (n % 3 != step % 3).then(|| vec![1; 100].into()));
+        shard.apply((7_500 + step * 100..8_300 + step * 100).map(change));
+        let (pin, pinned) = (shard.store.reader().pin().unwrap(), shard.state.clone());
+        shard.apply((step * 50..step * 50 + 99).map(change));
+        if step % 3 > 0 {
+            checkpoint(&mut shard.store);
+        }
+        // The lowest numbers are the starts of the first partition's sections.
+        for (start, end) in (0..40).map(|n| (key(n), key(n * n + step))) {
+            let count = |end| pin.count(&user_range(start.key(), end)).unwrap() as usize;
+            let rest = pinned.range(&start..);
+            assert_eq!(count(None), rest.clone().count(), "step {step}");
+            assert_eq!(count(Some(end.key())), rest.take_while(|it| *it.0 < end).count());
+        }
+    }
+}
+
+#[test]
+fn a_repeated_count_reads_only_the_ends_of_its_range_also_after_a_checkpoint() {
+    let mut shard = Shard::with_partitions(1 << 20);
+    shard.database.enable_tables();
+    shard.write(0..4_000, Some(0));
+    let (reader, all) = (shard.store.reader(), user_range(b"", None));
+    assert_eq!(reader.pin().unwrap().count(&all).unwrap(), 4_000);
+    shard.write(0..100, None);
+
+    let middle_leaf = [&[0xff][..], &20_u64.to_be_bytes(), &[0]].concat();
+    shard.database.tree(b"s7/1").unwrap().remove(&middle_leaf).unwrap();
+    let pin = reader.pin().unwrap();
+    assert!(pin.scan(&all, false).any(|row| row.is_err()));
+    assert_eq!(pin.count(&all).unwrap(), 3_900);
 }
 
 #[test]

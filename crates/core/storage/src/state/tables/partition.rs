@@ -1,8 +1,9 @@
 //! A partition: the tables that hold one range of a shard's rows.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::block::Cell;
+use super::sections::Sections;
 use super::table::{Cursor, KeyCursor, Table};
 use crate::database::Tree;
 use crate::error::Result;
@@ -17,9 +18,14 @@ pub(super) struct Partition {
     pub(super) tables: Vec<Arc<Table>>,
     /// The size of the rows that no newer table replaces or deletes.
     pub(super) live_bytes: u64,
+    pub(super) sections: OnceLock<Sections>,
 }
 
 impl Partition {
+    pub(super) fn new(tables: Vec<Arc<Table>>, live_bytes: u64) -> Partition {
+        Partition { tables, live_bytes, sections: OnceLock::new() }
+    }
+
     /// Returns the first key of its oldest table.
     pub(super) fn start(&self) -> &[u8] {
         self.tables.last().map_or(&[], |table| table.first_key())

@@ -110,6 +110,11 @@ impl Table {
         KeyCursor { blocks: self.blocks_of(span), span, payload: Bytes::new(), rows: Vec::new() }
     }
 
+    /// Returns the number of blocks that a cursor over `span` reads.
+    pub(super) fn block_count(&self, span: &RowSpan) -> usize {
+        self.blocks_of(span).len()
+    }
+
     fn blocks_of(&self, span: &RowSpan) -> std::slice::Iter<'_, BlockEntry> {
         let is_before_end = |high: &RowKey| self.first_key() < high.as_bytes();
         let overlaps =

@@ -1,6 +1,6 @@
 //! Writes the tables of a checkpoint.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::block;
 use super::partition::{Merge, Partition};
@@ -59,9 +59,8 @@ impl PartitionWriter {
     /// Ends the new partition that is being written, if any.
     pub(super) fn close(&mut self) -> Result<()> {
         let Some(writer) = self.open.take() else { return Ok(()) };
-        let table = self.finish_table(writer)?;
-        let partition = |it: Arc<Table>| Partition { live_bytes: it.bytes, tables: vec![it] };
-        self.partitions.extend(table.map(partition));
+        let (bytes, table) = (writer.bytes, self.finish_table(writer)?);
+        self.partitions.extend(table.map(|table| Partition::new(vec![table], bytes)));
         Ok(())
     }
 
@@ -91,8 +90,12 @@ impl PartitionWriter {
             let mut table = TableWriter::new(&self.leaves, self.policy.block_bytes());
             merge(&tree, writes, merged, |key, it| table.push(&mut self.leaves, key, it))?;
             let tables = self.finish_table(table)?.into_iter().chain(kept.iter().cloned());
-            self.partitions
-                .push(Partition { tables: tables.collect(), live_bytes: sizes[at].live });
+            let sections = partition.sections.get().and_then(|it| it.after(writes));
+            self.partitions.push(Partition {
+                tables: tables.collect(),
+                live_bytes: sizes[at].live,
+                sections: sections.map(OnceLock::from).unwrap_or_default(),
+            });
         }
         Ok(())
     }
