@@ -11,6 +11,10 @@ pub(super) const TICK_KEYS: usize = 64;
 /// The least time between the full Ticks of a shard, which lets other writes pass.
 const TICK_SPACING: Duration = Duration::from_millis(1);
 
+/// Unused rate is saved for this long, which covers reading the next page of keys. A longer burst
+/// would saturate the CPU when a mass expiry begins.
+const BURST_SECONDS: f64 = 0.05;
+
 /// The growth that is put down to intents and decisions, which are counted with the expiry rows.
 const GROWTH_TOLERANCE_BYTES: u64 = 8 << 10;
 
@@ -44,9 +48,10 @@ impl Pace {
 pub(crate) struct Pacer(Mutex<TokenBucket>);
 
 impl Pacer {
-    /// Allows `rate` keys per second, and as many at once.
+    /// Allows `rate` keys per second.
     pub fn new(rate: u32) -> Self {
-        Self(Mutex::new(TokenBucket::full(rate.into(), rate.into(), Instant::now())))
+        let burst = (f64::from(rate) * BURST_SECONDS).max(TICK_KEYS as f64);
+        Self(Mutex::new(TokenBucket::full(rate.into(), burst, Instant::now())))
     }
 
     /// Returns how long to wait before a Tick of `keys`. A shard with few due keys does not wait.
@@ -103,7 +108,7 @@ mod tests {
     #[test]
     fn a_backlog_is_deleted_at_the_rate_and_delays_no_single_key() {
         let pacer = Pacer::new(1_000);
-        assert!((88_900.0..89_100.0).contains(&remaining(&pacer, 0.0, 55)));
+        assert!((89_800.0..90_000.0).contains(&remaining(&pacer, 0.0, 55)));
         assert_eq!(pacer.delay(1, Pace::Throttled, Instant::now()), None);
     }
 
