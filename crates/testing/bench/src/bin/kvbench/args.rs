@@ -176,6 +176,8 @@ pub(super) enum Command {
     /// make one attempt and have a deadline of 20 s. Values are incompressible. Through the etcd
     /// API, both stores get the same Compact requests; the native keyspace has no history. Bytes
     /// written are a node's write_bytes in /proc/PID/io, per byte of the keys and values put.
+    /// Linux counts a whole folio for each small write to the preallocated log, so below about
+    /// 4 KiB that can be many times what reaches the disk.
     Values(ValuesArgs),
     /// Compare transactions across shards with puts, on one Quorate cluster
     ///

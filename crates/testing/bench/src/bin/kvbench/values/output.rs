@@ -6,7 +6,7 @@ use comfy_table::{CellAlignment, Table, presets};
 use humantime::format_duration;
 use serde::Serialize;
 
-use super::trials::{GET_RATE, PUT_RATE, Stage, WRITTEN, size_name};
+use super::trials::{GET_RATE, PUT_RATE, Stage, size_name};
 use crate::args::ValuesArgs;
 use crate::cluster::StoreKind;
 use crate::error::KvbenchError;
@@ -99,7 +99,7 @@ pub(crate) fn plot(file: &Path, columns: &[Column], sizes: &[u32]) -> Result<(),
         panel("puts, thousands per second", PUT_RATE, |_| 1e-3),
         panel("puts, MiB per second", PUT_RATE, |size| size / f64::from(1 << 20)),
         panel("gets, thousands per second", GET_RATE, |_| 1e-3),
-        panel("bytes that a node writes per byte put", WRITTEN, |_| 1.0),
+        panel("gets, MiB per second", GET_RATE, |size| size / f64::from(1 << 20)),
     ];
     // The x coordinate is an index into `sizes`.
     let label = &|place: &f64| {

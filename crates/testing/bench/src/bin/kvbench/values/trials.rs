@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The figures of the sweep.
 pub(super) const PUT_RATE: &str = "puts/s";
 pub(super) const GET_RATE: &str = "gets/s";
-pub(super) const WRITTEN: &str = "bytes written per byte put";
+const WRITTEN: &str = "bytes written per byte put";
 
 /// The trials that share a cluster.
 #[derive(Clone, Copy)]
