@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 /// Each test wants the machine for itself.
 static ALONE: Mutex<()> = Mutex::const_new(());
 
-/// The duration of each part. docs/performance.md#overload has the command for a longer run.
+/// The duration of each part.
 const PART: Duration = Duration::from_secs(4);
 
 /// The maximum number of attempts at a throughput comparison.
