@@ -11,7 +11,6 @@
 pub(crate) mod block;
 mod partition;
 mod plan;
-mod sections;
 mod table;
 mod writer;
 

@@ -1,9 +1,11 @@
 //! A partition: the tables that hold one range of a shard's rows.
 
+mod sections;
+
 use std::sync::{Arc, OnceLock};
 
+use self::sections::Sections;
 use super::block::Cell;
-use super::sections::Sections;
 use super::table::{Cursor, KeyCursor, Table};
 use crate::database::Tree;
 use crate::error::Result;

@@ -7,13 +7,13 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::block;
-use super::partition::Partition;
+use super::Partition;
 use crate::database::Tree;
 use crate::error::Result;
 use crate::keys::RowKey;
 use crate::state::delta::RowWrite;
 use crate::state::page::RowSpan;
+use crate::state::tables::block;
 
 /// The rows of a new section.
 const SECTION_ROWS: u64 = 128;
@@ -24,7 +24,7 @@ const FEW_BLOCKS: usize = 16;
 
 /// The sections of a partition.
 #[derive(Clone, Debug)]
-pub(super) struct Sections {
+pub(crate) struct Sections {
     /// The first key of each section but the first.
     starts: Arc<[RowKey]>,
     /// The live rows of each section.
@@ -50,7 +50,7 @@ impl Sections {
     }
 
     /// Returns the sections after a checkpoint's `writes`, unless one has become too long.
-    pub(super) fn after(&self, writes: &[RowWrite]) -> Option<Sections> {
+    pub(crate) fn after(&self, writes: &[RowWrite]) -> Option<Sections> {
         let mut next = self.clone();
         for write in writes.iter().filter(|it| it.record.is_some() != it.replaces.is_some()) {
             let rows = &mut next.rows[self.position_of(&write.key)];
@@ -62,7 +62,7 @@ impl Sections {
 
 impl Partition {
     /// Returns the number of its live rows in `span`. An unbounded end needs no read.
-    pub(super) fn count(&self, tree: &Tree, span: &RowSpan) -> Result<u64> {
+    pub(crate) fn count(&self, tree: &Tree, span: &RowSpan) -> Result<u64> {
         let read = |span: &RowSpan| {
             let mut count = 0;
             self.visit_keys(tree, span, &mut |_| {
