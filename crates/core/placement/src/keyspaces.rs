@@ -23,7 +23,7 @@ use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, MapShard, Reason};
 pub(crate) use self::alteration::alter;
 pub(crate) use self::creation::create;
 pub use self::creation::{activate, has_started};
-pub use self::floors::retire_revisions;
+pub use self::floors::{retire_revisions, revision_floor};
 pub use self::quota::usage;
 pub(crate) use self::removal::start_drop;
 pub use self::removal::to_seal;

@@ -77,8 +77,8 @@ pub struct CreateArgs {
     /// Reject the decrements of a counter, or the removes of a set
     #[arg(long, requires = "crdt_type")]
     grow_only: bool,
-    /// Make it an etcd keyspace, which nodes can serve with --etcd-listen: one shard, with a
-    /// retention of 1h and 1GiB by default; cannot be changed later
+    /// Make it an etcd keyspace, which nodes can serve with --etcd-listen: one shard, which keeps
+    /// up to 1GiB of history until a client compacts it; cannot be changed later
     #[arg(long)]
     etcd: bool,
     /// How keys are assigned to shards; cannot be changed later

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_proto::hash::even_range;
 use quorate_proto::keyspace::list_value_span;
 use quorate_proto::lane::Lane;
-use quorate_proto::limits::{KEYSPACES_MAX, LANES_MAX, SHARDS_MAX};
+use quorate_proto::limits::{KEYSPACES_MAX, LANES_MAX, SHARDS_MAX, TTL_MAX};
 use quorate_proto::v1::{
     ClusterMap, CreateKeyspaceRequest, Failure, KeyspaceMode, MapKeyspace, MapReplica, MapShard,
     MapShardState, Partitioner,
@@ -21,8 +21,8 @@ use crate::{check_satisfiable, journals, place_new_shards};
 /// The default number of hash shards, and of lanes.
 const SHARDS_DEFAULT: u32 = 4;
 
-/// The default change history of an etcd keyspace. Kubernetes compacts it after 5 to 10 minutes.
-const ETCD_RETENTION: Duration = Duration::from_secs(60 * 60);
+/// The default change history of an etcd keyspace. Its clients expect only their own compactions.
+const ETCD_RETENTION: Duration = TTL_MAX;
 const ETCD_RETENTION_BYTES: u64 = 1 << 30;
 
 /// Adds a keyspace, with its shards in the CREATING state.
@@ -37,7 +37,7 @@ pub(crate) fn create(
     let ranges = key_ranges(&keyspace, request)?;
     check_available(map, name)?;
     map.next_keyspace_id = id + 1;
-    let min_revision = keyspace.min_revision.max(floors::of(map, &keyspace));
+    let min_revision = keyspace.min_revision.max(floors::revision_floor(map, &keyspace));
     put(map, MapKeyspace { min_revision, ..keyspace });
     let per_range = match request.shards {
         0 if partitioner == Partitioner::Hash && !request.etcd => SHARDS_DEFAULT,

@@ -21,7 +21,8 @@ fn slot(name: &str) -> u32 {
 }
 
 /// Returns the least `min_revision` of a new keyspace.
-pub(super) fn of(map: &ClusterMap, keyspace: &MapKeyspace) -> u64 {
+#[must_use]
+pub fn revision_floor(map: &ClusterMap, keyspace: &MapKeyspace) -> u64 {
     let policy = map.policy.as_ref().filter(|_| !keyspace.is_crdt());
     let floor = |slot: u32| policy.and_then(|it| it.revision_floors.get(&slot).copied());
     floor(slot(&keyspace.name)).max(floor(ALL_NAMES)).unwrap_or(0)
