@@ -21,8 +21,16 @@ const CLIENT_FILES: [&str; 10] = [
 ];
 
 /// The part of etcd's API that nodes serve.
-const ETCD_FILES: [&str; 4] =
-    ["etcd/kv.proto", "etcd/watch.proto", "etcd/lease.proto", "etcd/cluster.proto"];
+const ETCD_FILES: [&str; 8] = [
+    "etcd/kv.proto",
+    "etcd/watch.proto",
+    "etcd/lease.proto",
+    "etcd/cluster.proto",
+    "etcd/auth.proto",
+    "etcd/concurrency.proto",
+    "etcd/lock.proto",
+    "etcd/election.proto",
+];
 
 /// The peer protocol and the log entry format.
 const NODE_FILES: &str = "quorate/raft/v1";

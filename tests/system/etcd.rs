@@ -2,7 +2,10 @@
 
 mod access;
 mod api;
+mod clients;
+mod connections;
 mod differential;
+mod elections;
 mod etcdctl;
 mod gateway;
 mod kubernetes;
@@ -11,25 +14,34 @@ mod mirror;
 mod patroni;
 mod retries;
 mod scale;
+mod snapshots;
+mod users;
 mod watches;
 mod workloads;
 
+use std::path::Path;
 use std::process::Command;
 
 use bytes::Bytes;
 use futures::channel::mpsc::{Sender, channel};
+use prost::Message;
+use quorate_auth::AccessRule;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{
     PutRequest, RangeRequest, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use quorate_proto::method::Method;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::ports::{Port, lease};
+use quorate_tests::raw::within;
 use quorate_tests::{Cluster, ClusterOptions, WatchedProcess, until_async};
 use tempfile::TempDir;
+use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
+use tonic_prost::ProstCodec;
 
 use crate::cluster::membership::kvctl;
 
@@ -94,6 +106,27 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words
     assert!(status.code() == code && status.message().contains(words), "{status:?}");
 }
 
+/// Calls a method that has no generated client, and returns its responses.
+async fn responses<R: Message + 'static, T: Message + Default + 'static>(
+    node: &Channel,
+    method: Method,
+    request: tonic::Request<R>,
+) -> Result<Streaming<T>, Status> {
+    let (mut grpc, path) = (Grpc::new(node.clone()), AccessRule::of(method).path);
+    grpc.ready().await.expect("a connection");
+    let sent = grpc.server_streaming(request, path.parse().expect("a path"), ProstCodec::default());
+    Ok(sent.await?.into_inner())
+}
+
+async fn call<T: Message + Default + 'static>(
+    node: &Channel,
+    method: Method,
+    request: impl Message + 'static,
+) -> Result<T, Status> {
+    let mut all = responses(node, method, within(TIMEOUT, request)).await?;
+    Ok(all.message().await?.expect("a response"))
+}
+
 /// A stream of the Watch service.
 pub struct Watch {
     requests: Sender<WatchRequest>,
@@ -136,13 +169,34 @@ struct RealEtcd {
 
 impl RealEtcd {
     async fn start() -> RealEtcd {
+        Self::start_from(None).await
+    }
+
+    async fn start_from(snapshot: Option<&Path>) -> RealEtcd {
         let (ports, data) = (lease(2), tempfile::tempdir().expect("a directory"));
         let [client, peer] = [0, 1].map(|at| format!("http://{}", ports[at].address()));
+        let member = [
+            format!("--data-dir={}/data", data.path().display()),
+            format!("--initial-advertise-peer-urls={peer}"),
+            format!("--initial-cluster=default={peer}"),
+        ];
+        if let Some(file) = snapshot {
+            // `status` runs bbolt's check of every page.
+            for (verb, flags) in [("status", &[][..]), ("restore", &member)] {
+                let done = Command::new("etcdutl")
+                    .args(["snapshot", verb])
+                    .arg(file)
+                    .args(flags)
+                    .output()
+                    .expect("etcdutl starts");
+                assert!(done.status.success(), "{done:?}");
+            }
+        }
         let mut command = Command::new("etcd");
-        command.args(["--unsafe-no-fsync", "--log-level=error", "--data-dir"]).arg(data.path());
+        command
+            .args(["--unsafe-no-fsync", "--log-level=error", "--listen-peer-urls", &peer])
+            .args(member);
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-        command.arg(format!("--initial-cluster=default={peer}"));
         let etcd = RealEtcd { _process: WatchedProcess::spawn(&mut command), ports, _data: data };
         wait_serving(&etcd.connect()).await;
         etcd

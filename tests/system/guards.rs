@@ -292,6 +292,8 @@ async fn a_revocation_ends_every_wait_for_other_clients() {
     for method in Method::ALL.iter().filter(|it| it.class() == MethodClass::LongPoll) {
         assert!(probes.iter().any(|it| it.method == *method), "{method:?} does not wait");
     }
+    let holder = probes.iter().find(|it| it.method == Method::EtcdLock).unwrap();
+    assert_eq!(ada.send(holder).await, None);
     let mut waits = pin!(join_all(probes.iter().map(|it| ada.send(it))));
     timeout(Duration::from_secs(1), &mut waits).await.expect_err("they wait");
     revoke_all(&root).await;

@@ -37,6 +37,7 @@ mod crdt;
 mod cut;
 mod del;
 mod dump;
+mod etcd;
 mod explain;
 mod get;
 mod incr;
@@ -140,6 +141,9 @@ pub enum Command {
     /// Replicate keyspaces to a standby cluster, and fail over to it
     #[command(subcommand)]
     Mirror(mirror::MirrorCommand),
+    /// Import a snapshot of etcd
+    #[command(subcommand)]
+    Etcd(etcd::EtcdCommand),
     /// Show where a key is stored: hash tag, hash, shard, replicas, leader
     Locate(cluster::LocateArgs),
     /// Create, alter, drop or show a keyspace
@@ -220,7 +224,7 @@ impl Command {
     fn is_long_running(&self) -> bool {
         match self {
             Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
-            Command::Backup(_) => true,
+            Command::Backup(_) | Command::Etcd(_) => true,
             Command::Del(args) => args.prefix.is_some(),
             Command::Cut(args) => args.strict,
             Command::Mirror(command) => !matches!(command, mirror::MirrorCommand::Status { .. }),
@@ -272,6 +276,7 @@ impl Command {
             | Command::Dump(_)
             | Command::Backup(_)
             | Command::Mirror(_)
+            | Command::Etcd(_)
             | Command::Crdt(_)
             | Command::Reclaim(_)
             | Command::Explain(_)
@@ -369,6 +374,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Dump(args) => dump::run(context, args).await,
         Command::Backup(command) => Box::pin(backup::run(context, command)).await,
         Command::Mirror(command) => Box::pin(mirror::run(context, command)).await,
+        Command::Etcd(command) => Box::pin(etcd::run(context, command)).await,
         Command::Locate(args) => cluster::locate(context, args).await,
         Command::Status(args) => cluster::status(context, args).await,
         Command::Shards(args) => cluster::shards(context, args).await,

@@ -216,34 +216,86 @@ macro_rules! etcd_methods {
     ($callback:ident $($leading:tt)?) => {
         $callback! {
             $($leading)?
-            EtcdRange (KeyRead, Read, Keys) "KV/Range" (RangeRequest -> RangeResponse);
-            EtcdPut (KeyWrite, Write, Keys) "KV/Put" (PutRequest -> PutResponse);
-            EtcdDeleteRange (KeyWrite, Write, Keys) "KV/DeleteRange"
+            EtcdRange (KeyRead, Read, Keys) "etcdserverpb.KV/Range" (RangeRequest -> RangeResponse);
+            EtcdPut (KeyWrite, Write, Keys) "etcdserverpb.KV/Put" (PutRequest -> PutResponse);
+            EtcdDeleteRange (KeyWrite, Write, Keys) "etcdserverpb.KV/DeleteRange"
                 (DeleteRangeRequest -> DeleteRangeResponse);
-            EtcdTxn (KeyWrite, Write, Keys) "KV/Txn" (TxnRequest -> TxnResponse);
-            EtcdCompact (KeyWrite, Write, Keys) "KV/Compact"
+            EtcdTxn (KeyWrite, Write, Keys) "etcdserverpb.KV/Txn" (TxnRequest -> TxnResponse);
+            EtcdCompact (KeyWrite, Write, Keys) "etcdserverpb.KV/Compact"
                 (CompactionRequest -> CompactionResponse);
-            EtcdWatch (Idempotent, Read, Keys) "Watch/Watch" (WatchRequest -> WatchResponse);
-            EtcdLeaseGrant (KeyWrite, Write, Keys) "Lease/LeaseGrant"
+            EtcdWatch (Idempotent, Read, Keys) "etcdserverpb.Watch/Watch"
+                (WatchRequest -> WatchResponse);
+            EtcdLeaseGrant (KeyWrite, Write, Keys) "etcdserverpb.Lease/LeaseGrant"
                 (LeaseGrantRequest -> LeaseGrantResponse);
-            EtcdLeaseRevoke (Idempotent, Write, Keys) "Lease/LeaseRevoke"
+            EtcdLeaseRevoke (Idempotent, Write, Keys) "etcdserverpb.Lease/LeaseRevoke"
                 (LeaseRevokeRequest -> LeaseRevokeResponse);
-            EtcdLeaseKeepAlive (Idempotent, Read, Keys) "Lease/LeaseKeepAlive"
+            EtcdLeaseKeepAlive (Idempotent, Read, Keys) "etcdserverpb.Lease/LeaseKeepAlive"
                 (LeaseKeepAliveRequest -> LeaseKeepAliveResponse);
-            EtcdLeaseTimeToLive (KeyRead, Read, Keys) "Lease/LeaseTimeToLive"
+            EtcdLeaseTimeToLive (KeyRead, Read, Keys) "etcdserverpb.Lease/LeaseTimeToLive"
                 (LeaseTimeToLiveRequest -> LeaseTimeToLiveResponse);
-            EtcdLeaseLeases (KeyRead, Read, Keys) "Lease/LeaseLeases"
+            EtcdLeaseLeases (KeyRead, Read, Keys) "etcdserverpb.Lease/LeaseLeases"
                 (LeaseLeasesRequest -> LeaseLeasesResponse);
-            EtcdMemberList (Idempotent, Read, AllowStale(Discover)) "Cluster/MemberList"
-                (MemberListRequest -> MemberListResponse);
-            EtcdAlarm (Idempotent, Read, AllowStale(Discover)) "Maintenance/Alarm"
+            EtcdMemberList (Idempotent, Read, AllowStale(Discover))
+                "etcdserverpb.Cluster/MemberList" (MemberListRequest -> MemberListResponse);
+            EtcdAlarm (Idempotent, Read, AllowStale(Discover)) "etcdserverpb.Maintenance/Alarm"
                 (AlarmRequest -> AlarmResponse);
-            EtcdStatus (Idempotent, Read, AllowStale(Discover)) "Maintenance/Status"
+            EtcdStatus (Idempotent, Read, AllowStale(Discover)) "etcdserverpb.Maintenance/Status"
                 (StatusRequest -> StatusResponse);
-            EtcdAuthStatus (Idempotent, Read, Right(Discover)) "Auth/AuthStatus"
+            EtcdAuthStatus (Idempotent, Read, Right(Discover)) "etcdserverpb.Auth/AuthStatus"
                 (AuthStatusRequest -> AuthStatusResponse);
-            EtcdAuthenticate (Idempotent, Login, Password) "Auth/Authenticate"
+            EtcdAuthenticate (Idempotent, Login, Password) "etcdserverpb.Auth/Authenticate"
                 (AuthenticateRequest -> AuthenticateResponse);
+            EtcdDefragment (Idempotent, Read, Right(Discover)) "etcdserverpb.Maintenance/Defragment"
+                (DefragmentRequest -> DefragmentResponse);
+            EtcdHashKv (Idempotent, Read, Keys) "etcdserverpb.Maintenance/HashKV"
+                (HashKvRequest -> HashKvResponse);
+            EtcdSnapshot (Idempotent, Admin, Keys) "etcdserverpb.Maintenance/Snapshot"
+                (SnapshotRequest -> SnapshotResponse);
+            EtcdMoveLeader (Idempotent, Admin, Right(Cluster)) "etcdserverpb.Maintenance/MoveLeader"
+                (MoveLeaderRequest -> MoveLeaderResponse);
+            EtcdUserAdd (MetaWrite, Admin, Right(Security)) "etcdserverpb.Auth/UserAdd"
+                (AuthUserAddRequest -> AuthUserAddResponse);
+            EtcdUserGet (Idempotent, Read, Right(Discover)) "etcdserverpb.Auth/UserGet"
+                (AuthUserGetRequest -> AuthUserGetResponse);
+            EtcdUserList (Idempotent, Read, Right(Security)) "etcdserverpb.Auth/UserList"
+                (AuthUserListRequest -> AuthUserListResponse);
+            EtcdUserDelete (MetaWrite, Admin, Right(Security)) "etcdserverpb.Auth/UserDelete"
+                (AuthUserDeleteRequest -> AuthUserDeleteResponse);
+            EtcdUserChangePassword (MetaWrite, Admin, Right(Security))
+                "etcdserverpb.Auth/UserChangePassword"
+                (AuthUserChangePasswordRequest -> AuthUserChangePasswordResponse);
+            EtcdUserGrantRole (MetaWrite, Admin, Right(Security)) "etcdserverpb.Auth/UserGrantRole"
+                (AuthUserGrantRoleRequest -> AuthUserGrantRoleResponse);
+            EtcdUserRevokeRole (MetaWrite, Admin, Right(Security))
+                "etcdserverpb.Auth/UserRevokeRole"
+                (AuthUserRevokeRoleRequest -> AuthUserRevokeRoleResponse);
+            EtcdRoleAdd (MetaWrite, Admin, Right(Security)) "etcdserverpb.Auth/RoleAdd"
+                (AuthRoleAddRequest -> AuthRoleAddResponse);
+            EtcdRoleGet (Idempotent, Read, Right(Discover)) "etcdserverpb.Auth/RoleGet"
+                (AuthRoleGetRequest -> AuthRoleGetResponse);
+            EtcdRoleList (Idempotent, Read, Right(Security)) "etcdserverpb.Auth/RoleList"
+                (AuthRoleListRequest -> AuthRoleListResponse);
+            EtcdRoleDelete (MetaWrite, Admin, Right(Security)) "etcdserverpb.Auth/RoleDelete"
+                (AuthRoleDeleteRequest -> AuthRoleDeleteResponse);
+            EtcdRoleGrantPermission (MetaWrite, Admin, Right(Security))
+                "etcdserverpb.Auth/RoleGrantPermission"
+                (AuthRoleGrantPermissionRequest -> AuthRoleGrantPermissionResponse);
+            EtcdRoleRevokePermission (MetaWrite, Admin, Right(Security))
+                "etcdserverpb.Auth/RoleRevokePermission"
+                (AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse);
+            EtcdLock (LongPoll, Write, Keys) "v3lockpb.Lock/Lock" (LockRequest -> LockResponse);
+            EtcdUnlock (KeyWrite, Write, Keys) "v3lockpb.Lock/Unlock"
+                (UnlockRequest -> UnlockResponse);
+            EtcdCampaign (LongPoll, Write, Keys) "v3electionpb.Election/Campaign"
+                (CampaignRequest -> CampaignResponse);
+            EtcdProclaim (KeyWrite, Write, Keys) "v3electionpb.Election/Proclaim"
+                (ProclaimRequest -> ProclaimResponse);
+            EtcdLeader (KeyRead, Read, Keys) "v3electionpb.Election/Leader"
+                (LeaderRequest -> LeaderResponse);
+            EtcdObserve (Idempotent, Read, Keys) "v3electionpb.Election/Observe"
+                (ObserveRequest -> LeaderResponse);
+            EtcdResign (KeyWrite, Write, Keys) "v3electionpb.Election/Resign"
+                (ResignRequest -> ResignResponse);
         }
     };
 }

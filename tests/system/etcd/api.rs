@@ -9,11 +9,12 @@ use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, MemberListRequest,
-    PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest, WatchCreateRequest,
+    MoveLeaderRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+    WatchCreateRequest,
 };
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::send_raw;
-use quorate_tests::{Exit, until_async};
+use quorate_tests::{Exit, until, until_async};
 use tonic::Code;
 
 use super::{
@@ -53,8 +54,17 @@ async fn every_node_serves_the_keys_of_the_native_api() {
     let urls: BTreeSet<_> = members.into_iter().flat_map(|it| it.client_ur_ls).collect();
     let url = |id| format!("http://{}", cluster.etcd_endpoint(KEYSPACE, id));
     assert_eq!(urls, cluster.ids().into_iter().map(url).collect());
-    let status = MaintenanceClient::new(node).status(StatusRequest {}).await.unwrap().into_inner();
+    let mut maintenance = MaintenanceClient::new(node);
+    let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     assert!(status.leader > 0 && status.db_size > 0 && status.errors.is_empty(), "{status:?}");
+    let mut leaders = 0;
+    for target_id in cluster.ids() {
+        match maintenance.move_leader(MoveLeaderRequest { target_id }).await {
+            Ok(_) => leaders += u32::from(super::leader(&cluster).await == target_id),
+            refused => assert_fails(refused, Code::FailedPrecondition, "bad leader transferee"),
+        }
+    }
+    assert_eq!(leaders, 3);
     cluster.wait_converged().await;
 }
 
@@ -105,6 +115,8 @@ async fn errors_name_their_cause() {
     let mut kv = KvClient::new(node.clone());
     let advice = "kvctl keyspace create k8s --etcd";
     assert_fails(kv.put(put("a", "1")).await, Code::FailedPrecondition, advice);
+    says(&cluster, "status", 0, advice);
+    until("the log says so", TIMEOUT, || cluster.log(1).contains(advice).then_some(()));
     kvctl(&cluster, "keyspace create k8s --shards 1", 0);
     assert_fails(kv.put(put("a", "1")).await, Code::FailedPrecondition, "without --etcd");
     kvctl(&cluster, "keyspace drop k8s --yes", 0);
@@ -113,6 +125,8 @@ async fn errors_name_their_cause() {
     })
     .await;
     wait_serving(&node).await;
+    assert!(!kvctl(&cluster, "status", 0).contains("--etcd-listen"));
+    says(&cluster, "keyspace show k8s -o json", 0, "315576000000");
 
     assert_fails(kv.put(put(&"k".repeat(4_097), "")).await, Code::InvalidArgument, "4096 bytes");
     let large = "v".repeat(1_600_000);
@@ -120,15 +134,14 @@ async fn errors_name_their_cause() {
     kv.put(put("a", &large[..1_500_000])).await.expect("etcd accepts this size");
     let garbage = send_raw(&node, "/etcdserverpb.KV/Put", vec![b"\xff"]).await;
     assert_fails(garbage, Code::InvalidArgument, "cannot be read");
-    for path in [
-        "/etcdserverpb.Maintenance/Snapshot",
-        "/etcdserverpb.Maintenance/Defragment",
-        "/etcdserverpb.Cluster/MemberAdd",
-        "/etcdserverpb.Auth/UserAdd",
-        "/v3lockpb.Lock/Lock",
-        "/quorate.v1.Kv/Get",
+    for (path, advice) in [
+        ("/etcdserverpb.Maintenance/Downgrade", "Maintenance/Downgrade"),
+        ("/etcdserverpb.Cluster/MemberAdd", "`kvctl node`"),
+        ("/etcdserverpb.Auth/AuthEnable", "`kvctl auth enable`"),
+        ("/etcdserverpb.Auth/AuthDisable", "`kvctl auth disable`"),
+        ("/quorate.v1.Kv/Get", "--listen"),
     ] {
-        assert_fails(send_raw(&node, path, vec![b""]).await, Code::Unimplemented, path);
+        assert_fails(send_raw(&node, path, vec![b""]).await, Code::Unimplemented, advice);
     }
 
     kvctl(&cluster, "keyspace alter k8s --max-bytes 1", 0);

@@ -5,6 +5,7 @@
 
 mod generator;
 mod messages;
+mod services;
 
 use std::collections::BTreeSet;
 

@@ -11,10 +11,10 @@ use serde_json::Value;
 
 use super::{KEYSPACE, RealEtcd, leader, start};
 
-struct Etcdctl(String);
+pub struct Etcdctl(pub String);
 
 impl Etcdctl {
-    fn of(cluster: &Cluster) -> Etcdctl {
+    pub fn of(cluster: &Cluster) -> Etcdctl {
         let nodes = cluster.ids().into_iter().map(|id| cluster.etcd_endpoint(KEYSPACE, id));
         Etcdctl(nodes.collect::<Vec<_>>().join(","))
     }
@@ -37,7 +37,7 @@ impl Etcdctl {
     }
 
     #[track_caller]
-    fn run(&self, line: &str) -> String {
+    pub fn run(&self, line: &str) -> String {
         let (succeeded, text) = self.attempt(line, "");
         assert!(succeeded, "etcdctl {line}: {text}");
         text
@@ -47,7 +47,7 @@ impl Etcdctl {
         WatchedProcess::spawn(&mut self.command(line))
     }
 
-    fn revision(&self, line: &str) -> Value {
+    pub fn revision(&self, line: &str) -> Value {
         let response: Value = self.run(&format!("{line} -w json")).parse().expect("JSON");
         response["header"]["revision"].clone()
     }
@@ -68,6 +68,26 @@ async fn keys_watches_leases_and_maintenance() {
     assert_eq!(ctl.run("endpoint health --cluster").matches("is healthy").count(), 3);
     assert_eq!(ctl.run("endpoint status").matches(", true, ").count(), 1);
     assert_eq!(ctl.run("member list").matches("started").count(), 3);
+    assert_eq!(ctl.run("defrag").matches("Finished defragmenting").count(), 3);
+    assert_eq!(ctl.run("endpoint hashkv").lines().count(), 3);
+    for line in [
+        "user add ada:password",
+        "role add app",
+        "role grant-permission app readwrite a/ --prefix",
+        "user grant-role ada app",
+    ] {
+        ctl.run(line);
+    }
+    assert_eq!(ctl.run("user get ada --detail").matches("(prefix a/)").count(), 2);
+    for line in [
+        "role revoke-permission app a/ --prefix",
+        "user revoke-role ada app",
+        "role delete app",
+        "user delete ada",
+    ] {
+        ctl.run(line);
+    }
+    assert_eq!(ctl.run("user list") + &ctl.run("role list"), "root\n");
 
     let first = ctl.revision("put a/1 one");
     let mut watch = ctl.spawn(&format!("watch a/ --prefix --prev-kv --rev {first}"));

@@ -58,7 +58,7 @@ async fn the_gateway_speaks_json_and_refuses_other_origins() {
     let error = post(address, "kv/range", "", 400);
     assert_eq!(error["error"], "etcdserver: key is not provided");
     assert_eq!(error["code"], 3);
-    for wrong in ["{", "[]", r#"{"key": "!"}"#, r#"{"key": "YQ=="} x"#] {
+    for wrong in ["{", "[]", r#"{"key": "!"}"#, r#"{"key": "YQ==",}"#] {
         assert!(post(address, "kv/range", wrong, 400)["error"].to_string().contains("JSON"));
     }
     for (path, wrong, words) in [
@@ -68,7 +68,9 @@ async fn the_gateway_speaks_json_and_refuses_other_origins() {
     ] {
         assert!(post(address, path, wrong, 400)["error"].to_string().contains(words), "{wrong}");
     }
-    assert_eq!(post(address, "maintenance/snapshot", "{}", 501)["code"], 12);
+    assert_eq!(post(address, "maintenance/downgrade", "{}", 501)["code"], 12);
+    let (_, lines) = http(address, "POST /v3/watch", &format!("{create} x")).expect("a response");
+    assert!(lines.contains(r#""http_status":"Bad Request""#), "{lines}");
     for (page, code, words) in [
         ("/version", 200, r#""etcdserver":"3.6.0""#),
         ("/health", 200, r#""health":"true""#),

@@ -1,6 +1,9 @@
 //! An unmodified kube-apiserver on two keyspaces, over TLS and with authentication.
 
+mod moving;
+
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 use std::thread;
 
@@ -29,16 +32,30 @@ struct ApiServer {
 }
 
 impl ApiServer {
-    fn start(cluster: &Cluster) -> (ApiServer, WatchedProcess) {
+    fn new() -> ApiServer {
         let (port, home) = (lease(1).remove(0), tempfile::tempdir().expect("a directory"));
         fs::write(home.path().join("tokens"), "secret,admin,1,system:masters\n").expect("a file");
+        ApiServer { port, home }
+    }
+
+    fn start(&self, cluster: &Cluster) -> WatchedProcess {
         let urls = |keyspace: &str, separator: &str| {
             let url = |id| format!("https://{}", cluster.etcd_endpoint(keyspace, id));
             cluster.ids().into_iter().map(url).collect::<Vec<_>>().join(separator)
         };
         let tls = cluster.certificates().of_user("kubernetes");
         let (certificate, key) = tls.identity.expect("a certificate");
-        let mut command = Command::new("kube-apiserver");
+        let mut command = self.command(&urls(KEYSPACE, ","), &key);
+        command.arg(format!("--etcd-servers-overrides=/events#{}", urls(EVENTS, ";")));
+        command.arg("--etcd-cafile").arg(tls.authorities.expect("a CA"));
+        WatchedProcess::spawn(
+            command.arg("--etcd-certfile").arg(certificate).arg("--etcd-keyfile").arg(key),
+        )
+    }
+
+    /// `key` signs the tokens of service accounts.
+    fn command(&self, etcd_servers: &str, key: &Path) -> Command {
+        let (Self { port, home }, mut command) = (self, Command::new("kube-apiserver"));
         command.current_dir(home.path()).args([
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
@@ -49,16 +66,11 @@ impl ApiServer {
             "--service-account-issuer=quorate",
             "--etcd-compaction-interval=8s",
             &format!("--secure-port={}", port.number()),
-            &format!("--etcd-servers={}", urls(KEYSPACE, ",")),
-            &format!("--etcd-servers-overrides=/events#{}", urls(EVENTS, ";")),
+            &format!("--etcd-servers={etcd_servers}"),
         ]);
-        command.arg("--etcd-cafile").arg(tls.authorities.expect("a CA"));
-        command.arg("--etcd-certfile").arg(certificate);
-        for flag in ["etcd-keyfile", "service-account-key-file", "service-account-signing-key-file"]
-        {
-            command.arg(format!("--{flag}")).arg(&key);
-        }
-        (ApiServer { port, home }, WatchedProcess::spawn(&mut command))
+        command.arg("--service-account-key-file").arg(key);
+        command.arg("--service-account-signing-key-file").arg(key);
+        command
     }
 
     fn kubectl(&self, verb: &str, path: &str) -> Command {
@@ -136,7 +148,8 @@ async fn the_api_server_works_while_leaders_are_killed() {
     cluster.add_user("kubernetes", grants.collect()).await;
     cluster.enable_auth().await;
 
-    let (server, _process) = ApiServer::start(&cluster);
+    let server = ApiServer::new();
+    let _process = server.start(&cluster);
     server.get("/readyz");
     server.get("/api/v1/namespaces/default");
     let first = text(&server.get(MAPS)["metadata"]["resourceVersion"]);

@@ -1,17 +1,27 @@
 //! What the comparison with etcd leaves out: progress, fragments, limits, metrics and failures.
 
 use quorate_proto::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+    CompactionRequest, DeleteRangeRequest, RangeRequest, WatchCreateRequest, WatchProgressRequest,
+    WatchRequest,
 };
 use quorate_tests::cluster::TIMEOUT;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::{Watch, assert_fails, bytes, connect, prepare, put, revision, start, start_prepared};
+use super::{
+    Watch, assert_fails, bytes, connect, get, prepare, put, revision, start, start_prepared,
+};
 use crate::ops::metrics::wait_for;
+
+fn requiring_leader<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
+    request
+}
 
 fn all_keys() -> WatchCreateRequest {
     WatchCreateRequest { key: bytes("\0"), range_end: bytes("\0"), ..Default::default() }
@@ -65,9 +75,11 @@ async fn progress_follows_the_events_and_large_revisions_are_fragmented() {
 async fn a_stream_that_requires_a_leader_ends_without_one() {
     let mut cluster = start(3).await;
     let node = connect(&cluster, 1);
+    let silence = requiring_leader(futures::stream::pending());
+    let mut renewals =
+        LeaseClient::new(node.clone()).lease_keep_alive(silence).await.unwrap().into_inner();
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(all_keys())) };
-    let mut request = tonic::Request::new(futures::stream::iter([create]));
-    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let request = requiring_leader(futures::stream::iter([create]));
     let mut strict = WatchClient::new(node.clone()).watch(request).await.unwrap().into_inner();
     assert!(strict.message().await.unwrap().unwrap().created);
     let (mut patient, _) = Watch::open(&node, all_keys()).await;
@@ -75,7 +87,23 @@ async fn a_stream_that_requires_a_leader_ends_without_one() {
     cluster.kill_together(&[2, 3]);
     let ended = timeout(TIMEOUT, strict.message()).await.expect("the stream ends");
     assert_fails(ended, Code::Unavailable, "etcdserver: no leader");
+    patient.send(RequestUnion::CreateRequest(WatchCreateRequest {
+        key: bytes("b"),
+        ..Default::default()
+    }));
+    assert_fails(
+        timeout(TIMEOUT, renewals.message()).await.unwrap(),
+        Code::Unavailable,
+        "no leader",
+    );
+    let (mut kv, stale) =
+        (KvClient::new(node.clone()), RangeRequest { serializable: true, ..get("a") });
+    assert_fails(kv.range(requiring_leader(stale.clone())).await, Code::Unavailable, "no leader");
+    kv.range(stale).await.unwrap();
+    kv.range(get("a")).await.expect_err("this takes as long as an attempt to create the watcher");
     cluster.start_all().await;
+    let created = patient.next().await;
+    assert!(created.created && !created.canceled, "{created:?}");
     KvClient::new(node).put(put("a", "1")).await.unwrap();
     assert_eq!(patient.next().await.events.len(), 1);
     cluster.send_sigterm(1);

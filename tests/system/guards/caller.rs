@@ -66,6 +66,10 @@ impl Caller {
         grpc.ready().await.unwrap();
         let path = AccessRule::of(method).path.parse().unwrap();
         let mut responses = grpc.server_streaming(request, path, RawCodec).await?.into_inner();
+        if method == Method::EtcdObserve && !self.follows {
+            // It has no response until someone leads.
+            return Ok(None);
+        }
         while let Some(response) = responses.message().await? {
             let refusal = refusal_in(method, response);
             if refusal.is_some() || is_watch(method) && !self.follows {
@@ -77,7 +81,7 @@ impl Caller {
 }
 
 pub fn is_watch(method: Method) -> bool {
-    matches!(method, Method::Watch | Method::EtcdWatch)
+    matches!(method, Method::Watch | Method::EtcdWatch | Method::EtcdObserve)
 }
 
 /// Some methods report a failure inside a response.
@@ -104,6 +108,7 @@ fn of_etcd(text: &str) -> Option<Failure> {
         // These are results of a request that was executed.
         ("lease not found", None),
         ("has been compacted", None),
+        ("election: no", None),
         ("space exceeded", Some(Reason::Quota)),
         ("too many requests", Some(Reason::Overloaded)),
         ("permission denied", Some(Reason::PermissionDenied)),

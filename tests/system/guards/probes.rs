@@ -117,6 +117,9 @@ pub fn of(method: Method, input: &Input) -> Vec<Probe> {
     let delete_range = new!(etcd::DeleteRangeRequest { key: key.clone() });
     let create = new!(etcd::WatchCreateRequest { key: key.clone() });
     let request_union = Some(etcd::watch_request::RequestUnion::CreateRequest(create));
+    // The lease 1 does not exist, and 0 asks for a new one.
+    let lease_of_lock = i64::from(wait.is_none());
+    let leader = Some(new!(etcd::LeaderKey { key: key.clone(), rev: 1 }));
 
     table! { method;
         Get => Reads get;
@@ -197,5 +200,16 @@ pub fn of(method: Method, input: &Input) -> Vec<Probe> {
         EtcdLeaseTimeToLive => Reads etcd::LeaseTimeToLiveRequest { id: 1, keys: true };
         // Every response has the keyspace's revision.
         EtcdLeaseLeases | EtcdMemberList | EtcdAlarm | EtcdStatus | EtcdAuthStatus => Reads ();
+        EtcdDefragment | EtcdHashKv | EtcdSnapshot => Reads ();
+        EtcdLock => Adds etcd::LockRequest { name: key, lease: lease_of_lock };
+        EtcdUnlock => Removes etcd::UnlockRequest { key };
+        EtcdCampaign => Adds etcd::CampaignRequest { name: key, lease: lease_of_lock, value };
+        EtcdProclaim => Adds etcd::ProclaimRequest { leader, value };
+        EtcdLeader | EtcdObserve => Reads etcd::LeaderRequest { name: key };
+        EtcdResign => Removes etcd::ResignRequest { leader };
+        EtcdMoveLeader | EtcdUserAdd | EtcdUserGet | EtcdUserList | EtcdUserDelete
+            | EtcdUserChangePassword | EtcdUserGrantRole | EtcdUserRevokeRole | EtcdRoleAdd
+            | EtcdRoleGet | EtcdRoleList | EtcdRoleDelete | EtcdRoleGrantPermission
+            | EtcdRoleRevokePermission => Other ();
     }
 }

@@ -54,7 +54,7 @@ async fn paths(cluster: &Cluster) -> BTreeSet<String> {
     }
     let mut paths = BTreeSet::new();
     // The suite `etcd` checks the methods of the etcd listeners.
-    for file in set.file.iter().filter(|file| file.package() != "etcdserverpb") {
+    for file in set.file.iter().filter(|file| !file.name().starts_with("etcd/")) {
         for service in &file.service {
             let path = |method: &str| format!("/{}.{}/{method}", file.package(), service.name());
             paths.extend(service.method.iter().map(|method| path(method.name())));

@@ -6,12 +6,13 @@
 //! - [`create()`] and [`follow`] place a hold, copy, commit a manifest, and only then move the hold
 //!   and report the backup to the cluster.
 //! - [`restore()`] checks everything, makes the keyspaces unreadable, imports, and activates them
-//!   all in one step.
+//!   all in one step. [`etcd::import`] does the same with a snapshot of etcd.
 
 mod capture;
 mod coverage;
 mod create;
 mod error;
+pub mod etcd;
 mod hold;
 pub mod mirror;
 mod observer;

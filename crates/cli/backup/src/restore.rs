@@ -8,8 +8,8 @@ use quorate_client::api::KeyspaceMode;
 
 use self::replay::Replay;
 pub use self::replay::RestoredKeyspace;
-use self::targets::Targets;
 pub use self::targets::abandon;
+pub(crate) use self::targets::{Targets, has_keys};
 use crate::coverage::{inexact_copy, is_crdt, omission};
 use crate::error::{Error, Result};
 use crate::observer::Observer;
@@ -103,7 +103,7 @@ async fn run(
     started: Instant,
 ) -> Result<Restored> {
     let mut targets =
-        Targets::new(cluster, &plan, options.rename.as_deref(), options.ignore_placement);
+        Targets::new(cluster, &plan.keyspaces, options.rename.as_deref(), options.ignore_placement);
     let mut adapted = targets.check(observer).await?;
     let min_revision = restore_min_revision(plan.max_revision, plan.latest, SystemTime::now());
     let new = targets.list.iter().filter(|target| target.version.is_none());

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use quorate_util::token_bucket::TokenBucket;
+use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard, Semaphore};
 
 /// The burst of failed attempts allowed before the rate applies.
 const BURST: f64 = 10.0;
@@ -12,8 +13,48 @@ const PER_SECOND: f64 = 1.0;
 /// Users and addresses are mapped to this many buckets by a randomly keyed hash.
 const BUCKETS: usize = 1 << 14;
 
-/// Limits login attempts. Each counts as failed until it succeeds, so that concurrent guesses gain
-/// nothing.
+/// Addresses are mapped to this many queues, which take turns.
+const QUEUES: usize = 32;
+/// The attempts that wait in one queue: what can be hashed within the longest deadline.
+pub(crate) const WAITING_MAX: usize = 1_024;
+
+/// Runs one attempt at a time. Each thus knows all earlier failures: concurrent guesses gain
+/// nothing, and concurrent logins with the right password all succeed.
+pub(crate) struct LoginQueue {
+    hasher: RandomState,
+    queues: [(Semaphore, Mutex<()>); QUEUES],
+    throttle: Mutex<Option<LoginThrottle>>,
+}
+
+impl Default for LoginQueue {
+    fn default() -> Self {
+        let queues = std::array::from_fn(|_| (Semaphore::new(WAITING_MAX), Mutex::default()));
+        Self { hasher: RandomState::new(), queues, throttle: Mutex::default() }
+    }
+}
+
+impl LoginQueue {
+    /// Waits for the caller's turn, which lasts as long as the guard. `None` if its queue is full.
+    pub async fn turn(
+        &self,
+        address: Option<IpAddr>,
+    ) -> Option<MappedMutexGuard<'_, LoginThrottle>> {
+        let (places, head) = &self.queues[self.hasher.hash_one(network(address)) as usize % QUEUES];
+        let (_place, _head) = (places.try_acquire().ok()?, head.lock().await);
+        let new = || LoginThrottle::new(Instant::now());
+        Some(MutexGuard::map(self.throttle.lock().await, |it| it.get_or_insert_with(new)))
+    }
+}
+
+/// One caller often controls a whole IPv6 /64.
+fn network(address: Option<IpAddr>) -> Option<u128> {
+    address.map(|address| match address.to_canonical() {
+        IpAddr::V4(address) => u128::from(address.to_bits()),
+        IpAddr::V6(address) => address.to_bits() >> 64 << 64,
+    })
+}
+
+/// Limits failed login attempts.
 pub(crate) struct LoginThrottle {
     hasher: RandomState,
     buckets: Vec<TokenBucket>,
@@ -42,11 +83,7 @@ impl LoginThrottle {
         address: Option<IpAddr>,
         now: Instant,
     ) -> Result<LoginAttempt, Duration> {
-        // One caller often controls a whole IPv6 /64.
-        let network = address.map(|address| match address.to_canonical() {
-            IpAddr::V4(address) => u128::from(address.to_bits()),
-            IpAddr::V6(address) => address.to_bits() >> 64 << 64,
-        });
+        let network = network(address);
         let pair = self.hasher.hash_one((user, network));
         let mut buckets = vec![self.bucket_index(network)];
         if self.known_pairs[pair as usize % BUCKETS] != pair {
@@ -56,13 +93,16 @@ impl LoginThrottle {
         if let Some(wait) = waits.max() {
             return Err(wait);
         }
-        buckets.iter().for_each(|at| self.buckets[*at].take(1.0, now));
         Ok(LoginAttempt { buckets, pair })
     }
 
-    /// Refunds a successful attempt, and remembers its address.
-    pub fn succeeded(&mut self, attempt: &LoginAttempt, now: Instant) {
-        attempt.buckets.iter().for_each(|at| self.buckets[*at].take(-1.0, now));
+    /// Counts an attempt towards the limits.
+    pub fn charge(&mut self, attempt: &LoginAttempt, now: Instant) {
+        attempt.buckets.iter().for_each(|at| self.buckets[*at].take(1.0, now));
+    }
+
+    /// Remembers the address of a successful attempt.
+    pub fn succeeded(&mut self, attempt: &LoginAttempt) {
         self.known_pairs[attempt.pair as usize % BUCKETS] = attempt.pair;
     }
 
@@ -85,16 +125,19 @@ mod tests {
         let mut attempts = LoginThrottle::new(now);
         for _ in 0..100 {
             let right = attempts.begin("ada", address(1), now).unwrap();
-            attempts.succeeded(&right, now);
+            attempts.succeeded(&right);
         }
-        let of_user = (2..100).filter(|at| attempts.begin("ada", address(*at), now).is_ok());
+        let mut guess = |user: &str, from, now| {
+            attempts.begin(user, from, now).map(|wrong| attempts.charge(&wrong, now))
+        };
+        let of_user = (2..100).filter(|at| guess("ada", address(*at), now).is_ok());
         // Fewer if an address shares the bucket of the user.
         assert!((9..=11).contains(&of_user.count()));
-        assert!(attempts.begin("ada", address(1), now).is_ok(), "she was here before");
+        assert!(guess("ada", address(1), now).is_ok(), "she was here before");
         let users = (0..100).map(|number| format!("user-{number}"));
-        let of_address = users.filter(|user| attempts.begin(user, address(200), now).is_ok());
+        let of_address = users.filter(|user| guess(user, address(200), now).is_ok());
         assert!((9..=11).contains(&of_address.count()));
-        let wait = attempts.begin("bob", address(200), now).unwrap_err();
-        assert!(attempts.begin("bob", address(200), now + wait).is_ok());
+        let wait = guess("bob", address(200), now).unwrap_err();
+        assert!(guess("bob", address(200), now + wait).is_ok());
     }
 }

@@ -5,17 +5,19 @@
 //! effect within that time, even on a partitioned node. The exception is a CRDT keyspace with
 //! `serve_unconfirmed`, which is served by the last stored state.
 
+mod login;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use quorate_proto::v1::{AuthMode, AuthState, Failure, Grant, PasswordHash, Reason, Right, User};
+use quorate_proto::v1::{AuthMode, AuthState, Failure, Grant, Reason, Right};
 use quorate_tls::{CertIdentity, TlsStatus};
 use tokio::sync::watch;
 
-use crate::attempts::{LoginAttempt, LoginThrottle};
+use crate::attempts::LoginQueue;
 use crate::audit::{AuditEntry, AuditLog};
 use crate::jwt::JwtValidator;
 use crate::metrics::AuthMetrics;
@@ -24,6 +26,7 @@ use crate::password::{MEMORY_KIB, PasswordHasher};
 use crate::pending::PendingRead;
 use crate::policy::{Policy, Principal};
 use crate::quota::{Lifetime, QuotaPermit, Quotas};
+use crate::renewal::Renewals;
 use crate::request::{AuthRequest, Caller};
 use crate::require::{require, require_all};
 use crate::rules::{Access, AccessRule};
@@ -94,7 +97,8 @@ pub struct Authorizer {
     jwt: Option<JwtValidator>,
     audit: Option<AuditLog>,
     pub(crate) passwords: PasswordHasher,
-    attempts: Mutex<Option<LoginThrottle>>,
+    logins: LoginQueue,
+    renewals: Renewals,
     metrics: AuthMetrics,
 }
 
@@ -134,7 +138,8 @@ impl Authorizer {
             jwt,
             audit,
             passwords: PasswordHasher::new(MEMORY_KIB),
-            attempts: Mutex::default(),
+            logins: LoginQueue::default(),
+            renewals: Renewals::default(),
             metrics,
         }
     }
@@ -442,9 +447,14 @@ impl Authorizer {
 
     fn authenticate(&self, policy: &Policy, caller: &Caller) -> Result<Arc<Principal>, Failure> {
         match (&caller.token, &caller.tls_status) {
-            (Some(token), _) => policy
-                .of_token(token, self.jwt.as_ref(), SystemTime::now())
-                .map_err(|why| bad_credentials(FIELD_TOKEN, format!("the token {why}"))),
+            (Some(token), _) => {
+                let now = SystemTime::now();
+                let renewed =
+                    caller.renewal.and_then(|ttl| self.renewals.of(policy, token, ttl, now));
+                policy
+                    .of_token(renewed.as_ref().unwrap_or(token), self.jwt.as_ref(), now)
+                    .map_err(|why| bad_credentials(FIELD_TOKEN, format!("the token {why}")))
+            }
             (None, TlsStatus::Verified(CertIdentity::User(name))) => {
                 policy.of_name(name).ok_or_else(|| {
                     unauthenticated(format!(
@@ -479,80 +489,6 @@ impl Authorizer {
         {
             audit.refusal(auth, principal, policy.state.revision, failure);
         }
-    }
-
-    /// Hashes a new password.
-    ///
-    /// # Errors
-    /// BAD_REQUEST for an invalid length, OVERLOADED if the hashing queue is full.
-    pub async fn hash_password(&self, password: &str) -> Result<PasswordHash, Failure> {
-        self.passwords.hash(password).await
-    }
-
-    /// Verifies a password, and returns its user.
-    ///
-    /// # Errors
-    /// UNAUTHENTICATED for both a wrong password and an unknown user; OVERLOADED after many
-    /// failures.
-    pub async fn verify_password(
-        &self,
-        caller: &Caller,
-        user: &str,
-        given: &str,
-    ) -> Result<User, Failure> {
-        let (user, attempt) = self.attempt(caller, user, given).await?;
-        self.attempts.lock().iter_mut().for_each(|all| all.succeeded(&attempt, Instant::now()));
-        Ok(user)
-    }
-
-    /// Verifies a password before it is changed. A change creates work for every node, so
-    /// successful attempts are throttled too.
-    ///
-    /// # Errors
-    /// As [`Self::verify_password`].
-    pub async fn verify_password_throttled(
-        &self,
-        caller: &Caller,
-        user: &str,
-        given: &str,
-    ) -> Result<User, Failure> {
-        Ok(self.attempt(caller, user, given).await?.0)
-    }
-
-    async fn attempt(
-        &self,
-        caller: &Caller,
-        user: &str,
-        given: &str,
-    ) -> Result<(User, LoginAttempt), Failure> {
-        let now = Instant::now();
-        let begin = |all: &mut Option<LoginThrottle>| {
-            all.get_or_insert_with(|| LoginThrottle::new(now)).begin(user, caller.address, now)
-        };
-        let attempt = begin(&mut self.attempts.lock()).map_err(|wait| {
-            self.metrics.auth_wrong_passwords.inc();
-            let message = "too many failed logins for this user or from this address";
-            let retry_after = wait.try_into().ok();
-            Failure { retry_after, ..Failure::of(Reason::Overloaded, message) }
-        })?;
-        let policy = self.policy.load_full();
-        let found = policy.user(user);
-        let is_right =
-            self.passwords.verify(found.and_then(|it| it.password.as_ref()), given).await?;
-        let Some(found) = found.filter(|_| is_right) else {
-            self.metrics.auth_wrong_passwords.inc();
-            return Err(unauthenticated("the user or the password is wrong"));
-        };
-        Ok((found.clone(), attempt))
-    }
-
-    /// Issues a login token for a user returned by [`Self::verify_password`].
-    ///
-    /// # Errors
-    /// INTERNAL if the state has no signing key.
-    pub fn issue_token(&self, user: &User, ttl: Duration) -> Result<String, Failure> {
-        let token = self.policy.load().sign(user, SystemTime::now(), ttl);
-        token.ok_or_else(|| Failure::of(Reason::Internal, "there is no key to sign tokens with"))
     }
 }
 

@@ -13,7 +13,7 @@
 //! | `policy` | the auth state, indexed for lookups |
 //! | [`change`], `capacity` | edits to that state, and its size limits |
 //! | [`export`] | moving users and roles to another cluster |
-//! | `token`, `jwt`, `password`, `attempts` | credentials, and login throttling |
+//! | `token`, `renewal`, `jwt`, `password`, `attempts` | credentials, and login throttling |
 //! | `quota` | per-principal limits |
 //! | [`audit`] | the hash-chained audit log |
 //!
@@ -32,6 +32,7 @@ mod password;
 mod pending;
 mod policy;
 mod quota;
+mod renewal;
 mod request;
 mod require;
 mod rights;

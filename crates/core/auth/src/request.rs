@@ -1,6 +1,7 @@
 //! The input to authorization: a request and its caller's credentials.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use quorate_tls::TlsStatus;
 
@@ -16,6 +17,8 @@ pub struct Caller {
     pub tls_status: TlsStatus,
     /// The bearer token.
     pub token: Option<String>,
+    /// If set, each use of a login token keeps it valid on this node for so long.
+    pub renewal: Option<Duration>,
 }
 
 /// Omits the token.

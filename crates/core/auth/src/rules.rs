@@ -98,7 +98,7 @@ pub static RULES: &[AccessRule] = {
 macro_rules! etcd_rules {
     ($($method:ident ($_class:ident, $verb:ident, $access:expr) $path:literal $_types:tt;)+) => {
         &[$(AccessRule {
-            path: concat!("/etcdserverpb.", $path),
+            path: concat!("/", $path),
             name: stringify!($method),
             access: $access,
             verb: AuditVerb::$verb,
@@ -109,7 +109,7 @@ macro_rules! etcd_rules {
 /// The rules of the etcd API, whose methods are the last of [`Method`].
 static ETCD_RULES: &[AccessRule] = {
     use Access::{AllowStale, Keys, Password, Right};
-    use quorate_proto::v1::Right::Discover;
+    use quorate_proto::v1::Right::{Cluster, Discover, Security};
     quorate_proto::etcd_methods!(etcd_rules)
 };
 

@@ -22,10 +22,10 @@ use crate::output::describe::{log_time, plural};
 use crate::output::json::Object;
 
 mod args;
-mod print;
-mod progress;
+pub(super) mod print;
+pub(super) mod progress;
 
-const DRY_RUN: &str = "dry run: nothing was changed";
+pub(super) const DRY_RUN: &str = "dry run: nothing was changed";
 
 pub async fn run(context: &mut Context, command: BackupCommand) -> Result<Exit> {
     match command {
@@ -41,7 +41,7 @@ pub async fn run(context: &mut Context, command: BackupCommand) -> Result<Exit> 
     }
 }
 
-fn cluster(context: &Context) -> Cluster {
+pub(super) fn cluster(context: &Context) -> Cluster {
     // A copy can outlast a login.
     context.run_indefinitely();
     let cluster = Cluster::new(context.client.clone());

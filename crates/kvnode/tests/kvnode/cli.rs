@@ -65,6 +65,7 @@ etcd-listen - default: none
 etcd-advertise - default: as etcd-listen
 etcd-origins - default: none
 etcd-version 3.6.0 default
+etcd-renew-tokens false default
 cluster-name quorate default
 initial-cluster 3=127.0.0.1:7411 default: only this node
 join - default: none

@@ -126,6 +126,9 @@ macros::settings! {
         /// Version that the etcd listeners report, by which clients choose their features
         EtcdVersion "etcd-version" etcd_version: EtcdVersion = EtcdVersion([3, 6, 0]);
 
+        /// On the etcd listeners, keep a login token valid until it is unused for --login-ttl
+        EtcdRenewTokens "etcd-renew-tokens" etcd_renew_tokens: bool = false;
+
         /// Name of the cluster; peers with a different name are rejected
         ClusterName "cluster-name" cluster_name: String = "quorate".to_owned();
 
@@ -187,11 +190,11 @@ macros::settings! {
         /// Maximum number of watches of the native API, and of each etcd listener
         MaxWatches "max-watches" max_watches: usize = 10_000, check within(1..=1 << 20);
 
-        /// Close client connections that have been idle for this long, with ±10% jitter
+        /// Close native client connections that have been idle for this long, with ±10% jitter
         MaxConnectionIdle "max-connection-idle" max_connection_idle: Duration
             = Duration::from_secs(5 * 60), check within(CONNECTION_LIFETIME);
 
-        /// Gracefully close client connections at this age, with ±10% jitter
+        /// Gracefully close native client connections at this age, with ±10% jitter
         MaxConnectionAge "max-connection-age" max_connection_age: Duration
             = Duration::from_secs(60 * 60), check within(CONNECTION_LIFETIME);
 
@@ -353,6 +356,13 @@ impl Config {
     #[must_use]
     pub fn shares_listener(&self) -> bool {
         self.peer_listen == Some(self.listen) && self.listen.port() != 0
+    }
+
+    /// The part of the buffer for recent changes that each etcd listener takes. At least half
+    /// remains for the native API.
+    #[must_use]
+    pub fn etcd_watch_buffer(&self) -> usize {
+        self.memory.watch_buffer_budget() as usize / (2 * self.etcd_listen.len()).max(8)
     }
 
     /// The URLs at which clients reach this node's etcd listeners for a keyspace.

@@ -9,7 +9,7 @@ use quorate_auth::{AuditVerb, KeyspaceUse, RequiredPermission, RequiredPermissio
 use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{self as wire, watch_request::RequestUnion};
-use quorate_proto::method::Method;
+use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::{Grant, ReadLevel, Right};
 use quorate_router::outcome::OutcomeScope;
 use quorate_service::middleware::RequestInfo;
@@ -46,9 +46,26 @@ impl Needs<'_> {
         self.grant(Grant { start, end, ..Grant::of(right) });
     }
 
+    /// Requires permissions on all candidates of a lock or an election.
+    fn candidates(&mut self, rights: &[Right], name: &[u8]) {
+        let KeyRange { start, end } = candidates(name);
+        rights.iter().for_each(|right| self.keys(*right, &start, &end));
+    }
+
+    fn leader(&mut self, leader: Option<&wire::LeaderKey>) {
+        for right in [Right::Read, Right::Write] {
+            leader.iter().for_each(|leader| self.keys(right, &leader.key, &[]));
+        }
+    }
+
     fn grant(&mut self, grant: Grant) {
         (self.each)(RequiredPermission::Range(grant.in_keyspace(self.keyspace)));
     }
+}
+
+/// Returns the keys of a lock or an election, which start with its name and a slash.
+pub(crate) fn candidates(name: &[u8]) -> KeyRange {
+    KeyRange::of(&[name, b"/"].concat(), &[name, b"0"].concat())
 }
 
 /// The rules of one kind of request.
@@ -167,12 +184,72 @@ impl Access for wire::StatusRequest {
     }
 }
 
-impl Access for wire::AuthenticateRequest {
+macro_rules! requirements {
+    ($($($request:ident)|+ => |$it:ident, $needs:ident| $require:expr;)+) => {$($(
+        impl Access for wire::$request {
+            fn require(&self, $needs: &mut Needs<'_>) {
+                let $it = self;
+                $require;
+            }
+        }
+    )+)+};
+}
+
+requirements! {
+    LockRequest | CampaignRequest
+        => |it, needs| needs.candidates(&[Right::Read, Right::Write], &it.name);
+    UnlockRequest => |it, needs| needs.keys(Right::Write, &it.key, &[]);
+    ProclaimRequest | ResignRequest => |it, needs| needs.leader(it.leader.as_ref());
+    LeaderRequest => |it, needs| needs.candidates(&[Right::Read], &it.name);
+    ObserveRequest => |it, needs| needs.candidates(&[Right::Read, Right::Watch], &it.name);
+    SnapshotRequest | HashKvRequest => |_it, needs| needs.grant(Grant::of(Right::Read));
+}
+
+macro_rules! descriptions {
+    ($($($request:ident)|+ => |$it:ident| $about:expr;)+) => {$($(
+        impl Access for wire::$request {
+            fn describe(&self) -> Option<String> {
+                let $it = self;
+                Some($about)
+            }
+        }
+    )+)+};
+}
+
+descriptions! {
+    AuthenticateRequest | AuthUserAddRequest | AuthUserGetRequest | AuthUserDeleteRequest
+        | AuthUserChangePasswordRequest => |it| format!("user {}", it.name);
+    AuthUserGrantRoleRequest => |it| format!("user {}, role {}", it.user, it.role);
+    AuthUserRevokeRoleRequest => |it| format!("user {}, role {}", it.name, it.role);
+    AuthRoleAddRequest => |it| format!("role {}", it.name);
+    AuthRoleGetRequest | AuthRoleDeleteRequest => |it| format!("role {}", it.role);
+    MoveLeaderRequest => |it| format!("to n{}", it.target_id);
+}
+
+/// The right `security` includes what these two require, which puts their keys in the audit log.
+impl Access for wire::AuthRoleGrantPermissionRequest {
+    fn require(&self, needs: &mut Needs<'_>) {
+        self.perm.iter().for_each(|it| needs.keys(Right::Admin, &it.key, &it.range_end));
+    }
+
     fn describe(&self) -> Option<String> {
-        Some(format!("user {}", self.name))
+        Some(format!("role {}, {}", self.name, self.perm.as_ref()?.perm_type().as_str_name()))
     }
 }
 
+impl Access for wire::AuthRoleRevokePermissionRequest {
+    fn require(&self, needs: &mut Needs<'_>) {
+        needs.keys(Right::Admin, &self.key, &self.range_end);
+    }
+
+    fn describe(&self) -> Option<String> {
+        Some(format!("role {}", self.role))
+    }
+}
+
+impl Access for wire::AuthUserListRequest {}
+impl Access for wire::AuthRoleListRequest {}
+impl Access for wire::DefragmentRequest {}
 impl Access for wire::MemberListRequest {}
 impl Access for wire::AlarmRequest {}
 impl Access for wire::AuthStatusRequest {}
@@ -228,7 +305,8 @@ impl<R: Access> RequiredPermissions for Incoming<R> {
     }
 
     fn is_long_lived(&self) -> bool {
-        R::METHOD == Method::EtcdWatch
+        matches!(R::METHOD, Method::EtcdWatch | Method::EtcdObserve)
+            || R::METHOD.class() == MethodClass::LongPoll
     }
 
     fn is_renewal(&self) -> bool {

@@ -4,23 +4,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt};
 use quorate_auth::AccessRule;
 use quorate_proto::method::Method;
 use quorate_proto::v1::Failure;
 use quorate_router::context::RequestContext;
+use quorate_service::auth::AuthService;
 use quorate_service::direct::encode;
-use quorate_service::middleware::{Middleware, RequestOrigin, ResponseSize};
+use quorate_service::middleware::{Middleware, RequestOrigin, RequestTracker, ResponseSize};
 use quorate_shard_leader::lease::LeaseService;
 use tonic::{Response, Status};
 
 use crate::access::Access;
 use crate::cluster::{self, Members};
-use crate::keyspace::{Call, Keyspace, Messages, Reply, StreamOrigin, decode};
+use crate::keyspace::{Call, Keyspace, Messages, Reply, decode};
 use crate::metrics::EtcdMetrics;
+use crate::ongoing::{self, Arrival, StreamOrigin};
 use crate::shards::EtcdShards;
 use crate::watch::{WatchStream, Watches};
-use crate::{kv, lease};
+use crate::{election, kv, lease, snapshot, users};
 
 /// The most renewals that one stream has in flight.
 const RENEWALS_MAX: usize = 64;
@@ -28,14 +30,21 @@ const RENEWALS_MAX: usize = 64;
 /// Returns the method at a gRPC path, such as `/etcdserverpb.KV/Range`.
 #[must_use]
 pub fn method_at(path: &str) -> Option<Method> {
-    let methods = Method::ALL.iter().rev().take_while(|method| method.service() == "Etcd");
-    methods.copied().find(|method| AccessRule::of(*method).path == path)
+    let methods = &Method::ALL[Method::EtcdRange as usize..];
+    methods.iter().copied().find(|method| AccessRule::of(*method).path == path)
 }
 
 /// Returns whether a method has streams of requests and responses.
 #[must_use]
 pub fn is_streaming(method: Method) -> bool {
     matches!(method, Method::EtcdWatch | Method::EtcdLeaseKeepAlive)
+}
+
+/// Returns whether a method has one request, and may take any time to respond to it.
+#[must_use]
+pub fn is_long_lived(method: Method) -> bool {
+    use Method::{EtcdCampaign, EtcdHashKv, EtcdLock, EtcdObserve, EtcdSnapshot};
+    matches!(method, EtcdLock | EtcdCampaign | EtcdObserve | EtcdSnapshot | EtcdHashKv)
 }
 
 /// The etcd API of one keyspace. Requests are bare messages, and responses have gRPC's prefix.
@@ -46,7 +55,6 @@ pub struct EtcdApi {
     members: Arc<Members>,
 }
 
-type Interruption = BoxFuture<'static, Status>;
 type Pending<'a> = BoxFuture<'a, Result<Response<Reply<Bytes>>, Status>>;
 
 impl EtcdApi {
@@ -57,9 +65,10 @@ impl EtcdApi {
         middleware: Middleware,
         shards: EtcdShards,
         leases: LeaseService,
+        auth: AuthService,
         metrics: EtcdMetrics,
     ) -> Self {
-        let keyspace = Arc::new(Keyspace::new(keyspace, middleware, shards, leases));
+        let keyspace = Arc::new(Keyspace::new(keyspace, middleware, shards, leases, auth));
         Self { keyspace, watches: Arc::new(Watches::new(metrics)), members: Arc::default() }
     }
 
@@ -85,8 +94,27 @@ impl EtcdApi {
             }
             Method::EtcdAlarm => self.serve(origin, message, cluster::alarm),
             Method::EtcdStatus => self.serve(origin, message, cluster::status),
-            Method::EtcdAuthStatus => self.serve(origin, message, cluster::auth_status),
-            Method::EtcdAuthenticate => self.serve(origin, message, cluster::authenticate),
+            Method::EtcdAuthStatus => self.serve(origin, message, users::auth_status),
+            Method::EtcdAuthenticate => self.serve(origin, message, users::authenticate),
+            Method::EtcdDefragment => self.serve(origin, message, cluster::defragment),
+            Method::EtcdMoveLeader => self.serve(origin, message, cluster::move_leader),
+            Method::EtcdUnlock => self.serve(origin, message, election::unlock),
+            Method::EtcdProclaim => self.serve(origin, message, election::proclaim),
+            Method::EtcdLeader => Box::pin(election::leader(&self.keyspace, origin, message)),
+            Method::EtcdResign => self.serve(origin, message, election::resign),
+            Method::EtcdUserAdd => self.serve(origin, message, users::add_user),
+            Method::EtcdUserGet => self.serve(origin, message, users::get_user),
+            Method::EtcdUserList => self.serve(origin, message, users::list_users),
+            Method::EtcdUserDelete => self.serve(origin, message, users::delete_user),
+            Method::EtcdUserChangePassword => self.serve(origin, message, users::set_password),
+            Method::EtcdUserGrantRole => self.serve(origin, message, users::grant_role),
+            Method::EtcdUserRevokeRole => self.serve(origin, message, users::revoke_role),
+            Method::EtcdRoleAdd => self.serve(origin, message, users::add_role),
+            Method::EtcdRoleGet => self.serve(origin, message, users::get_role),
+            Method::EtcdRoleList => self.serve(origin, message, users::list_roles),
+            Method::EtcdRoleDelete => self.serve(origin, message, users::delete_role),
+            Method::EtcdRoleGrantPermission => self.serve(origin, message, users::grant),
+            Method::EtcdRoleRevokePermission => self.serve(origin, message, users::revoke),
             _ => Box::pin(async { Err(Status::unimplemented("not a unary method of etcd")) }),
         }
     }
@@ -114,25 +142,59 @@ impl EtcdApi {
     #[must_use]
     pub fn stream(&self, method: Method, origin: StreamOrigin, requests: Messages) -> Messages {
         let (keyspace, origin) = (self.keyspace.clone(), Arc::new(origin));
-        let interrupted = {
-            let (keyspace, origin) = (keyspace.clone(), origin.clone());
-            Box::pin(async move { origin.interrupted(&keyspace.middleware).await })
-        };
+        let interrupted = origin.interrupted(keyspace.clone());
         let responses = match method {
             Method::EtcdWatch => {
                 WatchStream::new(keyspace, self.watches.clone(), origin, requests).responses()
             }
             _ => renewals(keyspace, origin, requests),
         };
-        let next = |(mut responses, mut interrupted): (Messages, Interruption)| async {
-            let response = tokio::select! {
-                biased;
-                status = &mut interrupted => return Err(status),
-                response = responses.try_next() => response?,
-            };
-            Ok(response.map(|response| (response, (responses, interrupted))))
+        ongoing::until(interrupted, responses)
+    }
+
+    /// Serves a [long-lived](is_long_lived) request. Each frame of its reply is a whole response.
+    ///
+    /// # Errors
+    /// It failed before its first response.
+    pub async fn long_lived(
+        &self,
+        method: Method,
+        origin: StreamOrigin,
+        tracker: &RequestTracker,
+        message: Bytes,
+    ) -> Result<Reply<Bytes>, Status> {
+        let Self { keyspace, watches, .. } = self;
+        let arrival = Arrival { keyspace, origin: &origin, tracker };
+        let served: BoxFuture<'_, Result<Reply<Bytes>, Status>> = match method {
+            Method::EtcdLock => Box::pin(election::lock(arrival, watches, decode(message)?)),
+            Method::EtcdCampaign => {
+                Box::pin(election::campaign(arrival, watches, decode(message)?))
+            }
+            Method::EtcdObserve => Box::pin(election::observe(arrival, watches, decode(message)?)),
+            Method::EtcdHashKv => Box::pin(snapshot::hash(arrival, decode(message)?)),
+            Method::EtcdSnapshot => Box::pin(snapshot::save(arrival, decode(message)?)),
+            _ => return Err(Status::unimplemented("not a long-lived method of etcd")),
         };
-        stream::try_unfold((responses, interrupted as _), next).boxed()
+        let mut interrupted = origin.interrupted(keyspace.clone());
+        let reply = tokio::select! {
+            biased;
+            reply = served => reply?,
+            status = &mut interrupted => return Err(status),
+        };
+        Ok(match reply {
+            Reply::InFrames { len, frames } => {
+                Reply::InFrames { len, frames: ongoing::until(interrupted, frames) }
+            }
+            whole @ Reply::Whole(_) => whole,
+        })
+    }
+
+    /// Checks for a client that the node is in contact with the keyspace's leader.
+    ///
+    /// # Errors
+    /// It is not.
+    pub async fn require_leader(&self) -> Result<(), Status> {
+        self.keyspace.require_leader().await
     }
 
     /// Checks that the node is ready, and can read the keyspace at the given level.

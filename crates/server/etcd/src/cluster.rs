@@ -1,25 +1,28 @@
-//! The parts of the Cluster, Maintenance and Auth services that clients need.
+//! The member list, and the short methods of the Maintenance service.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, AuthStatusRequest, AuthStatusResponse,
-    AuthenticateRequest, AuthenticateResponse, Member, MemberListRequest, MemberListResponse,
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+    Member, MemberListRequest, MemberListResponse, MoveLeaderRequest, MoveLeaderResponse,
     StatusRequest, StatusResponse,
 };
-use quorate_proto::v1::{AuthMode, Failure, MapKeyspace, MapNode, Reason};
+use quorate_proto::map::voters;
+use quorate_proto::v1::{Failure, MapKeyspace, MapNode, MapShard, Reason, TransferLeaderRequest};
 use quorate_raft::NodeId;
 use quorate_router::context::read_timeout;
 use quorate_router::keyspace::over_quota;
+use quorate_service::cluster::transfer::transfer;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
+use tonic::Code;
 
 use crate::keyspace::Call;
 use crate::shards::EtcdShards;
+use crate::status::verbatim;
 
 /// How long the other nodes' answers are reused.
 const MEMBERS_TTL: Duration = Duration::from_secs(1);
@@ -100,29 +103,22 @@ pub(crate) async fn status(call: Call<'_>, _: StatusRequest) -> Result<StatusRes
     })
 }
 
-pub(crate) async fn auth_status(
+pub(crate) async fn defragment(
     call: Call<'_>,
-    _: AuthStatusRequest,
-) -> Result<AuthStatusResponse, Failure> {
-    let state = call.keyspace.middleware.guard().state().unwrap_or_default();
-    let (enabled, auth_revision) = (state.mode() == AuthMode::Enabled, state.revision);
-    Ok(AuthStatusResponse { header: call.plain_header().await?, enabled, auth_revision })
+    _: DefragmentRequest,
+) -> Result<DefragmentResponse, Failure> {
+    Ok(DefragmentResponse { header: call.plain_header().await? })
 }
 
-pub(crate) async fn authenticate(
+pub(crate) async fn move_leader(
     call: Call<'_>,
-    request: AuthenticateRequest,
-) -> Result<AuthenticateResponse, Failure> {
-    let authorizer = call.keyspace.middleware.guard();
-    if authorizer.state().is_none_or(|state| state.mode() != AuthMode::Enabled) {
-        return Err(EtcdError::AuthNotEnabled.into());
-    }
-    let caller = call.context.caller.clone().unwrap_or_default();
-    let user = authorizer.verify_password(&caller, &request.name, &request.password).await;
-    let user = user.map_err(|failure| match failure.reason() {
-        Reason::Unauthenticated => EtcdError::AuthFailed.into(),
-        _ => failure,
-    })?;
-    let token = authorizer.issue_token(&user, call.node_ctx.config.login_ttl)?;
-    Ok(AuthenticateResponse { header: call.plain_header().await?, token })
+    MoveLeaderRequest { target_id }: MoveLeaderRequest,
+) -> Result<MoveLeaderResponse, Failure> {
+    let map = call.node_ctx.map()?;
+    let is_voter = |it: &&MapShard| voters(&it.replicas).any(|voter| voter.node_id == target_id);
+    let bad = || verbatim(Code::FailedPrecondition, "etcdserver: bad leader transferee");
+    let shard = map.proto().shards_in(call.id).iter().find(is_voter).ok_or_else(bad)?.id;
+    let request = TransferLeaderRequest { shard, to_node_id: target_id, ..Default::default() };
+    transfer(&call.node_ctx, &call.context, request).await?;
+    Ok(MoveLeaderResponse { header: call.plain_header().await? })
 }

@@ -4,22 +4,22 @@
 //! are strings, and fields with default values are omitted. Unknown fields are ignored, as in etcd.
 
 mod converter;
+mod normalize;
 
-use std::slice;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 use prost::Message;
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor,
-};
+use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor};
 use quorate_auth::AccessRule;
 use quorate_proto::etcd::{EtcdError, FILE_DESCRIPTOR_SET};
 use quorate_proto::limits::TXN_STEPS_MAX;
 use quorate_proto::method::Method;
+use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value, json};
 use tonic::Status;
+use tonic::codegen::http::StatusCode;
 
 use crate::status::{CAUSE, http_status};
 pub use converter::Converter;
@@ -53,6 +53,30 @@ pub fn method_at(path: &str) -> Option<Method> {
         "maintenance/status" => Method::EtcdStatus,
         "auth/status" => Method::EtcdAuthStatus,
         "auth/authenticate" => Method::EtcdAuthenticate,
+        "maintenance/defragment" => Method::EtcdDefragment,
+        "maintenance/hash" | "maintenance/hashkv" => Method::EtcdHashKv,
+        "maintenance/snapshot" => Method::EtcdSnapshot,
+        "maintenance/transfer-leadership" => Method::EtcdMoveLeader,
+        "auth/user/add" => Method::EtcdUserAdd,
+        "auth/user/get" => Method::EtcdUserGet,
+        "auth/user/list" => Method::EtcdUserList,
+        "auth/user/delete" => Method::EtcdUserDelete,
+        "auth/user/changepw" => Method::EtcdUserChangePassword,
+        "auth/user/grant" => Method::EtcdUserGrantRole,
+        "auth/user/revoke" => Method::EtcdUserRevokeRole,
+        "auth/role/add" => Method::EtcdRoleAdd,
+        "auth/role/get" => Method::EtcdRoleGet,
+        "auth/role/list" => Method::EtcdRoleList,
+        "auth/role/delete" => Method::EtcdRoleDelete,
+        "auth/role/grant" => Method::EtcdRoleGrantPermission,
+        "auth/role/revoke" => Method::EtcdRoleRevokePermission,
+        "lock/lock" => Method::EtcdLock,
+        "lock/unlock" => Method::EtcdUnlock,
+        "election/campaign" => Method::EtcdCampaign,
+        "election/proclaim" => Method::EtcdProclaim,
+        "election/leader" => Method::EtcdLeader,
+        "election/observe" => Method::EtcdObserve,
+        "election/resign" => Method::EtcdResign,
         _ => return None,
     })
 }
@@ -80,7 +104,8 @@ pub fn first_value(input: &[u8]) -> Result<Option<usize>, Status> {
     }
 }
 
-/// Converts a request to protobuf. An empty one has only default values.
+/// Converts a request to protobuf. An empty one has only default values. As in etcd, whatever
+/// follows the first JSON value is ignored.
 ///
 /// # Errors
 /// It is not JSON, it has too many values, or a field has the wrong type.
@@ -99,9 +124,10 @@ pub fn decode_request(method: Method, text: &[u8]) -> Result<Bytes, Status> {
         }));
     }
     let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let input: Value = serde_json::from_slice(text).map_err(|error| invalid(&error))?;
-    let kind = descriptor(method)?.input();
-    check_strings(&input, &kind)?;
+    let text = String::from_utf8_lossy(text);
+    let input = Value::deserialize(&mut Deserializer::from_str(&text));
+    let (mut input, kind) = (input.map_err(|error| invalid(&error))?, descriptor(method)?.input());
+    normalize::message(&mut input, &kind)?;
     let message =
         DynamicMessage::deserialize_with_options(kind, input, &options).map_err(|error| {
             Status::invalid_argument(format!(
@@ -125,36 +151,6 @@ fn has_too_many_values(text: &[u8]) -> bool {
         }
     }
     containers > CONTAINERS_MAX || containers + commas > VALUES_MAX
-}
-
-/// Rejects what the decoder would accept with another meaning: plain text as base64 without
-/// padding, and an unknown name as an enum's default.
-fn check_strings(input: &Value, message: &MessageDescriptor) -> Result<(), Status> {
-    for (name, value) in input.as_object().into_iter().flatten() {
-        let field = message.get_field_by_name(name);
-        let Some(field) = field.or_else(|| message.get_field_by_json_name(name)) else { continue };
-        for value in value.as_array().map_or(slice::from_ref(value), Vec::as_slice) {
-            let expected = match (field.kind(), value.as_str()) {
-                (Kind::Message(nested), _) => {
-                    check_strings(value, &nested)?;
-                    continue;
-                }
-                (Kind::Bytes, Some(text)) if !is_base64(text) => "in base64, with padding".into(),
-                (Kind::Enum(of), Some(text)) if of.get_value_by_name(text).is_none() => {
-                    let names: Vec<String> = of.values().map(|it| it.name().to_owned()).collect();
-                    format!("one of {}", names.join(", "))
-                }
-                _ => continue,
-            };
-            return Err(Status::invalid_argument(format!("in JSON, {name} must be {expected}")));
-        }
-    }
-    Ok(())
-}
-
-fn is_base64(text: &str) -> bool {
-    let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(&byte);
-    text.len().is_multiple_of(4) && text.trim_end_matches('=').bytes().all(is_digit)
 }
 
 fn invalid(error: &serde_json::Error) -> Status {
@@ -192,9 +188,11 @@ pub fn encode_error(status: &Status) -> Bytes {
 #[must_use]
 pub fn encode_stream_error(status: &Status) -> Bytes {
     let (code, message) = (status.code(), status.message());
+    let reason = StatusCode::from_u16(http_status(code)).ok().and_then(|it| it.canonical_reason());
     let error = json!({
         "grpc_code": code as i32,
         "http_code": http_status(code),
+        "http_status": reason,
         "code": code as i32,
         "message": message,
     });
@@ -207,6 +205,27 @@ mod tests {
 
     fn decode(method: Method, request: &Value) -> Result<Bytes, Status> {
         decode_request(method, request.to_string().as_bytes())
+    }
+
+    #[test]
+    fn what_etcd_accepts_has_the_meaning_of_the_clean_form() {
+        let put = r#"{"key": "YQ==", "lease": 7}"#;
+        let compare = r#"{"compare": [{"target": "VALUE", "value": "YQ=="}]}"#;
+        for (method, clean, given) in [
+            (Method::EtcdPut, put, r#"{"key": "Y\r\nQ==\n", "lease": " 7\n"}"#),
+            (Method::EtcdPut, put, r#"{"key": [97], "lease": 7, "value": null}} x"#),
+            (Method::EtcdPut, put, r#"{"key": "YR==", "lease": 7}{}"#),
+            (Method::EtcdStatus, "{}", "null"),
+            (Method::EtcdRange, r#"{"sort_order": "ASCEND"}"#, r#"{"sort_order": "1"}"#),
+            (
+                Method::EtcdTxn,
+                compare,
+                &compare.replace("}]", r#", "version": 0, "lease": null}]"#),
+            ),
+        ] {
+            let [clean, decoded] = [clean, given].map(|it| decode_request(method, it.as_bytes()));
+            assert_eq!(decoded.expect(given), clean.unwrap(), "{given}");
+        }
     }
 
     #[test]

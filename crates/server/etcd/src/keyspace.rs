@@ -1,12 +1,12 @@
 //! What the handlers of one listener share.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use prost::Message;
-use quorate_auth::Caller;
 use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::raft::v1::read_etcd_request::Query;
@@ -16,17 +16,24 @@ use quorate_router::context::RequestContext;
 use quorate_router::keyspace;
 use quorate_router::leases::LeaseUser;
 use quorate_router::node_context::NodeContext;
+use quorate_router::read::is_current;
 use quorate_router::shares::Slots;
+use quorate_service::auth::AuthService;
 use quorate_service::middleware::{Middleware, RequestOrigin, ResponseSize};
 use quorate_shard_leader::lease::LeaseService;
 use quorate_state_machine::Map;
-use tokio_util::sync::CancellationToken;
-use tonic::metadata::MetadataMap;
-use tonic::{Response, Status};
+use tokio::time::Instant;
+use tonic::{Code, Response, Status};
 
 use crate::access::{Access, Incoming};
 use crate::shards::EtcdShards;
 use crate::status;
+
+/// How long a check for a leader waits for an election, and for a leader that is known.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the result of that check is reused.
+const LEADER_CHECK_TTL: Duration = Duration::from_millis(250);
 
 /// Encoded messages.
 pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
@@ -60,31 +67,6 @@ impl<M: Message> ResponseSize for Reply<M> {
     }
 }
 
-/// What the listener knows about a stream, each of whose messages is admitted as a request.
-pub struct StreamOrigin {
-    /// The request headers.
-    pub metadata: MetadataMap,
-    /// The caller.
-    pub caller: Arc<Caller>,
-    /// Cancelled when the connection should close.
-    pub closing: CancellationToken,
-}
-
-impl StreamOrigin {
-    pub(crate) fn of_message(&self) -> RequestOrigin<'_> {
-        RequestOrigin { metadata: &self.metadata, caller: Some(&self.caller), tracker: None }
-    }
-
-    /// Waits until the client should resume its stream on another connection.
-    pub(crate) async fn interrupted(&self, middleware: &Middleware) -> Status {
-        let message = tokio::select! {
-            () = middleware.lifecycle().wait_until_rejecting() => "the node is shutting down",
-            () = self.closing.cancelled() => "the connection is closing (--max-connection-age)",
-        };
-        status::of_failure(&Failure::of(Reason::Draining, message))
-    }
-}
-
 /// The newest state that a listener's responses have shown.
 #[derive(Clone, Copy, Default)]
 struct Shown {
@@ -99,9 +81,14 @@ pub(crate) struct Keyspace {
     pub middleware: Middleware,
     pub shards: EtcdShards,
     pub leases: LeaseService,
+    pub auth: AuthService,
     /// The queue of the reads that wait for memory.
     pub large_reads: Slots,
+    /// The queue of the requests that read every key.
+    pub full_scans: Slots,
     shown: Mutex<Shown>,
+    /// When a leader was last asked for, and whether it responded.
+    leader_check: tokio::sync::Mutex<Option<(Instant, bool)>>,
 }
 
 impl Keyspace {
@@ -110,9 +97,46 @@ impl Keyspace {
         middleware: Middleware,
         shards: EtcdShards,
         leases: LeaseService,
+        auth: AuthService,
     ) -> Self {
-        let (large_reads, shown) = (Slots::new(1), Mutex::default());
-        Self { name: name.into(), middleware, shards, leases, large_reads, shown }
+        Self {
+            name: name.into(),
+            middleware,
+            shards,
+            leases,
+            auth,
+            large_reads: Slots::new(1),
+            full_scans: Slots::new(2),
+            shown: Mutex::default(),
+            leader_check: Default::default(),
+        }
+    }
+
+    /// Fails with "no leader" unless this node is in contact with one. Any other obstacle is left
+    /// for the request to report.
+    pub async fn require_leader(&self) -> Result<(), Status> {
+        let Ok(node_ctx) = self.shards.node_ctx() else { return Ok(()) };
+        let Ok(mut call) = self.begin(node_ctx, RequestContext::internal()).await else {
+            return Ok(());
+        };
+        let patience = match EtcdShards::local(&call.node_ctx, call.id) {
+            Some(shard) if shard.leadership().leader.is_none() => ELECTION_TIMEOUT,
+            Some(shard) if is_current(&call.node_ctx, &shard, call.context.deadline).await => {
+                return Ok(());
+            }
+            _ => LEADER_TIMEOUT,
+        };
+        let mut last = self.leader_check.lock().await;
+        if last.is_none_or(|(at, _)| at.elapsed() >= LEADER_CHECK_TTL) {
+            call.context.deadline = Instant::now() + patience;
+            let failure = call.state(false).await.err().map(|it| status::of_failure(&it));
+            *last = Some((Instant::now(), failure.is_none_or(|it| it.code() != Code::Unavailable)));
+        }
+        let message = "this node is in contact with no leader, and the request requires one";
+        match *last {
+            Some((_, true)) => Ok(()),
+            _ => Err(status::of_failure(&Failure::of(Reason::NoLeader, message))),
+        }
     }
 
     /// Passes a request through the middleware to its handler.

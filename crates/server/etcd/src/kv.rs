@@ -52,11 +52,6 @@ impl Sizes {
     }
 }
 
-fn source(call: &Call<'_>) -> Source {
-    let (shards, node_ctx) = (call.keyspace.shards.clone(), call.node_ctx.clone());
-    Source { shards, node_ctx, keyspace: call.id, user: call.context.principal }
-}
-
 async fn run(call: Call<'_>, request: TxnRequest) -> Result<Results, Failure> {
     request.check()?;
     if !request.is_read_only() {
@@ -76,11 +71,11 @@ async fn write(call: &Call<'_>, request: TxnRequest) -> Result<Results, Failure>
     let sizes = Sizes::of(&mut txn);
     if sizes.encoded > FRAME_BYTES {
         // It cannot be repeated, so it is sent even if there is no room. Apply limits its size.
-        let source = source(call);
+        let source = Source::of(call);
         transfer =
             Some(Box::new(Transfer { _held: source.hold(sizes.in_memory), source, rest: None }));
     } else if sizes.has_deferred {
-        let source = source(call);
+        let source = Source::of(call);
         let resolved = timeout_at(call.context.deadline, source.resolve(key_values(&mut txn)));
         let late = |_| Err(Failure::of(Reason::ReadTimeout, "the deadline has passed"));
         Box::pin(resolved).await.unwrap_or_else(late).map_err(|it| applied(&it))?;
@@ -113,7 +108,7 @@ async fn read(call: &Call<'_>, request: &TxnRequest) -> Result<Result<Results, u
     if sizes.encoded <= FRAME_BYTES && !sizes.has_deferred && rest.is_none() {
         return Ok(Ok(Results { txn, transfer: None, is_write: false }));
     }
-    let source = source(call);
+    let source = Source::of(call);
     let Some(held) = source.hold(sizes.in_memory) else { return Ok(Err(sizes.in_memory)) };
     let rest = match (rest, single_range(request), key_values(&mut txn).last()) {
         (None, ..) => None,
@@ -133,7 +128,7 @@ async fn read_in_turn(
     request: &TxnRequest,
     mut bytes: usize,
 ) -> Result<Results, Failure> {
-    let (deadline, source) = (call.context.deadline, source(call));
+    let (deadline, source) = (call.context.deadline, Source::of(call));
     if let Ok(_turn) = timeout_at(deadline, call.keyspace.large_reads.acquire(source.user)).await {
         for _ in 0..REPEATS_MAX {
             source.wait_to_hold(bytes, deadline).await?;

@@ -8,7 +8,8 @@
 //! |---|---|
 //! | `api` | The entry points of a listener |
 //! | `keyspace` | What its handlers share: the middleware, the shard and response headers |
-//! | `kv`, `lease`, `cluster`, `watch` | The handlers |
+//! | `kv`, `lease`, `cluster`, `users`, `watch`, `election`, `snapshot` | The handlers |
+//! | `ongoing` | What streams and long requests share: their retries, and what ends them |
 //! | `outline`, `transfer` | Large responses, which are read and encoded as they are sent |
 //! | `access` | The permissions and audit descriptions of requests |
 //! | [`status`] | etcd's codes and texts for failures |
@@ -19,18 +20,23 @@
 mod access;
 mod api;
 mod cluster;
+mod election;
 pub mod json;
 mod keyspace;
 mod kv;
 mod lease;
 mod metrics;
+mod ongoing;
 mod outline;
 mod shards;
+mod snapshot;
 pub mod status;
 mod transfer;
+mod users;
 mod watch;
 
-pub use api::{EtcdApi, is_streaming, method_at};
-pub use keyspace::{Messages, Reply, StreamOrigin};
+pub use api::{EtcdApi, is_long_lived, is_streaming, method_at};
+pub use keyspace::{Messages, Reply};
 pub use metrics::EtcdMetrics;
+pub use ongoing::StreamOrigin;
 pub use shards::EtcdShards;

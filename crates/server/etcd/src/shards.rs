@@ -127,10 +127,15 @@ impl EtcdShards {
         }
     }
 
+    /// Returns this node's replica of a keyspace.
+    pub(crate) fn local(node_ctx: &NodeContext, keyspace: u32) -> Option<Arc<Shard>> {
+        let map = node_ctx.map.get()?;
+        Target::find(node_ctx, &map, keyspace).ok()?.local
+    }
+
     /// Waits briefly for the local replica, if there is one, to reach a revision.
     pub(crate) async fn catch_up(node_ctx: &NodeContext, keyspace: u32, revision: u64) {
-        let target = |map: Arc<Map>| Target::find(node_ctx, &map, keyspace).ok()?.local;
-        if let Some(shard) = node_ctx.map.get().and_then(target)
+        if let Some(shard) = Self::local(node_ctx, keyspace)
             && shard.applied_index.applied() < Index(revision)
         {
             // A stale result is allowed.

@@ -18,6 +18,9 @@ pub const CAUSE: &str = "quorate-cause";
 
 const PREFIX: &str = "etcdserver: ";
 
+/// The `field` of a failure whose text is etcd's, although it lacks the prefix.
+const VERBATIM: &str = "etcd";
+
 /// The header with which a client asks to be disconnected from a node that has no leader.
 pub const REQUIRE_LEADER: &str = "hasleader";
 
@@ -51,13 +54,18 @@ pub fn conclude(status: Status, method: Method, requires_leader: bool) -> Status
     Status::with_metadata(Code::Unavailable, [PREFIX, &text].concat(), status.metadata().clone())
 }
 
+/// Returns a refusal with exactly this code and text.
+pub(crate) fn verbatim(code: Code, text: &str) -> Failure {
+    Failure { code: code as i32, field: VERBATIM.into(), ..Failure::of(Reason::BadRequest, text) }
+}
+
 pub(crate) fn of_failure(failure: &Failure) -> Status {
     let code = Code::from_i32(failure.code);
     // Methods that are safe to repeat report no outcome, but their reason has one.
     let may_be_applied = [failure.outcome(), failure.reason().outcome()]
         .iter()
         .any(|outcome| matches!(outcome, Outcome::Unknown | Outcome::Applied));
-    if failure.message.starts_with(PREFIX) && !may_be_applied {
+    if (failure.message.starts_with(PREFIX) || failure.field == VERBATIM) && !may_be_applied {
         return Status::new(code, &failure.message);
     }
     let own = |code| Status::new(code, [PREFIX, &failure.message].concat());

@@ -26,6 +26,7 @@ use quorate_service::direct::PREFIX_BYTES;
 use quorate_state_machine::etcd::Deferred;
 use tokio::time::{Instant, sleep};
 
+use crate::keyspace::Call;
 use crate::outline::{Outline, Part, Parts};
 use crate::shards::{EtcdShards, FRAME_BYTES};
 
@@ -45,6 +46,11 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    pub fn of(call: &Call<'_>) -> Self {
+        let (shards, node_ctx) = (call.keyspace.shards.clone(), call.node_ctx.clone());
+        Self { shards, node_ctx, keyspace: call.id, user: call.context.principal }
+    }
+
     async fn read(&self, request: ReadEtcdRequest) -> Result<ReadEtcdResponse, Failure> {
         let keyspace = self.keyspace;
         let request = ReadEtcdRequest { keyspace, serializable: true, defers: true, ..request };
@@ -82,7 +88,7 @@ impl Source {
         self.wait_for_room(bytes.saturating_add(HEADROOM_BYTES).min(half), deadline).await.map(drop)
     }
 
-    async fn wait_for_room(
+    pub async fn wait_for_room(
         &self,
         bytes: usize,
         deadline: Instant,
@@ -119,7 +125,11 @@ impl Rest {
         Self { request, log_time: rest.log_time, bytes: rest.bytes as usize }
     }
 
-    async fn next_part(&mut self, source: &Source) -> Result<Parts, Failure> {
+    pub fn is_empty(&self) -> bool {
+        self.request.limit <= 0
+    }
+
+    pub async fn next_part(&mut self, source: &Source) -> Result<Vec<KeyValue>, Failure> {
         let query = Some(Query::Txn(Request::RequestRange(self.request.clone()).into()));
         let (continues, log_time) = (self.request.revision.cast_unsigned(), self.log_time);
         let request = ReadEtcdRequest { query, continues, log_time, ..ReadEtcdRequest::default() };
@@ -127,7 +137,7 @@ impl Rest {
         let Some(Response::ResponseRange(part)) = only else { return Err(changed()) };
         self.request.key = after(&part.kvs.last().ok_or_else(changed)?.key);
         self.request.limit -= part.kvs.len() as i64;
-        Ok(Box::new(part.kvs.into_iter().map(Part::of_range)))
+        Ok(part.kvs)
     }
 }
 
@@ -189,7 +199,10 @@ impl Frames {
                     bytes += part.size();
                     batch.push(part);
                 }
-                None => self.parts = rest.as_mut().ok_or_else(changed)?.next_part(source).await?,
+                None => {
+                    let kvs = rest.as_mut().ok_or_else(changed)?.next_part(source).await?;
+                    self.parts = Box::new(kvs.into_iter().map(Part::of_range));
+                }
             }
         }
         // The listener charges the frame from the moment that it is returned.

@@ -6,6 +6,7 @@
 mod cursors;
 mod events;
 mod feed;
+mod keys;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,13 +34,15 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 use tonic::{Code, Status};
 
 use crate::access::Incoming;
-use crate::keyspace::{Keyspace, Messages, StreamOrigin, decode};
-use crate::status::{self, REQUIRE_LEADER};
+use crate::keyspace::{Keyspace, Messages, decode};
+use crate::ongoing::{REPEAT_DELAY, StreamOrigin, confirmed};
+use crate::status;
 use crate::transfer::Transfer;
 use cursors::{Delivery, Work};
-use events::{Outgoing, fragment_len};
+use events::{Outgoing, WHOLE_BYTES_MAX, fragment_len};
 pub(crate) use feed::Watches;
 use feed::{RETRY_DELAY, Subscription, WatcherSlot};
+pub(crate) use keys::KeyWatch;
 
 /// The interval of the progress responses to a watcher that asks for them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -124,17 +127,12 @@ impl WatchStream {
             if let Some(pause) = self.pause.take() {
                 sleep(pause).await;
             }
-            if let Some(response) = self.outbox.pop_front() {
-                // Checked last, so that nothing written after a revocation is sent.
-                let is_control = response.head.created || response.head.canceled;
-                if is_control || self.authorize(response.head.watch_id, || response.size())? {
-                    self.watches.metrics.etcd_watch_events.inc_by(response.events.len() as u64);
-                    match response.whole() {
-                        Some(encoded) => return Ok(encoded),
-                        None => self.send_in_frames(response),
-                    }
+            if !self.outbox.is_empty() {
+                confirmed(self.keyspace.middleware.guard()).await;
+                match self.take_outbox()? {
+                    encoded if encoded.is_empty() => continue,
+                    encoded => return Ok(encoded),
                 }
-                continue;
             }
             let Self { requests, subscription, ticks, auth_changes, .. } = self;
             tokio::select! {
@@ -151,6 +149,27 @@ impl WatchStream {
                 Ok(()) = auth_changes.changed() => self.authorize_all()?,
             }
         }
+    }
+
+    /// Encodes the queued responses together, so that the listener charges them all to its budget
+    /// while the client does not read. The gateway needs them one by one.
+    fn take_outbox(&mut self) -> Result<Bytes, Status> {
+        let mut encoded = Vec::new();
+        while let Some(response) = self.outbox.pop_front() {
+            // Checked last, so that nothing written after a revocation is sent.
+            let is_control = response.head.created || response.head.canceled;
+            if is_control || self.authorize(response.head.watch_id, || response.size())? {
+                self.watches.metrics.etcd_watch_events.inc_by(response.events.len() as u64);
+                if !response.append_whole(&mut encoded) {
+                    self.send_in_frames(response);
+                }
+            }
+            let is_full = !self.origin.is_grpc || encoded.len() >= WHOLE_BYTES_MAX;
+            if is_full || self.sending.is_some() || self.pause.is_some() {
+                break;
+            }
+        }
+        Ok(encoded.into())
     }
 
     fn send_in_frames(&mut self, response: Outgoing) {
@@ -184,6 +203,10 @@ impl WatchStream {
     }
 
     fn authorize_all(&mut self) -> Result<(), Status> {
+        // Nothing is sent meanwhile, and the next tick checks again.
+        if !self.keyspace.middleware.guard().is_confirmed() {
+            return Ok(());
+        }
         let ids: Vec<i64> = self.watchers.keys().copied().collect();
         ids.into_iter().try_for_each(|id| self.authorize(id, || 0).map(drop))
     }
@@ -213,14 +236,18 @@ impl WatchStream {
             let slot = watches.reserve(&call.node_ctx, call.context.principal)?;
             Ok((call.state(false).await?, slot, call.node_ctx, call.id))
         };
-        let request = Incoming::new(request, keyspace.name.clone());
-        let admitted = keyspace.middleware.admit_ongoing(self.origin.of_message(), request, open);
-        let ((state, slot, node_ctx, id), permit) = match admitted.await.map_err(status::translate)
-        {
-            Ok(admitted) => admitted,
-            // The client resumes all its watchers on a new stream.
-            Err(status) if status.code() == Code::Unavailable => return Err(status),
-            Err(status) => return self.refuse(refusal(&status)),
+        let ((state, slot, node_ctx, id), permit) = loop {
+            let (origin, name) = (self.origin.of_message(), keyspace.name.clone());
+            let request = Incoming::new(request.clone(), name);
+            let admitted = keyspace.middleware.admit_ongoing(origin, request, open).await;
+            match admitted.map_err(status::translate) {
+                Ok(admitted) => break admitted,
+                // The node's storage has failed, so the client should use another.
+                Err(status) if keyspace.shards.node_ctx().is_err() => return Err(status),
+                // An error would end the stream's other watchers too.
+                Err(status) if status.code() == Code::Unavailable => sleep(REPEAT_DELAY).await,
+                Err(status) => return self.refuse(refusal(&status)),
+            }
         };
         if self.subscription.as_ref().is_some_and(|it| it.keyspace != id) {
             return Err(Status::unavailable("etcdserver: the keyspace was created again"));
@@ -329,9 +356,7 @@ impl WatchStream {
     /// Queues what the feed has for the watchers, or else a page of the change history.
     async fn collect(&mut self) -> Result<(), Status> {
         let Some(subscription) = &self.subscription else { return Ok(()) };
-        let requires_leader =
-            self.origin.metadata.get(REQUIRE_LEADER).is_some_and(|it| it == "true");
-        subscription.check(requires_leader).map_err(|failure| status::of_failure(&failure))?;
+        subscription.check().map_err(|failure| status::of_failure(&failure))?;
         let Work { deliveries, behind, progress } = subscription.take(self.progress_due.0 > 0);
         let progress = progress.filter(|revision| *revision >= self.progress_due.1);
         let header = progress.and_then(|revision| subscription.header(revision));

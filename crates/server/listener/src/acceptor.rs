@@ -75,7 +75,7 @@ impl ConnectionAcceptor {
         address: IpAddr,
     ) -> std::io::Result<(MaybeTlsStream, Arc<Caller>)> {
         let (stream, tls_status) = self.tls.accept(stream).await?;
-        Ok((stream, Arc::new(Caller { address: Some(address), tls_status, token: None })))
+        Ok((stream, Arc::new(Caller { address: Some(address), tls_status, ..Caller::default() })))
     }
 
     /// Returns whether an accepted request entitles its connection to a slot. Unauthenticated

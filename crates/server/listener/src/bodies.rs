@@ -27,6 +27,7 @@
 mod drained;
 mod elements;
 mod framing;
+mod gzip;
 mod peer;
 mod request;
 mod response;
@@ -51,6 +52,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+pub(crate) use self::gzip::gunzip;
 pub(crate) use self::peer::PeerBody;
 pub(crate) use self::request::RequestBody;
 use self::response::TAIL_BYTES;
@@ -301,7 +303,7 @@ impl RequestInfo {
             request_id: headers.get(REQUEST_ID).cloned(),
             streams,
             prepaid: !is_grpc,
-            is_watch: method == Method::EtcdWatch,
+            is_watch: matches!(method, Method::EtcdWatch | Method::EtcdObserve),
             is_framed: is_grpc,
             starts_idle: streams,
             scope: OutcomeScope::of_method(method),

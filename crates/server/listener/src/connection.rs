@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::acceptor::ConnectionAcceptor;
+use crate::authority::AuthorityFilter;
 use crate::bodies::{BodyBudget, with_response_timeout};
 use crate::cork::Corked;
 use crate::dispatch::{Dispatcher, RouteTable};
@@ -100,12 +101,16 @@ impl Protocol for RouteTable {
 
 impl Protocol for EtcdRoutes {
     async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
-        let Connection { executor, calls_max, slot, caller, bodies, stop, .. } = connection;
+        let Connection { executor, calls_max, slot, acceptor, caller, bodies, stop } = connection;
         let stalled = executor.stalled.clone();
         let mut server = auto::Builder::new(executor);
-        configure_http2!(server.http2(), calls_max, bodies);
+        // A client that is paused keeps its watches. TCP's keepalive finds one that is gone.
+        configure_http2!(server.http2(), calls_max, bodies)
+            .max_concurrent_streams(self.streams_max())
+            .keep_alive_interval(None);
         server.http1().max_buf_size(2 * HEADER_BYTES_MAX as usize);
-        let dispatcher = Arc::new(EtcdDispatcher::new(self, slot.clone(), caller, bodies.clone()));
+        let dispatcher =
+            Arc::new(EtcdDispatcher::new(self, slot.clone(), acceptor, caller, bodies.clone()));
         let dispatcher = service_fn(move |request| dispatcher.clone().dispatch(request));
         let mut ended = Ok(());
         let serving = Box::pin(async {
@@ -165,7 +170,7 @@ pub(crate) struct SlotGuard(pub Arc<ConnectionSlot>);
 
 /// A stream that releases its slot on drop and fails when the slot is closed.
 pub(crate) struct SlotStream {
-    stream: MaybeTlsStream,
+    stream: AuthorityFilter<MaybeTlsStream>,
     slot: SlotGuard,
     pacer: ResetPacer,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
@@ -174,7 +179,7 @@ pub(crate) struct SlotStream {
 impl SlotStream {
     pub(crate) fn new(stream: MaybeTlsStream, slot: SlotGuard, pacer: ResetPacer) -> Self {
         let closed = Box::pin(slot.0.closed().clone().cancelled_owned());
-        Self { stream, slot, pacer, closed }
+        Self { stream: AuthorityFilter::new(stream), slot, pacer, closed }
     }
 }
 
@@ -205,20 +210,20 @@ impl AsyncWrite for SlotStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<std::io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        Pin::new(&mut self.stream.inner).poll_write(context, bytes)
     }
 
     fn poll_flush(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        Pin::new(&mut self.stream.inner).poll_flush(context)
     }
 
     fn poll_shutdown(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        Pin::new(&mut self.stream.inner).poll_shutdown(context)
     }
 }

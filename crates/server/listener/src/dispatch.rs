@@ -14,6 +14,7 @@ use hyper::http::{HeaderMap, HeaderValue, Request, Response};
 use quorate_auth::Caller;
 use quorate_service::direct::{self, DirectServices};
 use quorate_service::middleware::{CallerConnection, Connection, RequestOrigin, RequestTracker};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -127,7 +128,12 @@ impl Dispatcher {
             };
             let response =
                 response.map(|body| ResponseBody::new(body, limited, self.bodies.clone()));
-            Ok(response.map(|body| TrackedBody { body, _call: call, _tracker: tracker }))
+            Ok(response.map(|body| TrackedBody {
+                body,
+                _call: call,
+                _tracker: tracker,
+                _extra: None,
+            }))
         }
     }
 
@@ -257,6 +263,8 @@ pub(crate) struct TrackedBody {
     pub _call: Option<RequestGuard>,
     /// A draining node waits for this to be dropped.
     pub _tracker: Option<Arc<RequestTracker>>,
+    /// Held by a request beyond the limit of its connection.
+    pub _extra: Option<OwnedSemaphorePermit>,
 }
 
 impl HttpBody for TrackedBody {

@@ -2,6 +2,7 @@
 
 mod pages;
 mod reader;
+mod routes;
 #[cfg(test)]
 mod tests;
 
@@ -15,24 +16,26 @@ use hyper::http::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::{self, Request, Response, StatusCode};
 use quorate_auth::{Access, AccessRule, Caller};
-use quorate_config::Config;
 use quorate_etcd::status::{REQUIRE_LEADER, conclude, http_status, translate};
-use quorate_etcd::{EtcdApi, Messages, Reply, StreamOrigin, is_streaming, json};
+use quorate_etcd::{Messages, Reply, StreamOrigin, is_long_lived, is_streaming, json};
 use quorate_proto::method::Method;
-use quorate_router::node_context::NodeContextCell;
 use quorate_service::direct::PREFIX_BYTES;
 use quorate_service::middleware::{RequestOrigin, RequestTracker};
+use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
+use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap, MetadataValue};
 
-use crate::acceptor::{screen_caller, user_of};
-use crate::bodies::{BodyBudget, RequestBody, RequestInfo, ResponseBody};
-use crate::dispatch::{Payload, TrackedBody, unary_response};
+use crate::acceptor::{ConnectionAcceptor, screen_caller, user_of};
+use crate::bodies::{BodyBudget, RequestBody, RequestInfo, ResponseBody, gunzip};
+use crate::dispatch::{Dispatcher, Payload, TrackedBody, unary_response};
 use crate::limiter::{CallerKind, ConnectionSlot};
 use crate::protocol::NotGrpc;
 use crate::stream_body::StreamBody;
 use reader::MessageReader;
+pub use routes::EtcdRoutes;
+
+const ENCODING: &str = "grpc-encoding";
 
 /// A larger message is converted to JSON on a blocking thread.
 const INLINE_JSON_BYTES_MAX: usize = 64 << 10;
@@ -41,23 +44,15 @@ const INLINE_JSON_BYTES_MAX: usize = 64 << 10;
 /// divided only beyond this size.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
 
-/// What an etcd listener serves.
-#[derive(Clone)]
-pub struct EtcdRoutes {
-    /// The API of its keyspace.
-    pub api: EtcdApi,
-    /// The node, which authorizes its requests.
-    pub cell: NodeContextCell,
-    /// The node's settings.
-    pub config: Arc<Config>,
-}
-
 /// Dispatches the requests of one connection.
 pub(crate) struct EtcdDispatcher {
     routes: EtcdRoutes,
     slot: Arc<ConnectionSlot>,
     caller: Arc<Caller>,
     bodies: Arc<BodyBudget>,
+    /// Limits the short requests that are being served. HTTP/2 cannot tell them from streams.
+    turns: Semaphore,
+    health: Arc<Dispatcher>,
 }
 
 /// A request for a method, from an admitted caller.
@@ -74,10 +69,16 @@ impl EtcdDispatcher {
     pub(crate) fn new(
         routes: EtcdRoutes,
         slot: Arc<ConnectionSlot>,
+        acceptor: Arc<ConnectionAcceptor>,
         caller: Arc<Caller>,
         bodies: Arc<BodyBudget>,
     ) -> Self {
-        Self { routes, slot, caller, bodies }
+        let renewal = routes.config.etcd_renew_tokens.then_some(routes.config.login_ttl);
+        let turns = Semaphore::new(routes.config.max_calls_per_connection as usize);
+        let renewing = Arc::new(Caller { renewal, ..Caller::clone(&caller) });
+        let health =
+            Dispatcher::new(routes.health.clone(), slot.clone(), acceptor, caller, bodies.clone());
+        Self { routes, slot, caller: renewing, bodies, turns, health: Arc::new(health) }
     }
 
     /// Handles one request.
@@ -85,6 +86,11 @@ impl EtcdDispatcher {
         self: Arc<Self>,
         request: Request<Incoming>,
     ) -> Result<Response<TrackedBody>, Infallible> {
+        let extra = self.routes.admit_stream(self.slot.calls() + 1);
+        if extra.is_ok() && request.uri().path().starts_with("/grpc.health.v1.Health/") {
+            let Ok(response) = Box::pin(self.health.clone().dispatch(request)).await;
+            return Ok(response.map(|body| TrackedBody { _extra: extra.ok().flatten(), ..body }));
+        }
         let ((head, body), call) = (request.into_parts(), self.slot.begin());
         let is_grpc = NotGrpc::of(&head).is_none();
         let origin = head.headers.get(header::ORIGIN).cloned();
@@ -92,7 +98,9 @@ impl EtcdDispatcher {
         let is_refused =
             origin.as_ref().is_some_and(|it| !self.routes.config.etcd_origins.allow(it.as_bytes()));
         let (mut limits, mut tracker) = (None, None);
-        let result = if is_refused {
+        let result = if let Err(refusal) = &extra {
+            Err(refusal.clone())
+        } else if is_refused {
             Err(Status::permission_denied("the page's origin is not listed in --etcd-origins"))
         } else if !is_grpc && head.method != http::Method::POST {
             Ok(Box::pin(pages::serve(&self.routes.api, self.routes.config.etcd_version, &head))
@@ -115,7 +123,8 @@ impl EtcdDispatcher {
             response.headers_mut().insert(header::VARY, HeaderValue::from_name(header::ORIGIN));
         }
         let response = response.map(|body| ResponseBody::new(body, limits, self.bodies.clone()));
-        Ok(response.map(|body| TrackedBody { body, _call: Some(call), _tracker: tracker }))
+        let _extra = extra.ok().flatten();
+        Ok(response.map(|body| TrackedBody { body, _call: Some(call), _tracker: tracker, _extra }))
     }
 
     /// Serves a request for a method. `tracker` counts it if no handler does.
@@ -128,6 +137,9 @@ impl EtcdDispatcher {
         tracker: &mut Option<Arc<RequestTracker>>,
     ) -> Result<Response<Payload>, Status> {
         let method = known.as_ref().map(|it| it.0);
+        if let Some(method) = method.filter(|_| self.routes.is_starting()) {
+            Box::pin(self.routes.delay_for_start(method, &head.headers)).await;
+        }
         let track = || RequestTracker::of_method(method, self.slot.metrics());
         let admitted = known.ok_or_else(|| unimplemented(head.uri.path()));
         let admitted = admitted.and_then(|known| Ok((self.admit(known.0, &head)?, known)));
@@ -135,7 +147,10 @@ impl EtcdDispatcher {
             admitted.inspect_err(|status| track().answered(status.code() as i32))?;
         limits.user = user_of(&self.routes.cell, &caller);
         let body = RequestBody::new(body, limits.clone(), self.bodies.clone(), false);
-        let messages = MessageReader::new(body, method, is_grpc);
+        let mut messages = MessageReader::new(body, method, is_grpc);
+        if head.headers.get(ENCODING).is_some_and(|it| it == "gzip") {
+            messages.decompress = Some(gunzip);
+        }
         let metadata = MetadataMap::from_headers(head.headers);
         let call = Call { method, is_grpc, metadata, caller, limits, messages };
         if is_streaming(method) {
@@ -147,8 +162,12 @@ impl EtcdDispatcher {
 
     /// Checks the caller before the body is read, and gives its connection a slot.
     fn admit(&self, method: Method, head: &Parts) -> Result<Arc<Caller>, Status> {
-        if head.headers.get("grpc-encoding").is_some_and(|it| it != "identity") {
-            return Err(Status::unimplemented("compressed requests are not supported"));
+        if head.headers.get(ENCODING).is_some_and(|it| it != "identity" && it != "gzip") {
+            let mut status = Status::unimplemented("the only supported compression is gzip");
+            status
+                .metadata_mut()
+                .insert("grpc-accept-encoding", MetadataValue::from_static("gzip"));
+            return Err(status);
         }
         let given = head.headers.get("token").or_else(|| head.headers.get(header::AUTHORIZATION));
         let caller = given.map_or_else(
@@ -176,10 +195,26 @@ impl EtcdDispatcher {
         call: Call<'_>,
         tracker: &RequestTracker,
     ) -> Result<Response<Payload>, Status> {
-        let Call { method, is_grpc, metadata, caller, limits, messages } = call;
-        let origin =
-            RequestOrigin { metadata: &metadata, caller: Some(&caller), tracker: Some(tracker) };
-        let response = self.routes.api.unary(method, origin, messages.only().await?).await?;
+        let Call { method, is_grpc, metadata, caller, limits, mut messages } = call;
+        // An unread body would fill the window of the connection. It stays charged while it waits.
+        messages.receive().await?;
+        let api = &self.routes.api;
+        if metadata.get(REQUIRE_LEADER).is_some_and(|it| it == "true") {
+            Box::pin(api.require_leader()).await?;
+        }
+        let response = if is_long_lived(method) {
+            let origin = StreamOrigin::new(metadata, caller, self.slot.leaving().clone(), is_grpc);
+            let served = api.long_lived(method, origin, tracker, messages.only().await?);
+            tonic::Response::new(Box::pin(served).await?)
+        } else {
+            let _turn = self.turns.acquire().await;
+            let origin = RequestOrigin {
+                metadata: &metadata,
+                caller: Some(&caller),
+                tracker: Some(tracker),
+            };
+            api.unary(method, origin, messages.only().await?).await?
+        };
         let (metadata, reply, extensions) = response.into_parts();
         let mut response = match reply {
             Reply::Whole(message) if is_grpc => {
@@ -203,7 +238,10 @@ impl EtcdDispatcher {
     async fn stream(&self, call: Call<'_>) -> Result<Response<Payload>, Status> {
         let Call { method, is_grpc, metadata, caller, messages, .. } = call;
         let requires_leader = metadata.get(REQUIRE_LEADER).is_some_and(|it| it == "true");
-        let origin = StreamOrigin { metadata, caller, closing: self.slot.leaving().clone() };
+        if requires_leader {
+            self.routes.api.require_leader().await?;
+        }
+        let origin = StreamOrigin::new(metadata, caller, self.slot.leaving().clone(), is_grpc);
         let responses = self.routes.api.stream(method, origin, messages.all());
         let responses = responses.map_err(move |it| conclude(it, method, requires_leader));
         streamed(method, is_grpc, responses.boxed(), CHUNK_BYTES_MAX).await
@@ -268,13 +306,18 @@ async fn run<T: Send + 'static>(
 
 fn unimplemented(path: &str) -> Status {
     let path: String = path.chars().take(128).collect();
-    Status::unimplemented(match path.starts_with("/quorate.") {
-        true => format!("this port serves etcd's API; send {path} to the port of --listen"),
-        false => format!(
-            "Quorate does not serve {path} of etcd's API; kvctl manages members, users and \
-             backups, and nothing needs defragmenting (docs/etcd.md)"
-        ),
-    })
+    let advice = match path.rsplit('/').next().unwrap_or_default() {
+        _ if path.starts_with("/quorate.") => {
+            let message =
+                format!("this port serves etcd's API; send {path} to the port of --listen");
+            return Status::unimplemented(message);
+        }
+        "AuthEnable" | "enable" => "it affects every keyspace, so run `kvctl auth enable`",
+        "AuthDisable" | "disable" => "it affects every keyspace, so run `kvctl auth disable`",
+        _ if path.to_lowercase().contains("member") => "change members with `kvctl node`",
+        _ => "docs/etcd.md lists the methods",
+    };
+    Status::unimplemented(format!("Quorate does not serve {path} of etcd's API; {advice}"))
 }
 
 fn failure(status: Status, is_grpc: bool) -> Response<Payload> {

@@ -4,13 +4,14 @@
 //! |---|---|
 //! | Accept a connection and run HTTP on it | `server`, `connection` |
 //! | Limit the number and lifetime of connections | `limiter` |
-//! | Complete the TLS handshake and check request headers | `acceptor`, `protocol` |
+//! | Complete the TLS handshake and check request headers | `acceptor`, `authority`, `protocol` |
 //! | Limit the memory and time that bodies use, also once decoded | `bodies` |
 //! | Pass each request to its service | `dispatch`, `history`, `etcd` |
 //! | Run a connection's requests on one task and coalesce its writes | `executor`, `cork` |
 
 mod acceptor;
 mod auth;
+mod authority;
 mod bodies;
 mod connection;
 mod cork;

@@ -300,6 +300,11 @@ impl ConnectionSlot {
         RequestGuard(self.clone())
     }
 
+    /// Returns the number of requests in flight.
+    pub(crate) fn calls(&self) -> usize {
+        self.activity.lock().calls
+    }
+
     /// Returns when the connection became idle, or `None` while a request is in flight.
     fn idle_since(&self) -> Option<Instant> {
         let activity = self.activity.lock();

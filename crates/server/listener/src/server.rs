@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_config::Config;
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
-use quorate_proto::limits::DECODE_BYTES_MAX;
+use quorate_proto::limits::{DECODE_BYTES_MAX, TTL_MAX};
 use quorate_proto::v1::backup_server::BackupServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
 use quorate_proto::v1::crdt_server::CrdtServer;
@@ -33,6 +33,7 @@ use quorate_service::kv::KvService;
 use quorate_service::leases::LeasesService;
 use quorate_service::txn::TxnService;
 use quorate_transport::PeerService;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -169,7 +170,12 @@ pub fn serve_etcd(
     stop: CancellationToken,
 ) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let limiter = Arc::new(ConnectionLimiter::new(ConnectionLimits::of(config), || 0, metrics));
+        // Clients spread their requests over every node that has accepted a connection.
+        stop.run_until_cancelled(routes.wait_for_storage()).await;
+        // Most of them do not resume a stream, or repeat a request that meets a closing connection.
+        let limits =
+            ConnectionLimits { idle: TTL_MAX, age: TTL_MAX, ..ConnectionLimits::of(config) };
+        let limiter = Arc::new(ConnectionLimiter::new(limits, || 0, metrics));
         serve(listener, acceptor, config.max_calls_per_connection, routes, limiter, bodies, stop)
             .await;
     })
@@ -327,7 +333,7 @@ async fn serve(
 /// Accepts a connection and returns it with the remote address, or `None` on failure.
 async fn accept(listener: &TcpListener) -> Option<(TcpStream, IpAddr)> {
     match listener.accept().await {
-        Ok((stream, caller)) => match stream.set_nodelay(true) {
+        Ok((stream, caller)) => match configure(&stream) {
             Ok(()) => Some((stream, caller.ip())),
             Err(error) => {
                 debug!(%error, "connection: broken before it was served");
@@ -341,4 +347,11 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, IpAddr)> {
             None
         }
     }
+}
+
+fn configure(stream: &TcpStream) -> std::io::Result<()> {
+    let (idle, interval) = (Duration::from_secs(15), Duration::from_secs(5));
+    stream.set_nodelay(true)?;
+    SockRef::from(stream)
+        .set_tcp_keepalive(&TcpKeepalive::new().with_time(idle).with_interval(interval))
 }

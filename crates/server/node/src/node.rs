@@ -46,6 +46,8 @@ use crate::security::{self, NodeTls};
 /// Size of the blocking pool, which runs reads, scans, snapshots, scrubs and DNS lookups. Each peer
 /// connection may have one lookup hanging.
 const BLOCKING_THREADS: usize = 512;
+/// How long etcd's clients get to move to other nodes. They do not repeat a rejected write.
+const GOAWAY_GRACE: Duration = Duration::from_millis(250);
 /// How long a draining node waits for requests in flight.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long it then waits for client connections to deliver their last responses and close.
@@ -101,6 +103,8 @@ struct Node {
     /// The runtime for peer traffic.
     peers: Handle,
     stop: CancellationToken,
+    /// Cancelled when the node starts to drain.
+    draining: CancellationToken,
     /// Cancelled when the cluster has removed this node.
     removed: CancellationToken,
 }
@@ -150,6 +154,7 @@ impl Node {
             leases: LeaseService::default(),
             eventual: EventualService::default(),
             stop: CancellationToken::new(),
+            draining: CancellationToken::new(),
             removed: CancellationToken::new(),
             cell,
         };
@@ -237,8 +242,13 @@ impl Node {
     async fn drain(&self, serving: RunningNode, clients: JoinHandle<()>) -> Result<(), Fatal> {
         let RunningNode { node_ctx, transport, records, database, journal } = serving;
         node_ctx.lifecycle.enter(NodePhase::Draining, "the node is going down");
+        self.draining.cancel();
+        let etcd_clients_have_moved = tokio::time::sleep(GOAWAY_GRACE);
         // Keep accepting and forwarding requests while leaderships move, so that none fails.
         leadership::drain_leaders(&node_ctx, &transport).await;
+        if !self.config.etcd_listen.is_empty() {
+            etcd_clients_have_moved.await;
+        }
         node_ctx.lifecycle.start_rejecting();
         let started = Instant::now();
         // Writes that were acknowledged early have no request left, but must still commit.

@@ -98,7 +98,7 @@ impl RequestContext {
     #[must_use]
     pub fn of(metadata: &MetadataMap) -> Self {
         let text = |name: &str| metadata.get(name).and_then(|value| value.to_str().ok());
-        let timeout = effective_timeout(text("grpc-timeout").and_then(parse_timeout));
+        let timeout = effective_timeout(given_timeout(metadata));
         let (request_id, traceparent) = (text(REQUEST_ID), text(TRACEPARENT));
         let metadata_bytes = request_id.map_or(0, str::len) + traceparent.map_or(0, str::len);
         let request_id = request_id
@@ -256,6 +256,12 @@ pub fn read_timeout(waited_for: &str) -> Failure {
         Reason::ReadTimeout,
         format!("deadline exceeded while the read waited for {waited_for}"),
     )
+}
+
+/// The timeout in a request's headers, however long it is.
+#[must_use]
+pub fn given_timeout(metadata: &MetadataMap) -> Option<Duration> {
+    parse_timeout(metadata.get("grpc-timeout")?.to_str().ok()?)
 }
 
 /// The caller's timeout, capped at 30 s and reduced by a margin; 5 s if there is none.

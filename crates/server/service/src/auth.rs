@@ -69,6 +69,34 @@ impl AuthService {
         Ok((AuthReport { revision, silent_node_ids }, result))
     }
 
+    /// Reads the latest state, without its secrets.
+    ///
+    /// # Errors
+    /// The meta group is unavailable.
+    pub async fn read(
+        node_ctx: &Arc<NodeContext>,
+        context: &RequestContext,
+    ) -> Result<AuthState, Failure> {
+        Ok(change::without_secrets(records::read(node_ctx, context, AUTH_KEY, 0).await?.1))
+    }
+
+    /// Commits and propagates an edit by a caller with the right `security`.
+    ///
+    /// # Errors
+    /// The caller has lost that right, `edit` failed, or the meta group is unavailable.
+    pub async fn edit<T>(
+        &self,
+        node_ctx: &Arc<NodeContext>,
+        context: &RequestContext,
+        mut edit: impl FnMut(&mut AuthState) -> Result<T, Failure>,
+    ) -> Result<(AuthReport, T), Failure> {
+        let checked = |state: &mut AuthState| {
+            self.check(state, context, Right::Security, &())?;
+            edit(state)
+        };
+        self.publish(node_ctx, context, checked).await
+    }
+
     async fn change(
         &self,
         node_ctx: &Arc<NodeContext>,
@@ -88,10 +116,9 @@ impl AuthService {
             _ => None,
         };
         let apply = |state: &mut AuthState| {
-            self.check(state, context, Right::Security, &())?;
             change::apply(state, &change, password.clone(), SystemTime::now())
         };
-        let (report, token) = self.publish(node_ctx, context, apply).await?;
+        let (report, token) = self.edit(node_ctx, context, apply).await?;
         Ok(wire::ChangeAuthResponse { report: Some(report), token })
     }
 
@@ -309,8 +336,7 @@ impl Auth for AuthService {
         call: Request<wire::GetAuthRequest>,
     ) -> RpcResult<wire::GetAuthResponse> {
         let run = async |node_ctx: Arc<NodeContext>, context: RequestContext, _| {
-            let (_, state) = records::read(&node_ctx, &context, AUTH_KEY, 0).await?;
-            Ok(wire::GetAuthResponse { state: Some(change::without_secrets(state)) })
+            Ok(wire::GetAuthResponse { state: Some(Self::read(&node_ctx, &context).await?) })
         };
         self.middleware.unary(call, run).await
     }

@@ -2,7 +2,7 @@
 //! requests, which the controller executes.
 
 mod map;
-mod transfer;
+pub mod transfer;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::v1::{DiskStatus, NodePhase, PeerStatus};
 use quorate_router::lifecycle::Lifecycle;
-use quorate_router::node_context::NodeContextCell;
+use quorate_router::node_context::{NodeContext, NodeContextCell};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
@@ -76,7 +76,8 @@ impl Health {
     /// The current warnings for the operator.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        self.warnings.load().to_vec()
+        let etcd = self.cell.get().map(|node_ctx| etcd_warnings(&node_ctx)).unwrap_or_default();
+        [self.warnings.load().to_vec(), etcd].concat()
     }
 
     /// Checks that the event loops and the disk are making progress.
@@ -129,6 +130,36 @@ impl Health {
                 reporter.set_service_status(LIVE_SERVICE, status(live)).await;
             }
             reported = now;
+        }
+    }
+}
+
+/// Describes the etcd listeners that have no keyspace to serve.
+fn etcd_warnings(node_ctx: &NodeContext) -> Vec<String> {
+    let Some(map) = node_ctx.map.get() else { return Vec::new() };
+    let warnings = node_ctx.config.etcd_listen.iter().filter_map(|listener| {
+        let name = &listener.keyspace;
+        let problem = match map.proto().keyspace_named(name).filter(|it| !it.is_dropping()) {
+            Some(keyspace) if keyspace.etcd => return None,
+            Some(_) => "was created without --etcd".to_owned(),
+            None => format!("does not exist; run `kvctl keyspace create {name} --etcd`"),
+        };
+        Some(format!("has --etcd-listen for the keyspace {name}, which {problem}"))
+    });
+    warnings.collect()
+}
+
+/// Logs each etcd listener that starts without its keyspace, or loses it.
+pub async fn log_etcd_warnings(node_ctx: Arc<NodeContext>) {
+    let (mut maps, mut logged) = (node_ctx.map.watch(), Vec::new());
+    loop {
+        let warnings = etcd_warnings(&node_ctx);
+        for warning in warnings.iter().filter(|it| !logged.contains(*it)) {
+            tracing::warn!("etcd API: not served; this node {warning}");
+        }
+        logged = warnings;
+        if maps.changed().await.is_err() {
+            return;
         }
     }
 }

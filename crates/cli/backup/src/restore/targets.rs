@@ -2,10 +2,11 @@
 
 use std::cell::Cell;
 
-use quorate_archive::{KeyspacePlan, Plan, Selection};
+use quorate_archive::{KeyspacePlan, Selection};
 use quorate_client::api::{
     KeyspaceMode, KeyspaceStatus, KeyspaceVersion, MapKeyspace, ReadLevel, Reason, SetModeRequest,
 };
+use quorate_proto::version::IMPORT_ATTRIBUTES_LEVEL;
 
 use crate::coverage::is_crdt;
 use crate::error::{Error, Result};
@@ -15,7 +16,7 @@ use crate::transfer::{
 };
 
 /// A keyspace to restore.
-pub(super) struct Target<'a> {
+pub(crate) struct Target<'a> {
     pub name: &'a str,
     pub plan: &'a KeyspacePlan,
     /// `None` while it does not exist.
@@ -25,7 +26,7 @@ pub(super) struct Target<'a> {
 }
 
 /// The keyspaces of one restore.
-pub(super) struct Targets<'a> {
+pub(crate) struct Targets<'a> {
     cluster: &'a Cluster,
     ignore_placement: bool,
     pub list: Vec<Target<'a>>,
@@ -34,11 +35,11 @@ pub(super) struct Targets<'a> {
 impl<'a> Targets<'a> {
     pub fn new(
         cluster: &'a Cluster,
-        plan: &'a Plan,
+        plans: &'a [KeyspacePlan],
         rename: Option<&'a str>,
         ignore_placement: bool,
     ) -> Self {
-        let list = plan.keyspaces.iter().map(|plan| {
+        let list = plans.iter().map(|plan| {
             let name = rename.unwrap_or(&plan.definition.name);
             Target { name, plan, version: None, unfinished: false }
         });
@@ -102,7 +103,7 @@ impl<'a> Targets<'a> {
         for index in 0..self.list.len() {
             let target = &self.list[index];
             if let Some(version) = target.version.clone().filter(|_| target.unfinished) {
-                Importer::new(self.cluster, version, LeasedKeys::Omit).clear().await?;
+                clear(self.cluster, version).await?;
             }
             let (name, defined) = (target.name, self.define(target, false).await?);
             adapted.extend(defined.adaptations);
@@ -182,10 +183,22 @@ pub async fn abandon(cluster: &Cluster, selection: &Selection) -> Result<Vec<Str
     let versions = keyspaces.iter().map(MapKeyspace::version).collect();
     let versions = set_mode(cluster, versions, KeyspaceMode::Restoring, 0).await?;
     for version in &versions {
-        Importer::new(cluster, version.clone(), LeasedKeys::Omit).clear().await?;
+        clear(cluster, version.clone()).await?;
     }
     set_mode(cluster, versions, KeyspaceMode::Active, 0).await?;
     Ok(keyspaces.into_iter().map(|keyspace| keyspace.name).collect())
+}
+
+/// Removes what an unfinished restore has written. One from a snapshot of etcd also has leases.
+async fn clear(cluster: &Cluster, version: KeyspaceVersion) -> Result<()> {
+    let map = cluster.map().await?;
+    let is_etcd = map.keyspace(version.id).is_some_and(|it| it.etcd);
+    let mut importer = Importer::new(cluster, version, LeasedKeys::Omit);
+    importer.clear().await?;
+    if is_etcd && map.cluster_version >= IMPORT_ATTRIBUTES_LEVEL {
+        importer.clear_leases(false).await?;
+    }
+    Ok(())
 }
 
 /// Lists the keyspaces. As the first request, it does not wait long for a wrong endpoint.
@@ -209,7 +222,7 @@ async fn set_mode(
 }
 
 /// Returns whether the caller can see a key. `SetMode` has the last word, and needs no read right.
-async fn has_keys(cluster: &Cluster, keyspace: &MapKeyspace) -> Result<bool> {
+pub(crate) async fn has_keys(cluster: &Cluster, keyspace: &MapKeyspace) -> Result<bool> {
     let client = cluster.client().keyspace(&keyspace.name);
     let look = || async {
         if is_crdt(keyspace) {

@@ -96,12 +96,16 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                 cause: ChangeCause::Write,
                 position: 0,
             };
-            let is_etcd = self.state.derived.history.revisions.is_some();
+            // A keyspace that is being restored has no history whose order this could break.
+            let is_kept = row.revision != 0 && self.state.mode.mode == KeyspaceMode::Restoring;
+            let is_etcd = is_kept || self.state.derived.history.revisions.is_some();
+            let revision = self.position.index.min(if is_kept { row.revision } else { u64::MAX });
             let adjust = |record: Record| match row.create_revision {
                 0 => Succession::ByLease.adjust(current.as_ref(), record),
                 created => Record {
-                    create_revision: created.min(record.revision),
-                    takeover: Some(row.takeover_revision.min(record.revision)).filter(|it| *it > 0),
+                    revision,
+                    create_revision: created.min(revision),
+                    takeover: Some(row.takeover_revision.min(revision)).filter(|it| *it > 0),
                     overwrites: if is_etcd { row.overwrites } else { 0 },
                     ..record
                 },

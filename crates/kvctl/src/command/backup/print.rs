@@ -3,6 +3,7 @@
 use std::io;
 
 use quorate_archive::{Chain, ChainState, Manifest, Omission, Pruned, Verification};
+use quorate_backup::etcd::{Contents, ImportOptions};
 use quorate_backup::{Backup, Restored};
 use quorate_client::escape::controls;
 use serde_json::Value;
@@ -320,5 +321,34 @@ pub fn keyspaces(output: &mut Output, names: &[String], json: Object) -> io::Res
     match is_json(output) {
         true => output.json(&json.into()),
         false => rows(output, ["KEYSPACE"], names.iter().map(|name| [text(name)])),
+    }
+}
+
+/// Prints the result of `etcd import`.
+pub fn imported(
+    output: &mut Output,
+    options: &ImportOptions,
+    contents: &Contents,
+) -> io::Result<()> {
+    let Contents { revision, changes, leases, .. } = *contents;
+    match output.format_or(Format::Table) {
+        Format::Raw => output.line(revision.to_string()),
+        Format::Json => {
+            let object = Object::new()
+                .with("keyspace", &*options.keyspace)
+                .with("revision", revision)
+                .with("changes", changes)
+                .with("leases", leases)
+                .with("dry_run", options.dry_run)
+                .with("omitted_users", &*contents.users)
+                .with("omitted_roles", &*contents.roles)
+                .with("omitted_keys", &*contents.oversized);
+            output.json(&object.into())
+        }
+        Format::Table | Format::Tsv => {
+            let [changes, leases] = [changes, leases].map(Cell::Count);
+            let row = [text(&options.keyspace), text(revision.to_string()), changes, leases];
+            rows(output, ["KEYSPACE", "REVISION", "CHANGES", "LEASES"], [row])
+        }
     }
 }

@@ -17,7 +17,7 @@ const EVENTS: u32 = 11;
 const KV: u32 = 2;
 const PREV_KV: u32 = 3;
 /// A larger response is sent in frames.
-const WHOLE_BYTES_MAX: usize = 4 << 20;
+pub(super) const WHOLE_BYTES_MAX: usize = 4 << 20;
 
 /// An event. Cheap to clone.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,9 +82,12 @@ impl SharedEvent {
         self.0.forms[usize::from(prev_kv)]
     }
 
+    pub fn decode(&self, prev_kv: bool) -> Event {
+        Event::decode(self.0.bytes.slice(..self.form(prev_kv).end)).expect("it was encoded here")
+    }
+
     fn outline(&self, prev_kv: bool) -> Outline {
-        let encoded = self.0.bytes.slice(..self.form(prev_kv).end);
-        let mut event = Event::decode(encoded).expect("it was encoded here");
+        let mut event = self.decode(prev_kv);
         let [new, old] = [event.kv.take(), event.prev_kv.take()].map(Vec::from_iter);
         Outline::of(&event).with_keys(KV, new).with_keys(PREV_KV, old).nested(EVENTS)
     }
@@ -114,22 +117,22 @@ impl Outgoing {
         self.head.encoded_len() + self.forms().map(|it| field_len(EVENTS, it.len)).sum::<usize>()
     }
 
-    /// Encodes it with its gRPC prefix, unless it is large or has deferred values.
-    pub fn whole(&self) -> Option<Bytes> {
+    /// Encodes it with its gRPC prefix. Returns `false` if it is large or has deferred values.
+    pub fn append_whole(&self, out: &mut Vec<u8>) -> bool {
         let len = self.size();
         // A deferred value is longer than its reference.
         if len > WHOLE_BYTES_MAX || self.forms().any(|form| form.len != form.end) {
-            return None;
+            return false;
         }
-        let mut out = Vec::with_capacity(PREFIX_BYTES + len);
+        out.reserve(PREFIX_BYTES + len);
         out.put_u8(0);
         out.put_u32(len as u32);
-        self.head.encode_raw(&mut out);
+        self.head.encode_raw(out);
         for (event, Form { end, .. }) in self.events.iter().zip(self.forms()) {
-            begin_field(EVENTS, end, &mut out);
+            begin_field(EVENTS, end, out);
             out.extend_from_slice(&event.0.bytes[..end]);
         }
-        Some(out.into())
+        true
     }
 
     pub fn outline(self) -> Outline {

@@ -1,7 +1,7 @@
 //! Reads a keyspace's new changes once for all watchers of a listener.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,7 +14,7 @@ use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
 use quorate_router::shares::{Share, Shares, User};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cursors::{Cursors, Point, Work};
@@ -24,10 +24,6 @@ use crate::transfer::Source;
 
 /// The pause after no replica has served a read.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long reads fail before the feed counts as stalled.
-const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The part of the node's buffer for watches that one feed may use.
-const BUFFER_DIVISOR: u64 = 8;
 
 /// The watchers of one listener.
 pub(crate) struct Watches {
@@ -73,15 +69,15 @@ impl Watches {
     ) -> Subscription {
         let mut current = self.feed.lock();
         let running = current.upgrade().filter(|it| it.feed.id == id).unwrap_or_else(|| {
-            let bytes_max = node_ctx.config.memory.watch_buffer_budget() / BUFFER_DIVISOR;
+            let bytes_max = node_ctx.config.etcd_watch_buffer();
             let feed = Arc::new(Feed {
                 keyspace: keyspace.clone(),
                 node_ctx,
                 id,
-                cursors: Mutex::new(Cursors::new(point(now), bytes_max as usize)),
+                cursors: Mutex::new(Cursors::new(point(now), bytes_max)),
                 term: AtomicU64::new(now.term),
                 wants_previous: AtomicBool::new(false),
-                stalled: Mutex::default(),
+                dropped: OnceLock::new(),
             });
             let task = AbortOnDropHandle::new(tokio::spawn(feed.clone().run()));
             Arc::new(RunningFeed { feed, _task: task })
@@ -116,8 +112,8 @@ struct Feed {
     term: AtomicU64,
     /// Whether any watcher has asked for previous values. Until then, large ones stay deferred.
     wants_previous: AtomicBool,
-    /// Why no current replica is within reach.
-    stalled: Mutex<Option<Failure>>,
+    /// Set once the keyspace is gone.
+    dropped: OnceLock<Failure>,
 }
 
 impl Feed {
@@ -134,7 +130,6 @@ impl Feed {
     }
 
     async fn run(self: Arc<Self>) {
-        let mut succeeded = Instant::now();
         loop {
             let Point { revision: after, log_time: after_time } = self.cursors.lock().head();
             let defers_previous = !self.wants_previous.load(Ordering::Relaxed);
@@ -144,7 +139,6 @@ impl Feed {
                 Ok(ReadEtcdResponse { state, events, compacted, .. }) => {
                     let state = state.unwrap_or_default();
                     self.term.fetch_max(state.term, Ordering::Relaxed);
-                    (*self.stalled.lock(), succeeded) = (None, Instant::now());
                     let events = events.into_iter().map(Into::into).collect();
                     match compacted {
                         true => self.cursors.lock().skip_to(point(&state)),
@@ -152,8 +146,8 @@ impl Feed {
                     }
                 }
                 Err(failure) => {
-                    if succeeded.elapsed() >= STALL_TIMEOUT {
-                        *self.stalled.lock() = Some(failure);
+                    if failure.reason() == Reason::BadKeyspace {
+                        self.dropped.get_or_init(|| failure);
                         self.cursors.lock().wake_all();
                     }
                     sleep(RETRY_DELAY).await;
@@ -192,15 +186,9 @@ impl Subscription {
         self.wake.notify_one();
     }
 
-    /// Fails if the keyspace is gone or, on request, if the feed is stalled.
-    pub fn check(&self, requires_leader: bool) -> Result<(), Failure> {
-        match &*self.running.feed.stalled.lock() {
-            Some(failure) if failure.reason() == Reason::BadKeyspace => Err(failure.clone()),
-            Some(failure) if requires_leader => {
-                Err(Failure::of(Reason::NoLeader, &failure.message))
-            }
-            _ => Ok(()),
-        }
+    /// Fails if the keyspace is gone.
+    pub fn check(&self) -> Result<(), Failure> {
+        self.running.feed.dropped.get().cloned().map_or(Ok(()), Err)
     }
 
     pub fn revision(&self) -> u64 {

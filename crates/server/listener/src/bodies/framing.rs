@@ -67,9 +67,9 @@ impl Framing {
                 let (now, later) = data.split_at(missing.min(data.len()));
                 self.prefix.extend_from_slice(now);
                 data = later;
-                let &[_, a, b, c, d] = &self.prefix[..] else { return Ok(()) };
+                let &[flag, a, b, c, d] = &self.prefix[..] else { return Ok(()) };
                 self.prefix.clear();
-                self.begin_message(u32::from_be_bytes([a, b, c, d]) as usize);
+                self.begin_message(u32::from_be_bytes([a, b, c, d]) as usize, flag != 0);
             }
             let (now, later) = data.split_at(self.left.min(data.len()));
             if let Some(counter) = &mut self.counter {
@@ -82,9 +82,10 @@ impl Framing {
         Ok(())
     }
 
-    fn begin_message(&mut self, length: usize) {
-        // A longer message is refused for its size.
-        let is_counted = self.messages < self.counted
+    fn begin_message(&mut self, length: usize, is_compressed: bool) {
+        // A longer message is refused for its size. A compressed one is refused, or counted later.
+        let is_counted = !is_compressed
+            && self.messages < self.counted
             && (UNCOUNTED_BYTES_MAX + 1..=DECODE_BYTES_MAX).contains(&length);
         self.counter = self.path.filter(|_| is_counted).and_then(ElementCounter::of).map(Box::new);
         (self.length, self.left) = (length, length);

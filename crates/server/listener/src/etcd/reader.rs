@@ -15,8 +15,13 @@ use tonic::Status;
 /// The maximum size of a streamed message, and of a login, which anyone may send.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
+/// Decompresses a request of a method. It may stop once the result exceeds the given size.
+type Decompress = fn(Method, &[u8], usize) -> Result<Bytes, Status>;
+
 pub(super) struct MessageReader<B> {
+    pub decompress: Option<Decompress>,
     body: B,
+    has_ended: bool,
     method: Method,
     is_grpc: bool,
     buffer: BytesMut,
@@ -31,12 +36,28 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static> Message
             // Base64 adds a third.
             false => DECODE_BYTES_MAX,
         };
-        Self { body, method, is_grpc, buffer: BytesMut::new(), bytes_max }
+        Self {
+            decompress: None,
+            body,
+            has_ended: false,
+            method,
+            is_grpc,
+            buffer: BytesMut::new(),
+            bytes_max,
+        }
+    }
+
+    /// Receives a body that has one message, without decoding it.
+    pub async fn receive(&mut self) -> Result<(), Status> {
+        while !self.has_ended {
+            self.has_ended = !self.fill().await?;
+        }
+        Ok(())
     }
 
     /// Reads a body that has exactly one message.
     pub async fn only(mut self) -> Result<Bytes, Status> {
-        while self.fill().await? {}
+        self.receive().await?;
         if !self.is_grpc {
             return json::decode_request(self.method, &self.buffer);
         }
@@ -79,16 +100,21 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static> Message
         let Some(&[compressed, ref length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() else {
             return Ok(None);
         };
-        if compressed != 0 {
-            return Err(Status::unimplemented("compressed requests are not supported"));
-        }
+        let unnamed = || Status::unimplemented("a compressed message needs grpc-encoding: gzip");
+        let decompress =
+            (compressed != 0).then(|| self.decompress.ok_or_else(unnamed)).transpose()?;
         let length = u32::from_be_bytes(*length) as usize;
         self.check_size(length)?;
         if self.buffer.len() < PREFIX_BYTES + length {
             return Ok(None);
         }
         self.buffer.advance(PREFIX_BYTES);
-        Ok(Some(self.buffer.split_to(length).freeze()))
+        let mut message = self.buffer.split_to(length).freeze();
+        if let Some(decompress) = decompress {
+            message = decompress(self.method, &message, self.bytes_max)?;
+            self.check_size(message.len())?;
+        }
+        Ok(Some(message))
     }
 
     fn check_size(&self, bytes: usize) -> Result<(), Status> {

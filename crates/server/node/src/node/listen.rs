@@ -45,7 +45,7 @@ impl Node {
         let services = self.services(reporter.clone());
         let mut etcd = Vec::new();
         for endpoint in &config.etcd_listen {
-            etcd.push(self.listen_for_etcd(endpoint, services.etcd.clone()).await?);
+            etcd.push(self.listen_for_etcd(endpoint, &services).await?);
         }
         let bodies = self.bodies.clone();
         let is_shared = config.shares_listener() && !self.has_secret;
@@ -97,18 +97,19 @@ impl Node {
     async fn listen_for_etcd(
         &self,
         EtcdEndpoint { address, keyspace }: &EtcdEndpoint<SocketAddr>,
-        shards: EtcdShards,
+        services: &Services,
     ) -> Result<JoinHandle<()>, Fatal> {
         let listener = bind(*address, "--etcd-listen").await?;
         let (cell, config) = (self.cell.clone(), self.config.clone());
         let middleware = Middleware::new(cell.clone(), self.metrics.service.clone());
         let (leases, metrics) = (self.leases.clone(), self.metrics.etcd.clone());
-        let api = EtcdApi::new(keyspace, middleware, shards, leases, metrics);
+        let (shards, auth) = (services.etcd.clone(), services.auth.clone());
+        let api = EtcdApi::new(keyspace, middleware, shards, leases, auth, metrics);
         let acceptor =
             ConnectionAcceptor::for_clients(self.tls.for_clients().with_http1(), cell.clone());
-        let routes = EtcdRoutes { api, cell, config: config.clone() };
+        let routes = EtcdRoutes::new(api, cell, config.clone(), services.health.clone());
         let (bodies, metrics, stop) =
-            (self.bodies.clone(), self.metrics.listener(), self.stop.clone());
+            (self.bodies.clone(), self.metrics.listener(), self.draining.clone());
         info!(%address, keyspace, "etcd API: listening");
         Ok(tokio::spawn(async move {
             serve_etcd(listener, acceptor, routes, &config, bodies, metrics, stop).await;

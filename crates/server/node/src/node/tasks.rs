@@ -38,7 +38,8 @@ impl Node {
         self.run_until_stopped(self.data.attach(node_ctx, data, &self.leases, lease));
         let limits = WatchLimits {
             watches_max: self.config.max_watches,
-            buffer_bytes: self.config.memory.watch_buffer_budget() as usize,
+            buffer_bytes: self.config.memory.watch_buffer_budget() as usize
+                - self.config.etcd_listen.len() * self.config.etcd_watch_buffer(),
         };
         self.run_until_stopped(self.watches.attach(
             node_ctx.clone(),
@@ -110,6 +111,7 @@ impl Node {
             self.health.clone(),
             database.clone(),
         ));
+        self.run_until_stopped(quorate_service::health::log_etcd_warnings(node_ctx.clone()));
         tokio::spawn(self.auth.clone().run(node_ctx.clone()));
         if let Some(audit) = self.cell.authorizer.audit() {
             tokio::spawn(anchor::run(node_ctx.clone(), audit.clone()));

@@ -89,6 +89,20 @@ pub(super) fn target(
         let message = format!("the keyspace \"{name}\" is in {} mode, but {needs}", mode.name());
         return Err(Failure::of(Reason::WrongMode, message));
     }
+    let can_keep = |row: &ImportRow| {
+        keyspace.etcd
+            && mode == KeyspaceMode::Restoring
+            && (1..=row.revision).contains(&row.create_revision)
+            && row.revision <= keyspace.min_revision
+    };
+    if let Some(row) = batch.rows.iter().find(|row| row.revision != 0 && !can_keep(row)) {
+        let message = format!(
+            "the key {} can keep its revision only in an etcd keyspace in restoring mode, and only \
+             from its create_revision to the keyspace's min_revision",
+            ShownKey(&row.key)
+        );
+        return Err(bad("rows", &message));
+    }
     let has_leases = !batch.leases.is_empty() || batch.rows.iter().any(|row| row.lease_id != 0);
     if has_leases && !keyspace.can_have_leases() {
         let message = format!("leases need a plain hash or range keyspace, unlike \"{name}\"");

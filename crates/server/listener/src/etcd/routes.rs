@@ -1,0 +1,108 @@
+//! What the connections of an etcd listener share, and when it takes their requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::http::HeaderMap;
+use quorate_config::Config;
+use quorate_etcd::EtcdApi;
+use quorate_proto::method::Method;
+use quorate_proto::v1::NodePhase;
+use quorate_router::context::given_timeout;
+use quorate_router::node_context::NodeContextCell;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+use tonic_health::server::HealthReporter;
+
+use crate::dispatch::RouteTable;
+use crate::health;
+use crate::limiter::{CallerKind, admit};
+
+const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A node with open storage is ready after about this long, even if a shard has no leader.
+const START_WAIT_MAX: Duration = Duration::from_millis(10_500);
+
+/// What an etcd listener serves.
+#[derive(Clone)]
+pub struct EtcdRoutes {
+    pub(super) api: EtcdApi,
+    pub(super) cell: NodeContextCell,
+    pub(super) config: Arc<Config>,
+    pub(super) health: RouteTable,
+    /// The streams that all connections together may have beyond `--max-calls-per-connection`.
+    extra_streams: Arc<Semaphore>,
+}
+
+impl EtcdRoutes {
+    /// Creates the routes to the API of a keyspace, and to the node's gRPC health service.
+    #[must_use]
+    pub fn new(
+        api: EtcdApi,
+        cell: NodeContextCell,
+        config: Arc<Config>,
+        health: HealthReporter,
+    ) -> Self {
+        let health = InterceptedService::new(health::server(health), admit(CallerKind::Probe));
+        let health =
+            RouteTable { routes: Routes::new(health).prepare(), peers: None, direct: None };
+        let extra_streams = Arc::new(Semaphore::new(extra_streams_max(&config)));
+        Self { api, cell, config, health, extra_streams }
+    }
+
+    /// Returns the HTTP/2 limit on the streams of a connection. At that limit, a client would wait
+    /// without an error, so it lets a stream reach the refusal that explains it.
+    pub(crate) fn streams_max(&self) -> u32 {
+        self.config.max_calls_per_connection + extra_streams_max(&self.config) as u32 + 1
+    }
+
+    /// Admits a stream to a connection that has `streams` with it.
+    pub(super) fn admit_stream(
+        &self,
+        streams: usize,
+    ) -> Result<Option<OwnedSemaphorePermit>, Status> {
+        let own = self.config.max_calls_per_connection as usize;
+        let extra = (streams > own).then(|| self.extra_streams.clone().try_acquire_owned());
+        extra.transpose().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "etcdserver: too many streams; a connection has {own} \
+                 (--max-calls-per-connection), and all share {} more (twice --max-watches)",
+                extra_streams_max(&self.config)
+            ))
+        })
+    }
+
+    /// Waits until the node has opened its storage, or has failed to.
+    pub(crate) async fn wait_for_storage(&self) {
+        self.wait_for_start(|cell| cell.get().is_some()).await;
+    }
+
+    pub(super) fn is_starting(&self) -> bool {
+        matches!(self.cell.lifecycle.phase(), NodePhase::Forming | NodePhase::Starting)
+    }
+
+    /// Waits until the node has started, or has come far enough.
+    async fn wait_for_start(&self, suffices: impl Fn(&NodeContextCell) -> bool) {
+        while self.is_starting() && !suffices(&self.cell) {
+            sleep(START_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Delays a request that a starting node would refuse, for a part of its timeout.
+    pub(super) async fn delay_for_start(&self, method: Method, headers: &HeaderMap) {
+        let given = given_timeout(&MetadataMap::from_headers(headers.clone()));
+        let patience = given.map_or(START_WAIT_MAX, |given| START_WAIT_MAX.min(given / 4 * 3));
+        let is_served_early = matches!(method, Method::EtcdLeaseKeepAlive | Method::EtcdStatus);
+        let started = self.wait_for_start(|cell| is_served_early && cell.authorizer.is_confirmed());
+        // The request is then refused, unless it is a stale read.
+        let _ = timeout(patience, started).await;
+    }
+}
+
+/// Many clients open a stream for each watcher, and another for each lease.
+fn extra_streams_max(config: &Config) -> usize {
+    2 * config.max_watches
+}
