@@ -168,6 +168,8 @@ async fn a_delete_at_the_compacted_revision_is_sent() {
     let (client, after) = (cluster.client(), cut(&cluster, 1, "").await);
     client.put("key", "value").await.unwrap();
     client.put("large", vec![0; 128 << 10]).await.unwrap();
+    // A large value counts towards the history once it is replaced.
+    client.put("large", "small").await.unwrap();
     let point = cut(&cluster, 1, "").await;
     client.delete("key").await.unwrap();
     kvctl(&cluster, "keyspace alter default --retention-bytes 64KiB", 0);

@@ -134,7 +134,7 @@ async fn run_pass(ctx: Arc<DataContext>, led: LedShard) -> Result<(), Failure> {
     while led.is_led() {
         let before = state();
         match next_step(&led) {
-            Some(Step::Configure(tick)) => propose(&led, tick, 1).await?,
+            Some(Step::Configure(tick)) => propose(&led, tick).await?,
             Some(Step::Trim(trim)) => run_trim(&ctx, &led, trim, &mut window).await?,
             None => break,
         }
@@ -153,8 +153,11 @@ async fn run_trim(
 ) -> Result<(), Failure> {
     let (started, point) = (Instant::now(), led.shard.watermark().history.compacted);
     let ticks = window.ticks(history_bytes(led));
-    let each = TrimHistory { up_to: trim.up_to.0, free_bytes: trim.free_bytes.div_ceil(ticks) };
-    propose(led, Tick { trim: Some(each), ..Tick::default() }, ticks).await?;
+    let each = trim.shares(ticks).map(|free_bytes| {
+        let trim = Some(TrimHistory { up_to: trim.up_to.0, free_bytes });
+        propose(led, Tick { trim, ..Tick::default() })
+    });
+    try_join_all(each).await?;
     ctx.metrics.counts.history_trims.inc_by(ticks);
     if led.shard.watermark().history.compacted > point.max(trim.up_to) {
         ctx.metrics.counts.history_early_trims.inc_by(ticks);
@@ -170,12 +173,10 @@ async fn run_trim(
     Ok(())
 }
 
-/// Proposes copies of a Tick without waiting in between.
-async fn propose(led: &LedShard, tick: Tick, copies: u64) -> Result<(), Failure> {
+async fn propose(led: &LedShard, tick: Tick) -> Result<(), Failure> {
     // A backdated shard claims to be empty at all earlier cuts, which can be ahead of its clock.
     let is_backdated = tick.settings.as_ref().is_some_and(|settings| settings.backdate);
     let after = if is_backdated { time::ceiling(&led.node_ctx) } else { LogTime(0) };
-    let tick = command::tick(tick, 0);
-    try_join_all((0..copies).map(|_| led.propose(tick.clone(), after))).await?;
+    led.propose(command::tick(tick, 0), after).await?;
     Ok(())
 }

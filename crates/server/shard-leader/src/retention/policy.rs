@@ -18,6 +18,9 @@ const HEADROOM_DIVISOR: u64 = 16;
 /// The most trimming Ticks that a shard has in flight.
 const WINDOW_MAX: u64 = 64;
 
+/// What one Tick can free even of the smallest changes.
+const TICK_BYTES_MIN: u64 = 256 << 10;
+
 /// A change history that is not empty.
 pub(super) struct Retained {
     /// A lower bound on the time of its oldest change.
@@ -44,6 +47,15 @@ pub(super) struct Limits {
 pub(super) struct Trim {
     pub up_to: LogTime,
     pub free_bytes: u64,
+}
+
+impl Trim {
+    /// Divides the bytes to free among `ticks`. Each Tick rounds its share up to whole entries, so
+    /// small shares would together remove far more.
+    pub fn shares(self, ticks: u64) -> impl Iterator<Item = u64> {
+        let share = self.free_bytes.div_ceil(ticks).max(TICK_BYTES_MIN);
+        (0..ticks).map(move |tick| self.free_bytes.saturating_sub(tick * share).min(share))
+    }
 }
 
 impl Limits {
@@ -103,6 +115,13 @@ mod tests {
 
     fn retained(bytes: u64) -> Retained {
         Retained { oldest: at(100), readable_after: Some(at(50)), resolved: at(105), bytes }
+    }
+
+    #[test]
+    fn only_a_large_excess_is_divided_among_ticks() {
+        let shares = |free_bytes| Vec::from_iter(Trim { up_to: LogTime(0), free_bytes }.shares(4));
+        assert_eq!(shares(9_000), [9_000, 0, 0, 0]);
+        assert_eq!(shares(4 << 20), [1 << 20; 4]);
     }
 
     #[test]
