@@ -53,15 +53,15 @@ need_etcd() {
 # Lints and builds the programs in tests/clients.
 need_etcd_clients() (
     need_packages golang-go golang-etcd-server-dev protobuf-compiler libprotobuf-dev
-    export GO111MODULE=off GOPATH=/usr/share/gocode GOCACHE="$tools/go" CARGO_TARGET_DIR="$tools/clients"
+    export GO111MODULE=off GOPATH=/usr/share/gocode GOCACHE="$tools/go"
     cd tests/clients || return
     [ -z "$(gofmt -l increments.go)" ]
     go vet increments.go
     go build -o "$tools/usr/bin/etcd-increments" increments.go
     cargo fmt --check
     # Clippy as the compiler lints the program without checking its dependencies a second time.
-    RUSTC_WORKSPACE_WRAPPER=clippy-driver cargo rustc --quiet --locked -- -D warnings
-    install "$CARGO_TARGET_DIR/debug/etcd-elections" "$tools/usr/bin"
+    RUSTC_WORKSPACE_WRAPPER=clippy-driver cargo rustc --quiet --locked --target-dir "$tools/clients" -- -D warnings
+    install "$tools/clients/debug/etcd-elections" "$tools/usr/bin"
 )
 
 need_kubernetes() {
