@@ -9,7 +9,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::{
-    KEYSPACE, Watch, assert_fails, bytes, connect, leader, prepare, put, start, start_prepared,
+    KEYSPACE, Watch, assert_fails, bytes, connect, get, leader, prepare, put, start, start_prepared,
 };
 use crate::ops::metrics::wait_for;
 
@@ -19,7 +19,7 @@ fn watcher() -> WatchCreateRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn without_a_majority_a_write_is_unknown_and_watchers_resume() {
+async fn without_a_majority_a_write_is_unknown_and_watchers_wait() {
     let cluster = start(3).await;
     let leader = leader(&cluster).await;
     let node = connect(&cluster, leader);
@@ -28,9 +28,14 @@ async fn without_a_majority_a_write_is_unknown_and_watchers_resume() {
         cluster.pause(id);
         until("the follower is paused", TIMEOUT, || cluster.is_paused(id).then_some(()));
     }
-    assert_fails(KvClient::new(node).put(put("a", "1")).await, Code::Unknown, "request timed out");
+    let mut kv = KvClient::new(node);
+    assert_fails(kv.put(put("b", "1")).await, Code::Unknown, "request timed out");
     watch.send(RequestUnion::CreateRequest(watcher()));
-    assert_fails(watch.try_next().await, Code::Unavailable, "etcdserver: leader changed");
+    // This takes as long as an attempt to create the watcher.
+    assert_fails(kv.range(get("a")).await, Code::Unavailable, "etcdserver: ");
+    cluster.ids().into_iter().filter(|id| *id != leader).for_each(|id| cluster.resume(id));
+    let created = watch.next().await;
+    assert!(created.created && !created.canceled, "{created:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
