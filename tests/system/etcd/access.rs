@@ -83,6 +83,8 @@ async fn users_are_checked_limited_and_audited() {
     kvctl_as(&cluster, &cluster.admin().unwrap(), "user password ada", "correct horse\n", 0);
     let login =
         |password: &str| AuthenticateRequest { name: "ada".into(), password: password.into() };
+    // The first connection has had no user, and is closed after 10 s.
+    let stranger = node(Some(anonymous(&cluster)));
     let mut auth = AuthClient::new(stranger.clone());
     assert_fails(auth.authenticate(login("wrong")).await, Code::InvalidArgument, "invalid user ID");
     let token = auth.authenticate(login("correct horse")).await.unwrap().into_inner().token;

@@ -92,9 +92,6 @@ async fn a_permission_covers_only_its_keys_in_this_keyspace() {
 #[tokio::test(flavor = "multi_thread")]
 async fn simultaneous_logins_all_succeed_but_guesses_are_throttled() {
     let (_cluster, node) = start(&[]).await.unwrap();
-    // On a busy machine, a connection without a user could time out before the last login.
-    let token = login(&node, PASSWORD).await.unwrap();
-    KvClient::new(node.clone()).range(bearing(Some(&token), get("a/1"))).await.unwrap();
     try_join_all((0..30).map(|_| login(&node, PASSWORD))).await.unwrap();
     let guesses = join_all((0..200).map(|_| login(&node, "a wrong guess"))).await;
     let codes = guesses.into_iter().map(|it| it.unwrap_err().code());

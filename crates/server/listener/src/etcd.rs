@@ -215,6 +215,10 @@ impl EtcdDispatcher {
             };
             api.unary(method, origin, messages.only().await?).await?
         };
+        if method == Method::EtcdAuthenticate {
+            // The connection now has a user, so it must not time out under further logins.
+            self.slot.admit(CallerKind::Client, &tonic::Request::new(()))?;
+        }
         let (metadata, reply, extensions) = response.into_parts();
         let mut response = match reply {
             Reply::Whole(message) if is_grpc => {
