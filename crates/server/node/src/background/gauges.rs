@@ -67,13 +67,14 @@ async fn groups(node_ctx: &NodeContext, metrics: &NodeMetrics) {
     metrics.sessions.set(sessions);
     metrics.replicas_damaged.set(damaged);
     let (mut apply_lag, mut replication_lag) = (0, 0);
-    let map = node_ctx.map.get();
     for (group, status) in node_ctx.engine.status().await {
         let Some(shard) = shards.get(&group) else { continue };
         apply_lag = apply_lag.max(status.commit.0.saturating_sub(shard.applied_index.applied().0));
-        // A follower that has not responded matches index 0, but lacks no entry before the first.
-        let start = map.as_ref().and_then(|map| map.shard(group)).map_or(0, |it| it.min_revision);
-        let matched = status.progress.iter().map(|other| other.matched.0.max(start));
+        // A follower that has not responded matches index 0, but a log can begin at any index.
+        let matched = status.progress.iter().map(|other| match other.matched.0 {
+            0 => status.base.index.0,
+            matched => matched,
+        });
         let behind = matched.map(|matched| status.last.index.0.saturating_sub(matched));
         replication_lag = replication_lag.max(behind.max().unwrap_or(0));
     }
