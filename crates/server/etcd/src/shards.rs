@@ -151,7 +151,7 @@ impl EtcdShards {
         keyspace: u32,
         command: EtcdCommand,
     ) -> Result<TxnResponse, Failure> {
-        let mut retry = Retry::at_most_once(context);
+        let mut retry = Retry::at_most_once();
         loop {
             let map = node_ctx.map()?;
             let target = Target::find(node_ctx, &map, keyspace)?;

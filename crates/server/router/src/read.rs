@@ -27,7 +27,7 @@ use crate::keyspace;
 use crate::metrics::ShedReason;
 use crate::node_context::{NodeContext, duration};
 use crate::outcome::retry_after;
-use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, no_leader, wait_for_change};
+use crate::routing::{self, LeaderLocation, no_leader, wait_for_change};
 use crate::shares::Slots;
 use crate::validate::check_key;
 
@@ -72,7 +72,7 @@ pub(crate) async fn get(
         let map = keyspace::map_for(node_ctx, context, name, keyspace, has_owner).await?;
         let owner = keyspace::owner(map.proto(), keyspace, &request.key)?;
         routing::check_hint(node_ctx, request.route.as_ref(), owner)?;
-        let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
+        let leader_deadline = node_ctx.leader_deadline(context, context.started);
         let shard =
             node_ctx.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.is_serving());
         let Some(shard) = shard else {
@@ -379,7 +379,7 @@ async fn read_index(
     shard: &Shard,
     by_lease: bool,
 ) -> Result<Index, Failure> {
-    let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
+    let leader_deadline = node_ctx.leader_deadline(context, context.started);
     let mut leadership = shard.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();

@@ -49,6 +49,8 @@ pub(crate) struct Throttle {
     paces: [Mutex<Pace>; 2],
     /// The bytes of large writes that have passed and are not yet applied.
     ahead: AtomicU64,
+    /// When a write last finished waiting for capacity.
+    pub(crate) last_wait: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]

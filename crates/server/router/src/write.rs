@@ -152,7 +152,7 @@ async fn write_to(
     WriteTarget { keyspace, owner, shard, cluster_version }: WriteTarget<'_>,
     command: &mut ValidatedWrite,
 ) -> Result<WriteAttempt, Failure> {
-    let mut leader_deadline = command.leader_deadline(context);
+    let mut leader_deadline = command.leader_deadline(node_ctx, context);
     let Some(shard) = shard else {
         let response =
             routing::forward_to_replicas(node_ctx, context, owner, command, leader_deadline)
@@ -202,7 +202,7 @@ async fn write_to(
                     }
                     Some((receipt, response)) => return Ok(WriteAttempt::Local(receipt, response)),
                     None => {
-                        leader_deadline = command.leader_deadline(context);
+                        leader_deadline = command.leader_deadline(node_ctx, context);
                         "its leader has just changed".to_owned()
                     }
                 }

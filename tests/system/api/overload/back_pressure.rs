@@ -108,3 +108,27 @@ async fn closed_loops_see_no_error_with_little_memory() {
         write(&cluster, 8, bytes, Duration::from_secs(6)).await;
     }
 }
+
+/// With one shard, a write waits longer for capacity than it may wait for a leader.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn closed_loops_see_no_error_while_leadership_moves() {
+    let _alone = ALONE.lock().await;
+    let cluster = start(ClusterOptions::of(3, 1, &[])).await;
+    let (client, mut moves) = (cluster.client(), 0);
+    let shards: Vec<u64> = client.map().await.unwrap().all_shards().map(|it| it.id).collect();
+    let transfers = async {
+        let mut ticks = tokio::time::interval(Duration::from_secs(5));
+        for node in cluster.ids().into_iter().cycle() {
+            ticks.tick().await;
+            for shard in &shards {
+                moves += u32::from(client.transfer_leader(*shard, node).await.is_ok());
+            }
+        }
+    };
+    tokio::select! {
+        () = write(&cluster, 32, VALUE_MAX, Duration::from_secs(16)) => {}
+        () = transfers => {}
+    }
+    assert!(moves >= 4, "{moves} transfers");
+}

@@ -16,6 +16,8 @@ pub struct Retry {
     failures: u32,
     /// After this, the client is better off trying another node.
     until: Option<Instant>,
+    /// When the attempt after the last failure was due.
+    due: Option<Instant>,
 }
 
 impl Retry {
@@ -23,13 +25,14 @@ impl Retry {
     /// failure.
     #[must_use]
     pub fn idempotent() -> Self {
-        Self { is_idempotent: true, failures: 0, until: None }
+        Self { is_idempotent: true, failures: 0, until: None, due: None }
     }
 
     /// For a write that is repeated only if it was certainly not applied, and not if it was shed.
+    /// A leader may throttle it for long, so only the time between attempts counts.
     #[must_use]
-    pub fn at_most_once(context: &RequestContext) -> Self {
-        Self { is_idempotent: false, failures: 0, until: Some(context.started + LEADER_TIMEOUT) }
+    pub fn at_most_once() -> Self {
+        Self { is_idempotent: false, ..Self::idempotent() }
     }
 
     /// Whether no attempt has failed yet.
@@ -52,14 +55,19 @@ impl Retry {
             return Err(failure);
         }
         let (failure, now) = (transient(failure)?, Instant::now());
-        let until = *self.until.get_or_insert(now + LEADER_TIMEOUT);
-        if now + RETRY_DELAY >= context.deadline.min(until) {
+        let until = self.until.get_or_insert(now + LEADER_TIMEOUT);
+        if let Some(due) = self.due.filter(|_| !self.is_idempotent) {
+            *until += now.saturating_duration_since(due);
+        }
+        if now + RETRY_DELAY >= context.deadline.min(*until) {
             let reason = if self.is_idempotent { failure.reason() } else { Reason::NoLeader };
             return Err(retry_after(Failure::of(reason, failure.message), 100));
         }
         self.failures += 1;
         // The first failure usually names the leader.
-        Ok(if self.failures == 1 { Duration::ZERO } else { RETRY_DELAY })
+        let delay = if self.failures == 1 { Duration::ZERO } else { RETRY_DELAY };
+        self.due = Some(now + delay);
+        Ok(delay)
     }
 
     /// Waits for the next attempt.

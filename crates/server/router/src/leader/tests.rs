@@ -139,7 +139,7 @@ async fn give_up(mut retry: Retry, reason: Reason) -> (Duration, Reason, Outcome
 #[tokio::test(start_paused = true)]
 async fn a_write_is_repeated_only_if_it_was_certainly_not_applied() {
     let (never, long) = (Duration::ZERO, LEADER_TIMEOUT - RETRY_DELAY);
-    let once = || Retry::at_most_once(&RequestContext::internal());
+    let once = Retry::at_most_once;
     let unavailable = (long, Reason::NoLeader, Outcome::NotApplied);
     for reason in [Reason::NoLeader, Reason::WrongShard, Reason::Draining] {
         assert_eq!(give_up(once(), reason).await, unavailable);
@@ -150,4 +150,13 @@ async fn a_write_is_repeated_only_if_it_was_certainly_not_applied() {
     assert_eq!(give_up(once(), Reason::Overloaded).await.0, never);
     assert_eq!(give_up(Retry::idempotent(), Reason::Overloaded).await.0, long);
     assert_eq!(give_up(Retry::idempotent(), Reason::NoLease).await.0, never);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_leaders_have_throttled_still_waits_for_the_next_leader() {
+    let (context, mut retry) = (RequestContext::untimed(), Retry::at_most_once());
+    for _ in 0..3 {
+        tokio::time::advance(2 * LEADER_TIMEOUT).await;
+        retry.pause(&context, not_led(1)).await.expect("another attempt");
+    }
 }

@@ -28,7 +28,6 @@ use super::operation::{check_kind, program_stores_value, stores_value, to_batch_
 use crate::context::RequestContext;
 use crate::keyspace::{self, Resolved};
 use crate::node_context::NodeContext;
-use crate::routing::LEADER_TIMEOUT;
 use crate::validate::{
     RequestRules, check_cluster_version, check_condition, check_key, check_keys_once,
     check_sequence, check_session, check_session_id, invalid, over_limit,
@@ -117,9 +116,13 @@ impl ValidatedWrite {
     }
 
     /// When to stop looking for a leader. The time spent waiting for intents does not count.
-    pub(super) fn leader_deadline(&self, context: &RequestContext) -> Instant {
+    pub(super) fn leader_deadline(
+        &self,
+        node_ctx: &NodeContext,
+        context: &RequestContext,
+    ) -> Instant {
         let blocked = Duration::from_millis(self.blocked_ms.unwrap_or(0).into());
-        context.deadline.min(context.started + (blocked + LEADER_TIMEOUT))
+        node_ctx.leader_deadline(context, context.started + blocked)
     }
 
     /// The routing key.
