@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use super::gateway::http;
 use super::scale::peak_mib;
-use super::{KEYSPACE, Watch, bytes, connect, get, prepare, start_prepared};
+use super::{KEYSPACE, Watch, bytes, connect, get, prepare, revision, start_prepared};
 
 /// With the least memory, a node has 8 MiB for all requests and responses.
 async fn start_small(nodes: u64) -> Cluster {
@@ -155,4 +155,26 @@ async fn many_unlimited_lists_of_many_keys_wait_for_each_other() {
     let (cluster, keys) = (start_small(1).await, Keys { count: 60_000, value_bytes: 200 });
     keys.fill(&cluster).await;
     keys.list(&cluster, &[1; 16], 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn watchers_that_catch_up_over_a_huge_revision_wait_for_each_other() {
+    let (cluster, keys) = (start_small(1).await, Keys { count: 30_000, value_bytes: 400 });
+    keys.fill(&cluster).await;
+    let RangeRequest { key, range_end, .. } = prefix();
+    let delete =
+        DeleteRangeRequest { key: key.clone(), range_end: range_end.clone(), prev_kv: false };
+    let deleted = client(&cluster, 1).delete_range(patient(delete)).await.expect("a deletion");
+    let start_revision = revision(deleted.into_inner().header);
+    let create =
+        WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
+    let before = peak_mib(&cluster, 1);
+    let open = |_| async {
+        let (mut watch, _) = Watch::open(&connect(&cluster, 1), create.clone()).await;
+        keys.assert_are(watch.next().await.events.into_iter().flat_map(|it| it.prev_kv));
+    };
+    join_all((0..24).map(open)).await;
+    let after = peak_mib(&cluster, 1);
+    assert!(after < before + 200, "the node grew from {before} to {after} MiB");
 }

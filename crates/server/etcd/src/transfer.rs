@@ -88,14 +88,33 @@ impl Source {
         self.wait_for_room(bytes.saturating_add(HEADROOM_BYTES).min(half), deadline).await.map(drop)
     }
 
+    /// Waits to [hold](Self::hold) `bytes`, but at most half of the budget. What cannot be refused
+    /// and is larger than that is thus in memory only once at a time.
+    pub async fn hold_in_part(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<ResponseReservation, Failure> {
+        let half = self.node_ctx.config.memory.bodies as usize / 2;
+        self.wait_for(|| self.hold(bytes.min(half)), deadline).await
+    }
+
     pub async fn wait_for_room(
         &self,
         bytes: usize,
         deadline: Instant,
     ) -> Result<ResponseReservation, Failure> {
+        self.wait_for(|| self.reserve(bytes), deadline).await
+    }
+
+    async fn wait_for(
+        &self,
+        reserve: impl Fn() -> Option<ResponseReservation>,
+        deadline: Instant,
+    ) -> Result<ResponseReservation, Failure> {
         let mut pause = Duration::from_millis(1);
         loop {
-            if let Some(room) = self.reserve(bytes) {
+            if let Some(room) = reserve() {
                 return Ok(room);
             }
             if Instant::now() + pause >= deadline {

@@ -6,6 +6,7 @@
 mod cursors;
 mod events;
 mod feed;
+mod history;
 mod keys;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -24,10 +25,10 @@ use quorate_proto::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use quorate_proto::limits::KEY_BYTES_MAX;
-use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::raft::v1::{EtcdChanges, EtcdState};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
+use quorate_router::response_budget::ResponseReservation;
 use quorate_service::middleware::OngoingPermit;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
@@ -42,6 +43,7 @@ use cursors::{Delivery, Work};
 use events::{Outgoing, WHOLE_BYTES_MAX, fragment_len};
 pub(crate) use feed::Watches;
 use feed::{RETRY_DELAY, Subscription, WatcherSlot};
+use history::HistoryPage;
 pub(crate) use keys::KeyWatch;
 
 /// The interval of the progress responses to a watcher that asks for them.
@@ -72,6 +74,8 @@ pub(crate) struct WatchStream {
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
     outbox: VecDeque<Outgoing>,
+    /// The memory of the page of history that is being sent.
+    held: Option<ResponseReservation>,
     /// The rest of a large response.
     sending: Option<BoxStream<'static, Result<Bytes, Failure>>>,
     /// The number of unanswered progress requests, and the revision that their answers must reach.
@@ -101,6 +105,7 @@ impl WatchStream {
             watchers: BTreeMap::new(),
             next_id: 0,
             outbox: VecDeque::new(),
+            held: None,
             sending: None,
             progress_due: (0, 0),
             pause: None,
@@ -134,6 +139,7 @@ impl WatchStream {
                     encoded => return Ok(encoded),
                 }
             }
+            self.held = None;
             let Self { requests, subscription, ticks, auth_changes, .. } = self;
             tokio::select! {
                 Some(request) = OptionFuture::from(requests.as_mut().map(Messages::try_next)) => {
@@ -378,14 +384,11 @@ impl WatchStream {
         let user = watcher.and_then(|watcher| watcher.slot.user);
         let changes =
             EtcdChanges { defers_previous: !watcher.is_some_and(|it| it.prev_kv), ..changes };
-        match subscription.read(Query::Changes(changes), user).await {
-            Ok(page) if page.compacted => {
-                self.cancel_compacted(id, &page.state.unwrap_or_default());
-            }
-            Ok(page) => {
-                let state = page.state.unwrap_or_default();
+        match HistoryPage::read(subscription, &self.watches.large_pages, changes, user).await {
+            Ok(page) if page.is_compacted => self.cancel_compacted(id, &page.state),
+            Ok(HistoryPage { state, events, held, .. }) => {
                 subscription.resume(id, Some(&state));
-                let events = page.events.into_iter().map(Into::into).collect();
+                self.held = held;
                 self.deliver(Delivery { id, events, revision: state.revision });
             }
             // The feed reports the failures that last.

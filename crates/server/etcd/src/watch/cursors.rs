@@ -13,12 +13,10 @@ use quorate_proto::etcd::KeyRange;
 use quorate_proto::raft::v1::EtcdChanges;
 use tokio::sync::Notify;
 
-use super::events::SharedEvent;
+use super::events::{OVERHEAD_BYTES, SharedEvent};
 
 /// A stream takes events until they reach this size.
 const WORK_BYTES: usize = 256 << 10;
-/// The memory of an event or a page, beyond its encoded size.
-const OVERHEAD_BYTES: usize = 256;
 
 /// A revision and its log time. The time is 0 if it is unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -148,7 +146,7 @@ impl Cursors {
             keys.get(first).is_some_and(|key| range.contains(key))
         });
         if !events.is_empty() {
-            let bytes = OVERHEAD_BYTES + events.iter().map(size).sum::<usize>();
+            let bytes = OVERHEAD_BYTES + events.iter().map(SharedEvent::size).sum::<usize>();
             self.bytes += bytes;
             self.ring.push_back(Page { events, end, bytes });
         }
@@ -215,7 +213,7 @@ impl Cursors {
                 let is_due =
                     |it: &&SharedEvent| it.revision() > after && cursor.keys.contains(it.key());
                 events.extend(
-                    page.events.iter().filter(is_due).inspect(|it| bytes += size(it)).cloned(),
+                    page.events.iter().filter(is_due).inspect(|it| bytes += it.size()).cloned(),
                 );
                 cursor.served = page.end;
             }
@@ -239,8 +237,4 @@ impl Cursors {
         let (cursor, head) = (self.streams.get(&stream)?.cursors.get(&id)?, self.head.revision);
         cursor.is_at(head).then_some(head)
     }
-}
-
-fn size(event: &SharedEvent) -> usize {
-    OVERHEAD_BYTES + event.size()
 }

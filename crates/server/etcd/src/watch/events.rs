@@ -18,6 +18,8 @@ const KV: u32 = 2;
 const PREV_KV: u32 = 3;
 /// A larger response is sent in frames.
 pub(super) const WHOLE_BYTES_MAX: usize = 4 << 20;
+/// The memory of an event or a page, beyond its encoded size.
+pub(super) const OVERHEAD_BYTES: usize = 256;
 
 /// An event. Cheap to clone.
 #[derive(Clone, Debug, PartialEq)]
@@ -75,7 +77,7 @@ impl SharedEvent {
 
     /// Returns the bytes that it keeps in memory.
     pub fn size(&self) -> usize {
-        self.0.bytes.len() + self.0.key.len()
+        OVERHEAD_BYTES + self.0.bytes.len() + self.0.key.len()
     }
 
     fn form(&self, prev_kv: bool) -> Form {

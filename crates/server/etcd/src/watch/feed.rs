@@ -12,7 +12,7 @@ use quorate_proto::raft::v1::{EtcdChanges, EtcdState, ReadEtcdRequest, ReadEtcdR
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
-use quorate_router::shares::{Share, Shares, User};
+use quorate_router::shares::{Share, Shares, Slots, User};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -28,6 +28,8 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The watchers of one listener.
 pub(crate) struct Watches {
     pub(super) metrics: EtcdMetrics,
+    /// The queue of the pages of history that wait for memory.
+    pub(super) large_pages: Slots,
     count: AtomicUsize,
     shares: Arc<Shares>,
     feed: Mutex<Weak<RunningFeed>>,
@@ -35,7 +37,13 @@ pub(crate) struct Watches {
 
 impl Watches {
     pub fn new(metrics: EtcdMetrics) -> Self {
-        Self { metrics, count: AtomicUsize::new(0), shares: Arc::default(), feed: Mutex::default() }
+        Self {
+            metrics,
+            large_pages: Slots::new(1),
+            count: AtomicUsize::new(0),
+            shares: Arc::default(),
+            feed: Mutex::default(),
+        }
     }
 
     pub(super) fn reserve(
