@@ -19,7 +19,7 @@ use crate::access::Access;
 use crate::cluster::{self, Members};
 use crate::keyspace::{Call, Keyspace, Messages, Reply, decode};
 use crate::metrics::EtcdMetrics;
-use crate::ongoing::{self, Arrival, StreamOrigin};
+use crate::ongoing::{self, LongRequest, StreamOrigin};
 use crate::shards::EtcdShards;
 use crate::watch::{WatchStream, Watches};
 use crate::{election, kv, lease, snapshot, users};
@@ -164,15 +164,17 @@ impl EtcdApi {
         message: Bytes,
     ) -> Result<Reply<Bytes>, Status> {
         let Self { keyspace, watches, .. } = self;
-        let arrival = Arrival { keyspace, origin: &origin, tracker };
+        let long_request = LongRequest { keyspace, origin: &origin, tracker };
         let served: BoxFuture<'_, Result<Reply<Bytes>, Status>> = match method {
-            Method::EtcdLock => Box::pin(election::lock(arrival, watches, decode(message)?)),
+            Method::EtcdLock => Box::pin(election::lock(long_request, watches, decode(message)?)),
             Method::EtcdCampaign => {
-                Box::pin(election::campaign(arrival, watches, decode(message)?))
+                Box::pin(election::campaign(long_request, watches, decode(message)?))
             }
-            Method::EtcdObserve => Box::pin(election::observe(arrival, watches, decode(message)?)),
-            Method::EtcdHashKv => Box::pin(snapshot::hash(arrival, decode(message)?)),
-            Method::EtcdSnapshot => Box::pin(snapshot::save(arrival, decode(message)?)),
+            Method::EtcdObserve => {
+                Box::pin(election::observe(long_request, watches, decode(message)?))
+            }
+            Method::EtcdHashKv => Box::pin(snapshot::hash(long_request, decode(message)?)),
+            Method::EtcdSnapshot => Box::pin(snapshot::save(long_request, decode(message)?)),
             _ => return Err(Status::unimplemented("not a long-lived method of etcd")),
         };
         let mut interrupted = origin.interrupted(keyspace.clone());

@@ -26,7 +26,7 @@ use tonic::{Code, Response, Status};
 
 use crate::access::{Access, Incoming};
 use crate::keyspace::{Call, Keyspace, Reply, decode};
-use crate::ongoing::{Arrival, Permission, Steps};
+use crate::ongoing::{LongCall, LongPermit, LongRequest};
 use crate::status::verbatim;
 use crate::watch::{KeyWatch, Watches};
 use candidate::Candidate;
@@ -40,41 +40,41 @@ fn detached(name: Bytes) -> Bytes {
 }
 
 pub(crate) async fn lock(
-    arrival: Arrival<'_>,
+    long_request: LongRequest<'_>,
     watches: &Arc<Watches>,
     request: LockRequest,
 ) -> Result<Reply<Bytes>, Status> {
     let (name, lease) = (detached(request.name), request.lease);
     let request = LockRequest { name: name.clone(), lease };
-    let incoming = Incoming::new(request, arrival.keyspace.name.clone());
+    let incoming = Incoming::new(request, long_request.keyspace.name.clone());
     let entry = CampaignRequest { name, lease, value: Bytes::new() };
-    let (header, LeaderKey { key, .. }) = win(arrival, watches, incoming, entry).await?;
+    let (header, LeaderKey { key, .. }) = win(long_request, watches, incoming, entry).await?;
     Ok(encode(&LockResponse { header, key }).into())
 }
 
 pub(crate) async fn campaign(
-    arrival: Arrival<'_>,
+    long_request: LongRequest<'_>,
     watches: &Arc<Watches>,
     request: CampaignRequest,
 ) -> Result<Reply<Bytes>, Status> {
     let entry = CampaignRequest { name: detached(request.name), ..request };
-    let mut incoming = Incoming::new(entry.clone(), arrival.keyspace.name.clone());
+    let mut incoming = Incoming::new(entry.clone(), long_request.keyspace.name.clone());
     incoming.request.value = Bytes::new();
-    let (header, leader) = win(arrival, watches, incoming, entry).await?;
+    let (header, leader) = win(long_request, watches, incoming, entry).await?;
     Ok(encode(&CampaignResponse { header, leader: Some(leader) }).into())
 }
 
 async fn win<R: Access>(
-    arrival: Arrival<'_>,
+    long_request: LongRequest<'_>,
     watches: &Arc<Watches>,
     request: Incoming<R>,
     entry: CampaignRequest,
 ) -> Result<(Option<ResponseHeader>, LeaderKey), Status> {
-    let enter = |steps: Steps| async {
-        Ok((KeyWatch::reserve(watches, &steps)?, Candidate::enter(steps, entry).await?))
+    let enter = |long_call: LongCall| async {
+        Ok((KeyWatch::reserve(watches, &long_call)?, Candidate::enter(long_call, entry).await?))
     };
-    let ((watch, candidate), permission) = arrival.admit(request, enter).await?;
-    let header = permission.guard(candidate.wait(watch), |_| 0).await?;
+    let ((watch, candidate), permit) = long_request.admit(request, enter).await?;
+    let header = permit.guard(candidate.wait(watch), |_| 0).await?;
     Ok((header, candidate.keep()))
 }
 
@@ -130,20 +130,20 @@ pub(crate) async fn leader(
 }
 
 pub(crate) async fn observe(
-    arrival: Arrival<'_>,
+    long_request: LongRequest<'_>,
     watches: &Arc<Watches>,
     request: ObserveRequest,
 ) -> Result<Reply<Bytes>, Status> {
     let name = detached(request.name);
     let request =
-        Incoming::new(ObserveRequest { name: name.clone() }, arrival.keyspace.name.clone());
-    let open = |steps: Steps| async {
-        Observer::open(KeyWatch::reserve(watches, &steps)?, steps, name).await
+        Incoming::new(ObserveRequest { name: name.clone() }, long_request.keyspace.name.clone());
+    let open = |long_call: LongCall| async {
+        Observer::open(KeyWatch::reserve(watches, &long_call)?, long_call, name).await
     };
-    let next = |(mut observer, permission): (Observer, Permission<ObserveRequest>)| async {
-        let response = permission.guard(observer.next(), Bytes::len).await?;
-        Ok(Some((response, (observer, permission))))
+    let next = |(mut observer, permit): (Observer, LongPermit<ObserveRequest>)| async {
+        let response = permit.guard(observer.next(), Bytes::len).await?;
+        Ok(Some((response, (observer, permit))))
     };
-    let frames = stream::try_unfold(arrival.admit(request, open).await?, next).boxed();
+    let frames = stream::try_unfold(long_request.admit(request, open).await?, next).boxed();
     Ok(Reply::InFrames { len: 0, frames })
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use prost::Message;
+use quorate_proto::etcd::{EtcdError, REQUEST_BYTES_MAX};
 use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::raft::v1::read_etcd_request::Query;
@@ -251,6 +252,9 @@ impl Call<'_> {
     /// Proposes a command, and waits until it is applied.
     pub async fn write(&self, action: Action) -> Result<TxnResponse, Failure> {
         let Self { keyspace, id, node_ctx, context } = self;
+        if matches!(&action, Action::Txn(txn) if txn.encoded_len() > REQUEST_BYTES_MAX) {
+            return Err(EtcdError::RequestTooLarge.into());
+        }
         let lease_user = LeaseUser::of(context).0;
         let command = EtcdCommand { action: Some(action), lease_user, min_revision: 0 };
         let response = keyspace.shards.write(node_ctx, context, *id, command).await?;

@@ -1,8 +1,7 @@
 //! The KV service. Every request but Compact runs as a transaction.
 
 use futures::{StreamExt, TryStreamExt};
-use prost::Message;
-use quorate_proto::etcd::{EtcdError, REQUEST_BYTES_MAX};
+use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::response_op::Response;
 use quorate_proto::etcdserverpb::{
@@ -64,9 +63,6 @@ async fn run(call: Call<'_>, request: TxnRequest) -> Result<Results, Failure> {
 }
 
 async fn write(call: &Call<'_>, request: TxnRequest) -> Result<Results, Failure> {
-    if request.encoded_len() > REQUEST_BYTES_MAX {
-        return Err(EtcdError::RequestTooLarge.into());
-    }
     let (mut txn, mut transfer) = (call.write(Action::Txn(request)).await?, None);
     let sizes = Sizes::of(&mut txn);
     if sizes.encoded > FRAME_BYTES {

@@ -114,7 +114,7 @@ pub(crate) async fn confirmed(authorizer: &Authorizer) {
 }
 
 /// Repeats a read for as long as the shard is unavailable.
-pub(crate) async fn patiently<T, F>(mut read: impl FnMut() -> F) -> Result<T, Failure>
+pub(crate) async fn retry_while_unavailable<T, F>(mut read: impl FnMut() -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
 {
@@ -129,16 +129,16 @@ where
 
 /// An admitted request that has many steps. Unlike a [`Call`], it can move to another task.
 #[derive(Clone)]
-pub(crate) struct Steps {
+pub(crate) struct LongCall {
     pub keyspace: Arc<Keyspace>,
     pub id: u32,
     pub node_ctx: Arc<NodeContext>,
     pub context: RequestContext,
 }
 
-impl Steps {
+impl LongCall {
     /// Starts a step with a timeout of its own.
-    pub fn call(&self, timeout: Duration) -> Call<'_> {
+    pub fn step(&self, timeout: Duration) -> Call<'_> {
         let (started, Self { keyspace, id, node_ctx, context }) = (Instant::now(), self);
         let context = RequestContext { started, deadline: started + timeout, ..context.clone() };
         Call { keyspace, id: *id, node_ctx: node_ctx.clone(), context }
@@ -147,19 +147,19 @@ impl Steps {
 
 /// A long request that has not been admitted.
 #[derive(Clone, Copy)]
-pub(crate) struct Arrival<'a> {
+pub(crate) struct LongRequest<'a> {
     pub keyspace: &'a Arc<Keyspace>,
     pub origin: &'a StreamOrigin,
     pub tracker: &'a RequestTracker,
 }
 
-impl Arrival<'_> {
+impl LongRequest<'_> {
     /// Admits the request. It is counted and audited with the result of its `first` step.
     pub async fn admit<R: Access, T, F>(
         self,
         request: Incoming<R>,
-        first: impl FnOnce(Steps) -> F,
-    ) -> Result<(T, Permission<R>), Status>
+        first: impl FnOnce(LongCall) -> F,
+    ) -> Result<(T, LongPermit<R>), Status>
     where
         F: Future<Output = Result<T, Failure>>,
     {
@@ -167,22 +167,22 @@ impl Arrival<'_> {
         let open = |node_ctx, context| async {
             let Call { id, node_ctx, context, .. } = keyspace.begin(node_ctx, context).await?;
             let context = RequestContext { permit: Default::default(), ..context };
-            Box::pin(first(Steps { keyspace: keyspace.clone(), id, node_ctx, context })).await
+            Box::pin(first(LongCall { keyspace: keyspace.clone(), id, node_ctx, context })).await
         };
         let origin = RequestOrigin { tracker: Some(tracker), ..origin.of_message() };
         let admitted = keyspace.middleware.admit_ongoing(origin, request, open).await;
         let (opened, permit) = admitted.map_err(status::translate)?;
-        Ok((opened, Permission { permit, authorizer: keyspace.middleware.guard().clone() }))
+        Ok((opened, LongPermit { permit, authorizer: keyspace.middleware.guard().clone() }))
     }
 }
 
 /// The right of an admitted request to go on.
-pub(crate) struct Permission<R> {
+pub(crate) struct LongPermit<R> {
     permit: OngoingPermit<Incoming<R>>,
     authorizer: Arc<Authorizer>,
 }
 
-impl<R: Access> Permission<R> {
+impl<R: Access> LongPermit<R> {
     /// Waits for a response of `bytes`, unless the caller loses access before it is sent.
     pub async fn guard<T>(
         &self,

@@ -28,7 +28,7 @@ use tonic::{Code, Status};
 
 use crate::access::Incoming;
 use crate::keyspace::Reply;
-use crate::ongoing::{Arrival, Permission, Steps};
+use crate::ongoing::{LongCall, LongPermit, LongRequest};
 use crate::shards::FRAME_BYTES;
 use crate::status::verbatim;
 use crate::transfer::Source;
@@ -39,20 +39,21 @@ use sorter::{RUN_BYTES, Sorted, Sorter};
 const ENDED_TTL: i64 = 1;
 
 /// Checks that the keyspace can be read.
-async fn open(steps: Steps, serializable: bool) -> Result<(Steps, u64), Failure> {
-    let state = steps.call(steps.context.remaining()).state(serializable).await?;
-    Ok((steps, state.compact_revision))
+async fn open(long_call: LongCall, serializable: bool) -> Result<(LongCall, u64), Failure> {
+    let state = long_call.step(long_call.context.remaining()).state(serializable).await?;
+    Ok((long_call, state.compact_revision))
 }
 
 pub(crate) async fn hash(
-    arrival: Arrival<'_>,
+    long_request: LongRequest<'_>,
     request: HashKvRequest,
 ) -> Result<Reply<Bytes>, Status> {
-    let incoming = Incoming::new(request, arrival.keyspace.name.clone());
-    let ((steps, compacted), permission) = arrival.admit(incoming, |it| open(it, true)).await?;
+    let incoming = Incoming::new(request, long_request.keyspace.name.clone());
+    let ((long_call, compacted), permit) =
+        long_request.admit(incoming, |it| open(it, true)).await?;
     let compute = async {
-        let _turn = steps.keyspace.full_scans.acquire(steps.context.principal).await;
-        let (mut scan, mut hash) = (Scan::start(&steps, request.revision, true).await?, 0);
+        let _turn = long_call.keyspace.full_scans.acquire(long_call.context.principal).await;
+        let (mut scan, mut hash) = (Scan::start(&long_call, request.revision, true).await?, 0);
         while let Some(mut kvs) = scan.next().await? {
             scan.source.resolve(kvs.iter_mut().collect()).await?;
             for kv in kvs {
@@ -63,22 +64,22 @@ pub(crate) async fn hash(
         let (header, hash_revision) = (scan.header, scan.revision.cast_signed());
         Ok(encode(&HashKvResponse { header, hash, compact_revision, hash_revision }))
     };
-    Ok(permission.guard(Box::pin(compute), Bytes::len).await?.into())
+    Ok(permit.guard(Box::pin(compute), Bytes::len).await?.into())
 }
 
 pub(crate) async fn save(
-    arrival: Arrival<'_>,
+    long_request: LongRequest<'_>,
     request: SnapshotRequest,
 ) -> Result<Reply<Bytes>, Status> {
-    let incoming = Incoming::new(request, arrival.keyspace.name.clone());
-    let ((steps, _), permission) = arrival.admit(incoming, |it| open(it, false)).await?;
-    let export = permission.guard(Box::pin(Export::prepare(&steps)), |_| 0).await?;
-    let next = |(mut export, permission): (Export, Permission<SnapshotRequest>)| async {
+    let incoming = Incoming::new(request, long_request.keyspace.name.clone());
+    let ((long_call, _), permit) = long_request.admit(incoming, |it| open(it, false)).await?;
+    let export = permit.guard(Box::pin(Export::prepare(&long_call)), |_| 0).await?;
+    let next = |(mut export, permit): (Export, LongPermit<SnapshotRequest>)| async {
         let size = |it: &Option<Bytes>| it.as_ref().map_or(0, Bytes::len);
-        let response = permission.guard(export.next(), size).await?;
-        Ok(response.map(|response| (response, (export, permission))))
+        let response = permit.guard(export.next(), size).await?;
+        Ok(response.map(|response| (response, (export, permit))))
     };
-    Ok(Reply::InFrames { len: 0, frames: stream::try_unfold((export, permission), next).boxed() })
+    Ok(Reply::InFrames { len: 0, frames: stream::try_unfold((export, permit), next).boxed() })
 }
 
 /// A snapshot that is being sent.
@@ -94,20 +95,20 @@ struct Export {
 }
 
 impl Export {
-    async fn prepare(steps: &Steps) -> Result<Self, Failure> {
-        let _turn = steps.keyspace.full_scans.acquire(steps.context.principal).await;
-        let source = Source::of(&steps.call(TIMEOUT_MAX));
+    async fn prepare(long_call: &LongCall) -> Result<Self, Failure> {
+        let _turn = long_call.keyspace.full_scans.acquire(long_call.context.principal).await;
+        let source = Source::of(&long_call.step(TIMEOUT_MAX));
         let _memory = source.wait_for_room(2 * RUN_BYTES, Instant::now() + TIMEOUT_MAX).await?;
-        let mut scan = Scan::start(steps, 0, false).await?;
+        let mut scan = Scan::start(long_call, 0, false).await?;
         // Listed after the revision is chosen, so a key's lease is missing only if it has ended.
-        let mut ttls = lease_ttls(steps).await?;
-        let directory = steps.node_ctx.config.data_dir.clone();
+        let mut ttls = lease_ttls(long_call).await?;
+        let directory = long_call.node_ctx.config.data_dir.clone();
         let mut sorter = blocking(move || Sorter::new(&directory)).await?;
         while let Some(kvs) = scan.next().await? {
             for kv in kvs.iter().filter(|kv| kv.lease != 0) {
                 ttls.entry(kv.lease.cast_unsigned()).or_insert(ENDED_TTL);
             }
-            steps.node_ctx.check_disk(false)?;
+            long_call.node_ctx.check_disk(false)?;
             sorter = blocking(move || sorter.extend(kvs).map(|()| sorter)).await?;
         }
         let stored = |(id, ttl): (u64, i64)| {
@@ -151,13 +152,13 @@ impl Export {
 }
 
 /// Returns the time to live of every user's leases, in whole seconds.
-async fn lease_ttls(steps: &Steps) -> Result<BTreeMap<u64, i64>, Failure> {
+async fn lease_ttls(long_call: &LongCall) -> Result<BTreeMap<u64, i64>, Failure> {
     let mut ttls = BTreeMap::new();
     loop {
         let after_id = ttls.last_key_value().map_or(0, |(id, _)| *id);
-        let keyspace = steps.keyspace.name.to_string();
+        let keyspace = long_call.keyspace.name.to_string();
         let request = ListLeasesRequest { after_id, keyspace, ..Default::default() };
-        let page = steps.keyspace.leases.list(&RequestContext::untimed(), request).await?;
+        let page = long_call.keyspace.leases.list(&RequestContext::untimed(), request).await?;
         for lease in page.leases {
             let ttl = lease.ttl.unwrap_or_default();
             ttls.insert(lease.id, ttl.seconds + i64::from(ttl.nanos > 0));

@@ -22,7 +22,7 @@ use tonic::Code;
 
 use super::keys::{delete, delete_unless_first, first, only_if, read, write};
 use crate::lease;
-use crate::ongoing::{REPEAT_DELAY, Steps, patiently};
+use crate::ongoing::{LongCall, REPEAT_DELAY, retry_while_unavailable};
 use crate::status::verbatim;
 use crate::watch::KeyWatch;
 
@@ -31,7 +31,7 @@ const DEFAULT_TTL: i64 = 60;
 const WITHDRAW_ATTEMPTS: usize = 12;
 
 pub(super) struct Candidate {
-    steps: Steps,
+    long_call: LongCall,
     key: LeaderKey,
     /// The header of this attempt's write.
     entered: ResponseHeader,
@@ -44,19 +44,19 @@ pub(super) struct Candidate {
 
 impl Candidate {
     /// Writes the key. That has a task of its own, so that it is undone if the caller leaves.
-    pub async fn enter(steps: Steps, request: CampaignRequest) -> Result<Self, Failure> {
+    pub async fn enter(long_call: LongCall, request: CampaignRequest) -> Result<Self, Failure> {
         let stopped = |_| Failure::of(Reason::OutcomeUnknown, "the node is shutting down");
-        tokio::spawn(Box::pin(Self::write(steps, request))).await.map_err(stopped)?
+        tokio::spawn(Box::pin(Self::write(long_call, request))).await.map_err(stopped)?
     }
 
-    async fn write(steps: Steps, request: CampaignRequest) -> Result<Self, Failure> {
+    async fn write(long_call: LongCall, request: CampaignRequest) -> Result<Self, Failure> {
         let CampaignRequest { name, mut lease, value } = request;
-        let in_flight = steps.node_ctx.lifecycle.call();
+        let in_flight = long_call.node_ctx.lifecycle.call();
         // A short deadline must not leave the outcome unknown.
-        let timeout = steps.context.remaining().max(TIMEOUT_DEFAULT);
+        let timeout = long_call.context.remaining().max(TIMEOUT_DEFAULT);
         if lease == 0 {
             let new = LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 };
-            lease = lease::grant(steps.call(timeout), new).await?.id;
+            lease = lease::grant(long_call.step(timeout), new).await?.id;
         }
         let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
         let key = Bytes::from([&name, suffix.as_bytes()].concat());
@@ -66,17 +66,17 @@ impl Candidate {
         let success =
             [RequestPut(put), RequestRange(own), RequestRange(oldest)].map(Into::into).into();
         let mut done =
-            write(&steps.call(timeout), TxnRequest { success, ..Default::default() }).await?;
+            write(&long_call.step(timeout), TxnRequest { success, ..Default::default() }).await?;
         let entered = done.header.unwrap_or_default();
         let [own, oldest] = &key_values(&mut done)[..] else { return Err(expired()) };
         let (is_first, is_new) = (own.key == oldest.key, own.version == 1);
         let key = LeaderKey { name, key, rev: own.create_revision, lease };
-        Ok(Self { steps, key, entered, is_first, is_new, withdrawal: Some(in_flight) })
+        Ok(Self { long_call, key, entered, is_first, is_new, withdrawal: Some(in_flight) })
     }
 
     /// Waits until it is the oldest. Only its predecessor's end wakes it, or its own.
     pub async fn wait(&self, mut watch: KeyWatch) -> Result<Option<ResponseHeader>, Failure> {
-        let Self { steps, key: LeaderKey { name, key, rev, .. }, .. } = self;
+        let Self { long_call, key: LeaderKey { name, key, rev, .. }, .. } = self;
         if self.is_first {
             return Ok(Some(self.entered));
         }
@@ -84,15 +84,15 @@ impl Candidate {
         let ahead = RangeRequest { max_create_revision: rev - 1, keys_only: true, ..newest };
         let txn = &only_if(key.clone(), CreateRevision(*rev), RequestRange(ahead));
         loop {
-            let look = || async { read(&steps.call(TIMEOUT_DEFAULT), txn.clone()).await };
-            let (state, mut found) = patiently(look).await?;
+            let look = || async { read(&long_call.step(TIMEOUT_DEFAULT), txn.clone()).await };
+            let (state, mut found) = retry_while_unavailable(look).await?;
             if !found.succeeded {
                 return Err(expired());
             }
             let Some(ahead) = key_values(&mut found).pop() else {
-                return Ok(steps.call(TIMEOUT_DEFAULT).header(&state));
+                return Ok(long_call.step(TIMEOUT_DEFAULT).header(&state));
             };
-            watch.follow(steps, &[&ahead.key, key].map(|key| KeyRange::of(key, &[])), &state);
+            watch.follow(long_call, &[&ahead.key, key].map(|key| KeyRange::of(key, &[])), &state);
             watch.next().await?;
         }
     }
@@ -107,17 +107,18 @@ impl Candidate {
 impl Drop for Candidate {
     fn drop(&mut self) {
         let Some(in_flight) = self.withdrawal.take() else { return };
-        let (steps, key) = (self.steps.clone(), self.key.key.clone());
+        let (long_call, key) = (self.long_call.clone(), self.key.key.clone());
         let removal =
             if self.is_new { delete(key.clone()) } else { delete_unless_first(&self.key) };
         let txn = only_if(key, ModRevision(self.entered.revision), removal);
         tokio::spawn(async move {
             let _delays_drain = in_flight;
             for attempt in 1.. {
-                let Err(failure) = write(&steps.call(TIMEOUT_DEFAULT), txn.clone()).await else {
+                let Err(failure) = write(&long_call.step(TIMEOUT_DEFAULT), txn.clone()).await
+                else {
                     return;
                 };
-                if attempt == WITHDRAW_ATTEMPTS || steps.node_ctx.lifecycle.refuses() {
+                if attempt == WITHDRAW_ATTEMPTS || long_call.node_ctx.lifecycle.refuses() {
                     let error = failure.message;
                     tracing::warn!(error, "etcd API: a cancelled lock stays until its lease ends");
                     return;

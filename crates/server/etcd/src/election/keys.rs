@@ -1,8 +1,7 @@
 //! The reads and writes of which an election consists.
 
 use bytes::Bytes;
-use prost::Message;
-use quorate_proto::etcd::{EtcdError, KeyRange, REQUEST_BYTES_MAX};
+use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use quorate_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcdserverpb::request_op::Request;
@@ -56,9 +55,6 @@ pub(super) fn only_if(key: Bytes, revision: TargetUnion, operation: Request) -> 
 
 pub(super) async fn write(call: &Call<'_>, txn: TxnRequest) -> Result<TxnResponse, Failure> {
     txn.check()?;
-    if txn.encoded_len() > REQUEST_BYTES_MAX {
-        return Err(EtcdError::RequestTooLarge.into());
-    }
     call.write(Action::Txn(txn)).await
 }
 

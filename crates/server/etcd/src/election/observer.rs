@@ -13,12 +13,12 @@ use quorate_service::direct::encode;
 
 use super::keys::read_leader;
 use crate::access::candidates;
-use crate::ongoing::{Steps, patiently};
+use crate::ongoing::{LongCall, retry_while_unavailable};
 use crate::transfer::Source;
 use crate::watch::KeyWatch;
 
 pub(super) struct Observer {
-    steps: Steps,
+    long_call: LongCall,
     name: Bytes,
     watch: KeyWatch,
     /// The key and the modify revision of the last response.
@@ -31,17 +31,17 @@ pub(super) struct Observer {
 }
 
 impl Observer {
-    pub async fn open(watch: KeyWatch, steps: Steps, name: Bytes) -> Result<Self, Failure> {
-        let current = read_leader(&steps.call(steps.context.remaining()), &name).await?;
+    pub async fn open(watch: KeyWatch, long_call: LongCall, name: Bytes) -> Result<Self, Failure> {
+        let current = read_leader(&long_call.step(long_call.context.remaining()), &name).await?;
         let (sent, read, events) = Default::default();
-        let mut observer = Self { steps, name, watch, sent, is_vacant: true, read, events };
+        let mut observer = Self { long_call, name, watch, sent, is_vacant: true, read, events };
         observer.start_at(current);
         Ok(observer)
     }
 
     fn start_at(&mut self, (state, leader): (EtcdState, Option<KeyValue>)) {
         let keys = leader.as_ref().map_or(candidates(&self.name), |it| KeyRange::of(&it.key, &[]));
-        self.watch.follow(&self.steps, &[keys], &state);
+        self.watch.follow(&self.long_call, &[keys], &state);
         self.events =
             leader.map(|kv| Event { kv: Some(kv), ..Event::default() }).into_iter().collect();
         (self.is_vacant, self.read) = (true, state);
@@ -62,7 +62,7 @@ impl Observer {
             if !is_of_leader || (&kv.key, kv.mod_revision) == (&self.sent.0, self.sent.1) {
                 continue;
             }
-            let source = Source::of(&self.steps.call(TIMEOUT_DEFAULT));
+            let source = Source::of(&self.long_call.step(TIMEOUT_DEFAULT));
             if kind == EventType::Delete || source.resolve(vec![&mut kv]).await.is_err() {
                 self.read_again().await?;
                 continue;
@@ -70,15 +70,17 @@ impl Observer {
             self.sent = (Bytes::copy_from_slice(&kv.key), kv.mod_revision);
             let revision = self.read.revision.max(kv.mod_revision.cast_unsigned());
             let header =
-                self.steps.call(TIMEOUT_DEFAULT).header(&EtcdState { revision, ..self.read });
+                self.long_call.step(TIMEOUT_DEFAULT).header(&EtcdState { revision, ..self.read });
             return Ok(encode(&LeaderResponse { header, kv: Some(kv) }));
         }
     }
 
     async fn read_again(&mut self) -> Result<(), Failure> {
-        let Self { steps, name, .. } = &*self;
-        let current =
-            patiently(|| async { read_leader(&steps.call(TIMEOUT_DEFAULT), name).await }).await?;
+        let Self { long_call, name, .. } = &*self;
+        let current = retry_while_unavailable(|| async {
+            read_leader(&long_call.step(TIMEOUT_DEFAULT), name).await
+        })
+        .await?;
         self.start_at(current);
         Ok(())
     }

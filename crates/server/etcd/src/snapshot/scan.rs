@@ -10,7 +10,7 @@ use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::v1::Failure;
 use quorate_state_machine::etcd::{key_values, loaded_len};
 
-use crate::ongoing::Steps;
+use crate::ongoing::LongCall;
 use crate::shards::FRAME_BYTES;
 use crate::transfer::{Rest, Source};
 
@@ -24,8 +24,12 @@ pub(super) struct Scan {
 
 impl Scan {
     /// Starts at `revision` or, if that is not positive, at the current one.
-    pub async fn start(steps: &Steps, revision: i64, serializable: bool) -> Result<Self, Failure> {
-        let (call, zero) = (steps.call(TIMEOUT_MAX), Bytes::from_static(&[0]));
+    pub async fn start(
+        long_call: &LongCall,
+        revision: i64,
+        serializable: bool,
+    ) -> Result<Self, Failure> {
+        let (call, zero) = (long_call.step(TIMEOUT_MAX), Bytes::from_static(&[0]));
         let all =
             RangeRequest { key: zero.clone(), range_end: zero, revision, ..Default::default() };
         let query = Query::Txn(Request::RequestRange(all.clone()).into());

@@ -9,7 +9,7 @@ use quorate_proto::v1::Failure;
 
 use super::cursors::Work;
 use super::feed::{Subscription, WatcherSlot, Watches};
-use crate::ongoing::Steps;
+use crate::ongoing::LongCall;
 
 /// Follows some keys in the listener's feed. It counts as one watcher.
 pub(crate) struct KeyWatch {
@@ -19,14 +19,14 @@ pub(crate) struct KeyWatch {
 }
 
 impl KeyWatch {
-    pub fn reserve(watches: &Arc<Watches>, steps: &Steps) -> Result<Self, Failure> {
-        let _slot = watches.reserve(&steps.node_ctx, steps.context.principal)?;
+    pub fn reserve(watches: &Arc<Watches>, long_call: &LongCall) -> Result<Self, Failure> {
+        let _slot = watches.reserve(&long_call.node_ctx, long_call.context.principal)?;
         Ok(Self { watches: watches.clone(), _slot, subscription: None })
     }
 
     /// Follows only these ranges from now on, after the state that was `read`.
-    pub fn follow(&mut self, steps: &Steps, ranges: &[KeyRange], read: &EtcdState) {
-        let Steps { keyspace, node_ctx, id, .. } = steps;
+    pub fn follow(&mut self, long_call: &LongCall, ranges: &[KeyRange], read: &EtcdState) {
+        let LongCall { keyspace, node_ctx, id, .. } = long_call;
         let subscription = self.watches.subscribe(keyspace, node_ctx.clone(), *id, read);
         (0..).zip(ranges).for_each(|(id, keys)| subscription.add(id, keys, 0, read));
         self.subscription = Some(subscription);
