@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
-use crate::routing::{RETRY_DELAY, no_leader};
+use crate::routing::{self, RETRY_DELAY, no_leader};
 use crate::validate::invalid;
 
 /// A keyspace of plain values, and the map in which it was found.
@@ -146,7 +146,7 @@ async fn sync_and_repeat<T>(
     context: &RequestContext,
     mut query: impl FnMut(&Arc<Map>) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let deadline = node_ctx.leader_deadline(context, context.started);
+    let deadline = routing::leader_deadline(node_ctx, context, context.started);
     let (mut maps, mut since) = (node_ctx.map.watch(), context.started);
     loop {
         let is_current = timeout_at(deadline, node_ctx.map_sync.sync(node_ctx, since)).await;

@@ -37,7 +37,6 @@ use crate::metrics::{ServiceMetrics, ShedReason};
 use crate::outcome::retry_after;
 use crate::pinned_leaders::PinnedLeaders;
 use crate::response_budget::ResponseBudget;
-use crate::routing::LEADER_TIMEOUT;
 use crate::shares::Slots;
 use crate::throttle::{POLL_INTERVAL, WriteRoom};
 use crate::validate::RequestRules;
@@ -221,15 +220,6 @@ impl NodeContext {
             self.metrics.calls.throttled_seconds.observe_duration(waited);
             *self.admission.throttle.last_wait.lock() = Some(started + waited);
         }
-    }
-
-    /// When a request that could have proceeded at `since` stops looking for a leader.
-    ///
-    /// Waiting for capacity does not count. That may have been another write's wait, if it was
-    /// ahead in the same Pipeline, so the time counts from the node's last one.
-    pub(crate) fn leader_deadline(&self, context: &RequestContext, since: Instant) -> Instant {
-        let throttled = self.admission.throttle.last_wait.lock().unwrap_or(since);
-        context.deadline.min(since.max(throttled) + LEADER_TIMEOUT)
     }
 
     /// Counts and describes a write that has waited for capacity for as long as it could.

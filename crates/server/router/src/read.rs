@@ -72,7 +72,7 @@ pub(crate) async fn get(
         let map = keyspace::map_for(node_ctx, context, name, keyspace, has_owner).await?;
         let owner = keyspace::owner(map.proto(), keyspace, &request.key)?;
         routing::check_hint(node_ctx, request.route.as_ref(), owner)?;
-        let leader_deadline = node_ctx.leader_deadline(context, context.started);
+        let leader_deadline = routing::leader_deadline(node_ctx, context, context.started);
         let shard =
             node_ctx.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.is_serving());
         let Some(shard) = shard else {
@@ -324,6 +324,15 @@ async fn wait_for_read_index(
     Ok(())
 }
 
+/// Waits until a replica has applied all that its leader has committed by now.
+///
+/// # Errors
+/// A quorum has not confirmed the leader in time, or the replica is too far behind.
+pub async fn catch_up(node_ctx: &NodeContext, shard: &Shard) -> Result<(), Failure> {
+    let context = RequestContext::internal();
+    wait_applied(&context, shard, read_index(node_ctx, &context, shard, false).await?).await
+}
+
 /// Returns whether a replica is recent enough to serve watches, or becomes so by `deadline`.
 pub async fn is_current(node_ctx: &NodeContext, shard: &Shard, deadline: Instant) -> bool {
     let age_max = WATCHED_AGE_MAX.max(node_ctx.config.election_max * 2);
@@ -379,7 +388,7 @@ async fn read_index(
     shard: &Shard,
     by_lease: bool,
 ) -> Result<Index, Failure> {
-    let leader_deadline = node_ctx.leader_deadline(context, context.started);
+    let leader_deadline = routing::leader_deadline(node_ctx, context, context.started);
     let mut leadership = shard.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();

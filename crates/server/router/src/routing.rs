@@ -88,7 +88,20 @@ pub fn check_hint(
     Ok(())
 }
 
-/// The failure of a request that found no leader in time. Nothing was proposed.
+/// When a request that could have proceeded at `since` stops looking for a leader.
+///
+/// Waiting for capacity does not count. That may have been another write's wait, if it was
+/// ahead in the same Pipeline, so the time counts from the node's last one.
+pub(crate) fn leader_deadline(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    since: Instant,
+) -> Instant {
+    let throttled = node_ctx.admission.throttle.last_wait.lock().unwrap_or(since);
+    context.deadline.min(since.max(throttled) + LEADER_TIMEOUT)
+}
+
+/// The failure of a request that found no leader in time. Its write will not be applied.
 pub fn no_leader(shard: &Shard, why: &str) -> Failure {
     let message = format!("shard {} is unavailable: {why}", shard.group.0);
     let failure = Failure { shard: shard.group.0, ..Failure::of(Reason::NoLeader, message) };

@@ -184,7 +184,7 @@ async fn write_to(
                 if command.needs_coordinator(&shard.span) {
                     return Ok(WriteAttempt::CrossShard);
                 }
-                let settings = keyspace.settings();
+                let (settings, attempted) = (keyspace.settings(), Instant::now());
                 let proposed = if waiting::may_wait(node_ctx, shard, command) {
                     let write = waiting::WaitingWrite::new(node_ctx, context, shard);
                     Box::pin(write.propose(command, cluster_version, settings)).await?
@@ -202,7 +202,9 @@ async fn write_to(
                     }
                     Some((receipt, response)) => return Ok(WriteAttempt::Local(receipt, response)),
                     None => {
-                        leader_deadline = command.leader_deadline(node_ctx, context);
+                        // There was a leader during the attempt, however long that took.
+                        let extended = context.deadline.min(leader_deadline + attempted.elapsed());
+                        leader_deadline = extended.max(command.leader_deadline(node_ctx, context));
                         "its leader has just changed".to_owned()
                     }
                 }

@@ -98,7 +98,7 @@ async fn wait_for_queue(
 }
 
 /// Proposes an encoded command once on a local replica, as soon as there is room for it. Returns
-/// `None` if it was definitely not proposed, so that it is safe to try the new leader.
+/// `None` if it will definitely not be applied, so that it is safe to try the new leader.
 ///
 /// # Errors
 /// The failure's outcome says whether the command may have been applied.
@@ -156,7 +156,9 @@ pub async fn propose_local(
         ProposalOutcome::Rejected(ProposalRejection::VoterUnavailable(node)) => {
             Err(voter_unavailable(shard, node))
         }
-        ProposalOutcome::Rejected(
+        // Even a planned transfer loses entries, if its target is elected after it has timed out.
+        ProposalOutcome::Lost
+        | ProposalOutcome::Rejected(
             ProposalRejection::NotLeader(_)
             | ProposalRejection::Transferring
             | ProposalRejection::LocalNotReady
@@ -169,16 +171,6 @@ pub async fn propose_local(
         }
         ProposalOutcome::Rejected(ProposalRejection::TooLarge) => {
             Err(Failure::of(Reason::TooLarge, "the write exceeds the maximum size of a log entry"))
-        }
-        ProposalOutcome::Lost => {
-            let message = format!(
-                "the leader of shard {} changed, and the new one does not have the write; it was \
-                 certainly not applied",
-                shard.group.0
-            );
-            let failure =
-                Failure { shard: shard.group.0, ..Failure::of(Reason::NoLeader, message) };
-            Err(failure)
         }
         ProposalOutcome::Unknown => {
             Err(unknown(shard, Code::Unknown, "when this replica stopped following its entry"))

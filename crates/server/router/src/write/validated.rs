@@ -28,6 +28,7 @@ use super::operation::{check_kind, program_stores_value, stores_value, to_batch_
 use crate::context::RequestContext;
 use crate::keyspace::{self, Resolved};
 use crate::node_context::NodeContext;
+use crate::routing;
 use crate::validate::{
     RequestRules, check_cluster_version, check_condition, check_key, check_keys_once,
     check_sequence, check_session, check_session_id, invalid, over_limit,
@@ -122,7 +123,7 @@ impl ValidatedWrite {
         context: &RequestContext,
     ) -> Instant {
         let blocked = Duration::from_millis(self.blocked_ms.unwrap_or(0).into());
-        node_ctx.leader_deadline(context, context.started + blocked)
+        routing::leader_deadline(node_ctx, context, context.started + blocked)
     }
 
     /// The routing key.
