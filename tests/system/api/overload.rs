@@ -62,26 +62,25 @@ async fn at_three_times_the_load_half_of_the_peak_is_reached_and_few_outcomes_ar
     let cluster = Cluster::start(ClusterOptions::default()).await;
     // Throughput on a shared machine can halve between samples. A collapse under overload shows in
     // every round, so one good round is enough.
-    let mut rounds = Vec::new();
-    for _ in 0..ROUNDS {
-        match overload(&cluster) {
-            Ok(()) => return,
-            Err(why) => rounds.push(why),
-        }
+    for is_unary in [false, true] {
+        let failed: Vec<_> =
+            (0..ROUNDS).map_while(|_| overload(&cluster, is_unary).err()).collect();
+        assert!(failed.len() < ROUNDS, "unary: {is_unary}\n{}", failed.join("\n"));
     }
-    panic!("{}", rounds.join("\n"));
 }
 
 /// Overloads the cluster once, and returns the first expectation that was not met.
-fn overload(cluster: &Cluster) -> Result<(), String> {
-    let measure_peak = || number(&bench(cluster, PART, &["--clients", "256"]), "per_second");
+fn overload(cluster: &Cluster, is_unary: bool) -> Result<(), String> {
+    let mode: &[&str] = if is_unary { &["--unary"] } else { &[] };
+    let run = |load: &[&str]| bench(cluster, PART, &[load, mode].concat());
+    let measure_peak = || number(&run(&["--clients", "256"]), "per_second");
     let peak = measure_peak();
     let rate = format!("{}", (3.0 * peak) as u64);
     let (shed_before, puts_before) = counted(cluster);
     // What may be in flight is bounded, so that the program which makes the load is not the one
     // that is overloaded.
     let load = ["--rate", &rate, "--connections", "16", "--in-flight", "6000"];
-    let report = bench(cluster, PART, &load);
+    let report = run(&load);
     let (shed, puts) = counted(cluster);
     let (shed, puts) = (shed - shed_before, puts - puts_before);
     let peak = peak.min(measure_peak());
@@ -95,7 +94,8 @@ fn overload(cluster: &Cluster) -> Result<(), String> {
     // A client that is short of CPU time gives up on a few calls that it has sent.
     let few = calls / 100.0;
     for (holds, problem) in [
-        (shed > 0.0, "no load was shed"),
+        // A Pipeline slows its client down instead, by withholding credit.
+        (shed > 0.0 || !is_unary, "no load was shed"),
         (number(&report, "unknown") <= few, "too many unknown outcomes"),
         (others <= few, "too many failures other than OVERLOADED"),
         (goodput >= peak / 2.0, "throughput fell below half of the peak"),
