@@ -2,11 +2,13 @@
 
 use std::collections::HashSet;
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::{Either, select};
 use quorate_proto::hash;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{
@@ -130,10 +132,11 @@ impl Client {
     /// Requests the status of all known nodes in parallel, waiting up to `timeout` for each.
     ///
     /// This works without a quorum or a map. Results are ordered by node id, with unidentified
-    /// endpoints last.
+    /// endpoints last. Behind a port forward or a load balancer, the node that the client reaches
+    /// asks the others.
     pub async fn status(&self, timeout: Duration) -> Vec<NodeStatus> {
-        let send = |mut c: ClusterClient<Channel>| async move {
-            c.get_status(GetStatusRequest::default()).await
+        let send = |mut c: ClusterClient<Channel>, node_id| async move {
+            c.get_status(GetStatusRequest { node_id, ..Default::default() }).await
         };
         let identify = |status: &GetStatusResponse| (status.node_id, status.cluster_id.clone());
         let all = self.broadcast(timeout, send, identify).await;
@@ -143,8 +146,8 @@ impl Client {
 
     /// Requests the version, limits and defaults of all known nodes, like [`Client::status`].
     pub async fn infos(&self, timeout: Duration) -> Vec<NodeInfo> {
-        let send = |mut c: ClusterClient<Channel>| async move {
-            c.get_info(GetInfoRequest::default()).await
+        let send = |mut c: ClusterClient<Channel>, node_id| async move {
+            c.get_info(GetInfoRequest { node_id, ..Default::default() }).await
         };
         let identify = |info: &GetInfoResponse| (info.node_id, info.cluster_id.clone());
         let all = self.broadcast(timeout, send, identify).await;
@@ -153,11 +156,12 @@ impl Client {
     }
 
     /// Sends a request to all known nodes in parallel, and returns each node's id, address and
-    /// result. `identify` extracts the node id and cluster id from a response.
+    /// result. `send` takes the node to which the receiver relays the request, or 0. `identify`
+    /// extracts the node id and cluster id from a response.
     async fn broadcast<T, F>(
         &self,
         timeout: Duration,
-        send: impl Fn(ClusterClient<Channel>) -> F,
+        send: impl Fn(ClusterClient<Channel>, u64) -> F,
         identify: impl Fn(&T) -> (u64, Bytes),
     ) -> Vec<(Option<u64>, String, Result<T>)>
     where
@@ -170,9 +174,24 @@ impl Client {
         // Fetching the map may have used up the timeout, so restart it.
         let deadline = Instant::now() + timeout;
         let all_connections = self.inner.router.all_connections();
-        let send = &send;
+        let (send, identify, router) = (&send, &identify, &self.inner.router);
         let asked = all_connections.iter().map(|(id, connection)| async move {
-            (*id, connection, query_node(connection, deadline, send).await)
+            let relayed = async {
+                router.reachable(connection.clone()).await;
+                let (id, endpoint) = id.zip(router.endpoint_for(connection))?;
+                let response = query_node(&endpoint, deadline, |c| send(c, id)).await;
+                // An older node describes itself instead.
+                response.ok().filter(|response| identify(response).0 == id)
+            };
+            let direct = query_node(connection, deadline, |c| send(c, 0));
+            let response = match select(pin!(direct), pin!(relayed)).await {
+                Either::Left((Ok(response), _)) | Either::Right((Some(response), _)) => {
+                    Ok(response)
+                }
+                Either::Left((Err(error), relayed)) => relayed.await.ok_or(error),
+                Either::Right((None, direct)) => direct.await,
+            };
+            (*id, connection, response)
         });
         let mut results = futures::future::join_all(asked).await;
         drop_failed_aliases(&mut results);
@@ -241,6 +260,7 @@ impl Client {
         });
         let mut last = None;
         for (at, (_, connection)) in all_connections.iter().enumerate() {
+            let connection = &self.inner.router.reachable(connection.clone()).await;
             let left = deadline.saturating_duration_since(Instant::now());
             // Leave time for other nodes, in case this one is frozen.
             let share = if at + 1 < all_connections.len() { left / 2 } else { left };

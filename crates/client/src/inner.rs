@@ -182,10 +182,15 @@ impl ClientInner {
         let table = self.router.table();
         let (known, newer_than) = (&table.map, table.map.epoch);
         let ask = |connection: Arc<Connection>| async move {
-            (connection.address().to_owned(), get_full_map(&connection, known, deadline).await)
+            // The endpoint that would stand in for it is asked anyway.
+            if !Arc::ptr_eq(&self.router.reachable(connection.clone()).await, &connection) {
+                return None;
+            }
+            let response = get_full_map(&connection, known, deadline).await;
+            Some((connection.address().to_owned(), response))
         };
-        let mut asked =
-            self.router.discover(deadline).map(ask).buffer_unordered(usize::MAX).boxed();
+        let asked = self.router.discover(deadline).map(ask).buffer_unordered(usize::MAX);
+        let mut asked = asked.filter_map(std::future::ready).boxed();
         let mut answered = false;
         let (mut confirmed, nodes) = (BTreeSet::new(), table.nodes().count());
         let mut last = None;

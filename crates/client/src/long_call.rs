@@ -80,6 +80,7 @@ impl LongCall {
         self.inner.ensure_map(Instant::now() + timeout.min(time_until(self.deadline))).await;
         self.inner.clusters.check()?;
         let node = self.rotation.next(&self.inner.router, route, shard)?;
+        let node = self.inner.router.reachable(node).await;
         let timeout = timeout.min(time_until(self.deadline));
         let until = tokio::time::Instant::now() + timeout;
         let timed_out = || AttemptError::timed_out(node.address(), timeout);

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_proto::pipeline::PipelineSender;
 use quorate_tls::Dialer;
+use tokio::sync::watch;
 use tonic::transport::{Endpoint, Uri};
 
 use crate::channel::{BearerToken, Channel};
@@ -101,7 +102,8 @@ pub(crate) struct Connection {
     /// Held while one task connects, so that the others wait for its result instead of connecting
     /// too.
     connecting: tokio::sync::Mutex<()>,
-    probing: AtomicBool,
+    probing: watch::Sender<bool>,
+    has_connected: AtomicBool,
     /// Set if the node does not implement `Pipeline`.
     pipeline_unsupported: AtomicBool,
     flow: FlowControl,
@@ -158,7 +160,8 @@ impl Connection {
             bearer: pool.bearer.clone(),
             state: Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
-            probing: AtomicBool::new(false),
+            probing: watch::Sender::new(false),
+            has_connected: AtomicBool::new(false),
             pipeline_unsupported: AtomicBool::new(false),
             flow: FlowControl::default(),
             streams: StreamPool::default(),
@@ -333,6 +336,7 @@ impl Connection {
             tracing::info!(address = self.address, "connection: open again");
         }
         state.suspect_until = None;
+        self.has_connected.store(true, Ordering::Relaxed);
         state.generation += 1;
         state.channel = Some(channel.clone());
         (channel, state.generation)
@@ -367,15 +371,26 @@ impl Connection {
         error
     }
 
-    fn probe(self: &Arc<Self>) {
-        if self.probing.swap(true, Ordering::AcqRel) {
+    /// Returns whether the connection has ever been open.
+    pub fn has_connected(&self) -> bool {
+        self.has_connected.load(Ordering::Relaxed)
+    }
+
+    /// Waits for the end of a [probe](Self::probe), if one is running.
+    pub async fn probed(&self) {
+        let _ = self.probing.subscribe().wait_for(|probing| !probing).await;
+    }
+
+    /// Connects in the background.
+    pub fn probe(self: &Arc<Self>) {
+        if self.probing.send_replace(true) {
             return;
         }
         let this = Arc::clone(self);
         tokio::spawn(async move {
             // The outcome is recorded in the state.
             let _ = this.channel().await;
-            this.probing.store(false, Ordering::Release);
+            this.probing.send_replace(false);
         });
     }
 }

@@ -1,9 +1,11 @@
 //! Request routing, based on the cached cluster map, known leaders and connection health.
 
+mod detour;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -195,11 +197,14 @@ pub(crate) struct Router {
     locality: Vec<(String, String)>,
     /// A round-robin counter for requests that several nodes can serve.
     turn: AtomicUsize,
+    /// Whether a request has given up waiting for an advertised address.
+    has_slow_addresses: AtomicBool,
 }
 
 impl Router {
     pub fn new(seeds: Vec<Arc<Seed>>, locality: Vec<(String, String)>) -> Router {
-        Router { table: RwLock::default(), seeds, locality, turn: AtomicUsize::new(0) }
+        let (table, turn, has_slow_addresses) = Default::default();
+        Router { table, seeds, locality, turn, has_slow_addresses }
     }
 
     pub fn table(&self) -> Arc<RoutingTable> {

@@ -31,7 +31,7 @@ impl Call<'_> {
             Route::Sticky => Box::pin(self.sticky_node()).await,
             route => inner.router.pick(&table, self.shard, route, &self.tried),
         };
-        let Some(connection) = picked else {
+        let Some(mut connection) = picked else {
             // Every node has been tried in this round.
             self.tried.clear();
             let last = self.last.take();
@@ -42,6 +42,9 @@ impl Call<'_> {
             });
         };
         self.tried.push(Arc::clone(&connection));
+        if !connection.has_connected() && !matches!(self.options.route, Route::Node(_)) {
+            connection = Box::pin(inner.router.reachable(connection)).await;
+        }
         // After the soft timeout, the attempt may be abandoned for another node. A write without a
         // session cannot be repeated, so it gets all the remaining time.
         let soft_timeout = match self.options.class {

@@ -23,6 +23,10 @@ impl Call<'_> {
         }
         let mut candidates = inner.affinity.candidates(&inner.router, &self.table, self.shard);
         candidates.retain(is_untried);
+        if let Some(best) = candidates.first().cloned() {
+            let first = inner.router.reachable(best).await;
+            candidates.sort_by_key(|node| !Arc::ptr_eq(node, &first));
+        }
         let probe = |node| probe(inner, node, deadline);
         match first_responsive(candidates, self.remaining(), probe).await {
             Ok(node) => {

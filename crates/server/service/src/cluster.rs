@@ -2,6 +2,7 @@
 //! requests, which the controller executes.
 
 mod map;
+mod relay;
 pub mod transfer;
 
 use std::collections::BTreeMap;
@@ -15,6 +16,7 @@ use quorate_proto::feature::FEATURES;
 use quorate_proto::level::LEVELS;
 use quorate_proto::limits;
 use quorate_proto::order::Order;
+use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::cluster_server::Cluster;
 use quorate_proto::v1::{
     self as wire, Defaults, DigestMark, DiskStatus, GetInfoRequest, GetInfoResponse, GetMapRequest,
@@ -28,6 +30,7 @@ use quorate_router::admin;
 use quorate_router::node_context::{NodeContext, duration};
 use quorate_storage::{Disk, DiskLevel, Space};
 use quorate_util::platform::resident_bytes;
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::health::Health;
@@ -54,6 +57,11 @@ impl ClusterService {
         admin: admin::AdminHandler,
     ) -> Self {
         Self { middleware, config, health, admin }
+    }
+
+    /// Takes the `node_id` of a request, if that is another node's.
+    fn other_node(&self, node_id: &mut u64) -> Option<NodeId> {
+        Some(NodeId(std::mem::take(node_id))).filter(|it| it.0 != 0 && *it != self.config.node_id)
     }
 
     fn info(&self, node_ctx: Option<&NodeContext>) -> GetInfoResponse {
@@ -146,7 +154,14 @@ impl Cluster for ClusterService {
         request: Request<GetInfoRequest>,
     ) -> Result<Response<GetInfoResponse>, Status> {
         self.middleware
-            .in_any_phase(request, |node_ctx, _| async move { Ok(self.info(node_ctx.as_deref())) })
+            .in_any_phase(request, |node_ctx, mut request| async move {
+                let send =
+                    |mut to: ClusterClient<Channel>, it| async move { to.get_info(it).await };
+                match self.other_node(&mut request.node_id) {
+                    Some(node) => relay::ask(node_ctx, node, request, send).await,
+                    None => Ok(self.info(node_ctx.as_deref())),
+                }
+            })
             .await
     }
 
@@ -174,8 +189,13 @@ impl Cluster for ClusterService {
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
         self.middleware
-            .in_any_phase(request, |node_ctx, request| async move {
-                Ok(self.status(node_ctx.as_deref(), request.omit_replicas).await)
+            .in_any_phase(request, |node_ctx, mut request| async move {
+                let send =
+                    |mut to: ClusterClient<Channel>, it| async move { to.get_status(it).await };
+                match self.other_node(&mut request.node_id) {
+                    Some(node) => relay::ask(node_ctx, node, request, send).await,
+                    None => Ok(self.status(node_ctx.as_deref(), request.omit_replicas).await),
+                }
             })
             .await
     }
