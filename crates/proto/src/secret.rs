@@ -22,13 +22,47 @@ const PREFIX: &str = "quorate-secret-1 ";
 
 /// A secret of 32 random bytes, shared by all nodes of a cluster.
 #[derive(Clone, PartialEq, Eq)]
-pub struct ClusterSecret([u8; 32]);
+pub struct ClusterSecret(Keys);
+
+/// The key that signs, and one that is also accepted while the secret is being replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Keys {
+    /// The key of new MACs.
+    pub signing: [u8; 32],
+    /// The key of the next or the previous secret.
+    pub other: Option<[u8; 32]>,
+}
+
+impl Keys {
+    /// Returns the keys under which a MAC is valid.
+    pub fn accepted(&self) -> impl Iterator<Item = &[u8; 32]> {
+        std::iter::once(&self.signing).chain(&self.other)
+    }
+
+    /// Like [`verify`], with either key.
+    #[must_use]
+    pub fn verify(&self, parts: &[&[u8]], given: &[u8]) -> bool {
+        self.accepted().any(|key| verify(key, parts, given))
+    }
+}
+
+impl fmt::Debug for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Keys")
+    }
+}
 
 impl ClusterSecret {
     /// Creates a secret from `bytes`, which must be random.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self(bytes)
+        Self(Keys { signing: bytes, other: None })
+    }
+
+    /// Also accepts what was signed with `other`.
+    #[must_use]
+    pub fn accepting(self, other: &Self) -> Self {
+        Self(Keys { other: Some(other.0.signing), ..self.0 })
     }
 
     /// Parses the contents of a secret file.
@@ -40,7 +74,7 @@ impl ClusterSecret {
         let digits = line.strip_prefix(PREFIX).filter(|digits| digits.len() == 64);
         let mut bytes = [0; 32];
         match digits.map(|digits| hex::decode_to_slice(digits, &mut bytes)) {
-            Some(Ok(())) => Ok(Self(bytes)),
+            Some(Ok(())) => Ok(Self::from_bytes(bytes)),
             _ => Err(format!("expected one line, {:?} and 64 hex digits", PREFIX.trim_end())),
         }
     }
@@ -48,14 +82,21 @@ impl ClusterSecret {
     /// Returns the contents of the secret file.
     #[must_use]
     pub fn to_text(&self) -> String {
-        format!("{PREFIX}{}\n", hex::encode(self.0))
+        format!("{PREFIX}{}\n", hex::encode(self.0.signing))
     }
 
     /// Derives a key as HMAC-SHA256(secret, `label`). The key reveals nothing about the secret or
     /// the keys for other labels.
     #[must_use]
     pub fn derive(&self, label: &str) -> [u8; 32] {
-        mac(&self.0, &[label.as_bytes()])
+        self.keys(label).signing
+    }
+
+    /// Like [`Self::derive`], also for the secret that is only accepted.
+    #[must_use]
+    pub fn keys(&self, label: &str) -> Keys {
+        let derive = |secret: [u8; 32]| mac(&secret, &[label.as_bytes()]);
+        Keys { signing: derive(self.0.signing), other: self.0.other.map(derive) }
     }
 }
 

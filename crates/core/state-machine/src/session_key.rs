@@ -29,7 +29,7 @@ use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::{
     CLIENT_TAG_BYTES, PRINCIPAL_TAG_BYTES, SESSION_ID_BYTES, SESSION_WIRE_BYTES,
 };
-use quorate_proto::secret::{ClusterSecret, SESSION_LABEL, mac_128, verify_128};
+use quorate_proto::secret::{ClusterSecret, Keys, SESSION_LABEL, mac_128, verify_128};
 
 use crate::session_id::SessionId;
 
@@ -74,26 +74,26 @@ impl fmt::Debug for ClientTag {
 
 /// The key that signs a cluster's session ids.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct SessionKey([u8; 32]);
+pub struct SessionKey(Keys);
 
 impl SessionKey {
     /// Derives the key from the cluster secret.
     #[must_use]
     pub fn of(secret: &ClusterSecret) -> SessionKey {
-        SessionKey(secret.derive(SESSION_LABEL))
+        SessionKey(secret.keys(SESSION_LABEL))
     }
 
     /// Creates a key from raw bytes, for tests.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> SessionKey {
-        SessionKey(bytes)
+        SessionKey(Keys { signing: bytes, other: None })
     }
 
     /// Returns the tag for a client address, which is `None` for in-process clients. An IPv6 /64
     /// counts as one client, because one host can easily use all its addresses.
     #[must_use]
     pub fn client(&self, address: Option<IpAddr>) -> ClientTag {
-        let tag = |address: &[u8]| ClientTag(mac_128(&self.0, &[b"client", address]));
+        let tag = |address: &[u8]| ClientTag(mac_128(&self.0.signing, &[b"client", address]));
         match address.map(|address| address.to_canonical()) {
             None => tag(&[]),
             Some(IpAddr::V4(address)) => tag(&address.octets()),
@@ -106,14 +106,15 @@ impl SessionKey {
     pub fn bind(&self, client: ClientTag, owner: &[u8; PRINCIPAL_TAG_BYTES]) -> ClientTag {
         let ClientTag(mut tag) = client;
         tag[..4].copy_from_slice(OWNED);
-        tag[4..12].copy_from_slice(&mac_128(&self.0, &[b"owner", owner])[..8]);
+        tag[4..12].copy_from_slice(&mac_128(&self.0.signing, &[b"owner", owner])[..8]);
         ClientTag(tag)
     }
 
     /// Whether the tag names an owner other than `principal`.
     #[must_use]
     pub fn is_foreign(&self, client: ClientTag, principal: &[u8; PRINCIPAL_TAG_BYTES]) -> bool {
-        client.0.starts_with(OWNED) && self.bind(client, principal) != client
+        let is_own = |key: &[u8; 32]| Self::from_bytes(*key).bind(client, principal) == client;
+        client.0.starts_with(OWNED) && !self.0.accepted().any(is_own)
     }
 
     /// Signs a session id for `client`, for use in one keyspace.
@@ -123,7 +124,7 @@ impl SessionKey {
         if keyspace != DEFAULT_KEYSPACE_ID {
             wire.extend(keyspace.to_be_bytes());
         }
-        wire.extend(mac_128(&self.0, &[&wire]));
+        wire.extend(mac_128(&self.0.signing, &[&wire]));
         wire
     }
 
@@ -132,7 +133,8 @@ impl SessionKey {
     pub fn verify(&self, wire: &[u8]) -> Option<(SessionId, ClientTag)> {
         let (signed, mac) = wire.split_last_chunk::<MAC_BYTES>()?;
         let (id, client) = signed.get(..KEYSPACE_OFFSET)?.split_at(SESSION_ID_BYTES);
-        if signed.len() > KEYSPACE_OFFSET + size_of::<u32>() || !verify_128(&self.0, &[signed], mac)
+        if signed.len() > KEYSPACE_OFFSET + size_of::<u32>()
+            || !self.0.accepted().any(|key| verify_128(key, &[signed], mac))
         {
             return None;
         }

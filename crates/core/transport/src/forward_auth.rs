@@ -36,7 +36,7 @@ pub(super) fn prove(
     to: NodeId,
     start: StartId,
 ) -> Option<ForwardProof> {
-    let mac = secret::mac(credentials.forward_key(), &parts(&numbers(from.0, to, start)));
+    let mac = secret::mac(&credentials.forward_key().signing, &parts(&numbers(from.0, to, start)));
     let (from, start, mac) = (from.0, start.0, hex::encode(mac));
     format!("{from} {start:016x} {mac}").parse().ok()
 }
@@ -60,7 +60,7 @@ pub(super) fn check(
             to.0
         ));
     }
-    match secret::verify(credentials.forward_key(), &parts(&numbers(from, to, start)), &mac) {
+    match credentials.forward_key().verify(&parts(&numbers(from, to, start)), &mac) {
         true => Ok(from),
         false => Err(invalid_proof_error(from)),
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::raft::v1 as wire;
-use quorate_proto::secret::{self, CALL_LABEL, ClusterSecret, PEER_LABEL};
+use quorate_proto::secret::{self, CALL_LABEL, ClusterSecret, Keys, PEER_LABEL};
 use quorate_tls::Dialer;
 use tracing::warn;
 
@@ -33,8 +33,8 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// A node's peer credentials: keys derived from the cluster secret, and its TLS settings.
 #[derive(Clone)]
 pub struct PeerCredentials {
-    streams: [u8; 32],
-    calls: [u8; 32],
+    streams: Keys,
+    calls: Keys,
     dialer: Dialer,
 }
 
@@ -42,7 +42,7 @@ impl PeerCredentials {
     /// Derives the keys from the cluster secret.
     #[must_use]
     pub fn from_secret(secret: &ClusterSecret) -> Self {
-        let (streams, calls) = (secret.derive(PEER_LABEL), secret.derive(CALL_LABEL));
+        let (streams, calls) = (secret.keys(PEER_LABEL), secret.keys(CALL_LABEL));
         Self { streams, calls, dialer: Dialer::default() }
     }
 
@@ -58,13 +58,13 @@ impl PeerCredentials {
         &self.dialer
     }
 
-    /// Returns the key that authenticates streams.
-    pub(crate) fn stream_key(&self) -> &[u8; 32] {
+    /// Returns the keys that authenticate streams.
+    pub(crate) fn stream_key(&self) -> &Keys {
         &self.streams
     }
 
-    /// Returns the key that authenticates forwarded requests.
-    pub(crate) fn forward_key(&self) -> &[u8; 32] {
+    /// Returns the keys that authenticate forwarded requests.
+    pub(crate) fn forward_key(&self) -> &Keys {
         &self.calls
     }
 }
@@ -148,7 +148,8 @@ impl Transcript {
     /// On the server, creates the challenge and the state for verifying the client's proof.
     pub fn challenge(self, key: &PeerCredentials) -> (wire::Challenge, PendingChallenge) {
         let server_nonce = nonce();
-        let proof = secret::mac(key.stream_key(), &self.mac_input(Side::Server, &server_nonce));
+        let proof =
+            secret::mac(&key.stream_key().signing, &self.mac_input(Side::Server, &server_nonce));
         let challenge =
             wire::Challenge { nonce: server_nonce.clone(), proof: Bytes::copy_from_slice(&proof) };
         (challenge, PendingChallenge { key: key.clone(), transcript: self, nonce: server_nonce })
@@ -165,15 +166,14 @@ impl Transcript {
     ) -> Result<wire::Proof, String> {
         let server_nonce = &challenge.nonce;
         let proven = server_nonce.len() == NONCE_BYTES
-            && secret::verify(
-                key.stream_key(),
-                &self.mac_input(Side::Server, server_nonce),
-                &challenge.proof,
-            );
+            && key
+                .stream_key()
+                .verify(&self.mac_input(Side::Server, server_nonce), &challenge.proof);
         if !proven {
             return Err(INVALID_SERVER_PROOF.to_owned());
         }
-        let proof = secret::mac(key.stream_key(), &self.mac_input(Side::Client, server_nonce));
+        let proof =
+            secret::mac(&key.stream_key().signing, &self.mac_input(Side::Client, server_nonce));
         Ok(wire::Proof { proof: Bytes::copy_from_slice(&proof) })
     }
 
@@ -194,7 +194,7 @@ impl PendingChallenge {
     /// Returns whether the client's proof is valid.
     pub fn verify(&self, proof: &wire::Proof) -> bool {
         let mac_input = self.transcript.mac_input(Side::Client, &self.nonce);
-        secret::verify(self.key.stream_key(), &mac_input, &proof.proof)
+        self.key.stream_key().verify(&mac_input, &proof.proof)
     }
 }
 
@@ -297,7 +297,8 @@ mod tests {
             );
             let transcript = Transcript::of_hello(&other);
             let mac_input = transcript.mac_input(Side::Client, &challenge.nonce);
-            let proof = Bytes::copy_from_slice(&secret::mac(key(1).stream_key(), &mac_input));
+            let proof =
+                Bytes::copy_from_slice(&secret::mac(&key(1).stream_key().signing, &mac_input));
             assert!(!pending.verify(&wire::Proof { proof }), "{other:?}");
         }
         // The encoding is unambiguous, and differs between Ask and Hello.
@@ -352,10 +353,12 @@ mod tests {
             expected.extend_from_slice(field);
         }
         assert_eq!(transcript.bytes, expected);
-        let proof =
-            secret::mac(key(1).stream_key(), &transcript.mac_input(Side::Client, &[10; 32]));
+        let proof = secret::mac(
+            &key(1).stream_key().signing,
+            &transcript.mac_input(Side::Client, &[10; 32]),
+        );
         let whole = [&b"caller\0"[..], &[9; 32], &[10; 32], &expected].concat();
-        assert_eq!(proof, secret::mac(key(1).stream_key(), &[&whole]));
+        assert_eq!(proof, secret::mac(&key(1).stream_key().signing, &[&whole]));
     }
 
     #[test]

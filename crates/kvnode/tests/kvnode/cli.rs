@@ -70,6 +70,7 @@ cluster-name quorate default
 initial-cluster 3=127.0.0.1:7411 default: only this node
 join - default: none
 secret-file - default: none
+accept-secret-file - default: none
 shards 16 node.toml:1
 replicas 3 default
 log-store - default: file, or the data directory's store

@@ -139,8 +139,8 @@ fn read_file(path: &Path, text: &str) -> Result<BTreeMap<Key, (String, Source)>,
         let value = scalar_text(value.get_ref()).ok_or_else(|| {
             let kind = value.get_ref().type_str();
             ConfigError::File(format!(
-                "{}: {key} has the type {kind}; expected a string, a number, true or false, or a \
-                 list of strings",
+                "{}: {key} has the type {kind}; expected a string, a whole number, true or false, \
+                 or a list of strings",
                 at(line)
             ))
         })?;
@@ -170,6 +170,11 @@ fn scalar_text(value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.clone().into_owned()),
         DeValue::Integer(number) if number.radix() == 10 => Some(number.as_str().replace('_', "")),
+        // Helm writes every number as a float. Beyond this size, one is not exact.
+        DeValue::Float(number) => {
+            let number: f64 = number.as_str().replace('_', "").parse().ok()?;
+            (number.fract() == 0.0 && number.abs() < 9e15).then(|| number.to_string())
+        }
         DeValue::Datetime(time) => Some(time.to_string()),
         DeValue::Boolean(flag) => Some(flag.to_string()),
         DeValue::Array(items) => {

@@ -87,7 +87,7 @@ macros::settings! {
                 None => (None, "none for a single node"),
             };
 
-        /// Address to serve /metrics, /livez and /readyz on [default: none]
+        /// Address to serve /metrics and the health probes on [default: none]
         MetricsListen "metrics-listen" metrics_listen: Option<SocketAddr> => (None, "none");
 
         /// Address advertised to peers [default: this node's entry in --initial-cluster, else
@@ -145,6 +145,10 @@ macros::settings! {
         /// File with the secret that authenticates nodes to each other, created by `kvnode secret`
         /// [default: peers are not authenticated; a single node generates its own]
         SecretFile "secret-file" secret_file: Option<FilePath> => (None, "none");
+
+        /// File with a second secret that is accepted but not used, while the secret is replaced
+        AcceptSecretFile "accept-secret-file" accept_secret_file: Option<FilePath> =>
+            (None, "none");
 
         /// Number of shards in a new cluster, 1 to 4096
         ///

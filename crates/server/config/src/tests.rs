@@ -217,6 +217,13 @@ fn the_file_may_contain_strings_numbers_booleans_and_lists() {
 }
 
 #[test]
+fn whole_floats_are_read_as_helm_means_them() {
+    let file = Some("shards = 16.0\nmemory = 1.073741824e+09");
+    let config = Start { file, ..Start::default() }.resolve().unwrap().config;
+    assert_eq!((config.shards, config.memory.total), (16, GIB));
+}
+
+#[test]
 fn a_mistake_in_the_file_is_named_with_its_line() {
     for (text, message) in [
         ("\nshard = 3\n", "node.toml:2: unknown key shard; did you mean shards?"),
@@ -225,8 +232,8 @@ fn a_mistake_in_the_file_is_named_with_its_line() {
         ("[node]\nid = 1", "node.toml:1: unknown key node; did you mean node-id?"),
         (
             "memory = 1.5",
-            "node.toml:1: memory has the type float; expected a string, a number, true or false, \
-             or a list of strings",
+            "node.toml:1: memory has the type float; expected a string, a whole number, true or \
+             false, or a list of strings",
         ),
         (
             "shards = 0x10",

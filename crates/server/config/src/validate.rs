@@ -264,7 +264,9 @@ fn check_join(config: &Config) -> Result<(), ConfigError> {
 fn check_dependencies(config: &Config) -> Result<(), ConfigError> {
     let Config { cert, key, client_ca, peer_cert, peer_key, peer_ca, crl, .. } = config;
     let serves_peers = config.peer_listen.is_some() && peer_cert.is_some();
+    let accepts_secret = config.accept_secret_file.is_some();
     let needs = [
+        (accepts_secret, Key::AcceptSecretFile, config.secret_file.is_some(), Key::SecretFile),
         (cert.is_some(), Key::Cert, key.is_some(), Key::CertKey),
         (key.is_some(), Key::CertKey, cert.is_some(), Key::Cert),
         (client_ca.is_some(), Key::ClientCa, cert.is_some(), Key::Cert),

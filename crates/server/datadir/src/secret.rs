@@ -3,20 +3,28 @@
 //! The file is read at every start and nothing derived from it is stored, so a wrong secret is
 //! detected only when peers reject each other.
 
-use std::fs::{self, File, OpenOptions};
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
+use quorate_config::Key;
 use quorate_process::Fatal;
-use quorate_proto::secret::ClusterSecret;
+use quorate_proto::secret::{ClusterSecret, mac};
 use quorate_tls::text;
 use tracing::{info, warn};
 
 /// Name of the secret file that a single node generates in its data directory.
 const GENERATED_FILE: &str = "secret";
-/// Maximum bytes read, about ten times the size of a secret.
-const BYTES_MAX: u64 = 1024;
+/// The maximum size of a secret file.
+const BYTES_MAX: u64 = 16 << 10;
+/// The minimum length of a random string, which has 128 bits even in hexadecimal.
+const STRING_CHARS_MIN: usize = 32;
+/// A string with fewer different characters is a placeholder.
+const DISTINCT_CHARS_MIN: usize = 6;
+/// The public key of the HMAC that reduces a random string to a secret. It must never change.
+const STRING_SALT: &[u8; 32] = b"quorate secret from any string 1";
 
 /// The publicly known value that nodes without a secret use in its place. They run the usual
 /// handshake with it, so a node with a secret rejects them like any peer with the wrong secret.
@@ -32,6 +40,11 @@ pub(crate) fn load_or_generate(data_dir: &Path) -> Result<ClusterSecret, Fatal> 
     let path = data_dir.join(GENERATED_FILE);
     if write(&path)? {
         info!(file = %path.display(), "secret: generated for a single-node cluster");
+    }
+    // With `fsGroup`, Kubernetes lets the group write every file of a volume when it mounts it.
+    if fs::symlink_metadata(&path).is_ok_and(|it| it.mode() & 0o777 == 0o660) {
+        // If this fails, `read` reports the mode.
+        let _ = fs::set_permissions(&path, Permissions::from_mode(0o600));
     }
     read(&path)
 }
@@ -61,19 +74,23 @@ pub fn create(path: &Path, if_absent: bool) -> Result<(), Fatal> {
 
 /// Reads a secret file and checks its permissions.
 pub(crate) fn read(path: &Path) -> Result<ClusterSecret, Fatal> {
+    read_for(Key::SecretFile, path)
+}
+
+/// Like [`read`], for the file that `setting` names.
+pub(crate) fn read_for(setting: Key, path: &Path) -> Result<ClusterSecret, Fatal> {
     let user = rustix::process::geteuid().as_raw();
     let refused = |why: String| Fatal::Usage(format!("the secret file {} {why}", path.display()));
     let unreadable = |error: io::Error| match error.kind() {
-        io::ErrorKind::NotFound => refused(
+        io::ErrorKind::NotFound => refused(format!(
             "does not exist; make one with `kvnode secret --out FILE` and copy it to each node \
-             (--secret-file)"
-                .to_owned(),
-        ),
+             (--{setting})"
+        )),
         io::ErrorKind::PermissionDenied => refused(format!(
             "cannot be read by user {user}: {error}; change its owner or group, in Kubernetes \
-             with `fsGroup` (--secret-file)"
+             with `fsGroup` (--{setting})"
         )),
-        _ => refused(format!("cannot be read: {error} (--secret-file)")),
+        _ => refused(format!("cannot be read: {error} (--{setting})")),
     };
     let file = File::open(path).map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
@@ -103,14 +120,37 @@ pub(crate) fn read(path: &Path) -> Result<ClusterSecret, Fatal> {
         }
     }
     let mut bytes = Vec::new();
-    file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(unreadable)?;
-    match ClusterSecret::parse(text::trim(&text::decode(&bytes).map_err(unreadable)?)) {
+    file.take(BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    if bytes.len() as u64 > BYTES_MAX {
+        return Err(refused(format!(
+            "is longer than the limit of {BYTES_MAX} bytes (--{setting})"
+        )));
+    }
+    match parse(text::trim(&text::decode(&bytes).map_err(unreadable)?)) {
         Ok(secret) if secret == placeholder() => {
             Err(refused("holds a publicly known value (`kvnode secret`)".to_owned()))
         }
         Ok(secret) => Ok(secret),
         Err(expected) => Err(refused(format!("holds no secret: {expected} (`kvnode secret`)"))),
     }
+}
+
+/// Parses the output of `kvnode secret`, or a random string, which may be wrapped.
+fn parse(text: &str) -> Result<ClusterSecret, String> {
+    ClusterSecret::parse(text).or_else(|expected| {
+        let string: String = text.lines().map(str::trim).collect();
+        // A damaged copy of a secret, or a file that is no secret, such as a certificate.
+        let is_mistake = string.contains("quorate-secret-") || string.contains(char::is_whitespace);
+        if is_mistake
+            || string.chars().count() < STRING_CHARS_MIN
+            || BTreeSet::from_iter(string.chars()).len() < DISTINCT_CHARS_MIN
+        {
+            return Err(format!(
+                "{expected}, or at least {STRING_CHARS_MIN} random characters without spaces"
+            ));
+        }
+        Ok(ClusterSecret::from_bytes(mac(STRING_SALT, &[string.as_bytes()])))
+    })
 }
 
 /// Who besides the node can access a secret file.
@@ -187,8 +227,6 @@ fn write(path: &Path) -> Result<bool, Fatal> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     fn usage(result: Result<impl std::fmt::Debug, Fatal>) -> String {
@@ -262,6 +300,27 @@ mod tests {
                 assert_eq!(read(&path).unwrap(), ClusterSecret::from_bytes([0xab; 32]));
             }
         }
+    }
+
+    #[test]
+    fn a_random_string_is_the_same_secret_in_every_version() {
+        let digits = "0f08edfd739f4733cf5af104e626e5c6a5d96aa72cf52ce76b97ab8adfd7d1b0";
+        let secret = parse("k3JvQ9x1LmZ0pTa7\r\nYe5Rb2Nw8Hc4Ud6S").unwrap();
+        assert_eq!(secret.to_text(), format!("quorate-secret-1 {digits}\n"));
+        let pem = format!("-----BEGIN CERTIFICATE-----\n{digits}");
+        for bad in [&digits[..31], &"x".repeat(40), &secret.to_text()[..70], &pem] {
+            assert!(parse(bad).unwrap_err().contains("32 random characters"), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_generated_secret_survives_a_mount_with_a_group() {
+        let home = tempfile::tempdir().unwrap();
+        let (first, path) = (load_or_generate(home.path()).unwrap(), home.path().join("secret"));
+        fs::set_permissions(&path, Permissions::from_mode(0o660)).unwrap();
+        assert_eq!(load_or_generate(home.path()).unwrap(), first);
+        fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
+        assert!(usage(load_or_generate(home.path())).contains("can be written"));
     }
 
     #[test]

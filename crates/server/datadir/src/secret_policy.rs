@@ -30,7 +30,11 @@ pub fn open(config: &mut Config) -> Result<(Identity, Option<ClusterSecret>), Fa
     let last = dir.read_record(config.node_id)?;
     if let Some(file) = &config.secret_file {
         // Read first, so that a mistyped path does not count as a start with a secret.
-        return with_secret(dir, config, secret::read(&file.0)?);
+        let mut secret = secret::read(&file.0)?;
+        if let Some(other) = &config.accept_secret_file {
+            secret = secret.accepting(&secret::read_for(Key::AcceptSecretFile, &other.0)?);
+        }
+        return with_secret(dir, config, secret);
     }
     let had_secret = last.as_ref().map_or(Ok(false), |last| has_used_secret(&dir, last))?;
     let founders = last.as_ref().and_then(|it| it.formed.as_ref()).map_or(0, |it| it.members.len());
