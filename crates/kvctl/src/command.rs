@@ -27,6 +27,7 @@ use crate::wire::AckLevel;
 
 mod admin;
 mod append;
+mod apply;
 mod auth;
 mod backup;
 mod batch;
@@ -151,6 +152,8 @@ pub enum Command {
     Keyspace(keyspace::KeyspaceCommand),
     /// List the keyspaces: partitioner, shards, replicas, size, quota
     Keyspaces,
+    /// Make keyspaces, roles and users match a file; safe to repeat, and drops nothing
+    Apply(apply::ApplyArgs),
     /// Show the state of the cluster and any problems; works without a quorum
     Status(WatchArgs),
     /// List the shards: leader, term, indexes, lag, keys, bytes
@@ -163,7 +166,7 @@ pub enum Command {
     #[command(subcommand)]
     Time(time::TimeCommand),
     /// Check that every shard is available; exit code 1 if not
-    Health,
+    Health(cluster::HealthArgs),
     /// Show the nodes' limits and defaults, and any differences between nodes
     Limits,
     /// Measure throughput and latency
@@ -224,7 +227,8 @@ impl Command {
     fn is_long_running(&self) -> bool {
         match self {
             Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
-            Command::Backup(_) | Command::Etcd(_) => true,
+            Command::Backup(_) | Command::Etcd(_) | Command::Apply(_) => true,
+            Command::Health(args) => args.wait.is_some(),
             Command::Del(args) => args.prefix.is_some(),
             Command::Cut(args) => args.strict,
             Command::Mirror(command) => !matches!(command, mirror::MirrorCommand::Status { .. }),
@@ -245,7 +249,7 @@ impl Command {
             Command::Status(_)
                 | Command::Shards(_)
                 | Command::Nodes(_)
-                | Command::Health
+                | Command::Health(_)
                 | Command::Admin(_)
                 | Command::Auth(_)
                 | Command::Version
@@ -284,12 +288,13 @@ impl Command {
             | Command::Status(_)
             | Command::Shards(_)
             | Command::Nodes(_)
-            | Command::Health
+            | Command::Health(_)
             | Command::Limits
             | Command::Txns(_)
             | Command::Time(_)
             | Command::Keyspace(_)
             | Command::Keyspaces
+            | Command::Apply(_)
             | Command::Bench(_)
             | Command::Transfer { .. }
             | Command::Admin(_)
@@ -300,7 +305,7 @@ impl Command {
     }
 }
 
-/// Returns the file from which a single write reads its request; `-` is standard input.
+/// Returns the file from which a command reads its request; `-` is standard input.
 pub fn input_file(command: &Command) -> Option<&Path> {
     match command {
         Command::Put(args) if args.value.is_none() => args.file.as_deref().or(Some(Path::new("-"))),
@@ -309,6 +314,7 @@ pub fn input_file(command: &Command) -> Option<&Path> {
         }
         Command::Batch(args) => Some(&args.file),
         Command::Txn(args) => Some(&args.file),
+        Command::Apply(args) => Some(&args.file),
         _ => None,
     }
 }
@@ -379,7 +385,8 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Status(args) => cluster::status(context, args).await,
         Command::Shards(args) => cluster::shards(context, args).await,
         Command::Nodes(args) => cluster::nodes(context, args).await,
-        Command::Health => cluster::health(context).await,
+        Command::Health(args) => cluster::health(context, args).await,
+        Command::Apply(args) => Box::pin(apply::run(context, args)).await,
         Command::Limits => limits::run(context).await,
         Command::Keyspace(command) => keyspace::run(context, command).await,
         Command::Keyspaces => keyspace::list(context).await,

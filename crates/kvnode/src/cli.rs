@@ -133,6 +133,9 @@ struct HealthArgs {
     /// Check liveness: the node's threads are making progress, even if it is not ready
     #[arg(long)]
     live: bool,
+    /// Check that the node is ready and has caught up since its start, so the next one may stop
+    #[arg(long, conflicts_with_all = ["ready", "live"])]
+    caught_up: bool,
     /// Client address of the node [default: the listen setting from the environment or --config]
     #[arg(long, value_name = "HOST:PORT")]
     endpoint: Option<String>,
@@ -276,7 +279,11 @@ fn show(args: ConfigArgs) -> Result<u8, Fatal> {
 }
 
 fn health(args: HealthArgs) -> Result<u8, Fatal> {
-    let kind = if args.live { ProbeKind::Live } else { ProbeKind::Ready };
+    let kind = match args {
+        HealthArgs { live: true, .. } => ProbeKind::Live,
+        HealthArgs { caught_up: true, .. } => ProbeKind::CaughtUp,
+        _ => ProbeKind::Ready,
+    };
     let endpoint = match args.endpoint {
         // Parsed here because clap echoes invalid values, which could contain a password.
         Some(endpoint) => endpoint

@@ -9,7 +9,8 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use quorate_config::HostPort;
-use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
+use quorate_proto::escape;
+use quorate_proto::health::{CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE, REASON_HEADER};
 
 /// The kind of health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub enum ProbeKind {
     Ready,
     /// The node's threads are making progress.
     Live,
+    /// The node has been current in all its groups since its start.
+    CaughtUp,
 }
 
 impl ProbeKind {
@@ -25,6 +28,7 @@ impl ProbeKind {
         match self {
             Self::Ready => READY_SERVICE,
             Self::Live => LIVE_SERVICE,
+            Self::CaughtUp => CAUGHT_UP_SERVICE,
         }
     }
 
@@ -32,6 +36,7 @@ impl ProbeKind {
         match self {
             Self::Ready => "ready",
             Self::Live => "live",
+            Self::CaughtUp => "caught up",
         }
     }
 }
@@ -60,14 +65,25 @@ pub fn probe(endpoint: &HostPort, kind: ProbeKind, timeout: Duration) -> Result<
     let result =
         runtime.block_on(async { tokio::time::timeout(timeout, check(endpoint, kind)).await });
     match result {
-        Ok(Ok(ServingStatus::Serving)) => Ok(format!("{name}: {endpoint}")),
-        Ok(Ok(_)) => Err(format!("not {name}: {endpoint} reports that it is not serving")),
+        Ok(Ok((ServingStatus::Serving, _))) => Ok(format!("{name}: {endpoint}")),
+        Ok(Ok((_, None))) => Err(format!("not {name}: {endpoint} reports that it is not serving")),
+        Ok(Ok((_, Some(reason)))) if kind == ProbeKind::CaughtUp => {
+            Err(format!("not {name}: {endpoint}: {reason}"))
+        }
+        // Scripts may look for the beginning of this line.
+        Ok(Ok((_, Some(reason)))) => {
+            Err(format!("not {name}: {endpoint} reports that it is not serving: {reason}"))
+        }
         Ok(Err(reason)) => Err(format!("not {name}: {endpoint}: {reason}")),
         Err(_) => Err(format!("not {name}: {endpoint} did not respond within {timeout:?}")),
     }
 }
 
-async fn check(endpoint: &HostPort, kind: ProbeKind) -> Result<ServingStatus, String> {
+/// Returns the status, and the reason if the node gives one.
+async fn check(
+    endpoint: &HostPort,
+    kind: ProbeKind,
+) -> Result<(ServingStatus, Option<String>), String> {
     let channel = Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|error| error.to_string())?
         .connect()
@@ -75,7 +91,15 @@ async fn check(endpoint: &HostPort, kind: ProbeKind) -> Result<ServingStatus, St
         .map_err(|error| format!("cannot connect: {}", root_cause(&error)))?;
     let request = HealthCheckRequest { service: kind.service().to_owned() };
     match HealthClient::new(channel).check(request).await {
-        Ok(response) => Ok(response.into_inner().status()),
+        Ok(response) => {
+            let reason =
+                response.metadata().get_bin(REASON_HEADER).and_then(|it| it.to_bytes().ok());
+            let reason = reason.map(|it| escape::controls(String::from_utf8_lossy(&it)));
+            Ok((response.get_ref().status(), reason))
+        }
+        Err(status) if status.code() == tonic::Code::NotFound && kind == ProbeKind::CaughtUp => {
+            Err("nodes before 0.2.0 lack this check; use --ready and `kvctl status`".to_owned())
+        }
         // The transport failed after connecting, or the server has no health service.
         Err(status)
             if std::error::Error::source(&status).is_some()

@@ -4,3 +4,7 @@
 pub const LIVE_SERVICE: &str = "quorate.live";
 /// The service that is healthy while the node accepts requests.
 pub const READY_SERVICE: &str = "";
+/// The service that is healthy while the node is ready, once it has been current in all its groups.
+pub const CAUGHT_UP_SERVICE: &str = "quorate.caught-up";
+/// The header with the reason for `NOT_SERVING` in the response to `Check`, in UTF-8.
+pub const REASON_HEADER: &str = "quorate-reason-bin";

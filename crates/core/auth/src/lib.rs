@@ -47,6 +47,7 @@ pub use metrics::AuthMetrics;
 pub use needs::{
     KeyspaceUse, RequiredPermission, RequiredPermissions, program_permissions, scan_range,
 };
+pub use password::is_same_password;
 pub use policy::Principal;
 pub use request::{AuthRequest, Caller};
 pub use rules::{Access, AccessRule, AuditVerb, RULES};

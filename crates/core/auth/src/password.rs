@@ -33,6 +33,29 @@ pub(crate) fn check_hash(stored: &PasswordHash) -> Result<(), String> {
     }
 }
 
+fn check_length(password: &str) -> Result<(), Failure> {
+    if LENGTHS.contains(&password.len()) {
+        return Ok(());
+    }
+    let message = format!("a password must have {} to {} bytes", LENGTHS.start(), LENGTHS.end());
+    Err(Failure::of(Reason::BadRequest, message))
+}
+
+/// Returns whether an exported hash is that of `password`.
+///
+/// # Errors
+/// BAD_REQUEST if the password is too short or too long.
+pub async fn is_same_password(
+    stored: Option<&PasswordHash>,
+    password: &str,
+) -> Result<bool, Failure> {
+    check_length(password)?;
+    match stored.filter(|it| check_hash(it).is_ok()) {
+        None => Ok(false),
+        stored => PasswordHasher::new(MEMORY_KIB).verify(stored, password).await,
+    }
+}
+
 /// Computes hashes on blocking threads.
 pub(crate) struct PasswordHasher {
     memory_kib: u32,
@@ -48,11 +71,7 @@ impl PasswordHasher {
 
     /// Hashes a new password with a fresh salt.
     pub async fn hash(&self, password: &str) -> Result<PasswordHash, Failure> {
-        if !LENGTHS.contains(&password.len()) {
-            let message =
-                format!("a password must have {} to {} bytes", LENGTHS.start(), LENGTHS.end());
-            return Err(Failure::of(Reason::BadRequest, message));
-        }
+        check_length(password)?;
         let new_params = self.new_params();
         let hash = self.compute(&new_params, password).await?.to_vec().into();
         Ok(PasswordHash { hash, ..new_params })

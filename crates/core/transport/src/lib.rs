@@ -234,6 +234,8 @@ pub struct PeerView {
     pub detail: String,
     /// The time since anything was received from the peer, if anything ever was.
     pub silent_for: Option<Duration>,
+    /// Whether the peer has opened a control stream to this process.
+    pub has_connected_here: bool,
     /// The shutdown stage that the peer has reported.
     pub departure: Departure,
     /// Bytes in its bulk outbox.

@@ -198,6 +198,7 @@ impl Peer {
 
     pub fn view(&self) -> PeerView {
         let (control, bulk) = (self.control.counts(), self.bulk.counts());
+        let has_connected_here = self.incoming.lock()[0].is_some();
         let state = self.state.lock();
         let last_activity = self.last_activity.load(Ordering::Relaxed);
         PeerView {
@@ -206,6 +207,7 @@ impl Peer {
             address: self.target().address,
             detail: if state.connected { String::new() } else { state.detail.clone() },
             silent_for: (last_activity > 0).then(|| self.silent_for()),
+            has_connected_here,
             departure: state.departure,
             bulk_queue_bytes: self.bulk.bytes(),
             messages_sent: control.messages + bulk.messages,

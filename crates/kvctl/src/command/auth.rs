@@ -25,7 +25,7 @@ use crate::{duration, login, password};
 mod args;
 mod export;
 
-pub use args::AuthCommand;
+pub use args::{AuthCommand, parse_right};
 
 /// Reads what a command needs before its timeout starts: a file to import, or passwords.
 pub fn read_input(command: &AuthCommand) -> Result<Vec<u8>> {

@@ -23,6 +23,9 @@ use crate::wire::ClusterMap;
 
 /// The timeout for one node's status or info response.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
+/// How often `health --wait` asks the nodes, and how often it says what it waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 pub async fn status(context: &mut Context, args: WatchArgs) -> Result<Exit> {
     // The output of `status` already names the problems.
@@ -72,8 +75,26 @@ async fn show(
     }
 }
 
-pub async fn health(context: &mut Context) -> Result<Exit> {
-    let view = fetch_view(context).await?;
+/// Arguments of `health`.
+#[derive(Debug, Args)]
+pub struct HealthArgs {
+    /// Wait up to DURATION (default 5m) for the cluster to become healthy
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "5m")]
+    #[arg(value_parser = crate::duration::parse_positive)]
+    pub wait: Option<Duration>,
+}
+
+pub async fn health(context: &mut Context, args: HealthArgs) -> Result<Exit> {
+    let (started, wait) = (Instant::now(), args.wait.unwrap_or_default());
+    let (mut view, mut reports) = (fetch_view(context).await?, 0);
+    while !view.healthy() && started.elapsed() < wait {
+        if started.elapsed() >= REPORT_INTERVAL * reports {
+            context.explain(format!("waiting: {}", view.summary()));
+            reports += 1;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        view = fetch_view(context).await?;
+    }
     let message = view.summary();
     match context.output.format_or(Format::Raw) {
         Format::Json => context

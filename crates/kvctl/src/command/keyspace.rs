@@ -1,5 +1,6 @@
 //! The commands `keyspace` and `keyspaces`.
 
+mod definition;
 mod mode;
 mod settings;
 
@@ -9,6 +10,7 @@ use std::io::{self, IsTerminal as _};
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 use quorate_client::AdminRequest;
 
+pub(super) use self::definition::Definition;
 use self::settings::{Scoped, Setting, SettingsArgs};
 use super::decode;
 use super::del::confirm;

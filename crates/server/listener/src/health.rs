@@ -3,20 +3,42 @@
 //! The protocol requires `Watch` of an unknown service to answer SERVICE_UNKNOWN and stay open.
 //! tonic ends it with NOT_FOUND.
 
+use std::sync::Arc;
+
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use quorate_auth::Caller;
+use quorate_proto::health::REASON_HEADER;
+use quorate_service::health::Health as NodeHealth;
+use quorate_tls::TlsStatus;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
-use tonic_health::server::{HealthReporter, HealthService};
+use tonic_health::server::HealthService;
 
-/// Serves the statuses of `reporter`, which must already have all its services.
-pub(crate) fn server(reporter: HealthReporter) -> HealthServer<impl Health> {
-    HealthServer::new(Service(HealthService::from_health_reporter(reporter)))
+/// Clients limit the size of headers.
+const REASON_BYTES_MAX: usize = 2 << 10;
+
+/// Serves the checks of `node`, which must have started reporting.
+pub(crate) fn server(node: NodeHealth) -> HealthServer<impl Health> {
+    HealthServer::new(Service {
+        statuses: HealthService::from_health_reporter(node.reporter()),
+        node,
+    })
 }
 
-struct Service(HealthService);
+struct Service {
+    statuses: HealthService,
+    node: NodeHealth,
+}
+
+/// Anyone may probe, but a reason can name paths and the addresses of peers.
+fn may_see_reason(caller: &Caller) -> bool {
+    matches!(caller.tls_status, TlsStatus::NotRequired | TlsStatus::Verified(_))
+        || caller.address.is_some_and(|it| it.to_canonical().is_loopback())
+}
 
 #[tonic::async_trait]
 impl Health for Service {
@@ -26,14 +48,27 @@ impl Health for Service {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        self.0.check(request).await
+        let mut checks = self.node.checks().into_iter();
+        let Some((_, result)) = checks.find(|(name, _)| *name == request.get_ref().service) else {
+            return self.statuses.check(request).await;
+        };
+        let status =
+            if result.is_ok() { ServingStatus::Serving } else { ServingStatus::NotServing };
+        let mut response = Response::new(HealthCheckResponse { status: status.into() });
+        if let Err(reason) = result
+            && request.extensions().get::<Arc<Caller>>().is_some_and(|it| may_see_reason(it))
+        {
+            let shown = &reason.as_bytes()[..reason.floor_char_boundary(REASON_BYTES_MAX)];
+            response.metadata_mut().insert_bin(REASON_HEADER, MetadataValue::from_bytes(shown));
+        }
+        Ok(response)
     }
 
     async fn watch(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        match self.0.watch(request).await {
+        match self.statuses.watch(request).await {
             Err(status) if status.code() == Code::NotFound => {
                 let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
                 Ok(Response::new(stream::iter([Ok(unknown)]).chain(stream::pending()).boxed()))

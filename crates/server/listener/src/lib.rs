@@ -33,4 +33,4 @@ pub use bodies::BodyBudget;
 pub use etcd::EtcdRoutes;
 pub use limiter::{EVICTED_MAX, PENDING_MAX, peer_connections_max};
 pub use metrics::ListenerMetrics;
-pub use server::{HEALTH_SERVICES, Services, serve_clients, serve_etcd, serve_peers};
+pub use server::{Services, serve_clients, serve_etcd, serve_peers};

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_config::Config;
-use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::limits::{DECODE_BYTES_MAX, TTL_MAX};
 use quorate_proto::v1::backup_server::BackupServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
@@ -95,7 +94,7 @@ pub struct Services {
     /// Requests that peers have received over the etcd API.
     pub etcd: quorate_etcd::EtcdShards,
     /// The state of the gRPC health service.
-    pub health: tonic_health::server::HealthReporter,
+    pub health: quorate_service::health::Health,
 }
 
 /// Serves the client API until `stop`, then finishes the requests in flight. Also serves peers if
@@ -252,9 +251,6 @@ fn keyspaces(service: KeyspacesService) -> KeyspacesServer<KeyspacesService> {
 fn cluster(service: ClusterService) -> ClusterServer<ClusterService> {
     ClusterServer::new(service).max_decoding_message_size(DECODE_BYTES_MAX)
 }
-
-/// The service names to register with the health reporter.
-pub const HEALTH_SERVICES: [&str; 2] = [READY_SERVICE, LIVE_SERVICE];
 
 /// Accepts connections and serves each on its own task, subject to `limiter`.
 async fn serve(

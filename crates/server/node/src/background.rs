@@ -1,5 +1,6 @@
-//! Background tasks: disk monitoring, gauge updates and the readiness check.
+//! Background tasks: disk monitoring, gauge updates and the checks of a starting node.
 
+pub(crate) mod caught_up;
 pub(crate) mod disk;
 pub(crate) mod gauges;
 pub(crate) mod readiness;

@@ -41,6 +41,8 @@ metrics! {
     pub struct NodeMetrics {
         /// 1 if the node accepts requests, otherwise 0. Same as `/readyz`.
         ready: gauge,
+        /// 1 if the node is ready and has caught up since its start. Same as `/caughtupz`.
+        caught_up: gauge,
         /// 1 if the event loops and the disk make progress, otherwise 0. Same as `/livez`.
         live: gauge,
         /// Groups led by this node.

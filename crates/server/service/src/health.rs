@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use quorate_proto::health::{LIVE_SERVICE, READY_SERVICE};
+use quorate_proto::health::{CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE};
 use quorate_proto::v1::{DiskStatus, NodePhase, PeerStatus};
 use quorate_router::lifecycle::Lifecycle;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
@@ -30,6 +30,8 @@ pub struct Health {
     peers: Arc<ArcSwapOption<Box<dyn PeerSource>>>,
     disk: Arc<ArcSwap<Option<DiskStatus>>>,
     warnings: Arc<ArcSwap<Vec<String>>>,
+    caught_up: Arc<ArcSwap<Result<(), String>>>,
+    reporter: HealthReporter,
 }
 
 impl Health {
@@ -43,6 +45,8 @@ impl Health {
             peers: Arc::default(),
             disk: Arc::default(),
             warnings: Arc::default(),
+            caught_up: Arc::new(ArcSwap::from_pointee(Err("waiting for its groups".into()))),
+            reporter: HealthReporter::new(),
         }
     }
 
@@ -112,24 +116,52 @@ impl Health {
         }
     }
 
-    /// Updates the gRPC health service until the node shuts down.
-    pub async fn report(self, reporter: HealthReporter) {
-        let status = |healthy: bool| match healthy {
-            true => ServingStatus::Serving,
-            false => ServingStatus::NotServing,
-        };
-        let mut reported = (None, None);
-        let mut interval = tokio::time::interval(REPORT_INTERVAL);
-        loop {
-            interval.tick().await;
-            let now = (Some(self.check_ready().is_ok()), Some(self.check_live().is_ok()));
-            if let (true, Some(ready)) = (reported.0 != now.0, now.0) {
-                reporter.set_service_status(READY_SERVICE, status(ready)).await;
+    /// Records whether the node has caught up since its start, or what it lacks.
+    pub fn set_caught_up(&self, result: Result<(), String>) {
+        self.caught_up.store(Arc::new(result));
+    }
+
+    /// Checks that the node is serving, and has been current in every group in which it votes.
+    ///
+    /// # Errors
+    /// What it is waiting for.
+    pub fn check_caught_up(&self) -> Result<(), String> {
+        self.check_ready().and_then(|()| Result::clone(&self.caught_up.load()))
+    }
+
+    /// Runs the check of each name in the gRPC health service.
+    pub fn checks(&self) -> [(&'static str, Result<(), String>); 3] {
+        [
+            (READY_SERVICE, self.check_ready()),
+            (LIVE_SERVICE, self.check_live()),
+            (CAUGHT_UP_SERVICE, self.check_caught_up()),
+        ]
+    }
+
+    /// The state of the gRPC health service.
+    #[must_use]
+    pub fn reporter(&self) -> HealthReporter {
+        self.reporter.clone()
+    }
+
+    /// Registers the checks with the gRPC health service, and keeps them current from now on.
+    pub async fn start_reporting(self) {
+        let mut reported = [None; 3];
+        self.report_changes(&mut reported).await;
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(REPORT_INTERVAL).await;
+                self.report_changes(&mut reported).await;
             }
-            if let (true, Some(live)) = (reported.1 != now.1, now.1) {
-                reporter.set_service_status(LIVE_SERVICE, status(live)).await;
+        });
+    }
+
+    async fn report_changes(&self, reported: &mut [Option<ServingStatus>]) {
+        for ((name, result), last) in self.checks().into_iter().zip(reported) {
+            let status = result.map_or(ServingStatus::NotServing, |()| ServingStatus::Serving);
+            if last.replace(status) != Some(status) {
+                self.reporter.set_service_status(name, status).await;
             }
-            reported = now;
         }
     }
 }

@@ -198,7 +198,8 @@ pub struct GrantArgs {
     /// Role to change
     pub role: String,
     /// Comma-separated permissions
-    #[arg(value_name = "RIGHTS", value_parser = right, value_delimiter = ',', required = true)]
+    #[arg(value_name = "RIGHTS", value_parser = parse_right)]
+    #[arg(value_delimiter = ',', required = true)]
     pub rights: Vec<Right>,
     /// Apply to keys that begin with PREFIX
     #[arg(long, group = "keys")]
@@ -291,7 +292,8 @@ pub enum AuditCommand {
     },
 }
 
-fn right(text: &str) -> Result<Right, String> {
+/// Parses the name of a permission.
+pub fn parse_right(text: &str) -> Result<Right, String> {
     let all = || root_grants().map(|grant| grant.right());
     all().find(|right| right.name() == text).ok_or_else(|| {
         format!("expected one of {}", all().map(Right::name).collect::<Vec<_>>().join(", "))

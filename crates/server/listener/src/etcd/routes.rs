@@ -10,13 +10,13 @@ use quorate_proto::method::Method;
 use quorate_proto::v1::NodePhase;
 use quorate_router::context::given_timeout;
 use quorate_router::node_context::NodeContextCell;
+use quorate_service::health::Health;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
-use tonic_health::server::HealthReporter;
 
 use crate::dispatch::RouteTable;
 use crate::health;
@@ -40,12 +40,7 @@ pub struct EtcdRoutes {
 impl EtcdRoutes {
     /// Creates the routes to the API of a keyspace, and to the node's gRPC health service.
     #[must_use]
-    pub fn new(
-        api: EtcdApi,
-        cell: NodeContextCell,
-        config: Arc<Config>,
-        health: HealthReporter,
-    ) -> Self {
+    pub fn new(api: EtcdApi, cell: NodeContextCell, config: Arc<Config>, health: Health) -> Self {
         let health = InterceptedService::new(health::server(health), admit(CallerKind::Probe));
         let health =
             RouteTable { routes: Routes::new(health).prepare(), peers: None, direct: None };

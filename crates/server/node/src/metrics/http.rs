@@ -1,4 +1,4 @@
-//! The HTTP server for `/metrics`, `/livez` and `/readyz`.
+//! The HTTP server for `/metrics` and the health probes.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use crate::metrics::Metrics;
 
-/// The checks behind `/livez` and `/readyz`.
+/// The checks behind `/livez`, `/readyz` and `/caughtupz`.
 pub trait HealthSource: Send + Sync + 'static {
     /// Checks that the event loops and the log writer make progress. Never depends on other nodes.
     ///
@@ -39,6 +39,14 @@ pub trait HealthSource: Send + Sync + 'static {
     /// # Errors
     /// The reason why the node is not ready.
     fn ready(&self) -> Result<(), String>;
+
+    /// Checks that the node is ready, and has been current in every group in which it votes.
+    ///
+    /// # Errors
+    /// What the node is waiting for.
+    fn caught_up(&self) -> Result<(), String> {
+        self.ready()
+    }
 }
 
 impl HealthSource for Health {
@@ -48,6 +56,10 @@ impl HealthSource for Health {
 
     fn ready(&self) -> Result<(), String> {
         self.check_ready()
+    }
+
+    fn caught_up(&self) -> Result<(), String> {
+        self.check_caught_up()
     }
 }
 
@@ -76,7 +88,7 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, Fatal> {
     })
 }
 
-/// Serves `/metrics`, `/livez` and `/readyz` until `stop` resolves. Metrics have the same TLS and
+/// Serves `/metrics` and the health probes until `stop` resolves. Metrics have the same TLS and
 /// certificate requirements as the client API. The probes are open to everyone.
 pub async fn serve(
     listener: TcpListener,
@@ -91,6 +103,7 @@ pub async fn serve(
         .route("/metrics", get(scrape))
         .route("/livez", get(live))
         .route("/readyz", get(ready))
+        .route("/caughtupz", get(caught_up))
         .layer(middleware::from_fn_with_state(state.clone(), refuse_foreign_host))
         .with_state(state);
     tokio::select! {
@@ -138,6 +151,7 @@ async fn scrape(
     // Set on scrape, because the gauge task does not run until the node has started.
     let node = &state.metrics.node;
     node.ready.set(i64::from(state.health.ready().is_ok()));
+    node.caught_up.set(i64::from(state.health.caught_up().is_ok()));
     node.live.set(i64::from(state.health.live().is_ok()));
     match state.metrics.encode() {
         Ok(text) => ([(header::CONTENT_TYPE, TYPE)], text).into_response(),
@@ -151,6 +165,10 @@ async fn live(State(state): State<Arc<HttpState>>) -> Response {
 
 async fn ready(State(state): State<Arc<HttpState>>) -> Response {
     probe_response(state.health.ready())
+}
+
+async fn caught_up(State(state): State<Arc<HttpState>>) -> Response {
+    probe_response(state.health.caught_up())
 }
 
 fn probe_response(result: Result<(), String>) -> Response {

@@ -7,8 +7,7 @@ use futures::future::join_all;
 use quorate_config::EtcdEndpoint;
 use quorate_etcd::{EtcdApi, EtcdShards};
 use quorate_listener::{
-    ConnectionAcceptor, EtcdRoutes, HEALTH_SERVICES, Services, serve_clients, serve_etcd,
-    serve_peers,
+    ConnectionAcceptor, EtcdRoutes, Services, serve_clients, serve_etcd, serve_peers,
 };
 use quorate_process::Fatal;
 use quorate_service::auth::AuthService;
@@ -24,7 +23,6 @@ use quorate_service::txn::TxnService;
 use tokio::net::TcpListener;
 use tokio::signal::unix::Signal;
 use tokio::task::JoinHandle;
-use tonic_health::server::HealthReporter;
 use tracing::info;
 
 use super::Node;
@@ -37,12 +35,8 @@ impl Node {
     pub(super) async fn listen(&self, hangup: Signal) -> Result<JoinHandle<()>, Fatal> {
         let config = &self.config;
         let clients = bind(config.listen, "--listen").await?;
-        let (reporter, _) = tonic_health::server::health_reporter();
-        for name in HEALTH_SERVICES {
-            let status = tonic_health::ServingStatus::NotServing;
-            reporter.set_service_status(name, status).await;
-        }
-        let services = self.services(reporter.clone());
+        self.health.clone().start_reporting().await;
+        let services = self.services();
         let mut etcd = Vec::new();
         for endpoint in &config.etcd_listen {
             etcd.push(self.listen_for_etcd(endpoint, &services).await?);
@@ -67,7 +61,6 @@ impl Node {
             let (tls, stop) = (self.tls.for_clients(), self.stop.clone().cancelled_owned());
             tokio::spawn(http::serve(listener, tls, metrics, health, stop));
         }
-        tokio::spawn(self.health.clone().report(reporter));
         let (config, metrics) = (config.clone(), self.metrics.listener());
         let stop = self.stop.clone();
         let (authorizer, health) = (self.cell.authorizer.clone(), self.health.clone());
@@ -116,7 +109,7 @@ impl Node {
         }))
     }
 
-    fn services(&self, health: HealthReporter) -> Services {
+    fn services(&self) -> Services {
         let middleware = Middleware::new(self.cell.clone(), self.metrics.service.clone());
         let cluster = ClusterService::new(
             middleware.clone(),
@@ -161,7 +154,7 @@ impl Node {
             lease_shards: self.leases.clone(),
             eventual: self.eventual.clone(),
             etcd: EtcdShards::new(self.cell.clone()),
-            health,
+            health: self.health.clone(),
         }
     }
 }

@@ -15,7 +15,7 @@ use quorate_watch::WatchLimits;
 use tokio::sync::mpsc;
 
 use super::{Node, RunningNode};
-use crate::background::{disk, gauges, readiness};
+use crate::background::{caught_up, disk, gauges, readiness};
 use crate::peers::{EngineInbound, GossipDriver};
 use crate::{limits, replicas};
 
@@ -117,5 +117,10 @@ impl Node {
             tokio::spawn(anchor::run(node_ctx.clone(), audit.clone()));
         }
         tokio::spawn(readiness::become_ready(node_ctx.clone(), self.cell.authorizer.clone()));
+        self.run_until_stopped(caught_up::run(
+            node_ctx.clone(),
+            transport.clone(),
+            self.health.clone(),
+        ));
     }
 }

@@ -5,6 +5,7 @@ use prost_types::FileDescriptorProto;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{PutRequest, Reason};
+use quorate_service::health::Health;
 use tokio::io::AsyncWriteExt;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
@@ -20,7 +21,7 @@ async fn starting_node() -> SocketAddr {
         acceptor: ConnectionAcceptor::for_clients(Default::default(), Default::default()),
         routes: |service| {
             Routes::new(limited_as(CallerKind::Client, kv(service)))
-                .add_service(health::server(Default::default()))
+                .add_service(health::server(Health::new(Default::default())))
                 .add_service(reflection_v1())
         },
         ..TestServer::new()

@@ -1,0 +1,99 @@
+//! Decides when a node that has started can stand in for the next one that stops.
+//!
+//! The result is final. Otherwise one lost quorum would take every node out of its load balancer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use quorate_proto::map::voters;
+use quorate_raft::{GroupId, NodeId};
+use quorate_router::node_context::NodeContext;
+use quorate_router::read;
+use quorate_service::health::Health;
+use quorate_transport::{PeerView, Transport};
+use tokio::time::{Instant, sleep, timeout};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The most groups that are asked for their commit index at once.
+const CONCURRENCY: usize = 64;
+
+/// Reports what the node lacks to `health`, until it lacks nothing.
+pub async fn run(node_ctx: Arc<NodeContext>, transport: Transport, health: Health) {
+    let (started, mut current) = (Instant::now(), BTreeSet::new());
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if health.check_ready().is_err() {
+            continue;
+        }
+        // The node may have gained groups while it was down. Without the meta group it has not.
+        node_ctx.map_sync.sync(&node_ctx, started).await;
+        let result = check(&node_ctx, &transport, &mut current).await;
+        health.set_caught_up(result.clone());
+        if result.is_ok() {
+            return tracing::info!("node: caught up");
+        }
+    }
+}
+
+/// `current` has the groups that have been found current since the start.
+async fn check(
+    node_ctx: &NodeContext,
+    transport: &Transport,
+    current: &mut BTreeSet<u64>,
+) -> Result<(), String> {
+    let groups = voting_groups(node_ctx).ok_or("the cluster map is not known yet")?;
+    let others = groups.values().flatten().filter(|node| !node_ctx.members.is_down(**node));
+    check_links(&others.copied().collect(), &transport.peers())?;
+
+    let unknown: Vec<u64> = groups.keys().copied().filter(|it| !current.contains(it)).collect();
+    let ask = |group: u64| async move { is_current(node_ctx, group).await.then_some(group) };
+    let found: Vec<_> =
+        stream::iter(unknown).map(ask).buffer_unordered(CONCURRENCY).collect().await;
+    current.extend(found.into_iter().flatten());
+
+    let mut behind = groups.keys().filter(|group| !current.contains(group));
+    let Some(&first) = behind.next() else { return Ok(()) };
+    let name = if first == 0 { "the meta group".to_owned() } else { format!("shard {first}") };
+    let cause = match node_ctx.engine.shards().get(GroupId(first)) {
+        Some(shard) if shard.is_damaged() => "has a damaged replica here",
+        Some(shard) if shard.leadership().leader.is_none() => "has no known leader",
+        Some(_) => "is behind its leader",
+        None => "has no open replica here",
+    };
+    Err(format!(
+        "{} of {} groups are not current; {name} {cause}",
+        behind.count() + 1,
+        groups.len()
+    ))
+}
+
+/// Returns the groups in which this node votes, with all their voters.
+fn voting_groups(node_ctx: &NodeContext) -> Option<BTreeMap<u64, Vec<NodeId>>> {
+    let map = node_ctx.map.get()?;
+    let shards = map.assigned_to(node_ctx.node).map(|shard| (shard.id, &shard.replicas));
+    let all = shards.chain([(0, &map.proto().meta_replicas)]);
+    let all = all.map(|(id, all)| (id, Vec::from_iter(voters(all).map(|it| NodeId(it.node_id)))));
+    Some(all.filter(|(_, voters)| voters.contains(&node_ctx.node)).collect())
+}
+
+/// A link to the leader is not enough, because the leader may be the next to stop.
+fn check_links(needed: &BTreeSet<NodeId>, peers: &[PeerView]) -> Result<(), String> {
+    for peer in peers.iter().filter(|peer| needed.contains(&peer.node)) {
+        let node = peer.node.0;
+        if !peer.connected {
+            return Err(format!("this node cannot reach n{node}: {}", peer.detail));
+        } else if !peer.has_connected_here {
+            return Err(format!("n{node} has not connected to this node's --advertise address"));
+        }
+    }
+    Ok(())
+}
+
+/// A replica that takes longer than an election to apply what is committed is still behind.
+async fn is_current(node_ctx: &NodeContext, group: u64) -> bool {
+    let shard = node_ctx.engine.shards().get(GroupId(group));
+    let Some(shard) = shard.filter(|it| it.leadership().leader.is_some()) else { return false };
+    timeout(node_ctx.config.election_max, read::catch_up(node_ctx, &shard)).await == Ok(Ok(()))
+}
