@@ -7,6 +7,7 @@ mod credentials;
 mod no_secret;
 mod peer_auth;
 mod protocol_abuse;
+mod secret_rotation;
 mod tls;
 mod users;
 

@@ -1,0 +1,53 @@
+//! A client that reaches one node, while the advertised addresses never complete a connection.
+
+use std::net::TcpListener;
+
+use quorate_tests::cluster::{Certificates, TIMEOUT};
+use quorate_tests::{Cluster, ClusterOptions, binaries, until};
+
+/// Returns the exit code and the output. A wait for an advertised address would time out.
+fn kvctl(cluster: &Cluster, line: &str) -> (Option<i32>, String) {
+    let output = std::process::Command::new(binaries::path("kvctl"))
+        .args(["--endpoints", &cluster.endpoint(1), "--timeout=20s", "--connect-timeout=60s"])
+        .args(Certificates::flags(&cluster.admin().expect("TLS")))
+        .args(line.split(' '))
+        .output()
+        .expect("kvctl starts");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    eprintln!("{line}: {text}");
+    (output.status.code(), text)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_address_serves_requests_and_the_status_of_every_node() {
+    let mut cluster = Cluster::prepare(ClusterOptions::of(3, 3, &[]));
+    // The TLS handshake is part of connecting.
+    cluster.secure();
+    let silent = [1, 2, 3].map(|id| (id, TcpListener::bind("127.0.0.1:0").expect("a port")));
+    for (id, listener) in &silent {
+        let address = listener.local_addr().expect("an address").to_string();
+        cluster.start_node_with(*id, &["--advertise-client", &address]);
+    }
+    cluster.wait_ready().await;
+    let health_says = |cluster: &Cluster, code, words: &str| {
+        let is_it = |(exit, text): &(_, String)| *exit == Some(code) && text.contains(words);
+        until(words, TIMEOUT, || Some(kvctl(cluster, "health")).filter(is_it));
+    };
+    health_says(&cluster, 0, "3 of 3 nodes answer");
+    for line in [
+        "put a 1",
+        "get a --consistency linearizable",
+        "scan",
+        "locate a",
+        "lease grant 1m",
+        "lock job -- true",
+        "keyspace create votes --type counter --shards 1",
+        "-k votes incr a",
+    ] {
+        assert_eq!(kvctl(&cluster, line).0, Some(0), "{line}");
+    }
+    cluster.kill(3);
+    health_says(&cluster, 0, "2 of 3 nodes answer");
+    cluster.kill(2);
+    health_says(&cluster, 1, "1 of 3 nodes answers");
+}

@@ -1,0 +1,73 @@
+//! The probes by which an orchestrator starts a cluster and restarts its nodes.
+
+use std::process::Command;
+use std::time::Duration;
+
+use quorate_harness::links::Link;
+use quorate_tests::cluster::TIMEOUT;
+use quorate_tests::{
+    Cluster, ClusterOptions, Network, WatchedProcess, binaries, until, until_async,
+};
+use tokio::task::block_in_place;
+
+/// Waits until `kvnode health` exits with `code` and prints `words`.
+pub fn probe_says(cluster: &Cluster, id: u64, flag: &str, code: i32, words: &str) {
+    let probe = || {
+        let mut command = Command::new(binaries::path("kvnode"));
+        let output = command.args(["health", flag, "--endpoint", &cluster.endpoint(id)]).output();
+        let output = output.expect("kvnode starts");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        eprint!("{text}");
+        (output.status.code() == Some(code) && text.contains(words)).then_some(())
+    };
+    block_in_place(|| until(words, TIMEOUT, probe));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forming_node_says_why_and_kvctl_waits_for_it() {
+    let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
+    cluster.start_node(1);
+    probe_says(&cluster, 1, "--ready", 1, "not serving: forming: ");
+    let output = cluster.kvctl(&["health", "--wait", "300ms"]);
+    assert!(!output.status.success() && output.stderr.starts_with(b"waiting: "), "{output:?}");
+    let mut kvctl = Command::new(binaries::path("kvctl"));
+    kvctl.args(["--endpoints", &cluster.endpoints(), "health", "--wait"]);
+    let mut waiting = WatchedProcess::spawn(&mut kvctl);
+    cluster.start_all().await;
+    waiting.line(&["1 of 1 shards serve"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_caught_up_once_it_has_every_link_and_entry_and_then_stays_so() {
+    let options = ClusterOptions { network: Network::Proxies, ..ClusterOptions::of(3, 1, &[]) };
+    let mut cluster = Cluster::start(options).await;
+    cluster.stop(3);
+    let client = cluster.client_of(&[1, 2]);
+    let mut revision = 0;
+    for key in 0..16 {
+        let value: Vec<u8> = std::iter::repeat_with(rand::random).take(256 << 10).collect();
+        revision = client.put(key.to_string(), value).timeout(TIMEOUT).await.unwrap().revision;
+    }
+    let (delay, jitter) = (Duration::ZERO, Duration::ZERO);
+    let slow = Link::Slow { delay, jitter, bytes_per_second: 30_000 };
+    cluster.links().set(1, 3, slow);
+    cluster.links().set(2, 3, Link::Cut);
+    cluster.start_node(3);
+    probe_says(&cluster, 3, "--caught-up", 1, "n2 has not connected to this node");
+    cluster.links().set(2, 3, slow);
+    probe_says(&cluster, 3, "--caught-up", 1, "shard 1 is behind its leader");
+    assert_eq!([cluster.page(3, "/readyz").0, cluster.page(3, "/caughtupz").0], [200, 503]);
+
+    cluster.reconnect(3);
+    probe_says(&cluster, 3, "--caught-up", 0, "caught up");
+    let status = until_async("the status", TIMEOUT, || cluster.status(3)).await;
+    assert!(status.replicas[1].applied >= revision, "{status:?}");
+
+    cluster.kill_together(&[1, 2]);
+    let is_leaderless = || cluster.metric(3, "quorate_groups_without_leader") == 2.0;
+    until("the quorum is lost", TIMEOUT, || is_leaderless().then_some(()));
+    assert_eq!(cluster.metric(3, "quorate_caught_up"), 1.0);
+    // A node that stays down does not hold the others back.
+    cluster.start_node(2);
+    probe_says(&cluster, 2, "--caught-up", 0, "caught up");
+}
