@@ -57,4 +57,6 @@ async fn a_file_is_planned_applied_repeated_and_changed() {
     assert_eq!(admin.get("a/1").await.expect("a get").value, "v");
     let shop = admin.describe_keyspace("shop").await.expect("its status").keyspace.unwrap();
     assert_eq!(shop.settings().max_bytes, 2 << 30);
+    apply("[keyspaces.shop]\nmax-bytes = []", "", 0, "1 change");
+    apply("[keyspaces.shop]\nreplicas = 2", "", 2, "keyspaces.shop: ");
 }

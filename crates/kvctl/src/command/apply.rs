@@ -113,7 +113,12 @@ impl Plan {
             let found = existing.extract_if(.., |it| it.name == definition.name()).next();
             let request = |dry_run| definition.request(found.as_ref(), dry_run);
             let (Some(check), Some(change)) = (request(true)?, request(false)?) else { continue };
-            let report = client.admin(check).await?;
+            let report = client.admin(check).await.map_err(|error| {
+                let mut failure = Failure::from(error);
+                let entry = format!("keyspaces.{}: ", definition.name().escape_debug());
+                failure.message.insert_str(0, &entry);
+                failure
+            })?;
             if !report.sentence.ends_with(UNCHANGED) {
                 self.steps.push((vec![report.sentence], Step::Keyspace(Box::new(change))));
             }

@@ -237,8 +237,8 @@ fn a_mistake_in_the_file_is_named_with_its_line() {
         ),
         (
             "shards = 0x10",
-            "node.toml:1: shards has the type integer; expected a string, a number, \
-             true or false, or a list of strings",
+            "node.toml:1: shards has the type integer; expected a string, a whole number, true or \
+             false, or a list of strings",
         ),
         ("a = 1\nshards = = 2", "node.toml:2: extra `=`, expected nothing"),
         ("shards = \"x\"", "shards = \"x\" (node.toml:1): expected a whole number"),

@@ -105,7 +105,8 @@ fn keyspace(name: String, table: &Table) -> Result<Definition, String> {
             options.push((key.as_str(), text));
         }
     }
-    Definition::parse(name, options)
+    let empty = table.iter().filter(|(_, value)| value.as_array().is_some_and(Vec::is_empty));
+    Definition::parse(name, options, &Vec::from_iter(empty.map(|(key, _)| key.as_str())))
 }
 
 fn role(name: String, entry: &RoleEntry) -> Result<Role, String> {

@@ -3,7 +3,7 @@
 use clap::{Arg, Args as _, Command, FromArgMatches as _};
 use quorate_client::AdminRequest;
 
-use super::{CreateArgs, create_request};
+use super::{CreateArgs, create_request, settings};
 use crate::failure::{Failure, Result};
 use crate::wire::{AlterKeyspaceRequest, CreateKeyspaceRequest, MapKeyspace};
 
@@ -14,8 +14,12 @@ pub struct Definition {
 }
 
 impl Definition {
-    /// Parses options, which are named without their dashes.
-    pub fn parse(name: String, options: Vec<(&str, String)>) -> Result<Self, String> {
+    /// Parses options, which are named without their dashes. The settings in `cleared` are reset.
+    pub fn parse(
+        name: String,
+        options: Vec<(&str, String)>,
+        cleared: &[&str],
+    ) -> Result<Self, String> {
         let command = CreateArgs::augment_args(Command::new("").no_binary_name(true));
         let known = || command.get_arguments().filter(|it| it.get_id() != "dry_run");
         let mut words = Vec::new();
@@ -35,7 +39,11 @@ impl Definition {
         let matches = command.try_get_matches_from(words).map_err(|it| first_paragraph(&it))?;
         let args = || CreateArgs::from_arg_matches(&matches).map_err(|it| first_paragraph(&it));
         let create = create_request(args()?).map_err(|it| it.to_string())?;
-        let changes = args()?.settings.changes(Vec::new()).map_err(|it| it.to_string())?;
+        let reset = |key: &&str| {
+            settings::setting(key).map_err(|_| format!("{key:?} cannot be reset with []"))
+        };
+        let cleared = cleared.iter().map(reset).collect::<Result<_, _>>()?;
+        let changes = args()?.settings.changes(cleared).map_err(|it| it.to_string())?;
         Ok(Self { create, alter: AlterKeyspaceRequest { name, ..changes } })
     }
 
@@ -62,8 +70,8 @@ impl Definition {
         ];
         if let Some((option, _)) = fixed.iter().find(|(_, is_same)| !is_same) {
             let message = format!(
-                "keyspace {0} exists and differs in `{option}`, which cannot be changed; see \
-                 `kvctl keyspace show {0}`",
+                "keyspace {0} exists and differs in `{option}`, which cannot be changed; the file \
+                 must state it as `kvctl keyspace show {0}` does",
                 old.name
             );
             return Err(Failure::refused("CHANGE_REFUSED", message));
