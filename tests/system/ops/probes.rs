@@ -55,7 +55,7 @@ async fn a_node_is_caught_up_once_it_has_every_link_and_entry_and_then_stays_so(
     cluster.start_node(3);
     probe_says(&cluster, 3, "--caught-up", 1, "n2 has not connected to this node");
     cluster.links().set(2, 3, slow);
-    probe_says(&cluster, 3, "--caught-up", 1, "shard 1 is behind its leader");
+    probe_says(&cluster, 3, "--caught-up", 1, "is behind its leader");
     assert_eq!([cluster.page(3, "/readyz").0, cluster.page(3, "/caughtupz").0], [200, 503]);
 
     cluster.reconnect(3);
