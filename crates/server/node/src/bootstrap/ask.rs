@@ -71,8 +71,10 @@ impl AskHandler for BootstrapResponder {
     }
 
     fn respond(&self, request: wire::AskRequest) -> BoxFuture<'_, wire::AskResponse> {
-        // Members ask the peers to which they have no link for their maps.
-        if request.from_node != 0 && request.map_newer_than.is_some() {
+        // Members ask the peers to which they have no link for their maps. A node that wants to
+        // join asks too, but names the cluster.
+        let is_member = request.from_node != 0 && request.cluster_name.is_empty();
+        if is_member && request.map_newer_than.is_some() {
             self.consent.withdraw();
         }
         Box::pin(async {
