@@ -7,7 +7,7 @@ use std::{env, fs};
 use prost::Message;
 
 /// The client API; reflection shows only these files.
-const CLIENT_FILES: [&str; 10] = [
+const CLIENT_FILES: [&str; 11] = [
     "quorate/v1/common.proto",
     "quorate/v1/kv.proto",
     "quorate/v1/cluster.proto",
@@ -18,6 +18,7 @@ const CLIENT_FILES: [&str; 10] = [
     "quorate/v1/history.proto",
     "quorate/v1/lease.proto",
     "quorate/v1/backup.proto",
+    "quorate/v1/monitor.proto",
 ];
 
 /// The part of etcd's API that nodes serve.

@@ -139,6 +139,7 @@ mod lease;
 mod lock;
 mod login;
 mod long_call;
+mod monitor;
 mod pool;
 mod renewals;
 mod request_id;

@@ -164,6 +164,16 @@ macro_rules! methods {
             custom (Backup, Idempotent, Read, Right(Discover)) {
                 ListMirrors: list_mirrors(ListMirrorsRequest) -> ListMirrorsResponse;
             }
+            custom (Monitor, Idempotent, Read, AllowStale(Monitor)) {
+                GetOverview: get_overview(GetOverviewRequest) -> GetOverviewResponse;
+            }
+            custom (Monitor, Idempotent, Read, Right(Monitor)) {
+                GetActivity: get_activity(GetActivityRequest) -> GetActivityResponse;
+                ListEvents: list_events(ListEventsRequest) -> ListEventsResponse;
+            }
+            custom (Monitor, Idempotent, Admin, Right(Cluster)) {
+                GetDiagnostics: get_diagnostics(GetDiagnosticsRequest) -> GetDiagnosticsResponse;
+            }
             admin (Cluster, Idempotent, Read, Right(Monitor)) {
                 ListMoves: list_moves(ListMovesRequest) -> ListMovesResponse;
             }

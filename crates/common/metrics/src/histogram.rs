@@ -65,6 +65,27 @@ impl Histogram {
         self.observe(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
     }
 
+    /// Returns the count of each bucket and resets it. Not for a histogram that is exported.
+    #[must_use]
+    pub fn take_counts(&self) -> Vec<u64> {
+        self.0.counts.iter().map(|count| count.swap(0, Ordering::Relaxed)).collect()
+    }
+
+    /// Estimates a quantile of `counts` in these buckets, in the reported unit, by linear
+    /// interpolation. Returns 0 without observations.
+    #[must_use]
+    pub fn quantile(&self, counts: &[u64], quantile: f64) -> f64 {
+        let (mut rank, mut lower) = (counts.iter().sum::<u64>() as f64 * quantile, 0.0);
+        for (count, upper) in counts.iter().zip(&self.0.bounds) {
+            let (count, upper) = (*count as f64, *upper as f64 / self.0.scale);
+            if rank <= count {
+                return lower + (upper - lower) * rank / count.max(1.0);
+            }
+            (rank, lower) = (rank - count, upper);
+        }
+        lower
+    }
+
     /// The number of observations so far.
     #[must_use]
     pub fn observations(&self) -> u64 {

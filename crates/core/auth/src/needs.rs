@@ -348,6 +348,8 @@ about! {
     };
     AcceptTimeRequest => |it| Some(format!("time {} ms", it.time_ms));
     VerifyShardRequest => |it| Some(format!("shard {}", it.shard));
+    GetDiagnosticsRequest => |it| (it.node_id != 0).then(|| format!("node {}", it.node_id));
+    GetOverviewRequest | GetActivityRequest | ListEventsRequest => |_it| None;
     OpenSessionRequest | GetInfoRequest | GetMapRequest | GetStatusRequest | ListMovesRequest
         | WhoAmIRequest | GetAuthRequest | GetAuditAnchorRequest | PipelineRequest => |_it| None;
 }

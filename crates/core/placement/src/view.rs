@@ -15,6 +15,8 @@ use quorate_proto::v1::{
 mod clocks;
 mod journals;
 mod links;
+mod overview;
+mod remedies;
 mod summary;
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use quorate_proto::raft::v1::GossipRecord;
 use quorate_proto::v1::{MemberState, MemberStatus};
 use quorate_raft::NodeId;
@@ -15,7 +16,11 @@ const LOADED_PERCENT: u32 = 80;
 
 /// The latest gossip. It is empty while some node's version does not gossip.
 #[derive(Debug, Default)]
-pub struct MemberHints(ArcSwap<BTreeMap<NodeId, Hint>>);
+pub struct MemberHints {
+    hints: ArcSwap<BTreeMap<NodeId, Hint>>,
+    /// How long the last direct probe of each node took.
+    pub round_trips: Mutex<BTreeMap<NodeId, Duration>>,
+}
 
 #[derive(Debug)]
 struct Hint {
@@ -28,7 +33,7 @@ struct Hint {
 impl MemberHints {
     /// Replaces all hints. Only one task may call this.
     pub fn publish<'a>(&self, records: impl IntoIterator<Item = &'a GossipRecord>) {
-        let (before, now) = (self.0.load(), Instant::now());
+        let (before, now) = (self.hints.load(), Instant::now());
         let hints = records.into_iter().map(|record| {
             let node = NodeId(record.node_id);
             let known = before.get(&node).filter(|it| it.record.incarnation == record.incarnation);
@@ -38,13 +43,13 @@ impl MemberHints {
                 .then(|| known.and_then(|it| it.absent_since).unwrap_or(now));
             (node, Hint { record: record.clone(), state_since, absent_since })
         });
-        self.0.store(Arc::new(hints.collect()));
+        self.hints.store(Arc::new(hints.collect()));
     }
 
     /// Returns a node's liveness, or `None` if gossip does not cover it.
     #[must_use]
     pub fn state(&self, node: NodeId) -> Option<MemberState> {
-        self.0.load().get(&node).map(|hint| hint.record.state())
+        self.hints.load().get(&node).map(|hint| hint.record.state())
     }
 
     /// Returns whether a node is down or has shut down.
@@ -56,14 +61,14 @@ impl MemberHints {
     /// Returns whether a node is short of CPU.
     #[must_use]
     pub fn is_loaded(&self, node: NodeId) -> bool {
-        self.0.load().get(&node).is_some_and(|hint| hint.record.load >= LOADED_PERCENT)
+        self.hints.load().get(&node).is_some_and(|hint| hint.record.load >= LOADED_PERCENT)
     }
 
     /// Returns whether a node is down and was last alive at least `period` ago. Gossip does not
     /// object to the repair of a node that it does not cover.
     #[must_use]
     pub fn allows_repair(&self, node: NodeId, period: Duration) -> bool {
-        self.0.load().get(&node).is_none_or(|hint| {
+        self.hints.load().get(&node).is_none_or(|hint| {
             self.is_down(node) && hint.absent_since.is_some_and(|since| since.elapsed() >= period)
         })
     }
@@ -71,14 +76,14 @@ impl MemberHints {
     /// Returns the map epoch of a node that is alive.
     #[must_use]
     pub fn map_epoch(&self, node: NodeId) -> Option<u64> {
-        let hints = self.0.load();
+        let hints = self.hints.load();
         hints.get(&node).filter(|it| it.absent_since.is_none()).map(|it| it.record.map_epoch)
     }
 
     /// Describes a node for `GetStatus`.
     #[must_use]
     pub fn status(&self, node: NodeId) -> MemberStatus {
-        let hints = self.0.load();
+        let hints = self.hints.load();
         let Some(Hint { record, state_since, .. }) = hints.get(&node) else {
             return MemberStatus { node_id: node.0, ..MemberStatus::default() };
         };

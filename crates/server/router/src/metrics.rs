@@ -1,5 +1,6 @@
 //! Request and load-shedding metrics.
 
+mod recent;
 mod requests;
 
 use std::fmt;
@@ -10,6 +11,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use quorate_metrics::{metrics, registered};
 
+pub use recent::RecentRequests;
 pub use requests::Requests;
 
 use crate::jobs::JobFailures;
@@ -124,6 +126,8 @@ impl CommitPath {
 pub struct ServiceMetrics {
     /// Request counts and latencies by method.
     pub requests: Requests,
+    /// What the Monitor service reports. It is not exported.
+    pub recent: RecentRequests,
     /// Metrics without a method label.
     pub calls: CallMetrics,
     /// The failures of background jobs.
@@ -155,6 +159,7 @@ impl ServiceMetrics {
             commits: CommitPath::LABELS.map(|path| commits.get_or_create_owned(&[("path", path)])),
             jobs: JobFailures::new(|task| jobs.get_or_create_owned(&[("task", task)])),
             requests: Requests::register(registry),
+            recent: RecentRequests::default(),
             calls: CallMetrics::register(registry),
             shed,
         }

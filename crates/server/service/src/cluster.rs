@@ -1,9 +1,9 @@
 //! The Cluster service: node status, which needs no quorum, leader transfer, and administrative
 //! requests, which the controller executes.
 
-mod forward;
-mod health;
-mod map;
+pub(crate) mod forward;
+pub(crate) mod health;
+pub(crate) mod map;
 pub mod transfer;
 
 use std::collections::BTreeMap;
@@ -32,7 +32,6 @@ use quorate_router::node_context::{NodeContext, duration};
 use quorate_router::validate::invalid;
 use quorate_storage::{Disk, DiskLevel, Space};
 use quorate_util::platform::resident_bytes;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::health::Health;
@@ -62,7 +61,7 @@ impl ClusterService {
     }
 
     /// Takes the `node_id` of a request, if that is another node's.
-    fn other_node(&self, node_id: &mut u64) -> Option<NodeId> {
+    pub(crate) fn other_node(&self, node_id: &mut u64) -> Option<NodeId> {
         Some(NodeId(std::mem::take(node_id))).filter(|it| it.0 != 0 && *it != self.config.node_id)
     }
 
@@ -93,7 +92,7 @@ impl ClusterService {
         }
     }
 
-    async fn status(
+    pub(crate) async fn status(
         &self,
         node_ctx: Option<&NodeContext>,
         omit_replicas: bool,
@@ -125,7 +124,10 @@ impl ClusterService {
                 status.members = nodes.map(|it| node_ctx.members.status(NodeId(it.id))).collect();
             }
             status.peers = self.health.peers();
+            let round_trips = node_ctx.members.round_trips.lock();
             for peer in &mut status.peers {
+                let round_trip = round_trips.get(&NodeId(peer.node_id)).filter(|_| peer.connected);
+                peer.round_trip = round_trip.copied().map(duration);
                 peer.clock_offset_ms = clocks.get(&NodeId(peer.node_id)).copied();
             }
         }
@@ -157,8 +159,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<GetInfoResponse>, Status> {
         self.middleware
             .in_any_phase(request, |node_ctx, mut request| async move {
-                let send =
-                    |mut to: ClusterClient<Channel>, it| async move { to.get_info(it).await };
+                let send = |to, it| async move { ClusterClient::new(to).get_info(it).await };
                 match self.other_node(&mut request.node_id) {
                     Some(node) => forward::ask(node_ctx, node, request, send).await,
                     None => Ok(self.info(node_ctx.as_deref())),
@@ -193,8 +194,7 @@ impl Cluster for ClusterService {
         let viewer = self.middleware.viewer(&request);
         self.middleware
             .in_any_phase(request, |node_ctx, mut request| async move {
-                let send =
-                    |mut to: ClusterClient<Channel>, it| async move { to.get_status(it).await };
+                let send = |to, it| async move { ClusterClient::new(to).get_status(it).await };
                 match self.other_node(&mut request.node_id) {
                     Some(_) if request.whole_cluster => {
                         let message = "whole_cluster cannot be combined with node_id";

@@ -11,6 +11,7 @@
 //! | [`backup`] | The Backup service: holds, modes, imports and the checkpoints of mirrors |
 //! | [`direct`] | The fast path for frequent unary requests |
 //! | [`cluster`] | The Cluster service: node status, leader transfer, administrative requests |
+//! | [`monitor`] | The Monitor service: problems, activity and events of the whole cluster |
 //! | [`keyspaces`] | The Keyspaces service |
 //! | [`auth`] | The Auth service, and each node's cache of the auth state |
 //! | [`health`] | Liveness and readiness |
@@ -29,6 +30,7 @@ pub mod keyspaces;
 pub mod kv;
 pub mod leases;
 pub mod middleware;
+pub mod monitor;
 pub mod txn;
 
 #[cfg(test)]

@@ -467,6 +467,9 @@ impl Middleware {
             && !matches!(R::METHOD, Method::KeepAlive | Method::EtcdLeaseKeepAlive);
         let node_ctx = self.check_phase(needs_ready)?;
         check_features(request.required_features())?;
+        if context.caller.is_some() {
+            self.metrics.recent.sample(request.permissions());
+        }
         let keyspace = request.permissions().keyspace();
         match node_ctx.admission.admit(method, keyspace, context, request.held_bytes()) {
             Ok(permit) => Ok((node_ctx, (guard, permit))),

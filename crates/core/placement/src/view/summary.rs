@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::v1::{MapNodeState, MapShard, NodePhase};
+use quorate_proto::v1::{MapNodeState, MapShard, NodePhase, Problem};
 use quorate_util::units::format_rounded;
 
+use super::remedies::Cause;
 use super::{ClusterView, Divergence, META, NodeView, ShardView, Unavailability};
 use crate::groups_at_zone_risk;
 
@@ -90,45 +91,57 @@ impl ClusterView {
 
     /// Returns all problems, the most severe first.
     pub fn problems(&self) -> Vec<String> {
-        let mut problems = self.diverged();
-        problems.extend(self.unavailable_shards());
+        self.problems_with_remedies().into_iter().map(|it| it.description).collect()
+    }
+
+    pub(super) fn problems_with_remedies(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let mut add = |cause: Cause, all: Vec<String>| {
+            problems.extend(all.into_iter().map(|it| cause.problem(it)));
+        };
+        add(Cause::Diverged, self.diverged());
+        add(Cause::Unavailable, self.unavailable_shards());
         for node in &self.nodes {
-            if let Some(problem) = &node.problem {
-                problems.push(match node.id {
-                    Some(id) => format!("n{id} ({}) {problem}", node.address),
-                    None => format!("{} {problem}", node.address),
-                });
-            }
+            let described = node.problem.iter().map(|problem| match node.id {
+                Some(id) => format!("n{id} ({}) {problem}", node.address),
+                None => format!("{} {problem}", node.address),
+            });
+            add(Cause::of_node(node), described.collect());
         }
-        problems.extend(self.nodes.iter().filter_map(|node| self.removal_hint(node)));
-        problems.extend(self.clock_problems());
+        add(
+            Cause::Removable,
+            self.nodes.iter().filter_map(|node| self.removal_hint(node)).collect(),
+        );
+        add(Cause::Clock, self.clock_problems());
         for status in self.nodes.iter().filter_map(|node| node.status.as_ref().ok()) {
-            problems.extend(status.warnings.iter().map(|it| format!("n{} {it}", status.node_id)));
+            add(
+                Cause::Warning,
+                status.warnings.iter().map(|it| format!("n{} {it}", status.node_id)).collect(),
+            );
         }
         for shard in &self.shards {
-            for (node, health_problem) in &shard.unhealthy {
-                problems
-                    .push(format!("the replica of {} on n{node} {health_problem}", shard.name()));
-            }
+            let describe = |(node, what): &(u64, &str)| {
+                format!("the replica of {} on n{node} {what}", shard.name())
+            };
+            add(Cause::Replica, shard.unhealthy.iter().map(describe).collect());
         }
-        problems.extend(self.journal_problems());
-        problems.extend(self.changes());
-        problems.extend(self.keyspace_problems());
+        add(Cause::Journal, self.journal_problems());
+        add(Cause::Change, self.changes());
+        add(Cause::Keyspace, self.keyspace_problems());
         let mut by_factor: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
         for shard in self.under_replicated() {
             by_factor.entry(shard.replicas_wanted).or_default().push(shard.id);
         }
         for (wanted, thin) in by_factor {
-            problems.push(format!(
-                "UNDER_REPLICATED: {} {} fewer than {wanted} replicas",
-                shards(&thin),
-                if thin.len() == 1 { "has" } else { "have" },
-            ));
+            let (names, has) = (shards(&thin), if thin.len() == 1 { "has" } else { "have" });
+            let text = format!("UNDER_REPLICATED: {names} {has} fewer than {wanted} replicas");
+            add(Cause::UnderReplicated, vec![text]);
         }
         let at_risk = self.map.as_ref().map(groups_at_zone_risk).unwrap_or_default();
         if !at_risk.is_empty() {
             let groups = group_names(&at_risk);
-            problems.push(format!("ZONE_RISK: {groups} would not survive the loss of a zone"));
+            let text = format!("ZONE_RISK: {groups} would not survive the loss of a zone");
+            add(Cause::ZoneRisk, vec![text]);
         }
         problems
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1::{ClusterMap, DiskLevel, ReplicaHealth};
 
-use super::ClusterView;
+use super::{ClusterView, group_names};
 use crate::{Faults, Tolerance};
 
 impl ClusterView {
@@ -21,6 +21,20 @@ impl ClusterView {
             tolerance.zones.values_mut().for_each(|at_risk| at_risk.extend([group]));
         }
         Some((tolerance, blockers))
+    }
+
+    /// Returns [`Self::tolerance`] as sentences.
+    pub fn describe_tolerance(&self) -> Vec<String> {
+        let Some((tolerance, blockers)) = self.tolerance() else { return Vec::new() };
+        let mut facts = if !tolerance.without_quorum.is_empty() {
+            vec![format!("none: no quorum is left in {}", group_names(&tolerance.without_quorum))]
+        } else if tolerance.node_failures == 0 && tolerance.critical_nodes.is_empty() {
+            vec![format!("none: no leader serves {}", group_names(&self.unavailable_groups()))]
+        } else {
+            [vec![node_failures(&tolerance)], zone_failures(&tolerance)].concat()
+        };
+        facts.extend(blockers.iter().map(|blocker| format!("cause: {blocker}")));
+        facts
     }
 
     /// Returns the groups that do not serve.
@@ -80,4 +94,37 @@ impl ClusterView {
             }
         }
     }
+}
+
+fn node_failures(tolerance: &Tolerance) -> String {
+    match tolerance.node_failures {
+        0 => {
+            let critical = &tolerance.critical_nodes;
+            let nodes: Vec<String> = critical.keys().map(|id| format!("n{id}")).collect();
+            let groups: BTreeSet<u64> = critical.values().flatten().copied().collect();
+            let (nodes, groups) = (nodes.join(" or "), group_names(&groups));
+            format!("does not survive the loss of {nodes}; at risk: {groups}")
+        }
+        1 => "survives the loss of any one node".to_owned(),
+        count => format!("survives the loss of any {count} nodes"),
+    }
+}
+
+fn zone_failures(tolerance: &Tolerance) -> Vec<String> {
+    let (mut safe, mut lines) = (Vec::new(), Vec::new());
+    for (zone, groups) in &tolerance.zones {
+        if groups.is_empty() {
+            safe.push(zone.as_str());
+        } else {
+            let groups = group_names(groups);
+            lines.push(format!("does not survive the loss of zone {zone}; at risk: {groups}"));
+        }
+    }
+    let zones = match &safe[..] {
+        [] => return lines,
+        [zone] => format!("zone {zone}"),
+        zones => format!("any one of these zones: {}", zones.join(", ")),
+    };
+    lines.insert(0, format!("survives the loss of {zones}"));
+    lines
 }

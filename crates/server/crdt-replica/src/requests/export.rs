@@ -122,7 +122,8 @@ async fn open(target: &Target<'_>, request: ExportCrdtRequest) -> Result<Pages, 
         retry_after(target.failure(Reason::Overloaded, message), 1_000)
     })?;
     let (request, seen) = (RemoteExport(request), Default::default());
-    let pages = Box::pin(route_as(Method::ExportCrdt, target, &request, &seen, serve)).await?;
+    let pages =
+        Box::pin(route_as(Method::ExportCrdt, None, target, &request, &seen, serve)).await?;
     let lifecycle = target.node_ctx().lifecycle.clone();
     Ok(relay(pages, STALL_TIMEOUT, async move {
         let _permit = permit;

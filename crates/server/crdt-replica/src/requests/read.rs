@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use quorate_crdt::calm::{Finality, Operation};
 use quorate_crdt::replica::Observed;
+use quorate_proto::method::Method;
 use quorate_proto::v1::{Coordination, CrdtValue, Failure, ReadRequest, ReadResponse, Receipt};
+use quorate_raft::NodeId;
 use quorate_router::context::RequestContext;
 
 use super::local::Local;
-use super::route::route;
+use super::route::route_as;
 use super::target::Target;
 use crate::service::EventualService;
 
@@ -24,7 +26,9 @@ pub async fn read(
     let target = Target::of_key(service, context, &request.keyspace, &request.key).await?;
     quorate_crdt::check_read(target.schema.crdt_type, &request)?;
     let (required, request) = (target.decode_seen(&request.seen)?, Arc::new(request));
-    route(&target, &*request, &required, |local| serve(local, &request)).await
+    let node = Some(NodeId(request.node_id)).filter(|it| it.0 != 0);
+    route_as(Method::Read, node, &target, &*request, &required, |local| serve(local, &request))
+        .await
 }
 
 async fn serve(local: Local<'_>, request: &Arc<ReadRequest>) -> Result<ReadResponse, Failure> {

@@ -30,12 +30,14 @@ where
     R: Forward<Response = T> + MethodRequest,
     F: Future<Output = Result<T, Failure>>,
 {
-    route_as(R::METHOD, target, request, required, serve)
+    route_as(R::METHOD, None, target, request, required, serve)
 }
 
-/// Like [`route`], for a request that wraps the message of `method`.
+/// Like [`route`], for a request that wraps the message of `method`, or that `only` one node may
+/// serve.
 pub(super) async fn route_as<'a, R, T, F>(
     method: Method,
+    only: Option<NodeId>,
     target: &'a Target<'a>,
     request: &R,
     required: &Seen,
@@ -46,8 +48,9 @@ where
     F: Future<Output = Result<T, Failure>>,
 {
     let give_up = target.deadline().min(Instant::now() + LEADER_TIMEOUT);
+    let may_serve = only.is_none_or(|node| node == target.node_ctx().node);
     loop {
-        let result = match Local::find(target, method) {
+        let result = match Local::find(target, method).filter(|_| may_serve) {
             None => Err(target.no_writer()),
             Some(local) => match mode::check(&local, method).await {
                 Err(failure) => Err(failure),
@@ -60,9 +63,14 @@ where
             result => return result,
         };
         // Boxed to keep the futures of local requests small.
-        match Box::pin(forward(target, request, failure)).await {
+        match Box::pin(forward(target, only, request, failure)).await {
             Err(failure) if is_no_writer(&failure) => {}
             result => return result,
+        }
+        if let Some(NodeId(node)) = only {
+            let message =
+                format!("this node reaches no writer of shard {} on n{node}", target.shard);
+            return Err(target.failure(Reason::NoLeader, message));
         }
         // A writer may be opening, or a link reconnecting.
         if Instant::now() + RETRY_DELAY >= give_up {
@@ -84,6 +92,7 @@ fn needs_another_writer(failure: &Failure) -> bool {
 /// Tries each other replica once. Returns the last rejection by a writer if none serves.
 async fn forward<R, T>(
     target: &Target<'_>,
+    only: Option<NodeId>,
     request: &R,
     mut rejection: Failure,
 ) -> Result<T, Failure>
@@ -94,7 +103,9 @@ where
     let may_wait = request.connection() != ConnectionClass::Unary;
     let _parked = may_wait.then(|| target.context.park());
     let is_read = R::ON_LOSS == LostResponse::Read;
-    let mut nodes = nearest_replicas(target).into_iter().peekable();
+    let mut nodes = nearest_replicas(target);
+    nodes.retain(|node| only.is_none_or(|only| only == *node));
+    let mut nodes = nodes.into_iter().peekable();
     while let Some(node) = nodes.next().filter(|_| Instant::now() < target.deadline()) {
         let has_fallback = is_read && nodes.peek().is_some();
         let deadline = if has_fallback { target.halfway() } else { target.context.deadline };

@@ -1,5 +1,6 @@
 //! Drives the failure detector, and publishes its view as the node's member hints.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use prost::Message;
 use quorate_controller::{ConnectedPeers, MapSourceHint, peer_targets};
 use quorate_datadir::Identity;
 use quorate_gossip::{Detector, TICKS_PER_PROBE};
-use quorate_proto::raft::v1::{GossipMessage, GossipRecord};
+use quorate_proto::raft::v1::{GossipKind, GossipMessage, GossipRecord};
 use quorate_proto::v1::MemberState;
 use quorate_proto::version::GOSSIP_LEVEL;
 use quorate_raft::NodeId;
@@ -30,6 +31,9 @@ const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const INTERVALS_TO_DOWN: u32 = 8;
 /// How often CPU use and free space are measured.
 const USAGE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The number and the start of the last ping of each node.
+type Pings = BTreeMap<u64, (u64, Instant)>;
 
 /// The task that gossips.
 pub(crate) struct GossipDriver {
@@ -58,10 +62,13 @@ impl GossipDriver {
         let probe_interval = probe_interval(node_ctx.config.repair_after);
         let mut ticks = interval(probe_interval / TICKS_PER_PROBE as u32);
         let (mut measurements, mut cpu) = (interval(USAGE_INTERVAL), CpuMeter::default());
-        let (mut published, mut has_left) = (0, false);
+        let (mut published, mut has_left, mut pings) = (0, false, Pings::new());
         loop {
             tokio::select! {
-                Some((from, message)) = inbox.recv() => detector.receive(from.0, message),
+                Some((from, message)) = inbox.recv() => {
+                    self.record_round_trip(&mut pings, from, &message);
+                    detector.receive(from.0, message);
+                }
                 Ok(()) = maps.changed() => self.apply_map(&mut detector),
                 Ok(()) = connections.changed() => self.apply_connections(&mut detector),
                 due = ticks.tick() => {
@@ -79,7 +86,7 @@ impl GossipDriver {
                     detector.leave();
                 }
             }
-            self.send(&mut detector);
+            self.send(&mut detector, &mut pings);
             if published != detector.changes() {
                 published = detector.changes();
                 self.publish(&detector);
@@ -104,8 +111,24 @@ impl GossipDriver {
         }
     }
 
-    fn send(&self, detector: &mut Detector) {
+    fn record_round_trip(&self, pings: &mut Pings, from: NodeId, message: &GossipMessage) {
+        if message.kind() == GossipKind::Ack
+            && let Some(&(probe, sent)) = pings.get(&from.0)
+            && probe == message.probe
+        {
+            pings.remove(&from.0);
+            self.node_ctx.members.round_trips.lock().insert(from, sent.elapsed());
+        }
+    }
+
+    fn send(&self, detector: &mut Detector, pings: &mut Pings) {
         for (to, message) in detector.take_messages() {
+            // A slow probe is sent twice, and the first response is to the first ping.
+            if message.kind() == GossipKind::Ping
+                && pings.get(&to).is_none_or(|it| it.0 != message.probe)
+            {
+                pings.insert(to, (message.probe, Instant::now()));
+            }
             let bytes = message.encoded_len() as u64;
             if self.transport.send_gossip(NodeId(to), message) {
                 self.metrics.gossip.gossip_sent_bytes.inc_by(bytes);

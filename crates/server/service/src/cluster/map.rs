@@ -47,7 +47,7 @@ pub(super) fn update(
 ///
 /// A monitor needs every shard to judge the cluster's health, so it keeps them, without their
 /// boundaries.
-pub(super) fn partial_for(map: &ClusterMap, viewer: &Principal) -> Option<ClusterMap> {
+pub(crate) fn partial_for(map: &ClusterMap, viewer: &Principal) -> Option<ClusterMap> {
     let hidden = map.keyspaces.iter().filter(|keyspace| !viewer.can_see(&keyspace.name));
     let hidden: BTreeSet<u32> = hidden.map(|keyspace| keyspace.id).collect();
     if hidden.is_empty() {

@@ -109,6 +109,7 @@ impl Drop for ActiveRequest {
             return self.middleware.metrics.requests.observe_untimed(method, self.code, level);
         }
         self.middleware.metrics.requests.observe(method, self.code, level, took);
+        self.middleware.metrics.recent.observe(method, self.code.into(), &self.context, took);
         // A Pipeline lives as long as its client.
         if took >= SLOW_THRESHOLD && method != Method::Pipeline {
             let (method, code, hops) = (method.name(), self.code, self.context.hops);

@@ -23,7 +23,7 @@ use waits::LockWaits;
 /// What the leaders on this node share.
 pub(crate) struct Leaders {
     metrics: Arc<LeaseMetrics>,
-    waits: LockWaits,
+    pub waits: LockWaits,
 }
 
 impl Leaders {

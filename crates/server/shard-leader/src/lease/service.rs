@@ -69,6 +69,12 @@ impl LeaseService {
         LeaseShardsServer::new(self).max_decoding_message_size(DECODE_BYTES_MAX)
     }
 
+    /// Lists the locks with waiters in the shards led here. Their keyspaces are left empty.
+    #[must_use]
+    pub fn awaited_locks(&self) -> Vec<(GroupId, v1::AwaitedLock)> {
+        self.router.get().map_or_else(Vec::new, |router| router.leaders.waits.awaited())
+    }
+
     fn router(&self) -> Result<&Arc<Router>, Failure> {
         self.router.get().ok_or_else(|| Failure::of(Reason::Starting, "the node is starting"))
     }

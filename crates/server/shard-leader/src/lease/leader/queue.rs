@@ -62,6 +62,11 @@ impl Queue {
         self.places.len() < before
     }
 
+    /// The waiting leases, in order.
+    pub fn leases(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.places.values().map(|place| place.lease)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.places.is_empty()
     }

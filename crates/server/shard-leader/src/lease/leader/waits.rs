@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_proto::v1::AwaitedLock;
 use quorate_raft::{GroupId, Index, Term};
 use quorate_router::context::RequestContext;
 use quorate_router::led::LedShard;
@@ -24,6 +25,9 @@ const PRUNE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// After a round, a monitor pauses this many times as long, which bounds its share of a core.
 const PAUSE_FACTOR: u32 = 10;
+
+/// The waiters of a lock that are listed.
+const LISTED_MAX: usize = 16;
 
 /// What the waiters of one lock share.
 #[derive(Default)]
@@ -43,10 +47,10 @@ struct ShardWaits {
 
 /// The awaited locks of each leadership. Every entry has a running monitor.
 #[derive(Clone, Default)]
-pub(super) struct LockWaits(Arc<Mutex<BTreeMap<(GroupId, Term), ShardWaits>>>);
+pub(crate) struct LockWaits(Arc<Mutex<BTreeMap<(GroupId, Term), ShardWaits>>>);
 
 impl LockWaits {
-    pub fn subscribe(&self, led: &LedShard, key: &[u8]) -> Subscription {
+    pub(super) fn subscribe(&self, led: &LedShard, key: &[u8]) -> Subscription {
         let mut shards = self.0.lock();
         let waits = shards.entry(led.id()).or_insert_with(|| {
             let waits = ShardWaits::default();
@@ -55,6 +59,24 @@ impl LockWaits {
         });
         let state = waits.locks.entry(Bytes::copy_from_slice(key)).or_default().clone();
         Subscription { changes: state.subscribe(), state, reread: waits.reread.clone() }
+    }
+
+    /// Lists the locks that have a queue.
+    pub fn awaited(&self) -> Vec<(GroupId, AwaitedLock)> {
+        let mut awaited = Vec::new();
+        for ((group, _), waits) in self.0.lock().iter() {
+            for (key, state) in &waits.locks {
+                let queue = &state.borrow().queue;
+                let lock = AwaitedLock {
+                    keyspace: String::new(),
+                    key: key.clone(),
+                    waiters: queue.leases().len() as u32,
+                    lease_ids: queue.leases().take(LISTED_MAX).collect(),
+                };
+                awaited.extend((!queue.is_empty()).then_some((*group, lock)));
+            }
+        }
+        awaited
     }
 
     async fn monitor(self, led: LedShard, reread: Arc<Notify>) {

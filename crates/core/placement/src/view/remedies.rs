@@ -1,0 +1,108 @@
+//! The severity of each kind of problem, and what an operator should do about it.
+
+use quorate_proto::v1::ProblemSeverity::{Critical, Notice, Warning};
+use quorate_proto::v1::{NodePhase, Problem};
+
+use super::NodeView;
+
+#[derive(Clone, Copy)]
+pub(super) enum Cause {
+    Diverged,
+    Unavailable,
+    Down,
+    Link,
+    Storage,
+    DiskFull,
+    Phase,
+    Removable,
+    Clock,
+    Warning,
+    Replica,
+    Journal,
+    Change,
+    Keyspace,
+    UnderReplicated,
+    ZoneRisk,
+}
+
+impl Cause {
+    /// Classifies a node that has a problem.
+    pub fn of_node(node: &NodeView) -> Self {
+        match &node.status {
+            Err(_) if node.is_down() => Self::Down,
+            Ok(it) if !it.live || it.phase() == NodePhase::StorageFailed => Self::Storage,
+            Ok(it) if !it.ready => Self::Phase,
+            Ok(it) if it.disk.is_some_and(|disk| disk.writes_refused) => Self::DiskFull,
+            _ => Self::Link,
+        }
+    }
+
+    pub fn problem(self, description: String) -> Problem {
+        let (severity, remedy) = match self {
+            Self::Diverged => (
+                Critical,
+                "Run `kvctl verify` to find the replica that differs, save `kvctl debug \
+                 bundle`, and follow docs/recovery.md.",
+            ),
+            Self::Unavailable => (
+                Critical,
+                "An election takes seconds. If this lasts, start the missing nodes or restore \
+                 their links. If their disks are lost, follow docs/recovery.md.",
+            ),
+            Self::Down => (
+                Warning,
+                "Start the node, or restore its network. If its disk is lost, run `kvctl node \
+                 replace`; if it will not return, `kvctl node remove`.",
+            ),
+            Self::Link => (
+                Warning,
+                "Check the network and the firewalls between the peer addresses of these nodes.",
+            ),
+            Self::Storage => (
+                Warning,
+                "Check the node's disk and its log. If the data cannot be repaired, run `kvctl \
+                 node replace`.",
+            ),
+            Self::DiskFull => (Warning, "Enlarge the disk, delete keys, or add a node."),
+            Self::Phase => (Notice, "Wait. If this lasts, the node's log says what it waits for."),
+            Self::Removable => {
+                (Notice, "Its replicas have been rebuilt elsewhere. Start the node or remove it.")
+            }
+            Self::Clock => {
+                (Warning, "Synchronize the clocks, for example with NTP; see docs/clocks.md.")
+            }
+            Self::Warning => {
+                (Warning, "Correct what the warning names; the node's log has details.")
+            }
+            Self::Replica => (
+                Warning,
+                "A check or a snapshot ends by itself. A damaged replica is rebuilt from the \
+                 others: follow `kvctl moves`, and check the disk.",
+            ),
+            Self::Journal => (
+                Warning,
+                "Updates settle once their shard has a leader. Until then, keep this node's \
+                 data directory.",
+            ),
+            Self::Change => {
+                (Notice, "Follow it with `kvctl moves`. Start any node for which it waits.")
+            }
+            Self::Keyspace => (
+                Warning,
+                "Creating or dropping ends once the shards have leaders. Over a quota, delete \
+                 keys or raise it.",
+            ),
+            Self::UnderReplicated => (
+                Warning,
+                "Add nodes, or lower the replication factor. `kvctl moves` shows repairs and \
+                 what blocks them.",
+            ),
+            Self::ZoneRisk => (
+                Warning,
+                "Run nodes in at least three zones. `kvctl moves` shows what blocks a better \
+                 spread.",
+            ),
+        };
+        Problem { severity: severity.into(), description, remedy: remedy.to_owned() }
+    }
+}
