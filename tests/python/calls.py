@@ -23,6 +23,7 @@ AUTH += ["ExportAuth", "ImportAuth"]
 CRDT = "Update Read ListKeys AwaitThreshold Seal Erase Explain ReclaimRights".split()
 LEASES = "GrantLease KeepAlive RevokeLease GetLease ListLeases".split()
 BACKUP = "Hold CutKeyspaces ExportCrdt ExportLeases SetMode Import RecordMirror ListMirrors".split()
+MONITOR = "GetOverview GetActivity ListEvents GetDiagnostics".split()
 # Of a service that is well, in answers of the health service.
 SERVING = 1
 
@@ -613,6 +614,18 @@ def standby(at):
     node.refused("Backup.RecordMirror", "WRONG_MODE", checkpoints=checkpoints)
     node.refused("Backup.ExportCrdt", "WRONG_KIND", keyspace=name, shard=listed.shards[0].id)
     node.call("Keyspaces.DropKeyspace", name=name)
+
+
+@case(*(f"Monitor.{name}" for name in MONITOR), once=True)
+def monitoring(at):
+    """One node describes all."""
+    ids = [it.node.id for it in at.node.call("Monitor.GetOverview").nodes]
+    assert len(ids) > 1, ids
+    activity = at.node.call("Monitor.GetActivity")
+    assert sorted([*(it.node_id for it in activity.nodes), *activity.silent_node_ids]) == ids
+    assert any("started" in it.description for it in at.node.call("Monitor.ListEvents").events)
+    for node in ids:
+        assert at.node.call("Monitor.GetDiagnostics", node_id=node).settings["node-id"] == str(node)
 
 
 def lacking_features(cluster):

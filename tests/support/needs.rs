@@ -24,6 +24,8 @@ pub enum Need {
     PythonGrpc,
     /// As [`Need::PythonGrpc`], plus h2.
     PythonH2,
+    /// curl.
+    Curl,
     /// grpcurl.
     Grpcurl,
     /// setsid from util-linux, to give a process a controlling terminal.
@@ -83,6 +85,7 @@ impl fmt::Display for Need {
             Self::PythonH2 => {
                 "Python 3 with grpcio, grpcio-tools, grpcio-status, grpcio-reflection and h2"
             }
+            Self::Curl => "curl",
             Self::Grpcurl => "grpcurl",
             Self::Setsid => "setsid (util-linux)",
             Self::LoopMount => "permission to mount ext4 on a loop device (e2fsprogs, util-linux)",
@@ -125,6 +128,7 @@ impl Need {
             Self::PythonH2 => {
                 Self::PythonGrpc.is_met() && succeeds("python3", &["-c", "import h2"])
             }
+            Self::Curl => succeeds("curl", &["--version"]),
             Self::Grpcurl => succeeds("grpcurl", &["-version"]),
             Self::Setsid => succeeds("setsid", &["--version"]),
             // These permissions cannot be queried, so attempt the operation.

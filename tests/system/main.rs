@@ -11,6 +11,7 @@ mod durability;
 mod etcd;
 mod guards;
 mod history;
+mod http;
 mod keyspaces;
 mod leases;
 mod ops;

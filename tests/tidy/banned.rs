@@ -71,6 +71,7 @@ fn statuses_stay_at_the_edge() {
         "crdt-replica",
         "etcd",
         "fake-cluster",
+        "gateway",
         "harness",
         "kvnode",
         "listener",

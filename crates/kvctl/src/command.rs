@@ -37,6 +37,7 @@ mod cas;
 mod cluster;
 mod crdt;
 mod cut;
+mod debug;
 mod del;
 mod dump;
 mod etcd;
@@ -49,6 +50,7 @@ mod limits;
 mod load;
 pub mod lock;
 mod mirror;
+mod monitor;
 mod put;
 pub mod retry;
 mod scan;
@@ -161,6 +163,11 @@ pub enum Command {
     Shards(WatchArgs),
     /// List the nodes: address, state, shards led, keys, bytes, disk, memory
     Nodes(WatchArgs),
+    /// Show problems with remedies, request rates, hot shards and keys, and slow requests
+    Top(monitor::TopArgs),
+    /// Collect information for a bug report
+    #[command(subcommand)]
+    Debug(debug::DebugCommand),
     /// List the prepared transactions and the requests that wait for them
     Txns(txns::TxnsArgs),
     /// Accept a log time that is ahead of the clocks
@@ -230,6 +237,8 @@ impl Command {
             Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
             Command::Backup(_) | Command::Etcd(_) | Command::Apply(_) => true,
             Command::Health(args) => args.wait.is_some(),
+            Command::Top(args) => args.watch.watch.is_some(),
+            Command::Debug(_) => true,
             Command::Del(args) => args.prefix.is_some(),
             Command::Cut(args) => args.strict,
             Command::Mirror(command) => !matches!(command, mirror::MirrorCommand::Status { .. }),
@@ -250,6 +259,8 @@ impl Command {
             Command::Status(_)
                 | Command::Shards(_)
                 | Command::Nodes(_)
+                | Command::Top(_)
+                | Command::Debug(_)
                 | Command::Health(_)
                 | Command::Admin(_)
                 | Command::Auth(_)
@@ -291,6 +302,8 @@ impl Command {
             | Command::Nodes(_)
             | Command::Health(_)
             | Command::Limits
+            | Command::Top(_)
+            | Command::Debug(_)
             | Command::Txns(_)
             | Command::Time(_)
             | Command::Keyspace(_)
@@ -388,6 +401,8 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Nodes(args) => cluster::nodes(context, args).await,
         Command::Health(args) => cluster::health(context, args).await,
         Command::Apply(args) => Box::pin(apply::run(context, args)).await,
+        Command::Top(args) => Box::pin(monitor::top(context, args)).await,
+        Command::Debug(command) => Box::pin(debug::run(context, command)).await,
         Command::Limits => limits::run(context).await,
         Command::Keyspace(command) => keyspace::run(context, command).await,
         Command::Keyspaces => keyspace::list(context).await,

@@ -9,9 +9,11 @@ mod child;
 mod console;
 mod directory;
 mod etcd;
+mod http;
 mod log;
 mod network;
 mod probe;
+mod proxy;
 mod supervisor;
 mod tls;
 
@@ -29,6 +31,7 @@ use quorate_proto::limits::SHARDS_MAX;
 use quorate_node::Fatal;
 
 use directory::ClusterDir;
+use http::HttpPorts;
 use supervisor::Supervisor;
 use tls::DevTls;
 
@@ -72,6 +75,11 @@ pub struct DevArgs {
     /// such as 127.0.0.1:2379, and the others on the next ports
     #[arg(long, value_name = "IP:PORT", value_parser = etcd::parse_address)]
     etcd: Option<SocketAddr>,
+    /// Address of the web console and the HTTP API [default: 127.0.0.1:7480, moved like
+    /// --base-port, or any free port if that is taken]
+    #[arg(long, value_name = "IP:PORT", value_parser = http::parse_address)]
+    http: Option<SocketAddr>,
+
     /// Generate certificates, require mutual TLS, and print the variables that kvctl needs
     #[arg(long)]
     tls: bool,
@@ -90,6 +98,7 @@ struct NodeSpec {
     client: SocketAddr,
     peers: SocketAddr,
     metrics: SocketAddr,
+    http: SocketAddr,
     etcd: Option<SocketAddr>,
     arguments: Vec<String>,
     /// The node's log file.
@@ -113,11 +122,13 @@ pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
     };
     let base_port = args.base_port.or_else(|| directory::stored_port(args));
     let args = &DevArgs { base_port, ..args.clone() };
+    // First, so that the check finds a port that the console and a node both want.
+    let http = HttpPorts::bind(args.http, args.first_port(), args.nodes, args.tls)?;
     check_ports(args)?;
     let dir = ClusterDir::open(args)?;
     let tls = args.tls.then(|| DevTls::generate(dir.directory(), args.nodes));
     let tls = tls.transpose().map_err(Fatal::Usage)?;
-    let specs = specs(args, &dir, tls.as_ref());
+    let specs = specs(args, &dir, tls.as_ref(), &http.nodes);
     // Single-threaded, because children are killed when the thread that spawned them exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -126,7 +137,7 @@ pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
     let interactive = std::io::stdin().is_terminal();
     let commands = interactive.then(console::read_commands);
     let supervisor = Supervisor::new(binary, specs, args.logs, tls);
-    let result = runtime.block_on(supervisor.run(&dir, commands));
+    let result = runtime.block_on(supervisor.run(&dir, commands, http.proxy));
     dir.close();
     result
 }
@@ -160,7 +171,12 @@ fn check_ports(args: &DevArgs) -> Result<(), Fatal> {
     etcd::check_ports(args.etcd, args.nodes, &own)
 }
 
-fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec> {
+fn specs(
+    args: &DevArgs,
+    dir: &ClusterDir,
+    tls: Option<&DevTls>,
+    http: &[SocketAddr],
+) -> Vec<NodeSpec> {
     let nodes: Vec<String> =
         (1..=args.nodes).map(|id| format!("{id}={}", addresses(args, id)[2])).collect();
     // The nodes share one machine, so they split one node's default budget.
@@ -174,12 +190,14 @@ fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec
     };
     let spec = |id| {
         let [client, metrics, peers] = addresses(args, id);
+        let http = http[usize::from(id) - 1];
         let settings = [
             (Key::NodeId, id.to_string()),
             (Key::DataDir, dir.node(id).display().to_string()),
             (Key::Listen, client.to_string()),
             (Key::PeerListen, peers.to_string()),
             (Key::MetricsListen, metrics.to_string()),
+            (Key::HttpListen, http.to_string()),
             (Key::Advertise, peers.to_string()),
             (Key::AdvertiseClient, client.to_string()),
             (Key::InitialCluster, nodes.join(",")),
@@ -207,6 +225,7 @@ fn specs(args: &DevArgs, dir: &ClusterDir, tls: Option<&DevTls>) -> Vec<NodeSpec
             client,
             peers,
             metrics,
+            http,
             etcd,
             arguments: first.into_iter().chain(flags).collect(),
             log: dir.log(id),

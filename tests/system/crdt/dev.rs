@@ -24,7 +24,7 @@ impl Dev {
     /// Starts three nodes that have the counters `votes`.
     async fn start(tls: bool) -> Dev {
         let data = tempfile::tempdir().expect("a directory");
-        let ports = lease_at(&[0, 1, 2, 50, 51, 52, 100, 101, 102]);
+        let ports = lease_at(&[0, 1, 2, 50, 51, 52, 100, 101, 102, 79]);
         let mut command = Command::new(binaries::path("kvnode"));
         command.args(["dev", "--shards=1", "--base-port", &ports[0].number().to_string()]);
         command.arg("--data-dir").arg(data.path()).args(tls.then_some("--tls"));

@@ -119,7 +119,7 @@ async fn each_watch_response_is_one_http_chunk() {
 
 #[test]
 fn a_dev_cluster_serves_the_api_on_every_node() {
-    let ports = lease_at(&[0, 1, 2, 50, 51, 52, 100, 101, 102, 60, 61, 62]);
+    let ports = lease_at(&[0, 1, 2, 50, 51, 52, 100, 101, 102, 60, 61, 62, 79]);
     let home = tempfile::tempdir().expect("a directory");
     let mut command = Command::new(binaries::path("kvnode"));
     command.args(["dev", "--base-port", &ports[0].number().to_string()]);
@@ -127,7 +127,7 @@ fn a_dev_cluster_serves_the_api_on_every_node() {
     let mut dev = WatchedProcess::spawn(&mut command);
     let get = dev.line(&["--keyspace etcd get a"]);
     dev.line(&["ready: "]);
-    for port in &ports[9..] {
+    for port in &ports[9..12] {
         post(&port.address(), "kv/put", r#"{"key": "YQ==", "value": "MQ=="}"#, 200);
     }
     assert_eq!(Command::new("sh").args(["-c", &get]).output().expect("sh").stdout, b"1");

@@ -180,6 +180,7 @@ pub fn of(method: Method, input: &Input) -> Vec<Probe> {
         ChangeAuth => Other new!(v1::ChangeAuthRequest {
             change: Some(v1::change_auth_request::Change::RemoveRole(role))
         });
+        GetOverview | GetActivity | ListEvents | GetDiagnostics => Other ();
         GetInfo | GetMap | GetStatus | Login | ChangePassword | WhoAmI | GetAuth | ImportAuth
             | ExportAuth | ListKeyspaces | CreateKeyspace | AlterKeyspace | DropKeyspace
             | ListTransactions | AcceptTime | ListMirrors | ListMoves | AddNode | Decommission

@@ -44,6 +44,11 @@ fn the_cluster_of_containers() {
     let mut stored = BTreeMap::new();
     project.load(&mut stored, "first", 2_000);
     project.check_manners();
+    for port in &project.ports[10..13] {
+        let (status, page) =
+            quorate_tests::http::get(&port.address(), "/v1/kv?limit=1", TIMEOUT).unwrap();
+        assert!(status == 200 && page.contains("revision"), "{page}");
+    }
     project.kill_a_leader_under_load(&mut stored);
     project.disconnect_and_come_back_elsewhere(&mut stored);
     project.compare(&stored);
@@ -83,7 +88,7 @@ impl Project {
         let (profile, opt_level) = (of("PROFILE", "release"), of("OPT_LEVEL", "1"));
         let directory = tempfile::tempdir().expect("a directory");
         let project =
-            Project { ports: lease(10), base, profile, opt_level, directory, _alone: alone };
+            Project { ports: lease(15), base, profile, opt_level, directory, _alone: alone };
         project.remove();
         project
     }
@@ -104,6 +109,7 @@ impl Project {
             command.env(format!("NODE{id}_PORT"), self.port(id).number().to_string());
             let metrics = self.ports[id + 4].number().to_string();
             command.env(format!("NODE{id}_METRICS_PORT"), metrics);
+            command.env(format!("NODE{id}_HTTP_PORT"), self.ports[id + 9].number().to_string());
         }
         command
     }

@@ -13,8 +13,8 @@ use quorate_tests::process::{process_state, until_gone};
 use quorate_tests::{Exit, WatchedProcess, until};
 use rustix::process::Signal;
 
-/// The ports of three nodes, of their metrics, and among them.
-const DISTANCES: [u16; 9] = [0, 1, 2, 50, 51, 52, 100, 101, 102];
+/// The ports of three nodes, of their metrics, among them, and of the console.
+const DISTANCES: [u16; 10] = [0, 1, 2, 50, 51, 52, 100, 101, 102, 79];
 
 fn dev(home: &Path, ports: &[Port]) -> Command {
     let mut command = Command::new(binaries::path("kvnode"));

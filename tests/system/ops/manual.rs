@@ -75,6 +75,18 @@ fn deployment_and_kvctl() {
 }
 
 #[test]
+fn http_api() {
+    if !met("http_api", Need::Curl) {
+        return;
+    }
+    let mut shell = Shell::new();
+    shell.expect("kvnode dev &", &[]);
+    shell.jobs[0].line(&["ready: "]);
+    shell.run("docs/http.md");
+    shell.stop();
+}
+
+#[test]
 fn discovery() {
     Shell::new().run("docs/discovery.md");
 }

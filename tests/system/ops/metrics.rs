@@ -296,7 +296,7 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     kvctl(cluster, "keyspace create votes --shards 1 --type counter", 0);
     kvctl(cluster, "-k votes incr yes 1 --copies 2", 0);
     for (_, path) in methods() {
-        if ["Backup/", "Crdt/", "History/", "Leases/", "Locks/"]
+        if ["Backup/", "Crdt/", "History/", "Leases/", "Locks/", "Monitor/"]
             .iter()
             .any(|service| path.contains(service))
         {
@@ -371,7 +371,10 @@ async fn every_registered_metric_moves() {
     let arguments = ["--memory", "128MiB", "--max-connection-idle", "5s"].map(str::to_owned);
     let options =
         ClusterOptions { shards: SHARDS, arguments: arguments.into(), ..ClusterOptions::default() };
-    let mut cluster = Cluster::start(options).await;
+    let (mut cluster, port) = (Cluster::prepare(options), quorate_tests::ports::lease(1).remove(0));
+    cluster.set_env(1, "QUORATE_HTTP_LISTEN", port.address());
+    cluster.start_all().await;
+    quorate_tests::http::get(&port.address(), "/", TIMEOUT).expect("the console");
     let (moved, counted, shapes) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let mut seen = Seen { registered: registered(), moved, counted, shapes };
     // They never ask anything, and are closed for it: the first of them because there are too many,

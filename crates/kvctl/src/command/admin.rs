@@ -44,7 +44,10 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
     let request = match command {
         AdminCommand::Moves { wait: true, .. } => return wait_for_moves(context).await,
         AdminCommand::Moves { watch, .. } => return moves(context, watch.watch).await,
-        AdminCommand::Events(watch) => return events(context, watch.watch).await,
+        AdminCommand::Events { watch, all: true } => {
+            return super::monitor::events(context, watch.watch).await;
+        }
+        AdminCommand::Events { watch, all: false } => return events(context, watch.watch).await,
         AdminCommand::Verify { shards } => return verify(context, shards).await,
         AdminCommand::Node(change) => {
             waits = matches!(change.what, NodeCommand::Decommission { no_wait: false, .. });

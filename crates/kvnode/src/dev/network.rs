@@ -10,7 +10,7 @@ use super::{NodeSpec, directory};
 
 /// A set of cut links, each with the lower node id first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Cuts(BTreeSet<(u16, u16)>);
+pub(super) struct Cuts(pub BTreeSet<(u16, u16)>);
 
 impl Cuts {
     /// Returns these cuts and those between two disjoint groups of nodes.

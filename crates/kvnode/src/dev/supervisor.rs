@@ -1,7 +1,7 @@
 //! Starts, monitors and stops the nodes of a dev cluster.
 
 use std::io::{self, IsTerminal};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use super::child::{DevNode, ProcessState};
 use super::console::{ConsoleCommand, HELP};
 use super::directory::ClusterDir;
 use super::network::Cuts;
+use super::proxy::Proxy;
 use super::tls::DevTls;
 use super::{NodeSpec, console, etcd, print_line, probe};
 
@@ -50,14 +51,23 @@ impl Supervisor {
 
     /// Starts all nodes, runs until `quit`, a signal or the end of console input, and stops them.
     ///
-    /// Without a console, nodes cannot be restarted, so this returns exit code 1 once all of them
-    /// have exited.
+    /// Without a terminal or a user of the playground, nobody restarts nodes, so this returns exit
+    /// code 1 once all of them have exited.
     pub(super) async fn run(
         mut self,
         dir: &ClusterDir,
         mut commands: Option<mpsc::Receiver<ConsoleCommand>>,
+        http: Option<TcpListener>,
     ) -> Result<u8, Fatal> {
         let mut stop = StopSignals::new()?;
+        let (sender, mut playground) = mpsc::channel(1);
+        let proxy = Proxy::new(sender);
+        let url = match http.map(|it| proxy.clone().spawn(it)) {
+            Some(Ok(address)) => format!("http://{address}"),
+            Some(Err(error)) => return Err(Fatal::Bug(format!("cannot serve HTTP: {error}"))),
+            None => format!("https://{}", self.nodes[0].spec.http),
+        };
+        let mut is_controlled = commands.is_some();
         // An earlier run may have ended during a partition.
         self.cuts.write(&self.specs()).map_err(|error| Fatal::Usage(error.to_string()))?;
         for index in 0..self.nodes.len() {
@@ -67,15 +77,16 @@ impl Supervisor {
                 return Err(Fatal::Usage(format!("cannot run {binary}: {error}")));
             }
         }
-        self.print_banner(dir, commands.is_some());
+        self.print_banner(dir, &url, commands.is_some());
         let clients = self.nodes.iter().map(|node| node.spec.client).collect();
         let has_etcd = self.nodes.iter().any(|node| node.spec.etcd.is_some());
         let mut ready = std::pin::pin!(until_ready(self.dialer(), clients, has_etcd).fuse());
         loop {
+            proxy.update(&self.nodes, &self.cuts);
             tokio::select! {
                 (index, status) = next_exit(&mut self.nodes) => {
                     self.report_exit(index, &status);
-                    if commands.is_none() && self.all_stopped() {
+                    if !is_controlled && self.all_stopped() {
                         print_line("all nodes have exited");
                         return Ok(1);
                     }
@@ -84,6 +95,10 @@ impl Supervisor {
                     if command == ConsoleCommand::Quit {
                         break;
                     }
+                    self.execute(command).await;
+                }
+                Some(command) = playground.recv() => {
+                    is_controlled = true;
                     self.execute(command).await;
                 }
                 () = stop.received() => break,
@@ -117,19 +132,20 @@ impl Supervisor {
     }
 
     /// Prints the nodes' addresses, the data and log paths, and example commands.
-    fn print_banner(&self, dir: &ClusterDir, interactive: bool) {
+    fn print_banner(&self, dir: &ClusterDir, url: &str, interactive: bool) {
         for node in &self.nodes {
             let (ProcessState::Running(pid) | ProcessState::Paused(pid)) = node.state() else {
                 continue;
             };
-            let NodeSpec { id, client, peers, metrics, etcd, .. } = &node.spec;
+            let NodeSpec { id, client, peers, metrics, etcd, http, .. } = &node.spec;
             let etcd = etcd.map(|address| format!("  etcd {address}")).unwrap_or_default();
             let scheme = if self.tls.is_some() { "https" } else { "http" };
             print_line(&format!(
                 "n{id}  pid {pid}  clients {client}  peers {peers}  \
-                 metrics {scheme}://{metrics}/metrics{etcd}"
+                 metrics {scheme}://{metrics}/metrics{etcd}  http {scheme}://{http}"
             ));
         }
+        print_line(&format!("console {url}"));
         let note = if dir.is_ephemeral() { " (deleted on exit)" } else { "" };
         print_line(&format!("data {}{note}", dir.directory().display()));
         let here = if self.shows_logs { "" } else { " (--logs shows them here)" };

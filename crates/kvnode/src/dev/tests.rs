@@ -52,7 +52,8 @@ async fn nodes_are_killed_paused_and_started_by_command() {
     for id in 1..=3 {
         fs::create_dir_all(dir.node(id)).unwrap();
     }
-    let supervisor = Supervisor::new(binary, specs(&args, &dir, None), args.logs, None);
+    let supervisor =
+        Supervisor::new(binary, specs(&args, &dir, None, &addresses(&args, 1)), args.logs, None);
 
     let (commands, receiver) = mpsc::channel(1);
     let script = async {
@@ -79,7 +80,8 @@ async fn nodes_are_killed_paused_and_started_by_command() {
         commands.send(ConsoleCommand::Quit).await.unwrap();
         (first, second, other)
     };
-    let (result, (_, second, other)) = tokio::join!(supervisor.run(&dir, Some(receiver)), script);
+    let (result, (_, second, other)) =
+        tokio::join!(supervisor.run(&dir, Some(receiver), None), script);
     assert_eq!(result, Ok(0));
     assert_eq!((state(second), state(other)), (None, None));
     assert_eq!((pids(&dir, 1).len(), pids(&dir, 2).len()), (1, 2));

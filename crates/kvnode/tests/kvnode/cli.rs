@@ -60,6 +60,8 @@ data-dir d1 flag
 listen 127.0.0.1:7411 environment QUORATE_LISTEN
 peer-listen - default: none for a single node
 metrics-listen - default: none
+http-listen - default: none
+http-hosts - default: none
 advertise 127.0.0.1:7411 default: as listen
 advertise-client 127.0.0.1:7411 default: as advertise
 etcd-listen - default: none

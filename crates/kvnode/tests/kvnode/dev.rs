@@ -86,9 +86,10 @@ fn state(pid: Pid) -> Option<char> {
     process_state(pid.as_raw_pid().unsigned_abs())
 }
 
-/// A first port such that all three ports of `nodes` nodes are leased until the process ends.
+/// A first port such that all ports of `nodes` nodes are leased until the process ends.
 fn base_port(nodes: u16) -> String {
-    let distances: Vec<u16> = (0..nodes).flat_map(|node| [node, node + 50, node + 100]).collect();
+    let distances: Vec<u16> =
+        (0..nodes).flat_map(|node| [node, node + 50, node + 100]).chain([79]).collect();
     lease_at(&distances).leak()[0].number().to_string()
 }
 

@@ -14,6 +14,7 @@ mod audit;
 mod error;
 mod etcd;
 mod home;
+mod hosts;
 mod key;
 mod layers;
 mod log;
@@ -50,6 +51,7 @@ pub use audit::{AuditFull, AuditKeys, AuditLevel, AuditLevels};
 pub use error::ConfigError;
 pub use etcd::{EtcdEndpoint, EtcdVersion, Origins};
 pub use home::{expand_home, path_parser};
+pub use hosts::HostNames;
 pub use layers::{CONFIG_VARIABLE, Environment, Layers, decode_utf8};
 pub use log::{LogFilter, LogFormat};
 pub use memory::{MEMORY_MIN, MemoryPlan, default_memory};
@@ -96,6 +98,13 @@ macros::settings! {
 
         /// Address to serve /metrics and the health probes on [default: none]
         MetricsListen "metrics-listen" metrics_listen: Option<SocketAddr> => (None, "none");
+
+        /// Address to serve the web console and the HTTP API on [default: none]
+        HttpListen "http-listen" http_listen: Option<SocketAddr> => (None, "none");
+
+        /// Host name by which clients reach --http-listen, besides localhost and the advertised
+        /// ones; may be repeated [default: none]
+        HttpHosts "http-hosts" http_hosts: HostNames => (HostNames::default(), "none");
 
         /// Address advertised to peers [default: this node's entry in --initial-cluster, else
         /// --peer-listen, else --listen; with --discover, --name replaces a wildcard]

@@ -86,6 +86,12 @@ macro_rules! settings {
                 Ok((Self { $($field,)+ $($more,)* }, settings))
             }
 
+            /// Returns the value of every setting. None is a secret, because those are in files.
+            #[must_use]
+            pub fn values(&self) -> Vec<(Key, String)> {
+                vec![$((Key::$key, setting_value::SettingValue::format(&self.$field)),)+]
+            }
+
             /// Runs each row's validator and returns the errors.
             fn errors(&self) -> Vec<ConfigError> {
                 let checked = [

@@ -104,14 +104,15 @@ fn check_addresses(config: &Config) -> Result<(), ConfigError> {
     check_listeners(config)?;
     check_advertised(Key::Advertise, &config.advertise)?;
     check_advertised(Key::AdvertiseClient, &config.advertise_client)?;
-    check_etcd_addresses(config)
+    check_api_addresses(config)
 }
 
-fn check_etcd_addresses(config: &Config) -> Result<(), ConfigError> {
+fn check_api_addresses(config: &Config) -> Result<(), ConfigError> {
     let mut used = vec![Some(config.listen), config.peer_listen, config.metrics_listen];
-    for EtcdEndpoint { address, .. } in &config.etcd_listen {
+    let etcd = config.etcd_listen.iter().map(|it| (Key::EtcdListen, &it.address));
+    for (key, address) in config.http_listen.iter().map(|it| (Key::HttpListen, it)).chain(etcd) {
         if address.port() == 0 || used.contains(&Some(*address)) {
-            return reject(Key::EtcdListen, address, "each listener needs a fixed port of its own");
+            return reject(key, address, "each listener needs a fixed port of its own");
         }
         used.push(Some(*address));
     }
@@ -320,6 +321,7 @@ fn check_listeners(config: &Config) -> Result<(), ConfigError> {
         (Key::Listen, Some(config.listen), &config.cert),
         (Key::PeerListen, config.peer_listen, &config.peer_ca),
         (Key::MetricsListen, config.metrics_listen, &config.cert),
+        (Key::HttpListen, config.http_listen, &config.cert),
     ];
     let etcd =
         config.etcd_listen.iter().map(|it| (Key::EtcdListen, Some(it.address), &config.cert));

@@ -97,26 +97,6 @@ pub(crate) fn of_failure(failure: &Failure) -> Status {
     status
 }
 
-/// Returns the HTTP status with which etcd's gateway reports a code.
-#[must_use]
-pub fn http_status(code: Code) -> u16 {
-    match code {
-        Code::Ok => 200,
-        Code::InvalidArgument | Code::OutOfRange => 400,
-        Code::Unauthenticated => 401,
-        Code::PermissionDenied => 403,
-        Code::NotFound => 404,
-        Code::Cancelled => 408,
-        Code::AlreadyExists | Code::Aborted => 409,
-        Code::FailedPrecondition => 412,
-        Code::ResourceExhausted => 429,
-        Code::Unknown | Code::Internal | Code::DataLoss => 500,
-        Code::Unimplemented => 501,
-        Code::Unavailable => 503,
-        Code::DeadlineExceeded => 504,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use quorate_proto::reason::REASONS;

@@ -97,7 +97,7 @@ pub struct BodyBudget {
     overdraft: Arc<Semaphore>,
     watches: Arc<WatchBudget>,
     timeouts: BodyTimeouts,
-    metrics: Arc<ListenerMetrics>,
+    pub(crate) metrics: Arc<ListenerMetrics>,
 }
 
 impl BodyBudget {
@@ -293,9 +293,9 @@ impl RequestInfo {
         })
     }
 
-    /// Classifies a request of the etcd API. A JSON response cannot report a rejection in its
-    /// trailers, so it must first pass [`Self::check_fits`].
-    pub(crate) fn of_etcd(headers: &HeaderMap, method: Method, is_grpc: bool) -> Self {
+    /// Classifies a request of the etcd or HTTP API. A JSON response cannot report a rejection in
+    /// its trailers, so it must first pass [`Self::check_fits`].
+    pub(crate) fn of_method(headers: &HeaderMap, method: Method, is_grpc: bool) -> Self {
         let streams = quorate_etcd::is_streaming(method);
         Self {
             method: Some(method),
@@ -303,7 +303,7 @@ impl RequestInfo {
             request_id: headers.get(REQUEST_ID).cloned(),
             streams,
             prepaid: !is_grpc,
-            is_watch: matches!(method, Method::EtcdWatch | Method::EtcdObserve),
+            is_watch: matches!(method, Method::EtcdWatch | Method::Watch | Method::EtcdObserve),
             is_framed: is_grpc,
             starts_idle: streams,
             scope: OutcomeScope::of_method(method),

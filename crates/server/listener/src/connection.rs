@@ -1,13 +1,16 @@
-//! Runs HTTP on an accepted connection: HTTP/2, and on an etcd listener also HTTP/1.1.
+//! Runs HTTP on an accepted connection: HTTP/2, and on the etcd and HTTP listeners also HTTP/1.1.
 
+use std::convert::Infallible;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
+use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use quorate_auth::Caller;
@@ -21,9 +24,10 @@ use crate::acceptor::ConnectionAcceptor;
 use crate::authority::AuthorityFilter;
 use crate::bodies::{BodyBudget, with_response_timeout};
 use crate::cork::Corked;
-use crate::dispatch::{Dispatcher, RouteTable};
+use crate::dispatch::{Dispatcher, RouteTable, TrackedBody};
 use crate::etcd::{EtcdDispatcher, EtcdRoutes};
 use crate::executor::ConnectionExecutor;
+use crate::http::{HttpDispatcher, HttpRoutes};
 use crate::limiter::ConnectionSlot;
 use crate::resets::ResetPacer;
 
@@ -43,7 +47,11 @@ const PEER_FRAME_BYTES: u32 = 128 << 10;
 /// oversized token reach the check that gives one.
 const HEADER_BYTES_MAX: u32 = 2 * BEARER_TOKEN_BYTES_MAX as u32;
 
+/// The same for the HTTP API, where a header has the position of a watch in each shard.
+const HTTP_HEADER_BYTES_MAX: u32 = 96 << 10;
+
 /// A connection that has completed its handshake.
+#[derive(Clone)]
 pub(crate) struct Connection {
     pub executor: ConnectionExecutor,
     pub calls_max: u32,
@@ -101,32 +109,59 @@ impl Protocol for RouteTable {
 
 impl Protocol for EtcdRoutes {
     async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
-        let Connection { executor, calls_max, slot, acceptor, caller, bodies, stop } = connection;
-        let stalled = executor.stalled.clone();
-        let mut server = auto::Builder::new(executor);
-        // A client that is paused keeps its watches. TCP's keepalive finds one that is gone.
-        configure_http2!(server.http2(), calls_max, bodies)
-            .max_concurrent_streams(self.streams_max())
-            .keep_alive_interval(None);
-        server.http1().max_buf_size(2 * HEADER_BYTES_MAX as usize);
-        let dispatcher =
-            Arc::new(EtcdDispatcher::new(self, slot.clone(), acceptor, caller, bodies.clone()));
-        let dispatcher = service_fn(move |request| dispatcher.clone().dispatch(request));
-        let mut ended = Ok(());
-        let serving = Box::pin(async {
-            let serving = pin!(server.serve_connection(TokioIo::new(stream), dispatcher));
-            ended = supervise(serving, |it| it.graceful_shutdown(), &slot, &stop).await;
-        });
-        tokio::select! {
-            biased;
-            // Closes the connection before the stream is reset. The Go client would take a reset
-            // for CANCELLED, after which it repeats a write and gives up a watch.
-            () = stalled.notified() => {}
-            // HTTP/1.1 runs its requests as part of the connection, and not on the executor.
-            _ = with_response_timeout(serving, bodies) => {}
-        }
-        ended.map_err(io::Error::other)
+        let (Connection { slot, acceptor, caller, bodies, .. }, streams_max) =
+            (connection.clone(), self.streams_max());
+        let dispatcher = Arc::new(EtcdDispatcher::new(self, slot, acceptor, caller, bodies));
+        let dispatch = move |request| dispatcher.clone().dispatch(request);
+        serve_any_version(connection, stream, streams_max, HEADER_BYTES_MAX, dispatch).await
     }
+}
+
+impl Protocol for HttpRoutes {
+    async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
+        let Connection { slot, acceptor, caller, bodies, calls_max, .. } = connection.clone();
+        let grpc = Dispatcher::new(self.table.clone(), slot, acceptor, caller, bodies);
+        let dispatcher = Arc::new(HttpDispatcher { routes: self, grpc });
+        let dispatch = move |request| dispatcher.clone().dispatch(request);
+        serve_any_version(connection, stream, calls_max, HTTP_HEADER_BYTES_MAX, dispatch).await
+    }
+}
+
+/// Serves HTTP/1.1 or HTTP/2, as the client chooses.
+async fn serve_any_version<F>(
+    connection: Connection,
+    stream: Corked<SlotStream>,
+    streams_max: u32,
+    header_bytes_max: u32,
+    dispatch: impl Fn(Request<Incoming>) -> F + Send,
+) -> io::Result<()>
+where
+    F: Future<Output = Result<Response<TrackedBody>, Infallible>> + Send + 'static,
+{
+    let Connection { executor, calls_max, slot, bodies, stop, .. } = connection;
+    let stalled = executor.stalled.clone();
+    let mut server = auto::Builder::new(executor);
+    // A client that is paused keeps its watches. TCP's keepalive finds one that is gone.
+    configure_http2!(server.http2(), calls_max, bodies)
+        .max_concurrent_streams(streams_max)
+        .max_header_list_size(header_bytes_max)
+        .keep_alive_interval(None);
+    server.http1().max_buf_size((header_bytes_max + HEADER_BYTES_MAX) as usize);
+    let dispatcher = service_fn(dispatch);
+    let mut ended = Ok(());
+    let serving = Box::pin(async {
+        let serving = pin!(server.serve_connection(TokioIo::new(stream), dispatcher));
+        ended = supervise(serving, |it| it.graceful_shutdown(), &slot, &stop).await;
+    });
+    tokio::select! {
+        biased;
+        // Closes the connection before the stream is reset. The Go client would take a reset
+        // for CANCELLED, after which it repeats a write and gives up a watch.
+        () = stalled.notified() => {}
+        // HTTP/1.1 runs its requests as part of the connection, and not on the executor.
+        _ = with_response_timeout(serving, bodies) => {}
+    }
+    ended.map_err(io::Error::other)
 }
 
 /// Runs a connection until it closes. A graceful shutdown lets requests in flight finish.

@@ -60,11 +60,11 @@ pub(crate) struct RouteTable {
 /// Dispatches the requests of one connection.
 pub(crate) struct Dispatcher {
     table: RouteTable,
-    slot: Arc<ConnectionSlot>,
-    acceptor: Arc<ConnectionAcceptor>,
-    caller: Arc<Caller>,
+    pub slot: Arc<ConnectionSlot>,
+    pub acceptor: Arc<ConnectionAcceptor>,
+    pub caller: Arc<Caller>,
     connection: CallerConnection,
-    bodies: Arc<BodyBudget>,
+    pub bodies: Arc<BodyBudget>,
 }
 
 impl Dispatcher {
@@ -162,7 +162,7 @@ impl Dispatcher {
     }
 
     /// Handles a request through tonic's router. Boxed to keep the fast path's future small.
-    fn route<'a>(
+    pub(crate) fn route<'a>(
         &self,
         mut head: Parts,
         body: Body,

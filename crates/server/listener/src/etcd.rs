@@ -16,8 +16,10 @@ use hyper::http::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::{self, Request, Response, StatusCode};
 use quorate_auth::{Access, AccessRule, Caller};
-use quorate_etcd::status::{REQUIRE_LEADER, conclude, http_status, translate};
+use quorate_etcd::status::{REQUIRE_LEADER, conclude, translate};
 use quorate_etcd::{Messages, Reply, StreamOrigin, is_long_lived, is_streaming, json};
+use quorate_gateway::http_status;
+use quorate_gateway::json::run;
 use quorate_proto::method::Method;
 use quorate_service::direct::PREFIX_BYTES;
 use quorate_service::middleware::{RequestOrigin, RequestTracker};
@@ -36,9 +38,6 @@ use reader::MessageReader;
 pub use routes::EtcdRoutes;
 
 const ENCODING: &str = "grpc-encoding";
-
-/// A larger message is converted to JSON on a blocking thread.
-const INLINE_JSON_BYTES_MAX: usize = 64 << 10;
 
 /// Some clients of the gateway parse each HTTP chunk of a stream on its own, so a response is
 /// divided only beyond this size.
@@ -109,7 +108,7 @@ impl EtcdDispatcher {
             let path = head.uri.path();
             let method =
                 if is_grpc { quorate_etcd::method_at(path) } else { json::method_at(path) };
-            limits = method.map(|method| RequestInfo::of_etcd(&head.headers, method, is_grpc));
+            limits = method.map(|method| RequestInfo::of_method(&head.headers, method, is_grpc));
             let requires_leader = head.headers.get(REQUIRE_LEADER).is_some_and(|it| it == "true");
             let served = self.serve(head, body, method.zip(limits.as_mut()), is_grpc, &mut tracker);
             served.await.map_err(|status| match method {
@@ -274,8 +273,7 @@ async fn streamed(
 
 /// Converts a response that has gRPC's prefix.
 async fn to_json(method: Method, message: Bytes) -> Result<Bytes, Status> {
-    let is_small = message.len() <= INLINE_JSON_BYTES_MAX;
-    run(is_small, move || json::encode_response(method, message.slice(PREFIX_BYTES..))).await
+    run(message.len(), move || json::encode_response(method, message.slice(PREFIX_BYTES..))).await
 }
 
 /// Converts the frames of responses. A chunk ends with a response, or once it exceeds `bytes_max`.
@@ -283,9 +281,9 @@ fn json_chunks(method: Method, frames: Messages, bytes_max: usize) -> Result<Mes
     let next = move |(mut frames, mut converter): (Messages, json::Converter)| async move {
         let mut text = Vec::new();
         while let Some(frame) = frames.try_next().await? {
-            let is_small = frame.len() <= INLINE_JSON_BYTES_MAX;
+            let bytes = frame.len();
             let convert = move || converter.push(&frame, &mut text).map(|()| (converter, text));
-            (converter, text) = run(is_small, convert).await?;
+            (converter, text) = run(bytes, convert).await?;
             if converter.is_idle() || text.len() > bytes_max {
                 return Ok(Some((Bytes::from(text), (frames, converter))));
             }
@@ -293,19 +291,6 @@ fn json_chunks(method: Method, frames: Messages, bytes_max: usize) -> Result<Mes
         Ok(None)
     };
     Ok(stream::try_unfold((frames, json::converter(method)?), next).boxed())
-}
-
-/// Runs a conversion, on a blocking thread unless it is small.
-async fn run<T: Send + 'static>(
-    is_small: bool,
-    convert: impl FnOnce() -> Result<T, Status> + Send + 'static,
-) -> Result<T, Status> {
-    if is_small {
-        return convert();
-    }
-    let converted = tokio::task::spawn_blocking(convert).await;
-    // The response may be that of an applied write.
-    converted.map_err(|_| Status::unknown("etcdserver: server stopped"))?
 }
 
 fn unimplemented(path: &str) -> Status {

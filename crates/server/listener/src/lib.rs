@@ -1,4 +1,4 @@
-//! The gRPC listeners of a node: everything between a TCP socket and a service handler.
+//! The listeners of a node: everything between a TCP socket and a service handler.
 //!
 //! | Stage | Module |
 //! |---|---|
@@ -6,7 +6,7 @@
 //! | Limit the number and lifetime of connections | `limiter` |
 //! | Complete the TLS handshake and check request headers | `acceptor`, `authority`, `protocol` |
 //! | Limit the memory and time that bodies use, also once decoded | `bodies` |
-//! | Pass each request to its service | `dispatch`, `history`, `etcd` |
+//! | Pass each request to its service | `dispatch`, `history`, `etcd`, `http` |
 //! | Run a connection's requests on one task and coalesce its writes | `executor`, `cork` |
 
 mod acceptor;
@@ -20,6 +20,7 @@ mod etcd;
 mod executor;
 mod health;
 mod history;
+mod http;
 mod limiter;
 mod metrics;
 mod protocol;
@@ -31,6 +32,7 @@ mod stream_body;
 pub use acceptor::ConnectionAcceptor;
 pub use bodies::BodyBudget;
 pub use etcd::EtcdRoutes;
+pub use http::{HTTP_CONNECTIONS_MAX, HttpRoutes};
 pub use limiter::{EVICTED_MAX, PENDING_MAX, peer_connections_max};
 pub use metrics::ListenerMetrics;
-pub use server::{Services, serve_clients, serve_etcd, serve_peers};
+pub use server::{Services, serve_clients, serve_etcd, serve_http, serve_peers};

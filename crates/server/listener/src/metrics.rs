@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_router::metrics::ServiceMetrics;
 
@@ -28,6 +29,8 @@ pub struct ListenerMetrics {
     pub requests_overdue: Counter,
     /// Responses reset because the client stopped reading.
     pub answers_unread: Counter,
+    /// Responses of the HTTP listener, by status.
+    pub http_responses: Family<[(&'static str, u16); 1], Counter>,
 }
 
 #[cfg(test)]
@@ -44,6 +47,7 @@ impl ListenerMetrics {
             bodies_refused: Counter::default(),
             requests_overdue: Counter::default(),
             answers_unread: Counter::default(),
+            http_responses: Family::default(),
         })
     }
 }

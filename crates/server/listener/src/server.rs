@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_config::Config;
+use quorate_gateway::browser::Files;
 use quorate_proto::limits::{DECODE_BYTES_MAX, TTL_MAX};
 use quorate_proto::v1::backup_server::BackupServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
@@ -19,6 +20,7 @@ use quorate_proto::v1::keyspaces_server::KeyspacesServer;
 use quorate_proto::v1::kv_server::KvServer;
 use quorate_proto::v1::leases_server::LeasesServer;
 use quorate_proto::v1::locks_server::LocksServer;
+use quorate_proto::v1::monitor_server::MonitorServer;
 use quorate_proto::v1::txn_server::TxnServer;
 use quorate_service::auth::AuthService;
 use quorate_service::auth::cache::AuthCache;
@@ -30,6 +32,7 @@ use quorate_service::history::HistoryService;
 use quorate_service::keyspaces::KeyspacesService;
 use quorate_service::kv::KvService;
 use quorate_service::leases::LeasesService;
+use quorate_service::monitor::MonitorService;
 use quorate_service::txn::TxnService;
 use quorate_transport::PeerService;
 use socket2::{SockRef, TcpKeepalive};
@@ -51,6 +54,7 @@ use crate::etcd::EtcdRoutes;
 use crate::executor::ConnectionExecutor;
 use crate::health;
 use crate::history::HistoryRoutes;
+use crate::http::{HTTP_CONNECTIONS_MAX, HttpRoutes};
 use crate::limiter::{self, CallerKind, ConnectionLimiter, ConnectionLimits, ConnectionSlot};
 use crate::metrics::ListenerMetrics;
 use crate::reflection::{reflection_v1, reflection_v1alpha};
@@ -73,6 +77,8 @@ pub struct Services {
     pub backup: BackupService,
     /// Map and status of the cluster.
     pub cluster: ClusterService,
+    /// Problems, activity and events.
+    pub monitor: MonitorService,
     /// Management of keyspaces.
     pub keyspaces: KeyspacesService,
     /// Users and roles.
@@ -113,26 +119,9 @@ pub fn serve_clients(
             (ConnectionLimits::of(config).short_without_id(config), services.peer.clone());
         let limiter = Arc::new(ConnectionLimiter::new(limits, move || peer.peer_count(), metrics));
         let peers = acceptor.is_shared().then(|| peer_routes(services.clone()));
-        let mut routes = Routes::builder();
-        routes
-            .add_service(limited_as(CallerKind::Client, kv(services.kv.clone())))
-            .add_service(limited_as(CallerKind::Client, txn(services.txn)))
-            .add_service(limited_as(CallerKind::Client, HistoryRoutes::new(services.history)))
-            .add_service(limited_as(CallerKind::Client, leases(services.leases.clone())))
-            .add_service(limited_as(CallerKind::Client, locks(services.leases)))
-            .add_service(limited_as(CallerKind::Client, crdt(services.crdt.clone())))
-            .add_service(limited_as(CallerKind::Client, backup(services.backup)))
-            .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
-            .add_service(limited_as(CallerKind::Client, keyspaces(services.keyspaces)))
-            .add_service(limited_as(CallerKind::Client, AuthRoutes(services.auth)))
-            .add_service(limited_as(CallerKind::Probe, health::server(services.health)));
-        if config.reflection {
-            routes
-                .add_service(limited_as(CallerKind::Client, reflection_v1()))
-                .add_service(limited_as(CallerKind::Client, reflection_v1alpha()));
-        }
+        let routes = client_routes(services.clone(), config);
         let direct = Some(DirectServices { kv: services.kv, crdt: services.crdt });
-        let table = RouteTable { routes: routes.routes().prepare(), peers, direct };
+        let table = RouteTable { routes, peers, direct };
         serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop)
             .await;
     })
@@ -182,6 +171,72 @@ pub fn serve_etcd(
     })
 }
 
+/// Serves the HTTP API and the console until `stop`, then finishes the requests in flight.
+pub fn serve_http(
+    listener: TcpListener,
+    acceptor: ConnectionAcceptor,
+    routes: HttpRoutes,
+    config: &Config,
+    bodies: Arc<BodyBudget>,
+    metrics: Arc<ListenerMetrics>,
+    stop: CancellationToken,
+) -> BoxFuture<'_, ()> {
+    // Its clients, like etcd's, may not repeat a request that meets a closing connection.
+    let clients = config.max_connections.min(HTTP_CONNECTIONS_MAX);
+    let limits = ConnectionLimits { clients, age: TTL_MAX, ..ConnectionLimits::of(config) }
+        .short_without_id(config);
+    let limiter = Arc::new(ConnectionLimiter::new(limits, || 0, metrics));
+    Box::pin(serve(
+        listener,
+        acceptor,
+        config.max_calls_per_connection,
+        routes,
+        limiter,
+        bodies,
+        stop,
+    ))
+}
+
+impl HttpRoutes {
+    /// Creates the routes to the services of clients, and to the files of the console.
+    #[must_use]
+    pub fn new(services: Services, config: &Config, console: Files) -> Self {
+        let own = [&config.advertise, &config.advertise_client].map(|it| &it.host);
+        Self {
+            table: RouteTable {
+                routes: client_routes(services, config),
+                peers: None,
+                direct: None,
+            },
+            hosts: config.http_hosts.0.iter().chain(own).cloned().collect(),
+            console,
+        }
+    }
+}
+
+fn client_routes(services: Services, config: &Config) -> Routes {
+    let mut routes = Routes::builder();
+    routes
+        .add_service(limited_as(CallerKind::Client, kv(services.kv)))
+        .add_service(limited_as(CallerKind::Client, txn(services.txn)))
+        .add_service(limited_as(CallerKind::Client, HistoryRoutes::new(services.history)))
+        .add_service(limited_as(CallerKind::Client, leases(services.leases.clone())))
+        .add_service(limited_as(CallerKind::Client, locks(services.leases)))
+        .add_service(limited_as(CallerKind::Client, crdt(services.crdt)))
+        .add_service(limited_as(CallerKind::Client, backup(services.backup)))
+        .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
+        .add_service(limited_as(CallerKind::Client, MonitorServer::new(services.monitor)))
+        .add_service(limited_as(CallerKind::Client, keyspaces(services.keyspaces)))
+        .add_service(limited_as(CallerKind::Client, AuthRoutes(services.auth)))
+        .add_service(limited_as(CallerKind::Probe, health::server(services.health)));
+    if config.reflection {
+        routes
+            .add_service(limited_as(CallerKind::Client, reflection_v1()))
+            .add_service(limited_as(CallerKind::Client, reflection_v1alpha()));
+    }
+    routes.routes().prepare()
+}
+
 fn peer_routes(services: Services) -> Routes {
     let forwarded = limiter::admit_forwarded(services.peer.clone());
     let mut routes = Routes::builder();
@@ -204,6 +259,10 @@ fn peer_routes(services: Services) -> Routes {
         ))
         .add_service(InterceptedService::new(services.eventual.into_server(), forwarded.clone()))
         .add_service(InterceptedService::new(services.etcd.into_server(), forwarded.clone()))
+        .add_service(InterceptedService::new(
+            MonitorServer::new(services.monitor),
+            forwarded.clone(),
+        ))
         .add_service(InterceptedService::new(cluster(services.cluster), forwarded));
     routes.routes().prepare()
 }

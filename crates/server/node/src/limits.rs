@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_config::{Config, Key, LogStore};
-use quorate_listener::{EVICTED_MAX, PENDING_MAX, peer_connections_max};
+use quorate_listener::{EVICTED_MAX, HTTP_CONNECTIONS_MAX, PENDING_MAX, peer_connections_max};
 use quorate_multiraft::MapCell;
 use quorate_process::Fatal;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -26,7 +26,8 @@ fn needed(config: &Config, others: usize, peer_connections: usize) -> u64 {
     let peers = config.peer_listen.map_or(0, |_| PENDING_MAX + peer_connections);
     let metrics = config.metrics_listen.map_or(0, |_| http::CONNECTIONS);
     let clients = (config.max_connections + PENDING_MAX) * (1 + config.etcd_listen.len());
-    let inbound = clients + peers + metrics;
+    let http = config.http_listen.map_or(0, |_| HTTP_CONNECTIONS_MAX + PENDING_MAX);
+    let inbound = clients + http + peers + metrics;
     let log = match config.log_store {
         Some(LogStore::Sled) => 0,
         Some(LogStore::File) | None => config.memory.log_node / BYTES_PER_LOG_FILE,

@@ -120,6 +120,7 @@ pub struct Metrics {
     connections_closed: Family<ReasonLabel, Counter>,
     queue_bytes: Family<QueueLabel, Gauge>,
     peers: PeerFamilies,
+    http_responses: Family<[(&'static str, u16); 1], Counter>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -179,6 +180,7 @@ impl Metrics {
         let closed = "Client connections closed gracefully: idle, aged, or yielded (evicted)";
         let dropped = "Log lines dropped: repeated (rate limit) or unread (queue full)";
         registered(r, "log_lines_dropped", dropped, log::dropped());
+        let http = "Responses of the console and the HTTP API, by status";
         let expiry = "Unix time at which the certificate in a file expires; for CAs, the latest";
         Self {
             engine: Arc::new(EngineMetrics::register(r)),
@@ -202,6 +204,7 @@ impl Metrics {
                 Family::default(),
             ),
             peers: PeerFamilies::register(r),
+            http_responses: registered(r, "http_responses", http, Family::default()),
             registry: root,
         }
     }
@@ -225,6 +228,7 @@ impl Metrics {
             bodies_refused: self.node.bodies_refused.clone(),
             requests_overdue: self.node.requests_overdue.clone(),
             answers_unread: self.node.answers_unread.clone(),
+            http_responses: self.http_responses.clone(),
         })
     }
 

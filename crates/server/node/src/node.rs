@@ -26,6 +26,7 @@ use quorate_proto::v1::NodePhase;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
 use quorate_service::auth::cache::AuthCache;
 use quorate_service::health::Health;
+use quorate_service::monitor::Recorder;
 use quorate_shard_leader::DataService;
 use quorate_shard_leader::lease::LeaseService;
 use quorate_storage::journal::Journal;
@@ -104,6 +105,7 @@ struct Node {
     watches: WatchService,
     leases: LeaseService,
     eventual: EventualService,
+    recorder: Arc<Recorder>,
     /// Memory budget for the request and response bodies of all listeners.
     bodies: Arc<BodyBudget>,
     /// The runtime for peer traffic.
@@ -163,6 +165,7 @@ impl Node {
             watches: WatchService::default(),
             leases: LeaseService::default(),
             eventual: EventualService::default(),
+            recorder: Arc::default(),
             stop: CancellationToken::new(),
             draining: CancellationToken::new(),
             removed: CancellationToken::new(),

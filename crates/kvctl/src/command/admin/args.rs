@@ -30,7 +30,13 @@ pub enum AdminCommand {
     /// Change the number of nodes, the replication factor or the zone constraints
     Cluster(WithDryRun<ClusterCommand>),
     /// List recent joins, moves, repairs and removals
-    Events(WatchArgs),
+    Events {
+        #[command(flatten)]
+        watch: WatchArgs,
+        /// Also list starts, lost links and elections, as the running nodes remember them
+        #[arg(long)]
+        all: bool,
+    },
     /// Scrub replicas and compare their digests; exit code 1 unless all pass
     Verify {
         /// Shards to verify; 0 or meta for the meta group (default: all)
@@ -46,7 +52,7 @@ impl AdminCommand {
             Self::Node(change) => matches!(change.what, NodeCommand::Decommission { .. }),
             Self::Cluster(change) => matches!(change.what, ClusterCommand::Resize { .. }),
             Self::Moves { watch, wait } => *wait || watch.watch.is_some(),
-            Self::Events(watch) => watch.watch.is_some(),
+            Self::Events { watch, .. } => watch.watch.is_some(),
             Self::Verify { .. } | Self::Shard(_) => true,
             _ => false,
         }

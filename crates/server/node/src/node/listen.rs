@@ -4,12 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use quorate_config::EtcdEndpoint;
+use quorate_config::{EtcdEndpoint, HostPort};
 use quorate_etcd::{EtcdApi, EtcdShards};
 use quorate_listener::{
-    ConnectionAcceptor, EtcdRoutes, Services, serve_clients, serve_etcd, serve_peers,
+    ConnectionAcceptor, EtcdRoutes, HttpRoutes, Services, serve_clients, serve_etcd, serve_http,
+    serve_peers,
 };
 use quorate_process::Fatal;
+use quorate_proto::v1::GetDiagnosticsResponse;
 use quorate_service::auth::AuthService;
 use quorate_service::backup::BackupService;
 use quorate_service::cluster::ClusterService;
@@ -19,6 +21,7 @@ use quorate_service::keyspaces::KeyspacesService;
 use quorate_service::kv::KvService;
 use quorate_service::leases::LeasesService;
 use quorate_service::middleware::Middleware;
+use quorate_service::monitor::MonitorService;
 use quorate_service::txn::TxnService;
 use tokio::net::TcpListener;
 use tokio::signal::unix::Signal;
@@ -37,9 +40,12 @@ impl Node {
         let clients = bind(config.listen, "--listen").await?;
         self.health.clone().start_reporting().await;
         let services = self.services();
-        let mut etcd = Vec::new();
+        let mut others = Vec::new();
+        if let Some(address) = config.http_listen {
+            others.push(self.listen_for_http(address, &services).await?);
+        }
         for endpoint in &config.etcd_listen {
-            etcd.push(self.listen_for_etcd(endpoint, &services).await?);
+            others.push(self.listen_for_etcd(endpoint, &services).await?);
         }
         let bodies = self.bodies.clone();
         let is_shared = config.shares_listener() && !self.has_secret;
@@ -78,7 +84,7 @@ impl Node {
         };
         let clients = tokio::spawn(async move {
             serve_clients(clients, acceptor, services, &config, bodies, metrics, stop).await;
-            join_all(etcd).await;
+            join_all(others).await;
         });
         let config = &self.config;
         let (node, listen) = (config.node_id.0, config.listen);
@@ -109,6 +115,48 @@ impl Node {
         }))
     }
 
+    async fn listen_for_http(
+        &self,
+        address: SocketAddr,
+        services: &Services,
+    ) -> Result<JoinHandle<()>, Fatal> {
+        let (listener, config) = (bind(address, "--http-listen").await?, self.config.clone());
+        let acceptor =
+            ConnectionAcceptor::for_clients(self.tls.for_clients().with_http1(), self.cell.clone());
+        let routes = HttpRoutes::new(services.clone(), &config, quorate_console::FILES);
+        let (bodies, metrics, stop) =
+            (self.bodies.clone(), self.metrics.listener(), self.stop.clone());
+        let scheme = if config.cert.is_some() { "https" } else { "http" };
+        let url = match address.ip().is_unspecified() {
+            true => format!(
+                "{scheme}://{}",
+                HostPort { port: address.port(), ..config.advertise_client.clone() }
+            ),
+            false => format!("{scheme}://{address}"),
+        };
+        info!(url, "console: listening");
+        Ok(tokio::spawn(async move {
+            serve_http(listener, acceptor, routes, &config, bodies, metrics, stop).await;
+        }))
+    }
+
+    fn monitor(&self, middleware: Middleware, cluster: ClusterService) -> MonitorService {
+        let (config, metrics) = (self.config.clone(), self.metrics.clone());
+        let diagnostics = Arc::new(move || GetDiagnosticsResponse {
+            node_id: config.node_id.0,
+            settings: config.values().into_iter().map(|(key, it)| (key.to_string(), it)).collect(),
+            metrics: metrics.encode().unwrap_or_default(),
+        });
+        MonitorService {
+            middleware,
+            cluster,
+            diagnostics,
+            cell: self.cell.clone(),
+            leases: self.leases.clone(),
+            recorder: self.recorder.clone(),
+        }
+    }
+
     fn services(&self) -> Services {
         let middleware = Middleware::new(self.cell.clone(), self.metrics.service.clone());
         let cluster = ClusterService::new(
@@ -118,6 +166,7 @@ impl Node {
             self.controller.admin_handler(),
         );
         Services {
+            monitor: self.monitor(middleware.clone(), cluster.clone()),
             kv: KvService::new(middleware.clone()),
             txn: TxnService::new(
                 middleware.clone(),

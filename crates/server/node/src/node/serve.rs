@@ -89,6 +89,7 @@ impl Node {
         // Before the controller starts, so that its first report lists every journal.
         self.start_data_services(&node_ctx, storage.journal.clone(), storage.journals);
         tokio::spawn(scrub::run(engine, last_run));
+        tokio::spawn(self.recorder.clone().run(node_ctx.clone(), self.health.clone(), last_run));
         tokio::spawn(send_snapshots(
             node_ctx.clone(),
             transport.clone(),

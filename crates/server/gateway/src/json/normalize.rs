@@ -17,9 +17,11 @@ pub(super) fn message(input: &mut Value, kind: &MessageDescriptor) -> Result<(),
     let find =
         |name: &str| kind.get_field_by_name(name).or_else(|| kind.get_field_by_json_name(name));
     fields.retain(|_, value| !value.is_null());
-    // Scripts fill in every operand of a compare. An absent one means the same as an empty one.
+    // Scripts fill in every operand of etcd's compare, where an empty one is like an absent one.
     let is_choice = |name: &str| find(name).is_some_and(|it| it.containing_oneof().is_some());
-    if fields.keys().filter(|name| is_choice(name)).count() > 1 {
+    if kind.package_name() == "etcdserverpb"
+        && fields.keys().filter(|name| is_choice(name)).count() > 1
+    {
         fields.retain(|name, it| !(is_choice(name) && (*it == 0 || *it == "0" || *it == "")));
     }
     for (name, given) in fields {

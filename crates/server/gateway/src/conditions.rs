@@ -1,0 +1,78 @@
+//! `If-Match` and `If-None-Match`, as RFC 9110 defines them. Revision 0 is an absent key.
+
+use tonic::codegen::http::HeaderMap;
+
+use crate::error::HttpError;
+
+enum Tags {
+    Any,
+    Revisions(Vec<u64>),
+}
+
+impl Tags {
+    /// Also accepts a revision without quotes, which a shell removes.
+    fn parse(
+        headers: &HeaderMap,
+        name: &str,
+        accepts_weak: bool,
+    ) -> Result<Option<Self>, HttpError> {
+        let lines = headers.get_all(name).iter().map(|it| it.to_str().unwrap_or_default());
+        let tags = Vec::from_iter(lines.flat_map(|it| it.split(',')).map(str::trim));
+        let revision = |tag: &&str| {
+            let number = tag.trim_start_matches("W/").trim_matches('"').parse().ok()?;
+            Some(if accepts_weak || !tag.starts_with("W/") { number } else { 0 })
+        };
+        match (&tags[..], tags.iter().map(revision).collect()) {
+            ([], _) => Ok(None),
+            (["*"], _) => Ok(Some(Self::Any)),
+            (_, Some(revisions)) => Ok(Some(Self::Revisions(revisions))),
+            (_, None) => {
+                Err(HttpError::invalid(name, format!("{name} must be * or ETags, such as \"17\"")))
+            }
+        }
+    }
+
+    fn matches(&self, revision: u64) -> bool {
+        match self {
+            _ if revision == 0 => false,
+            Self::Any => true,
+            Self::Revisions(all) => all.contains(&revision),
+        }
+    }
+}
+
+pub(crate) struct Conditions {
+    matching: Option<Tags>,
+    none_matching: Option<Tags>,
+}
+
+impl Conditions {
+    pub fn parse(headers: &HeaderMap) -> Result<Self, HttpError> {
+        Ok(Self {
+            matching: Tags::parse(headers, "If-Match", false)?,
+            none_matching: Tags::parse(headers, "If-None-Match", true)?,
+        })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.matching.is_none() && self.none_matching.is_none()
+    }
+
+    pub fn if_match_holds(&self, revision: u64) -> bool {
+        self.matching.as_ref().is_none_or(|it| it.matches(revision))
+    }
+
+    pub fn hold(&self, revision: u64) -> bool {
+        self.if_match_holds(revision)
+            && self.none_matching.as_ref().is_none_or(|it| !it.matches(revision))
+    }
+
+    /// Returns a revision for which they hold, or else one that no key has.
+    pub fn first_guess(&self) -> u64 {
+        let listed = match &self.matching {
+            Some(Tags::Revisions(all)) => &all[..],
+            _ => &[0],
+        };
+        listed.iter().copied().find(|it| self.hold(*it)).unwrap_or(u64::MAX)
+    }
+}

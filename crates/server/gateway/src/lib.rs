@@ -1,0 +1,28 @@
+//! The HTTP API, as a translation to the gRPC API. It has no sockets and no access to data: every
+//! request becomes calls of a [`Backend`], so it passes the same checks as gRPC.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `request`, `query` | Routes and parameters |
+//! | `keys`, `conditions`, `list`, `watch` | Plain keys |
+//! | [`json`], `openapi` | Methods as JSON, and their description |
+//! | [`browser`] | The console's files, and protection from other sites |
+//! | `backend`, `response`, `error` | Calls, responses and failures |
+
+mod backend;
+pub mod browser;
+mod conditions;
+mod error;
+pub mod json;
+mod keys;
+mod list;
+mod openapi;
+mod query;
+mod request;
+mod response;
+mod watch;
+
+pub use backend::{Backend, Messages};
+pub use error::{HttpError, http_status};
+pub use request::ApiRequest;
+pub use response::{Content, json_response};

@@ -1,0 +1,157 @@
+//! The routes under `/v1`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use percent_encoding::percent_decode_str;
+use quorate_auth::{Access, AccessRule, AuditVerb};
+use quorate_proto::limits::{DECODE_BYTES_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, VALUE_BYTES_CEILING};
+use quorate_proto::method::Method;
+use quorate_proto::v1::{Failure, Outcome, Reason};
+use tonic::codegen::http::request::Parts;
+use tonic::codegen::http::{HeaderMap, Response};
+
+use crate::backend::{Backend, first};
+use crate::conditions::Conditions;
+use crate::error::HttpError;
+use crate::keys::KeyRequest;
+use crate::query::{self, Query};
+use crate::response::{Content, JSON, whole};
+use crate::{json, list, watch};
+
+/// The limit on a login, which anyone may send, and on a body that is ignored.
+const SMALL_BYTES_MAX: usize = 64 << 10;
+
+const NO_SUCH_PATH: &str = "no such path; this port serves the console at /, and /v1/kv/KEY, \
+    /v1/kv?prefix=, /v1/watch?prefix=, /v1/rpc/SERVICE/METHOD and /v1/openapi.json";
+
+enum Route {
+    Key(Bytes),
+    List,
+    Watch,
+    Rpc,
+}
+
+/// A request of the HTTP API whose body has not been read.
+pub struct ApiRequest<'a> {
+    /// The method that it calls.
+    pub method: Method,
+    /// How long it may take.
+    pub timeout: Duration,
+    route: Route,
+    query: Query,
+    headers: &'a HeaderMap,
+}
+
+impl<'a> ApiRequest<'a> {
+    /// Finds the route.
+    ///
+    /// # Errors
+    /// The path, the HTTP method or a parameter is unknown.
+    pub fn parse(head: &'a Parts) -> Result<Self, HttpError> {
+        let path = head.uri.path().strip_prefix("/v1/").unwrap_or_default();
+        let (resource, rest) = path.split_once('/').unwrap_or((path, ""));
+        let key = || Route::Key(percent_decode_str(rest).collect());
+        let (route, method, parameters) = match (resource, rest, head.method.as_str()) {
+            ("kv", "", "GET" | "HEAD") => (Route::List, Method::Scan, query::LIST),
+            ("kv", _, "GET" | "HEAD") => (key(), Method::Get, query::GET),
+            ("kv", _, "PUT") => (key(), Method::Put, query::PUT),
+            ("kv", _, "DELETE") => (key(), Method::Delete, query::DELETE),
+            ("kv", ..) => return Err(HttpError::wrong_method("GET, HEAD, PUT, DELETE")),
+            ("watch", "", "GET") => (Route::Watch, Method::Watch, query::WATCH),
+            ("watch", "", _) => return Err(HttpError::wrong_method("GET")),
+            ("rpc", _, "POST") => (Route::Rpc, unary_method(rest)?, query::RPC),
+            ("rpc", ..) => return Err(HttpError::wrong_method("POST")),
+            _ => return Err(HttpError::not_found(NO_SUCH_PATH)),
+        };
+        let query = Query::parse(head.uri.query().unwrap_or_default(), parameters)?;
+        let timeout = query.duration("timeout")?.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
+        Ok(Self { method, timeout, route, query, headers: &head.headers })
+    }
+
+    /// Checks the announced or received size of the body.
+    ///
+    /// # Errors
+    /// It is too large.
+    pub fn check_size(&self, bytes: u64) -> Result<(), HttpError> {
+        let (limit, note) = match self.route {
+            Route::Key(_) if self.method == Method::Put => {
+                (VALUE_BYTES_CEILING, ", the most that --max-value-size can allow")
+            }
+            Route::Rpc if AccessRule::of(self.method).access != Access::Password => {
+                (DECODE_BYTES_MAX, "")
+            }
+            _ => (SMALL_BYTES_MAX, ""),
+        };
+        if bytes <= limit as u64 {
+            return Ok(());
+        }
+        let message = format!("the body is longer than {limit} bytes{note}");
+        Err(Failure { limit: limit as u64, ..Failure::of(Reason::TooLarge, message) }.into())
+    }
+
+    /// Executes the request.
+    ///
+    /// # Errors
+    /// It is invalid, or a method failed.
+    pub async fn serve(
+        &self,
+        body: Bytes,
+        backend: &dyn Backend,
+    ) -> Result<Response<Content>, HttpError> {
+        let Self { method, ref query, headers, .. } = *self;
+        let response = match &self.route {
+            Route::Watch => return watch::watch(backend, query, headers).await,
+            Route::List => list::list(backend, query, self.timeout).await?,
+            Route::Key(key) => {
+                let request = KeyRequest {
+                    backend,
+                    key: key.clone(),
+                    query,
+                    conditions: Conditions::parse(headers)?,
+                };
+                match method {
+                    Method::Get => request.get().await?,
+                    _ => request.write((method == Method::Put).then_some(body)).await?,
+                }
+            }
+            Route::Rpc => {
+                // The request may be the retry of a write with a session.
+                let request = json::decode_request(method, &body).map_err(|it| {
+                    HttpError::invalid("", it.message()).with_outcome(Outcome::AttemptNotApplied)
+                })?;
+                drop(body);
+                let response = first(&mut backend.call(method, request).await?).await?;
+                whole(
+                    JSON,
+                    json::run(response.len(), move || json::encode_response(method, response))
+                        .await?,
+                )
+            }
+        };
+        Ok(response.map(Content::Whole))
+    }
+
+    /// Adjusts the outcome of a failure: a read has none, and a plain write has only one attempt.
+    #[must_use]
+    pub fn conclude(&self, error: HttpError) -> HttpError {
+        match (&self.route, error.failure.outcome()) {
+            _ if AccessRule::of(self.method).verb == AuditVerb::Read => {
+                error.with_outcome(Outcome::Unspecified)
+            }
+            (Route::Key(_), Outcome::AttemptNotApplied) => error.with_outcome(Outcome::NotApplied),
+            _ => error,
+        }
+    }
+}
+
+fn unary_method(path: &str) -> Result<Method, HttpError> {
+    let (service, name) =
+        path.trim_start_matches("quorate.v1.").split_once('/').unwrap_or_default();
+    let message = match Method::named(name).filter(|it| it.service() == service) {
+        Some(method) if json::unary(method).is_some() => return Ok(method),
+        Some(_) => format!("{name} streams; use GET /v1/kv, GET /v1/watch or gRPC"),
+        None => "no such method; /v1/openapi.json lists them, such as /v1/rpc/Kv/Get".to_owned(),
+    };
+    Err(HttpError::not_found(message))
+}

@@ -1,0 +1,237 @@
+//! Dispatches the requests of the HTTP listener. The API calls the routes of the gRPC listener.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
+use hyper::body::{Body as HttpBody, Frame, Incoming};
+use hyper::http::request::Parts;
+use hyper::http::{HeaderValue, Request, Response, Uri};
+use parking_lot::Mutex;
+use quorate_auth::{AccessRule, Caller};
+use quorate_gateway::{ApiRequest, Backend, Content, HttpError, Messages, browser};
+use quorate_proto::grant::AUTHORIZATION;
+use quorate_proto::method::Method;
+use quorate_proto::v1::Reason;
+use quorate_router::context::{REQUEST_ID, TRACEPARENT};
+use quorate_service::direct::PREFIX_BYTES;
+use quorate_service::middleware::RequestTracker;
+use quorate_tls::TlsStatus;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use crate::bodies::{RequestBody, RequestInfo, ResponseBody};
+use crate::dispatch::{Dispatcher, Payload, RouteTable, TrackedBody};
+use crate::limiter::CallerKind;
+use crate::stream_body::StreamBody;
+
+/// The limit on the connections of the HTTP listener, unless `--max-connections` is lower.
+pub const HTTP_CONNECTIONS_MAX: usize = 256;
+
+/// What the HTTP listener serves.
+#[derive(Clone)]
+pub struct HttpRoutes {
+    pub(crate) table: RouteTable,
+    pub(crate) hosts: Arc<[String]>,
+    pub(crate) console: browser::Files,
+}
+
+/// Dispatches the requests of one connection.
+pub(crate) struct HttpDispatcher {
+    pub routes: HttpRoutes,
+    pub grpc: Dispatcher,
+}
+
+/// What a request keeps until its response has been sent.
+#[derive(Default)]
+struct Held {
+    limits: Option<RequestInfo>,
+    /// That of the last call.
+    tracker: Option<Arc<RequestTracker>>,
+    request_id: Option<HeaderValue>,
+}
+
+impl HttpDispatcher {
+    /// Handles one request.
+    pub(crate) async fn dispatch(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+    ) -> Result<Response<TrackedBody>, Infallible> {
+        let ((head, body), call, held) =
+            (request.into_parts(), self.grpc.slot.begin(), Mutex::default());
+        let served = Box::pin(self.serve(&head, body, &held)).await;
+        let mut response = served.unwrap_or_else(|error| error.response().map(Content::Whole));
+        self.grpc
+            .bodies
+            .metrics
+            .http_responses
+            .get_or_create(&[("status", response.status().as_u16())])
+            .inc();
+        let Held { limits, tracker, request_id } = held.into_inner();
+        browser::protect(response.headers_mut());
+        if let Some(id) = request_id {
+            response.headers_mut().insert(REQUEST_ID, id);
+        }
+        Ok(response.map(|content| {
+            let payload = match content {
+                Content::Whole(bytes) if bytes.is_empty() || head.method == "HEAD" => {
+                    Payload::Nothing
+                }
+                Content::Whole(bytes) => Payload::Plain(bytes),
+                Content::Events(events) => Payload::Stream(Body::new(StreamBody::json(events))),
+            };
+            let body = ResponseBody::new(payload, limits, self.grpc.bodies.clone());
+            TrackedBody { body, _call: Some(call), _tracker: tracker, _extra: None }
+        }))
+    }
+
+    async fn serve(
+        &self,
+        head: &Parts,
+        body: Incoming,
+        held: &Mutex<Held>,
+    ) -> Result<Response<Content>, HttpError> {
+        browser::check_site(head, &self.routes.hosts)?;
+        // The console must not ask for a password on such a connection.
+        if matches!(self.grpc.caller.tls_status, TlsStatus::Plaintext) {
+            return Err(HttpError::new(
+                Reason::Unauthenticated,
+                "this node needs TLS; use https://",
+            ));
+        }
+        if let Some(page) = browser::page(head, self.routes.console) {
+            return Ok(page.map(Content::Whole));
+        }
+        let request = ApiRequest::parse(head)?;
+        self.execute(&request, head, body, held).await.map_err(|error| {
+            held.lock().tracker.get_or_insert_with(|| {
+                let tracker =
+                    RequestTracker::of_method(Some(request.method), self.grpc.slot.metrics());
+                tracker.answered(error.code());
+                tracker
+            });
+            request.conclude(error)
+        })
+    }
+
+    async fn execute(
+        &self,
+        request: &ApiRequest<'_>,
+        head: &Parts,
+        body: Incoming,
+        held: &Mutex<Held>,
+    ) -> Result<Response<Content>, HttpError> {
+        let grpc @ Dispatcher { acceptor, slot, bodies, .. } = &self.grpc;
+        let screened = grpc_head(request.method, head);
+        let caller = acceptor.screen(&screened, &grpc.caller)?;
+        if acceptor.grants_slot(screened.uri.path(), &caller) {
+            slot.admit(CallerKind::Client, &tonic::Request::new(()))?;
+        }
+        let mut limits = RequestInfo::of_method(&head.headers, request.method, false);
+        limits.user = acceptor.user(&caller);
+        held.lock().limits = Some(limits.clone());
+        let body =
+            receive(request, RequestBody::new(body, limits.clone(), bodies.clone(), false)).await?;
+        let backend = Calls {
+            grpc,
+            head,
+            caller,
+            limits: &limits,
+            deadline: Instant::now() + request.timeout,
+            held,
+        };
+        let response = request.serve(body, &backend).await?;
+        if let Content::Whole(bytes) = response.body() {
+            limits.check_fits(bodies, bytes.len())?;
+        }
+        Ok(response)
+    }
+}
+
+async fn receive(request: &ApiRequest<'_>, mut body: RequestBody) -> Result<Bytes, HttpError> {
+    request.check_size(body.size_hint().lower())?;
+    let mut bytes = Vec::new();
+    while let Some(frame) = next_frame(&mut body).await? {
+        bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
+        request.check_size(bytes.len() as u64)?;
+    }
+    Ok(bytes.into())
+}
+
+async fn next_frame<B: HttpBody + Unpin>(body: &mut B) -> Result<Option<Frame<B::Data>>, B::Error> {
+    poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await.transpose()
+}
+
+/// Returns the head of a gRPC request, with only the headers that a client may set.
+fn grpc_head(method: Method, original: &Parts) -> Parts {
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.uri = Uri::from_static(AccessRule::of(method).path);
+    head.method = hyper::Method::POST;
+    for name in [AUTHORIZATION, REQUEST_ID, TRACEPARENT] {
+        if let Some(value) = original.headers.get(name) {
+            head.headers.insert(name, value.clone());
+        }
+    }
+    head
+}
+
+/// Makes the calls of one request.
+struct Calls<'a> {
+    grpc: &'a Dispatcher,
+    head: &'a Parts,
+    caller: Arc<Caller>,
+    limits: &'a RequestInfo,
+    deadline: Instant,
+    held: &'a Mutex<Held>,
+}
+
+impl Backend for Calls<'_> {
+    fn call(&self, method: Method, request: Bytes) -> BoxFuture<'_, Result<Messages, Status>> {
+        let mut head = grpc_head(method, self.head);
+        let left = self.deadline.saturating_duration_since(Instant::now()).as_millis().max(1);
+        if let Ok(timeout) = format!("{left}m").try_into() {
+            head.headers.insert("grpc-timeout", timeout);
+        }
+        let frame = [&[0][..], &(request.len() as u32).to_be_bytes(), &request].concat();
+        let body = Body::new(Payload::Plain(frame.into()));
+        let tracker = RequestTracker::of_method(Some(method), self.grpc.slot.metrics());
+        self.held.lock().tracker = Some(tracker.clone());
+        Box::pin(async move {
+            let response = self
+                .grpc
+                .route(head, body, self.caller.clone(), Some(&tracker), Some(self.limits))
+                .await;
+            self.held.lock().request_id = response.headers().get(REQUEST_ID).cloned();
+            check_status(response.headers())?;
+            Ok(messages(response.into_body()))
+        })
+    }
+}
+
+fn check_status(headers: &hyper::HeaderMap) -> Result<(), Status> {
+    Status::from_header_map(headers).filter(|it| it.code() != Code::Ok).map_or(Ok(()), Err)
+}
+
+/// Divides a gRPC response into its messages.
+fn messages(body: Payload) -> Messages {
+    let next = |(mut body, mut buffer): (Payload, BytesMut)| async move {
+        loop {
+            let length =
+                buffer.get(1..PREFIX_BYTES).map(|mut it| PREFIX_BYTES + it.get_u32() as usize);
+            if let Some(length) = length.filter(|it| *it <= buffer.len()) {
+                // Copied, so that an idle watch does not keep the buffer of its largest message.
+                let rest = BytesMut::from(&buffer[length..]);
+                return Ok(Some((buffer.freeze().slice(PREFIX_BYTES..length), (body, rest))));
+            }
+            let Some(frame) = next_frame(&mut body).await? else { return Ok(None) };
+            frame.trailers_ref().map_or(Ok(()), check_status)?;
+            buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
+        }
+    };
+    stream::try_unfold((body, BytesMut::new()), next).boxed()
+}
