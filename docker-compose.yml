@@ -4,9 +4,9 @@
 #   docker-compose ps
 #   docker-compose exec node1 kvctl status
 #
-# Clients on the host use 127.0.0.1:7401, 7402 and 7403. There is no TLS, so ports are published
-# only on 127.0.0.1, and peer traffic stays on the container network. See docs/deployment.md for
-# details, and deploy/compose-tls.yml to add TLS.
+# The console is at http://127.0.0.1:7480, and clients on the host use 127.0.0.1:7401, 7402 and
+# 7403. There is no TLS, so ports are published only on 127.0.0.1, and peer traffic stays on the
+# container network. See docs/deployment.md for details, and deploy/compose-tls.yml to add TLS.
 
 x-image: &image
   build:
@@ -71,11 +71,13 @@ services:
       <<: *initial-member
       QUORATE_NODE_ID: "1"
       QUORATE_LISTEN: 0.0.0.0:7401
+      QUORATE_HTTP_LISTEN: 0.0.0.0:${NODE1_HTTP_PORT:-7480}
       # Clients on the host connect to the published port.
       QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE1_PORT:-7401}
     ports:
       - 127.0.0.1:${NODE1_PORT:-7401}:7401
       - 127.0.0.1:${NODE1_METRICS_PORT:-7451}:7451
+      - 127.0.0.1:${NODE1_HTTP_PORT:-7480}:${NODE1_HTTP_PORT:-7480}
     volumes: ["node1:/data", "secret:/secret:ro"]
 
   node2:
@@ -84,10 +86,12 @@ services:
       <<: *initial-member
       QUORATE_NODE_ID: "2"
       QUORATE_LISTEN: 0.0.0.0:7402
+      QUORATE_HTTP_LISTEN: 0.0.0.0:${NODE2_HTTP_PORT:-7481}
       QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE2_PORT:-7402}
     ports:
       - 127.0.0.1:${NODE2_PORT:-7402}:7402
       - 127.0.0.1:${NODE2_METRICS_PORT:-7452}:7451
+      - 127.0.0.1:${NODE2_HTTP_PORT:-7481}:${NODE2_HTTP_PORT:-7481}
     volumes: ["node2:/data", "secret:/secret:ro"]
 
   node3:
@@ -96,10 +100,12 @@ services:
       <<: *initial-member
       QUORATE_NODE_ID: "3"
       QUORATE_LISTEN: 0.0.0.0:7403
+      QUORATE_HTTP_LISTEN: 0.0.0.0:${NODE3_HTTP_PORT:-7482}
       QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE3_PORT:-7403}
     ports:
       - 127.0.0.1:${NODE3_PORT:-7403}:7403
       - 127.0.0.1:${NODE3_METRICS_PORT:-7453}:7451
+      - 127.0.0.1:${NODE3_HTTP_PORT:-7482}:${NODE3_HTTP_PORT:-7482}
     volumes: ["node3:/data", "secret:/secret:ro"]
 
   # Two optional nodes that join later: docker-compose --profile five up --build --detach
@@ -114,10 +120,12 @@ services:
       QUORATE_JOIN: node1:7501,node2:7501,node3:7501
       QUORATE_ADVERTISE: node4:7501
       QUORATE_LISTEN: 0.0.0.0:7404
+      QUORATE_HTTP_LISTEN: 0.0.0.0:${NODE4_HTTP_PORT:-7483}
       QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE4_PORT:-7404}
     ports:
       - 127.0.0.1:${NODE4_PORT:-7404}:7404
       - 127.0.0.1:${NODE4_METRICS_PORT:-7454}:7451
+      - 127.0.0.1:${NODE4_HTTP_PORT:-7483}:${NODE4_HTTP_PORT:-7483}
     volumes: ["node4:/data", "secret:/secret:ro"]
 
   node5:
@@ -131,10 +139,12 @@ services:
       QUORATE_JOIN: node1:7501,node2:7501,node3:7501
       QUORATE_ADVERTISE: node5:7501
       QUORATE_LISTEN: 0.0.0.0:7405
+      QUORATE_HTTP_LISTEN: 0.0.0.0:${NODE5_HTTP_PORT:-7484}
       QUORATE_ADVERTISE_CLIENT: 127.0.0.1:${NODE5_PORT:-7405}
     ports:
       - 127.0.0.1:${NODE5_PORT:-7405}:7405
       - 127.0.0.1:${NODE5_METRICS_PORT:-7455}:7451
+      - 127.0.0.1:${NODE5_HTTP_PORT:-7484}:${NODE5_HTTP_PORT:-7484}
     volumes: ["node5:/data", "secret:/secret:ro"]
 
 volumes:

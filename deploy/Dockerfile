@@ -48,7 +48,7 @@ ENV PATH=/usr/local/bin \
     QUORATE_DATA_DIR=/data
 USER 10001:10001
 VOLUME /data
-EXPOSE 7401 7501
+EXPOSE 7401 7480 7501
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=3 \
     CMD ["/usr/local/bin/kvnode", "health", "--ready"]

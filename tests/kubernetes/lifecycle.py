@@ -28,6 +28,12 @@ def install(release: Release) -> None:
     anonymous = [f"--endpoints={address}:7401", "--server-name=localhost"]
     refused("neither a token", run, "kvctl", *anonymous, f"--cacert={STATE}/ca.crt", "get", "a")
 
+    assert "https://localhost:7480" in notes
+    curl = ["curl", "-fsS", "--noproxy", "*", "--cacert", f"{STATE}/ca.crt"]
+    curl += ["--resolve", f"{release.prefix}:7480:{address}"]
+    assert "Quorate" in run(*curl, f"https://{release.prefix}:7480/")
+    refused("401", run, *curl, f"https://{release.prefix}:7480/v1/kv")
+
 
 def scale_3_5_3_5(release: Release) -> None:
     def credentials() -> list[dict[str, str]]:

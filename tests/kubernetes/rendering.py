@@ -36,6 +36,11 @@ class Chart(unittest.TestCase):
         five = render("--set=replicas=5,users.ada.roles={root},allowFounding=false")["StatefulSet"]
         self.assertEqual(one["spec"]["template"], five["spec"]["template"])
 
+    def test_the_console_has_its_names_and_can_be_turned_off(self) -> None:
+        on = json.dumps(render("--set=http.hosts={db.example}"))
+        self.assertRegex(on, r"http-hosts = [^=]*q-quorate\.default\.svc,[^=]*,db\.example")
+        self.assertNotRegex(json.dumps(render("--set=http.enabled=false")), r"[: ]7480\b")
+
     def test_nothing_is_random_with_external_secrets(self) -> None:
         options = (OPTIONS, MONITORING, "--set=clusterSecret.existingSecret=own")
         self.assertEqual(render(*options), render(*options))

@@ -71,6 +71,12 @@ users: {}
 # The port of each keyspace that is served through the etcd API, as in `k8s: 2379`.
 etcdListeners: {}
 
+# The web console and the HTTP API, on port 7480.
+http:
+  enabled: true
+  # Host names besides those of the Services and localhost, such as that of an Ingress.
+  hosts: []
+
 service:
   type: ClusterIP
   annotations: {}
@@ -87,7 +93,7 @@ disruptionBudget:
 
 networkPolicy:
   enabled: false
-  # Who may reach the client and etcd ports, and who the metrics port, as NetworkPolicy peers.
+  # Who may reach the client, HTTP and etcd ports, and who the metrics, as NetworkPolicy peers.
   clients:
     - podSelector: {}
   scrapers:

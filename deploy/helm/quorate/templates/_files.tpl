@@ -15,6 +15,10 @@
   "auto-replace" .Values.autoReplace
   "secret-file" (print "/etc/quorate/secret/" .Values.clusterSecret.key)
 -}}
+{{- if .Values.http.enabled -}}
+  {{- $_ := set $own "http-listen" (print $any ":7480") -}}
+  {{- $_ := set $own "http-hosts" (prepend .Values.http.hosts (include "quorate.serviceHosts" .) | join ",") -}}
+{{- end -}}
 {{- with .Values.clusterSecret.acceptKey -}}
   {{- $_ := set $own "accept-secret-file" (print "/etc/quorate/secret/" .) -}}
 {{- end -}}
@@ -62,12 +66,7 @@
 
 {{/* The certificates to issue, by the suffixes of their Secrets. */}}
 {{- define "quorate.certificates" -}}
-{{- $name := include "quorate.name" . -}}
-{{- $hosts := list "shared.quorate.internal" "localhost" -}}
-{{- $namespace := print "." .Release.Namespace -}}
-{{- range list "" $namespace (print $namespace ".svc") (print $namespace ".svc." .Values.clusterDomain) -}}
-  {{- $hosts = concat $hosts (list (print $name .) (print $name "-peers" .)) -}}
-{{- end -}}
+{{- $hosts := concat (list "shared.quorate.internal" "localhost") (include "quorate.serviceHosts" . | splitList ",") -}}
 {{- $hosts = append $hosts (print "*." (include "quorate.peersHost" .)) -}}
 node-tls:
   commonName: shared.quorate.internal

@@ -42,3 +42,14 @@ labels:
 {{ include "quorate.name" $ }}-{{ last . }}-tls
 {{- end -}}
 {{- end }}
+
+{{/* Every name of the two Services, separated by commas. */}}
+{{- define "quorate.serviceHosts" -}}
+{{- $name := include "quorate.name" . -}}
+{{- $namespace := print "." .Release.Namespace -}}
+{{- $hosts := list -}}
+{{- range list "" $namespace (print $namespace ".svc") (print $namespace ".svc." .Values.clusterDomain) -}}
+  {{- $hosts = concat $hosts (list (print $name .) (print $name "-peers" .)) -}}
+{{- end -}}
+{{- join "," $hosts -}}
+{{- end -}}

@@ -15,6 +15,9 @@ spec:
             matchLabels: {{- include "quorate.nodeSelector" . | nindent 14 }}
     - ports:
         - port: 7401
+        {{- if .Values.http.enabled }}
+        - port: 7480
+        {{- end }}
         {{- range .Values.etcdListeners }}
         - port: {{ . }}
         {{- end }}

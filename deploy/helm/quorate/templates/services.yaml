@@ -8,6 +8,9 @@ spec:
   selector: {{- include "quorate.nodeSelector" . | nindent 4 }}
   ports:
     - {name: client, port: 7401, targetPort: client}
+    {{- if .Values.http.enabled }}
+    - {name: console, port: 7480, targetPort: console}
+    {{- end }}
     {{- range .Values.etcdListeners }}
     - {name: etcd-{{ . }}, port: {{ . }}, targetPort: etcd-{{ . }}}
     {{- end }}

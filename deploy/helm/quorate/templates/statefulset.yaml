@@ -91,6 +91,9 @@ spec:
             - {name: client, containerPort: 7401}
             - {name: peer, containerPort: 7501}
             - {name: metrics, containerPort: 7451}
+            {{- if .Values.http.enabled }}
+            - {name: console, containerPort: 7480}
+            {{- end }}
             {{- range .Values.etcdListeners }}
             - {name: etcd-{{ . }}, containerPort: {{ . }}}
             {{- end }}

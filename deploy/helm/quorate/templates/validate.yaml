@@ -12,7 +12,7 @@
 {{- if eq .Values.clusterSecret.key .Values.clusterSecret.acceptKey }}
   {{- fail "clusterSecret.acceptKey must differ from clusterSecret.key" }}
 {{- end }}
-{{- $ports := list 7401 7451 7501 }}
+{{- $ports := list 7401 7451 7480 7501 }}
 {{- range $keyspace, $port := .Values.etcdListeners }}
   {{- if has (int $port) $ports }}
     {{- fail (printf "etcdListeners.%s: port %v is taken" $keyspace $port) }}
