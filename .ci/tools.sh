@@ -38,7 +38,7 @@ pip_install() {
 }
 
 need_test_tools() {
-    need_packages e2fsprogs mount util-linux iproute2 nftables systemd
+    need_packages curl e2fsprogs mount util-linux iproute2 nftables systemd
     need_binary_of prometheus promtool
     python3 -c 'import grpc, grpc_tools, grpc_status, grpc_reflection, h2' 2>/dev/null ||
         pip_install grpcio grpcio-tools grpcio-status grpcio-reflection h2
@@ -106,6 +106,22 @@ need_linters() {
     has actionlint ||
         micromamba create --quiet --yes --prefix "$tools/actionlint" --channel conda-forge actionlint=1.7.12
     export PYTHONPATH="$tools/linters"
+}
+
+# Debian's ESLint cannot parse `?.`. These come with their own Node.js, whichever is in the PATH.
+need_web_linters() {
+    [ -x "$tools/web/bin/eslint" ] || micromamba create --quiet --yes --prefix "$tools/web" \
+        --channel conda-forge eslint=10.1.0 typescript=5.9.3 nodejs=24
+}
+
+web_linter() {
+    env --chdir crates/server/console CONDA_PREFIX="$tools/web" PATH="$tools/web/bin:$PATH" "$@"
+}
+
+need_browser() {
+    need_packages chromium fonts-inter fonts-dejavu-core
+    [ -d "$tools/browser/playwright" ] || pip_install --target "$tools/browser" 'playwright==1.66.*'
+    export PYTHONPATH="$tools/browser"
 }
 
 # Prefers the build of conda-forge, because compiling it takes minutes.

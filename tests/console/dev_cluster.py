@@ -1,0 +1,130 @@
+"""A `kvnode dev` cluster on free ports."""
+
+import base64
+import json
+import os
+import random
+import re
+import subprocess
+import tempfile
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+BINARIES = Path(os.environ.get("QUORATE_BIN_DIR", Path(__file__).parents[2] / "target/debug"))
+PATIENCE_S = 40
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def encoded(data: str | bytes) -> str:
+    return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
+
+
+def until(condition: Callable[[], object], what: str) -> None:
+    deadline = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(0.1)
+
+
+class DevCluster:
+    def __init__(self, nodes: int = 3, shards: int = 4) -> None:
+        self.directory = tempfile.TemporaryDirectory(prefix="quorate-console-")
+        self.path = Path(self.directory.name)
+        self.size, self.shards = nodes, shards
+        self.token = ""
+        self.processes: list[subprocess.Popen[bytes]] = []
+
+    def start(self) -> None:
+        assert any(self.launch() for _ in range(5)), self.output()
+        self.url = re.findall(r"console +(http://\S+)", self.output())[0].rstrip("/")
+        lines = re.findall(r"n(\d+) +pid +(\d+).* (http://\S+)$", self.output(), re.MULTILINE)
+        self.pids = {int(node): int(pid) for node, pid, _ in lines}
+        self.urls = {int(node): url.rstrip("/") for node, _, url in lines}
+        self.await_health()
+
+    def launch(self) -> bool:
+        """Returns false if it exits, as it does if a port is taken."""
+        self.port = random.randrange(10_000, 30_000)
+        flags = f"--nodes {self.size} --shards {self.shards} --base-port {self.port}".split()
+        with open(self.path / "output", "wb") as output:
+            process = subprocess.Popen(
+                [BINARIES / "kvnode", "dev", "--data-dir=data", "--http=127.0.0.1:0", *flags],
+                cwd=self.path,
+                env={"QUORATE_AUTH_LEASE": "5s"},
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+        self.processes.append(process)
+        banner = [r"console +http.*\n", rf"n{self.size} +pid.*\n"]
+        until(
+            lambda: process.poll() or all(re.search(line, self.output()) for line in banner),
+            "the banner",
+        )
+        return process.poll() is None
+
+    def stop(self) -> None:
+        for process in reversed(self.processes):
+            process.terminate()
+            process.wait()
+        self.directory.cleanup()
+
+    def output(self) -> str:
+        return (self.path / "output").read_text()
+
+    def spawn(self, command: str) -> subprocess.Popen[bytes]:
+        """Starts kvctl, which is stopped with the cluster."""
+        endpoints = ",".join(f"127.0.0.1:{self.port + n}" for n in range(self.size))
+        token = {"KVCTL_BEARER_TOKEN": self.token} if self.token else {}
+        process = subprocess.Popen(
+            [BINARIES / "kvctl", "--endpoints", endpoints, *command.split()],
+            cwd=self.path,
+            env={"HOME": str(self.path)} | token,
+            stdout=subprocess.DEVNULL,
+        )
+        self.processes.append(process)
+        return process
+
+    def kvctl(self, *commands: str) -> None:
+        for command in commands:
+            assert self.spawn(f"--timeout {PATIENCE_S}s {command}").wait() == 0, command
+
+    def http(self, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
+        headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        request = urllib.request.Request(self.url + path, body, headers, method=method)
+        try:
+            with OPENER.open(request, timeout=PATIENCE_S) as response:
+                return response.status, response.read()
+        except urllib.error.HTTPError as error:
+            return error.code, error.read()
+
+    def rpc(self, method: str, **message: object) -> Any:
+        path = f"/v1/rpc/{method}?timeout=30s"
+        status, body = self.http("POST", path, json.dumps(message).encode())
+        assert status == 200, body
+        return json.loads(body)
+
+    def put(self, key: str | bytes, value: str | bytes, **fields: object) -> None:
+        self.rpc("Kv/Put", key=encoded(key), value=encoded(value), **fields)
+
+    def get(self, key: str | bytes) -> Any:
+        return self.rpc("Kv/Get", key=encoded(key))
+
+    def command(self, *lines: str) -> None:
+        for line in lines:
+            assert self.http("POST", "/dev/command", line.encode())[0] == 202, line
+
+    def await_health(self) -> None:
+        def healthy() -> bool:
+            status, body = self.http("POST", "/v1/rpc/Monitor/GetOverview", b"{}")
+            if status != 200:
+                return False
+            overview = json.loads(body)
+            ready = [node.get("status", {}).get("ready") for node in overview["nodes"]]
+            return overview["health"]["healthy"] and all(ready)
+
+        until(healthy, "a healthy cluster")
