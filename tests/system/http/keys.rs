@@ -1,11 +1,13 @@
 //! Plain keys, listings, and methods as JSON.
 
 use std::fs;
+use std::io::Write;
+use std::net::{Shutdown, TcpStream};
 
 use futures::future::try_join_all;
 use quorate_proto::method::Method;
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::until;
+use quorate_tests::{http, until};
 use serde_json::json;
 
 use super::{Curl, column, prepare};
@@ -69,6 +71,51 @@ async fn keys_have_etags_conditions_and_limits() {
     assert_eq!(cluster.metric(1, "quorate_http_responses_total{status=\"413\"}"), 2.0);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_part_of_a_value_is_never_written() {
+    let Some((mut cluster, [node])) = prepare(&[]) else { return };
+    cluster.start_all().await;
+    let (address, good) = (node.url.trim_start_matches("http://"), node.put("a", "good").is(201));
+    let frame = |kind, flags, stream, data: &[u8]| {
+        [&[0, 0, data.len() as u8, kind, flags, 0, 0, 0, stream], data].concat()
+    };
+    let headers = frame(1, 4, 1, b"\x02\x03PUT\x86\x04\x08/v1/kv/a\x01\x09localhost");
+    let http2 = [
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+        frame(4, 0, 0, b""),
+        headers,
+        frame(0, 0, 1, b"bad"),
+    ]
+    .concat();
+    let reset_without_error = frame(3, 0, 1, &[0; 4]);
+    let buffered = |bytes: f64| {
+        until("the node has the bytes", TIMEOUT, || {
+            (cluster.metric(1, "quorate_queue_bytes{queue=\"bodies\"}") == bytes).then_some(())
+        })
+    };
+    for (start, end) in [
+        (&b"PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 9\r\n\r\nbad"[..], None),
+        (b"PUT /v1/kv/a HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nbad\r\n", None),
+        (&http2, Some(&reset_without_error)),
+    ] {
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.write_all(start).unwrap();
+        buffered(3.0);
+        match end {
+            Some(end) => stream.write_all(end).unwrap(),
+            None => stream.shutdown(Shutdown::Write).unwrap(),
+        }
+        buffered(0.0);
+    }
+    node.header("Content-Range: bytes 1-3/4").put("a", "bad").says(400, "Content-Range");
+    // This client reads nothing until it has sent everything.
+    for (line, status) in [("PUT /v1/kv/a", 413), ("PUT /v1/kv/a?typo", 400)] {
+        let sent = http::send(address, line, "", &"x".repeat(16 << 20), TIMEOUT).unwrap();
+        assert_eq!(http::finish(sent).unwrap().0, status);
+    }
+    node.header(&format!("If-Match: {}", good.header("etag"))).put("a", "better").is(200);
+}
+
 /// Returns the keys and prefixes of all pages, sorted.
 fn list(node: &Curl, query: &str) -> Vec<String> {
     let (mut cursor, mut all) = (Some(String::new()), Vec::new());
@@ -90,8 +137,10 @@ async fn a_listing_is_the_same_at_every_page_size() {
     keys.extend(["t/", "t/a", "t/a/b", "t/big0", &longest, "t/z//"].map(String::from));
     keys.sort();
     let client = cluster.client();
-    let puts = keys.iter().map(|key| client.put(key.clone(), vec![b'v'; 8192]).into_future());
-    try_join_all(puts).await.unwrap();
+    for some in keys.chunks(16) {
+        let puts = some.iter().map(|key| client.put(key.clone(), vec![b'v'; 8192]).into_future());
+        try_join_all(puts).await.unwrap();
+    }
     node.put("%FF%FF", "v").is(201);
     for limit in [1, 2, 1000] {
         let listed = list(&node, &format!("prefix=t/&delimiter=/&limit={limit}"));
@@ -101,6 +150,8 @@ async fn a_listing_is_the_same_at_every_page_size() {
     assert_eq!(list(&node, "prefix=t/&values=true"), keys);
     assert!(node.get("/v1/kv?values=true").body.len() < 1_200_000);
     assert_eq!(list(&node, "contains=99"), ["t/big/099", "t/big/199", "t/big/299"]);
+    assert_eq!(list(&node, "prefix=t/big/&start=t/big/298&end=u"), ["t/big/298", "t/big/299"]);
+    assert!(list(&node, "prefix=t/&end=a").is_empty());
     let binary = node.get("/v1/kv?prefix=%FF&delimiter=%FF").json();
     assert_eq!(binary, json!({ "keys": [], "prefixes": [{ "prefix_base64": "//8=" }] }));
 

@@ -22,6 +22,9 @@ use crate::{json, list, watch};
 /// The limit on a login, which anyone may send, and on a body that is ignored.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
+/// Ignoring one of these would store what the sender did not mean to.
+const REFUSED_HEADERS: [&str; 3] = ["Content-Range", "Content-Encoding", "If-Unmodified-Since"];
+
 const NO_SUCH_PATH: &str = "no such path; this port serves the console at /, and /v1/kv/KEY, \
     /v1/kv?prefix=, /v1/watch?prefix=, /v1/rpc/SERVICE/METHOD and /v1/openapi.json";
 
@@ -64,6 +67,10 @@ impl<'a> ApiRequest<'a> {
             ("rpc", ..) => return Err(HttpError::wrong_method("POST")),
             _ => return Err(HttpError::not_found(NO_SUCH_PATH)),
         };
+        let is_given = |name: &&str| head.headers.get(*name).is_some_and(|it| it != "identity");
+        if let Some(name) = REFUSED_HEADERS.into_iter().find(is_given) {
+            return Err(HttpError::invalid(name, format!("the header {name} is not supported")));
+        }
         let query = Query::parse(head.uri.query().unwrap_or_default(), parameters)?;
         let timeout = query.duration("timeout")?.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
         Ok(Self { method, timeout, route, query, headers: &head.headers })

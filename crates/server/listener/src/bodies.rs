@@ -52,6 +52,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+pub(crate) use self::drained::DrainOnDrop;
 pub(crate) use self::gzip::gunzip;
 pub(crate) use self::peer::PeerBody;
 pub(crate) use self::request::RequestBody;

@@ -113,7 +113,7 @@ impl Protocol for EtcdRoutes {
             (connection.clone(), self.streams_max());
         let dispatcher = Arc::new(EtcdDispatcher::new(self, slot, acceptor, caller, bodies));
         let dispatch = move |request| dispatcher.clone().dispatch(request);
-        serve_any_version(connection, stream, streams_max, HEADER_BYTES_MAX, dispatch).await
+        serve_any_version(connection, stream, streams_max, false, dispatch).await
     }
 }
 
@@ -123,7 +123,7 @@ impl Protocol for HttpRoutes {
         let grpc = Dispatcher::new(self.table.clone(), slot, acceptor, caller, bodies);
         let dispatcher = Arc::new(HttpDispatcher { routes: self, grpc });
         let dispatch = move |request| dispatcher.clone().dispatch(request);
-        serve_any_version(connection, stream, calls_max, HTTP_HEADER_BYTES_MAX, dispatch).await
+        serve_any_version(connection, stream, calls_max, true, dispatch).await
     }
 }
 
@@ -132,19 +132,21 @@ async fn serve_any_version<F>(
     connection: Connection,
     stream: Corked<SlotStream>,
     streams_max: u32,
-    header_bytes_max: u32,
+    is_http_api: bool,
     dispatch: impl Fn(Request<Incoming>) -> F + Send,
 ) -> io::Result<()>
 where
     F: Future<Output = Result<Response<TrackedBody>, Infallible>> + Send + 'static,
 {
     let Connection { executor, calls_max, slot, bodies, stop, .. } = connection;
+    let header_bytes_max = if is_http_api { HTTP_HEADER_BYTES_MAX } else { HEADER_BYTES_MAX };
     let stalled = executor.stalled.clone();
     let mut server = auto::Builder::new(executor);
     // A client that is paused keeps its watches. TCP's keepalive finds one that is gone.
     configure_http2!(server.http2(), calls_max, bodies)
         .max_concurrent_streams(streams_max)
         .max_header_list_size(header_bytes_max)
+        .auto_date_header(is_http_api)
         .keep_alive_interval(None);
     server.http1().max_buf_size((header_bytes_max + HEADER_BYTES_MAX) as usize);
     let dispatcher = service_fn(dispatch);

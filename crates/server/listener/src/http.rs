@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use hyper::body::{Body as HttpBody, Frame, Incoming};
 use hyper::http::request::Parts;
-use hyper::http::{HeaderValue, Request, Response, Uri};
+use hyper::http::{HeaderValue, Request, Response, Uri, Version};
 use parking_lot::Mutex;
 use quorate_auth::{AccessRule, Caller};
 use quorate_gateway::{ApiRequest, Backend, Content, HttpError, Messages, browser};
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::bodies::{RequestBody, RequestInfo, ResponseBody};
+use crate::bodies::{DrainOnDrop, RequestBody, RequestInfo, ResponseBody};
 use crate::dispatch::{Dispatcher, Payload, RouteTable, TrackedBody};
 use crate::limiter::CallerKind;
 use crate::stream_body::StreamBody;
@@ -64,7 +64,9 @@ impl HttpDispatcher {
     ) -> Result<Response<TrackedBody>, Infallible> {
         let ((head, body), call, held) =
             (request.into_parts(), self.grpc.slot.begin(), Mutex::default());
-        let served = Box::pin(self.serve(&head, body, &held)).await;
+        let mut body = Some(body);
+        let served = Box::pin(self.serve(&head, &mut body, &held)).await;
+        drop(body.map(|unread| DrainOnDrop::new(unread, true)));
         let mut response = served.unwrap_or_else(|error| error.response().map(Content::Whole));
         self.grpc
             .bodies
@@ -93,7 +95,7 @@ impl HttpDispatcher {
     async fn serve(
         &self,
         head: &Parts,
-        body: Incoming,
+        body: &mut Option<Incoming>,
         held: &Mutex<Held>,
     ) -> Result<Response<Content>, HttpError> {
         browser::check_site(head, &self.routes.hosts)?;
@@ -123,7 +125,7 @@ impl HttpDispatcher {
         &self,
         request: &ApiRequest<'_>,
         head: &Parts,
-        body: Incoming,
+        body: &mut Option<Incoming>,
         held: &Mutex<Held>,
     ) -> Result<Response<Content>, HttpError> {
         let grpc @ Dispatcher { acceptor, slot, bodies, .. } = &self.grpc;
@@ -135,8 +137,13 @@ impl HttpDispatcher {
         let mut limits = RequestInfo::of_method(&head.headers, request.method, false);
         limits.user = acceptor.user(&caller);
         held.lock().limits = Some(limits.clone());
-        let body =
-            receive(request, RequestBody::new(body, limits.clone(), bodies.clone(), false)).await?;
+        let body = body.take().expect("a request is executed once");
+        let body = receive(
+            request,
+            head.version,
+            RequestBody::new(body, limits.clone(), bodies.clone(), true),
+        )
+        .await?;
         let backend = Calls {
             grpc,
             head,
@@ -153,12 +160,20 @@ impl HttpDispatcher {
     }
 }
 
-async fn receive(request: &ApiRequest<'_>, mut body: RequestBody) -> Result<Bytes, HttpError> {
+async fn receive(
+    request: &ApiRequest<'_>,
+    version: Version,
+    mut body: RequestBody,
+) -> Result<Bytes, HttpError> {
     request.check_size(body.size_hint().lower())?;
     let mut bytes = Vec::new();
     while let Some(frame) = next_frame(&mut body).await? {
         bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
         request.check_size(bytes.len() as u64)?;
+    }
+    // hyper reports a stream that was reset with NO_ERROR as complete.
+    if version == Version::HTTP_2 && !body.is_end_stream() {
+        return Err(body.truncated().into());
     }
     Ok(bytes.into())
 }

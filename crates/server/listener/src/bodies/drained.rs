@@ -3,6 +3,9 @@
 //! Dropping an unfinished body resets its stream. h2 remembers only 50 such streams, counts data
 //! still in flight for any other as a protocol error, and closes the connection after 1,024 errors
 //! in its lifetime. A peer's connection is long-lived and carries the calls of many clients.
+//!
+//! The HTTP API does the same, because many of its clients read no response before they have sent
+//! the whole body.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,14 +20,14 @@ use super::BodyTimeouts;
 
 /// A request body that can be read to its end in the background when it is dropped. Its stream
 /// stays open meanwhile, so the limit on concurrent streams bounds the number of such tasks.
-pub(super) struct DrainOnDrop {
+pub(crate) struct DrainOnDrop {
     /// `None` only while it is dropped.
     body: Option<Incoming>,
     drains: bool,
 }
 
 impl DrainOnDrop {
-    pub(super) fn new(body: Incoming, drains: bool) -> Self {
+    pub(crate) fn new(body: Incoming, drains: bool) -> Self {
         Self { body: Some(body), drains }
     }
 }

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use quorate_auth::AccessRule;
+use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::SMALL_BYTES;
 use quorate_service::direct::PREFIX_BYTES;
 use tokio::sync::OwnedSemaphorePermit;
@@ -55,19 +56,19 @@ enum Overdraft {
 }
 
 impl RequestBody {
-    /// Wraps the body of a request whose headers have just arrived.
+    /// Wraps the body of a request whose headers have just arrived. See [`DrainOnDrop`].
     pub(crate) fn new(
         body: Incoming,
         call: RequestInfo,
         budget: Arc<BodyBudget>,
-        from_peer: bool,
+        drains: bool,
     ) -> Self {
         let deadline = (!call.starts_idle).then(|| Instant::now() + budget.timeouts.request);
         let path = call.method.map(|method| AccessRule::of(method).path);
         let (reservation, framing) =
             (Reservation::new(budget, call.user), Framing::new(path, call.streams));
         Self {
-            body: DrainOnDrop::new(body, from_peer && !call.streams),
+            body: DrainOnDrop::new(body, drains && !call.streams),
             call,
             reservation,
             framing,
@@ -105,6 +106,11 @@ impl RequestBody {
             self.ahead.extend(second.into_iter().chain([Ok(Frame::data(data))]));
         }
         taken
+    }
+
+    /// Returns the status for a body whose sender gave up.
+    pub(crate) fn truncated(&self) -> Status {
+        self.call.refusal(Failure::of(Reason::BadRequest, "the request's body is incomplete"))
     }
 
     fn frame(&mut self) -> impl Future<Output = Option<Result<Frame<Bytes>, Status>>> {
@@ -236,6 +242,10 @@ impl HttpBody for RequestBody {
                 // The stream was reset or the connection closed. End the body, because that is the
                 // only signal for a handler that reads it on a separate task.
                 Poll::Ready(Some(Err(_))) if me.call.streams => return Poll::Ready(None),
+                // HTTP/1.1 would next report a normal end, and this body has no length prefix.
+                Poll::Ready(Some(Err(_))) if !me.call.is_framed => {
+                    return Poll::Ready(Some(Err(me.truncated())));
+                }
                 // After an error, hyper drops the request.
                 Poll::Ready(Some(Err(_))) | Poll::Pending => {
                     return me.poll_overdue(context).map(|status| Some(Err(status)));
