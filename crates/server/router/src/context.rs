@@ -180,8 +180,8 @@ impl RequestContext {
     }
 
     /// Records that a write was proposed or forwarded, which lets its stream's next write proceed.
-    pub fn mark_dispatched(&self) {
-        self.record_stage("handed over");
+    pub fn mark_dispatched(&self, stage: &'static str) {
+        self.record_stage(stage);
         if let Some(stream) = &self.stream_slot {
             stream.mark_dispatched();
         }

@@ -305,6 +305,7 @@ impl Forwarder {
         context.forward_into(request.metadata_mut()).map_err(Forwarded::Failed)?;
         let left = context.remaining();
         request.set_timeout(left);
+        context.record_stage("forwarded");
         // Also enforce the timeout locally, because a paused node never responds.
         Ok(match tokio::time::timeout(left, message.call(channel, request)).await {
             Ok(Ok(response)) => match R::failure(&response) {
@@ -334,7 +335,7 @@ impl Forwarder {
             ..PipelineOperation::default()
         };
         let mut pending = pipeline.send(operation, context.deadline.into_std());
-        context.mark_dispatched();
+        context.mark_dispatched("forwarded");
         Ok(match tokio::time::timeout_at(context.deadline, &mut pending).await {
             Ok(Ok(Answer::Failure(failure))) => Forwarded::of_failure(failure),
             Ok(Ok(response)) => match message.decode_response(response) {

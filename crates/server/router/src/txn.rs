@@ -179,7 +179,7 @@ impl Commit<'_> {
             cached = self.while_blocked(&shard, write) => Some(cached),
         };
         let Some((receipt, response)) = decided else { return Ok(None) };
-        context.mark_dispatched();
+        context.mark_dispatched("decided");
         let mut output = WriteOutput::new(write, response, node_ctx.token(&receipt), receipt)?;
         if let Some(all_voters) = all_voters {
             Box::pin(all_voters.confirm(&mut output)).await?;

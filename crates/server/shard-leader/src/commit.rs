@@ -27,7 +27,7 @@ pub(crate) async fn commit(
         after: LogTime(after),
         deadline: context.deadline,
     };
-    context.mark_dispatched();
+    context.mark_dispatched("coordinating");
     match ctx.protocol.commit(transaction).await {
         Ok(committed) => Ok(Some(respond(&ctx.node_ctx, &shard, committed))),
         Err(moved) if matches!(moved.reason(), Reason::NoLeader | Reason::WrongShard) => Ok(None),

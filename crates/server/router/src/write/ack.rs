@@ -109,10 +109,11 @@ impl LocalWrite<'_> {
             CommandResponse::Transaction(txn) => txn.outcome.applied,
             _ => return Ok(Some((receipt, response))),
         };
-        context.record_stage("applied");
+
         let until = context.deadline - RESPONSE_MARGIN.min(context.remaining() / 4);
         match timeout_at(until, confirmed).await {
             Ok(Ok(voters)) => {
+                context.record_stage("all voters synced");
                 node_ctx.metrics.calls.ack_all.inc();
                 receipt.set_ack(AckLevel::All);
                 (receipt.copies, receipt.replicas) = (voters, voters);

@@ -122,7 +122,7 @@ pub async fn propose_local(
     if let Err(proposal) = node_ctx.engine.propose(proposal) {
         Box::pin(wait_for_queue(node_ctx, proposal, until)).await?;
     }
-    context.mark_dispatched();
+    context.mark_dispatched("proposed");
     let answer = match timeout_at(context.deadline, receiver).await {
         Ok(Ok(answer)) => answer,
         // The replica stopped, or the node is shutting down.
@@ -144,11 +144,13 @@ pub async fn propose_local(
     };
     match answer {
         ProposalOutcome::Applied { at, log_time, answer, voters } => {
+            context.record_stage("committed and applied");
             let (level, majority) = (ReadLevel::Linearizable, voters / 2 + 1);
             let receipt = acknowledge(at, level, AckLevel::Quorum, majority, voters);
             Ok(Some((Receipt { log_time, ..receipt }, answer)))
         }
         ProposalOutcome::Synced { at, voters, uncommitted_for } => {
+            context.record_stage("synced");
             let mut receipt = acknowledge(at, ReadLevel::Eventual, AckLevel::Leader, 1, voters);
             receipt.uncommitted_for = Some(duration(uncommitted_for));
             Ok(Some((receipt, early_response())))
