@@ -23,7 +23,7 @@ const ENTRIES_DEFAULT: usize = 1_000;
 const ENTRIES_MAX: usize = 10_000;
 const PAGE_BYTES: usize = 1 << 20;
 const PAGE_TIME: Duration = Duration::from_secs(1);
-/// The rows of the first scan. The next has four times those that were not skipped.
+/// The limits on the rows of one scan.
 const SCAN_ROWS_MIN: u64 = 16;
 const SCAN_ROWS_MAX: u64 = 16_384;
 
@@ -46,8 +46,9 @@ pub(crate) async fn list(
     timeout: Duration,
 ) -> Result<Response<Bytes>, HttpError> {
     let (mut page, mut read) = (Page::new(query)?, query.read_options()?);
-    let end = after_prefix(&page.prefix).unwrap_or_default();
-    let (mut receipts, mut page_size) = (BTreeMap::new(), SCAN_ROWS_MIN);
+    let (start, end) = query.range();
+    page.next = page.next.max(Some(start)).filter(|it| is_before(it, &end));
+    let (mut receipts, mut page_size) = (BTreeMap::new(), page.scan_rows(0, 0));
     let due = Instant::now() + PAGE_TIME.min(timeout / 2);
     while let Some(start) = page.next.clone() {
         let request = ScanRequest {
@@ -86,7 +87,7 @@ pub(crate) async fn list(
         if page.is_full() || Instant::now() >= due {
             break;
         }
-        page_size = (4 * visited).clamp(SCAN_ROWS_MIN, SCAN_ROWS_MAX);
+        page_size = page.scan_rows(visited, receipts.len());
     }
     let mut body = Value::from_iter([("keys", page.keys), ("prefixes", page.prefixes)]);
     if let Some(next) = page.next {
@@ -110,7 +111,7 @@ impl Page {
             |text: &str| opaque(text).filter(|it| it.is_empty() || it.starts_with(&prefix));
         let cursor = query.parsed("cursor", "the `next` of a page with the same prefix", cursor)?;
         Ok(Self {
-            next: cursor.max(Some(prefix.clone())),
+            next: cursor,
             prefix,
             delimiter,
             contains,
@@ -120,6 +121,18 @@ impl Page {
             prefixes: Vec::new(),
             bytes: 0,
         })
+    }
+
+    /// Chooses the size of a scan from the rows of the last one that were not skipped. Keys cost
+    /// little compared with opening each of many shards again.
+    fn scan_rows(&self, visited: usize, shards: usize) -> u64 {
+        let least = match self.has_values {
+            true => 0,
+            false if !self.contains.is_empty() => usize::MAX,
+            false if shards == 0 => self.limit + 1,
+            false => 4 * shards,
+        };
+        (least.max(4 * visited) as u64).clamp(SCAN_ROWS_MIN, SCAN_ROWS_MAX)
     }
 
     fn is_full(&self) -> bool {

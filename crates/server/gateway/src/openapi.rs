@@ -161,6 +161,7 @@ fn schema_of(kind: Kind) -> Value {
         Kind::Message(it) if it.name() == "Duration" => {
             return json!({ "type": "string", "pattern": r"^-?[0-9]+(\.[0-9]{1,9})?s$" });
         }
+        Kind::Message(it) if it.name() == "Timestamp" => ("string", "date-time"),
         Kind::Message(it) => return reference(it.name()),
         Kind::Enum(it) => return reference(it.name()),
         Kind::Bool => return json!({ "type": "boolean" }),

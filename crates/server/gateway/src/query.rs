@@ -1,7 +1,7 @@
 //! The parameters in a URL. Their values are bytes, because keys are.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -9,8 +9,8 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use prost::Message;
 use quorate_proto::level::LEVELS;
-use quorate_proto::v1::{ReadLevel, ReadOptions, SessionToken};
-use quorate_util::units::parse_duration;
+use quorate_proto::v1::{Grant, ReadLevel, ReadOptions, Right, SessionToken};
+use quorate_util::units::{parse_duration, parse_time};
 
 use crate::error::HttpError;
 
@@ -27,7 +27,11 @@ const READ: &[Parameter] = &[
     ("at", "The time of a snapshot read."),
     ("session", "For a session read: the Quorate-Session header of an earlier response."),
 ];
-const PREFIX: Parameter = ("prefix", "Only keys that start with this.");
+const RANGE: &[Parameter] = &[
+    ("prefix", "Only keys that start with this."),
+    ("start", "Only this key and later ones."),
+    ("end", "Only keys before this one."),
+];
 
 pub(crate) const RPC: Parameters = &[&[TIMEOUT]];
 pub(crate) const GET: Parameters = &[COMMON, READ];
@@ -37,8 +41,8 @@ pub(crate) const DELETE: Parameters = &[COMMON];
 pub(crate) const LIST: Parameters = &[
     COMMON,
     READ,
+    RANGE,
     &[
-        PREFIX,
         ("delimiter", "Keys that have this after the prefix become one entry of prefixes."),
         ("contains", "Only keys that contain this."),
         ("values", "true includes the values."),
@@ -48,8 +52,8 @@ pub(crate) const LIST: Parameters = &[
 ];
 pub(crate) const WATCH: Parameters = &[
     COMMON,
+    RANGE,
     &[
-        PREFIX,
         ("key", "Only this key."),
         ("after", "Start with the changes after this time."),
         ("until", "End with the last change up to this time."),
@@ -85,6 +89,13 @@ impl Query {
         self.0.get(name).cloned().unwrap_or_default()
     }
 
+    /// Returns the start and the end of the selected keys. An empty end is after all keys.
+    pub fn range(&self) -> (Bytes, Bytes) {
+        let Grant { start, end, .. } = Grant::of_prefix(Right::Read, &self.bytes("prefix"));
+        let end = [end, self.bytes("end")].into_iter().filter(|it| !it.is_empty()).min();
+        (start.max(self.bytes("start")), end.unwrap_or_default())
+    }
+
     pub fn keyspace(&self) -> String {
         String::from_utf8_lossy(&self.bytes("keyspace")).into_owned()
     }
@@ -112,7 +123,14 @@ impl Query {
     }
 
     pub fn time(&self, name: &str) -> Result<u64, HttpError> {
-        Ok(self.parsed(name, "a time from an earlier response", |it| it.parse().ok())?.unwrap_or(0))
+        let parse = |text: &str| {
+            text.parse().ok().or_else(|| {
+                let unix = parse_time(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
+                (unix.as_millis() << 16 | 0xffff).try_into().ok()
+            })
+        };
+        let expected = "a time from an earlier response, or like 2030-01-31T12:00:00Z";
+        Ok(self.parsed(name, expected, parse)?.unwrap_or(0))
     }
 
     pub fn duration<T: TryFrom<Duration>>(&self, name: &str) -> Result<Option<T>, HttpError> {

@@ -23,9 +23,11 @@ pub(crate) async fn watch(
     let invalid = || HttpError::invalid(LAST_EVENT_ID, "Last-Event-ID must be the id of an event");
     let token =
         headers.get(LAST_EVENT_ID).map(|it| it.to_str().ok().and_then(opaque).ok_or_else(invalid));
+    let (start, end) = query.range();
     let request = WatchRequest {
         key: query.bytes("key"),
-        prefix: query.bytes("prefix"),
+        start,
+        end,
         keyspace: query.keyspace(),
         after: query.time("after")?,
         until: query.time("until")?,

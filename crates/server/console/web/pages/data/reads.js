@@ -14,6 +14,8 @@ import { enforced } from "../../lib/session.js";
 const PAGE = 100;
 /** A search pauses after this many requests, so that it does not scan everything unasked. */
 const REQUESTS_MAX = 10;
+/** A listing opens every shard of its keyspace, and there may be thousands. */
+const LIST_TIMEOUT_MS = 10_000;
 
 /** @template T @param {(stale: boolean) => Promise<T>} read */
 async function orStale(read) {
@@ -47,7 +49,7 @@ const listPlain = ({ name }, range, contains, cursor, signal) => orStale(async (
     keyspace: name, ...range, contains, cursor, limit: String(PAGE),
     delimiter: contains ? "" : "/", consistency: stale ? "stale" : "linearizable",
   };
-  const { json, headers } = await request("/v1/kv", { params, signal });
+  const { json, headers } = await request("/v1/kv", { params, signal, timeout: LIST_TIMEOUT_MS });
   const { keys, prefixes = [], next } = /** @type {Listing} */ (json);
   const entries = [
     ...prefixes.map((entry) => ({ key: fromListed(entry, "prefix"), folder: true })),
