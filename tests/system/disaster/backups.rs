@@ -175,6 +175,7 @@ async fn bad_input_is_explained_and_changes_nothing() {
     fs::remove_file(&at).unwrap();
     fs::create_dir(&at).unwrap();
     fails("verify @", 1, "no complete backup");
+    fails("prune @ --keep 1", 0, "no complete backup");
     assert_eq!(definition(&cluster, "app").await.holds, []);
 
     let backup = kvctl_json(&cluster, &format!("backup create {at}"));

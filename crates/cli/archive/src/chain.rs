@@ -13,7 +13,8 @@ use crate::envelope;
 use crate::error::{Error, Result, record};
 use crate::manifest::Manifest;
 use crate::name::{self, Name, SEQUENCE_MAX};
-use crate::store::sequences;
+use crate::store::{Listing, sequences};
+use crate::time::format_time;
 
 const HEAD_BYTES_MAX: u64 = 64 << 10;
 
@@ -33,6 +34,35 @@ pub struct Chain {
     pub(crate) length: u64,
     /// The latest time that it is known to have covered, or else its creation.
     pub(crate) end: u64,
+    pub(crate) tail: Tail,
+}
+
+/// What a chain has of the backup that its head names. The head is the only object that changes, so
+/// a copy that lists the files first can get a head that is newer than all others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tail {
+    /// The head is not known to be ahead of the manifests.
+    Present,
+    /// Nothing, or the data of a backup that was still running.
+    Absent,
+    /// Data without a manifest or a writer, so the manifest may have been lost.
+    Orphaned,
+}
+
+impl Tail {
+    fn of(listing: &Listing, head: u64) -> Self {
+        let is_orphan = |name: &Name| {
+            matches!(*name, Name::Data { sequence, writer, .. }
+                if sequence >= head && !listing.contains_key(&Name::Writer(writer)))
+        };
+        if sequences(listing).next_back().unwrap_or(0) >= head {
+            Self::Present
+        } else if listing.keys().any(is_orphan) {
+            Self::Orphaned
+        } else {
+            Self::Absent
+        }
+    }
 }
 
 /// The state of a chain.
@@ -63,6 +93,20 @@ impl ChainState {
 }
 
 impl Chain {
+    /// Explains why the chain ends earlier than its head says, if it does.
+    #[must_use]
+    pub fn shortfall(&self) -> Option<String> {
+        let after = self.last.as_ref().map(|last| format!(" after {},", format_time(last.time)));
+        (self.tail != Tail::Present).then(|| {
+            format!(
+                "the chain lacks its backups{} up to {}: it was copied while a backup ran, or \
+                 its last files were deleted",
+                after.unwrap_or_default(),
+                format_time(self.end),
+            )
+        })
+    }
+
     /// Whether a user may be relying on it.
     pub(crate) fn is_committed(&self) -> bool {
         matches!(self.state, ChainState::Complete | ChainState::Damaged(_))
@@ -139,8 +183,8 @@ impl Archive {
     /// Reads the state of a chain. Returns `None` if it has no objects.
     pub(crate) async fn chain(&self, name: &str) -> Result<Option<Chain>> {
         let Some(created) = name::created(name) else { return Ok(None) };
-        let state = ChainState::Incomplete;
-        let mut chain = Chain { name: name.to_owned(), state, last: None, length: 0, end: 0 };
+        let (state, tail) = (ChainState::Incomplete, Tail::Present);
+        let mut chain = Chain { name: name.to_owned(), state, last: None, length: 0, end: 0, tail };
         let mut findings = Vec::new();
         record(self.follow_head(&mut chain).await, &mut findings)?;
         if record(self.is_marked(name, Name::Pruned).await, &mut findings)? == Some(true) {
@@ -160,6 +204,7 @@ impl Archive {
             if !is_starting {
                 chain.state = ChainState::Damaged(damage);
             }
+            chain.tail = Tail::of(&listing, chain.length);
             let mut listed: Vec<u64> = sequences(&listing).collect();
             chain.length = chain.length.max(listed.last().copied().unwrap_or(0));
             while let Some(sequence) = listed.pop().filter(|_| chain.last.is_none()) {

@@ -8,7 +8,7 @@ use quorate_proto::escape;
 use quorate_proto::v1::{MapKeyspace, MapShard};
 
 use crate::archive::Archive;
-use crate::chain::{Chain, ChainState};
+use crate::chain::{Chain, ChainState, Tail};
 use crate::data::ObjectRef;
 use crate::error::{Error, Result, record};
 use crate::manifest::Manifest;
@@ -88,7 +88,7 @@ impl Archive {
                 it.last.as_ref().is_none_or(|it| it.selection.keyspaces.is_empty())
             });
         }
-        let mut unreadable = None;
+        let (mut unreadable, mut shortfalls) = (None, Vec::new());
         for chain in chains.iter().rev().filter(|chain| may_cover(chain, query)) {
             if let ChainState::Damaged(damage) = &chain.state {
                 match (query.at, &chain.last) {
@@ -98,7 +98,13 @@ impl Archive {
                         unreadable.get_or_insert(damage);
                         continue;
                     }
-                    _ => return Err(with_advice(damage.clone(), chain.last.as_ref())),
+                    (None, _) if chain.tail == Tail::Absent => {
+                        unreadable = unreadable.or(chain.last.is_none().then_some(damage));
+                        let name = format!("the end of {}", chain.name);
+                        shortfalls
+                            .extend(chain.shortfall().map(|reason| Omission { name, reason }));
+                    }
+                    _ => return Err(with_advice(with_cause(damage, chain), chain.last.as_ref())),
                 }
             }
             let mut intervals = Vec::new();
@@ -106,6 +112,7 @@ impl Archive {
             if let Some(time) = intervals.iter().rev().find_map(|it| fit(query.at, it)) {
                 let mut plan = self.plan_chain(chain, time, &query.keyspaces).await?;
                 plan.consider_other_chains(chain, &all, query);
+                plan.omitted.extend(shortfalls);
                 return Ok(plan);
             }
         }
@@ -326,6 +333,16 @@ fn fit(at: Option<u64>, interval: &RangeInclusive<u64>) -> Option<u64> {
     let Some(at) = at else { return Some(*interval.end()) };
     let time = at.max(*interval.start()).min(*interval.end());
     (millis(time) == millis(at)).then_some(time)
+}
+
+/// Adds to a finding why the chain ends early.
+fn with_cause(damage: &Error, chain: &Chain) -> Error {
+    match (damage, chain.shortfall()) {
+        (Error::Damaged { object, problem }, Some(cause)) => {
+            Error::damaged(object, format!("{problem}; {cause}"))
+        }
+        _ => damage.clone(),
+    }
 }
 
 /// Adds to a finding how to restore an earlier state.

@@ -3,7 +3,9 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use quorate_archive::{Archive, ChainState, Error as ArchiveError, PrunePolicy};
+use quorate_archive::{
+    Archive, ChainState, Error as ArchiveError, PrunePolicy, misleading_location,
+};
 use quorate_backup::transfer::{Cluster, Error as TransferError};
 use quorate_backup::{Backup, CreateOptions, Error, RestoreOptions, Schedule};
 use quorate_client::escape::controls;
@@ -53,6 +55,9 @@ pub(super) fn cluster(context: &Context) -> Cluster {
 
 async fn create(context: &mut Context, args: &CreateArgs) -> Result<Exit> {
     let (archive, cluster) = (args.location.open()?, cluster(context));
+    if let Some(problem) = misleading_location(&args.location.location) {
+        context.remark(format!("{problem}; this backup goes to the local directory ./{archive}"));
+    }
     let options = CreateOptions {
         location: args.location.id(),
         selection: args.selection.resolve(context)?,
@@ -155,6 +160,11 @@ async fn verify(context: &mut Context, archive: &Archive, chain: Option<&str>) -
     if !problems.is_empty() {
         // A closed pipe would turn a plain exit code into success.
         problems.iter().for_each(|problem| context.explain(problem));
+        for chain in result.chains.iter().map(|report| &report.chain) {
+            if let Some(shortfall) = chain.shortfall() {
+                context.remark(format!("{}: {shortfall}", chain.name));
+            }
+        }
         let found = plural(problems.len() as u64, "problem");
         return Err(Failure::new(Exit::No, format!("found {found}")));
     }
@@ -167,7 +177,11 @@ async fn prune(context: &mut Context, args: &PruneArgs) -> Result<Exit> {
     let PruneArgs { keep, older_than, grace, dry_run, .. } = *args;
     let forget = args.forget.clone();
     let policy = PrunePolicy { keep: keep.map(usize::from), older_than, grace, forget, dry_run };
-    let mut chains = args.location.open()?.prune(&policy).await?;
+    let archive = args.location.open()?;
+    let mut chains = archive.prune(&policy).await?;
+    if !chains.iter().any(|it| it.chain.state == ChainState::Complete) {
+        context.remark(format!("{archive} has no complete backup"));
+    }
     // Not an error, so that a scheduled prune continues once the copy is gone.
     for name in &args.forget {
         if !chains.iter().any(|it| it.last_copy_of.contains(name)) {

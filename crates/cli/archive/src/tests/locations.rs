@@ -66,3 +66,53 @@ fn a_mistyped_url_is_not_a_directory() {
         assert!(!message.contains("hunter2"));
     }
 }
+
+#[test]
+fn a_remote_or_unexpanded_path_is_not_a_directory() {
+    let open = |location| Archive::open(location, &S3Options::default());
+    for location in [
+        "backup@host:/srv",
+        "id:hunter2@host1:22/srv",
+        "nas.example:/srv",
+        "nas1:2027",
+        "nas::module",
+        "[::1]:/srv",
+        "s3:bucket/prod",
+        " s3://bucket",
+        r"\\nas\share",
+        "~/backups",
+        "$HOME/backups",
+    ] {
+        assert!(!fails(open(location), "begin it with ./").contains("hunter2"));
+    }
+    for location in ["./host:/srv", "/srv/a:b", "daily/a:b", "prod-2027-01-05T10:00:00Z", "a@b"] {
+        assert_eq!(open(location).unwrap().to_string(), location);
+    }
+}
+
+#[tokio::test]
+async fn a_copy_with_a_newer_head_restores_what_it_has_and_says_so() {
+    let (archive, store) = Memory::archive();
+    let old = chain(&archive, &[10, 20]).await;
+    for is_full in [false, true] {
+        let (archive, store) = store.copy();
+        let writer = if is_full { create(&archive).await } else { archive.append(&old).await };
+        let (copy, copied) = store.copy();
+        let name = extend(writer.unwrap(), &[30]).await.unwrap();
+        copied.set(&name, Name::Head, store.take(&name, Name::Head));
+        let data = store.names(&name).pop().unwrap();
+        copied.set(&name, data, store.take(&name, data));
+
+        assert_eq!(latest(&copy).await.unwrap(), "shop=20 votes=20");
+        let omitted = copy.plan(&Query::default()).await.unwrap().omitted;
+        assert!(omitted[0].reason.contains("00:30.000Z: it was copied while"), "{omitted:?}");
+        fails(restore(&copy, &query(Some(30), &[])).await, "is missing");
+        assert!(!verify(&copy).await.is_ok());
+
+        // Without the writer's marker, this is also what the loss of a manifest looks like.
+        copied.take(&name, copied.names(&name).pop().unwrap());
+        fails(latest(&copy).await, "copied while a backup ran");
+        copied.take(&name, data);
+        assert_eq!(latest(&copy).await.unwrap(), "shop=20 votes=20");
+    }
+}

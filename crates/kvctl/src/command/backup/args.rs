@@ -222,7 +222,7 @@ impl SelectionArgs {
 #[derive(Debug, Args)]
 pub struct LocationArgs {
     /// A directory, or s3://BUCKET/PREFIX
-    location: OsString,
+    pub location: OsString,
 
     #[command(flatten)]
     s3: S3Args,
