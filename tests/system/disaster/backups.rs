@@ -76,6 +76,7 @@ async fn a_default_cluster_is_backed_up_and_restored_without_any_setup() {
 
     old.kill_all();
     assert_mentions(run(&old, "backup verify ./backups"), "intact");
+    assert_mentions(run(&old, "backup verify ./backups --max-age 1h"), "intact");
     assert_eq!(run(&old, "backup prune ./backups --keep 1 -o raw"), "");
     let cuts = run(&old, "backup list ./backups --all -o raw");
     assert_eq!(cuts.lines().nth(1), Some(&*keyspace.backed_up.to_string()));
@@ -179,6 +180,7 @@ async fn bad_input_is_explained_and_changes_nothing() {
     assert_eq!(definition(&cluster, "app").await.holds, []);
 
     let backup = kvctl_json(&cluster, &format!("backup create {at}"));
+    fails("verify @ --max-age 1ms", 1, "(--max-age)");
     fails(&format!("restore @/{}/", backup["chain"].as_str().unwrap()), 2, "use its parent");
     fails("restore @ --at 2031-05-01T12:00:00", 2, "time zone is missing");
     fails("restore @ --at yesterday", 2, "expected a cut");

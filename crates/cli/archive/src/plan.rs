@@ -315,7 +315,7 @@ impl Plan {
     }
 }
 
-fn selects(selection: &Selection, name: &String) -> bool {
+pub(crate) fn selects(selection: &Selection, name: &String) -> bool {
     (selection.keyspaces.is_empty() || selection.keyspaces.contains(name))
         && !selection.exclude.contains(name)
 }

@@ -1,6 +1,7 @@
 //! Finds damage and leftovers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::StreamExt;
 use quorate_proto::v1::CrdtRow;
@@ -11,8 +12,9 @@ use crate::data::ObjectRef;
 use crate::error::{Error, Result, record};
 use crate::manifest::Manifest;
 use crate::name::Name;
+use crate::plan::selects;
 use crate::store::{Listing, sequences};
-use crate::{Kind, Row};
+use crate::{Kind, Row, time};
 
 /// The result of verifying a location.
 #[derive(Clone, Debug)]
@@ -27,6 +29,23 @@ impl Verification {
     pub fn is_ok(&self) -> bool {
         self.chains.iter().all(|report| report.findings.is_empty())
             && self.chains.iter().any(|report| report.chain.state == ChainState::Complete)
+    }
+
+    /// Returns the keyspaces whose newest intact backup is older than `age`, with its time. Only
+    /// the cluster of the newest backup counts.
+    #[must_use]
+    pub fn older_than(&self, age: Duration) -> BTreeMap<&str, u64> {
+        let chains = self.chains.iter().map(|report| &report.chain);
+        let intact = chains.filter(|it| it.state == ChainState::Complete).flat_map(|it| &it.last);
+        let source = intact.clone().next_back().map(|last| &last.source);
+        let mut times = BTreeMap::new();
+        for last in intact.filter(|last| Some(&last.source) == source) {
+            // A keyspace that a later backup would have included has been dropped.
+            times.retain(|name: &&String, _| !selects(&last.selection, name));
+            times.extend(last.keyspaces.iter().map(|it| (&it.definition.name, last.time)));
+        }
+        times.retain(|_, cut| time::to_system(*cut).elapsed().is_ok_and(|it| it > age));
+        times.into_iter().map(|(name, cut)| (name.as_str(), cut)).collect()
     }
 }
 

@@ -33,8 +33,8 @@ pub async fn run(context: &mut Context, command: BackupCommand) -> Result<Exit> 
     match command {
         BackupCommand::Create(args) => Box::pin(create(context, &args)).await,
         BackupCommand::List { all, location } => list(context, &location.open()?, all).await,
-        BackupCommand::Verify { chain, location } => {
-            verify(context, &location.open()?, chain.as_deref()).await
+        BackupCommand::Verify { chain, max_age, location } => {
+            verify(context, &location.open()?, chain.as_deref(), max_age).await
         }
         BackupCommand::Prune(args) => prune(context, &args).await,
         BackupCommand::Restore(args) if args.abandon => Box::pin(abandon(context, &args)).await,
@@ -146,7 +146,12 @@ async fn list(context: &mut Context, archive: &Archive, all: bool) -> Result<Exi
     Ok(Exit::Done)
 }
 
-async fn verify(context: &mut Context, archive: &Archive, chain: Option<&str>) -> Result<Exit> {
+async fn verify(
+    context: &mut Context,
+    archive: &Archive,
+    chain: Option<&str>,
+    max_age: Option<Duration>,
+) -> Result<Exit> {
     let progress = Progress::new(context.global.output);
     let result = archive.verify(chain, &|done, total| progress.set(done, total)).await?;
     progress.end();
@@ -154,6 +159,16 @@ async fn verify(context: &mut Context, archive: &Archive, chain: Option<&str>) -
     let mut problems = Vec::from_iter(findings.map(|finding| controls(finding.to_string())));
     if problems.is_empty() && !result.is_ok() {
         problems.push(format!("{archive} has no complete backup"));
+    }
+    if let Some(age) = max_age {
+        problems.extend(result.older_than(age).into_iter().map(|(name, time)| {
+            format!(
+                "the newest intact backup of keyspace {name} is as of {}, more than {} ago \
+                 (--max-age)",
+                log_time(time),
+                duration::format_rounded(age),
+            )
+        }));
     }
     let printed = print::verified(&mut context.output, &result, &problems);
     let printed = printed.and_then(|()| context.output.flush());

@@ -1,5 +1,7 @@
 //! Missing, altered and invalid objects.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use quorate_proto::raft::v1::{ArchiveHead, ArchiveManifest};
 
 use super::*;
@@ -115,4 +117,27 @@ async fn a_newer_format_is_named_and_never_pruned() {
     fails(archive.append(&newer).await, "use a newer kvctl");
     chain(&archive, &[20]).await;
     assert!(archive.prune(&keep(1)).await.unwrap().iter().all(|it| it.objects == 0));
+}
+
+#[tokio::test]
+async fn each_keyspace_has_the_age_of_its_newest_intact_backup() {
+    let (archive, store) = Memory::archive();
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let old = async || {
+        Vec::from_iter(verify(&archive).await.older_than(Duration::from_hours(1)).into_keys())
+            .join(" ")
+    };
+    chain(&archive, &[now - 7200]).await;
+    assert_eq!(old().await, "shop votes");
+
+    let only_shop = Selection { keyspaces: vec!["shop".into()], exclude: Vec::new() };
+    let mut writer = archive.create(source("a"), only_shop).await.unwrap();
+    back_up(&mut writer, now - 60, vec![keyspace(1, "shop", true)]).await.unwrap();
+    assert_eq!(old().await, "votes");
+
+    let mut writer = create(&archive).await.unwrap();
+    back_up(&mut writer, now, vec![keyspace(1, "shop", true)]).await.unwrap();
+    assert_eq!(old().await, "", "votes was dropped");
+    store.state().objects.retain(|key, _| key.0 != writer.chain());
+    assert_eq!(old().await, "votes", "the newest chain was deleted");
 }

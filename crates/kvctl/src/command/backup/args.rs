@@ -33,6 +33,9 @@ pub enum BackupCommand {
         /// Only this chain
         #[arg(long, value_name = "CHAIN")]
         chain: Option<String>,
+        /// Also fail if the newest intact backup of a keyspace is older than DURATION
+        #[arg(long, value_name = "DURATION", value_parser = parse_positive)]
+        max_age: Option<Duration>,
         #[command(flatten)]
         location: LocationArgs,
     },

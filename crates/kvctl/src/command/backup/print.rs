@@ -198,7 +198,7 @@ pub fn verified(output: &mut Output, result: &Verification, problems: &[String])
     let reports = || result.chains.iter();
     if is_json(output) {
         let object = Object::new()
-            .with("ok", result.is_ok())
+            .with("ok", problems.is_empty())
             .with("chains", result.chains.len())
             .with("backups", reports().map(|it| backups(&it.chain)).sum::<u64>())
             .with("objects", reports().map(|it| it.objects).sum::<u64>())
