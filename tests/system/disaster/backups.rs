@@ -43,7 +43,7 @@ fn chains(cluster: &Cluster, location: &str) -> Vec<Value> {
 }
 
 /// Writes a key, and waits until `--follow -o json` reports a backup that has it.
-async fn put_and_follow(cluster: &Cluster, follower: &mut WatchedProcess, key: &'static str) {
+pub async fn put_and_follow(cluster: &Cluster, follower: &mut WatchedProcess, key: &'static str) {
     let written = cluster.client().put(key, key).await.expect("a put").log_time;
     until("a backup has the key", TIMEOUT, || {
         let backup: Value = serde_json::from_str(&follower.line(&["\"kind\""])).expect("JSON");

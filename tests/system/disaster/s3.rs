@@ -13,6 +13,8 @@ use quorate_tests::{Cluster, ClusterOptions, Exit, WatchedProcess, binaries, nam
 use quorate_tls::issue::CertificateAuthority;
 use tempfile::TempDir;
 
+use super::backups::put_and_follow;
+
 const KEY_ID: &str = "test-key-id";
 const SECRET: &str = "test-secret-key";
 const PREFIX: &str = "bucket/site a+b%ü/daily";
@@ -23,6 +25,7 @@ struct Minio {
     port: Port,
     ca_file: Option<PathBuf>,
     home: TempDir,
+    secret: &'static str,
 }
 
 impl Minio {
@@ -31,7 +34,7 @@ impl Minio {
         for directory in ["data/bucket", "certs"] {
             fs::create_dir_all(home.path().join(directory)).expect("a directory");
         }
-        Self { process: None, port: ports::lease(1).remove(0), ca_file: None, home }
+        Self { process: None, port: ports::lease(1).remove(0), ca_file: None, home, secret: SECRET }
     }
 
     fn enable_tls(&mut self) {
@@ -50,7 +53,7 @@ impl Minio {
             .args(["server", "--address", &self.port.address(), "--certs-dir", "certs", "data"])
             .current_dir(self.home.path())
             .env("HOME", self.home.path())
-            .envs([("MINIO_ROOT_USER", KEY_ID), ("MINIO_ROOT_PASSWORD", SECRET)])
+            .envs([("MINIO_ROOT_USER", KEY_ID), ("MINIO_ROOT_PASSWORD", self.secret)])
             .envs(["MINIO_UPDATE", "MINIO_CALLHOME_ENABLE", "MINIO_BROWSER"].map(|it| (it, "off")));
         self.process.insert(WatchedProcess::spawn(&mut command)).line(&["API: http"]);
     }
@@ -85,6 +88,7 @@ impl Minio {
         fs::write(&file, text).expect("a file");
         let options = S3Options {
             endpoint: Some(self.endpoint()),
+            region: Some("us-east-1".into()),
             ca_file: self.ca_file.clone(),
             credentials_file: Some(file),
             profile: Some("test".into()),
@@ -211,4 +215,39 @@ async fn an_upload_outlasts_a_crash_of_the_store() {
     for key in 0..48_u8 {
         assert!(client.get(key.to_string()).await.unwrap().value == vec![key; 256 << 10]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn an_encrypted_continuous_backup_outlasts_its_credentials() {
+    if !needs::met("an_encrypted_continuous_backup_outlasts_its_credentials", Need::Minio) {
+        return;
+    }
+    let mut minio = Minio::new();
+    minio.enable_tls();
+    minio.start();
+    let (cluster, home) = (small_cluster().await, minio.home.path().to_owned());
+    let store_secret = |secret| {
+        let text = format!("[default]\naws_access_key_id={KEY_ID}\naws_secret_access_key={secret}");
+        fs::write(home.join("keys"), text).unwrap();
+    };
+    store_secret(SECRET);
+    fs::write(home.join("sse"), [7; 32]).unwrap();
+    let backup = |minio: &Minio, arguments: &str| {
+        let mut command = minio.backup(&cluster, arguments);
+        command.current_dir(&home).args(["--s3-credentials-file=keys", "--s3-sse-key-file=sse"]);
+        command
+    };
+    let follow = "create --follow --interval 200ms -o json";
+    let mut follower = WatchedProcess::spawn(&mut backup(&minio, follow));
+    follower.line(&["incremental"]);
+    fails(&mut minio.backup(&cluster, "verify"), "--s3-sse-key-file");
+
+    (minio.process, minio.secret) = (None, "renewed-secret-key");
+    minio.start();
+    fails(&mut backup(&minio, "verify"), "SignatureDoesNotMatch");
+    store_secret(minio.secret);
+    put_and_follow(&cluster, &mut follower, "late").await;
+    run(&mut backup(&minio, "restore --as copy"), true);
+    assert!(cluster.client().keyspace("copy").get("late").await.unwrap().found);
 }

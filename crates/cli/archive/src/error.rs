@@ -39,12 +39,19 @@ pub enum Error {
     /// The store refused the credentials or the access.
     #[error("{0}")]
     Denied(String),
+    /// The store refused credentials that can be renewed without a restart.
+    #[error("{0}")]
+    Expired(String),
     /// The store failed. A write may have taken effect.
     #[error("{0}")]
     Store(String),
 }
 
 impl Error {
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::Invalid(quorate_proto::escape::controls(message))
+    }
+
     pub(crate) fn damaged(object: &str, problem: impl Into<String>) -> Self {
         Self::Damaged { object: object.to_owned(), problem: problem.into() }
     }

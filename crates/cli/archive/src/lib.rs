@@ -37,7 +37,7 @@ pub use quorate_proto::raft::v1::{
     ArchiveSelection as Selection, ArchiveSource as Source,
 };
 pub use reader::ReaderMarker;
-pub use s3::S3Options;
+pub use s3::{S3Encryption, S3Options};
 pub use time::format_time;
 pub use verify::{ChainReport, Verification};
 pub use writer::{Commit, Writer};

@@ -1,9 +1,15 @@
 //! A location in an S3-compatible store.
 
+mod credentials;
+mod encryption;
 mod failure;
+mod file;
 mod options;
+mod profile;
+mod responses;
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -16,9 +22,12 @@ use quorate_proto::escape;
 use quorate_util::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
-use self::failure::Failure;
+use self::credentials::Credentials;
+pub use self::encryption::S3Encryption;
+use self::failure::{ENDPOINT_ADVICE, Failure};
 pub use self::options::S3Options;
-use self::options::{Env, is_label};
+use self::options::{Connection, is_label};
+use self::profile::Env;
 use crate::error::{Error, Result};
 use crate::name::{Name, is_chain};
 use crate::store::{Entry, Listing, Request, Store, too_large};
@@ -32,11 +41,11 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from
 const PREFIX_BYTES_MAX: usize = 900;
 
 pub(crate) struct Bucket {
-    client: AmazonS3,
+    pub client: AmazonS3,
     prefix: Path,
     url: String,
-    /// Removed from the store's messages.
-    secrets: Vec<String>,
+    endpoint: Option<String>,
+    credentials: Option<Arc<Credentials>>,
     has_responded: AtomicBool,
 }
 
@@ -51,9 +60,16 @@ impl Bucket {
                  prefix and no credentials, `//` or `..`; give the host with --s3-endpoint"
             )));
         };
-        let (client, secrets) = options.client(bucket, env)?;
+        let Connection { client, credentials, endpoint } = options.connect(bucket, env)?;
         let url = escape::controls(format!("s3://{}", location.trim_end_matches('/')));
-        Ok(Self { client, prefix, url, secrets, has_responded: AtomicBool::new(false) })
+        Ok(Self {
+            client,
+            prefix,
+            url,
+            endpoint,
+            credentials,
+            has_responded: AtomicBool::new(false),
+        })
     }
 
     fn key(&self, chain: &str, name: Name) -> Path {
@@ -81,14 +97,19 @@ impl Bucket {
                 let has_responded = self.has_responded.load(Ordering::Relaxed);
                 let limit = if has_responded { OUTAGE_MAX } else { FIRST_CONTACT_MAX };
                 let outage = first_failure.get_or_insert_with(Instant::now).elapsed();
-                if !failure.transient || outage >= limit {
-                    let redact = |text: String, secret: &String| text.replace(secret, "***");
-                    let cause = self.secrets.iter().rfold(failure.cause.clone(), redact);
+                let can_renew = self.credentials.as_ref().is_none_or(|it| it.are_renewable());
+                let transient =
+                    failure.transient || has_responded && can_renew && failure.is_of_credentials();
+                if !transient || outage >= limit {
+                    let cause = self
+                        .credentials
+                        .iter()
+                        .fold(failure.cause.clone(), |text, it| it.redact(text));
                     let mut message = format!("cannot {verb} {self}/{path}: {cause:.500}");
-                    if failure.transient {
+                    if transient {
                         message += &format!(" (retried for {} s)", outage.as_secs());
                     }
-                    return Err(failure.to_error(&escape::controls(message)));
+                    return Err(failure.to_error(&escape::controls(message), can_renew));
                 }
                 sleep(backoff.next_delay().mul_f64(rand::random_range(0.5..1.0))).await;
             }
@@ -103,6 +124,24 @@ impl fmt::Display for Bucket {
 }
 
 impl Store for Bucket {
+    fn endpoint(&self) -> Option<&str> {
+        self.endpoint.as_deref()
+    }
+
+    fn check_visible<'a>(&'a self, chain: &'a str) -> Request<'a, ()> {
+        Box::pin(async move {
+            if self.chains().await?.iter().any(|listed| listed == chain)
+                && self.list(chain).await?.contains_key(&Name::Head)
+            {
+                return Ok(());
+            }
+            Err(Error::Invalid(format!(
+                "{self} does not list what was written to it, so no restore would find this \
+                 backup{ENDPOINT_ADVICE}"
+            )))
+        })
+    }
+
     fn chains(&self) -> Request<'_, Vec<String>> {
         self.retry("list", String::new(), move || async move {
             let listed = self.client.list_with_delimiter(Some(&self.prefix)).await?;
@@ -113,9 +152,9 @@ impl Store for Bucket {
 
     fn list<'a>(&'a self, chain: &'a str) -> Request<'a, Listing> {
         self.retry("list", chain.to_owned(), move || async move {
-            let mut objects = self.client.list(Some(&self.prefix.clone().join(chain)));
+            let prefix = self.prefix.clone().join(chain);
             let mut listing = Listing::new();
-            while let Some(object) = objects.try_next().await? {
+            for object in self.client.list_with_delimiter(Some(&prefix)).await?.objects {
                 if let Some(name) = object.location.filename().and_then(Name::parse)
                     && object.location == self.key(chain, name)
                 {

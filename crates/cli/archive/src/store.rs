@@ -23,6 +23,16 @@ pub(crate) struct Entry {
 
 /// Every write is atomic, and is durable and visible to reads and listings once it returns.
 pub(crate) trait Store: fmt::Display + Send + Sync {
+    /// The configured URL of the server, if there is one.
+    fn endpoint(&self) -> Option<&str> {
+        None
+    }
+
+    /// Checks that listings show the head of a new chain, where a wrong setting can prevent that.
+    fn check_visible<'a>(&'a self, _chain: &'a str) -> Request<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Lists the names of the chains.
     fn chains(&self) -> Request<'_, Vec<String>>;
 

@@ -8,6 +8,7 @@ mod memory;
 mod plans;
 mod pruning;
 mod s3;
+mod server;
 
 use std::collections::BTreeMap;
 

@@ -74,7 +74,7 @@ impl Archive {
     /// Starts a new chain, creating the location's directory if necessary.
     ///
     /// # Errors
-    /// The location cannot be written.
+    /// The location cannot be written or listed.
     pub async fn create(&self, source: Source, mut selection: Selection) -> Result<Writer> {
         for names in [&mut selection.keyspaces, &mut selection.exclude] {
             names.sort();
@@ -83,6 +83,11 @@ impl Archive {
         let chain = name::new_chain(&source);
         let head = ArchiveHead { chain: chain.clone(), ..ArchiveHead::default() };
         self.store.put(&chain, Name::Head, envelope::encode(&head)).await?;
+        if let Err(error) = self.store.check_visible(&chain).await {
+            let cleanup = self.store.delete(&chain, vec![Name::Head]);
+            let _ = tokio::time::timeout(CLEANUP_TIMEOUT, cleanup).await;
+            return Err(error);
+        }
         Writer::start(self.clone(), chain, source, selection).await
     }
 

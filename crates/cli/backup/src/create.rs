@@ -349,7 +349,7 @@ impl Follower<'_> {
         match error {
             Error::Archive(ArchiveError::Denied(_)) => false,
             Error::Archive(ArchiveError::Store(_)) => true,
-            // A location that has worked may only be unmounted.
+            // A location that has worked may only be unmounted, or await new credentials.
             Error::Archive(_) if self.run.last.borrow().is_some() => true,
             // A refusal means that no selected keyspace can be read at present.
             Error::Refused(_) | Error::Cluster(TransferError::Unavailable(_)) => true,

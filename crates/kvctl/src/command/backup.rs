@@ -7,7 +7,7 @@ use quorate_archive::{
     Archive, ChainState, Error as ArchiveError, PrunePolicy, misleading_location,
 };
 use quorate_backup::transfer::{Cluster, Error as TransferError};
-use quorate_backup::{Backup, CreateOptions, Error, RestoreOptions, Schedule};
+use quorate_backup::{Backup, CreateOptions, Error, LocationId, RestoreOptions, Schedule};
 use quorate_client::escape::controls;
 
 pub use self::args::BackupCommand;
@@ -59,7 +59,7 @@ async fn create(context: &mut Context, args: &CreateArgs) -> Result<Exit> {
         context.remark(format!("{problem}; this backup goes to the local directory ./{archive}"));
     }
     let options = CreateOptions {
-        location: args.location.id(),
+        location: LocationId::new(&args.location.location, archive.endpoint()),
         selection: args.selection.resolve(context)?,
         incremental: args.incremental || args.follow,
         causal: args.causal,
@@ -277,8 +277,9 @@ async fn abandon(context: &mut Context, args: &RestoreArgs) -> Result<Exit> {
 }
 
 async fn release(context: &mut Context, location: &LocationArgs) -> Result<Exit> {
-    let names = quorate_backup::release(&cluster(context), location.id()).await?;
-    let hold = location.id().hold_prefix();
+    let id = location.id()?;
+    let names = quorate_backup::release(&cluster(context), id).await?;
+    let hold = id.hold_prefix();
     let json = Object::new().with("hold", &*hold).with("keyspaces", &*names);
     print::keyspaces(&mut context.output, &names, json)?;
     context.output.flush()?;
@@ -295,7 +296,7 @@ impl From<ArchiveError> for Failure {
         let exit = match error {
             Invalid(_) | NotFound(_) | NotCovered(_) => Exit::Usage,
             Conflict(_) | Store(_) => Exit::Unavailable,
-            Damaged { .. } | NewerFormat { .. } | Denied(_) => Exit::Refused,
+            Damaged { .. } | NewerFormat { .. } | Denied(_) | Expired(_) => Exit::Refused,
         };
         Failure::new(exit, controls(error.to_string()))
     }

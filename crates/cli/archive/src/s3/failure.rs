@@ -8,6 +8,33 @@ use object_store::client::{HttpError, HttpErrorKind};
 
 use crate::error::Error;
 
+/// The codes that a retry can overcome. `DeleteObjects` returns them with the status 200.
+const TRANSIENT: [&str; 10] = [
+    "BadDigest",
+    "IncompleteBody",
+    "InternalError",
+    "KMS.ThrottlingException",
+    "OperationAborted",
+    "RequestTimeout",
+    "ServiceUnavailable",
+    "SlowDown",
+    "ThrottlingException",
+    "XAmzContentSHA256Mismatch",
+];
+
+/// The codes that new credentials can overcome.
+const BAD_CREDENTIALS: [&str; 6] = [
+    "ExpiredToken",
+    "InvalidAccessKeyId",
+    "InvalidToken",
+    "InvalidTokenId",
+    "SignatureDoesNotMatch",
+    "TokenRefreshRequired",
+];
+
+/// With the bucket in the endpoint, objects can be written and read, but not listed.
+pub(super) const ENDPOINT_ADVICE: &str = "; check that --s3-endpoint does not include the bucket";
+
 pub(super) struct Failure {
     /// The HTTP status, if the store responded.
     status: Option<u16>,
@@ -25,6 +52,13 @@ impl Failure {
         let response = causes().find_map(|it| it.downcast_ref::<RetryError>());
         let Some(status) = response.and_then(RetryError::status) else {
             let cause = causes().last().map(ToString::to_string).unwrap_or_default();
+            // The type of the error for one key of `DeleteObjects` is private.
+            if let Some((_, code)) =
+                cause.strip_suffix(')').and_then(|it| it.rsplit_once("(code: "))
+            {
+                let (transient, code) = (TRANSIENT.contains(&code), code.to_owned());
+                return Self { status: None, code, transient, cause };
+            }
             let http = causes().find_map(|it| it.downcast_ref::<HttpError>());
             let transient = http.is_some_and(|it| it.kind() != HttpErrorKind::InvalidRequest)
                 && !cause.contains("certificate");
@@ -39,7 +73,8 @@ impl Failure {
         };
         let status = status.as_u16();
         let transient = matches!(status, 408 | 409 | 429 | 500 | 502..=504)
-            || matches!(code, "RequestTimeout" | "IncompleteBody");
+            && code != "InvalidBucketState"
+            || TRANSIENT.contains(&code);
         Self { status: Some(status), code: code.to_owned(), transient, cause }
     }
 
@@ -51,13 +86,41 @@ impl Failure {
         matches!(self.status, Some(304 | 412))
     }
 
+    pub fn is_of_credentials(&self) -> bool {
+        BAD_CREDENTIALS.contains(&&*self.code)
+    }
+
     /// Returns the error with this message, followed by advice.
-    pub fn to_error(&self, message: &str) -> Error {
+    pub fn to_error(&self, message: &str, can_renew: bool) -> Error {
+        const CREDENTIALS: &str = "; check the S3 credentials and their permissions";
+        let mentions = |word| !self.transient && self.cause.to_lowercase().contains(word);
         let (variant, advice): (fn(String) -> Error, _) = match (self.status, &*self.code) {
             (_, "RequestTimeTooSkewed") => (Error::Denied, "; check the clock"),
-            (Some(401 | 403), _) | (_, "ExpiredToken" | "InvalidToken") => {
-                (Error::Denied, "; check the S3 credentials and their permissions")
+            (_, "InvalidObjectState") => {
+                (Error::Denied, "; restore the chain from its archival storage class first")
             }
+            _ if self.is_of_credentials() && can_renew => (Error::Expired, CREDENTIALS),
+            _ if self.is_of_credentials() => (Error::Denied, CREDENTIALS),
+            (Some(401 | 403), _) | (_, "AccessDenied") => (
+                Error::Denied,
+                "; check the S3 credentials and their permissions, which may require --s3-sse",
+            ),
+            // A read of an absent object is not an error, so this was a request for the bucket.
+            (_, "NoSuchKey") => (Error::Invalid, ENDPOINT_ADVICE),
+            (_, "InvalidBucketName" | "KeyTooLongError") => {
+                (Error::Invalid, "; check the location")
+            }
+            _ if mentions("kms") || mentions("encrypt") => {
+                (Error::Invalid, "; check --s3-sse, --s3-sse-kms-key and --s3-sse-key-file")
+            }
+            _ if mentions("checksum") => {
+                (Error::Invalid, "; check AWS_REQUEST_CHECKSUM_CALCULATION")
+            }
+            (Some(501), _) => (
+                Error::Store,
+                "; the store must support If-None-Match, and checksums unless \
+                 AWS_REQUEST_CHECKSUM_CALCULATION is when_required",
+            ),
             (_, "NoSuchBucket") => (Error::Invalid, "; create it first"),
             _ if self.cause.contains("region") => (Error::Invalid, "; check --s3-region"),
             _ if self.cause.contains("certificate") => (Error::Invalid, "; check --s3-ca-file"),
@@ -68,6 +131,6 @@ impl Failure {
     }
 }
 
-fn element<'a>(xml: &'a str, tag: &str) -> Option<&'a str> {
+pub(super) fn element<'a>(xml: &'a str, tag: &str) -> Option<&'a str> {
     Some(xml.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0)
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_archive::{Archive, S3Options, Selection};
+use quorate_archive::{Archive, S3Encryption, S3Options, Selection};
 use quorate_backup::LocationId;
 use quorate_client::keyspace::is_valid_name;
 
@@ -236,10 +236,10 @@ impl LocationArgs {
         self.s3.open(&self.location)
     }
 
-    pub fn id(&self) -> LocationId {
-        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let inherited = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"].into_iter().find_map(variable);
-        LocationId::new(&self.location, self.s3.s3_endpoint.as_deref().or(inherited.as_deref()))
+    /// Identifies the location without opening it.
+    pub fn id(&self) -> Result<LocationId> {
+        let endpoint = Archive::endpoint_of(&self.location, &self.s3.options())?;
+        Ok(LocationId::new(&self.location, endpoint.as_deref()))
     }
 }
 
@@ -247,11 +247,11 @@ impl LocationArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "For s3:// locations")]
 pub struct S3Args {
-    /// URL of an S3-compatible server (default: AWS_ENDPOINT_URL, or Amazon S3)
+    /// URL of an S3-compatible server (default: AWS_ENDPOINT_URL, the profile's, or Amazon S3)
     #[arg(long, value_name = "URL")]
     s3_endpoint: Option<String>,
 
-    /// Region of the bucket (default: AWS_REGION)
+    /// Region of the bucket (default: AWS_REGION, or the profile's)
     #[arg(long, value_name = "REGION")]
     s3_region: Option<String>,
 
@@ -264,26 +264,48 @@ pub struct S3Args {
     #[arg(long, value_name = "FILE")]
     s3_credentials_file: Option<PathBuf>,
 
-    /// Profile in the credentials file
+    /// Profile in the credentials file and ~/.aws/config
     #[arg(long, value_name = "NAME")]
     s3_profile: Option<String>,
 
     /// Use the credentials of this cloud instance
     #[arg(long)]
     s3_instance_credentials: bool,
+
+    /// Ask the store to encrypt new objects (default: as the bucket is configured)
+    #[arg(long, value_name = "ALGORITHM", value_parser = ["AES256", "aws:kms", "aws:kms:dsse"])]
+    s3_sse: Option<String>,
+
+    /// Id, alias or ARN of the KMS key for --s3-sse
+    #[arg(long, value_name = "KEY", requires = "s3_sse")]
+    s3_sse_kms_key: Option<String>,
+
+    /// Have the store encrypt with the 32-byte key in FILE (SSE-C), which reads also need
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["s3_sse", "s3_sse_kms_key"])]
+    s3_sse_key_file: Option<PathBuf>,
 }
 
 impl S3Args {
     pub fn open(&self, location: &OsStr) -> Result<Archive> {
-        let options = S3Options {
+        Ok(Archive::open(location, &self.options())?)
+    }
+
+    fn options(&self) -> S3Options {
+        let kms_key = self.s3_sse_kms_key.clone();
+        let encryption = match (self.s3_sse.clone(), self.s3_sse_key_file.clone()) {
+            (Some(algorithm), _) => S3Encryption::Managed { algorithm, kms_key },
+            (None, Some(file)) => S3Encryption::Customer(file),
+            (None, None) => S3Encryption::Bucket,
+        };
+        S3Options {
             endpoint: self.s3_endpoint.clone(),
             region: self.s3_region.clone(),
             ca_file: self.s3_ca_file.clone(),
             credentials_file: self.s3_credentials_file.clone(),
             profile: self.s3_profile.clone(),
             instance_credentials: self.s3_instance_credentials,
-        };
-        Ok(Archive::open(location, &options)?)
+            encryption,
+        }
     }
 }
 
