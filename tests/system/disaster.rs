@@ -9,6 +9,7 @@ mod limits;
 mod mirror;
 mod modes;
 mod restores;
+mod reverts;
 mod revisions;
 mod rollback;
 mod s3;

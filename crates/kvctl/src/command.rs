@@ -53,6 +53,7 @@ mod mirror;
 mod monitor;
 mod put;
 pub mod retry;
+mod revert;
 mod scan;
 mod time;
 mod txn;
@@ -139,6 +140,8 @@ pub enum Command {
     Load(load::LoadArgs),
     /// Export records in a format that load can import
     Dump(dump::DumpArgs),
+    /// Return a key, a prefix or a keyspace to an earlier time
+    Revert(revert::RevertArgs),
     /// Create, verify, prune or restore backups
     #[command(subcommand)]
     Backup(backup::BackupCommand),
@@ -235,7 +238,7 @@ impl Command {
     fn is_long_running(&self) -> bool {
         match self {
             Command::Scan(_) | Command::Load(_) | Command::Dump(_) | Command::Bench(_) => true,
-            Command::Backup(_) | Command::Etcd(_) | Command::Apply(_) => true,
+            Command::Backup(_) | Command::Revert(_) | Command::Etcd(_) | Command::Apply(_) => true,
             Command::Health(args) => args.wait.is_some(),
             Command::Top(args) => args.watch.watch.is_some(),
             Command::Debug(_) => true,
@@ -290,6 +293,7 @@ impl Command {
             | Command::Elect(_)
             | Command::Load(_)
             | Command::Dump(_)
+            | Command::Revert(_)
             | Command::Backup(_)
             | Command::Mirror(_)
             | Command::Etcd(_)
@@ -392,6 +396,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Explain(command) => explain::run(context, &command).await,
         Command::Load(args) => load::run(context, args).await,
         Command::Dump(args) => dump::run(context, args).await,
+        Command::Revert(args) => Box::pin(revert::run(context, &args)).await,
         Command::Backup(command) => Box::pin(backup::run(context, command)).await,
         Command::Mirror(command) => Box::pin(mirror::run(context, command)).await,
         Command::Etcd(command) => Box::pin(etcd::run(context, command)).await,

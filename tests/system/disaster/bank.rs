@@ -1,4 +1,4 @@
-//! Backups of a bank under kills, splits and merges, and restores at random times.
+//! Backups of a bank under kills, splits and merges, and restores and reverts to random times.
 //!
 //! `QUORATE_SEED` chooses the transfers, faults and times. `QUORATE_ROUNDS` lengthens the run.
 
@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::support::{Contents, command, contents, kvctl, kvctl_json, spawn};
+use super::support::{Contents, command, contents, fill, kvctl, kvctl_json, spawn};
 use crate::cluster::membership::map_where;
 
 const ACCOUNTS: i64 = 48;
@@ -242,5 +242,64 @@ async fn every_restore_is_a_state_that_the_bank_had() {
             lengths.push(check_restore(&source.client(), location, at, rng).await);
         }
         assert!(lengths[0] < lengths[1], "nothing was written in {covered:?}");
+    }
+}
+
+/// Reverts the keyspace. The first run is killed among its writes, and a node during the second.
+/// Returns the start cut.
+async fn revert_under_kills(cluster: &mut Cluster, target: &str, rng: &mut StdRng) -> u64 {
+    let (client, revert) = (cluster.client(), format!("revert --prefix= --yes -o json {target}"));
+    let mut watcher = client.watch().await.expect("a watch");
+    let mut first = spawn(cluster, &revert);
+    let plan: Value = serde_json::from_str(&first.line(&["start_cut"])).expect("JSON");
+    let written = tokio::time::timeout(TIMEOUT, watcher.next()).await;
+    written.expect("a write").expect("an event");
+    first.signal(Signal::KILL);
+    assert_eq!(first.wait_exit(), Exit::Signal(Signal::KILL.as_raw()));
+    drop(watcher);
+
+    let shard = client.map().await.expect("a map").shards.choose(rng).expect("a shard").id;
+    let (start, leader) = (time(&plan["start_cut"]), cluster.leader(shard).await);
+    let mut second = spawn(cluster, &format!("{revert} --start {start}"));
+    second.line(&["start_cut"]);
+    cluster.kill(leader);
+    println!("{}", second.line(&[r#""changed":0"#]));
+    assert_eq!(second.wait_exit(), Exit::Code(0));
+    cluster.start_node(leader);
+    cluster.wait_ready().await;
+    start
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn every_revert_ends_at_a_state_that_the_bank_had() {
+    let rng = &mut StdRng::seed_from_u64(seed());
+    let mut cluster = Cluster::start(ClusterOptions::of(3, 3, &[])).await;
+    kvctl(&cluster, "keyspace alter default --retention 24h --retention-bytes 1GiB");
+    kvctl(&cluster, "keyspace create echo --shards 2");
+    let (client, location) = (cluster.client(), super::backups::location(&cluster));
+    // These lie among the accounts, and make a revert last long enough to be killed.
+    fill(&client, "20/statement/", 2_000).await;
+    let workload = Workload::start(&client, rng).await;
+    let first = back_up(&cluster.endpoints(), &location, "full");
+    for fault in [Fault::Split, Fault::Kill, Fault::Merge] {
+        inject(fault, &mut cluster, &workload, rng).await;
+    }
+    let last = back_up(&cluster.endpoints(), &location, "incremental");
+    drop(workload);
+    kvctl(&cluster, "del --prefix 2");
+
+    let assert_state_of = async |at| {
+        let rows = client.scan().at(at).collect().await.expect("a snapshot");
+        let expected: Contents = rows.into_iter().map(|it| (it.key, (it.value, 0))).collect();
+        assert!(contents(&client).await == expected, "the keys differ from those at {at}");
+        expected
+    };
+    for from in [String::new(), format!("--from {location}")] {
+        let at = rng.random_range(first..=last);
+        let start = revert_under_kills(&mut cluster, &format!("--to {at} {from}"), rng).await;
+        assert_eq!(total(&assert_state_of(at).await), ACCOUNTS * BALANCE);
+        revert_under_kills(&mut cluster, &format!("--to {start}"), rng).await;
+        assert_state_of(start).await;
     }
 }

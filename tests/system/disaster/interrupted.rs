@@ -14,7 +14,12 @@ use super::support::{
 };
 
 /// Starts kvctl, and waits until it is stopped at `step`.
-fn freeze(stepper: &Stepper, cluster: &Cluster, step: usize, arguments: &str) -> WatchedProcess {
+pub fn freeze(
+    stepper: &Stepper,
+    cluster: &Cluster,
+    step: usize,
+    arguments: &str,
+) -> WatchedProcess {
     stepper.stop_at(step);
     let process = WatchedProcess::spawn(&mut command(&stepper.proxy(cluster), arguments));
     until("kvctl reaches the step", TIMEOUT, || stepper.stopped());

@@ -82,7 +82,7 @@ pub async fn release(cluster: &Cluster, location: LocationId) -> Result<Vec<Stri
     Ok(released)
 }
 
-/// The hold of one location and selection.
+/// The hold of one location and selection, or that of reverts.
 pub(crate) struct Hold<'a> {
     cluster: &'a Cluster,
     observer: &'a dyn Observer,
@@ -101,7 +101,15 @@ impl<'a> Hold<'a> {
         selection: &Selection,
         ttl: Option<Duration>,
     ) -> Self {
-        let name = location.hold_name(selection);
+        Hold::named(cluster, observer, location.hold_name(selection), ttl)
+    }
+
+    pub fn named(
+        cluster: &'a Cluster,
+        observer: &'a dyn Observer,
+        name: String,
+        ttl: Option<Duration>,
+    ) -> Self {
         Hold { cluster, observer, name, ttl, uncommitted: RefCell::default() }
     }
 
@@ -119,6 +127,13 @@ impl<'a> Hold<'a> {
         let new = keyspaces.iter().filter(|keyspace| !self.is_on(keyspace));
         self.uncommitted.borrow_mut().extend(new.map(|keyspace| keyspace.name.clone()));
         self.send(self.request(keyspaces.iter().map(|it| it.name.clone()).collect())).await
+    }
+
+    /// Keeps a keyspace's changes after `time`, and any earlier ones that the hold has.
+    pub async fn extend_to(&self, keyspace: &MapKeyspace, time: u64) -> Result<()> {
+        let own = keyspace.holds.iter().filter(|hold| hold.name == self.name);
+        let time = own.map(|hold| hold.time).fold(time, u64::min);
+        self.send(HoldRequest { time, ..self.request(vec![keyspace.name.clone()]) }).await
     }
 
     /// Keeps the hold from expiring during a long copy or an outage of the store.

@@ -7,6 +7,7 @@
 //!   and report the backup to the cluster.
 //! - [`restore()`] checks everything, makes the keyspaces unreadable, imports, and activates them
 //!   all in one step. [`etcd::import`] does the same with a snapshot of etcd.
+//! - [`revert`] finds all differences from an earlier state, and then writes them conditionally.
 
 mod capture;
 mod coverage;
@@ -17,6 +18,7 @@ mod hold;
 pub mod mirror;
 mod observer;
 mod restore;
+pub mod revert;
 mod standby;
 pub mod transfer;
 

@@ -74,14 +74,8 @@ pub async fn restore(
     let work = async {
         let plan = plan(archive, options).await?;
         let marker = marker.get_or_init(|| ReaderMarker::new(archive, &plan.chain));
-        if let Some(error) = marker.place().await? {
-            observer
-                .notice(&format!("the chain is not protected from a concurrent prune: {error}"));
-        }
-        tokio::select! {
-            result = run(cluster, archive, plan, options, observer, &changed, started) => result,
-            never = marker.keep_alive() => match never {},
-        }
+        let work = run(cluster, archive, plan, options, observer, &changed, started);
+        while_marked(marker, observer, Box::pin(work)).await
     };
     let result = tokio::select! {
         result = Box::pin(work) => result,
@@ -91,6 +85,21 @@ pub async fn restore(
         marker.remove().await;
     }
     result.map_err(|error| if changed.get() { Error::Unfinished(Box::new(error)) } else { error })
+}
+
+/// Runs `work` while the marker protects its chain. The caller removes the marker.
+pub(crate) async fn while_marked<T>(
+    marker: &ReaderMarker,
+    observer: &dyn Observer,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    if let Some(error) = marker.place().await? {
+        observer.notice(&format!("the chain is not protected from a concurrent prune: {error}"));
+    }
+    tokio::select! {
+        result = work => result,
+        never = marker.keep_alive() => match never {},
+    }
 }
 
 async fn run(

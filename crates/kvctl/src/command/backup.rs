@@ -10,7 +10,7 @@ use quorate_backup::transfer::{Cluster, Error as TransferError};
 use quorate_backup::{Backup, CreateOptions, Error, LocationId, RestoreOptions, Schedule};
 use quorate_client::escape::controls;
 
-pub use self::args::BackupCommand;
+pub use self::args::{BackupCommand, S3Args};
 use self::args::{CreateArgs, LocationArgs, PruneArgs, RestoreArgs};
 use self::progress::{Progress, rate};
 use crate::cli::Format;

@@ -110,7 +110,7 @@ async fn del_prefix(
     let level = context.global.level().unwrap_or(ReadLevel::Linearizable);
     let scan = context.client.scan().level(level).prefix(prefix.clone());
     let count = context.wait_for("the number of keys", scan.count()).await?;
-    if !confirm_prefix(context, &prefix, count, confirmed, encodings).await? {
+    if !confirm_prefix(context, REMOVE, &prefix, count, confirmed, encodings).await? {
         return Ok(Exit::No);
     }
     let rows = context.client.scan().level(level).prefix(prefix).keys_only().rows();
@@ -138,9 +138,21 @@ async fn del_prefix(
     }
 }
 
-/// Announces the removal of `count` keys. Returns false if the user declines it.
+/// The forms of the verb with which a command announces what it does to a prefix.
+pub struct Verb {
+    pub imperative: &'static str,
+    pub present: &'static str,
+    pub progressive: &'static str,
+    pub past: &'static str,
+}
+
+pub const REMOVE: Verb =
+    Verb { imperative: "Remove", present: "removes", progressive: "removing", past: "removed" };
+
+/// Announces a change of `count` keys. Returns false if the user declines it.
 pub async fn confirm_prefix(
     context: &Context,
+    Verb { imperative, present, progressive, past }: Verb,
     prefix: &[u8],
     count: u64,
     confirmed: bool,
@@ -153,23 +165,24 @@ pub async fn confirm_prefix(
     let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
     if prefix.is_empty() && !confirmed && !asks {
         return Err(Failure::usage(format!(
-            "an empty prefix means every key, {what}; --yes removes them"
+            "an empty prefix means every key, {what}; --yes {present} them"
         )));
     }
     if count > 0 && !confirmed && asks {
         let asked =
-            tokio::task::spawn_blocking(move || confirm(&format!("Remove {what}? [y/N] "))).await;
+            tokio::task::spawn_blocking(move || confirm(&format!("{imperative} {what}? [y/N] ")))
+                .await;
         if !asked.unwrap_or(false) {
-            context.remark("nothing was removed");
+            context.remark(format!("nothing was {past}"));
             return Ok(false);
         }
     } else {
-        context.remark(format!("removing {what}"));
+        context.remark(format!("{progressive} {what}"));
     }
     Ok(true)
 }
 
-/// Describes the keys to delete, such as `2 keys that begin with a/`.
+/// Describes the keys to change, such as `2 keys that begin with a/`.
 fn describe_keys(count: u64, prefix: &str) -> String {
     let keys = plural(count, "key");
     let begin = if count == 1 { "begins" } else { "begin" };

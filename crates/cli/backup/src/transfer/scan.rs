@@ -1,4 +1,4 @@
-//! A linearizable scan of a whole keyspace, in batches of bounded size.
+//! A scan of a keyspace, in batches of bounded size.
 
 use std::mem;
 
@@ -9,6 +9,7 @@ use tokio::sync::mpsc::Sender;
 use crate::transfer::cluster::Retries;
 use crate::transfer::error::Result;
 use crate::transfer::prefetch::Prefetch;
+use crate::transfer::range::KeyRange;
 use crate::transfer::source::{Source, row_bytes};
 
 /// The memory at which a batch ends.
@@ -21,12 +22,19 @@ impl Source {
     /// Reads all keys of the keyspace with this index.
     #[must_use]
     pub fn scan(&self, keyspace: usize) -> Scan {
-        let reader = Reader { source: self.clone(), keyspace, keys_only: false };
+        let reader = Reader {
+            source: self.clone(),
+            keyspace,
+            keys_only: false,
+            range: KeyRange::default(),
+            at: None,
+        };
         Scan { reader, batches: None }
     }
 }
 
-/// A cursor over the keys of a keyspace, in ascending order. It is not a snapshot.
+/// A cursor over the keys of a keyspace, in ascending order. By default, it is linearizable and
+/// not a snapshot.
 #[derive(Debug)]
 pub struct Scan {
     reader: Reader,
@@ -38,6 +46,18 @@ impl Scan {
     #[must_use]
     pub fn keys_only(mut self) -> Scan {
         self.reader.keys_only = true;
+        self
+    }
+
+    /// Reads only these keys.
+    pub(crate) fn within(mut self, range: &KeyRange) -> Scan {
+        self.reader.range = range.clone();
+        self
+    }
+
+    /// Reads at a cut, if there is one.
+    pub(crate) fn at(mut self, time: Option<u64>) -> Scan {
+        self.reader.at = time;
         self
     }
 
@@ -58,6 +78,8 @@ struct Reader {
     source: Source,
     keyspace: usize,
     keys_only: bool,
+    range: KeyRange,
+    at: Option<u64>,
 }
 
 impl Reader {
@@ -70,7 +92,14 @@ impl Reader {
         let Source { cluster, keyspaces, rate, .. } = &self.source;
         let client = cluster.client().keyspace(&keyspaces[self.keyspace].name);
         let open = |start: &Bytes| {
-            let scan = client.scan().level(ReadLevel::Linearizable).start(start.clone());
+            let scan = client
+                .scan()
+                .start(start.max(&self.range.start).clone())
+                .end(self.range.end.clone());
+            let scan = match self.at {
+                Some(time) => scan.at(time).history_mark(cluster.history_mark()),
+                None => scan.level(ReadLevel::Linearizable),
+            };
             if self.keys_only { scan.keys_only() } else { scan }.rows()
         };
         let (mut last, mut rows) = (Bytes::new(), open(&Bytes::new()));

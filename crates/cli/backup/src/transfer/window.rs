@@ -7,6 +7,7 @@ use tokio::sync::mpsc::Sender;
 
 use crate::transfer::error::{Result, stalled};
 use crate::transfer::prefetch::Prefetch;
+use crate::transfer::range::KeyRange;
 use crate::transfer::source::{Source, row_bytes};
 
 /// The number of keyspaces that are read at once. Each buffers a few responses.
@@ -19,7 +20,8 @@ impl Source {
     #[must_use]
     pub fn window(&self, after: u64, until: u64) -> Window {
         // A watch after 0 would start now, and skip the changes.
-        let reader = Reader { source: self.clone(), after: after.max(1), until };
+        let reader =
+            Reader { source: self.clone(), after: after.max(1), until, range: KeyRange::default() };
         Window { reader, changes: None }
     }
 }
@@ -32,6 +34,12 @@ pub struct Window {
 }
 
 impl Window {
+    /// Reads only the changes of these keys.
+    pub(crate) fn within(mut self, range: &KeyRange) -> Window {
+        self.reader.range = range.clone();
+        self
+    }
+
     /// Returns the index of a keyspace and its next changes. This method is not cancel safe.
     ///
     /// # Errors
@@ -52,6 +60,7 @@ struct Reader {
     source: Source,
     after: u64,
     until: u64,
+    range: KeyRange,
 }
 
 impl Reader {
@@ -70,7 +79,14 @@ impl Reader {
     async fn read(&self, keyspace: usize, sender: &Sender<Changes>) -> Result<()> {
         let (cluster, name) = (&self.source.cluster, &self.source.keyspaces[keyspace].name);
         let client = cluster.client().keyspace(name);
-        let watch = || client.watch().history_mark(cluster.history_mark());
+        let KeyRange { start, end } = &self.range;
+        let watch = || {
+            client
+                .watch()
+                .start(start.clone())
+                .end(end.clone())
+                .history_mark(cluster.history_mark())
+        };
         let open = || watch().after(self.after).until(self.until).into_future();
         let mut watcher = cluster.retry(open).await?;
         loop {

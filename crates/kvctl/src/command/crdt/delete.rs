@@ -7,7 +7,7 @@ use quorate_client::limits::CRDT_CHANGES_MAX;
 
 use super::keyspace::CrdtKeyspace;
 use crate::cli::Format;
-use crate::command::del::{DelArgs, confirm_prefix, print_count};
+use crate::command::del::{DelArgs, REMOVE, confirm_prefix, print_count};
 use crate::command::{decode, report_item};
 use crate::context::Context;
 use crate::exit::Exit;
@@ -82,7 +82,9 @@ impl<'a> Deletion<'a> {
         while let Some(page) = context.wait_for("the number of keys", pages.next()).await? {
             count += page.values.len() as u64;
         }
-        if !confirm_prefix(context, &prefix, count, self.args.yes, &self.args.encodings).await? {
+        if !confirm_prefix(context, REMOVE, &prefix, count, self.args.yes, &self.args.encodings)
+            .await?
+        {
             return Ok(Exit::No);
         }
         let (mut pages, mut exit) = (list.pages(), Exit::Done);

@@ -1,0 +1,105 @@
+//! Takes the cuts of a revert, and keeps them in the change history.
+
+use quorate_client::Client;
+use quorate_client::api::{MapKeyspace, Reason};
+use quorate_client::limits::HOLDS_MAX;
+
+use super::options::{RevertOptions, Target};
+use crate::error::{Error, Result};
+use crate::hold::Hold;
+use crate::observer::Observer;
+use crate::transfer::{Cluster, Error as TransferError, KeyRange, Source};
+
+/// All reverts share one hold, so that they cannot crowd out those of backups.
+const HOLD: &str = "revert";
+
+pub(super) struct Cuts<'a> {
+    cluster: &'a Cluster,
+    client: Client,
+    keyspace: &'a MapKeyspace,
+    observer: &'a dyn Observer,
+    hold: Hold<'a>,
+}
+
+impl<'a> Cuts<'a> {
+    pub fn new(source: &'a Source, observer: &'a dyn Observer) -> Self {
+        let (cluster, keyspace) = (&source.cluster, &source.keyspaces[0]);
+        let hold = Hold::named(cluster, observer, HOLD.into(), None);
+        Cuts {
+            cluster,
+            client: cluster.client().keyspace(&keyspace.name),
+            keyspace,
+            observer,
+            hold,
+        }
+    }
+
+    /// Returns the start cut, unless the keyspace records no changes and gets no hold.
+    pub async fn fix(&self, options: &RevertOptions) -> Result<Option<u64>> {
+        let target = match options.target {
+            Target::History(time) => Some(time),
+            Target::Backup { .. } => None,
+        };
+        if options.start.is_some() && options.start < target {
+            return Err(Error::Invalid("--start must not be earlier than --to".into()));
+        }
+        for time in target.into_iter().chain(options.start) {
+            self.check_readable(&options.range, time).await?;
+        }
+        if !self.keyspace.records_changes() && (options.dry_run || !self.try_hold(0).await?) {
+            return Ok(None);
+        }
+        let fresh = self.fresh().await?;
+        // The cut of an idle keyspace can be older than the target.
+        let start = options.start.unwrap_or(fresh.max(target.unwrap_or(0)));
+        if !options.dry_run {
+            self.try_hold(target.unwrap_or(start)).await?;
+        }
+        Ok(Some(start))
+    }
+
+    /// Takes a cut. Unlike that of a backup, it needs only the permission to read.
+    pub async fn fresh(&self) -> Result<u64> {
+        let cut = self.cluster.retry(|| self.client.cut().into_future()).await?;
+        // Only the first mark is kept, so later reads notice a rollback to before it.
+        self.cluster.advance_mark(0, cut.history_mark)?;
+        Ok(cut.time)
+    }
+
+    /// Renews the hold while `work` runs.
+    pub async fn keep_during<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            result = work => result,
+            never = self.hold.keep_alive() => match never {},
+        }
+    }
+
+    /// Fails with the node's own error, which says where the history starts.
+    async fn check_readable(&self, range: &KeyRange, time: u64) -> Result<()> {
+        let scan = || self.client.scan().start(range.start.clone()).end(range.end.clone());
+        self.cluster.retry(|| scan().at(time).keys_only().limit(1).collect()).await?;
+        Ok(())
+    }
+
+    /// Holds the changes after `time`, or from now if it is 0. Returns whether that is possible.
+    async fn try_hold(&self, time: u64) -> Result<bool> {
+        let obstacle = if self.keyspace.holds.len() >= HOLDS_MAX && !self.hold.is_on(self.keyspace)
+        {
+            format!("the keyspace has the maximum of {HOLDS_MAX}")
+        } else {
+            match self.hold.extend_to(self.keyspace, time).await {
+                Err(Error::Cluster(TransferError::Client(error)))
+                    if error.reason() == Some(Reason::PermissionDenied) =>
+                {
+                    "that needs the backup permission".to_owned()
+                }
+                result => return result.map(|()| true),
+            }
+        };
+        self.observer.notice(&format!(
+            "no hold was placed, because {obstacle}; the revert can be repeated or undone only \
+             within the keyspace's --retention"
+        ));
+        Ok(false)
+    }
+}
