@@ -60,7 +60,7 @@ class Scale(ConsoleCase):
 
     def test_hour_of_history_is_loaded_once(self) -> None:
         end = int(time.time()) // 5 * 5000
-        point = {"writes": 9, "errors": 0, "p50_ms": 1, "p99_ms": 4, "disk_bytes": "9", "nodes": 3}
+        point = {"writes": 9, "errors": 0, "p50": "1s", "p99": "4s", "disk_bytes": "9", "nodes": 3}
         history = [point | {"clock_ms": str(end - n * 5000), "reads": n} for n in range(720)]
         self.respond("Monitor/GetActivity", {"history": history[::-1]})
         self.open("overview")

@@ -94,18 +94,18 @@ interface MoveStatus {
 
 interface Rates { reads: number; writes: number }
 interface ActivityPoint extends Rates {
-  clock_ms: U64; errors: number; p50_ms: number; p99_ms: number; disk_bytes: U64; nodes: number;
+  clock_ms: U64; errors: number; p50?: Duration; p99?: Duration; disk_bytes: U64; nodes: number;
 }
 interface Activity {
   history: ActivityPoint[];
   nodes: { node_id: U64; point?: ActivityPoint }[];
   shards: (Rates & { shard: U64; keyspace: string })[];
   hot_keys: (Rates & { keyspace: string; key: Base64 })[];
-  slow_requests: SlowRequest[];
+  slow_requests: SlowCall[];
   locks: { keyspace: string; key: Base64; waiters: number; lease_ids: U64[] }[];
   silent_node_ids: U64[];
 }
-interface SlowRequest {
+interface SlowCall {
   clock_ms: U64; node_id: U64; method: string; code: string; request_id: string; took: Duration;
   stages: { name: string; after?: Duration }[];
 }

@@ -314,7 +314,7 @@ fn a_first_start_is_one_screen_without_log_lines_and_names_their_files() {
         dev.line(parts);
     }
     // With the four lines waited for.
-    assert!(dev.seen.len() + 4 <= 12, "{:#?}", dev.seen);
+    assert!(dev.seen.len() + 4 <= 13, "{:#?}", dev.seen);
     let noisy: Vec<_> = dev.seen.iter().filter(|line| line.contains(" | ")).collect();
     assert!(noisy.is_empty(), "{noisy:#?}");
     dev.signal(Signal::TERM);

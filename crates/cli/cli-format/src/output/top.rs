@@ -10,8 +10,7 @@ use super::json::Object;
 use super::message::to_json;
 use super::table::{Align, Column, Severity, Table};
 use super::wire::{
-    ActivityPoint, ClusterEvent, GetActivityResponse, GetOverviewResponse, SlowRequest,
-    std_duration,
+    ActivityPoint, ClusterEvent, GetActivityResponse, GetOverviewResponse, SlowCall, std_duration,
 };
 use super::{Output, describe};
 
@@ -123,15 +122,17 @@ impl Output {
 }
 
 fn rates(name: String, point: &ActivityPoint) -> Vec<String> {
-    let numbers = [point.reads, point.writes, point.errors, point.p50_ms, point.p99_ms];
+    let numbers = [point.reads, point.writes, point.errors];
+    let millis = |it| format!("{:.1}", std_duration(&it).as_secs_f64() * 1e3);
     [name]
         .into_iter()
         .chain(numbers.map(|it| format!("{it:.1}")))
+        .chain([point.p50, point.p99].map(|it| it.map_or_else(|| "-".to_owned(), millis)))
         .chain([describe::bytes(point.disk_bytes)])
         .collect()
 }
 
-fn slow_request(request: &SlowRequest) -> Vec<String> {
+fn slow_request(request: &SlowCall) -> Vec<String> {
     let time = |it: Option<_>| format!("{:.1?}", std_duration(&it.unwrap_or_default()));
     let stages = request.stages.iter().map(|it| format!("{} {}", it.name, time(it.after)));
     let cells = [

@@ -32,7 +32,7 @@ function hottest(rows, title, key, name) {
   });
 }
 
-/** @param {SlowRequest} request */
+/** @param {SlowCall} request */
 function stages(request) {
   const rest = request.stages.at(-1)?.name === "forwarded" ? "at the other node" : "response";
   const steps = [...request.stages, { name: rest, after: request.took }]

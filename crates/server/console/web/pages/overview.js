@@ -3,7 +3,7 @@
 import { now, rpc } from "../lib/api.js";
 import { members, overview, verdict } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
-import { capital, compact, count, plural, size, span } from "../lib/format.js";
+import { capital, compact, count, millis, plural, size, span } from "../lib/format.js";
 import { param } from "../lib/route.js";
 import { query } from "../lib/store.js";
 import { chart } from "../ui/chart.js";
@@ -78,8 +78,8 @@ function charts(history) {
       { name: "Writes", tone: "teal", of: (point) => point.writes },
     ]),
     chart("Latency", points, span, [
-      { name: "p50", tone: "info", of: (point) => point.p50_ms || null },
-      { name: "p99", tone: "warn", of: (point) => point.p99_ms || null },
+      { name: "p50", tone: "info", of: (point) => millis(point.p50) || null },
+      { name: "p99", tone: "warn", of: (point) => millis(point.p99) || null },
     ]),
     chart("Errors per second", points, compact, [
       { name: "Errors", tone: "bad", of: (point) => point.errors },

@@ -14,7 +14,7 @@ use quorate_proto::code::code_name;
 use quorate_proto::duration::std_duration;
 use quorate_proto::limits::{KEY_BYTES_MAX, KEYSPACE_NAME_BYTES_MAX};
 use quorate_proto::method::{Method, MethodClass};
-use quorate_proto::v1::{ActivityPoint, HotKey, RequestStage, Right, SlowRequest};
+use quorate_proto::v1::{ActivityPoint, HotKey, RequestStage, Right, SlowCall};
 use tonic::Code;
 
 use crate::context::RequestContext;
@@ -35,7 +35,7 @@ pub struct RecentRequests {
     /// The requests from which `sample` is drawn.
     offered: AtomicU64,
     sample: Mutex<Vec<Option<HotKey>>>,
-    slow: Mutex<VecDeque<SlowRequest>>,
+    slow: Mutex<VecDeque<SlowCall>>,
 }
 
 impl Default for RecentRequests {
@@ -92,7 +92,7 @@ impl RecentRequests {
             after: after.try_into().ok(),
         };
         slow.truncate(SLOW_MAX - 1);
-        slow.push_front(SlowRequest {
+        slow.push_front(SlowCall {
             clock_ms,
             node_id: 0,
             method: method.name().to_owned(),
@@ -104,7 +104,7 @@ impl RecentRequests {
     }
 
     /// Returns the slow requests, newest first.
-    pub fn slow(&self) -> Vec<SlowRequest> {
+    pub fn slow(&self) -> Vec<SlowCall> {
         self.slow.lock().clone().into()
     }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 use quorate_proto::duration::std_duration;
 use quorate_proto::v1::{
     ActivityPoint, AwaitedLock, Failure, GetActivityRequest, GetActivityResponse, HotKey,
-    NodeActivity, ShardActivity, SlowRequest,
+    NodeActivity, ShardActivity, SlowCall,
 };
 use quorate_raft::GroupId;
 use quorate_router::node_context::NodeContext;
@@ -100,7 +100,7 @@ impl ActivityLog {
             nodes: vec![NodeActivity { node_id, point: self.points.front().cloned() }],
             shards: self.shards.iter().filter_map(shard).collect(),
             hot_keys: self.keys.iter().filter_map(key).collect(),
-            slow_requests: slow.map(|it| SlowRequest { node_id, ..it }).collect(),
+            slow_requests: slow.map(|it| SlowCall { node_id, ..it }).collect(),
             locks: locks.into_iter().filter_map(lock).collect(),
             silent_node_ids: Vec::new(),
         })

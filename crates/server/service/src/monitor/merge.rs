@@ -1,6 +1,7 @@
 //! Sums the activity of nodes, and reduces it to what a caller may see.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use quorate_auth::Principal;
 use quorate_metrics::Histogram;
@@ -92,16 +93,14 @@ fn points(all: &mut GetActivityResponse) -> impl Iterator<Item = &mut ActivityPo
 
 fn estimate_latencies(all: &mut GetActivityResponse) {
     let buckets = Histogram::latency();
-    for point in points(all).filter(|it| !it.latency_counts.is_empty()) {
-        [point.p50_ms, point.p99_ms] =
-            [0.5, 0.99].map(|it| (buckets.quantile(&point.latency_counts, it) * 1e3) as f32);
+    for point in points(all).filter(|it| it.latency_counts.iter().any(|count| *count > 0)) {
+        let seconds = [0.5, 0.99].map(|it| buckets.quantile(&point.latency_counts, it));
+        [point.p50, point.p99] = seconds.map(|it| Duration::from_secs_f64(it).try_into().ok());
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn node(times: &[u64], requests: u32, millis: u64) -> GetActivityResponse {
@@ -122,7 +121,8 @@ mod tests {
         let all = activity(vec![node(&[5_000, 10_000], 90, 3), node(&[5_000], 10, 700)]);
         let [point] = &all.history[..] else { panic!("{all:?}") };
         assert_eq!((point.reads, point.nodes), (100.0, 2));
-        assert!((2.0..5.0).contains(&point.p50_ms), "{point:?}");
-        assert!((500.0..1000.0).contains(&point.p99_ms), "{point:?}");
+        let [p50, p99] = [point.p50, point.p99].map(|it| it.unwrap().nanos / 1_000_000);
+        assert!((2..5).contains(&p50), "{point:?}");
+        assert!((500..1000).contains(&p99), "{point:?}");
     }
 }
