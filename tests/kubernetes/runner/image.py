@@ -18,7 +18,7 @@ def build(binaries: Path) -> None:
     for directory in ("usr/local/bin", "etc", "proc", "dev"):
         (ROOT / directory).mkdir(parents=True)
     (ROOT / "etc/resolv.conf").write_text(RESOLV_CONF)
-    for device in ("null", "urandom"):
+    for device in ("null", "random", "urandom"):
         (ROOT / "dev" / device).touch()
     for binary in (binaries / "kvnode", binaries / "kvctl"):
         shutil.copy(binary, ROOT / "usr/local/bin")

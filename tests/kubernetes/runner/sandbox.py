@@ -35,7 +35,8 @@ class Sandbox:
         env = variables(self.api, self.pod, container)
         words = container.get("command", image.ENTRYPOINT) + container["args"]
         mounts = [(str(self.root), "", container["securityContext"]["readOnlyRootFilesystem"])]
-        mounts += [(device, device, False) for device in ("/dev/null", "/dev/urandom")]
+        # Static binaries wait for /dev/random before they read /dev/urandom.
+        mounts += [(it, it, False) for it in ("/dev/null", "/dev/random", "/dev/urandom")]
         for mount in container["volumeMounts"]:
             source, target = self.volumes[mount["name"]], mount["mountPath"]
             (self.root / target.lstrip("/")).mkdir(parents=True, exist_ok=True)
