@@ -91,7 +91,7 @@ async fn a_part_of_a_value_is_never_written() {
     let buffered = |bytes: f64| {
         until("the node has the bytes", TIMEOUT, || {
             (cluster.metric(1, "quorate_queue_bytes{queue=\"bodies\"}") == bytes).then_some(())
-        })
+        });
     };
     for (start, end) in [
         (&b"PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 9\r\n\r\nbad"[..], None),
