@@ -133,7 +133,7 @@ pub async fn run(context: &mut Context, args: &RevertArgs) -> Result<Exit> {
     let count = revert.differences.counts.writes();
     let confirmed = args.key.is_some()
         || tokio::select! {
-            answer = confirm_prefix(context, REVERT, &prefix, count, args.yes, encodings) => answer?,
+            yes = confirm_prefix(context, REVERT, &prefix, count, args.yes, encodings) => yes?,
             () = context.interrupt.first() => return Err(quorate_backup::Error::Interrupted.into()),
         };
     if confirmed { apply(context, &mut revert, &progress).await } else { Ok(Exit::No) }
