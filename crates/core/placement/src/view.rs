@@ -429,7 +429,8 @@ fn lag(
         let own = replicas.iter().find(|(node, _)| *node == voter);
         own.map(|(_, replica)| replica.applied).or_else(|| {
             let progress = leader?.progress.iter().find(|progress| progress.node_id == voter)?;
-            Some(progress.matched)
+            // A new leader takes a voter that has not responded to have no entries at all.
+            Some(progress.matched).filter(|matched| *matched > 0)
         })
     };
     let lags = voters.iter().map(|voter| Some((commit.saturating_sub(place(*voter)?), *voter)));

@@ -91,7 +91,7 @@ impl MonitorService {
                 split(forward::ask_all(&node_ctx, activity, request, send).await?);
             activity = GetActivityResponse { silent_node_ids, ..merge::activity(parts) };
         }
-        merge::finish(&mut activity, viewer);
+        merge::finish(&mut activity, viewer, request.local);
         Ok(activity)
     }
 

@@ -67,11 +67,7 @@ fn shard_overview(map: &ClusterMap, shard: &ShardView) -> ShardOverview {
         leader_node_id: shard.leader.unwrap_or(0),
         term: shard.term,
         commit: shard.commit,
-        // A new leader takes a voter that has not responded to have no entries at all.
-        lag: shard
-            .lag
-            .filter(|(entries, node)| *entries < shard.commit || shard.present.contains(node))
-            .map(|(entries, _)| entries),
+        lag: shard.lag.map(|(entries, _)| entries),
         keys: shard.keys,
         bytes: shard.bytes,
         serves: shard.unavailable.is_none(),

@@ -9,6 +9,8 @@ use quorate_proto::v1::{ActivityPoint, GetActivityResponse, Grant, Right};
 
 const HOT_KEYS_MAX: usize = 32;
 const LISTED_MAX: usize = 64;
+/// Enough for all hot keys that one node can sample.
+const PART_SCALE: usize = 3;
 
 /// Combines the reports of nodes. The result still needs [`finish`].
 pub(super) fn activity(parts: Vec<GetActivityResponse>) -> GetActivityResponse {
@@ -34,7 +36,9 @@ pub(super) fn activity(parts: Vec<GetActivityResponse>) -> GetActivityResponse {
 }
 
 /// Sums, sorts and limits the lists, without the keys that `viewer` may not read.
-pub(super) fn finish(all: &mut GetActivityResponse, viewer: Option<&Principal>) {
+pub(super) fn finish(all: &mut GetActivityResponse, viewer: Option<&Principal>, is_part: bool) {
+    // The node that combines the parts may have to drop most keys for its own viewer.
+    let scale = if is_part { PART_SCALE } else { 1 };
     if let Some(viewer) = viewer {
         let may_read = |keyspace: &str, key: &[u8]| {
             viewer.is_granted(&Grant::of_key(Right::Read, key).in_keyspace(keyspace))
@@ -65,11 +69,11 @@ pub(super) fn finish(all: &mut GetActivityResponse, viewer: Option<&Principal>) 
         },
     );
     all.hot_keys.sort_by(|a, b| (b.reads + b.writes).total_cmp(&(a.reads + a.writes)));
-    all.hot_keys.truncate(HOT_KEYS_MAX);
+    all.hot_keys.truncate(HOT_KEYS_MAX * scale);
     all.slow_requests.sort_by_key(|it| Reverse(it.clock_ms));
     all.slow_requests.truncate(LISTED_MAX);
     all.locks.sort_by_key(|it| Reverse(it.waiters));
-    all.locks.truncate(LISTED_MAX);
+    all.locks.truncate(LISTED_MAX * scale);
 }
 
 /// Sorts by `key`, and adds up the items that share one.
