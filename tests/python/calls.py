@@ -372,6 +372,7 @@ ORDERS = {
     "Cluster.LabelNode": ({"node_id": 1, "labels": {"zone": "a"}}, "zone=a"),
     "Cluster.SetReplicas": ({"replicas": 1}, "one replica"),
     "Cluster.Resize": ({"nodes": 9}, "of 9 nodes"),
+    "Cluster.RecoverShards": ({}, "no shard needs"),
     "Cluster.SetZones": ({}, "any zone"),
     "Cluster.SetBalance": ({"order": 2}, "is off"),
     "Cluster.CancelMove": ({"shard": 1}, "has no move"),

@@ -14,6 +14,7 @@ mod revisions;
 mod rollback;
 mod s3;
 mod service;
+mod shard_recovery;
 mod support;
 mod transfer;
 mod users;

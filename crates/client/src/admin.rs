@@ -168,6 +168,7 @@ async fn send(
         AdminRequest::MergeShards(it) => call!(merge_shards, it),
         AdminRequest::CancelMove(it) => call!(cancel_move, it),
         AdminRequest::Resize(it) => call!(resize, it),
+        AdminRequest::RecoverShards(it) => call!(recover_shards, it),
         AdminRequest::VerifyShard(it) => call!(verify_shard, it),
         AdminRequest::ListMoves(it) => call!(list_moves, it),
         AdminRequest::CreateKeyspace(it) => call!(KeyspacesClient::new, create_keyspace, it),

@@ -194,6 +194,12 @@ impl MapShard {
         self.state() == MapShardState::Creating
     }
 
+    /// Returns whether a survivor has yet to take over the shard.
+    #[must_use]
+    pub fn is_recovering(&self) -> bool {
+        self.state() == MapShardState::Recovering
+    }
+
     /// Returns whether the shard has a voter on `node_id`.
     #[must_use]
     pub fn has_voter_on(&self, node_id: u64) -> bool {

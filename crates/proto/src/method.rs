@@ -190,6 +190,7 @@ macro_rules! methods {
                 MergeShards: merge_shards(MergeShardsRequest) -> MergeShardsResponse;
                 CancelMove: cancel_move(CancelMoveRequest) -> CancelMoveResponse;
                 Resize: resize(ResizeRequest) -> ResizeResponse;
+                RecoverShards: recover_shards(RecoverShardsRequest) -> RecoverShardsResponse;
             }
             admin (Cluster, Idempotent, Admin, Right(Cluster)) {
                 VerifyShard: verify_shard(VerifyShardRequest) -> VerifyShardResponse;

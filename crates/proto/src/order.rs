@@ -22,6 +22,7 @@ impl Order {
             Order::AlterKeyspace(request) => request.dry_run,
             Order::DropKeyspace(request) => request.dry_run,
             Order::Resize(request) => request.dry_run,
+            Order::RecoverShards(request) => request.dry_run,
             Order::AcceptTime(_) => false,
             Order::ListMoves(_) | Order::VerifyShard(_) => true,
         }

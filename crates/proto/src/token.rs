@@ -15,6 +15,9 @@ impl std::fmt::Display for ForeignToken {
 impl std::error::Error for ForeignToken {}
 
 impl SessionToken {
+    /// The index of a part whose writes the recovery of its shard may have lost.
+    pub const LOST_INDEX: u64 = i64::MAX as u64 - 1;
+
     /// Merges `other` into this token, keeping the later log time and each shard's higher index,
     /// and sorting the parts by shard. An empty token adopts the cluster and history of `other`.
     ///
@@ -53,8 +56,10 @@ impl SessionToken {
             for (parent, index) in
                 [(line.parent, line.parent_index), (line.second_parent, line.second_parent_index)]
             {
-                if self.parts.binary_search_by_key(&parent, |part| part.shard).is_ok() {
-                    self.raise(line.child, index);
+                if let Ok(at) = self.parts.binary_search_by_key(&parent, |part| part.shard) {
+                    let seen = self.parts[at].index;
+                    let is_lost = seen == Self::LOST_INDEX || (1..=seen).contains(&line.lost_from);
+                    self.raise(line.child, if is_lost { Self::LOST_INDEX } else { index });
                     self.map_epoch = self.map_epoch.max(line.map_epoch);
                     ended.insert(parent);
                 }

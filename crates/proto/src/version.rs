@@ -63,6 +63,9 @@ pub const VALUES_LEVEL: u32 = 6;
 /// The feature level that introduces the names of nodes.
 pub const NAME_LEVEL: u32 = 6;
 
+/// The feature level that introduces the recovery of single shards.
+pub const RECOVERY_LEVEL: u32 = 6;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

@@ -135,6 +135,7 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
                 || method.starts_with("Change")
                 || method == "ImportAuth"
                 || method == "Resize"
+                || method == "RecoverShards"
                 || method.ends_with("Node")
                 || method.ends_with("Keyspace")
                 || ["Decommission", "CancelMove", "SplitShard", "MergeShards", "AcceptTime"]

@@ -143,7 +143,7 @@ async fn a_causal_session_notices_a_lost_seal() {
 }
 
 /// Waits until the standby has the source's keys, and a checkpoint that covers them.
-async fn until_mirrored(source: &Client, standby: &Client) {
+pub async fn until_mirrored(source: &Client, standby: &Client) {
     let time = source.put("marker", "").await.expect("a put").log_time;
     until_async("the standby catches up", TIMEOUT, || async {
         let checkpoint = standby.list_mirrors().await.ok()?.checkpoints.pop()?;

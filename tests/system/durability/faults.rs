@@ -22,7 +22,7 @@ const CLUSTERS: usize = 2;
 
 /// Plans a run that injects each fault once.
 fn plan(workload: Workload, faults: Vec<FaultKind>) -> Plan {
-    let nodes = if faults.contains(&FaultKind::PartitionRing) { 5 } else { 3 };
+    let nodes = if faults.iter().any(|kind| kind.needs_five_nodes()) { 5 } else { 3 };
     // Only an upgrade from a lower level changes formats.
     let release =
         frozen::versions().into_iter().rfind(|it| frozen::feature_level(it) < FEATURE_LEVEL);
@@ -70,7 +70,7 @@ async fn every_workload_and_every_fault_runs() {
     let mut kinds = FaultKind::ALL.to_vec();
     kinds.retain(|kind| !kind.name().starts_with("kill-in") && *kind != FaultKind::Rotate);
     kinds.retain(|kind| kind.is_supported_by(Network::Proxies) && kind.crash_point().is_none());
-    kinds.retain(|kind| kind.suits(Workload::Register));
+    kinds.retain(|kind| kind.suits(Workload::Register) && *kind != FaultKind::Recover);
     for (need, dependent) in [
         (Need::ControlGroups, &[FaultKind::Memory, FaultKind::Cpu][..]),
         (Need::LoopMount, &[FaultKind::DiskFull]),
@@ -116,6 +116,13 @@ async fn crdts_stay_writable_in_partitions_and_survive_wipes_and_repair() {
     ];
     let plans = runs.map(|(kind, faults)| plan(Workload::Crdt(kind), faults));
     assert_all_valid(plans.map(|plan| Plan { processes: 12, shards: 2, ..plan })).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn recovered_shards_stay_correct_when_their_lost_nodes_return() {
+    let plans = [Workload::Register, Workload::Bank].map(|it| plan(it, vec![FaultKind::Recover]));
+    assert_all_valid(plans.map(|plan| Plan { processes: 12, ..plan })).await;
 }
 
 /// Plans a run on nodes that have crash points.

@@ -185,7 +185,8 @@ pub fn of(method: Method, input: &Input) -> Vec<Probe> {
             | ExportAuth | ListKeyspaces | CreateKeyspace | AlterKeyspace | DropKeyspace
             | ListTransactions | AcceptTime | ListMirrors | ListMoves | AddNode | Decommission
             | RemoveNode | ReplaceNode | LabelNode | SetReplicas | SetZones | SetBalance
-            | SplitShard | MergeShards | CancelMove | Resize | EtcdAuthenticate => Other ();
+            | SplitShard | MergeShards | CancelMove | Resize | RecoverShards
+            | EtcdAuthenticate => Other ();
 
         EtcdRange => Reads range;
         EtcdPut => Adds etcd_put;

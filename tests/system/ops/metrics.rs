@@ -278,6 +278,7 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
         Order::LabelNode(Default::default()),
         Order::SetReplicas(Default::default()),
         Order::Resize(Default::default()),
+        Order::RecoverShards(Default::default()),
         Order::SetZones(Default::default()),
         Order::SetBalance(Default::default()),
         Order::SplitShard(Default::default()),

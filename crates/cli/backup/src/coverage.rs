@@ -25,9 +25,9 @@ pub(crate) fn is_crdt(keyspace: &MapKeyspace) -> bool {
     keyspace.crdt_type() != CrdtType::Unspecified
 }
 
-/// Returns whether `later` is `earlier`, and no restore or new mirror has filled it in between.
+/// Returns whether `later` is `earlier`, and no restore, new mirror or recovery lies in between.
 fn continues(earlier: &MapKeyspace, later: &MapKeyspace) -> bool {
-    let origin = |it: &MapKeyspace| (it.id, it.min_revision, it.standby_epoch);
+    let origin = |it: &MapKeyspace| (it.id, it.min_revision, it.standby_epoch, it.recovered);
     origin(earlier) == origin(later)
 }
 

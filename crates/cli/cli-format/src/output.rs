@@ -25,6 +25,7 @@ mod keyspaces;
 pub mod leases;
 pub mod message;
 pub mod moves;
+mod recovery;
 pub mod table;
 mod top;
 mod transactions;

@@ -338,6 +338,10 @@ about! {
         0 => change!(it, "shard {} with its neighbour", it.shard),
         other => change!(it, "shard {} with shard {other}", it.shard),
     };
+    RecoverShardsRequest => |it| {
+        let ids = |ids: &[u64]| list(&ids.iter().map(u64::to_string).collect::<Vec<_>>());
+        change!(it, "shards {}, stopped nodes {}", ids(&it.shards), ids(&it.stopped_node_ids))
+    };
     CancelMoveRequest => |it| change!(it, "shard {}", it.shard);
     DropKeyspaceRequest => |it| {
         change!(it, "keyspace {}{}", it.name, if it.even_so { ", forced" } else { "" })

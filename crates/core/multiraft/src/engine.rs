@@ -440,6 +440,11 @@ impl Engine {
         self.event_loop(group).complete(Input::Campaign(group));
     }
 
+    /// Calls [`Raft::force_sole_member`], which can lose committed entries.
+    pub fn force_sole_member(&self, group: GroupId, command: Option<Bytes>) {
+        self.event_loop(group).complete(Input::ForceSoleMember(group, command));
+    }
+
     /// Starts a leadership transfer; the result says whether it was accepted.
     pub fn transfer(
         &self,

@@ -188,6 +188,9 @@ impl EventLoop {
                 let _ = done.send(result.unwrap_or(Err(TransferError::NotLeader { hint: None })));
             }
             Input::Campaign(group) => self.with(group, |group| group.raft.election_timeout(now)),
+            Input::ForceSoleMember(group, command) => {
+                self.with(group, |group| group.raft.force_sole_member(now, command));
+            }
             Input::ChangeReplicas(id, change, reply) => {
                 self.prepare_to_wake(now, id);
                 self.with(id, |group| {

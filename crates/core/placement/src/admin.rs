@@ -16,6 +16,7 @@ use crate::journals::loss_warning;
 use crate::keyspaces;
 use crate::moves::{cancel, mark_node_lost, rebalance};
 use crate::pools::is_dropping;
+use crate::recovery;
 use crate::reports::{NodeReports, group_names, groups_on, node_names};
 use crate::tolerance::{unreachable_hint, usable_nodes};
 use crate::zones::is_in;
@@ -66,6 +67,7 @@ pub fn execute(
         Order::CancelMove(it) => cancel_move(map, reports, it.shard),
         Order::SplitShard(it) => shards::split(map, reports, it),
         Order::MergeShards(it) => shards::merge(map, reports, it.shard, it.neighbour),
+        Order::RecoverShards(it) => recovery::start(map, reports, it),
         Order::ListMoves(_) => Ok(String::new()),
         Order::CreateKeyspace(it) => keyspaces::create(map, reports, it),
         Order::AlterKeyspace(it) => keyspaces::alter(map, reports, it),
@@ -190,7 +192,8 @@ fn check_majorities(map: &ClusterMap, reports: &NodeReports, id: u64) -> Result<
     let advice = if reports.by_node.contains_key(&id) {
         format!("move its replicas away with `kvctl node decommission {id}`")
     } else {
-        "see `kvnode recover --help` if they are permanently lost".to_owned()
+        let command = if groups[0] == 0 { "kvnode recover" } else { "kvctl shard recover" };
+        format!("see `{command} --help` if they are permanently lost")
     };
     let empty = groups.iter().flat_map(|&group| {
         map.replicas_of(group).iter().filter(move |it| !it.reader && reports.is_empty(group, it))

@@ -72,7 +72,7 @@ pub fn swap(map: &mut ClusterMap, request: &SwapKeyspaces) -> Result<(), Failure
 }
 
 /// Adds or replaces a keyspace.
-fn put(map: &mut ClusterMap, keyspace: MapKeyspace) {
+pub(crate) fn put(map: &mut ClusterMap, keyspace: MapKeyspace) {
     match map.keyspaces.binary_search_by_key(&keyspace.id, |it| it.id) {
         Ok(position) => map.keyspaces[position] = keyspace,
         Err(position) => map.keyspaces.insert(position, keyspace),

@@ -29,6 +29,7 @@ mod matching;
 pub mod moves;
 mod planner;
 mod pools;
+pub mod recovery;
 mod reports;
 pub mod resharding;
 mod ring;

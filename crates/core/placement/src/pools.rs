@@ -162,9 +162,11 @@ pub(crate) fn is_dropping(map: &ClusterMap, shard: &MapShard) -> bool {
 
 /// Returns the shards that are being created or dropped. They serve no requests and are not moved.
 pub(crate) fn inactive_shards(map: &ClusterMap) -> BTreeSet<u64> {
-    let is_inactive =
-        |shard: &&MapShard| shard.state() == MapShardState::Creating || is_dropping(map, shard);
-    map.keyspace_shards.iter().filter(is_inactive).map(|shard| shard.id).collect()
+    let is_inactive = |shard: &&MapShard| {
+        matches!(shard.state(), MapShardState::Creating | MapShardState::Recovering)
+            || is_dropping(map, shard)
+    };
+    map.all_shards().filter(is_inactive).map(|shard| shard.id).collect()
 }
 
 /// Formats labels as `region=eu|us,disk=ssd`.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::raft::v1::{HeldReplica, SurveyResponse};
+use quorate_proto::raft::v1::{AssessResponse, HeldReplica, SurveyResponse};
 use quorate_proto::v1::{ClusterMap, MapReplica};
 
 /// The reports of all reachable nodes at one time, with the settings for acting on them.
@@ -24,6 +24,8 @@ pub struct NodeReports {
     pub split_load: u64,
     /// The keys at which leaders offer to split their shards; empty if a leader found none.
     pub split_keys: BTreeMap<u64, Vec<u8>>,
+    /// The details for a shard recovery, by node id.
+    pub assessments: BTreeMap<u64, AssessResponse>,
 }
 
 impl NodeReports {

@@ -77,6 +77,8 @@ pub(crate) fn add(
     let MapShard { keyspace, start, first, .. } = parents[0].clone();
     let MapShard { end, last, .. } = parents[parents.len() - 1].clone();
     let min_revision = map.keyspace(keyspace).map_or(0, |it| it.min_revision);
+    let recoveries = parents.iter().filter_map(|parent| parent.recovery);
+    let min_revision = recoveries.map(|it| it.revision).fold(min_revision, u64::max);
     let whole = MapShard {
         keyspace,
         start,
@@ -139,9 +141,10 @@ pub(crate) fn partitioner(map: &ClusterMap, shard: &MapShard) -> Partitioner {
     map.keyspace(shard.keyspace).map_or(Partitioner::Hash, MapKeyspace::partitioner)
 }
 
-/// Returns whether a shard is neither being created nor being dropped.
+/// Returns whether a shard is not being created, dropped or recovered.
 pub(crate) fn is_in_use(map: &ClusterMap, shard: &MapShard) -> bool {
-    shard.state() != MapShardState::Creating
+    !shard.is_creating()
+        && !shard.is_recovering()
         && map.keyspace(shard.keyspace).is_some_and(|keyspace| !keyspace.is_dropping())
 }
 
@@ -354,7 +357,8 @@ fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
             && reports.has_majority(it.id, it.replicas.iter())
     };
     for shard in map.all_shards().filter(is_orphan).cloned().collect::<Vec<_>>() {
-        renew(map, shard, "its split or merge was aborted");
+        let reason = shard.recovery.map_or("its split or merge was aborted", |_| "recovery");
+        renew(map, shard, reason);
     }
     add_raises(map, reports);
     let due = due_for_split(map, reports).find_map(|shard| {
@@ -469,6 +473,7 @@ fn set_state(map: &mut ClusterMap, op: &MapResharding, state: MapShardState) {
 
 fn switch(map: &mut ClusterMap, op: &MapResharding, seals: &[u64]) {
     swap_standby(map, op.id());
+    let recovery = map.shard(op.parents[0]).and_then(|parent| parent.recovery);
     let second = |of: &[u64]| of.get(1).copied().unwrap_or(0);
     map.lineage.extend(op.children.iter().map(|child| ShardLineage {
         child: *child,
@@ -477,9 +482,10 @@ fn switch(map: &mut ClusterMap, op: &MapResharding, seals: &[u64]) {
         second_parent: second(&op.parents),
         second_parent_index: second(seals),
         map_epoch: map.epoch + 1,
+        lost_from: recovery.map_or(0, |it| it.lost_from),
     }));
     map.lineage.sort_by_key(|line| line.child);
-    if !is_raise(map, op) {
+    if recovery.is_some() || !is_raise(map, op) {
         map.note(describe(op, true));
     } else if let Some(MapKeyspace { id, name, min_revision, .. }) =
         map.keyspace(op.standby[0].keyspace)

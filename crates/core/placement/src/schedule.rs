@@ -80,7 +80,7 @@ struct ScheduleBuilder<'a> {
     nodes: Vec<NodeModel>,
     pools: Pools<'a>,
     groups: BTreeMap<u64, &'a [MapReplica]>,
-    /// The shards that are being created or dropped.
+    /// The shards that are being created, dropped or recovered.
     inactive: BTreeSet<u64>,
     at_zone_risk: BTreeSet<u64>,
 }

@@ -59,6 +59,7 @@ mod ownership;
 pub mod program;
 mod range_set;
 mod record;
+mod recovery;
 mod response;
 mod row_kind;
 mod rows;
@@ -93,6 +94,7 @@ pub use ownership::Ownership;
 pub use quorate_crdt::check_import as check_crdt_import;
 pub use quorate_proto::v1::KeyspaceMode;
 pub use record::{Record, StoredRecord};
+pub use recovery::amend_recovered;
 pub use response::{
     CommandResponse, EtcdResponse, Rejection, SessionLimitExceeded, TxnResponse, WriteResult,
 };

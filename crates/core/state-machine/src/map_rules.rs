@@ -13,7 +13,7 @@ use quorate_proto::{
     limits::{ID_BYTES, READERS_MAX, REPLICAS_MAX, SHARDS_MAX},
     map::voters,
     v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
-    version::{MARK_LEVEL, NAME_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL},
+    version::{MARK_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL},
 };
 use thiserror::Error;
 
@@ -58,6 +58,8 @@ pub fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
     rule!(version >= MARK_LEVEL || map.runs().is_empty(), "cluster version {version} has no runs");
     let has_names = map.nodes.iter().any(|node| !node.name.is_empty());
     rule!(version >= NAME_LEVEL || !has_names, "cluster version {version} has no node names");
+    let recovers = map.all_shards().any(|shard| shard.recovery.is_some());
+    rule!(version >= RECOVERY_LEVEL || !recovers, "cluster version {version} recovers no shard");
     check_nodes(&map.nodes)?;
     check_shards(map)?;
     keyspaces::check(map)?;
@@ -95,11 +97,12 @@ pub fn check_incremental(old: &ClusterMap, new: &ClusterMap) -> Result<(), Inval
     for node in old.nodes.iter().filter(|node| node.state() == MapNodeState::Removed) {
         rule!(new.node(node.id) == Some(node), "node {} was permanently removed", node.id);
     }
-    // Nodes delete replicas that leave the map, so only a move or a drop may remove one.
+    // Nodes delete replicas that leave the map, so only a move, drop or recovery may remove one.
     let stay: BTreeSet<u64> =
         all_groups(new).flat_map(|(_, of)| of).map(|it| it.replica_id).collect();
-    let dropped = keyspaces::dropping_shards(old);
-    for (group, replicas) in old.groups().filter(|(group, _)| !dropped.contains(group)) {
+    let mut exempt = keyspaces::dropping_shards(old);
+    exempt.extend(old.all_shards().filter(|it| it.is_recovering()).map(|it| it.id));
+    for (group, replicas) in old.groups().filter(|(group, _)| !exempt.contains(group)) {
         for id in replicas.iter().map(|it| it.replica_id).filter(|id| !stay.contains(id)) {
             let ends = |one: &MapMove| {
                 one.remove_replica_id == id || one.cancelled && one.add_replica_id == id

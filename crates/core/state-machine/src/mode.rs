@@ -46,11 +46,15 @@ impl ModeState {
         rows: &mut impl RowTransaction,
     ) -> Result<(), ApplyError> {
         if next.is_after(self) {
-            let numbers = [next.epoch, next.round].into_iter().flat_map(u64::to_le_bytes);
-            rows.put(&Self::key(), [FORMAT, next.mode as u8].into_iter().chain(numbers).collect())?;
+            rows.put(&Self::key(), next.encode())?;
             *self = next;
         }
         Ok(())
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let numbers = [self.epoch, self.round].into_iter().flat_map(u64::to_le_bytes);
+        [FORMAT, self.mode as u8].into_iter().chain(numbers).collect()
     }
 
     pub(crate) fn decode(row: Bytes) -> Result<Self, DecodeError> {

@@ -1,5 +1,6 @@
 //! The administrative commands `node`, `shard`, `moves`, `move`, `balance`, `cluster` and `events`.
 
+use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use quorate_client::{AdminRequest, Error};
@@ -17,6 +18,7 @@ use crate::output::moves::summary;
 use crate::wire::{self, BalanceOrder, MapNodeState, ShapeReport};
 
 mod args;
+mod recover;
 
 pub use args::AdminCommand;
 
@@ -54,10 +56,22 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
             node_request(context, change.what, change.dry_run).await?
         }
         AdminCommand::Shard(change) => {
-            let (ShardCommand::Split { shard, .. } | ShardCommand::Merge { shard, .. }) =
-                &change.what;
-            parent_shard = Some(shard.id).filter(|_| !shard.no_wait && !change.dry_run);
-            shard_request(change.what, change.dry_run)?
+            let dry_run = change.dry_run;
+            let (request, shard) = match change.what {
+                ShardCommand::Recover(args) => return recover::run(context, args, dry_run).await,
+                ShardCommand::Split { shard, at, at_key, key_encoding } => {
+                    (split_request(shard.id, at, at_key, key_encoding, dry_run)?, shard)
+                }
+                ShardCommand::Merge { shard, neighbour } => {
+                    let (id, neighbour) = (shard.id, neighbour.unwrap_or(0));
+                    (
+                        request!(MergeShards, MergeShardsRequest { shard: id, neighbour, dry_run }),
+                        shard,
+                    )
+                }
+            };
+            parent_shard = Some(shard.id).filter(|_| !shard.no_wait && !dry_run);
+            request
         }
         AdminCommand::Move(change) => {
             let MoveCommand::Cancel { shard } = change.what;
@@ -163,26 +177,23 @@ async fn node_request(
     })
 }
 
-fn shard_request(command: ShardCommand, dry_run: bool) -> Result<AdminRequest> {
-    Ok(match command {
-        ShardCommand::Split { shard, at, at_key, key_encoding } => {
-            let encodings = Encodings { key_encoding, value_encoding: Encoding::default() };
-            let at_key =
-                at_key.map(|key| encodings.key(&key)).transpose().map_err(Failure::usage)?;
-            AdminRequest::SplitShard(wire::SplitShardRequest {
-                shard: shard.id,
-                at: at.unwrap_or(0),
-                // An older node would ignore the key and split by hash.
-                required_features: at_key.iter().map(|_| wire::Feature::Keyspaces as u32).collect(),
-                at_key: at_key.unwrap_or_default(),
-                dry_run,
-            })
-        }
-        ShardCommand::Merge { shard, neighbour } => {
-            let neighbour = neighbour.unwrap_or(0);
-            request!(MergeShards, MergeShardsRequest { shard: shard.id, neighbour, dry_run })
-        }
-    })
+fn split_request(
+    shard: u64,
+    at: Option<u64>,
+    at_key: Option<OsString>,
+    key_encoding: Encoding,
+    dry_run: bool,
+) -> Result<AdminRequest> {
+    let encodings = Encodings { key_encoding, value_encoding: Encoding::default() };
+    let at_key = at_key.map(|key| encodings.key(&key)).transpose().map_err(Failure::usage)?;
+    Ok(AdminRequest::SplitShard(wire::SplitShardRequest {
+        shard,
+        at: at.unwrap_or(0),
+        // An older node would ignore the key and split by hash.
+        required_features: at_key.iter().map(|_| wire::Feature::Keyspaces as u32).collect(),
+        at_key: at_key.unwrap_or_default(),
+        dry_run,
+    }))
 }
 
 fn balance_request(command: &BalanceCommand, dry_run: bool) -> AdminRequest {

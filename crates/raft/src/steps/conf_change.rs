@@ -1,12 +1,14 @@
 //! Membership changes on the leader (Raft paper §6, thesis §4).
 
+use bytes::Bytes;
+
 use crate::error::ChangeError;
 use crate::membership::{Membership, MembershipChange};
 use crate::output::Event;
 use crate::progress::{Progress, Removal};
 use crate::raft::Raft;
 use crate::role::Role;
-use crate::types::{EntryKind, LogId, ReplicaId, ReplicationSession};
+use crate::types::{EntryKind, LogId, ReplicaId, ReplicationSession, Term, Ticks};
 
 impl Raft {
     /// Starts a change; see [`Raft::change_membership`].
@@ -44,6 +46,32 @@ impl Raft {
     #[must_use]
     pub fn has_caught_up(&self, replica: ReplicaId) -> bool {
         self.is_leader() && self.check_caught_up(replica).is_ok()
+    }
+
+    /// Makes this replica the only member without a quorum, so that it commits its whole log,
+    /// followed by `command`. Does nothing if it already is the only member, has stopped, or is
+    /// installing a snapshot.
+    ///
+    /// **This loses the committed entries that this replica lacks.** The other members must never
+    /// form a quorum again.
+    pub fn force_sole_member(&mut self, now: Ticks, command: Option<Bytes>) {
+        self.update_time(now);
+        let alone = Membership::of_voters([self.me]);
+        let is_able =
+            self.fault.is_none() && self.installing.is_none() && self.term.next() < Term::LAST;
+        if !is_able || *self.members.current() == alone {
+            return;
+        }
+        self.become_follower(self.term.next(), None);
+        // The command comes first, so that no crash leaves a sole member without it.
+        if let Some(command) = command {
+            self.append_as_leader(EntryKind::Command, command, 0);
+        }
+        let index = self.append_as_leader(EntryKind::Membership, alone.encode(), 0).index;
+        self.members.push(index, alone);
+        self.out.events.push(Event::Membership { index });
+        self.start_election();
+        self.check();
     }
 
     /// Checks that promoting the replica would not stall commits (thesis §4.2.1).

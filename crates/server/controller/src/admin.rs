@@ -7,7 +7,7 @@ use prost::Message;
 use quorate_placement::admin;
 use quorate_placement::keyspaces::{apply_default_retention, swap};
 use quorate_placement::{
-    NodeReports, ReplicaChange, Schedule, compute_schedule, forecast, moves, resharding,
+    NodeReports, ReplicaChange, Schedule, compute_schedule, forecast, moves, recovery, resharding,
 };
 use quorate_proto::map::voters;
 use quorate_proto::order::Order;
@@ -18,7 +18,7 @@ use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
 };
-use quorate_proto::version::{KEYSPACE_LEVEL, NAME_LEVEL, SHAPE_LEVEL, TXN_LEVEL};
+use quorate_proto::version::{KEYSPACE_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, TXN_LEVEL};
 use quorate_router::context::RequestContext;
 use quorate_router::routing::LEADER_TIMEOUT;
 use tokio::task::spawn_blocking;
@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
 use crate::context::{ControllerContext, no_leader, outcome_unknown};
+use crate::recovery::assess_all;
 use crate::{consistency_checker, keyspaces, reports, seals, split_keys};
 
 /// Delay between attempts to find the meta leader.
@@ -51,7 +52,7 @@ pub(crate) async fn handle(
     let mut report = route(ctx, context, &request).await?;
     if let Some(name) = order.keyspace().filter(|_| !order.is_read_only()) {
         report.map_epoch = keyspaces::await_change(ctx, context, name, report.map_epoch).await?;
-    } else if matches!(order, Order::AcceptTime(_)) {
+    } else if matches!(order, Order::AcceptTime(_) | Order::RecoverShards(_)) {
         reports::await_epoch(ctx, context, ctx.node_ctx.map()?.proto(), report.map_epoch).await;
     }
     Ok(report)
@@ -104,6 +105,7 @@ fn response_lost(request: &OrderRequest) -> Failure {
 /// Returns the name and level of the request's feature, if it is above [`SHAPE_LEVEL`].
 fn newer_feature(order: &Order) -> Option<(&'static str, u32)> {
     match order {
+        Order::RecoverShards(_) => Some(("shard recoveries", RECOVERY_LEVEL)),
         Order::Resize(_) => Some(("resizes", NAME_LEVEL)),
         Order::AddNode(it) if !it.name.is_empty() => Some(("node names", NAME_LEVEL)),
         Order::AcceptTime(_) => Some(("accepted times", TXN_LEVEL)),
@@ -167,6 +169,10 @@ pub(crate) async fn execute(
         split_keys::collect_requested(ctx, &map, &mut reports, split).await;
     }
     check_version(ctx, &map, &reports, order)?;
+    let recovers = matches!(order, Order::RecoverShards(_));
+    if recovers {
+        reports.assessments = assess_all(ctx, &reports).await;
+    }
     let mut sentence = apply(ctx, &mut map, &reports, order)?;
     if let Order::VerifyShard(it) = order {
         let checks =
@@ -182,6 +188,10 @@ pub(crate) async fn execute(
         ctx.update_map(raise).await?;
         sentence = ctx.update_map(|map| apply(ctx, map, &reports, order)).await?;
         map = ctx.node_ctx.map()?.proto().clone();
+    }
+    if recovers {
+        let (map_epoch, recoveries) = (map.epoch, recovery::describe(&map, &reports));
+        return Ok(ShapeReport { sentence, map_epoch, recoveries, ..ShapeReport::default() });
     }
     let is_dry_run = order.is_read_only() && !matches!(order, Order::ListMoves(_));
     let plan = if is_dry_run { forecast } else { compute_schedule };
@@ -257,10 +267,19 @@ fn report(
         }
     });
     let resharded = map.reshardings.iter().map(|it| resharding_status(ctx, map, reports, it));
+    let recovered = map.all_shards().filter(|it| it.is_recovering()).map(|shard| MoveStatus {
+        shard: shard.id,
+        to_node_id: voters(&shard.replicas).next().map_or(0, |voter| voter.node_id),
+        of_leader: true,
+        why: "recovery".to_owned(),
+        stage: MoveStage::Switching.into(),
+        ..MoveStatus::default()
+    });
     let moves = map
         .moves
         .iter()
         .map(|it| status(ctx, map, reports, it))
+        .chain(recovered)
         .chain(resharded)
         .chain(planned)
         .collect();

@@ -4,15 +4,18 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_proto::raft::v1::shape_server::{Shape, ShapeServer};
 use quorate_proto::raft::v1::{
-    AskRequest, AskResponse, AuditRequest, AuditResponse, FindSplitKeyRequest,
-    FindSplitKeyResponse, OrderRequest, OrderResponse, OutvoteRequest, OutvoteResponse,
-    ReshapeRequest, ReshapeResponse, SealRequest, SealResponse, SurveyRequest, SurveyResponse,
+    AskRequest, AskResponse, AssessRequest, AssessResponse, AuditRequest, AuditResponse,
+    FindSplitKeyRequest, FindSplitKeyResponse, OrderRequest, OrderResponse, OutvoteRequest,
+    OutvoteResponse, ReshapeRequest, ReshapeResponse, SealRequest, SealResponse, SurveyRequest,
+    SurveyResponse,
 };
 use quorate_router::admin::{AdminHandler, KeyspaceLister, KeyspaceSwapper};
 use tonic::{Request, Response, Status};
 
 use crate::context::{ControllerContext, no_leader};
-use crate::{admin, consistency_checker, join, keyspaces, reports, scheduler, seals, split_keys};
+use crate::{
+    admin, consistency_checker, join, keyspaces, recovery, reports, scheduler, seals, split_keys,
+};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -104,6 +107,10 @@ impl Shape for ControllerService {
     ) -> RpcResult<FindSplitKeyResponse> {
         let offer = split_keys::find(self.ctx()?, request.into_inner()).await;
         Ok(Response::new(FindSplitKeyResponse { offer }))
+    }
+
+    async fn assess(&self, _: Request<AssessRequest>) -> RpcResult<AssessResponse> {
+        Ok(Response::new(recovery::assess(self.ctx()?).await))
     }
 
     async fn audit(&self, request: Request<AuditRequest>) -> RpcResult<AuditResponse> {

@@ -10,6 +10,7 @@
 //! | `keyspaces` | every node | List keyspaces, and wait for changes to them |
 //! | `map_fetcher`, `map_updater` | every node | Obtain, persist and install the latest map |
 //! | `reconciler`, `split_merge` | every node | Create and delete local replicas |
+//! | `recovery` | every node | Take over shards that have lost their majority |
 //! | `creation_mark` | every node | Tell missed replicas from lost ones |
 //! | `split_keys`, `split_search` | shard leaders | Offer the meta leader keys to split at |
 //! | `leadership` | every node | Transfer leaderships |
@@ -33,6 +34,7 @@ mod map_fetcher;
 mod map_updater;
 mod peers;
 mod reconciler;
+mod recovery;
 mod reports;
 pub mod scheduler;
 mod seals;

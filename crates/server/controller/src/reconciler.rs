@@ -19,6 +19,7 @@ use quorate_storage::{
 use tracing::{error, info};
 
 use crate::creation_mark::CreationMark;
+use crate::recovery;
 use crate::split_merge::ChildBuilder;
 
 /// How long to delete rows before checking the map again. Deletion takes a tenth of the time, or
@@ -93,9 +94,12 @@ impl ReplicaReconciler {
         self.created.advance(map)?;
         let is_electing = self.elect_first_leaders(map);
         let has_ended = self.gc_replicas(map)?;
+        // A new replica must wait until its predecessor on this node is gone.
+        let is_recovering = !has_ended && recovery::take_over(&self.node_ctx, &self.database, map)?;
         Ok(self.delete_orphan_trees(map)?
             && !has_ended
             && !is_electing
+            && !is_recovering
             && map.reshardings.is_empty())
     }
 

@@ -50,6 +50,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             mode_epoch: shard.watermark().mode.epoch,
             received_bytes: shard.stats.received_bytes.load(Ordering::Relaxed),
             damaged: shard.is_damaged(),
+            sole_member: now.is_leader && shard.members().replicas().eq([shard.replica]),
             digests: digests.collect(),
             sealed_at: shard.seal().map_or(0, |seal| seal.at.index.0),
             copied_bytes: shard.stats.copied_bytes.load(Ordering::Relaxed),

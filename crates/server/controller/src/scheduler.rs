@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_multiraft::{ChangeReplicas, ChangeReplicasStatus};
-use quorate_placement::{NodeReports, groups_at_zone_risk, keyspaces, moves, resharding};
+use quorate_placement::{NodeReports, groups_at_zone_risk, keyspaces, moves, recovery, resharding};
 use quorate_proto::raft::v1::{self as wire, ReshapeRequest, ReshapeStage};
 use quorate_proto::v1::{ClusterMap, Failure, MapMove, MapNodeState, Reason};
 use quorate_proto::version::SHAPE_LEVEL;
@@ -92,7 +92,10 @@ pub async fn run(ctx: Arc<ControllerContext>) {
 }
 
 fn is_changing(map: &ClusterMap) -> bool {
-    !map.moves.is_empty() || !map.reshardings.is_empty() || keyspaces::are_changing(map)
+    !map.moves.is_empty()
+        || !map.reshardings.is_empty()
+        || keyspaces::are_changing(map)
+        || map.all_shards().any(|shard| shard.recovery.is_some())
 }
 
 fn waits(map: &ClusterMap) -> bool {
@@ -138,6 +141,7 @@ async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> R
             moves::rebalance(map);
         }
         overdue.iter().for_each(|(id, reason)| resharding::end(map, *id, reason));
+        recovery::advance(map, &reports);
         resharding::advance(map, &reports);
         moves::advance(map, &reports);
         Ok(())

@@ -5,7 +5,7 @@ use std::time::Instant;
 use futures::future::join_all;
 use quorate_bugs::{CrashPoint, crash_point};
 use quorate_multiraft::{AckPolicy, CancelFlag, Proposal};
-use quorate_placement::{NodeReports, keyspaces, resharding};
+use quorate_placement::{NodeReports, keyspaces, recovery, resharding};
 use quorate_proto::raft::v1::SealRequest;
 use quorate_proto::v1::{ClusterMap, MapKeyspace, MapResharding};
 use quorate_raft::GroupId;
@@ -17,7 +17,12 @@ use crate::context::{ControllerContext, RPC_TIMEOUT, STALL_TIMEOUT};
 
 /// Requests the seals that are due. The next node reports show which took effect.
 pub(crate) async fn drive(ctx: &ControllerContext, reports: &NodeReports, map: &ClusterMap) {
-    let due = [resharding::to_seal(map, reports), keyspaces::to_seal(map, reports)].concat();
+    let due = [
+        resharding::to_seal(map, reports),
+        keyspaces::to_seal(map, reports),
+        recovery::to_seal(map, reports),
+    ]
+    .concat();
     let asked = due.into_iter().map(|shard| async move {
         crash_point(CrashPoint::SealDue);
         let (_, leader) = reports.leader(map, shard)?;
@@ -37,6 +42,7 @@ pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
     let is_retiring = |map: &ClusterMap| {
         let keyspace = map.shard(shard).and_then(|shard| map.keyspace(shard.keyspace));
         keyspace.is_some_and(MapKeyspace::is_dropping)
+            || map.shard(shard).is_some_and(|shard| shard.is_recovering())
             || map.reshardings.iter().any(|resharding| resharding.parents.contains(&shard))
     };
     let (answer, response) = oneshot::channel();

@@ -11,10 +11,10 @@ use quorate_bugs::{Bug, CrashPoint, crash_point};
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::{Shard, replica_init};
 use quorate_proto::map::voters;
-use quorate_proto::v1::{ClusterMap, MapReplica, MapResharding, MapShard};
+use quorate_proto::v1::{ClusterMap, MapRecovery, MapReplica, MapResharding, MapShard};
 use quorate_raft::{GroupId, Index, LogId, NodeId, Replica, ReplicaId, Term};
 use quorate_router::node_context::NodeContext;
-use quorate_state_machine::{ApplyError, Seal, inherited_rows, row_destination};
+use quorate_state_machine::{ApplyError, Seal, amend_recovered, inherited_rows, row_destination};
 use quorate_storage::{
     Database, DiskLevel, OrphanTree, ReshardCopy, RowKey, ShardInit, ShardStore, StorageError,
 };
@@ -48,6 +48,13 @@ struct ChildCopy {
     allowance: TokenBucket,
 }
 
+/// What the map says about the children's first state.
+#[derive(Clone, Copy)]
+struct ChildStart {
+    min_index: Index,
+    recovery: Option<MapRecovery>,
+}
+
 impl ChildBuilder {
     pub(crate) fn new(node_ctx: Arc<NodeContext>, database: Database) -> Self {
         Self { node_ctx, database, load_monitor: LoadMonitor::default(), copies: BTreeMap::new() }
@@ -64,9 +71,11 @@ impl ChildBuilder {
             let parents_ready =
                 parents.iter().filter(|it| it.is_serving()).count() == resharding.parents.len();
             let min_index = Index(children().map(|it| it.min_revision).max().unwrap_or(0));
+            let recovery = map.shard(resharding.parents[0]).and_then(|parent| parent.recovery);
+            let start = ChildStart { min_index, recovery };
             if missing.is_empty()
                 || !parents_ready
-                || !self.try_step(resharding, &parents, missing, min_index)?
+                || !self.try_step(resharding, &parents, missing, start)?
             {
                 self.copies.remove(&resharding.id());
                 publish_progress(&parents, 0, 0);
@@ -122,7 +131,7 @@ impl ChildBuilder {
         resharding: &MapResharding,
         parents: &[Arc<Shard>],
         missing: Vec<ShardInit>,
-        min_index: Index,
+        start: ChildStart,
     ) -> Result<bool, StorageError> {
         // Finish a caught-up copy even on a full disk: its last rows fit in the reserve, and
         // deleting the parents frees space.
@@ -130,7 +139,7 @@ impl ChildBuilder {
         if self.node_ctx.disk.level() == DiskLevel::Critical && !is_caught_up {
             return Ok(true);
         }
-        let reason = match guarded(|| self.step(resharding.id(), parents, missing, min_index)) {
+        let reason = match guarded(|| self.step(resharding.id(), parents, missing, start)) {
             Ok(Ok(()) | Err(ApplyError::Storage(StorageError::TooManyPins { .. }))) => {
                 return Ok(true);
             }
@@ -151,7 +160,7 @@ impl ChildBuilder {
         id: u64,
         parents: &[Arc<Shard>],
         missing: Vec<ShardInit>,
-        min_index: Index,
+        start: ChildStart,
     ) -> Result<(), ApplyError> {
         let size: u64 = parents.iter().map(|it| it.reader.status().counts.total_bytes()).sum();
         let mut entry = match self.copies.entry(id) {
@@ -201,7 +210,7 @@ impl ChildBuilder {
         publish_progress(parents, copy.bytes(), if is_caught_up { id } else { 0 });
         if is_caught_up && seals.len() == parents.len() {
             let copy = entry.remove().copy;
-            self.create_children(copy, &seals, min_index)?;
+            self.create_children(copy, &seals, start)?;
         }
         Ok(())
     }
@@ -211,11 +220,11 @@ impl ChildBuilder {
         &self,
         copy: ReshardCopy,
         seals: &[Seal],
-        min_index: Index,
+        start: ChildStart,
     ) -> Result<(), ApplyError> {
         let NodeContext { budget, config, .. } = &*self.node_ctx;
-        let Seal { mut at, log_time } = seals.iter().copied().fold(seals[0], Seal::join);
-        at.index = at.index.max(min_index);
+        let Seal { mut at, mut log_time } = seals.iter().copied().fold(seals[0], Seal::join);
+        at.index = at.index.max(start.min_index);
         if config.bugs.is(Bug::ChildIndexRestarts) {
             at.index = Index(1);
         } else if at.index > seals[0].at.index && config.bugs.is(Bug::MergeTakesFirstIndex) {
@@ -226,7 +235,11 @@ impl ChildBuilder {
         if config.bugs.is(loses) {
             rows = &rows[..rows.len() - 1];
         }
-        let inherited = inherited_rows(rows)?;
+        let mut inherited = inherited_rows(rows)?;
+        if let Some(recovery) = &start.recovery {
+            log_time = log_time.max(recovery.log_time);
+            amend_recovered(&mut inherited, recovery)?;
+        }
         self.start_children(copy.finish((at, log_time), &inherited, budget)?, &inherited);
         Ok(())
     }

@@ -454,6 +454,11 @@ async fn wait_for_token(
     if shard.applied_index.applied() >= wanted || node_ctx.config.bugs.is(Bug::IgnoresToken) {
         return Ok(true);
     }
+    if wanted.0 == quorate_proto::v1::SessionToken::LOST_INDEX {
+        let message = "the session has seen writes that the recovery of this shard may have lost; \
+                       start again without its token";
+        return Err(Failure { shard: shard.group.0, ..Failure::of(Reason::TokenForeign, message) });
+    }
     if shard.leadership().leader == Some(shard.replica.node) {
         let committed = read_index(node_ctx, context, shard, false).await?;
         if committed < wanted {

@@ -12,6 +12,7 @@ mod kind;
 mod members;
 mod network;
 mod processes;
+mod recovery;
 mod shards;
 mod timed_kills;
 
@@ -193,6 +194,7 @@ impl Nemesis<'_> {
             FaultKind::Clock => self.move_clocks().await,
             FaultKind::ClockDrift => self.let_clocks_drift().await,
             FaultKind::Upgrade => self.upgrade().await,
+            FaultKind::Recover => self.recover().await,
             FaultKind::Add
             | FaultKind::Drain
             | FaultKind::Remove

@@ -171,7 +171,12 @@ fn judge(history: &Bytes, source: &MapKeyspace, target: Option<&Target>) -> Verd
     }
     let Some(target) = target else { return Verdict::Start };
     match target.keyspace.mode() {
-        KeyspaceMode::Standby if target.follows(history, source) => Verdict::Resume,
+        KeyspaceMode::Standby if target.follows(history, source) => {
+            match target.has_copy() && target.checkpoint.source_time < source.recovered {
+                true => Verdict::Occupied("may have writes that its source lost in a recovery"),
+                false => Verdict::Resume,
+            }
+        }
         KeyspaceMode::Standby if target.has_source() => {
             Verdict::Occupied("has another source, or its source was recreated")
         }

@@ -146,6 +146,10 @@ impl<'a> Session<'a> {
                 ended.push((link.source.name.clone(), "the source has dropped it"));
                 continue;
             };
+            // Copying again would erase what may be the only copy of the lost writes.
+            if source.recovered != link.source.recovered {
+                return Err(Error::of_source(TransferError::HistoryChanged));
+            }
             if let Some(reason) = exclusion(source) {
                 ended.push((link.source.name.clone(), reason));
                 // Only an empty keyspace is restored, so an empty first copy is complete.

@@ -1,5 +1,6 @@
 //! The requests and notifications that an event loop handles.
 
+use bytes::Bytes;
 use quorate_raft::{
     Envelope, GroupId, Index, Message, NodeId, PersistToken, ReplicaId, ReplicationSession,
     SnapshotMeta, Status, TransferError,
@@ -48,6 +49,7 @@ pub(crate) enum Input {
         done: oneshot::Sender<Result<(), TransferError>>,
     },
     Campaign(GroupId),
+    ForceSoleMember(GroupId, Option<Bytes>),
     ChangeReplicas(GroupId, Box<ChangeReplicas>, oneshot::Sender<ChangeReplicasStatus>),
     Add(Box<Group>),
     /// The sender is dropped after the replica's last write completion.

@@ -247,6 +247,9 @@ fn find<'a>(map: &'a ClusterMap, field: &str, id: u64) -> Result<&'a MapShard, F
                  several keyspaces"
             ))
         }
+        (Some(shard), _) if shard.recovery.is_some() => {
+            refused(format!("shard {id} is being recovered; see `kvctl moves`"))
+        }
         (Some(shard), _) if is_in_use(map, shard) => Ok(shard),
         (Some(_), _) => {
             refused(format!("shard {id} is being created or dropped; see `kvctl keyspaces`"))

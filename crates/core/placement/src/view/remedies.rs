@@ -47,7 +47,8 @@ impl Cause {
             Self::Unavailable => (
                 Critical,
                 "An election takes seconds. If this lasts, start the missing nodes or restore \
-                 their links. If their disks are lost, follow docs/recovery.md.",
+                 their links. If their disks are lost, see `kvctl shard recover --help` and \
+                 docs/recovery.md.",
             ),
             Self::Down => (
                 Warning,

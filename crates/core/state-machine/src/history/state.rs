@@ -116,11 +116,11 @@ impl HistoryState {
         }
     }
 
-    pub(super) fn key() -> RowKey {
+    pub(crate) fn key() -> RowKey {
         RowKey::new(RowKind::Recording, 0, b"data")
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let numbers = [self.map_epoch, self.compacted.0, self.oldest.unwrap_or_default().0];
         let bounds = self.revisions.into_iter().flat_map(|it| [it.compacted, it.released.0]);
         let numbers = numbers.into_iter().chain(bounds).flat_map(u64::to_le_bytes);

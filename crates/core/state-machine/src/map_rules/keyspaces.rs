@@ -207,7 +207,8 @@ pub(super) fn check_shard_follows(before: &MapShard, after: &MapShard) -> Result
     rule!(before.min_revision == after.min_revision, "the first revision of shard {id} changes");
     // A voter that had lost its state would start afresh, and could vote twice in a term.
     rule!(before.is_creating() || !after.is_creating(), "shard {id} is created again");
-    for replica in &after.replicas {
+    // The best survivor may be a read replica.
+    for replica in after.replicas.iter().filter(|_| !after.is_recovering()) {
         let id = replica.replica_id;
         let flips =
             before.replicas.iter().any(|it| it.replica_id == id && it.reader != replica.reader);

@@ -13,7 +13,7 @@ use crate::encoding::Encoding;
 pub enum AdminCommand {
     /// Admit, decommission, remove, replace or label a node
     Node(WithDryRun<NodeCommand>),
-    /// Split a shard, or merge two
+    /// Split, merge or recover shards
     Shard(WithDryRun<ShardCommand>),
     /// List running and planned replica moves: progress, rate, time left
     Moves {
@@ -143,6 +143,28 @@ pub enum ShardCommand {
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         neighbour: Option<u64>,
     },
+    /// Rebuild shards that have lost their majority; this can lose acknowledged writes
+    ///
+    /// Each shard continues from its best surviving replica, with a new id and higher revisions,
+    /// while the others serve. If the meta group has no majority either, see `kvnode recover`.
+    Recover(RecoverArgs),
+}
+
+/// Arguments of `shard recover`.
+#[derive(Debug, Args)]
+pub struct RecoverArgs {
+    /// Shards to recover (default: all without a majority)
+    #[arg(value_name = "SHARD", value_parser = shard_id)]
+    pub shards: Vec<u64>,
+    /// The lost nodes, which you have made sure are not running and will not start again
+    #[arg(long, value_name = "NODES", value_parser = node, value_delimiter = ',')]
+    pub stopped_for_good: Vec<NodeRef>,
+    /// Give up the writes that only those nodes have
+    #[arg(long)]
+    pub accept_loss: bool,
+    /// Do not wait until the shards serve
+    #[arg(long)]
+    pub no_wait: bool,
 }
 
 /// The shard that a command applies to.

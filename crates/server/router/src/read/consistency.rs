@@ -73,8 +73,15 @@ impl Consistency {
                 bad("read.level", "the level `eventual` appears only in receipts".to_owned())
             }
             ReadLevel::Session => {
-                let token = options.token.clone().unwrap_or_default();
+                let mut token = options.token.clone().unwrap_or_default();
                 check_token(node_ctx, &token)?;
+                // Unlike any other child, that of a recovery may lack writes of its parent.
+                if let Some(map) = node_ctx.map.get()
+                    && map.proto().keyspace(keyspace).is_some_and(|it| it.recovered != 0)
+                {
+                    token.parts.sort_by_key(|part| part.shard);
+                    token.follow(map.proto());
+                }
                 Ok(Self::Session(token))
             }
             ReadLevel::Bounded => {

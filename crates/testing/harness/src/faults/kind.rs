@@ -118,7 +118,7 @@ kinds! {
     ClockDrift "clock-drift",
     /// Performs a rolling upgrade from --older, with a rollback before the last node.
     Upgrade "upgrade",
-    /// Adds a node. This and the next seven faults also kill or isolate nodes meanwhile.
+    /// Adds a node. This and the next eight faults also kill or isolate nodes meanwhile.
     Add "add",
     /// Adds a node and decommissions it.
     Drain "drain",
@@ -130,6 +130,8 @@ kinds! {
     Wipe "wipe",
     /// Starts a node from an older copy of its disk, expects it to be fenced, and replaces it.
     Rollback "rollback",
+    /// Loses two nodes, recovers their shards, and lets both return; needs five or more nodes.
+    Recover "recover",
     /// Splits a shard.
     Split "split",
     /// Merges two shards.
@@ -186,17 +188,29 @@ impl FaultKind {
             FaultKind::KillInCheckpoint | FaultKind::KillInSnapshot => !is_crdt,
             // Until it is fenced, the copy may serve old data and spend escrow rights again.
             FaultKind::Rollback => !is_crdt,
+            // Watches and snapshot reads end at a recovery.
+            FaultKind::Recover => workload.subject().is_none_or(|it| it == Subject::Lock),
             // The holder of a lock has no rivals that would make it abort.
             FaultKind::CrashAborting => workload.subject() != Some(Subject::Lock),
             _ => true,
         }
     }
 
+    /// Whether the fault needs a cluster of at least five nodes.
+    #[must_use]
+    pub fn needs_five_nodes(self) -> bool {
+        matches!(self, FaultKind::PartitionRing | FaultKind::Recover)
+    }
+
     /// Whether the fault destroys a node's data.
     pub(crate) fn loses_disk(self) -> bool {
         matches!(
             self,
-            FaultKind::Remove | FaultKind::Replace | FaultKind::Wipe | FaultKind::Rollback
+            FaultKind::Remove
+                | FaultKind::Replace
+                | FaultKind::Wipe
+                | FaultKind::Rollback
+                | FaultKind::Recover
         )
     }
 

@@ -36,17 +36,20 @@ impl Nemesis<'_> {
             self.cluster.forget(id);
             (id, done)
         } else {
-            // Skip nodes whose directory is on a disk that another fault uses.
-            let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
-            let mut ids = self.cluster.ids();
-            ids.retain(|id| {
-                device(&self.cluster.node(*id).data) == device(self.cluster.directory())
-            });
+            let ids = self.on_plain_disks();
             let id = *ids.choose(self.random).ok_or("no node has a plain directory")?;
             (id, self.lose_disk(kind, id).await)
         };
         self.violations.extend(done.err().map(|why| format!("{kind} of n{id}: {why}")));
         Ok(ActiveFault::new(kind, names(&[id]), Undo::Start))
+    }
+
+    /// Returns the nodes whose directory is not on a disk that another fault uses.
+    pub(super) fn on_plain_disks(&self) -> Vec<u64> {
+        let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+        let mut ids = self.cluster.ids();
+        ids.retain(|id| device(&self.cluster.node(*id).data) == device(self.cluster.directory()));
+        ids
     }
 
     async fn join_and_leave(&mut self, kind: FaultKind, node_id: u64) -> Result<(), String> {
@@ -106,7 +109,7 @@ impl Nemesis<'_> {
     }
 
     /// Kills a node whose data is then given up.
-    fn kill_for_good(&mut self, id: u64) {
+    pub(super) fn kill_for_good(&mut self, id: u64) {
         self.kill_node(id);
         if self.workers.is_crdt() {
             self.workers.record_fault(DISK_LOSS, &names(&[id]), FaultState::Installed, &[id]);
@@ -184,12 +187,12 @@ impl Nemesis<'_> {
         self.cluster.admin_request(order).await.map(drop).map_err(|error| error.to_string())
     }
 
-    async fn wait_for_phase(&self, id: u64, phase: NodePhase) -> Result<(), String> {
+    pub(super) async fn wait_for_phase(&self, id: u64, phase: NodePhase) -> Result<(), String> {
         let is_there = || async { self.cluster.status(id).await.filter(|it| it.phase() == phase) };
         try_until(TIMEOUT, is_there).await.map(drop).ok_or(format!("node not in phase {phase:?}"))
     }
 
-    async fn expect_exit(&mut self, id: u64, codes: &[i32]) -> Result<(), String> {
+    pub(super) async fn expect_exit(&mut self, id: u64, codes: &[i32]) -> Result<(), String> {
         let ended = try_until(TIMEOUT, || async { self.cluster.has_exited(id).then_some(()) });
         ended.await.ok_or("the node did not exit")?;
         match self.cluster.wait_exit(id) {

@@ -14,8 +14,10 @@ pub(super) fn finish_changes(map: &mut ClusterMap) {
         map.keyspaces.retain(|keyspace| keyspace.id != id);
         map.keyspace_shards.retain(|shard| shard.keyspace != id);
     }
-    for shard in map.all_shards_mut().filter(|shard| shard.state() == MapShardState::Creating) {
+    for shard in map.all_shards_mut().filter(|it| it.is_creating() || it.recovery.is_some()) {
         shard.set_state(MapShardState::Unspecified);
+        // This recovery supersedes that of the single shard.
+        shard.recovery = None;
     }
 }
 

@@ -82,7 +82,7 @@ impl Faults {
     fn of(&self, nodes: u64, network: Network, older: bool) -> Result<Vec<FaultKind>, String> {
         let has = |kind: &&FaultKind| match kind {
             FaultKind::Upgrade => older,
-            FaultKind::PartitionRing => nodes >= 5,
+            kind if kind.needs_five_nodes() => nodes >= 5,
             FaultKind::KillAhead | FaultKind::PartitionLeader | FaultKind::PartitionThree => {
                 nodes >= 3
             }
@@ -93,9 +93,7 @@ impl Faults {
             Some(FaultKind::Upgrade) => {
                 Err("upgrade needs an older kvnode: --older FILE".to_owned())
             }
-            Some(FaultKind::PartitionRing) => {
-                Err("partition-ring needs --nodes 5 or more".to_owned())
-            }
+            Some(kind) if kind.needs_five_nodes() => Err(format!("{kind} needs --nodes 5 or more")),
             Some(
                 kind @ (FaultKind::KillAhead
                 | FaultKind::PartitionLeader

@@ -97,7 +97,7 @@ impl Schedule {
         }
         let mut random = rand::rng();
         let mut one_of = |number: u64| random.random_range(0..number) == 0;
-        let large = faults.contains(&FaultKind::PartitionRing) || one_of(ODD);
+        let large = faults.iter().any(|kind| kind.needs_five_nodes()) || one_of(ODD);
         let (at_rate, many) = (one_of(ODD), one_of(2));
         // An older release may not sustain a heavy load.
         let old = faults.contains(&FaultKind::Upgrade);

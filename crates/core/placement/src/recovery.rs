@@ -1,0 +1,307 @@
+//! Recovers shards that have lost their majority, while the meta group has its own.
+//!
+//! 1. One map change retires the lost nodes, and leaves the best survivor as the only voter.
+//! 2. That replica's node stores the map, and drops its links to the lost nodes. The replica then
+//!    appends a seal, and makes itself the only member. It accepts no write under the old id.
+//! 3. The other replicas leave the map. Until then, the recovery can be repeated with one of them.
+//! 4. Like any sealed shard, it is [renewed](crate::resharding). The child's greater id ends the
+//!    transactions that lost leaders coordinated, and its revisions start above all lost ones.
+//!
+//! A CRDT shard is neither sealed nor renewed: it has no revisions, and journals refer to its id.
+
+use std::collections::BTreeSet;
+
+use quorate_proto::map::voters;
+use quorate_proto::raft::v1::{HeldReplica, SurvivingLog};
+use quorate_proto::v1::{
+    ClusterMap, Failure, KeyspaceMode, MapNode, MapNodeState, MapRecovery, MapReplica,
+    MapReplicaRole, MapShard, MapShardState, Reason, RecoverShardsRequest, ShardRecovery,
+};
+
+use crate::journals::{is_crdt, loss_warning};
+use crate::moves::mark_node_lost;
+use crate::pools::is_dropping;
+use crate::reports::{NodeReports, group_names, node_names, nodes_are};
+use crate::{keyspaces, resharding};
+
+/// The least and the greatest step from the survivor's revisions to the new ones. The latter is
+/// 100,000 entries per second for more than a year.
+const REVISION_STEPS: (u64, u64) = (1 << 32, 1 << 42);
+
+/// One second of log time. While log time is ahead of the clocks, that is 65 million entries.
+const TIME_MARGIN: u64 = 1_000 << 16;
+
+fn refused<T>(message: String) -> Result<T, Failure> {
+    Err(Failure::of(Reason::ChangeRefused, message))
+}
+
+fn bad_request<T>(field: &str, message: String) -> Result<T, Failure> {
+    Err(Failure { field: field.to_owned(), ..Failure::of(Reason::BadRequest, message) })
+}
+
+/// Takes step 1, and describes it.
+pub(crate) fn start(
+    map: &mut ClusterMap,
+    reports: &NodeReports,
+    request: &RecoverShardsRequest,
+) -> Result<String, Failure> {
+    let shards = select(map, reports, &request.shards)?;
+    if shards.is_empty() {
+        return Ok("no shard needs a new recovery".to_owned());
+    }
+    let lost = lost_nodes(map, reports, &request.stopped_node_ids)?;
+    let mut message = format!("recovering {}", group_names(&shards));
+    message.extend(nodes_are(&lost).map(|nodes| format!("; {nodes} retired")));
+    for node in lost {
+        mark_node_lost(map, node, MapNodeState::Vacant);
+        message += &loss_warning(map, reports, node);
+    }
+    for shard in shards {
+        take_over(map, reports, shard)?;
+    }
+    if let Some((id, _)) = map.groups().find(|(_, replicas)| voters(replicas).next().is_none()) {
+        return refused(format!(
+            "shard {id} would have no voter left; recover it too, or first drop its keyspace with \
+             --even-so"
+        ));
+    }
+    let left = select(map, reports, &[])?;
+    if !left.is_empty() {
+        message += &format!("; still without a majority: {}", group_names(&left));
+    }
+    Ok(message)
+}
+
+/// Returns the shards whose recovery has yet to start.
+fn select(map: &ClusterMap, reports: &NodeReports, named: &[u64]) -> Result<Vec<u64>, Failure> {
+    let named = BTreeSet::from_iter(named.iter().copied());
+    let was_recovered = |id| map.lineage.iter().any(|it| it.parent == id && it.lost_from != 0);
+    for &id in &named {
+        match map.all_shards().find(|shard| shard.id == id) {
+            Some(shard) if shard.recovery.is_some() || is_stranded(map, reports, shard) => {}
+            Some(_) => {
+                return refused(format!(
+                    "shard {id} needs no recovery: it has a leader or a majority, or is being \
+                     created or dropped"
+                ));
+            }
+            None if was_recovered(id) => {}
+            None if id == 0 => return refused("the meta group has a majority".to_owned()),
+            None => {
+                let message = format!("the cluster has no shard {id}; `kvctl shards` lists them");
+                return bad_request("shards", message);
+            }
+        }
+    }
+    let wanted = map.all_shards().filter(|shard| named.is_empty() || named.contains(&shard.id));
+    Ok(wanted.filter(|shard| is_stranded(map, reports, shard)).map(|shard| shard.id).collect())
+}
+
+/// Returns whether a shard cannot serve again with the replicas that respond.
+fn is_stranded(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> bool {
+    let MapShard { id, replicas, .. } = shard;
+    if shard.is_creating() || is_dropping(map, shard) {
+        return false;
+    }
+    if shard.is_recovering() {
+        let is_awaited = |voter: &MapReplica| {
+            shard.recovery.is_some_and(|it| it.empty)
+                && reports.by_node.contains_key(&voter.node_id)
+        };
+        return !voters(replicas).any(|it| reports.is_healthy(*id, it) || is_awaited(it));
+    }
+    // During a move, an election may need both sets of voters.
+    let moved = map.move_of(*id).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
+    let without = |moved| replicas.iter().filter(move |it| it.replica_id != moved);
+    reports.leader(map, *id).is_none()
+        && !moved.into_iter().all(|moved| reports.has_majority(*id, without(moved)))
+}
+
+/// Returns the nodes to retire, once all others have confirmed that they do not reach them.
+fn lost_nodes(
+    map: &ClusterMap,
+    reports: &NodeReports,
+    stopped: &[u64],
+) -> Result<BTreeSet<u64>, Failure> {
+    if let Some(id) = stopped.iter().find(|id| map.node(**id).is_none()) {
+        let message = format!("the cluster has no node {id}; `kvctl nodes` lists them");
+        return bad_request("stopped_node_ids", message);
+    }
+    let members = map.nodes.iter().filter(|node| !node.is_gone()).map(|node| node.id);
+    let (lost, mut silent): (BTreeSet<u64>, BTreeSet<u64>) =
+        members.partition(|id| stopped.contains(id));
+    for id in &lost {
+        let witnesses =
+            reports.assessments.iter().filter(|(node, it)| *node == id || it.reaches.contains(id));
+        let witnesses: BTreeSet<u64> = witnesses.map(|(node, _)| *node).collect();
+        if !witnesses.is_empty() {
+            return refused(format!(
+                "n{id} was reachable from {} in the last seconds, and could go on acknowledging \
+                 writes; restore its links, or stop it and retry",
+                node_names(&witnesses)
+            ));
+        }
+    }
+    silent.retain(|id| !reports.by_node.contains_key(id) || !reports.assessments.contains_key(id));
+    let Some(nodes) = nodes_are(&silent) else { return Ok(lost) };
+    let all: Vec<String> = lost.union(&silent).map(|id| format!("n{id}")).collect();
+    refused(format!(
+        "{nodes} unreachable. A node that returns loses nothing, so try that first. One that is \
+         only cut off could go on acknowledging writes; once you have ruled that out, pass \
+         --stopped-for-good {}",
+        all.join(",")
+    ))
+}
+
+fn log_of(reports: &NodeReports, shard: u64, replica: &MapReplica) -> Option<SurvivingLog> {
+    reports.replica(shard, replica).filter(|it| !it.damaged)?;
+    reports.assessments.get(&replica.node_id)?.logs.get(&replica.replica_id).copied()
+}
+
+fn has_labels(map: &ClusterMap, shard: &MapShard, node: u64) -> bool {
+    map.node(node).is_some_and(|node| node.matches(&map.placement_of(shard).required))
+}
+
+/// Makes the replica with the newest log, or else a new one, the only voter of a shard.
+fn take_over(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> Result<(), Failure> {
+    if let Some(op) = map.resharding_of(id).cloned() {
+        if op.has_switched() {
+            return refused(format!(
+                "{}; retry once `kvctl moves` no longer lists that",
+                resharding::describe(&op, false)
+            ));
+        }
+        resharding::end(map, op.id(), "it has lost its majority");
+    }
+    map.moves.retain(|it| it.shard != id);
+    let Some(mut shard) = map.shard(id).cloned() else { return Ok(()) };
+    let survivors = shard.replicas.iter().filter_map(|it| Some((*it, log_of(reports, id, it)?)));
+    let best = survivors.max_by_key(|(it, log)| {
+        (log.last_term, log.last_index, has_labels(map, &shard, it.node_id), log.commit)
+    });
+    let (MapReplica { replica_id, node_id, .. }, log) = match best {
+        Some(best) => best,
+        None => (new_replica(map, reports, &shard)?, SurvivingLog::default()),
+    };
+    shard.replicas.retain(|it| it.replica_id != replica_id);
+    shard.replicas.iter_mut().for_each(|it| it.set_role(MapReplicaRole::Lost));
+    shard.replicas.insert(0, MapReplica { replica_id, node_id, ..MapReplica::default() });
+    shard.set_state(MapShardState::Recovering);
+
+    let mut keyspace = map.keyspace(shard.keyspace).cloned().unwrap_or_default();
+    let now = reports.assessments.get(&node_id).map_or(0, |it| it.now);
+    let log_time = now.max(log.log_time.saturating_add(TIME_MARGIN));
+    keyspace.recovered = log_time.max(keyspace.recovered + 1);
+    if keyspace.mode().accepts_imports() {
+        // Imports may be lost, so this stops the restore or mirror, and voids its checkpoint.
+        (keyspace.mode_epoch, keyspace.mode_change_id) = (keyspace.mode_epoch + 1, 0);
+        if keyspace.mode() != KeyspaceMode::Restoring {
+            keyspace.standby_epoch = keyspace.mode_epoch;
+        }
+    }
+    let origin = map.lineage.iter().filter(|line| line.child == id);
+    let starts = origin.flat_map(|line| [line.parent_index, line.second_parent_index]);
+    shard.recovery = Some(MapRecovery {
+        // A later leader may have replaced the entries above the commit index.
+        lost_from: shard.recovery.iter().map(|it| it.lost_from).fold(log.commit + 1, u64::min),
+        revision: next_revision(starts.fold(log.last_index.max(shard.min_revision), u64::max), now),
+        log_time: keyspace.recovered,
+        mode: keyspace.mode,
+        mode_epoch: keyspace.mode_epoch,
+        empty: best.is_none(),
+    });
+    keyspaces::put(map, keyspace);
+    map.put_shard(shard);
+    Ok(())
+}
+
+fn new_replica(
+    map: &mut ClusterMap,
+    reports: &NodeReports,
+    shard: &MapShard,
+) -> Result<MapReplica, Failure> {
+    let is_free = |node: &&MapNode| {
+        let report = reports.by_node.get(&node.id).filter(|_| node.is_member());
+        report.is_some_and(|report| report.replicas.iter().all(|it| it.shard != shard.id))
+    };
+    let free = map.nodes.iter().filter(is_free).map(|node| node.id);
+    let Some(node_id) = free.max_by_key(|node| has_labels(map, shard, *node)) else {
+        return refused(format!(
+            "every node has a damaged replica of shard {}; add a node, or see `kvnode recover \
+             --help`",
+            shard.id
+        ));
+    };
+    map.next_replica_id += 1;
+    Ok(MapReplica { replica_id: map.next_replica_id - 1, node_id, ..MapReplica::default() })
+}
+
+/// Returns a revision above all that can have followed `known`. Restores rely on revisions that
+/// stay near or below the Unix time in microseconds, which a shard cannot overtake by appending.
+fn next_revision(known: u64, now: u64) -> u64 {
+    let (least, greatest) = REVISION_STEPS;
+    ((now >> 16) * 1_000).clamp(known.saturating_add(least), known.saturating_add(greatest))
+}
+
+/// Describes what the recoveries in `map` keep.
+#[must_use]
+pub fn describe(map: &ClusterMap, reports: &NodeReports) -> Vec<ShardRecovery> {
+    let recovering = map.all_shards().filter(|shard| shard.recovery.is_some());
+    recovering.filter_map(|shard| describe_shard(map, reports, shard)).collect()
+}
+
+fn describe_shard(
+    map: &ClusterMap,
+    reports: &NodeReports,
+    shard: &MapShard,
+) -> Option<ShardRecovery> {
+    let (voter, keyspace) = (voters(&shard.replicas).next()?, map.keyspace(shard.keyspace)?);
+    let log = log_of(reports, shard.id, voter).unwrap_or_default();
+    let warnings = [
+        (log.prepared > 0, "it has prepared transactions, which may be kept only in other shards"),
+        (!has_labels(map, shard, voter.node_id), "that node lacks the required labels"),
+        (keyspace.mode().accepts_imports(), "its restore or mirror stops, and must copy again"),
+        (!keyspace.holds.is_empty(), "a backup or standby may have newer data"),
+    ];
+    Some(ShardRecovery {
+        shard: shard.id,
+        keyspace: keyspace.name.clone(),
+        node_id: voter.node_id,
+        last_index: log.last_index,
+        kept_until: log.log_time,
+        keys: log.keys,
+        warnings: warnings.iter().filter(|it| it.0).map(|it| it.1.to_owned()).collect(),
+    })
+}
+
+/// Takes step 3 for the shards whose survivor leads alone.
+pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
+    for mut shard in Vec::from_iter(map.all_shards().filter(|it| it.is_recovering()).cloned()) {
+        shard.replicas.retain(MapReplica::is_voter);
+        let Some(report) = sole_leader(reports, &shard) else { continue };
+        if is_crdt(map, &shard) {
+            shard.recovery = None;
+            map.note(format!("shard {} is recovered", shard.id));
+        } else if report.sealed_at == 0 {
+            continue;
+        }
+        shard.set_state(MapShardState::Unspecified);
+        map.put_shard(shard);
+    }
+}
+
+/// Returns the shards whose survivor leads alone without a seal, as it does if it was the only
+/// member before the recovery.
+#[must_use]
+pub fn to_seal(map: &ClusterMap, reports: &NodeReports) -> Vec<u64> {
+    let sealable = map.all_shards().filter(|it| it.is_recovering() && !is_crdt(map, it));
+    sealable
+        .filter_map(|shard| sole_leader(reports, shard))
+        .filter(|it| it.sealed_at == 0)
+        .map(|it| it.shard)
+        .collect()
+}
+
+fn sole_leader<'a>(reports: &'a NodeReports, shard: &MapShard) -> Option<&'a HeldReplica> {
+    reports.replica(shard.id, voters(&shard.replicas).next()?).filter(|it| it.sole_member)
+}

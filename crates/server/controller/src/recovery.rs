@@ -1,0 +1,96 @@
+//! A node's part in the [recovery of shards](quorate_placement::recovery).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_multiraft::create_replicas;
+use quorate_placement::NodeReports;
+use quorate_proto::map::voters;
+use quorate_proto::raft::v1::{AssessRequest, AssessResponse, SurvivingLog};
+use quorate_proto::v1::{ClusterMap, MapKeyspace};
+use quorate_raft::{GroupId, Membership, NodeId, ReplicaId};
+use quorate_router::node_context::NodeContext;
+use quorate_router::time;
+use quorate_state_machine::command::encode_seal;
+use quorate_storage::{Database, ShardInit, StorageError};
+use tokio::time::timeout;
+
+use crate::context::{ControllerContext, RPC_TIMEOUT};
+
+/// How long a peer counts as reachable after its last message. It also lets the clocks pass the log
+/// time of every lost entry, which can be 2 s ahead of them.
+const SILENCE_MIN: Duration = Duration::from_secs(3);
+
+/// Describes this node's links and logs.
+pub(crate) async fn assess(ctx: &ControllerContext) -> AssessResponse {
+    let NodeContext { engine, map, .. } = &*ctx.node_ctx;
+    let logs = engine.status().await.into_iter().filter_map(|(group, status)| {
+        let shard = engine.shards().get(group)?;
+        let watermark = shard.watermark();
+        let log = SurvivingLog {
+            last_term: status.last.term.0,
+            last_index: status.last.index.0,
+            commit: status.commit.0,
+            log_time: watermark.log_time.0,
+            keys: shard.reader.status().counts.keys,
+            prepared: watermark.intents.iter().filter(|it| !it.is_cut()).count() as u64,
+        };
+        Some((shard.replica.id.0, log))
+    });
+    let is_reached = |id: &u64| {
+        ctx.transport.peer(NodeId(*id)).is_some_and(|peer| {
+            peer.connected || peer.silent_for.is_some_and(|silence| silence < SILENCE_MIN)
+        })
+    };
+    let map = map.get();
+    let nodes = map.iter().flat_map(|map| &map.proto().nodes).map(|node| node.id);
+    let reaches = nodes.filter(is_reached).collect();
+    AssessResponse { reaches, logs: logs.collect(), now: time::now(&ctx.node_ctx).0 }
+}
+
+/// Asks the nodes that have sent a report.
+pub(crate) async fn assess_all(
+    ctx: &ControllerContext,
+    reports: &NodeReports,
+) -> BTreeMap<u64, AssessResponse> {
+    let asked = reports.by_node.keys().copied().map(|node| async move {
+        if node == ctx.node_id() {
+            return Some((node, assess(ctx).await));
+        }
+        let (mut client, request) = ctx.peer_request(node, AssessRequest {})?;
+        Some((node, timeout(RPC_TIMEOUT, client.assess(request)).await.ok()?.ok()?.into_inner()))
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// Takes over the shards that `map` recovers on this node. Returns whether there are any.
+///
+/// `map` must be durable and installed in the transport, so that no lost node is heard again.
+pub(crate) fn take_over(
+    node_ctx: &NodeContext,
+    database: &Database,
+    map: &ClusterMap,
+) -> Result<bool, StorageError> {
+    let (NodeContext { budget, damaged, engine, node, .. }, mut has_any) = (node_ctx, false);
+    for shard in map.all_shards().filter(|shard| shard.is_recovering()) {
+        let Some(voter) = voters(&shard.replicas).find(|it| it.node_id == node.0) else { continue };
+        let (group, replica) = (GroupId(shard.id), ReplicaId(voter.replica_id));
+        let is_new =
+            shard.recovery.is_some_and(|it| it.empty) && !damaged.lock().contains_key(&group);
+        has_any = true;
+        match engine.shards().get(group) {
+            Some(local) if local.replica.id == replica => {
+                let is_crdt = map.keyspace(shard.keyspace).is_some_and(MapKeyspace::is_crdt);
+                engine.force_sole_member(group, (!is_crdt).then(|| encode_seal(shard.id)));
+            }
+            None if is_new => {
+                let (membership, span) = (Membership::default(), shard.span());
+                let init = ShardInit { group, replica, membership, span, shard_epoch: shard.epoch };
+                create_replicas(database, budget, engine, *node, vec![init])?;
+            }
+            _ => {}
+        }
+    }
+    Ok(has_any)
+}
