@@ -24,6 +24,8 @@ use crate::rights::Rights;
 /// The number of conflicts that an error names.
 const CONFLICTS_SHOWN: usize = 8;
 
+const DEFAULT_LIMITS: &str = "default limits";
+
 /// The start of the year 10000, which RFC 3339 cannot express.
 const EXPIRY_END: Duration = Duration::from_secs(253_402_300_800);
 
@@ -73,12 +75,13 @@ pub fn import(
         }
     }
     if let Some(limits) = content.limits
-        && merge.takes("default limits".to_owned(), state.limits.as_ref(), &limits)?
+        && merge.takes(DEFAULT_LIMITS.to_owned(), state.limits.as_ref(), &limits)?
     {
         state.limits = Some(limits);
     }
     (state.users, state.roles) = (users.into_values().collect(), roles.into_values().collect());
 
+    merge.find_surplus(state, request.prune);
     let response = merge.finish()?;
     check_tokens_are_distinct(&state.users)?;
     SizeLimit::Import.check(state, before)?;
@@ -111,6 +114,22 @@ impl Merge {
             Some(_) => self.response.kept.push(entry),
         }
         Ok(existing.is_none() || replaces)
+    }
+
+    /// Records the entries that were not imported, and removes them if `prune` is set.
+    fn find_surplus(&mut self, state: &mut AuthState, prune: bool) {
+        let imported = |user: &&User| self.seen.contains(&format!("user {}", user.name));
+        let in_use: BTreeSet<_> =
+            state.users.iter().filter(imported).flat_map(|user| user.roles.clone()).collect();
+        let mut stays = |entry: String| {
+            let is_imported = self.seen.contains(&entry);
+            self.response.surplus.extend((!is_imported).then_some(entry));
+            is_imported || !prune
+        };
+        state.users.retain(|it| stays(format!("user {}", it.name)));
+        state.roles.retain(|it| in_use.contains(&it.name) || stays(format!("role {}", it.name)));
+        state.limits.take_if(|_| !stays(DEFAULT_LIMITS.to_owned()));
+        self.response.pruned = prune;
     }
 
     fn finish(self) -> Result<ImportAuthResponse, Failure> {

@@ -289,10 +289,11 @@ impl RequiredPermissions for wire::ImportAuthRequest {
             wire::AuthConflict::Keep => ", keep existing",
             wire::AuthConflict::Replace => ", replace",
         };
+        let prune = if self.prune { ", remove all others" } else { "" };
         let users: Vec<_> = users.iter().map(|it| it.name.clone()).collect();
         let roles: Vec<_> = roles.iter().map(|it| it.name.clone()).collect();
         // The names come last, because a long description is truncated.
-        change!(self, "import {} users and {} roles{choice}", users.len(), roles.len())
+        change!(self, "import {} users and {} roles{choice}{prune}", users.len(), roles.len())
             .map(|summary| format!("{summary}: users {}, roles {}", list(&users), list(&roles)))
     }
 }

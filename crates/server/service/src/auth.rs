@@ -134,15 +134,19 @@ impl AuthService {
         let merge = |state: &mut AuthState| {
             self.check(state, context, Right::Security, &())?;
             let response = export::import(state, request)?;
+            let removes = response.pruned && !response.surplus.is_empty();
             // In this mode the caller is not identified, so a lockout would go unnoticed.
-            if state.mode() == AuthMode::Enabling && !response.replaced.is_empty() {
+            if state.mode() == AuthMode::Enabling && (removes || !response.replaced.is_empty()) {
                 return Err(refused("enabling has not ended; run `kvctl auth enable` first"));
             }
             self.check(state, context, Right::Security, &()).map_err(|_| {
-                refused(
+                refused(if removes {
+                    "you would be locked out: the import removes your user, replaces your \
+                     credentials or takes your right `security`; act as a user that it contains"
+                } else {
                     "you would be locked out: the import replaces your credentials or takes your \
-                     right `security`; use --keep-existing, or import as another user",
-                )
+                     right `security`; use --keep-existing, or import as another user"
+                })
             })?;
             Ok(response)
         };

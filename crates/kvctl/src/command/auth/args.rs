@@ -271,6 +271,9 @@ pub struct ImportArgs {
     /// Where they differ, take the file's version
     #[arg(long)]
     pub replace: bool,
+    /// Remove the users, roles and default limits that the file lacks
+    #[arg(long)]
+    pub prune: bool,
     /// Leave out the file's API tokens
     #[arg(long)]
     pub without_tokens: bool,

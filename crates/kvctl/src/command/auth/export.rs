@@ -81,10 +81,15 @@ pub async fn import(context: &mut Context, args: &ImportArgs) -> Result<AuthRepo
         content: Some(content),
         on_conflict: on_conflict.into(),
         dry_run: args.dry_run,
+        prune: args.prune,
         ..ImportAuthRequest::default()
     };
     let response = context.client.import_auth(request).await?;
     print(context, &response, args.dry_run)?;
+    if args.prune && !response.pruned {
+        let message = "nothing was removed: the node is too old for --prune; upgrade it";
+        return Err(Failure::new(Exit::Refused, message));
+    }
     Ok(response.report.unwrap_or_default())
 }
 
@@ -101,11 +106,24 @@ fn print(context: &mut Context, response: &ImportAuthResponse, dry_run: bool) ->
         message += &format!("{} {effect}, ", entries.len());
         fields = fields.with(effect, &entries[..]);
     }
+    let surplus = &response.surplus;
+    for entry in surplus.iter().map(|entry| entry.escape_debug()) {
+        context.explain(match (response.pruned, dry_run) {
+            (true, true) => format!("would be removed: {entry}"),
+            (true, false) => format!("removed: {entry}"),
+            (false, _) => format!("not in the file: {entry}; --prune removes it"),
+        });
+    }
+    if response.pruned {
+        message += &format!("{} removed, ", surplus.len());
+    }
     let fields = fields
         .with("unchanged", *unchanged)
         .with("missing_keyspaces", &missing_keyspaces[..])
         .with("enabled", is_enabled)
         .with("dry_run", dry_run)
+        .with("surplus", &surplus[..])
+        .with("pruned", response.pruned)
         .with_some("revision", report.map(|it| it.revision))
         .with_some("silent_node_ids", report.map(|it| &it.silent_node_ids[..]));
     context.output.done(&format!("{message}{unchanged} unchanged"), fields)?;
