@@ -3,6 +3,7 @@
 mod backups;
 mod bank;
 mod crdt;
+mod encryption;
 mod fixture;
 mod interrupted;
 mod limits;

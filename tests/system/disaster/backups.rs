@@ -375,3 +375,19 @@ async fn a_standby_is_backed_up_at_a_checkpoint_or_with_a_warning() {
     assert_same(&source.client(), &source.client().keyspace("copy")).await;
     kvctl(&source, "-k copy put writable yes");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scheduled_increment_replaces_an_old_chain_without_a_gap() {
+    let cluster = small_cluster().await;
+    let at = location(&cluster);
+    kvctl_fails(&cluster, &format!("backup create {at} --full-every 1h"), 2);
+    let backups = ["1ms", "1h", "1ms", "1h"].map(|length| {
+        kvctl(&cluster, "incr count");
+        kvctl_json(&cluster, &format!("backup create {at} --incremental --full-every {length}"))
+    });
+    let kinds = backups.each_ref().map(|it| it["kind"].as_str().unwrap());
+    assert_eq!(kinds, ["full", "incremental", "full", "incremental"]);
+    assert_eq!(backups[2]["chain"], backups[3]["chain"]);
+    let [old, new] = &chains(&cluster, &at)[..] else { panic!("not two chains") };
+    assert!(time(&old["to"]) >= time(&new["from"]));
+}

@@ -2,6 +2,7 @@
 //!
 //! `QUORATE_SEED` chooses the transfers, faults and times. `QUORATE_ROUNDS` lengthens the run.
 
+use std::fs;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +16,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::support::{Contents, command, contents, fill, kvctl, kvctl_json, spawn};
+use super::support::{Contents, command, contents, fill, key_flags, kvctl, kvctl_json, spawn};
 use crate::cluster::membership::map_where;
 
 const ACCOUNTS: i64 = 48;
@@ -189,9 +190,34 @@ async fn check_restore(source: &Client, location: &str, at: u64, rng: &mut StdRn
     causes
 }
 
+/// Kills a full backup once it has stored data, which it leaves behind.
+fn kill_backup(cluster: &Cluster, location: &str, flags: &str) {
+    let bases = || {
+        let chains = fs::read_dir(location).into_iter().flatten().flatten();
+        let files = chains.flat_map(|it| fs::read_dir(it.path())).flatten().flatten();
+        files.filter(|it| it.file_name().to_string_lossy().starts_with("base-")).count()
+    };
+    let before = bases();
+    let mut backup =
+        spawn(cluster, &format!("backup create {location} {flags} --rate-limit 512KiB"));
+    until("an object is stored", 2 * TIMEOUT, || (bases() > before).then_some(()));
+    backup.signal(Signal::KILL);
+    assert_eq!(backup.wait_exit(), Exit::Signal(Signal::KILL.as_raw()));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn every_restore_is_a_state_that_the_bank_had() {
+    check_backups(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn every_restore_of_an_encrypted_backup_is_a_state_that_the_bank_had() {
+    check_backups(true).await;
+}
+
+async fn check_backups(encrypted: bool) {
     let rounds = std::env::var("QUORATE_ROUNDS");
     let rounds: usize = rounds.map_or(2, |it| it.parse().expect("QUORATE_ROUNDS is a number"));
     let rng = &mut StdRng::seed_from_u64(seed());
@@ -203,8 +229,14 @@ async fn every_restore_is_a_state_that_the_bank_had() {
     let [periodic, continuous] =
         ["periodic", "continuous"].map(|name| source.directory().join(name).display().to_string());
     let workload = Workload::start(&source.client(), rng).await;
+    let [write, read] = match key_flags(&source, "key") {
+        [recipient, identity] if encrypted => [recipient + " --compress --users", identity],
+        _ => Default::default(),
+    };
+    let job = format!("{periodic} {write}");
+    kill_backup(&source, &periodic, &write);
 
-    let follow = format!("backup create {continuous} --follow --interval 1s -o json");
+    let follow = format!("backup create {continuous} {write} --follow --interval 1s -o json");
     let mut follower = spawn(&source, &follow);
     let followed_from = time_in(&follower.line(&[r#""kind":"full""#]));
     let mut chains: Vec<(&str, RangeInclusive<u64>, usize)> = Vec::new();
@@ -216,7 +248,7 @@ async fn every_restore_is_a_state_that_the_bank_had() {
         let mut first = None;
         for fault in faults.into_iter().chain([Fault::Kill]) {
             let kind = if first.is_none() { "full" } else { "incremental" };
-            let (endpoints, location) = (source.endpoints(), periodic.clone());
+            let (endpoints, location) = (source.endpoints(), job.clone());
             let backup = spawn_blocking(move || back_up(&endpoints, &location, kind));
             // Varies the step of the backup that the fault interrupts.
             let delay_max = if first.is_none() { 1_500 } else { 100 };
@@ -224,7 +256,10 @@ async fn every_restore_is_a_state_that_the_bank_had() {
             inject(fault, &mut source, &workload, rng).await;
             first = first.or(Some(backup.await.expect("a backup")));
         }
-        last = back_up(&source.endpoints(), &periodic, "incremental");
+        last = back_up(&source.endpoints(), &job, "incremental");
+        follower.signal(Signal::KILL);
+        follower.wait_exit();
+        follower = spawn(&source, &follow);
         chains.push((&periodic, first.expect("a full backup")..=last, RESTORES));
     }
     while time_in(&follower.line(&[r#""kind":"incremental""#])) < last {}
@@ -234,6 +269,9 @@ async fn every_restore_is_a_state_that_the_bank_had() {
     drop(workload);
 
     for (location, covered, restores) in chains {
+        kvctl(&source, &format!("backup prune {location} --grace 0s"));
+        assert_eq!(kvctl_json(&source, &format!("backup verify {location}"))["leftovers"], 0);
+        let location = &format!("{location} {read}");
         kvctl(&source, &format!("backup verify {location}"));
         let mut times = vec![*covered.start(), *covered.end()];
         times.resize_with(restores, || rng.random_range(covered.clone()));
@@ -281,11 +319,13 @@ async fn every_revert_ends_at_a_state_that_the_bank_had() {
     // These lie among the accounts, and make a revert last long enough to be killed.
     fill(&client, "20/statement/", 2_000).await;
     let workload = Workload::start(&client, rng).await;
-    let first = back_up(&cluster.endpoints(), &location, "full");
+    let [recipient, identity] = key_flags(&cluster, "key");
+    let job = format!("{location} {recipient} --compress");
+    let first = back_up(&cluster.endpoints(), &job, "full");
     for fault in [Fault::Split, Fault::Kill, Fault::Merge] {
         inject(fault, &mut cluster, &workload, rng).await;
     }
-    let last = back_up(&cluster.endpoints(), &location, "incremental");
+    let last = back_up(&cluster.endpoints(), &job, "incremental");
     drop(workload);
     kvctl(&cluster, "del --prefix 2");
 
@@ -295,7 +335,7 @@ async fn every_revert_ends_at_a_state_that_the_bank_had() {
         assert!(contents(&client).await == expected, "the keys differ from those at {at}");
         expected
     };
-    for from in [String::new(), format!("--from {location}")] {
+    for from in [String::new(), format!("--from {location} {identity}")] {
         let at = rng.random_range(first..=last);
         let start = revert_under_kills(&mut cluster, &format!("--to {at} {from}"), rng).await;
         assert_eq!(total(&assert_state_of(at).await), ACCOUNTS * BALANCE);

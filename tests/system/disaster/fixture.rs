@@ -16,9 +16,13 @@ use quorate_tests::{Cluster, binaries};
 
 use super::support::{kvctl, kvctl_fails, small_cluster};
 
-const FORMATS: [&str; 1] = ["1"];
+const FORMATS: [&str; 2] = ["1", "2"];
+
+/// From format 2, a backup is compressed, has users, and is encrypted to the key in this file.
+const IDENTITY: &str = "identity";
 
 const BEFORE_FULL: &str = "put kept 1
+    user add ada --role root
     put changed 1
     put deleted 1
     put expiring 1 --ttl 3650d
@@ -39,6 +43,7 @@ const BEFORE_FULL: &str = "put kept 1
     -k notes put plan swim";
 
 const BEFORE_INCREMENT: &str = "put changed 2
+    user add bob
     del deleted
     put added 1 --ttl 3650d
     -k users put fr/1 Zoé
@@ -55,11 +60,13 @@ fn fixture(format: &str) -> PathBuf {
     binaries::repository().join(format!("tests/frozen/backup-{format}.tar.gz"))
 }
 
-/// Returns a line for each keyspace and for each record of its dump.
+/// Returns a line for each user, each keyspace and for each record of its dump.
 async fn state(cluster: &Cluster) -> BTreeSet<String> {
     let mut client = KeyspacesClient::new(cluster.channel(1));
     let listed = client.list_keyspaces(ListKeyspacesRequest::default()).await.expect("a list");
-    let mut lines = BTreeSet::new();
+    let users = cluster.client().auth().await.expect("the users").users;
+    let users = users.iter().map(|it| format!("user {}: {}", it.name, it.roles.join(",")));
+    let mut lines = BTreeSet::from_iter(users);
     for it in listed.into_inner().keyspaces.into_iter().filter_map(|status| status.keyspace) {
         let name = &it.name;
         let lists = it.partitions.iter().map(|it| format!("{}={}", it.name, it.values.join(",")));
@@ -80,11 +87,14 @@ async fn state(cluster: &Cluster) -> BTreeSet<String> {
 async fn freeze(file: &Path) {
     let (cluster, directory) = (small_cluster().await, tempfile::tempdir().expect("a directory"));
     let mut states = BTreeMap::new();
+    let location = directory.path().display();
+    let key = kvctl(&cluster, &format!("backup keygen {location}/{IDENTITY}"));
+    let options = format!("--users --compress --recipient {key}");
     for (commands, flag) in [(BEFORE_FULL, ""), (BEFORE_INCREMENT, "--incremental")] {
         for command in commands.lines() {
             kvctl(&cluster, command);
         }
-        let create = format!("backup create {} {flag} -o raw", directory.path().display());
+        let create = format!("backup create {location} {options} {flag} -o raw");
         states.insert(kvctl(&cluster, &create), state(&cluster).await);
     }
     let states = serde_json::to_vec_pretty(&states).expect("JSON");
@@ -115,16 +125,20 @@ async fn frozen_backups_are_verified_and_restored() {
         let states: BTreeMap<String, BTreeSet<String>> = serde_json::from_slice(&states).unwrap();
         assert_eq!(states.len(), 2);
 
+        let (identity, users) = match format {
+            "1" => (String::new(), ""),
+            _ => (format!("--identity {location}/{IDENTITY}"), "--users"),
+        };
         let clusters: [Cluster; 2] = tokio::join!(small_cluster(), small_cluster()).into();
-        kvctl(&clusters[0], &format!("backup verify {location}"));
+        kvctl(&clusters[0], &format!("backup verify {location} {identity}"));
         for (cluster, (cut, mut expected)) in clusters.iter().zip(states) {
-            kvctl(cluster, &format!("backup restore {location} --at {cut}"));
+            kvctl(cluster, &format!("backup restore {location} --at {cut} {identity} {users}"));
             expected.retain(|record| !has_expired(record));
             assert_eq!(state(cluster).await, expected);
         }
 
         let mut entries = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());
-        let chain = entries.find(|path| path.is_dir()).unwrap();
+        let chain = entries.find(|path| path.join("head").exists()).unwrap();
         fs::remove_file(chain.join("manifest-0000000002")).unwrap();
         kvctl_fails(&clusters[0], &format!("backup verify {location}"), 1);
     }

@@ -6,6 +6,7 @@ mod failover;
 mod faults;
 mod kills;
 mod replication;
+mod users;
 
 use std::sync::Arc;
 use std::time::Duration;

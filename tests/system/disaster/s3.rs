@@ -177,7 +177,7 @@ async fn a_long_chain_is_restored_and_pruned_over_tls() {
     fails(&mut backup("verify"), "manifest-0000000522 is missing");
     run(&mut backup("create"), true);
     run(&mut backup("prune --keep 1"), true);
-    assert_eq!(minio.objects("").len(), 3, "a head, a manifest and a base");
+    assert_eq!(minio.objects("").len(), 4, "a head, a manifest, a base and a catalog entry");
     run(&mut backup("verify"), true);
 }
 

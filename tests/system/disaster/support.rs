@@ -64,6 +64,13 @@ fn run(cluster: &Cluster, arguments: &str, code: i32) -> [String; 2] {
     printed
 }
 
+/// Generates a key, and returns the flags that encrypt to it and that decrypt with it.
+pub fn key_flags(cluster: &Cluster, name: &str) -> [String; 2] {
+    let file = cluster.directory().join(name).display().to_string();
+    let public = kvctl(cluster, &format!("backup keygen {file}"));
+    [format!("--recipient {public}"), format!("--identity {file}")]
+}
+
 /// Writes the keys `PREFIX000000` and up, each with its name as its value.
 pub async fn fill(client: &Client, prefix: &str, count: u32) {
     let put = |number| async move {

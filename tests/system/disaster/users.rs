@@ -1,4 +1,4 @@
-//! Users and roles move to a new cluster through `kvctl auth export` and `import`.
+//! Users and roles move to a new cluster through an export or a backup.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,6 +9,8 @@ use quorate_client::api::{ChangeGrantRequest, Grant, Reason, Right};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, until};
 
+use super::backups::location;
+use super::support::key_flags;
 use crate::security::{anonymous, client_of, kvctl, owns, start_with, token};
 
 async fn audited_cluster() -> Cluster {
@@ -137,4 +139,46 @@ async fn the_largest_state_fits_beside_the_user_who_imports_it() {
     // Only imports may be this large.
     let error = new.client().change_auth(Change::AddRole("r".repeat(65 << 10))).await;
     assert_eq!(error.expect_err("a large request").reason(), Some(Reason::TooLarge));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_restores_users_and_an_import_prunes_the_others() {
+    let (old, new) = tokio::join!(audited_cluster(), audited_cluster());
+    old.add_user("ada", vec![Grant::of(Right::Backup)]).await;
+    new.add_user("leaver", [Right::Cluster, Right::Write].map(Grant::of).into()).await;
+    tokio::join!(old.enable_auth(), new.enable_auth());
+    let (at, [recipient, identity]) = (location(&old), key_flags(&old, "key"));
+    let create = format!("backup create {at} {recipient} --incremental");
+    let restore = format!("backup restore {at} {identity} --users");
+    says(&old, "ada", &create, 0, "left out: users and roles");
+    says(&new, "root", &restore, 2, "created without --users");
+    says(&old, "ada", &format!("{create} --users"), 5, "lacks the permission security");
+    kvctl(&old, &old.admin().expect("TLS"), "user password ada", "correct horse\n", 0);
+    says(&old, "root", &format!("{create} --users"), 0, "incremental");
+
+    says(&new, "leaver", &restore, 5, "lacks the permission security");
+    says(&new, "root", &format!("{restore} --dry-run"), 0, "2 new");
+    says(&new, "root", &restore, 0, "2 new");
+    let client = new.client_with(Some(&anonymous(&new)));
+    client.login("ada", "correct horse").await.expect("the old password");
+    says(&new, "root", "user roles ada --add leaver", 0, "changed");
+    says(&new, "root", &format!("{restore} --only-users"), 0, "kept user ada, which differs");
+
+    let file = old.directory().join("users.json");
+    says(&old, "root", &format!("auth export {}", file.display()), 0, "wrote");
+    let import = |flags| format!("auth import {} {flags}", file.display());
+    says(&new, "root", "user roles leaver --add root", 0, "changed");
+    says(&new, "root", "user limit --default --in-flight 100", 0, "");
+    says(&new, "leaver", &import("--replace --prune"), 5, "you would be locked out");
+    says(&new, "root", &import("--replace --prune --dry-run"), 0, "3 removed");
+    says(&new, "root", &import("--keep-existing"), 0, "not in the file: user leaver");
+    // The role stays while ada has it.
+    says(&new, "root", &import("--keep-existing --prune"), 0, "2 removed");
+    says(&new, "leaver", "put key value", 5, "");
+    says(&new, "root", &import("--replace --prune"), 0, "removed: role leaver");
+    assert_eq!(
+        new.client().export_auth().await.unwrap(),
+        old.client().export_auth().await.unwrap()
+    );
+    audit_log_with(&new, "replace, remove all others");
 }

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::sync::Arc;
 use std::{env, fmt};
 
+use crate::codec::Codec;
 use crate::directory::Directory;
 use crate::error::{Error, Result};
 use crate::location::Location;
@@ -14,6 +15,7 @@ use crate::store::Store;
 #[derive(Clone)]
 pub struct Archive {
     pub(crate) store: Arc<dyn Store>,
+    pub(crate) codec: Arc<Codec>,
 }
 
 impl Archive {
@@ -29,7 +31,17 @@ impl Archive {
             Location::Directory(path) => Arc::new(Directory(path.into())),
             Location::S3(path) => Arc::new(Bucket::open(path, options, &variable)?),
         };
-        Ok(Self { store })
+        Ok(Self::new(store))
+    }
+
+    pub(crate) fn new(store: Arc<dyn Store>) -> Self {
+        Self { store, codec: Arc::default() }
+    }
+
+    /// Sets the compression and the keys.
+    #[must_use]
+    pub fn with_codec(self, codec: Codec) -> Self {
+        Self { codec: Arc::new(codec), ..self }
     }
 
     /// The configured URL of the S3 server, if there is one.

@@ -13,10 +13,10 @@ use crate::envelope;
 use crate::error::{Error, Result, record};
 use crate::manifest::Manifest;
 use crate::name::{self, Name, SEQUENCE_MAX};
-use crate::store::{Listing, sequences};
+use crate::store::sequences;
 use crate::time::format_time;
 
-const HEAD_BYTES_MAX: u64 = 64 << 10;
+pub(crate) const HEAD_BYTES_MAX: u64 = 64 << 10;
 
 /// How many manifests of a chain are searched for earlier keyspaces.
 const SAMPLES_MAX: u64 = 64;
@@ -34,35 +34,11 @@ pub struct Chain {
     pub(crate) length: u64,
     /// The latest time that it is known to have covered, or else its creation.
     pub(crate) end: u64,
-    pub(crate) tail: Tail,
-}
-
-/// What a chain has of the backup that its head names. The head is the only object that changes, so
-/// a copy that lists the files first can get a head that is newer than all others.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tail {
-    /// The head is not known to be ahead of the manifests.
-    Present,
-    /// Nothing, or the data of a backup that was still running.
-    Absent,
-    /// Data without a manifest or a writer, so the manifest may have been lost.
-    Orphaned,
-}
-
-impl Tail {
-    fn of(listing: &Listing, head: u64) -> Self {
-        let is_orphan = |name: &Name| {
-            matches!(*name, Name::Data { sequence, writer, .. }
-                if sequence >= head && !listing.contains_key(&Name::Writer(writer)))
-        };
-        if sequences(listing).next_back().unwrap_or(0) >= head {
-            Self::Present
-        } else if listing.keys().any(is_orphan) {
-            Self::Orphaned
-        } else {
-            Self::Absent
-        }
-    }
+    /// Whether its head is ahead of all manifests. The head is the only object that changes, so
+    /// this happens to a copy that lists the files first.
+    pub(crate) is_short: bool,
+    /// Whether reading its data needs a private key.
+    pub encrypted: bool,
 }
 
 /// The state of a chain.
@@ -93,11 +69,16 @@ impl ChainState {
 }
 
 impl Chain {
+    pub(crate) fn new(name: &str) -> Self {
+        let (name, state) = (name.to_owned(), ChainState::Incomplete);
+        Self { name, state, last: None, length: 0, end: 0, is_short: false, encrypted: false }
+    }
+
     /// Explains why the chain ends earlier than its head says, if it does.
     #[must_use]
     pub fn shortfall(&self) -> Option<String> {
         let after = self.last.as_ref().map(|last| format!(" after {},", format_time(last.time)));
-        (self.tail != Tail::Present).then(|| {
+        self.is_short.then(|| {
             format!(
                 "the chain lacks its backups{} up to {}: it was copied while a backup ran, or \
                  its last files were deleted",
@@ -146,6 +127,7 @@ impl Archive {
         let length = self.chain(chain).await?.ok_or_else(|| self.no_chain(chain))?.length;
         let manifests = self.read_manifests(chain, 1..=length).map_ok(|mut manifest| {
             manifest.keyspaces.iter_mut().for_each(|keyspace| keyspace.shards = Vec::new());
+            manifest.sealed = Bytes::new();
             manifest
         });
         manifests.try_collect().await
@@ -183,8 +165,7 @@ impl Archive {
     /// Reads the state of a chain. Returns `None` if it has no objects.
     pub(crate) async fn chain(&self, name: &str) -> Result<Option<Chain>> {
         let Some(created) = name::created(name) else { return Ok(None) };
-        let (state, tail) = (ChainState::Incomplete, Tail::Present);
-        let mut chain = Chain { name: name.to_owned(), state, last: None, length: 0, end: 0, tail };
+        let mut chain = Chain::new(name);
         let mut findings = Vec::new();
         record(self.follow_head(&mut chain).await, &mut findings)?;
         if record(self.is_marked(name, Name::Pruned).await, &mut findings)? == Some(true) {
@@ -204,7 +185,7 @@ impl Archive {
             if !is_starting {
                 chain.state = ChainState::Damaged(damage);
             }
-            chain.tail = Tail::of(&listing, chain.length);
+            chain.is_short = sequences(&listing).next_back().unwrap_or(0) < chain.length;
             let mut listed: Vec<u64> = sequences(&listing).collect();
             chain.length = chain.length.max(listed.last().copied().unwrap_or(0));
             while let Some(sequence) = listed.pop().filter(|_| chain.last.is_none()) {
@@ -214,6 +195,7 @@ impl Archive {
             chain.state = ChainState::Complete;
         }
         chain.end = chain.end.max(chain.last.as_ref().map_or(0, |last| last.time));
+        chain.encrypted |= chain.last.as_ref().is_some_and(Manifest::is_encrypted);
         if chain.end == 0 {
             chain.end = created;
         }
@@ -229,7 +211,7 @@ impl Archive {
         if head.chain != chain.name || head.sequence > SEQUENCE_MAX {
             return Err(Error::damaged(&path, "belongs to another chain"));
         }
-        (chain.length, chain.end) = (head.sequence, head.time);
+        (chain.length, chain.end, chain.encrypted) = (head.sequence, head.time, head.encrypted);
         if head.sequence > 0 {
             let manifest = self.manifest(&chain.name, head.sequence).await?;
             manifest.require(manifest.sha256 == head.sha256, "does not match the head")?;

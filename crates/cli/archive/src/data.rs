@@ -5,12 +5,13 @@ use futures::stream::{self, BoxStream, StreamExt};
 use prost::Message;
 
 use crate::archive::Archive;
+use crate::codec::{Codec, decompress};
 use crate::envelope::sha256;
 use crate::error::{Error, Result};
 use crate::name::Name;
 use crate::store::Listing;
 
-/// The size limit of a data object.
+/// The size limit of a data object, both stored and decompressed.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 8 << 20;
 /// The limit on the rows of a data object.
 pub(crate) const OBJECT_ROWS_MAX: u64 = 16_384;
@@ -32,6 +33,8 @@ pub struct ObjectRef {
     pub(crate) chain: String,
     pub(crate) name: Name,
     pub(crate) sha256: Bytes,
+    pub(crate) compressed: bool,
+    pub(crate) encrypted: bool,
 }
 
 impl ObjectRef {
@@ -48,7 +51,17 @@ impl ObjectRef {
         Err(Error::damaged(&self.path, problem))
     }
 
-    pub(crate) fn decode<R: Message + Default>(&self, mut bytes: Bytes) -> Result<Vec<R>> {
+    pub(crate) fn decode<R: Message + Default>(
+        &self,
+        codec: &Codec,
+        mut bytes: Bytes,
+    ) -> Result<Vec<R>> {
+        if self.encrypted {
+            bytes = codec.decrypt(&self.path, &bytes)?;
+        }
+        if self.compressed {
+            bytes = decompress(&self.path, &bytes, OBJECT_BYTES_MAX)?;
+        }
         let rows: Option<Vec<R>> =
             (0..self.count).map(|_| R::decode_length_delimited(&mut bytes).ok()).collect();
         rows.filter(|_| bytes.is_empty()).ok_or_else(|| {
@@ -59,13 +72,14 @@ impl ObjectRef {
 
 impl Archive {
     /// Streams the rows of each object, after checking its hash. Later objects are downloaded in
-    /// the background. `R` is [`Row`](crate::Row), or `CrdtRow` for a CRDT keyspace.
+    /// the background. `R` is [`Row`](crate::Row), `CrdtRow` or `AuthExport`, as the objects have.
     #[must_use]
     pub fn read<R: Message + Default + 'static>(
         &self,
         objects: &[ObjectRef],
     ) -> BoxStream<'static, Result<Vec<R>>> {
-        self.download(objects.to_vec()).map(|(object, bytes)| object.decode(bytes?)).boxed()
+        let (codec, downloads) = (self.codec.clone(), self.download(objects.to_vec()));
+        downloads.map(move |(object, bytes)| object.decode(&codec, bytes?)).boxed()
     }
 
     /// Streams the checked content of each object, in order.

@@ -10,7 +10,8 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use crate::error::{Error, Result};
 
 const MAGIC: &str = "quorate-backup ";
-const FORMAT: u32 = 1;
+/// The newest format.
+const FORMAT: u32 = 2;
 
 /// The size limit of a manifest.
 pub(crate) const BYTES_MAX: u64 = 64 << 20;
@@ -24,7 +25,11 @@ pub(crate) fn sha256(bytes: &[u8]) -> Bytes {
 }
 
 pub(crate) fn encode(message: &impl Message) -> Bytes {
-    let mut bytes = format!("{MAGIC}{FORMAT}\n").into_bytes();
+    encode_as(1, message)
+}
+
+pub(crate) fn encode_as(format: u32, message: &impl Message) -> Bytes {
+    let mut bytes = format!("{MAGIC}{format}\n").into_bytes();
     bytes.extend(message.encode_to_vec());
     bytes.extend(sha256(&bytes));
     bytes.into()
@@ -36,7 +41,7 @@ pub(crate) fn decode<M: Message + Default>(path: &str, bytes: &[u8]) -> Result<M
         return Err(Error::damaged(path, "is truncated or altered: its checksum does not match"));
     }
     match split_version(content) {
-        Some((FORMAT, body)) => {
+        Some((1..=FORMAT, body)) => {
             if bytes.len() as u64 > BYTES_MAX || count_fields(body, DEPTH_MAX) > FIELDS_MAX {
                 let problem = format!("exceeds {BYTES_MAX} bytes or {FIELDS_MAX} fields");
                 return Err(Error::damaged(path, problem));
@@ -50,7 +55,7 @@ pub(crate) fn decode<M: Message + Default>(path: &str, bytes: &[u8]) -> Result<M
     }
 }
 
-fn split_version(content: &[u8]) -> Option<(u32, &[u8])> {
+pub(crate) fn split_version(content: &[u8]) -> Option<(u32, &[u8])> {
     let mut parts = content.strip_prefix(MAGIC.as_bytes())?.splitn(2, |byte| *byte == b'\n');
     Some((str::from_utf8(parts.next()?).ok()?.parse().ok()?, parts.next()?))
 }

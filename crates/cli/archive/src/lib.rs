@@ -5,11 +5,15 @@
 //! described in `docs/internals/backup-format.md`.
 
 mod archive;
+mod catalog;
 mod chain;
+mod codec;
 mod data;
 mod directory;
 mod envelope;
 mod error;
+mod file;
+mod keys;
 mod location;
 mod manifest;
 mod name;
@@ -26,8 +30,10 @@ mod writer;
 
 pub use archive::Archive;
 pub use chain::{Chain, ChainState};
+pub use codec::Codec;
 pub use data::ObjectRef;
 pub use error::{Error, Result};
+pub use keys::{Identities, Recipients, generate_identity};
 pub use location::misleading_location;
 pub use manifest::{Keyspace, Manifest};
 pub use plan::{KeyspacePlan, Plan, Query};

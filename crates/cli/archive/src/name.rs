@@ -11,7 +11,10 @@ use crate::{Kind, Source, time};
 /// The greatest sequence that fits in a name.
 pub(crate) const SEQUENCE_MAX: u64 = 9_999_999_999;
 
-/// The name of an object in a chain. It holds no text, so it cannot lead out of the chain.
+/// The form of a chain's name.
+const PATTERN: &str = "xxxxxxxxTxxxxxxZ-xxxxxxxxxxxx-xxxxxxxx";
+
+/// The name of an object. It holds no free text, so it cannot lead out of its directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Name {
     Head,
@@ -30,21 +33,28 @@ pub(crate) enum Name {
     Partial(u64),
     /// Marks a chain whose removal has begun.
     Pruned,
+    /// Names a chain in the catalog.
+    Entry([u8; PATTERN.len()]),
 }
 
 impl Name {
+    pub fn entry(chain: &str) -> Option<Self> {
+        chain.as_bytes().try_into().ok().filter(|_| is_chain(chain)).map(Self::Entry)
+    }
+
     pub fn parse(text: &str) -> Option<Self> {
         let id = |text| u64::from_str_radix(text, 16).ok();
         let position = |text: &str| text.parse().ok().filter(|n| (1..=SEQUENCE_MAX).contains(n));
         let name = match text.split('-').collect::<Vec<_>>()[..] {
             ["head"] => Self::Head,
+            ["chain", ..] => Self::entry(text.strip_prefix("chain-")?)?,
             ["pruned"] => Self::Pruned,
             ["manifest", sequence] => Self::Manifest(position(sequence)?),
             ["writer", writer] => Self::Writer(id(writer)?),
             ["reader", reader] => Self::Reader(id(reader)?),
             ["partial", file] => Self::Partial(id(file)?),
             [kind, sequence, writer, number] => Self::Data {
-                kind: [Kind::Base, Kind::Changes, Kind::Crdt]
+                kind: [Kind::Base, Kind::Changes, Kind::Crdt, Kind::Users]
                     .into_iter()
                     .find(|it| prefix(*it) == kind)?,
                 sequence: position(sequence)?,
@@ -67,6 +77,7 @@ impl fmt::Display for Name {
         match *self {
             Self::Head => f.write_str("head"),
             Self::Pruned => f.write_str("pruned"),
+            Self::Entry(chain) => write!(f, "chain-{}", chain.escape_ascii()),
             Self::Manifest(sequence) => write!(f, "manifest-{sequence:010}"),
             Self::Writer(id) => write!(f, "writer-{id:016x}"),
             Self::Reader(id) => write!(f, "reader-{id:016x}"),
@@ -83,6 +94,7 @@ fn prefix(kind: Kind) -> &'static str {
         Kind::Base => "base",
         Kind::Changes => "changes",
         Kind::Crdt => "crdt",
+        Kind::Users => "users",
         Kind::Unspecified => "unknown",
     }
 }
@@ -104,7 +116,6 @@ pub(crate) fn tag_of(chain: &str) -> &str {
 
 /// Returns the end of the second in which a chain was created, or `None` for any other name.
 pub(crate) fn created(chain: &str) -> Option<u64> {
-    const PATTERN: &str = "xxxxxxxxTxxxxxxZ-xxxxxxxxxxxx-xxxxxxxx";
     let fits = |(byte, wanted): (u8, u8)| match wanted {
         b'x' => byte.is_ascii_hexdigit(),
         _ => byte == wanted,

@@ -8,7 +8,7 @@ use quorate_proto::escape;
 use quorate_proto::v1::{MapKeyspace, MapShard};
 
 use crate::archive::Archive;
-use crate::chain::{Chain, ChainState, Tail};
+use crate::chain::{Chain, ChainState};
 use crate::data::ObjectRef;
 use crate::error::{Error, Result, record};
 use crate::manifest::Manifest;
@@ -52,6 +52,8 @@ pub struct Plan {
     pub keyspaces: Vec<KeyspacePlan>,
     /// What the chain lacks at `time`.
     pub omitted: Vec<Omission>,
+    /// The users and roles of the last backup up to `time`, if it has them.
+    pub users: Option<ObjectRef>,
 }
 
 /// How to restore one keyspace.
@@ -75,8 +77,8 @@ impl Archive {
     /// Plans a restore, and checks that its objects exist with the right sizes.
     ///
     /// # Errors
-    /// No chain covers the query, the newest one that might is damaged, or the chains are of
-    /// several clusters and the query names none.
+    /// No chain covers the query, the newest one that might is damaged or deleted, no identity
+    /// fits it, or the chains are of several clusters and the query names none.
     pub async fn plan(&self, query: &Query) -> Result<Plan> {
         let all = self.list().await?;
         let mut chains = self.choose(&all, query.chain.as_deref())?;
@@ -88,7 +90,7 @@ impl Archive {
                 it.last.as_ref().is_none_or(|it| it.selection.keyspaces.is_empty())
             });
         }
-        let (mut unreadable, mut shortfalls) = (None, Vec::new());
+        let mut unreadable = None;
         for chain in chains.iter().rev().filter(|chain| may_cover(chain, query)) {
             if let ChainState::Damaged(damage) = &chain.state {
                 match (query.at, &chain.last) {
@@ -98,27 +100,39 @@ impl Archive {
                         unreadable.get_or_insert(damage);
                         continue;
                     }
-                    (None, _) if chain.tail == Tail::Absent => {
-                        unreadable = unreadable.or(chain.last.is_none().then_some(damage));
-                        let name = format!("the end of {}", chain.name);
-                        shortfalls
-                            .extend(chain.shortfall().map(|reason| Omission { name, reason }));
+                    (_, last) => {
+                        let newest = chains.iter().rev().find_map(|it| it.last.as_ref());
+                        return Err(with_advice(
+                            with_cause(damage, chain),
+                            last.as_ref().or(newest),
+                        ));
                     }
-                    _ => return Err(with_advice(with_cause(damage, chain), chain.last.as_ref())),
                 }
             }
             let mut intervals = Vec::new();
             self.coverage(chain, &query.keyspaces, query.at, &mut intervals).await?;
             if let Some(time) = intervals.iter().rev().find_map(|it| fit(query.at, it)) {
+                if query.at.is_none() && query.chain.is_none() {
+                    self.require_no_deleted_successor(chain, &all).await?;
+                }
                 let mut plan = self.plan_chain(chain, time, &query.keyspaces).await?;
                 plan.consider_other_chains(chain, &all, query);
-                plan.omitted.extend(shortfalls);
                 return Ok(plan);
             }
         }
         match unreadable {
             Some(damage) => Err(damage.clone()),
             None => Err(self.not_covered(&chains, query).await?),
+        }
+    }
+
+    /// An older state must not pass for the latest.
+    async fn require_no_deleted_successor(&self, chain: &Chain, all: &[Chain]) -> Result<()> {
+        let Some(last) = &chain.last else { return Ok(()) };
+        let mut deleted = self.deleted(all).await?.into_iter();
+        match deleted.find(|it| it.is_of(&last.source) && it.end > last.start).map(|it| it.state) {
+            Some(ChainState::Damaged(loss)) => Err(with_advice(loss, Some(last))),
+            _ => Ok(()),
         }
     }
 
@@ -139,14 +153,15 @@ impl Archive {
         }
     }
 
-    /// Visits each manifest with its predecessor, up to the one that reaches `until`.
+    /// Visits each manifest with its predecessor, up to the one that reaches `until`, which it
+    /// returns.
     async fn walk(
         &self,
         chain: &Chain,
         until: Option<u64>,
         mut visit: impl FnMut(Option<&Manifest>, &Manifest),
-    ) -> Result<()> {
-        let Some(last) = &chain.last else { return Ok(()) };
+    ) -> Result<Option<Manifest>> {
+        let Some(last) = &chain.last else { return Ok(None) };
         // Several manifests may share the chain's last time.
         let until = until.filter(|until| *until < last.time);
         let mut manifests = self.read_manifests(&chain.name, 1..=last.sequence);
@@ -157,11 +172,11 @@ impl Archive {
             manifest.check_follows(previous.as_ref())?;
             visit(previous.as_ref(), &manifest);
             if until.is_some_and(|it| it <= manifest.time || it == end_of_milli(manifest.time)) {
-                break;
+                return Ok(Some(manifest));
             }
             previous = Some(manifest);
         }
-        Ok(())
+        Ok(previous)
     }
 
     /// Collects the intervals in which the chain has all of the keyspaces.
@@ -188,11 +203,19 @@ impl Archive {
             intervals.push(start..=manifest.time);
         })
         .await
+        .map(drop)
     }
 
     async fn plan_chain(&self, chain: &Chain, time: u64, names: &[String]) -> Result<Plan> {
         let mut plan = Plan { chain: chain.name.clone(), ..Plan::default() };
-        self.walk(chain, Some(time), |_, manifest| plan.advance(manifest, time, names)).await?;
+        let last = self.walk(chain, Some(time), |_, it| plan.advance(it, time, names)).await?;
+        // The last definition has every list value that the changes may use.
+        for whole in last.unwrap_or_default().unseal(&self.codec)? {
+            let id = whole.definition.id;
+            if let Some(keyspace) = plan.keyspaces.iter_mut().find(|it| it.definition.id == id) {
+                (keyspace.definition, keyspace.shards) = (whole.definition, whole.shards);
+            }
+        }
         let is_planned =
             |name: &&String| plan.keyspaces.iter().any(|it| it.definition.name == **name);
         if let Some(name) = names.iter().find(|name| !is_planned(name)) {
@@ -253,6 +276,9 @@ impl Plan {
         self.time = manifest.time.min(target);
         self.strict = manifest.strict && is_whole;
         self.omitted = manifest.omitted.iter().filter(|it| is_wanted(&it.name)).cloned().collect();
+        if is_whole {
+            self.users = manifest.users().or(self.users.take()).filter(|_| manifest.has_users);
+        }
 
         let mut before: BTreeMap<_, _> =
             self.keyspaces.drain(..).map(|it| (it.definition.id, it)).collect();
@@ -267,14 +293,12 @@ impl Plan {
                 self.omit(name, format!("its backup starts at {}", format_time(manifest.time)));
                 continue;
             };
-            // The later definition has every list value that the changes may use.
             plan.definition = keyspace.definition.clone();
-            plan.shards = keyspace.shards.clone();
             for object in manifest.objects.iter().filter(|object| object.keyspace == *id) {
                 match object.kind() {
                     Kind::Changes => plan.changes.push(manifest.locate(object)),
                     Kind::Base | Kind::Crdt if is_whole => plan.base.push(manifest.locate(object)),
-                    Kind::Base | Kind::Crdt | Kind::Unspecified => {}
+                    Kind::Base | Kind::Crdt | Kind::Users | Kind::Unspecified => {}
                 }
             }
             self.keyspaces.push(plan);

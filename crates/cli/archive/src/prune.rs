@@ -211,6 +211,10 @@ impl Archive {
             _ => policy.is_in_use(chain, &listing).then_some(IN_PROGRESS),
         };
         if obstacle.is_none() {
+            // An incomplete chain with an entry has lost its backups, which must stay known.
+            if chain.state != ChainState::Incomplete {
+                self.forget(chain).await?;
+            }
             listing.remove(&Name::Pruned);
             self.store.delete(&chain.name, listing.into_keys().collect()).await?;
         }

@@ -3,7 +3,6 @@
 mod credentials;
 mod encryption;
 mod failure;
-mod file;
 mod options;
 mod profile;
 mod responses;

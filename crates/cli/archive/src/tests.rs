@@ -1,5 +1,6 @@
 //! Tests of the whole crate, and the helpers that they share.
 
+mod codec;
 mod corpus;
 mod damage;
 mod interruptions;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt;
-use quorate_proto::v1::CrdtRow;
+use quorate_proto::v1::{AuthExport, CrdtRow};
 
 use crate::archive::Archive;
 use crate::chain::{Chain, ChainState};
@@ -19,7 +19,7 @@ use crate::{Kind, Row, time};
 /// The result of verifying a location.
 #[derive(Clone, Debug)]
 pub struct Verification {
-    /// One report for each chain, oldest first.
+    /// One report for each chain, oldest first, and then for each deleted one.
     pub chains: Vec<ChainReport>,
 }
 
@@ -82,16 +82,18 @@ pub(crate) struct Inventory {
 
 impl Archive {
     /// Reads and checks every object of one chain or of all. `progress` receives the bytes checked
-    /// so far and their total.
+    /// so far and their total. Without an identity, encrypted objects are checked only by hash.
     ///
     /// # Errors
-    /// The location or the chain does not exist, or the store fails. Damage is not an error.
+    /// The location or the chain does not exist, no identity fits a chain, or the store fails.
+    /// Damage is not an error.
     pub async fn verify(
         &self,
         chain: Option<&str>,
         progress: &(dyn Fn(u64, u64) + Sync),
     ) -> Result<Verification> {
         let chains = self.choose(&self.list().await?, chain)?;
+        let deleted = if chain.is_none() { self.deleted(&chains).await? } else { Vec::new() };
         let total = chains
             .iter()
             .filter_map(|chain| chain.last.as_ref())
@@ -114,6 +116,12 @@ impl Archive {
             }
             let leftovers = leftovers.keys().map(|name| name.path(&chain.name)).collect();
             reports.push(ChainReport { chain, objects, bytes, findings, leftovers });
+        }
+        for chain in deleted {
+            let ChainState::Damaged(loss) = &chain.state else { continue };
+            let (findings, leftovers) = (vec![loss.clone()], Vec::new());
+            reports.retain(|it| it.chain.name != chain.name);
+            reports.push(ChainReport { chain, objects: 0, bytes: 0, findings, leftovers });
         }
         Ok(Verification { chains: reports })
     }
@@ -139,6 +147,9 @@ impl Archive {
             if manifest.sequence == previous.as_ref().map_or(1, |it| it.sequence + 1) {
                 record(manifest.check_follows(previous.as_ref()), &mut found.findings)?;
             }
+            if !self.codec.identities.is_empty() {
+                record(manifest.unseal(&self.codec), &mut found.findings)?;
+            }
             for object in manifest.objects.iter().map(|object| manifest.locate(object)) {
                 found.objects += 1;
                 found.bytes += object.size;
@@ -160,7 +171,9 @@ impl Archive {
             // The data of a lost manifest is not a leftover.
             Name::Data { sequence, .. } => *sequence > length || readable.contains(sequence),
             Name::Writer(_) | Name::Partial(_) => true,
-            Name::Head | Name::Manifest(_) | Name::Reader(_) | Name::Pruned => false,
+            Name::Head | Name::Manifest(_) | Name::Reader(_) | Name::Pruned | Name::Entry(_) => {
+                false
+            }
         });
         Ok(Inventory { leftovers: listing, ..found })
     }
@@ -172,11 +185,17 @@ impl Archive {
         mut advance: impl FnMut(u64),
     ) -> Result<Vec<Error>> {
         let mut findings = Vec::new();
-        let mut downloads = self.download(objects);
+        let (codec, mut downloads) = (&*self.codec, self.download(objects));
         while let Some((object, bytes)) = downloads.next().await {
             let decoded = bytes.and_then(|bytes| match object.name {
-                Name::Data { kind: Kind::Crdt, .. } => object.decode::<CrdtRow>(bytes).map(drop),
-                _ => object.decode::<Row>(bytes).map(drop),
+                _ if object.encrypted && codec.identities.is_empty() => Ok(()),
+                Name::Data { kind: Kind::Users, .. } => {
+                    object.decode::<AuthExport>(codec, bytes).map(drop)
+                }
+                Name::Data { kind: Kind::Crdt, .. } => {
+                    object.decode::<CrdtRow>(codec, bytes).map(drop)
+                }
+                _ => object.decode::<Row>(codec, bytes).map(drop),
             });
             record(decoded, &mut findings)?;
             advance(object.size);

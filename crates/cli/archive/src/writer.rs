@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::time::{Duration, Instant};
 
+use futures::stream::{self, StreamExt};
 use prost::Message;
 use quorate_proto::raft::v1::{ArchiveHead, ArchiveKeyspace, ArchiveManifest};
-use quorate_proto::v1::{CrdtRow, MapShard};
+use quorate_proto::v1::{AuthExport, CrdtRow, MapShard};
 use tokio::task::JoinHandle;
 
 use crate::archive::Archive;
-use crate::data::{OBJECT_ROWS_MAX, TRANSFERS};
+use crate::data::{OBJECT_BYTES_MAX, OBJECT_ROWS_MAX, SMALL_TRANSFERS, TRANSFERS};
 use crate::error::{Error, Result};
 use crate::manifest::{Keyspace, Manifest};
 use crate::name::{self, Name};
@@ -38,6 +39,8 @@ pub struct Commit {
     pub keyspaces: Vec<Keyspace>,
     /// What the backup leaves out.
     pub omitted: Vec<Omission>,
+    /// The users and roles, if the backup includes them.
+    pub users: Option<AuthExport>,
 }
 
 /// Adds backups to a chain, uploading in the background.
@@ -52,6 +55,10 @@ pub struct Writer {
     source: Source,
     selection: Selection,
     last: Option<Manifest>,
+    /// The users of its last commit, which need not be stored again.
+    users: Option<AuthExport>,
+    /// Whether it has entered the chain in the catalog.
+    is_registered: bool,
     buffers: BTreeMap<(u32, Kind), Buffer>,
     /// The total size of `buffers`.
     buffered: usize,
@@ -74,16 +81,21 @@ impl Archive {
     /// Starts a new chain, creating the location's directory if necessary.
     ///
     /// # Errors
-    /// The location cannot be written or listed.
+    /// The location cannot be written or listed, or is encrypted and there is no recipient.
     pub async fn create(&self, source: Source, mut selection: Selection) -> Result<Writer> {
         for names in [&mut selection.keyspaces, &mut selection.exclude] {
             names.sort();
             names.dedup();
         }
         let chain = name::new_chain(&source);
-        let head = ArchiveHead { chain: chain.clone(), ..ArchiveHead::default() };
+        let encrypted = self.codec.encrypts();
+        let head = ArchiveHead { chain: chain.clone(), encrypted, ..ArchiveHead::default() };
         self.store.put(&chain, Name::Head, envelope::encode(&head)).await?;
-        if let Err(error) = self.store.check_visible(&chain).await {
+        let checks = async {
+            self.store.check_visible(&chain).await?;
+            self.check_plain_text().await
+        };
+        if let Err(error) = checks.await {
             let cleanup = self.store.delete(&chain, vec![Name::Head]);
             let _ = tokio::time::timeout(CLEANUP_TIMEOUT, cleanup).await;
             return Err(error);
@@ -94,8 +106,9 @@ impl Archive {
     /// Continues a chain, after checking its manifests and the sizes of its objects.
     ///
     /// # Errors
-    /// The chain is absent, incomplete or damaged, or the location cannot be written.
+    /// The chain is absent, incomplete or damaged, or as for [`Archive::create`].
     pub async fn append(&self, name: &str) -> Result<Writer> {
+        self.check_plain_text().await?;
         let chain = self.chain(name).await?.filter(|chain| chain.is_committed());
         let chain = chain.ok_or_else(|| self.no_chain(name))?;
         if let Some(damage) = self.inventory(&chain).await?.findings.into_iter().next() {
@@ -110,6 +123,38 @@ impl Archive {
             return Err(error);
         }
         Ok(writer)
+    }
+
+    /// Whether new backups are encrypted to other keys than this one, and so need a new chain.
+    #[must_use]
+    pub fn has_new_recipients(&self, last: &Manifest) -> bool {
+        self.codec.encrypts() && self.codec.recipients.labels() != last.recipients
+    }
+
+    /// Refuses to add plain text to a location with an encrypted chain. Using that chain's keys
+    /// instead would let whoever can write to the location choose who reads the next backup.
+    async fn check_plain_text(&self) -> Result<()> {
+        if self.codec.encrypts() {
+            return Ok(());
+        }
+        let names = stream::iter(self.store.chains().await?);
+        let chains = names.map(|name| async move { self.chain(&name).await });
+        let mut chains = chains.buffered(SMALL_TRANSFERS);
+        while let Some(chain) = chains.next().await {
+            match chain {
+                Ok(Some(chain)) if chain.encrypted => {
+                    return Err(Error::Invalid(format!(
+                        "{self} has encrypted backups, such as {}; pass --recipient or \
+                         --recipients-file, or use another location for plain text",
+                        chain.name
+                    )));
+                }
+                // A full backup does not depend on access to the chains of other jobs.
+                Ok(_) | Err(Error::Denied(_) | Error::Invalid(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 }
 
@@ -129,6 +174,8 @@ impl Writer {
             source,
             selection,
             last: None,
+            users: None,
+            is_registered: false,
             buffers: BTreeMap::new(),
             buffered: 0,
             next_number: 0,
@@ -194,13 +241,19 @@ impl Writer {
         }
         self.failures += 1;
         self.retain(|id| commit.keyspaces.iter().any(|it| it.definition.id == id)).await?;
+        if commit.users != self.users {
+            self.users.clone_from(&commit.users);
+            if let Some(users) = &commit.users {
+                self.push(0, Kind::Users, users).await?;
+            }
+        }
         while !self.buffers.is_empty() {
             self.upload_largest().await?;
         }
         self.await_uploads(0).await?;
         self.renew_marker().await?;
 
-        let bytes = envelope::encode(&self.describe(commit));
+        let bytes = Manifest::encode(self.describe(commit), &self.archive.codec)?;
         let (archive, chain, sequence) = (&self.archive, &self.chain, self.sequence());
         let manifest = Manifest::decode(chain, sequence, &bytes)
             .and_then(|manifest| manifest.check_follows(self.last()).map(|()| manifest))
@@ -213,9 +266,17 @@ impl Writer {
             self.uploaded = objects;
             return Err(Error::Conflict(format!("another backup has extended chain {chain}")));
         }
-        let sha256 = manifest.sha256.clone();
-        let head = ArchiveHead { chain: chain.clone(), sequence, time: manifest.time, sha256 };
-        archive.store.put(chain, Name::Head, envelope::encode(&head)).await?;
+        let head = envelope::encode(&ArchiveHead {
+            chain: chain.clone(),
+            sequence,
+            time: manifest.time,
+            sha256: manifest.sha256.clone(),
+            encrypted: manifest.is_encrypted(),
+        });
+        archive.store.put(chain, Name::Head, head.clone()).await?;
+        if !mem::replace(&mut self.is_registered, true) {
+            archive.register(chain, head).await?;
+        }
         self.check_marker().await?;
         self.last = Some(manifest.clone());
         self.next_number = 0;
@@ -270,12 +331,20 @@ impl Writer {
             omitted: commit.omitted,
             objects: self.uploaded.clone(),
             chain_bytes: previous.chain_bytes.saturating_add(bytes),
+            compressed: self.archive.codec.compress,
+            recipients: self.archive.codec.recipients.labels(),
+            has_users: commit.users.is_some(),
+            ..ArchiveManifest::default()
         }
     }
 
     async fn push(&mut self, keyspace: u32, kind: Kind, row: &impl Message) -> Result<()> {
         let length = row.encoded_len();
         let size = prost::length_delimiter_len(length) + length;
+        if size as u64 > OBJECT_BYTES_MAX {
+            let limit = format!("a row exceeds the limits of the format: {OBJECT_BYTES_MAX} bytes");
+            return Err(Error::Invalid(limit));
+        }
         while self.buffered > 0 && self.buffered + size > BUFFER_BYTES {
             self.upload_largest().await?;
         }
@@ -304,9 +373,13 @@ impl Writer {
         self.buffered -= bytes.len();
         let number = self.next_number;
         self.next_number += 1;
-        let (store, chain) = (self.archive.store.clone(), self.chain.clone());
+        let (Archive { store, codec }, chain) = (self.archive.clone(), self.chain.clone());
         let name = self.name(kind, number);
         self.uploads.push_back(tokio::spawn(async move {
+            let bytes = match codec.compress || codec.encrypts() {
+                true => tokio::task::spawn_blocking(move || codec.encode(bytes)).await??,
+                false => bytes,
+            };
             let (size, sha256) = (bytes.len() as u64, envelope::sha256(&bytes));
             store.put(&chain, name, bytes.into()).await?;
             Ok(Object { number, keyspace, kind: kind.into(), size, count, sha256 })

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures::TryStreamExt as _;
 use quorate_archive::{Commit, Keyspace, Manifest, Row, Selection, Writer};
 use quorate_client::api::{
-    CutKeyspacesResponse as Cut, ExportCrdtRequest, MapKeyspace, ScanRow, WatchEvent,
+    AuthExport, CutKeyspacesResponse as Cut, ExportCrdtRequest, MapKeyspace, ScanRow, WatchEvent,
 };
 use tokio::time::timeout;
 
@@ -15,6 +15,7 @@ use crate::hold::Hold;
 use crate::observer::Observer;
 use crate::standby::{checkpoint_time, standbys};
 use crate::transfer::{Cluster, Error as TransferError, Item, RateLimit, Source};
+use crate::users::{Exporter, USERS};
 
 /// How long to try for a strict cut, whose every attempt delays writers.
 const STRICT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,6 +54,8 @@ pub(crate) struct Job<'a> {
     pub selection: Selection,
     pub hold: Hold<'a>,
     pub rate: RateLimit,
+    /// Present if the backups include users and roles.
+    pub users: Option<Exporter>,
 }
 
 /// What differs between the backups of a run.
@@ -75,6 +78,10 @@ impl Job<'_> {
         options: CaptureOptions,
     ) -> Result<Backup> {
         let started = Instant::now();
+        if !options.periodic {
+            // Finds a missing right before the copy.
+            self.read_users().await?;
+        }
         let previous = writer.last().map_or(&[][..], |last| &last.keyspaces);
         let mut coverage = Coverage::read(self.cluster, &self.selection, previous).await?;
         if coverage.keyspaces.is_empty() {
@@ -104,6 +111,8 @@ impl Job<'_> {
 
         let Capture { keys, changes, .. } = capture;
         coverage.confirm(Coverage::read(self.cluster, &self.selection, &[]).await?)?;
+        let users = self.read_users().await?;
+        coverage.omitted.retain(|it| users.is_none() || it.name != USERS);
         let Coverage { keyspaces, omitted, .. } = coverage;
         if !options.periodic {
             // This changes the map, so that even a copy of running nodes lacks the next mark unless
@@ -118,6 +127,7 @@ impl Job<'_> {
             history_mark,
             keyspaces,
             omitted,
+            users,
         };
         let manifest = writer.commit(commit).await?;
         self.hold.committed(&manifest);
@@ -132,6 +142,11 @@ impl Job<'_> {
             hold,
             periodic: options.periodic,
         })
+    }
+
+    async fn read_users(&self) -> Result<Option<AuthExport>> {
+        let Some(users) = &self.users else { return Ok(None) };
+        Ok(Some(users.read(self.cluster).await?))
     }
 
     /// Takes the cut at which a backup ends, and returns whether it is strict.

@@ -6,10 +6,11 @@ use quorate_client::api::{CrdtType, KeyspaceMode, KeyspaceStatus, MapKeyspace, M
 use crate::error::{Error, Result};
 use crate::standby::checkpoint_of;
 use crate::transfer::Cluster;
+use crate::users::USERS;
 
-/// What no backup contains.
+/// What a backup of keyspaces does not contain.
 const NEVER_COVERED: [(&str, &str); 2] = [
-    ("users and roles", "see kvctl auth export and import"),
+    (USERS, "see kvctl backup create --users"),
     ("leases and locks", "their keys are stored, but restored only with --keep-leased"),
 ];
 

@@ -29,6 +29,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The time before another attempt to start a periodic new chain.
 const NEW_CHAIN_RETRY_DELAY: Duration = Duration::from_secs(600);
 
+const TOO_LONG: &str = "the chain has reached the age of --full-every";
+
 /// How long each step of cleaning up may delay the end of a stopped or failed run.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -41,6 +43,10 @@ pub struct CreateOptions {
     pub selection: Selection,
     /// Extend the newest chain if possible.
     pub incremental: bool,
+    /// The length at which a chain is replaced; `None` = never.
+    pub full_every: Option<Duration>,
+    /// Include users and roles.
+    pub users: bool,
     /// Take no strict cuts.
     pub causal: bool,
     /// The limit on the bytes read per second; 0 = none.
@@ -56,8 +62,6 @@ pub struct Schedule {
     pub interval: Duration,
     /// The time between copies of CRDT keyspaces.
     pub crdt_interval: Duration,
-    /// The length of a chain.
-    pub full_every: Duration,
 }
 
 /// Takes one backup.
@@ -71,12 +75,15 @@ pub async fn create(
     observer: &dyn Observer,
     stop: impl Future<Output = ()>,
 ) -> Result<Backup> {
-    run(cluster, archive, options, observer, stop, async |run, [writer, _]| {
+    run(cluster, archive, options, observer, stop, async |run, [writer, next]| {
         let mut attempt = 1;
         loop {
             match run.open_chain(writer, run.full()).await {
                 Err(error) if error.is_conflict() && attempt < ATTEMPTS => {
                     observer.notice(&format!("{error}; starting again"));
+                }
+                Ok(backup) if run.replacement_due(&backup.manifest).is_some() => {
+                    return Box::pin(run.replace_chain(writer, next, backup.manifest.source)).await;
                 }
                 result => return result,
             }
@@ -125,7 +132,8 @@ async fn run<T>(
         () = &mut stop => return Err(Error::Interrupted),
     };
     let hold = Hold::new(cluster, observer, options.location, &selection, options.hold);
-    let job = Job { cluster, observer, selection, hold, rate: RateLimit::new(options.rate_limit) };
+    let (rate, users) = (RateLimit::new(options.rate_limit), options.users.then(Default::default));
+    let job = Job { cluster, observer, selection, hold, rate, users };
     let run = Run { job, archive, options, last: RefCell::default() };
     let mut writers = Writers::default();
     let result = tokio::select! {
@@ -232,6 +240,27 @@ impl Run<'_> {
         CaptureOptions { strict: !self.options.causal, crdt: true, periodic: false }
     }
 
+    /// Returns the limit on the length of a chain, if this one has reached it.
+    fn replacement_due(&self, last: &Manifest) -> Option<Duration> {
+        let length = Duration::from_millis(last.time.saturating_sub(last.start) >> 16);
+        self.options.full_every.filter(|limit| length >= *limit)
+    }
+
+    /// Takes a full backup, and extends the current chain past it, so that no time is uncovered.
+    async fn replace_chain(
+        &self,
+        current: &mut Option<Writer>,
+        next: &mut Option<Writer>,
+        source: Source,
+    ) -> Result<Backup> {
+        let full = self.start_chain(next, source.clone(), Some(TOO_LONG.to_owned())).await?;
+        // The next run continues the chain that ends last.
+        for writer in [current, next].into_iter().flatten() {
+            self.capture(writer, &source, CaptureOptions { crdt: false, ..self.full() }).await?;
+        }
+        Ok(full)
+    }
+
     /// Takes a backup in the newest chain if that is wanted and possible, or else in a new one.
     async fn open_chain(
         &self,
@@ -247,6 +276,9 @@ impl Run<'_> {
         let fits = |head: &&Manifest| head.source == source && head.selection == self.job.selection;
         let reason = match heads.iter().rfind(fits) {
             None => why_no_chain(&heads, &source).to_owned(),
+            Some(head) if self.archive.has_new_recipients(head) => {
+                "the last chain is not encrypted to the same recipients".to_owned()
+            }
             Some(head) => match self.archive.append(&head.chain).await {
                 Err(error @ (ArchiveError::Damaged { .. } | ArchiveError::NewerFormat { .. })) => {
                     format!("the last chain cannot be extended: {error}")
@@ -359,12 +391,12 @@ impl Follower<'_> {
 
     async fn step(&self, [current, next]: &mut Writers) -> Result<()> {
         let last = self.increment(current, true).await?;
-        let length = Duration::from_millis(last.time.saturating_sub(last.start) >> 16);
-        if length < self.schedule.full_every || !self.new_chain.is_due() {
+        let Some(length) = self.run.replacement_due(&last).filter(|_| self.new_chain.is_due())
+        else {
             return Ok(());
-        }
+        };
         let replaced = self.replace_chain(current, next, last.source).await;
-        self.new_chain.postpone(NEW_CHAIN_RETRY_DELAY.min(self.schedule.full_every));
+        self.new_chain.postpone(NEW_CHAIN_RETRY_DELAY.min(length));
         replaced
     }
 
@@ -378,7 +410,7 @@ impl Follower<'_> {
     ) -> Result<()> {
         let copied = Notify::new();
         let copy = async {
-            let reason = "the chain has reached the age of --full-every".to_owned();
+            let reason = TOO_LONG.to_owned();
             (self.stored)(&self.run.start_chain(next, source, Some(reason)).await?);
             copied.notify_one();
             Ok(())

@@ -21,10 +21,11 @@ mod restore;
 pub mod revert;
 mod standby;
 pub mod transfer;
+mod users;
 
 pub use capture::Backup;
 pub use create::{CreateOptions, Schedule, create, follow};
 pub use error::{Error, Result};
 pub use hold::{LocationId, release};
 pub use observer::Observer;
-pub use restore::{RestoreOptions, Restored, RestoredKeyspace, abandon, restore};
+pub use restore::{RestoreOptions, RestoreScope, Restored, RestoredKeyspace, abandon, restore};

@@ -22,6 +22,7 @@ mod site;
 mod slice;
 mod status;
 mod switchover;
+mod users;
 
 pub use config::{Event, EventKind, Mirror, Replace};
 pub use error::with_source_flags;

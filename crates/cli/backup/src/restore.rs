@@ -4,7 +4,7 @@ use std::cell::{Cell, OnceCell};
 use std::time::{Duration, Instant, SystemTime};
 
 use quorate_archive::{Archive, Omission, Plan, Query, ReaderMarker, Selection, format_time};
-use quorate_client::api::KeyspaceMode;
+use quorate_client::api::{ImportAuthResponse, KeyspaceMode};
 
 use self::replay::Replay;
 pub use self::replay::RestoredKeyspace;
@@ -14,10 +14,23 @@ use crate::coverage::{inexact_copy, is_crdt, omission};
 use crate::error::{Error, Result};
 use crate::observer::Observer;
 use crate::transfer::{Cluster, Importer, LeasedKeys, RateLimit, restore_min_revision};
+use crate::users::{self, USERS};
 
 mod limits;
 mod replay;
 mod targets;
+
+/// What a restore takes from a backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RestoreScope {
+    /// The keyspaces.
+    #[default]
+    Keyspaces,
+    /// The users and roles.
+    Users,
+    /// Both.
+    All,
+}
 
 /// The options of [`restore`].
 #[derive(Clone, Debug, Default)]
@@ -28,6 +41,8 @@ pub struct RestoreOptions {
     pub chain: Option<String>,
     /// The keyspaces, by their names in the backup.
     pub selection: Selection,
+    /// Whether to restore keyspaces, users or both.
+    pub scope: RestoreScope,
     /// Another name for the only keyspace.
     pub rename: Option<String>,
     /// Restore the keys that had a lease, with this time to live.
@@ -41,7 +56,7 @@ pub struct RestoreOptions {
 }
 
 /// The result of a restore.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Restored {
     /// The chain that was read.
     pub chain: String,
@@ -51,6 +66,8 @@ pub struct Restored {
     pub strict: bool,
     /// The keyspaces.
     pub keyspaces: Vec<RestoredKeyspace>,
+    /// What happened to the users and roles, if they were requested.
+    pub users: Option<ImportAuthResponse>,
     /// What was not restored.
     pub omitted: Vec<Omission>,
     /// How the keyspaces differ from their originals at `time`.
@@ -111,6 +128,16 @@ async fn run(
     changed: &Cell<bool>,
     started: Instant,
 ) -> Result<Restored> {
+    let restore_users = async |dry_run| match options.scope {
+        RestoreScope::Keyspaces => Ok(None),
+        _ => users::restore(cluster, archive, &plan, dry_run).await.map(Some),
+    };
+    if options.scope == RestoreScope::Users {
+        let users = restore_users(options.dry_run).await?;
+        let (chain, time, took) = (plan.chain, plan.time, started.elapsed());
+        return Ok(Restored { chain, time, users, took, ..Restored::default() });
+    }
+    let mut users = restore_users(true).await?;
     let mut targets =
         Targets::new(cluster, &plan.keyspaces, options.rename.as_deref(), options.ignore_placement);
     let mut adapted = targets.check(observer).await?;
@@ -138,6 +165,8 @@ async fn run(
         keyspaces.push(restored);
     }
     if !options.dry_run {
+        // Before the activation, after which the command could not be repeated.
+        users = restore_users(false).await?;
         targets.activate().await?;
     }
 
@@ -145,7 +174,16 @@ async fn run(
     let Plan { chain, time, strict, omitted, .. } = plan;
     // If all are CRDT keyspaces, none may be as new as the plan.
     let time = keyspaces.iter().map(|keyspace| keyspace.time).max().unwrap_or(time);
-    Ok(Restored { chain, time, strict, keyspaces, omitted, adapted, took: started.elapsed() })
+    Ok(Restored {
+        chain,
+        time,
+        strict,
+        keyspaces,
+        users,
+        omitted,
+        adapted,
+        took: started.elapsed(),
+    })
 }
 
 /// Finds the objects to restore, and checks that they are present.
@@ -170,6 +208,12 @@ async fn plan(archive: &Archive, options: &RestoreOptions) -> Result<Plan> {
     }
     if options.rename.is_some() && plan.keyspaces.len() > 1 {
         return invalid("--as needs a single keyspace, chosen with --keyspaces");
+    }
+    if plan.users.is_some() {
+        plan.omitted.retain(|it| it.name != USERS);
+        if options.scope == RestoreScope::Keyspaces && query.keyspaces.is_empty() {
+            plan.omitted.push(omission(USERS, "restore them with --users or --only-users"));
+        }
     }
     // The CRDT copy may be older than the manifest whose omissions the plan has.
     for keyspace in &plan.keyspaces {

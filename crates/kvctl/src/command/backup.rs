@@ -1,16 +1,19 @@
 //! `backup`: creates, checks, prunes and restores backups.
 
 use std::cell::RefCell;
+use std::path::Path;
 use std::time::Duration;
 
 use quorate_archive::{
-    Archive, ChainState, Error as ArchiveError, PrunePolicy, misleading_location,
+    Archive, ChainState, Error as ArchiveError, PrunePolicy, generate_identity, misleading_location,
 };
 use quorate_backup::transfer::{Cluster, Error as TransferError};
-use quorate_backup::{Backup, CreateOptions, Error, LocationId, RestoreOptions, Schedule};
+use quorate_backup::{
+    Backup, CreateOptions, Error, LocationId, RestoreOptions, RestoreScope, Schedule,
+};
 use quorate_client::escape::controls;
 
-pub use self::args::{BackupCommand, S3Args};
+pub use self::args::{BackupCommand, IdentityArgs, S3Args};
 use self::args::{CreateArgs, LocationArgs, PruneArgs, RestoreArgs};
 use self::progress::{Progress, rate};
 use crate::cli::Format;
@@ -33,13 +36,16 @@ pub async fn run(context: &mut Context, command: BackupCommand) -> Result<Exit> 
     match command {
         BackupCommand::Create(args) => Box::pin(create(context, &args)).await,
         BackupCommand::List { all, location } => list(context, &location.open()?, all).await,
-        BackupCommand::Verify { chain, max_age, location } => {
-            verify(context, &location.open()?, chain.as_deref(), max_age).await
+        BackupCommand::Verify { chain, max_age, identity, location } => {
+            let archive = identity.unlock(location.open()?)?;
+            verify(context, &archive, chain.as_deref(), max_age, !identity.identity.is_empty())
+                .await
         }
         BackupCommand::Prune(args) => prune(context, &args).await,
         BackupCommand::Restore(args) if args.abandon => Box::pin(abandon(context, &args)).await,
         BackupCommand::Restore(args) => restore(context, &args).await,
         BackupCommand::Release(location) => release(context, &location).await,
+        BackupCommand::Keygen { file } => keygen(context, &file),
     }
 }
 
@@ -53,8 +59,27 @@ pub(super) fn cluster(context: &Context) -> Cluster {
     }
 }
 
+fn keygen(context: &mut Context, file: &Path) -> Result<Exit> {
+    if file == Path::new("-") {
+        return Err(Failure::usage("a private key is not printed; name a file"));
+    }
+    let public = generate_identity(file)?;
+    context.output.done(&public, Object::new().with("recipient", &*public))?;
+    context.output.flush()?;
+    context.explain(controls(format!(
+        "wrote the private key to {}; keep a copy away from the cluster, because no restore works \
+         without it",
+        file.display()
+    )));
+    Ok(Exit::Done)
+}
+
 async fn create(context: &mut Context, args: &CreateArgs) -> Result<Exit> {
-    let (archive, cluster) = (args.location.open()?, cluster(context));
+    let codec = args.codec()?;
+    if args.users && codec.recipients.is_empty() {
+        context.remark("without --recipient, --users stores password hashes unencrypted");
+    }
+    let (archive, cluster) = (args.location.open()?.with_codec(codec), cluster(context));
     if let Some(problem) = misleading_location(&args.location.location) {
         context.remark(format!("{problem}; this backup goes to the local directory ./{archive}"));
     }
@@ -62,6 +87,8 @@ async fn create(context: &mut Context, args: &CreateArgs) -> Result<Exit> {
         location: LocationId::new(&args.location.location, archive.endpoint()),
         selection: args.selection.resolve(context)?,
         incremental: args.incremental || args.follow,
+        full_every: args.full_every,
+        users: args.users,
         causal: args.causal,
         rate_limit: args.rate_limit.unwrap_or(0),
         hold: (!args.no_hold).then_some(args.hold),
@@ -96,8 +123,8 @@ async fn create(context: &mut Context, args: &CreateArgs) -> Result<Exit> {
             lines.iter().filter(|line| !said.contains(line)).for_each(|line| context.explain(line));
         });
     };
-    let CreateArgs { interval, crdt_interval, full_every, .. } = *args;
-    let schedule = Schedule { interval, crdt_interval, full_every };
+    let CreateArgs { interval, crdt_interval, .. } = *args;
+    let schedule = Schedule { interval, crdt_interval };
     let Err(error) =
         quorate_backup::follow(&cluster, &archive, &options, schedule, &progress, &stored, stop)
             .await;
@@ -122,7 +149,7 @@ async fn list(context: &mut Context, archive: &Archive, all: bool) -> Result<Exi
     if chains.is_empty() {
         context.explain(format!("{archive} has no backups"));
     }
-    for chain in &chains {
+    for chain in chains.iter().chain(&archive.deleted(&chains).await?) {
         match &chain.state {
             ChainState::Damaged(error) => context.remark(controls(error.to_string())),
             ChainState::Complete if all => {
@@ -151,6 +178,7 @@ async fn verify(
     archive: &Archive,
     chain: Option<&str>,
     max_age: Option<Duration>,
+    decrypts: bool,
 ) -> Result<Exit> {
     let progress = Progress::new(context.global.output);
     let result = archive.verify(chain, &|done, total| progress.set(done, total)).await?;
@@ -170,7 +198,8 @@ async fn verify(
             )
         }));
     }
-    let printed = print::verified(&mut context.output, &result, &problems);
+    let sealed = result.chains.iter().filter(|it| it.chain.encrypted && !decrypts).count() as u64;
+    let printed = print::verified(&mut context.output, &result, &problems, sealed);
     let printed = printed.and_then(|()| context.output.flush());
     if !problems.is_empty() {
         // A closed pipe would turn a plain exit code into success.
@@ -185,6 +214,11 @@ async fn verify(
     }
     printed?;
     context.explain("every complete backup is intact");
+    if sealed > 0 {
+        let chains = plural(sealed, "encrypted chain");
+        context
+            .explain(format!("checked only the checksums of {chains}; --identity also decrypts"));
+    }
     Ok(Exit::Done)
 }
 
@@ -193,6 +227,7 @@ async fn prune(context: &mut Context, args: &PruneArgs) -> Result<Exit> {
     let forget = args.forget.clone();
     let policy = PrunePolicy { keep: keep.map(usize::from), older_than, grace, forget, dry_run };
     let archive = args.location.open()?;
+    forget_chains(context, &archive, args).await?;
     let mut chains = archive.prune(&policy).await?;
     if !chains.iter().any(|it| it.chain.state == ChainState::Complete) {
         context.remark(format!("{archive} has no complete backup"));
@@ -223,9 +258,33 @@ async fn prune(context: &mut Context, args: &PruneArgs) -> Result<Exit> {
     Ok(Exit::Done)
 }
 
+async fn forget_chains(context: &Context, archive: &Archive, args: &PruneArgs) -> Result<()> {
+    if args.forget_chain.is_empty() {
+        return Ok(());
+    }
+    let deleted = archive.deleted(&archive.list().await?).await?;
+    for name in &args.forget_chain {
+        context.remark(match deleted.iter().find(|it| it.name == name.trim_end_matches('/')) {
+            None => controls(format!("--forget-chain {name}: no such chain is missing")),
+            Some(_) if args.dry_run => format!("would forget the deleted chain {name}"),
+            Some(chain) => {
+                archive.forget(chain).await?;
+                format!("forgot the deleted chain {name}")
+            }
+        });
+    }
+    Ok(())
+}
+
 async fn restore(context: &mut Context, args: &RestoreArgs) -> Result<Exit> {
     let archive = args.s3.open(args.location.as_deref().unwrap_or_default())?;
+    let archive = args.identity.unlock(archive)?;
     let options = RestoreOptions {
+        scope: match (args.only_users, args.users) {
+            (true, _) => RestoreScope::Users,
+            (_, true) => RestoreScope::All,
+            _ => RestoreScope::Keyspaces,
+        },
         at: args.at.filter(|time| *time != NOW),
         chain: args.chain.clone(),
         selection: args.selection.resolve(context)?,
@@ -247,6 +306,7 @@ async fn restore(context: &mut Context, args: &RestoreArgs) -> Result<Exit> {
     context.output.flush()?;
     omitted.iter().for_each(|omission| context.explain(format!("left out: {omission}")));
     result.adapted.iter().for_each(|line| context.explain(controls(line.clone())));
+    result.users.iter().flat_map(print::users).for_each(|line| context.explain(controls(line)));
     let expired = result.keyspaces.iter().map(|keyspace| keyspace.expired).sum();
     if expired > 0 {
         let keys = plural(expired, "key");
@@ -254,6 +314,7 @@ async fn restore(context: &mut Context, args: &RestoreArgs) -> Result<Exit> {
     }
     context.explain(match args.dry_run {
         true => DRY_RUN.to_owned(),
+        false if args.only_users => "restored only users and roles".to_owned(),
         false => format!(
             "restored {} as of {} in {}",
             plural(result.keyspaces.len() as u64, "keyspace"),

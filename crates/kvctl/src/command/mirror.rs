@@ -105,6 +105,7 @@ async fn switchover(context: &mut Context, args: SourceArgs, abort: bool) -> Res
     let (old, new) = (&mirror.source_endpoints, &mirror.standby_endpoints);
     let renamed = mirror.rename.iter().flat_map(|name| [name, "--as"]);
     let words = renamed.chain(mirror.keyspaces.iter().map(String::as_str));
+    let words = words.chain(mirror.users.then_some("--users"));
     let words = String::from_iter(words.flat_map(|word| [" ", word]));
     context.explain(format!(
         "The old source is now a standby. To keep it current, run this with any credentials \
@@ -156,6 +157,7 @@ fn mirror<'a>(
         keyspaces: selection(global, args.keyspaces),
         rename: args.rename,
         ignore_placement: args.ignore_placement,
+        users: args.users,
         report,
     })
 }

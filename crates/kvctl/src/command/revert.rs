@@ -8,7 +8,7 @@ use quorate_backup::transfer::KeyRange;
 
 use self::print::Totals;
 use super::backup::progress::Progress;
-use super::backup::{DRY_RUN, S3Args, cluster};
+use super::backup::{DRY_RUN, IdentityArgs, S3Args, cluster};
 use super::del::{Verb, confirm_prefix};
 use super::{decode, report_item};
 use crate::cli::Encodings;
@@ -26,6 +26,7 @@ const REVERT: Verb =
 /// Arguments of `revert`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("what").required(true).args(["key", "prefix"]))]
+#[command(mut_arg("identity", |arg| arg.requires("from")))]
 #[command(override_usage = "kvctl revert [OPTIONS] <KEY|--prefix PREFIX> --to TIME")]
 #[command(after_help = "\
 A revert is not atomic. It skips keys with a lease. A key that changes meanwhile is reported and
@@ -58,6 +59,9 @@ pub struct RevertArgs {
     #[arg(long, value_name = "CHAIN", requires = "from")]
     chain: Option<String>,
 
+    #[command(flatten)]
+    identity: IdentityArgs,
+
     /// Leave alone the keys that changed after TIME, such as the start cut of an earlier run
     #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "now")]
     start: u64,
@@ -81,7 +85,8 @@ impl RevertArgs {
     fn target(&self) -> Result<Target> {
         match (&self.from, (self.to != NOW).then_some(self.to)) {
             (Some(from), at) => {
-                Ok(Target::Backup { archive: self.s3.open(from)?, at, chain: self.chain.clone() })
+                let archive = self.identity.unlock(self.s3.open(from)?)?;
+                Ok(Target::Backup { archive, at, chain: self.chain.clone() })
             }
             (None, Some(time)) => Ok(Target::History(time)),
             (None, None) => Err(Failure::usage("--to must be in the past, unless you use --from")),

@@ -117,6 +117,7 @@ fn write_chain(directory: &Path, mut data: &[u8]) {
                     Kind::Base | Kind::Unspecified => "base",
                     Kind::Changes => "changes",
                     Kind::Crdt => "crdt",
+                    Kind::Users => "users",
                 };
                 let (writer, number) = (manifest.writer, object.number);
                 write(&format!("{kind}-{sequence:010}-{writer:016x}-{number:06}"), &object.sha256);

@@ -7,8 +7,8 @@ use base64::prelude::BASE64_STANDARD;
 use object_store::aws::AmazonS3Builder;
 use quorate_tls::text;
 
-use super::file::read_bytes;
 use crate::error::{Error, Result};
+use crate::file::read_bytes;
 
 const KEY_BYTES: usize = 32;
 const KEY_FLAG: &str = "--s3-sse-key-file";

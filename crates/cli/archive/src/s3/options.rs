@@ -10,10 +10,10 @@ use reqwest::Url;
 
 use super::credentials::Credentials;
 use super::encryption::S3Encryption;
-use super::file::read;
 use super::profile::{Env, Profile, Settings};
 use super::responses::Connector;
 use crate::error::{Error, Result};
+use crate::file::read;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 

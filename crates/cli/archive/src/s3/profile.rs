@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use quorate_tls::text;
 
-use super::file::read;
 use crate::error::{Error, Result};
+use crate::file::read;
 
 /// Looks up a variable that is set and not empty.
 pub(crate) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;

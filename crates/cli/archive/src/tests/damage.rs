@@ -112,8 +112,8 @@ async fn invalid_manifests_with_valid_checksums_are_rejected() {
 async fn a_newer_format_is_named_and_never_pruned() {
     let (archive, store) = Memory::archive();
     let newer = chain(&archive, &[10]).await;
-    store.set(&newer, Name::Head, with_checksum(b"quorate-backup 2\nanything"));
-    fails(latest(&archive).await, "has backup format 2");
+    store.set(&newer, Name::Head, with_checksum(b"quorate-backup 3\nanything"));
+    fails(latest(&archive).await, "has backup format 3");
     fails(archive.append(&newer).await, "use a newer kvctl");
     chain(&archive, &[20]).await;
     assert!(archive.prune(&keep(1)).await.unwrap().iter().all(|it| it.objects == 0));
@@ -140,4 +140,29 @@ async fn each_keyspace_has_the_age_of_its_newest_intact_backup() {
     assert_eq!(old().await, "", "votes was dropped");
     store.state().objects.retain(|key, _| key.0 != writer.chain());
     assert_eq!(old().await, "votes", "the newest chain was deleted");
+}
+
+#[tokio::test]
+async fn a_deleted_chain_is_reported_until_it_is_forgotten_and_a_pruned_one_is_not() {
+    let (archive, original) = Memory::archive();
+    let mut names = Vec::new();
+    for at in [10, 20, 30] {
+        names.push(chain(&archive, &[at]).await);
+    }
+    for name in &names {
+        let (archive, store) = original.copy();
+        store.state().objects.retain(|key, _| key.0 != *name);
+        if *name == names[2] {
+            fails(latest(&archive).await, "use --at 1970-01-01T00:00:20.000Z");
+            assert_eq!(restore(&archive, &query(Some(20), &[])).await.unwrap(), "shop=20 votes=20");
+        } else {
+            assert_eq!(latest(&archive).await.unwrap(), "shop=30 votes=30");
+        }
+        chain(&archive, &[40]).await;
+        archive.prune(&keep(1)).await.unwrap();
+        let found = findings(&archive).await;
+        assert!(found.len() == 1 && found[0].starts_with(name), "{found:?}");
+        archive.forget(&archive.deleted(&[]).await.unwrap()[0]).await.unwrap();
+        assert!(verify(&archive).await.is_ok());
+    }
 }

@@ -38,7 +38,8 @@ async fn an_interrupted_full_backup_is_whole_or_incomplete() {
         let next = chain(archive, &[20]).await;
         store.age();
         archive.prune(&keep(1)).await.unwrap();
-        assert!(store.state().objects.keys().all(|key| key.0 == next));
+        let entry = Name::entry(&next).unwrap();
+        assert!(store.state().objects.keys().all(|key| key.0 == next || key.1 == entry));
         assert_eq!(latest(archive).await.unwrap(), "shop=20 votes=20");
     })
     .await;

@@ -91,7 +91,7 @@ fn a_remote_or_unexpanded_path_is_not_a_directory() {
 }
 
 #[tokio::test]
-async fn a_copy_with_a_newer_head_restores_what_it_has_and_says_so() {
+async fn a_copy_with_a_newer_head_names_the_time_that_it_can_restore() {
     let (archive, store) = Memory::archive();
     let old = chain(&archive, &[10, 20]).await;
     for is_full in [false, true] {
@@ -103,16 +103,16 @@ async fn a_copy_with_a_newer_head_restores_what_it_has_and_says_so() {
         let data = store.names(&name).pop().unwrap();
         copied.set(&name, data, store.take(&name, data));
 
-        assert_eq!(latest(&copy).await.unwrap(), "shop=20 votes=20");
-        let omitted = copy.plan(&Query::default()).await.unwrap().omitted;
-        assert!(omitted[0].reason.contains("00:30.000Z: it was copied while"), "{omitted:?}");
+        fails(latest(&copy).await, "00:30.000Z: it was copied while");
+        fails(latest(&copy).await, "use --at 1970-01-01T00:00:20.000Z");
+        assert_eq!(restore(&copy, &query(Some(20), &[])).await.unwrap(), "shop=20 votes=20");
         fails(restore(&copy, &query(Some(30), &[])).await, "is missing");
         assert!(!verify(&copy).await.is_ok());
 
-        // Without the writer's marker, this is also what the loss of a manifest looks like.
+        // The loss of a manifest, and of a whole backup, look the same.
         copied.take(&name, copied.names(&name).pop().unwrap());
         fails(latest(&copy).await, "copied while a backup ran");
         copied.take(&name, data);
-        assert_eq!(latest(&copy).await.unwrap(), "shop=20 votes=20");
+        fails(latest(&copy).await, "its last files were deleted");
     }
 }

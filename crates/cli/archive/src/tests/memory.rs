@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
-use crate::name::Name;
+use crate::name::{Name, is_chain};
 use crate::store::{Entry, Listing, Request, Store, too_large};
 use crate::{Archive, Error};
 
@@ -31,7 +31,7 @@ pub struct State {
 impl Memory {
     pub fn archive() -> (Archive, Arc<Self>) {
         let store = Arc::new(Self::default());
-        (Archive { store: store.clone() }, store)
+        (Archive::new(store.clone()), store)
     }
 
     pub fn copy(&self) -> (Archive, Arc<Self>) {
@@ -87,7 +87,8 @@ impl fmt::Display for Memory {
 impl Store for Memory {
     fn chains(&self) -> Request<'_, Vec<String>> {
         self.request(|state| {
-            Vec::from_iter(state.objects.keys().map(|key| key.0.clone()).collect::<BTreeSet<_>>())
+            let names = state.objects.keys().map(|key| key.0.clone()).collect::<BTreeSet<_>>();
+            names.into_iter().filter(|name| is_chain(name)).collect()
         })
     }
 

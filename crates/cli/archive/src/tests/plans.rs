@@ -110,5 +110,5 @@ async fn a_long_chain_is_listed_in_constant_and_planned_in_linear_requests() {
     assert_eq!(archive.list().await.unwrap()[0].length, 1000);
     assert_eq!(requests(), 5);
     assert_eq!(archive.plan(&Query::default()).await.unwrap().keyspaces[0].changes.len(), 1000);
-    assert_eq!(requests(), 1006);
+    assert_eq!(requests(), 1007);
 }

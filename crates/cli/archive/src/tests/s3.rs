@@ -215,7 +215,7 @@ async fn a_backup_that_cannot_be_listed_does_not_start() {
         (listing("<IsTruncated>true</IsTruncated>"), "ListObjectsV2"),
     ] {
         let server = Server::script([response(200, ""), listed]).await;
-        fails(create(&Archive { store: Arc::new(open(&server.options)) }).await, advice);
+        fails(create(&Archive::new(Arc::new(open(&server.options)))).await, advice);
         assert!(server.saw("?delete"));
     }
 }

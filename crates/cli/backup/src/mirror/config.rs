@@ -19,6 +19,8 @@ pub struct Mirror<'a> {
     pub rename: Option<String>,
     /// Whether a new keyspace may lose required labels that the standby's nodes lack.
     pub ignore_placement: bool,
+    /// Whether the standby also gets the users and roles of the source, and loses its own.
+    pub users: bool,
     /// Receives the events.
     pub report: &'a dyn Fn(Event<'_>),
 }
@@ -84,6 +86,8 @@ pub enum EventKind {
     Waiting,
     /// It makes progress again.
     Resumed,
+    /// The users and roles of the standby were updated.
+    Users,
 }
 
 impl EventKind {
@@ -96,6 +100,7 @@ impl EventKind {
             Self::Following => "following",
             Self::Waiting => "waiting",
             Self::Resumed => "resumed",
+            Self::Users => "users",
         }
     }
 }

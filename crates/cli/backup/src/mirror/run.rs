@@ -14,6 +14,7 @@ use crate::mirror::error::{is_fenced, is_gone, with_source_flags};
 use crate::mirror::plan::{Pair, Sites, Verdict, is_restoring, needed_consent};
 use crate::mirror::session::{Session, Step};
 use crate::mirror::site::{TEN_YEARS, Target, age};
+use crate::mirror::users::Users;
 use crate::transfer::Error::{HistoryChanged, Unavailable};
 
 /// The time between cuts while keys change. It doubles up to `IDLE_INTERVAL` while none does.
@@ -75,11 +76,13 @@ async fn follow(
         monitored(mirror, &[], Box::pin(start(mirror, replace, &mut omitted))).await?;
     *has_started = true;
     let mut interval = BUSY_INTERVAL;
+    let mut users = Users::default();
     loop {
         let started = Instant::now();
         let owned = Vec::from_iter(session.links.iter().map(|link| link.target.keyspace.id));
         let step = Box::pin(async {
             let step = session.step().await?;
+            users.follow(mirror, &session).await?;
             let has_grown = discover(mirror, &mut session, &mut omitted).await?;
             if !has_grown && session.has_nothing_left() {
                 return Err(Error::Refused("no keyspace is left to mirror".into()));
@@ -132,9 +135,11 @@ async fn start<'a>(
         };
         return Err(Error::Refused(problems.join("; ") + hint));
     }
-    let message = "not mirrored: users and roles (kvctl auth export). Only a switchover carries \
-                   over leases, locks and later changes of keyspace settings";
-    mirror.emit(EventKind::Omitted, None, message);
+    Users::check(mirror).await?;
+    let users = if mirror.users { "" } else { "not mirrored: users and roles (see --users). " };
+    let rest =
+        "Only a switchover carries over leases, locks and later changes of keyspace settings";
+    mirror.emit(EventKind::Omitted, None, &format!("{users}{rest}"));
     rejected.iter().for_each(|pair| omitted.add(mirror, pair, &hint));
     for pair in accepted.iter().filter(|pair| pair.is_occupied()) {
         let message = format!("discarding the data at {standby} that differs from the source's");

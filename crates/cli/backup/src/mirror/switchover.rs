@@ -26,6 +26,7 @@ use crate::mirror::plan::{Pair, Sites, Verdict, check_named};
 use crate::mirror::promote::{Promotion, activate};
 use crate::mirror::session::{Session, Step};
 use crate::mirror::site::{Site, Target, demote, enter, names};
+use crate::mirror::users::Users;
 
 /// A mirror that is starting at the same moment can fence an attempt.
 const ATTEMPTS: u32 = 3;
@@ -164,6 +165,7 @@ impl<'a> Switchover<'a> {
             writable.push(keyspace.name.clone());
         }
         self.stage = if is_resumed { Stage::ReadOnly } else { Stage::Checking };
+        Box::pin(Users::check(self.mirror)).await?;
         // Tests the rights, and that every shard responds, before the mirror is fenced.
         let active = keyspaces.iter_mut().filter(|it| it.mode() == KeyspaceMode::Active);
         source.set_mode(active, enter(KeyspaceMode::Active)).await.map_err(Error::of_source)?;
@@ -179,6 +181,7 @@ impl<'a> Switchover<'a> {
             link.importer.clear_leases(false).await.map_err(Error::of_standby)?;
         }
         catch_up(&mut session).await?;
+        Box::pin(Users::default().copy(self.mirror, &session)).await?;
 
         // The reverse mirror needs the history of both sides from the last checkpoint on.
         self.stage = Stage::ReadOnly;

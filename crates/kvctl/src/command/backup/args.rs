@@ -5,8 +5,8 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use quorate_archive::{Archive, S3Encryption, S3Options, Selection};
+use clap::{ArgGroup, Args, Subcommand};
+use quorate_archive::{Archive, Codec, Identities, Recipients, S3Encryption, S3Options, Selection};
 use quorate_backup::LocationId;
 use quorate_client::keyspace::is_valid_name;
 
@@ -28,7 +28,7 @@ pub enum BackupCommand {
         #[command(flatten)]
         location: LocationArgs,
     },
-    /// Check every object; exit code 1 if one is damaged or no backup is complete
+    /// Check every object; exit code 1 if one is damaged or missing, or no backup is complete
     Verify {
         /// Only this chain
         #[arg(long, value_name = "CHAIN")]
@@ -36,6 +36,8 @@ pub enum BackupCommand {
         /// Also fail if the newest intact backup of a keyspace is older than DURATION
         #[arg(long, value_name = "DURATION", value_parser = parse_positive)]
         max_age: Option<Duration>,
+        #[command(flatten)]
+        identity: IdentityArgs,
         #[command(flatten)]
         location: LocationArgs,
     },
@@ -45,6 +47,11 @@ pub enum BackupCommand {
     Restore(RestoreArgs),
     /// Stop keeping changes for a location's next increment
     Release(LocationArgs),
+    /// Create a private key for encrypted backups, and print its public key
+    Keygen {
+        /// File to create, in the format of age; only you can read it
+        file: PathBuf,
+    },
 }
 
 /// Arguments of `backup create`.
@@ -52,12 +59,14 @@ pub enum BackupCommand {
 #[command(after_help = "\
 A chain is a full backup and its increments. It restores any time from its first cut to its last.
 If an increment is impossible, kvctl says why and takes a full backup.
-Users and roles are not included; see kvctl auth export.
+A location with an encrypted chain refuses backups without a recipient.
 
 Examples:
   kvctl backup create ./backups
   kvctl backup create ./backups --incremental
+  kvctl backup create ./sealed --users --compress --recipients-file backup.pub
   kvctl backup create s3://bucket/prod --follow --exclude cache")]
+#[command(group = ArgGroup::new("extends").multiple(true).args(["incremental", "follow"]))]
 pub struct CreateArgs {
     #[command(flatten)]
     pub selection: SelectionArgs,
@@ -65,6 +74,22 @@ pub struct CreateArgs {
     /// Store only the changes since the last backup, by default of the same keyspaces
     #[arg(long)]
     pub incremental: bool,
+
+    /// Include users and roles, with the hashes of passwords and tokens; needs the security right
+    #[arg(long)]
+    pub users: bool,
+
+    /// Compress with zstd
+    #[arg(long)]
+    compress: bool,
+
+    /// Encrypt to this age public key; may be repeated
+    #[arg(long, value_name = "AGE_KEY")]
+    recipient: Vec<String>,
+
+    /// Encrypt to the age public keys in FILE, one per line; may be repeated
+    #[arg(long, value_name = "FILE")]
+    recipients_file: Vec<PathBuf>,
 
     /// Take increments until interrupted, and wait out outages
     #[arg(long)]
@@ -80,10 +105,11 @@ pub struct CreateArgs {
     #[arg(default_value = "1h", requires = "follow")]
     pub crdt_interval: Duration,
 
-    /// Time after which --follow starts a new chain
+    /// Length of a chain after which a new one starts, without a gap; --incremental alone starts
+    /// none unless this is given [default: 24h]
     #[arg(long, value_name = "DURATION", value_parser = parse_positive)]
-    #[arg(default_value = "24h", requires = "follow")]
-    pub full_every: Duration,
+    #[arg(default_value_if("follow", "true", "24h"), requires = "extends")]
+    pub full_every: Option<Duration>,
 
     /// Never delay writers for a strict cut; clock skew can reorder the last unrelated writes
     #[arg(long)]
@@ -105,6 +131,28 @@ pub struct CreateArgs {
     pub location: LocationArgs,
 }
 
+impl CreateArgs {
+    pub fn codec(&self) -> Result<Codec> {
+        let recipients = Recipients::read(&self.recipient, &self.recipients_file)?;
+        Ok(Codec { compress: self.compress, recipients, ..Codec::default() })
+    }
+}
+
+/// The option that opens encrypted backups.
+#[derive(Debug, Args)]
+pub struct IdentityArgs {
+    /// Decrypt with the age private keys in FILE; may be repeated
+    #[arg(long, value_name = "FILE")]
+    pub identity: Vec<PathBuf>,
+}
+
+impl IdentityArgs {
+    pub fn unlock(&self, archive: Archive) -> Result<Archive> {
+        let identities = Identities::read(&self.identity)?;
+        Ok(archive.with_codec(Codec { identities, ..Codec::default() }))
+    }
+}
+
 /// Arguments of `backup prune`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -122,6 +170,10 @@ pub struct PruneArgs {
     /// Allow deleting the last copy of these dropped keyspaces
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = parse_name)]
     pub forget: Vec<String>,
+
+    /// Accept the loss of these deleted chains, so that verify no longer reports them
+    #[arg(long, value_name = "CHAIN,...", value_delimiter = ',')]
+    pub forget_chain: Vec<String>,
 
     /// Time without writes after which an unfinished backup counts as interrupted; too short a
     /// time can fail a running backup
@@ -161,6 +213,17 @@ pub struct RestoreArgs {
 
     #[command(flatten)]
     pub selection: SelectionArgs,
+
+    #[command(flatten)]
+    pub identity: IdentityArgs,
+
+    /// Also add the backup's users and roles, but change no existing one; needs the security right
+    #[arg(long, conflicts_with = "abandon")]
+    pub users: bool,
+
+    /// Like --users, but restore no keyspace
+    #[arg(long, conflicts_with_all = ["abandon", "keyspaces", "exclude", "rename", "keep_leased"])]
+    pub only_users: bool,
 
     /// Restore a single keyspace under this name
     #[arg(long = "as", value_name = "NAME", value_parser = parse_name)]

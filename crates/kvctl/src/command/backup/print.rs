@@ -5,6 +5,7 @@ use std::io;
 use quorate_archive::{Chain, ChainState, Manifest, Omission, Pruned, Verification};
 use quorate_backup::etcd::{Contents, ImportOptions};
 use quorate_backup::{Backup, Restored};
+use quorate_client::api::{AuthMode, ImportAuthResponse};
 use quorate_client::escape::controls;
 use serde_json::Value;
 
@@ -95,6 +96,9 @@ fn manifest_json(manifest: &Manifest, bytes: u64) -> Object {
         .with("keyspaces", names(manifest))
         .with("bytes", bytes)
         .with("omitted", omissions(&manifest.omitted))
+        .with("compressed", manifest.compressed)
+        .with("encrypted", manifest.is_encrypted())
+        .with("users", manifest.has_users)
 }
 
 /// Prints one backup of `create`, and flushes it.
@@ -165,7 +169,9 @@ fn chain_json(chain: &Chain) -> Value {
             .with("to_utc", log_time(last.time))
             .with("backups", last.sequence)
             .with("bytes", last.chain_bytes)
-            .with("keyspaces", names(last)),
+            .with("keyspaces", names(last))
+            .with("recipients", &*last.recipients)
+            .with("users", last.has_users),
     };
     object.into()
 }
@@ -192,8 +198,13 @@ pub fn backups(output: &mut Output, manifests: &[Manifest]) -> io::Result<()> {
     rows(output, ["TIME", "CHAIN", "KIND", "AS OF", "CUT", "SIZE", "KEYSPACES"], cells)
 }
 
-/// Prints `verify`.
-pub fn verified(output: &mut Output, result: &Verification, problems: &[String]) -> io::Result<()> {
+/// Prints `verify`. `sealed` chains were not decrypted.
+pub fn verified(
+    output: &mut Output,
+    result: &Verification,
+    problems: &[String],
+    sealed: u64,
+) -> io::Result<()> {
     let backups = |chain: &Chain| chain.last.as_ref().map_or(0, |last| last.sequence);
     let reports = || result.chains.iter();
     if is_json(output) {
@@ -204,7 +215,8 @@ pub fn verified(output: &mut Output, result: &Verification, problems: &[String])
             .with("objects", reports().map(|it| it.objects).sum::<u64>())
             .with("bytes", reports().map(|it| it.bytes).sum::<u64>())
             .with("leftovers", reports().map(|it| it.leftovers.len()).sum::<usize>())
-            .with("problems", problems);
+            .with("problems", problems)
+            .with("not_decrypted", sealed);
         return output.json(&object.into());
     }
     let cells = reports().map(|it| {
@@ -268,6 +280,27 @@ pub fn leased_keys(restored: &Restored) -> impl Iterator<Item = String> {
     })
 }
 
+/// Describes what a restore did with users and roles.
+pub fn users(import: &ImportAuthResponse) -> Vec<String> {
+    let ImportAuthResponse { added, kept, surplus, unchanged, .. } = import;
+    let mut lines = vec![format!("users and roles: {} new, {unchanged} unchanged", added.len())];
+    lines.extend(kept.iter().map(|it| format!("kept {it}, which differs from the backup's")));
+    lines.extend(surplus.iter().map(|it| format!("kept {it}, which the backup lacks")));
+    if import.mode() != AuthMode::Enabled {
+        lines.push("auth is disabled in this cluster; enforce it with `kvctl auth enable`".into());
+    }
+    lines
+}
+
+fn users_json(import: &ImportAuthResponse) -> Object {
+    Object::new()
+        .with("added", &*import.added)
+        .with("kept", &*import.kept)
+        .with("surplus", &*import.surplus)
+        .with("unchanged", import.unchanged)
+        .with("enabled", import.mode() == AuthMode::Enabled)
+}
+
 /// Prints `restore`.
 pub fn restored(
     output: &mut Output,
@@ -299,7 +332,8 @@ pub fn restored(
                 .with("took_ms", millis_up(result.took))
                 .with("keyspaces", Value::from_iter(keyspaces))
                 .with("omitted", omitted)
-                .with("adapted", &*result.adapted);
+                .with("adapted", &*result.adapted)
+                .with_some("users", result.users.as_ref().map(users_json));
             output.json(&object.into())
         }
         Format::Table | Format::Tsv => {

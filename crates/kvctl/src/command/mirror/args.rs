@@ -8,7 +8,7 @@ const RUN_NOTES: &str = "\
 --endpoints is the standby. The mirror keeps no state of its own, waits out outages of either side,
 and ends with exit code 5 when another mirror, a switchover or a promotion takes over.
 
-CRDT keyspaces, users and roles are not mirrored. Only a switchover carries leases over.";
+CRDT keyspaces are not mirrored. Only a switchover carries leases over.";
 
 const SWITCHOVER_NOTES: &str = "\
 --endpoints is the standby. Writes fail briefly. The source then becomes a standby, which a mirror
@@ -73,6 +73,10 @@ pub struct SourceArgs {
     /// Create keyspaces without the required labels that the standby's nodes lack
     #[arg(long)]
     pub ignore_placement: bool,
+    /// Also copy users and roles, and remove the standby's others except your own; needs the
+    /// security right on both sides
+    #[arg(long)]
+    pub users: bool,
     /// Like --cacert, for the source
     #[arg(long, value_name = "FILE")]
     pub from_cacert: Option<PathBuf>,

@@ -1,4 +1,4 @@
-//! Reads the small files that configure an S3 client.
+//! Reads the small files that hold keys and settings.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 const BYTES_MAX: u64 = 4 << 20;
 
 /// Reads the file that `setting` names.
-pub(super) fn read_bytes(setting: &str, file: &Path) -> Result<Vec<u8>> {
+pub(crate) fn read_bytes(setting: &str, file: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let size = File::open(file).and_then(|it| it.take(BYTES_MAX + 1).read_to_end(&mut bytes));
     if size.map_err(|error| unreadable(setting, file, &error))? as u64 > BYTES_MAX {
@@ -21,7 +21,7 @@ pub(super) fn read_bytes(setting: &str, file: &Path) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-pub(super) fn read(setting: &str, file: &Path) -> Result<String> {
+pub(crate) fn read(setting: &str, file: &Path) -> Result<String> {
     text::decode(&read_bytes(setting, file)?).map_err(|error| unreadable(setting, file, &error))
 }
 
