@@ -22,6 +22,15 @@ fn our_crates_forbid_unsafe_and_panics_on_input() {
 }
 
 #[test]
+fn the_python_package_follows_the_workspace() {
+    let (root, python) = (manifest("Cargo.toml"), manifest("crates/python/Cargo.toml"));
+    for field in ["version", "edition", "rust-version", "license"] {
+        assert_eq!(python["package"][field], root["workspace"]["package"][field], "{field}");
+    }
+    assert_eq!(python["lints"]["rust"]["unsafe_code"].as_str(), Some("forbid"));
+}
+
+#[test]
 fn the_required_packages_are_used() {
     let required = [
         ("multiraft", &["tokio", "tracing"][..]),

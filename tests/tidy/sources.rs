@@ -73,6 +73,10 @@ pub fn sources_outside(crates: &[&str]) -> Vec<Source> {
 pub fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("a directory of the repository") {
         let path = entry.expect("its entry").path();
+        // Crates outside the workspace have their own build output.
+        if path.ends_with("target") && path.with_file_name("Cargo.toml").exists() {
+            continue;
+        }
         if path.is_dir() {
             walk(&path, found);
         } else {

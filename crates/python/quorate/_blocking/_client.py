@@ -1,0 +1,385 @@
+# Generated from aio/_client.py by tools/unasync.py. Do not edit.
+"""The client of a keyspace."""
+
+import inspect
+from collections.abc import Callable, Iterable
+from typing import Self, TypeVar
+
+from .. import _native, txn
+from .._errors import FewerCopies, LockTimeout, NotApplied, OutcomeUnknown, translated
+from .._types import Ack, Consistency, Data, Duration, Entry, Holder, LeaseOrId, PutResult, lease_id
+from ._crdt import Crdt
+from ._driver import run
+from ._leases import Lease, Lock
+from ._streams import Stream, Watch
+from ._transaction import Transaction
+
+T = TypeVar("T")
+
+
+class Client:
+    """A client from `connect`, which any number of threads and tasks can share.
+
+    A request is retried until its `timeout`, by default the client's, and a write is applied at
+    most once. A write that is interrupted or cancelled may still be applied.
+
+    Options of reads:
+        consistency: The read level, by default the client's.
+        max_staleness: Selects a bounded read of data that is at most this old.
+        at: Selects a snapshot read at this `cut`.
+
+    Options of writes:
+        ttl: Deletes the key after this time, from 1 s to 10 years.
+        lease: Deletes the key when this lease ends.
+        guard: Raises Fenced unless this lock is still held.
+        ack: The replicas that must have the write before it returns; see `flush`.
+    """
+
+    def __init__(self, native: _native.Client) -> None:
+        self._native = native
+
+    def close(self) -> None:
+        """Ends the connections, requests, watches and lease renewals of all its keyspaces."""
+        self._native.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def keyspace(self, name: str) -> "Client":
+        """Returns a client for another keyspace. They share connections, and close together."""
+        return Client(self._native.keyspace(name))
+
+    def crdt(self, name: str, *, causal: bool = False) -> Crdt:
+        """Returns a CRDT keyspace.
+
+        A `causal` handle sees its own updates and earlier reads even after a failover, and fails
+        if no reachable replica has them.
+        """
+        return Crdt(self._native.crdt(name, causal))
+
+    def set_token(self, token: str) -> None:
+        """Authenticates later requests with this API token or JWT."""
+        with translated():
+            self._native.set_token(token)
+
+    def session_token(self) -> bytes:
+        """Returns a summary of what this client has seen. It is not a credential."""
+        with translated():
+            return self._native.session_token()
+
+    def absorb_session_token(self, token: bytes) -> None:
+        """Makes "session" reads at least as recent as another client's `session_token`."""
+        with translated():
+            self._native.absorb_session_token(token)
+
+    def get(
+        self,
+        key: Data,
+        *,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+        at: int | None = None,
+        timeout: Duration | None = None,
+    ) -> bytes | None:
+        """Returns the value of a key, or None if it is absent."""
+        row = run(self._native.get(key, (consistency, max_staleness, at, timeout)))
+        return None if row is None else row[1]
+
+    def get_entry(
+        self,
+        key: Data,
+        *,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+        at: int | None = None,
+        timeout: Duration | None = None,
+    ) -> Entry | None:
+        """Like `get`, with the key's revision and other metadata."""
+        row = run(self._native.get(key, (consistency, max_staleness, at, timeout)))
+        return None if row is None else Entry(*row)
+
+    def get_many(
+        self,
+        keys: Iterable[Data],
+        *,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+        at: int | None = None,
+        timeout: Duration | None = None,
+    ) -> list[bytes | None]:
+        """Returns the value of each key, in order. Only a snapshot read is atomic across shards."""
+        if isinstance(keys, str | bytes):
+            raise TypeError("expected a list of keys, not one key")
+        read = consistency, max_staleness, at, timeout
+        return run(self._native.get_many(list(keys), read))
+
+    def scan(
+        self,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+        at: int | None = None,
+        timeout: Duration | None = None,
+    ) -> Stream[Entry]:
+        """Iterates in byte order over a prefix, or from `start` up to but excluding `end`.
+
+        The timeout applies to each response. Unless it is a snapshot read, later rows may be newer.
+        """
+        read = consistency, max_staleness, at, timeout
+        cursor = self._native.scan((prefix, start, end), limit, reverse, False, read)
+        return Stream(cursor, lambda row: Entry(*row))
+
+    def keys(
+        self,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+        at: int | None = None,
+        timeout: Duration | None = None,
+    ) -> Stream[bytes]:
+        """Like `scan`, but transfers only the keys."""
+        read = consistency, max_staleness, at, timeout
+        cursor = self._native.scan((prefix, start, end), limit, reverse, True, read)
+        return Stream(cursor, lambda row: row[0])
+
+    def count(
+        self,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+        at: int | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Returns the number of keys that `scan` would yield."""
+        read = consistency, max_staleness, at, timeout
+        return run(self._native.count((prefix, start, end), read))
+
+    def cut(self, *, strict: bool = False, timeout: Duration | None = None) -> int:
+        """Returns a log time `at` which all shards can be read, and `after` which they are watched.
+
+        A `strict` cut is the state at one real instant, and briefly delays writers.
+        """
+        return run(self._native.cut(strict, timeout))
+
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        lease: LeaseOrId | None = None,
+        if_absent: bool = False,
+        if_revision: int | None = None,
+        if_value: Data | None = None,
+        guard: Lock | None = None,
+        ack: Ack | None = None,
+        timeout: Duration | None = None,
+    ) -> PutResult:
+        """Writes a key, and replaces any TTL. The result is false if its one condition fails."""
+        condition = if_absent, if_revision, if_value
+        write = guard._native if guard else None, ack, timeout
+        call = self._native.put(key, value, ttl, lease_id(lease), condition, write)
+        return PutResult(*run(call))
+
+    def delete(
+        self,
+        key: Data,
+        *,
+        if_revision: int | None = None,
+        if_value: Data | None = None,
+        guard: Lock | None = None,
+        ack: Ack | None = None,
+        timeout: Duration | None = None,
+    ) -> bool:
+        """Deletes a key. Returns False if it was absent, or the condition failed.
+
+        With ack="leader" and no condition, the result is not yet known, and means nothing.
+        """
+        write = guard._native if guard else None, ack, timeout
+        return run(self._native.delete(key, (False, if_revision, if_value), write))
+
+    def increment(
+        self,
+        key: Data,
+        by: int = 1,
+        *,
+        ttl: Duration | None = None,
+        lease: LeaseOrId | None = None,
+        guard: Lock | None = None,
+        ack: Ack | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Adds to a 64-bit decimal integer, which starts at 0, and returns the sum."""
+        write = guard._native if guard else None, ack, timeout
+        return run(self._native.increment(key, by, ttl, lease_id(lease), write))
+
+    def append(
+        self,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        ack: Ack | None = None,
+        timeout: Duration | None = None,
+    ) -> bytes:
+        """Stores a value in a round-robin keyspace, and returns its new key."""
+        return run(self._native.append(value, ttl, (None, ack, timeout)))
+
+    def flush(self) -> bool:
+        """Waits for earlier writes with ack="leader". Returns False if any may have been lost."""
+        return run(self._native.flush())
+
+    def resolve(self, error: OutcomeUnknown) -> bool:
+        """Returns whether the write that raised `error` was applied. If not, it never will be.
+
+        For `commit`, it returns whether `then` was applied. It raises OutcomeUnknown while the
+        outage lasts, once the write's session has expired, and for a write without a session.
+        """
+        if error._ticket is None:
+            if isinstance(error, FewerCopies):
+                return True
+            raise error
+        try:
+            return run(self._native.resolve(*error._ticket))
+        except NotApplied as cause:
+            # That describes this request, and says nothing about the write.
+            raise error from cause
+
+    def commit(
+        self,
+        *,
+        when: Iterable[txn.Compare] = (),
+        then: Iterable[txn.Operation] = (),
+        otherwise: Iterable[txn.Operation] = (),
+        guard: Lock | None = None,
+        ack: Ack | None = None,
+        timeout: Duration | None = None,
+    ) -> txn.Result:
+        """Atomically runs `then` if all compares hold, or else `otherwise`; see `quorate.txn`."""
+        compares, yes, no = list(when), list(then), list(otherwise)
+        if not all(isinstance(compare, txn.Compare) for compare in compares):
+            raise TypeError("when takes compares from quorate.txn")
+        if not all(isinstance(operation, txn.Operation) for operation in yes + no):
+            raise TypeError("then and otherwise take operations from quorate.txn")
+        call = self._native.commit(
+            [compare._native for compare in compares],
+            [operation._native for operation in yes],
+            [operation._native for operation in no],
+            (guard._native if guard else None, ack, timeout),
+        )
+        succeeded, results, log_time = run(call)
+        steps = zip(yes if succeeded else no, results, strict=True)
+        return txn.Result(succeeded, [step._decode(result) for step, result in steps], log_time)
+
+    def transact(
+        self,
+        function: Callable[[Transaction], T],
+        *,
+        guard: Lock | None = None,
+        ack: Ack | None = None,
+        timeout: Duration | None = None,
+    ) -> T:
+        """Runs `function` as a serializable transaction, and returns its result.
+
+        It runs again if anything that it read has changed, so it should have no other effects. An
+        exception discards its writes, and propagates unless it may stem from such a change. The
+        timeout covers all runs.
+        """
+        write = guard._native if guard else None, ack, timeout
+        attempt = run(self._native.begin(write))
+        while True:
+            try:
+                result = function(Transaction(attempt))
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError("the function returned a coroutine, which would never run")
+            except Exception:
+                if (retry := run(attempt.finish(False))) is None:
+                    raise
+            else:
+                if (retry := run(attempt.finish(True))) is None:
+                    return result
+            attempt = retry
+
+    def watch(
+        self,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        key: Data | None = None,
+        after: int | None = None,
+        resume: bytes | None = None,
+        until: int | None = None,
+        previous: bool = False,
+        ordered: bool = False,
+        progress_interval: Duration | None = None,
+    ) -> Watch:
+        """Starts to watch a prefix, a range or one `key`, by default from now.
+
+        Args:
+            after: Starts after this cut or log time.
+            resume: Continues at the `resume_token` of an earlier watch of the same keys.
+            until: Ends the watch at this log time.
+            previous: Includes the previous value in each event.
+            ordered: Orders all events by time, not only those of each key. This adds latency.
+            progress_interval: Advances `progress` this often without writes; at least 1 s.
+        """
+        keys, position = (prefix, start, end), (after, resume, until)
+        call = self._native.watch(key, keys, position, previous, ordered, progress_interval)
+        return Watch(*run(call))
+
+    def lease(self, ttl: Duration = 10) -> Lease:
+        """Creates a lease. If this process dies, the lease and its keys expire after `ttl`."""
+        return Lease(run(self._native.lease(ttl)))
+
+    def lock(self, name: Data, *, ttl: Duration = 10, timeout: Duration | None = None) -> Lock:
+        """Waits for the lock with the key `name`, which is not reentrant.
+
+        Args:
+            ttl: How long the lock outlasts a holder that has died.
+            timeout: Raises LockTimeout after this time, which may be 0. By default, it never does.
+        """
+        return self.campaign(name, b"", ttl=ttl, timeout=timeout)
+
+    def campaign(
+        self, name: Data, value: Data, *, ttl: Duration = 10, timeout: Duration | None = None
+    ) -> Lock:
+        """Waits to win an election, which is a `lock` with a value for `holder` and `observe`."""
+        lease = run(self._native.lease(ttl))
+        try:
+            lock = run(lease.acquire(name, value, timeout))
+            if lock is None:
+                raise LockTimeout(f"the lock {name!r} has another holder")
+            return Lock(lock, Lease(lease))
+        except BaseException:
+            # An abandoned attempt could still win. Waiting for this would delay a cancellation.
+            lease.revoke()
+            raise
+
+    def holder(self, name: Data) -> Holder | None:
+        """Returns the holder of a lock or the leader of an election, if there is one."""
+        return _holder(run(self._native.holder(name)))
+
+    def observe(self, name: Data) -> Stream[Holder | None]:
+        """Yields the `holder` now and after each change. It may skip brief states."""
+        return Stream(self._native.observe(name), _holder)
+
+
+def _holder(row: tuple[bytes, int, int] | None) -> Holder | None:
+    return None if row is None else Holder(*row)

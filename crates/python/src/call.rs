@@ -1,0 +1,211 @@
+//! Requests in flight, and how threads and event loops wait for them.
+
+use std::io::{Read, Write};
+use std::mem;
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
+use pyo3::IntoPyObjectExt;
+use pyo3::prelude::*;
+use tokio::task::AbortHandle;
+
+use crate::failure::Fault;
+use crate::runtime::{Owned, Runtime, forked, lock};
+
+/// How often a blocked thread returns to Python, which then runs its signal handlers.
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A result that has not yet been converted to a Python object.
+pub type Output = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send + Sync>;
+
+pub trait IntoOutput: for<'py> IntoPyObject<'py> + Send + Sync + 'static {
+    fn into_output(self) -> Output {
+        Box::new(move |py| self.into_py_any(py))
+    }
+}
+
+impl<T: for<'py> IntoPyObject<'py> + Send + Sync + 'static> IntoOutput for T {}
+
+/// What it means to interrupt a request.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Effect {
+    Read,
+    Write,
+    /// A write that continues even if its caller is cancelled.
+    Cleanup,
+}
+
+impl<T> Owned<T> {
+    pub fn call<F, R>(&self, effect: Effect, request: impl FnOnce(Arc<T>) -> F) -> Call
+    where
+        F: Future<Output = Result<R, Fault>> + Send + 'static,
+        R: IntoOutput,
+    {
+        let request = request(Arc::clone(&self.value)).map_ok(R::into_output);
+        Call::start(&self.runtime, effect, request.boxed())
+    }
+}
+
+#[derive(Default)]
+struct Slot {
+    state: Mutex<State>,
+    filled: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    result: Option<Result<Output, Fault>>,
+    port: Option<(Arc<Mailbox>, u64)>,
+    is_cancelled: bool,
+}
+
+/// Fills the slot when it is dropped, so that no caller outlasts a task that is stopped or panics.
+struct Completion {
+    slot: Arc<Slot>,
+    effect: Effect,
+    result: Option<Result<Output, Fault>>,
+}
+
+impl Completion {
+    fn finish(mut self, result: Result<Output, Fault>) {
+        self.result = Some(result);
+    }
+
+    fn interrupted(&self) -> Fault {
+        let message = "the client stopped during the request";
+        match self.effect {
+            Effect::Read => Fault::closed(message),
+            Effect::Write | Effect::Cleanup => Fault::local("unknown", "CLOSED", message),
+        }
+    }
+}
+
+impl Drop for Completion {
+    fn drop(&mut self) {
+        let mut state = lock(&self.slot.state);
+        if state.is_cancelled {
+            return;
+        }
+        state.result = self.result.take().or_else(|| Some(Err(self.interrupted())));
+        let port = state.port.take();
+        drop(state);
+        match port {
+            Some((mailbox, id)) => mailbox.post(id),
+            None => self.slot.filled.notify_one(),
+        }
+    }
+}
+
+/// A request that has started.
+#[pyclass(frozen, generic, module = "quorate._native")]
+pub struct Call {
+    slot: Owned<Slot>,
+    task: Option<AbortHandle>,
+}
+
+impl Call {
+    fn start(
+        runtime: &Arc<Runtime>,
+        effect: Effect,
+        request: BoxFuture<'static, Result<Output, Fault>>,
+    ) -> Call {
+        let slot = runtime.own(Slot::default());
+        let completion = Completion { slot: Arc::clone(&slot.value), effect, result: None };
+        let task = match runtime.handle() {
+            Ok(handle) => Some(handle.spawn(request.map(|result| completion.finish(result)))),
+            Err(fault) => {
+                completion.finish(Err(fault));
+                None
+            }
+        };
+        let task = task.filter(|_| effect != Effect::Cleanup).map(|task| task.abort_handle());
+        Call { slot, task }
+    }
+}
+
+#[pymethods]
+impl Call {
+    /// Waits briefly without the GIL. Returns whether the result is ready.
+    fn wait(&self, py: Python<'_>) -> PyResult<bool> {
+        // A signal handler may have forked during the wait.
+        if self.slot.runtime.is_inherited() {
+            return Err(forked().into());
+        }
+        let Slot { state, filled } = &*self.slot.value;
+        Ok(py.detach(|| {
+            let is_pending = |state: &mut State| state.result.is_none();
+            let waited = filled.wait_timeout_while(lock(state), SIGNAL_INTERVAL, is_pending);
+            !waited.is_ok_and(|(_, wait)| wait.timed_out())
+        }))
+    }
+
+    /// Posts `id` to `port` once the result is ready.
+    fn notify(&self, port: &Port, id: u64) {
+        let mut state = lock(&self.slot.value.state);
+        match state.result {
+            Some(_) => port.0.post(id),
+            None => state.port = Some((Arc::clone(&port.0), id)),
+        }
+    }
+
+    fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let result = lock(&self.slot.value.state).result.take();
+        result.ok_or_else(|| Fault::closed("the request has no result"))??(py)
+    }
+
+    /// Stops the request and discards its result, which might be a lease that is being renewed.
+    fn cancel(&self) {
+        if !self.slot.runtime.is_inherited() {
+            *lock(&self.slot.value.state) = State { is_cancelled: true, ..State::default() };
+            self.task.iter().for_each(AbortHandle::abort);
+        }
+    }
+}
+
+/// The ids of completed calls. The socket is written only for the first of a batch.
+struct Mailbox {
+    ids: Mutex<Vec<u64>>,
+    reader: UnixStream,
+    writer: UnixStream,
+}
+
+impl Mailbox {
+    fn post(&self, id: u64) {
+        let mut ids = lock(&self.ids);
+        ids.push(id);
+        if ids.len() == 1 {
+            drop(ids);
+            // If the socket is full, it is readable already.
+            let _ = (&self.writer).write(&[0]);
+        }
+    }
+}
+
+/// A file descriptor that tells an event loop of completed calls.
+#[pyclass(frozen, module = "quorate._native")]
+pub struct Port(Arc<Mailbox>);
+
+#[pymethods]
+impl Port {
+    #[new]
+    fn new() -> PyResult<Port> {
+        let (reader, writer) = UnixStream::pair()?;
+        reader.set_nonblocking(true)?;
+        writer.set_nonblocking(true)?;
+        Ok(Port(Arc::new(Mailbox { ids: Mutex::default(), reader, writer })))
+    }
+
+    fn fileno(&self) -> RawFd {
+        self.0.reader.as_raw_fd()
+    }
+
+    fn drain(&self) -> Vec<u64> {
+        // Reading second could swallow the signal of the next batch.
+        let _ = (&self.0.reader).read(&mut [0; 16]);
+        mem::take(&mut *lock(&self.0.ids))
+    }
+}

@@ -1,0 +1,86 @@
+//! The thread of a client, and values that are tied to it.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{io, mem, process};
+
+use tokio::runtime::{Builder, Handle};
+
+use crate::failure::Fault;
+
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Each client has its own, so that closing it ends all of its work, and a client that is created
+/// after a fork shares nothing with the parent.
+pub struct Runtime {
+    pid: u32,
+    tokio: Mutex<Option<tokio::runtime::Runtime>>,
+}
+
+impl Runtime {
+    pub fn start() -> io::Result<Arc<Runtime>> {
+        let mut builder = Builder::new_multi_thread();
+        let tokio = builder.worker_threads(1).thread_name("quorate").enable_all().build()?;
+        Ok(Arc::new(Runtime { pid: process::id(), tokio: Mutex::new(Some(tokio)) }))
+    }
+
+    /// Whether this process is a fork, in which the thread is missing and may have held any lock.
+    pub fn is_inherited(&self) -> bool {
+        self.pid != process::id()
+    }
+
+    pub fn handle(&self) -> Result<Handle, Fault> {
+        if self.is_inherited() {
+            return Err(forked());
+        }
+        let handle = lock(&self.tokio).as_ref().map(|tokio| tokio.handle().clone());
+        handle.ok_or_else(|| Fault::closed("the client is closed"))
+    }
+
+    pub fn close(&self) {
+        if self.is_inherited() {
+            return;
+        }
+        let tokio = lock(&self.tokio).take();
+        if let Some(tokio) = tokio {
+            tokio.shutdown_background();
+        }
+    }
+
+    pub fn own<T>(self: &Arc<Self>, value: T) -> Owned<T> {
+        Owned { value: Arc::new(value), runtime: Arc::clone(self) }
+    }
+}
+
+impl Drop for Runtime {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+pub fn forked() -> Fault {
+    Fault::closed("the client was created before a fork; connect again in this process")
+}
+
+/// A value that keeps its runtime alive.
+pub struct Owned<T> {
+    pub value: Arc<T>,
+    pub runtime: Arc<Runtime>,
+}
+
+impl<T> Owned<T> {
+    /// Returns the value, unless the client is closed or inherited.
+    pub fn open(&self) -> Result<&T, Fault> {
+        self.runtime.handle().map(|_| &*self.value)
+    }
+}
+
+impl<T> Drop for Owned<T> {
+    fn drop(&mut self) {
+        // In a fork, destructors could deadlock or remove sockets from the parent's poller.
+        if self.runtime.is_inherited() {
+            mem::forget((Arc::clone(&self.value), Arc::clone(&self.runtime)));
+        }
+    }
+}

@@ -1,0 +1,21 @@
+"""One cluster serves most tests, so each test uses keys of its own."""
+
+from collections.abc import Iterator
+
+import pytest
+from cluster import PATIENCE, Cluster, running
+
+import quorate
+
+
+@pytest.fixture(scope="session")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running(tmp_path_factory.mktemp("cluster")) as cluster:
+        cluster.kvctl("keyspace alter default --retention 10m")
+        yield cluster
+
+
+@pytest.fixture
+def db(cluster: Cluster) -> Iterator[quorate.Client]:
+    with quorate.connect(cluster.endpoints, timeout=PATIENCE) as db:
+        yield db

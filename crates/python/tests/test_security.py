@@ -1,0 +1,64 @@
+"""TLS, logins and tokens."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from cluster import PATIENCE, Cluster, running
+
+import quorate
+from quorate import Client
+
+PASSWORD = "correct horse battery"
+
+
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running(tmp_path_factory.mktemp("secure"), tls=True) as cluster:
+        cluster.kvctl("user add root --role root")
+        cluster.kvctl("role add shop")
+        cluster.kvctl("grant shop read,write --prefix shop/")
+        cluster.kvctl("user add ada --role shop")
+        cluster.shell(f"echo {PASSWORD} | kvctl --timeout {PATIENCE}s user password ada")
+        cluster.kvctl("auth enable")
+        yield cluster
+
+
+def connect(cluster: Cluster, **options: Any) -> Client:
+    defaults: dict[str, Any] = {"cacert": cluster.path / "certs/ca.crt", "timeout": PATIENCE}
+    return quorate.connect(cluster.endpoints, **defaults | options)
+
+
+def test_certificates(secure: Cluster) -> None:
+    root = {
+        "cert": secure.path / "certs/client-root.crt",
+        "key": secure.path / "certs/client-root.key",
+    }
+    assert connect(secure, **root).put("payroll", "")
+    with pytest.raises(quorate.NotApplied, match="certificate"):
+        connect(secure, **root, server_name="other.invalid", timeout=2)
+    with pytest.raises(quorate.Invalid, match="missing.crl"):
+        connect(secure, crl=secure.path / "missing.crl")
+    with pytest.raises(quorate.Invalid, match="needs cacert"):
+        quorate.connect(f"https://{secure.endpoints[0]}")
+
+
+def test_a_login_is_renewed(secure: Cluster) -> None:
+    with connect(secure, user="ada", password=PASSWORD) as db, db.lease() as lease:
+        assert not lease.wait_lost(7), "logins last 5 s"
+        assert db.put("shop/tea", "")
+        with pytest.raises(quorate.AccessDenied, match="PERMISSION_DENIED"):
+            db.get("payroll")
+
+
+def test_tokens(secure: Cluster) -> None:
+    with connect(secure, token=secure.kvctl("token create ada test")) as db:
+        assert db.put("shop/jam", "")
+        db.set_token(secure.kvctl("token create root test"))
+        assert db.put("payroll", "")
+
+
+@pytest.mark.parametrize("credentials", [{}, {"token": "wrong"}, {"user": "ada", "password": "no"}])
+def test_connecting_checks_credentials(secure: Cluster, credentials: dict[str, str]) -> None:
+    with pytest.raises(quorate.AccessDenied):
+        connect(secure, **credentials)
