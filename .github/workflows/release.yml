@@ -34,6 +34,10 @@ jobs:
           SOURCE_COMMIT: ${{ github.sha }}
         run: |
           deploy/package.sh --out target/packages
+          apt-get update -qq && apt-get install -y -qq python3-venv
+          python3 -m venv target/venv
+          target/venv/bin/pip install 'maturin==1.*'
+          target/venv/bin/maturin build --release --manifest-path crates/python/Cargo.toml --out target/packages
           cd target/packages
           sha256sum quorate* >SHA256SUMS
       - uses: actions/upload-artifact@v7
