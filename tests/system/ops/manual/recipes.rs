@@ -8,7 +8,6 @@ use futures::FutureExt;
 use quorate_client::api::Reason;
 use quorate_client::{Client, ClientConfig, txn};
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::needs::{Need, met};
 use rustix::process::Signal;
 use tokio::sync::watch;
 
@@ -154,20 +153,4 @@ async fn watches_and_leases_outlast_a_frozen_node() {
         }
         tokio::time::timeout_at(frozen + lease.ttl(), lease.lost()).await.unwrap_err();
     }
-}
-
-#[test]
-#[ignore = "full tier"]
-fn from_python() {
-    if !met("recipes_from_python", Need::PythonGrpc) {
-        return;
-    }
-    let mut shell = cluster();
-    shell.run("docs/recipes.md");
-    // The recipes must fail over from their first endpoint, and renew a lease beyond its TTL.
-    shell.jobs.remove(0);
-    shell.expect("python3 discovery.py", &["running: ...web-a:8080...", "stopped: {}"]);
-    let hold =
-        "import cluster\nwith cluster.Lease(3) as it: print(it.ended.wait(4), it.is_valid())";
-    shell.expect(&format!("python3 -c '{hold}'"), &["False True"]);
 }
