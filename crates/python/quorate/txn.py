@@ -45,8 +45,8 @@ class _Omitted(Enum):
 
 
 OMITTED: Final = _Omitted.OMITTED
-"""The result of a read that exceeded the 3 MiB of a response, or whose transaction can write and
-had already been applied by an attempt whose response was lost."""
+"""Replaces the result of a read if the first response was lost, or the node is short of memory.
+A transaction that cannot write always returns its values."""
 
 
 @dataclass(slots=True)
