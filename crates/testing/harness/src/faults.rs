@@ -4,7 +4,6 @@
 //! traffic hit a blocked link, or a node reported a full disk or a wrong clock. Otherwise it is
 //! recorded as skipped, with the reason.
 
-mod cgroups;
 mod clocks;
 mod crashes;
 mod host;
@@ -19,6 +18,7 @@ mod timed_kills;
 use std::time::Duration;
 
 use quorate_checker::FaultState;
+use quorate_testkit::cgroups::Cgroup;
 use rand::Rng;
 use rand::rngs::StdRng;
 
@@ -67,7 +67,7 @@ enum Undo {
     /// Remove the sync delay.
     SlowDisk,
     /// Remove the node from its cgroup.
-    Cgroup(cgroups::Cgroup),
+    Cgroup(Cgroup),
 }
 
 /// An action that repeats while a fault is active.

@@ -1,7 +1,8 @@
-//! Ports, child processes, waiting and plain HTTP for tests and benchmarks.
+//! Ports, child processes, cgroups, waiting and plain HTTP for tests and benchmarks.
 //!
 //! It depends on no other Quorate crate, so the tests of any crate can use it.
 
+pub mod cgroups;
 pub mod http;
 pub mod ports;
 pub mod process;

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_proto::v1::DiskLevel;
+use quorate_testkit::cgroups::{Cgroup, Limit};
 use rand::Rng;
 
-use super::cgroups::{Cgroup, Limit};
 use super::clocks::Clocks;
 use super::{ActiveFault, EFFECT_TIMEOUT, FaultKind, Nemesis, Undo, crashes, names};
 use crate::cluster::Cluster;
@@ -144,7 +144,7 @@ impl Nemesis<'_> {
         // Existing memory stays charged to the old cgroup, so only new allocations are limited.
         let group = self.group(Limit::Memory(MEMORY_BYTES))?;
         self.workers.set_heavy(true);
-        let met = try_until(EFFECT_TIMEOUT, || async { group.1.is_met().then_some(()) }).await;
+        let met = try_until(EFFECT_TIMEOUT, || async { (group.1.hits() > 0).then_some(()) }).await;
         self.workers.set_heavy(false);
         met.ok_or("the node did not reach the limit")?;
         Ok(ActiveFault::new(FaultKind::Memory, names(&[group.0]), Undo::Cgroup(group.1))
@@ -152,8 +152,9 @@ impl Nemesis<'_> {
     }
 
     pub(super) async fn limit_cpu(&mut self) -> Result<ActiveFault, String> {
-        let group = self.group(Limit::Cpu(CPU_MICROS))?;
-        let met = try_until(EFFECT_TIMEOUT, || async { group.1.is_met().then_some(()) });
+        let quota = Duration::from_micros(CPU_MICROS.into());
+        let group = self.group(Limit::Cpu { quota, period: Duration::from_millis(100) })?;
+        let met = try_until(EFFECT_TIMEOUT, || async { (group.1.hits() > 0).then_some(()) });
         met.await.ok_or("the node was not throttled")?;
         Ok(ActiveFault::new(FaultKind::Cpu, names(&[group.0]), Undo::Cgroup(group.1))
             .on(&[group.0]))

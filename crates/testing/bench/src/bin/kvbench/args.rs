@@ -3,6 +3,7 @@
 mod backup;
 mod etcd_api;
 mod expiry;
+mod scale;
 mod size;
 mod values;
 mod watch;
@@ -17,6 +18,7 @@ use quorate_loadgen::VALUE_SIZE_MIN;
 pub(super) use self::backup::{BackupArgs, BackupTrial};
 pub(super) use self::etcd_api::EtcdApiArgs;
 pub(super) use self::expiry::ExpiryArgs;
+pub(super) use self::scale::ScaleArgs;
 pub(super) use self::size::{LoadArgs, SizeArgs};
 pub(super) use self::values::{Api, ValuesArgs, ValuesTrial};
 pub(super) use self::watch::{WatchArgs, WatchTrial};
@@ -225,6 +227,17 @@ pub(super) enum Command {
     /// nodes are killed with SIGKILL, and timed until they serve reads again. Memory is the highest
     /// peak of a node, and disk the mean.
     Size(SizeArgs),
+    /// Measure how throughput grows with the number of nodes, beside etcd; needs root
+    ///
+    /// Every node of both stores gets the same CPU quota in a cgroup of its own, so that one
+    /// machine stands for many slow ones with a shared disk. Each round has a new cluster of each
+    /// size, in alternating order. The quotas begin once the keys are loaded and Quorate's leaders
+    /// are balanced; linearizable gets and then puts follow. Shards, each with three replicas, and
+    /// clients grow with the nodes. Quorate uses the native client, and etcd's requests rotate over
+    /// its nodes, as with its own client. A warning names each trial that had errors or a change of
+    /// leader, or that the quota did not limit. The cgroups are removed on exit or, after SIGKILL,
+    /// by the next run.
+    Scale(ScaleArgs),
     /// Compare kvctl load with kvctl bench put, on one cluster
     ///
     /// Each round runs bench put, and loads a file of new keys, the same keys with other values,

@@ -1,6 +1,6 @@
-//! Starts and monitors a local three-node cluster.
+//! Starts and monitors a local cluster.
 //!
-//! Both stores run as three processes on 127.0.0.1, on the same file system and with their default
+//! Both stores run as processes on 127.0.0.1, on the same file system and with their default
 //! durability: a majority syncs its log before a write is acknowledged.
 
 mod etcd;
@@ -20,10 +20,11 @@ use self::proxy::DelayProxy;
 use super::error::KvbenchError;
 use super::http;
 use super::process::ServerProcess;
+use super::quota::{Quota, Quotas};
 use super::trial::Servers;
 use super::usage::{self, Usage};
 
-/// The number of nodes, which is also the replication factor.
+/// The default number of nodes, which is also the replication factor.
 pub(super) const NODES: usize = 3;
 
 /// How long a cluster may take to become ready; a second or two is usual.
@@ -72,6 +73,8 @@ pub(super) struct ClusterSetup {
     pub(super) etcd: Option<PathBuf>,
     /// The number of Quorate shards.
     pub(super) shards: u32,
+    /// Overrides [`NODES`], but not Quorate's replication factor.
+    pub(super) nodes: Option<usize>,
     /// Overrides `kvnode --log-store`.
     pub(super) log_store: Option<String>,
     /// Overrides `kvnode --memory`.
@@ -118,8 +121,9 @@ pub(super) struct Cluster {
     kind: StoreKind,
     /// The number of Quorate shards.
     shards: u32,
-    // Field order matters: the processes must exit before their directory is deleted.
+    // Field order matters: the processes must exit before their cgroups and directory are deleted.
     nodes: Vec<Node>,
+    quotas: Option<Quotas>,
     _directory: TempDir,
 }
 
@@ -133,7 +137,8 @@ impl Cluster {
         setup: &ClusterSetup,
     ) -> Result<Cluster, KvbenchError> {
         let directory = temporary_directory(setup)?;
-        let addresses = lease(setup.delay).map_err(KvbenchError::io("cannot find free ports"))?;
+        let addresses = lease(setup.nodes.unwrap_or(NODES), setup.delay);
+        let addresses = addresses.map_err(KvbenchError::io("cannot find free ports"))?;
         let commands = match kind {
             StoreKind::Quorate | StoreKind::QuorateEtcd => {
                 quorate::commands(kind, setup, directory.path(), &addresses)?
@@ -142,7 +147,8 @@ impl Cluster {
             StoreKind::Noop => noop::commands(directory.path(), &addresses)?,
         };
         let shards = setup.shards;
-        let mut cluster = Cluster { kind, shards, nodes: Vec::new(), _directory: directory };
+        let mut cluster =
+            Cluster { kind, shards, nodes: Vec::new(), quotas: None, _directory: directory };
         for (id, (addresses, command)) in (1..).zip(addresses.into_iter().zip(commands)) {
             let home = cluster._directory.path();
             let (data, log) = (data(home, id), home.join(format!("n{id}.log")));
@@ -156,6 +162,25 @@ impl Cluster {
             cluster.wait_ready().await?;
         }
         Ok(cluster)
+    }
+
+    /// Limits the CPU time of each running node.
+    ///
+    /// # Errors
+    /// A cgroup cannot be created.
+    pub(super) fn limit(&mut self, quota: Quota) -> Result<(), KvbenchError> {
+        self.quotas = Some(Quotas::impose(quota, self.process_ids())?);
+        Ok(())
+    }
+
+    /// Waits until no Quorate node leads more than its share of the shards.
+    ///
+    /// # Errors
+    /// That takes more than a minute.
+    pub(super) async fn wait_balanced(&mut self) -> Result<(), KvbenchError> {
+        let shards = self.shards;
+        self.wait(READY_TIMEOUT, async |all| quorate::find_overloaded(all, shards).await).await?;
+        self.wait_ready().await
     }
 
     /// Sends SIGKILL to a node and waits for it to exit.
@@ -216,19 +241,27 @@ impl Cluster {
         &mut self,
         timeout: Duration,
     ) -> Result<(), KvbenchError> {
+        let (kind, shards) = (self.kind, self.shards);
+        let find_unready = async |all: &[&NodeAddresses]| match kind {
+            StoreKind::Quorate | StoreKind::QuorateEtcd => quorate::find_unready(all, shards).await,
+            StoreKind::Etcd => etcd::find_unready(all).await,
+            StoreKind::Noop => noop::find_unready(all).await,
+        };
+        self.wait(timeout, find_unready).await
+    }
+
+    /// Polls until `find_unready` names no node.
+    async fn wait(
+        &mut self,
+        timeout: Duration,
+        find_unready: impl AsyncFn(&[&NodeAddresses]) -> Option<(usize, String)>,
+    ) -> Result<(), KvbenchError> {
         let started = Instant::now();
         loop {
             self.check_alive()?;
             let addresses: Vec<&NodeAddresses> =
                 self.nodes.iter().map(|node| &node.addresses).collect();
-            let find_unready = match self.kind {
-                StoreKind::Quorate | StoreKind::QuorateEtcd => {
-                    quorate::find_unready(&addresses, self.shards).await
-                }
-                StoreKind::Etcd => etcd::find_unready(&addresses).await,
-                StoreKind::Noop => noop::find_unready(&addresses).await,
-            };
-            let Some((at, why)) = find_unready else { return Ok(()) };
+            let Some((at, why)) = find_unready(&addresses).await else { return Ok(()) };
             if started.elapsed() > timeout {
                 return Err(KvbenchError::NotReady {
                     store: self.kind.name(),
@@ -303,6 +336,10 @@ impl Servers for Cluster {
         Ok(sum)
     }
 
+    fn quotas(&self) -> Option<&Quotas> {
+        self.quotas.as_ref()
+    }
+
     async fn syncs(&self) -> Result<f64, KvbenchError> {
         let Some(name) = self.kind.syncs() else { return Ok(0.0) };
         self.total(name).await
@@ -337,8 +374,8 @@ fn data(home: &Path, id: usize) -> PathBuf {
 
 /// Reserves four ports per node. Ephemeral ports would not do: an outgoing connection could take
 /// one before the server binds it, or while the server is down.
-fn lease(delay: Option<Duration>) -> std::io::Result<Vec<NodeAddresses>> {
-    let ports = ports::try_lease(4 * NODES)?;
+fn lease(nodes: usize, delay: Option<Duration>) -> std::io::Result<Vec<NodeAddresses>> {
+    let ports = ports::try_lease(4 * nodes)?;
     let addresses = ports.chunks_exact(4).map(|four| {
         Ok(NodeAddresses {
             client: four[0].address(),
@@ -391,7 +428,7 @@ mod tests {
 
     #[test]
     fn the_ports_of_a_cluster_are_free_and_differ() {
-        let addresses = lease(None).unwrap();
+        let addresses = lease(NODES, None).unwrap();
         assert_eq!(addresses.len(), NODES);
         let all: BTreeSet<&str> =
             addresses.iter().flat_map(|p| [&*p.client, &*p.peer, &*p.metrics]).collect();

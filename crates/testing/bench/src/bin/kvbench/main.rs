@@ -15,6 +15,7 @@
 //! | `backup` | Backups, restores and mirrors |
 //! | `expiry` | How soon keys and leases expire, and what that costs other writes |
 //! | `size` | Throughput, memory, disk and restart time as the data grows |
+//! | `scale`, `quota` | Throughput by number of nodes, each with the same CPU quota |
 //! | `bulk` | `kvctl load`, compared with `kvctl bench put` |
 //! | `load`, `puts`, `kvctl` | The loops that several trials share; running kvctl |
 //! | `versus`, `interleave` | Comparing two `kvnode` binaries under alternating load |
@@ -56,8 +57,10 @@ mod plot;
 mod process;
 mod puts;
 mod quantities;
+mod quota;
 mod report;
 mod rounds;
+mod scale;
 mod size;
 mod stats;
 mod store;
@@ -78,7 +81,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use args::{Args, Command, CrdtArgs, Output, SizeArgs, TableArgs, ValuesArgs};
+use args::{Args, Command, CrdtArgs, Output, ScaleArgs, SizeArgs, TableArgs, ValuesArgs};
 use cluster::ClusterSetup;
 use error::KvbenchError;
 use report::{BenchReport, MachineInfo};
@@ -129,6 +132,7 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
             measure_quantities(&setup, args.common.output, bulk::run(args, &setup))
         }
         Some(Command::Size(args)) => measure_sizes(args),
+        Some(Command::Scale(args)) => measure_scaling(args),
         Some(Command::Crdt(args)) => measure_crdts(args),
         Some(Command::Noop { listen }) => {
             run_interruptible(noop::serve(*listen, table::VALUE_SIZE))
@@ -195,6 +199,22 @@ fn measure_sizes(args: &SizeArgs) -> Result<(), KvbenchError> {
         Output::Table => Ok(format!("{}\n\n{}", size::table(&points), machine.versions())),
     })?;
     args.plot.iter().try_for_each(|file| size::plot(file, &points))
+}
+
+/// Runs `kvbench scale`.
+fn measure_scaling(args: &ScaleArgs) -> Result<(), KvbenchError> {
+    let (quota, setup) = (args.quota()?, args.setup()?);
+    let machine = machine(&setup)?;
+    let report = run_interruptible(Box::pin(scale::run(args, &setup, quota)))?;
+    print(match args.common.output {
+        Output::Json => serde_json::to_string(&serde_json::json!({
+            "machine": machine, "points": report.points, "warnings": report.warnings,
+        })),
+        Output::Table => {
+            Ok(format!("{}\n\n{}; {}", report.table(), args.legend(), machine.versions()))
+        }
+    })?;
+    args.plot.iter().try_for_each(|file| report.plot(file, args.cpu))
 }
 
 /// Runs `kvbench crdt`.

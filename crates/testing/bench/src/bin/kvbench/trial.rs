@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::error::KvbenchError;
+use super::quota::{Quotas, Saturation};
 use super::store::{Freshness, OperationError, StoreClient};
 use super::usage::{self, Usage};
 
@@ -43,6 +44,11 @@ pub(super) trait Servers {
     /// # Errors
     /// A server has exited.
     fn usage(&self) -> Result<Usage, KvbenchError>;
+
+    /// Returns the servers' CPU quotas, if they have any.
+    fn quotas(&self) -> Option<&Quotas> {
+        None
+    }
 
     /// Returns the total number of log syncs.
     ///
@@ -222,6 +228,9 @@ pub(super) struct TrialResult {
     pub(super) memory_bytes: u64,
     /// The servers' total disk usage at the end.
     pub(super) disk_bytes: u64,
+    /// The use of the CPU quotas in the window. Zero without quotas, and for a load.
+    #[serde(skip)]
+    pub(super) saturation: Saturation,
 }
 
 /// The phase of a trial, which determines whether operations count.
@@ -329,6 +338,7 @@ pub(super) async fn run<S: StoreClient>(
         clients.spawn(run_client(store.clone(), number, Arc::clone(&shared)));
     }
     let (mut sum, mut quarters_per_second) = (WorkerStats::default(), None);
+    let mut saturation = Saturation::default();
     let joined = |clients: JoinSet<WorkerStats>, limit| timeout(limit, clients.join_all());
     let after = if trial.workload.is_load() {
         let limit = LOAD_TIMEOUT + Duration::from_millis(config.keys);
@@ -343,6 +353,7 @@ pub(super) async fn run<S: StoreClient>(
         (cluster.usage()?, this_process()?, Instant::now())
     } else {
         sleep(config.warm_up).await;
+        let reading = cluster.quotas().map(Quotas::read).transpose()?;
         before = (cluster.usage()?, this_process()?, Instant::now());
         shared.enter(Phase::Measured);
         let first = shared.rate_over(config.duration / 4).await;
@@ -350,6 +361,9 @@ pub(super) async fn run<S: StoreClient>(
         quarters_per_second = Some([first, shared.rate_over(config.duration / 4).await]);
         shared.enter(Phase::Over);
         let after = (cluster.usage()?, this_process()?, Instant::now());
+        if let Some((quotas, reading)) = cluster.quotas().zip(reading) {
+            saturation = quotas.since(&reading)?;
+        }
         let tallies = joined(clients, DRAIN_TIMEOUT).await.map_err(|_| {
             let seconds = DRAIN_TIMEOUT.as_secs();
             fails(format!("an operation was still in flight {seconds} s after the trial"))
@@ -385,6 +399,7 @@ pub(super) async fn run<S: StoreClient>(
         written_bytes: after.0.written.saturating_sub(before.0.written),
         memory_bytes: after.0.resident,
         disk_bytes: cluster.disk()?,
+        saturation,
     })
 }
 

@@ -37,6 +37,20 @@ pub(super) fn of_process(pid: u32) -> io::Result<Usage> {
     Ok(Usage { cpu, resident, written: written.unwrap_or_default() })
 }
 
+/// Returns the mean time that this machine's cores have been idle or waiting for a disk.
+///
+/// # Errors
+/// `/proc/stat` is missing or malformed.
+pub(super) fn machine_idle() -> io::Result<Duration> {
+    let stat = fs::read_to_string("/proc/stat")?;
+    // The first line has the sums.
+    let cores = stat.lines().skip(1).filter(|line| line.starts_with("cpu")).count() as u64;
+    let idle_and_iowait = stat.split_ascii_whitespace().skip(4).take(2).map(str::parse::<u64>);
+    let ticks = idle_and_iowait.sum::<Result<u64, _>>().map_err(io::Error::other)?;
+    let per_second = (cores * rustix::param::clock_ticks_per_second()).max(1);
+    Ok(Duration::from_secs_f64(ticks as f64 / per_second as f64))
+}
+
 /// Parses `utime` + `stime`, in clock ticks, from `/proc/PID/stat`.
 ///
 /// The second field is the command name in parentheses. It may contain spaces and parentheses, so

@@ -82,6 +82,24 @@ pub(super) async fn find_unready(
     Some((0, format!("knows no leader of shard {missing}")))
 }
 
+/// Returns the index of a node that may lead more than its share of the shards, and the reason.
+pub(super) async fn find_overloaded(
+    addresses: &[&NodeAddresses],
+    shards: u32,
+) -> Option<(usize, String)> {
+    let share = (shards as usize).div_ceil(addresses.len());
+    for (at, node) in addresses.iter().enumerate() {
+        let Some(status) = status(&node.client).await else {
+            return Some((at, "does not respond".to_owned()));
+        };
+        let led = led_by(&status).filter(|shard| *shard != 0).count();
+        if led > share {
+            return Some((at, format!("leads {led} shards instead of {share}")));
+        }
+    }
+    None
+}
+
 /// Creates the keyspace of the etcd listeners, which gets the next shard id.
 pub(super) async fn create_etcd_keyspace(node: &NodeAddresses) -> Result<(), KvbenchError> {
     let create = async {

@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// The v1 mount point, with a directory per controller.
 const VERSION_1: &str = "/sys/fs/cgroup";
@@ -11,13 +12,21 @@ const VERSION_1: &str = "/sys/fs/cgroup";
 /// The v2 mount points in unified and hybrid mode.
 const VERSION_2: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
+/// A group's name is this prefix and the id of its process.
+const PREFIX: &str = "quorate-";
+
 /// A resource limit.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Limit {
+pub enum Limit {
     /// Bytes of additional memory. At the limit, the process blocks instead of being killed.
     Memory(u64),
-    /// Microseconds of CPU time per 100 ms.
-    Cpu(u32),
+    /// CPU time, summed over all cores.
+    Cpu {
+        /// The time in each period, at least 1 ms.
+        quota: Duration,
+        /// From 1 ms to 1 s.
+        period: Duration,
+    },
 }
 
 /// A control file, its limited value and its unlimited value.
@@ -27,7 +36,7 @@ impl Limit {
     fn controller(self) -> &'static str {
         match self {
             Limit::Memory(_) => "memory",
-            Limit::Cpu(_) => "cpu",
+            Limit::Cpu { .. } => "cpu",
         }
     }
 
@@ -38,8 +47,10 @@ impl Limit {
                 ("memory.limit_in_bytes", bytes.to_string(), "-1"),
                 ("memory.oom_control", "1".to_owned(), "0"),
             ],
-            // The period is 100 ms by default.
-            Limit::Cpu(micros) => vec![("cpu.cfs_quota_us", micros.to_string(), "-1")],
+            Limit::Cpu { quota, period } => vec![
+                ("cpu.cfs_quota_us", quota.as_micros().to_string(), "-1"),
+                ("cpu.cfs_period_us", period.as_micros().to_string(), "100000"),
+            ],
         }
     }
 
@@ -48,7 +59,10 @@ impl Limit {
         match self {
             // Exceeding `memory.max` would kill the process.
             Limit::Memory(bytes) => vec![("memory.high", bytes.to_string(), "max")],
-            Limit::Cpu(micros) => vec![("cpu.max", format!("{micros} 100000"), "max 100000")],
+            Limit::Cpu { quota, period } => {
+                let max = format!("{} {}", quota.as_micros(), period.as_micros());
+                vec![("cpu.max", max, "max 100000")]
+            }
         }
     }
 
@@ -56,14 +70,14 @@ impl Limit {
     fn counters(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Limit::Memory(_) => &[("memory.failcnt", ""), ("memory.events", "high ")],
-            Limit::Cpu(_) => &[("cpu.stat", "nr_throttled ")],
+            Limit::Cpu { .. } => &[("cpu.stat", "nr_throttled ")],
         }
     }
 }
 
 /// A cgroup with one process, which returns to its original cgroup on drop.
 #[derive(Debug)]
-pub(super) struct Cgroup {
+pub struct Cgroup {
     path: PathBuf,
     /// The group that the process was in.
     before: PathBuf,
@@ -92,12 +106,23 @@ fn second(controller: &str) -> Option<PathBuf> {
     VERSION_2.map(Path::new).iter().find(|root| has(root)).map(|root| (*root).to_owned())
 }
 
+/// Removes the empty groups of exited processes, which remain if their creator got SIGKILL.
+fn remove_abandoned(parent: &Path) {
+    for group in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let name = group.file_name();
+        let pid = name.to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse().ok());
+        if pid.is_some_and(|pid| crate::process::process_state(pid).is_none()) {
+            let _ = fs::remove_dir(group.path());
+        }
+    }
+}
+
 impl Cgroup {
     /// Moves a process into a new cgroup with this limit.
     ///
     /// # Errors
     /// Fails without root, or if the controller is not mounted.
-    pub(super) fn new(pid: u32, limit: Limit) -> Result<Cgroup, String> {
+    pub fn new(pid: u32, limit: Limit) -> Result<Cgroup, String> {
         let controller = limit.controller();
         let failed = |error| format!("cannot create a {controller} cgroup: {error}");
         let first = Path::new(VERSION_1).join(controller);
@@ -115,7 +140,9 @@ impl Cgroup {
         // In a container, the process's cgroup may be outside the mounted subtree.
         let before = if before.join("cgroup.procs").exists() { before } else { root.clone() };
         // In v2, only the root may hold both processes and limited child groups.
-        let path = if is_first { &before } else { &root }.join(format!("quorate-{pid}"));
+        let parent = if is_first { &before } else { &root };
+        remove_abandoned(parent);
+        let path = parent.join(format!("{PREFIX}{pid}"));
         let group = Cgroup { path, before, pid, limit, settings };
         fs::create_dir_all(&group.path).map_err(failed)?;
         for (file, value, _) in &group.settings {
@@ -125,13 +152,14 @@ impl Cgroup {
         Ok(group)
     }
 
-    /// Whether the process has hit the limit.
-    pub(super) fn is_met(&self) -> bool {
-        self.limit.counters().iter().any(|(file, name)| {
+    /// Returns how often the process has hit the limit: for CPU time, in how many periods.
+    #[must_use]
+    pub fn hits(&self) -> u64 {
+        let counts = self.limit.counters().iter().filter_map(|(file, name)| {
             let text = fs::read_to_string(self.path.join(file)).unwrap_or_default();
-            let count = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-            count.is_some_and(|count: u64| count > 0)
-        })
+            text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
+        });
+        counts.sum()
     }
 }
 
