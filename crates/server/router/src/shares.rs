@@ -162,19 +162,30 @@ impl Drop for Share {
 
 /// Values that exist only while they are in use.
 #[derive(Debug)]
-pub(crate) struct Registry<K, V>(Mutex<BTreeMap<K, Weak<V>>>);
+pub(crate) struct Registry<K, V>(Mutex<Entries<K, V>>);
+
+#[derive(Debug)]
+struct Entries<K, V> {
+    values: BTreeMap<K, Weak<V>>,
+    /// The length at which dropped values are next removed. With many shards almost every write
+    /// creates a value, so that must not visit all the others each time.
+    sweep_at: usize,
+}
 
 impl<K, V> Default for Registry<K, V> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self(Mutex::new(Entries { values: BTreeMap::new(), sweep_at: 0 }))
     }
 }
 
 impl<K: Ord, V> Registry<K, V> {
     pub(crate) fn get(&self, key: K, create: impl FnOnce() -> V) -> Arc<V> {
-        let mut values = self.0.lock();
+        let Entries { values, sweep_at } = &mut *self.0.lock();
         values.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            values.retain(|_, value| value.strong_count() > 0);
+            if values.len() >= *sweep_at {
+                values.retain(|_, value| value.strong_count() > 0);
+                *sweep_at = 2 * values.len();
+            }
             let value = Arc::new(create());
             values.insert(key, Arc::downgrade(&value));
             value
