@@ -8,7 +8,7 @@ use quorate_proto::etcdserverpb::kv_client::KvClient as EtcdClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::{etcdserverpb, v1};
 use quorate_tests::raw::within;
-use quorate_tests::{Cluster, ClusterOptions};
+use quorate_tests::{Cluster, ClusterOptions, until};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -79,6 +79,23 @@ async fn write(cluster: &Cluster, clients: usize, bytes: usize, time: Duration) 
         };
         join_all((0..clients).map(client)).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn many_small_deltas_are_checkpointed_once_writes_are_paced() {
+    let cluster = Cluster::start(ClusterOptions::of(1, 512, &["--memory", "256MiB"])).await;
+    let checkpoints = || total(&cluster, "quorate_checkpoint_seconds_count");
+    let (before, node) = (checkpoints(), &cluster.channel(1));
+    // 9 MiB are a little more than half of the delta.
+    let client = |client: usize| async move {
+        for count in 0..144 {
+            let (key, value) = (format!("{client}/{count}"), vec![1; 1 << 10]);
+            Api::Native.put(node.clone(), key.into(), value.into()).await.expect("a put");
+        }
+    };
+    join_all((0..64).map(client)).await;
+    until("shards are checkpointed", DEADLINE, || (checkpoints() > before + 10.0).then_some(()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

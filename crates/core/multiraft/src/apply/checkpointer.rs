@@ -310,8 +310,9 @@ impl Checkpointer {
         let (used, limit) = (self.budget.used(), self.budget.limit());
         if used > limit / 2 {
             // Earlier layers that readers still hold count as used, so a checkpoint of a nearly
-            // empty delta would not help.
-            let least = if used >= limit { 1 } else { limit / 256 };
+            // empty delta would not help. The bound must stay below a shard's mean, or writes to
+            // many shards would be throttled while none is checkpointed.
+            let least = if used >= limit { 1 } else { limit / (4 * all.len() as u64).max(256) };
             let worth = shards().filter(|shard| delta(shard) >= least);
             let fullest = worth.max_by_key(|shard| delta(shard));
             if let Some(shard) = fullest {
