@@ -67,11 +67,12 @@ for binary in kvnode kvctl; do
         "$prefix/bin/$binary" completion "${entry%%:*}" >"$file"
     done
 done
-install -D -m 644 -t "$prefix/lib/systemd/system" "$top/deploy/systemd/kvnode.service"
+install -D -m 644 -t "$prefix/lib/systemd/system" "$top"/deploy/systemd/*
 install -D -m 644 -t "$prefix/share/doc/quorate" "$top/README.md" "$top/LICENSE"
 install -D -m 644 -t "$prefix/share/doc/quorate/docs" "$top"/docs/*.*
 install -D -m 644 -t "$prefix/share/doc/quorate/docs/internals" "$top"/docs/internals/*
 install -D -m 644 -t "$prefix/share/quorate" "$top"/deploy/prometheus/* "$top"/deploy/grafana/*
+install -m 644 -t "$prefix/share/quorate" "$top/deploy/config/backup.env"
 sed 's/^# data-dir =/data-dir =/' "$top/deploy/config/node.toml" >"$prefix/share/quorate/node.toml"
 tar --create --gzip --owner 0 --group 0 --file "$out/$name.tar.gz" --directory "$work" "$name"
 
@@ -82,9 +83,11 @@ install -D -t "$root/DEBIAN" "$top"/deploy/debian/*
 mv "$prefix" "$root/usr"
 mv "$root/usr/share/zsh/site-functions" "$root/usr/share/zsh/vendor-completions"
 mv "$root/usr/share/doc/quorate/LICENSE" "$root/usr/share/doc/quorate/copyright"
-sed -i 's,/usr/local/bin/,/usr/bin/,' "$root/usr/lib/systemd/system/kvnode.service"
+sed -i 's,/usr/local/bin/,/usr/bin/,' "$root"/usr/lib/systemd/system/*.service
 install -D -m 644 -t "$root/etc/quorate" "$root/usr/share/quorate/node.toml"
-echo /etc/quorate/node.toml >"$root/DEBIAN/conffiles"
+# It may come to hold S3 credentials.
+install -m 600 -t "$root/etc/quorate" "$root/usr/share/quorate/backup.env"
+printf '/etc/quorate/%s\n' node.toml backup.env >"$root/DEBIAN/conffiles"
 touch debian/control
 libraries=$(dpkg-shlibdeps -O "$root"/usr/bin/*)
 architecture=$(dpkg --print-architecture)
@@ -98,7 +101,8 @@ Depends: passwd${libraries:+, ${libraries#*=}}
 Section: database
 Priority: optional
 Description: Raft-replicated, sharded key-value store
- The server kvnode, its systemd unit, and the command-line client kvctl.
+ The server kvnode, the command-line client kvctl, and systemd units for a node
+ and for scheduled backups.
 END
 deb=$out/quorate_${version}_$architecture.deb
 dpkg-deb --build --root-owner-group "$root" "$deb" >/dev/null

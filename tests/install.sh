@@ -4,6 +4,8 @@
 # and PID namespaces, so the machine is left unchanged.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
+units=/usr/lib/systemd/system
+as_quorate=(setpriv --reuid quorate --regid quorate --clear-groups)
 
 # Starts a server with the given command, writes and reads a key, and stops the server.
 put_and_get() {
@@ -15,6 +17,49 @@ put_and_get() {
         sleep 0.2
     done
     [ "$(kvctl get greeting)" = "$value" ]
+    kill "$server"
+    wait "$server"
+}
+
+# Runs the commands of the backup unit as systemd would, up to the first that fails.
+run_backup_unit() {
+    local commands
+    commands=$(sed -n 's/\$\$/$/g; s/^ExecStart\(Pre\)\?=//p' "$units/quorate-backup.service")
+    HOME=/var/lib/quorate "${as_quorate[@]}" env -C / sh -aec "$(cat /etc/quorate/backup.env)
+$commands" 2>&1
+}
+
+backup_unit_fails_with() {
+    local output
+    if output=$(run_backup_unit); then return 1; fi
+    grep "$1" <<<"$output"
+}
+
+# Starts a server with the given command, and backs it up with the installed unit.
+scheduled_backups() {
+    "$@" </dev/null &
+    local server=$! settings=/etc/quorate/backup.env location=/var/backups/quorate first
+    kvctl health --wait 1m
+    [ "$(stat -c %a $settings)" = 600 ]
+    backup_unit_fails_with "set it in $settings"
+
+    install -d -o quorate $location
+    echo "LOCATION=$location" >>$settings
+    run_backup_unit
+    first=$(dirname "$(find $location -name head)")
+    kvctl put greeting later
+    run_backup_unit
+    [ "$(find $location -name head)" = "$first/head" ]
+    kvctl backup restore $location --keyspaces default --as restored
+    [ "$(kvctl -k restored get greeting)" = later ]
+
+    # Now each run starts a chain and prunes the others, unless one is damaged.
+    sed -i 's/--full-every 24h/--full-every 1ms/; s/--keep 7 --older-than 7d/--keep 1/' $settings
+    run_backup_unit
+    [ ! -e "$first/head" ]
+    find $location -name 'base-*' -delete
+    backup_unit_fails_with "found .* problem"
+    [ "$(find $location -name head | wc -l)" = 2 ]
     kill "$server"
     wait "$server"
 }
@@ -45,20 +90,24 @@ in_namespaces() {
     echo "--- Debian package"
     dpkg --install quorate_*.deb
     put_and_get kvnode dev --ephemeral
-    local unit=/usr/lib/systemd/system/kvnode.service start binary
-    systemd-analyze verify --man=no --recursive-errors=no "$unit"
+    local unit=$units/kvnode.service start binary
+    systemd-analyze verify --man=no --recursive-errors=no "$unit" "$units"/quorate-backup.{service,timer}
     read -ra start < <(sed -n 's/^ExecStart=//p' "$unit")
-    put_and_get setpriv --reuid quorate --regid quorate --clear-groups "${start[@]}"
+    put_and_get "${as_quorate[@]}" "${start[@]}"
     for binary in kvnode kvctl; do
         bash -ec ". /usr/share/bash-completion/completions/$binary; complete -p $binary"
         [ -s "/usr/share/zsh/vendor-completions/_$binary" ]
         [ -s "/usr/share/fish/vendor_completions.d/$binary.fish" ]
     done
 
+    echo "--- scheduled backups"
+    scheduled_backups "${as_quorate[@]}" "${start[@]}"
+
     echo "--- reinstalling keeps the configuration, and purging keeps the data"
     echo "# edited" >>/etc/quorate/node.toml
     dpkg --install quorate_*.deb
     grep -qx "# edited" /etc/quorate/node.toml
+    grep -q "^LOCATION=/" /etc/quorate/backup.env
     dpkg --purge quorate
     [ ! -e /usr/bin/kvnode ]
     [ -e /var/lib/quorate/IDENTITY ]

@@ -83,4 +83,39 @@ def founding_only_once(cluster: Cluster) -> None:
     release.uninstall()
 
 
-CASES = [options, existing_secrets_1_to_3, founding_only_once]
+def scheduled_backups(cluster: Cluster) -> None:
+    def run_job(name: str) -> str:
+        """Runs the CronJob once, and returns how its Job ended."""
+
+        def ends() -> set[str]:
+            job = cluster.api.get(f"/apis/batch/v1/namespaces/default/jobs/{name}")
+            conditions = job["status"].get("conditions", [])
+            return {it["type"] for it in conditions} & {"Complete", "Failed"}
+
+        run("kubectl", "create", "job", name, f"--from=cronjob/{release.prefix}-backup")
+        until(f"the job {name} ends", ends)
+        return ends().pop()
+
+    release = Release(cluster, "saved")
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    cluster.api.send("POST", "persistentvolumeclaims", {"metadata": {"name": "safe"}, "spec": spec})
+    release.install("--set=replicas=1,backup.enabled=true,backup.existingClaim=safe")
+    release.kvctl("put", "a", "1" * 4096)
+    assert run_job("full") == "Complete"
+    volume = STATE / cluster.api.get("persistentvolumeclaims/safe")["spec"]["volumeName"]
+    [first] = volume.rglob("head")
+    assert run_job("increment") == "Complete"
+    assert list(volume.rglob("head")) == [first]
+
+    release.upgrade("--set=backup.fullEvery=1ms,backup.pruneOptions={--keep=1},backup.users=true")
+    assert run_job("new-chain") == "Complete"
+    [second] = volume.rglob("head")
+    assert second != first
+
+    next(volume.rglob("base-*")).unlink()
+    assert run_job("damaged") == "Failed"
+    assert second.exists(), "a run has pruned after a failed verification"
+    release.uninstall()
+
+
+CASES = [options, existing_secrets_1_to_3, founding_only_once, scheduled_backups]

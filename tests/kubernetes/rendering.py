@@ -12,6 +12,7 @@ from runner.support import Json, refused, run
 
 OPTIONS = "--values=tests/kubernetes/options.yaml"
 MONITORING = "--set=monitoring.serviceMonitor.enabled=true,monitoring.alerts.enabled=true"
+BACKUP = "backup.enabled=true,backup.existingClaim=safe"
 
 
 def render(*options: str) -> dict[str, Json]:
@@ -22,9 +23,14 @@ def render(*options: str) -> dict[str, Json]:
     return {it["kind"] + it["metadata"]["name"].removeprefix("q-quorate"): it for it in objects}
 
 
+def backup_pod(objects: dict[str, Json]) -> Json:
+    pod: Json = objects["CronJob-backup"]["spec"]["jobTemplate"]["spec"]["template"]
+    return pod
+
+
 class Chart(unittest.TestCase):
     def test_lint(self) -> None:
-        run("helm", "lint", "--strict", CHART, OPTIONS, MONITORING)
+        run("helm", "lint", "--strict", CHART, OPTIONS, MONITORING, f"--set={BACKUP}")
 
     def test_version_is_that_of_the_binaries(self) -> None:
         chart = yaml.safe_load(Path(CHART, "Chart.yaml").read_text())
@@ -68,6 +74,39 @@ class Chart(unittest.TestCase):
         policy = render('--set-json=networkPolicy={"enabled":true,"clients":[],"scrapers":[]}')
         self.assertTrue(all(rule["from"] for rule in policy["NetworkPolicy"]["spec"]["ingress"]))
 
+    def test_backups_are_verified_before_they_are_pruned(self) -> None:
+        pod = backup_pod(render(f"--set={BACKUP},backup.users=true,backup.recipients={{age1a}}"))
+        steps = pod["spec"]["initContainers"] + pod["spec"]["containers"]
+        expected = [
+            "backup create /backups/q-quorate --incremental --full-every=24h"
+            " --compress --users --recipient=age1a",
+            "backup verify /backups/q-quorate",
+            "backup prune /backups/q-quorate --keep=7 --older-than=7d",
+        ]
+        self.assertEqual([" ".join(it["args"]) for it in steps], expected)
+        self.assertEqual(len(pod["spec"]["containers"]), 1)
+
+    def test_every_step_of_a_backup_reaches_s3(self) -> None:
+        s3 = {"location": "s3://b/a b", "envSecret": "e", "filesSecret": "f", "options": ["--s3-x"]}
+        values = "--set-json=backup=" + json.dumps({"enabled": True, "s3": s3})
+        for tls in ("true", "false"):
+            pod = backup_pod(render(values, f"--set=tls.enabled={tls},auth.enabled={tls}"))["spec"]
+            [files] = pod["volumes"]
+            self.assertIn({"secret": {"name": "f"}}, files["projected"]["sources"])
+            for step in pod["initContainers"] + pod["containers"]:
+                self.assertEqual(step["args"][2:4], ["s3://b/a b", "--s3-x"])
+                self.assertEqual(step["envFrom"], [{"secretRef": {"name": "e"}}])
+
+    def test_a_backup_is_admitted_as_a_client_and_is_no_node(self) -> None:
+        policy = '--set-json=networkPolicy={"enabled":true,"clients":[]}'
+        objects, without = render(f"--set={BACKUP}", policy), render(policy)
+        labels = backup_pod(objects)["metadata"]["labels"].items()
+        [client] = objects["NetworkPolicy"]["spec"]["ingress"][1]["from"]
+        self.assertLessEqual(client["podSelector"]["matchLabels"].items(), labels)
+        self.assertFalse(objects["Service"]["spec"]["selector"].items() <= labels)
+        self.assertEqual(objects["StatefulSet"], without["StatefulSet"])
+        self.assertNotIn("CronJob-backup", without)
+
     def test_mistakes_are_refused(self) -> None:
         for values, reason in {
             "replica=5": "'replica' not allowed",
@@ -82,6 +121,11 @@ class Chart(unittest.TestCase):
             "clusterSecret.acceptKey=secret": "must differ",
             "monitoring.alerts.enabled=true": "needs monitoring.serviceMonitor",
             "fullnameOverride=a.b": "DNS label",
+            "backup.enabled=true": "exactly one of",
+            f"{BACKUP},backup.s3.location=s3://b": "exactly one of",
+            f"{BACKUP},fullnameOverride={'a' * 46}": "a CronJob's name",
+            "backup.s3.location=bucket": "/backup/s3/location",
+            "backup.recipients={AGE-SECRET-KEY-1}": "/backup/recipients",
         }.items():
             with self.subTest(values):
                 refused(reason, render, f"--set={values}")

@@ -113,7 +113,42 @@ monitoring:
     labels:
       grafana_dashboard: "1"
 
-# The pods that run kvctl for hooks and `helm test`.
+# A CronJob that backs up, verifies and prunes. It needs either existingClaim or s3.location.
+backup:
+  enabled: false
+  schedule: "0 * * * *"
+  # A PersistentVolumeClaim of yours, so that the backups outlive the release.
+  existingClaim: ""
+  s3:
+    # s3://BUCKET/PREFIX
+    location: ""
+    # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and any other AWS_* variables.
+    envSecret: ""
+    # A Secret whose keys become files in /etc/quorate, such as a CA or renewed credentials.
+    filesSecret: ""
+    # Such as --s3-endpoint=https://s3.example.com or --s3-ca-file=/etc/quorate/s3-ca.crt
+    options: []
+  # The time after which a full backup starts a new chain. Only whole chains are pruned.
+  fullEvery: 24h
+  compress: true
+  # Public keys from `kvctl backup keygen`. Without one, the backups are not encrypted.
+  recipients: []
+  # Whether to include users and roles, with the hashes of their passwords.
+  users: false
+  # Further options of `kvctl backup create`, such as --rate-limit=20MiB.
+  options: []
+  # A chain is deleted once both options allow it.
+  pruneOptions: [--keep=7, --older-than=7d]
+  # A run that takes longer fails.
+  deadlineSeconds: 43200
+  resources:
+    requests:
+      cpu: 100m
+      memory: 128Mi
+    limits:
+      memory: 1Gi
+
+# The pods that run kvctl for hooks and `helm test`. Backups get these annotations too.
 jobs:
   podAnnotations: {}
   resources:

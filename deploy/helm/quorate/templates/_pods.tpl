@@ -35,6 +35,13 @@ securityContext:
 - {name: KVCTL_KEY, value: /etc/quorate/root/tls.key}
 {{- end }}
 
+{{- define "quorate.kvctlEnv" -}}
+- {name: KVCTL_ENDPOINTS, value: "{{ include "quorate.clientHost" . }}:7401"}
+{{- if .Values.tls.enabled }}
+{{ include "quorate.rootEnv" . }}
+{{- end }}
+{{- end }}
+
 {{/*
 A container that runs kvctl as root. Takes the context, a name and the arguments. Ends with the
 environment, so that more variables can follow.
@@ -48,11 +55,7 @@ environment, so that more variables can follow.
   resources: {{- toYaml $.Values.jobs.resources | nindent 4 }}
   volumeMounts:
     - {name: files, mountPath: /etc/quorate, readOnly: true}
-  env:
-    - {name: KVCTL_ENDPOINTS, value: "{{ include "quorate.clientHost" $ }}:7401"}
-    {{- if $.Values.tls.enabled }}
-    {{- include "quorate.rootEnv" $ | nindent 4 }}
-    {{- end }}
+  env: {{- include "quorate.kvctlEnv" $ | nindent 4 }}
 {{- end }}
 
 {{/*

@@ -12,6 +12,13 @@
 {{- if eq .Values.clusterSecret.key .Values.clusterSecret.acceptKey }}
   {{- fail "clusterSecret.acceptKey must differ from clusterSecret.key" }}
 {{- end }}
+{{- if .Values.backup.enabled }}
+  {{- if eq (empty .Values.backup.existingClaim) (empty .Values.backup.s3.location) }}
+    {{- fail "backup.enabled needs exactly one of backup.existingClaim and backup.s3.location" }}
+  {{- else if gt (len $name) 45 }}
+    {{- fail (printf "%s-backup exceeds the 52 characters of a CronJob's name; set fullnameOverride" $name) }}
+  {{- end }}
+{{- end }}
 {{- $ports := list 7401 7451 7480 7501 }}
 {{- range $keyspace, $port := .Values.etcdListeners }}
   {{- if has (int $port) $ports }}
