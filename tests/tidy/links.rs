@@ -124,8 +124,9 @@ fn declares(text: &str, name: &str) -> bool {
         .any(|line| KINDS.iter().any(|kind| contains_word(line, &format!("{kind} {name}"))))
 }
 
-/// Returns why a link in the document at `from` is broken. External links are not checked.
-fn broken(from: &Path, document: &str, link: &Link) -> Option<String> {
+/// Returns why a link in the document at `from`, which has the anchors `own`, is broken. External
+/// links are not checked.
+fn broken(from: &Path, own: &[String], link: &Link) -> Option<String> {
     if link.target.contains("://") || link.target.starts_with("mailto:") {
         return None;
     }
@@ -148,7 +149,7 @@ fn broken(from: &Path, document: &str, link: &Link) -> Option<String> {
     if anchor.is_empty() {
         return None;
     }
-    let headings = if path.is_empty() { anchors(document) } else { anchors(&text()) };
+    let headings = if path.is_empty() { own } else { &anchors(&text()) };
     (!headings.iter().any(|known| known == anchor)).then(|| format!("no heading #{anchor}"))
 }
 
@@ -185,9 +186,10 @@ fn links_lead_to_what_exists() {
     let mut count = 0;
     for document in documents() {
         let from = repository().join(&document.path);
+        let own = anchors(&document.text);
         for link in links(&document.text) {
             count += 1;
-            if let Some(why) = broken(&from, &document.text, &link) {
+            if let Some(why) = broken(&from, &own, &link) {
                 found.push(format!("{}:{}: [{}]: {why}", document.path, link.line, link.text));
             }
         }
@@ -243,7 +245,7 @@ fn pages_named_outside_the_manual_exist() {
                     continue;
                 }
                 let target = word.trim_end_matches('.').to_owned();
-                if let Some(why) = broken(&top, "", &Link { line, text: String::new(), target }) {
+                if let Some(why) = broken(&top, &[], &Link { line, text: String::new(), target }) {
                     found.push(format!("{}:{line}: {why}", file.path));
                 }
             }
@@ -301,7 +303,7 @@ fn the_search_of_links_finds_them() {
     let page = repository().join("tests/page.md");
     let why = |text: &str, target: &str| {
         let document = format!("# A heading\n[{text}]({target})\n");
-        broken(&page, &document, &links(&document)[0]).unwrap_or_default()
+        broken(&page, &anchors(&document), &links(&document)[0]).unwrap_or_default()
     };
     for (text, target) in [
         ("a file", "../README.md"),
