@@ -6,6 +6,7 @@ mod crates;
 mod files;
 mod layers;
 mod links;
+mod manual;
 mod modules;
 mod sources;
 mod style;

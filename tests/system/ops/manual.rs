@@ -4,6 +4,7 @@
 #[path = "../../../crates/client/examples/crdt.rs"]
 #[expect(dead_code, reason = "its `main` connects to the default ports")]
 mod crdt_example;
+mod dev;
 mod page;
 mod recipes;
 #[path = "../../../crates/client/examples/recipes.rs"]
@@ -20,10 +21,28 @@ use futures::future::join_all;
 use quorate_client::{Client, ClientConfig};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
-use quorate_tests::{Exit, WatchedProcess, binaries, until};
+use quorate_tests::{Exit, WatchedProcess, binaries};
 use rustix::process::Signal;
 
+use dev::Dev;
 use shell::Shell;
+
+/// The pages whose examples share one `kvnode dev`.
+const SHARED_PAGES: [&str; 13] = [
+    "docs/tutorial.md",
+    "docs/concepts.md",
+    "docs/api.md",
+    "docs/http.md",
+    "docs/etcd.md",
+    "docs/keyspaces.md",
+    "docs/transactions.md",
+    "docs/expiry.md",
+    "docs/watch.md",
+    "docs/leases.md",
+    "docs/crdt.md",
+    "docs/kvctl.md",
+    "docs/disaster-recovery.md",
+];
 
 /// Starts the cluster of the deployment page, with fewer shards to save time.
 fn cluster() -> Shell {
@@ -119,15 +138,36 @@ fn configuration() {
 }
 
 #[test]
-fn concepts() {
-    let mut shell = cluster();
-    shell.run_with("docs/concepts.md", |shell, heading| {
-        if heading == "CAP" {
-            shell.expect("kvctl --endpoints 127.0.0.1:7401 verify", &[]);
-            shell.jobs.truncate(1);
+fn tutorial_and_concepts() {
+    let mut dev = Dev::start();
+    dev.follow("docs/tutorial.md");
+    dev.follow("docs/concepts.md");
+    dev.stop();
+}
+
+#[test]
+#[ignore = "full tier"]
+fn one_after_another() {
+    let needs = [Need::Curl, Need::Etcd, Need::PythonGrpc];
+    if needs.into_iter().all(|need| met("one_after_another", need)) {
+        let mut dev = Dev::start();
+        SHARED_PAGES.into_iter().for_each(|page| dev.follow(page));
+        dev.stop();
+    }
+}
+
+#[test]
+fn no_two_pages_create_the_same_keyspace() {
+    let mut creators = BTreeMap::new();
+    for path in page::all() {
+        for step in page::blocks(&page::read(&path)).iter().flat_map(page::Block::steps) {
+            let Some((_, rest)) = step.command.split_once("keyspace create ") else { continue };
+            let name = rest.split(' ').next().unwrap();
+            let creator = creators.entry(name.to_owned()).or_insert_with(|| path.clone());
+            assert_eq!(*creator, path, "both create {name}");
         }
-        true
-    });
+    }
+    assert!(creators.len() > 10, "{creators:?}");
 }
 
 #[test]
@@ -139,7 +179,7 @@ fn api_from_python() {
     shell.run_with("docs/api.md", |_, heading| heading != "grpcurl");
     // The example must fail over from its first endpoint.
     shell.jobs.remove(0);
-    shell.expect("python3 example.py", &["2 ...", "2 replayed"]);
+    shell.expect("PYTHONPATH=stubs python3 example.py", &["2 ...", "2 replayed"]);
 }
 
 #[test]
@@ -167,9 +207,8 @@ fn rust_examples_are_the_compiled_ones() {
 
 #[test]
 fn transactions_and_expiry() {
-    let has_python = met("transactions_from_python", Need::PythonGrpc);
     let mut shell = cluster();
-    shell.run_with("docs/transactions.md", |_, heading| has_python || heading != "Python");
+    shell.run("docs/transactions.md");
     shell.run("docs/expiry.md");
 }
 
@@ -207,28 +246,11 @@ async fn transactions_from_rust() {
 #[tokio::test]
 #[ignore = "full tier"]
 async fn crdt() {
-    let has_python = met("crdt_from_python", Need::PythonGrpc);
-    let mut shell = Shell::new();
-    let mut dev = WatchedProcess::spawn_on_terminal(&mut shell.server("kvnode dev"));
-    dev.line(&["ready: 8 of 8 shards have leaders"]);
-    shell.run_with("docs/crdt.md", |shell, heading| {
-        let (command, confirmation, condition) = match heading {
-            "Cut the links" => ("partition 1\n", "n1-n3", "true"),
-            "Lose the majority" => {
-                ("partition 2\n", "n2-n3", "! kvctl shards | grep -v 'SHARD\\|no leader'")
-            }
-            "Heal" => ("heal\n", "all links are up", "kvctl health && kvctl -k votes scan --exact"),
-            _ => return has_python || heading != "Python",
-        };
-        dev.type_in(command);
-        dev.line(&[confirmation]);
-        until(condition, TIMEOUT, || (shell.output(condition).0 == Some(0)).then_some(()));
-        true
-    });
-    let config = ClientConfig::new([shell.with_leased_ports("127.0.0.1:7401")]).unwrap();
+    let mut dev = Dev::start();
+    dev.follow("docs/crdt.md");
+    let config = ClientConfig::new([dev.shell.with_leased_ports("127.0.0.1:7401")]).unwrap();
     assert_eq!(crdt_example::shop(&Client::new(config.timeout(TIMEOUT))).await.unwrap(), ["tea"]);
-    dev.signal(Signal::INT);
-    assert_eq!(dev.wait_exit(), Exit::Code(0));
+    dev.stop();
 }
 
 #[test]
