@@ -1,4 +1,4 @@
-# A minimal image with kvnode, kvctl, their software bill of materials, and the CAs that S3 needs.
+# A minimal image with kvnode, kvctl and their software bill of materials.
 #
 #   docker build -f deploy/Dockerfile -t quorate .
 #
@@ -28,8 +28,7 @@ RUN set -e; \
         CARGO_PROFILE_RELEASE_OPT_LEVEL="$OPT_LEVEL" CARGO_PROFILE_RELEASE_CODEGEN_UNITS="$CODEGEN_UNITS" \
         CARGO_INCREMENTAL=0 MALLOC_CONF=thp:always,metadata_thp:always; \
     cargo build --profile "$PROFILE" --locked --target "$target" --bin kvnode --bin kvctl; \
-    mkdir -p /out/bin /out/data /out/secret /out/etc/ssl/certs; \
-    cp /etc/ssl/certs/ca-certificates.crt /out/etc/ssl/certs/; \
+    mkdir -p /out/bin /out/data /out/secret /out/etc; \
     cp "target/$target/$PROFILE/kvnode" "target/$target/$PROFILE/kvctl" /out/bin/; \
     strip /out/bin/kvnode /out/bin/kvctl; \
     deploy/sbom.sh > /out/sbom.json; \
