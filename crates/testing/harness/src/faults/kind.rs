@@ -130,7 +130,8 @@ kinds! {
     Wipe "wipe",
     /// Starts a node from an older copy of its disk, expects it to be fenced, and replaces it.
     Rollback "rollback",
-    /// Loses two nodes, recovers their shards, and lets both return; needs five or more nodes.
+    /// Loses two nodes, recovers their shards, and lets both return; needs five or more nodes, and
+    /// is not part of `all`.
     Recover "recover",
     /// Splits a shard.
     Split "split",

@@ -165,6 +165,10 @@ impl Plan {
 
     /// Returns the largest replication factor, so that faults of a majority hit all shards.
     fn replicas(&self) -> u32 {
+        // A recovery needs shards that lose their majority while the meta group keeps its own.
+        if self.faults.contains(&FaultKind::Recover) {
+            return 3;
+        }
         (self.nodes as u32 - 1) / 2 * 2 + 1
     }
 

@@ -82,6 +82,8 @@ impl Faults {
     fn of(&self, nodes: u64, network: Network, older: bool) -> Result<Vec<FaultKind>, String> {
         let has = |kind: &&FaultKind| match kind {
             FaultKind::Upgrade => older,
+            // It lowers the replication factor, which would weaken the other faults.
+            FaultKind::Recover if !self.named.contains(kind) => false,
             kind if kind.needs_five_nodes() => nodes >= 5,
             FaultKind::KillAhead | FaultKind::PartitionLeader | FaultKind::PartitionThree => {
                 nodes >= 3
