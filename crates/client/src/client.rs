@@ -176,6 +176,13 @@ impl Client {
         self.inner.clusters.check().map_err(|error| Error::Invalid(Box::new(error.detail(""))))
     }
 
+    /// Returns whether no cluster seems to run: none has responded, and every endpoint refused the
+    /// last connection attempt. Sends no request.
+    #[must_use]
+    pub fn finds_no_cluster(&self) -> bool {
+        self.known_map().is_none() && self.inner.router.seeds_are_refused()
+    }
+
     /// Returns the id and advertised address of each node to which the last connection attempt
     /// failed, ordered by id. Sends no request.
     ///

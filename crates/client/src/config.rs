@@ -11,6 +11,9 @@ use quorate_tls::{Certificates, Dialer, Files};
 
 use crate::error::{Error, Result};
 
+/// The port of an endpoint that names none, on which nodes listen by default.
+const DEFAULT_PORT: u16 = 7401;
+
 const MISSING_CA: &str = "TLS requires a CA certificate to verify the nodes (--cacert)";
 
 /// The endpoints of a client and the defaults for its calls.
@@ -187,7 +190,7 @@ impl ClientConfig {
 }
 
 /// The address of a node: `host:port` or `[v6]:port`, with an optional, case-insensitive `http://`
-/// or `https://` prefix. The latter requires [`ClientConfig::tls`].
+/// or `https://` prefix. The latter requires [`ClientConfig::tls`]. The port defaults to 7401.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Endpoint {
     address: String,
@@ -226,9 +229,16 @@ impl FromStr for Endpoint {
             }
         };
         let address = address.strip_suffix('/').unwrap_or(address);
-        let Some((host, port)) = address.rsplit_once(':') else {
-            return wrong("has no port; expected host:port");
-        };
+        // A lone number is probably a port, but the resolver would read it as an IPv4 address.
+        if address.bytes().all(|byte| byte.is_ascii_digit()) {
+            return wrong("has no host; expected host or host:port");
+        }
+        let default_port = DEFAULT_PORT.to_string();
+        let parts = address.rsplit_once(':').filter(|_| !address.ends_with(']'));
+        let (host, port) = parts.unwrap_or((address, &default_port));
+        if [address, host].iter().any(|it| it.parse::<Ipv6Addr>().is_ok()) {
+            return wrong("is an IPv6 address without brackets; expected [address]:port");
+        }
         if !port.parse::<u16>().is_ok_and(|p| p != 0) {
             return wrong("has an invalid port; expected 1 to 65535");
         }
@@ -236,16 +246,13 @@ impl FromStr for Endpoint {
             if v6.parse::<Ipv6Addr>().is_err() {
                 return wrong("has an invalid IPv6 address between its brackets");
             }
-            return Ok(Endpoint { address: address.to_owned(), wants_tls });
-        }
-        if host.parse::<Ipv6Addr>().is_ok() {
-            return wrong("is an IPv6 address without brackets; expected [address]:port");
+            return Ok(Endpoint { address: format!("{host}:{port}"), wants_tls });
         }
         let bad = |c: char| c.is_whitespace() || c.is_control() || "/@?#:[]".contains(c);
         if host.is_empty() || host.contains(bad) {
             return wrong("has an invalid host; expected host:port");
         }
-        Ok(Endpoint { address: address.to_owned(), wants_tls })
+        Ok(Endpoint { address: format!("{host}:{port}"), wants_tls })
     }
 }
 
@@ -274,6 +281,9 @@ mod tests {
             ("http://[fe80::1]:7401", "[fe80::1]:7401"),
             ("HTTP://127.0.0.1:7401", "127.0.0.1:7401"),
             ("Http://a:1/", "a:1"),
+            ("host", "host:7401"),
+            ("https://10.0.0.1/", "10.0.0.1:7401"),
+            ("[::1]", "[::1]:7401"),
         ] {
             assert_eq!(text.parse::<Endpoint>().unwrap().address(), address);
         }
@@ -282,8 +292,9 @@ mod tests {
     #[test]
     fn invalid_endpoints_are_rejected_with_a_sentence() {
         for (text, part) in [
-            ("", "has no port"),
-            ("host", "has no port"),
+            ("", "has no host"),
+            ("7401", "has no host"),
+            ("::1", "expected [address]:port"),
             ("host:", "expected 1 to 65535"),
             ("host:0", "expected 1 to 65535"),
             ("host:70000", "expected 1 to 65535"),

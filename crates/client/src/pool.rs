@@ -272,6 +272,11 @@ impl Connection {
         self.state.lock().failed.is_some()
     }
 
+    /// Returns whether the last attempt to connect found nothing listening.
+    pub fn is_refused(&self) -> bool {
+        self.state.lock().failed.as_ref().is_some_and(|it| it.error.contains("Connection refused"))
+    }
+
     /// Returns the node's flow-control window.
     pub fn flow(&self) -> &FlowControl {
         &self.flow

@@ -207,6 +207,11 @@ impl Router {
         Router { table, seeds, locality, turn, has_slow_addresses }
     }
 
+    /// Returns whether nothing listened at any seed when it was last tried.
+    pub fn seeds_are_refused(&self) -> bool {
+        self.seeds.iter().all(|seed| seed.given.is_refused())
+    }
+
     pub fn table(&self) -> Arc<RoutingTable> {
         Arc::clone(&self.table.read())
     }
