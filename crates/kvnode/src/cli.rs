@@ -56,6 +56,12 @@ enum Command {
         /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
+    /// Write a man page for every command
+    Man {
+        /// Directory for the pages, such as ~/.local/share/man/man1
+        #[arg(long, value_name = "DIR", value_parser = config::path_parser())]
+        out: PathBuf,
+    },
     /// Print the version
     Version {
         /// Also print the commit, the format level and the build target
@@ -137,7 +143,7 @@ struct HealthArgs {
     #[arg(long, conflicts_with_all = ["ready", "live"])]
     caught_up: bool,
     /// Client address of the node [default: the listen setting from the environment or --config]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", alias = "endpoints")]
     endpoint: Option<String>,
     /// The node's TOML configuration file [env: QUORATE_CONFIG]
     #[arg(long, value_name = "FILE")]
@@ -190,6 +196,10 @@ fn run(cli: Cli) -> Result<u8, Fatal> {
             print(&String::from_utf8_lossy(&script));
             Ok(0)
         }
+        Command::Man { out } => std::fs::create_dir_all(&out)
+            .and_then(|()| clap_mangen::generate_to(Cli::command(), &out))
+            .map(|()| 0)
+            .map_err(|error| Fatal::Usage(format!("{}: {error}", out.display()))),
         Command::Version { verbose } => {
             print(&format!("kvnode {VERSION}\n"));
             if verbose {
@@ -288,6 +298,13 @@ fn health(args: HealthArgs) -> Result<u8, Fatal> {
         // Parsed here because clap echoes invalid values, which could contain a password.
         Some(endpoint) => endpoint
             .parse::<HostPort>()
+            .or_else(|reason| match endpoint.parse::<u64>() {
+                // A lone number is a port, not a host.
+                Ok(_) => Err(reason),
+                Err(_) => {
+                    format!("{endpoint}:{}", config::DEFAULT_PORT).parse().map_err(|_| reason)
+                }
+            })
             .map_err(|reason| Fatal::Usage(format!("--endpoint: {reason}")))?,
         None => {
             let settings = ConfigArgs::from_file(args.config);

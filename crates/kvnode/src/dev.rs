@@ -86,6 +86,10 @@ pub struct DevArgs {
     /// Also print the nodes' logs to the terminal, prefixed with the node name
     #[arg(long)]
     logs: bool,
+    /// With -, read commands such as `kill 2` from standard input even if it is a pipe. They start
+    /// once the cluster is ready, and the end of the input stops it
+    #[arg(long, value_name = "SOURCE", value_parser = ["-"], hide_possible_values = true)]
+    commands: Option<String>,
     /// Binary to run for each node instead of kvnode
     #[arg(long, hide = true, value_name = "FILE")]
     node_binary: Option<PathBuf>,
@@ -135,8 +139,9 @@ pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
         .build()
         .map_err(|error| Fatal::Bug(format!("cannot start the runtime: {error}")))?;
     let interactive = std::io::stdin().is_terminal();
-    let commands = interactive.then(console::read_commands);
-    let supervisor = Supervisor::new(binary, specs, args.logs, tls);
+    let commands = (interactive || args.commands.is_some()).then(console::read_commands);
+    let mut supervisor = Supervisor::new(binary, specs, args.logs, tls);
+    supervisor.holds_commands = !interactive;
     let result = runtime.block_on(supervisor.run(&dir, commands, http.proxy));
     dir.close();
     result

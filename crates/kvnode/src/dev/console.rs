@@ -37,8 +37,9 @@ pub(super) const HELP: &str = "  kill N          kill node N with SIGKILL
   status          print the state of each node
   quit            stop all nodes and exit (also Ctrl-C)";
 
-/// Parses a line. Returns `None` if it is blank.
+/// Parses a line. Returns `None` if it is blank or a comment.
 pub(super) fn parse(line: &str) -> Result<Option<ConsoleCommand>, String> {
+    let line = line.trim_start_matches('\u{feff}').split('#').next().unwrap_or_default();
     let words: Vec<&str> = line.split(',').flat_map(str::split_whitespace).collect();
     let node = |verb: &str, text: &str| {
         text.trim_start_matches('n')
@@ -75,13 +76,13 @@ pub(super) fn parse(line: &str) -> Result<Option<ConsoleCommand>, String> {
     Ok(Some(command))
 }
 
-/// Spawns a thread that reads commands from the terminal until the end of input.
+/// Spawns a thread that reads commands from standard input until it ends.
 pub(super) fn read_commands() -> mpsc::Receiver<ConsoleCommand> {
     let (sender, receiver) = mpsc::channel(16);
     let read = move || {
-        for line in std::io::stdin().lock().lines() {
+        for line in std::io::stdin().lock().split(b'\n') {
             let Ok(line) = line else { break };
-            match parse(&line) {
+            match parse(&String::from_utf8_lossy(&line)) {
                 Ok(None) => {}
                 Ok(Some(command)) => {
                     if sender.blocking_send(command).is_err() {

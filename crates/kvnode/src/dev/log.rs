@@ -92,6 +92,8 @@ fn is_important(line: &str, stopping: bool) -> bool {
     let is_log_line = stamp.ends_with('Z') && stamp.starts_with(|c: char| c.is_ascii_digit());
     match words.next() {
         Some("INFO" | "DEBUG" | "TRACE") => !is_log_line,
+        // It counts lines that are missing from the file, most of which would not be echoed.
+        Some("WARN") if line.contains("log: lines left out") => false,
         Some("WARN") => !(is_log_line && stopping),
         _ => true,
     }

@@ -36,6 +36,8 @@ pub(super) struct Supervisor {
     cuts: Cuts,
     shows_logs: bool,
     tls: Option<DevTls>,
+    /// Whether commands wait until the cluster is ready, or a node has failed to start.
+    pub(super) holds_commands: bool,
 }
 
 impl Supervisor {
@@ -46,7 +48,7 @@ impl Supervisor {
         tls: Option<DevTls>,
     ) -> Self {
         let nodes = specs.into_iter().map(DevNode::new).collect();
-        Self { binary, nodes, cuts: Cuts::default(), shows_logs, tls }
+        Self { binary, nodes, cuts: Cuts::default(), shows_logs, tls, holds_commands: false }
     }
 
     /// Starts all nodes, runs until `quit`, a signal or the end of console input, and stops them.
@@ -77,7 +79,7 @@ impl Supervisor {
                 return Err(Fatal::Usage(format!("cannot run {binary}: {error}")));
             }
         }
-        self.print_banner(dir, &url, commands.is_some());
+        self.print_banner(dir, &url, commands.is_some() && !self.holds_commands);
         let clients = self.nodes.iter().map(|node| node.spec.client).collect();
         let has_etcd = self.nodes.iter().any(|node| node.spec.etcd.is_some());
         let mut ready = std::pin::pin!(until_ready(self.dialer(), clients, has_etcd).fuse());
@@ -86,12 +88,13 @@ impl Supervisor {
             tokio::select! {
                 (index, status) = next_exit(&mut self.nodes) => {
                     self.report_exit(index, &status);
+                    self.holds_commands = false;
                     if !is_controlled && self.all_stopped() {
                         print_line("all nodes have exited");
                         return Ok(1);
                     }
                 }
-                command = next_command(&mut commands) => {
+                command = next_command(&mut commands), if !self.holds_commands => {
                     if command == ConsoleCommand::Quit {
                         break;
                     }
@@ -103,6 +106,7 @@ impl Supervisor {
                 }
                 () = stop.received() => break,
                 message = &mut ready => {
+                    self.holds_commands = false;
                     print_line(&message);
                     if self.shows_logs {
                         // The banner has scrolled out of view by now.
@@ -204,7 +208,12 @@ impl Supervisor {
             ConsoleCommand::Help => print_line(HELP),
             ConsoleCommand::Status => self.show_status().await,
             ConsoleCommand::Kill(id) => {
-                self.with_running(id, |node| node.signal(Signal::KILL));
+                if self.with_running(id, |node| node.signal(Signal::KILL)) {
+                    // The next command may start the node again.
+                    let index = usize::from(id) - 1;
+                    let status = self.nodes[index].wait().await;
+                    self.report_exit(index, &status);
+                }
             }
             ConsoleCommand::Pause(id) => {
                 if self.with_running(id, DevNode::pause) {

@@ -334,7 +334,7 @@ fn health_fails_for_an_unreachable_node() {
     let by_environment = kvnode(&[("QUORATE_LISTEN", &address)], &["health", "--live"]);
     assert_eq!(by_environment, (1, expected, String::new()));
     assert_eq!(kvnode(&[], &["health", "--live", "--ready"]).0, 2);
-    assert_eq!(kvnode(&[], &["health", "--endpoint", "nowhere"]).0, 2);
+    assert_eq!(kvnode(&[], &["health", "--endpoint", "no:where"]).0, 2);
     for endpoint in ["http://user:secret@127.0.0.1:1", "user:secret@127.0.0.1:1"] {
         let (code, out, err) = kvnode(&[], &["health", "--endpoint", endpoint]);
         assert!(code == 2 && err.contains("must not have user information"), "{code}: {err}");

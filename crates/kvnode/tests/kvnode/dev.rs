@@ -200,6 +200,27 @@ fn input_that_is_no_terminal_is_neither_read_nor_waited_for() {
 }
 
 #[test]
+fn piped_commands_run_in_order_once_the_cluster_is_ready() {
+    let mut dev = Dev::start_real(&["--commands", "-", "--nodes=1", "--base-port", &base_port(1)]);
+    let script = "\u{feff}# a restart\r\nstatus\r\n\r\nkill 1 # at once\r\nstart 1";
+    dev.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
+    dev.line(&["running, pid", "leads 8 shards"]);
+    dev.line(&["n1 was killed"]);
+    dev.line(&["n1 started"]);
+    assert_eq!(dev.wait_exit(), Exit::Code(0));
+    assert!(!dev.seen.iter().any(|line| line.contains("unknown command")), "{:?}", dev.seen);
+}
+
+#[test]
+fn counts_of_repeated_log_lines_stay_off_the_terminal() {
+    let warnings = "echo 2031Z WARN log: lines left out, they repeat; echo 2031Z WARN last; while";
+    let node = NODE.replace("while", warnings);
+    let mut dev = Dev::start(&node, &["--nodes=1", "--base-port", &base_port(1)]);
+    dev.line(&["WARN last"]);
+    assert!(!dev.seen.iter().any(|line| line.contains("left out")), "{:?}", dev.seen);
+}
+
+#[test]
 fn a_port_that_is_taken_is_a_sentence_and_exit_13() {
     let base = base_port(2);
     let second = base.parse::<u16>().unwrap() + 1;
