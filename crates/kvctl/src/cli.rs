@@ -4,6 +4,7 @@ pub mod crdt;
 pub mod history;
 pub mod lease;
 pub mod node;
+pub mod range;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -37,7 +38,8 @@ pub struct GlobalArgs {
     // Uses `help` because rustdoc would treat the brackets as links. `GlobalArgs::resolve` reads
     // the environment, because clap would add options that it finds there to every usage line.
     #[arg(help = "Nodes to contact, as host:port, [v6]:port or http://host:port; repeated or \
-        separated by commas. All are tried in parallel, and the first to respond is used \
+        separated by commas. The port defaults to 7401. All are tried in parallel, and the first \
+        to respond is used \
         [env: KVCTL_ENDPOINTS] [default: 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403]")]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub endpoints: Vec<String>,

@@ -1,16 +1,16 @@
 //! The list of subcommands, and dispatch to them.
 //!
 //! Each key-value command has one module with its arguments, execution and output. To add a
-//! command, write its module and add a variant to [`Command`].
+//! command, write its module, add a variant to [`Command`], and name it in `syntax/groups.rs`.
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use clap::{Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use self::admin::AdminCommand;
 use self::auth::AuthCommand;
@@ -49,6 +49,7 @@ mod lease;
 mod limits;
 mod load;
 pub mod lock;
+mod man;
 mod mirror;
 mod monitor;
 mod put;
@@ -77,6 +78,32 @@ Exit codes:
   70   internal error (a bug)
   130  interrupted";
 
+const STATUS_NOTES: &str = "\
+Fault tolerance:
+  A node counts as failed if it is unreachable, stuck, shutting down or rejects even deletes.
+  A replica counts as failed if it is damaged, empty, receives a snapshot or does not respond to
+  its leader.
+  A quorum needs one voter with working links to the others. A link that fails in either direction
+  is also listed as a problem, a few seconds after it breaks.
+  While any group does not serve, the cluster survives no failure.
+
+The JSON object fault_tolerance (absent without a map or a responding node; group 0 is meta):
+  node_failures          how many more nodes may fail, whichever they are
+  critical_nodes[]       node_id and groups_at_risk of each single point of failure
+  zones[]                zone, survives_loss, groups_at_risk
+  groups_without_quorum  groups that have already lost their quorum
+  blockers               causes and remedies, as text";
+
+const TOP_NOTES: &str = "\
+How the figures are obtained:
+  rates     over 5 s, at the node that the client called; a node keeps an hour of them
+  errors    without invalid and denied requests
+  latency   quantiles are interpolated between bounds of 1, 2, 5, 10 and so on
+  hot keys  from a sample of 256 requests per node and interval, so under load a key needs about
+            1% of them to appear; you see only keys that you may read
+  slow      the slowest request of each second, from 100 ms; the last 64; a forwarded one appears
+            at both nodes";
+
 const TRANSFER_NOTES: &str = "\
 Leadership stays on the chosen node until the node loses it, through a restart or a failure. It
 then returns to the preferred leader after 10 s.";
@@ -93,6 +120,42 @@ pub struct Cli {
 
     #[command(subcommand)]
     pub command: Command,
+}
+
+impl Cli {
+    /// Returns all commands, with their synonyms.
+    pub fn tree() -> clap::Command {
+        crate::syntax::extend(Cli::command())
+    }
+
+    /// Converts the matches of [`Cli::tree`].
+    pub fn from_tree(matches: &ArgMatches) -> Result<Cli, clap::Error> {
+        let list = matches.subcommand().and_then(|(noun, inner)| match inner.subcommand() {
+            Some(("list", list)) => Some((noun, list)),
+            _ => None,
+        });
+        let command = match list {
+            Some(("node", list)) => Command::Nodes(WatchArgs::from_arg_matches(list)?),
+            Some(("shard", list)) => Command::Shards(WatchArgs::from_arg_matches(list)?),
+            Some(("move", list)) => Command::Admin(AdminCommand::Moves {
+                watch: WatchArgs::from_arg_matches(list)?,
+                wait: list.get_flag("wait"),
+            }),
+            Some(("user" | "token", _)) => Command::Auth(AuthCommand::Users),
+            Some(("role", _)) => Command::Auth(AuthCommand::Roles),
+            _ => Command::from_arg_matches(matches)?,
+        };
+        let command = match command {
+            // The argument of `txn` is a file, which wins if it exists.
+            Command::Txn(args)
+                if matches!(args.file.to_str(), Some("list" | "ls")) && !args.file.exists() =>
+            {
+                Command::Txns(txns::TxnsArgs::default())
+            }
+            command => command,
+        };
+        Ok(Cli { global: GlobalArgs::from_arg_matches(matches)?, command })
+    }
 }
 
 /// The subcommands.
@@ -161,12 +224,14 @@ pub enum Command {
     /// Make keyspaces, roles and users match a file; safe to repeat, and drops nothing
     Apply(apply::ApplyArgs),
     /// Show the state of the cluster and any problems; works without a quorum
+    #[command(after_long_help = STATUS_NOTES)]
     Status(WatchArgs),
     /// List the shards: leader, term, indexes, lag, keys, bytes
     Shards(WatchArgs),
     /// List the nodes: address, state, shards led, keys, bytes, disk, memory
     Nodes(WatchArgs),
     /// Show problems with remedies, request rates, hot shards and keys, and slow requests
+    #[command(after_long_help = TOP_NOTES)]
     Top(monitor::TopArgs),
     /// Collect information for a bug report
     #[command(subcommand)]
@@ -203,6 +268,12 @@ pub enum Command {
         /// Target shell
         #[arg(value_enum)]
         shell: clap_complete::Shell,
+    },
+    /// Write a man page for every command
+    Man {
+        /// Directory for the pages, such as ~/.local/share/man/man1
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
     },
 }
 
@@ -318,6 +389,7 @@ impl Command {
             | Command::Admin(_)
             | Command::Auth(_)
             | Command::Version
+            | Command::Man { .. }
             | Command::Completion { .. } => false,
         }
     }
@@ -368,6 +440,11 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
             None => get::run(context, args).await,
         },
         Command::Del(args) => match CrdtKeyspace::find(context, args.crdt.update.replica).await? {
+            Some(_) if args.keys.len() > 1 && !std::env::args_os().any(|word| word == "del") => {
+                // `rm KEY MEMBER` must not delete the whole set.
+                let advice = "use del for several keys, or remove for the members of one";
+                Err(Failure::usage(format!("this is ambiguous in a CRDT keyspace; {advice}")))
+            }
             Some(keyspace) => Deletion::new(&keyspace, &args)?.run(context).await,
             None => del::run(context, args).await,
         },
@@ -420,13 +497,15 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
         Command::Auth(command) => auth::run(context, command).await,
         Command::Bench(args) => bench::run(context, args).await,
         Command::Completion { shell } => completion(context, shell),
+        Command::Man { out } => man::write(Cli::tree(), &out)
+            .map(|()| Exit::Done)
+            .map_err(|error| Failure::file(&out, &error)),
     }
 }
 
 fn completion(context: &mut Context, shell: clap_complete::Shell) -> Result<Exit> {
-    use clap::CommandFactory as _;
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "kvctl", &mut script);
+    clap_complete::generate(shell, &mut Cli::tree(), "kvctl", &mut script);
     context.output.bytes(&script)?;
     Ok(Exit::Done)
 }

@@ -232,6 +232,12 @@ impl Context {
         }
     }
 
+    /// Names a cut, and then its time. Scripts take the cut from the end of the first line.
+    pub fn report_cut(&self, what: &str, cut: u64) {
+        self.remark(format!("{what} {cut}"));
+        self.explain(format!("that is {}", describe::log_time(cut)));
+    }
+
     /// Says, once, that a write was acknowledged at a stronger level than `--ack` requested.
     pub fn report_delivered_ack(&self, delivered: AckLevel) {
         let message = match (self.ack, delivered) {

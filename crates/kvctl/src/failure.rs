@@ -182,7 +182,7 @@ impl From<Error> for Failure {
             message: match unknown {
                 true if applied => format!("the write stands: {}", detail.message),
                 true => format!("the outcome is unknown: {}", detail.message),
-                false => detail.message.clone(),
+                false => in_commands(&detail.message),
             },
             request: Some(Box::new(RequestFailure {
                 reason: detail.reason_name(),
@@ -212,6 +212,12 @@ impl From<quorate_backup::transfer::Error> for Failure {
         };
         Failure::refused(reason, error.to_string())
     }
+}
+
+/// Replaces advice that a node words for users of the API.
+fn in_commands(message: &str) -> String {
+    let crdt = "read it with get or scan, and change it with incr, add, remove, put or del";
+    message.replace("use the Crdt service", crdt).replace("the Kv service", "get, put and del")
 }
 
 /// Maps the gRPC code of a failed read or unapplied write to an exit code.

@@ -14,8 +14,8 @@ use tokio::sync::watch;
 
 use crate::exit::Exit;
 
-/// How long an interrupted stream may take to write its last lines.
-const STREAM_GRACE: Duration = Duration::from_secs(5);
+/// How long an interrupted command may wait for its last responses, or write its last lines.
+const GRACE: Duration = Duration::from_secs(5);
 
 /// Listens for Ctrl-C and tracks the writes in flight. Clones share one state.
 #[derive(Clone)]
@@ -81,8 +81,7 @@ impl Interrupt {
         let watchdog = self.clone();
         tokio::spawn(async move {
             // The command cannot see the signal while it is blocked on a full pipe.
-            watchdog.first().await;
-            tokio::time::sleep(STREAM_GRACE).await;
+            watchdog.grace_over().await;
             std::process::exit(Exit::Interrupted.code().into());
         });
         tokio::select! {
@@ -94,6 +93,12 @@ impl Interrupt {
     /// Waits for the first Ctrl-C.
     pub async fn first(&self) {
         self.after(|| 1).await;
+    }
+
+    /// Waits until a command that handles the first Ctrl-C must give up its remaining work.
+    pub async fn grace_over(&self) {
+        self.first().await;
+        tokio::time::sleep(GRACE).await;
     }
 
     /// Waits for the Ctrl-C that ends the process.

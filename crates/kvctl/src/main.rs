@@ -10,14 +10,15 @@ mod exit;
 mod failure;
 mod interrupt;
 mod login;
+mod no_cluster;
 mod password;
+mod syntax;
 mod token_file;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{CommandFactory as _, FromArgMatches as _};
 use quorate_cli_format::output::{self, duration, view, wire};
 use quorate_cli_format::records::encoding;
 
@@ -28,6 +29,7 @@ use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::interrupt::Interrupt;
+use crate::no_cluster::NoClusterHint;
 use crate::output::note;
 
 /// A grace period after `--timeout`, so that the client's more specific error is reported first.
@@ -79,9 +81,9 @@ fn main() -> ExitCode {
 
 /// Parses the command line, and also returns the name of the subcommand.
 fn parse(words: &[OsString]) -> Result<(Cli, String), clap::Error> {
-    let matches = Cli::command().try_get_matches_from(words)?;
+    let matches = syntax::parse(Cli::tree, words)?;
     let name = matches.subcommand_name().unwrap_or_default().to_owned();
-    let mut cli = Cli::from_arg_matches(&matches)?;
+    let mut cli = Cli::from_tree(&matches)?;
     cli.global.record_given(&matches);
     Ok((cli, name))
 }
@@ -96,6 +98,7 @@ async fn run(cli: Cli, name: &str) -> Result<Exit> {
     let mut context = Context::new(&cli.global, properties, input, interrupt.clone())?;
     let (time, times_each_request) = (context.total_timeout, context.times_each_request.clone());
     let reports_nodes = cli.command.reports_nodes();
+    let hint = NoClusterHint::new(&cli.global, context.client.clone());
     let done = async {
         let done = Box::pin(command::run(&mut context, cli.command)).await;
         // Flush the output and save the session token even after a failure. The command's own error
@@ -134,12 +137,17 @@ async fn run(cli: Cli, name: &str) -> Result<Exit> {
         }
         ended(&interrupt, Exit::Unavailable, "timed out (--timeout)")
     };
-    tokio::select! {
+    let result = tokio::select! {
         biased;
         exit = done => exit,
         failure = interrupted => Err(failure),
         failure = out_of_time => Err(failure),
+        never = hint.watch() => match never {},
+    };
+    if !matches!(result, Ok(Exit::Done)) {
+        hint.check();
     }
+    result
 }
 
 /// Returns the failure of a command that was interrupted or timed out.

@@ -106,6 +106,7 @@ pub struct WorkloadArgs {
     /// Prefix of every key; in a list keyspace it follows each listed value, unless it begins with
     /// one
     #[arg(long, value_name = "PREFIX", default_value = "bench/")]
+    #[arg(alias = "prefix")]
     pub key_prefix: String,
 
     /// Open loop: start N operations per second, without waiting for responses
@@ -213,7 +214,8 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     let stop = async {
         interrupt.first().await;
         progress.end();
-        std::future::pending().await
+        interrupt.grace_over().await;
+        Failure::new(interrupt.exit().0, "interrupted; the requests in flight got no response")
     };
     // A read benchmark writes its keys first; writes are in flight only until then.
     let in_flight = interrupt.write_in_flight();
@@ -226,7 +228,7 @@ pub async fn run(context: &mut Context, args: BenchArgs) -> Result<Exit> {
     };
     let report = tokio::select! {
         report = waiting::show_progress(&progress, plan.duration, running) => report,
-        never = stop => never,
+        failure = stop => return Err(failure),
         never = until_measuring => never,
     };
     let report = report.map_err(failed)?;

@@ -25,6 +25,10 @@ pub struct CasArgs {
     /// Key to write
     pub key: OsString,
 
+    /// The same as --value
+    #[arg(value_name = "VALUE", conflicts_with = "value")]
+    bare_value: Option<OsString>,
+
     /// Require the key to have this value
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub expect: Option<OsString>,
@@ -39,7 +43,8 @@ pub struct CasArgs {
 
     /// Value to store
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
-    pub value: OsString,
+    #[arg(required_unless_present = "bare_value")]
+    value: Option<OsString>,
 
     /// Delete the key after this time, such as 30s [default: never]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
@@ -64,7 +69,8 @@ impl_write_output!(CompareAndSetResponse);
 pub async fn run(context: &mut Context, args: CasArgs) -> Result<Exit> {
     let encodings = args.encodings;
     let key = encodings.key(&args.key).map_err(Failure::usage)?;
-    let value = encodings.value(args.value.as_bytes()).map_err(Failure::usage)?;
+    let value = args.value.as_deref().or(args.bare_value.as_deref()).unwrap_or_default();
+    let value = encodings.value(value.as_bytes()).map_err(Failure::usage)?;
     let call = context.client.compare_and_set(key.clone(), value).return_previous();
     let call = match (&args.expect, args.expect_revision) {
         (Some(expect), _) => {

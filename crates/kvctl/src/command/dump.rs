@@ -1,7 +1,7 @@
 //! `dump`: exports records to standard output or a file.
 
-use std::ffi::OsString;
-use std::path::PathBuf;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
@@ -12,9 +12,10 @@ use super::crdt::CrdtKeyspace;
 use super::crdt::read::{Listing, list_request};
 use super::crdt::records::record_values;
 use super::decode;
-use crate::cli::RecordFormat;
 use crate::cli::crdt::ReadArgs;
 use crate::cli::history::SnapshotArgs;
+use crate::cli::range::RangeArgs;
+use crate::cli::{Format, RecordFormat};
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
@@ -29,10 +30,12 @@ pub(super) mod file;
 Without --snapshot or --at, each page reads each shard at its own log index.
 Keys that expire are written with their deadlines, which load restores.
 Keys with a lease, such as locks, are left out with a notice, because load cannot restore leases.
-A CRDT key has a record for each member, sibling or field (FIELD=VALUE). Seals are not written.")]
+A CRDT key has a record for each member, sibling or field (FIELD=VALUE). Seals are not written.
+With --file, the dump is written to .kvctl-dump-*.partial beside FILE, synced and renamed. An error,
+SIGINT or SIGTERM removes that temporary file; other signals leave it.")]
 pub struct DumpArgs {
-    /// Only keys that begin with PREFIX
-    pub prefix: Option<OsString>,
+    #[command(flatten)]
+    pub range: RangeArgs,
 
     /// File format [default: from the file extension, or tsv]
     #[arg(long, value_enum, value_name = "FORMAT")]
@@ -46,7 +49,7 @@ pub struct DumpArgs {
     #[arg(long)]
     pub include_leased: bool,
 
-    /// Encoding of PREFIX
+    /// Encoding of PREFIX and the bounds
     #[arg(long, value_enum, value_name = "ENCODING", default_value_t)]
     pub key_encoding: crate::encoding::Encoding,
 
@@ -60,15 +63,27 @@ pub struct DumpArgs {
 pub async fn run(context: &mut Context, args: DumpArgs) -> Result<Exit> {
     let by_name = args.file.as_deref().map(RecordFormat::from_path);
     let format = args.format.or(by_name).unwrap_or(RecordFormat::Tsv);
-    let prefix = decode(args.key_encoding, args.prefix.as_deref().unwrap_or_default())?;
+    if args.format.is_none()
+        && format != RecordFormat::Jsonl
+        && context.global.output == Some(Format::Json)
+    {
+        context.remark("-o json does not apply to the records of a dump; use --format jsonl");
+    } else if matches!(context.global.output, Some(Format::Raw | Format::Table)) {
+        context.remark("-o does not apply to the records of a dump; use --format, or kvctl scan");
+    }
+    let key = |key: Option<&OsStr>| decode(args.key_encoding, key.unwrap_or_default());
+    let prefix = key(args.range.prefix())?;
+    let (start, end) = (key(args.range.start.as_deref())?, key(args.range.end.as_deref())?);
     let create = |path| DumpFile::create(path).map_err(|error| Failure::file(path, &error));
     let mut dump = Dump { format, file: args.file.as_deref().map(create).transpose()?, count: 0 };
     let receipts = match CrdtKeyspace::find(context, args.crdt.replica).await? {
         Some(keyspace) => {
-            let list = list_request(&keyspace, args.crdt).prefix(prefix);
+            let list = list_request(&keyspace, args.crdt);
+            let list =
+                if prefix.is_empty() { list.start(start).end(end) } else { list.prefix(prefix) };
             dump.copy_crdt(context, Listing::of_entries(list, &keyspace, args.crdt)).await?
         }
-        None => dump.copy_rows(context, prefix, &args).await?,
+        None => dump.copy_rows(context, [prefix, start, end], &args).await?,
     };
     context.output.flush()?;
     if let Some(file) = dump.file {
@@ -77,6 +92,15 @@ pub async fn run(context: &mut Context, args: DumpArgs) -> Result<Exit> {
     }
     context.report_receipts(&receipts);
     context.remark(plural(dump.count, "record"));
+    if let Some(name) = args.range.bare_prefix.as_deref().map(Path::new)
+        && dump.count == 0
+        && args.file.is_none()
+        && (name.extension().is_some() || name.is_absolute() || name.starts_with("."))
+    {
+        let name = name.display();
+        context
+            .remark(format!("{name} was read as a key prefix; to write a file, use --file {name}"));
+    }
     Ok(Exit::Done)
 }
 
@@ -91,10 +115,10 @@ impl Dump<'_> {
     async fn copy_rows(
         &mut self,
         context: &mut Context,
-        prefix: Bytes,
+        [prefix, start, end]: [Bytes; 3],
         args: &DumpArgs,
     ) -> Result<Vec<Receipt>> {
-        let mut scan = context.client.scan().prefix(prefix);
+        let mut scan = context.client.scan().prefix(prefix).start(start).end(end);
         if let Some(staleness) = context.global.max_staleness {
             scan = scan.max_staleness(staleness);
         }
@@ -114,7 +138,7 @@ impl Dump<'_> {
             context.remark(format!("left out {keys} with a lease; see --include-leased"));
         }
         if let Some(cut) = rows.cut() {
-            context.remark(format!("read at cut {cut}"));
+            context.report_cut("read at cut", cut);
         }
         Ok(rows.receipts().to_vec())
     }

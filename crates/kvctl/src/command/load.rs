@@ -47,7 +47,7 @@ Pairs (without --delimiter, --key-field and --value-field), as dump writes them:
          \\xHH for the byte HH (hexadecimal)
   csv    key, comma, value; quotes around fields with commas, quotes or line ends
   jsonl  {\"key\": K, \"value\": V} on each line; key_base64 and value_base64 instead if not
-         UTF-8; other fields are ignored
+         UTF-8; other fields, such as ttl, are ignored with a notice
 A key that expires has a third field expires_at_ms=N, or in jsonl \"expires_at_ms\": N. It is always
 written, unless that time has passed on this machine's clock.
 Records (with one of these flags, tsv and csv): the key is one field of the record. The value is
@@ -60,7 +60,28 @@ A key that already has the value of its record is not written again and counts a
 With --ack leader every record is written, and lines that a failover may have lost are reported.
 In a round-robin keyspace every value is appended under a new key, also when a load is repeated.
 In a CRDT keyspace a value is a number, a member, a register's value, or FIELD=VALUE for a map.
-Without --add, a counter is loaded only if an exact read shows that it is 0.")]
+Without --add, a counter is loaded only if an exact read shows that it is 0.
+
+Files from other programs:
+  Lines end in LF, CRLF or CR. A UTF-8 byte order mark, blank lines, rows of only delimiters and
+  empty padding columns are ignored. UTF-16 is refused with the iconv command that converts it.
+  Values are bytes: spaces, numbers and dates are stored as written.
+  A header with key and value, in any case and order, selects the columns and the delimiter.
+  Any other header is stored, unless --header skips it.
+  A title above a header with key and value is an error, unless --header skips both. Above any
+  other header it needs --skip-lines N --header.
+  Another delimiter in the first field and in every record is an error; to confirm commas, use
+  '--delimiter , --value-field 2'.
+  Text after a closing quote is an error, as are extra fields in a record that is not stored whole.
+  A file counts as a dump if its first 1,000 records (or 8 MiB) have ascending keys, LF and minimal
+  quoting. A first line key,value and keys such as milk;0 are then stored, with a notice.
+
+Batches:
+  A batch has up to 512 records of one shard, which get the same revision. If it is refused, its
+  records are written one by one, so an error names only the lines at fault. There are no batches
+  with --fence or --ack leader, or in round-robin and CRDT keyspaces.
+  A load begins with at most 64 records in flight and returns to that after a failure. Each stored
+  record allows one more, up to 2 MiB and --in-flight.")]
 pub struct LoadArgs {
     /// File to read, or - for standard input
     pub file: PathBuf,
@@ -96,6 +117,15 @@ pub struct LoadArgs {
     /// Prefix to add to every key
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     pub key_prefix: OsString,
+
+    /// Delete each key after this time, unless its record has a deadline [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse_ttl)]
+    #[arg(conflicts_with = "lease")]
+    pub ttl: Option<Duration>,
+
+    /// Write only the keys that are absent; the others count as unchanged
+    #[arg(long)]
+    pub if_absent: bool,
 
     /// Maximum number of records per second
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -146,7 +176,7 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     if context.wait_for("the cluster map", context.client.map()).await.is_err() {
         context.client.check_endpoints()?;
     }
-    let mode = write_mode(context).await?;
+    let mode = write_mode(context, args.if_absent).await?;
     let (lease, fence) = (args.lease.id, args.fence.decode(Encoding::Utf8)?);
     if mode == WriteMode::Append && (lease.is_some() || fence.is_some()) {
         return Err(Failure::usage("a round-robin keyspace has no leases or locks"));
@@ -157,7 +187,8 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     let journal = args.journal.as_deref().map(Journal::create).transpose()?;
     let given = args.in_flight.map(|records| records as usize);
     let alone = given.map_or(INITIAL_WINDOW, |records| records.min(ALONE_MAX));
-    let writer = RecordWriter::new(context.client.clone(), mode, importer, lease, fence, alone);
+    let writer = RecordWriter::new(context.client.clone(), mode, importer, lease, fence, alone)
+        .with_ttl(args.ttl);
     let limits = LoadLimits {
         in_flight: if writer.can_batch() { given.unwrap_or(BATCHED_IN_FLIGHT) } else { alone },
         rate: args.rate,
@@ -189,6 +220,7 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     };
     let took = started.elapsed();
 
+    writer.abandoned_appends().iter().for_each(|advice| context.remark(advice));
     let counts = loaded.counts;
     context.report_receipts(&writer.into_receipts());
     if let Err(error) = print_counts(&mut context.output, counts, took) {
@@ -215,15 +247,22 @@ pub async fn run(context: &mut Context, args: LoadArgs) -> Result<Exit> {
     }
 }
 
-async fn write_mode(context: &Context) -> Result<WriteMode> {
+async fn write_mode(context: &Context, if_absent: bool) -> Result<WriteMode> {
     if context.keyspace().await?.is_some_and(|it| it.partitioner() == Partitioner::RoundRobin) {
+        if if_absent {
+            return Err(Failure::usage("--if-absent does not apply to a round-robin keyspace"));
+        }
         context.remark(
             "the keyspace is round-robin: values are appended under new keys, and loading the file \
              again appends them again",
         );
         return Ok(WriteMode::Append);
     }
-    Ok(if context.ack == AckLevel::Leader { WriteMode::Overwrite } else { WriteMode::IfChanged })
+    Ok(match context.ack {
+        _ if if_absent => WriteMode::IfAbsent,
+        AckLevel::Leader => WriteMode::Overwrite,
+        _ => WriteMode::IfChanged,
+    })
 }
 
 async fn crdt_importer(context: &Context, args: &LoadArgs) -> Result<Option<CrdtImporter>> {
@@ -268,6 +307,7 @@ fn print_retry_command(context: &Context, file: &Path) {
     let input = if file.as_os_str() == "-" { " with the same input" } else { "" };
     let skips = match context.ack {
         AckLevel::Leader => "",
+        _ if context.global.has_option("ttl") => "",
         _ => " (records that are already stored are not written again)",
     };
     let message = format!("To resolve the unknown outcomes, load again{input}{skips}:");

@@ -6,8 +6,8 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
+use clap::ValueEnum as _;
 use clap::parser::ValueSource;
-use clap::{CommandFactory as _, ValueEnum as _};
 use quorate_client::WriteId;
 
 use super::Cli;
@@ -21,8 +21,7 @@ pub const INTRODUCTION: &str =
 /// Returns the shell-quoted arguments, adding `--write-id` unless they already specify an id.
 pub fn command_line(words: &[OsString], id: &WriteId) -> String {
     // Only the parser can tell a flag from a key or a value that looks like one.
-    let has_id = Cli::command()
-        .try_get_matches_from(words)
+    let has_id = crate::syntax::parse(Cli::tree, words)
         .is_ok_and(|given| given.contains_id("write_id") || given.contains_id("session_id"));
     let mut line: Vec<String> = words.iter().map(|word| quote(word)).collect();
     if !has_id {
@@ -67,7 +66,7 @@ pub fn delete_line(
 
 /// Returns the options of a `del` command, except those that select keys and endpoints.
 fn delete_options(words: &[OsString]) -> Option<Vec<OsString>> {
-    let mut command = Cli::command();
+    let mut command = Cli::tree();
     let matches = command.try_get_matches_from_mut(words).ok()?;
     let given = matches.subcommand_matches("del")?;
     let options = command.find_subcommand("del")?.get_arguments().filter_map(|argument| {

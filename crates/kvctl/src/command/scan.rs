@@ -1,6 +1,6 @@
 //! `scan`: prints keys and values in byte order.
 
-use std::ffi::OsString;
+use std::ffi::OsStr;
 
 use bytes::Bytes;
 use clap::Args;
@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::decode;
 use crate::cli::crdt::ReadArgs;
 use crate::cli::history::SnapshotArgs;
+use crate::cli::range::RangeArgs;
 use crate::cli::{Encodings, Format};
 use crate::context::Context;
 use crate::exit::Exit;
@@ -24,17 +25,8 @@ const TABLE_ROWS: usize = 1_000;
 /// Arguments of `scan`.
 #[derive(Debug, Args)]
 pub struct ScanArgs {
-    /// Only keys that begin with PREFIX
-    #[arg(conflicts_with_all = ["start", "end"])]
-    pub prefix: Option<OsString>,
-
-    /// Lower bound (inclusive)
-    #[arg(long, value_name = "KEY")]
-    pub start: Option<OsString>,
-
-    /// Upper bound (exclusive)
-    #[arg(long, value_name = "KEY")]
-    pub end: Option<OsString>,
+    #[command(flatten)]
+    pub range: RangeArgs,
 
     /// Scan in descending order
     #[arg(long)]
@@ -66,13 +58,12 @@ pub struct ScanArgs {
 impl ScanArgs {
     /// Returns the lower and the upper bound. An empty one is unbounded.
     pub fn bounds(&self) -> Result<(Bytes, Bytes)> {
-        let key = |key: &Option<OsString>| {
-            decode(self.encodings.key_encoding, key.as_deref().unwrap_or_default())
-        };
-        if self.prefix.is_none() {
-            return Ok((key(&self.start)?, key(&self.end)?));
+        let key =
+            |key: Option<&OsStr>| decode(self.encodings.key_encoding, key.unwrap_or_default());
+        if self.range.prefix().is_none() {
+            return Ok((key(self.range.start.as_deref())?, key(self.range.end.as_deref())?));
         }
-        let range = TxnRange::from(quorate_client::txn::prefix(key(&self.prefix)?));
+        let range = TxnRange::from(quorate_client::txn::prefix(key(self.range.prefix())?));
         Ok((range.start, range.end))
     }
 }
@@ -83,13 +74,13 @@ pub async fn run(context: &mut Context, args: ScanArgs) -> Result<Exit> {
     if let Some(staleness) = context.global.max_staleness {
         scan = scan.max_staleness(staleness);
     }
-    if let Some(prefix) = &args.prefix {
+    if let Some(prefix) = args.range.prefix() {
         scan = scan.prefix(decode(encodings.key_encoding, prefix)?);
     }
-    if let Some(start) = &args.start {
+    if let Some(start) = &args.range.start {
         scan = scan.start(decode(encodings.key_encoding, start)?);
     }
-    if let Some(end) = &args.end {
+    if let Some(end) = &args.range.end {
         scan = scan.end(decode(encodings.key_encoding, end)?);
     }
     if let Some(time) = args.snapshot.time() {

@@ -9,7 +9,7 @@ use crate::failure::Result;
 use crate::wire::ListTransactionsRequest;
 
 /// Arguments of `txns`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct TxnsArgs {
     /// Show this transaction's intents and waiting requests; exit code 1 if it has ended
     #[arg(value_parser = transaction_id)]

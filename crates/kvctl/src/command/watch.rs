@@ -13,6 +13,7 @@ use self::resume::ResumeFile;
 use super::decode;
 use crate::cli::Encodings;
 use crate::cli::history::{NOW, parse_time};
+use crate::cli::range::RangeArgs;
 use crate::context::Context;
 use crate::duration;
 use crate::exit::Exit;
@@ -32,21 +33,12 @@ Examples:
   kvctl watch config/ -o json
   kvctl watch config/limit --exact --after 5m --until now")]
 pub struct WatchKeysArgs {
-    /// Only keys that begin with PREFIX
-    #[arg(conflicts_with_all = ["start", "end"])]
-    prefix: Option<OsString>,
+    #[command(flatten)]
+    range: RangeArgs,
 
     /// Only the key that equals PREFIX
-    #[arg(long, requires = "prefix", conflicts_with_all = ["start", "end"])]
+    #[arg(long, requires = "any_prefix", conflicts_with_all = ["start", "end"])]
     exact: bool,
-
-    /// Lower bound (inclusive)
-    #[arg(long, value_name = "KEY")]
-    start: Option<OsString>,
-
-    /// Upper bound (exclusive)
-    #[arg(long, value_name = "KEY")]
-    end: Option<OsString>,
 
     /// Start with the changes after TIME
     #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "now")]
@@ -102,10 +94,10 @@ async fn start(context: &Context, args: &WatchKeysArgs, token: Bytes) -> Result<
     let start = if token.is_empty() { args.after } else { NOW };
     let watch = context.client.watch().after(args.after).resume(token);
     let watch = watch.history_mark(args.history_mark.unwrap_or(0));
-    let mut watch = match &args.prefix {
+    let mut watch = match args.range.prefix() {
         Some(exact) if args.exact => watch.key(args.encodings.key(exact).map_err(Failure::usage)?),
-        Some(_) => watch.prefix(key(&args.prefix)?),
-        None => watch.start(key(&args.start)?).end(key(&args.end)?),
+        Some(prefix) => watch.prefix(decode(args.encodings.key_encoding, prefix)?),
+        None => watch.start(key(&args.range.start)?).end(key(&args.range.end)?),
     };
     if let Some(time) = args.until {
         // The cut of an idle keyspace is as old as its last entry, so it can precede the start.
@@ -138,7 +130,7 @@ async fn follow(
     file: &mut ResumeFile<'_>,
 ) -> Result<Exit> {
     if context.global.verbose {
-        context.remark(format!("watching after {}", watcher.progress()));
+        context.report_cut("watching after", watcher.progress());
     }
     let printer = EventPrinter { encodings: args.encodings, previous: args.previous };
     let mut end = pin!(context.interrupt.clone().end_of_stream());

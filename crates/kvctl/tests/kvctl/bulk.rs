@@ -205,3 +205,15 @@ fn an_open_loop_begins_on_time_whatever_the_answers_do() {
     assert_eq!((&stalled["count"], &stalled["unknown"]), (&0.into(), &1.into()), "{stalled}");
     assert_eq!(stalled["skipped"], 199, "{stalled}");
 }
+
+#[test]
+fn load_if_absent_keeps_the_first_value_of_each_key() {
+    for flag in ["--in-flight=1", "--ttl=1h", "--ack=leader"] {
+        let fake = FakeCluster::single();
+        call(&fake, &["put", "b", "old"]).ends(0);
+        let input = b"a\t1\nb\t1\nc\t1\nd\t1\na\t2\n";
+        let load = call_with(&fake, &["load", "-", "--if-absent", flag], input);
+        assert_eq!(load.ends(0), "3 put, 2 unchanged, 0 failed, 0 unknown\n");
+        assert_eq!(call(&fake, &["scan"]).ends(0), "a\t1\nb\told\nc\t1\nd\t1\n");
+    }
+}

@@ -70,3 +70,16 @@ fn load_skips_expired_records_and_removes_outdated_deadlines() {
     call(&fake, &["get", "c"]).ends(1);
     call_with(&fake, &["load", "-"], b"c\t3\texpires_at_ms=soon\n").ends(2);
 }
+
+#[test]
+fn load_gives_its_ttl_to_every_record_without_a_deadline() {
+    let later = (UNIX_EPOCH.elapsed().unwrap() + 3 * HOUR).as_millis();
+    let input = format!("a\t1\nb\t1\nc\t1\texpires_at_ms={later}\n");
+    for window in ["--in-flight=1", "--in-flight=9"] {
+        let fake = FakeCluster::single();
+        call(&fake, &["put", "b", "1"]).ends(0);
+        call_with(&fake, &["load", "-", "--ttl=1h", window], input.as_bytes()).ends(0);
+        let [a, b, c] = [b"a", b"b", b"c"].map(|key| fake.state().put_ttls[&key[..]]);
+        assert!(a == HOUR && b == HOUR && c > 2 * HOUR, "{window}: {a:?} {b:?} {c:?}");
+    }
+}

@@ -28,7 +28,7 @@ fn a_wrong_command_line_is_2() {
         &["put", "k", "v", "--write-id", "00/1"],
         &["get", "k", "--timeout", "5"],
         &["load", "/no/such/file"],
-        &["--endpoints", "nonsense", "get", "k"],
+        &["--endpoints", "non:sense", "get", "k"],
     ] {
         let called = call(&fake, words);
         assert!(!called.stderr.is_empty(), "{words:?} said nothing");
@@ -373,6 +373,33 @@ fn an_interrupted_load_waits_for_the_writes_in_flight_and_prints_its_counts() {
 #[test]
 fn a_load_ended_by_sigterm_prints_its_counts_too() {
     a_load_ended_by(Signal::TERM);
+}
+
+#[test]
+fn an_interrupted_command_does_not_wait_out_its_timeout() {
+    let cases = [
+        ("load -", "the outcome is unknown"),
+        ("-k events load - --in-flight 1", "line 1: retry it with `kvctl -k events append"),
+        ("bench put", "got no response"),
+    ];
+    let interrupted = cases.map(|(line, message)| {
+        let fake = FakeCluster::single();
+        fake.state().create_keyspace("events", quorate_client::api::Partitioner::RoundRobin);
+        fake.always_on(1, quorate_fake_cluster::Calls::Writes, Step::Hang);
+        let mut command = program();
+        command.args(["--endpoints", &fake.addresses[0], "--timeout=120s"]).args(line.split(' '));
+        let mut child = command.stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let lines: String = (0..200).map(|number| format!("{number}\tv\n")).collect();
+        child.stdin.take().unwrap().write_all(lines.as_bytes()).unwrap();
+        quorate_tests::until("a write arrives", Duration::from_secs(20), || fake.writes().pop());
+        send(&child, Signal::TERM);
+        (fake, child, message)
+    });
+    for (_fake, mut child, message) in interrupted {
+        assert_eq!(wait(&mut child), Some(4));
+        let said = std::io::read_to_string(child.stderr.take().unwrap()).unwrap();
+        assert!(said.contains(message) && said.lines().count() < 8, "{said}");
+    }
 }
 
 fn a_load_ended_by(signal: Signal) {

@@ -17,6 +17,8 @@ mod keys;
 mod keyspace_flag;
 mod placement;
 mod retries;
+mod spellings;
+mod surprises;
 mod terminal;
 mod transactions;
 

@@ -36,6 +36,9 @@ pub fn receipt(receipt: &Receipt) -> String {
     parts.push(format!("term {}", receipt.term));
     parts.push(format!("index {}", receipt.index));
     parts.push(format!("n{}", receipt.node_id));
+    if receipt.level() == ReadLevel::Snapshot {
+        parts.push(log_time(receipt.log_time));
+    }
     parts.join(" · ")
 }
 

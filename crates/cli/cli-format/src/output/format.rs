@@ -1,6 +1,6 @@
 //! The options that select the output format and the encodings.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use clap::{Args, ValueEnum};
 
@@ -33,7 +33,7 @@ pub struct Encodings {
 
 impl Encodings {
     /// Decodes a key argument.
-    pub fn key(&self, argument: &OsString) -> Result<bytes::Bytes, String> {
+    pub fn key(&self, argument: &OsStr) -> Result<bytes::Bytes, String> {
         use std::os::unix::ffi::OsStrExt as _;
         let key = self.key_encoding.decode(argument.as_bytes());
         let key = key.map_err(|error| format!("the key {} {error}", argument.display()))?;

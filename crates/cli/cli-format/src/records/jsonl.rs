@@ -1,8 +1,10 @@
 //! JSON lines: one JSON object per line, with `key` and `value`, or `key_base64` and `value_base64`
 //! for bytes that are not UTF-8. Every JSON output of kvctl has these names.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::{from_base64, to_base64};
@@ -30,6 +32,27 @@ pub fn parse(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>, u64), String> {
     let key = one_of("key", line.key, line.key_base64)?;
     let value = one_of("value", line.value, line.value_base64)?;
     Ok((key, value, line.expires_at_ms.unwrap_or(0)))
+}
+
+/// The fields of a record, and those that `get` and `scan` print about its origin.
+const KNOWN_FIELDS: [&str; 11] = [
+    "key",
+    "key_base64",
+    "value",
+    "value_base64",
+    "expires_at_ms",
+    "found",
+    "revision",
+    "create_revision",
+    "log_time_ms",
+    "log_time_logical",
+    "receipt",
+];
+
+/// Returns the fields of a line that its author may expect to have an effect, but that have none.
+pub fn ignored_fields(text: &[u8]) -> impl Iterator<Item = String> + use<> {
+    let fields: BTreeMap<String, IgnoredAny> = serde_json::from_slice(text).unwrap_or_default();
+    fields.into_keys().filter(|name| !KNOWN_FIELDS.contains(&name.as_str()))
 }
 
 /// Parses a line that must be an object. Serde alone would also fill a struct from an array.

@@ -1,8 +1,13 @@
 //! Notices about input that is valid, but may not mean what its author intended.
 
 use super::columns::{Columns, ValueSource};
+use super::encoding::escape;
+use super::jsonl;
 use super::lines::Line;
 use crate::records::RecordFormat::{Csv, Jsonl, Tsv};
+
+/// The most ignored fields that are named, apart from those with advice.
+const FIELDS_MAX: usize = 8;
 
 /// Collects the notices of one file. Each is given once.
 #[derive(Default)]
@@ -27,11 +32,25 @@ impl Notices {
         }
     }
 
+    fn check_fields(&mut self, line: &Line) {
+        for name in jsonl::ignored_fields(&line.text) {
+            let advice = match name.as_str() {
+                "ttl" => "; to make keys expire, use --ttl or the field expires_at_ms",
+                "lease_id" => "; use --lease",
+                "if_absent" => "; use --if-absent",
+                "op" => "; kvctl batch executes operations",
+                _ if self.given.len() < FIELDS_MAX => "",
+                _ => continue,
+            };
+            self.add(line, &format!("the field {} is ignored{advice}", escape(name.as_bytes())));
+        }
+    }
+
     /// Checks a record that is about to be stored.
     pub fn check(&mut self, line: &Line, columns: &Columns, key: &[u8], value: &[u8]) {
         let format = columns.dialect.format;
         if format == Jsonl {
-            return;
+            return self.check_fields(line);
         }
         let is_first = self.first_ended_with_cr.is_none();
         let cr = line.ending == b"\r";

@@ -1,6 +1,6 @@
 //! The loader, which writes records concurrently while preserving their order for each key.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
 use std::future::Future;
 use std::io::{self, BufReader, LineWriter, Write};
@@ -154,6 +154,11 @@ pub struct Loader<S> {
     stopped: Option<Failure>,
     /// Keys with a record in flight; the next record of such a key waits for it.
     busy: HashSet<Bytes>,
+    /// The lines of the records in flight.
+    open_lines: HashSet<u64>,
+    is_interrupted: bool,
+    /// The failures since Ctrl-C by their message, with their lines. Each is printed once.
+    late_failures: BTreeMap<String, (Failure, Vec<u64>)>,
     is_ordered: bool,
     /// The records that may be in flight now; see [`INITIAL_WINDOW`].
     window: usize,
@@ -195,6 +200,9 @@ where
             exit: Exit::Done,
             stopped: None,
             busy: HashSet::new(),
+            open_lines: HashSet::new(),
+            is_interrupted: false,
+            late_failures: BTreeMap::new(),
             is_ordered: true,
             window: INITIAL_WINDOW,
             bytes_in_flight: 0,
@@ -218,12 +226,33 @@ where
     }
 
     /// Stores all records. Stops early at a malformed record, after too many failures and on
-    /// Ctrl-C, but always waits for the records in flight.
+    /// Ctrl-C. It waits for the records in flight, but after Ctrl-C only briefly.
     pub async fn run(
         mut self,
-        mut records: mpsc::Receiver<Result<Record, RecordError>>,
+        records: mpsc::Receiver<Result<Record, RecordError>>,
         interrupt: &Interrupt,
     ) -> LoadSummary {
+        tokio::select! {
+            () = self.store_all(records, interrupt) => {}
+            () = interrupt.grace_over() => {
+                self.stop(Failure::new(Exit::Interrupted, "interrupted"));
+                let uncommitted = self.uncommitted.iter().map(|(line, ..)| *line);
+                let lines = self.open_lines.drain().chain(uncommitted).collect();
+                self.unknown(lines, "the outcome is unknown: interrupted before a response came");
+            }
+        }
+        for (failure, lines) in self.late_failures.values_mut() {
+            self.progress.all_failed(lines, failure);
+        }
+        self.progress.finish();
+        LoadSummary { counts: self.counts, exit: self.exit, stopped: self.stopped }
+    }
+
+    async fn store_all(
+        &mut self,
+        mut records: mpsc::Receiver<Result<Record, RecordError>>,
+        interrupt: &Interrupt,
+    ) {
         let mut in_flight = FuturesUnordered::new();
         let mut head: Option<Record> = None;
         let mut at_end = false;
@@ -254,14 +283,13 @@ where
                 () = tokio::time::sleep_until(flush_at.unwrap_or(now)), if flush_at.is_some() => {
                     self.flush(interrupt).await;
                 }
-                () = &mut interrupted, if self.stopped.is_none() => {
+                () = &mut interrupted, if !self.is_interrupted => {
+                    self.is_interrupted = true;
                     self.stop(Failure::new(Exit::Interrupted, "interrupted"));
                 }
             }
         }
         self.flush(interrupt).await;
-        self.progress.finish();
-        LoadSummary { counts: self.counts, exit: self.exit, stopped: self.stopped }
     }
 
     /// Takes the next record if it may start now.
@@ -294,6 +322,7 @@ where
         }
         self.progress.at(record.end);
         let (line, key, bytes) = (record.line, record.key.clone(), record_bytes(&record));
+        self.open_lines.insert(line);
         self.bytes_in_flight += bytes;
         let stored = (self.store)(record);
         async move { (line, key, bytes, stored.await) }
@@ -301,6 +330,7 @@ where
 
     fn ended(&mut self, (line, key, bytes, stored): Completion) {
         self.busy.remove(&key);
+        self.open_lines.remove(&line);
         self.bytes_in_flight -= bytes;
         self.window = if stored.is_ok() { self.window + 1 } else { INITIAL_WINDOW };
         match stored {
@@ -317,7 +347,12 @@ where
                 };
                 *count += 1;
                 self.exit = self.exit.and(failure.exit);
-                self.progress.failed(line, &failure);
+                if self.is_interrupted && !self.progress.json {
+                    let like = self.late_failures.entry(failure.message.clone());
+                    like.or_insert_with(|| (failure.clone(), Vec::new())).1.push(line);
+                } else {
+                    self.progress.failed(line, &failure);
+                }
                 self.failures += 1;
                 if self.failures == self.limits.max_failures && self.stopped.is_none() {
                     self.limit_reached_at = Some(line);
@@ -364,15 +399,19 @@ where
                 lost.push(line);
             }
         }
-        if !lost.is_empty() {
-            lost.sort_unstable();
-            self.counts.unknown += lost.len() as u64;
+        let cause = match &report {
+            Ok(_) => "the shard or its leader changed before the commit was confirmed",
+            Err(error) => &error.detail().message,
+        };
+        self.unknown(lost, &format!("possibly lost: {cause}"));
+    }
+
+    /// Counts and reports records whose outcome is unknown for the same reason.
+    fn unknown(&mut self, mut lines: Vec<u64>, message: &str) {
+        if !lines.is_empty() {
+            self.counts.unknown += lines.len() as u64;
             self.exit = self.exit.and(Exit::Unknown);
-            let cause = match &report {
-                Ok(_) => "the shard or its leader changed before the commit was confirmed",
-                Err(error) => &error.detail().message,
-            };
-            self.progress.possibly_lost(&lost, cause);
+            self.progress.all_failed(&mut lines, &Failure::unknown(message, None));
         }
     }
 

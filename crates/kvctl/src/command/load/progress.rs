@@ -14,7 +14,7 @@ pub struct LoadProgress {
     bar: Option<ProgressBar>,
     started: std::time::Instant,
     /// Failures are printed as JSON.
-    json: bool,
+    pub json: bool,
 }
 
 impl LoadProgress {
@@ -66,11 +66,11 @@ impl LoadProgress {
         self.print(&message);
     }
 
-    /// Prints the sorted `lines` of records that were acknowledged early but never confirmed.
-    pub fn possibly_lost(&self, lines: &[u64], cause: &str) {
-        let failure = Failure::unknown(format!("possibly lost: {cause}"), None);
+    /// Prints a failure that the records of all `lines` share.
+    pub fn all_failed(&self, lines: &mut [u64], failure: &Failure) {
+        lines.sort_unstable();
         if self.json || lines.len() == 1 {
-            return lines.iter().for_each(|line| self.failed(*line, &failure));
+            return lines.iter().for_each(|line| self.failed(*line, failure));
         }
         self.print(&format!("lines {}: {failure}", ranges(lines)));
     }

@@ -8,16 +8,17 @@ use bytes::Bytes;
 use futures::future::join_all;
 use quorate_cli_format::records::Record;
 use quorate_client::limits::TTL_MIN;
-use quorate_client::{Client, Error};
+use quorate_client::{Client, Error, WriteId, WriteIdSlot};
 use tokio::sync::Semaphore;
 
 use super::loader::StoredRecord;
 use crate::cli::lease::Fence;
 use crate::command::crdt::records::CrdtImporter;
-use crate::command::write::fenced;
+use crate::command::write::{condition_from_flags, fenced};
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
-use crate::wire::{AckLevel, ReadLevel, Receipt};
+use crate::wire::batch_operation::Action;
+use crate::wire::{AckLevel, BatchOperation, PutAction, ReadLevel, Receipt};
 
 /// How records are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +26,8 @@ pub enum WriteMode {
     /// Only if the key has another value. A batch reads its keys first. Alone, a new key takes one
     /// conditional write, and a changed key takes a second, unconditional one.
     IfChanged,
+    /// Only if the key is absent. A batch reads its keys first, and has a condition on each.
+    IfAbsent,
     /// Unconditionally, so that the leader may acknowledge the write early.
     Overwrite,
     /// Under a new key.
@@ -39,7 +42,11 @@ pub struct RecordWriter {
     crdt: Option<CrdtImporter>,
     /// The lease of the records that have no deadline.
     lease: Option<u64>,
+    /// The TTL of the records that have no deadline.
+    ttl: Option<Duration>,
     fence: Option<Fence>,
+    /// The write id of each line whose append is in flight.
+    appends: RefCell<BTreeMap<u64, WriteIdSlot>>,
     /// Limits the records that are written alone at one time.
     alone: Semaphore,
     /// Only each shard's last receipt. One per record would flood the output.
@@ -55,9 +62,9 @@ enum Expiry {
 }
 
 impl Expiry {
-    fn of(record: &Record) -> Expiry {
+    fn of(record: &Record, default: Option<Duration>) -> Expiry {
         if record.expires_at_ms == 0 {
-            return Expiry::Never;
+            return default.map_or(Expiry::Never, Expiry::After);
         }
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let left = Duration::from_millis(record.expires_at_ms).checked_sub(now);
@@ -78,12 +85,20 @@ impl RecordWriter {
         alone_max: usize,
     ) -> RecordWriter {
         let (alone, receipts) = (Semaphore::new(alone_max), RefCell::default());
-        RecordWriter { client, mode, crdt, lease, fence, alone, receipts }
+        let appends = RefCell::default();
+        RecordWriter { client, mode, crdt, lease, ttl: None, fence, appends, alone, receipts }
+    }
+
+    /// Sets the TTL of the records that have no deadline.
+    pub fn with_ttl(self, ttl: Option<Duration>) -> RecordWriter {
+        RecordWriter { ttl, ..self }
     }
 
     /// Returns whether [`RecordWriter::store_batch`] may be used.
     pub fn can_batch(&self) -> bool {
-        self.mode == WriteMode::IfChanged && self.crdt.is_none() && self.fence.is_none()
+        matches!(self.mode, WriteMode::IfChanged | WriteMode::IfAbsent)
+            && self.crdt.is_none()
+            && self.fence.is_none()
     }
 
     /// Stores records of one shard with distinct keys, and returns the result of each. If the batch
@@ -102,16 +117,20 @@ impl RecordWriter {
 
     /// Sets the result of each record that its key already has. Returns false if a read is refused.
     async fn find_unchanged(&self, records: &[Record], results: &mut [Pending]) -> bool {
-        let is_permanent = |record: &Record| record.expires_at_ms == 0 && self.lease.is_none();
-        let compared = records.iter().zip(results).filter(|(record, _)| is_permanent(record));
+        let if_absent = self.mode == WriteMode::IfAbsent;
+        let may_stay = |record: &Record| match Expiry::of(record, self.ttl) {
+            Expiry::Passed => false,
+            expiry => if_absent || expiry == Expiry::Never && self.lease.is_none(),
+        };
+        let compared = records.iter().zip(results).filter(|(record, _)| may_stay(record));
         let compared: Vec<_> = compared.collect();
         let keys = compared.iter().map(|(record, _)| record.key.clone());
         let found = self.client.multi_get(keys).level(ReadLevel::Linearizable).await;
         for ((record, result), found) in compared.into_iter().zip(found) {
             *result = match found.map_err(Failure::from) {
-                Ok(it) if it.found && it.value == record.value => {
+                Ok(it) if it.found && (if_absent || it.value == record.value) => {
                     let stored = self.stored(it.revision, it.receipt);
-                    let is_same = it.expires_at_ms == 0 && it.lease_id == 0;
+                    let is_same = if_absent || it.expires_at_ms == 0 && it.lease_id == 0;
                     is_same.then_some(Ok(StoredRecord { unchanged: true, ..stored }))
                 }
                 Ok(_) => None,
@@ -126,19 +145,27 @@ impl RecordWriter {
     async fn put_rest(&self, records: &[Record], results: &mut [Pending]) {
         let (mut batch, mut written) = (self.client.batch(), Vec::new());
         for (record, result) in records.iter().zip(results).filter(|(_, it)| it.is_none()) {
-            let (key, value) = (record.key.clone(), record.value.clone());
-            batch = match (Expiry::of(record), self.lease) {
-                (Expiry::Passed, _) => continue,
-                (Expiry::After(ttl), _) => batch.put_with_ttl(key, value, ttl),
-                (Expiry::Never, Some(lease)) => batch.put_with_lease(key, value, lease),
-                (Expiry::Never, None) => batch.put(key, value),
+            let (ttl, lease_id) = match Expiry::of(record, self.ttl) {
+                Expiry::Passed => continue,
+                Expiry::After(ttl) => (ttl.try_into().ok(), 0),
+                Expiry::Never => (None, self.lease.unwrap_or(0)),
             };
+            batch = batch.operation(BatchOperation {
+                key: record.key.clone(),
+                action: Some(Action::Put(PutAction { value: record.value.clone() })),
+                condition: condition_from_flags(self.mode == WriteMode::IfAbsent, None),
+                ttl,
+                lease_id,
+                return_previous: false,
+            });
             written.push(result);
         }
         if written.is_empty() {
             return;
         }
         let outcome = match batch.await.map_err(Failure::from) {
+            // A key has appeared since it was read.
+            Ok(response) if !response.applied => return,
             Ok(response) => Ok(self.stored(response.revision, response.receipt)),
             // The client has retried these until its deadline.
             Err(mut failure) if matches!(failure.exit, Exit::Unknown | Exit::Unavailable) => {
@@ -154,7 +181,7 @@ impl RecordWriter {
     /// Stores one record.
     pub async fn store(&self, record: Record) -> Result<StoredRecord> {
         let _permit = self.alone.acquire().await;
-        let (expiry, Record { key, value, .. }) = (Expiry::of(&record), record);
+        let (expiry, Record { key, value, line, .. }) = (Expiry::of(&record, self.ttl), record);
         if let Some(crdt) = &self.crdt {
             if expiry != Expiry::Never {
                 return Err(Failure::usage("the keys of a CRDT keyspace cannot expire"));
@@ -162,23 +189,32 @@ impl RecordWriter {
             let receipt = Box::pin(crdt.store(&key, value)).await?;
             return Ok(StoredRecord { unchanged: receipt.is_none(), ..self.stored(0, receipt) });
         }
-        match expiry {
-            Expiry::Never => self.write(key, value, None).await,
-            Expiry::After(ttl) => self.write(key, value, Some(ttl)).await,
-            Expiry::Passed => Ok(StoredRecord { expired: true, ..StoredRecord::default() }),
+        let ttl = match expiry {
+            Expiry::Never => None,
+            Expiry::After(ttl) => Some(ttl),
+            Expiry::Passed => return Ok(StoredRecord { expired: true, ..StoredRecord::default() }),
+        };
+        match self.mode {
+            WriteMode::Append => self.append(line, value, ttl).await,
+            _ => self.write(key, value, ttl).await,
         }
     }
 
-    async fn write(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<StoredRecord> {
-        if self.mode == WriteMode::Append {
-            let mut append = self.client.append(value);
-            if let Some(ttl) = ttl {
-                append = append.ttl(ttl);
-            }
-            let appended = append.await.map_err(|it| self.append_failure(it))?;
-            let stored = self.stored(appended.revision, appended.receipt);
-            return Ok(StoredRecord { appended_key: Some(appended.key), ..stored });
+    async fn append(&self, line: u64, value: Bytes, ttl: Option<Duration>) -> Result<StoredRecord> {
+        let slot = WriteIdSlot::default();
+        let mut append = self.client.append(value).note_write_id(&slot);
+        if let Some(ttl) = ttl {
+            append = append.ttl(ttl);
         }
+        self.appends.borrow_mut().insert(line, slot);
+        let appended = append.await;
+        self.appends.borrow_mut().remove(&line);
+        let appended = appended.map_err(|it| self.append_failure(it))?;
+        let stored = self.stored(appended.revision, appended.receipt);
+        Ok(StoredRecord { appended_key: Some(appended.key), ..stored })
+    }
+
+    async fn write(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<StoredRecord> {
         if self.mode == WriteMode::IfChanged && ttl.is_none() && self.lease.is_none() {
             let put = fenced!(self.client.put(key.clone(), value.clone()), self.fence.clone());
             let first = put.if_absent().return_previous().await?;
@@ -197,8 +233,13 @@ impl RecordWriter {
         } else if let Some(lease) = self.lease {
             put = put.lease(lease);
         }
+        let if_absent = self.mode == WriteMode::IfAbsent;
+        if if_absent {
+            put = put.if_absent();
+        }
         let put = put.await?;
-        Ok(self.stored(put.revision, put.receipt))
+        let unchanged = if_absent && !put.applied;
+        Ok(StoredRecord { unchanged, ..self.stored(put.revision, put.receipt) })
     }
 
     /// Returns whether a key exists and does not expire, which a write's response does not tell.
@@ -226,12 +267,21 @@ impl RecordWriter {
     fn append_failure(&self, error: Error) -> Failure {
         let failure = Failure::from(error);
         let Some(id) = failure.write() else { return failure };
-        let message = format!(
-            "{}; retry it with `kvctl -k {} append --write-id {id} VALUE`",
-            failure.message,
-            self.client.keyspace_name()
-        );
+        let message = format!("{}; {}", failure.message, self.append_retry(id));
         Failure { message, ..failure }
+    }
+
+    /// Returns the way to resolve each append that was sent, but not waited for.
+    pub fn abandoned_appends(&self) -> Vec<String> {
+        let sent =
+            self.appends.take().into_iter().filter_map(|(line, slot)| Some((line, slot.get()?)));
+        sent.map(|(line, id)| format!("line {line}: {}", self.append_retry(&id))).collect()
+    }
+
+    fn append_retry(&self, id: &WriteId) -> String {
+        let keyspace = self.client.keyspace_name();
+        let ttl = self.ttl.map(|ttl| format!(" --ttl {}ms", ttl.as_millis())).unwrap_or_default();
+        format!("retry it with `kvctl -k {keyspace} append --write-id {id}{ttl} VALUE`")
     }
 }
 
