@@ -66,7 +66,9 @@ for binary in kvnode kvctl; do
         mkdir -p "$(dirname "$file")"
         "$prefix/bin/$binary" completion "${entry%%:*}" >"$file"
     done
+    "$prefix/bin/$binary" man --out "$prefix/share/man/man1"
 done
+gzip -9n "$prefix"/share/man/man1/*.1
 install -D -m 644 -t "$prefix/lib/systemd/system" "$top"/deploy/systemd/*
 install -D -m 644 -t "$prefix/share/doc/quorate" "$top/README.md" "$top/LICENSE"
 install -D -m 644 -t "$prefix/share/doc/quorate/docs" "$top"/docs/*.*

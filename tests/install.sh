@@ -88,7 +88,8 @@ in_namespaces() {
     rm /usr/local/bin/{kvnode,kvctl}
 
     echo "--- Debian package"
-    dpkg --install quorate_*.deb
+    # Minimal images tell dpkg to leave out man pages.
+    dpkg --path-include '/usr/share/man/*' --install quorate_*.deb
     put_and_get kvnode dev --ephemeral
     local unit=$units/kvnode.service start binary
     systemd-analyze verify --man=no --recursive-errors=no "$unit" "$units"/quorate-backup.{service,timer}
@@ -98,6 +99,7 @@ in_namespaces() {
         bash -ec ". /usr/share/bash-completion/completions/$binary; complete -p $binary"
         [ -s "/usr/share/zsh/vendor-completions/_$binary" ]
         [ -s "/usr/share/fish/vendor_completions.d/$binary.fish" ]
+        zcat /usr{,/local}/share/man/man1/$binary{,-version}.1.gz | grep -c '^\.TH' | grep -qx 4
     done
 
     echo "--- scheduled backups"
