@@ -433,6 +433,30 @@ groups:
           description: >-
             A restore would lose all writes since then.
           runbook: "docs/monitoring.md#quoratebackupold"
+      - alert: QuorateBackupGap
+        expr: >-
+          max without (instance) (quorate_protection_gap{kind=~"hold_overrun|backup_gap"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A backup or mirror has missed changes of keyspace {{ $labels.keyspace }}
+          description: >-
+            Some of its past states cannot be restored.
+          runbook: "docs/monitoring.md#quoratebackupgap"
+      - alert: QuorateKeyspaceLeftOut
+        expr: >-
+          max without (instance) (quorate_protection_gap{kind=~"not_backed_up|not_mirrored"}) > 0
+        for: 90m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Backups or mirrors leave out keyspace {{ $labels.keyspace }} ({{ $labels.kind }})
+          description: >-
+            A restore or promotion would bring back only the other keyspaces.
+          runbook: "docs/monitoring.md#quoratekeyspaceleftout"
       - alert: QuorateMirrorLag
         expr: >-
           min without (instance) (quorate_mirror_lag_seconds) > 60

@@ -665,6 +665,52 @@ tests:
               ALERTS{alertname="QuorateBackupOld", alertstate="firing",
               job="quorate", keyspace="bad", severity="warning"}
             value: 1
+  - name: QuorateBackupGap
+    interval: 1m
+    input_series:
+      - series: 'quorate_protection_gap{instance="a", keyspace="bad", kind="hold_overrun"}'
+        values: '1+0x99'
+      - series: 'quorate_protection_gap{instance="a", keyspace="bad", kind="backup_gap"}'
+        values: '1+0x99'
+      - series: 'quorate_protection_gap{instance="a", keyspace="ok", kind="hold_overrun"}'
+        values: '1 stale'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 0m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 3m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateBackupGap", alertstate="firing",
+              keyspace="bad", kind="hold_overrun", severity="warning"}
+            value: 1
+          - labels: >-
+              ALERTS{alertname="QuorateBackupGap", alertstate="firing",
+              keyspace="bad", kind="backup_gap", severity="warning"}
+            value: 1
+  - name: QuorateKeyspaceLeftOut
+    interval: 1m
+    input_series:
+      - series: 'quorate_protection_gap{instance="a", keyspace="bad", kind="not_backed_up"}'
+        values: '1+0x99'
+      - series: 'quorate_protection_gap{instance="a", keyspace="bad", kind="not_mirrored"}'
+        values: '1+0x99'
+      - series: 'quorate_protection_gap{instance="a", keyspace="ok", kind="not_backed_up"}'
+        values: '1+0x60 stale'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 89m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 92m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateKeyspaceLeftOut", alertstate="firing",
+              keyspace="bad", kind="not_backed_up", severity="warning"}
+            value: 1
+          - labels: >-
+              ALERTS{alertname="QuorateKeyspaceLeftOut", alertstate="firing",
+              keyspace="bad", kind="not_mirrored", severity="warning"}
+            value: 1
   - name: QuorateMirrorLag
     interval: 1m
     input_series:

@@ -529,8 +529,11 @@ def crdts(at):
 def history(at):
     """A watch between two cuts has exactly the changes by which their snapshots differ."""
     node, other, name = at.node, next(at.others), f"history-{uuid.uuid4()}"
-    node.refused("History.Cut", "NOT_RECORDING")
-    node.refused("History.Watch", "NOT_RECORDING")
+    off, settings = f"off-{uuid.uuid4()}", {"retention": {"seconds": 0}}
+    node.call("Keyspaces.CreateKeyspace", name=off, shards=1, settings=settings)
+    node.refused("History.Cut", "NOT_RECORDING", keyspace=off)
+    node.refused("History.Watch", "NOT_RECORDING", keyspace=off)
+    node.call("Keyspaces.DropKeyspace", name=off)
     settings = {"retention": {"seconds": 600}}
     node.call("Keyspaces.CreateKeyspace", name=name, shards=4, settings=settings)
     keys, cuts = [b"%d" % number for number in range(8)], {}

@@ -5,6 +5,7 @@ mod bank;
 mod crdt;
 mod encryption;
 mod fixture;
+mod gaps;
 mod interrupted;
 mod limits;
 mod mirror;

@@ -5,6 +5,7 @@ mod bad_input;
 mod cuts;
 mod login;
 mod long_lived;
+mod on_demand;
 mod reported;
 mod watch_faults;
 pub(crate) mod watcher;

@@ -73,8 +73,8 @@
 //!
 //! # Watches and snapshots
 //!
-//! In a keyspace with a [retention](Client::set_retention), [`Client::watch`] streams changes, and
-//! reads can see all shards at one [cut](Client::cut).
+//! [`Client::watch`] streams changes, and reads can see all shards at one [cut](Client::cut). With
+//! a [retention](Client::set_retention), both also reach into the past.
 //!
 //! # Leases, locks and elections
 //!
@@ -193,6 +193,8 @@ pub use quorate_proto::escape;
 /// The rules for keyspace names.
 pub use quorate_proto::keyspace;
 
+/// The cluster version from which holds exceed the default size of the change history.
+pub use quorate_proto::version::GAP_LEVEL;
 /// The cluster version from which an import accepts leases and create revisions.
 pub use quorate_proto::version::IMPORT_ATTRIBUTES_LEVEL;
 

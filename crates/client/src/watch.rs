@@ -18,8 +18,8 @@ use crate::kv::builder::{ResponseFuture, common_methods, wire_ttl};
 use crate::long_call::LongCall;
 
 impl Client {
-    /// Streams the changes of a key, a prefix, a range or the whole keyspace, which must have a
-    /// [retention](Client::set_retention).
+    /// Streams the changes of a key, a prefix, a range or the whole keyspace. A start in the past
+    /// needs a [retention](Client::set_retention).
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {

@@ -8,9 +8,10 @@ use bytes::Bytes;
 use crate::duration::non_negative;
 use crate::limits::{KEYSPACE_NAME_BYTES_MAX, RETENTION_BYTES_DEFAULT};
 use crate::v1::{
-    ClusterMap, KeyspaceSettings, LabelMatch, ListPartition, MapKeyspace, MapKeyspaceState,
-    MapNode, MapShard, Partitioner, Placement,
+    ClusterMap, KeyspaceMode, KeyspaceSettings, LabelMatch, ListPartition, MapKeyspace,
+    MapKeyspaceState, MapNode, MapShard, Partitioner, Placement,
 };
+use crate::version::DEMAND_LEVEL;
 
 /// The id of the keyspace that every cluster has.
 pub const DEFAULT_KEYSPACE_ID: u32 = 0;
@@ -21,6 +22,12 @@ pub const DEFAULT_KEYSPACE: &str = "default";
 /// The hold that keeps a standby's changes since its last checkpoint, which a promotion undoes. It
 /// is never evicted, and changing it requires the rights of `SetMode`.
 pub const STANDBY_HOLD: &str = "standby";
+
+/// The hold that all reverts share, so that they cannot crowd out those of backups.
+pub const REVERT_HOLD: &str = "revert";
+
+/// The start of the name of a mirror's hold on its source.
+pub const MIRROR_HOLD_PREFIX: &str = "mirror-";
 
 static UNALTERED_DEFAULT: LazyLock<MapKeyspace> = LazyLock::new(|| MapKeyspace {
     name: DEFAULT_KEYSPACE.to_owned(),
@@ -74,6 +81,16 @@ impl ClusterMap {
         self.keyspaces.iter().find(|keyspace| keyspace.name == name)
     }
 
+    /// Returns whether watches and snapshot reads can make a keyspace record its changes.
+    #[must_use]
+    pub fn accepts_demand(&self, keyspace: &MapKeyspace) -> bool {
+        self.cluster_version >= DEMAND_LEVEL
+            && keyspace.settings().retention.is_none()
+            && keyspace.mode() != KeyspaceMode::Restoring
+            && !keyspace.is_crdt()
+            && !keyspace.is_dropping()
+    }
+
     /// Returns the effective placement of a shard: its partition's, then its keyspace's, then the
     /// cluster's replication factor.
     #[must_use]
@@ -102,11 +119,19 @@ impl MapKeyspace {
         self.state() == MapKeyspaceState::Dropping
     }
 
-    /// Returns whether the keyspace records changes, because it has a retention or a hold. A hold
-    /// counts until the meta group's leader removes it, so the result depends on no clock.
+    /// Returns whether the keyspace records changes, for a retention, a hold or a demand. The last
+    /// two count until the meta group's leader removes them, so the result depends on no clock.
     #[must_use]
     pub fn records_changes(&self) -> bool {
-        self.settings().history_retention().is_some() || !self.holds.is_empty()
+        self.settings().history_retention().is_some()
+            || !self.holds.is_empty()
+            || self.records_on_demand()
+    }
+
+    /// Returns whether the keyspace sets no retention, and records for watches or snapshot reads.
+    #[must_use]
+    pub fn records_on_demand(&self) -> bool {
+        self.recording_demand != 0 && self.settings().retention.is_none()
     }
 
     /// Returns the log time of the oldest hold, after which changes are kept.

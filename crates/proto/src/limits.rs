@@ -155,6 +155,12 @@ pub const PROGRESS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of holds on a keyspace's change history.
 pub const HOLDS_MAX: usize = 8;
 
+/// Maximum number of omitted keyspaces that a mirror stores in its standby.
+pub const MIRROR_OMISSIONS_MAX: usize = 64;
+
+/// Maximum length of the reason for each.
+pub const OMISSION_REASON_BYTES_MAX: usize = 256;
+
 /// Default lifetime of a hold.
 pub const HOLD_TTL_DEFAULT: Duration = Duration::from_secs(72 * 3_600);
 

@@ -66,6 +66,13 @@ pub const NAME_LEVEL: u32 = 6;
 /// The feature level that introduces the recovery of single shards.
 pub const RECOVERY_LEVEL: u32 = 6;
 
+/// The feature level from which a keyspace without a retention records for its readers.
+pub const DEMAND_LEVEL: u32 = 6;
+
+/// The feature level from which holds exceed the default size of the history, and the map lists
+/// the gaps of backups and mirrors.
+pub const GAP_LEVEL: u32 = 6;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

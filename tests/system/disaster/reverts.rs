@@ -102,6 +102,7 @@ async fn leases_are_skipped_and_deadlines_are_kept() {
 async fn a_backup_reverts_a_keyspace_without_history() {
     let (cluster, other) = two_clusters().await;
     let at = location(&cluster);
+    kvctl(&cluster, "keyspace alter default --retention 0");
     script(&cluster, &format!("put k1 1; put k2 1; put k3 1; put z 1; backup create {at}"));
     let cut = script(&cluster, "put k2 0; put k2 2; del k3; put k0 2; cut");
     script(&cluster, "del --prefix k; put k3 3; put z 3");

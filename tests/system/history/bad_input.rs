@@ -82,6 +82,7 @@ async fn invalid_requests_are_rejected_with_their_reason() {
     kvctl(&cluster, "keyspace create votes --shards 1 --type counter", 0);
     assert_all_rejected(&cluster, "votes", WrongKind).await;
     assert_all_rejected(&cluster, "absent", BadKeyspace).await;
+    kvctl(&cluster, "keyspace alter default --retention 0", 0);
     check_history(&cluster).await;
     check_leases(&cluster).await;
     assert!(!cluster.client().get("k").await.unwrap().found);

@@ -22,7 +22,7 @@ async fn watchers(cluster: &Cluster, nodes: &[u64]) -> Vec<Watcher> {
 }
 
 /// Writes during and after `fault`, and returns the number of writes.
-async fn write_during(cluster: &mut Cluster, fault: impl AsyncFnOnce(&mut Cluster)) -> usize {
+pub async fn write_during(cluster: &mut Cluster, fault: impl AsyncFnOnce(&mut Cluster)) -> usize {
     let (client, (stop, mut stopped)) = (cluster.client(), oneshot::channel());
     let writer = tokio::spawn(async move {
         let (mut count, mut is_last) = (0, false);
@@ -42,7 +42,7 @@ async fn write_during(cluster: &mut Cluster, fault: impl AsyncFnOnce(&mut Cluste
 }
 
 /// Checks that there are `count` events, each of which follows the one before it on its key.
-async fn expect_writes(watcher: &mut Watcher, count: usize) {
+pub async fn expect_writes(watcher: &mut Watcher, count: usize) {
     let mut revisions = BTreeMap::new();
     for event in watcher.take(count).await {
         if let Some(before) = revisions.insert(row(&event).key.clone(), row(&event).revision) {

@@ -75,8 +75,7 @@ impl Shell {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_basic_commands_work_without_options() {
     let sh = Shell::start().await;
-    sh.says("kvctl watch config/", 5, "kvctl keyspace alter default --retention");
-    sh.ok("kvctl keyspace alter default --retention 10m");
+    sh.says("kvctl watch config/ --after 1m", 5, "kvctl keyspace alter default --retention");
     let mut watch = sh.spawn("kvctl watch config/ -o json");
     // Only an event shows that the watch has started.
     let writer = sh.spawn("sh -c 'while :; do kvctl put config/ping 1; sleep 0.1; done'");

@@ -30,7 +30,7 @@ use crate::cluster::membership::kvctl;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 77] = [
+const CONSTANT: [(&str, &str); 78] = [
     ("quorate_throttled_seconds", "the suite `api::overload` checks it"),
     ("quorate_etcd_watchers", "the suite `etcd::watches` checks it"),
     ("quorate_etcd_watch_events", "the same"),
@@ -41,6 +41,7 @@ const CONSTANT: [(&str, &str); 77] = [
     ("quorate_mirror_lag_seconds", "the same"),
     ("quorate_history_hold_age_seconds", "the same"),
     ("quorate_keyspace_mode", "the same"),
+    ("quorate_protection_gap", "the suite `disaster::gaps` checks it"),
     ("quorate_watches", "the suite `history::long_lived` checks it"),
     ("quorate_watch_feeds", "the same"),
     ("quorate_watch_events", "the same"),

@@ -1,5 +1,6 @@
 //! Takes one backup: copies what a chain lacks up to a new cut, and commits a manifest.
 
+use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use futures::TryStreamExt as _;
@@ -11,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::coverage::{Coverage, inexact_copy, is_crdt, omission};
 use crate::error::{Error, Result};
+use crate::gap::{CAUSES, Gaps, Predecessor, has_survivor};
 use crate::hold::Hold;
 use crate::observer::Observer;
 use crate::standby::{checkpoint_time, standbys};
@@ -56,6 +58,7 @@ pub(crate) struct Job<'a> {
     pub rate: RateLimit,
     /// Present if the backups include users and roles.
     pub users: Option<Exporter>,
+    pub predecessor: RefCell<Predecessor>,
 }
 
 /// What differs between the backups of a run.
@@ -77,13 +80,39 @@ impl Job<'_> {
         history: &[u8],
         options: CaptureOptions,
     ) -> Result<Backup> {
+        // A keyspace that has lost changes gets a new base, so that the others keep their times.
+        let mut lost = Vec::new();
+        loop {
+            let result = Box::pin(self.attempt(writer, history, options, &lost)).await;
+            let name = result.as_ref().err().and_then(Error::lost_history).map(str::to_owned);
+            let Some(name) = name.filter(|name| !lost.contains(name)) else { return result };
+            lost.push(name.clone());
+            if !writer.last().is_some_and(|last| has_survivor(last, &lost)) {
+                return result;
+            }
+            self.observer.notice(&format!(
+                "copying keyspace {name} again, because it no longer has all changes since the \
+                 last backup: {CAUSES}"
+            ));
+            writer.discard(None).await?;
+        }
+    }
+
+    async fn attempt(
+        &self,
+        writer: &mut Writer,
+        history: &[u8],
+        options: CaptureOptions,
+        lost: &[String],
+    ) -> Result<Backup> {
         let started = Instant::now();
         if !options.periodic {
             // Finds a missing right before the copy.
             self.read_users().await?;
         }
-        let previous = writer.last().map_or(&[][..], |last| &last.keyspaces);
-        let mut coverage = Coverage::read(self.cluster, &self.selection, previous).await?;
+        let mut previous = writer.last().map(|last| last.keyspaces.clone()).unwrap_or_default();
+        previous.retain(|it| !lost.contains(&it.definition.name));
+        let mut coverage = Coverage::settled(self.cluster, &self.selection, &previous).await?;
         if coverage.keyspaces.is_empty() {
             return Err(nothing_covered(&coverage));
         }
@@ -113,6 +142,8 @@ impl Job<'_> {
         coverage.confirm(Coverage::read(self.cluster, &self.selection, &[]).await?)?;
         let users = self.read_users().await?;
         coverage.omitted.retain(|it| users.is_none() || it.name != USERS);
+        let gaps = self.gaps(writer.last(), &coverage.keyspaces, time);
+        coverage.omitted.extend(gaps.omissions(writer.last()));
         let Coverage { keyspaces, omitted, .. } = coverage;
         if !options.periodic {
             // This changes the map, so that even a copy of running nodes lacks the next mark unless
@@ -131,6 +162,8 @@ impl Job<'_> {
         };
         let manifest = writer.commit(commit).await?;
         self.hold.committed(&manifest);
+        self.predecessor.replace(Predecessor::Overlapping);
+        gaps.report(&self.hold).await;
         let hold = self.hold.lasting_name().filter(|_| !source.keyspaces.is_empty());
         let took = started.elapsed();
         Ok(Backup {
@@ -147,6 +180,25 @@ impl Job<'_> {
     async fn read_users(&self) -> Result<Option<AuthExport>> {
         let Some(users) = &self.users else { return Ok(None) };
         Ok(Some(users.read(self.cluster).await?))
+    }
+
+    /// Finds the gaps between the `last` backup of a chain, or its predecessor, and the next one.
+    fn gaps(&self, last: Option<&Manifest>, keyspaces: &[Keyspace], time: u64) -> Gaps {
+        let find = |previous: Option<&Manifest>| Gaps::find(previous, &self.hold, keyspaces, time);
+        match &*self.predecessor.borrow() {
+            _ if last.is_some() => find(last),
+            Predecessor::Ended(head) => find(head.as_deref()),
+            Predecessor::Overlapping => Gaps::default(),
+            Predecessor::Ignored => {
+                if let Some(after) = find(None).start() {
+                    self.observer.notice(&format!(
+                        "a full backup does not cover the times since the last one, of {after}; \
+                         --incremental and --follow do"
+                    ));
+                }
+                Gaps::default()
+            }
+        }
     }
 
     /// Takes the cut at which a backup ends, and returns whether it is strict.

@@ -1,7 +1,10 @@
 //! Decides which keyspaces a backup covers, and names everything else.
 
+use std::time::Duration;
+
 use quorate_archive::{Keyspace, Omission, Selection};
 use quorate_client::api::{CrdtType, KeyspaceMode, KeyspaceStatus, MapKeyspace, MirrorCheckpoint};
+use tokio::time::{Instant, sleep};
 
 use crate::error::{Error, Result};
 use crate::standby::checkpoint_of;
@@ -13,6 +16,12 @@ const NEVER_COVERED: [(&str, &str); 2] = [
     (USERS, "see kvctl backup create --users"),
     ("leases and locks", "their keys are stored, but restored only with --keep-leased"),
 ];
+
+const PROMOTING: &str = "being promoted";
+const UNCOPIED: &str = "a standby without a complete copy";
+
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+const SETTLE_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn omission(name: &str, reason: &str) -> Omission {
     Omission { name: name.to_owned(), reason: reason.to_owned() }
@@ -30,6 +39,12 @@ pub(crate) fn is_crdt(keyspace: &MapKeyspace) -> bool {
 fn continues(earlier: &MapKeyspace, later: &MapKeyspace) -> bool {
     let origin = |it: &MapKeyspace| (it.id, it.min_revision, it.standby_epoch, it.recovered);
     origin(earlier) == origin(later)
+}
+
+/// Returns whether the change history leads from `earlier` to `later`, unless it was trimmed. It
+/// has the imports of mirrors and outlasts switchovers, whereas a restore starts it anew.
+fn shares_history(earlier: &MapKeyspace, later: &MapKeyspace) -> bool {
+    continues(earlier, later) || earlier.id == later.id && later.standby_epoch != 0
 }
 
 /// The keyspaces of one backup.
@@ -57,6 +72,27 @@ impl Coverage {
         Ok(Coverage::new(statuses, &checkpoints, selection, previous))
     }
 
+    /// Like [`Coverage::read`], but waits briefly for a switchover or promotion. Leaving out one of
+    /// the `previous` keyspaces would cost it the times since their backup.
+    pub async fn settled(
+        cluster: &Cluster,
+        selection: &Selection,
+        previous: &[Keyspace],
+    ) -> Result<Coverage> {
+        let until = Instant::now() + SETTLE_TIMEOUT;
+        let is_changing = |it: &Omission| {
+            [PROMOTING, UNCOPIED].contains(&it.reason.as_str())
+                && previous.iter().any(|known| known.definition.name == it.name)
+        };
+        loop {
+            let coverage = Coverage::read(cluster, selection, previous).await?;
+            if !coverage.omitted.iter().any(is_changing) || Instant::now() >= until {
+                return Ok(coverage);
+            }
+            sleep(SETTLE_INTERVAL).await;
+        }
+    }
+
     fn new(
         statuses: Vec<KeyspaceStatus>,
         checkpoints: &[MirrorCheckpoint],
@@ -82,7 +118,7 @@ impl Coverage {
                 omitted.push(omission(&definition.name, reason));
                 continue;
             }
-            let base = !previous.iter().any(|it| continues(&it.definition, &definition));
+            let base = !previous.iter().any(|it| shares_history(&it.definition, &definition));
             if base {
                 base_bytes = base_bytes.zip(status.bytes).map(|(sum, bytes)| sum + bytes);
             }
@@ -126,10 +162,8 @@ fn reason_to_omit(
         _ if exclude.contains(&keyspace.name) => Some("excluded"),
         _ if !keyspaces.is_empty() && !keyspaces.contains(&keyspace.name) => Some("not selected"),
         KeyspaceMode::Restoring => Some("being restored"),
-        KeyspaceMode::Promoting => Some("being promoted"),
-        KeyspaceMode::Standby if checkpoint_of(keyspace, checkpoints).is_none() => {
-            Some("a standby without a complete copy")
-        }
+        KeyspaceMode::Promoting => Some(PROMOTING),
+        KeyspaceMode::Standby if checkpoint_of(keyspace, checkpoints).is_none() => Some(UNCOPIED),
         KeyspaceMode::Active | KeyspaceMode::ReadOnly | KeyspaceMode::Standby => None,
     }
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::capture::{Backup, CaptureOptions, Job, nothing_covered};
 use crate::coverage::Coverage;
 use crate::error::{Error, Result};
+use crate::gap::{CAUSES, Predecessor};
 use crate::hold::{Hold, LocationId};
 use crate::observer::Observer;
 use crate::transfer::{Cluster, Error as TransferError, RateLimit};
@@ -133,7 +134,8 @@ async fn run<T>(
     };
     let hold = Hold::new(cluster, observer, options.location, &selection, options.hold);
     let (rate, users) = (RateLimit::new(options.rate_limit), options.users.then(Default::default));
-    let job = Job { cluster, observer, selection, hold, rate, users };
+    let job =
+        Job { cluster, observer, selection, hold, rate, users, predecessor: RefCell::default() };
     let run = Run { job, archive, options, last: RefCell::default() };
     let mut writers = Writers::default();
     let result = tokio::select! {
@@ -273,6 +275,7 @@ impl Run<'_> {
             return self.start_chain(slot, source, None).await;
         }
         let heads = heads(self.archive).await?;
+        self.job.predecessor.replace(Predecessor::among(&heads, &source, &self.job.selection));
         let fits = |head: &&Manifest| head.source == source && head.selection == self.job.selection;
         let reason = match heads.iter().rfind(fits) {
             None => why_no_chain(&heads, &source).to_owned(),
@@ -293,8 +296,8 @@ impl Run<'_> {
                         return result;
                     };
                     format!(
-                        "keyspace {keyspace} no longer has all changes since the last backup: the \
-                         hold has ended (--hold), or they exceeded its --retention-bytes"
+                        "keyspace {keyspace} no longer has all changes since the last backup: \
+                         {CAUSES}"
                     )
                 }
             },

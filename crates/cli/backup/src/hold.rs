@@ -1,7 +1,7 @@
 //! The hold that keeps the changes for a location's next increment.
 //!
 //! A hold moves only to the cut of a durable manifest. That does not hinder a long copy, because
-//! `retention_bytes` overrides the hold and removes the oldest changes first.
+//! a limit that overrides the hold removes the oldest changes first.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_archive::{Manifest, Selection};
-use quorate_client::api::{HoldRequest, MapKeyspace};
+use quorate_client::api::{BackupGap, HoldRequest, MapKeyspace};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::Result;
@@ -122,6 +122,21 @@ impl<'a> Hold<'a> {
         keyspace.holds.iter().any(|hold| hold.name == self.name)
     }
 
+    /// Returns the time of the backup to which the hold was last moved, if any.
+    pub fn last_backup(&self, keyspace: &MapKeyspace) -> Option<u64> {
+        let hold = keyspace.holds.iter().find(|hold| hold.name == self.name)?;
+        (hold.checked_from_ms != 0).then_some(hold.time)
+    }
+
+    /// Reports times that the backups lack. The backup is durable, so a failure is only named.
+    pub async fn report_gap(&self, keyspaces: Vec<String>, gap: BackupGap) {
+        if let Err(error) =
+            self.send(HoldRequest { gap: Some(gap), ..self.request(keyspaces) }).await
+        {
+            self.observer.notice(&format!("`kvctl status` will not show the gap: {error}"));
+        }
+    }
+
     /// Makes the keyspaces record their changes. An existing hold keeps its time.
     pub async fn place(&self, keyspaces: &[MapKeyspace]) -> Result<()> {
         let new = keyspaces.iter().filter(|keyspace| !self.is_on(keyspace));
@@ -165,7 +180,7 @@ impl<'a> Hold<'a> {
         if let Some(manifest) = last {
             let ttl = self.ttl.and_then(|ttl| ttl.try_into().ok());
             let (request, release) = (self.report_of(manifest).await?, self.ttl.is_none());
-            self.send(HoldRequest { ttl, release, ..request }).await?;
+            self.send(HoldRequest { ttl, release, trailing: false, ..request }).await?;
         }
         let uncommitted = self.uncommitted.take();
         if uncommitted.is_empty() {
@@ -194,7 +209,13 @@ impl<'a> Hold<'a> {
 
     fn request(&self, keyspaces: Vec<String>) -> HoldRequest {
         let ttl = self.ttl.unwrap_or_default().max(RUNNING_TTL_MIN).try_into().ok();
-        HoldRequest { keyspaces, name: self.name.clone(), ttl, ..Default::default() }
+        HoldRequest {
+            keyspaces,
+            name: self.name.clone(),
+            ttl,
+            trailing: true,
+            ..Default::default()
+        }
     }
 
     async fn send(&self, request: HoldRequest) -> Result<()> {

@@ -13,6 +13,7 @@ mod copy;
 mod error;
 mod leases;
 mod link;
+mod omitted;
 mod plan;
 mod promote;
 mod rewind;

@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_archive::ReaderMarker;
+use quorate_client::GAP_LEVEL;
 use quorate_client::api::{MapKeyspace, Partitioner};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -106,7 +107,14 @@ impl Revert {
         if keyspace.partitioner() == Partitioner::RoundRobin && create + update > 0 {
             return Err(unsupported(&keyspace, "an appended key cannot be written again"));
         }
-        if start.is_some() && bytes > keyspace.settings().history_bytes_max() {
+        // Its hold exceeds the default limit.
+        let is_unlimited = keyspace.settings().retention_bytes == 0
+            && source
+                .cluster
+                .client()
+                .known_map()
+                .is_some_and(|it| it.cluster_version >= GAP_LEVEL);
+        if start.is_some() && !is_unlimited && bytes > keyspace.settings().history_bytes_max() {
             observer.notice(&format!(
                 "the revert changes {bytes} bytes, and a shard keeps {} (--retention-bytes), so \
                  repeating or undoing it may need a backup",

@@ -118,8 +118,8 @@ macro_rules! read_methods {
         }
 
         /// Reads all shards at one fresh [cut](crate::Client::cut), which receipts report as their
-        /// `log_time`. The keyspace must have a retention. For a scan or a multi-get, all of its
-        /// shards must be available, including those that are not read.
+        /// `log_time`. For a scan or a multi-get, all shards of the keyspace must be
+        /// available, including those that are not read.
         pub fn snapshot(self) -> Self {
             self.at(0)
         }

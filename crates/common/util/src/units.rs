@@ -6,7 +6,7 @@ mod time;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-pub use format::{format_duration, format_rounded};
+pub use format::{format_duration, format_rounded, format_unix_ms};
 pub use time::{TimeError, parse_time};
 
 /// Parses a duration such as `500ms`, `1.5s`, `1m30s` or `90 days`. Only `0` needs no unit.

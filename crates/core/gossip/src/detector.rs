@@ -117,6 +117,13 @@ impl Detector {
         }
     }
 
+    /// Reports whether this node's disk is close to its reserve.
+    pub fn set_disk_tight(&mut self, is_tight: bool) {
+        if is_tight != self.own.disk_tight {
+            self.revise(|own| own.disk_tight = is_tight);
+        }
+    }
+
     /// Reports whether the connection to a member is up. A change triggers a probe, but is not
     /// evidence by itself.
     pub fn set_connected(&mut self, node: u64, connected: bool) {

@@ -10,6 +10,7 @@ use quorate_proto::order::Order;
 use quorate_proto::v1::{
     BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, MapReplica, Reason,
 };
+use quorate_util::units::format_unix_ms;
 
 use crate::constraints::{Shortage, new_shortage};
 use crate::journals::loss_warning;
@@ -431,7 +432,7 @@ fn accept_time(map: &mut ClusterMap, time_ms: u64) -> AdminResult {
         return bad_request("time_ms", format!("the time must be at most {limit}, not {time_ms}"));
     }
     map.policy.get_or_insert_default().accepted_time_ms = time_ms;
-    Ok(format!("log times up to {time_ms} Unix milliseconds are accepted"))
+    Ok(format!("log times up to {} are accepted", format_unix_ms(time_ms)))
 }
 
 fn shard_name(map: &ClusterMap, shard: u64) -> AdminResult {

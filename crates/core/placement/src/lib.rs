@@ -11,6 +11,7 @@
 //! | [`forecast()`] | predicts all steps that follow a change |
 //! | [`moves`], [`resharding`] | tracks moves, splits and merges in the map |
 //! | [`Tolerance`] | the failures that the cluster survives |
+//! | [`gaps`] | what backups and mirrors do not protect |
 //! | [`view`] | the cluster's health and problems, from the status of its nodes |
 //!
 //! Nothing here reads a clock or does I/O. Results are the same on every platform, so all initial
@@ -23,6 +24,7 @@ pub mod admin;
 mod constraints;
 mod first_map;
 mod forecast;
+pub mod gaps;
 mod journals;
 pub mod keyspaces;
 mod matching;

@@ -6,6 +6,8 @@
 
 use std::fmt;
 
+use quorate_util::units::format_unix_ms;
+
 /// The largest distance of a stamp from the median of the voters' clocks, in milliseconds. A clock
 /// that is further from the median than this is reported as wrong.
 pub const CLOCK_SKEW_MAX_MS: u64 = 500;
@@ -43,7 +45,7 @@ impl LogTime {
 
 impl fmt::Display for LogTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.millis(), self.logical())
+        f.write_str(&format_unix_ms(self.millis()))
     }
 }
 

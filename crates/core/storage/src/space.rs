@@ -193,6 +193,15 @@ impl Disk {
         self.usage.lock().reusable()
     }
 
+    /// Returns the bytes left above the reserve, if they are fewer than the reserve itself.
+    #[must_use]
+    pub fn scarce_bytes(&self) -> Option<u64> {
+        let usage = self.usage.lock();
+        let space = usage.space?;
+        let spare = space.free.saturating_add(usage.reusable()).saturating_sub(space.reserve());
+        (spare < space.reserve()).then_some(spare)
+    }
+
     /// Returns whether the file has so little live data that it should be compacted.
     #[must_use]
     pub fn is_sparse(&self) -> bool {

@@ -17,7 +17,7 @@ const EXPECTED: &str = "expected a cut as kvctl cut prints it, a time such as \
 /// The options of the commands that can read at a cut.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct SnapshotArgs {
-    /// Read all shards at one fresh cut; the keyspace needs a --retention
+    /// Read all shards at one fresh cut
     #[arg(long)]
     snapshot: bool,
 

@@ -136,8 +136,8 @@ fn remarks(backup: &Backup, ttl: Duration) -> Vec<String> {
     let omitted = print::omissions(&backup.manifest.omitted).into_iter();
     let hold = backup.hold.as_ref().map(|name| {
         format!(
-            "hold {name} keeps changes for the next increment for {}, within --retention-bytes; \
-             see --no-hold and kvctl backup release",
+            "hold {name} keeps changes for the next increment for {}, within the disk and any \
+             explicit --retention-bytes; see --no-hold and kvctl backup release",
             duration::format_rounded(ttl).trim_end_matches(" 0 min").trim_end_matches(" 0 s"),
         )
     });
@@ -150,6 +150,9 @@ async fn list(context: &mut Context, archive: &Archive, all: bool) -> Result<Exi
         context.explain(format!("{archive} has no backups"));
     }
     for chain in chains.iter().chain(&archive.deleted(&chains).await?) {
+        for gap in chain.last.iter().flat_map(quorate_backup::gaps_within) {
+            context.remark(format!("{} lacks {}: {}", chain.name, gap.name, gap.reason));
+        }
         match &chain.state {
             ChainState::Damaged(error) => context.remark(controls(error.to_string())),
             ChainState::Complete if all => {

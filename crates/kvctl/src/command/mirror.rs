@@ -52,6 +52,10 @@ async fn status(context: &mut Context, keyspaces: Vec<String>) -> Result<Exit> {
         return Ok(Exit::No);
     }
     print::statuses(&mut context.output, &statuses)?;
+    context.output.flush()?;
+    for omission in print::omissions(statuses.iter().flat_map(|it| &it.omitted)) {
+        context.explain(format!("not mirrored: {omission}"));
+    }
     let is_ready = statuses.iter().all(|status| matches!(status.promotable, Promotable::Yes));
     Ok(if is_ready { Exit::Done } else { Exit::No })
 }
@@ -70,6 +74,9 @@ async fn promote(
     })?;
     promotions.iter().try_for_each(|it| print::promotion(&mut context.output, it, false))?;
     context.output.flush()?;
+    for omission in print::omissions(promotions.iter().flat_map(|it| &it.omitted)) {
+        context.explain(format!("missing or outdated, because it was not mirrored: {omission}"));
+    }
     for promotion in promotions.iter().filter(|it| it.deleted_leased_keys > 0) {
         let (name, count) = (&promotion.keyspace, promotion.deleted_leased_keys);
         context

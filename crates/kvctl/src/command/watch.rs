@@ -26,7 +26,7 @@ mod resume;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Each change is one line: put or delete, the key and the value. The watch continues through failures
-without gaps or duplicates. The keyspace needs a --retention; see kvctl keyspace alter.
+without gaps or duplicates. A start in the past needs a --retention; see kvctl keyspace alter.
 TIME is a cut, an RFC 3339 time, a duration ago such as 5m, or now.
 
 Examples:

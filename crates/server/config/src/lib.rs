@@ -279,7 +279,7 @@ macros::settings! {
         /// clients write keys with a TTL faster than this.
         ExpiryRate "expiry-rate" expiry_rate: u32 = 4_000, check within(100..=10_000_000);
 
-        /// How long keyspaces that set no retention keep their changes; 0ms = not at all
+        /// How long keyspaces that set no retention keep their changes; 0ms = only on demand
         ///
         /// Use the same value on all nodes. It is stored in the settings of each such keyspace, so
         /// changing it later does not affect them.

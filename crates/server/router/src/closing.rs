@@ -157,10 +157,10 @@ fn request_tick(node_ctx: &NodeContext, shard: &Shard, time: LogTime) -> Result<
     Ok(())
 }
 
-fn in_the_future(shard: u64, LogTime(time): LogTime, excess_ms: u64) -> Failure {
+fn in_the_future(shard: u64, time: LogTime, excess_ms: u64) -> Failure {
     let message =
         format!("time {time} is in the future, {excess_ms} ms beyond what the clocks allow");
-    Failure { shard, log_time: time, ..Failure::of(Reason::TimeAhead, message) }
+    Failure { shard, log_time: time.0, ..Failure::of(Reason::TimeAhead, message) }
 }
 
 fn unresolved(shard: &Shard, watermark: &Watermark, request: &CloseTimeRequest) -> Failure {

@@ -17,10 +17,11 @@ use quorate_proto::v1::{CutRequest, CutResponse, Failure, ReadOptions, Reason, T
 use quorate_raft::GroupId;
 use quorate_state_machine::LogTime;
 use quorate_storage::{RowKind, ScanRange};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::closing::{self, subrequest};
 use crate::context::RequestContext;
+use crate::demands::stamp_age;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::read::{Consistency, ReadRoute, ReadScope, ready_for};
@@ -29,7 +30,8 @@ use crate::{history_mark, keyspace, time};
 
 pub use crate::closing::close;
 pub use crate::recording::{
-    check_retention, compacted, not_recording, resume_margin, retention_of, wait_for_recording,
+    check_retention, compacted, demand_recording, extend_recording, not_recording, resume_margin,
+    retention_of, wait_for_recording,
 };
 pub(crate) use scope::CutScope;
 pub use strict::{Barrier, StrictCuts};
@@ -39,6 +41,9 @@ const SHARDS_AT_ONCE: usize = 128;
 
 /// How far a leader's stamps are assumed to trail this node's time at most.
 const STAMP_LAG_MS: u64 = 2_000;
+
+/// How long the shards of a keyspace are given to start recording.
+const START_WAIT: Duration = Duration::from_secs(2);
 
 static ALL_KEYS: TxnRange = TxnRange { start: Bytes::new(), end: Bytes::new() };
 
@@ -56,6 +61,7 @@ pub async fn take(
     strict: &dyn StrictCuts,
 ) -> Result<CutResponse, Failure> {
     let keyspace = keyspace::resolve(node_ctx, context, &request.keyspace, None).await?;
+    demand_recording(node_ctx, context, keyspace).await?;
     let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(&ALL_KEYS) };
     let time = match request.strict {
         true => strict::take(&cut, LogTime(0), strict).await?,
@@ -106,10 +112,34 @@ pub async fn fresh(
 ) -> Result<LogTime, Failure> {
     let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(range) };
     let earliest_ms = time::now(node_ctx).millis().saturating_sub(age_max.as_millis() as u64);
-    match cut.fresh(LogTime::from_millis(earliest_ms)).await {
+    let started = Box::pin(demand_start(node_ctx, context, keyspace)).await.unwrap_or_default();
+    match cut.fresh(LogTime::from_millis(earliest_ms).max(started)).await {
         // This node's clock may be the wrong one.
         Err(failure) if failure.reason() == Reason::TimeAhead => Ok(cut.fresh(LogTime(0)).await?.0),
         result => Ok(result?.0),
+    }
+}
+
+/// Returns a time by which all shards record, if a keyspace does so on demand. They start one by
+/// one and a merge takes the later start, which would end a watch that began in between.
+async fn demand_start(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    keyspace: u32,
+) -> Option<LogTime> {
+    let map = node_ctx.map.get()?;
+    let stamp =
+        map.proto().keyspace(keyspace).filter(|it| it.records_on_demand())?.recording_demand;
+    let now = time::now(node_ctx);
+    if stamp_age(stamp, now) > START_WAIT {
+        return Some(now);
+    }
+    let all = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Stamps(&ALL_KEYS) };
+    // The watch must not depend on the shards of other keys.
+    let wait = START_WAIT.min(context.remaining() / 2);
+    match timeout(wait, all.query(0, &ShardTimes::new())).await {
+        Ok(Ok(shards)) => shards.values().map(|it| LogTime(it.log_time)).max(),
+        _ => Some(time::now(node_ctx)),
     }
 }
 
@@ -161,6 +191,7 @@ pub(crate) async fn fix_level(
     };
     if *at == 0 {
         let _parked = context.park();
+        Box::pin(demand_recording(node_ctx, context, keyspace)).await?;
         let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope };
         let (time, _) = Box::pin(cut.fresh(LogTime(0))).await?;
         *at = time.0;

@@ -9,6 +9,7 @@
 //! | [`write`](mod@write) | The write command, its validation, and its path to the leader |
 //! | [`read`], `multi_get`, [`scan`] | Reads at each consistency level |
 //! | [`cut`], `recording` | Consistent cuts across shards, and the change history that they need |
+//! | [`demands`] | The readers for which keyspaces without a retention record |
 //! | `closing`, [`closers`] | Closing a time in one shard |
 //! | [`txn`] | Transactions: validation, and the choice between one entry and two phases |
 //! | [`leases`], [`coordinator`] | Who may use a lease; hooks for leases and two-phase commit |
@@ -40,6 +41,7 @@ mod closing;
 pub mod context;
 pub mod coordinator;
 pub mod cut;
+pub mod demands;
 pub mod forward;
 pub mod history_mark;
 mod intents;

@@ -64,6 +64,12 @@ impl MemberHints {
         self.hints.load().get(&node).is_some_and(|hint| hint.record.load >= LOADED_PERCENT)
     }
 
+    /// Returns whether a running node's disk is close to its reserve.
+    #[must_use]
+    pub fn is_disk_tight(&self, node: NodeId) -> bool {
+        self.hints.load().get(&node).is_some_and(|it| it.record.disk_tight) && !self.is_down(node)
+    }
+
     /// Returns whether a node is down and was last alive at least `period` ago. Gossip does not
     /// object to the repair of a node that it does not cover.
     #[must_use]

@@ -30,6 +30,7 @@ use crate::admission::{AdmissionControl, AdmissionPermit};
 use crate::append_turns::AppendTurns;
 use crate::closers::Closers;
 use crate::context::RequestContext;
+use crate::demands::Demands;
 use crate::forward::Forwarder;
 use crate::lifecycle::Lifecycle;
 use crate::members::MemberHints;
@@ -59,6 +60,8 @@ pub struct NodeContext {
     pub append_turns: AppendTurns,
     /// The Ticks that close a time for cuts and watches.
     pub closers: Closers,
+    /// What readers need from keyspaces without a retention.
+    pub demands: Demands,
     /// Forwards requests to other nodes.
     pub forwarder: Forwarder,
     /// Whether another node is draining, or has drained and not yet returned.

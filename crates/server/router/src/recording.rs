@@ -9,17 +9,26 @@ use quorate_proto::v1::{ClusterMap, Failure, KeyspaceMode, MapKeyspace, Reason};
 use quorate_proto::version::HISTORY_LEVEL;
 use quorate_raft::Index;
 use quorate_state_machine::{LogTime, Watermark, wrong_mode};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::context::RequestContext;
+use crate::demands::{DEMAND_RETENTION, Demand, DemandGuard, stamp_age};
 use crate::intents::wait_deadline;
 use crate::keyspace::with_current_map;
 use crate::node_context::NodeContext;
+use crate::outcome::retry_after;
 use crate::routing::{LEADER_TIMEOUT, no_leader};
+use crate::time;
 
 /// The retention of a keyspace that records only for its holds. Without one, moving a hold would
 /// end the watches and snapshot reads that are just behind it.
 const HELD_RETENTION: Duration = Duration::from_secs(10);
+
+/// How long a reader waits for the meta group if the keyspace records already.
+const RENEWAL_WAIT: Duration = Duration::from_millis(500);
+
+/// The age from which the reader of a cut may outlast [`DEMAND_RETENTION`].
+const OLD_CUT_AGE: Duration = Duration::from_secs(60);
 
 /// Returns how long a keyspace keeps the changes that no hold covers.
 ///
@@ -32,7 +41,63 @@ pub fn retention_of(keyspace: &MapKeyspace) -> Result<Duration, Failure> {
     if !keyspace.records_changes() {
         return Err(not_recording(&keyspace.name));
     }
-    Ok(keyspace.settings().history_retention().unwrap_or(HELD_RETENTION))
+    let implied = if keyspace.records_on_demand() { DEMAND_RETENTION } else { HELD_RETENTION };
+    Ok(keyspace.settings().history_retention().unwrap_or(implied))
+}
+
+/// Makes a keyspace record if it sets no retention. Returns `None` if demands do not apply to it.
+///
+/// # Errors
+/// NO_LEADER if the meta group does not start the recording in time.
+pub async fn demand_recording(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    keyspace: u32,
+) -> Result<Option<DemandGuard>, Failure> {
+    let (started, mut maps) = (Instant::now(), node_ctx.map.watch());
+    let will_get_default = !node_ctx.config.default_retention.is_zero();
+    loop {
+        let map = node_ctx.map()?;
+        let found = map.proto().keyspace(keyspace).filter(|it| map.proto().accepts_demand(it));
+        let Some(found) = found.filter(|_| !will_get_default) else { return Ok(None) };
+        let guard = node_ctx.demands.add(keyspace, Demand::Recording);
+        // An older demand could end before it is renewed.
+        if stamp_age(found.recording_demand, time::now(node_ctx)) < DEMAND_RETENTION {
+            return Ok(Some(guard));
+        }
+        node_ctx.demands.awaited.notify_one();
+        let until = match found.records_changes() {
+            true => started + RENEWAL_WAIT.min(context.remaining() / 2),
+            false => wait_deadline(context).min(started + LEADER_TIMEOUT),
+        };
+        match timeout_at(until, maps.changed()).await {
+            Ok(Ok(())) => {}
+            _ if found.records_changes() => return Ok(Some(guard)),
+            _ => {
+                let message = format!(
+                    "keyspace {} has no --retention, and the meta group, which must start its \
+                     change history, has not responded; retry later",
+                    found.name
+                );
+                return Err(retry_after(Failure::of(Reason::NoLeader, message), 100));
+            }
+        }
+    }
+}
+
+/// Keeps a keyspace recording if it does so on demand.
+pub fn extend_recording(node_ctx: &NodeContext, keyspace: u32) -> Option<DemandGuard> {
+    let is_demanded = node_ctx.map.get()?.proto().keyspace(keyspace)?.records_on_demand();
+    is_demanded.then(|| node_ctx.demands.add(keyspace, Demand::Recording))
+}
+
+/// Keeps a cut readable if its keyspace records on demand.
+pub(crate) fn keep_cut(node_ctx: &NodeContext, keyspace: u32, at: LogTime) {
+    if extend_recording(node_ctx, keyspace).is_some()
+        && stamp_age(at.0, time::now(node_ctx)) >= OLD_CUT_AGE
+    {
+        node_ctx.demands.add(keyspace, Demand::Keeping);
+    }
 }
 
 /// Returns how long changes are kept beyond the retention, and so how far a watch's position in an
@@ -43,7 +108,7 @@ pub fn resume_margin(retention: Duration) -> Duration {
     (retention / 10).max(Duration::from_secs(2))
 }
 
-/// Checks that a keyspace has a retention or a hold. A failure is confirmed with the meta group.
+/// Checks that a keyspace records its changes. A failure is confirmed with the meta group.
 ///
 /// # Errors
 /// NOT_OFFERED, BAD_KEYSPACE, those of [`retention_of`], or NO_LEADER if that cannot be confirmed.
@@ -67,7 +132,7 @@ fn has_retention(node_ctx: &NodeContext, map: &ClusterMap, keyspace: u32) -> Res
     let Some(keyspace) = map.keyspace(keyspace).filter(|it| !it.is_dropping()) else {
         return Err(Failure::of(Reason::BadKeyspace, "the keyspace was dropped"));
     };
-    let is_unset = keyspace.settings().retention.is_none() && keyspace.holds.is_empty();
+    let is_unset = keyspace.settings().retention.is_none() && !keyspace.records_changes();
     if is_unset && !node_ctx.config.default_retention.is_zero() {
         let message = "the meta group's leader has not yet given the keyspace the default \
                        retention; retry later, and check that all nodes have --default-retention";
@@ -129,19 +194,19 @@ pub(crate) async fn wait_until(
 pub fn not_recording(keyspace: &str) -> Failure {
     let name = if is_default(keyspace) { DEFAULT_KEYSPACE } else { keyspace };
     let message = format!(
-        "the keyspace \"{name}\" keeps no change history, which watches and snapshots need; turn \
-         it on with `kvctl keyspace alter {name} --retention 10m`"
+        "the keyspace \"{name}\" keeps no change history, which this watch or snapshot needs; \
+         turn it on with `kvctl keyspace alter {name} --retention 10m`"
     );
     Failure::of(Reason::NotRecording, message)
 }
 
 /// The failure for a time before a shard's compaction `point`.
 #[must_use]
-pub fn compacted(shard: u64, LogTime(wanted): LogTime, LogTime(point): LogTime) -> Failure {
+pub fn compacted(shard: u64, wanted: LogTime, point: LogTime) -> Failure {
     let message = format!(
         "time {wanted} is compacted: the change history of shard {shard} starts at {point}; use a \
          later time, or keep more history with --retention and --retention-bytes of `kvctl \
          keyspace alter`"
     );
-    Failure { shard, log_time: point, ..Failure::of(Reason::Compacted, message) }
+    Failure { shard, log_time: point.0, ..Failure::of(Reason::Compacted, message) }
 }

@@ -10,6 +10,7 @@ mod modes;
 mod owners;
 #[cfg(test)]
 mod tests;
+pub mod upkeep;
 
 use std::sync::Arc;
 
@@ -167,6 +168,7 @@ impl Backup for BackupService {
         self.unary(request, |node_ctx, context, request| async move {
             history_mark::confirm(&node_ctx, &context, request.history_mark).await?;
             mirrors::record(&node_ctx, &context, &request.checkpoints).await?;
+            mirrors::record_omissions(&self.editor(node_ctx), &context, &request.omissions).await?;
             Ok(RecordMirrorResponse {})
         })
         .await

@@ -100,6 +100,9 @@ impl Keyspaces for KeyspacesService {
                 check_visible(viewer.as_deref(), &request.name)?;
                 let mut keyspaces = (self.list)(context, request.name).await?;
                 keyspaces.retain(|status| status.keyspace.iter().all(|it| can_see(&it.name)));
+                for keyspace in keyspaces.iter_mut().flat_map(|status| &mut status.keyspace) {
+                    keyspace.mirror_omissions.retain(|it| can_see(&it.keyspace));
+                }
                 Ok(ListKeyspacesResponse { keyspaces })
             })
             .await

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use quorate_proto::limits::{RETENTION_BYTES_DEFAULT, TTL_MAX};
 use quorate_proto::raft::v1::{HistorySettings, ModeSettings, Tick, TrimHistory};
-use quorate_proto::v1::{Failure, MapShard, Partitioner};
-use quorate_proto::version::SUCCESSION_LEVEL;
-use quorate_raft::GroupId;
+use quorate_proto::v1::{ClusterMap, Failure, MapShard, Partitioner};
+use quorate_proto::version::{GAP_LEVEL, SUCCESSION_LEVEL};
+use quorate_raft::{GroupId, NodeId};
 use quorate_router::cut::{resume_margin, retention_of};
 use quorate_router::jobs::Job;
 use quorate_router::led::LedShard;
@@ -107,17 +108,41 @@ fn next_step(led: &LedShard) -> Option<Step> {
         resolved: watermark.resolved_time(b"", b""),
         bytes: history_bytes(led),
     };
-    let has_room = led.node_ctx.disk.level() == DiskLevel::Ok;
-    let bytes = if has_room { settings.history_bytes_max() } else { 0 };
-    let held_after = keyspace.held_after().map(LogTime);
     let released = history.revisions.unwrap_or_default().released;
     // The one shard of an etcd keyspace is never merged.
     let margin = retention.filter(|_| !keyspace.etcd).map(resume_margin);
     let age = retention.unwrap_or_default() + margin.unwrap_or_default();
-    let limits = Limits { age, released, held_after, bytes };
+    let is_kept = keyspace.records_on_demand() && keyspace.keeping_demand != 0;
+    let mut limits = Limits {
+        age: if is_kept { TTL_MAX } else { age },
+        released,
+        held_after: keyspace.held_after().map(LogTime),
+        hold_exceeds_bytes: settings.retention_bytes == 0 && map.cluster_version() >= GAP_LEVEL,
+        bytes: settings.history_bytes_max(),
+    };
+    if led.node_ctx.disk.level() != DiskLevel::Ok {
+        limits.shrink_to(0);
+    } else if let Some(room) = room(led, map.proto()).filter(|room| retained.bytes > *room) {
+        // Only the history that the operator has configured may use up the disk.
+        match settings.history_retention() {
+            Some(_) => limits.held_after = None,
+            None => limits.shrink_to(room),
+        }
+    }
     // No change is old by this node's clock alone.
     let now_ms = led.clocks().map_or(0, |clocks| clocks.fire_ms);
     limits.trim(&retained, now_ms).map(Step::Trim)
+}
+
+/// Returns how much history the shard has room for, if a replica's disk is close to its reserve.
+fn room(led: &LedShard, map: &ClusterMap) -> Option<u64> {
+    let node_ctx = &led.node_ctx;
+    let share = |bytes| bytes / node_ctx.engine.shards().all().len().max(1) as u64;
+    let own = node_ctx.disk.scarce_bytes().map(share);
+    // One full follower refuses no write, so it must not end every backup chain and mirror.
+    let mut nodes = map.replicas_of(led.shard.group.0).iter().map(|it| NodeId(it.node_id));
+    let is_tight = nodes.any(|it| it != node_ctx.node && node_ctx.members.is_disk_tight(it));
+    own.into_iter().chain(is_tight.then_some(RETENTION_BYTES_DEFAULT)).min()
 }
 
 fn history_bytes(led: &LedShard) -> u64 {
@@ -153,8 +178,9 @@ async fn run_trim(
 ) -> Result<(), Failure> {
     let (started, point) = (Instant::now(), led.shard.watermark().history.compacted);
     let ticks = window.ticks(history_bytes(led));
+    let keep_after = trim.keep_after.unwrap_or_default().0;
     let each = trim.shares(ticks).map(|free_bytes| {
-        let trim = Some(TrimHistory { up_to: trim.up_to.0, free_bytes });
+        let trim = Some(TrimHistory { up_to: trim.up_to.0, free_bytes, keep_after });
         propose(led, Tick { trim, ..Tick::default() })
     });
     try_join_all(each).await?;

@@ -12,8 +12,9 @@ use std::time::Duration;
 use quorate_proto::raft::v1::ReadChangesRequest;
 use quorate_proto::v1::{Failure, Reason, TxnRange, WatchEvent, WatchRequest, WatchResponse};
 use quorate_router::context::RequestContext;
+use quorate_router::demands::DemandGuard;
 use quorate_router::outcome::retry_after;
-use quorate_router::{cut, history_mark, keyspace};
+use quorate_router::{cut, history_mark, keyspace, time};
 use quorate_state_machine::LogTime;
 use tokio::task::{JoinError, JoinSet, coop};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
@@ -70,6 +71,7 @@ enum Job {
 pub(crate) struct Watch {
     hub: Arc<Hub>,
     registration: Registration,
+    _demand: Option<DemandGuard>,
     plan: Plan,
     codec: TokenCodec,
     merge: Merge,
@@ -99,6 +101,15 @@ impl Watch {
         history_mark::confirm(node_ctx, context, request.history_mark).await?;
         let keyspace = keyspace::resolve(node_ctx, context, &request.keyspace, None).await?;
         let plan = Plan::new(keyspace, request)?;
+        // After a lapse, a resumption then fails with COMPACTED, which tells clients to start over.
+        let demand = if request.after == 0 || !request.resume_token.is_empty() {
+            cut::demand_recording(node_ctx, context, keyspace).await?
+        } else if plan.until > time::ceiling(node_ctx).0 {
+            cut::extend_recording(node_ctx, keyspace)
+        } else {
+            // Backups and mirrors keep reading the past, for which they have holds.
+            None
+        };
         cut::check_retention(node_ctx, context, keyspace).await?;
         let (map, keys) = (node_ctx.map()?, plan.span.keys.clone());
         let layout = plan.layout(map.proto())?;
@@ -124,6 +135,7 @@ impl Watch {
         merge.horizon = 0;
         let mut watch = Box::new(Self {
             registration,
+            _demand: demand,
             codec,
             merge,
             inputs: Vec::new(),

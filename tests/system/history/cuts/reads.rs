@@ -46,6 +46,7 @@ async fn every_read_sees_the_state_at_its_cut_on_any_node() {
     let cluster = Cluster::start(ClusterOptions::of(3, 3, &["--replicas=1"])).await;
     let keys = [(1, "a"), (2, "b"), (3, "c")].map(|(shard, name)| key_in(shard, 3, name));
     let [changed, deleted, created] = &keys;
+    kvctl(&cluster, "keyspace alter default --retention 0", 0);
     let unrecorded = put(&cluster, changed, "old").await;
     let off = get(&cluster, 1, changed, FRESH).await.unwrap_err();
     assert_eq!(off.reason(), Reason::NotRecording);

@@ -4,7 +4,7 @@
 //! repetition therefore never undoes a client's write.
 
 use futures::future::try_join_all;
-use quorate_client::api::{KeyspaceMode, SetModeRequest};
+use quorate_client::api::{KeyspaceMode, MirrorOmission, SetModeRequest};
 use quorate_client::keyspace::STANDBY_HOLD;
 
 use crate::error::{Error, Result};
@@ -25,6 +25,9 @@ pub struct Promotion {
     pub reverted_keys: Option<u64>,
     /// The number of keys that it deleted, because their leases remained in the source.
     pub deleted_leased_keys: u64,
+    /// The keyspaces of its source that the standby did not follow. A switchover reports them as
+    /// events instead.
+    pub omitted: Vec<MirrorOmission>,
 }
 
 /// Promotes the named keyspaces, or else all standbys, in one step.
@@ -60,7 +63,13 @@ pub async fn promote(
             return Err(inconsistent(name, obstacle));
         }
     }
-    activate(&site, targets, KeyspaceMode::Active, accept_inconsistent).await
+    let mut promotions =
+        activate(&site, targets, KeyspaceMode::Active, accept_inconsistent).await?;
+    for promotion in &mut promotions {
+        let target = survey.find(&promotion.keyspace);
+        promotion.omitted = target.map(|it| survey.omissions(it)).unwrap_or_default();
+    }
+    Ok(promotions)
 }
 
 /// Returns whether any step of a promotion to `mode` remains.
@@ -103,6 +112,7 @@ pub(crate) async fn activate(
             keyspace: target.keyspace.name,
             reverted_keys: counts.map(|it| it.0),
             deleted_leased_keys: counts.map_or(0, |it| it.1),
+            omitted: Vec::new(),
         }
     });
     Ok(promotions.collect())

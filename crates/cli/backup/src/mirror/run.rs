@@ -1,6 +1,5 @@
 //! Keeps a standby current until the process is stopped or fenced.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::error::{Error, Result};
 use crate::mirror::config::{EventKind, Mirror, Replace};
 use crate::mirror::error::{is_fenced, is_gone, with_source_flags};
+use crate::mirror::omitted::Omitted;
 use crate::mirror::plan::{Pair, Sites, Verdict, is_restoring, needed_consent};
 use crate::mirror::session::{Session, Step};
 use crate::mirror::site::{TEN_YEARS, Target, age};
@@ -31,9 +31,6 @@ const SLOW_STEP: Duration = Duration::from_secs(15);
 /// A switchover that has stored no checkpoint for this long is presumed dead. Fencing a live one
 /// is safe, but prolongs its outage.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How often an omitted keyspace is examined again.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Mirrors the keyspaces, and waits out outages of either cluster. May be cancelled at any point.
 ///
@@ -87,6 +84,7 @@ async fn follow(
             if !has_grown && session.has_nothing_left() {
                 return Err(Error::Refused("no keyspace is left to mirror".into()));
             }
+            omitted.store(mirror, &session).await?;
             Ok(if has_grown { Step::Behind } else { step })
         });
         if let Step::Current { has_changed } = monitored(mirror, &owned, step).await? {
@@ -147,6 +145,9 @@ async fn start<'a>(
     }
     let mut session = Session::new(mirror, sites, false);
     session.attach(accepted).await?;
+    // Before the first checkpoint makes the standby look complete.
+    session.listed = session.sites.source.cluster.keyspaces().await.map_err(Error::of_source)?;
+    omitted.store(mirror, &session).await?;
     Ok(session)
 }
 
@@ -201,32 +202,6 @@ async fn discover(
     match session.attach(pairs).await {
         Err(Error::Source(error)) if is_gone(&error) || is_fenced(&error) => Ok(false),
         result => result.map(|()| true),
-    }
-}
-
-/// The source keyspaces that are not mirrored, by id: why, and when and in which mode epoch that
-/// was last checked.
-#[derive(Default)]
-struct Omitted(BTreeMap<u32, (String, Instant, u64)>);
-
-impl Omitted {
-    /// Records a keyspace's problem, and reports it if it is new.
-    fn add(&mut self, mirror: &Mirror<'_>, pair: &Pair, replace_hint: &str) {
-        let Some(problem) = pair.problem() else { return };
-        let known = self
-            .0
-            .insert(pair.source.id, (problem.clone(), Instant::now(), pair.source.mode_epoch));
-        if known.is_none_or(|(known, ..)| known != problem) {
-            let hint = if pair.is_occupied() { replace_hint } else { "" };
-            let message = format!("not mirrored: {problem}{hint}");
-            mirror.emit(EventKind::Omitted, Some(&pair.source.name), &message);
-        }
-    }
-
-    fn is_due(&self, source: &MapKeyspace) -> bool {
-        self.0.get(&source.id).is_none_or(|(_, checked, epoch)| {
-            *epoch != source.mode_epoch || checked.elapsed() >= RECHECK_INTERVAL
-        })
     }
 }
 

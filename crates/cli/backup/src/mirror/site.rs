@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use quorate_client::IMPORT_ATTRIBUTES_LEVEL;
 use quorate_client::api::{
-    HoldRequest, KeyspaceMode, MapKeyspace, MirrorCheckpoint, ReadLevel, RecordMirrorRequest,
-    SetModeRequest,
+    HoldRequest, KeyspaceMode, MapKeyspace, MirrorCheckpoint, MirrorOmission, ReadLevel,
+    RecordMirrorRequest, SetModeRequest,
 };
-use quorate_client::keyspace::STANDBY_HOLD;
+use quorate_client::keyspace::{MIRROR_HOLD_PREFIX, STANDBY_HOLD};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::transfer::{Cluster, Error, Importer, LeasedKeys, Result, Source, mirror_min_revision};
@@ -76,6 +76,18 @@ impl Target {
 }
 
 impl Survey {
+    /// Returns the keyspaces of the source of `target` that its mirrors have left out.
+    pub fn omissions(&self, target: &Target) -> Vec<MirrorOmission> {
+        let related = self.targets.iter().filter(|it| {
+            it.checkpoint.source_history == target.checkpoint.source_history
+                && it.is_passive() == target.is_passive()
+        });
+        let mut all = Vec::from_iter(related.flat_map(|it| it.keyspace.mirror_omissions.clone()));
+        all.sort_by(|a, b| a.keyspace.cmp(&b.keyspace));
+        all.dedup();
+        all
+    }
+
     pub fn find(&self, name: &str) -> Option<&Target> {
         self.targets.iter().find(|target| target.keyspace.name == name)
     }
@@ -205,14 +217,22 @@ impl Site {
     /// Returns the name of the hold that this cluster, as a standby, has on a source.
     pub fn hold_name(&self, rename: Option<&str>) -> String {
         let identity = [&self.history, rename.unwrap_or_default().as_bytes()].concat();
-        format!("mirror-{:016x}", xxh3_64(&identity))
+        format!("{MIRROR_HOLD_PREFIX}{:016x}", xxh3_64(&identity))
     }
 
     /// Keeps the changes after `time`. With 0, an existing hold stays and a new one starts now.
     pub async fn hold(&self, name: &str, keyspaces: Vec<String>, time: u64) -> Result<()> {
         let ttl = TEN_YEARS.try_into().ok().filter(|_| name == STANDBY_HOLD);
         let name = name.to_owned();
-        self.send_hold(HoldRequest { keyspaces, name, time, ttl, ..Default::default() }).await
+        self.send_hold(HoldRequest {
+            keyspaces,
+            name,
+            time,
+            ttl,
+            trailing: true,
+            ..Default::default()
+        })
+        .await
     }
 
     pub async fn release(&self, name: &str, keyspaces: Vec<String>) -> Result<()> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_client::api::{MapKeyspace, MirrorCheckpoint};
+use quorate_client::api::{MapKeyspace, MirrorCheckpoint, MirrorOmission};
 
 use crate::error::{Error, Result};
 use crate::mirror::rewind;
@@ -22,6 +22,8 @@ pub struct Status {
     pub lag: Option<Duration>,
     /// Whether a promotion would yield a state that the source had.
     pub promotable: Promotable,
+    /// The keyspaces of its source that the standby does not follow.
+    pub omitted: Vec<MirrorOmission>,
 }
 
 /// Whether a keyspace can be promoted.
@@ -43,7 +45,7 @@ pub async fn status(standby: &Cluster, keyspaces: &[String]) -> Result<Vec<Statu
     let site = &Site::open(standby).await.map_err(Error::of_standby)?;
     let survey = site.survey().await.map_err(Error::of_standby)?;
     let targets = select(&survey, keyspaces, |target| target.keyspace.standby_epoch != 0)?;
-    let now = survey.now;
+    let (survey, now) = (&survey, survey.now);
     let statuses = targets.into_iter().map(|target| async move {
         let promotable = match obstacle(site, &target).await {
             Ok(obstacle) => obstacle.map_or(Promotable::Yes, Promotable::No),
@@ -51,7 +53,14 @@ pub async fn status(standby: &Cluster, keyspaces: &[String]) -> Result<Vec<Statu
         };
         let has_lag = target.is_passive() && target.has_copy();
         let lag = has_lag.then(|| age(target.checkpoint.source_time, now));
-        Status { keyspace: target.keyspace, checkpoint: target.checkpoint, lag, promotable }
+        let omitted = if target.is_passive() { survey.omissions(&target) } else { Vec::new() };
+        Status {
+            keyspace: target.keyspace,
+            checkpoint: target.checkpoint,
+            lag,
+            promotable,
+            omitted,
+        }
     });
     Ok(join_all(statuses).await)
 }

@@ -2,6 +2,7 @@
 
 use quorate_client::Client;
 use quorate_client::api::{MapKeyspace, Reason};
+use quorate_client::keyspace::REVERT_HOLD;
 use quorate_client::limits::HOLDS_MAX;
 
 use super::options::{RevertOptions, Target};
@@ -9,9 +10,6 @@ use crate::error::{Error, Result};
 use crate::hold::Hold;
 use crate::observer::Observer;
 use crate::transfer::{Cluster, Error as TransferError, KeyRange, Source};
-
-/// All reverts share one hold, so that they cannot crowd out those of backups.
-const HOLD: &str = "revert";
 
 pub(super) struct Cuts<'a> {
     cluster: &'a Cluster,
@@ -24,7 +22,7 @@ pub(super) struct Cuts<'a> {
 impl<'a> Cuts<'a> {
     pub fn new(source: &'a Source, observer: &'a dyn Observer) -> Self {
         let (cluster, keyspace) = (&source.cluster, &source.keyspaces[0]);
-        let hold = Hold::named(cluster, observer, HOLD.into(), None);
+        let hold = Hold::named(cluster, observer, REVERT_HOLD.into(), None);
         Cuts {
             cluster,
             client: cluster.client().keyspace(&keyspace.name),

@@ -151,6 +151,9 @@ impl<'a> View<'a> {
             let [since, expires] = [hold.time >> 16, hold.expires_at_ms].map(describe::time);
             add("hold", &format!("{}: changes since {since}, expires {expires}", hold.name));
         }
+        if keyspace.records_on_demand() {
+            add("history", "recorded for recent watches or snapshot reads");
+        }
         add("mode", keyspace.mode().name());
         if keyspace.lanes > 0 {
             add("lanes", &keyspace.lanes.to_string());

@@ -1,6 +1,16 @@
-//! Durations as people read them.
+//! Durations and times as people read them.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The end of the year 9999, beyond which RFC 3339 has no notation.
+const UNIX_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Formats Unix milliseconds as RFC 3339.
+#[must_use]
+pub fn format_unix_ms(unix_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(unix_ms.min(UNIX_MS_MAX));
+    humantime::format_rfc3339_millis(time).to_string()
+}
 
 /// Formats a duration roughly: `4 s`, `350 ms`, `2 min 30 s`.
 #[must_use]

@@ -33,7 +33,8 @@ impl RequiredPermissions for wire::HoldRequest {
     fn audit_description(&self) -> Option<String> {
         let verb = if self.release { "release" } else { "hold" };
         let backup = if self.backed_up == 0 { "" } else { ", backup complete" };
-        Some(format!("{verb} {}{backup}, keyspaces {}", self.name, list(&self.keyspaces)))
+        let gap = if self.gap.is_some() { ", gap in the backups" } else { "" };
+        Some(format!("{verb} {}{backup}{gap}, keyspaces {}", self.name, list(&self.keyspaces)))
     }
 }
 
@@ -100,15 +101,20 @@ impl RequiredPermissions for wire::ImportRequest {
 impl RequiredPermissions for wire::RecordMirrorRequest {
     fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
         self.checkpoints.iter().for_each(|it| each(write_all(name_of(it.keyspace.as_ref()))));
+        self.omissions.iter().for_each(|it| each(write_all(name_of(it.keyspace.as_ref()))));
     }
 
     fn audit_verb(&self) -> Option<AuditVerb> {
-        let is_routine = self.checkpoints.iter().all(|it| it.switchover_time == 0);
+        let is_routine =
+            self.omissions.is_empty() && self.checkpoints.iter().all(|it| it.switchover_time == 0);
         is_routine.then_some(AuditVerb::Read)
     }
 
     fn audit_description(&self) -> Option<String> {
-        Some(format!("keyspaces {}", names(self.checkpoints.iter().flat_map(|it| &it.keyspace))))
+        let checkpoints = self.checkpoints.iter().flat_map(|it| &it.keyspace);
+        let all = checkpoints.chain(self.omissions.iter().flat_map(|it| &it.keyspace));
+        let omissions = if self.omissions.is_empty() { "" } else { "omissions, " };
+        Some(format!("{omissions}keyspaces {}", names(all)))
     }
 }
 

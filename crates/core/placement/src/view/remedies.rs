@@ -4,6 +4,7 @@ use quorate_proto::v1::ProblemSeverity::{Critical, Notice, Warning};
 use quorate_proto::v1::{NodePhase, Problem};
 
 use super::NodeView;
+use crate::gaps::GapKind;
 
 #[derive(Clone, Copy)]
 pub(super) enum Cause {
@@ -23,6 +24,7 @@ pub(super) enum Cause {
     Keyspace,
     UnderReplicated,
     ZoneRisk,
+    Gap(GapKind),
 }
 
 impl Cause {
@@ -97,6 +99,26 @@ impl Cause {
                 Warning,
                 "Add nodes, or lower the replication factor. `kvctl moves` shows repairs and \
                  what blocks them.",
+            ),
+            Self::Gap(GapKind::HoldOverrun) => (
+                Warning,
+                "Take a backup now, or start the mirror. Then raise or clear the keyspace's \
+                 `--retention-bytes`, or add disk space.",
+            ),
+            Self::Gap(GapKind::BackupGap) => (
+                Warning,
+                "Those times are lost; this is shown for 24 hours. Back up more often, raise \
+                 `--hold` or `--retention-bytes`, or add disk space.",
+            ),
+            Self::Gap(GapKind::NotBackedUp) => (
+                Notice,
+                "Unless that is intended, run `kvctl backup create`, and check the job's \
+                 `--keyspaces` and `--exclude`.",
+            ),
+            Self::Gap(GapKind::NotMirrored) => (
+                Notice,
+                "Unless that is intended, correct what `kvctl mirror status` names on the \
+                 standby. Only backups protect a CRDT keyspace.",
             ),
             Self::ZoneRisk => (
                 Warning,

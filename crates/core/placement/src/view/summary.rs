@@ -7,6 +7,7 @@ use quorate_util::units::format_rounded;
 
 use super::remedies::Cause;
 use super::{ClusterView, Divergence, META, NodeView, ShardView, Unavailability};
+use crate::gaps::{self, Gap};
 use crate::groups_at_zone_risk;
 
 /// The maximum number of shard problems in the summary. Further ones are only counted.
@@ -142,6 +143,10 @@ impl ClusterView {
             let groups = group_names(&at_risk);
             let text = format!("ZONE_RISK: {groups} would not survive the loss of a zone");
             add(Cause::ZoneRisk, vec![text]);
+        }
+        for Gap { kind, keyspace, detail } in self.map.iter().flat_map(gaps::find) {
+            let text = format!("{}: keyspace {keyspace} {detail}", kind.name().to_uppercase());
+            add(Cause::Gap(kind), vec![text]);
         }
         problems
     }

@@ -98,7 +98,8 @@ impl HistoryState {
         rows.scan(RowKind::Change, keyspace, &start, &[], false, &mut |key, row| {
             // `remove` reports a corrupt key.
             let time = LogTime(split_number(key).map_or(0, |(time, _)| time));
-            let is_requested = time.0 <= trim.up_to || (freed as u64) < trim.free_bytes;
+            let is_kept = trim.keep_after != 0 && time.0 > trim.keep_after;
+            let is_requested = time.0 <= trim.up_to || !is_kept && (freed as u64) < trim.free_bytes;
             let qualifies = !next.records(time) || is_requested && time <= resolved;
             if !qualifies || removed.len() == TRIM_ROWS_MAX || bytes >= TXN_VISITED_BYTES_MAX {
                 next.oldest = Some(time);

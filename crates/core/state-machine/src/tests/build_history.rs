@@ -27,7 +27,7 @@ pub fn record(recording: bool, map_epoch: u64) -> Command {
 }
 
 pub fn trim(up_to: LogTime, free_bytes: u64) -> Command {
-    let trim = Some(TrimHistory { up_to: up_to.0, free_bytes });
+    let trim = Some(TrimHistory { up_to: up_to.0, free_bytes, keep_after: 0 });
     command::tick(Tick { trim, ..Tick::default() }, 0)
 }
 

@@ -48,10 +48,11 @@ pub struct SettingsArgs {
     /// Allow writes with --ack leader, of which a failover can lose this much (0: never)
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     async_lag: Option<Duration>,
-    /// Keep changes for this long, for watches and snapshot reads (0, the default: not at all)
+    /// Keep changes for this long, for watches and snapshot reads (default: on demand; 0: never)
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     retention: Option<Duration>,
-    /// Limit on each shard's change history, which overrides --retention (default: 64MiB)
+    /// Limit on each shard's change history, which overrides --retention and holds (default: 64MiB,
+    /// which holds may exceed)
     #[arg(long, value_name = "SIZE", value_parser = quorate_util::units::parse_size)]
     retention_bytes: Option<u64>,
     /// With authentication on, let a cut-off node serve this CRDT keyspace with the users and roles

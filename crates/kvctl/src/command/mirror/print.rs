@@ -1,8 +1,10 @@
 //! The output of `mirror`.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use quorate_backup::mirror::{Event, Promotable, Promotion, Status};
+use quorate_client::api::MirrorOmission;
 use quorate_client::escape::controls;
 
 use crate::cli::Format;
@@ -43,7 +45,7 @@ pub fn event(output: &mut Output, event: Event<'_>) -> io::Result<()> {
 
 pub fn statuses(output: &mut Output, statuses: &[Status]) -> io::Result<()> {
     let (format, mut table) = (output.format_or(Format::Table), Table::new(&STATUS));
-    for Status { keyspace, checkpoint, lag, promotable } in statuses {
+    for Status { keyspace, checkpoint, lag, promotable, omitted } in statuses {
         let (can, word, problem) = match promotable {
             Promotable::Yes => (Some(true), "yes", None),
             Promotable::No(reason) => (Some(false), "no", Some((*reason).to_owned())),
@@ -61,7 +63,8 @@ pub fn statuses(output: &mut Output, statuses: &[Status]) -> io::Result<()> {
                 .with("standby_time", time.map(|_| checkpoint.standby_time.to_string()))
                 .with("lag_ms", lag.map(millis_up))
                 .with("promotable", can)
-                .with("problem", problem);
+                .with("problem", problem)
+                .with_some("omitted", omitted_json(omitted));
             output.json(&object.into())?;
             continue;
         }
@@ -89,7 +92,7 @@ pub fn promotion(
     promotion: &Promotion,
     is_switchover: bool,
 ) -> io::Result<()> {
-    let Promotion { keyspace, time, reverted_keys, deleted_leased_keys } = promotion;
+    let Promotion { keyspace, time, reverted_keys, deleted_leased_keys, omitted } = promotion;
     let as_of = time.map(describe::log_time);
     let (is_repeated, reverted_keys) = (reverted_keys.is_none(), reverted_keys.unwrap_or_default());
     let already = if is_repeated { "already " } else { "" };
@@ -109,7 +112,8 @@ pub fn promotion(
                 .with("reverted_keys", reverted_keys)
                 .with("already_done", is_repeated)
                 .with("source_stopped", is_switchover)
-                .with("deleted_leased_keys", *deleted_leased_keys);
+                .with("deleted_leased_keys", *deleted_leased_keys)
+                .with_some("omitted", omitted_json(omitted));
             output.json(&object.into())
         }
         Format::Tsv | Format::Table => {
@@ -131,6 +135,15 @@ pub fn aborted(output: &mut Output, keyspace: &str) -> io::Result<()> {
             output.stream_row(&["KEYSPACE", "SOURCE MODE"], &[keyspace.into(), "active".into()])
         }
     }
+}
+
+/// Describes the source's keyspaces that the standby lacks, each once.
+pub fn omissions<'a>(all: impl IntoIterator<Item = &'a MirrorOmission>) -> BTreeSet<String> {
+    all.into_iter().map(|it| controls(format!("{} ({})", it.keyspace, it.reason))).collect()
+}
+
+fn omitted_json(omitted: &[MirrorOmission]) -> Option<Vec<String>> {
+    (!omitted.is_empty()).then(|| Vec::from_iter(omissions(omitted)))
 }
 
 fn with_as_of(object: Object, time: Option<u64>) -> Object {

@@ -317,7 +317,9 @@ fn describe_plain(
     };
     let (reason, finality) = (reason.to_owned(), finality.to_owned());
     let response = ExplainResponse { reason, finality, ..predict(target, coordination, nodes, 1) };
-    if request.level() == ReadLevel::Snapshot && !keyspace.records_changes() {
+    let can_record =
+        keyspace.records_changes() || target.node_ctx().map()?.proto().accepts_demand(keyspace);
+    if request.level() == ReadLevel::Snapshot && !can_record {
         return Ok(ruled_out(response, "the keyspace has no retention"));
     }
     Ok(if coordination == Coordination::None { response } else { with_leader(response, target) })

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use quorate_metrics::registered;
+use quorate_placement::gaps::{self, Gap};
 use quorate_proto::raft::v1::StoredMirrors;
-use quorate_proto::v1::{KeyspaceMode, MapKeyspace};
+use quorate_proto::v1::{ClusterMap, KeyspaceMode, MapKeyspace};
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
 use quorate_router::time;
@@ -20,6 +22,12 @@ use super::keyspaces::KeyspaceLabel;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, EncodeLabelSet)]
+struct GapLabels {
+    keyspace: String,
+    kind: &'static str,
+}
+
 /// The gauges of all keyspaces. A series exists only while it applies.
 #[derive(Clone)]
 pub(crate) struct BackupMetrics {
@@ -27,6 +35,7 @@ pub(crate) struct BackupMetrics {
     mirror_lag: Family<KeyspaceLabel, RealGauge>,
     hold_age: Family<KeyspaceLabel, RealGauge>,
     mode: Family<KeyspaceLabel, RealGauge>,
+    gaps: Family<GapLabels, RealGauge>,
 }
 
 impl BackupMetrics {
@@ -36,21 +45,26 @@ impl BackupMetrics {
                    complete copy, the time since it became a standby";
         let hold = "Age of the time after which a keyspace's oldest hold keeps changes";
         let mode = "A keyspace's mode: 0 active, 1 read-only, 2 standby, 3 promoting, 4 restoring";
+        let gap = "1 for each gap in a keyspace's backups or mirrors: hold_overrun, backup_gap, \
+                   not_backed_up or not_mirrored";
         Self {
             last_backup: registered(r, "backup_last_timestamp_seconds", backup, Family::default()),
             mirror_lag: registered(r, "mirror_lag_seconds", lag, Family::default()),
             hold_age: registered(r, "history_hold_age_seconds", hold, Family::default()),
             mode: registered(r, "keyspace_mode", mode, Family::default()),
+            gaps: registered(r, "protection_gap", gap, Family::default()),
         }
     }
 
     /// Updates the gauges until the node exits.
     pub(crate) async fn run(self, node_ctx: Arc<NodeContext>) {
         let (mut stored, mut exported) = (StoredMirrors::default(), BTreeSet::<String>::new());
+        let mut exported_gaps = BTreeSet::new();
         loop {
             tokio::time::sleep(UPDATE_INTERVAL).await;
             let Some(map) = node_ctx.map.get() else { continue };
             let map = map.proto();
+            exported_gaps = self.update_gaps(map, &exported_gaps);
             // Without a standby, the meta group may stay quiescent.
             if map.keyspaces.iter().any(|it| it.mode() == KeyspaceMode::Standby)
                 && let Ok((_, read)) = mirrors::read(&node_ctx, &RequestContext::internal()).await
@@ -64,6 +78,19 @@ impl BackupMetrics {
             }
             exported = names;
         }
+    }
+
+    /// Replaces the `old` series, and returns the new ones.
+    fn update_gaps(&self, map: &ClusterMap, old: &BTreeSet<GapLabels>) -> BTreeSet<GapLabels> {
+        let labels = |gap: Gap| GapLabels { keyspace: gap.keyspace, kind: gap.kind.name() };
+        let new = BTreeSet::from_iter(gaps::find(map).into_iter().map(labels));
+        for labels in old.difference(&new) {
+            self.gaps.remove(labels);
+        }
+        for labels in &new {
+            self.gaps.get_or_create(labels).set(1.0);
+        }
+        new
     }
 
     fn update(

@@ -242,6 +242,7 @@ impl Node {
             waits: Arc::default(),
             journals: Default::default(),
             guards: Default::default(),
+            demands: Default::default(),
             closers: Default::default(),
         })
     }

@@ -104,6 +104,8 @@ impl Node {
         let eventual = self.eventual.clone();
         tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service, eventual));
         self.run_until_stopped(quorate_router::time::keep_witnesses(node_ctx.clone()));
+        let swapper = self.controller.keyspace_swapper();
+        self.run_until_stopped(quorate_service::backup::upkeep::run(node_ctx.clone(), swapper));
         tokio::spawn(self.metrics.backup.clone().run(node_ctx.clone()));
         tokio::spawn(disk::run(
             node_ctx.clone(),

@@ -75,6 +75,7 @@ impl GossipDriver {
                     if due.elapsed() >= probe_interval {
                         detector.degrade();
                     }
+                    detector.set_disk_tight(node_ctx.disk.scarce_bytes().is_some());
                     detector.tick();
                 }
                 _ = measurements.tick() => {

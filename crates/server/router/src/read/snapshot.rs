@@ -15,7 +15,7 @@ use crate::closing::close;
 use crate::context::{RequestContext, read_timeout};
 use crate::intents::{key_locked, wait_deadline};
 use crate::node_context::NodeContext;
-use crate::recording::{compacted, not_recording, wait_for_recording, wait_until};
+use crate::recording::{compacted, keep_cut, not_recording, wait_for_recording, wait_until};
 
 /// Waits until no further change to `scope` can fall into the cut, or the shard is sealed. Returns
 /// `false` if the read should be forwarded instead.
@@ -27,6 +27,7 @@ pub(super) async fn wait_for_cut(
     at: LogTime,
 ) -> Result<bool, Failure> {
     wait_for_recording(node_ctx, context, shard).await?;
+    keep_cut(node_ctx, shard.span.keyspace(), at);
     let is_final =
         |now: &Watermark| now.sealed || now.log_time >= at && scope.conflict_at(now, at).is_none();
     if is_final(&shard.watermark()) {

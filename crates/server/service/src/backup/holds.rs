@@ -12,6 +12,7 @@ use quorate_proto::limits::{
 use quorate_proto::v1::{
     ClusterMap, Failure, HistoryHold, HoldRequest, HoldResponse, KeyspaceMode, MapKeyspace, Reason,
 };
+use quorate_proto::version::GAP_LEVEL;
 use quorate_router::context::RequestContext;
 use quorate_router::validate::invalid;
 use quorate_router::{cut, time};
@@ -21,6 +22,9 @@ use super::map::{MapEditor, check_names, find};
 
 /// How far a time may exceed this node's ceiling, because another node may have taken the cut.
 const SKEW_MAX_MS: u64 = 60_000;
+
+/// How long the owner of a trailing hold is assumed to read on without moving it.
+const TRAILING_MS: u64 = 150_000;
 
 pub(super) async fn hold(
     editor: &MapEditor,
@@ -74,8 +78,12 @@ impl<'a> HoldChange<'a> {
             return Err(invalid(Reason::BadRequest, "ttl", "a hold lasts from 1 s to 10 years"));
         };
         // `backed_up` never decreases, so a future time would hide that backups have stopped.
-        for (field, time) in [("time", request.time), ("backed_up", request.backed_up)] {
-            let excess_ms = LogTime(time).millis().saturating_sub(ceiling.millis());
+        let gap = request.gap.map_or(0, |gap| gap.after.max(gap.until));
+        for (field, time) in
+            [("time", request.time), ("backed_up", request.backed_up), ("gap", gap)]
+        {
+            let time = LogTime(time);
+            let excess_ms = time.millis().saturating_sub(ceiling.millis());
             if excess_ms > SKEW_MAX_MS {
                 let message = format!(
                     "{field} {time} is in the future, {excess_ms} ms beyond what the clocks \
@@ -91,16 +99,18 @@ impl<'a> HoldChange<'a> {
     /// Returns the changed keyspaces, and the names of the evicted holds.
     pub fn apply(&self, map: &ClusterMap) -> Result<(Vec<MapKeyspace>, BTreeSet<String>), Failure> {
         let (request, mut keyspaces, mut evicted) = (self.request, Vec::new(), BTreeSet::new());
+        let lists_gaps = map.cluster_version >= GAP_LEVEL;
         for name in &request.keyspaces {
             let mut keyspace = match find(map, name) {
                 Err(_) if request.release => continue,
                 found => found?.clone(),
             };
             keyspace.backed_up = keyspace.backed_up.max(request.backed_up);
+            keyspace.backup_gap = request.gap.filter(|_| lists_gaps).or(keyspace.backup_gap);
             if request.release {
                 keyspace.holds.retain(|hold| hold.name != request.name);
             } else if !keyspace.is_crdt() {
-                evicted.extend(self.place(&mut keyspace.holds));
+                evicted.extend(self.place(&mut keyspace.holds, lists_gaps));
             }
             keyspaces.push(keyspace);
         }
@@ -108,19 +118,24 @@ impl<'a> HoldChange<'a> {
     }
 
     /// Creates or moves the hold, and returns the name of the one that it evicts.
-    fn place(&self, holds: &mut Vec<HistoryHold>) -> Option<String> {
+    fn place(&self, holds: &mut Vec<HistoryHold>, lists_gaps: bool) -> Option<String> {
         let name = self.request.name.clone();
         let existing = holds.extract_if(.., |hold| hold.name == name).next();
-        let time = match self.request.time {
-            0 => existing.map_or(self.now.0, |hold| hold.time),
-            time => time,
+        let mut hold = match self.request.time {
+            0 => existing.unwrap_or(HistoryHold { time: self.now.0, ..HistoryHold::default() }),
+            time => HistoryHold { time, ..HistoryHold::default() },
         };
+        // A hold that starts now precedes the recording, so only a given time can be checked.
+        if lists_gaps && (self.request.time != 0 || hold.checked_from_ms != 0) {
+            let delay_ms = if self.request.trailing { TRAILING_MS } else { 0 };
+            hold.checked_from_ms = self.now.millis() + delay_ms;
+        }
         let evictable = (0..holds.len()).filter(|at| holds[*at].name != STANDBY_HOLD);
         let first = evictable.min_by_key(|at| holds[*at].expires_at_ms);
         let evicted = first.filter(|_| holds.len() >= HOLDS_MAX).map(|at| holds.remove(at).name);
         let expires_at_ms = self.now.millis() + self.ttl.as_millis() as u64;
         let at = holds.partition_point(|hold| hold.name < name);
-        holds.insert(at, HistoryHold { name, time, expires_at_ms });
+        holds.insert(at, HistoryHold { name, expires_at_ms, ..hold });
         evicted
     }
 }

@@ -9,23 +9,31 @@ use std::sync::Arc;
 
 use prost::Message;
 use quorate_auth::Principal;
-use quorate_proto::limits::{ID_BYTES, KEYSPACE_NAME_BYTES_MAX};
+use quorate_proto::keyspace::is_valid_name;
+use quorate_proto::limits::{
+    ID_BYTES, KEYSPACE_NAME_BYTES_MAX, MIRROR_OMISSIONS_MAX, OMISSION_REASON_BYTES_MAX,
+};
 use quorate_proto::raft::v1::StoredMirrors;
 use quorate_proto::v1::{
-    ClusterMap, Failure, KeyspaceMode, ListMirrorsResponse, MapKeyspace, MirrorCheckpoint, Reason,
+    ClusterMap, Failure, KeyspaceMode, KeyspaceVersion, ListMirrorsResponse, MapKeyspace,
+    MirrorCheckpoint, MirrorOmission, MirrorOmissions, Reason,
 };
+use quorate_proto::version::GAP_LEVEL;
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
 use quorate_router::time;
 use quorate_router::validate::{invalid, over_limit};
 
-use super::map::{back_off, check_names, current, find_version};
+use super::map::{MapEditor, back_off, check_names, current, find_version};
 use crate::auth::records;
 
 const MIRRORS_KEY: &str = "mirrors";
 
 /// The length to which the description of a source is shortened.
 const SOURCE_CHARS_MAX: usize = 256;
+
+/// How much of the map, which is sent in one message, the omissions of all mirrors may take.
+const OMISSIONS_BYTES_MAX: usize = 512 << 10;
 
 /// Reads the record's revision and value linearizably. It may include dropped keyspaces.
 ///
@@ -68,6 +76,50 @@ pub(super) async fn record(
         }
         back_off(context).await?;
     }
+}
+
+/// Stores what a mirror leaves out. It is in the map, so that status shows it without a quorum.
+pub(super) async fn record_omissions(
+    editor: &MapEditor,
+    context: &RequestContext,
+    lists: &[MirrorOmissions],
+) -> Result<(), Failure> {
+    if lists.is_empty() || editor.node_ctx.map()?.cluster_version() < GAP_LEVEL {
+        return Ok(());
+    }
+    check_names("omissions", lists.iter().flat_map(|it| &it.keyspace).map(|it| &it.name))?;
+    let edit = |map: &ClusterMap| {
+        let edited = lists.iter().map(|list| with_omissions(map, list));
+        let edited = edited.collect::<Result<Vec<_>, _>>()?;
+        let others = map.keyspaces.iter().filter(|it| edited.iter().all(|new| new.id != it.id));
+        let all = others.chain(&edited).flat_map(|it| &it.mirror_omissions);
+        if all.map(Message::encoded_len).sum::<usize>() > OMISSIONS_BYTES_MAX {
+            let message = format!(
+                "the omissions of all mirrors exceed {OMISSIONS_BYTES_MAX} bytes; run fewer mirrors"
+            );
+            return Err(over_limit(Reason::TooLarge, "omissions", message, OMISSIONS_BYTES_MAX));
+        }
+        Ok(edited)
+    };
+    editor.update(context, edit).await.map(drop)
+}
+
+fn with_omissions(map: &ClusterMap, list: &MirrorOmissions) -> Result<MapKeyspace, Failure> {
+    let is_valid = |it: &MirrorOmission| {
+        is_valid_name(&it.keyspace)
+            && it.reason.len() <= OMISSION_REASON_BYTES_MAX
+            && !it.reason.contains(char::is_control)
+    };
+    let fits = list.omitted.len() <= MIRROR_OMISSIONS_MAX && list.omitted.iter().all(is_valid);
+    let Some(version) = list.keyspace.as_ref().filter(|_| fits) else {
+        let message = format!(
+            "omissions need a standby keyspace and at most {MIRROR_OMISSIONS_MAX} valid names, \
+             each with a printable reason of at most {OMISSION_REASON_BYTES_MAX} bytes"
+        );
+        return Err(invalid(Reason::BadRequest, "omissions", message));
+    };
+    let keyspace = find_standby(map, version)?.clone();
+    Ok(MapKeyspace { mirror_omissions: list.omitted.clone(), ..keyspace })
 }
 
 /// Makes the requests in flight read the map again.
@@ -116,7 +168,14 @@ fn check<'m>(
         }
     }
     let unnamed = || invalid(Reason::BadRequest, "checkpoints", "a checkpoint names no keyspace");
-    let keyspace = find_version(map, checkpoint.keyspace.as_ref().ok_or_else(unnamed)?)?;
+    find_standby(map, checkpoint.keyspace.as_ref().ok_or_else(unnamed)?)
+}
+
+fn find_standby<'m>(
+    map: &'m ClusterMap,
+    version: &KeyspaceVersion,
+) -> Result<&'m MapKeyspace, Failure> {
+    let keyspace = find_version(map, version)?;
     if matches!(keyspace.mode(), KeyspaceMode::Standby | KeyspaceMode::Promoting) {
         return Ok(keyspace);
     }

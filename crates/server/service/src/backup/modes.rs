@@ -240,6 +240,9 @@ pub(super) fn apply(old: &MapKeyspace, request: &SetModeRequest, now: LogTime) -
     let mut new = with_mode(old, request.mode(), request);
     if new.mode() == Standby && old.mode() != Standby {
         (new.standby_epoch, new.standby_since) = (new.mode_epoch, now.0);
+        if old.mode() != Promoting {
+            new.mirror_omissions.clear();
+        }
     } else if new.mode() == Standby && new.standby_since == 0 {
         // It was created as a standby.
         new.standby_since = now.0;

@@ -50,12 +50,16 @@ pub(super) fn update(
 pub(crate) fn partial_for(map: &ClusterMap, viewer: &Principal) -> Option<ClusterMap> {
     let hidden = map.keyspaces.iter().filter(|keyspace| !viewer.can_see(&keyspace.name));
     let hidden: BTreeSet<u32> = hidden.map(|keyspace| keyspace.id).collect();
-    if hidden.is_empty() {
+    let mut omissions = map.keyspaces.iter().flat_map(|it| &it.mirror_omissions);
+    if hidden.is_empty() && omissions.all(|it| viewer.can_see(&it.keyspace)) {
         return None;
     }
     let is_hidden = |shard: &MapShard| hidden.contains(&shard.keyspace);
     let mut partial = ClusterMap { partial: true, ..map.clone() };
     partial.keyspaces.retain(|keyspace| !hidden.contains(&keyspace.id));
+    for keyspace in &mut partial.keyspaces {
+        keyspace.mirror_omissions.retain(|it| viewer.can_see(&it.keyspace));
+    }
     if viewer.has(Right::Monitor) {
         let standby = partial.reshardings.iter_mut().flat_map(|it| &mut it.standby);
         for shard in partial.keyspace_shards.iter_mut().chain(standby).filter(|it| is_hidden(it)) {

@@ -37,8 +37,10 @@ pub(super) struct Limits {
     pub age: Duration,
     /// etcd clients have compacted the changes up to this time.
     pub released: LogTime,
-    /// The time of the oldest hold. Later changes are kept at any age, but only within `bytes`.
+    /// The time of the oldest hold. Later changes are kept at any age.
     pub held_after: Option<LogTime>,
+    /// Whether they are also kept beyond `bytes`.
+    pub hold_exceeds_bytes: bool,
     pub bytes: u64,
 }
 
@@ -47,6 +49,8 @@ pub(super) struct Limits {
 pub(super) struct Trim {
     pub up_to: LogTime,
     pub free_bytes: u64,
+    /// The changes after this time stay, even if fewer bytes are freed.
+    pub keep_after: Option<LogTime>,
 }
 
 impl Trim {
@@ -59,6 +63,11 @@ impl Trim {
 }
 
 impl Limits {
+    /// Lowers the size limit, and applies it to held changes too.
+    pub fn shrink_to(&mut self, bytes: u64) {
+        (self.bytes, self.hold_exceeds_bytes) = (self.bytes.min(bytes), false);
+    }
+
     /// Returns the trim that is due, if any.
     pub fn trim(&self, retained: &Retained, now_ms: u64) -> Option<Trim> {
         let Retained { oldest, readable_after, resolved, bytes } = *retained;
@@ -69,11 +78,13 @@ impl Limits {
             self.held_after.map_or(time, |held| held.min(time))
         };
         let target = self.bytes - self.bytes / HEADROOM_DIVISOR;
-        let free_bytes = if bytes > self.bytes { bytes - target } else { 0 };
+        let keep_after = self.held_after.filter(|_| self.hold_exceeds_bytes);
+        let can_free = keep_after.is_none_or(|held| oldest <= held);
+        let free_bytes = if bytes > self.bytes && can_free { bytes - target } else { 0 };
         let is_unreadable = readable_after.is_none_or(|point| oldest <= point);
         let is_old = oldest <= cutoff(self.age + (self.age / 10).min(GRACE_MAX));
         let is_due = is_unreadable || oldest <= resolved && (is_old || free_bytes > 0);
-        is_due.then(|| Trim { up_to: cutoff(self.age), free_bytes })
+        is_due.then(|| Trim { up_to: cutoff(self.age), free_bytes, keep_after })
     }
 }
 
@@ -106,6 +117,7 @@ mod tests {
         age: Duration::from_secs(10),
         released: LogTime(0),
         held_after: None,
+        hold_exceeds_bytes: false,
         bytes: 1_600,
     };
 
@@ -119,7 +131,9 @@ mod tests {
 
     #[test]
     fn only_a_large_excess_is_divided_among_ticks() {
-        let shares = |free_bytes| Vec::from_iter(Trim { up_to: LogTime(0), free_bytes }.shares(4));
+        let shares = |free_bytes| {
+            Vec::from_iter(Trim { up_to: LogTime(0), free_bytes, keep_after: None }.shares(4))
+        };
         assert_eq!(shares(9_000), [9_000, 0, 0, 0]);
         assert_eq!(shares(4 << 20), [1 << 20; 4]);
     }
@@ -127,7 +141,7 @@ mod tests {
     #[test]
     fn changes_are_kept_for_the_retention_and_a_grace_period() {
         assert_eq!(LIMITS.trim(&retained(1_600), 110_999), None);
-        let trim = Trim { up_to: at(101), free_bytes: 0 };
+        let trim = Trim { up_to: at(101), free_bytes: 0, keep_after: None };
         assert_eq!(LIMITS.trim(&retained(1_600), 111_000), Some(trim));
     }
 
@@ -147,6 +161,15 @@ mod tests {
         assert_eq!(trim(99, 1_601), Some((at(99), 101)));
         assert_eq!(trim(100, 1_600), Some((at(100), 0)));
         assert_eq!(trim(499, 1_600), Some((at(490), 0)));
+    }
+
+    #[test]
+    fn the_default_size_limit_removes_only_changes_before_the_hold() {
+        let trim = |held| {
+            let limits = Limits { held_after: Some(at(held)), hold_exceeds_bytes: true, ..LIMITS };
+            limits.trim(&retained(1_601), 105_000).map(|it| (it.free_bytes, it.keep_after))
+        };
+        assert_eq!([99, 102].map(trim), [None, Some((101, Some(at(102))))]);
     }
 
     #[test]

@@ -60,15 +60,16 @@ pub(super) fn plan_settings(
 ) -> (AlterKeyspaceRequest, Vec<String>) {
     let (old, new) = (existing.settings(), source.settings());
     let mut fields = changed_fields(old, new);
-    if new.retention.is_none() && old.retention.is_some() {
-        fields.push("retention".into());
-    }
     // An etcd keyspace cannot do without its change history.
     let keeps_history = existing.etcd && !source.etcd;
     fields.retain(|it| !(it == "placement" || keeps_history && it.starts_with("retention")));
     let mut notes = Vec::from_iter(describe_change(&fields));
     if layers(existing)[0] != layers(source)[0] || existing.partitions != source.partitions {
         notes.push("it keeps its own placement, which differs from the source's".into());
+    }
+    // Clearing it would refuse the watches that the source serves on demand.
+    if new.retention.is_none() && old.retention.is_some() {
+        notes.push("it keeps its own --retention, because the source sets none".into());
     }
     let (name, settings) = (existing.name.clone(), Some(new.clone()));
     (AlterKeyspaceRequest { name, fields, settings, ..Default::default() }, notes)

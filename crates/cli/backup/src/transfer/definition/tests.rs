@@ -168,8 +168,9 @@ fn replaced_settings_and_a_kept_placement_are_named() {
     (settings.max_bytes, settings.retention) = (9, Some(Default::default()));
     let source = keyspace(Partitioner::Hash, Some(pinned("eu")));
     let (request, notes) = plan_settings(&existing, &source);
-    assert_eq!(request.fields, ["max_bytes", "retention"]);
-    assert!(notes[0].ends_with("--max-bytes, --retention") && notes[1].contains("own placement"));
+    assert_eq!(request.fields, ["max_bytes"]);
+    assert!(notes[0].ends_with("--max-bytes") && notes[1].contains("own placement"));
+    assert!(notes[2].contains("own --retention"));
 
     let map = ClusterMap { keyspaces: vec![existing], ..cluster(&["eu"; 3]) };
     let (_, notes) = plan(&map, "k", &status(&source), STRICT).unwrap();
