@@ -390,4 +390,5 @@ async fn a_scheduled_increment_replaces_an_old_chain_without_a_gap() {
     assert_eq!(backups[2]["chain"], backups[3]["chain"]);
     let [old, new] = &chains(&cluster, &at)[..] else { panic!("not two chains") };
     assert!(time(&old["to"]) >= time(&new["from"]));
+    assert!(backups.iter().all(|it| !it.to_string().contains("the gap")), "{backups:?}");
 }
