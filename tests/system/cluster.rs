@@ -8,6 +8,7 @@ mod dns;
 mod gossip;
 mod labs;
 mod leader_transfer;
+mod many_nodes;
 pub(crate) mod membership;
 mod placement;
 mod resharding;

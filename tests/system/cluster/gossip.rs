@@ -1,17 +1,20 @@
 //! Gossip membership, and the repairs that depend on it.
 
-use std::time::Instant;
+use std::time::Duration;
 
 use quorate_harness::links::Link;
 use quorate_proto::v1::{MemberState, MemberStatus};
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::named::{check, fill};
 use quorate_tests::{Cluster, ClusterOptions, Network, until, until_async};
 
-use super::membership::{KEYS, holders, kvctl, map_where, will_say};
+use super::membership::{holders, kvctl, map_where, will_say};
 
 /// Waits until the view of each running node satisfies a condition.
-async fn all_see(cluster: &Cluster, what: &str, holds: impl Fn(&[MemberStatus]) -> bool) {
+pub(super) async fn all_see(
+    cluster: &Cluster,
+    what: &str,
+    holds: impl Fn(&[MemberStatus]) -> bool,
+) {
     for id in cluster.ids().into_iter().filter(|id| cluster.is_running(*id)) {
         until_async(&format!("n{id} sees {what}"), 3 * TIMEOUT, || async {
             cluster.status(id).await.filter(|it| !it.members.is_empty() && holds(&it.members))
@@ -20,11 +23,11 @@ async fn all_see(cluster: &Cluster, what: &str, holds: impl Fn(&[MemberStatus]) 
     }
 }
 
-fn is(node: u64, state: MemberState) -> impl Fn(&[MemberStatus]) -> bool {
+pub(super) fn is(node: u64, state: MemberState) -> impl Fn(&[MemberStatus]) -> bool {
     move |members| members.iter().any(|it| it.node_id == node && it.state() == state)
 }
 
-fn are_alive(members: &[MemberStatus]) -> bool {
+pub(super) fn are_alive(members: &[MemberStatus]) -> bool {
     members.iter().all(|it| it.state() == MemberState::Alive && it.cannot_reach.is_empty())
 }
 
@@ -94,25 +97,28 @@ async fn repair_needs_no_gossip_until_every_node_is_upgraded() {
     all_see(&cluster, "all alive", are_alive).await;
 }
 
-/// `QUORATE_NODES` overrides the size. CI runs this test alone, because it starves others.
+/// A paused node closes no connection, and no request wakes the shards.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn many_nodes_form_one_cluster() {
-    let size = std::env::var("QUORATE_NODES").map_or(25, |it| it.parse().expect("a number"));
-    let flags = ["--memory=128MiB", "--heartbeat=500ms", "--election-min=3s", "--election-max=6s"];
-    let started = Instant::now();
-    let mut cluster = Cluster::prepare(ClusterOptions::of(size, 4, &flags));
-    cluster.start_missing();
-    all_see(&cluster, "all alive", |it| it.len() as u64 == size && are_alive(it)).await;
-    cluster.wait_ready().await;
-    println!("{size} nodes formed a cluster in {:?}", started.elapsed());
-    fill(&cluster.client_of(&[size]), "before", KEYS).await;
-
-    cluster.kill(size);
-    let killed = Instant::now();
-    all_see(&cluster, "the node down", is(size, MemberState::Down)).await;
-    println!("a killed node was down everywhere after {:?}", killed.elapsed());
-    check(&cluster.client(), "before", KEYS).await;
-    let rate = metric(&cluster, 1, "sent_bytes_total") / started.elapsed().as_secs_f64();
-    println!("n1 sent {rate:.0} B/s of gossip");
+async fn quiescent_shards_replace_a_leader_that_falls_silent() {
+    const SHARDS: u32 = 24;
+    let cluster = Cluster::start(ClusterOptions::of(3, SHARDS, &["--quiesce-after=1s"])).await;
+    let sent = || {
+        let (_, page) = cluster.page(1, "/metrics");
+        let lines = page.lines().filter(|it| it.starts_with("quorate_peer_messages_sent_total"));
+        lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u32>().ok()).sum::<u32>()
+    };
+    until_async("pulses replace the heartbeats", TIMEOUT, || async {
+        let before = sent();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        (1..6 * SHARDS).contains(&(sent() - before)).then_some(())
+    })
+    .await;
+    let silent = cluster.leader(1).await;
+    cluster.pause(silent);
+    until_async("the others lead every group", TIMEOUT, || async {
+        (cluster.leaders().await.len() == SHARDS as usize + 1).then_some(())
+    })
+    .await;
+    cluster.client_of(&[silent % 3 + 1]).put("key", "value").await.expect("a write");
 }

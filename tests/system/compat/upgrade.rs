@@ -5,6 +5,7 @@ mod features;
 pub mod keyspaces;
 mod values;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use quorate_checker::{Header, Options, Verdict, check as check_history};
@@ -40,6 +41,13 @@ async fn wait_version(cluster: &Cluster, version: u32) {
     .await;
 }
 
+/// The group, id and node of each replica. Ids are never reused, so even a move back would show.
+async fn replicas(cluster: &Cluster) -> BTreeSet<(u64, u64, u64)> {
+    let map = cluster.client().map().await.expect("the map");
+    let groups = map.groups();
+    groups.flat_map(|(id, all)| all.iter().map(move |it| (id, it.replica_id, it.node_id))).collect()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn nodes_of_each_release_are_upgraded_and_rolled_back_under_load() {
@@ -55,6 +63,7 @@ async fn upgrade_from(old: PathBuf, level: u32) {
         cluster.set_binary(id, Some(old.clone()));
     }
     cluster.start_all().await;
+    let placed = replicas(&cluster).await;
     let endpoints = cluster.ids().into_iter().map(|id| cluster.endpoint(id)).collect();
     // Native clients alone: they see each of their requests through.
     let clients = vec![ClientKind::Pipeline, ClientKind::Unary];
@@ -79,12 +88,37 @@ async fn upgrade_from(old: PathBuf, level: u32) {
         cluster.start_node(id);
         cluster.wait_ready().await;
     }
+    wait_version(&cluster, FEATURE_LEVEL).await;
+    assert_eq!(replicas(&cluster).await, placed, "the upgrade moved a replica");
     keyspaces::add_keyspace(&cluster).await;
     let recorded = work.finish().await.expect("the history can be read");
     let report = check_history(&recorded.history, &Options::default());
     assert_eq!((report.verdict, &recorded.violations[..]), (Verdict::Valid, &[][..]), "{report}");
     assert_eq!((report.counts.failed, report.counts.unknown), (0, 0), "{report}");
     cluster.wait_converged().await;
+}
+
+/// With more nodes than replicas, the scheduler has somewhere to move them.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn an_upgrade_of_five_nodes_moves_no_replica() {
+    let release = frozen::versions().pop().expect("a release");
+    let mut cluster = Cluster::prepare(ClusterOptions::of(5, 5, &[]));
+    for id in cluster.ids() {
+        cluster.set_binary(id, Some(programs::released(&release, "kvnode")));
+    }
+    cluster.start_all().await;
+    let placed = replicas(&cluster).await;
+    for id in cluster.ids() {
+        assert_eq!(cluster.stop(id), Exit::Code(0), "node {id}");
+        cluster.set_binary(id, None);
+        cluster.start_all().await;
+        fill(&cluster.client(), &format!("n{id}"), 20).await;
+    }
+    wait_version(&cluster, FEATURE_LEVEL).await;
+    cluster.settle().await.expect("the scheduler comes to rest");
+    assert_eq!(replicas(&cluster).await, placed);
+    check(&cluster.client(), "n1", 20).await;
 }
 
 /// The old node stops its replicas at the first command that it cannot read, so that they are equal

@@ -147,7 +147,7 @@ impl Peer {
     /// Records a failed probe of the last known address. The process counts as gone if its host
     /// refused the connection (`ended`), or after [`INACTIVITY_TIMEOUT`].
     pub fn probe_failed(&self, ended: bool) {
-        if ended || self.silent_for() >= INACTIVITY_TIMEOUT {
+        if ended || self.is_silent(INACTIVITY_TIMEOUT) {
             self.fence.send_if_modified(ProcessFence::probe_failed);
         }
     }
@@ -169,11 +169,11 @@ impl Peer {
 impl Peer {
     /// Stores the report of node `by` about this peer, and evicts the connected process if the
     /// reported one was accepted earlier.
-    pub fn record_report(&self, by: NodeId, report: Option<LivenessReport>) {
+    pub fn record_report(&self, by: NodeId, report: Option<LivenessReport>, now: Instant) {
         let (mut changed, mut ended) = (false, None);
         self.fence.send_if_modified(|fence| {
             let start = fence.connected().map(|process| process.start);
-            changed = fence.record_report(by, report, Instant::now());
+            changed = fence.record_report(by, report, now);
             ended = start.and_then(|start| Some((start, fence.eviction(start)?.process.clone())));
             changed
         });

@@ -6,7 +6,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
 use super::handshake::{HandshakeServer, OnAuthenticated};
-use super::peer_auth::{PeerCredentials, Transcript, nonce};
+use super::peer_auth::{MISMATCH_LINGER, PeerCredentials, Transcript, nonce};
 use super::{AskHandler, PEER_MESSAGE_BYTES_MAX, dial};
 
 /// Messages in each direction: the request and the proof, or the challenge and the response.
@@ -34,8 +34,14 @@ pub async fn ask(
     let mut responses = client.ask(ReceiverStream::new(stream)).await.map_err(status)?.into_inner();
     let first = responses.message().await.map_err(status)?;
     let challenge = first.and_then(|first| first.challenge).ok_or("the peer sent no challenge")?;
-    let proof = Some(transcript.respond(credentials, &challenge)?);
+    let verified = transcript.respond(credentials, &challenge);
+    // An empty proof tells the server that the secrets differ.
+    let proof = Some(verified.clone().unwrap_or_default());
     let _ = requests.try_send(wire::AskRequest { proof, ..wire::AskRequest::default() });
+    if let Err(why) = verified {
+        let _ = tokio::time::timeout(MISMATCH_LINGER, responses.message()).await;
+        return Err(why);
+    }
     responses.message().await.map_err(status)?.ok_or_else(|| "the peer sent no response".to_owned())
 }
 
@@ -61,8 +67,8 @@ pub(super) async fn respond(
     let challenge = Some(challenge);
     // The channel has capacity for both messages.
     let _ = responses.try_send(Ok(wire::AskResponse { challenge, ..Default::default() }));
-    let proof = requests.message().await.ok().flatten().and_then(|second| second.proof);
-    handshake.verify_proof(node, &pending, proof).map_err(Status::unauthenticated)?;
+    let Some(second) = requests.message().await? else { return Ok(()) };
+    handshake.verify_proof(node, &pending, second.proof).map_err(Status::unauthenticated)?;
     on_authenticated.check(handshake, node).map_err(Status::unauthenticated)?;
     if let Some(applicant) = request.applicant.as_ref().and_then(|it| it.node.as_ref()) {
         on_authenticated.check_applicant(applicant).map_err(Status::unauthenticated)?;

@@ -8,6 +8,8 @@ use quorate_proto::code::code_name;
 use quorate_tls::Dialer;
 use tonic::transport::{Channel, Endpoint, Server};
 
+use super::pace::Pace;
+
 /// The timeout for connecting, from name resolution to the end of the HTTP/2 handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection is closed after this interval plus the timeout without a response to a ping.
@@ -32,24 +34,33 @@ pub struct DialError {
 /// # Errors
 /// The connection fails or takes more than two seconds.
 pub async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, DialError> {
+    connect_at(Pace::FULL, dialer, address).await
+}
+
+/// Like [`connect`], with the timeouts and the interval of pings stretched to `pace`.
+pub(super) async fn connect_at(
+    pace: Pace,
+    dialer: &Dialer,
+    address: &str,
+) -> Result<Channel, DialError> {
+    let timeout = pace.stretch(CONNECT_TIMEOUT);
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| DialError { message: describe_error(&error), refused: false })?
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(timeout)
         .tcp_nodelay(true)
-        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .http2_keep_alive_interval(pace.stretch(KEEPALIVE_INTERVAL))
+        .keep_alive_timeout(pace.stretch(KEEPALIVE_TIMEOUT))
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    match tokio::time::timeout(CONNECT_TIMEOUT, dialer.connect(&endpoint)).await {
+    match tokio::time::timeout(timeout, dialer.connect(&endpoint)).await {
         Ok(Ok(channel)) => Ok(channel),
         Ok(Err(error)) => {
             Err(DialError { message: describe_error(&error), refused: is_refused(&error) })
         }
-        Err(_) => Err(DialError {
-            message: format!("not connected within {CONNECT_TIMEOUT:?}"),
-            refused: false,
-        }),
+        Err(_) => {
+            Err(DialError { message: format!("not connected within {timeout:?}"), refused: false })
+        }
     }
 }
 

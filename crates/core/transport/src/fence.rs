@@ -19,7 +19,7 @@ use quorate_raft::NodeId;
 use tokio::sync::watch;
 
 use super::hello::PeerHello;
-use super::liveness::{LivenessReport, LivenessReports, PastInstant, PeerProcess, REPORT_LIFETIME};
+use super::liveness::{LivenessReport, LivenessReports, PastInstant, PeerProcess};
 use super::watermarks::{PeerWatermark, PeerWatermarks, StartId};
 
 /// A process is considered unresponsive after this long without activity. HTTP/2 pings take as long
@@ -226,19 +226,21 @@ impl ProcessFence {
         report: Option<LivenessReport>,
         now: Instant,
     ) -> bool {
-        let changed = self.reports.set(by, report.clone(), now);
-        let Some((report, last)) = report.zip(self.connected().cloned()) else { return changed };
-        let process = &report.process;
-        // Until then, the report may be about a predecessor that has exited.
-        let is_late = |age: Duration| age < REPORT_LIFETIME;
-        let is_earlier = last.incarnation == process.incarnation
-            && last.start != process.start
-            && last.age(now).is_some_and(|age| !is_late(age) && process.age(now) > Some(age))
-            && self.may_displace(&report.watermark);
-        if is_earlier {
-            self.eviction = Some((last, report));
+        let eviction = self.connected().zip(report.as_ref()).filter(|(last, report)| {
+            let process = &report.process;
+            // Until then, the report may be about a predecessor that has exited.
+            let is_late = |age: Duration| age < report.lifetime;
+            last.incarnation == process.incarnation
+                && last.start != process.start
+                && last.age(now).is_some_and(|age| !is_late(age) && process.age(now) > Some(age))
+                && self.may_displace(&report.watermark)
+        });
+        let eviction = eviction.map(|(last, report)| (last.clone(), report.clone()));
+        let evicts = eviction.is_some();
+        if evicts {
+            self.eviction = eviction;
         }
-        changed || is_earlier
+        self.reports.set(by, report, now) || evicts
     }
 
     /// Returns the accepted process, if it is connected and not being evicted.

@@ -144,7 +144,8 @@ impl HandshakeServer {
         }
     }
 
-    /// Verifies the proof of a client that claims to be `node`.
+    /// Verifies the proof of a client that claims to be `node`. Not for a client that went away
+    /// or fell silent, which says nothing about its secret.
     ///
     /// # Errors
     /// The proof is missing or invalid.

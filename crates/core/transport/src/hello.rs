@@ -12,8 +12,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The timeout for a handshake.
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a handshake. It is long, because starting again only adds to the load of a busy
+/// peer. HTTP/2 pings detect a dead one.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The oldest supported version of the peer protocol.
 pub const WIRE_VERSION_MIN: u32 = 2;
 /// The newest supported version of the peer protocol.
@@ -89,6 +90,7 @@ impl TransportState {
             name: self.config.name.clone(),
             labels: self.config.labels.clone(),
             nonce: peer_auth::nonce(),
+            accepts_repeats: true,
         }
     }
 

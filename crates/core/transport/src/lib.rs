@@ -8,6 +8,9 @@
 //! | bulk | appends, in order | bounded in bytes; drops are reported, and the Raft core probes |
 //! | snapshot | one transfer at a time | paced by the receiver; a partial transfer is discarded |
 //!
+//! Only the control lane is always connected. The bulk lane is dialled for its first message, which
+//! waits meanwhile, and then stays open. A snapshot has a connection for its duration.
+//!
 //! **Sending** never blocks or spawns a task. [`Transport::send_all`] queues messages in the peer's
 //! outbox and wakes its connection once. When HTTP/2 has capacity, the connection takes the queued
 //! messages as one frame. A peer that stops reading therefore costs only its outbox and one frame.
@@ -26,6 +29,7 @@
 //! **Failure detection.** Receivers acknowledge frames a few times per second. A peer that
 //! acknowledges none for five seconds is disconnected and redialled; HTTP/2 pings detect dead
 //! connections. Possible losses on the bulk lane are reported through [`Inbound::bulk_dropped`].
+//! In a large cluster, these times are up to five times as long (`pace`).
 //!
 //! The caller supplies the node's identity, storage and message handlers. This crate reads no files
 //! and does not know the cluster map.
@@ -42,8 +46,10 @@ mod hello;
 mod link;
 mod liveness;
 mod outbox;
+mod pace;
 mod peer;
 mod peer_auth;
+mod roster;
 mod service;
 mod snapshot;
 #[cfg(test)]
@@ -60,7 +66,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_raft::{Envelope, GroupId, NodeId, ReplicaId};
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tracing::error;
@@ -81,7 +87,9 @@ pub use watermarks::{
     PeerWatermark, SAVE_INTERVAL, StartId, StoredWatermarks, WatermarkMap, WatermarkStore,
 };
 
+use pace::Pace;
 use peer::Peer;
+use roster::Roster;
 use watermarks::PeerWatermarks;
 
 /// The largest message that is decoded, in bytes. It also limits one entry plus its framing.
@@ -297,8 +305,12 @@ struct TransportState {
     /// The [`Departure`] of this node.
     departure: AtomicI32,
     watermarks: Arc<PeerWatermarks>,
-    /// Triggers an immediate announcement to all peers.
+    /// Notified when the list of live processes changes.
     announce: Arc<Notify>,
+    /// The latest list of live processes.
+    roster: Mutex<Option<Arc<Roster>>>,
+    /// The turns to dial a control link.
+    dials: Semaphore,
     /// Why this node is fenced, if it is.
     fenced: OnceLock<String>,
     stop: CancellationToken,
@@ -308,6 +320,10 @@ struct TransportState {
 impl TransportState {
     fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {
         self.peers.load().get(&node).cloned()
+    }
+
+    fn pace(&self) -> Pace {
+        Pace::of_peers(self.peers.load().len())
     }
 
     /// Stops the transport because a peer has shown that this node's data was rolled back.
@@ -368,6 +384,8 @@ impl Transport {
             departure: AtomicI32::default(),
             watermarks: PeerWatermarks::start(stored)?,
             announce: Arc::default(),
+            roster: Mutex::default(),
+            dials: Semaphore::new(link::DIALS_MAX),
             fenced: OnceLock::new(),
             stop: CancellationToken::new(),
             runtime: Handle::current(),
@@ -428,7 +446,7 @@ impl Transport {
     /// Announces this node's shutdown stage to all peers immediately.
     pub fn announce_shutdown(&self, departure: Departure) {
         self.shared.departure.store(departure.into(), Ordering::Relaxed);
-        self.shared.announce.notify_one();
+        self.shared.peers.load().values().for_each(|peer| peer.request_announcement());
     }
 
     /// Returns whether the control link to a peer is up.

@@ -1,11 +1,14 @@
 //! Outgoing links: one task per peer and lane, which connects, monitors and reconnects.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_proto::raft::v1 as wire;
 use quorate_util::backoff::Backoff;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::timeout;
+use tonic::transport::Channel;
 use tracing::{debug, info, warn};
 use wire::link_response::Content;
 
@@ -14,7 +17,8 @@ use super::fence::PeerRejection;
 use super::hello::HANDSHAKE_TIMEOUT;
 use super::outbox::{FrameStream, LaneQueue, Outbox};
 use super::peer::{LinkState, Peer};
-use super::peer_auth::{Transcript, UNTRUSTED_MESSAGE_CHARS_MAX};
+use super::peer_auth::{MISMATCH_LINGER, Transcript, UNTRUSTED_MESSAGE_CHARS_MAX};
+use super::roster::RosterEncoder;
 use super::watermarks::StartId;
 use super::{Lane, PeerHello, PeerTarget, TransportState, dial, hello};
 
@@ -28,6 +32,13 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// A reconnect that is refused within this time of a failure means that the process has exited.
 const REFUSED_AFTER_BREAK: Duration = Duration::from_secs(1);
+/// How many control links are dialled at once. If all were, their handshakes would share the CPU
+/// and time out together.
+pub(super) const DIALS_MAX: usize = 8;
+/// A slower attempt continues but passes its turn on, so that silent peers cannot block others.
+const TURN_MAX: Duration = Duration::from_millis(500);
+/// How long the bulk lane uses the control lane's connection before it dials its own again.
+const BORROW_MAX: Duration = Duration::from_secs(30);
 
 /// Starts the two links to a new peer.
 pub(super) fn spawn(shared: &Arc<TransportState>, peer: &Arc<Peer>) {
@@ -63,6 +74,8 @@ struct Link<Q> {
     peer: Arc<Peer>,
     lane: Lane,
     outbox: Arc<Outbox<Q>>,
+    /// Notified when a handshake succeeds.
+    established: Notify,
 }
 
 impl<Q: LaneQueue> Link<Q> {
@@ -73,13 +86,14 @@ impl<Q: LaneQueue> Link<Q> {
         outbox: &Arc<Outbox<Q>>,
     ) -> Self {
         let (shared, peer, outbox) = (Arc::clone(shared), Arc::clone(peer), Arc::clone(outbox));
-        Self { shared, peer, lane, outbox }
+        Self { shared, peer, lane, outbox, established: Notify::new() }
     }
 
     /// Dials until the peer is dropped or the transport stops.
     async fn run(self) {
         let stop = self.peer.stop.clone();
         stop.run_until_cancelled(self.reconnect_loop()).await;
+        self.outbox.set_standby(false);
         self.disconnect();
         if let Some(message) = self.shared.fenced.get() {
             self.peer.state.lock().connected = false;
@@ -93,8 +107,24 @@ impl<Q: LaneQueue> Link<Q> {
         let mut pauses = Backoff::new(pause_min, pause_max);
         let mut failed_at: Option<Instant> = None;
         loop {
+            if !self.is_control() {
+                self.outbox.demanded().await;
+            }
+            // Elections wait for the news that a process has exited, and writes for the bulk lane.
+            let is_urgent = !self.is_control()
+                || failed_at.is_some_and(|at| at.elapsed() <= REFUSED_AFTER_BREAK);
+            let turn = if is_urgent { None } else { self.shared.dials.acquire().await.ok() };
             let target = target_changes.borrow_and_update().clone();
-            let end = self.connection(&target).await;
+            let pass_turn = async {
+                let _ = timeout(self.shared.pace().stretch(TURN_MAX), self.established.notified())
+                    .await;
+                drop(turn);
+                std::future::pending().await
+            };
+            let end = tokio::select! {
+                end = Box::pin(self.connection(&target)) => end,
+                never = pass_turn => never,
+            };
             self.disconnect();
             match end {
                 LinkOutcome::Disconnected(since, message) => {
@@ -130,14 +160,14 @@ impl<Q: LaneQueue> Link<Q> {
                     continue;
                 }
             }
-            self.pause(pauses.next_delay(), &mut target_changes).await;
+            self.pause(self.shared.pace().stretch(pauses.next_delay()), &mut target_changes).await;
         }
     }
 
     /// Sleeps before the next attempt. A changed target or a probe request shortens the delay to
     /// the minimum.
     async fn pause(&self, pause: Duration, target_changes: &mut watch::Receiver<PeerTarget>) {
-        let (least, _) = self.shared.config.backoff;
+        let least = self.shared.pace().stretch(self.shared.config.backoff.0);
         tokio::time::sleep(jittered(least)).await;
         tokio::select! {
             () = tokio::time::sleep(jittered(pause.saturating_sub(least))) => {}
@@ -177,10 +207,26 @@ impl<Q: LaneQueue> Link<Q> {
     /// Runs one connection, from dialling until it closes.
     async fn connection_to(&self, target: &PeerTarget, at_known_address: bool) -> LinkOutcome {
         let dialer = self.shared.local.credentials.dialer().to_node(self.peer.node.0);
-        let channel = match dial::connect(&dialer, &target.address).await {
-            Ok(channel) => channel,
-            Err(error) => return LinkOutcome::Unreachable(error),
+        let error = match dial::connect_at(self.shared.pace(), &dialer, &target.address).await {
+            Ok(channel) => return self.stream(channel, target, at_known_address).await,
+            Err(error) => error,
         };
+        // While no new connection can be made, as in an outage of DNS, a new leader would keep its
+        // followers with heartbeats but commit nothing.
+        let borrowed = self.peer.control_channel.lock().clone();
+        let Some(channel) = borrowed else { return LinkOutcome::Unreachable(error) };
+        let since = Instant::now();
+        let end = timeout(BORROW_MAX, self.stream(channel, target, false)).await;
+        end.unwrap_or(LinkOutcome::Disconnected(since, error.message))
+    }
+
+    /// Runs one stream, from the handshake until it closes.
+    async fn stream(
+        &self,
+        channel: Channel,
+        target: &PeerTarget,
+        at_known_address: bool,
+    ) -> LinkOutcome {
         let generation = self.outbox.begin();
         let lane = hello::lane_to_wire(self.lane);
         let local_hello = self.shared.hello(self.peer.node, target.incarnation, lane);
@@ -189,8 +235,12 @@ impl<Q: LaneQueue> Link<Q> {
         // The channel has capacity for the whole handshake.
         let _ = requests.try_send(wire::link_request::Content::Hello(local_hello));
         let outbox = Arc::clone(&self.outbox);
-        let frames = FrameStream::new(outbox, generation, opening, Arc::clone(&self.shared));
-        let mut client = wire::peer_client::PeerClient::new(channel)
+        let (shared, peer) = (Arc::clone(&self.shared), Arc::clone(&self.peer));
+        let mut encoder = RosterEncoder::default();
+        let announce = move || shared.announcement(&peer, &mut encoder);
+        let frames =
+            FrameStream::new(outbox, generation, opening, Arc::clone(&self.shared), announce);
+        let mut client = wire::peer_client::PeerClient::new(channel.clone())
             .max_decoding_message_size(RESPONSE_BYTES_MAX);
         let opening = async {
             let mut responses = client.link(frames).await.map_err(stream_failed)?.into_inner();
@@ -199,29 +249,33 @@ impl<Q: LaneQueue> Link<Q> {
                     Some(Content::Challenge(challenge)) => challenge,
                     first => return Err(self.on_missing_challenge(target, first)),
                 };
-            let proof =
-                transcript.respond(&self.shared.local.credentials, &challenge).map_err(|why| {
-                    LinkOutcome::Unverified(format!("{}: {why}", target.address).into())
-                })?;
+            let verified = transcript.respond(&self.shared.local.credentials, &challenge);
+            // An empty proof tells the server that the secrets differ.
+            let proof = verified.clone().unwrap_or_default();
             let _ = requests.try_send(wire::link_request::Content::Proof(proof));
-            // Frames follow.
+            // Frames follow, once the outbox is opened.
             drop(requests);
+            if let Err(why) = verified {
+                let _ = timeout(MISMATCH_LINGER, responses.message()).await;
+                return Err(LinkOutcome::Unverified(format!("{}: {why}", target.address).into()));
+            }
             let first = responses.message().await.map_err(stream_failed)?;
             Ok((responses, first))
         };
-        let (responses, first) = match tokio::time::timeout(HANDSHAKE_TIMEOUT, opening).await {
+        let limit = self.shared.pace().stretch(HANDSHAKE_TIMEOUT);
+        let (responses, first) = match timeout(limit, opening).await {
             Ok(Ok(opened)) => opened,
             Ok(Err(end)) => return end,
-            Err(_) => return unreachable(format!("no Hello within {HANDSHAKE_TIMEOUT:?}")),
+            Err(_) => return unreachable(format!("no Hello within {limit:?}")),
         };
-        let checked = match first.and_then(|response| response.content) {
-            Some(Content::Hello(theirs)) => self.check(&theirs, target),
+        let theirs = match first.and_then(|response| response.content) {
+            Some(Content::Hello(theirs)) => theirs,
             Some(Content::Refusal(refusal)) => return self.on_refusal(refusal),
             Some(Content::Ack(_) | Content::Challenge(_)) | None => {
                 return unreachable("the peer did not respond to the Hello".into());
             }
         };
-        let hello = match checked {
+        let hello = match self.check(&theirs, target) {
             Ok(hello) => hello,
             Err(message) => return LinkOutcome::Unverified(message.into()),
         };
@@ -233,6 +287,12 @@ impl<Q: LaneQueue> Link<Q> {
                 }
                 Err(rejection) => return LinkOutcome::Refused(rejection),
             };
+        self.established.notify_waiters();
+        if self.is_control() {
+            self.peer.accepts_repeats.store(theirs.accepts_repeats, Ordering::Relaxed);
+            *self.peer.control_channel.lock() = Some(channel);
+            self.peer.bulk.set_standby(true);
+        }
         self.connected(hello);
         let since = Instant::now();
         self.outbox.open();
@@ -292,9 +352,9 @@ impl<Q: LaneQueue> Link<Q> {
         mut responses: tonic::Streaming<wire::LinkResponse>,
         connection: ConnectionGuard,
     ) -> String {
-        let silence_max = self.shared.config.ack_timeout;
-        let mut check = tokio::time::interval(silence_max / 4);
-        check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // Dropping the links of a large cluster that is merely busy would make it busier.
+        let silence_max = self.shared.pace().stretch(self.shared.config.ack_timeout);
+        let mut check = std::pin::pin!(tokio::time::sleep(silence_max));
         loop {
             tokio::select! {
                 biased;
@@ -313,11 +373,13 @@ impl<Q: LaneQueue> Link<Q> {
                     Ok(None) => return "the peer closed the connection".into(),
                     Err(status) => return dial::describe_status(&status),
                 },
-                _ = check.tick() => if let Some(silent) = self.outbox.silent_for()
-                    && silent >= silence_max
-                {
-                    return format!("the peer has acknowledged nothing for {silence_max:?}");
-                },
+                () = &mut check => {
+                    let silent = self.outbox.silent_for().unwrap_or_default();
+                    if silent >= silence_max {
+                        return format!("the peer has acknowledged nothing for {silence_max:?}");
+                    }
+                    check.set(tokio::time::sleep(silence_max - silent));
+                }
             }
         }
     }
@@ -357,6 +419,10 @@ impl<Q: LaneQueue> Link<Q> {
     /// Clears the outbox and reports lost bulk messages. Control messages queued while the peer was
     /// unreachable are stale, and are dropped too.
     fn disconnect(&self) {
+        if self.is_control() {
+            self.peer.bulk.set_standby(false);
+            *self.peer.control_channel.lock() = None;
+        }
         for (group, replica) in self.outbox.disconnect() {
             self.shared.inbound.bulk_dropped(group, replica);
         }

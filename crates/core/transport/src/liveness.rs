@@ -6,6 +6,27 @@
 //! [`REPORT_LIFETIME`], and covers only processes that were active within that time. A node that
 //! really moved or restarted is therefore rejected for at most twice that time.
 //!
+//! # Repeats
+//!
+//! An unchanged list is sent as a repeat (`roster`). The fence is as strong as with full lists:
+//!
+//! - The sender checks its connections before every announcement, so a repeat vouches for the same
+//!   processes as a full list would.
+//! - A repeat refers to the last list on its own stream. A stream starts with a full list, and its
+//!   frames are numbered without gaps, so no change can be missed.
+//! - The receiver restores the list, with ages from the sender's clock, and handles it like any
+//!   other. A repeat thus renews reports and evicts clones, and reports expire without one.
+//! - Only the log sequences are older. They serve to ignore the report of a process that is behind
+//!   another's watermark, and a true successor is not behind even in its Hello. Rollbacks are
+//!   detected from a node's own Hello and frames, never from a list.
+//!
+//! # Large clusters
+//!
+//! A node with many peers announces less often (`pace`), and states its interval each time. Every
+//! limit on silence, including [`REPORT_LIFETIME`], grows by as much as the interval, so that a
+//! live original is reported without gaps. A change that follows another waits for up to three
+//! quarters of the interval; a clone that is accepted meanwhile is evicted later.
+//!
 //! # Ordering processes
 //!
 //! Each node measures how long ago it first accepted a process. After a restart it no longer knows,
@@ -41,7 +62,8 @@ use quorate_raft::NodeId;
 
 use super::watermarks::{PeerWatermark, StartId};
 
-/// How long a report is valid, and how recently a process must have been active to be reported.
+/// How long a report is valid, and how recently a process must have been active to be reported,
+/// at the full pace.
 pub(super) const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 
 /// A process of a peer.
@@ -86,6 +108,8 @@ pub(super) struct LivenessReport {
     /// The reporting node.
     pub by: NodeId,
     pub received_at: Instant,
+    /// [`REPORT_LIFETIME`] at the reporter's pace.
+    pub lifetime: Duration,
     pub process: PeerProcess,
     /// The reporter's watermark for the process.
     pub watermark: PeerWatermark,
@@ -98,14 +122,17 @@ pub(super) struct LivenessReports(BTreeMap<NodeId, LivenessReport>);
 impl LivenessReports {
     /// Replaces the report from `by`. Returns whether the reported process has changed.
     pub fn set(&mut self, by: NodeId, report: Option<LivenessReport>, now: Instant) -> bool {
-        let before = self.0.get(&by).map(|report| report.process.start);
         let after = report.as_ref().map(|report| report.process.start);
-        self.0.retain(|_, report| is_fresh(report, now));
-        match report {
+        let before = match report {
             Some(report) => self.0.insert(by, report),
             None => self.0.remove(&by),
         };
-        before != after
+        let changed = before.map(|report| report.process.start) != after;
+        // A sweep for every report would make a node's work cubic in the size of the cluster.
+        if changed {
+            self.0.retain(|node, report| *node == by || is_fresh(report, now));
+        }
+        changed
     }
 
     /// Finds a valid report of another process that was accepted more than `age` ago. Only reports
@@ -130,7 +157,7 @@ impl LivenessReports {
 }
 
 fn is_fresh(report: &LivenessReport, now: Instant) -> bool {
-    now.saturating_duration_since(report.received_at) < REPORT_LIFETIME
+    now.saturating_duration_since(report.received_at) < report.lifetime
 }
 
 #[cfg(test)]
@@ -144,7 +171,13 @@ mod tests {
         let (address, accepted) = (String::new(), Some(PastInstant::ago(age, received_at)));
         let process = PeerProcess { incarnation: NODE, start, address, accepted };
         let watermark = PeerWatermark { boot_counter: 1, start, log_sequence: 1 };
-        Some(LivenessReport { by: NodeId(by), received_at, process, watermark })
+        Some(LivenessReport {
+            by: NodeId(by),
+            received_at,
+            lifetime: REPORT_LIFETIME,
+            process,
+            watermark,
+        })
     }
 
     /// Returns the node whose report conflicts with process 9, accepted `age_s` seconds ago.
@@ -182,7 +215,7 @@ mod tests {
         assert!(reports.set(NodeId(3), report(3, 1, 60, began), began));
         assert!(reports.set(NodeId(3), None, began));
         assert_eq!(find_conflict(&reports, 0, began), None);
-        // An expired report is removed when any list arrives.
+        // An expired report is removed when another one changes.
         reports.set(NodeId(3), report(3, 1, 60, began), began + REPORT_LIFETIME);
         assert_eq!(reports.0.len(), 1);
     }

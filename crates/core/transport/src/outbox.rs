@@ -29,7 +29,7 @@ pub(super) type Destination = (GroupId, ReplicaId);
 
 /// The queueing policy of a lane.
 pub(super) trait LaneQueue: Default + Send + 'static {
-    /// Queues a message, or drops it and returns `false`. `open` is true while connected.
+    /// Queues a message, or drops it and returns `false`. `open` is true if the peer is reachable.
     fn put(&mut self, envelope: Envelope, open: bool, bytes_max: usize) -> bool;
     /// Removes the next frame: up to `bytes_max` (by [`convert::size_bound`]) or one message.
     fn take(&mut self, frame: u64, bytes_max: usize) -> Vec<Envelope>;
@@ -183,6 +183,8 @@ pub(super) struct Outbox<Q> {
     inner: Mutex<OutboxState<Q>>,
     /// Notified by each acknowledgement and disconnect.
     progress: Notify,
+    /// Notified when messages wait for a connection.
+    demand: Notify,
     queue_bytes_max: usize,
     frame_bytes_max: usize,
 }
@@ -194,6 +196,10 @@ struct OutboxState<Q> {
     generation: u64,
     /// Whether the current connection has completed its handshake.
     open: bool,
+    /// Whether messages may wait for a connection, because the peer is known to be reachable.
+    on_standby: bool,
+    /// Whether to send a frame for the sake of its log position.
+    frame_due: bool,
     /// Wakes the connection when it is idle.
     waker: Option<Waker>,
     /// Whether to send an announcement, even if no message is queued.
@@ -218,20 +224,20 @@ pub(super) struct OutboxCounts {
 
 impl<Q: LaneQueue> OutboxState<Q> {
     fn has_frame(&self) -> bool {
-        self.announcement_due || !self.queue.is_empty() || !self.gossip.is_empty()
+        self.announcement_due || self.frame_due || !self.queue.is_empty() || !self.gossip.is_empty()
     }
 }
 
 impl<Q: LaneQueue> Outbox<Q> {
     pub fn new(queue_bytes_max: usize, frame_bytes_max: usize) -> Self {
         let (inner, progress) = (Mutex::new(OutboxState::default()), Notify::new());
-        Self { inner, progress, queue_bytes_max, frame_bytes_max }
+        Self { inner, progress, demand: Notify::new(), queue_bytes_max, frame_bytes_max }
     }
 
     /// Queues a message without waking the connection. Returns `false` if it was dropped.
     pub fn put(&self, envelope: Envelope) -> bool {
         let mut inner = self.inner.lock();
-        let open = inner.open;
+        let open = inner.open || inner.on_standby;
         let taken = inner.queue.put(envelope, open, self.queue_bytes_max);
         inner.counts.dropped += u64::from(!taken);
         taken
@@ -241,11 +247,32 @@ impl<Q: LaneQueue> Outbox<Q> {
     pub fn wake(&self) {
         let waker = {
             let mut inner = self.inner.lock();
+            if !inner.open && !inner.queue.is_empty() {
+                self.demand.notify_one();
+            }
             if inner.open && inner.has_frame() { inner.waker.take() } else { None }
         };
         if let Some(waker) = waker {
             waker.wake();
         }
+    }
+
+    /// Sets whether messages may wait for a connection.
+    pub fn set_standby(&self, on_standby: bool) {
+        self.inner.lock().on_standby = on_standby;
+    }
+
+    /// Waits until a message is queued.
+    pub async fn demanded(&self) {
+        while self.inner.lock().queue.is_empty() {
+            self.demand.notified().await;
+        }
+    }
+
+    /// Sends a frame, even if no message is queued.
+    pub fn request_frame(&self) {
+        self.inner.lock().frame_due = true;
+        self.wake();
     }
 
     /// Sends an announcement, even if no message is queued.
@@ -382,6 +409,7 @@ impl<Q: LaneQueue> Outbox<Q> {
             return Poll::Pending;
         }
         let announces = std::mem::take(&mut inner.announcement_due);
+        inner.frame_due = false;
         let gossip = std::mem::take(&mut inner.gossip);
         inner.frames += 1;
         let number = inner.frames;
@@ -410,6 +438,8 @@ pub(super) struct FrameStream<Q> {
     /// Yields the Hello and the proof. Frames follow once its sender is dropped.
     opening: Option<mpsc::Receiver<wire::link_request::Content>>,
     shared: Arc<TransportState>,
+    /// Makes the next announcement.
+    announce: Box<dyn FnMut() -> wire::LiveProcesses + Send>,
 }
 
 impl<Q: LaneQueue> FrameStream<Q> {
@@ -418,8 +448,9 @@ impl<Q: LaneQueue> FrameStream<Q> {
         generation: u64,
         opening: mpsc::Receiver<wire::link_request::Content>,
         shared: Arc<TransportState>,
+        announce: impl FnMut() -> wire::LiveProcesses + Send + 'static,
     ) -> Self {
-        Self { outbox, generation, opening: Some(opening), shared }
+        Self { outbox, generation, opening: Some(opening), shared, announce: Box::new(announce) }
     }
 }
 
@@ -440,7 +471,7 @@ impl<Q: LaneQueue> Stream for FrameStream<Q> {
             frame.map(|OutgoingFrame { number, messages, gossip, announces }| {
                 // Read after taking the messages, so that it covers the syncs that they depend on.
                 let log_sequence = self.shared.inbound.log_sequence();
-                let live = announces.then(|| self.shared.live_processes());
+                let live = announces.then(&mut self.announce);
                 // Convert outside the lock, so that senders do not wait for it.
                 let messages = messages.into_iter().map(convert::to_wire).collect();
                 let frame = wire::Frame { number, messages, log_sequence, live, gossip };

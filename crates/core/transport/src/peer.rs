@@ -1,7 +1,7 @@
 //! Per-peer state: the address, the outboxes and the accepted process.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -9,11 +9,13 @@ use quorate_proto::raft::v1 as wire;
 use quorate_raft::{Envelope, NodeId};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
 use tracing::info;
 
 use super::fence::{INACTIVITY_TIMEOUT, ProcessFence};
 use super::forward_auth::{self, ForwardProof};
 use super::outbox::{FifoQueue, LatestQueue, Outbox};
+use super::pace::Pace;
 use super::watermarks::StartId;
 use super::{LocalNode, PeerTarget, PeerView, TransportState};
 
@@ -28,6 +30,11 @@ pub(super) struct Peer {
     pub(super) control: Arc<Outbox<LatestQueue>>,
     pub(super) bulk: Arc<Outbox<FifoQueue>>,
     pub(super) state: Mutex<LinkState>,
+    /// Whether the process at the end of the control link understands repeated lists.
+    pub(super) accepts_repeats: AtomicBool,
+    pub(super) paces: Mutex<Paces>,
+    /// The connection of the control link, while that is established.
+    pub(super) control_channel: Mutex<Option<Channel>>,
     pub(super) created_at: Instant,
     /// Milliseconds from `created_at` to the last activity, plus one; 0 if there was none.
     last_activity: AtomicU64,
@@ -46,6 +53,12 @@ pub(super) struct Peer {
     /// The cached header for requests forwarded to the peer's current process.
     forward_proof: Mutex<Option<(StartId, ForwardProof)>>,
     pub(super) stop: CancellationToken,
+}
+
+/// The pace stated in the last announcement of each direction.
+pub(super) struct Paces {
+    pub incoming: Pace,
+    pub outgoing: Pace,
 }
 
 #[derive(Default)]
@@ -76,6 +89,9 @@ impl Peer {
                 detail: "not yet dialled".into(),
                 ..LinkState::default()
             }),
+            accepts_repeats: AtomicBool::new(false),
+            paces: Mutex::new(Paces { incoming: Pace::FULL, outgoing: Pace::FULL }),
+            control_channel: Mutex::default(),
             created_at: Instant::now(),
             last_activity: AtomicU64::new(0),
             snapshot_out: Arc::new(Semaphore::new(1)),
@@ -111,10 +127,9 @@ impl Peer {
         });
     }
 
-    /// Cuts the redial delay short when the peer first connects: it now knows this node, and will
-    /// accept the links that it rejected before.
+    /// Cuts the redial delay short when the peer connects: it is up and knows this node.
     pub fn on_incoming_connection(&self) {
-        if self.last_activity.load(Ordering::Relaxed) == 0 {
+        if !self.state.lock().connected {
             self.target.send_modify(|_| ());
         }
     }
@@ -167,14 +182,21 @@ impl Peer {
         self.created_at.elapsed().saturating_sub(Duration::from_millis(last_activity))
     }
 
+    /// Returns whether the peer has been silent for `limit`, extended for the pace. The slower
+    /// direction counts, because it may be the only one that works.
+    pub fn is_silent(&self, limit: Duration) -> bool {
+        let paces = self.paces.lock();
+        self.silent_for() >= paces.incoming.max(paces.outgoing).extend(limit)
+    }
+
     /// Returns whether the peer may be at an address that this node has not learned.
     pub fn may_have_moved(&self) -> bool {
-        self.last_activity.load(Ordering::Relaxed) == 0 || self.silent_for() >= INACTIVITY_TIMEOUT
+        self.last_activity.load(Ordering::Relaxed) == 0 || self.is_silent(INACTIVITY_TIMEOUT)
     }
 
     /// Returns whether the accepted process is connected or was recently active.
     pub fn is_responsive(&self) -> bool {
-        self.state.lock().connected || self.silent_for() < INACTIVITY_TIMEOUT
+        !self.is_silent(INACTIVITY_TIMEOUT) || self.state.lock().connected
     }
 
     /// Closes all incoming streams.

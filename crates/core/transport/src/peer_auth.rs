@@ -21,6 +21,9 @@ use tracing::warn;
 
 /// How many characters of an unauthenticated server's error message are shown.
 pub(crate) const UNTRUSTED_MESSAGE_CHARS_MAX: usize = 300;
+/// How long a client that has rejected the server's proof keeps the stream open, so that the server
+/// receives its empty proof.
+pub(crate) const MISMATCH_LINGER: Duration = Duration::from_millis(500);
 const NONCE_BYTES: usize = 32;
 /// The error for a server whose proof is invalid.
 const INVALID_SERVER_PROOF: &str = "it does not know the secret of this node's cluster: its \

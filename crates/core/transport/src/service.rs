@@ -23,6 +23,7 @@ use super::handshake::{HandshakeServer, OnAuthenticated};
 use super::hello::HANDSHAKE_TIMEOUT;
 use super::peer::Peer;
 use super::peer_auth::{PeerCredentials, PendingChallenge};
+use super::roster::RosterDecoder;
 use super::{
     AskHandler, Lane, PEER_MESSAGE_BYTES_MAX, Transport, TransportState, convert, dial, snapshot,
 };
@@ -241,8 +242,11 @@ impl PendingLink {
     async fn run(self, pending: PendingChallenge, mut incoming: Streaming<wire::LinkRequest>) {
         use wire::link_request::Content;
         let Self { service, shared, hello, lane, on_authenticated, responses } = self;
-        let second = timeout(HANDSHAKE_TIMEOUT, incoming.message()).await;
-        let proof = match second.ok().and_then(Result::ok).flatten().and_then(|r| r.content) {
+        let Ok(Ok(Some(second))) = timeout(HANDSHAKE_TIMEOUT, incoming.message()).await else {
+            let _ = responses.try_send(Err(proof_timeout()));
+            return;
+        };
+        let proof = match second.content {
             Some(Content::Proof(proof)) => Some(proof),
             _ => None,
         };
@@ -319,7 +323,7 @@ impl LinkReader {
     }
 
     async fn read(&self, mut incoming: Streaming<wire::LinkRequest>) -> Result<(), Status> {
-        let mut read: u64 = 0;
+        let (mut read, mut roster) = (0_u64, RosterDecoder::default());
         // The timer is armed only while a frame is unacknowledged.
         let (mut ack_due, mut owes_ack) = (std::pin::pin!(sleep_until(Instant::now())), false);
         loop {
@@ -358,8 +362,10 @@ impl LinkReader {
                 ack_due.as_mut().reset(Instant::now() + ACK_INTERVAL);
             }
             self.connection.record_sequence(frame.log_sequence);
-            if let Some(live) = &frame.live {
-                self.shared.record_report(self.peer.node, live);
+            if let Some(live) = frame.live.take() {
+                self.shared
+                    .record_report(&self.peer, live, &mut roster)
+                    .map_err(Status::invalid_argument)?;
             }
             for message in frame.gossip.drain(..) {
                 self.shared.inbound.deliver_gossip(self.peer.node, message);

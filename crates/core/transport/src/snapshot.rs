@@ -387,7 +387,10 @@ pub(super) async fn receive(
     // The channel is new, so it has capacity.
     let _ = responses.try_send(Ok(wire::SnapshotResponse { challenge, ..Default::default() }));
     let second = timeout(HANDSHAKE_TIMEOUT, incoming.message()).await;
-    let proof = match second.ok().and_then(Result::ok).flatten().and_then(|r| r.content) {
+    let second =
+        second.map_err(|_| Status::deadline_exceeded("timed out waiting for the proof"))??;
+    // A sender that rejects the challenge ends its stream.
+    let proof = match second.and_then(|request| request.content) {
         Some(Content::Proof(proof)) => Some(proof),
         _ => None,
     };

@@ -9,5 +9,6 @@ mod fencing;
 mod links;
 mod partitions;
 mod refusals;
+mod scale;
 mod snapshots;
 mod support;

@@ -14,6 +14,7 @@ use quorate_proto::v1::{ClusterMap, GetMapRequest};
 use quorate_router::forward::ConnectionClass;
 use quorate_state_machine::{Map, map_rules};
 use quorate_transport::PeerView;
+use rand::seq::IteratorRandom;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -28,6 +29,14 @@ const ASK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Fetch interval while all peers are connected and gossip their epochs.
 const GOSSIP_ASK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// With more peers than this, a fetch asks only a few. If all nodes asked all others, the requests
+/// would starve the handshakes and elections of a starting cluster, and so never end.
+const ASK_ALL_MAX: usize = 8;
+
+/// How many nodes of a large cluster ask all absent peers every [`ASK_INTERVAL`]. The founders of
+/// `--discover` rely on that to learn of the cluster.
+const SWEEPERS: usize = 3;
 
 /// Signs that another node has a newer map.
 #[derive(Debug, Default)]
@@ -92,6 +101,7 @@ impl MapFetcher {
     async fn poll(&self) {
         let (ctx, cell) = (&self.ctx, &self.ctx.node_ctx.map);
         let (mut asked, mut heard, mut refused) = (Instant::now(), false, BTreeMap::new());
+        let mut swept = asked;
         loop {
             let map_outdated = tokio::select! {
                 () = ctx.map_outdated.notified() => true,
@@ -99,10 +109,15 @@ impl MapFetcher {
                 () = sleep(POLL_INTERVAL) => false,
             };
             let peers = ctx.transport.peers();
+            if is_due(false, swept.elapsed()) && self.is_sweeper(&peers) {
+                self.fetch(&mut refused, true).await;
+                (asked, swept, heard) = (Instant::now(), Instant::now(), false);
+                continue;
+            }
             if ctx.meta_leader().is_some() {
                 // A disconnected peer may belong to a cluster that was recovered without this node.
                 if peers.iter().any(|peer| !peer.connected) && is_due(false, asked.elapsed()) {
-                    self.fetch(&mut refused).await;
+                    self.fetch(&mut refused, false).await;
                     asked = Instant::now();
                 }
                 continue;
@@ -110,23 +125,33 @@ impl MapFetcher {
             // A node without any connected peer may have been removed.
             let is_alone = peers.iter().all(|peer| !peer.connected);
             let is_suspect = heard || is_alone || cell.epoch() == 0;
+            // A large cluster needs its CPU to connect. The meta leader's survey announces the map.
+            let is_urgent = heard || (is_suspect && peers.len() <= ASK_ALL_MAX);
             let members = &ctx.node_ctx.members;
             let trusts_gossip = !is_suspect
                 && asked.elapsed() < GOSSIP_ASK_INTERVAL
                 && peers.iter().all(|it| it.connected && members.map_epoch(it.node).is_some());
-            if map_outdated || (is_due(is_suspect, asked.elapsed()) && !trusts_gossip) {
-                self.fetch(&mut refused).await;
+            if map_outdated || (is_due(is_urgent, asked.elapsed()) && !trusts_gossip) {
+                self.fetch(&mut refused, false).await;
                 (asked, heard) = (Instant::now(), false);
             }
         }
     }
 
+    /// Returns whether peers are absent, and this is one of the first nodes among those present.
+    fn is_sweeper(&self, peers: &[PeerView]) -> bool {
+        let earlier = peers.iter().filter(|it| it.connected && it.node < self.ctx.node_ctx.node);
+        peers.len() > ASK_ALL_MAX
+            && earlier.count() < SWEEPERS
+            && peers.iter().any(|peer| !peer.connected)
+    }
+
     /// Queries nodes concurrently until one returns a newer map. While all meta voters are
     /// connected, other connected nodes are skipped. `refused` holds each address's last rejection,
-    /// so that it is logged once.
-    async fn fetch(&self, refused: &mut BTreeMap<String, String>) {
+    /// so that it is logged once. In a large cluster, only a sweep asks more than one absent node.
+    async fn fetch(&self, refused: &mut BTreeMap<String, String>, sweeps: bool) {
         let (node_ctx, mut peers) = (&self.ctx.node_ctx, self.ctx.transport.peers());
-        let mut others = BTreeSet::from_iter(self.map_source.address.lock().take());
+        let (is_large, mut others) = (peers.len() > ASK_ALL_MAX, BTreeSet::new());
         let map = node_ctx.map.get();
         let voters = map.as_ref().map_or(&[][..], |map| &map.proto().meta_replicas);
         let votes = |peer: &PeerView| voters.iter().any(|voter| voter.node_id == peer.node.0);
@@ -138,6 +163,16 @@ impl MapFetcher {
         } else {
             others.extend(node_ctx.config.join.iter().map(ToString::to_string));
         }
+        if is_large && !has_voters && !peers.is_empty() {
+            // The first map spreads from the lowest ids down a tree, and any map around a ring.
+            let next = peers.partition_point(|peer| peer.node < node_ctx.node);
+            let chosen = [next / ASK_ALL_MAX, next % peers.len()].map(|at| peers[at].node);
+            peers.retain(|peer| votes(peer) || chosen.contains(&peer.node));
+        }
+        if is_large && !sweeps {
+            others = others.into_iter().choose(&mut rand::rng()).into_iter().collect();
+        }
+        others.extend(self.map_source.address.lock().take());
         let of_peers = peers.iter().map(|peer| self.fetch_from_peer(peer).left_future());
         let of_others =
             others.iter().map(|address| self.fetch_from_address(address).right_future());
@@ -175,7 +210,7 @@ impl MapFetcher {
     async fn fetch_from_address(&self, address: &str) -> Option<(String, ClusterMap)> {
         let map_newer_than = Some(self.ctx.node_ctx.map.epoch());
         let request = AskRequest { map_newer_than, ..self.ctx.ask_request() };
-        // The peer would take a cancelled handshake for a caller with a wrong secret.
+        // An older peer would take a cancelled handshake for a caller with a wrong secret.
         let (to, credentials) = (address.to_owned(), self.ctx.credentials.clone());
         let ask = async move { quorate_transport::ask(&to, request, &credentials).await };
         let response = tokio::spawn(timeout(RPC_TIMEOUT, ask)).await.ok()?.ok()?.ok()?;

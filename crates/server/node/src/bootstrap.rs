@@ -18,6 +18,10 @@
 //! have two incarnations. The second is younger than the first cluster, whose members all reject
 //! it.
 //!
+//! In a large cluster only the first member polls all. The others poll it and one more peer, until
+//! either is a member. The rules are the same, because a peer that is not polled counts as
+//! unreachable, but a round of the cluster costs O(n) handshakes instead of O(n²).
+//!
 //! A node with `--discover` has no id at first; see [`discover`].
 
 mod ask;
@@ -40,6 +44,7 @@ use quorate_process::Fatal;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::NodeId;
 use quorate_transport::PeerCredentials;
+use rand::seq::IteratorRandom;
 use tokio::time::Instant;
 
 pub use ask::BootstrapResponder;
@@ -53,6 +58,15 @@ const FAILED_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Delay between polling rounds. Bootstrap scales it by the cluster size and adds jitter.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest delay of a node that has been waiting to join for a while.
+const JOIN_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// The largest cluster in which every member polls all others.
+const ALL_POLL_MAX: usize = 8;
+
+/// Returns the delay before the next attempt to join. It adds at most a tenth to a long wait.
+fn join_delay(least: Duration, waited: Duration) -> Duration {
+    (waited / 10).min(JOIN_INTERVAL_MAX).max(least)
+}
 
 /// The bootstrap settings, which must be equal on all initial members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,6 +164,11 @@ impl BootstrapPlan {
         )
     }
 
+    /// Returns the factor by which polling slows for a cluster of this size.
+    fn size_factor(&self) -> u32 {
+        self.initial_cluster.len().div_ceil(5).max(1) as u32
+    }
+
     /// Compares the plan with an existing cluster. Returns a warning for each ignored flag.
     ///
     /// # Errors
@@ -213,7 +232,7 @@ pub async fn form_or_join(
             formed => return Ok((formed?, None)),
         }
     }
-    let mut reported_at = Instant::now();
+    let (started, mut reported_at) = (Instant::now(), Instant::now());
     loop {
         match joiner.try_join().await {
             join::JoinResult::Member(formed, map) => {
@@ -229,7 +248,7 @@ pub async fn form_or_join(
             }
             join::JoinResult::Wait(_) => {}
         }
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        tokio::time::sleep(join_delay(ROUND_INTERVAL, started.elapsed())).await;
     }
 }
 
@@ -291,7 +310,7 @@ pub async fn run(
                 }
             }
         }
-        let interval = ROUND_INTERVAL * plan.initial_cluster.len().div_ceil(5) as u32;
+        let interval = ROUND_INTERVAL * plan.size_factor();
         tokio::time::sleep(interval.mul_f64(1.0 + rand::random::<f64>() / 2.0)).await;
     }
 }
@@ -321,10 +340,29 @@ impl Bootstrapper {
         Self { identity, plan, credentials, seen: None }
     }
 
-    /// Polls every peer once.
+    /// Polls the peers once.
     async fn round(&mut self) -> RoundResult {
-        let responses = ask::ask_all(&self.identity, &self.plan, &self.credentials).await;
-        self.settle(&responses)
+        let sample = self.sample();
+        let is_polled = |node| sample.is_none_or(|sample| sample.contains(&node));
+        let responses =
+            ask::ask_all(&self.identity, &self.plan, &self.credentials, is_polled).await;
+        let mut result = self.settle(&responses);
+        if let (RoundResult::Wait(waiting), Some([first, _])) = (&mut result, sample) {
+            waiting.retain(|peer| is_polled(peer.node));
+            if waiting.is_empty() {
+                let why = "it forms the cluster, and its log names the missing nodes".to_owned();
+                waiting.push(AwaitedPeer { node: first, why });
+            }
+        }
+        result
+    }
+
+    /// Returns the first member and a random one, or `None` if this node polls all.
+    fn sample(&self) -> Option<[NodeId; 2]> {
+        let (members, me) = (&self.plan.initial_cluster, self.plan.me);
+        let mut nodes = members.keys().copied();
+        let first = nodes.next().filter(|first| *first != me && members.len() > ALL_POLL_MAX)?;
+        Some([first, nodes.filter(|node| *node != me).choose(&mut rand::rng())?])
     }
 
     fn settle(&mut self, responses: &BTreeMap<NodeId, PeerState>) -> RoundResult {

@@ -109,7 +109,9 @@ pub async fn keep_witnesses(node_ctx: Arc<NodeContext>) {
         if has_witness(&node_ctx) || started.elapsed() >= FIRST_WITNESS_WAIT {
             node_ctx.clocks.set_awaits_reports(false);
         }
-        sleep(WITNESS_INTERVAL).await;
+        // A status grows with the cluster, and busy nodes that answer late are asked again.
+        let nodes = node_ctx.map.get().map_or(0, |map| map.proto().nodes.len());
+        sleep(WITNESS_INTERVAL * (nodes / 6).clamp(1, 8) as u32).await;
     }
 }
 
@@ -121,6 +123,11 @@ pub fn has_witness(node_ctx: &NodeContext) -> bool {
     let nodes = map.proto().nodes.iter();
     let mut others: Vec<_> = nodes.filter(|it| it.id != node_ctx.node.0 && !it.is_gone()).collect();
     if node_ctx.clocks.claim_probe(now, others.len().min(WITNESSES)) {
+        // Each node that is asked costs a connection for good, so keep to the next few by id.
+        others.sort_by_cached_key(|it| {
+            (!(node_ctx.is_connected)(NodeId(it.id)), it.id.wrapping_sub(node_ctx.node.0))
+        });
+        others.truncate(2 * WITNESSES);
         others.shuffle(&mut rand::rng());
         others.iter().take(WITNESSES).for_each(|node| request_clock(node_ctx, node));
     }

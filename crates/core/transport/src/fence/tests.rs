@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;
+use crate::liveness::REPORT_LIFETIME;
 use crate::watermarks::{StoredWatermarks, WatermarkMap, WatermarkStore};
 
 const NODE: Incarnation = Incarnation(7);
@@ -96,6 +97,7 @@ impl Scene {
         self.list(Some(LivenessReport {
             by: REPORTER,
             received_at: self.now,
+            lifetime: REPORT_LIFETIME,
             process: PeerProcess { incarnation: NODE, start, address, accepted },
             watermark: process.watermark,
         }));

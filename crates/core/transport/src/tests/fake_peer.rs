@@ -27,6 +27,8 @@ pub struct FakePeer {
     pub hello: wire::Hello,
     /// Whether frames are read and discarded, or left unread.
     pub reads: bool,
+    /// Receives the announcements in the frames that are read.
+    pub lists: Option<std::sync::mpsc::Sender<wire::LiveProcesses>>,
 }
 
 #[tonic::async_trait]
@@ -51,10 +53,16 @@ impl wire::peer_server::Peer for FakePeer {
         responses.send(Ok(challenge(&mut incoming).await)).await.unwrap();
         let content = Some(wire::link_response::Content::Hello(self.hello.clone()));
         responses.send(Ok(wire::LinkResponse { content })).await.unwrap();
-        let reads = self.reads;
+        let (reads, lists) = (self.reads, self.lists.clone());
         tokio::spawn(async move {
             if reads {
-                while let Ok(Some(_)) = incoming.message().await {}
+                while let Ok(Some(request)) = incoming.message().await {
+                    if let Some(wire::link_request::Content::Frame(frame)) = request.content
+                        && let Some((lists, live)) = lists.as_ref().zip(frame.live)
+                    {
+                        let _ = lists.send(live);
+                    }
+                }
             } else {
                 responses.closed().await;
             }

@@ -188,8 +188,11 @@ fn a_removed_peer_is_let_go() {
 #[test]
 fn a_peer_that_does_not_read_is_bounded_and_cut_off() {
     let fixture = TestCluster::new(2).form("test");
-    let (_runtime, theirs) =
-        serve_fake(FakePeer { hello: hello(&fixture, wire::Lane::Bulk), reads: false });
+    let (_runtime, theirs) = serve_fake(FakePeer {
+        hello: hello(&fixture, wire::Lane::Bulk),
+        reads: false,
+        lists: None,
+    });
     let mine = listener();
     let targets = fixture.targets(&[mine.local_addr().unwrap(), theirs]);
     let queue_bytes = 2 * 1024 * 1024;

@@ -214,3 +214,42 @@ fn a_node_that_restarts_is_accepted_soon_after_a_late_report_is_taken_back() {
     one.recorder.wait_connected(NodeId(3));
     assert!(!was_fenced(&next));
 }
+
+/// Node 2 is of a large cluster, and lists the original of node 3 in full only once.
+#[test]
+fn a_repeat_evicts_a_copy_and_keeps_it_out_for_the_stated_interval() {
+    let mut scene = Partition::new();
+    let one = scene.start(1, &[2, 3]);
+    let copy = scene.start_copy();
+    copy.recorder.wait_connected(NodeId(1));
+    let caller = Caller::new(&one);
+    let hello = hello(&scene.fixture, wire::Lane::Control);
+    let (sender, mut responses) = caller.link(vec![request(Content::Hello(hello))]).unwrap();
+    caller.next(&mut responses).unwrap().unwrap();
+    let mut processes = vec![wire::LiveProcess {
+        node_id: 3,
+        incarnation: scene.fixture.identities[2].incarnation().to_bytes().to_vec().into(),
+        start_id: 5,
+        boot_counter: 1,
+        taken_ms: 60_000,
+        peer_address: NOWHERE.to_owned(),
+        ..wire::LiveProcess::default()
+    }];
+    let (began, mut sent_at, mut number) = (Instant::now(), Instant::now(), 0);
+    while copy.view(1).connected {
+        assert!(began.elapsed() < TIMEOUT, "the copy stays");
+        (sent_at, number) = (Instant::now(), number + 1);
+        let live = Some(wire::LiveProcesses {
+            processes: std::mem::take(&mut processes),
+            repeated_after_ms: (number > 1).then(|| began.elapsed().as_millis() as u64),
+            interval_ms: 4_000,
+            ..wire::LiveProcesses::default()
+        });
+        let frame = wire::Frame { number, live, ..wire::Frame::default() };
+        sender.blocking_send(request(Content::Frame(frame))).unwrap();
+        caller.next(&mut responses).unwrap().expect("an acknowledgement");
+    }
+    assert!(number > 1 && copy.recorder.wait_disconnected(NodeId(1)).contains("node 2 reports"));
+    copy.wait_view(1, "the end of the report", |view| view.connected);
+    assert!(sent_at.elapsed() >= Duration::from_secs(6), "{:?}", sent_at.elapsed());
+}

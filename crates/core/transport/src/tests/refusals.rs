@@ -93,7 +93,7 @@ fn a_wrong_hello_is_refused_by_the_calling_node() {
     let third = wire::Hello { from_node: 3, ..hello(&fixture, wire::Lane::Control) };
     wrong.push((third, "is node 3, not node 2"));
     for (hello, part) in wrong {
-        let (_runtime, address) = serve_fake(FakePeer { hello, reads: true });
+        let (_runtime, address) = serve_fake(FakePeer { hello, reads: true, lists: None });
         let node = lone_node(&fixture, &address.to_string());
         let view = node.wait_view(2, part, |view| view.detail.starts_with("refused: "));
         assert!(view.detail.contains(part), "{part}: {view:?}");

@@ -547,7 +547,7 @@ pub fn cluster(count: u64) -> (TestCluster, Vec<Node>) {
     (fixture, nodes)
 }
 
-/// Waits until the bulk lane carries something: it opens a moment before or after the control lane.
+/// Waits until the bulk lane carries something: it takes messages once the control lane is up.
 pub fn wait_bulk(from: &Node, to: &Node) {
     let probe = append(u64::MAX, from, to, 0, 0);
     let wanted = Event::Delivered(from.id(), Lane::Bulk, probe.clone());

@@ -16,6 +16,8 @@ use quorate_transport::{PeerView, Transport};
 use tokio::time::{Instant, sleep, timeout};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval grows to this, because each check may ask the meta group.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The most groups that are asked for their commit index at once.
 const CONCURRENCY: usize = 64;
 
@@ -23,7 +25,7 @@ const CONCURRENCY: usize = 64;
 pub async fn run(node_ctx: Arc<NodeContext>, transport: Transport, health: Health) {
     let (started, mut current) = (Instant::now(), BTreeSet::new());
     loop {
-        sleep(CHECK_INTERVAL).await;
+        sleep((started.elapsed() / 10).clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX)).await;
         if health.check_ready().is_err() {
             continue;
         }

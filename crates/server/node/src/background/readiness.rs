@@ -14,6 +14,8 @@ use tracing::info;
 
 /// Interval at which a starting node checks whether it is ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The interval grows to this during a slow start, which may be short of CPU.
+const READY_POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// A node is ready after this time even if some shards have no leader.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -57,7 +59,8 @@ pub async fn become_ready(node_ctx: Arc<NodeContext>, authorizer: Arc<Authorizer
             reports = started.elapsed().as_secs() / 2;
             info!(why = waiting, "node: waiting");
         }
-        tokio::time::sleep(READY_POLL_INTERVAL).await;
+        let pause = (started.elapsed() / 25).clamp(READY_POLL_INTERVAL, READY_POLL_INTERVAL_MAX);
+        tokio::time::sleep(pause).await;
     }
 }
 

@@ -17,9 +17,11 @@ use tokio::sync::Semaphore;
 
 use super::{BootstrapPlan, Consent, PeerState};
 
-/// Timeout for one peer, including name resolution.
+/// Timeout for one peer, including name resolution. It is multiplied in a large cluster, where one
+/// slow response would waste a long round.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Every node polls every other one. Without a limit, a large cluster's requests would time out.
+const ASK_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+/// Without a limit, a large cluster's requests would time out.
 const ASKS_IN_FLIGHT: usize = 4;
 
 type Responses = BTreeMap<NodeId, Result<wire::AskResponse, String>>;
@@ -95,17 +97,18 @@ impl AskHandler for BootstrapResponder {
     }
 }
 
-/// Polls all peers in the plan concurrently.
+/// Polls the selected peers of the plan concurrently.
 pub(super) async fn ask_all(
     identity: &Identity,
     plan: &BootstrapPlan,
     credentials: &PeerCredentials,
+    is_polled: impl Fn(NodeId) -> bool,
 ) -> BTreeMap<NodeId, PeerState> {
     let parse = |(node, response): (NodeId, Result<wire::AskResponse, String>)| match response {
         Ok(response) => (node, parse_response(node, &plan.initial_cluster[&node], &response)),
         Err(reason) => (node, PeerState::Unreachable(reason)),
     };
-    poll(identity, plan, credentials).await.into_iter().map(parse).collect()
+    poll(identity, plan, credentials, is_polled).await.into_iter().map(parse).collect()
 }
 
 /// Returns the unparsed responses of [`ask_all`]. A node without an id also polls itself.
@@ -113,13 +116,16 @@ async fn poll(
     identity: &Identity,
     plan: &BootstrapPlan,
     credentials: &PeerCredentials,
+    is_polled: impl Fn(NodeId) -> bool,
 ) -> Responses {
-    let peers = plan.initial_cluster.keys().copied().filter(|node| *node != plan.me);
+    let peers =
+        plan.initial_cluster.keys().copied().filter(|node| *node != plan.me && is_polled(*node));
+    let limit = ASK_TIMEOUT_MAX.min(ASK_TIMEOUT * plan.size_factor());
     let permits = &Semaphore::new(ASKS_IN_FLIGHT);
     join_all(peers.map(|node| async move {
         let _permit = permits.acquire().await;
-        let reply = tokio::time::timeout(ASK_TIMEOUT, ask(identity, plan, node, credentials)).await;
-        (node, reply.unwrap_or_else(|_| Err(format!("no response within {ASK_TIMEOUT:?}"))))
+        let reply = tokio::time::timeout(limit, ask(identity, plan, node, credentials)).await;
+        (node, reply.unwrap_or_else(|_| Err(format!("no response within {limit:?}"))))
     }))
     .await
     .into_iter()
@@ -133,13 +139,13 @@ pub(super) async fn poll_founders(
     plan: &BootstrapPlan,
     credentials: &PeerCredentials,
 ) -> Responses {
-    let mut responses = poll(identity, plan, credentials).await;
+    let mut responses = poll(identity, plan, credentials, |_| true).await;
     let advertised = responses.iter().filter_map(|(node, response)| {
         let address = &response.as_ref().ok().filter(|it| it.may_found)?.peer_address;
         (*address != plan.initial_cluster[node]).then(|| (*node, address.clone()))
     });
     let advertised = BootstrapPlan { initial_cluster: advertised.collect(), ..plan.clone() };
-    for (node, second) in poll(identity, &advertised, credentials).await {
+    for (node, second) in poll(identity, &advertised, credentials, |_| true).await {
         let why = match (&responses[&node], second) {
             (Ok(first), Ok(second)) if first.incarnation == second.incarnation => continue,
             (_, second) => second.err().unwrap_or_else(|| "another node is there".to_owned()),

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::founding::{Consent, Founder};
 use super::join::{JoinResult, Joiner};
-use super::{BootstrapPlan, ask};
+use super::{BootstrapPlan, ask, join_delay};
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -52,6 +52,7 @@ pub async fn run(
     let (started, me, mut reported) = (Instant::now(), identity.incarnation(), String::new());
     let (mut joiner, mut founder) =
         (Joiner::new(config, identity, credentials), Founder::default());
+    let mut reported_at = started;
     let as_founder = |formed: ClusterIdentity| {
         Some((*formed.members.iter().find(|(_, member)| **member == me)?.0, formed, 0))
     };
@@ -93,9 +94,9 @@ pub async fn run(
         };
         if reason != reported {
             report(&reason);
-            reported = reason;
+            (reported, reported_at) = (reason, Instant::now());
         }
-        sleep(ROUND_INTERVAL).await;
+        sleep(join_delay(ROUND_INTERVAL * plan.size_factor(), reported_at.elapsed())).await;
     };
     consent.withdraw();
     report(&format!("{} is n{} of cluster {}", config.name, id.0, formed.cluster_id));

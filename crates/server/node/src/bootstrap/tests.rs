@@ -534,3 +534,9 @@ fn a_crash_between_any_two_steps_converges_to_one_cluster() {
         }
     }
 }
+
+#[test]
+fn attempts_to_join_slow_down_during_a_long_wait() {
+    let delay = |waited| join_delay(ROUND_INTERVAL, Duration::from_secs(waited)).as_millis();
+    assert_eq!([0, 1, 10, 3_600].map(delay), [100, 100, 1_000, 5_000]);
+}

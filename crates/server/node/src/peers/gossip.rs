@@ -63,6 +63,7 @@ impl GossipDriver {
         let mut ticks = interval(probe_interval / TICKS_PER_PROBE as u32);
         let (mut measurements, mut cpu) = (interval(USAGE_INTERVAL), CpuMeter::default());
         let (mut published, mut has_left, mut pings) = (0, false, Pings::new());
+        let mut published_at = Instant::now();
         loop {
             tokio::select! {
                 Some((from, message)) = inbox.recv() => {
@@ -88,7 +89,10 @@ impl GossipDriver {
                 }
             }
             self.send(&mut detector, &mut pings);
-            if published != detector.changes() {
+            // Publishing copies every record, so do it once for a backlog of messages.
+            let is_due = inbox.is_empty() || published_at.elapsed() >= ticks.period();
+            if is_due && published != detector.changes() {
+                published_at = Instant::now();
                 published = detector.changes();
                 self.publish(&detector);
             }

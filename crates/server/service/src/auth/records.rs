@@ -57,11 +57,11 @@ fn no_leader() -> Failure {
 }
 
 /// Waits for the next round of attempts.
-async fn pause(context: &RequestContext) -> Result<(), Failure> {
-    if Instant::now() + RETRY_DELAY >= context.deadline {
+async fn pause(context: &RequestContext, delay: Duration) -> Result<(), Failure> {
+    if Instant::now() + delay >= context.deadline {
         return Err(no_leader());
     }
-    sleep(RETRY_DELAY).await;
+    sleep(delay).await;
     Ok(())
 }
 
@@ -92,7 +92,9 @@ pub(crate) async fn read<T: Message + Default>(
                 return Ok((response.revision, T::decode(response.value).map_err(damaged)?));
             }
         }
-        pause(context).await?;
+        // Every node reads at its start. Together they must not starve the voters' election.
+        let nodes = node_ctx.map.get().map_or(0, |map| map.proto().nodes.len());
+        pause(context, RETRY_DELAY * (nodes / 3).clamp(1, 30) as u32).await?;
     }
 }
 
@@ -146,7 +148,7 @@ pub(crate) async fn swap(
                 decided => return decided,
             }
         }
-        pause(context).await?;
+        pause(context, RETRY_DELAY).await?;
     }
 }
 
