@@ -73,12 +73,14 @@ fn sockets(pid: u32) -> f64 {
     targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count() as f64
 }
 
-/// `QUORATE_NODES` overrides the size.
+/// `QUORATE_NODES` overrides the size, and `QUORATE_NODE_FLAGS` adds flags.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn many_nodes_form_one_cluster() {
     let size = std::env::var("QUORATE_NODES").map_or(50, |it| it.parse().expect("a number"));
-    let mut cluster = Cluster::prepare(ClusterOptions::of(size, 8, &[]));
+    let flags = std::env::var("QUORATE_NODE_FLAGS").unwrap_or_default();
+    let flags: Vec<_> = flags.split_whitespace().collect();
+    let mut cluster = Cluster::prepare(ClusterOptions::of(size, 8, &flags));
     println!("{size} nodes formed a cluster in {:.1?}", start(&mut cluster).await);
     for phase in ["settling", "idle"] {
         let (since, before) = (Instant::now(), mean(&cluster, cpu_ms));

@@ -163,10 +163,11 @@ impl Plan {
         self.faults.contains(&FaultKind::Rotate)
     }
 
-    /// Returns the largest replication factor, so that faults of a majority hit all shards.
+    /// Returns the largest replication factor, so that faults of a majority hit all shards. No
+    /// factor does that for more than eight nodes, which get the default.
     fn replicas(&self) -> u32 {
         // A recovery needs shards that lose their majority while the meta group keeps its own.
-        if self.faults.contains(&FaultKind::Recover) {
+        if self.nodes > 8 || self.faults.contains(&FaultKind::Recover) {
             return 3;
         }
         (self.nodes as u32 - 1) / 2 * 2 + 1

@@ -153,9 +153,9 @@ pub(crate) struct RunArgs {
     /// Random seed; every run prints its seed [default: random]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Number of nodes, 1 to 9
+    /// Number of nodes, 1 to 15
     #[arg(long, value_name = "N", default_value_t = 3,
-          value_parser = clap::value_parser!(u64).range(1..=9))]
+          value_parser = clap::value_parser!(u64).range(1..=15))]
     nodes: u64,
     /// Number of shards, 1 to 256
     #[arg(long, value_name = "N", default_value_t = 4,
