@@ -171,7 +171,7 @@ impl Node {
             removed: CancellationToken::new(),
             cell,
         };
-        let clients = node.listen(hangup).await?;
+        let mut clients = node.listen(hangup).await?;
         let manager = ServiceManager::from_env().map(Arc::new);
         if let Some(manager) = manager.clone() {
             tokio::spawn(manager.report(node.cell.lifecycle.clone()));
@@ -183,7 +183,7 @@ impl Node {
                 info!(signal = name, "node: stopped before it was ready");
                 return Ok(());
             }
-            serving = node.start(&plan, &consent) => serving?,
+            serving = node.start(&plan, &consent, &mut clients) => serving?,
         };
         let stays_up = tokio::select! {
             fatal = node.rejoin_empty(), if serving.is_none() => return Err(fatal),
@@ -212,6 +212,7 @@ impl Node {
         &self,
         plan: &BootstrapPlan,
         consent: &Consent,
+        clients: &mut JoinHandle<()>,
     ) -> Result<Option<RunningNode>, Fatal> {
         let lifecycle = self.cell.lifecycle.clone();
         let report = |message: &str| {
@@ -221,6 +222,9 @@ impl Node {
         let key = &self.credentials;
         if self.identity.node_id() == NO_ID {
             discover::run(&self.config, &self.identity, plan, key, consent, report).await?;
+            // A request that the restart cut off would have an unknown outcome.
+            self.stop.cancel();
+            let _ = timeout(CLOSE_TIMEOUT, clients).await;
             return Err(restart());
         }
         let (formed, map) =
