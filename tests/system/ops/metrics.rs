@@ -297,6 +297,8 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     kvctl(cluster, "keyspaces", 0);
     kvctl(cluster, "keyspace create votes --shards 1 --type counter", 0);
     kvctl(cluster, "-k votes incr yes 1 --copies 2", 0);
+    // Otherwise the watch below would never end.
+    kvctl(cluster, "keyspace alter default --retention 0", 0);
     for (_, path) in methods() {
         if ["Backup/", "Crdt/", "History/", "Leases/", "Locks/", "Monitor/"]
             .iter()
@@ -389,8 +391,11 @@ async fn every_registered_metric_moves() {
     let stranger = AskRequest { nonce: vec![1; 32].into(), ..AskRequest::default() };
     let place = format!("http://{}", cluster.peer_address(1));
     let mut peer = PeerClient::connect(place).await.expect("the listener of the peers");
-    let mut answers =
-        peer.ask(futures::stream::iter([stranger])).await.expect("a call").into_inner();
+    let mut answers = peer
+        .ask(futures::stream::iter([stranger, AskRequest::default()]))
+        .await
+        .expect("a call")
+        .into_inner();
     // To the end: a call that is dropped before the node has read its question is not counted.
     answers.message().await.expect("a challenge");
     assert_eq!(answers.message().await.expect_err("no proof").code(), Code::Unauthenticated);

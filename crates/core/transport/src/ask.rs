@@ -67,7 +67,7 @@ pub(super) async fn respond(
     let challenge = Some(challenge);
     // The channel has capacity for both messages.
     let _ = responses.try_send(Ok(wire::AskResponse { challenge, ..Default::default() }));
-    let Some(second) = requests.message().await? else { return Ok(()) };
+    let second = requests.message().await?.ok_or_else(|| Status::unauthenticated("no proof"))?;
     handshake.verify_proof(node, &pending, second.proof).map_err(Status::unauthenticated)?;
     on_authenticated.check(handshake, node).map_err(Status::unauthenticated)?;
     if let Some(applicant) = request.applicant.as_ref().and_then(|it| it.node.as_ref()) {
