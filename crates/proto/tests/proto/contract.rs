@@ -195,8 +195,14 @@ fn is_pascal(name: &str) -> bool {
 /// Durations use `google.protobuf.Duration`. Only timestamps and signed clock offsets are integers.
 #[test]
 fn lengths_of_time_are_durations() {
-    const NUMBERS: [&str; 5] =
-        ["clock_ms", "clock_offset_ms", "expires_at_ms", "accepted_time_ms", "time_ms"];
+    const NUMBERS: [&str; 6] = [
+        "checked_from_ms",
+        "clock_ms",
+        "clock_offset_ms",
+        "expires_at_ms",
+        "accepted_time_ms",
+        "time_ms",
+    ];
     const UNITS: [&str; 8] = ["ns", "nanos", "us", "micros", "ms", "millis", "secs", "seconds"];
     let mut wrong = Vec::new();
     for file in ours(FILE_DESCRIPTOR_SET) {

@@ -95,7 +95,10 @@ fn fields_for_later_versions_stay_where_they_are() {
 fn values_for_later_versions_stay_where_they_are() {
     let golden = [
         ("MapNodeState", "UNSPECIFIED = 0, LEAVING = 1, REMOVED = 2, VACANT = 3"),
-        ("MapShardState", "UNSPECIFIED = 0, SPLITTING = 1, MERGING = 2, CREATING = 3"),
+        (
+            "MapShardState",
+            "UNSPECIFIED = 0, SPLITTING = 1, MERGING = 2, CREATING = 3, RECOVERING = 4",
+        ),
         ("MapReplicaRole", "UNSPECIFIED = 0, LEARNER = 1, LOST = 2"),
         (
             "Feature",
