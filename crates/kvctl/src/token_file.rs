@@ -136,7 +136,9 @@ impl TokenFile {
         }
         let wrong = |what: String| {
             let path = self.path.display();
-            Failure::usage(format!("{path} does not hold a session token: {what}"))
+            Failure::usage(format!(
+                "{path} does not hold a session token: {what}; for a login, use --bearer-file"
+            ))
         };
         let stored: StoredToken =
             serde_json::from_str(text).map_err(|error| wrong(error.to_string()))?;

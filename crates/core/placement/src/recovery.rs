@@ -50,8 +50,9 @@ pub(crate) fn start(
         return Ok("no shard needs a new recovery".to_owned());
     }
     let lost = lost_nodes(map, reports, &request.stopped_node_ids)?;
+    let retired = if request.dry_run { "to be retired" } else { "retired" };
     let mut message = format!("recovering {}", group_names(&shards));
-    message.extend(nodes_are(&lost).map(|nodes| format!("; {nodes} retired")));
+    message.extend(nodes_are(&lost).map(|nodes| format!("; {nodes} {retired}")));
     for node in lost {
         mark_node_lost(map, node, MapNodeState::Vacant);
         message += &loss_warning(map, reports, node);
@@ -137,7 +138,7 @@ fn lost_nodes(
         if !witnesses.is_empty() {
             return refused(format!(
                 "n{id} was reachable from {} in the last seconds, and could go on acknowledging \
-                 writes; restore its links, or stop it and retry",
+                 writes; if it is not lost, do not name it, and otherwise stop it and retry",
                 node_names(&witnesses)
             ));
         }

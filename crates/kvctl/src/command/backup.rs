@@ -101,8 +101,9 @@ async fn create(context: &mut Context, args: &CreateArgs) -> Result<Exit> {
         progress.end();
         print::created(&mut output.borrow_mut(), &backup)?;
         context.explain(format!(
-            "backed up {} in {}, at {}",
+            "backed up {}{} in {}, at {}",
             print::names(&backup.manifest).join(", "),
+            if backup.manifest.has_users { ", with users and roles," } else { "" },
             duration::format_rounded(backup.took),
             rate(print::size(&backup.manifest), backup.took),
         ));

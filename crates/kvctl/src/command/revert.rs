@@ -126,6 +126,9 @@ pub async fn run(context: &mut Context, args: &RevertArgs) -> Result<Exit> {
     let mut revert = prepared.map_err(|error| args.advise(error.into()))?;
     progress.end();
     print::plan(context, &revert);
+    if args.key.is_some() && revert.differences.counts.writes() == 0 {
+        context.explain("that key needs no change; for the keys that start with it, use --prefix");
+    }
 
     if args.dry_run {
         for difference in revert.differences.read() {

@@ -156,7 +156,7 @@ pub struct RecoverArgs {
     /// Shards to recover (default: all without a majority)
     #[arg(value_name = "SHARD", value_parser = shard_id)]
     pub shards: Vec<u64>,
-    /// The lost nodes, which you have made sure are not running and will not start again
+    /// The lost nodes, such as n4,n5; make sure that they do not run and cannot start
     #[arg(long, value_name = "NODES", value_parser = node, value_delimiter = ',')]
     pub stopped_for_good: Vec<NodeRef>,
     /// Give up the writes that only those nodes have

@@ -78,7 +78,10 @@ async fn wait_until_served(context: &Context, accepted: &ShapeReport) -> Result<
                 let new = map.children_of(id).pop().unwrap_or(id);
                 context.remark(format!("shard {id} serves again, as shard {new}"));
             }
-            context.remark("replicas are being added; follow that with `kvctl moves --wait`");
+            context.remark(
+                "now start each lost node with an empty directory, or run `kvctl node remove` for \
+                 it; `kvctl moves --wait` then waits for the new replicas",
+            );
             return Ok(());
         }
         progress.tick(context, with_obstacles(summary(&report), &report)).await;
