@@ -21,12 +21,13 @@ use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason};
 use quorate_router::Store;
 use quorate_router::admission::AdmissionPermit;
-use quorate_router::context::{ANONYMOUS, RequestContext, ResponseStream};
+use quorate_router::context::{ANONYMOUS, RequestContext, ResponseStream, read_timeout};
 use quorate_router::lifecycle::{DrainGuard, Lifecycle};
 use quorate_router::metrics::{ServiceMetrics, ShedReason};
 use quorate_router::node_context::{NodeContext, NodeContextCell};
 use quorate_router::response_budget::ResponseBudget;
 use quorate_state_machine::Map;
+use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
@@ -368,7 +369,9 @@ impl Middleware {
         if let Err(failure) = allowed.and_then(|()| check_features(features)) {
             return Err(call.reject(request, failure).await);
         }
-        match run(self.cell.get(), request.into_inner()).await {
+        let handled = Box::pin(run(self.cell.get(), request.into_inner()));
+        let result = timeout_at(call.context.deadline, handled).await;
+        match result.unwrap_or_else(|_| Err(read_timeout("the status of a node"))) {
             Ok(response) => call.respond(response),
             Err(failure) => Err(call.fail(failure)),
         }
