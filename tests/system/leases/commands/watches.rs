@@ -9,6 +9,8 @@ use super::Shell;
 #[ignore = "full tier"]
 async fn reads_and_watches_select_their_keys_and_times() {
     let sh = Shell::start().await;
+    assert_eq!(sh.json("kvctl explain scan --snapshot")["available"], true);
+    sh.ok("kvctl keyspace alter default --retention 0");
     assert_eq!(sh.json("kvctl explain scan --snapshot")["available"], false);
     sh.ok("kvctl keyspace alter default --retention 10m --retention-bytes 1MiB");
     let shown = sh.ok("kvctl keyspace show default -o tsv");
