@@ -136,12 +136,10 @@ impl TokenFile {
         }
         let wrong = |what: String| {
             let path = self.path.display();
-            Failure::usage(format!(
-                "{path} does not hold a session token: {what}; for a login, use --bearer-file"
-            ))
+            Failure::usage(format!("{path} does not hold a session token: {what}"))
         };
-        let stored: StoredToken =
-            serde_json::from_str(text).map_err(|error| wrong(error.to_string()))?;
+        let stored: StoredToken = serde_json::from_str(text)
+            .map_err(|error| wrong(format!("{error}; for a login, use --bearer-file")))?;
         let id = |name: &str, text: &str| match hex::decode(text) {
             Ok(id) if id.len() == 16 => Ok(Bytes::from(id)),
             _ => Err(wrong(format!("{name} is not 32 hexadecimal digits"))),
