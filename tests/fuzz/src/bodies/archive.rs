@@ -1,28 +1,39 @@
 //! The fuzz target for the files of a backup.
 
+#![allow(deprecated, reason = "backups use X25519 keys")]
+
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use age::secrecy::ExposeSecret;
+use age::x25519::Identity;
 use bytes::Bytes;
 use futures::StreamExt;
 use prost::Message;
 use prost::encoding::decode_varint;
 use quorate_proto::escape;
 use quorate_proto::raft::v1::{ArchiveHead, ArchiveManifest};
-use quorate_proto::v1::CrdtRow;
+use quorate_proto::v1::{AuthExport, CrdtRow};
 use ring::digest::{SHA256, digest};
 use tokio::runtime::{Builder, Runtime};
 
-use super::archive::{Archive, Error, Kind, ObjectRef, Plan, Query, Row, S3Options};
+use super::archive::{
+    Archive, Codec, Error, Identities, Kind, ObjectRef, Plan, Query, Row, S3Options,
+};
 
 /// A chain of the default source, whose tag is the hash of no bytes.
 const CHAIN: &str = "20260101T000000Z-e3b0c44298fc-00000000";
 const VERSION_LINE: &[u8] = b"quorate-backup 1\n";
+const VERSION_2_LINE: &[u8] = b"quorate-backup 2\n";
+const ZSTD_MAGIC: &[u8] = b"\x28\xb5\x2f\xfd";
 const MANIFESTS_MAX: u64 = 4;
 
+static KEY: LazyLock<Identity> = LazyLock::new(Identity::generate);
+
 /// Fields that override those of the head, and then manifests, each with its length before it. In
-/// place of its hash, an object has its content. All files get checksums and links that fit.
+/// place of its hash, an object has its content. All files get checksums and links that fit, and
+/// the compression and encryption that their manifest names.
 ///
 /// Damage is reported as such, in text that is safe to print. A plan is for the requested time, and
 /// if the backup verifies, its latest state can be planned and all planned objects can be read.
@@ -37,8 +48,16 @@ pub fn restore(data: &[u8]) -> usize {
     let directory = tempfile::tempdir().expect("a directory");
     write_chain(&directory.path().join(CHAIN), data);
     let archive = Archive::open(directory.path(), &S3Options::default()).expect("a location");
+    let key_file = directory.path().join("key");
+    fs::write(&key_file, KEY.to_string().expose_secret()).expect("a file");
+    let identities = Identities::read(&[key_file]).expect("a key");
+    let archive = archive.with_codec(Codec { identities, ..Codec::default() });
     RUNTIME.block_on(async {
         let verification = archive.verify(None, &|done, total| assert!(done <= total)).await;
+        // A manifest that the input has framed itself can name another recipient.
+        if matches!(verification, Err(Error::Denied(_))) {
+            return 0;
+        }
         let verification = verification.expect("damage is not an error");
         verification.chains.iter().flat_map(|it| &it.findings).for_each(check_error);
         let is_intact = verification.is_ok();
@@ -71,7 +90,7 @@ fn check_error(error: &Error) {
 }
 
 async fn read_plan(archive: &Archive, plan: &Plan, is_intact: bool) -> usize {
-    let mut rows = 0;
+    let mut rows = read::<AuthExport>(archive, plan.users.as_slice(), is_intact).await;
     for keyspace in &plan.keyspaces {
         let objects = [&keyspace.base[..], &keyspace.changes].concat();
         rows += match keyspace.definition.crdt_type {
@@ -93,7 +112,7 @@ async fn read<R: Message + Default + 'static>(
         assert!(result.is_ok() || !is_intact, "{} has verified", object.path);
         let Ok(rows) = result.inspect_err(check_error) else { return 0 };
         assert_eq!(rows.len() as u64, object.count);
-        assert!(rows.iter().map(|row| 1 + row.encoded_len() as u64).sum::<u64>() <= object.size);
+        assert!(rows.iter().map(|row| 1 + row.encoded_len() as u64).sum::<u64>() <= 8 << 20);
         rows.len()
     };
     results.into_iter().zip(objects).map(count).sum()
@@ -112,6 +131,7 @@ fn write_chain(directory: &Path, mut data: &[u8]) {
         let mut manifest =
             ArchiveManifest { chain, sequence, previous_sha256, ..Default::default() };
         let content = if manifest.merge(piece).is_ok() {
+            let version_line = encode_contents(&mut manifest);
             for object in &mut manifest.objects {
                 let kind = match object.kind() {
                     Kind::Base | Kind::Unspecified => "base",
@@ -124,7 +144,7 @@ fn write_chain(directory: &Path, mut data: &[u8]) {
                 object.size = object.size.wrapping_add(object.sha256.len() as u64);
                 object.sha256 = sha256(&object.sha256);
             }
-            [VERSION_LINE, &manifest.encode_to_vec()].concat()
+            [version_line, &manifest.encode_to_vec()].concat()
         } else if piece.starts_with(b"quorate") {
             piece.to_vec()
         } else {
@@ -135,6 +155,32 @@ fn write_chain(directory: &Path, mut data: &[u8]) {
         (head.sequence, head.time, head.sha256) = (sequence, manifest.time, sha256(&file));
     }
     write("head", &with_checksum(&[VERSION_LINE, &head.encode_to_vec(), head_fields].concat()));
+}
+
+/// Compresses and encrypts the contents of objects, unless they begin like the result. `sealed` has
+/// further fields for the encrypted part. Returns the version line that the manifest needs.
+fn encode_contents(manifest: &mut ArchiveManifest) -> &'static [u8] {
+    let encrypt = |bytes: &[u8]| Bytes::from(age::encrypt(&KEY.to_public(), bytes).expect("age"));
+    let encrypted = !manifest.recipients.is_empty();
+    for object in manifest.objects.iter_mut().filter(|it| !it.sha256.starts_with(b"age-")) {
+        if manifest.compressed && !object.sha256.starts_with(ZSTD_MAGIC) {
+            object.sha256 = zstd::bulk::compress(&object.sha256, 1).expect("a frame").into();
+        }
+        if encrypted {
+            object.sha256 = encrypt(&object.sha256);
+        }
+    }
+    if encrypted {
+        let whole = ArchiveManifest { keyspaces: manifest.keyspaces.clone(), ..Default::default() };
+        let content = [VERSION_2_LINE, &whole.encode_to_vec(), &manifest.sealed[..]].concat();
+        manifest.sealed = encrypt(&with_checksum(&content));
+        manifest.recipients = vec![KEY.to_public().to_string()];
+    }
+    if encrypted || manifest.compressed || manifest.has_users {
+        VERSION_2_LINE
+    } else {
+        VERSION_LINE
+    }
 }
 
 fn next_piece<'a>(data: &mut &'a [u8]) -> Option<&'a [u8]> {

@@ -15,5 +15,6 @@ fn a_backup_that_verifies_can_be_read() {
 #[test]
 fn the_target_gets_past_the_checksums() {
     let rows: Vec<_> = replay::corpus("backup").iter().map(|it| bodies::restore(it)).collect();
-    assert_eq!(rows[..2], [2, 4]);
+    // The third adds users and compression to the second, and the fourth also encryption.
+    assert_eq!(rows[..4], [2, 4, 5, 5]);
 }
