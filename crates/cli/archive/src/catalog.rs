@@ -60,6 +60,10 @@ impl Archive {
     /// Expects a chain from now on. The entry is a copy of its head.
     pub(crate) async fn register(&self, chain: &str, head: Bytes) -> Result<()> {
         let entry = Name::entry(chain).ok_or_else(|| self.no_chain(chain))?;
-        self.store.put(CATALOG, entry, head).await
+        match self.store.put(CATALOG, entry, head).await {
+            // In a shared directory, the catalog is private to the user who came first.
+            Err(Error::Denied(_)) => Ok(()),
+            result => result,
+        }
     }
 }

@@ -166,3 +166,12 @@ async fn a_deleted_chain_is_reported_until_it_is_forgotten_and_a_pruned_one_is_n
         assert!(verify(&archive).await.is_ok());
     }
 }
+
+#[tokio::test]
+async fn a_catalog_of_another_user_does_not_fail_a_backup() {
+    let (archive, store) = Memory::archive();
+    store.state().denied = Some(crate::catalog::CATALOG);
+    chain(&archive, &[10]).await;
+    assert!(store.names(crate::catalog::CATALOG).is_empty());
+    assert_eq!(latest(&archive).await.unwrap(), "shop=10 votes=10");
+}

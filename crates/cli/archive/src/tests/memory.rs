@@ -26,6 +26,8 @@ pub struct State {
     /// Whether each `create` behaves like the retry of one that succeeded.
     pub repeats_creates: bool,
     pub ignores_conditions: bool,
+    /// The directory in which `put` is denied.
+    pub denied: Option<&'static str>,
 }
 
 impl Memory {
@@ -112,6 +114,9 @@ impl Store for Memory {
     }
 
     fn put<'a>(&'a self, chain: &'a str, name: Name, bytes: Bytes) -> Request<'a, ()> {
+        if self.state().denied.is_some_and(|denied| denied == chain) {
+            return Box::pin(async { Err(Error::Denied("injected".into())) });
+        }
         self.request(move |state| {
             state.objects.insert((chain.into(), name), (bytes, SystemTime::now()));
         })
