@@ -42,9 +42,10 @@ fn continues(earlier: &MapKeyspace, later: &MapKeyspace) -> bool {
 }
 
 /// Returns whether the change history leads from `earlier` to `later`, unless it was trimmed. It
-/// has the imports of mirrors and outlasts switchovers, whereas a restore starts it anew.
+/// has the imports of mirrors and outlasts switchovers, whereas a restore or recovery ends it.
 fn shares_history(earlier: &MapKeyspace, later: &MapKeyspace) -> bool {
-    continues(earlier, later) || earlier.id == later.id && later.standby_epoch != 0
+    let is_same = (earlier.id, earlier.recovered) == (later.id, later.recovered);
+    continues(earlier, later) || is_same && later.standby_epoch != 0
 }
 
 /// The keyspaces of one backup.
@@ -188,6 +189,15 @@ mod tests {
         let restored = MapKeyspace { min_revision: 9, ..keyspace(3, "c") };
         let next = cover(&[keyspace(1, "a"), keyspace(4, "b"), restored], &first.keyspaces);
         assert_eq!(Vec::from_iter(next.keyspaces.iter().map(|it| it.base)), [false, true, true]);
+    }
+
+    #[test]
+    fn a_promoted_keyspace_needs_a_new_base_only_after_a_recovery() {
+        let first = cover(&[keyspace(1, "a")], &[]);
+        for (recovered, base) in [(0, false), (7, true)] {
+            let promoted = MapKeyspace { standby_epoch: 2, recovered, ..keyspace(1, "a") };
+            assert_eq!(cover(&[promoted], &first.keyspaces).keyspaces[0].base, base);
+        }
     }
 
     #[test]
