@@ -20,6 +20,7 @@ pub mod mirror;
 mod observer;
 mod restore;
 pub mod revert;
+mod spool;
 mod standby;
 pub mod transfer;
 mod users;

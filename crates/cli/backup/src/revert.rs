@@ -29,7 +29,6 @@ mod cuts;
 mod difference;
 mod options;
 mod rows;
-mod spool;
 mod write;
 
 /// The number of concurrent writes.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::api::KeyspaceMode;
+use quorate_client::api::{ImportRequest, ImportRow, KeyspaceMode};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::stepper::Stepper;
 use quorate_tests::{Cluster, Exit, WatchedProcess, until, until_async};
@@ -108,6 +108,31 @@ async fn a_promotion_in_mid_window_yields_a_snapshot_of_the_source() {
     assert_has(&kvctl_fails(&standby, &from(&source, "run --replace"), 5), "was promoted");
     assert_has(&kvctl_fails(&standby, &from(&source, "switchover"), 5), "was promoted");
     assert!(new.get("new").await.unwrap().found);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_promotion_keeps_many_old_values_in_a_temporary_file() {
+    let (source, standby) = two_clusters().await;
+    let (old, new) = (source.client(), standby.client());
+    for key in 0..70_u8 {
+        old.put(key.to_string(), vec![key; 512 << 10]).timeout(TIMEOUT).await.unwrap();
+    }
+    drop(follow(&source, &standby, ""));
+    // Acts as a second copy that never reaches its checkpoint.
+    let version = definition(&new).await.version();
+    for key in 0..70_u8 {
+        let rows = vec![ImportRow { key: key.to_string().into(), ..Default::default() }];
+        let keyspace = Some(version.clone());
+        let request = ImportRequest { keyspace, round: 1 << 20, rows, ..Default::default() };
+        new.import(request).await.unwrap();
+    }
+
+    let mut promote = command(&standby.endpoints(), "mirror promote");
+    let failed = promote.env("TMPDIR", standby.directory().join("absent")).output().unwrap();
+    assert_has(&String::from_utf8_lossy(&failed.stderr), "(TMPDIR)");
+    assert_eq!(kvctl_json(&standby, "mirror promote")["reverted_keys"], 70);
+    assert_same(&old, &new).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -130,7 +130,7 @@ async fn revert(
     let request = SetModeRequest { min_revision: 1, ..enter(KeyspaceMode::Promoting) };
     site.take_over(targets, request).await.map_err(failed)?;
     let undo = targets.iter().map(|target| rewind::undo_rows(site, target));
-    let undo = try_join_all(undo).await.map_err(failed)?;
+    let undo = try_join_all(undo).await?;
     if let Some(lost) = undo.iter().position(Option::is_none).filter(|_| !accept_inconsistent) {
         let keyspaces = targets.iter_mut().map(|target| &mut target.keyspace);
         site.set_mode(keyspaces, demote()).await.map_err(failed)?;
@@ -139,10 +139,10 @@ async fn revert(
     }
     let mut counts = Vec::new();
     for (target, rows) in targets.iter_mut().zip(undo) {
-        let (reverted, mut leased) = (rows.as_ref().map_or(0, |rows| rows.len() as u64), 0);
+        let (reverted, mut leased) = (rows.as_ref().map_or(0, |rows| rows.keys), 0);
         let mut importer = site.importer(target);
         match rows {
-            Some(rows) => rewind::apply(site, target, &mut importer, rows).await.map_err(failed)?,
+            Some(rows) => rewind::apply(site, target, &mut importer, rows).await?,
             None => target.checkpoint.source_time = 0,
         }
         if target.has_source() && !target.checkpoint.has_leases {

@@ -1,33 +1,43 @@
 //! Returns a standby keyspace to the state of its checkpoint.
 
 use std::collections::BTreeSet;
+use std::mem;
 
 use bytes::Bytes;
 use quorate_client::api::{ImportRow, ScanRow};
 
+use crate::error::{Error, Result};
 use crate::mirror::copy::Writes;
 use crate::mirror::error::is_history_lost;
 use crate::mirror::site::{Site, Target};
-use crate::transfer::{Importer, Result};
+use crate::spool::Spool;
+use crate::transfer::{self, Importer};
 
 const KEYS_PER_READ: usize = 512;
+const BYTES_PER_WRITE: u64 = 1 << 20;
+
+/// One row for each changed key. After a second copy, that can be the whole keyspace.
+pub(crate) struct Undo {
+    pub keys: u64,
+    rows: Spool,
+}
 
 /// Returns the rows that undo every change after the checkpoint, or `None` if that state is lost or
 /// never existed. Earlier importers must have been fenced.
 ///
 /// Everything is read before anything is written, because the writes could push the checkpoint out
 /// of the history.
-pub(crate) async fn undo_rows(site: &Site, target: &Target) -> Result<Option<Vec<ImportRow>>> {
+pub(crate) async fn undo_rows(site: &Site, target: &Target) -> Result<Option<Undo>> {
     if !target.has_copy() {
         return Ok(None);
     }
     match read_checkpoint(site, target).await {
-        Err(error) if is_history_lost(&error) => Ok(None),
-        writes => Ok(Some(writes?.into_rows())),
+        Err(Error::Standby(error)) if is_history_lost(&error) => Ok(None),
+        undo => undo.map(Some),
     }
 }
 
-async fn read_checkpoint(site: &Site, target: &Target) -> Result<Writes> {
+async fn changed_keys(site: &Site, target: &Target) -> transfer::Result<Vec<Bytes>> {
     let (reader, time) = (site.reader([&target.keyspace]), target.checkpoint.standby_time);
     let mut changed = BTreeSet::new();
     let mut window = reader.window(time, reader.cut(false).await?.time.max(time));
@@ -36,14 +46,20 @@ async fn read_checkpoint(site: &Site, target: &Target) -> Result<Writes> {
         let rows = events.iter().filter_map(|event| event.row.as_ref());
         changed.extend(rows.map(|row| Bytes::copy_from_slice(&row.key)));
     }
-    let mut writes = Writes::default();
+    Ok(Vec::from_iter(changed))
+}
+
+async fn read_checkpoint(site: &Site, target: &Target) -> Result<Undo> {
+    let changed = changed_keys(site, target).await.map_err(Error::of_standby)?;
+    let (mut rows, time) = (Spool::new(), target.checkpoint.standby_time);
     // The previous value in an event would lack the key's deadline.
     let client = &site.cluster.client().keyspace(&target.keyspace.name);
-    for keys in Vec::from_iter(changed).chunks(KEYS_PER_READ) {
+    for keys in changed.chunks(KEYS_PER_READ) {
         let read = || async move {
             client.multi_get(keys.iter().cloned()).at(time).await.into_iter().collect()
         };
-        let states: Vec<_> = site.cluster.retry(read).await?;
+        let states: Vec<_> = site.cluster.retry(read).await.map_err(Error::of_standby)?;
+        let mut writes = Writes::default();
         for (key, state) in keys.iter().cloned().zip(states) {
             match state.found {
                 false => writes.delete(key),
@@ -62,8 +78,11 @@ async fn read_checkpoint(site: &Site, target: &Target) -> Result<Writes> {
                 ),
             }
         }
+        for row in writes.into_rows() {
+            rows.push(&row)?;
+        }
     }
-    Ok(writes)
+    Ok(Undo { keys: changed.len() as u64, rows })
 }
 
 /// Imports the result of [`undo_rows`] and moves the checkpoint past it. The caller records it.
@@ -71,18 +90,27 @@ pub(crate) async fn apply(
     site: &Site,
     target: &mut Target,
     importer: &mut Importer,
-    rows: Vec<ImportRow>,
+    mut undo: Undo,
 ) -> Result<()> {
-    if !rows.is_empty() {
-        importer.write(rows).await?;
-        importer.flush().await?;
-        target.checkpoint.standby_time = site.reader([&target.keyspace]).cut(false).await?.time;
+    if undo.keys == 0 {
+        return Ok(());
     }
+    let (mut batch, mut start, mut offset) = (Vec::new(), 0, 0);
+    for remaining in (0..undo.keys).rev() {
+        batch.push(undo.rows.read::<ImportRow>(&mut offset)?);
+        if remaining == 0 || offset - start >= BYTES_PER_WRITE {
+            importer.write(mem::take(&mut batch)).await.map_err(Error::of_standby)?;
+            start = offset;
+        }
+    }
+    importer.flush().await.map_err(Error::of_standby)?;
+    let cut = site.reader([&target.keyspace]).cut(false).await.map_err(Error::of_standby)?;
+    target.checkpoint.standby_time = cut.time;
     Ok(())
 }
 
 /// Returns whether every shard still has the changes after the checkpoint.
-pub(crate) async fn is_possible(site: &Site, target: &Target) -> Result<bool> {
+pub(crate) async fn is_possible(site: &Site, target: &Target) -> transfer::Result<bool> {
     if !target.has_copy() {
         return Ok(false);
     }

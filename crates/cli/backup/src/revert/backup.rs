@@ -9,9 +9,9 @@ use quorate_archive::{Archive, Error as ArchiveError, ObjectRef, Plan, Query, Ro
 use quorate_client::api::MapKeyspace;
 
 use super::rows::{Rows, join};
-use super::spool::Spool;
 use crate::coverage::is_crdt;
 use crate::error::{Error, Result};
+use crate::spool::Spool;
 use crate::transfer::KeyRange;
 
 /// Finds the objects of one keyspace.
@@ -75,5 +75,7 @@ async fn last_changes(mut changes: Rows<'_>) -> Result<Rows<'static>> {
         // The copy releases the buffer of the object.
         offsets.insert(Bytes::copy_from_slice(&row.key), spool.push(&row)?);
     }
-    Ok(stream::iter(offsets.into_values()).map(move |mut at| spool.read(&mut at)).boxed_local())
+    Ok(stream::iter(offsets.into_values())
+        .map(move |mut at| spool.read::<Row>(&mut at))
+        .boxed_local())
 }

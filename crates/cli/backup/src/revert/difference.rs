@@ -6,9 +6,9 @@ use futures::TryStreamExt as _;
 use quorate_archive::Row;
 
 use super::rows::Pairs;
-use super::spool::Spool;
 use crate::error::Result;
 use crate::observer::Observer;
+use crate::spool::Spool;
 
 /// A write sets a time to live, so it reproduces a deadline only approximately.
 const DEADLINE_TOLERANCE_MS: u64 = 2_000;

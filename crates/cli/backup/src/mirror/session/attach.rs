@@ -19,7 +19,7 @@ impl Session<'_> {
         let time = self.hold_source(&pairs).await.map_err(Error::of_source)?;
         let targets = self.claim(&pairs).await?;
         for (pair, target) in pairs.into_iter().zip(targets) {
-            let link = self.link(pair.source, target, time).await.map_err(Error::of_standby)?;
+            let link = self.link(pair.source, target, time).await?;
             self.links.push(link);
         }
         (self.holds_due, self.map_epoch) = (Instant::now(), None);
@@ -77,12 +77,7 @@ impl Session<'_> {
     }
 
     /// Continues at the checkpoint, or else starts a copy after the source's cut at `time`.
-    async fn link(
-        &self,
-        source: MapKeyspace,
-        target: Target,
-        time: u64,
-    ) -> crate::transfer::Result<Link> {
+    async fn link(&self, source: MapKeyspace, target: Target, time: u64) -> Result<Link> {
         let standby = &self.sites.standby;
         // The next slice may end before the one that the previous mirror left half applied.
         let undo = rewind::undo_rows(standby, &target).await?;
@@ -97,7 +92,9 @@ impl Session<'_> {
                 if !link.with_attributes
                     && link.target.checkpoint.has_leased_keys
                     && let count @ 1.. =
-                        leases::end_all(standby, &mut link.target, &mut link.importer).await?
+                        leases::end_all(standby, &mut link.target, &mut link.importer)
+                            .await
+                            .map_err(Error::of_standby)?
                 {
                     let message = format!("deleted the standby's keys with a lease: {count}");
                     self.mirror.emit(EventKind::Replacing, Some(&link.source.name), &message);

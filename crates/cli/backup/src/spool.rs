@@ -3,8 +3,7 @@
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 
 use bytes::Bytes;
-use prost::Message as _;
-use quorate_archive::Row;
+use prost::Message;
 use tempfile::SpooledTempFile;
 
 use crate::error::{Error, Result};
@@ -12,7 +11,7 @@ use crate::error::{Error, Result};
 const MEMORY_MIB: usize = 32;
 
 /// A sequence of rows, which moves to an unnamed temporary file when it grows large.
-pub(super) struct Spool(SpooledTempFile);
+pub(crate) struct Spool(SpooledTempFile);
 
 impl Spool {
     pub fn new() -> Spool {
@@ -20,7 +19,7 @@ impl Spool {
     }
 
     /// Appends a row, and returns its offset.
-    pub fn push(&mut self, row: &Row) -> Result<u64> {
+    pub fn push(&mut self, row: &impl Message) -> Result<u64> {
         self.access(|file| {
             let (offset, row) = (file.seek(SeekFrom::End(0))?, row.encode_to_vec());
             file.write_all(&[&row.len().to_le_bytes()[..], &row].concat())?;
@@ -29,7 +28,7 @@ impl Spool {
     }
 
     /// Reads the row at `offset`, and advances that to the next one.
-    pub fn read(&mut self, offset: &mut u64) -> Result<Row> {
+    pub fn read<R: Message + Default>(&mut self, offset: &mut u64) -> Result<R> {
         self.access(|file| {
             let mut length = [0; size_of::<usize>()];
             file.seek(SeekFrom::Start(*offset))?;
@@ -37,14 +36,14 @@ impl Spool {
             let mut row = vec![0; usize::from_le_bytes(length)];
             file.read_exact(&mut row)?;
             *offset += (length.len() + row.len()) as u64;
-            Row::decode(Bytes::from(row)).map_err(io::Error::other)
+            R::decode(Bytes::from(row)).map_err(io::Error::other)
         })
     }
 
     fn access<T>(&mut self, run: impl FnOnce(&mut SpooledTempFile) -> io::Result<T>) -> Result<T> {
         run(&mut self.0).map_err(|error| {
             Error::Aborted(format!(
-                "a revert of more than {MEMORY_MIB} MiB needs a temporary file in {} (TMPDIR): \
+                "undoing more than {MEMORY_MIB} MiB needs a temporary file in {} (TMPDIR): \
                  {error}",
                 std::env::temp_dir().display()
             ))
@@ -54,6 +53,8 @@ impl Spool {
 
 #[cfg(test)]
 mod tests {
+    use quorate_archive::Row;
+
     use super::*;
 
     #[test]
@@ -64,7 +65,7 @@ mod tests {
         assert!(spool.0.is_rolled());
         let mut next = 0;
         for (offset, row) in offsets.into_iter().zip(rows) {
-            assert_eq!((next, spool.read(&mut next).unwrap()), (offset, row));
+            assert_eq!((next, spool.read::<Row>(&mut next).unwrap()), (offset, row));
         }
     }
 }
