@@ -7,7 +7,7 @@ use quorate_proto::v1::{
     Partitioner, Placement,
 };
 
-use super::creation::{add_shards, value_ranges};
+use super::creation::{ETCD_RETENTION_BYTES, add_shards, value_ranges};
 use super::validate::{self, quoted, require};
 use super::{find, put, quota, refused, shard_count};
 use crate::reports::NodeReports;
@@ -90,7 +90,10 @@ fn altered(old: &MapKeyspace, request: &AlterKeyspaceRequest) -> Result<MapKeysp
             partition.placement.clone_from(&given.placement);
         }
     }
-    let given = request.settings.clone().unwrap_or_default();
+    let mut given = request.settings.clone().unwrap_or_default();
+    if old.etcd && given.retention_bytes == 0 {
+        given.retention_bytes = ETCD_RETENTION_BYTES;
+    }
     copy_settings(&mut fields, new.settings.get_or_insert_default(), &given);
     require!(
         fields.is_empty(),

@@ -23,7 +23,7 @@ const SHARDS_DEFAULT: u32 = 4;
 
 /// The default change history of an etcd keyspace. Its clients expect only their own compactions.
 const ETCD_RETENTION: Duration = TTL_MAX;
-const ETCD_RETENTION_BYTES: u64 = 1 << 30;
+pub(super) const ETCD_RETENTION_BYTES: u64 = 1 << 30;
 
 /// Adds a keyspace, with its shards in the CREATING state.
 pub(crate) fn create(

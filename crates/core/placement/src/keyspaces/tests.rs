@@ -353,6 +353,16 @@ fn the_default_retention_spares_crdts_and_keyspaces_that_turned_it_off() {
 }
 
 #[test]
+fn clearing_the_history_limit_of_an_etcd_keyspace_restores_its_own_default() {
+    let mut map = created(Partitioner::Hash, |it| {
+        it.etcd = true;
+        it.settings.get_or_insert_default().retention_bytes = 2 << 30;
+    });
+    run(&mut map, &Order::AlterKeyspace(alteration(&["retention_bytes"]))).unwrap();
+    assert_eq!(map.keyspace(1).unwrap().settings().retention_bytes, 1 << 30);
+}
+
+#[test]
 fn a_keyspace_has_its_first_mode_before_it_serves() {
     use quorate_proto::v1::KeyspaceMode::{Promoting, Restoring};
     let mut map = cluster();
