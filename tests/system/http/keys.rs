@@ -158,6 +158,7 @@ async fn a_listing_is_the_same_at_every_page_size() {
     let page = node.get("/v1/kv?consistency=snapshot&limit=1").is(200).json();
     node.put("t/later", "v").is(201);
     assert_eq!(list(&node, &format!("prefix=t/&at={}", page["at"].as_str().unwrap())), keys);
+    node.get("/v1/kv?at=1800000000").says(400, "a time from an earlier response");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -124,10 +124,12 @@ impl Query {
 
     pub fn time(&self, name: &str) -> Result<u64, HttpError> {
         let parse = |text: &str| {
-            text.parse().ok().or_else(|| {
-                let unix = parse_time(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
-                (unix.as_millis() << 16 | 0xffff).try_into().ok()
-            })
+            if let Ok(time) = text.parse::<u64>() {
+                // A smaller number would be in 1970, so it is probably a revision or a Unix time.
+                return (time == 0 || time >= 1 << 48).then_some(time);
+            }
+            let unix = parse_time(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
+            (unix.as_millis() << 16 | 0xffff).try_into().ok()
         };
         let expected = "a time from an earlier response, or like 2030-01-31T12:00:00Z";
         Ok(self.parsed(name, expected, parse)?.unwrap_or(0))
