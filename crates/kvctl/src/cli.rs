@@ -107,7 +107,7 @@ pub struct GlobalArgs {
     pub verbose: bool,
 
     /// Timeout for the whole command, or for each request of one that keeps running [default: 5s;
-    /// 30s for scan, load, dump, bench and cut --strict]
+    /// 30s for longer ones, such as scan, load, dump, backup and cut --strict]
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse_positive)]
     pub timeout: Option<Duration>,
 
