@@ -7,12 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::limits::REPLICAS_MAX;
 use quorate_proto::order::Order;
-use quorate_proto::v1::{
-    BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, MapReplica, Reason,
-};
+use quorate_proto::v1::{BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, MapReplica};
 use quorate_util::units::format_unix_ms;
 
 use crate::constraints::{Shortage, new_shortage};
+use crate::failure::{bad_request, refused};
 use crate::journals::loss_warning;
 use crate::keyspaces;
 use crate::moves::{cancel, mark_node_lost, rebalance};
@@ -32,14 +31,6 @@ const ACCEPTED_TIME_MAX_MS: u64 = 253_402_300_799_999;
 
 /// A message for the operator, or the reason for rejecting the request.
 type AdminResult = Result<String, Failure>;
-
-fn refused<T>(message: String) -> Result<T, Failure> {
-    Err(Failure::of(Reason::ChangeRefused, message))
-}
-
-fn bad_request<T>(field: &str, message: String) -> Result<T, Failure> {
-    Err(Failure { field: field.to_owned(), ..Failure::of(Reason::BadRequest, message) })
-}
 
 /// Applies an admin request to the map, and returns a description of its effect.
 ///
@@ -177,13 +168,11 @@ fn check_enough(map: &ClusterMap, reports: &NodeReports) -> Result<(), Failure> 
 }
 
 /// Checks that every group keeps a majority without node `id`, since a group that permanently loses
-/// it can never be reconfigured. During a move, both voter sets are checked.
+/// it can never be reconfigured.
 fn check_majorities(map: &ClusterMap, reports: &NodeReports, id: u64) -> Result<(), Failure> {
     let needs_it = |&(group, replicas): &(u64, &[MapReplica])| {
-        let ids = map.move_of(group).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
-        let without = |id| replicas.iter().filter(move |it| it.replica_id != id);
         replicas.iter().any(|it| it.node_id == id && !it.reader)
-            && !ids.into_iter().all(|id| reports.has_majority(group, without(id)))
+            && !reports.can_elect(map, group, replicas)
             && !map.shard(group).is_some_and(|shard| is_dropping(map, shard))
     };
     let groups: Vec<u64> = map.groups().filter(needs_it).map(|(group, _)| group).collect();

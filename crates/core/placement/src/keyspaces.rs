@@ -23,11 +23,13 @@ use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, MapShard, Reason};
 pub(crate) use self::alteration::alter;
 pub(crate) use self::creation::create;
 pub use self::creation::{activate, has_started};
+pub(crate) use self::floors::{UNSEALED_ENTRIES, revision_reached};
 pub use self::floors::{retire_revisions, revision_floor};
 pub use self::quota::usage;
 pub(crate) use self::removal::start_drop;
 pub use self::removal::to_seal;
 pub use self::retention::{apply_default_retention, remove_expired_holds};
+use crate::failure::refused;
 use crate::reports::NodeReports;
 
 /// Returns whether any shard is being created, or any keyspace dropped.
@@ -77,10 +79,6 @@ pub(crate) fn put(map: &mut ClusterMap, keyspace: MapKeyspace) {
         Ok(position) => map.keyspaces[position] = keyspace,
         Err(position) => map.keyspaces.insert(position, keyspace),
     }
-}
-
-fn refused<T>(message: String) -> Result<T, Failure> {
-    Err(Failure::of(Reason::ChangeRefused, message))
 }
 
 fn shard_count(count: usize) -> String {

@@ -22,6 +22,7 @@
 
 pub mod admin;
 mod constraints;
+mod failure;
 mod first_map;
 mod forecast;
 pub mod gaps;

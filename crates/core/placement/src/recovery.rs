@@ -15,29 +15,22 @@ use quorate_proto::map::voters;
 use quorate_proto::raft::v1::{HeldReplica, SurvivingLog};
 use quorate_proto::v1::{
     ClusterMap, Failure, KeyspaceMode, MapNode, MapNodeState, MapRecovery, MapReplica,
-    MapReplicaRole, MapShard, MapShardState, Reason, RecoverShardsRequest, ShardRecovery,
+    MapReplicaRole, MapShard, MapShardState, RecoverShardsRequest, ShardRecovery,
 };
 
+use crate::failure::{bad_request, refused};
 use crate::journals::{is_crdt, loss_warning};
+use crate::keyspaces::{self, UNSEALED_ENTRIES, revision_reached};
 use crate::moves::mark_node_lost;
 use crate::pools::is_dropping;
 use crate::reports::{NodeReports, group_names, node_names, nodes_are};
-use crate::{keyspaces, resharding};
+use crate::resharding;
 
-/// The least and the greatest step from the survivor's revisions to the new ones. The latter is
-/// 100,000 entries per second for more than a year.
-const REVISION_STEPS: (u64, u64) = (1 << 32, 1 << 42);
+/// The least and the greatest step from the survivor's revisions to the new ones.
+const REVISION_STEPS: (u64, u64) = (1 << 32, UNSEALED_ENTRIES);
 
 /// One second of log time. While log time is ahead of the clocks, that is 65 million entries.
 const TIME_MARGIN: u64 = 1_000 << 16;
-
-fn refused<T>(message: String) -> Result<T, Failure> {
-    Err(Failure::of(Reason::ChangeRefused, message))
-}
-
-fn bad_request<T>(field: &str, message: String) -> Result<T, Failure> {
-    Err(Failure { field: field.to_owned(), ..Failure::of(Reason::BadRequest, message) })
-}
 
 /// Takes step 1, and describes it.
 pub(crate) fn start(
@@ -79,7 +72,7 @@ fn select(map: &ClusterMap, reports: &NodeReports, named: &[u64]) -> Result<Vec<
     let was_recovered = |id| map.lineage.iter().any(|it| it.parent == id && it.lost_from != 0);
     for &id in &named {
         match map.all_shards().find(|shard| shard.id == id) {
-            Some(shard) if shard.recovery.is_some() || is_stranded(map, reports, shard) => {}
+            Some(shard) if shard.recovery.is_some() || lacks_majority(map, reports, shard) => {}
             Some(_) => {
                 return refused(format!(
                     "shard {id} needs no recovery: it has a leader or a majority, or is being \
@@ -95,11 +88,11 @@ fn select(map: &ClusterMap, reports: &NodeReports, named: &[u64]) -> Result<Vec<
         }
     }
     let wanted = map.all_shards().filter(|shard| named.is_empty() || named.contains(&shard.id));
-    Ok(wanted.filter(|shard| is_stranded(map, reports, shard)).map(|shard| shard.id).collect())
+    Ok(wanted.filter(|shard| lacks_majority(map, reports, shard)).map(|shard| shard.id).collect())
 }
 
 /// Returns whether a shard cannot serve again with the replicas that respond.
-fn is_stranded(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> bool {
+fn lacks_majority(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> bool {
     let MapShard { id, replicas, .. } = shard;
     if shard.is_creating() || is_dropping(map, shard) {
         return false;
@@ -111,11 +104,7 @@ fn is_stranded(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> boo
         };
         return !voters(replicas).any(|it| reports.is_healthy(*id, it) || is_awaited(it));
     }
-    // During a move, an election may need both sets of voters.
-    let moved = map.move_of(*id).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
-    let without = |moved| replicas.iter().filter(move |it| it.replica_id != moved);
-    reports.leader(map, *id).is_none()
-        && !moved.into_iter().all(|moved| reports.has_majority(*id, without(moved)))
+    reports.leader(map, *id).is_none() && !reports.can_elect(map, *id, replicas)
 }
 
 /// Returns the nodes to retire, once all others have confirmed that they do not reach them.
@@ -200,12 +189,10 @@ fn take_over(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> Result<(),
             keyspace.standby_epoch = keyspace.mode_epoch;
         }
     }
-    let origin = map.lineage.iter().filter(|line| line.child == id);
-    let starts = origin.flat_map(|line| [line.parent_index, line.second_parent_index]);
     shard.recovery = Some(MapRecovery {
         // A later leader may have replaced the entries above the commit index.
         lost_from: shard.recovery.iter().map(|it| it.lost_from).fold(log.commit + 1, u64::min),
-        revision: next_revision(starts.fold(log.last_index.max(shard.min_revision), u64::max), now),
+        revision: next_revision(log.last_index.max(revision_reached(map, &shard)), now),
         log_time: keyspace.recovered,
         mode: keyspace.mode,
         mode_epoch: keyspace.mode_epoch,

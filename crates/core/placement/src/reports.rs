@@ -65,6 +65,13 @@ impl NodeReports {
         replicas.filter(|it| !it.reader).map(|it| if counts(it) { 1 } else { -1 }).sum::<i32>() > 0
     }
 
+    /// Returns whether a group has a majority, which during a move takes both sets of voters.
+    pub(crate) fn can_elect(&self, map: &ClusterMap, group: u64, replicas: &[MapReplica]) -> bool {
+        let ids = map.move_of(group).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
+        let without = |id| replicas.iter().filter(move |it| it.replica_id != id);
+        ids.into_iter().all(|id| self.has_majority(group, without(id)))
+    }
+
     /// Compares a replica's digest with the one that a majority of `all` agrees on. Returns the
     /// newest index at which both exist, and whether they are equal. Read replicas have no vote.
     #[must_use]
