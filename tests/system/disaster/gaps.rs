@@ -1,7 +1,9 @@
 //! Gaps in backups and mirrors: those that are avoided, and how the others are named.
 
 use quorate_client::Client;
-use quorate_proto::v1::{MirrorOmission, MirrorOmissions, Reason, RecordMirrorRequest};
+use quorate_proto::v1::{
+    BackupGap, HoldRequest, MirrorOmission, MirrorOmissions, Reason, RecordMirrorRequest,
+};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::disks::SmallDisk;
 use quorate_tests::needs::{Need, met};
@@ -184,4 +186,33 @@ async fn both_sides_name_what_a_mirror_leaves_out() {
         assert_mentions(kvctl_fails(&standby, command, 0), "not mirrored: payments (");
     }
     expect_gaps(&standby, &[]);
+}
+
+/// An older replica would drop the new fields of the map and of trims, and so diverge.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn gaps_demands_and_larger_holds_wait_for_cluster_version_6() {
+    let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
+    cluster.start_node_with(1, &["--feature-level", "5"]);
+    cluster.wait_ready().await;
+    let client = cluster.client();
+    kvctl(&cluster, &format!("backup create {}", location(&cluster)));
+    let time = client.put("k", "held").await.unwrap().log_time;
+    let gap = Some(BackupGap { after: time - 1, until: time });
+    let (name, keyspaces) = ("h".into(), vec!["default".into()]);
+    client.hold(HoldRequest { name, keyspaces, time, gap, ..Default::default() }).await.unwrap();
+    client.cut().await.unwrap();
+    churn(&client, 68).await;
+    wait_compacted(&client, time).await;
+
+    // At version 6, this would be refused, because the keyspace is no standby.
+    let keyspace = Some(definition(&cluster, "default").await.version());
+    let omitted = vec![MirrorOmission { keyspace: "a".into(), reason: "b".into() }];
+    let omissions = vec![MirrorOmissions { keyspace, omitted }];
+    client.record_mirror(RecordMirrorRequest { omissions, ..Default::default() }).await.unwrap();
+
+    let stored = definition(&cluster, "default").await;
+    assert_eq!((stored.backup_gap, stored.recording_demand), (None, 0));
+    let checks = Vec::from_iter(stored.holds.iter().map(|it| (it.checked_from_ms, it.overrun)));
+    assert_eq!(checks, [(0, false); 2]);
 }

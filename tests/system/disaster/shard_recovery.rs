@@ -211,3 +211,12 @@ async fn backups_and_mirrors_notice_a_recovery() {
     kvctl(&cluster, &format!("-k hurt revert lost --to {cut} --from {at}"));
     assert_eq!(kvctl(&cluster, "-k hurt get lost"), "1");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_waits_for_cluster_version_6() {
+    let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
+    cluster.start_node_with(1, &["--feature-level", "5"]);
+    cluster.wait_ready().await;
+    let refusal = kvctl_fails(&cluster, "shard recover --accept-loss", 5);
+    assert_mentions(refusal, "shard recoveries require cluster version 6");
+}

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_CEILING};
-use quorate_proto::raft::v1::{Command, HistorySettings, Prepare, Tick, TxnAttempt};
+use quorate_proto::raft::v1::{Command, HistorySettings, Prepare, Tick, TrimHistory, TxnAttempt};
 use quorate_storage::RowKind;
 
 use super::build::{OWNERSHIP, SMALL, START_MS, Shard, delete, entry, put, write};
@@ -233,4 +233,14 @@ fn a_strict_cut_blocks_writers_and_learns_whether_its_intent_lasted() {
     assert_eq!(shard.watermark().resolved_time(b"", b""), shard.now());
     assert_eq!(shard.run(abort(1)), CommandResponse::CutReleased { prepared_at });
     assert_eq!(shard.run(abort(1)), CommandResponse::Resolved);
+}
+
+/// An older replica must stop at it, because it would ignore the bound and remove more.
+#[test]
+fn a_trim_that_spares_held_changes_needs_level_6() {
+    let level = |keep_after| {
+        let trim = Some(TrimHistory { up_to: 0, free_bytes: 1, keep_after });
+        command::tick(Tick { trim, ..Tick::default() }, 0).feature_level
+    };
+    assert_eq!([0, 1].map(level), [5, 6]);
 }
