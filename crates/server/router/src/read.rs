@@ -234,6 +234,15 @@ async fn establish_level(
     }
     let is_sealed = || shard.seal().is_some() && !node_ctx.config.bugs.is(Bug::SealedAnswersReads);
     let (mut age, mut log_time) = (None, 0);
+    // Checked for each shard, because a read can wait through a recovery and be rerouted.
+    if let Consistency::Session(token) = level
+        && let Some(map) = node_ctx.map.get()
+        && consistency::covers_lost_writes(&map, token, shard.group)
+    {
+        let message = "the session has seen writes that the recovery of this shard may have lost; \
+                       start again without its token";
+        return Err(Failure { shard: shard.group.0, ..Failure::of(Reason::TokenForeign, message) });
+    }
     match level {
         Consistency::Stale => age = local_staleness(shard),
         _ if is_sealed() => {}
@@ -453,11 +462,6 @@ async fn wait_for_token(
 ) -> Result<bool, Failure> {
     if shard.applied_index.applied() >= wanted || node_ctx.config.bugs.is(Bug::IgnoresToken) {
         return Ok(true);
-    }
-    if wanted.0 == quorate_proto::v1::SessionToken::LOST_INDEX {
-        let message = "the session has seen writes that the recovery of this shard may have lost; \
-                       start again without its token";
-        return Err(Failure { shard: shard.group.0, ..Failure::of(Reason::TokenForeign, message) });
     }
     if shard.leadership().leader == Some(shard.replica.node) {
         let committed = read_index(node_ctx, context, shard, false).await?;

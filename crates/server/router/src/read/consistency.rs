@@ -8,7 +8,8 @@ use prost::Message;
 use quorate_proto::duration::non_negative;
 use quorate_proto::limits::TOKEN_PARTS_MAX;
 use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason, SessionToken};
-use quorate_state_machine::LogTime;
+use quorate_raft::GroupId;
+use quorate_state_machine::{LogTime, Map};
 
 use crate::history_mark;
 use crate::node_context::NodeContext;
@@ -73,15 +74,8 @@ impl Consistency {
                 bad("read.level", "the level `eventual` appears only in receipts".to_owned())
             }
             ReadLevel::Session => {
-                let mut token = options.token.clone().unwrap_or_default();
+                let token = options.token.clone().unwrap_or_default();
                 check_token(node_ctx, &token)?;
-                // Unlike any other child, that of a recovery may lack writes of its parent.
-                if let Some(map) = node_ctx.map.get()
-                    && map.proto().keyspace(keyspace).is_some_and(|it| it.recovered != 0)
-                {
-                    token.parts.sort_by_key(|part| part.shard);
-                    token.follow(map.proto());
-                }
                 Ok(Self::Session(token))
             }
             ReadLevel::Bounded => {
@@ -108,6 +102,21 @@ impl Consistency {
             Self::Snapshot(_) => ReadLevel::Snapshot,
         }
     }
+}
+
+/// Returns whether a token covers writes that `shard` may lack. Unlike any other child, that of a
+/// recovery does not start with all writes of its parent.
+pub(super) fn covers_lost_writes(map: &Map, token: &SessionToken, shard: GroupId) -> bool {
+    let is_lost = |token: &SessionToken| token.index_of(shard.0) == SessionToken::LOST_INDEX;
+    let keyspace = map.shard(shard).and_then(|it| map.proto().keyspace(it.keyspace));
+    let is_current = || token.parts.iter().all(|part| map.shard(GroupId(part.shard)).is_some());
+    if keyspace.is_none_or(|it| it.recovered == 0) || is_current() {
+        return is_lost(token);
+    }
+    let mut followed = token.clone();
+    followed.parts.sort_by_key(|part| part.shard);
+    followed.follow(map.proto());
+    is_lost(&followed)
 }
 
 /// Bounds a token that the read level ignores: it is still forwarded, once for each remote shard.
@@ -149,4 +158,30 @@ fn check_token(node_ctx: &NodeContext, token: &SessionToken) -> Result<(), Failu
     }
     node_ctx.map.observe_epoch(token.map_epoch);
     history_mark::check(node_ctx, token.history_mark)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::v1::{ClusterMap, MapKeyspace, MapShard, SessionTokenPart, ShardLineage};
+
+    use super::*;
+
+    #[test]
+    fn only_the_successor_refuses_a_token_and_only_for_lost_writes() {
+        let line = ShardLineage { child: 3, parent: 1, lost_from: 10, ..Default::default() };
+        let map = Map::new(ClusterMap {
+            keyspaces: vec![MapKeyspace { recovered: 1, ..Default::default() }],
+            shards: [2, 3].map(|id| MapShard { id, ..Default::default() }).into(),
+            lineage: vec![line],
+            ..Default::default()
+        });
+        let lost = SessionToken::LOST_INDEX;
+        let cases = [(1, 9, false), (1, 10, true), (3, 10, false), (3, lost, true)];
+        for (shard, index, is_lost) in cases {
+            let parts = vec![SessionTokenPart { shard, index }];
+            let token = SessionToken { parts, ..Default::default() };
+            let refuses = |id| covers_lost_writes(&map, &token, GroupId(id));
+            assert_eq!([2, 3].map(refuses), [false, is_lost], "{token:?}");
+        }
+    }
 }
