@@ -50,7 +50,10 @@ pub(crate) async fn handle(
     }
     let request = OrderRequest { order: Some(order.clone()), swap_keyspaces: None };
     let mut report = route(ctx, context, &request).await?;
-    if let Some(name) = order.keyspace().filter(|_| !order.is_read_only()) {
+    if order.is_read_only() {
+        return Ok(report);
+    }
+    if let Some(name) = order.keyspace() {
         report.map_epoch = keyspaces::await_change(ctx, context, name, report.map_epoch).await?;
     } else if matches!(order, Order::AcceptTime(_) | Order::RecoverShards(_)) {
         reports::await_epoch(ctx, context, ctx.node_ctx.map()?.proto(), report.map_epoch).await;

@@ -31,6 +31,7 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
     let node_ctx = &ctx.node_ctx;
     let shards = node_ctx.engine.shards().all();
+    let map = node_ctx.map.get();
     let open = shards.values().map(|shard| {
         let (now, state) = (shard.leadership(), shard.reader.status());
         let marks = shard.reader.digest_history().into_iter().rev().take(RECENT_DIGESTS);
@@ -39,6 +40,9 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             applied: index.0,
             digest: digest.to_be_bytes().to_vec().into(),
         });
+        // Only a recovery needs the members, and reading them copies them.
+        let listed = map.as_ref().and_then(|map| map.shard(shard.group));
+        let takes_over = now.is_leader && listed.is_some_and(|it| it.is_recovering());
         HeldReplica {
             shard: shard.group.0,
             replica_id: shard.replica.id.0,
@@ -50,7 +54,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             mode_epoch: shard.watermark().mode.epoch,
             received_bytes: shard.stats.received_bytes.load(Ordering::Relaxed),
             damaged: shard.is_damaged(),
-            sole_member: now.is_leader && shard.members().replicas().eq([shard.replica]),
+            sole_member: takes_over && shard.members().replicas().eq([shard.replica]),
             digests: digests.collect(),
             sealed_at: shard.seal().map_or(0, |seal| seal.at.index.0),
             copied_bytes: shard.stats.copied_bytes.load(Ordering::Relaxed),

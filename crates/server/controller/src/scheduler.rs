@@ -30,7 +30,7 @@ use crate::{consistency_checker, reports, seals, split_keys};
 /// Interval between rounds when idle.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Interval between rounds while rebalancing, decommissioning or a renewal waits for a node.
+/// Interval between rounds while a rebalance, decommission, renewal or recovery waits for a node.
 const WAIT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Interval between rounds during a move, split, merge, creation or drop.
@@ -92,16 +92,18 @@ pub async fn run(ctx: Arc<ControllerContext>) {
 }
 
 fn is_changing(map: &ClusterMap) -> bool {
-    !map.moves.is_empty()
-        || !map.reshardings.is_empty()
-        || keyspaces::are_changing(map)
-        || map.all_shards().any(|shard| shard.recovery.is_some())
+    !map.moves.is_empty() || !map.reshardings.is_empty() || keyspaces::are_changing(map)
+}
+
+fn recovers(map: &ClusterMap) -> bool {
+    map.all_shards().any(|shard| shard.recovery.is_some())
 }
 
 fn waits(map: &ClusterMap) -> bool {
     map.policy.as_ref().is_some_and(|policy| policy.balancing)
         || map.nodes.iter().any(|node| node.state() == MapNodeState::Leaving)
         || resharding::awaiting_raise(map).next().is_some()
+        || recovers(map)
 }
 
 async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> Result<(), Failure> {
@@ -111,7 +113,7 @@ async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> R
         consistency_checker::stop_diverged(ctx, known, &reports).await;
     }
     let (mut stages, mut stalled) = (Vec::new(), Vec::new());
-    if is_changing(known) {
+    if is_changing(known) || recovers(known) {
         let map = ctx.confirmed_map().await?;
         let map = map.proto();
         seals::drive(ctx, &reports, map).await;
