@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use quorate_proto::version::RECOVERY_LEVEL;
 use serde_json::Value;
 
 use self::gossip::Gossip;
@@ -35,6 +36,19 @@ const NODES: [Column; 12] = [
     Column("MEMORY", Align::Right),
     Column("UPTIME", Align::Right),
 ];
+
+const RECOVERY_HINT: &str =
+    "  • if the missing nodes cannot return, see `kvctl shard recover --help`";
+
+/// Returns whether a shard lacks the majority of its voters while the meta group serves.
+fn can_recover_shards(view: &ClusterView) -> bool {
+    view.map.as_ref().is_some_and(|map| map.cluster_version >= RECOVERY_LEVEL)
+        && view.shards.iter().any(|shard| shard.id == META && shard.unavailable.is_none())
+        && view.user_shards().any(|shard| {
+            let present = shard.voters.iter().filter(|node| shard.present.contains(node)).count();
+            shard.unavailable.is_some() && present <= shard.voters.len() / 2
+        })
+}
 
 impl Output {
     /// Prints `status`: the summary, the problems, then the nodes.
@@ -74,6 +88,9 @@ impl Output {
                 for problem in &problems {
                     let line = format!("  • {}", escape(problem.as_bytes()));
                     self.line(painted(Severity::Warning, &line, color))?;
+                }
+                if can_recover_shards(view) {
+                    self.line(painted(Severity::Warning, RECOVERY_HINT, color))?;
                 }
                 for (name, mode) in &inactive {
                     let line = format!("  • keyspace {name} is in {mode} mode");

@@ -1,4 +1,5 @@
 use super::*;
+use crate::output::view::Unavailability;
 use crate::output::view::testing::{healthy_three, map, silent};
 use crate::output::wire::{DiskStatus, MemberState, MemberStatus};
 
@@ -60,6 +61,19 @@ fn status_begins_with_the_problems() {
     assert!(lines.next().unwrap().starts_with("NODE  ADDRESS         STATE   LEADS"));
     assert!(lines.next().unwrap().starts_with("n2    127.0.0.1:7402  silent      -"));
     assert!(lines.next().unwrap().starts_with("n1    127.0.0.1:7401  ready       1"));
+}
+
+#[test]
+fn status_suggests_a_shard_recovery_only_where_it_applies() {
+    let suggests = |view: &ClusterView| printed(None, |it| it.status(view)).contains(RECOVERY_HINT);
+    let mut view = view();
+    for (version, present, expected) in [(5, 1, false), (6, 2, false), (6, 1, true)] {
+        view.map.as_mut().unwrap().cluster_version = version;
+        view.shards[2].present = (1..=present).collect();
+        assert_eq!(suggests(&view), expected, "version {version}, {present} voters");
+    }
+    view.shards[0].unavailable = Some(Unavailability::NoReplicaReachable);
+    assert!(!suggests(&view), "the meta group must serve");
 }
 
 #[test]
