@@ -1,6 +1,7 @@
 //! The requests of one keyspace.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::{TryStreamExt, stream};
@@ -153,7 +154,16 @@ impl Client {
     }
 
     fn flush(&self) -> Call {
-        self.0.call(Effect::Read, |client| async move { Ok(client.flush().await?.is_committed()) })
+        let runtime = Arc::clone(&self.0.runtime);
+        self.0.call(Effect::Read, |client| async move {
+            let is_committed = client.flush().await?.is_committed();
+            runtime.has_unreported_loss.fetch_or(!is_committed, Ordering::Relaxed);
+            Ok(is_committed)
+        })
+    }
+
+    fn take_loss(&self) -> bool {
+        self.0.runtime.has_unreported_loss.swap(false, Ordering::Relaxed)
     }
 
     fn resolve(&self, keyspace: String, key: Data, id: &str) -> PyResult<Call> {

@@ -1,5 +1,6 @@
 //! The thread of a client, and values that are tied to it.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{io, mem, process};
 
@@ -16,13 +17,19 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub struct Runtime {
     pid: u32,
     tokio: Mutex<Option<tokio::runtime::Runtime>>,
+    /// The Rust client reports lost writes only once, and that flush may have been cancelled.
+    pub has_unreported_loss: AtomicBool,
 }
 
 impl Runtime {
     pub fn start() -> io::Result<Arc<Runtime>> {
         let mut builder = Builder::new_multi_thread();
         let tokio = builder.worker_threads(1).thread_name("quorate").enable_all().build()?;
-        Ok(Arc::new(Runtime { pid: process::id(), tokio: Mutex::new(Some(tokio)) }))
+        Ok(Arc::new(Runtime {
+            pid: process::id(),
+            tokio: Mutex::new(Some(tokio)),
+            has_unreported_loss: AtomicBool::new(false),
+        }))
     }
 
     /// Whether this process is a fork, in which the thread is missing and may have held any lock.

@@ -54,6 +54,25 @@ def test_cancelled_reads_of_a_watch_lose_nothing(cluster: Cluster) -> None:
     asyncio.run(main())
 
 
+def test_a_cancelled_flush_does_not_hide_a_loss(cluster: Cluster) -> None:
+    async def main() -> None:
+        async with quorate.aio.connect(cluster.endpoints, timeout=PATIENCE) as db:
+            # Only an early response lacks a revision.
+            while (await db.keyspace("doomed").put("k", "", ack="leader")).revision:
+                pass
+            cluster.kvctl("keyspace drop doomed --yes")
+            flush = asyncio.create_task(db.flush())
+            await asyncio.sleep(0)
+            # This blocks the loop, so that the result arrives before the cancellation.
+            cluster.await_health()
+            assert flush.cancel()
+            await asyncio.wait([flush])
+            assert [await db.flush(), await db.flush()] == [False, True]
+
+    cluster.kvctl("keyspace create doomed --async-lag 1s --shards 1")
+    asyncio.run(main())
+
+
 def test_cancellation_frees_locks_and_leases(cluster: Cluster) -> None:
     async def hold(db: quorate.aio.Client) -> None:
         async with db.lock("lock", ttl=3600):

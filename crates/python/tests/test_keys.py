@@ -67,6 +67,8 @@ def test_other_keyspaces(cluster: Cluster, db: Client) -> None:
     assert (db.keyspace("queue").get(key), db.get(key)) == (VALUE, None)
     with quorate.connect(cluster.endpoints, keyspace="early", ack="leader") as early:
         assert early.put("k", VALUE) and early.flush()
+    with pytest.raises(quorate.OutcomeUnknown, match="CLOSED"):
+        early.flush()
     assert db.keyspace("early").get("k") == VALUE
 
 
@@ -105,6 +107,8 @@ def test_a_watch_sees_expiry_and_resumes(db: Client) -> None:
         (lambda db: db.get("k", consistency="strong"), ValueError, "one of linearizable"),
         (lambda db: db.get("k", consistency="lease", max_staleness=1), ValueError, "bounded"),
         (lambda db: db.put("k", "v", if_absent=True, if_value=""), ValueError, "only one"),
+        (lambda db: db.put("k", "v", if_value=db.get("absent")), TypeError, "cannot be None"),
+        (lambda db: db.delete("k", if_revision=None), TypeError, "cannot be None"),
         (lambda db: db.scan("a", start="b"), ValueError, "cannot be combined"),
         (lambda db: db.scan(limit=0), ValueError, "at least 1"),
         (lambda db: db.scan(limit=-1), ValueError, "-1 is not in"),

@@ -58,6 +58,13 @@ def test_tokens(secure: Cluster) -> None:
         assert db.put("payroll", "")
 
 
+def test_a_counter_is_incremented_without_the_right_to_read(secure: Cluster) -> None:
+    secure.kvctl("keyspace create votes --type counter --shards 1")
+    secure.kvctl("-k votes grant shop write --prefix shop/")
+    with connect(secure, user="ada", password=PASSWORD) as db:
+        assert db.crdt("votes").increment("shop/tea") is None
+
+
 @pytest.mark.parametrize("credentials", [{}, {"token": "wrong"}, {"user": "ada", "password": "no"}])
 def test_connecting_checks_credentials(secure: Cluster, credentials: dict[str, str]) -> None:
     with pytest.raises(quorate.AccessDenied):

@@ -69,3 +69,13 @@ def test_writes_are_never_silently_dropped(db: Client) -> None:
         db.transact(lambda t: t).put("late", "x")
     with pytest.raises(TypeError, match="coroutine"):
         _ = db.transact(lambda _: asyncio.sleep(0))
+
+
+def test_a_conflict_does_not_hide_an_unknown_outcome(db: Client) -> None:
+    def write_outside(t: quorate.Transaction) -> None:
+        if t.get("outside") is None:
+            db.put("outside", "")
+            raise quorate.OutcomeUnknown
+
+    with pytest.raises(quorate.OutcomeUnknown):
+        db.transact(write_outside)

@@ -32,9 +32,10 @@ class Crdt:
         *,
         copies: Copies | None = None,
         timeout: Duration | None = None,
-    ) -> int:
-        """Adds to a counter, and returns its value at the serving replica."""
-        return int(run(self._native.increment(key, by, (copies, timeout))))
+    ) -> int | None:
+        """Adds to a counter. Returns its value at the serving replica, if the user may read it."""
+        value = run(self._native.increment(key, by, (copies, timeout)))
+        return int(value) if value else None
 
     def count(
         self,

@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
+from types import EllipsisType
 from typing import Self, TypeVar
 
 from .. import _native, txn
@@ -184,14 +185,14 @@ class Client:
         ttl: Duration | None = None,
         lease: LeaseOrId | None = None,
         if_absent: bool = False,
-        if_revision: int | None = None,
-        if_value: Data | None = None,
+        if_revision: int | EllipsisType = ...,
+        if_value: Data | EllipsisType = ...,
         guard: Lock | None = None,
         ack: Ack | None = None,
         timeout: Duration | None = None,
     ) -> PutResult:
         """Writes a key, and replaces any TTL. The result is false if its one condition fails."""
-        condition = if_absent, if_revision, if_value
+        condition = _condition(if_absent, if_revision, if_value)
         write = guard._native if guard else None, ack, timeout
         call = self._native.put(key, value, ttl, lease_id(lease), condition, write)
         return PutResult(*await run(call))
@@ -200,8 +201,8 @@ class Client:
         self,
         key: Data,
         *,
-        if_revision: int | None = None,
-        if_value: Data | None = None,
+        if_revision: int | EllipsisType = ...,
+        if_value: Data | EllipsisType = ...,
         guard: Lock | None = None,
         ack: Ack | None = None,
         timeout: Duration | None = None,
@@ -211,7 +212,7 @@ class Client:
         With ack="leader" and no condition, the result is not yet known, and means nothing.
         """
         write = guard._native if guard else None, ack, timeout
-        return await run(self._native.delete(key, (False, if_revision, if_value), write))
+        return await run(self._native.delete(key, _condition(False, if_revision, if_value), write))
 
     async def increment(
         self,
@@ -240,8 +241,19 @@ class Client:
         return await run(self._native.append(value, ttl, (None, ack, timeout)))
 
     async def flush(self) -> bool:
-        """Waits for earlier writes with ack="leader". Returns False if any may have been lost."""
-        return await run(self._native.flush())
+        """Waits for earlier writes with ack="leader". Returns False if any may have been lost.
+
+        After OutcomeUnknown or a cancellation, the next flush covers the same writes. A loss may be
+        reported only once for all keyspaces, so flush from one thread or task.
+        """
+        try:
+            committed = await run(self._native.flush())
+        except NotApplied as cause:
+            # That describes this request, and says nothing about the writes.
+            error = OutcomeUnknown(f"the writes are not confirmed: {cause}")
+            error.reason, error.request_id = cause.reason, cause.request_id
+            raise error from cause
+        return not self._native.take_loss() and committed
 
     async def resolve(self, error: OutcomeUnknown) -> bool:
         """Returns whether the write that raised `error` was applied. If not, it never will be.
@@ -307,6 +319,9 @@ class Client:
                 if inspect.iscoroutine(result):
                     result.close()
                     raise TypeError("the function returned a coroutine, which would never run")
+            except OutcomeUnknown:
+                # It stems from a write outside the transaction, which another run would repeat.
+                raise
             except Exception:
                 if (retry := await run(attempt.finish(False))) is None:
                     raise
@@ -384,6 +399,15 @@ class Client:
     def observe(self, name: Data) -> Stream[Holder | None]:
         """Yields the `holder` now and after each change. It may skip brief states."""
         return Stream(self._native.observe(name), _holder)
+
+
+def _condition(
+    absent: bool, revision: int | EllipsisType, value: Data | EllipsisType
+) -> tuple[bool, int | None, Data | None]:
+    # Otherwise `if_value=db.get(key)` would be no condition at all for an absent key.
+    if revision is None or value is None:
+        raise TypeError("if_revision and if_value cannot be None; an absent key has revision 0")
+    return absent, None if revision is ... else revision, None if value is ... else value
 
 
 def _holder(row: tuple[bytes, int, int] | None) -> Holder | None:
