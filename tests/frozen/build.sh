@@ -5,8 +5,14 @@ cd "$(dirname "$0")/../.."
 
 for file in tests/frozen/*/COMMIT; do
     out="$PWD/target/frozen/$(basename "$(dirname "$file")")"
-    [ ! -e "$out/kvctl" ] || continue
+    [ ! -e "$out/kvctl" ] || [ -L "$out/kvctl" ] || continue
     rm -rf "$out"
+    # Until the product changes after a release, the test build is that release.
+    if git diff --quiet "$(cat "$file")" -- Cargo.{toml,lock} proto crates ':!crates/*/tests/*'; then
+        mkdir -p "$out"
+        ln -s ../../debug/{kvnode,kvctl} "$out"
+        continue
+    fi
     mkdir -p "$out/source"
     git archive --output "$out/source.tar" "$(cat "$file")"
     tar -xf "$out/source.tar" -C "$out/source"

@@ -7,10 +7,15 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use quorate_proto::version::FEATURE_LEVEL;
+
 use crate::binaries::repository;
 
 /// If set to a name such as `interface-2`, the tests record the current interface under that name.
 const FREEZE: &str = "QUORATE_FREEZE";
+
+/// The feature level of each frozen version.
+const LEVELS: &[u32] = &[2, 4, 5];
 
 /// The directory of each frozen version.
 #[must_use]
@@ -23,7 +28,7 @@ pub fn versions() -> Vec<PathBuf> {
 pub fn versions_since(first: u32) -> Vec<PathBuf> {
     let all = (first..).map(|number| repository().join(format!("tests/frozen/interface-{number}")));
     let versions: Vec<PathBuf> = all.take_while(|path| path.is_dir()).collect();
-    assert!(!versions.is_empty(), "a version is frozen");
+    assert!(first as usize + versions.len() > LEVELS.len(), "a frozen version is missing");
     versions
 }
 
@@ -33,8 +38,17 @@ pub fn versions_since(first: u32) -> Vec<PathBuf> {
 /// If it is not listed here.
 #[must_use]
 pub fn feature_level(version: &Path) -> u32 {
-    let mut levels = versions().into_iter().zip([2, 4, 5]);
+    let mut levels = versions().into_iter().zip(LEVELS.iter().copied());
     levels.find(|(it, _)| it == version).expect("the version's level is listed").1
+}
+
+/// Returns the last version from which an upgrade changes formats.
+///
+/// # Panics
+/// As [`feature_level`].
+#[must_use]
+pub fn last_of_lower_level() -> PathBuf {
+    versions().into_iter().rfind(|it| feature_level(it) < FEATURE_LEVEL).expect("a release")
 }
 
 /// Returns the directory of the version being recorded, if any.
@@ -89,9 +103,17 @@ pub fn check_version(version: &Path, kind: &str, now: &BTreeSet<String>) {
 /// # Panics
 /// As [`check_version`].
 pub fn check(kind: &str, now: impl IntoIterator<Item = String>) {
+    check_since(1, kind, now);
+}
+
+/// As [`check`], for a kind of facts that `interface-{first}` introduces.
+///
+/// # Panics
+/// As [`check_version`].
+pub fn check_since(first: u32, kind: &str, now: impl IntoIterator<Item = String>) {
     let now: BTreeSet<String> = now.into_iter().collect();
     if let Some(version) = freezes() {
         write(&version, kind, now.iter().cloned());
     }
-    versions().iter().for_each(|version| check_version(version, kind, &now));
+    versions_since(first).iter().for_each(|version| check_version(version, kind, &now));
 }

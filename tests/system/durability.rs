@@ -5,7 +5,7 @@ mod bugs;
 mod cloned_dirs;
 pub(crate) mod crash_points;
 pub(crate) mod damage;
-mod faults;
+pub(crate) mod faults;
 mod kills;
 mod lost_coordinators;
 mod power_cuts;

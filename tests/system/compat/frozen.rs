@@ -4,8 +4,9 @@
 mod admin;
 pub mod archive;
 mod cluster;
-mod commands;
+pub mod commands;
 mod data;
 pub mod features;
+mod http;
 mod tools;
 mod wire;

@@ -4,6 +4,7 @@
 mod features;
 pub mod keyspaces;
 mod values;
+mod workloads;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -102,7 +103,7 @@ async fn upgrade_from(old: PathBuf, level: u32) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn an_upgrade_of_five_nodes_moves_no_replica() {
-    let release = frozen::versions().pop().expect("a release");
+    let release = frozen::last_of_lower_level();
     let mut cluster = Cluster::prepare(ClusterOptions::of(5, 5, &[]));
     for id in cluster.ids() {
         cluster.set_binary(id, Some(programs::released(&release, "kvnode")));

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use super::backups::{assert_mentions, location};
 use super::rollback::until_mirrored;
 use super::support::{assert_same, kvctl, kvctl_fails, kvctl_json, small_cluster, spawn};
+use crate::compat::frozen::commands::check_json_since;
 use crate::etcd;
 
 const RECOVER: &str = "shard recover --stopped-for-good n4,n5";
@@ -88,6 +89,7 @@ async fn a_shard_continues_from_its_survivor_and_clients_notice_the_loss() {
 
     let command = format!("{RECOVER} {old} --accept-loss");
     let report = kvctl_json(&cluster, &command);
+    check_json_since(4, "shard recover", &report);
     assert_eq!([&report["shards"][0]["node_id"], &report["shards"][0]["keys"]], [1, 1]);
     assert_mentions(kvctl(&cluster, &command), "no shard needs");
     assert_eq!(kvctl(&cluster, "-k hurt get kept"), value);

@@ -11,7 +11,6 @@ use quorate_harness::progress::Progress;
 use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
 use quorate_proto::v1::Partitioner;
-use quorate_proto::version::FEATURE_LEVEL;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::{Network, frozen, programs, seed};
 use rand::SeedableRng;
@@ -21,12 +20,9 @@ use rand::rngs::StdRng;
 const CLUSTERS: usize = 2;
 
 /// Plans a run that injects each fault once.
-fn plan(workload: Workload, faults: Vec<FaultKind>) -> Plan {
+pub fn plan(workload: Workload, faults: Vec<FaultKind>) -> Plan {
     let nodes = if faults.iter().any(|kind| kind.needs_five_nodes()) { 5 } else { 3 };
-    // Only an upgrade from a lower level changes formats.
-    let release =
-        frozen::versions().into_iter().rfind(|it| frozen::feature_level(it) < FEATURE_LEVEL);
-    let release = release.filter(|_| faults.contains(&FaultKind::Upgrade));
+    let release = faults.contains(&FaultKind::Upgrade).then(frozen::last_of_lower_level);
     let older = release.map(|version| programs::released(&version, "kvnode"));
     Plan { time: Duration::ZERO, nodes, older, ..Plan::new(workload, faults, seed()) }
 }
@@ -40,7 +36,7 @@ async fn failure(plan: Plan) -> Option<String> {
     (report.verdict != Verdict::Valid).then(|| format!("{}\n{report}", plan.command()))
 }
 
-async fn assert_all_valid(plans: impl IntoIterator<Item = Plan>) {
+pub async fn assert_all_valid(plans: impl IntoIterator<Item = Plan>) {
     let failures: Vec<String> = stream::iter(plans)
         .map(|plan| tokio::spawn(failure(plan)))
         .buffer_unordered(CLUSTERS)

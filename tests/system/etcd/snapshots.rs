@@ -25,6 +25,7 @@ use super::{
     RealEtcd, assert_fails, bytes, connect, get, prepare, put, revision, start, wait_serving,
 };
 use crate::cluster::membership::{kvctl, says};
+use crate::compat::frozen::commands::check_json_since;
 
 /// Positive, because etcd 3.5.1 forgets other leases at every start.
 const LEASE: i64 = 5;
@@ -118,7 +119,9 @@ async fn a_saved_keyspace_is_imported_with_its_revisions_and_leases() {
     kvctl(&cluster, &format!("{import} --allow-older --dry-run"), 0);
     assert!(!kvctl(&cluster, "keyspaces", 0).contains("k8s"));
 
-    kvctl(&cluster, &format!("{import} --allow-older"), 0);
+    let printed = kvctl(&cluster, &format!("{import} --allow-older -o json"), 0);
+    let report: serde_json::Value = printed.lines().next().unwrap().parse().unwrap();
+    check_json_since(4, "etcd import", &report);
     cluster.kill(1);
     cluster.start_all().await;
     wait_serving(node).await;

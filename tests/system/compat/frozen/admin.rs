@@ -75,10 +75,5 @@ async fn json_keeps_its_fields_and_their_types() {
         output.stderr.clear();
         see(&mut seen, &format!("kvctl {command}"), &output);
     }
-    if let Some(version) = frozen::freezes() {
-        frozen::write(&version, KIND, seen.iter().cloned());
-    }
-    for version in frozen::versions_since(2) {
-        frozen::check_version(&version, KIND, &seen);
-    }
+    frozen::check_since(2, KIND, seen);
 }

@@ -231,6 +231,13 @@ pub fn see_line(seen: &mut BTreeSet<String>, command: &str, line: &str) {
     }
 }
 
+/// Checks the output of a command whose setting only another suite has.
+pub fn check_json_since(first: u32, command: &str, printed: &Value) {
+    let mut seen = BTreeSet::new();
+    add_fields(&mut seen, &format!("kvctl {command}: "), printed);
+    frozen::check_since(first, &format!("json-{}", command.replace(' ', "-")), seen);
+}
+
 fn add_fields(seen: &mut BTreeSet<String>, path: &str, value: &Value) {
     let kind = match value {
         // It says that there is none; what it would be is said elsewhere.

@@ -61,6 +61,19 @@ const WRITES: &[(&str, &str)] = &[
     ("put", "-k map key v --field N --copies all"),
 ];
 
+/// Writes in the formats of level 6: large values that a key and a change own, the takeover of a
+/// key, a hold, a revision floor, an import and a demand for history.
+const LEVEL_6_WRITES: &[(&str, &str)] = &[
+    ("put", "-k logs large-N --file DIR/large"),
+    ("put", "-k logs taken-N --file DIR/large"),
+    ("put", "-k logs taken-N v --lease LEASE"),
+    ("backup create", "DIR/backups-N --keyspaces logs"),
+    ("keyspace create", "copy-N --shards 1"),
+    ("keyspace drop", "copy-N --yes"),
+    ("backup restore", "DIR/backups-N --keyspaces logs --as copy-N"),
+    ("cut", "-k users"),
+];
+
 /// Reads whose results depend only on the stored data.
 const READS: &[(&str, &str)] = &[
     ("dump", "-k logs"),
@@ -160,6 +173,30 @@ pub async fn write(cluster: &Cluster, round: &str, seen: &mut BTreeSet<String>) 
     KvClient::new(connect(cluster, 1)).txn(txn).await.expect("it is acknowledged");
 }
 
+fn write_level_6(cluster: &Cluster, round: &str) {
+    fs::write(cluster.directory().join("large"), round.repeat(600)).expect("a file");
+    for (command, arguments) in LEVEL_6_WRITES {
+        run(cluster, &[(command, &arguments.replace('N', round))], &mut BTreeSet::new());
+    }
+}
+
+/// The results of [`LEVEL_6_WRITES`] that [`READS`] do not print.
+async fn attributes(cluster: &Cluster) -> Vec<String> {
+    let (map, mut lines) = (cluster.newest_map().await.expect("the map"), Vec::new());
+    for name in ["logs", "copy-1", "copy-2"] {
+        let Some(keyspace) = map.keyspace_named(name) else { continue };
+        lines.push(format!("{name}: revisions from {}", keyspace.min_revision));
+        lines.extend(keyspace.holds.iter().map(|hold| format!("{name}: hold {}", hold.name)));
+        let client = cluster.client().keyspace(name);
+        for row in client.scan().timeout(TIMEOUT).collect().await.expect("a scan") {
+            let (key, bytes, lease) = (row.key.escape_ascii(), row.value.len(), row.lease_id);
+            let revisions = [row.create_revision, row.takeover_revision, row.revision];
+            lines.push(format!("{name}: {key} has {bytes} bytes, lease {lease}, {revisions:?}"));
+        }
+    }
+    lines
+}
+
 /// One line for each result of a read.
 pub async fn served(cluster: &Cluster, directory: &Path) -> Vec<String> {
     let mut lines = Vec::new();
@@ -205,12 +242,7 @@ async fn json_keeps_its_fields_and_their_types() {
     let reads: Vec<_> = READS.iter().copied().filter(|(command, _)| *command != "dump").collect();
     run(&cluster, &reads, &mut seen);
     run(&cluster, OTHERS, &mut seen);
-    if let Some(version) = frozen::freezes() {
-        frozen::write(&version, JSON, seen.iter().cloned());
-    }
-    for version in frozen::versions_since(3) {
-        frozen::check_version(&version, JSON, &seen);
-    }
+    frozen::check_since(3, JSON, seen);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -223,6 +255,7 @@ async fn released_data_opens() {
         let mut now = BTreeSet::from_iter(data::inspected(unpacked.path(), 3));
         archive::start(&mut cluster, unpacked.path()).await;
         now.extend(served(&cluster, unpacked.path()).await);
+        now.extend(attributes(&cluster).await);
         frozen::check_version(&version, DATA, &now);
         cluster.wait_converged().await;
     }
@@ -233,13 +266,16 @@ async fn freeze(version: &Path) {
     cluster.start_all().await;
     set_up(&cluster, seen).await;
     write(&cluster, "1", seen).await;
+    write_level_6(&cluster, "1");
     // A clean shutdown writes checkpoints. The changes after it are only in the logs.
     for id in cluster.ids() {
         assert_eq!(cluster.stop(id), Exit::Code(0), "node {id}");
     }
     cluster.start_all().await;
     write(&cluster, "2", seen).await;
+    write_level_6(&cluster, "2");
     let mut lines = served(&cluster, cluster.directory()).await;
+    lines.extend(attributes(&cluster).await);
     cluster.wait_converged().await;
     cluster.kill_all();
     lines.extend(data::inspected(cluster.directory(), 3));

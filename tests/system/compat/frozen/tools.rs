@@ -1,6 +1,7 @@
 //! The JSON output of mirrors, locks, elections and the remaining maintenance commands.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::process::Command;
 
 use quorate_tests::{Cluster, ClusterOptions, WatchedProcess, binaries, frozen};
@@ -24,7 +25,16 @@ const COMMANDS: &[(&str, &str)] = &[
     ("bench transfer", "--count 5 --keys 4"),
     ("bench append", "-k queue --count 5"),
     ("backup create", "DIR/backups --keyspaces default"),
+    ("keyspace show", "default"),
+    ("put", "added v"),
+    ("revert", "added --from DIR/backups --to now --dry-run"),
+    ("revert", "added --from DIR/backups --to now"),
     ("backup release", "DIR/backups"),
+    ("backup keygen", "DIR/backup.key"),
+    ("apply", "DIR/apply.toml"),
+    ("debug bundle", "DIR/bundle.json"),
+    ("events --all", ""),
+    ("top", ""),
 ];
 
 /// Starts a command that runs until it is dropped, and adds the fields of its line with `text`.
@@ -45,7 +55,12 @@ fn start(
 async fn json_keeps_its_fields_and_their_types() {
     let (cluster, mut seen) =
         (Cluster::start(ClusterOptions::of(1, 1, &[])).await, BTreeSet::new());
+    fs::write(cluster.directory().join("apply.toml"), "[keyspaces.shop]\nshards = 1\n").unwrap();
     run(&cluster, COMMANDS, &mut seen);
+    // Its deeper fields depend on the moment, and are those of frozen messages.
+    seen.retain(|it| {
+        !it.starts_with("kvctl top:") || (it.matches('.').count() <= 2 && !it.contains("[]"))
+    });
 
     let source = format!("default --from {} --as copy", cluster.endpoints());
     let _mirror = start(&cluster, ("mirror run", &source), "following", &mut seen);
@@ -57,10 +72,5 @@ async fn json_keeps_its_fields_and_their_types() {
     let _leader = start(&cluster, ("elect", "election value"), "held", &mut seen);
     run(&cluster, &[("elect --once", "election")], &mut seen);
 
-    if let Some(version) = frozen::freezes() {
-        frozen::write(&version, KIND, seen.iter().cloned());
-    }
-    for version in frozen::versions_since(3) {
-        frozen::check_version(&version, KIND, &seen);
-    }
+    frozen::check_since(3, KIND, seen);
 }
