@@ -40,6 +40,7 @@ async fn a_watch_resumes_at_another_node_and_errors_state_the_outcome() {
     assert_eq!(column(&changes, "type"), ["put", "delete"]);
     assert_eq!(changes[1]["previous"]["value"], "2");
     two.header("Last-Event-ID: AAAA").get(path).is(400);
+    two.get("/v1/watch?key=").says(400, "the key is empty");
 
     let stale = "/v1/kv/other?consistency=stale";
     until("n2 has the key", TIMEOUT, || (two.get(stale).status == 200).then_some(()));

@@ -77,6 +77,10 @@ impl Query {
                     format!("unknown parameter {given:.64}; this request takes {names}"),
                 ));
             };
+            // It would select every key.
+            if name == "key" && value.is_empty() {
+                return Err(HttpError::invalid(name, "the key is empty"));
+            }
             if values.insert(name, percent_decode_str(&value.replace('+', " ")).collect()).is_some()
             {
                 return Err(HttpError::invalid(name, format!("{name} is given twice")));
