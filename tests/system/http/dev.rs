@@ -6,7 +6,7 @@ use std::process::Command;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::ports::lease_at;
-use quorate_tests::{Exit, WatchedProcess, binaries, until};
+use quorate_tests::{Exit, WatchedProcess, binaries, http, until};
 use rustix::process::Signal;
 
 use super::{Curl, column};
@@ -38,6 +38,10 @@ fn the_console_outlives_every_node_and_needs_no_particular_port() {
     let console = Curl { url, flags: Vec::new(), _port: None };
     dev.line(&["ready: "]);
     console.put("a", "1").is(201);
+    // The node responds before the proxy has forwarded the whole body.
+    let address = console.url.trim_start_matches("http://").trim_end_matches('/');
+    let sent = http::send(address, "PUT /v1/kv/a", "", &"x".repeat(16 << 20), TIMEOUT).unwrap();
+    assert_eq!(http::finish(sent).unwrap().0, 413);
     console.header("Origin: http://site.example").send("POST", "/dev/command", "kill 1").is(403);
     console.header("Host: site.example").send("POST", "/dev/command", "kill 1").is(403);
     console.send("POST", "/dev/command", "quit").is(400);
