@@ -61,10 +61,12 @@ impl Sample {
 
     /// Returns the reasons to doubt that the quota determined the rate.
     fn doubts(&self) -> impl Iterator<Item = &'static str> {
-        let Saturation { busiest_quota, machine, .. } = self.saturation;
+        let Saturation { busiest_quota, throttled, machine, .. } = self.saturation;
+        // A node that is throttled in every period can still be charged less than a small quota.
+        let used = busiest_quota.max(throttled);
         let all = [
             (machine > SATURATED, "the machine was saturated; lower --cpu"),
-            (busiest_quota < SATURATED, "no node used up its quota; raise --clients-per-node"),
+            (used < SATURATED, "no node used up its quota; raise --clients-per-node"),
             (self.leader_changes > 0, "leaders changed; raise --cpu or shorten --period"),
             (self.result.failed > 0, "operations failed; lower --clients-per-node"),
         ];
