@@ -166,7 +166,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "KIND", value_parser = partitioner)]
     partition: Option<Partitioner>,
     /// Run the register or watch workload through the etcd API, in a new keyspace
-    #[arg(long, conflicts_with_all = ["partition", "ack", "older", "network"])]
+    #[arg(long, conflicts_with_all = ["partition", "ack", "network"])]
     etcd: bool,
     /// Number of extra nodes that hold read replicas of the new keyspace, 0 to 4
     #[arg(long, value_name = "N", default_value_t = 0,
@@ -192,7 +192,7 @@ pub(crate) struct RunArgs {
     /// How the nodes are connected
     #[arg(long, value_name = "KIND", default_value = "proxies")]
     pub(crate) network: NetworkArg,
-    /// Older kvnode binary, for the upgrade fault
+    /// Older kvnode binary, for the upgrade fault; it must have the features of the workload
     #[arg(long, value_name = "FILE")]
     older: Option<PathBuf>,
     /// The kvnode binary to test [default: the one next to kvharness]
@@ -247,10 +247,8 @@ impl RunArgs {
             Err("--ack leader needs --workload set, whose keys show which writes were lost")
         } else if partition.is_none() && (self.readers > 0 || self.ack == Ack::Leader) {
             Err("--readers and --ack leader need --partition")
-        } else if self.older.is_some() && (partition.is_some() || self.ack != Ack::Quorum) {
-            Err("--older needs the default keyspace and --ack quorum")
-        } else if self.workload.crosses_shards() && (self.shards < 2 || self.older.is_some()) {
-            Err("workloads across shards need --shards 2 or more, and do not support --older")
+        } else if self.workload.crosses_shards() && self.shards < 2 {
+            Err("workloads across shards need --shards 2 or more")
         } else {
             Ok(partition.map(|partitioner| Keyspace {
                 readers: self.readers,
@@ -522,7 +520,6 @@ mod tests {
             ("--workload watch --unfenced", "--workload lock"),
             ("--workload lock --partition list", "hash or range"),
             ("--readers 1", "--partition"),
-            ("--workload stream --older kvnode", "default keyspace"),
             ("--workload bank --shards 1", "--shards 2"),
             ("--workload bank --faults crash", "--kvnode"),
             ("--faults crash-decided --kvnode kvnode", "--workload bank"),
