@@ -184,7 +184,7 @@ impl FaultKind {
         let is_crdt = workload.crdt().is_some();
         match self {
             FaultKind::PartitionRestart | FaultKind::Repair => is_crdt,
-            FaultKind::Split | FaultKind::Merge | FaultKind::Upgrade => !is_crdt,
+            FaultKind::Split | FaultKind::Merge => !is_crdt,
             // These are provoked with large values.
             FaultKind::KillInCheckpoint | FaultKind::KillInSnapshot => !is_crdt,
             // Until it is fenced, the copy may serve old data and spend escrow rights again.

@@ -72,7 +72,8 @@ impl Schedule {
         });
         // The older release may not have keyspaces or transactions.
         let is_possible = |(workload, kind): (Workload, FaultKind)| {
-            kind != FaultKind::Upgrade || workload != Workload::Stream && !workload.crosses_shards()
+            kind != FaultKind::Upgrade
+                || workload.partitioner().is_none() && !workload.crosses_shards()
         };
         Schedule(pairs.filter(|(pair, _)| is_possible(*pair)).collect())
     }
