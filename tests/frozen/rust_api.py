@@ -71,9 +71,9 @@ class Rustdoc:
         self.dependencies = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
         self.libraries: dict[str, Path] = {}
         self.out_dirs: dict[str, str] = {}
-        for message in self.cargo(
-            "clippy", "--workspace", "--all-targets", "--message-format=json"
-        ):
+        # Other arguments than those of `cargo lint` would discard its results.
+        lint = ("--workspace", "--all-targets", "--", "-D", "warnings")
+        for message in self.cargo("clippy", "--message-format=json", *lint):
             if message["reason"] == "build-script-executed":
                 self.out_dirs[message["package_id"]] = message["out_dir"]
             elif message["reason"] == "compiler-artifact" and not message["profile"]["test"]:
@@ -82,8 +82,8 @@ class Rustdoc:
                     self.libraries[message["package_id"]] = file
 
     @staticmethod
-    def cargo(*args: str) -> list[Json]:
-        output = subprocess.check_output(["cargo", *args, "--locked"], cwd=ROOT)
+    def cargo(command: str, *args: str) -> list[Json]:
+        output = subprocess.check_output(["cargo", command, "--locked", *args], cwd=ROOT)
         return [json.loads(line) for line in output.splitlines()]
 
     def load(self, crate: str) -> Json:

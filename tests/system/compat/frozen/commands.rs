@@ -139,6 +139,8 @@ async fn json_keeps_its_fields_and_their_types() {
         // What the next round does not show depends on the moment.
         seen.extend(settled.intersection(&round()).cloned());
     }
+    // A build outside a checkout has no commit. The suite `version` checks that field.
+    seen.retain(|fact| !fact.ends_with(".commit string"));
     frozen::check("json", seen);
 }
 
