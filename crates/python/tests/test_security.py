@@ -59,7 +59,7 @@ def test_tokens(secure: Cluster) -> None:
 
 
 def test_a_counter_is_incremented_without_the_right_to_read(secure: Cluster) -> None:
-    secure.kvctl("keyspace create votes --type counter --shards 1")
+    secure.kvctl("keyspace create votes --type counter --shards 1 --serve-unconfirmed")
     secure.kvctl("-k votes grant shop write --prefix shop/")
     with connect(secure, user="ada", password=PASSWORD) as db:
         assert db.crdt("votes").increment("shop/tea") is None
