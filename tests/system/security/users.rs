@@ -333,26 +333,26 @@ async fn time_of_ten_refusals(is_served: impl AsyncFn() -> bool) -> Duration {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_principal_at_ten_times_its_share_is_throttled() {
-    assert_throttled().await;
+    // A debug build on a busy machine may be too slow to exceed a larger share.
+    assert_throttled(20).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn a_principal_at_ten_times_its_share_gets_its_share_and_slows_no_other() {
-    let (alone, beside) = assert_throttled().await;
+    let (alone, beside) = assert_throttled(200).await;
     // Ten times the bound of twice, and never less than what tests beside this one cost.
     assert!(beside < (alone * 20).max(Duration::from_millis(200)));
 }
 
 /// Checks that a flooding principal is held to its limit. Returns the p99 latency of another
 /// principal before and during the flood.
-async fn assert_throttled() -> (Duration, Duration) {
-    const SHARE: u32 = 200;
+async fn assert_throttled(share: u32) -> (Duration, Duration) {
     let cluster = start(&[]).await;
     for user in ["ada", "hog"] {
         cluster.add_user(user, owns("a/")).await;
     }
-    let limits = PrincipalLimits { requests_per_second: SHARE.into(), ..Default::default() };
+    let limits = PrincipalLimits { requests_per_second: share.into(), ..Default::default() };
     cluster
         .change_auth(Change::SetLimits(SetLimits { user: "hog".into(), limits: Some(limits) }))
         .await;
@@ -363,7 +363,7 @@ async fn assert_throttled() -> (Duration, Duration) {
     let hog = cluster.certificates().of_user("hog");
     let kv = KvClient::new(Cluster::channel_to(&cluster.endpoint(1), Some(&hog)));
     let (began, mut calls) = (Instant::now(), tokio::task::JoinSet::new());
-    let mut turns = tokio::time::interval(Duration::from_secs(1) / (10 * SHARE));
+    let mut turns = tokio::time::interval(Duration::from_secs(1) / (10 * share));
     // A busy machine must not pile up calls in this process, which measures too.
     let mut ends = Vec::new();
     let floods = async {
@@ -386,7 +386,7 @@ async fn assert_throttled() -> (Duration, Duration) {
     ends.extend(calls.join_all().await);
     let (served, time) = (ends.iter().filter(|end| end.is_none()).count(), began.elapsed());
     println!("p99 alone {alone:?}, beside {beside:?}; {served} of {} in {time:?}", ends.len());
-    assert!(served > 0 && served as f64 <= f64::from(SHARE) * (time.as_secs_f64() + 1.0));
+    assert!(served > 0 && served as f64 <= f64::from(share) * (time.as_secs_f64() + 1.0));
     let refused = failure(ends.iter().flatten().next().expect("some are refused"));
     assert!(refused.reason() == Reason::Overloaded && refused.retry_after.is_some(), "{refused:?}");
 
