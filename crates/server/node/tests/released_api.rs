@@ -19,6 +19,13 @@ mod interface_3 {
     include!("../../../../tests/frozen/interface-3/rust/api.rs");
 }
 
+#[allow(warnings, unused, clippy::all, clippy::pedantic)]
+mod interface_4 {
+    use crate::ext;
+
+    include!("../../../../tests/frozen/interface-4/rust/api.rs");
+}
+
 /// Declares one module of re-exports for each crate.
 macro_rules! crates {
     ($($name:ident => $items:tt)+) => {
@@ -38,6 +45,7 @@ mod ext {
         quorate_engine => { quorate_multiraft::{EngineMetrics, OpenReplicaError} }
         quorate_machine => { quorate_state_machine::{ApplyError, SessionId} }
         quorate_multiraft => { quorate_multiraft::{EngineMetrics, OpenReplicaError} }
+        quorate_router => { quorate_router::metrics::ServiceMetrics }
         quorate_service => { quorate_router::metrics::ServiceMetrics }
         quorate_state_machine => { quorate_state_machine::{ApplyError, SessionId} }
         quorate_storage => { quorate_storage::StorageError }
