@@ -68,11 +68,11 @@ pub fn restore(data: &[u8]) -> usize {
             let query = Query { at: Some(at), chain: None, keyspaces: keyspaces.collect() };
             if let Ok(plan) = archive.plan(&query).await.inspect_err(check_error) {
                 assert_eq!(plan.time >> 16, at >> 16, "the millisecond of the plan");
-                read_plan(&archive, &plan, is_intact).await;
+                read_plan(&archive, directory.path(), &plan, is_intact).await;
             }
         }
         match archive.plan(&Query::default()).await.inspect_err(check_error) {
-            Ok(plan) => read_plan(&archive, &plan, is_intact).await,
+            Ok(plan) => read_plan(&archive, directory.path(), &plan, is_intact).await,
             Err(error) => {
                 assert!(!is_intact, "{error}");
                 0
@@ -89,13 +89,13 @@ fn check_error(error: &Error) {
     assert!(is_of_content && escape::controls(&*message) == message, "{error:?}");
 }
 
-async fn read_plan(archive: &Archive, plan: &Plan, is_intact: bool) -> usize {
-    let mut rows = read::<AuthExport>(archive, plan.users.as_slice(), is_intact).await;
+async fn read_plan(archive: &Archive, location: &Path, plan: &Plan, is_intact: bool) -> usize {
+    let mut rows = read::<AuthExport>(archive, location, plan.users.as_slice(), is_intact).await;
     for keyspace in &plan.keyspaces {
         let objects = [&keyspace.base[..], &keyspace.changes].concat();
         rows += match keyspace.definition.crdt_type {
-            0 => read::<Row>(archive, &objects, is_intact).await,
-            _ => read::<CrdtRow>(archive, &objects, is_intact).await,
+            0 => read::<Row>(archive, location, &objects, is_intact).await,
+            _ => read::<CrdtRow>(archive, location, &objects, is_intact).await,
         };
     }
     rows
@@ -103,6 +103,7 @@ async fn read_plan(archive: &Archive, plan: &Plan, is_intact: bool) -> usize {
 
 async fn read<R: Message + Default + 'static>(
     archive: &Archive,
+    location: &Path,
     objects: &[ObjectRef],
     is_intact: bool,
 ) -> usize {
@@ -112,7 +113,10 @@ async fn read<R: Message + Default + 'static>(
         assert!(result.is_ok() || !is_intact, "{} has verified", object.path);
         let Ok(rows) = result.inspect_err(check_error) else { return 0 };
         assert_eq!(rows.len() as u64, object.count);
-        assert!(rows.iter().map(|row| 1 + row.encoded_len() as u64).sum::<u64>() <= 8 << 20);
+        let stored = fs::read(location.join(&object.path)).expect("the object");
+        let may_be_compressed = stored.starts_with(ZSTD_MAGIC) || stored.starts_with(b"age-");
+        let limit = if may_be_compressed { 8 << 20 } else { object.size };
+        assert!(rows.iter().map(|row| 1 + row.encoded_len() as u64).sum::<u64>() <= limit);
         rows.len()
     };
     results.into_iter().zip(objects).map(count).sum()
