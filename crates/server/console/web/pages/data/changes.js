@@ -23,6 +23,8 @@ const ROWS = 100;
 const REDRAW_MS = 200;
 /** The start of the history differs between shards, and advances meanwhile. */
 const ATTEMPTS = 5;
+/** The earliest log time that a watch accepts. Zero would start it now. */
+const EARLIEST = String(2 ** 48);
 /** @type {Record<string, string | undefined>} */
 const CAUSES = { ttl: "expired", lease: "lease ended" };
 
@@ -55,7 +57,7 @@ const notRecording = (keyspace) => empty("events", "This keyspace keeps no histo
 async function loadHistory(target, revision, signal, known) {
   if (known?.revision === revision) return known;
   const { time: until } = await rpc("History/Cut", { keyspace: target.keyspace }, { signal });
-  let { rows = [], since, until: after = "1" } = known ?? {};
+  let { rows = [], since, until: after = EARLIEST } = known ?? {};
   for (let attempt = 1; BigInt(after) < BigInt(until); attempt++) {
     try {
       for await (const { changes } of watch({ ...target, after, until }, signal)) {
