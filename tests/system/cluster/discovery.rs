@@ -166,12 +166,16 @@ async fn clients_get_past_a_node_without_an_id_behind_their_address() {
 }
 
 /// One founder keeps its directory. Without any, and cut off from all members, the founders could
-/// not know of the cluster.
+/// not know of the cluster. Until that founder has recorded the cluster, wipes can erase every
+/// record of it, and the founding then starts again.
 fn run_schedule(seed: u64) {
     let (mut random, mut hosts) = (StdRng::seed_from_u64(seed), Hosts::new());
-    let (kept, mut clusters) = (random.random_range(0..3), BTreeSet::new());
+    let (kept, mut recorded) = (random.random_range(0..3_usize), BTreeSet::new());
+    let kept_name = char::from(ALL.as_bytes()[kept]);
     hosts.flags += "--auto-replace";
     let mut count = |hosts: &Hosts| {
+        recorded.extend(hosts.identity(kept_name, "cluster_id"));
+        let mut clusters = recorded.clone();
         clusters.extend(ALL.chars().filter_map(|name| hosts.identity(name, "cluster_id")));
         assert!(clusters.len() <= 1, "seed {seed}: {clusters:?}");
         clusters.len()
@@ -198,8 +202,7 @@ fn run_schedule(seed: u64) {
         }
         ALL.chars().for_each(|name| hosts.cut(name, ""));
         hosts.start(ALL);
-        let kept = ALL.as_bytes()[kept].into();
-        until("a cluster forms", TIMEOUT, || hosts.identity(kept, "cluster_id"));
+        until("a cluster forms", TIMEOUT, || hosts.identity(kept_name, "cluster_id"));
         assert_eq!(count(&hosts), 1);
     }
 }
