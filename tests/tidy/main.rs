@@ -6,7 +6,6 @@ mod crates;
 mod files;
 mod layers;
 mod links;
-mod manual;
 mod modules;
 mod sources;
 mod style;
