@@ -17,6 +17,9 @@ put_and_get() {
         sleep 0.2
     done
     [ "$(kvctl get greeting)" = "$value" ]
+    [ "$(kvnode version --verbose | sed -n 2p)" = "commit: $commit" ]
+    # kvctl reports its own commit, and that of each node.
+    [ "$(kvctl version -o json | grep -o "\"commit\":\"$commit\"" | wc -l)" -ge 2 ]
     kill "$server"
     wait "$server"
 }
@@ -138,6 +141,8 @@ if [ -n "$twice" ]; then
     exit 1
 fi
 
+commit=${SOURCE_COMMIT:-$(git -C "$top" rev-parse HEAD)}
+export commit
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"

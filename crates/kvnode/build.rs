@@ -1,6 +1,7 @@
 //! Sets `SOURCE_COMMIT` to the commit that is being built, or to nothing if that is unknown.
 //!
 //! kvctl shares this script. No library uses it, so a new commit recompiles only the two binaries.
+//! Debug builds do not ask git, because each commit would then recompile their tests too.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,6 +13,9 @@ fn main() {
 }
 
 fn head() -> Option<String> {
+    if std::env::var("PROFILE").ok()? != "release" {
+        return None;
+    }
     // An unpacked source archive may lie inside an unrelated repository.
     if !Path::new("../../.git").exists() {
         return None;

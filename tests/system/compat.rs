@@ -2,4 +2,5 @@
 
 pub(crate) mod frozen;
 mod upgrade;
+#[cfg(debug_assertions)]
 mod version;

@@ -1,8 +1,8 @@
-//! The commit that the binaries report.
+//! The commit that the binaries report. `tests/install.sh` checks it for release builds.
 
 use std::process::Command;
 
-use quorate_tests::binaries::{repository, test_build};
+use quorate_tests::binaries::test_build;
 use quorate_tests::{Cluster, ClusterOptions};
 use serde_json::Value;
 
@@ -12,13 +12,11 @@ fn stdout(command: &mut Command) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn binaries_and_nodes_report_the_commit_of_their_source() {
-    let mut git = Command::new("git");
-    git.current_dir(repository()).args(["--git-dir=.git", "rev-parse", "HEAD"]);
-    let commit = option_env!("SOURCE_COMMIT").map(str::to_owned).or_else(|| stdout(&mut git));
+async fn debug_builds_report_only_a_commit_that_they_were_given() {
+    let commit = option_env!("SOURCE_COMMIT").filter(|commit| !commit.is_empty());
 
     let text = stdout(Command::new(test_build("kvnode")).args(["version", "--verbose"])).unwrap();
-    let line = format!("commit: {}", commit.as_deref().unwrap_or("unknown"));
+    let line = format!("commit: {}", commit.unwrap_or("unknown"));
     assert_eq!(text.lines().nth(1), Some(line.as_str()));
 
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
