@@ -5,6 +5,7 @@ Usage: tests/frozen/rust_api.py OUT_DIR
 
 Run it once, on the commit that is released, and include OUT_DIR/api.rs from
 crates/server/node/tests/released_api.rs. OUT_DIR/unchecked.txt lists what the code cannot check.
+Checks that an earlier release has are left out.
 """
 
 import argparse
@@ -269,7 +270,7 @@ class Generator:
 
     def __init__(self, load: Callable[[str], Json]) -> None:
         self.load = cache(load)
-        self.lines = [HEADER]
+        self.lines: list[str] = []
         self.unchecked: set[str] = set()
         self.names: dict[tuple[str, ...], str] = {}
         self.items: dict[str, Item] = {}
@@ -539,9 +540,21 @@ class Generator:
     def write(self, out_dir: Path) -> None:
         report = "".join(f"{line}\n" for line in sorted(self.unchecked))
         out_dir.mkdir(parents=True, exist_ok=True)
-        (out_dir / "api.rs").write_text("\n".join(self.lines) + "\n")
+        added = not_yet_frozen(self.lines)
+        (out_dir / "api.rs").write_text("\n".join([HEADER, *added]) + "\n")
         (out_dir / "unchecked.txt").write_text(report)
-        print(f"Wrote {len(self.lines) - 1} checks. Not checked:\n{report}", end="")
+        print(f"Wrote {len(added)} new checks. Not checked:\n{report}", end="")
+
+
+def not_yet_frozen(checks: list[str]) -> list[str]:
+    """Return the checks that no earlier release has, whatever the numbers of their functions."""
+
+    def unnumbered(check: str) -> str:
+        return re.sub(r"fn _\d+", "fn _", check, count=1)
+
+    files = ROOT.glob("tests/frozen/*/rust/api.rs")
+    frozen = {unnumbered(line) for file in files for line in file.read_text().splitlines()}
+    return [check for check in checks if unnumbered(check) not in frozen]
 
 
 def main() -> None:

@@ -1,7 +1,7 @@
 //! Checks that programs written against a released Rust API still compile.
 //!
-//! `tests/frozen/rust_api.py` generates the code for each release. Nothing calls that code, so it
-//! is only type-checked. A compiler error in it means that `quorate-client`, `quorate-proto`,
+//! `tests/frozen/rust_api.py` generates the code for what each release adds. Nothing calls it, so
+//! it is only type-checked. A compiler error in it means that `quorate-client`, `quorate-proto`,
 //! `quorate-raft` or `quorate-node` has a breaking change: restore the item, as a deprecated alias
 //! if it was renamed. Never edit the generated files.
 
