@@ -4,6 +4,7 @@ mod episodes;
 mod plan;
 mod testbed;
 
+use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
@@ -11,6 +12,7 @@ use std::{fs, io};
 use quorate_checker::coordination::Subject;
 use quorate_checker::{Finding, History, Operation, Options, Report, Verdict, check};
 use quorate_proto::v1::{Grant, Right};
+use quorate_testkit::pressure;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::task::block_in_place;
@@ -104,14 +106,14 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
         progress.now("waiting for convergence");
         probes.stop_writes();
         workers.stop().await;
-        violations.extend(testbed.cluster.wait_updates_settled().await.err());
+        violations.extend(testbed.cluster.wait_updates_settled().await.err().map(timed_out));
         // A replica may get some updates only from the log. Differences are reported below.
         compare(&testbed.cluster).await;
     }
     progress.now("final reads");
     let Recorded { mut history, violations: answers } = workers.finish().await?;
     if plan.workload.crosses_shards() {
-        violations.extend(testbed.cluster.wait_intents_released().await.err());
+        violations.extend(testbed.cluster.wait_intents_released().await.err().map(timed_out));
     }
     let said = probes.stop();
     progress.now("comparing replicas");
@@ -131,6 +133,11 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     Ok(Outcome { history, report, episodes, reshardings, served_by_readers, transactions })
 }
 
+/// Describes a missed time limit together with the machine's load, which may be its cause.
+fn timed_out(what: impl Display) -> String {
+    format!("{what} ({})", pressure::describe())
+}
+
 /// Adds violations that were found outside the history.
 fn add(report: &mut Report, anomaly: &'static str, what: Vec<String>) {
     let finding = |what| Finding { anomaly, what, operations: Vec::new(), prefix: Vec::new() };
@@ -143,5 +150,5 @@ fn add(report: &mut Report, anomaly: &'static str, what: Vec<String>) {
 /// Waits for the replicas to converge and returns their differences.
 async fn compare(cluster: &Cluster) -> Vec<String> {
     let differences = try_until(TIMEOUT, || cluster.differences()).await;
-    differences.unwrap_or_else(|| vec!["the replicas did not converge".to_owned()])
+    differences.unwrap_or_else(|| vec![timed_out("the replicas did not converge")])
 }

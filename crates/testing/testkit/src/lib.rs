@@ -5,6 +5,7 @@
 pub mod cgroups;
 pub mod http;
 pub mod ports;
+pub mod pressure;
 pub mod process;
 pub mod wait;
 pub mod watched;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::pressure;
 use crate::wait::until;
 
 /// How a process exited.
@@ -29,6 +30,7 @@ impl Process {
     /// # Errors
     /// The program cannot be run.
     pub fn spawn(command: &mut Command) -> io::Result<Process> {
+        pressure::print_on_panic();
         command.spawn().map(Process)
     }
 

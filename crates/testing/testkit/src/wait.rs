@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::pressure;
+
 /// The timeout for conditions that normally hold within a second or two. It is generous because
 /// tests run concurrently on noisy machines.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -13,6 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// # Panics
 /// On timeout, with `what` in the message.
 pub fn until<T>(what: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
+    pressure::print_on_panic();
     let started = Instant::now();
     loop {
         if let Some(found) = poll() {
@@ -41,6 +44,7 @@ pub async fn try_until<T, F: Future<Output = Option<T>>>(
     timeout: Duration,
     mut poll: impl FnMut() -> F,
 ) -> Option<T> {
+    pressure::print_on_panic();
     let started = Instant::now();
     loop {
         let found = poll().await;
@@ -56,6 +60,7 @@ pub async fn try_until<T, F: Future<Output = Option<T>>>(
 /// # Panics
 /// After 10 s, with `what` in the message.
 pub async fn until_true(what: &str, mut condition: impl FnMut() -> bool) {
+    pressure::print_on_panic();
     let started = Instant::now();
     while !condition() {
         assert!(started.elapsed() < Duration::from_secs(10), "timed out waiting until: {what}");

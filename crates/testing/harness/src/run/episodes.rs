@@ -9,6 +9,7 @@ use rand::seq::SliceRandom;
 
 use super::plan::Plan;
 use super::testbed::Testbed;
+use super::timed_out;
 use crate::cluster::{Exit, TIMEOUT};
 use crate::faults::{ActiveFault, FaultKind, Nemesis, Reshardings};
 use crate::probes::Probes;
@@ -153,15 +154,15 @@ impl ActiveRun<'_> {
         let served = served.await;
         if opened.is_none() || served.is_none() {
             let what = format!("{TIMEOUT:?} after the end of {kind} not every shard served again");
-            self.violations.push(what);
+            self.violations.push(timed_out(what));
         }
         let served = served.unwrap_or_else(Instant::now);
         // The next fault needs a healthy cluster. A node may still crash from the last one.
         let late = Instant::now() + TIMEOUT;
         while !self.all_ready().await {
             if Instant::now() > late {
-                self.violations
-                    .push(format!("{TIMEOUT:?} after the end of {kind} not every node was ready"));
+                let what = format!("{TIMEOUT:?} after the end of {kind} not every node was ready");
+                self.violations.push(timed_out(what));
                 break;
             }
             self.restart_crashed(kind);
@@ -169,7 +170,7 @@ impl ActiveRun<'_> {
         }
         if self.workers.is_crdt() {
             let open = self.testbed.cluster.wait_writers_open().await;
-            self.violations.extend(open.err().map(|why| format!("after {kind}, {why}")));
+            self.violations.extend(open.err().map(|why| timed_out(format!("after {kind}, {why}"))));
         }
         (since - healed, served.saturating_duration_since(since))
     }
@@ -202,10 +203,10 @@ impl ActiveRun<'_> {
     /// Waits for the clients to make progress.
     async fn work_continues(&mut self, plan: &Plan) {
         if !self.workers.wait_for_responses(RESPONSES_BETWEEN_FAULTS).await {
-            self.violations.push("clients stopped making progress".to_owned());
+            self.violations.push(timed_out("clients stopped making progress"));
         } else if plan.workload.crosses_shards() {
             let continued = self.transactions_continue(plan).await;
-            self.violations.extend(continued.err().map(str::to_owned));
+            self.violations.extend(continued.err().map(timed_out));
         }
     }
 
