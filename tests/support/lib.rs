@@ -13,6 +13,6 @@ pub mod stepper;
 pub use quorate_harness::seed::from_env as seed;
 pub use quorate_harness::{Cluster, ClusterOptions, Exit, Network};
 pub use quorate_harness::{binaries, cluster, disks, logs, slow_disk};
-pub use quorate_testkit::{http, ports, process, wait, watched};
+pub use quorate_testkit::{http, ports, process, slots, wait, watched};
 pub use wait::{until, until_async};
 pub use watched::WatchedProcess;

@@ -1,4 +1,4 @@
-//! Short runs of the harness's workloads for watches, cuts and locks.
+//! Runs of the harness's workloads, and of other scenarios with a cluster of their own.
 
 use std::time::Duration;
 
@@ -8,6 +8,8 @@ use quorate_harness::faults::FaultKind;
 use quorate_harness::progress::Progress;
 use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 
 /// Plans a run that injects each fault at least once, and is long enough for leases to expire.
 #[must_use]
@@ -26,4 +28,19 @@ pub async fn expect_verdict(plan: &Plan, verdict: Verdict) -> Report {
     let report = outcome.expect("the history can be written").report;
     assert_eq!(report.verdict, verdict, "{}\n{report}", plan.command());
     report
+}
+
+/// Runs as many scenarios at once as their clusters get [slots](crate::slots), and returns the
+/// results in any order. Each has its own thread, so the caller must hold no slots.
+///
+/// # Panics
+/// If a scenario does.
+pub async fn concurrently<T: Send + 'static>(
+    scenarios: impl IntoIterator<Item = impl Future<Output = T> + Send + 'static>,
+) -> Vec<T> {
+    let mut threads = JoinSet::new();
+    for scenario in scenarios {
+        threads.spawn_blocking(move || Handle::current().block_on(scenario));
+    }
+    threads.join_all().await
 }

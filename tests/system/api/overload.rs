@@ -13,12 +13,8 @@ use std::time::Duration;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::slow_disk::SlowDisk;
-use quorate_tests::{Cluster, ClusterOptions, until_async};
+use quorate_tests::{Cluster, ClusterOptions, slots, until_async};
 use serde_json::Value;
-use tokio::sync::Mutex;
-
-/// Each test wants the machine for itself.
-static ALONE: Mutex<()> = Mutex::const_new(());
 
 /// The duration of each part.
 const PART: Duration = Duration::from_secs(4);
@@ -58,7 +54,7 @@ fn counted(cluster: &Cluster) -> (f64, f64) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn at_three_times_the_load_half_of_the_peak_is_reached_and_few_outcomes_are_unknown() {
-    let _alone = ALONE.lock().await;
+    slots::run_alone();
     let cluster = Cluster::start(ClusterOptions::default()).await;
     // Throughput on a shared machine can halve between samples. A collapse under overload shows in
     // every round, so one good round is enough.
@@ -162,7 +158,7 @@ async fn nodes_that_cannot_serve_their_clients_keep_their_leaders() {
     if !met("nodes_that_cannot_serve_their_clients_keep_their_leaders", Need::ControlGroups) {
         return;
     }
-    let _alone = ALONE.lock().await;
+    slots::run_alone();
     let cluster = Cluster::start(ClusterOptions::default()).await;
     let leaders = cluster.leaders().await.len();
     let before = missed(&cluster);
@@ -219,7 +215,7 @@ async fn nodes_whose_disks_and_processors_are_slow_keep_their_leaders() {
     if !met("nodes_whose_disks_and_processors_are_slow_keep_their_leaders", Need::Fuse) {
         return;
     }
-    let _alone = ALONE.lock().await;
+    slots::run_alone();
     let minutes = env::var("QUORATE_MINUTES").map(|minutes| minutes.parse().expect("minutes"));
     let time = minutes.map_or(4 * PART, |minutes: u64| Duration::from_secs(60 * minutes));
     let disks: Vec<SlowDisk> = (0..3).map(|_| SlowDisk::new().expect("a disk")).collect();

@@ -13,7 +13,7 @@ use quorate_tests::named::{check, fill};
 use quorate_tests::ports::lease;
 use quorate_tests::process::Process;
 use quorate_tests::raw::{at, every_node_serves, within};
-use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, until, until_async};
+use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, slots, until, until_async};
 
 /// Waits until a node has logged this.
 fn wait_logged(cluster: &Cluster, id: u64, sentence: &str) {
@@ -148,6 +148,7 @@ async fn formation_waits_for_the_last_node_and_for_equal_flags() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_directory_alone_is_a_cluster_of_one() {
+    slots::reserve(1);
     let directory = tempfile::tempdir().expect("a directory");
     let data = directory.path().join("d1");
     let ports = lease(1);

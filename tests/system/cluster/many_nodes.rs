@@ -11,7 +11,7 @@ use quorate_proto::v1::MemberState;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::mixed_value;
 use quorate_tests::runs::expect_verdict;
-use quorate_tests::{Cluster, ClusterOptions, seed, until_async};
+use quorate_tests::{Cluster, ClusterOptions, seed, slots, until_async};
 
 use super::gossip::{all_see, are_alive, is};
 
@@ -77,6 +77,7 @@ fn sockets(pid: u32) -> f64 {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn many_nodes_form_one_cluster() {
+    slots::run_alone();
     let size = std::env::var("QUORATE_NODES").map_or(50, |it| it.parse().expect("a number"));
     let flags = std::env::var("QUORATE_NODE_FLAGS").unwrap_or_default();
     let flags: Vec<_> = flags.split_whitespace().collect();
@@ -113,6 +114,7 @@ async fn many_nodes_form_one_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn many_nodes_survive_partitions_and_membership_faults() {
+    slots::run_alone();
     use FaultKind::{
         Add, PartitionHalves, PartitionLeader, PartitionOneWay, Remove, Replace, Rollback,
     };

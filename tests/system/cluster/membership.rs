@@ -10,7 +10,7 @@ use quorate_proto::v1::{ClusterMap, GetStatusResponse, MapNodeState, NodePhase, 
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::{check, fill};
 use quorate_tests::raw::key_in;
-use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, until, until_async};
+use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, slots, until, until_async};
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, block_in_place};
 
@@ -360,6 +360,7 @@ async fn a_slow_move_shows_its_progress_and_is_cancelled() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn copies_give_way_to_a_few_clients_and_repairs_do_not() {
+    slots::run_alone();
     const MIB: u32 = 24;
     let flags = ["--memory=128MiB", "--move-rate=1GiB", "--move-rate-busy=1MiB"];
     let mut cluster = start(3, 1, &flags).await;

@@ -7,7 +7,7 @@ use quorate_client::{Client, ClientConfig, TlsFiles};
 use quorate_proto::v1::{CrdtType, CreateKeyspaceRequest};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::ports::{Port, lease_at};
-use quorate_tests::{Exit, WatchedProcess, binaries, until_async};
+use quorate_tests::{Exit, WatchedProcess, binaries, slots, until_async};
 use tempfile::TempDir;
 
 /// How long a request that must fail is given.
@@ -23,6 +23,7 @@ struct Dev {
 impl Dev {
     /// Starts three nodes that have the counters `votes`.
     async fn start(tls: bool) -> Dev {
+        slots::reserve(3);
         let data = tempfile::tempdir().expect("a directory");
         let ports = lease_at(&[0, 1, 2, 50, 51, 52, 100, 101, 102, 79]);
         let mut command = Command::new(binaries::path("kvnode"));

@@ -14,7 +14,7 @@ use quorate_client::api::{
 use quorate_client::{Client, ClientConfig};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::stepper::Stepper;
-use quorate_tests::{ClusterOptions, until_async};
+use quorate_tests::{ClusterOptions, slots, until_async};
 
 use super::support::{assert_same, command, kvctl, kvctl_fails, kvctl_json, small_cluster};
 
@@ -121,6 +121,7 @@ async fn a_copy_outlasts_kills_and_a_window_gives_up() {
 #[tokio::test]
 #[ignore = "full tier"]
 async fn a_frozen_node_does_not_delay_the_map() {
+    slots::run_alone();
     let nodes = quorate_tests::Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let cluster = Cluster::new(nodes.client());
     cluster.keyspace("default").await.unwrap();

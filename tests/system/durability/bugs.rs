@@ -8,10 +8,10 @@
 use std::fs;
 use std::process::Command;
 
-use futures::{StreamExt, stream};
 use quorate_harness::cases::{CASES, Case, drawn};
 use quorate_harness::prove::{NotCaught, SEEDS, prove};
 use quorate_harness::seed;
+use quorate_tests::runs::concurrently;
 use quorate_tests::{binaries, programs};
 
 /// Bugs that need only their workload or a network fault to show, and no race.
@@ -27,9 +27,6 @@ const DRAWN: usize = 3;
 
 /// Bugs that can stall the cluster, so that a single run takes minutes. They are never drawn.
 const SLOW: [&str; 2] = ["forgets-hard-state", "keeps-conflicting-entries"];
-
-/// Clusters at the same time, which wait more than they compute.
-const CLUSTERS: usize = 3;
 
 /// The search for one bug.
 struct Search {
@@ -73,8 +70,7 @@ async fn seeded_bugs_are_caught() {
     let proofs = chosen().into_iter().map(|Search { case, seeds, required }| {
         let kvnode = kvnode.clone();
         async move {
-            let proof = tokio::spawn(async move { prove(&case, &kvnode, seeds).await });
-            let proof = proof.await.expect("a run does not panic").expect("a history is written");
+            let proof = prove(&case, &kvnode, seeds).await.expect("a history is written");
             eprintln!("{}: {proof:?}", case.bug);
             match proof.err()? {
                 NotCaught::Missed(_) if !required => None,
@@ -84,8 +80,7 @@ async fn seeded_bugs_are_caught() {
             }
         }
     });
-    let failed = stream::iter(proofs).buffer_unordered(CLUSTERS);
-    let failed: Vec<String> = failed.filter_map(std::future::ready).collect().await;
+    let failed: Vec<String> = concurrently(proofs).await.into_iter().flatten().collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
 use quorate_checker::crdt::CrdtKind;
 use quorate_checker::{Ack, Verdict};
 use quorate_harness::faults::{FaultKind, distribute};
@@ -12,12 +11,10 @@ use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
 use quorate_proto::v1::Partitioner;
 use quorate_tests::needs::{Need, met};
+use quorate_tests::runs::concurrently;
 use quorate_tests::{Network, frozen, programs, seed};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-
-/// How many clusters run at the same time.
-const CLUSTERS: usize = 2;
 
 /// Plans a run that injects each fault once.
 pub fn plan(workload: Workload, faults: Vec<FaultKind>) -> Plan {
@@ -37,12 +34,8 @@ async fn failure(plan: Plan) -> Option<String> {
 }
 
 pub async fn assert_all_valid(plans: impl IntoIterator<Item = Plan>) {
-    let failures: Vec<String> = stream::iter(plans)
-        .map(|plan| tokio::spawn(failure(plan)))
-        .buffer_unordered(CLUSTERS)
-        .filter_map(|run| async { run.expect("the run does not panic") })
-        .collect()
-        .await;
+    let failures = concurrently(plans.into_iter().map(failure)).await;
+    let failures: Vec<String> = failures.into_iter().flatten().collect();
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 

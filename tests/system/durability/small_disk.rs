@@ -19,7 +19,7 @@ use quorate_tests::named::{check, fill};
 use quorate_tests::needs::{Need, met};
 use quorate_tests::process::Process;
 use quorate_tests::raw::RPC_TIMEOUT;
-use quorate_tests::{Cluster, ClusterOptions, Exit, until, until_async};
+use quorate_tests::{Cluster, ClusterOptions, Exit, slots, until, until_async};
 use rustix::process::Signal;
 
 const MIB: u64 = 1 << 20;
@@ -338,6 +338,7 @@ async fn led_by(cluster: &Cluster, id: u64) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn a_disk_that_hangs_costs_its_node_leaderships_at_once_and_the_process_later() {
+    slots::run_alone();
     if !met("small_disk", Need::LoopMount) {
         return;
     }

@@ -188,8 +188,8 @@ async fn responses_and_events_agree_with_etcd() {
         return;
     }
     let seeds = (0..).map(|number| quorate_tests::seed().wrapping_add(number));
-    let runs = RUNS.into_iter().zip(seeds).map(|(nodes, seed)| tokio::spawn(run(nodes, seed)));
-    let events: usize = futures::future::try_join_all(runs).await.unwrap().into_iter().sum();
+    let runs = RUNS.into_iter().zip(seeds).map(|(nodes, seed)| run(nodes, seed));
+    let events: usize = quorate_tests::runs::concurrently(runs).await.into_iter().sum();
     let requests = RUNS.len() * REQUESTS_PER_RUN;
     eprintln!("{requests} requests and {events} events agree");
     assert!(events > requests / 2);

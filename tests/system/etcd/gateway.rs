@@ -7,7 +7,7 @@ use std::process::Command;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::http::{finish, send};
 use quorate_tests::ports::lease_at;
-use quorate_tests::{Exit, WatchedProcess, binaries};
+use quorate_tests::{Exit, WatchedProcess, binaries, slots};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -119,6 +119,7 @@ async fn each_watch_response_is_one_http_chunk() {
 
 #[test]
 fn a_dev_cluster_serves_the_api_on_every_node() {
+    slots::reserve(3);
     let ports = lease_at(&[0, 1, 2, 50, 51, 52, 100, 101, 102, 60, 61, 62, 79]);
     let home = tempfile::tempdir().expect("a directory");
     let mut command = Command::new(binaries::path("kvnode"));

@@ -9,7 +9,7 @@ use quorate_proto::etcdserverpb::{CompactionRequest, PutRequest};
 use quorate_proto::v1::ReplicaStatus;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::wait::try_until;
-use quorate_tests::{Cluster, Exit, until_async};
+use quorate_tests::{Cluster, Exit, slots, until_async};
 use tonic::transport::Channel;
 
 use super::{KEYSPACE, connect, leader, prepare, revision, start_prepared};
@@ -122,6 +122,7 @@ async fn restart(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn a_restarted_follower_of_a_large_keyspace_catches_up_under_full_load() {
+    slots::run_alone();
     let scale = Scale::from_env();
     let memory = format!("{}MiB", scale.memory_mib);
     let mut cluster = start_prepared(prepare(3, &["--memory", &memory])).await;

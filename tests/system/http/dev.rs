@@ -6,13 +6,14 @@ use std::process::Command;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::ports::lease_at;
-use quorate_tests::{Exit, WatchedProcess, binaries, http, until};
+use quorate_tests::{Exit, WatchedProcess, binaries, http, slots, until};
 use rustix::process::Signal;
 
 use super::{Curl, column};
 
 #[test]
 fn the_console_outlives_every_node_and_needs_no_particular_port() {
+    slots::reserve(3);
     if !met("http", Need::Curl) {
         return;
     }

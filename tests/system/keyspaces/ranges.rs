@@ -9,7 +9,7 @@ use quorate_client::Client;
 use quorate_proto::v1::{MapShard, Reason, ScanRequest, ScanResponse};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::failure;
-use quorate_tests::{Cluster, ClusterOptions, until_async};
+use quorate_tests::{Cluster, ClusterOptions, slots, until_async};
 use tonic::Status;
 
 use crate::cluster::membership::{kvctl, says};
@@ -280,6 +280,7 @@ async fn a_hot_key_or_ascending_keys_cause_no_endless_splits() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn a_prefix_scan_is_faster_by_range_than_by_hash() {
+    slots::run_alone();
     let cluster = start(3, &[]).await;
     let prefixes: Vec<String> = (0..64).map(|n| format!("{n:02}/")).collect();
     let range = format!("range --split-at {}", prefixes[1..].join(","));

@@ -12,7 +12,7 @@ use quorate_proto::v1::{
 };
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::{RPC_TIMEOUT, at, failure, seen, within, within_age};
-use quorate_tests::{Cluster, ClusterOptions, Network, until_async};
+use quorate_tests::{Cluster, ClusterOptions, Network, slots, until_async};
 
 const KEYSPACE: &str = "acks";
 /// The timeout of a write that is expected to miss its deadline.
@@ -280,6 +280,7 @@ async fn measure(mut request: impl AsyncFnMut()) -> Latency {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn early_writes_and_local_reads_avoid_the_round_trip() {
+    slots::run_alone();
     let it = Fixture::start(READER, with_async_lag(Duration::from_secs(1))).await;
     it.delay_peers(10);
     let (mut leader, mut reader) = (it.cluster.kv(1), it.cluster.kv(READER));

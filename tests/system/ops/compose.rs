@@ -16,6 +16,7 @@ use quorate_harness::workload::Workload;
 use quorate_tests::binaries::{self, repository};
 use quorate_tests::needs::{Need, met};
 use quorate_tests::ports::{Port, lease};
+use quorate_tests::slots;
 use quorate_tests::until;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -78,6 +79,7 @@ struct Project {
 impl Project {
     /// Waits until it is the only one, and removes what an earlier one left.
     fn new() -> Project {
+        slots::reserve(5);
         let path = std::env::temp_dir().join("quorate-test-compose.lock");
         let alone = File::options().create(true).truncate(false).write(true).open(path);
         let alone = alone.expect("a lock file");

@@ -10,13 +10,14 @@ use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::ports::{Port, lease_at};
 use quorate_tests::process::{process_state, until_gone};
-use quorate_tests::{Exit, WatchedProcess, until};
+use quorate_tests::{Exit, WatchedProcess, slots, until};
 use rustix::process::Signal;
 
 /// The ports of three nodes, of their metrics, among them, and of the console.
 const DISTANCES: [u16; 10] = [0, 1, 2, 50, 51, 52, 100, 101, 102, 79];
 
 fn dev(home: &Path, ports: &[Port]) -> Command {
+    slots::reserve(3);
     let mut command = Command::new(binaries::path("kvnode"));
     command.args(["dev", "--base-port", &ports[0].number().to_string()]);
     // The data goes where the user's data goes.

@@ -7,7 +7,7 @@ use quorate_proto::v1::{GetRequest, PutRequest};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::ports::{Port, lease};
 use quorate_tests::raw::send_raw;
-use quorate_tests::{Cluster, Exit, WatchedProcess, binaries, frozen, until, until_async};
+use quorate_tests::{Cluster, Exit, WatchedProcess, binaries, frozen, slots, until, until_async};
 use tempfile::TempDir;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -25,6 +25,7 @@ struct Site {
 
 impl Site {
     fn new() -> Self {
+        slots::reserve(3);
         Self { home: tempfile::tempdir().expect("a directory"), clients: lease(3), peers: lease(3) }
     }
 

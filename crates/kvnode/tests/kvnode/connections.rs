@@ -10,6 +10,7 @@ use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{GetInfoRequest, PutRequest};
 use quorate_testkit::ports::lease_until_exit;
 use quorate_testkit::process::Process;
+use quorate_testkit::slots;
 use quorate_testkit::wait::until_async;
 use tonic::transport::Channel;
 
@@ -55,6 +56,7 @@ fn files_needed(arguments: &[String]) -> u64 {
 async fn every_place_may_be_taken_within_the_limit_of_files() {
     raise_file_limit();
     let home = tempfile::tempdir().unwrap();
+    slots::reserve(1);
     let [address, nodes, metrics] = [(); 3].map(|()| lease_until_exit());
     let arguments = [
         "start".to_owned(),

@@ -11,6 +11,7 @@ use std::process::{ChildStdin, Command};
 
 use quorate_testkit::ports::lease_at;
 use quorate_testkit::process::{Exit, process_state};
+use quorate_testkit::slots;
 use quorate_testkit::wait::until;
 use quorate_testkit::watched::WatchedProcess;
 use rustix::process::{Pid, Signal, kill_process};
@@ -43,6 +44,7 @@ impl Dev {
 
     /// Starts real nodes.
     fn start_real(flags: &[&str]) -> Self {
+        slots::reserve(3);
         Self::run(tempfile::tempdir().unwrap(), flags)
     }
 

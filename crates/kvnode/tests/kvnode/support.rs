@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use quorate_testkit::slots;
 use quorate_testkit::wait::until_async;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tonic::transport::{Channel, Endpoint};
@@ -15,6 +16,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the command that starts a node on this directory and address.
 pub fn start(data: &Path, address: &str) -> Command {
+    slots::reserve(1);
     let mut command = Command::new(KVNODE);
     command.args(["start", "--listen", address, "--data-dir"]).arg(data);
     command

@@ -22,7 +22,7 @@ use quorate_proto::v1::GetStatusRequest;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_storage::crash;
 use quorate_tests::ports::{Port, lease};
-use quorate_tests::until_async;
+use quorate_tests::{slots, until_async};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
@@ -35,7 +35,7 @@ const STRIDE: usize = 6;
 /// How often a step that was not met is looked for.
 const SEARCHES: usize = 5;
 /// Clusters that run at the same time; most of the time they wait.
-const CLUSTERS: usize = 4;
+const CLUSTERS: usize = 3;
 const NODES: usize = 3;
 const SHARDS: usize = 2;
 
@@ -220,6 +220,7 @@ async fn survives(fatal: u64, victims: &[usize]) -> Option<Vec<Reached>> {
 /// what they had reached. How many points a step has differs from run to run, so what was stepped
 /// over is looked for between the points on both sides of it.
 async fn survive_everywhere(victims: &[usize]) {
+    slots::reserve(CLUSTERS * NODES);
     let stride = if env::var_os("QUORATE_EVERY_POINT").is_some() { 1 } else { STRIDE };
     let points = (1..DENSE).chain((DENSE..).step_by(stride));
     let runs = futures::stream::iter(points)

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_testkit::process::Process;
 use quorate_tests::needs::{self, Need};
-use quorate_tests::{binaries, until};
+use quorate_tests::{binaries, slots, until};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -144,6 +144,7 @@ fn assert_plausible(report: &Value, contenders: &[&str]) {
 #[test]
 #[ignore = "full tier"]
 fn ours_alone_is_measured_and_nothing_is_left() {
+    slots::run_alone();
     let directory = directory();
     let output = kvbench(directory.path(), &["--without-etcd", "--log-store=file", SHORT])
         .output()
@@ -160,6 +161,7 @@ fn ours_alone_is_measured_and_nothing_is_left() {
 #[test]
 #[ignore = "full tier"]
 fn etcd_is_measured_beside_ours() {
+    slots::run_alone();
     if !needs::met("kvbench::etcd_is_measured_beside_ours", Need::Etcd) {
         return;
     }
@@ -193,6 +195,7 @@ fn etcd_is_measured_beside_ours() {
 #[test]
 #[ignore = "full tier"]
 fn the_slower_of_two_programs_is_told_apart() {
+    slots::run_alone();
     let (directory, beside) = (directory(), directory());
     let slower = beside.path().join("kvnode");
     let kvnode = binaries::path("kvnode");
@@ -216,6 +219,7 @@ fn the_slower_of_two_programs_is_told_apart() {
 #[test]
 #[ignore = "full tier"]
 fn a_table_has_every_figure_of_its_chapters() {
+    slots::run_alone();
     if !needs::met("kvbench::a_table_has_every_figure_of_its_chapters", Need::Etcd) {
         return;
     }
@@ -266,6 +270,7 @@ fn started(directory: &Path) -> Process {
 #[test]
 #[ignore = "full tier"]
 fn signals_end_the_servers_and_remove_their_data() {
+    slots::run_alone();
     for sent in [Signal::INT, Signal::TERM] {
         let directory = directory();
         let mut child = started(directory.path());
@@ -283,6 +288,7 @@ fn signals_end_the_servers_and_remove_their_data() {
 #[test]
 #[ignore = "full tier"]
 fn a_kill_of_kvbench_ends_our_servers() {
+    slots::run_alone();
     let directory = directory();
     let mut child = started(directory.path());
     child.signal(Signal::KILL);
@@ -295,6 +301,7 @@ fn a_kill_of_kvbench_ends_our_servers() {
 #[test]
 #[ignore = "full tier"]
 fn invalid_arguments_give_a_message_and_an_exit_code() {
+    slots::run_alone();
     for (arguments, sentence) in [
         (&["--clients=0"][..], "'0' for '--clients"),
         (&["--clients=1,300"], "use --connections 2 or more"),
@@ -326,6 +333,7 @@ fn invalid_arguments_give_a_message_and_an_exit_code() {
 #[test]
 #[ignore = "full tier"]
 fn transactions_are_compared_with_puts() {
+    slots::run_alone();
     let directory = directory();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
     command.args(["txn", "--rounds=1", "--clients=4", "--accounts=100", "--duration=1s", "-ojson"]);
@@ -341,6 +349,7 @@ fn transactions_are_compared_with_puts() {
 #[test]
 #[ignore = "full tier"]
 fn watches_and_leases_are_measured() {
+    slots::run_alone();
     let directory = directory();
     let with_etcd = needs::met("watches_and_leases_are_measured", Need::Etcd);
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
@@ -369,6 +378,7 @@ fn watches_and_leases_are_measured() {
 #[test]
 #[ignore = "full tier"]
 fn the_etcd_api_is_compared_with_etcd() {
+    slots::run_alone();
     if !needs::met("the_etcd_api_is_compared_with_etcd", Need::Etcd) {
         return;
     }
@@ -388,6 +398,7 @@ fn the_etcd_api_is_compared_with_etcd() {
 #[test]
 #[ignore = "full tier"]
 fn crdt_updates_are_compared_with_puts() {
+    slots::run_alone();
     let directory = directory();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
     command.args(["crdt", "--rounds=1", "--clients=4", "--shards=2", "--duration=1s", "-ojson"]);
@@ -405,6 +416,7 @@ fn crdt_updates_are_compared_with_puts() {
 #[test]
 #[ignore = "full tier"]
 fn backups_restores_and_mirrors_are_measured() {
+    slots::run_alone();
     let directory = directory();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
     command.args(["backup", "--rounds=1", "--clients=4", "--shards=2", "--duration=1s", "-ojson"]);
@@ -421,6 +433,7 @@ fn backups_restores_and_mirrors_are_measured() {
 #[test]
 #[ignore = "full tier"]
 fn expiry_is_measured() {
+    slots::run_alone();
     let directory = directory();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
     command.args(["expiry", "--keys=500", "--shards=2", "--duration=1s", "--foreground-rate=50"]);
@@ -436,6 +449,7 @@ fn expiry_is_measured() {
 #[test]
 #[ignore = "full tier"]
 fn both_stores_are_measured_and_plotted_at_each_size() {
+    slots::run_alone();
     if !needs::met("kvbench::both_stores_are_measured_and_plotted_at_each_size", Need::Etcd) {
         return;
     }
@@ -472,6 +486,7 @@ fn scale(directory: &Path) -> Command {
 #[test]
 #[ignore = "full tier"]
 fn clusters_of_each_size_are_measured_within_their_quotas() {
+    slots::run_alone();
     let test = "kvbench::clusters_of_each_size_are_measured_within_their_quotas";
     if !needs::met(test, Need::Etcd) || !needs::met(test, Need::ControlGroups) {
         return;
@@ -503,6 +518,7 @@ fn clusters_of_each_size_are_measured_within_their_quotas() {
 #[test]
 #[ignore = "full tier"]
 fn cgroups_are_removed_after_a_signal() {
+    slots::run_alone();
     if !needs::met("kvbench::cgroups_are_removed_after_a_signal", Need::ControlGroups) {
         return;
     }
@@ -541,6 +557,7 @@ fn values(directory: &Path) -> Command {
 #[test]
 #[ignore = "full tier"]
 fn both_apis_are_compared_with_etcd_by_value_size() {
+    slots::run_alone();
     if !needs::met("kvbench::both_apis_are_compared_with_etcd_by_value_size", Need::Etcd) {
         return;
     }
@@ -584,6 +601,7 @@ fn both_apis_are_compared_with_etcd_by_value_size() {
 #[test]
 #[ignore = "full tier"]
 fn one_row_of_two_binaries_is_profiled_and_shows_its_errors() {
+    slots::run_alone();
     let (directory, beside) = (directory(), directory());
     let mut command = values(directory.path());
     command.args(["--only=puts", "--apis=native", "--without-etcd"]);

@@ -16,6 +16,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use quorate_testkit::process::{Process, process_state};
+use quorate_testkit::slots::{self, Slots};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tonic::transport::Channel;
@@ -149,6 +150,7 @@ pub struct Cluster {
     links: Links,
     certificates: Option<Certificates>,
     directory: TempDir,
+    slots: Slots,
 }
 
 impl Cluster {
@@ -159,9 +161,11 @@ impl Cluster {
         cluster
     }
 
-    /// Leases ports and creates the cluster's directory, without starting a node.
+    /// Leases ports and creates the cluster's directory, without starting a node. In a test, it
+    /// first waits for [slots].
     #[must_use]
     pub fn prepare(options: ClusterOptions) -> Cluster {
+        let slots = slots::lease(options.nodes as usize);
         let directory = tempfile::Builder::new().prefix("quorate-test-").tempdir();
         let directory = directory.expect("a directory for the cluster");
         let (nodes, links): (Vec<Node>, Links) = match options.network {
@@ -180,6 +184,7 @@ impl Cluster {
             links,
             certificates: None,
             directory,
+            slots,
         };
         make_secret(&cluster.secret_file());
         cluster

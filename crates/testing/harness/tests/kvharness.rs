@@ -4,12 +4,14 @@ use std::process::Command;
 
 use quorate_tests::binaries::{self, BIN_DIR};
 use quorate_tests::needs::{Need, met};
+use quorate_tests::slots;
 
 #[test]
 fn a_cluster_bears_lost_packets_and_partitions_of_the_kernel() {
     if !met("a_cluster_bears_lost_packets_and_partitions_of_the_kernel", Need::Nftables) {
         return;
     }
+    slots::reserve(3);
     let programs = binaries::path("kvnode");
     let faults = "--faults=loss,partition-one,partition-clients,resets";
     let run = Command::new(env!("CARGO_BIN_EXE_kvharness"))

@@ -1,13 +1,12 @@
 //! Leases TCP ports through lock files, so that tests can run concurrently.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, TcpStream};
-use std::path::PathBuf;
 use std::process;
 use std::sync::Arc;
 
-use rustix::fs::{FlockOperation, flock};
+use crate::locks;
 
 /// Below Linux's ephemeral range, so that no outgoing connection takes the port of a stopped node.
 const RANGE: std::ops::Range<u16> = 21_000..31_000;
@@ -62,7 +61,7 @@ pub fn try_lease(count: usize) -> io::Result<Vec<Port>> {
     let numbers = (0..length).map(|at| RANGE.start + ((begin + at) % length) as u16);
     let ports: Vec<Port> = numbers.filter_map(lock).take(count).collect();
     if ports.len() < count {
-        let locks = directory();
+        let locks = locks::directory("ports");
         let message = format!("cannot lock {count} ports of {RANGE:?} in {}", locks.display());
         return Err(io::Error::other(message));
     }
@@ -85,17 +84,8 @@ pub fn lease_at(distances: &[u16]) -> Vec<Port> {
     leased.next().unwrap_or_else(|| panic!("no ports are free at {distances:?} in {RANGE:?}"))
 }
 
-/// Returns the lock directory, which is per user because only its owner can write to it.
-fn directory() -> PathBuf {
-    std::env::temp_dir().join(format!("quorate-ports-{}", rustix::process::geteuid().as_raw()))
-}
-
 fn lock(number: u16) -> Option<Port> {
-    let directory = directory();
-    std::fs::create_dir_all(&directory).ok()?;
-    let path = directory.join(number.to_string());
-    let lock = OpenOptions::new().create(true).truncate(false).write(true).open(path).ok()?;
-    flock(&lock, FlockOperation::NonBlockingLockExclusive).ok()?;
+    let lock = locks::try_lock(&locks::directory("ports"), number.into()).ok()??;
     // Another program may be listening. Probe by connecting, because a socket bound here could
     // briefly survive in a child that another thread is spawning.
     let is_free = TcpStream::connect((Ipv4Addr::LOCALHOST, number)).is_err();

@@ -8,11 +8,10 @@ use quorate_proto::etcdserverpb::kv_client::KvClient as EtcdClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::{etcdserverpb, v1};
 use quorate_tests::raw::within;
-use quorate_tests::{Cluster, ClusterOptions, until};
+use quorate_tests::{Cluster, ClusterOptions, slots, until};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::ALONE;
 use crate::cluster::membership::kvctl;
 use crate::etcd::{KEYSPACE, connect, wait_serving};
 use crate::ops::metrics::total;
@@ -108,7 +107,7 @@ async fn more_writes_than_fit_in_memory_wait() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn closed_loops_see_no_error_with_default_settings() {
-    let _alone = ALONE.lock().await;
+    slots::run_alone();
     for (clients, bytes) in [(256, 4 << 10), (256, 64 << 10), (32, VALUE_MAX)] {
         let cluster = start(ClusterOptions::default()).await;
         write(&cluster, clients, bytes, Duration::from_secs(8)).await;
@@ -118,7 +117,7 @@ async fn closed_loops_see_no_error_with_default_settings() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn closed_loops_see_no_error_with_little_memory() {
-    let _alone = ALONE.lock().await;
+    slots::run_alone();
     let arguments = LITTLE_MEMORY.map(str::to_owned).into();
     let cluster = start(ClusterOptions { arguments, ..ClusterOptions::default() }).await;
     for bytes in [64 << 10, VALUE_MAX] {
@@ -130,7 +129,7 @@ async fn closed_loops_see_no_error_with_little_memory() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn closed_loops_see_no_error_while_leadership_moves() {
-    let _alone = ALONE.lock().await;
+    slots::run_alone();
     let cluster = start(ClusterOptions::of(3, 1, &[])).await;
     let (client, mut moves) = (cluster.client(), 0);
     let shards: Vec<u64> = client.map().await.unwrap().all_shards().map(|it| it.id).collect();

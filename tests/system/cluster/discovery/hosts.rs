@@ -6,7 +6,7 @@ use std::process::{ChildStdin, Command};
 
 use quorate_tests::ports::{Port, lease};
 use quorate_tests::wait::TIMEOUT;
-use quorate_tests::{WatchedProcess, binaries, until};
+use quorate_tests::{WatchedProcess, binaries, slots, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -24,6 +24,7 @@ pub struct Hosts {
 
 impl Hosts {
     pub fn new() -> Self {
+        slots::reserve(ALL.len());
         let hosts = Self {
             running: BTreeMap::new(),
             ports: ALL.chars().map(|name| (name, lease(2))).collect(),

@@ -7,7 +7,7 @@ use std::process::Command;
 use quorate_tests::binaries::{self, repository};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::ports::{Port, lease_at};
-use quorate_tests::{Exit, WatchedProcess, until};
+use quorate_tests::{Exit, WatchedProcess, slots, until};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -27,6 +27,7 @@ pub struct Shell {
 
 impl Shell {
     pub fn new() -> Shell {
+        slots::reserve(3);
         let directory = tempfile::tempdir().expect("a directory");
         let bin = directory.path().join("bin");
         fs::create_dir(&bin).expect("a writable directory");

@@ -17,6 +17,7 @@ impl Cluster {
         let new = node(self.last_id, self.directory.path(), &self.options, &self.links);
         let Node { program, environment, .. } = &self.nodes[0];
         self.nodes.push(Node { program: program.clone(), environment: environment.clone(), ..new });
+        self.slots.grow_to(self.nodes.len());
         self.last_id
     }
 
