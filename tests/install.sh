@@ -2,6 +2,9 @@
 # Installs the committed tree from a git URL, the tarball and the Debian package, and uses each
 # installation outside the checkout. Needs root: the installations live in private mount, network
 # and PID namespaces, so the machine is left unchanged.
+#
+#   install.sh                 build with the `cargo install` command of the README
+#   install.sh --bin-dir DIR   use these binaries instead
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 units=/usr/lib/systemd/system
@@ -81,7 +84,7 @@ in_namespaces() {
     mount -t tmpfs tmpfs /run
     export HOME=$PWD PATH=/usr/sbin:/usr/bin:/sbin:/bin
 
-    echo "--- cargo install"
+    echo "--- the binaries alone"
     PATH="$PWD/cargo/bin:$PATH" put_and_get kvnode dev --ephemeral
 
     echo "--- tarball"
@@ -145,8 +148,12 @@ commit=${SOURCE_COMMIT:-$(git -C "$top" rev-parse HEAD)}
 export commit
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
+if [ "${1:-}" = --bin-dir ]; then
+    install -D -t "$work/cargo/bin" "${2:?--bin-dir needs a directory}"/{kvnode,kvctl}
+else
+    install=$(grep '^cargo install ' "$top/README.md")
+    (cd "$top" && sh -c "$install"' "$@"' sh --quiet --root "$work/cargo")
+fi
 cd "$work"
-install=$(grep '^cargo install ' "$top/README.md")
-(cd "$top" && sh -c "$install"' "$@"' sh --quiet --root "$work/cargo")
 "$top/deploy/package.sh" --bin-dir cargo/bin --out .
 unshare --mount --net --pid --mount-proc --kill-child "$top/tests/install.sh" --in-namespaces

@@ -1,20 +1,27 @@
 #!/usr/bin/env bash
-# Builds the kvnode and kvctl of each frozen version from its commit, into target/frozen/VERSION.
+# Provides the kvnode and kvctl of the last release in target/frozen/VERSION, or those of every
+# release with QUORATE_RELEASES=all. Each is built once, and then kept in the user's cache.
 set -eu
 cd "$(dirname "$0")/../.."
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/quorate/releases/$(rustc --print host-tuple)
+mkdir -p "$cache" target/frozen
 
-for file in tests/frozen/*/COMMIT; do
-    out="$PWD/target/frozen/$(basename "$(dirname "$file")")"
-    [ ! -e "$out/kvctl" ] || [ -L "$out/kvctl" ] || continue
-    rm -rf "$out"
-    # Until the product changes after a release, the test build is that release.
-    if git diff --quiet "$(cat "$file")" -- Cargo.{toml,lock} proto crates ':!crates/*/tests/*'; then
-        mkdir -p "$out"
-        ln -s ../../debug/{kvnode,kvctl} "$out"
-        continue
-    fi
+mapfile -t files < <(printf '%s\n' tests/frozen/*/COMMIT | sort --version-sort)
+# The version under test is frozen before it is released, and is nothing to upgrade from.
+package=$(cargo pkgid --locked quorate-kvnode)
+[ "$(cat "${files[-1]%COMMIT}VERSION")" != "${package##*@}" ] || unset 'files[-1]'
+[ "${QUORATE_RELEASES:-}" = all ] || files=("${files[-1]}")
+for file in "${files[@]}"; do
+    commit=$(cat "$file") link=target/frozen/$(basename "$(dirname "$file")")
+    rm -rf "$link"
+    ln -s "$cache/$commit" "$link"
+    [ ! -d "$cache/$commit" ] || continue
+
+    # The directory gets its name once it is complete.
+    out=$(mktemp -d "$cache/build.XXXXXX")
+    trap 'rm -rf "$out"' EXIT
     mkdir -p "$out/source"
-    git archive --output "$out/source.tar" "$(cat "$file")"
+    git archive --output "$out/source.tar" "$commit"
     tar -xf "$out/source.tar" -C "$out/source"
 
     # Reuse the dependencies that the test build has compiled, but none of our own crates.
@@ -31,4 +38,6 @@ for file in tests/frozen/*/COMMIT; do
         --config=profile.dev.package.quorate-{checker,client,placement,proto,raft}.opt-level=0
     mv "$out/debug/kvnode" "$out/debug/kvctl" "$out"
     rm -rf "$out/debug" "$out/source" "$out/source.tar"
+    # Another checkout may have finished first.
+    mv -T "$out" "$cache/$commit" || rm -r "$out"
 done

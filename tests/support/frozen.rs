@@ -7,8 +7,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_proto::version::FEATURE_LEVEL;
-
 use crate::binaries::repository;
 
 /// If set to a name such as `interface-2`, the tests record the current interface under that name.
@@ -42,13 +40,23 @@ pub fn feature_level(version: &Path) -> u32 {
     levels.find(|(it, _)| it == version).expect("the version's level is listed").1
 }
 
-/// Returns the last version from which an upgrade changes formats.
-///
-/// # Panics
-/// As [`feature_level`].
+/// The directory of the last release before the version under test, which may be frozen already.
 #[must_use]
-pub fn last_of_lower_level() -> PathBuf {
-    versions().into_iter().rfind(|it| feature_level(it) < FEATURE_LEVEL).expect("a release")
+pub fn last() -> PathBuf {
+    let own = env!("CARGO_PKG_VERSION");
+    let is_own =
+        |it: &Path| fs::read_to_string(it.join("VERSION")).is_ok_and(|it| it.trim() == own);
+    versions().into_iter().rfind(|it| !is_own(it)).expect("a release")
+}
+
+/// The releases whose binaries a test runs: the last one or, with `QUORATE_RELEASES=all`, all from
+/// `interface-{first}` on.
+#[must_use]
+pub fn releases_to_run(first: u32) -> Vec<PathBuf> {
+    let all = std::env::var("QUORATE_RELEASES").is_ok_and(|it| it == "all");
+    let last = last();
+    let newest_first = versions_since(first).into_iter().rev().skip_while(|it| *it != last);
+    newest_first.take(if all { usize::MAX } else { 1 }).collect()
 }
 
 /// Returns the directory of the version being recorded, if any.

@@ -12,7 +12,7 @@ use crate::binaries::{repository, test_build};
 pub fn released(version: &Path, program: &str) -> PathBuf {
     let name = version.file_name().expect("a version has a name");
     let path = repository().join("target/frozen").join(name).join(program);
-    assert!(path.is_file(), "{} does not exist; run tests/frozen/build.sh", path.display());
+    assert!(path.is_file(), "{} does not exist; see tests/frozen/build.sh", path.display());
     path
 }
 

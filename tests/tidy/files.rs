@@ -23,12 +23,13 @@ fn files_stay_readable() {
 
 #[test]
 fn nothing_is_ignored_or_left_to_do() {
+    const TIERS: [&str; 2] = [r#"#[ignore = "full tier"]"#, r#"#[ignore = "release tier"]"#];
     let all: Vec<Source> = ["crates", "tests"].into_iter().flat_map(sources).collect();
     let others = all.iter().filter(|source| !source.path.starts_with("tests/tidy"));
     let mut found = hits(others.clone(), &["todo!", "unimplemented!", "dbg!"]);
     for source in others {
         for (line, number) in source.text.lines().map(str::trim).zip(1..) {
-            if line.starts_with("#[ignore") && line != r#"#[ignore = "full tier"]"# {
+            if line.starts_with("#[ignore") && !TIERS.contains(&line) {
                 found.push(format!("{}:{number}: {line}", source.path));
             }
         }

@@ -52,7 +52,7 @@ async fn replicas(cluster: &Cluster) -> BTreeSet<(u64, u64, u64)> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn nodes_of_each_release_are_upgraded_and_rolled_back_under_load() {
-    for version in frozen::versions() {
+    for version in frozen::releases_to_run(1) {
         eprintln!("upgrading from {}", version.display());
         upgrade_from(programs::released(&version, "kvnode"), frozen::feature_level(&version)).await;
     }
@@ -103,7 +103,7 @@ async fn upgrade_from(old: PathBuf, level: u32) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn an_upgrade_of_five_nodes_moves_no_replica() {
-    let release = frozen::last_of_lower_level();
+    let release = frozen::last();
     let mut cluster = Cluster::prepare(ClusterOptions::of(5, 5, &[]));
     for id in cluster.ids() {
         cluster.set_binary(id, Some(programs::released(&release, "kvnode")));

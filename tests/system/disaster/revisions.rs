@@ -193,7 +193,7 @@ async fn a_raise_coexists_with_writes_splits_merges_moves_and_read_replicas() {
 #[ignore = "full tier"]
 async fn released_clients_follow_a_raise() {
     let cluster = start(1, 1, &[]).await;
-    for (version, round) in frozen::versions().into_iter().zip(0..) {
+    for (version, round) in frozen::releases_to_run(1).into_iter().zip(0..) {
         let run = |line: &str| {
             let mut command = Command::new(programs::released(&version, "kvctl"));
             command.args(["--endpoints", &cluster.endpoints()]).args(line.split(' '));

@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 /// Plans a run that injects each fault once.
 pub fn plan(workload: Workload, faults: Vec<FaultKind>) -> Plan {
     let nodes = if faults.iter().any(|kind| kind.needs_five_nodes()) { 5 } else { 3 };
-    let release = faults.contains(&FaultKind::Upgrade).then(frozen::last_of_lower_level);
+    let release = faults.contains(&FaultKind::Upgrade).then(frozen::last);
     let older = release.map(|version| programs::released(&version, "kvnode"));
     Plan { time: Duration::ZERO, nodes, older, ..Plan::new(workload, faults, seed()) }
 }

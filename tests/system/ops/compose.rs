@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
@@ -69,6 +69,8 @@ fn the_cluster_of_containers() {
 /// The compose project of this test.
 struct Project {
     ports: Vec<Port>,
+    /// The directory of `docker-compose.yml`.
+    context: PathBuf,
     base: String,
     profile: String,
     opt_level: String,
@@ -84,23 +86,36 @@ impl Project {
         let alone = File::options().create(true).truncate(false).write(true).open(path);
         let alone = alone.expect("a lock file");
         flock(&alone, FlockOperation::LockExclusive).expect("the lock is waited for");
-        let base = std::env::var("RUST_BASE").unwrap_or_else(|_| made_here());
+        // The directory that tests/deploy/compose-context.sh writes needs no compiler.
+        let (context, base) = match std::env::var_os("QUORATE_COMPOSE_DIR") {
+            Some(directory) => (directory.into(), String::new()),
+            None => {
+                (repository().into(), std::env::var("RUST_BASE").unwrap_or_else(|_| made_here()))
+            }
+        };
         // By default the image is looked at, not its speed: that spares some of the build.
         let of = |name, usual: &str| std::env::var(name).unwrap_or_else(|_| usual.to_owned());
         let (profile, opt_level) = (of("PROFILE", "release"), of("OPT_LEVEL", "1"));
         let directory = tempfile::tempdir().expect("a directory");
-        let project =
-            Project { ports: lease(15), base, profile, opt_level, directory, _alone: alone };
+        let project = Project {
+            ports: lease(15),
+            context,
+            base,
+            profile,
+            opt_level,
+            directory,
+            _alone: alone,
+        };
         project.remove();
         project
     }
 
-    /// A command at the top of the repository, with this project's settings.
+    /// A command in the directory of the Compose file, with this project's settings.
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
         command
             .args(arguments)
-            .current_dir(repository())
+            .current_dir(&self.context)
             .env("COMPOSE_PROJECT_NAME", PROJECT)
             .env("RUST_BASE", &self.base)
             .env("PROFILE", &self.profile)

@@ -24,7 +24,7 @@ const RECREATIONS: &[(&str, &str)] = &[
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn released_commands_have_the_same_effect_on_old_and_new_nodes() {
-    for version in frozen::versions_since(3) {
+    for version in frozen::releases_to_run(3) {
         let (mut cluster, seen) = (prepare(), &mut BTreeSet::new());
         for (name, more) in
             [("local.json", ""), ("spanning.json", r#", {"op": "increment", "key": "z"}"#)]

@@ -68,7 +68,7 @@ async fn each_released_kvctl_works_beside_named_keyspaces() {
     kvctl(&cluster, "keyspace create events --partition round-robin --lanes 2 --readers 1", 0);
     kvctl(&cluster, "keyspace alter default --readers 1", 0);
     cluster.settle().await.expect("the read replicas are added");
-    for version in frozen::versions() {
+    for version in frozen::releases_to_run(1) {
         let run = |line: &str| run_released(&version, &cluster, line);
         run("put named-0 1");
         run("incr named-0");

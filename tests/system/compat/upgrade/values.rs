@@ -212,7 +212,7 @@ async fn large_values_move_once_the_last_node_is_upgraded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[ignore = "release tier"]
 async fn the_large_values_of_a_release_move_despite_kills() {
     let versions = frozen::versions().into_iter();
     let version = versions.rev().find(|it| frozen::feature_level(it) == VALUES_LEVEL - 1);

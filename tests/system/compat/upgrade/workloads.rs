@@ -51,7 +51,7 @@ async fn every_kind_of_keyspace_is_upgraded_under_load() {
 async fn a_crdt_map_is_upgraded_under_load() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
     for id in cluster.ids() {
-        cluster.set_binary(id, Some(programs::released(&frozen::last_of_lower_level(), "kvnode")));
+        cluster.set_binary(id, Some(programs::released(&frozen::last(), "kvnode")));
     }
     cluster.start_all().await;
     kvctl(&cluster, "keyspace create map --type map --shards 1", 0);
