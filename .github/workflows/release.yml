@@ -1,10 +1,8 @@
-# Builds the packages of a version tag, and attaches them to a draft release.
+# Builds the packages of the last frozen version, and attaches them to a draft release.
 # See docs/internals/releasing.md.
 name: Release
 
-on:
-  push:
-    tags: ["v[0-9]*"]
+on: workflow_dispatch
 
 permissions: {}
 
@@ -16,22 +14,36 @@ jobs:
     timeout-minutes: 120
     permissions:
       contents: read
+    outputs:
+      commit: ${{ steps.frozen.outputs.commit }}
+      version: ${{ steps.frozen.outputs.version }}
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - name: Check that the tag names the version
+      - name: Find the frozen commit
+        id: frozen
+        run: |
+          frozen=$(printf '%s\n' tests/frozen/interface-* | sort --version-sort | tail -n 1)
+          echo "commit=$(cat "$frozen/COMMIT")" >>"$GITHUB_OUTPUT"
+          echo "version=$(cat "$frozen/VERSION")" >>"$GITHUB_OUTPUT"
+      - uses: actions/checkout@v6
+        with:
+          ref: ${{ steps.frozen.outputs.commit }}
+          persist-credentials: false
+      - name: Check that the commit has the frozen version
+        env:
+          VERSION: ${{ steps.frozen.outputs.version }}
         run: |
           package=$(cargo pkgid --locked quorate-kvnode)
-          version=${package##*@}
-          if [ "$GITHUB_REF_NAME" != "v$version" ]; then
-            echo "the tag is $GITHUB_REF_NAME, but Cargo.toml has version $version" >&2
+          if [ "$VERSION" != "${package##*@}" ]; then
+            echo "$VERSION is frozen, but Cargo.toml has version ${package##*@}" >&2
             exit 1
           fi
       - name: Build the packages and their checksums
         env:
           DEB_MAINTAINER: ${{ vars.DEB_MAINTAINER }}
-          SOURCE_COMMIT: ${{ github.sha }}
+          SOURCE_COMMIT: ${{ steps.frozen.outputs.commit }}
         run: |
           deploy/package.sh --out target/packages
           apt-get update -qq && apt-get install -y -qq python3-venv
@@ -59,9 +71,11 @@ jobs:
           name: packages
       - name: Create a draft release
         env:
+          COMMIT: ${{ needs.build.outputs.commit }}
+          VERSION: ${{ needs.build.outputs.version }}
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}
         run: |
           sha256sum --check SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag \
-            --title "Quorate ${GITHUB_REF_NAME#v}" --notes "" quorate* SHA256SUMS
+          gh release create "v$VERSION" --draft --target "$COMMIT" \
+            --title "Quorate $VERSION" --notes "" quorate* SHA256SUMS
