@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 use quorate_harness::namespaces::can_enter;
 use quorate_harness::slow_disk::SlowDisk;
 
+use crate::binaries::BIN_DIR;
 use crate::disks::SmallDisk;
 
 /// A test prerequisite.
@@ -54,6 +55,8 @@ pub enum Need {
     Systemd,
     /// promtool, of Debian's package `prometheus`.
     Promtool,
+    /// Optimised builds of `kvnode` and `kvctl`.
+    ReleaseBinaries,
 }
 
 /// Prerequisites that CI may lack. grpcurl is not packaged, and the Python tests also cover server
@@ -108,6 +111,7 @@ impl fmt::Display for Need {
             }
             Self::Systemd => "systemd-analyze (Debian's package systemd)",
             Self::Promtool => "promtool (Debian's package prometheus)",
+            Self::ReleaseBinaries => "release binaries in QUORATE_BIN_DIR",
         })
     }
 }
@@ -160,6 +164,7 @@ impl Need {
             }
             Self::Systemd => succeeds("systemd-analyze", &["--version"]),
             Self::Promtool => succeeds("promtool", &["--version"]),
+            Self::ReleaseBinaries => !cfg!(debug_assertions) || std::env::var_os(BIN_DIR).is_some(),
         }
     }
 }

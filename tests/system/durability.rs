@@ -6,7 +6,7 @@ mod cloned_dirs;
 pub(crate) mod crash_points;
 pub(crate) mod damage;
 pub(crate) mod faults;
-mod kills;
+pub(crate) mod kills;
 mod lost_coordinators;
 mod power_cuts;
 mod restarts;

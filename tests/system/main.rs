@@ -16,4 +16,5 @@ mod keyspaces;
 mod leases;
 mod ops;
 mod security;
+mod timing;
 mod transactions;

@@ -8,6 +8,7 @@ mod no_secret;
 mod peer_auth;
 mod protocol_abuse;
 mod secret_rotation;
+pub(crate) mod throttling;
 mod tls;
 mod users;
 

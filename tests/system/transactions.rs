@@ -4,7 +4,7 @@ mod access;
 mod intents;
 mod limits;
 mod programs;
-mod recovery;
+pub(crate) mod recovery;
 mod remote;
 mod replication;
 mod sessions;

@@ -16,11 +16,13 @@ use quorate_tests::slow_disk::SlowDisk;
 use quorate_tests::{Cluster, ClusterOptions, slots, until_async};
 use serde_json::Value;
 
+use crate::timing;
+
 /// The duration of each part.
 const PART: Duration = Duration::from_secs(4);
 
-/// The maximum number of attempts at a throughput comparison.
-const ROUNDS: usize = 4;
+/// The rounds of a throughput comparison.
+const ROUNDS: usize = 3;
 
 /// Runs `kvctl bench put` for this time and with these arguments; its report.
 fn bench(cluster: &Cluster, time: Duration, arguments: &[&str]) -> Value {
@@ -54,19 +56,18 @@ fn counted(cluster: &Cluster) -> (f64, f64) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn at_three_times_the_load_half_of_the_peak_is_reached_and_few_outcomes_are_unknown() {
-    slots::run_alone();
+    if !timing::begin() {
+        return;
+    }
     let cluster = Cluster::start(ClusterOptions::default()).await;
-    // Throughput on a shared machine can halve between samples. A collapse under overload shows in
-    // every round, so one good round is enough.
     for is_unary in [false, true] {
-        let failed: Vec<_> =
-            (0..ROUNDS).map_while(|_| overload(&cluster, is_unary).err()).collect();
-        assert!(failed.len() < ROUNDS, "unary: {is_unary}\n{}", failed.join("\n"));
+        let shares = (0..ROUNDS).map(|_| overload(&cluster, is_unary)).collect();
+        assert!(timing::median("throughput / peak", shares) >= 0.5, "unary: {is_unary}");
     }
 }
 
-/// Overloads the cluster once, and returns the first expectation that was not met.
-fn overload(cluster: &Cluster, is_unary: bool) -> Result<(), String> {
+/// Overloads the cluster once and checks the outcomes. Returns the share of the peak that is left.
+fn overload(cluster: &Cluster, is_unary: bool) -> f64 {
     let mode: &[&str] = if is_unary { &["--unary"] } else { &[] };
     let run = |load: &[&str]| bench(cluster, PART, &[load, mode].concat());
     let measure_peak = || number(&run(&["--clients", "256"]), "per_second");
@@ -94,14 +95,11 @@ fn overload(cluster: &Cluster, is_unary: bool) -> Result<(), String> {
         (shed > 0.0 || !is_unary, "no load was shed"),
         (number(&report, "unknown") <= few, "too many unknown outcomes"),
         (others <= few, "too many failures other than OVERLOADED"),
-        (goodput >= peak / 2.0, "throughput fell below half of the peak"),
         (puts <= 1.5 * calls, "too many retries"),
     ] {
-        if !holds {
-            return Err(format!("{problem}: {said}"));
-        }
+        assert!(holds, "{problem}: {said}");
     }
-    Ok(())
+    goodput / peak
 }
 
 /// How often followers missed their leader, as far as they have noticed it.

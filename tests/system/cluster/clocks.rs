@@ -16,7 +16,7 @@ use quorate_tests::{Cluster, ClusterOptions, until_async};
 const OFF: u64 = 1;
 
 /// By how much, in milliseconds: seconds, an hour, a year.
-const OFFSETS_MS: [i64; 5] = [-3_000, 3_000, -3_600_000, 3_600_000, 365 * 24 * 3_600_000];
+pub const OFFSETS_MS: [i64; 5] = [-3_000, 3_000, -3_600_000, 3_600_000, 365 * 24 * 3_600_000];
 
 /// Writes of one run, half of them in sessions of their own.
 const WRITES: u32 = 300;
@@ -24,22 +24,12 @@ const WRITES: u32 = 300;
 /// Tasks that write at the same time.
 const TASKS: u32 = 8;
 
-/// A cluster for each offset, all at the same time: most of it is waiting for leaderships to come
-/// back to the node that was started again. A worker for each, since some waits block.
-#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
-#[ignore = "full tier"]
-async fn session_writes_continue_at_full_rate_through_every_node_whatever_one_clock_shows() {
-    let runs = OFFSETS_MS.map(|offset| tokio::spawn(session_writes_continue(offset)));
-    for run in runs {
-        run.await.expect("it ends as it should");
-    }
-}
-
-async fn session_writes_continue(offset: i64) {
+/// Returns how many times as long writes take once one clock is off by `offset` milliseconds.
+pub async fn slowdown_of_session_writes(offset: i64) -> f64 {
     let mut cluster = Cluster::start(ClusterOptions::default()).await;
     all_lead(&cluster).await;
     every_shard_takes_the_sessions_of_every_node(&cluster, 0).await;
-    let sound = write_through_every_node(&cluster, 0).await;
+    let sound = median_time_of_writes(&cluster, 0).await;
     cluster.stop(OFF);
     cluster.start_node_with(OFF, &["--clock-offset-ms", &offset.to_string()]);
     cluster.wait_ready().await;
@@ -47,12 +37,17 @@ async fn session_writes_continue(offset: i64) {
     every_shard_takes_the_sessions_of_every_node(&cluster, offset).await;
     the_clock_is_named(&cluster, offset).await;
     each_kvctl_writes_through_the_wrong_node(&cluster, offset);
-    let took = write_through_every_node(&cluster, offset).await;
-    eprintln!("{offset} ms off: {took:?}; no clock off: {sound:?}");
-    // The floor keeps a baseline from an idle moment from making the limit tight.
-    let limit = sound.max(Duration::from_secs(2)) * 10;
-    assert!(took < limit, "{offset} ms off: {took:?}, and with no clock off {sound:?}");
+    let took = median_time_of_writes(&cluster, offset).await;
     cluster.wait_converged().await;
+    took.div_duration_f64(sound)
+}
+
+async fn median_time_of_writes(cluster: &Cluster, offset: i64) -> Duration {
+    let mut times = Vec::new();
+    for _ in 0..9 {
+        times.push(write_through_every_node(cluster, offset).await);
+    }
+    crate::timing::median(&format!("{offset} ms off"), times)
 }
 
 /// Writes an unreplicated key of node 1 while that knows only its own wrong clock, and then starts

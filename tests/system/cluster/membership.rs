@@ -131,6 +131,14 @@ fn plain_client(cluster: &Cluster) -> impl Future<Output = (Duration, usize, usi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_become_five_and_three_again_under_load() {
+    let (gap, failed, all) = grow_and_shrink_under_load().await;
+    // These detect a stall on a busy machine. The suite `timing` has the real bounds.
+    assert!(gap < Duration::from_secs(24) && failed * 10 < all);
+}
+
+/// Adds, replaces and removes nodes, and splits and merges shards. Returns what [`plain_client`]
+/// saw meanwhile.
+pub async fn grow_and_shrink_under_load() -> (Duration, usize, usize) {
     let mut cluster = start(3, SHARDS, &[]).await;
     let (load, history) =
         (LoadConfig::new(Workload::Register, 1), cluster.directory().join("history"));
@@ -161,7 +169,6 @@ async fn three_nodes_become_five_and_three_again_under_load() {
     assert!(!kvctl(&cluster, "events", 0).contains("damaged"));
     let (gap, failed, all) = plain.await;
     println!("a shard was at most {gap:?} without a write; {failed} of {all} puts failed");
-    assert!(gap < Duration::from_millis(2 * 1_200) * 10 && failed * 10 < all);
     let recorded = work.finish().await.expect("the history can be read");
     let report = check_history(&recorded.history, &Options::default());
     assert_eq!((report.verdict, &recorded.violations[..]), (Verdict::Valid, &[][..]), "{report}");
@@ -169,6 +176,7 @@ async fn three_nodes_become_five_and_three_again_under_load() {
     cluster.kill_all();
     cluster.start_all().await;
     is_whole(&cluster).await;
+    (gap, failed, all)
 }
 
 #[tokio::test(flavor = "multi_thread")]

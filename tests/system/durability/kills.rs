@@ -11,7 +11,7 @@ use quorate_harness::progress::Progress;
 use quorate_harness::run::{Plan, run};
 use quorate_harness::workload::Workload;
 
-/// Ten times what is expected: this machine may be busy with other things.
+/// Detects a stall on a busy machine. The suite `timing` has the real bound.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 fn number(variable: &str) -> Option<u64> {
@@ -21,20 +21,28 @@ fn number(variable: &str) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_kill_loses_what_was_acknowledged() {
-    let seed = quorate_tests::seed();
     let kinds = FaultKind::named("kill").expect("the kills");
     let kills = number("QUORATE_KILLS").unwrap_or(12) as usize;
     assert!(kills >= kinds.len(), "at least one kill of each kind");
-    let faults = kinds.iter().copied().cycle().take(kills).collect();
-    let usual = Plan::new(Workload::Register, kinds, seed);
-    let plan = Plan { time: Duration::ZERO, faults, ..usual };
+    let silences = leader_outages(&plan(kinds.into_iter().cycle().take(kills).collect())).await;
+    assert!(silences.iter().all(|outage| *outage < SILENCE_MAX), "{silences:?}");
+}
+
+/// Plans a run that injects exactly these faults.
+pub fn plan(faults: Vec<FaultKind>) -> Plan {
+    // `Plan::new` would drop the repetitions.
+    let usual = Plan::new(Workload::Register, Vec::new(), quorate_tests::seed());
+    Plan { time: Duration::ZERO, faults, ..usual }
+}
+
+/// Executes a plan, which must be valid. Returns the write outage after each kill of a leader.
+pub async fn leader_outages(plan: &Plan) -> Vec<Duration> {
     let directory = tempfile::tempdir().expect("a directory for the history");
-    let outcome = run(&plan, directory.path(), &Progress::new()).await.expect("it is writable");
+    let outcome = run(plan, directory.path(), &Progress::new()).await.expect("it is writable");
     eprintln!("{}", outcome.report);
     assert_eq!(outcome.report.verdict, Verdict::Valid, "{}", plan.command());
     assert!(outcome.report.counts.answered > 2_000, "the clients were busy");
-    assert!(outcome.episodes.len() >= kills, "{}", outcome.episodes.len());
+    assert!(outcome.episodes.len() >= plan.faults.len(), "{}", outcome.episodes.len());
     let leaders = outcome.episodes.iter().filter(|episode| episode.kind == FaultKind::KillLeader);
-    let silences: Vec<Duration> = leaders.map(|episode| episode.outage).collect();
-    assert!(silences.iter().all(|outage| *outage < SILENCE_MAX), "{silences:?}");
+    leaders.map(|episode| episode.outage).collect()
 }

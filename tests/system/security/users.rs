@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use quorate_client::api::change_auth_request::Change;
 use quorate_client::api::kv_client::KvClient;
 use quorate_client::api::*;
-use quorate_client::{Client, ClientConfig};
 use quorate_tests::cluster::{ADMIN, TIMEOUT};
 use quorate_tests::raw::{at, failure};
 use quorate_tests::{Cluster, ClusterOptions, Exit, Network, binaries, until_async};
@@ -304,106 +303,4 @@ async fn a_reset_needs_the_disks_of_a_majority() {
     cluster.start_all().await;
     cluster.change_auth(Change::AddRole("last".into())).await;
     assert_eq!(cluster.client().auth().await.expect("the state").mode(), AuthMode::Enabled);
-}
-
-/// The 99th percentile of a thousand gets that follow each other, or of those of five seconds.
-async fn slowest(client: &Client) -> Duration {
-    let (mut times, start) = (Vec::new(), Instant::now());
-    while times.len() < 1_000 && start.elapsed() < Duration::from_secs(5) {
-        let began = Instant::now();
-        client.get("a/1").await.expect("it has no limit");
-        times.push(began.elapsed());
-    }
-    times.sort();
-    times[times.len() * 99 / 100]
-}
-
-/// The time that ten refused calls take together, of calls that follow each other.
-async fn time_of_ten_refusals(is_served: impl AsyncFn() -> bool) -> Duration {
-    let (mut times, start) = (Vec::new(), Instant::now());
-    while times.len() < 10 {
-        let began = Instant::now();
-        if !is_served().await {
-            times.push(began.elapsed());
-        }
-        assert!(start.elapsed() < TIMEOUT, "{} were refused", times.len());
-    }
-    times.into_iter().sum()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_principal_at_ten_times_its_share_is_throttled() {
-    // A debug build on a busy machine may be too slow to exceed a larger share.
-    assert_throttled(20).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
-async fn a_principal_at_ten_times_its_share_gets_its_share_and_slows_no_other() {
-    let (alone, beside) = assert_throttled(200).await;
-    // Ten times the bound of twice, and never less than what tests beside this one cost.
-    assert!(beside < (alone * 20).max(Duration::from_millis(200)));
-}
-
-/// Checks that a flooding principal is held to its limit. Returns the p99 latency of another
-/// principal before and during the flood.
-async fn assert_throttled(share: u32) -> (Duration, Duration) {
-    let cluster = start(&[]).await;
-    for user in ["ada", "hog"] {
-        cluster.add_user(user, owns("a/")).await;
-    }
-    let limits = PrincipalLimits { requests_per_second: share.into(), ..Default::default() };
-    cluster
-        .change_auth(Change::SetLimits(SetLimits { user: "hog".into(), limits: Some(limits) }))
-        .await;
-    cluster.enable_auth().await;
-    let ada = client_of(&cluster, "ada");
-    slowest(&ada).await;
-    let alone = slowest(&ada).await;
-    let hog = cluster.certificates().of_user("hog");
-    let kv = KvClient::new(Cluster::channel_to(&cluster.endpoint(1), Some(&hog)));
-    let (began, mut calls) = (Instant::now(), tokio::task::JoinSet::new());
-    let mut turns = tokio::time::interval(Duration::from_secs(1) / (10 * share));
-    // A busy machine must not pile up calls in this process, which measures too.
-    let mut ends = Vec::new();
-    let floods = async {
-        loop {
-            turns.tick().await;
-            if calls.len() >= 256 {
-                ends.extend(calls.join_next().await.map(|end| end.expect("no panic")));
-            }
-            let (mut kv, put) =
-                (kv.clone(), PutRequest { key: "a/2".into(), ..Default::default() });
-            calls.spawn(async move { kv.put(put).await.err() });
-        }
-    };
-    let measures = async {
-        // Its burst is used up by then.
-        slowest(&ada).await;
-        slowest(&ada).await
-    };
-    let beside = tokio::select! { beside = measures => beside, () = floods => unreachable!() };
-    ends.extend(calls.join_all().await);
-    let (served, time) = (ends.iter().filter(|end| end.is_none()).count(), began.elapsed());
-    println!("p99 alone {alone:?}, beside {beside:?}; {served} of {} in {time:?}", ends.len());
-    assert!(served > 0 && served as f64 <= f64::from(share) * (time.as_secs_f64() + 1.0));
-    let refused = failure(ends.iter().flatten().next().expect("some are refused"));
-    assert!(refused.reason() == Reason::Overloaded && refused.retry_after.is_some(), "{refused:?}");
-
-    // A caller that asks again at once gets ten refusals a second.
-    let unary = async || {
-        let put = PutRequest { key: "a/2".into(), ..Default::default() };
-        kv.clone().put(put).await.is_ok()
-    };
-    let config = ClientConfig::new([cluster.endpoint(1)]).expect("an endpoint").without_retries();
-    let client = Client::new(config.tls(hog, Some("localhost")).expect("the files of TLS"));
-    let pipelined = async || client.put("a/2", "").await.is_ok();
-    let limits = PrincipalLimits { requests_per_second: 10, ..Default::default() };
-    cluster
-        .change_auth(Change::SetLimits(SetLimits { user: "hog".into(), limits: Some(limits) }))
-        .await;
-    for took in [time_of_ten_refusals(unary).await, time_of_ten_refusals(pipelined).await] {
-        assert!(took >= Duration::from_secs(1), "{took:?}");
-    }
-    (alone, beside)
 }

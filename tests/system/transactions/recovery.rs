@@ -15,7 +15,7 @@ const FREE_WITHIN: Duration = Duration::from_secs(8);
 
 /// Crashes the coordinator of a transfer at `step`, and returns whether the transfer committed. The
 /// node stays down until the keys are free.
-async fn crash_at(cluster: &mut Cluster, step: &str) -> bool {
+async fn crash_at(cluster: &mut Cluster, step: &str, free_within: Duration) -> bool {
     let keys = accounts(step);
     let sent = in_session(cluster, request("", transfer(&keys))).await;
     // A transfer by the operator also keeps the leadership there.
@@ -28,7 +28,7 @@ async fn crash_at(cluster: &mut Cluster, step: &str) -> bool {
     let [from, to] = balances(&client, &keys).await;
     assert!(from == -to && to <= 1, "{step}: {from} and {to}");
     client.commit(transfer(&keys)).timeout(TIMEOUT).await.expect("the keys are free");
-    assert!(crashed.elapsed() < FREE_WITHIN, "{step}: {:?}", crashed.elapsed());
+    assert!(crashed.elapsed() < free_within, "{step}: {:?}", crashed.elapsed());
     let committed = to == 1;
     match response {
         Ok(_) => assert!(committed, "{step}"),
@@ -43,8 +43,12 @@ async fn crash_at(cluster: &mut Cluster, step: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_keys_of_a_dead_coordinator_are_free_after_one_election() {
-    assert!(!crash_at(&mut start(3).await, "TxnPrepared").await);
+async fn the_keys_of_a_dead_coordinator_are_freed() {
+    assert_keys_are_freed(FREE_WITHIN).await;
+}
+
+pub async fn assert_keys_are_freed(within: Duration) {
+    assert!(!crash_at(&mut start(3).await, "TxnPrepared", within).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,11 +56,11 @@ async fn the_keys_of_a_dead_coordinator_are_free_after_one_election() {
 async fn a_coordinator_that_dies_at_any_step_commits_all_or_nothing() {
     let mut cluster = start(3).await;
     for step in ["TxnBegun", "TxnShardPrepared", "TxnPrepared"] {
-        assert!(!crash_at(&mut cluster, step).await, "{step}");
+        assert!(!crash_at(&mut cluster, step, FREE_WITHIN).await, "{step}");
     }
-    crash_at(&mut cluster, "TxnDecideProposed").await;
+    crash_at(&mut cluster, "TxnDecideProposed", FREE_WITHIN).await;
     for step in ["TxnDecided", "TxnShardResolved", "TxnResolved"] {
-        assert!(crash_at(&mut cluster, step).await, "{step}");
+        assert!(crash_at(&mut cluster, step, FREE_WITHIN).await, "{step}");
     }
     cluster.wait_converged().await;
 }

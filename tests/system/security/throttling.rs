@@ -1,0 +1,126 @@
+//! A user who exceeds a rate limit.
+
+use std::time::{Duration, Instant};
+
+use quorate_client::api::change_auth_request::Change;
+use quorate_client::api::kv_client::KvClient;
+use quorate_client::api::{PrincipalLimits, PutRequest, Reason, SetLimits};
+use quorate_client::{Client, ClientConfig};
+use quorate_tests::Cluster;
+use quorate_tests::cluster::TIMEOUT;
+use quorate_tests::raw::failure;
+use tonic::transport::Channel;
+
+use super::{client_of, owns, start};
+
+/// What a flooding user got, and another user's latency before and during the flood.
+#[derive(Debug)]
+pub struct Flood {
+    pub served_per_second: f64,
+    pub p99_alone: Duration,
+    pub p99_beside: Duration,
+}
+
+/// The 99th percentile of gets that follow each other for two seconds.
+async fn slowest(client: &Client) -> Duration {
+    let (mut times, start) = (Vec::new(), Instant::now());
+    while start.elapsed() < Duration::from_secs(2) {
+        let began = Instant::now();
+        client.get("a/1").await.expect("it has no limit");
+        times.push(began.elapsed());
+    }
+    times.sort();
+    times[times.len() * 99 / 100]
+}
+
+/// The time that ten refused calls take together, of calls that follow each other.
+async fn time_of_ten_refusals(is_served: impl AsyncFn() -> bool) -> Duration {
+    let (mut times, start) = (Vec::new(), Instant::now());
+    while times.len() < 10 {
+        let began = Instant::now();
+        if !is_served().await {
+            times.push(began.elapsed());
+        }
+        assert!(start.elapsed() < TIMEOUT, "{} were refused", times.len());
+    }
+    times.into_iter().sum()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_principal_at_ten_times_its_share_is_throttled() {
+    // A debug build on a busy machine may be too slow to exceed a larger share.
+    assert_throttled(20, 1).await;
+}
+
+/// Checks that a user is held to its limit in each of several floods.
+pub async fn assert_throttled(share: u32, rounds: usize) -> Vec<Flood> {
+    let cluster = start(&[]).await;
+    for user in ["ada", "hog"] {
+        cluster.add_user(user, owns("a/")).await;
+    }
+    let limits = PrincipalLimits { requests_per_second: share.into(), ..Default::default() };
+    cluster
+        .change_auth(Change::SetLimits(SetLimits { user: "hog".into(), limits: Some(limits) }))
+        .await;
+    cluster.enable_auth().await;
+    let ada = client_of(&cluster, "ada");
+    slowest(&ada).await;
+    let hog = cluster.certificates().of_user("hog");
+    let kv = KvClient::new(Cluster::channel_to(&cluster.endpoint(1), Some(&hog)));
+    let mut floods = Vec::new();
+    for _ in 0..rounds {
+        floods.push(flood(&kv, share, &ada).await);
+    }
+
+    // A caller that asks again at once gets ten refusals a second.
+    let unary = async || {
+        let put = PutRequest { key: "a/2".into(), ..Default::default() };
+        kv.clone().put(put).await.is_ok()
+    };
+    let config = ClientConfig::new([cluster.endpoint(1)]).expect("an endpoint").without_retries();
+    let client = Client::new(config.tls(hog, Some("localhost")).expect("the files of TLS"));
+    let pipelined = async || client.put("a/2", "").await.is_ok();
+    let limits = PrincipalLimits { requests_per_second: 10, ..Default::default() };
+    cluster
+        .change_auth(Change::SetLimits(SetLimits { user: "hog".into(), limits: Some(limits) }))
+        .await;
+    for took in [time_of_ten_refusals(unary).await, time_of_ten_refusals(pipelined).await] {
+        assert!(took >= Duration::from_secs(1), "{took:?}");
+    }
+    floods
+}
+
+/// Sends ten times `share` through `kv`, while `other` measures its latency.
+async fn flood(kv: &KvClient<Channel>, share: u32, other: &Client) -> Flood {
+    let alone = slowest(other).await;
+    let (began, mut calls) = (Instant::now(), tokio::task::JoinSet::new());
+    let mut turns = tokio::time::interval(Duration::from_secs(1) / (10 * share));
+    // A busy machine must not pile up calls in this process, which measures too.
+    let mut ends = Vec::new();
+    let floods = async {
+        loop {
+            turns.tick().await;
+            if calls.len() >= 256 {
+                ends.extend(calls.join_next().await.map(|end| end.expect("no panic")));
+            }
+            let (mut kv, put) =
+                (kv.clone(), PutRequest { key: "a/2".into(), ..Default::default() });
+            calls.spawn(async move { kv.put(put).await.err() });
+        }
+    };
+    let measures = async {
+        // Its burst is used up by then.
+        slowest(other).await;
+        slowest(other).await
+    };
+    let beside = tokio::select! { beside = measures => beside, () = floods => unreachable!() };
+    ends.extend(calls.join_all().await);
+    let (served, time) = (ends.iter().filter(|end| end.is_none()).count(), began.elapsed());
+    println!("p99 alone {alone:?}, beside {beside:?}; {served} of {} in {time:?}", ends.len());
+    assert!(served > 0 && served as f64 <= f64::from(share) * (time.as_secs_f64() + 1.0));
+    let refused = failure(ends.iter().flatten().next().expect("some are refused"));
+    assert!(refused.reason() == Reason::Overloaded && refused.retry_after.is_some(), "{refused:?}");
+    // The burst of one second does not count towards the rate.
+    let served_per_second = (served as f64 - f64::from(share)) / time.as_secs_f64();
+    Flood { served_per_second, p99_alone: alone, p99_beside: beside }
+}

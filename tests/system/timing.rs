@@ -1,0 +1,95 @@
+//! Latencies and outages, measured alone and held to the figures of docs/sizing.md#known-costs.
+//!
+//! Other suites run the same scenarios beside other tests, with bounds that only detect a stall.
+
+use std::time::Duration;
+
+use quorate_harness::faults::FaultKind;
+use quorate_harness::run::Plan;
+use quorate_tests::needs::{Need, met};
+use quorate_tests::slots;
+
+use crate::cluster::{clocks, membership};
+use crate::durability::kills;
+use crate::security::throttling;
+use crate::transactions::recovery;
+
+/// The default of `--election-min`.
+const ELECTION_MIN: Duration = Duration::from_millis(600);
+/// The longest outage that the manual gives for the replacement of a leader.
+const FAILOVER_MAX: Duration = Duration::from_millis(3_100);
+/// The longest pause that the manual gives for a split or merge.
+const PAUSE_MAX: Duration = Duration::from_millis(1_200);
+
+/// Takes the machine for the calling test. Returns false if the test must be skipped.
+#[must_use]
+pub fn begin() -> bool {
+    let can_measure = met(std::thread::current().name().unwrap_or("timing"), Need::ReleaseBinaries);
+    if can_measure {
+        slots::run_alone();
+    }
+    can_measure
+}
+
+/// Prints the samples, and returns their median.
+pub fn median<T: Copy + PartialOrd + std::fmt::Debug>(what: &str, mut samples: Vec<T>) -> T {
+    println!("{what}: {samples:.2?}");
+    samples.sort_by(|a, b| a.partial_cmp(b).expect("a number"));
+    samples[samples.len() / 2]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_killed_leader_is_replaced_without_an_election_timeout() {
+    if !begin() {
+        return;
+    }
+    let plan = Plan { defaults: true, ..kills::plan(vec![FaultKind::KillLeader; 7]) };
+    let outages = kills::leader_outages(&plan).await;
+    assert!(outages.iter().all(|outage| *outage <= FAILOVER_MAX), "{outages:?}");
+    assert!(median("outages", outages) < ELECTION_MIN);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn changes_of_members_and_shards_pause_writes_only_briefly() {
+    if !begin() {
+        return;
+    }
+    let (pause, failed, all) = membership::grow_and_shrink_under_load().await;
+    assert!(pause <= PAUSE_MAX, "{pause:?}");
+    // The scenario kills a node, which fails the writes that are in flight to it.
+    assert!(failed * 100 < all, "{failed} of {all} puts failed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_user_at_ten_times_its_limit_gets_its_rate_and_slows_others_only_as_documented() {
+    if !begin() {
+        return;
+    }
+    let floods = throttling::assert_throttled(200, 7).await;
+    assert!(floods.iter().all(|it| it.served_per_second >= 0.9 * 200.0), "{floods:?}");
+    let slowdowns = floods.iter().map(|it| it.p99_beside.div_duration_f64(it.p99_alone));
+    assert!(median("p99 beside the flood / alone", slowdowns.collect()) <= 2.6);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn session_writes_keep_half_their_rate_through_every_node_whatever_one_clock_shows() {
+    if !begin() {
+        return;
+    }
+    for offset in clocks::OFFSETS_MS {
+        let slowdown = clocks::slowdown_of_session_writes(offset).await;
+        assert!(slowdown < 2.0, "{offset} ms off: {slowdown:.2} times as slow");
+    }
+}
+
+/// Only the test build has crash points, so this measures debug binaries.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn the_keys_of_a_dead_coordinator_are_free_after_one_failover() {
+    slots::run_alone();
+    recovery::assert_keys_are_freed(FAILOVER_MAX).await;
+}
