@@ -48,7 +48,8 @@ class DevCluster:
 
     def launch(self) -> bool:
         """Returns false if it exits, as it does if a port is taken."""
-        self.port = random.randrange(10_000, 30_000)
+        # Below the ports that the Rust tests lease.
+        self.port = random.randrange(10_000, 20_000)
         flags = f"--nodes {self.size} --shards {self.shards} --base-port {self.port}".split()
         with open(self.path / "output", "wb") as output:
             process = subprocess.Popen(

@@ -25,6 +25,8 @@ pub enum Need {
     PythonGrpc,
     /// As [`Need::PythonGrpc`], plus h2.
     PythonH2,
+    /// Chromium, and Python 3 with Playwright.
+    Browser,
     /// curl.
     Curl,
     /// grpcurl.
@@ -88,6 +90,7 @@ impl fmt::Display for Need {
             Self::PythonH2 => {
                 "Python 3 with grpcio, grpcio-tools, grpcio-status, grpcio-reflection and h2"
             }
+            Self::Browser => "chromium, and Python 3 with playwright",
             Self::Curl => "curl",
             Self::Grpcurl => "grpcurl",
             Self::Setsid => "setsid (util-linux)",
@@ -131,6 +134,10 @@ impl Need {
             }
             Self::PythonH2 => {
                 Self::PythonGrpc.is_met() && succeeds("python3", &["-c", "import h2"])
+            }
+            Self::Browser => {
+                succeeds("chromium", &["--version"])
+                    && succeeds("python3", &["-c", "import playwright"])
             }
             Self::Curl => succeeds("curl", &["--version"]),
             Self::Grpcurl => succeeds("grpcurl", &["-version"]),

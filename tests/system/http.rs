@@ -1,6 +1,7 @@
 //! The HTTP API, through curl, and the Monitor service. `tests/console` drives the console.
 
 mod access;
+mod console;
 mod dev;
 mod keys;
 mod monitor;
