@@ -23,10 +23,14 @@ def encoded(data: str | bytes) -> str:
     return base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
 
 
+def pressure() -> str:
+    return subprocess.getoutput("grep -s ^some /proc/pressure/*")
+
+
 def until(condition: Callable[[], object], what: str) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        assert time.monotonic() < deadline, f"timed out waiting for {what}; {pressure()}"
         time.sleep(0.1)
 
 

@@ -18,10 +18,14 @@ PATIENCE = 40
 NODES = (1, 2, 3)
 
 
+def pressure() -> str:
+    return subprocess.getoutput("grep -s ^some /proc/pressure/*")
+
+
 def until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + PATIENCE
     while not condition():
-        assert time.monotonic() < deadline, "the condition never held"
+        assert time.monotonic() < deadline, f"the condition never held; {pressure()}"
         time.sleep(0.05)
 
 

@@ -41,8 +41,12 @@ def spawn(function: Callable[..., object], *arguments: object) -> threading.Thre
     return thread
 
 
+def pressure() -> str:
+    return subprocess.getoutput("grep -s ^some /proc/pressure/*")
+
+
 def until(what: str, condition: Callable[[], object], seconds: float = 240) -> None:
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, f"waited {seconds} s until {what}"
+        assert time.monotonic() < deadline, f"waited {seconds} s until {what}; {pressure()}"
         time.sleep(0.5)
