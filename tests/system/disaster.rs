@@ -17,6 +17,6 @@ mod rollback;
 mod s3;
 mod service;
 mod shard_recovery;
-mod support;
+pub mod support;
 mod transfer;
 mod users;

@@ -53,7 +53,7 @@ fn prepare(nodes: u64, arguments: &[&str]) -> Cluster {
     cluster
 }
 
-async fn start(nodes: u64) -> Cluster {
+pub async fn start(nodes: u64) -> Cluster {
     start_prepared(prepare(nodes, &[])).await
 }
 

@@ -8,5 +8,6 @@ pub mod commands;
 mod data;
 pub mod features;
 mod http;
+mod named;
 mod tools;
 mod wire;

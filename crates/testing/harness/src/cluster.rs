@@ -147,6 +147,8 @@ pub struct Cluster {
     forgotten: Vec<Node>,
     /// The highest node id assigned so far.
     last_id: u64,
+    /// Whether the nodes have names and find each other with `--discover`.
+    discovers: bool,
     links: Links,
     certificates: Option<Certificates>,
     directory: TempDir,
@@ -179,6 +181,7 @@ impl Cluster {
         let cluster = Cluster {
             forgotten: Vec::new(),
             last_id: options.nodes,
+            discovers: false,
             options,
             nodes,
             links,
@@ -280,7 +283,7 @@ impl Cluster {
     pub fn arguments(&self, id: u64) -> Vec<String> {
         let Node { data, ports, etcd, .. } = self.node(id);
         let mut arguments: Vec<String> = [
-            ("--node-id", id.to_string()),
+            self.identity(id),
             ("--data-dir", data.display().to_string()),
             ("--listen", ports.listen(&ports.client)),
             ("--peer-listen", ports.listen(&ports.peer)),

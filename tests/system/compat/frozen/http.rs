@@ -1,5 +1,7 @@
 //! The HTTP API: its routes and parameters, and the statuses, headers and fields of its responses.
 
+mod failures;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -43,14 +45,17 @@ const REQUESTS: &[(&str, &str, &str, u16)] = &[
 const ENUMERATIONS: [&str; 5] = ["code", "reason", "outcome", "type", "cause"];
 
 /// Returns the status, head and body of the response.
-fn send(address: &str, line: &str, header: &str, body: &str) -> (u16, String, String) {
+fn send_once(address: &str, line: &str, header: &str, body: &str) -> (u16, String, String) {
     let end = if header.is_empty() { "" } else { "\r\n" };
     let headers = format!("Host: {address}\r\n{header}{end}");
-    until(line, TIMEOUT, || {
-        let (head, rest) = http::send(address, line, &headers, body, TIMEOUT).expect("a response");
-        let (status, text) = http::finish((head.clone(), rest)).expect("a body");
-        (status != 503).then_some((status, head, text))
-    })
+    let (head, rest) = http::send(address, line, &headers, body, TIMEOUT).expect("a response");
+    let (status, text) = http::finish((head.clone(), rest)).expect("a body");
+    (status, head, text)
+}
+
+/// As [`send_once`], but waits until the node is available.
+fn send(address: &str, line: &str, header: &str, body: &str) -> (u16, String, String) {
+    until(line, TIMEOUT, || Some(send_once(address, line, header, body)).filter(|it| it.0 != 503))
 }
 
 fn see_json(seen: &mut BTreeSet<String>, request: &str, text: &str) {
@@ -64,9 +69,9 @@ fn see_json(seen: &mut BTreeSet<String>, request: &str, text: &str) {
 
 fn see_response(seen: &mut BTreeSet<String>, request: &str, head: &str, body: &str) {
     for (name, value) in head.lines().filter_map(|line| line.split_once(": ")) {
-        if matches!(name, "content-type" | "quorate-consistency") {
+        if matches!(name, "content-type" | "quorate-consistency" | "www-authenticate") {
             seen.insert(format!("{request}: header {name} is {value}"));
-        } else if matches!(name, "etag" | "allow") || name.starts_with("quorate-") {
+        } else if matches!(name, "etag" | "allow" | "retry-after") || name.starts_with("quorate-") {
             seen.insert(format!("{request}: header {name}"));
         }
     }

@@ -37,15 +37,29 @@ impl Cluster {
         self.forgotten.extend(self.nodes.extract_if(.., |node| node.id == id));
     }
 
+    /// Starts the nodes with `--discover` from now on, under the names `db-1`, `db-2` and so on.
+    pub fn use_discovery(&mut self) {
+        self.discovers = true;
+    }
+
+    /// Returns the flag that identifies a node, and its value.
+    pub(super) fn identity(&self, id: u64) -> (&'static str, String) {
+        if self.discovers { ("--name", format!("db-{id}")) } else { ("--node-id", id.to_string()) }
+    }
+
     /// Returns the discovery flag and its value.
     pub(super) fn seeds(&self) -> (&'static str, String) {
-        let has_grown = self.last_id > self.options.nodes;
+        let (flag, has_ids) = match (self.discovers, self.last_id > self.options.nodes) {
+            (true, _) => ("--discover", false),
+            (false, true) => ("--join", false),
+            (false, false) => ("--initial-cluster", true),
+        };
         let entry = |Node { id, ports, .. }: &Node| match ports.linked(&ports.advertised) {
-            address if has_grown => address,
-            address => format!("{id}={address}"),
+            address if has_ids => format!("{id}={address}"),
+            address => address,
         };
         let entries: Vec<String> = self.nodes.iter().map(entry).collect();
-        (if has_grown { "--join" } else { "--initial-cluster" }, entries.join(","))
+        (flag, entries.join(","))
     }
 
     /// Retries an admin request until it is accepted, since nodes may still be connecting.
