@@ -10,6 +10,11 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Long waits poll less often, because each poll takes CPU time from the nodes.
+fn pause(started: Instant) -> Duration {
+    (started.elapsed() / 10).clamp(POLL_INTERVAL, 5 * POLL_INTERVAL)
+}
+
 /// Calls `poll` until it returns a value.
 ///
 /// # Panics
@@ -22,7 +27,7 @@ pub fn until<T>(what: &str, timeout: Duration, mut poll: impl FnMut() -> Option<
             return found;
         }
         assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting until: {what}");
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(pause(started));
     }
 }
 
@@ -51,7 +56,7 @@ pub async fn try_until<T, F: Future<Output = Option<T>>>(
         if found.is_some() || started.elapsed() >= timeout {
             return found;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(pause(started)).await;
     }
 }
 
