@@ -1,7 +1,7 @@
 //! The key-value API, as clients see it.
 
-mod bad_input;
-mod bounds;
+pub(crate) mod bad_input;
+pub(crate) mod bounds;
 mod bulk_load;
 mod exactly_once;
 mod overload;
@@ -10,4 +10,4 @@ mod reads;
 mod request_counts;
 mod routing;
 mod smoke;
-mod ttl;
+pub(crate) mod ttl;

@@ -4,7 +4,7 @@ mod access;
 mod calm;
 mod dev;
 mod durability;
-mod errors;
+pub(crate) mod errors;
 mod links;
 mod operations;
 mod replication;

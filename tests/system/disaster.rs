@@ -1,6 +1,6 @@
 //! Backups, restores and mirrors.
 
-mod backups;
+pub(crate) mod backups;
 mod bank;
 mod crdt;
 mod encryption;

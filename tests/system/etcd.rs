@@ -1,7 +1,7 @@
 //! The etcd API: its own behaviour, a comparison with etcd, and unmodified etcd clients.
 
 mod access;
-mod api;
+pub(crate) mod api;
 mod clients;
 mod connections;
 mod differential;

@@ -1,7 +1,5 @@
 //! Every guard against every method of the client API and the etcd API.
 
-#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
-
 mod caller;
 mod probes;
 

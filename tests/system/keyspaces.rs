@@ -2,7 +2,7 @@
 
 mod access;
 mod data;
-mod lifecycle;
+pub(crate) mod lifecycle;
 mod placement;
 mod ranges;
 pub(crate) mod recovery;

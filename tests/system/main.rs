@@ -1,6 +1,7 @@
 //! System tests, which run real processes. See docs/internals/testing.md.
 //!
 //! They form one binary, so that they are linked once and run concurrently.
+#![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 mod api;
 mod cluster;
@@ -14,6 +15,7 @@ mod history;
 mod http;
 mod keyspaces;
 mod leases;
+mod limits;
 mod ops;
 mod security;
 mod timing;

@@ -2,7 +2,7 @@
 
 mod access;
 mod intents;
-mod limits;
+pub(crate) mod limits;
 mod programs;
 pub(crate) mod recovery;
 mod remote;

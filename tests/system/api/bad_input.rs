@@ -314,9 +314,9 @@ fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
     PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn requests_over_a_limit_or_without_a_meaning_are_refused_with_a_reason() {
-    let cluster = Cluster::start(one_node(4)).await;
+pub async fn requests_over_a_limit_or_without_a_meaning_are_refused_with_a_reason(
+    cluster: &Cluster,
+) {
     let mut kv = cluster.kv(1);
     kv.put(put("before", "kept")).await.expect("a put");
 
@@ -360,7 +360,7 @@ async fn requests_over_a_limit_or_without_a_meaning_are_refused_with_a_reason() 
     let refused = invalid(kv.batch(operations(4_097, 1)).await, Reason::TooLarge);
     assert_eq!(refused.limit, 4_096);
 
-    meaningless(&cluster).await;
+    meaningless(cluster).await;
     let got = kv.get(GetRequest { key: "large".into(), ..GetRequest::default() }).await;
     assert!(!got.expect("the node still serves").into_inner().found, "nothing of it was applied");
     let got = kv.get(GetRequest { key: "before".into(), ..GetRequest::default() }).await;
@@ -512,9 +512,7 @@ async fn a_burst_of_the_largest_values_ends_no_node_and_is_kept() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_extreme_staleness_bound_does_not_stop_the_node() {
-    let cluster = Cluster::start(one_node(1)).await;
+pub async fn an_extreme_staleness_bound_does_not_stop_the_node(cluster: &Cluster) {
     let mut kv = KvClient::new(cluster.channel(1));
     for (seconds, error) in
         [(i64::MIN, Some(Code::InvalidArgument)), (i64::MAX, None), (i64::MAX, None)]

@@ -18,10 +18,8 @@ async fn start() -> Cluster {
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_call_with_a_second_message_is_refused() {
-    let cluster = start().await;
-    let (native, etcd) = (cluster.channel(1), connect(&cluster, 1));
+pub async fn a_call_with_a_second_message_is_refused(cluster: &Cluster) {
+    let (native, etcd) = (cluster.channel(1), connect(cluster, 1));
     let unary = methods().into_iter().filter(|(method, _)| method != "Pipeline");
     let mut calls: Vec<_> = unary.map(|(_, path)| (&native, path)).collect();
     calls.push((&native, "/grpc.health.v1.Health/Check".to_owned()));
@@ -36,9 +34,7 @@ async fn a_call_with_a_second_message_is_refused() {
     assert!(!cluster.client().get("a").await.unwrap().found);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_long_list_is_refused_before_it_is_decoded() {
-    let cluster = start().await;
+pub async fn a_long_list_is_refused_before_it_is_decoded(cluster: &Cluster) {
     // A decoder would report the last byte as malformed.
     let list = |head: &[u8], element: &[u8]| -> Vec<&'static [u8]> {
         vec![&*[head, &element.repeat(40_000), b"\xff"].concat().leak()]
@@ -56,7 +52,7 @@ async fn a_long_list_is_refused_before_it_is_decoded() {
     // The count of a unary call, which ends no stream.
     assert!(error.to_string().contains("than 32768 elements; the limit is 4096"), "{error}");
 
-    let etcd = connect(&cluster, 1);
+    let etcd = connect(cluster, 1);
     let sent = send_raw(&etcd, "/etcdserverpb.KV/Txn", list(b"", b"\x12\x00")).await;
     assert_eq!(sent.unwrap_err().message(), "etcdserver: too many operations in txn request");
 

@@ -259,9 +259,7 @@ async fn a_token_orders_writes_under_skew() {
     assert!(reader.delete(slow).await.unwrap().receipt.unwrap().log_time > read);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_bad_ttl_is_refused_and_changes_nothing() {
-    let cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
+pub async fn a_bad_ttl_is_refused_and_changes_nothing(cluster: &Cluster) {
     let batch = async |action, ttl| {
         let put = Some(Action::Put(PutAction::default()));
         let valid = BatchOperation { key: "key".into(), action: put, ..Default::default() };
@@ -283,6 +281,6 @@ async fn a_bad_ttl_is_refused_and_changes_nothing() {
     }
     let message = batch(Action::Delete(DeleteAction {}), TIMEOUT.try_into().ok()).await;
     assert!(message.contains("only a put or an increment"), "{message}");
-    assert!(!get(&cluster, 1, "key", None).await.found);
-    Expiring::put(&cluster.client(), "key", 315_576_000).await.remains(&cluster, 1).await;
+    assert!(!get(cluster, 1, "key", None).await.found);
+    Expiring::put(&cluster.client(), "key", 315_576_000).await.remains(cluster, 1).await;
 }

@@ -5,6 +5,7 @@ use quorate_proto::v1::crdt_change::Action::{Add, Put, Remove};
 use quorate_proto::v1::threshold::Predicate::MembersAtLeast;
 use quorate_proto::v1::txn_client::TxnClient;
 use quorate_proto::v1::*;
+use quorate_tests::Cluster;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::until_async;
 
@@ -16,13 +17,11 @@ fn put(key: &str, bytes: usize) -> UpdateRequest {
     change(key, "", Put(vec![7; bytes].into()))
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn bad_input_changes_nothing() {
+pub async fn bad_input_changes_nothing(cluster: &Cluster) {
     use Reason::*;
 
-    let cluster = start(1, &[]).await;
-    create_all(&cluster, &[CrdtType::Register]).await;
-    let node = at(&cluster, 1, "register");
+    create_all(cluster, &[CrdtType::Register]).await;
+    let node = at(cluster, 1, "register");
     let foreign = node.update(put("sealed", 1)).await.expect("a put").context;
     node.execute(seal("sealed")).await.expect("a seal");
     for _ in 0..16 {

@@ -148,14 +148,12 @@ async fn increments_keep_their_selection_and_fall_back_to_full_backups() {
     assert_eq!(create("--incremental")["chain"], all["chain"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn bad_input_is_explained_and_changes_nothing() {
-    let cluster = small_cluster().await;
-    let at = location(&cluster);
-    kvctl(&cluster, "keyspace create app --shards 1");
+pub async fn bad_input_is_explained_and_changes_nothing(cluster: &Cluster) {
+    let at = location(cluster);
+    kvctl(cluster, "keyspace create app --shards 1");
     let fails = |arguments: &str, code, part| {
         let arguments = format!("backup {}", arguments.replace('@', &at));
-        assert_mentions(kvctl_fails(&cluster, &arguments, code), part);
+        assert_mentions(kvctl_fails(cluster, &arguments, code), part);
     };
     fails("create @ --keyspaces app,typo", 2, "typo: no such keyspace");
     fails("create @ --keyspaces app,", 2, "1 to 64 characters");
@@ -177,9 +175,9 @@ async fn bad_input_is_explained_and_changes_nothing() {
     fs::create_dir(&at).unwrap();
     fails("verify @", 1, "no complete backup");
     fails("prune @ --keep 1", 0, "no complete backup");
-    assert_eq!(definition(&cluster, "app").await.holds, []);
+    assert_eq!(definition(cluster, "app").await.holds, []);
 
-    let backup = kvctl_json(&cluster, &format!("backup create {at}"));
+    let backup = kvctl_json(cluster, &format!("backup create {at}"));
     fails("verify @ --max-age 1ms", 1, "(--max-age)");
     fails(&format!("restore @/{}/", backup["chain"].as_str().unwrap()), 2, "use its parent");
     fails("restore @ --at 2031-05-01T12:00:00", 2, "time zone is missing");
@@ -193,7 +191,7 @@ async fn bad_input_is_explained_and_changes_nothing() {
     fails("restore @ --chain typo", 2, "typo");
     fails("restore --abandon -k app", 5, "not being restored");
     fails("restore --abandon --dry-run", 2, "cannot be used");
-    assert_eq!(definition(&cluster, "app").await.mode_epoch, 0);
+    assert_eq!(definition(cluster, "app").await.mode_epoch, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,5 @@
 //! Keyspace modes, imports and holds, as the shards enforce them.
 
-#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
-
 mod holds;
 mod imports;
 

@@ -1,7 +1,5 @@
 //! The copying that backups and mirrors share, and `kvctl keyspace mode`.
 
-#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
-
 use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;

@@ -14,7 +14,7 @@ use quorate_proto::etcdserverpb::{
 };
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::send_raw;
-use quorate_tests::{Exit, until, until_async};
+use quorate_tests::{Cluster, Exit, until, until_async};
 use tonic::Code;
 
 use super::{
@@ -160,10 +160,8 @@ fn txn(operations: impl IntoIterator<Item = Request>) -> TxnRequest {
     TxnRequest { success, ..Default::default() }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_beyond_a_limit_changes_nothing() {
-    let cluster = start(1).await;
-    let mut kv = KvClient::new(connect(&cluster, 1));
+pub async fn a_transaction_beyond_a_limit_changes_nothing(cluster: &Cluster) {
+    let mut kv = KvClient::new(connect(cluster, 1));
     let puts = |count| (0..count).map(|it: u32| Request::RequestPut(put(&format!("k{it:04}"), "")));
     assert_fails(kv.txn(txn(puts(4_097))).await, Code::InvalidArgument, "too many operations");
     let nested = (0..8).fold(txn(puts(1)), |inner, _| txn([Request::RequestTxn(inner)]));

@@ -1,7 +1,5 @@
 //! `etcdctl snapshot save` and `kvctl etcd import`.
 
-#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
-
 use std::fs;
 use std::process::Command;
 

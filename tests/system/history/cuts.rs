@@ -1,7 +1,5 @@
 //! Cuts, reads at a cut, and the retention of the changes that they need.
 
-#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
-
 mod reads;
 mod retention;
 mod times;

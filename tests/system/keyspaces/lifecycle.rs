@@ -81,11 +81,9 @@ async fn each_partitioner_works_from_the_command_line() {
     says(&cluster, "keyspaces", 0, "logs");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn bad_input_and_dry_runs_change_nothing() {
-    let cluster = start(1, 1, &[]).await;
-    kvctl(&cluster, "keyspace create a --shards 1", 0);
-    let before = map_at(&cluster, 1).await;
+pub async fn bad_input_and_dry_runs_change_nothing(cluster: &Cluster) {
+    kvctl(cluster, "keyspace create a --shards 1", 0);
+    let before = map_at(cluster, 1).await;
     for (command, code, words) in [
         ("create Logs", 2, "a-z"),
         ("create a", 5, "already exists"),
@@ -105,7 +103,7 @@ async fn bad_input_and_dry_runs_change_nothing() {
         ("alter a --max-bytes 1 --dry-run", 0, "dry run"),
         ("drop a --dry-run", 0, "dry run"),
     ] {
-        says(&cluster, &format!("keyspace {command}"), code, words);
+        says(cluster, &format!("keyspace {command}"), code, words);
     }
     let long_keys = (0..4000).map(|number| format!("{number:0256}").into()).collect();
     let mut huge = CreateKeyspaceRequest {
@@ -117,7 +115,7 @@ async fn bad_input_and_dry_runs_change_nothing() {
     huge.set_partitioner(Partitioner::Range);
     let error = cluster.client().create_keyspace(huge).await.expect_err("too large");
     assert!(error.to_string().contains("the cluster map would have"), "{error}");
-    let after = map_at(&cluster, 1).await;
+    let after = map_at(cluster, 1).await;
     assert_eq!((after.keyspaces, after.events), (before.keyspaces, before.events));
 
     for (answer, code, remaining) in [("n\n", 1, 1), ("y\n", 0, 0)] {
@@ -127,7 +125,7 @@ async fn bad_input_and_dry_runs_change_nothing() {
         terminal.type_in(answer);
         terminal.line(&["Drop keyspace a", "[y/N]"]);
         assert_eq!(terminal.wait_exit(), Exit::Code(code));
-        assert_eq!(map_at(&cluster, 1).await.keyspaces.len(), remaining);
+        assert_eq!(map_at(cluster, 1).await.keyspaces.len(), remaining);
     }
 }
 

@@ -9,15 +9,13 @@ use quorate_proto::version::AUTH_LEVEL;
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_beyond_a_limit_names_it_and_changes_nothing() {
-    let cluster = start(1).await;
+pub async fn a_transaction_beyond_a_limit_names_it_and_changes_nothing(cluster: &Cluster) {
     let (client, [near, far]) = (cluster.client(), accounts("limit"));
     let marked = || txn::program().then(txn::increment(near.clone(), 1));
     let nested = |depth| (1..depth).fold(marked(), |inner, _| txn::program().then(inner)).build();
     let steps = |count| (1..count).fold(marked(), |it, _| it.then(txn::get(far.clone()))).build();
     let check = async |program, limit: usize| {
-        let refused = commit(&cluster, 1, request("", program)).await.unwrap_err();
+        let refused = commit(cluster, 1, request("", program)).await.unwrap_err();
         assert_eq!(
             (refused.reason(), refused.limit),
             (Reason::TooLarge, limit as u64),
@@ -56,7 +54,7 @@ async fn a_transaction_beyond_a_limit_names_it_and_changes_nothing() {
     client.commit(steps(TXN_STEPS_MAX)).await.unwrap();
     client.commit(ranges().build()).await.unwrap();
     assert_eq!(balance(&client, &near).await, 3);
-    wait_resolved(&cluster).await;
+    wait_resolved(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

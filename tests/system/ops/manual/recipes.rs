@@ -1,7 +1,5 @@
 //! Runs the recipes against a cluster.
 
-#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
-
 use std::time::Duration;
 
 use futures::FutureExt;

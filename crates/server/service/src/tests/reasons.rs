@@ -211,7 +211,7 @@ impl Table {
             };
             let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
             let text = std::fs::read_to_string(root.join(file)).expect("the file is there");
-            assert!(text.contains(&format!("fn {test}()")), "{reason:?}: no test {test} in {file}");
+            assert!(text.contains(&format!("fn {test}(")), "{reason:?}: no test {test} in {file}");
         }
     }
 }
