@@ -45,7 +45,7 @@ async fn a_killed_leader_is_replaced_without_an_election_timeout() {
         return;
     }
     let plan = Plan { defaults: true, ..kills::plan(vec![FaultKind::KillLeader; 7]) };
-    let outages = kills::leader_outages(&plan).await;
+    let outages = kills::leader_outages(&plan, 2_000).await;
     assert!(outages.iter().all(|outage| *outage <= FAILOVER_MAX), "{outages:?}");
     assert!(median("outages", outages) < ELECTION_MIN);
 }

@@ -100,6 +100,7 @@ async fn increments(cluster: &Cluster, node: u64) -> BTreeMap<u64, Vec<i64>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn writes_keep_their_order_on_a_stream_to_any_node() {
     let cluster = Cluster::start(ClusterOptions::default()).await;
     let mut sums: BTreeMap<u64, i64> = BTreeMap::new();
@@ -199,6 +200,7 @@ async fn a_lost_leader_fails_single_operations_and_not_the_stream() {
 
 /// Through three killed leaders.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_python_client_applies_each_increment_once() {
     if !met("a_python_client_applies_each_increment_once", Need::PythonGrpc) {
         return;

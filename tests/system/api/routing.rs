@@ -56,6 +56,7 @@ async fn every_call_is_answered_at_every_level_by_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_client_knows_what_came_of_its_calls_when_nodes_fail() {
     if met("a_client_knows_what_came_of_its_calls_when_nodes_fail", Need::PythonGrpc) {
         run("trouble.py").await;

@@ -68,6 +68,7 @@ async fn seven_nodes_that_all_changed_places_find_each_other() {
 
 /// Nodes with the same numbers, but of another cluster, have taken the places.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn nodes_that_all_moved_do_not_mix_with_a_cluster_at_their_old_addresses() {
     let mut ours = Cluster::start(ClusterOptions::of(3, 2, &[])).await;
     let client = ours.client();

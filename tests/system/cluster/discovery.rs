@@ -59,6 +59,7 @@ fn named_nodes_join_idle_after_a_resize_and_return_under_new_ids() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_empty_node_replaces_itself_only_if_asked_to_and_if_the_data_survives() {
     let mut hosts = Hosts::with_tls("shared");
     hosts.start("a");
@@ -110,6 +111,7 @@ fn an_empty_node_replaces_itself_only_if_asked_to_and_if_the_data_survives() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn wiped_founders_found_nothing_while_an_unlisted_member_reaches_one_of_them() {
     let mut hosts = Hosts::new();
     hosts.start("abcd");
@@ -127,6 +129,7 @@ fn wiped_founders_found_nothing_while_an_unlisted_member_reaches_one_of_them() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_founder_must_be_reachable_at_its_advertised_address() {
     let mut hosts = Hosts::new();
     hosts.start("ab");
@@ -138,6 +141,7 @@ fn a_founder_must_be_reachable_at_its_advertised_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn clients_get_past_a_node_without_an_id_behind_their_address() {
     let mut hosts = Hosts::new();
     hosts.cut('d', "abc");

@@ -54,6 +54,7 @@ fn serve_names(hangs: &AtomicBool) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_name_server_that_hangs_holds_up_no_read() {
     if env::var_os(INSIDE).is_some() {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -71,6 +72,7 @@ fn a_name_server_that_hangs_holds_up_no_read() {
         .arg(&servers)
         .arg(env::current_exe().expect("this program"))
         .args(["--exact", "cluster::dns::a_name_server_that_hangs_holds_up_no_read", "--nocapture"])
+        .arg("--include-ignored")
         .env(INSIDE, "1")
         .output()
         .expect("it starts again");

@@ -133,6 +133,7 @@ fn said(output: &Output) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn what_cannot_lead_is_refused_and_the_leader_leads_on() {
     let cluster = Cluster::start(options(4, 2)).await;
     let client = cluster.client();
@@ -211,6 +212,7 @@ async fn what_cannot_lead_is_refused_and_the_leader_leads_on() {
 const SHARDS: u32 = 9;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_leadership_that_was_asked_for_stays_and_others_go_home() {
     let mut cluster = Cluster::start(options(3, SHARDS)).await;
     let (mut home, mut homesick) = (0, BTreeSet::new());

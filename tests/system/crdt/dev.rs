@@ -79,6 +79,7 @@ impl Dev {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn in_a_partition_a_put_fails_while_counters_go_on_and_then_converge() {
     let mut dev = Dev::start(false).await;
     dev.client.put("plain", "before").await.expect("a put");

@@ -93,6 +93,7 @@ async fn a_default_cluster_is_backed_up_and_restored_without_any_setup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn increments_keep_their_selection_and_fall_back_to_full_backups() {
     let cluster = small_cluster().await;
     let (at, client) = (location(&cluster), cluster.client());
@@ -375,6 +376,7 @@ async fn a_standby_is_backed_up_at_a_checkpoint_or_with_a_warning() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_scheduled_increment_replaces_an_old_chain_without_a_gap() {
     let cluster = small_cluster().await;
     let at = location(&cluster);

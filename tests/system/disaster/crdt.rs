@@ -92,6 +92,7 @@ async fn every_type_is_restored_and_can_be_updated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn modes_exclude_updates_and_a_restore_also_reads() {
     let cluster = small_cluster().await;
     create(&cluster, "k", "--type counter").await;

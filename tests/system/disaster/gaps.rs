@@ -42,6 +42,7 @@ async fn wait_compacted(client: &Client, time: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_hold_exceeds_the_default_limit_but_not_an_explicit_one() {
     let cluster = Cluster::start(ClusterOptions::of(1, 1, &["--default-retention=1h"])).await;
     let (client, at) = (cluster.client(), location(&cluster));
@@ -90,6 +91,7 @@ async fn a_hold_gives_way_before_the_disk_of_a_leader_or_follower_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_busy_keyspace_has_its_gap_alone() {
     let cluster = small_cluster().await;
     let (cache, at) = (cluster.client().keyspace("cache"), location(&cluster));
@@ -120,6 +122,7 @@ async fn a_busy_keyspace_has_its_gap_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_deleted_chain_is_a_gap_but_neither_a_revert_nor_a_full_backup_is() {
     let cluster = small_cluster().await;
     let (client, at) = (cluster.client(), location(&cluster));
@@ -140,6 +143,7 @@ async fn a_deleted_chain_is_a_gap_but_neither_a_revert_nor_a_full_backup_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn the_chains_of_both_sides_continue_through_a_switchover() {
     let (a, b) = two_clusters().await;
     let back_up = |it| kvctl_json(it, &format!("backup create {} --incremental", location(it)));
@@ -161,6 +165,7 @@ async fn the_chains_of_both_sides_continue_through_a_switchover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn both_sides_name_what_a_mirror_leaves_out() {
     let (mut source, standby) = two_clusters().await;
     kvctl(&source, "node label 1 region=east");

@@ -191,6 +191,7 @@ async fn a_backup_outlasts_a_dropped_keyspace_and_a_stalled_strict_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_keyspace_that_a_restore_creates_never_serves_before_it() {
     let cluster = small_cluster().await;
     kvctl(&cluster, "put k 7");

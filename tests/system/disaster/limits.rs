@@ -10,6 +10,7 @@ use super::support::{assert_same, command, kvctl, small_cluster, spawn};
 use crate::security::start_with;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn the_largest_row_of_any_cluster_is_restored_and_mirrored_on_default_settings() {
     let options = ClusterOptions::of(1, 1, &["--max-value-size", "1984KiB"]);
     let (old, new) = tokio::join!(Cluster::start(options), small_cluster());
@@ -27,6 +28,7 @@ async fn the_largest_row_of_any_cluster_is_restored_and_mirrored_on_default_sett
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_dry_run_needs_the_permissions_of_the_restore() {
     let cluster = start_with(ClusterOptions::of(1, 1, &[])).await;
     cluster.enable_auth().await;

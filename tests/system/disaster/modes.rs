@@ -99,6 +99,7 @@ async fn a_read_only_keyspace_refuses_writes_and_replays_earlier_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_restoring_keyspace_serves_nothing_until_it_is_active() {
     let cluster = small_cluster().await;
     kvctl(&cluster, "keyspace alter default --retention 10m", 0);
@@ -176,6 +177,7 @@ async fn check_final_cuts(nodes: u64, rounds: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn the_first_read_only_cut_has_exactly_the_acknowledged_writes() {
     check_final_cuts(1, 3).await;
 }

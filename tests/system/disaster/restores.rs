@@ -211,6 +211,7 @@ async fn page(cluster: &Cluster, page_token: Bytes) -> Result<Bytes, tonic::Stat
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn nothing_goes_back_and_old_tokens_are_refused() {
     let mut cluster = small_cluster().await;
     let at = location(&cluster);

@@ -77,6 +77,7 @@ async fn keys_that_change_meanwhile_survive_a_revert_and_its_repetition() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn leases_are_skipped_and_deadlines_are_kept() {
     let cluster = recording_cluster().await;
     let client = cluster.client();
@@ -99,6 +100,7 @@ async fn leases_are_skipped_and_deadlines_are_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_backup_reverts_a_keyspace_without_history() {
     let (cluster, other) = two_clusters().await;
     let at = location(&cluster);
@@ -123,6 +125,7 @@ async fn a_backup_reverts_a_keyspace_without_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_revert_finishes_although_it_exceeds_the_history() {
     let cluster = small_cluster().await;
     let (client, at) = (cluster.client(), location(&cluster));
@@ -136,6 +139,7 @@ async fn a_revert_finishes_although_it_exceeds_the_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn what_cannot_be_reverted_is_refused() {
     let cluster = recording_cluster().await;
     kvctl(&cluster, "keyspace create votes --type counter --shards 1");

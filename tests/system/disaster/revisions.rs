@@ -52,6 +52,7 @@ async fn put(cluster: &Cluster, keyspace: &str, key: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn every_partitioner_is_raised_while_a_node_is_down() {
     // Without repairs, the node must recover all replicas that it has missed.
     let mut cluster = start(3, 1, &["--repair-after=0ms"]).await;

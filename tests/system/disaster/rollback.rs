@@ -68,6 +68,7 @@ async fn positions(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn only_the_positions_after_the_copy_are_refused() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     kvctl(&cluster, "keyspace alter default --retention 1h");
@@ -127,6 +128,7 @@ async fn a_chain_continues_after_a_restart_but_not_after_a_rollback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_causal_session_notices_a_lost_seal() {
     let mut cluster = small_cluster().await;
     kvctl(&cluster, "keyspace create votes --type counter --shards 1");

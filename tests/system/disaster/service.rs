@@ -33,6 +33,7 @@ async fn wait_for_gauge(cluster: &Cluster, name: &str, holds: impl Fn(Option<f64
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_hold_makes_keyspaces_record_until_it_expires() {
     let cluster = small_cluster().await;
     let (node, client, both) = (Caller(cluster.channel(1)), cluster.client(), ["default", "a"]);
@@ -83,6 +84,7 @@ async fn a_hold_makes_keyspaces_record_until_it_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_new_mode_epoch_fences_checkpoints() {
     let cluster = small_cluster().await;
     let node = Caller(cluster.channel(1));
@@ -133,6 +135,7 @@ async fn a_new_mode_epoch_fences_checkpoints() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn only_an_empty_keyspace_starts_to_accept_imports() {
     let cluster = small_cluster().await;
     let (node, client) = (Caller(cluster.channel(1)), cluster.client());

@@ -215,6 +215,7 @@ async fn backups_and_mirrors_notice_a_recovery() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_recovery_waits_for_cluster_version_6() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
     cluster.start_node_with(1, &["--feature-level", "5"]);

@@ -70,6 +70,7 @@ async fn copy_while_writing(client: Client, mut disturb: impl AsyncFnMut(usize))
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn a_copy_is_exact_or_names_its_gap() {
     let nodes = small_cluster().await;
     copy_while_writing(nodes.client(), async |_| {}).boxed_local().await;
@@ -135,6 +136,7 @@ async fn a_frozen_node_does_not_delay_the_map() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn lost_messages_are_repeated_without_fencing_a_rival() {
     let nodes = small_cluster().await;
     let stepper = Stepper::new(&["CreateKeyspace", "SetMode"]);
@@ -169,6 +171,7 @@ async fn lost_messages_are_repeated_without_fencing_a_rival() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn kvctl_shows_modes_and_leaves_only_the_safe_ones() {
     let nodes = small_cluster().await;
     let cluster = Cluster::new(nodes.client());

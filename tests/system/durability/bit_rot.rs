@@ -97,6 +97,7 @@ impl Subject {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_bad_page_that_the_start_does_not_read_is_repaired_in_place() {
     let mut subject = Subject::stopped(3).await;
     rot::flip_unnoticed(&subject.path("sled"), TEXT);

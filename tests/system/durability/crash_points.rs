@@ -234,6 +234,7 @@ async fn joins_with_crashes(cluster: &mut Cluster, id: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn nodes_begin_anew_and_join_after_a_crash_at_each_step() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 4, &["--repair-after=2s"]));
     use_seeded(&mut cluster);

@@ -330,6 +330,7 @@ fn lose_in_power_cut(data: &Path, lost: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn what_a_power_cut_took_is_found_before_it_is_served() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &[NO_REPAIRS])).await;
     let client = cluster.client();
@@ -425,6 +426,7 @@ const FORGOTTEN: usize = 5;
 /// entries are not in it. Its leader knows them to be acknowledged and has nothing to send, so
 /// while the shard takes no write only the follower's heartbeat answers show it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_replica_that_lost_what_it_acknowledged_is_found_out_while_nothing_is_written() {
     let shards = 2;
     let mut cluster = Cluster::start(ClusterOptions { shards, ..ClusterOptions::default() }).await;
@@ -494,6 +496,7 @@ async fn wait_healthy_without_alarm(cluster: &Cluster) {
 /// One entry of a killed node's log is another one of the same length, as a replica would have it
 /// that applied something else: its log is whole, and so are its rows and their digest.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_replica_that_differs_is_named_and_none_else() {
     let shards = 2;
     let mut cluster =

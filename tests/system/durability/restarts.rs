@@ -179,6 +179,7 @@ async fn stop_together(cluster: &mut Cluster, stopped: &[u64]) {
 /// A leadership that goes to a node which ends too only moves on, and a node that ends first takes
 /// the vote along that the last writes of the others need.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn nodes_that_are_stopped_together_pass_no_leadership_round_and_leave_no_write_unknown() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, SHARDS, &[])).await;
     stop_together(&mut cluster, &[1, 2, 3]).await;
@@ -227,6 +228,7 @@ async fn a_node_that_ends_slowly_gets_no_leadership_back() {
 
 /// Asked to end at any moment of its start, a node ends in order.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_node_that_has_just_begun_ends_in_order() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     assert_eq!(cluster.stop(1), Exit::Code(0));

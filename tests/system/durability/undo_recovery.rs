@@ -35,6 +35,7 @@ async fn recover_too_early(with_late_node: bool) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn old_directories_can_be_recovered_from() {
     let mut cluster = recover_too_early(false).await;
     let said = recover(&cluster, &["apply", "--accept-loss"], &[1, 2], 0);

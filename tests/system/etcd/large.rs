@@ -111,6 +111,7 @@ async fn outsider(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn lists_deletions_and_events_may_exceed_the_buffers() {
     let (cluster, keys) = (start_small(4).await, Keys { count: 90, value_bytes: 100_000 });
     keys.fill(&cluster).await;
@@ -119,6 +120,7 @@ async fn lists_deletions_and_events_may_exceed_the_buffers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_long_list_of_small_values_arrives_whole_also_as_json() {
     let (cluster, keys) = (start_small(1).await, Keys { count: 3_000, value_bytes: 300 });
     keys.fill(&cluster).await;

@@ -34,6 +34,7 @@ fn prefix(prefix: &'static str) -> WatchRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_revocation_ends_the_watches_that_it_concerns() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 2, &[]));
     let audit = cluster.directory().join("audit");

@@ -72,6 +72,7 @@ async fn keys_have_etags_conditions_and_limits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_part_of_a_value_is_never_written() {
     let Some((mut cluster, [node])) = prepare(&[]) else { return };
     cluster.start_all().await;
@@ -129,6 +130,7 @@ fn list(node: &Curl, query: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_listing_is_the_same_at_every_page_size() {
     let Some((mut cluster, [node])) = prepare(&["--default-retention=10m"]) else { return };
     cluster.start_all().await;

@@ -16,6 +16,7 @@ fn top(cluster: &Cluster) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn kvctl_prints_activity_and_events_and_a_bundle_without_keys() {
     let Some((mut cluster, [one, two, _three])) = prepare(&[]) else { return };
     cluster.start_all().await;

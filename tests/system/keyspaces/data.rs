@@ -29,6 +29,7 @@ async fn open_session(cluster: &Cluster, keyspace: &str) -> WriteSession {
 
 /// One of the four nodes has no replica of the meta group, and one has none of the shard.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn every_node_follows_a_keyspace_that_is_dropped_and_created_again() {
     let mut cluster = Cluster::start(ClusterOptions::of(4, 1, &[])).await;
     let client = cluster.client();

@@ -130,6 +130,7 @@ pub async fn bad_input_and_dry_runs_change_nothing(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn every_node_sees_a_change_as_soon_as_it_returns() {
     // Node 4 is outside the meta group, and has to fetch each map.
     let cluster = start(4, 1, &[]).await;

@@ -66,6 +66,7 @@ async fn a_pinned_partition_follows_its_placement() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_repair_is_stuck_until_a_node_has_the_required_labels() {
     let mut cluster = start_in(&["eu", "eu", "eu", "us"], &["--repair-after=1s"]).await;
     kvctl(&cluster, "keyspace create users --shards 1 --place region=eu", 0);

@@ -95,6 +95,7 @@ async fn start(nodes: u64, arguments: &[&str]) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_scan_opens_only_the_shards_that_it_reaches() {
     // With one replica, each node reads some shards remotely.
     let cluster = start(3, &["--replicas=1"]).await;
@@ -161,6 +162,7 @@ async fn scans_return_each_key_once_through_splits_and_merges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn splits_and_merges_follow_the_rules_of_the_partitioner() {
     let cluster = start(1, &[]).await;
     let logs = Keyspace::create(&cluster, "logs", "range --split-at g");
@@ -206,6 +208,7 @@ async fn splits_and_merges_follow_the_rules_of_the_partitioner() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_large_shard_splits_unless_one_tag_fills_it() {
     let cluster = start(1, &["--shard-split-bytes=1MiB"]).await;
     let logs = Keyspace::create(&cluster, "logs", "range --split-at g");

@@ -159,6 +159,7 @@ async fn ack_all_never_means_the_leader_alone() {
 
 /// MongoDB 3.6 let causal sessions depend on writes that were later rolled back.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn an_early_answer_carries_no_token() {
     let mut it = Fixture::start(3, with_async_lag(RPC_TIMEOUT)).await;
     let (early, session) = (put("a", AckLevel::Leader), it.session().await);

@@ -5,6 +5,7 @@ use quorate_proto::v1::{OpenSessionRequest, PutRequest, WriteSession};
 use crate::cluster::membership::{kvctl, says, start};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn fences_leases_sessions_and_watch_positions_end_with_their_keyspace() {
     let cluster = start(1, 1, &[]).await;
     let run = |command: &str, code| kvctl(&cluster, &format!("-k a {command}"), code);

@@ -17,6 +17,7 @@ fn assert_contains(text: &str, part: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn key_commands_work_in_every_kind_of_keyspace() {
     let cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let ok = |line: &str| run(&cluster, line, "", 0).0;
@@ -61,6 +62,7 @@ async fn key_commands_work_in_every_kind_of_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn receipts_state_the_levels_of_the_flags_and_of_the_keyspace() {
     let cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let stderr = |line: &str| run(&cluster, line, "", 0).1;

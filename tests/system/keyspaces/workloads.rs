@@ -22,6 +22,7 @@ async fn valid_run(plan: Plan) -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn appends_are_applied_once_and_in_order_while_their_lane_splits() {
     let outcome = valid_run(Plan::new(Workload::Stream, vec![FaultKind::Split], seed())).await;
     assert_eq!(outcome.reshardings, Reshardings { splits: 1, merges: 0 });

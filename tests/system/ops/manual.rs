@@ -85,6 +85,7 @@ fn quick_start() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn deployment_and_kvctl() {
     let mut shell = Shell::new();
     shell.run("docs/deployment.md");
@@ -94,6 +95,7 @@ fn deployment_and_kvctl() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn http_api() {
     if !met("http_api", Need::Curl) {
         return;
@@ -106,16 +108,19 @@ fn http_api() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn discovery() {
     Shell::new().run("docs/discovery.md");
 }
 
 #[test]
+#[ignore = "full tier"]
 fn keyspaces() {
     cluster().run("docs/keyspaces.md");
 }
 
 #[test]
+#[ignore = "full tier"]
 fn single_node() {
     let mut shell = Shell::new();
     let start = "kvnode start --data-dir d --listen";
@@ -138,6 +143,7 @@ fn configuration() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn tutorial_and_concepts() {
     let mut dev = Dev::start();
     dev.follow("docs/tutorial.md");
@@ -183,6 +189,7 @@ fn api_from_python() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn api_from_grpcurl() {
     if met("api_from_grpcurl", Need::Grpcurl) {
         cluster().run_with("docs/api.md", |_, heading| heading == "grpcurl");
@@ -206,6 +213,7 @@ fn rust_examples_are_the_compiled_ones() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn transactions_and_expiry() {
     let mut shell = cluster();
     shell.run("docs/transactions.md");
@@ -221,6 +229,7 @@ fn leases_and_watch() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn transactions_from_rust() {
     let mut shell = cluster();
     shell.expect("kvctl put a 100", &["OK"]);
@@ -271,6 +280,7 @@ fn etcd_api() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn security() {
     let mut shell = Shell::new();
     shell.expect("export QUORATE_SHARDS=8", &[]);
@@ -292,6 +302,7 @@ fn operations() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn recovery() {
     let mut shell = cluster();
     shell.expect("kvctl put greeting hello && kvctl verify", &["OK"]);

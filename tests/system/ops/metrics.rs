@@ -462,6 +462,7 @@ pub async fn wait_for(cluster: &Cluster, series: &str, holds: impl Fn(f64) -> bo
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn metrics_follow_a_transaction_that_blocks_an_expiry() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, SHARDS, &[]));
     use_seeded(&mut cluster);
@@ -498,6 +499,7 @@ async fn metrics_follow_a_transaction_that_blocks_an_expiry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_log_time_ahead_of_the_clock_is_reported() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, SHARDS, &[]));
     cluster.start_node_with(1, &["--clock-offset-ms", "3600000"]);

@@ -19,6 +19,7 @@ fn kvctl(cluster: &Cluster, line: &str) -> (Option<i32>, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn one_address_serves_requests_and_the_status_of_every_node() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 3, &[]));
     // The TLS handshake is part of connecting.

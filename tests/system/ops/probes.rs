@@ -38,6 +38,7 @@ async fn a_forming_node_says_why_and_kvctl_waits_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_node_is_caught_up_once_it_has_every_link_and_entry_and_then_stays_so() {
     let options = ClusterOptions { network: Network::Proxies, ..ClusterOptions::of(3, 1, &[]) };
     let mut cluster = Cluster::start(options).await;

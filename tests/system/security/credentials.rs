@@ -21,6 +21,7 @@ fn windows(line: &str) -> [Vec<u8>; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn the_reload_command_of_the_unit_keeps_a_node_serving() {
     let mut cluster = one_node(&[]).await;
     let unit = include_str!("../../../deploy/systemd/kvnode.service");
@@ -36,6 +37,7 @@ async fn the_reload_command_of_the_unit_keeps_a_node_serving() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_revocation_list_that_goes_back_is_in_the_status_and_the_log() {
     let cluster = one_node(&[]).await;
     let (admin, file) = (cluster.admin().expect("TLS"), cluster.directory().join("certs/ca.crl"));
@@ -51,6 +53,7 @@ async fn a_revocation_list_that_goes_back_is_in_the_status_and_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn jwks_and_token_files_from_windows_work() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let keys = r#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "KEY"}]}"#;
@@ -75,6 +78,7 @@ async fn jwks_and_token_files_from_windows_work() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn password_files_from_windows_work() {
     // In UTF-16, this letter contains the byte of a line feed.
     const PASSWORD: &str = "correct \u{10a} horse";

@@ -13,6 +13,7 @@ use tonic::client::Grpc;
 use super::start_with;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn strangers_that_watch_the_health_keep_no_client_out() {
     let cluster = start_with(ClusterOptions::of(1, 1, &["--max-connections=8"])).await;
     let mut watches = Vec::new();

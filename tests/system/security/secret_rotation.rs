@@ -32,6 +32,7 @@ async fn roll(cluster: &mut Cluster, flags: &[&str], write: &IncrementRequest, n
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn nodes_and_sessions_work_at_every_step() {
     let mut cluster = start(&[]).await;
     cluster.enable_auth().await;

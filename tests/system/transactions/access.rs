@@ -8,6 +8,7 @@ use super::*;
 use crate::security::{client_of, owns};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn rights_cover_nested_branches_previous_values_leases_and_open_ranges() {
     let mut cluster = prepare(1);
     let audit = cluster.directory().join("audit");

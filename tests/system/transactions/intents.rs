@@ -10,6 +10,7 @@ use super::sessions::cancel;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_get_waits_for_an_intent() {
     let cluster = start(3).await;
     let (client, keys) = (cluster.client(), accounts("read"));
@@ -34,6 +35,7 @@ async fn a_get_waits_for_an_intent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn kvctl_shows_a_blocked_transaction_and_its_waiter() {
     let cluster = start(1).await;
     let (client, keys) = (cluster.client(), accounts("held"));

@@ -207,6 +207,7 @@ async fn convert(old: Option<&Path>, keys: u32, kills: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn large_values_move_once_the_last_node_is_upgraded() {
     convert(None, 200, 1).await;
 }

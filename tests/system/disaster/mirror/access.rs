@@ -12,6 +12,7 @@ use crate::disaster::support::{assert_same, command, fill, kvctl_fails};
 use crate::security::{anonymous, client_of, owns, start_with, token};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn each_side_gets_only_its_own_credentials() {
     let start = || start_with(ClusterOptions::of(1, 1, &[]));
     let (source, standby) = tokio::join!(start(), start());

@@ -28,6 +28,7 @@ async fn lease_ids(client: &Client) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_switchover_moves_leases_and_settings_and_a_promotion_ends_leases() {
     let (a, b) = two_clusters().await;
     let (old, new) = (a.client(), b.client());

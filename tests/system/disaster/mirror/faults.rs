@@ -38,6 +38,7 @@ async fn checkpoints_are_exact_through_kills_and_splits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_mirror_waits_out_an_outage_and_notices_a_promotion_during_one() {
     let mut clusters: [Cluster; 2] = two_clusters().await.into();
     kvctl(&clusters[0], "keyspace alter default --retention 1h");

@@ -17,6 +17,7 @@ use crate::disaster::support::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_mirror_follows_keys_and_keyspaces_until_another_starts() {
     let (source, standby) = two_clusters().await;
     let (old, new) = (source.client(), standby.client());
@@ -135,6 +136,7 @@ async fn a_wiped_source_does_not_erase_the_standby() {
 
 /// A switchover that is killed at its commit point leaves the old source in this state.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_standby_without_a_checkpoint_is_not_erased() {
     let (source, standby) = two_clusters().await;
     let client = standby.client();
@@ -152,6 +154,7 @@ async fn a_standby_without_a_checkpoint_is_not_erased() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_mirror_waits_for_a_restore_of_its_source() {
     let (source, standby) = two_clusters().await;
     kvctl(&source, "put key value");

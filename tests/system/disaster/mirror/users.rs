@@ -9,6 +9,7 @@ use crate::disaster::support::{command, kvctl, kvctl_fails};
 use crate::security::{client_of, owns, start_with};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn users_follow_the_source_until_the_standby_is_active() {
     let start = || start_with(ClusterOptions::of(1, 1, &[]));
     let (source, standby) = tokio::join!(start(), start());

@@ -30,6 +30,7 @@ async fn repeat_until_applied(client: &Client, request: ImportRequest) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn an_invalid_or_delayed_import_writes_nothing() {
     let cluster = small_cluster().await;
     let client = cluster.client();
@@ -65,6 +66,7 @@ async fn an_invalid_or_delayed_import_writes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn every_partitioner_takes_imports_and_a_new_partition_has_the_mode() {
     let cluster = small_cluster().await;
     let client = cluster.client();

@@ -115,6 +115,7 @@ async fn every_fatal_signal_ends_the_job_before_the_lock_is_released() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn the_job_ends_even_if_kvctl_is_killed() {
     let sh = Shell::start().await;
     // The signal is passed on only once the watchdog knows the command.
@@ -131,6 +132,7 @@ async fn the_job_ends_even_if_kvctl_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn kvctl_is_suspended_and_resumed_with_its_job() {
     let sh = Shell::start().await;
     sh.write("job", "(trap '' TSTP TTIN TTOU; sleep 60 & echo pid $!); echo pid $$; exec sleep 60");

@@ -81,6 +81,7 @@ async fn check_retries(cluster: &Cluster, change: impl FnOnce()) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_retry_gets_its_first_response_after_the_lease_and_lock_have_ended() {
     check_retries(&start(1).await.0, || ()).await;
 }

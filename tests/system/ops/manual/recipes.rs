@@ -29,6 +29,7 @@ async fn during(recipe: impl Future<Output: std::fmt::Debug>, check: impl Future
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn from_rust() {
     let shell = cluster();
     let client = connect(&shell).await;

@@ -211,6 +211,7 @@ fn kill_at_every_write(backend: LogBackend) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn sled_killed_at_every_write() {
     kill_at_every_write(LogBackend::Sled);
 }
@@ -241,6 +242,7 @@ fn kill_recovery_at_every_write(backend: LogBackend) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn sled_killed_at_every_write_of_recovery() {
     kill_recovery_at_every_write(LogBackend::Sled);
 }
@@ -284,11 +286,13 @@ fn kill_migration_at_every_write(from: LogBackend) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_log_that_moves_to_files_is_whole_whenever_it_is_killed() {
     kill_migration_at_every_write(LogBackend::Sled);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_log_that_moves_to_the_database_is_whole_whenever_it_is_killed() {
     kill_migration_at_every_write(LogBackend::File);
 }

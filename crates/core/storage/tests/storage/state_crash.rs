@@ -176,7 +176,7 @@ fn child(layout: Layout, dir: &Path, fatal: u64) {
 /// Starts this test again as a child; true if the child was killed at its crash point.
 fn start(layout: Layout, dir: &Path, fatal: u64) -> bool {
     let output = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", layout.test(), "--nocapture"])
+        .args(["--exact", layout.test(), "--include-ignored", "--nocapture"])
         .env(CHILD, format!("{fatal}:{}", dir.display()))
         .output()
         .unwrap();
@@ -239,6 +239,7 @@ fn inspect(layout: Layout, dir: &Path, model: &Model) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_kill_at_any_write_leaves_one_of_the_states() {
     kill_at_each_point(Layout::Versions);
 }
