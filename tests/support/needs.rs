@@ -1,7 +1,7 @@
 //! Test prerequisites, such as root or installed tools.
 //!
 //! A test that lacks one prints a `skipped:` line and returns. With `QUORATE_REQUIRE=all`, which CI
-//! sets, it fails instead, except for those in [`NOT_IN_CI`].
+//! sets, it fails instead.
 
 use std::fmt;
 use std::io::Write;
@@ -60,10 +60,6 @@ pub enum Need {
     /// Optimised builds of `kvnode` and `kvctl`.
     ReleaseBinaries,
 }
-
-/// Prerequisites that CI may lack. grpcurl is not packaged, and the Python tests also cover server
-/// reflection.
-pub const NOT_IN_CI: &[Need] = &[Need::Grpcurl];
 
 /// The path of `UnicodeData.txt`.
 pub const UNICODE_DATA: &str = "/usr/share/unicode/UnicodeData.txt";
@@ -186,8 +182,7 @@ pub fn met(test: &str, need: Need) -> bool {
     if need.is_met() {
         return true;
     }
-    let required = std::env::var("QUORATE_REQUIRE").is_ok_and(|require| require == "all")
-        && !NOT_IN_CI.contains(&need);
+    let required = std::env::var("QUORATE_REQUIRE").is_ok_and(|require| require == "all");
     assert!(!required, "{test} needs {need}, and QUORATE_REQUIRE=all");
     let line = format!("skipped: {test}: needs {need}\n");
     // Unlike `eprint!`, this bypasses output capture, which hides the output of passing tests.
