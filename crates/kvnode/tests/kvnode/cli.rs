@@ -7,7 +7,7 @@ use std::process::Command;
 
 use quorate_testkit::ports::lease_until_exit;
 
-use crate::support::{KVNODE, output};
+use crate::support::{KVNODE, clear_settings, output};
 
 /// Runs `kvnode` with only these `QUORATE_*` variables. Returns the exit code, stdout and stderr.
 fn kvnode(variables: &[(&str, &str)], arguments: &[&str]) -> (i32, String, String) {
@@ -17,11 +17,7 @@ fn kvnode(variables: &[(&str, &str)], arguments: &[&str]) -> (i32, String, Strin
 }
 
 fn run(variables: &[(&str, &str)], command: &mut Command) -> (i32, String, String) {
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("QUORATE_") {
-            command.env_remove(name);
-        }
-    }
+    clear_settings(command);
     output(command.envs(variables.iter().copied()))
 }
 

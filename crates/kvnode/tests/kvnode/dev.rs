@@ -16,7 +16,7 @@ use quorate_testkit::wait::until;
 use quorate_testkit::watched::WatchedProcess;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{KVNODE, TIMEOUT};
+use crate::support::{KVNODE, TIMEOUT, clear_settings};
 
 /// A fake node that exits when its input closes, like a real one.
 const NODE: &str = "#!/bin/sh\necho \"up $*\"\nwhile read -r line; do :; done\n";
@@ -50,6 +50,7 @@ impl Dev {
 
     fn run(home: tempfile::TempDir, flags: &[&str]) -> Self {
         let mut command = Command::new(KVNODE);
+        clear_settings(&mut command);
         command.arg("dev").args(flags);
         command.env("XDG_DATA_HOME", home.path().join("data")).env("TMPDIR", home.path());
         let (mut process, stdin) = WatchedProcess::spawn_with_input(&mut command);

@@ -22,6 +22,15 @@ pub fn start(data: &Path, address: &str) -> Command {
     command
 }
 
+/// Removes the inherited variables that a node would take as settings, or warn about.
+pub fn clear_settings(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("QUORATE_") {
+            command.env_remove(name);
+        }
+    }
+}
+
 /// Runs a command to its end. Returns the exit code, stdout and stderr.
 pub fn output(command: &mut Command) -> (i32, String, String) {
     let output = command.output().unwrap();
