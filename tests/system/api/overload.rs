@@ -64,6 +64,14 @@ async fn at_three_times_the_load_half_of_the_peak_is_reached_and_few_outcomes_ar
         let shares = (0..ROUNDS).map(|_| overload(&cluster, is_unary)).collect();
         assert!(timing::median("throughput / peak", shares) >= 0.5, "unary: {is_unary}");
     }
+    // The client limits its requests in flight, so the nodes may queue all of those above. They
+    // must shed the excess once the queue is too slow for the deadlines.
+    let (before, _) = counted(&cluster);
+    let hurried = "--timeout 50ms bench put --unary --duration 4s --clients 1000 --connections 16";
+    let output = cluster.kvctl(&Vec::from_iter(hurried.split(' ')));
+    let shed = counted(&cluster).0 - before;
+    println!("{shed} requests with short deadlines were shed");
+    assert!(shed > 0.0, "no load was shed: {output:?}");
 }
 
 /// Overloads the cluster once and checks the outcomes. Returns the share of the peak that is left.
@@ -91,8 +99,6 @@ fn overload(cluster: &Cluster, is_unary: bool) -> f64 {
     // A client that is short of CPU time gives up on a few calls that it has sent.
     let few = calls / 100.0;
     for (holds, problem) in [
-        // A Pipeline slows its client down instead, by withholding credit.
-        (shed > 0.0 || !is_unary, "no load was shed"),
         (number(&report, "unknown") <= few, "too many unknown outcomes"),
         (others <= few, "too many failures other than OVERLOADED"),
         (puts <= 1.5 * calls, "too many retries"),
