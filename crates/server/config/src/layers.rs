@@ -15,8 +15,17 @@ pub struct Environment(BTreeMap<String, String>);
 const PREFIX: &str = "QUORATE_";
 
 /// Variables that control the test suites. Nodes inherit them and must not warn about them.
-const TEST_VARIABLES: [&str; 5] =
-    ["QUORATE_BIN_DIR", "QUORATE_KILLS", "QUORATE_REQUIRE", "QUORATE_ROUNDS", "QUORATE_SEED"];
+const TEST_VARIABLES: [&str; 9] = [
+    "QUORATE_BIN_DIR",
+    "QUORATE_COMPOSE_DIR",
+    "QUORATE_KILLS",
+    "QUORATE_RELEASES",
+    "QUORATE_REQUIRE",
+    "QUORATE_ROUNDS",
+    "QUORATE_SEED",
+    "QUORATE_TEST_NODES",
+    "QUORATE_TEST_WAITS",
+];
 
 /// The variable that names the configuration file.
 pub const CONFIG_VARIABLE: &str = "QUORATE_CONFIG";
