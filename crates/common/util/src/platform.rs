@@ -5,8 +5,10 @@ mod children;
 mod memory;
 mod proc;
 
+use std::fs::File;
 use std::io;
 use std::os::unix::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -49,6 +51,22 @@ pub fn abstract_socket_address(name: &[u8]) -> io::Result<SocketAddr> {
             io::ErrorKind::Unsupported,
             format!("the abstract socket @{} requires Linux", name.escape_ascii()),
         )),
+    }
+}
+
+/// Returns a path that leads to an open file wherever it is moved. The system may not support it.
+pub(crate) fn path_of_open(file: &File) -> Option<PathBuf> {
+    cfg_select! {
+        target_os = "linux" => {
+            use std::os::fd::AsRawFd;
+            Some(format!("/proc/self/fd/{}", file.as_raw_fd()).into())
+        }
+        _ => {
+            // macOS translates this to the file's current path, so a mount can still hide it.
+            use std::os::unix::fs::MetadataExt;
+            let stat = file.metadata().ok()?;
+            Some(format!("/.vol/{}/{}", stat.dev(), stat.ino()).into())
+        }
     }
 }
 

@@ -20,6 +20,7 @@ use quorate_proto::code::name_of_number;
 use quorate_proto::escape;
 use quorate_proto::limits::KEYSPACE_NAME_BYTES_MAX;
 use quorate_proto::v1::{AuditAnchor, Failure, Reason};
+use quorate_util::pinned::Shown;
 use quorate_util::token_bucket::TokenBucket;
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -135,7 +136,7 @@ impl AuditLog {
     /// # Errors
     /// The log cannot be read or written. The message names the directory.
     pub fn open(settings: AuditSettings, metrics: AuthMetrics) -> Result<Self, String> {
-        let directory = settings.directory.display().to_string();
+        let directory = settings.directory.shown();
         let failed = |error| format!("the audit log in {directory} cannot be opened: {error}");
         let files = AuditFiles::open(&settings.directory, settings.bytes_max).map_err(failed)?;
         let (waiting, is_failing, dropped) = Default::default();

@@ -33,6 +33,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use quorate_util::pinned::Shown;
+
 use crate::crash;
 use crate::error::{Result, StorageError};
 use crate::space::{Disk, Space, SpaceProbe};
@@ -148,7 +150,8 @@ impl Database {
             .map_err(|error| StorageError::io("open", &file_path, error))?;
         syncs.path(&dir.join("conf"))?;
         syncs.path(dir)?;
-        if created && let Some(parent) = dir.canonicalize().ok().as_deref().and_then(Path::parent) {
+        // Not canonicalized, because the result would no longer be a pinned path.
+        if created && let Some(parent) = Path::new(".").join(dir).parent() {
             syncs.path(parent)?;
         }
         let database = Self(Arc::new(Inner {
@@ -271,7 +274,7 @@ impl Database {
             error.to_string().into()
         });
         if first {
-            tracing::error!(%error, dir = %self.0.dir.display(), "storage: closed");
+            tracing::error!(%error, dir = %self.0.dir.shown(), "storage: closed");
             (self.0.on_fatal)(&error);
         }
         error

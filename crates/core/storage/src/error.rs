@@ -4,6 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate_util::pinned::Shown;
+
 /// The result of a storage operation.
 pub type Result<T, E = StorageError> = std::result::Result<T, E>;
 
@@ -13,7 +15,7 @@ pub type Result<T, E = StorageError> = std::result::Result<T, E>;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StorageError {
     /// A call to the operating system failed.
-    #[error("cannot {action} {}: {source}", path.display())]
+    #[error("cannot {action} {}: {source}", path.shown())]
     Io {
         /// The action, as a verb: "create", "sync".
         action: &'static str,
@@ -32,7 +34,7 @@ pub enum StorageError {
     },
     /// A sync failed or [hung](crate::SyncMonitor::hanging). It is never retried, because after a
     /// failed fsync the kernel may treat unwritten pages as clean.
-    #[error("a write could not be made durable ({stage} of {}): {message}", path.display())]
+    #[error("a write could not be made durable ({stage} of {}): {message}", path.shown())]
     SyncFailed {
         /// Which step of the sync failed: "flush", "fdatasync", "fsync" or "write".
         stage: &'static str,
@@ -48,13 +50,13 @@ pub enum StorageError {
         first: Arc<str>,
     },
     /// Another process has the directory open.
-    #[error("the data directory {} is in use by another process", path.display())]
+    #[error("the data directory {} is in use by another process", path.shown())]
     InUse {
         /// The directory.
         path: PathBuf,
     },
     /// The database panicked while it opened the directory: its files are damaged.
-    #[error("the storage database panicked while opening {}: {message}", path.display())]
+    #[error("the storage database panicked while opening {}: {message}", path.shown())]
     OpenPanicked {
         /// The directory.
         path: PathBuf,
@@ -63,7 +65,7 @@ pub enum StorageError {
     },
     /// The database put a page into a separate file, which it never syncs. The sizes allowed here
     /// cannot cause that, so such a file means that the directory cannot be trusted.
-    #[error("unexpected blob file {}: the database never syncs it", path.display())]
+    #[error("unexpected blob file {}: the database never syncs it", path.shown())]
     BlobFile {
         /// The file.
         path: PathBuf,
@@ -87,7 +89,7 @@ pub enum StorageError {
     /// The log of this directory was written by the other backend.
     #[error(
         "the log of {} is kept in {recorded}, but it was opened as {asked}; \
-         start with --log-store {recorded}, or move it with `kvnode migrate-log`", path.display()
+         start with --log-store {recorded}, or move it with `kvnode migrate-log`", path.shown()
     )]
     WrongBackend {
         /// The data directory.

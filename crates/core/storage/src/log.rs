@@ -40,6 +40,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use quorate_raft::{Entry, GroupId, HardState, Index, LogId, ReplicaId};
+use quorate_util::pinned::Shown;
 
 pub use self::backlog::Backlog;
 pub use self::inspect::{LogContents, LogProblem, log_backend, read_log, salvage_log};
@@ -250,7 +251,7 @@ impl RecordLog {
             Some(watermark) => watermark,
             // The mark is created before the first record is written.
             None if found => {
-                let what = format!("{} holds a log but no file MARK", dir.display());
+                let what = format!("{} holds a log but no file MARK", dir.shown());
                 return Err(StorageError::damaged(what));
             }
             None => LogWatermark::create(dir, backend.number(), database.sync_monitor().clone())?,

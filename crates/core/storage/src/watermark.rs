@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bincode::{BorrowDecode, Encode};
+use quorate_util::pinned::Shown;
 
 use crate::database::SyncMonitor;
 use crate::error::{Result, StorageError};
@@ -67,7 +68,7 @@ impl LogWatermark {
             }
         }
         let newest = newest.ok_or_else(|| {
-            StorageError::damaged(format!("both slots of {} are broken", path.display()))
+            StorageError::damaged(format!("both slots of {} are broken", path.shown()))
         })?;
         Ok(Some(Self { file, path, newest, written_at: Instant::now(), syncs }))
     }

@@ -9,6 +9,7 @@ use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
 use quorate_proto::v1::AuditAnchor;
+use quorate_util::pinned::Shown;
 use serde::Deserialize;
 
 use crate::token::digest;
@@ -90,7 +91,7 @@ pub struct Verified {
 /// The log is unreadable, or a line is altered or missing. The message names the first such line.
 pub fn verify(directory: &Path, anchor: &AuditAnchor) -> Result<Verified, String> {
     let (mut seen, mut last, mut kept_from) = (Verified::default(), ChainLink::default(), 0);
-    let unreadable = |error| format!("{} cannot be read: {error}", directory.display());
+    let unreadable = |error| format!("{} cannot be read: {error}", directory.shown());
     for first in file_starts(directory).map_err(unreadable)? {
         let (file, mut place) = (file_of(directory, first), 0);
         let read = read_lines(&file, |text| {
@@ -116,7 +117,7 @@ pub fn verify(directory: &Path, anchor: &AuditAnchor) -> Result<Verified, String
             };
             Err(io::Error::other(why))
         });
-        read.map_err(|why: io::Error| format!("{why} ({}:{place})", file.display()))?;
+        read.map_err(|why: io::Error| format!("{why} ({}:{place})", file.shown()))?;
     }
     // The log's own record of its first line could be forged.
     let kept_from = if anchor.line > 0 { kept_from.min(anchor.first) } else { kept_from };

@@ -6,6 +6,8 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use quorate_util::pinned::Shown;
+
 use super::call::{caught, describe};
 use crate::error::{Result, StorageError};
 
@@ -31,7 +33,7 @@ pub(super) fn prepare_dir(dir: &Path) -> Result<bool> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // A half-written snapshot of the database's page table; it would be read as a complete one.
         if name.starts_with("snap.") && name.ends_with(".generating") {
-            tracing::info!(path = %path.display(), "storage: removing an unfinished file");
+            tracing::info!(path = %path.shown(), "storage: removing an unfinished file");
             fs::remove_file(&path).map_err(|error| StorageError::io("remove", &path, error))?;
         }
     }

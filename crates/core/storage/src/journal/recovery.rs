@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
+use quorate_util::pinned::Shown;
 use tracing::error;
 
 use crate::journal::catalog::{self, Catalog, CatalogEntry};
@@ -112,7 +113,7 @@ pub(crate) fn recover(
 
 /// The mark is created before the first journal, so it cannot be missing.
 fn check_mark(dir: &Path) -> Result<()> {
-    let missing = || StorageError::damaged(format!("{} is missing", dir.join("MARK").display()));
+    let missing = || StorageError::damaged(format!("{} is missing", dir.join("MARK").shown()));
     log_backend(dir)?.map(drop).ok_or_else(missing)
 }
 

@@ -11,6 +11,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use quorate_raft::{Entry, GroupId, Index, LogId, ReplicaId};
+use quorate_util::pinned::Shown;
 
 use super::SectionKind;
 use super::record::{self, RecordBuilder, RecordHeader, SectionChange};
@@ -141,7 +142,7 @@ impl Backlog {
         };
         let path = self.path(batch.last);
         let bytes = fs::read(&path).map_err(|error| StorageError::io("read", &path, error))?;
-        let damaged = || StorageError::damaged(format!("{} has changed", path.display()));
+        let damaged = || StorageError::damaged(format!("{} has changed", path.shown()));
         let frame = codec::open_frame(&bytes).ok().filter(|frame| frame.crc == batch.crc);
         let mut sections = record::decode_sections(frame.ok_or_else(damaged)?, batch.last.0)?;
         match sections.pop().map(|decoded| decoded.section.kind) {

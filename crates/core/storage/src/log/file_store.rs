@@ -30,6 +30,8 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
+use quorate_util::pinned::Shown;
+
 use super::store::{LogStore, ScannedRecord};
 use crate::codec;
 use crate::crash;
@@ -128,7 +130,7 @@ impl FileStore {
                 .file_name()
                 .and_then(|name| name.to_str()?.strip_suffix(".log")?.parse::<u64>().ok());
             let Some(first) = first else {
-                let what = format!("{} is not a log file", path.display());
+                let what = format!("{} is not a log file", path.shown());
                 broken(StorageError::damaged(what))?;
                 continue;
             };
@@ -154,7 +156,7 @@ impl FileStore {
                     self.database.sync_monitor().path(&self.dir)?;
                 }
                 Ok(None) => {
-                    let what = format!("the header of {} is broken", path.display());
+                    let what = format!("the header of {} is broken", path.shown());
                     broken(StorageError::damaged(what))?;
                 }
             }
@@ -225,7 +227,7 @@ fn read_file_header(file: &File, first: u64, path: &Path) -> Result<Option<u64>>
         return Ok(None);
     }
     if header[7] > FORMAT {
-        let what = path.display().to_string();
+        let what = path.shown();
         return Err(StorageError::NewerFormat { what, found: header[7], known: FORMAT });
     }
     let whole = header[7] == FORMAT && header[8..16] == first.to_le_bytes();

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use quorate_util::pinned::Shown;
+
 use super::file_store::FileStore;
 use super::recovery::{self, Readable};
 use super::store::LogStore;
@@ -51,7 +53,7 @@ pub fn log_backend(dir: &Path) -> Result<Option<LogBackend>> {
     let named = known.into_iter().find(|backend| backend.number() == watermark.backend());
     named.map(Some).ok_or_else(|| {
         let (path, number) = (dir.join("MARK"), watermark.backend());
-        let what = format!("{} names the unknown backend {number} of the log", path.display());
+        let what = format!("{} names the unknown backend {number} of the log", path.shown());
         StorageError::damaged(what)
     })
 }

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use quorate_util::pinned::Shown;
+
 use super::{LogBackend, RecordLog, file_store, log_backend, tree_store};
 use crate::crash;
 use crate::database::Database;
@@ -27,7 +29,7 @@ pub struct Migrated {
 /// [`StorageError::Invalid`] if there is no log yet, and the errors of [`RecordLog::open`].
 pub fn migrate_log(database: &Database, dir: &Path, to: LogBackend) -> Result<Option<Migrated>> {
     let Some(from) = log_backend(dir)? else {
-        return Err(StorageError::Invalid { what: format!("{} has no log yet", dir.display()) });
+        return Err(StorageError::Invalid { what: format!("{} has no log yet", dir.shown()) });
     };
     if from == to {
         remove(to.other(), database, dir)?;
