@@ -27,6 +27,7 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_config::{self as config, DEFAULT_PORT, Key, MEMORY_MIN};
 use quorate_proto::limits::SHARDS_MAX;
+use quorate_util::pinned::Shown;
 
 use quorate_node::Fatal;
 
@@ -198,7 +199,7 @@ fn specs(
         let http = http[usize::from(id) - 1];
         let settings = [
             (Key::NodeId, id.to_string()),
-            (Key::DataDir, dir.node(id).display().to_string()),
+            (Key::DataDir, dir.node(id).shown()),
             (Key::Listen, client.to_string()),
             (Key::PeerListen, peers.to_string()),
             (Key::MetricsListen, metrics.to_string()),
@@ -206,7 +207,7 @@ fn specs(
             (Key::Advertise, peers.to_string()),
             (Key::AdvertiseClient, client.to_string()),
             (Key::InitialCluster, nodes.join(",")),
-            (Key::SecretFile, dir.secret().display().to_string()),
+            (Key::SecretFile, dir.secret().shown()),
             (Key::Shards, args.shards.to_string()),
             (Key::Replicas, replicas.to_string()),
             (Key::Memory, memory.to_string()),
@@ -224,7 +225,7 @@ fn specs(
         let flags = settings.chain(optional).map(|(key, value)| format!("--{key}={value}"));
         let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
         let firewall = dir.firewall(id);
-        let flags = flags.chain([format!("--dev-firewall={}", firewall.display())]);
+        let flags = flags.chain([format!("--dev-firewall={}", firewall.shown())]);
         NodeSpec {
             id,
             client,

@@ -8,6 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use etcetera::BaseStrategy;
 use quorate_node::{Fatal, secret};
+use quorate_util::pinned::PinnedDir;
 use rustix::fs::{FlockOperation, flock};
 
 use super::DevArgs;
@@ -26,6 +27,8 @@ const SECRET: &str = "secret";
 #[derive(Debug)]
 pub(super) struct ClusterDir {
     directory: PathBuf,
+    /// For the files that this process writes. Each node pins its own directory.
+    pinned: PinnedDir,
     /// The kernel releases the lock when this process exits.
     _lock: File,
     ephemeral: bool,
@@ -43,11 +46,12 @@ impl ClusterDir {
         let directory = std::path::absolute(&directory).map_err(directory_error(&directory))?;
         let failed = |error| directory_error(&directory)(error);
         DirBuilder::new().recursive(true).mode(0o700).create(&directory).map_err(failed)?;
+        let pinned = PinnedDir::open(&directory).map_err(failed)?;
         let lock = File::options()
             .create(true)
             .truncate(false)
             .write(true)
-            .open(directory.join("lock"))
+            .open(pinned.path().join("lock"))
             .map_err(failed)?;
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             return Err(Fatal::InUse(format!(
@@ -56,7 +60,7 @@ impl ClusterDir {
                 directory.display()
             )));
         }
-        let dir = Self { directory, _lock: lock, ephemeral: args.ephemeral };
+        let dir = Self { directory, pinned, _lock: lock, ephemeral: args.ephemeral };
         if args.fresh {
             dir.clear().map_err(directory_error(&dir.directory))?;
         }
@@ -70,6 +74,17 @@ impl ClusterDir {
         &self.directory
     }
 
+    /// Fails if the path leads elsewhere now, so that no node is started there.
+    pub(super) fn check_in_place(&self) -> Result<(), Fatal> {
+        if !self.pinned.is_replaced() {
+            return Ok(());
+        }
+        let directory = self.directory.display();
+        Err(Fatal::Identity(format!(
+            "{directory} was replaced or removed while in use (--data-dir)"
+        )))
+    }
+
     /// Whether the data is deleted on exit.
     pub(super) const fn is_ephemeral(&self) -> bool {
         self.ephemeral
@@ -77,27 +92,28 @@ impl ClusterDir {
 
     /// The path of the cluster secret.
     pub(super) fn secret(&self) -> PathBuf {
-        self.directory.join(SECRET)
+        self.pinned.path().join(SECRET)
     }
 
     /// The data directory of a node.
     pub(super) fn node(&self, id: u16) -> PathBuf {
-        self.directory.join(format!("n{id}"))
+        self.pinned.path().join(format!("n{id}"))
     }
 
     /// The path of a node's log file.
     pub(super) fn log(&self, id: u16) -> PathBuf {
-        self.directory.join(format!("n{id}.log"))
+        self.pinned.path().join(format!("n{id}.log"))
     }
 
     /// The path of a node's firewall file, which exists while it has cut links.
     pub(super) fn firewall(&self, id: u16) -> PathBuf {
-        self.directory.join(format!("n{id}.firewall"))
+        self.pinned.path().join(format!("n{id}.firewall"))
     }
 
     /// Releases the directory, deleting it if it is ephemeral.
     pub(super) fn close(self) {
         if self.ephemeral
+            && !self.pinned.is_replaced()
             && let Err(error) = fs::remove_dir_all(&self.directory)
         {
             eprintln!("kvnode: cannot delete {}: {error}", self.directory.display());
@@ -106,10 +122,10 @@ impl ClusterDir {
 
     /// Deletes the node directories, logs, secret and marker. Does nothing if there is no marker.
     fn clear(&self) -> io::Result<()> {
-        if !self.directory.join(MARKER).exists() {
+        if !self.pinned.path().join(MARKER).exists() {
             return Ok(());
         }
-        for entry in fs::read_dir(&self.directory)? {
+        for entry in fs::read_dir(self.pinned.path())? {
             let entry = entry?;
             let name = entry.file_name();
             let of_node = name.to_str().and_then(|name| name.strip_prefix('n')).unwrap_or_default();
@@ -126,13 +142,13 @@ impl ClusterDir {
         }
         // The first release did not create a secret.
         let _ = fs::remove_file(self.secret());
-        fs::remove_file(self.directory.join(MARKER))
+        fs::remove_file(self.pinned.path().join(MARKER))
     }
 
     /// Checks the flags against the marker, or writes the marker of a new cluster. The node count,
     /// shard count and ports cannot change, because nodes find each other by port.
     fn check_or_write_marker(&self, args: &DevArgs) -> Result<(), Fatal> {
-        let path = self.directory.join(MARKER);
+        let path = self.pinned.path().join(MARKER);
         let DevArgs { nodes, shards, .. } = args;
         let flags = format!("nodes={nodes}\nshards={shards}\n{PORT_PREFIX}{}\n", args.first_port());
         let wanted = format!("{flags}{SEPARATE_PEER_PORTS}");

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use anstyle::AnsiColor::{self, Blue, Cyan, Green, Magenta, Red, Yellow};
+use quorate_util::pinned::Shown;
 
 use super::print_line;
 use crate::telemetry::has_colour;
@@ -54,7 +55,7 @@ impl NodeLog {
         if let Err(error) = self.append(line)
             && !std::mem::replace(&mut self.failed, true)
         {
-            print_line(&format!("cannot write the log {}: {error}", self.path.display()));
+            print_line(&format!("cannot write the log {}: {error}", self.path.shown()));
         }
         if self.shows_all || is_important(line, self.stopping) {
             // Non-blocking, so that a stalled terminal cannot hold up the supervisor.

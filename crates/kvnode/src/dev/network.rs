@@ -5,6 +5,7 @@ use std::path::Path;
 use std::{fmt, fs, io};
 
 use quorate_tls::firewall;
+use quorate_util::pinned::Shown;
 
 use super::{NodeSpec, directory};
 
@@ -30,7 +31,7 @@ impl Cuts {
             // In a directory from the first release, the map may have client ports for peers.
             let ports = unreachable.map(|it| format!("{} {}\n", it.peers.port(), it.client.port()));
             replace(&node.firewall, &ports.collect::<String>()).map_err(|error| {
-                io::Error::other(format!("cannot write {}: {error}", node.firewall.display()))
+                io::Error::other(format!("cannot write {}: {error}", node.firewall.shown()))
             })
         })
     }

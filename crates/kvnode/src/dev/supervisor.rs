@@ -11,6 +11,7 @@ use futures::future::select_all;
 use quorate_config::DEFAULT_PORT;
 use quorate_node::Fatal;
 use quorate_tls::Dialer;
+use quorate_util::pinned::Shown;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::mpsc;
@@ -83,7 +84,7 @@ impl Supervisor {
         let clients = self.nodes.iter().map(|node| node.spec.client).collect();
         let has_etcd = self.nodes.iter().any(|node| node.spec.etcd.is_some());
         let mut ready = std::pin::pin!(until_ready(self.dialer(), clients, has_etcd).fuse());
-        loop {
+        while dir.check_in_place().is_ok() {
             proxy.update(&self.nodes, &self.cuts);
             tokio::select! {
                 (index, status) = next_exit(&mut self.nodes) => {
@@ -91,17 +92,19 @@ impl Supervisor {
                     self.holds_commands = false;
                     if !is_controlled && self.all_stopped() {
                         print_line("all nodes have exited");
-                        return Ok(1);
+                        return dir.check_in_place().map(|()| 1);
                     }
                 }
                 command = next_command(&mut commands), if !self.holds_commands => {
                     if command == ConsoleCommand::Quit {
                         break;
                     }
+                    dir.check_in_place()?;
                     self.execute(command).await;
                 }
                 Some(command) = playground.recv() => {
                     is_controlled = true;
+                    dir.check_in_place()?;
                     self.execute(command).await;
                 }
                 () = stop.received() => break,
@@ -116,7 +119,7 @@ impl Supervisor {
             }
         }
         self.stop_all(&mut stop).await;
-        Ok(0)
+        dir.check_in_place().map(|()| 0)
     }
 
     fn dialer(&self) -> Dialer {
@@ -194,7 +197,7 @@ impl Supervisor {
         let how = match status {
             // It was not killed, so its log has the reason.
             Ok(status) if status.code().is_some() => {
-                format!("{}; its log is {}", describe_exit(*status), log.display())
+                format!("{}; its log is {}", describe_exit(*status), log.shown())
             }
             Ok(status) => describe_exit(*status),
             Err(error) => format!("exited; status unknown: {error}"),

@@ -97,6 +97,19 @@ fn base_port(nodes: u16) -> String {
 }
 
 #[test]
+fn it_ends_without_writing_to_a_directory_that_has_replaced_its_own() {
+    let mut dev = Dev::start(NODE, &["--base-port", &base_port(3)]);
+    let pid = dev.node_pid("n1");
+    fs::rename(dev.data(), dev.home.path().join("hidden")).unwrap();
+    fs::create_dir(dev.data()).unwrap();
+    // A real node exits by itself. This one is gone if the supervisor has noticed already.
+    let _ = kill_process(pid, Signal::KILL);
+    dev.line(&["quorate/dev was replaced or removed"]);
+    assert_eq!(dev.wait_exit(), Exit::Code(10));
+    assert_eq!(fs::read_dir(dev.data()).unwrap().count(), 0);
+}
+
+#[test]
 fn it_starts_every_node_with_its_own_addresses_and_ends_with_all_of_them() {
     let port = base_port(3);
     let mut dev = Dev::start(NODE, &["--base-port", &port]);
