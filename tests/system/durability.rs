@@ -9,6 +9,7 @@ pub(crate) mod faults;
 pub(crate) mod kills;
 mod lost_coordinators;
 mod power_cuts;
+mod replaced_dirs;
 mod restarts;
 mod silent_corruption;
 mod small_disk;

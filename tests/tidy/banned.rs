@@ -47,6 +47,15 @@ fn only_the_platform_module_uses_linux_interfaces() {
 }
 
 #[test]
+fn pinned_paths_are_neither_printed_nor_resolved() {
+    let mut code: Vec<_> = ["storage", "datadir"].into_iter().flat_map(crate_sources).collect();
+    // The offline tools also handle ordinary paths.
+    code.retain(|source| !source.path.contains("/offline/"));
+    let found = hits(&code, &[".display()", "canonicalize"]);
+    assert_none("a pinned path is used as it is, and printed with `Shown`", &found);
+}
+
+#[test]
 fn no_queue_is_unbounded() {
     let banned = ["unbounded_channel", "UnboundedSender", "unbounded", "mpsc::channel()"];
     assert_none("every queue is bounded", &hits(&sources_outside(&[]), &banned));

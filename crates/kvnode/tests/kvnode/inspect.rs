@@ -8,6 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use quorate_node::recover::Recovery;
 use quorate_proto::hash::key_hash;
 use quorate_proto::v1::{GetStatusResponse, ReplicaStatus};
 use serde_json::{Value, json};
@@ -81,6 +82,21 @@ fn entries_of(home: &Path, arguments: &[&str]) -> Vec<Value> {
         assert!(!out.contains(secret), "no key and no value: {out}");
     }
     out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+#[tokio::test]
+async fn a_recovery_is_not_applied_to_a_directory_that_has_replaced_the_inspected_one() {
+    let [home, other] = [node::home(), node::home()];
+    for home in [&home, &other] {
+        Node::start(home.path(), "file").await.terminate();
+    }
+    let data = home.path().join("data");
+    let recovery = Recovery::plan(std::slice::from_ref(&data), None).unwrap();
+    fs::rename(&data, home.path().join("hidden")).unwrap();
+    fs::rename(other.path().join("data"), &data).unwrap();
+    let before = snapshot(&data);
+    assert_eq!(recovery.apply().map_err(|fatal| fatal.code()), Err(10));
+    assert!(snapshot(&data) == before, "the directory was changed");
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@ use prost::Message;
 use quorate_process::Fatal;
 use quorate_proto::raft::v1::StoredAuth;
 use quorate_proto::v1::AuthMode;
+use quorate_util::pinned::Shown;
 
 use crate::identity::{open_offline, write_atomic};
 
@@ -24,11 +25,9 @@ const FORMAT: u8 = 1;
 pub fn read(directory: &Path) -> Result<Option<StoredAuth>, String> {
     let path = directory.join(NAME);
     match std::fs::read(&path) {
-        Ok(bytes) => {
-            decode(&bytes).map(Some).ok_or_else(|| format!("{} is damaged", path.display()))
-        }
+        Ok(bytes) => decode(&bytes).map(Some).ok_or_else(|| format!("{} is damaged", path.shown())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(format!("{} cannot be read: {error}", path.display())),
+        Err(error) => Err(format!("{} cannot be read: {error}", path.shown())),
     }
 }
 
@@ -41,7 +40,7 @@ pub fn write(directory: &Path, stored: &StoredAuth) -> Result<(), Fatal> {
 pub fn remove(directory: &Path) -> Result<(), Fatal> {
     match std::fs::remove_file(directory.join(NAME)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(Fatal::Storage(format!("cannot remove {NAME} in {}: {error}", directory.display())))
+            Err(Fatal::Storage(format!("cannot remove {NAME} in {}: {error}", directory.shown())))
         }
         _ => Ok(()),
     }
@@ -54,13 +53,15 @@ pub fn remove(directory: &Path) -> Result<(), Fatal> {
 /// # Errors
 /// The node is running, or its copy does not have authentication enabled.
 pub fn mark_reset(directory: &Path) -> Result<u64, Fatal> {
-    let (identity, _lock) = open_offline(directory)?;
+    let (identity, dir) = open_offline(directory)?;
+    let directory = dir.path();
     let state = read(directory).map_err(Fatal::Storage)?.and_then(|stored| stored.state);
     let Some(state) = state.filter(|state| state.mode() != AuthMode::Unspecified) else {
-        let directory = directory.display();
+        let directory = directory.shown();
         return Err(Fatal::Usage(format!("auth is not enabled according to {directory}")));
     };
     write(directory, &StoredAuth { reset_of: state.enabled_at, state: Some(state) })?;
+    dir.check_in_place()?;
     Ok(identity.node_id.0)
 }
 

@@ -5,27 +5,27 @@
 //! `IDENTITY` is a text file outside the database, so it survives the loss of `sled/`. It is
 //! replaced atomically and is durable before the node sends its first packet.
 
+mod directory;
 mod file;
 mod record;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use parking_lot::{Mutex, RwLock};
 use quorate_bugs::{CrashPoint, crash_point};
-use quorate_config::Config;
 use quorate_process::Fatal;
 use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_raft::NodeId;
-use rustix::fs::{FlockOperation, flock};
+use quorate_util::pinned::Shown;
 
+pub use directory::{DataDir, open_offline, replaced_error};
+use file::sync_dir;
 pub(crate) use file::write_atomic;
-use file::{read_identity, sync_dir};
 pub use record::IdentityRecord;
 
 /// The name of the identity file in the data directory.
@@ -99,7 +99,7 @@ impl ClusterIdentity {
 pub enum IdentityError {
     /// Another process holds the lock.
     #[error("the data directory {0} is in use by another process")]
-    InUse(PathBuf),
+    InUse(String),
     /// The directory was written by a newer version.
     #[error(
         "the data directory {dir} has format {found}, this version knows formats up to {FORMAT}; \
@@ -108,7 +108,7 @@ pub enum IdentityError {
     )]
     NewerFormat {
         /// The directory.
-        dir: PathBuf,
+        dir: String,
         /// The format recorded in `IDENTITY`.
         found: u64,
     },
@@ -123,7 +123,7 @@ pub enum IdentityError {
     )]
     Damaged {
         /// The file.
-        path: PathBuf,
+        path: String,
         /// A description of the damage.
         why: String,
     },
@@ -132,14 +132,14 @@ pub enum IdentityError {
         "the data directory {0} holds data but no file IDENTITY; it was not changed. Restore \
          IDENTITY from a copy, or give an empty directory"
     )]
-    Missing(PathBuf),
+    Missing(String),
     /// The operating system reported an error.
     #[error("cannot {action} {path}: {source}")]
     Io {
         /// The action that failed.
         action: &'static str,
         /// The file.
-        path: PathBuf,
+        path: String,
         /// The error.
         source: io::Error,
     },
@@ -161,206 +161,9 @@ impl From<IdentityError> for Fatal {
 
 impl IdentityError {
     fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_owned();
+        let path = path.shown();
         move |source| Self::Io { action, path, source }
     }
-}
-
-/// Reads a stopped node's identity and locks its directory, if the lock file exists. Creates and
-/// modifies nothing.
-///
-/// # Errors
-/// The directory is in use or unreadable, or `IDENTITY` is missing, damaged or too new.
-pub fn open_offline(path: &Path) -> Result<(IdentityRecord, Option<DirLock>), Fatal> {
-    let is_dir = |stat: fs::Metadata| match stat.is_dir() {
-        true => Ok(()),
-        false => Err(io::ErrorKind::NotADirectory.into()),
-    };
-    fs::metadata(path).and_then(is_dir).map_err(|error| {
-        let path = path.display();
-        Fatal::Usage(format!("cannot read the data directory {path}: {error} (--data-dir)"))
-    })?;
-    let lock_path = path.join(LOCK_FILE);
-    let lock = match File::open(&lock_path) {
-        Ok(file) => Some(DirLock::take(file, path)?),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(IdentityError::io("open", &lock_path)(error).into()),
-    };
-    match read_identity(path)? {
-        Some(record) => Ok((record, lock)),
-        None if holds_data(path)? => Err(IdentityError::Missing(path.to_owned()).into()),
-        None => Err(Fatal::Identity(format!(
-            "{} is not the data directory of a node: it has no file IDENTITY and no data \
-             (--data-dir)",
-            path.display()
-        ))),
-    }
-}
-
-/// An exclusive lock on a data directory, released on drop or process exit.
-#[derive(Debug)]
-pub struct DirLock(File);
-
-impl DirLock {
-    /// Locks `file`, the lock file of `dir`, without blocking.
-    fn take(file: File, dir: &Path) -> Result<Self, IdentityError> {
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Self(file)),
-            Err(rustix::io::Errno::WOULDBLOCK) => Err(IdentityError::InUse(dir.to_owned())),
-            Err(errno) => Err(IdentityError::io("lock", &dir.join(LOCK_FILE))(errno.into())),
-        }
-    }
-}
-
-impl Drop for DirLock {
-    /// Unlocks explicitly, because a child forked by another thread shares the lock until `exec`.
-    fn drop(&mut self) {
-        if let Err(error) = flock(&self.0, FlockOperation::Unlock) {
-            tracing::warn!(%error, "cannot unlock the data directory");
-        }
-    }
-}
-
-/// Returns whether the directory holds more than an interrupted first start would leave.
-fn holds_data(dir: &Path) -> Result<bool, IdentityError> {
-    for entry in fs::read_dir(dir).map_err(IdentityError::io("read the directory", dir))? {
-        let entry = entry.map_err(IdentityError::io("read the directory", dir))?;
-        let name = entry.file_name();
-        if DATA_NAMES.iter().any(|data| name == *data) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// A data directory that is locked by this process.
-#[derive(Debug)]
-pub struct DataDir {
-    path: PathBuf,
-    _lock: DirLock,
-}
-
-impl DataDir {
-    /// Creates the directory (mode 0700) if it is missing, and locks it.
-    ///
-    /// # Errors
-    /// [`IdentityError::InUse`] when another process has locked it, [`IdentityError::Io`].
-    pub fn open(path: &Path) -> Result<Self, IdentityError> {
-        create_private(path)?;
-        let lock_path = path.join(LOCK_FILE);
-        let lock = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .mode(0o600)
-            .open(&lock_path)
-            .map_err(IdentityError::io("open", &lock_path))?;
-        Ok(Self { path: path.to_owned(), _lock: DirLock::take(lock, path)? })
-    }
-
-    /// Opens the directory given by `--data-dir`.
-    ///
-    /// # Errors
-    /// The directory is in use, or cannot be created or opened.
-    pub fn from_config(config: &Config) -> Result<Self, Fatal> {
-        Self::open(&config.data_dir).map_err(|error| match error {
-            // An unusable path is a usage error, not an identity error.
-            IdentityError::Io { .. } => {
-                Fatal::Usage(format!("{error}; a node needs a directory of its own (--data-dir)"))
-            }
-            error => error.into(),
-        })
-    }
-
-    /// Reads `IDENTITY`, or returns `None` for a new directory. [`NO_ID`] matches every node.
-    ///
-    /// # Errors
-    /// See [`Identity::open`].
-    pub fn read_record(&self, node_id: NodeId) -> Result<Option<IdentityRecord>, IdentityError> {
-        match read_identity(&self.path)? {
-            Some(record) if node_id == NO_ID => Ok(Some(record)),
-            Some(record) if record.node_id == NO_ID => Err(IdentityError::Mismatch(format!(
-                "the data directory {} waits for an id from its cluster; start the node with \
-                 --discover, or with an empty directory",
-                self.path.display()
-            ))),
-            Some(record) if record.node_id != node_id => Err(IdentityError::Mismatch(format!(
-                "the data directory {} belongs to node {}, but this node was started with \
-                 --node-id {}",
-                self.path.display(),
-                record.node_id.0,
-                node_id.0
-            ))),
-            None if holds_data(&self.path)? => Err(IdentityError::Missing(self.path.clone())),
-            record => Ok(record),
-        }
-    }
-
-    /// Returns whether the first release was the last version to run here. Its `IDENTITY` looks
-    /// like that of later versions, but every version rewrites `README` at startup.
-    pub fn last_used_by_first_release(&self) -> bool {
-        let readme = fs::read(self.path.join(README_FILE));
-        readme.is_ok_and(|text| text.starts_with(FIRST_RELEASE_README.as_bytes()))
-    }
-
-    /// Removes a file durably, if it exists.
-    ///
-    /// # Errors
-    /// [`IdentityError::Io`].
-    pub fn remove(&self, name: &str) -> Result<(), IdentityError> {
-        let path = self.path.join(name);
-        match fs::remove_file(&path) {
-            Ok(()) => sync_dir(&self.path),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(IdentityError::io("remove", &path)(error)),
-        }
-    }
-
-    /// Returns the path of the directory.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Returns the path of the database directory, which may not exist yet.
-    pub fn sled_dir(&self) -> PathBuf {
-        self.path.join("sled")
-    }
-}
-
-/// Creates `path` with mode 0700, or sets that mode on an empty directory or a data directory.
-fn create_private(path: &Path) -> Result<(), IdentityError> {
-    if !path.exists() {
-        // Parent directories get the default mode.
-        let parent = match path.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent,
-            _ => Path::new("."),
-        };
-        fs::create_dir_all(parent).map_err(IdentityError::io("create the directory", parent))?;
-        let create = IdentityError::io("create the data directory", path);
-        DirBuilder::new().mode(0o700).create(path).map_err(create)?;
-        // The directory entry must be as durable as the files in it.
-        return sync_dir(parent);
-    }
-    let stat = fs::metadata(path).map_err(IdentityError::io("read", path))?;
-    if !stat.is_dir() {
-        return Err(IdentityError::Io {
-            action: "use as a data directory",
-            path: path.to_owned(),
-            source: io::ErrorKind::NotADirectory.into(),
-        });
-    }
-    let ours = path.join(IDENTITY_FILE).exists()
-        || fs::read_dir(path)
-            .map_err(IdentityError::io("read the directory", path))?
-            .next()
-            .is_none();
-    // A directory with unrelated files, or a shared one such as /tmp, keeps its mode.
-    let shared = stat.mode() & 0o1000 != 0 || stat.uid() != rustix::process::geteuid().as_raw();
-    if ours && !shared && stat.mode() & 0o077 != 0 {
-        fs::set_permissions(path, fs::Permissions::from_mode(0o700))
-            .map_err(IdentityError::io("make private", path))?;
-    }
-    Ok(())
 }
 
 /// The identity of the running node. It owns the [`DataDir`], and each update is durable on return.
@@ -522,6 +325,7 @@ impl Identity {
     /// # Errors
     /// [`IdentityError::Io`]. The next start then fails to open storage and tries again.
     pub fn set_aside(&self) -> Result<PathBuf, IdentityError> {
+        self.dir.storage.lock().clear();
         let (dir, parent) = (self.dir.path(), self.dir.path().join(ASIDE));
         let place = parent.join(self.incarnation.to_string());
         fs::create_dir_all(&place).map_err(IdentityError::io("create", &place))?;

@@ -13,6 +13,7 @@ use quorate_config::Key;
 use quorate_process::Fatal;
 use quorate_proto::secret::{ClusterSecret, mac};
 use quorate_tls::text;
+use quorate_util::pinned::Shown;
 use tracing::{info, warn};
 
 /// Name of the secret file that a single node generates in its data directory.
@@ -39,7 +40,7 @@ pub fn placeholder() -> ClusterSecret {
 pub(crate) fn load_or_generate(data_dir: &Path) -> Result<ClusterSecret, Fatal> {
     let path = data_dir.join(GENERATED_FILE);
     if write(&path)? {
-        info!(file = %path.display(), "secret: generated for a single-node cluster");
+        info!(file = %path.shown(), "secret: generated for a single-node cluster");
     }
     // With `fsGroup`, Kubernetes lets the group write every file of a volume when it mounts it.
     if fs::symlink_metadata(&path).is_ok_and(|it| it.mode() & 0o777 == 0o660) {
@@ -67,7 +68,7 @@ pub fn create(path: &Path, if_absent: bool) -> Result<(), Fatal> {
         (false, false) => Err(Fatal::Usage(format!(
             "{} exists, and a secret that nodes may use is never overwritten; name another file, \
              or keep this one with --if-absent",
-            path.display()
+            path.shown()
         ))),
     }
 }
@@ -80,7 +81,7 @@ pub(crate) fn read(path: &Path) -> Result<ClusterSecret, Fatal> {
 /// Like [`read`], for the file that `setting` names.
 pub(crate) fn read_for(setting: Key, path: &Path) -> Result<ClusterSecret, Fatal> {
     let user = rustix::process::geteuid().as_raw();
-    let refused = |why: String| Fatal::Usage(format!("the secret file {} {why}", path.display()));
+    let refused = |why: String| Fatal::Usage(format!("the secret file {} {why}", path.shown()));
     let unreadable = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => refused(format!(
             "does not exist; make one with `kvnode secret --out FILE` and copy it to each node \
@@ -99,13 +100,13 @@ pub(crate) fn read_for(setting: Key, path: &Path) -> Result<ClusterSecret, Fatal
         refused(format!(
             "{problem} (mode {mode:03o}); run `chmod 600 {}`, or in Kubernetes mount it with \
              `defaultMode: 0440`",
-            path.display()
+            path.shown()
         ))
     };
     match exposure(mode, metadata.uid(), user) {
         Exposure::Private => {}
         Exposure::PublicMount => warn!(
-            file = %path.display(),
+            file = %path.shown(),
             "secret: readable by all users; restrict it to the node's group, in Kubernetes with \
              `defaultMode: 0440` and `fsGroup`"
         ),
@@ -189,7 +190,7 @@ fn exposure(mode: u32, owner: u32, user: u32) -> Exposure {
 /// Atomically writes a new secret unless `path` exists. Returns whether it wrote one.
 fn write(path: &Path) -> Result<bool, Fatal> {
     let failed = |error: io::Error| {
-        Fatal::Usage(format!("cannot write the secret file {}: {error}", path.display()))
+        Fatal::Usage(format!("cannot write the secret file {}: {error}", path.shown()))
     };
     if path.exists() {
         return Ok(false);

@@ -13,6 +13,7 @@ use quorate_config::{Config, Key};
 use quorate_process::Fatal;
 use quorate_proto::secret::ClusterSecret;
 use quorate_proto::v1::AuthMode;
+use quorate_util::pinned::Shown;
 use tracing::warn;
 
 use crate::identity::{DataDir, Identity, IdentityRecord, write_atomic};
@@ -20,13 +21,12 @@ use crate::{auth_file, secret};
 
 const MARKER: &str = "NO_SECRET";
 
-/// Opens the data directory. Returns the identity of the node and its secret, if it has one.
+/// Counts a start in `dir`. Returns the identity of the node and its secret, if it has one.
 /// Without a secret, `peer_listen` defaults to the client address.
 ///
 /// # Errors
 /// The directory or the secret cannot be used, or the node requires a secret and has none.
-pub fn open(config: &mut Config) -> Result<(Identity, Option<ClusterSecret>), Fatal> {
-    let dir = DataDir::from_config(config)?;
+pub fn open(dir: DataDir, config: &mut Config) -> Result<(Identity, Option<ClusterSecret>), Fatal> {
     let last = dir.read_record(config.node_id)?;
     if let Some(file) = &config.secret_file {
         // Read first, so that a mistyped path does not count as a start with a secret.
@@ -41,7 +41,8 @@ pub fn open(config: &mut Config) -> Result<(Identity, Option<ClusterSecret>), Fa
     // A member may restart without --initial-cluster, and generating a secret would lock it out.
     let is_member_without_secret = founders > 1 && !had_secret;
     if !config.omits_secret() && !is_member_without_secret {
-        return with_secret(dir, config, secret::load_or_generate(&config.data_dir)?);
+        let secret = secret::load_or_generate(dir.path())?;
+        return with_secret(dir, config, secret);
     }
     if had_secret {
         return Err(secret_required(config, "has been used with a secret"));
@@ -87,7 +88,7 @@ fn has_used_secret(dir: &DataDir, last: &IdentityRecord) -> Result<bool, Fatal> 
         Ok(bytes) => String::from_utf8_lossy(&bytes).trim_end().parse().unwrap_or(0),
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
         Err(error) => {
-            return Err(Fatal::Identity(format!("cannot read {}: {error}", path.display())));
+            return Err(Fatal::Identity(format!("cannot read {}: {error}", path.shown())));
         }
     };
     Ok(last.boot_counter > covered && !dir.last_used_by_first_release())
@@ -104,7 +105,7 @@ pub(crate) fn secret_required(config: &Config, cause: &str) -> Fatal {
     Fatal::Usage(format!(
         "secret-file is not set, but the data directory {} {cause}; start the node with the \
          secret of its cluster (--secret-file or {})",
-        config.data_dir.display(),
+        config.data_dir.shown(),
         Key::SecretFile.env()
     ))
 }

@@ -23,6 +23,7 @@ use quorate_storage::{
     RecordLog, RecoveredGroup, ReplicaKey, ShardStore, StorageError, log_backend,
 };
 use quorate_transport::WatermarkMap;
+use quorate_util::pinned::Shown;
 use tracing::{error, info};
 
 use crate::identity::{ClusterIdentity, Identity};
@@ -103,7 +104,7 @@ fn cannot_open(sled: &Path, error: StorageError) -> OpenFailure {
             OpenFailure::StayUp(format!(
                 "{} cannot be opened: {error}. It was not changed; the other nodes serve its \
                  shards",
-                sled.display()
+                sled.shown()
             ))
         }
         other => other.into(),
@@ -128,7 +129,7 @@ pub fn open_storage(
              --repair-after or `kvctl node replace {}`; otherwise keep {} and see \
              `kvnode recover --help`",
             identity.node_id().0,
-            dir.display()
+            dir.shown()
         )),
         other => other,
     })
@@ -138,7 +139,7 @@ pub fn open_storage(
 fn locate_in_log(dir: &Path, backend: LogBackend, error: StorageError) -> StorageError {
     let StorageError::Damaged { what } = error else { return error };
     let place = dir.join(if backend == LogBackend::File { "log" } else { "sled/db" });
-    StorageError::damaged(format!("{what} (the log is in {})", place.display()))
+    StorageError::damaged(format!("{what} (the log is in {})", place.shown()))
 }
 
 fn stay_up_on_panic<T>(
@@ -149,7 +150,7 @@ fn stay_up_on_panic<T>(
         Err(OpenFailure::StayUp(format!(
             "{} cannot be opened: reading it {panicked}. It was not changed; the other nodes \
              serve its shards",
-            dir.display()
+            dir.shown()
         )))
     })
 }
@@ -164,7 +165,7 @@ fn open_all(
         return Err(OpenFailure::StayUp(format!(
             "{} is missing, and with it votes and entries that this node has acknowledged. Restore \
              the directory that was moved away; with an older copy the node could vote twice",
-            dir.sled_dir().display()
+            dir.sled_dir().shown()
         )));
     }
     let opened = Arc::new(AtomicBool::new(false));
@@ -192,7 +193,7 @@ fn open_all(
     {
         return Err(OpenFailure::Exit(Fatal::Identity(format!(
             "{} holds data that does not match the cluster id in IDENTITY",
-            dir.path().display()
+            dir.path().shown()
         ))));
     }
     if let Some(newer) = map.as_ref().and_then(unsupported_version) {
@@ -250,6 +251,7 @@ fn open_all(
     if last_run != LastRun::Clean {
         info!(last_run = last_run.name(), "storage: open after an unclean end");
     }
+    dir.watch_storage();
     opened.store(true, Ordering::SeqCst);
     Ok(NodeStorage {
         sled,
@@ -289,7 +291,7 @@ fn backend(
         Some(recorded) => Ok(recorded),
         // Never create a second log next to an existing one.
         None if storage_created => {
-            let what = format!("{} had a log, but its file MARK is missing", dir.display());
+            let what = format!("{} had a log, but its file MARK is missing", dir.shown());
             Err(StorageError::Damaged { what })
         }
         None => Ok(LogBackend::File),

@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 
 use quorate_process::Fatal;
+use quorate_util::pinned::Shown;
 
 use crate::identity::{SUPERSEDED_FILE, write_atomic};
 
@@ -19,7 +20,7 @@ fn refusal(dir: &Path) -> Fatal {
          empty directory and --join. To undo the recovery, stop all nodes of the recovered \
          cluster, then delete {} and start this node, or run `kvnode recover` on the old \
          directories (docs/recovery.md)",
-        dir.join(SUPERSEDED_FILE).display()
+        dir.join(SUPERSEDED_FILE).shown()
     ))
 }
 
@@ -42,7 +43,7 @@ pub fn clear(dir: &Path) -> Result<(), Fatal> {
     let path = dir.join(SUPERSEDED_FILE);
     match fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(Fatal::Storage(format!("cannot remove {}: {error}", path.display())))
+            Err(Fatal::Storage(format!("cannot remove {}: {error}", path.shown())))
         }
         _ => Ok(()),
     }

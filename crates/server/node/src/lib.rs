@@ -15,6 +15,7 @@
 //! | `catch-up` | Backlogs for lagging followers | Disk |
 //! | `peer-memory` | Persisting peers' log positions | Disk |
 //! | `watchdog` | Detecting hung disk syncs | Nothing |
+//! | `directories` | Detecting a replaced data or audit directory | Disk |
 //! | `audit` | The audit log, if enabled | Disk |
 //! | `log` | Log output | Standard error |
 //! | Blocking pools | 16 reads, 8 scans, snapshots, DNS lookups, planning | Disk, DNS |

@@ -1,5 +1,6 @@
 //! The lifecycle of a node: startup and graceful shutdown.
 
+mod directories;
 mod listen;
 mod serve;
 mod tasks;
@@ -16,7 +17,7 @@ use quorate_config::Config;
 use quorate_controller::{ControllerService, leadership};
 use quorate_crdt_replica::EventualService;
 use quorate_datadir::{
-    Identity, NO_ID, NodeStorage, OpenFailure, open_storage, secret, secret_policy,
+    DataDir, Identity, NO_ID, NodeStorage, OpenFailure, open_storage, secret, secret_policy,
 };
 use quorate_listener::BodyBudget;
 use quorate_multiraft::scrub;
@@ -32,6 +33,7 @@ use quorate_shard_leader::lease::LeaseService;
 use quorate_storage::journal::Journal;
 use quorate_storage::{Database, NodeRecords};
 use quorate_transport::{PeerCredentials, PeerService, Transport};
+use quorate_util::pinned::Shown;
 use quorate_watch::WatchService;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -41,6 +43,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use self::directories::Directories;
 use crate::bootstrap::{self, BootstrapPlan, BootstrapResponder, Consent, discover};
 use crate::limits;
 use crate::metrics::Metrics;
@@ -122,14 +125,19 @@ impl Node {
         let ended = wait_for_signal()?;
         tokio::pin!(ended);
         let hangup = handle_signal(SignalKind::hangup())?;
-        if config.discovers() {
-            discover::configure(&mut config)?;
+        // Only discovery needs the directory before the certificates are checked.
+        let dir = config.discovers().then(|| DataDir::from_config(&mut config)).transpose()?;
+        if let Some(dir) = &dir {
+            discover::configure(&mut config, dir)?;
         }
         let tls = NodeTls::from_config(&config)?;
-        let (identity, secret) = secret_policy::open(&mut config)?;
+        let dir = dir.map_or_else(|| DataDir::from_config(&mut config), Ok)?;
+        let (identity, secret) = secret_policy::open(dir, &mut config)?;
+        let identity = Arc::new(identity);
+        let directories = Directories::watch(&mut config, identity.clone())?;
         // Repeated, because opening the directory may have enabled the peer listener.
         limits::raise_open_files(&config)?;
-        let (config, identity) = (Arc::new(config), Arc::new(identity));
+        let config = Arc::new(config);
         let plan = BootstrapPlan::from_config(&config)?;
         let has_secret = secret.is_some();
         let secret = secret.unwrap_or_else(secret::placeholder);
@@ -181,7 +189,7 @@ impl Node {
             name = &mut ended => {
                 stopping();
                 info!(signal = name, "node: stopped before it was ready");
-                return Ok(());
+                return directories.check_in_place();
             }
             serving = node.start(&plan, &consent, &mut clients) => serving?,
         };
@@ -202,8 +210,13 @@ impl Node {
         if let Some(serving) = serving {
             node.drain(serving, clients).await?;
         }
+        directories.check_in_place()?;
         // The next start finds the removal in the stored map, and sets the directory aside.
-        if stays_up && ended.now_or_never().is_none() { Err(restart()) } else { Ok(()) }
+        if stays_up && ended.now_or_never().is_none() {
+            Err(restart(node.identity.dir()))
+        } else {
+            Ok(())
+        }
     }
 
     /// Bootstraps or joins the cluster, opens storage and starts all components. Returns `None` if
@@ -225,7 +238,7 @@ impl Node {
             // A request that the restart cut off would have an unknown outcome.
             self.stop.cancel();
             let _ = timeout(CLOSE_TIMEOUT, clients).await;
-            return Err(restart());
+            return Err(restart(self.identity.dir()));
         }
         let (formed, map) =
             bootstrap::form_or_join(&self.config, &self.identity, plan, key, report).await?;
@@ -268,11 +281,11 @@ impl Node {
     fn set_aside(&self) -> Fatal {
         match self.identity.set_aside() {
             Ok(place) => {
-                warn!(place = %place.display(), "storage: set aside; starting again empty");
+                warn!(place = %place.shown(), "storage: set aside; starting again empty");
             }
             Err(error) => return error.into(),
         }
-        restart()
+        restart(self.identity.dir())
     }
 
     /// Drains the node: stops reporting ready, transfers leaderships, rejects new requests,
@@ -346,11 +359,15 @@ struct RunningNode {
     journal: Journal,
 }
 
-/// Replaces the process with a new start of the program. Returns only on failure.
-fn restart() -> Fatal {
+/// Replaces the process with a new start of the program in `dir`. Returns only on failure.
+fn restart(dir: &DataDir) -> Fatal {
     quorate_process::log::flush();
-    let again = |program| Command::new(program).args(std::env::args_os().skip(1)).exec();
-    let (Ok(error) | Err(error)) = std::env::current_exe().map(again);
+    let again = |program| {
+        let mut command = Command::new(program);
+        dir.hand_over(&mut command)?;
+        Ok(command.args(std::env::args_os().skip(1)).exec())
+    };
+    let (Ok(error) | Err(error)) = std::env::current_exe().and_then(again);
     Fatal::Storage(format!("the node has a new identity; start it again ({error})"))
 }
 

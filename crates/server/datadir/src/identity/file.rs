@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use quorate_storage::crash;
+use quorate_util::pinned::Shown;
 
 use super::record::{IdentityRecord, RecordError};
 use super::{IDENTITY_FILE, IdentityError};
@@ -19,7 +20,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<IdentityRecord>, Identi
     let bytes = match fs::metadata(&path) {
         Ok(stat) if stat.len() > IDENTITY_BYTES_MAX => {
             let why = format!("it has {} bytes", stat.len());
-            return Err(IdentityError::Damaged { path, why });
+            return Err(IdentityError::Damaged { path: path.shown(), why });
         }
         Ok(_) => fs::read(&path).map_err(IdentityError::io("read", &path))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -28,9 +29,9 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<IdentityRecord>, Identi
     match IdentityRecord::from_bytes(&bytes) {
         Ok(record) => Ok(Some(record)),
         Err(RecordError::NewerFormat(found)) => {
-            Err(IdentityError::NewerFormat { dir: dir.to_owned(), found })
+            Err(IdentityError::NewerFormat { dir: dir.shown(), found })
         }
-        Err(RecordError::Damaged(why)) => Err(IdentityError::Damaged { path, why }),
+        Err(RecordError::Damaged(why)) => Err(IdentityError::Damaged { path: path.shown(), why }),
     }
 }
 

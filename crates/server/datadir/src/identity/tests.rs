@@ -6,13 +6,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use proptest::prelude::*;
+use quorate_config::Key;
 use quorate_process::Fatal;
 use quorate_raft::NodeId;
+use quorate_storage::{Database, DatabaseOptions, LogBackend, RecordLog};
 use tempfile::TempDir;
 
 use super::record::{IdentityRecord, RecordError};
 use super::{
     ClusterId, ClusterIdentity, DataDir, IDENTITY_FILE, Identity, IdentityError, Incarnation,
+    replaced_error,
 };
 
 fn open(dir: &Path, node: u64) -> Result<Identity, IdentityError> {
@@ -91,10 +94,50 @@ fn a_directory_in_use_is_refused_until_its_owner_has_ended() {
 }
 
 #[test]
+fn a_directory_that_takes_the_place_of_the_locked_one_is_not_changed() {
+    let temp = TempDir::new().unwrap();
+    let [path, hidden, volume] = ["data", "hidden", "volume"].map(|it| temp.path().join(it));
+    drop(open(&volume, 2).unwrap());
+    let state = |dir: &Path| {
+        (fs::read_dir(dir).unwrap().count(), fs::read(dir.join(IDENTITY_FILE)).unwrap())
+    };
+    let before = state(&volume);
+    let identity = open(&path, 1).unwrap();
+    fs::rename(&path, &hidden).unwrap();
+    fs::rename(&volume, &path).unwrap();
+
+    let dir = identity.dir();
+    identity.set_formed(formed(&identity)).unwrap();
+    let database = Database::open(&dir.sled_dir(), DatabaseOptions::default()).unwrap();
+    RecordLog::open(LogBackend::File, &database, dir.path()).unwrap();
+    let refusal = crate::superseded::mark(dir.path()).to_string();
+    assert!(refusal.contains(path.join("SUPERSEDED").to_str().unwrap()), "{refusal}");
+    identity.set_aside().unwrap();
+
+    assert_eq!(state(&path), before);
+    assert!(hidden.join(format!("aside/{}/sled/db", identity.incarnation())).exists());
+    assert_eq!(dir.check_in_place(), Err(replaced_error(&path, Key::DataDir)));
+}
+
+#[test]
+fn the_loss_of_the_lock_file_or_of_a_part_of_the_storage_is_noticed() {
+    for name in ["LOCK", "log"] {
+        let temp = TempDir::new().unwrap();
+        let dir = DataDir::open(temp.path()).unwrap();
+        fs::create_dir(temp.path().join("log")).unwrap();
+        dir.watch_storage();
+        assert_eq!(dir.check_in_place(), Ok(()));
+        let path = temp.path().join(name);
+        fs::rename(&path, temp.path().join("moved")).unwrap();
+        assert_eq!(dir.check_in_place(), Err(replaced_error(&path, Key::DataDir)));
+    }
+}
+
+#[test]
 fn a_directory_is_free_although_a_forked_child_still_has_its_lock_file() {
     let temp = TempDir::new().unwrap();
     let dir = DataDir::open(temp.path()).unwrap();
-    let _of_the_child = dir._lock.0.try_clone().unwrap();
+    let _of_the_child = dir.lock.as_ref().unwrap().0.try_clone().unwrap();
     drop(dir);
     DataDir::open(temp.path()).unwrap();
 }

@@ -21,6 +21,10 @@ fn config(dir: &Path, flags: &[(Key, &str)]) -> Config {
     Config { data_dir: dir.to_owned(), ..resolve(&layers, 1 << 30).unwrap().config }
 }
 
+fn open(config: &mut Config) -> Result<(Identity, Option<ClusterSecret>), Fatal> {
+    super::open(DataDir::open(&config.data_dir)?, config)
+}
+
 /// Returns whether the node starts with a secret.
 fn start(dir: &Path, flags: &[(Key, &str)]) -> Result<bool, String> {
     open(&mut config(dir, flags)).map(|(_, secret)| secret.is_some()).map_err(|it| it.to_string())

@@ -4,6 +4,7 @@ use quorate_multiraft::scrub::{self, LastRun};
 use quorate_proto::map::voters;
 use quorate_proto::v1::ClusterMap;
 use quorate_storage::{DataLoss, Database, NodeRecords, StorageError};
+use quorate_util::pinned::Shown;
 use tracing::warn;
 
 use crate::identity::{ClusterIdentity, Identity};
@@ -28,7 +29,7 @@ pub(super) fn check(
         None => formed.members.len() == 1 && identity.joined_epoch() == 0,
     };
     let path = database.dir().join("db");
-    let path = path.display();
+    let path = path.shown();
     if is_certain && !is_only_voter {
         return Err(StorageError::damaged(format!("{path} has lost writes that were durable")));
     }

@@ -25,8 +25,8 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(400);
 const SEARCH_TIME: Duration = Duration::from_secs(7);
 
 /// Derives the settings that `--discover` replaces from the data directory.
-pub fn configure(config: &mut Config) -> Result<(), Fatal> {
-    let record = DataDir::from_config(config)?.read_record(NO_ID)?;
+pub fn configure(config: &mut Config, dir: &DataDir) -> Result<(), Fatal> {
+    let record = dir.read_record(NO_ID)?;
     let member = record.and_then(|it| Some((it.node_id, it.formed?, it.joined_epoch)));
     let (node_id, founders) = match member {
         None => (NO_ID, config.expect),

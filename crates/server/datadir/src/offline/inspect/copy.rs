@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 
 use quorate_process::{Fatal, log};
 use quorate_storage::{Space, SpaceProbe, StorageError};
+use quorate_util::pinned::Shown;
 use tempfile::TempDir;
 
 use super::report::{Problem, ProblemKind};
-use crate::{DirLock, IdentityRecord, open_offline};
+use crate::{DataDir, IdentityRecord, open_offline};
 
 /// The files and directories that make up the storage.
 const PARTS: [&str; 5] = [
@@ -30,7 +31,7 @@ pub struct Source {
     pub(super) path: PathBuf,
     pub(super) identity: IdentityRecord,
     /// Released once the copy is complete.
-    lock: Option<DirLock>,
+    dir: Option<DataDir>,
 }
 
 impl Source {
@@ -40,21 +41,22 @@ impl Source {
     /// The directory is in use, is not a data directory, has a newer format or has a damaged
     /// identity.
     pub fn open(path: &Path) -> Result<Source, Fatal> {
-        let (identity, lock) = open_offline(path)?;
-        Ok(Source { path: path.to_owned(), identity, lock })
+        let (identity, dir) = open_offline(path)?;
+        Ok(Source { path: path.to_owned(), identity, dir: Some(dir) })
     }
 
     /// Copies the storage to `place` and releases the lock. Returns a problem for each unreadable
     /// file.
     ///
     /// # Errors
-    /// The copy cannot be written.
+    /// The copy cannot be written, or the directory was replaced.
     pub(super) fn copy_to(&mut self, place: &Path) -> Result<Vec<Problem>, Fatal> {
         let mut problems = Vec::new();
+        let dir = self.dir.take().expect("a source is copied once");
         for part in PARTS {
-            copy(&self.path, Path::new(part), place, &mut problems)?;
+            copy(dir.path(), Path::new(part), place, &mut problems)?;
         }
-        self.lock = None;
+        dir.check_in_place()?;
         Ok(problems)
     }
 }
@@ -87,7 +89,7 @@ impl CopyPlace {
     fn with_probe(data: &Path, under: &Path, probe: &SpaceProbe) -> Result<CopyPlace, Fatal> {
         let settings = "(--copy-dir or TMPDIR)";
         let refuse = |error: &dyn std::fmt::Display| {
-            let (data, under) = (data.display(), under.display());
+            let (data, under) = (data.shown(), under.shown());
             Fatal::Usage(format!("cannot copy {data} to {under}: {error} {settings}"))
         };
         let inside = under.canonicalize().map_err(|error| refuse(&error))?;
@@ -116,7 +118,7 @@ impl CopyPlace {
         let remove = || fs::remove_dir_all(&path);
         let removed = (1..REMOVE_ATTEMPTS).fold(remove(), |last, _| last.or_else(|_| remove()));
         if let Err(error) = removed {
-            log::line(&format!("kvnode: cannot remove the copy {}: {error}", path.display()));
+            log::line(&format!("kvnode: cannot remove the copy {}: {error}", path.shown()));
         }
     }
 }
@@ -137,11 +139,11 @@ fn copy(from: &Path, part: &Path, to: &Path, problems: &mut Vec<Problem>) -> Res
     let mut unreadable = |error: &io::Error| {
         problems.push(Problem {
             kind: ProblemKind::Unreadable,
-            file: Some(part.display().to_string()),
+            file: Some(part.shown()),
             tree: None,
             record: None,
             shard: None,
-            what: format!("cannot read {}: {error}", source.display()),
+            what: format!("cannot read {}: {error}", source.shown()),
         });
     };
     let failed = |error: io::Error| {

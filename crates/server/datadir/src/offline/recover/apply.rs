@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use quorate_auth::AUTH_KEY;
+use quorate_config::Key;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::{replica_init, reset_conflicting_logs, restored};
 use quorate_placement::moves::{mark_node_lost, rebalance};
@@ -21,10 +22,11 @@ use quorate_storage::{
     RowKey, RowKind, Section, SectionKind, ShardInit, ShardSpan, ShardStore, StorageError,
     log_backend,
 };
+use quorate_util::pinned::Shown;
 
 use super::{RECOVERED, Recovery, journals, keyspaces, transactions};
 use crate::offline::migrate::fatal;
-use crate::{MAP_RECORD, open_offline, superseded};
+use crate::{MAP_RECORD, open_offline, replaced_error, superseded};
 
 /// Added to the epochs and the next replica id. Lost nodes may have advanced further than any
 /// survivor knows, and the values that they and their clients hold must compare as older.
@@ -37,22 +39,23 @@ impl Recovery {
     /// Applies the plan. If this is interrupted, plan and apply again before starting any survivor.
     ///
     /// # Errors
-    /// A node has run since the plan was made, or disk I/O fails.
+    /// A node has run or a directory was replaced since the plan was made, or disk I/O fails.
     pub fn apply(&self) -> Result<(), Fatal> {
-        let mut locks = Vec::new();
+        let mut dirs = Vec::new();
         for (id, survivor) in &self.survivors {
-            let (record, lock) = open_offline(&survivor.path)?;
+            let (record, dir) = open_offline(&survivor.path)?;
+            if record.incarnation.to_string() != survivor.report.incarnation {
+                return Err(replaced_error(&survivor.path, Key::DataDir));
+            }
             if record.boot_counter != survivor.report.boot_counter {
                 return Err(Fatal::InUse(format!("node {id} has run since it was read")));
             }
-            locks.push(lock);
+            dirs.push((NodeId(*id), dir));
         }
         let map = self.new_map();
-        self.survivors
-            .iter()
-            .try_for_each(|(id, it)| self.write(NodeId(*id), &it.path, &map))
-            .map_err(fatal)?;
-        self.survivors.values().try_for_each(|survivor| superseded::clear(&survivor.path))
+        dirs.iter().try_for_each(|(id, dir)| self.write(*id, dir.path(), &map)).map_err(fatal)?;
+        dirs.iter().try_for_each(|(_, dir)| superseded::clear(dir.path()))?;
+        dirs.iter().try_for_each(|(_, dir)| dir.check_in_place())
     }
 
     /// Returns the transaction attempts that may hold intents in the kept replicas.
@@ -165,7 +168,7 @@ impl Recovery {
         budget: &Arc<DeltaBudget>,
     ) -> Result<(), StorageError> {
         let changed = || StorageError::Damaged {
-            what: format!("{} has changed since it was read", path.display()),
+            what: format!("{} has changed since it was read", path.shown()),
         };
         let (mut log, mut logs) =
             RecordLog::open(log_backend(path)?.ok_or_else(changed)?, database, path)?;
