@@ -81,6 +81,10 @@ async fn the_gateway_speaks_json_and_refuses_other_origins() {
         assert!(found == code && text.contains(words), "{page}: {found} {text}");
     }
 
+    let condition = "If-None-Match: *\r\n";
+    let sent = send(address, "POST /v3/kv/put", condition, r#"{"key": "Yg=="}"#, TIMEOUT);
+    assert!(sent.expect("a response").0.contains(" 400 "));
+
     let put_from = |origin: &str| {
         let origin = format!("Origin: {origin}\r\n");
         send(address, "POST /v3/kv/put", &origin, r#"{"key": "Yg=="}"#, TIMEOUT)

@@ -109,6 +109,7 @@ async fn a_part_of_a_value_is_never_written() {
         buffered(0.0);
     }
     node.header("Content-Range: bytes 1-3/4").put("a", "bad").says(400, "Content-Range");
+    node.send("DELETE", "/v1/kv/a", "keyspace=other").says(400, "no body");
     // This client reads nothing until it has sent everything.
     for (line, status) in [("PUT /v1/kv/a", 413), ("PUT /v1/kv/a?typo", 400)] {
         let sent = http::send(address, line, "", &"x".repeat(16 << 20), TIMEOUT).unwrap();

@@ -67,10 +67,7 @@ impl<'a> ApiRequest<'a> {
             ("rpc", ..) => return Err(HttpError::wrong_method("POST")),
             _ => return Err(HttpError::not_found(NO_SUCH_PATH)),
         };
-        let is_given = |name: &&str| head.headers.get(*name).is_some_and(|it| it != "identity");
-        if let Some(name) = REFUSED_HEADERS.into_iter().find(is_given) {
-            return Err(HttpError::invalid(name, format!("the header {name} is not supported")));
-        }
+        check_headers(&head.headers, &route, method)?;
         let query = Query::parse(head.uri.query().unwrap_or_default(), parameters)?;
         let timeout = query.duration("timeout")?.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
         Ok(Self { method, timeout, route, query, headers: &head.headers })
@@ -110,6 +107,11 @@ impl<'a> ApiRequest<'a> {
         let response = match &self.route {
             Route::Watch => return watch::watch(backend, query, headers).await,
             Route::List => list::list(backend, query, self.timeout).await?,
+            // `curl -X DELETE -d keyspace=a` would delete the key in another keyspace.
+            Route::Key(_) if method == Method::Delete && !is_blank(&body) => {
+                let message = "DELETE takes no body; use parameters in the URL, and If-Match";
+                return Err(HttpError::invalid("", message));
+            }
             Route::Key(key) => {
                 let request = KeyRequest {
                     backend,
@@ -152,6 +154,40 @@ impl<'a> ApiRequest<'a> {
     }
 }
 
+/// Refuses the headers that restrict a request, unless the route honours them.
+fn check_headers(headers: &HeaderMap, route: &Route, method: Method) -> Result<(), HttpError> {
+    let is_given = |name: &&str| headers.get_all(*name).iter().any(|it| it != "identity");
+    if let Some(name) = REFUSED_HEADERS.into_iter().find(is_given) {
+        return Err(HttpError::invalid(name, format!("the header {name} is not supported")));
+    }
+    const CONDITION: &str = "use /v1/kv/KEY, or a condition in the body of a method";
+    let (refused, outcome): (&[_], _) = match route {
+        Route::Key(_) => return Ok(()),
+        // Caches add If-None-Match to reads, and accept a full response.
+        _ if AccessRule::of(method).verb == AuditVerb::Read => {
+            (&[("If-Match", CONDITION)], Outcome::Unspecified)
+        }
+        _ => (
+            &[
+                ("If-Match", CONDITION),
+                ("If-None-Match", CONDITION),
+                ("Idempotency-Key", "put a session from Kv/OpenSession in the body"),
+            ],
+            Outcome::AttemptNotApplied,
+        ),
+    };
+    let Some((name, remedy)) = refused.iter().find(|it| headers.contains_key(it.0)) else {
+        return Ok(());
+    };
+    let message = format!("the header {name} is not supported on this path; {remedy}");
+    Err(HttpError::invalid(name, message).with_outcome(outcome))
+}
+
+/// Returns whether a body is one that libraries send in place of none.
+fn is_blank(body: &[u8]) -> bool {
+    matches!(body.trim_ascii(), b"" | b"{}" | b"null")
+}
+
 fn unary_method(path: &str) -> Result<Method, HttpError> {
     let (service, name) =
         path.trim_start_matches("quorate.v1.").split_once('/').unwrap_or_default();
@@ -161,4 +197,37 @@ fn unary_method(path: &str) -> Result<Method, HttpError> {
         None => "no such method; /v1/openapi.json lists them, such as /v1/rpc/Kv/Get".to_owned(),
     };
     Err(HttpError::not_found(message))
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::codegen::http::Request;
+
+    use super::*;
+
+    #[test]
+    fn a_header_that_restricts_a_request_is_honoured_or_refused() {
+        for (method, path, refused) in [
+            ("PUT", "/v1/kv/a", [false; 3]),
+            ("POST", "/v1/rpc/Kv/Put", [true; 3]),
+            ("POST", "/v1/rpc/Txn/Commit", [true; 3]),
+            ("POST", "/v1/rpc/Keyspaces/DropKeyspace", [true; 3]),
+            ("POST", "/v1/rpc/Kv/Get", [true, false, false]),
+            ("GET", "/v1/kv", [true, false, false]),
+            ("GET", "/v1/watch", [true, false, false]),
+        ] {
+            let refuses = |name: &str| {
+                let request = Request::builder().method(method).uri(path).header(name, "*");
+                let (head, ()) = request.body(()).unwrap().into_parts();
+                ApiRequest::parse(&head)
+                    .inspect_err(|it| assert_eq!(it.failure.field, name))
+                    .is_err()
+            };
+            assert_eq!(
+                ["If-Match", "If-None-Match", "Idempotency-Key"].map(refuses),
+                refused,
+                "{path}"
+            );
+        }
+    }
 }

@@ -168,6 +168,11 @@ impl EtcdDispatcher {
                 .insert("grpc-accept-encoding", MetadataValue::from_static("gzip"));
             return Err(status);
         }
+        let conditions = [header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE];
+        if let Some(name) = conditions.iter().find(|it| head.headers.contains_key(*it)) {
+            let message = format!("the header {name} is not supported; use a txn with a compare");
+            return Err(Status::invalid_argument(message));
+        }
         let given = head.headers.get("token").or_else(|| head.headers.get(header::AUTHORIZATION));
         let caller = given.map_or_else(
             || self.caller.clone(),
