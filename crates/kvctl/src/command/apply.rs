@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::json::Object;
-use crate::wire::{ImportAuthRequest, MapKeyspace};
+use crate::wire::{ImportAuthRequest, MapKeyspace, ShapeReport};
 
 const NOTES: &str = r#"A keyspace takes the options of `keyspace create`.
 A role gets exactly the listed grants, and a user the listed roles. All else that the file
@@ -34,9 +34,6 @@ Example:
   [users.ada]
   roles = ["clerk"]
   password-file = "ada.password""#;
-
-/// How the cluster ends its report of a change that has no effect.
-const UNCHANGED: &str = "already has these settings";
 
 /// Arguments of `apply`.
 #[derive(Debug, Args)]
@@ -119,12 +116,34 @@ impl Plan {
                 failure.message.insert_str(0, &entry);
                 failure
             })?;
-            if !report.sentence.ends_with(UNCHANGED) {
+            if is_change(&report) {
                 self.steps.push((vec![report.sentence], Step::Keyspace(Box::new(change))));
             }
         }
         let created = existing.iter().filter(|it| it.id != 0);
         self.unlisted.extend(created.map(|it| format!("keyspace {}", it.name)));
         Ok(())
+    }
+}
+
+/// Returns whether the request has an effect. Nodes before 0.3.0 say so only in their text.
+fn is_change(report: &ShapeReport) -> bool {
+    report.changed.unwrap_or_else(|| !report.sentence.ends_with("already has these settings"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_text_of_an_older_node_decides_about_a_change() {
+        for (text, changes) in
+            [("keyspace a already has these settings", false), ("keyspace a is altered", true)]
+        {
+            let report =
+                |changed| ShapeReport { sentence: text.into(), changed, ..Default::default() };
+            assert_eq!(is_change(&report(None)), changes);
+            assert_eq!(is_change(&report(Some(!changes))), !changes);
+        }
     }
 }

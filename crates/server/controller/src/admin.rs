@@ -162,9 +162,9 @@ pub(crate) async fn execute(
 ) -> Result<ShapeReport, Failure> {
     let mut map = ctx.confirmed_map().await?.proto().clone();
     let Some(order) = &request.order else {
+        let keyspaces = known_swap(request)?;
         // Swaps are frequent, and need neither reports nor a plan.
-        ctx.update_map(|map| request.swap_keyspaces.iter().try_for_each(|it| swap(map, it)))
-            .await?;
+        ctx.update_map(|map| swap(map, keyspaces)).await?;
         return Ok(ShapeReport { map_epoch: ctx.node_ctx.map.epoch(), ..ShapeReport::default() });
     };
     let mut reports = reports::collect(ctx, &map).await;
@@ -176,7 +176,7 @@ pub(crate) async fn execute(
     if recovers {
         reports.assessments = assess_all(ctx, &reports).await;
     }
-    let mut sentence = apply(ctx, &mut map, &reports, order)?;
+    let (mut sentence, mut changed) = apply(ctx, &mut map, &reports, order)?;
     if let Order::VerifyShard(it) = order {
         let checks =
             consistency_checker::verify(ctx, &map, AuditRequest { shard: it.shard, run: it.run })
@@ -189,12 +189,19 @@ pub(crate) async fn execute(
             Ok(())
         };
         ctx.update_map(raise).await?;
-        sentence = ctx.update_map(|map| apply(ctx, map, &reports, order)).await?;
+        (sentence, changed) = ctx.update_map(|map| apply(ctx, map, &reports, order)).await?;
         map = ctx.node_ctx.map()?.proto().clone();
     }
+    let changed = Some(changed);
     if recovers {
         let (map_epoch, recoveries) = (map.epoch, recovery::describe(&map, &reports));
-        return Ok(ShapeReport { sentence, map_epoch, recoveries, ..ShapeReport::default() });
+        return Ok(ShapeReport {
+            sentence,
+            changed,
+            map_epoch,
+            recoveries,
+            ..ShapeReport::default()
+        });
     }
     let is_dry_run = order.is_read_only() && !matches!(order, Order::ListMoves(_));
     let plan = if is_dry_run { forecast } else { compute_schedule };
@@ -205,22 +212,31 @@ pub(crate) async fn execute(
         (plan(&map, &reports), map, reports)
     });
     let (schedule, map, reports) = planned.await.map_err(|_| response_lost(request))?;
-    Ok(ShapeReport { sentence, ..report(ctx, &map, &reports, schedule) })
+    Ok(ShapeReport { sentence, changed, ..report(ctx, &map, &reports, schedule) })
 }
 
+/// Returns the swap of a request without an order. The order of a newer node is decoded as none.
+fn known_swap(request: &OrderRequest) -> Result<&SwapKeyspaces, Failure> {
+    let message = "the meta group's leader does not know this request; upgrade every node first";
+    request.swap_keyspaces.as_ref().ok_or_else(|| Failure::of(Reason::NotOffered, message))
+}
+
+/// Returns the description of the order's effect, and whether it changed the map.
 fn apply(
     ctx: &ControllerContext,
     map: &mut ClusterMap,
     reports: &NodeReports,
     order: &Order,
-) -> Result<String, Failure> {
-    let old_bytes = map.encoded_len();
+) -> Result<(String, bool), Failure> {
+    let (old_bytes, last_event) = (map.encoded_len(), map.last_event());
     let sentence = admin::execute(map, reports, order)?;
+    // Every change is recorded as an event.
+    let changed = map.last_event() != last_event;
     if matches!(order, Order::CreateKeyspace(_) | Order::AlterKeyspace(_)) {
         apply_default_retention(map, ctx.node_ctx.config.default_retention);
         keyspaces::check_map_size(map, old_bytes)?;
     }
-    Ok(sentence)
+    Ok((sentence, changed))
 }
 
 /// Checks that all nodes support admin requests.
@@ -372,5 +388,12 @@ mod tests {
         let ago = |ms| std::time::Instant::now() - Duration::from_millis(ms);
         assert_eq!(rate((ago(10), 0), 256 << 10), 0);
         assert!((900..=1_000).contains(&rate((ago(20_000), 5_000), 25_000)));
+    }
+
+    #[test]
+    fn the_order_of_a_newer_node_is_refused() {
+        let field_99 = [0x9a, 0x06, 0];
+        let request = OrderRequest::decode(&field_99[..]).unwrap();
+        assert_eq!(known_swap(&request).unwrap_err().reason(), Reason::NotOffered);
     }
 }
