@@ -3,6 +3,7 @@
 //! Each reconnect resolves the name again. Failing connections are avoided while others work.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -132,6 +133,7 @@ struct ConnectionState {
 #[derive(Clone, Debug)]
 struct ConnectFailure {
     error: String,
+    refused: bool,
     until: Instant,
     backoff: Duration,
 }
@@ -274,7 +276,7 @@ impl Connection {
 
     /// Returns whether the last attempt to connect found nothing listening.
     pub fn is_refused(&self) -> bool {
-        self.state.lock().failed.as_ref().is_some_and(|it| it.error.contains("Connection refused"))
+        self.state.lock().failed.as_ref().is_some_and(|it| it.refused)
     }
 
     /// Returns the node's flow-control window.
@@ -358,7 +360,10 @@ impl Connection {
         format!("{} cannot be reached: {cause}", self.name().unwrap_or(&self.address))
     }
 
-    fn connect_failed(&self, error: &dyn std::error::Error) -> String {
+    fn connect_failed(&self, error: &(dyn std::error::Error + 'static)) -> String {
+        let refused = std::iter::successors(Some(error), |&it| it.source())
+            .filter_map(|it| it.downcast_ref::<io::Error>())
+            .any(|it| it.kind() == io::ErrorKind::ConnectionRefused);
         let error = self.describe(error);
         let mut state = self.state.lock();
         let backoff = match &state.failed {
@@ -374,8 +379,12 @@ impl Connection {
                 RECONNECT_BACKOFF_MIN
             }
         };
-        state.failed =
-            Some(ConnectFailure { error: error.clone(), until: Instant::now() + backoff, backoff });
+        state.failed = Some(ConnectFailure {
+            error: error.clone(),
+            refused,
+            until: Instant::now() + backoff,
+            backoff,
+        });
         error
     }
 
@@ -400,5 +409,21 @@ impl Connection {
             let _ = this.channel().await;
             this.probing.send_replace(false);
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_refusal_is_known_by_its_kind() {
+        let not_listening = tokio::net::TcpSocket::new_v4().unwrap();
+        not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = not_listening.local_addr().unwrap().to_string();
+        let connection = Pool::new(&ClientConfig::new([&address]).unwrap()).connection(&address);
+        assert!(connection.channel().await.is_err() && connection.is_refused());
+        connection.connect_failed(&io::Error::other("Connection refused"));
+        assert!(!connection.is_refused());
     }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::exit::Exit;
 use crate::output::json::Object;
-use crate::wire::Outcome;
+use crate::wire::{Outcome, Reason};
 
 /// The failure of a command, or of one of its items.
 #[derive(Clone, Debug)]
@@ -182,7 +182,8 @@ impl From<Error> for Failure {
             message: match unknown {
                 true if applied => format!("the write stands: {}", detail.message),
                 true => format!("the outcome is unknown: {}", detail.message),
-                false => in_commands(&detail.message),
+                false if detail.reason == Some(Reason::WrongKind) => in_commands(&detail.message),
+                false => detail.message.clone(),
             },
             request: Some(Box::new(RequestFailure {
                 reason: detail.reason_name(),
@@ -214,7 +215,7 @@ impl From<quorate_backup::transfer::Error> for Failure {
     }
 }
 
-/// Replaces advice that a node words for users of the API.
+/// Replaces advice that nodes before 0.3.0 word only for users of the API.
 fn in_commands(message: &str) -> String {
     let crdt = "read it with get or scan, and change it with incr, add, remove, put or del";
     message.replace("use the Crdt service", crdt).replace("the Kv service", "get, put and del")
@@ -248,7 +249,6 @@ mod tests {
     use quorate_client::Detail;
 
     use super::*;
-    use crate::wire::Reason;
 
     fn detail(code: Code, reason: Reason) -> Box<Detail> {
         Box::new(Detail {

@@ -64,7 +64,7 @@ pub(crate) fn has_siblings(crdt_type: CrdtType) -> bool {
 /// Creates the failure for a request that needs something which the type `lacks`.
 pub(crate) fn wrong_kind(crdt_type: CrdtType, field: &str, lacks: &str) -> Failure {
     let (keys, updates) = match crdt_type {
-        CrdtType::Unspecified => ("plain values", "the Kv service"),
+        CrdtType::Unspecified => ("plain values", "get, put and delete"),
         CrdtType::Counter => ("counters", "increment and erase"),
         CrdtType::GrowCounter => ("grow-only counters", "positive increments and erase"),
         CrdtType::Bounded => ("bounded counters", "increment and erase"),

@@ -94,7 +94,7 @@ fn is_important(line: &str, stopping: bool) -> bool {
     match words.next() {
         Some("INFO" | "DEBUG" | "TRACE") => !is_log_line,
         // It counts lines that are missing from the file, most of which would not be echoed.
-        Some("WARN") if line.contains("log: lines left out") => false,
+        Some("WARN") if line.contains(quorate_process::log::LINES_LEFT_OUT) => false,
         Some("WARN") => !(is_log_line && stopping),
         _ => true,
     }

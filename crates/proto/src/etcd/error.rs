@@ -51,6 +51,9 @@ pub enum EtcdError {
 }
 
 impl EtcdError {
+    /// The `field` of a failure whose code and text must reach the client unchanged.
+    pub const FIELD: &str = "etcd";
+
     /// Returns the failure, with etcd's code and text.
     #[must_use]
     pub fn failure(self) -> Failure {
@@ -111,7 +114,12 @@ impl EtcdError {
                  set a lower limit on the range, or retry later",
             ),
         };
-        Failure { code: code as i32, ..Failure::of(reason, format!("etcdserver: {text}")) }
+        Failure {
+            code: code as i32,
+            field: Self::FIELD.into(),
+            config_key: if self == Self::ResponseTooLarge { "memory" } else { "" }.into(),
+            ..Failure::of(reason, format!("etcdserver: {text}"))
+        }
     }
 }
 

@@ -93,7 +93,7 @@ async fn read(call: &Call<'_>, request: &TxnRequest) -> Result<Result<Results, u
     let ReadEtcdResponse { state, txn, rest, .. } =
         match call.read(Some(Query::Txn(request.clone())), serializable).await {
             Ok(response) => response,
-            Err(failure) if failure.message == EtcdError::ResponseTooLarge.failure().message => {
+            Err(failure) if status::is_response_too_large(&failure) => {
                 return Ok(Err(usize::MAX));
             }
             Err(failure) => return Err(failure),

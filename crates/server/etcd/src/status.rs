@@ -6,8 +6,13 @@
 //! etcd's Go client sends any request again after DEADLINE_EXCEEDED, CANCELLED or a rejected token,
 //! and proxies do so after UNAVAILABLE. A write that may be applied therefore fails with UNKNOWN.
 
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+
 use quorate_auth::{FIELD_CREDENTIALS, FIELD_TOKEN};
 use quorate_proto::escape;
+use quorate_proto::etcd::EtcdError;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, Outcome, Reason};
 use quorate_router::context::REQUEST_ID;
@@ -18,11 +23,36 @@ pub const CAUSE: &str = "quorate-cause";
 
 const PREFIX: &str = "etcdserver: ";
 
-/// The `field` of a failure whose text is etcd's, although it lacks the prefix.
-const VERBATIM: &str = "etcd";
-
 /// The header with which a client asks to be disconnected from a node that has no leader.
 pub const REQUIRE_LEADER: &str = "hasleader";
+
+/// What a converted status means. It is attached as the source, which is not sent.
+#[derive(Clone, Copy, Debug)]
+enum Meaning {
+    NoLeader,
+    Overloaded,
+    Other,
+}
+
+impl Meaning {
+    fn of(status: &Status) -> Option<Self> {
+        status.source()?.downcast_ref().copied()
+    }
+
+    fn status(self, code: Code, text: impl Into<String>) -> Status {
+        let mut status = Status::new(code, text);
+        status.set_source(Arc::new(self));
+        status
+    }
+}
+
+impl fmt::Display for Meaning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+impl Error for Meaning {}
 
 /// Converts a status of the middleware or the listener. Any other is returned unchanged.
 #[must_use]
@@ -40,23 +70,45 @@ pub fn translate(status: Status) -> Status {
 #[must_use]
 pub fn conclude(status: Status, method: Method, requires_leader: bool) -> Status {
     let status = translate(status);
-    let text = match (method, status.code(), status.message().strip_prefix(PREFIX)) {
-        (Method::EtcdWatch, Code::Unavailable, Some("no leader")) if !requires_leader => {
-            "leader changed".to_owned()
+    let text = match (method, status.code(), Meaning::of(&status)) {
+        (Method::EtcdWatch, Code::Unavailable, Some(Meaning::NoLeader)) if !requires_leader => {
+            format!("{PREFIX}leader changed")
         }
-        (Method::EtcdWatch, Code::ResourceExhausted, Some(text @ "too many requests"))
+        (Method::EtcdWatch, Code::ResourceExhausted, Some(Meaning::Overloaded))
         // The client would reconnect without a pause.
-        | (Method::EtcdWatch, Code::Internal, Some(text))
+        | (Method::EtcdWatch, Code::Internal, Some(_))
         // It logs in before it resumes, and there loses the code of any text that it knows.
-        | (Method::EtcdAuthenticate, Code::Unavailable, Some(text)) => format!("{text}; try again"),
+        | (Method::EtcdAuthenticate, Code::Unavailable, Some(_)) => {
+            format!("{}; try again", status.message())
+        }
         _ => return status,
     };
-    Status::with_metadata(Code::Unavailable, [PREFIX, &text].concat(), status.metadata().clone())
+    Status::with_metadata(Code::Unavailable, text, status.metadata().clone())
 }
 
 /// Returns a refusal with exactly this code and text.
 pub(crate) fn verbatim(code: Code, text: &str) -> Failure {
-    Failure { code: code as i32, field: VERBATIM.into(), ..Failure::of(Reason::BadRequest, text) }
+    Failure {
+        code: code as i32,
+        field: EtcdError::FIELD.into(),
+        ..Failure::of(Reason::BadRequest, text)
+    }
+}
+
+/// Returns whether the failure is [`EtcdError::ResponseTooLarge`].
+pub(crate) fn is_response_too_large(failure: &Failure) -> bool {
+    let own = EtcdError::ResponseTooLarge.failure();
+    match failure.field.as_str() {
+        // Nodes before 0.3.0 send only the text.
+        "" => failure.message.starts_with("etcdserver: the response does not fit"),
+        field => field == own.field && failure.config_key == own.config_key,
+    }
+}
+
+/// Like [`of_failure`], with the code after which a client resumes its stream.
+pub(crate) fn unavailable(failure: &Failure) -> Status {
+    let status = of_failure(failure);
+    Meaning::of(&status).unwrap_or(Meaning::Other).status(Code::Unavailable, status.message())
 }
 
 pub(crate) fn of_failure(failure: &Failure) -> Status {
@@ -65,18 +117,25 @@ pub(crate) fn of_failure(failure: &Failure) -> Status {
     let may_be_applied = [failure.outcome(), failure.reason().outcome()]
         .iter()
         .any(|outcome| matches!(outcome, Outcome::Unknown | Outcome::Applied));
-    if (failure.message.starts_with(PREFIX) || failure.field == VERBATIM) && !may_be_applied {
-        return Status::new(code, &failure.message);
+    // Nodes before 0.3.0 mark etcd's errors only by the prefix.
+    if (failure.field == EtcdError::FIELD || failure.message.starts_with(PREFIX)) && !may_be_applied
+    {
+        return Meaning::Other.status(code, &failure.message);
     }
-    let own = |code| Status::new(code, [PREFIX, &failure.message].concat());
+    let own = |code| Meaning::Other.status(code, [PREFIX, &failure.message].concat());
+    let mut meaning = Meaning::Other;
     let (code, text) = match (failure.reason(), failure.field.as_str()) {
         _ if may_be_applied => (Code::Unknown, "request timed out"),
         (Reason::NoLeader | Reason::NoQuorum | Reason::WrongShard | Reason::KeyLocked, _) => {
+            meaning = Meaning::NoLeader;
             (Code::Unavailable, "no leader")
         }
         (Reason::Draining, _) => (Code::Unavailable, "server stopped"),
         (Reason::ReadTimeout, _) => (Code::Unavailable, "request timed out"),
-        (Reason::Overloaded, _) => (Code::ResourceExhausted, "too many requests"),
+        (Reason::Overloaded, _) => {
+            meaning = Meaning::Overloaded;
+            (Code::ResourceExhausted, "too many requests")
+        }
         (Reason::Quota | Reason::DiskFull, _) => {
             (Code::ResourceExhausted, "mvcc: database space exceeded")
         }
@@ -89,7 +148,7 @@ pub(crate) fn of_failure(failure: &Failure) -> Status {
         (Reason::ReplicaDamaged, _) => return own(Code::Unavailable),
         _ => return own(code),
     };
-    let mut status = Status::new(code, [PREFIX, text].concat());
+    let mut status = meaning.status(code, [PREFIX, text].concat());
     let cause = escape::controls(&failure.message).replace(|c: char| !c.is_ascii(), "?");
     if let Ok(cause) = cause.parse() {
         status.metadata_mut().insert(CAUSE, cause);
@@ -132,9 +191,26 @@ mod tests {
             assert_eq!(status.code(), Code::Unavailable, "{reason:?}");
             assert_ne!(status.message(), "etcdserver: no leader");
         }
+        let ended = super::unavailable(&Failure::of(Reason::NoQuorum, "why"));
+        assert_eq!(
+            conclude(ended, Method::EtcdWatch, false).message(),
+            "etcdserver: leader changed"
+        );
         let strict = sent(&Failure::of(Reason::NoLeader, "why"), Method::EtcdWatch, true);
         assert_eq!(strict.message(), "etcdserver: no leader");
         let login = sent(&Failure::of(Reason::Draining, "why"), Method::EtcdAuthenticate, false);
         assert_eq!(login.message(), "etcdserver: server stopped; try again");
+    }
+
+    #[test]
+    fn an_error_is_known_by_its_fields_or_by_the_text_of_an_older_node() {
+        let reworded = Failure { message: "other".into(), ..EtcdError::ResponseTooLarge.failure() };
+        let text = "etcdserver: the response does not fit in this node's buffers";
+        for failure in [reworded, Failure::of(Reason::Overloaded, text)] {
+            assert!(is_response_too_large(&failure), "{failure:?}");
+            assert_eq!(of_failure(&failure).message(), failure.message);
+        }
+        assert!(!is_response_too_large(&EtcdError::TooManyRows.failure()));
+        assert!(!is_response_too_large(&Failure::of(Reason::Overloaded, "busy")));
     }
 }

@@ -123,7 +123,7 @@ impl WatchStream {
         loop {
             if let Some(frames) = &mut self.sending {
                 // With this code, the client resumes, and then learns of a compaction.
-                let failed = |it| Status::unavailable(status::of_failure(&it).message());
+                let failed = |it| status::unavailable(&it);
                 match frames.try_next().await.map_err(failed)? {
                     Some(frame) => return Ok(frame),
                     None => self.sending = None,
@@ -204,7 +204,7 @@ impl WatchStream {
                 Ok(false)
             }
             // With this code, clients log in again and resume their watchers.
-            Err(failure) => Err(Status::unavailable(status::of_failure(&failure).message())),
+            Err(failure) => Err(status::unavailable(&failure)),
         }
     }
 
@@ -338,7 +338,7 @@ impl WatchStream {
         let keyspace = &self.keyspace;
         // The stream outlives its watchers, and with them their checks.
         let viewer = keyspace.middleware.guard().viewer(Some(&self.origin.caller));
-        viewer.map_err(|failure| Status::unavailable(status::of_failure(&failure).message()))?;
+        viewer.map_err(|failure| status::unavailable(&failure))?;
         let current = async {
             let call =
                 keyspace.begin(keyspace.shards.node_ctx()?, RequestContext::internal()).await?;

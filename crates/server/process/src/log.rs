@@ -22,6 +22,9 @@ use tracing::{Event, Level, Metadata};
 use queue::LineQueue;
 use rate_limit::CallsiteLimiter;
 
+/// The message that counts suppressed lines.
+pub const LINES_LEFT_OUT: &str = "log: lines left out, they repeat";
+
 /// Capacity of the queue.
 const QUEUE_BYTES: usize = 1 << 20;
 /// Extra capacity for errors, so that the reason for an exit is not dropped.

@@ -204,7 +204,8 @@ pub(crate) fn find<'m>(
     }
     let message = format!(
         "the keyspace \"{name}\" has the CRDT type {}, so it has no linearizable operations, \
-         sessions, transactions, change history, leases or locks; use the Crdt service",
+         sessions, transactions, change history, leases or locks; call the Crdt service, or in \
+         kvctl get, scan, incr, add, remove, put or del",
         keyspace.crdt_type().name()
     );
     Err(invalid(Reason::WrongKind, "keyspace", message))

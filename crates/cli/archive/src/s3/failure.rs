@@ -1,6 +1,7 @@
 //! Classifies and describes the errors of S3 requests.
 
 use std::error::Error as StdError;
+use std::io;
 use std::iter::successors;
 
 use object_store::RetryError;
@@ -40,6 +41,8 @@ pub(super) struct Failure {
     status: Option<u16>,
     /// The S3 error code, such as `NoSuchKey`, or empty.
     code: String,
+    /// Whether the store's certificate was rejected.
+    untrusted: bool,
     /// Whether a retry may succeed.
     pub transient: bool,
     /// The store's message, or the innermost error.
@@ -57,12 +60,13 @@ impl Failure {
                 cause.strip_suffix(')').and_then(|it| it.rsplit_once("(code: "))
             {
                 let (transient, code) = (TRANSIENT.contains(&code), code.to_owned());
-                return Self { status: None, code, transient, cause };
+                return Self { status: None, code, untrusted: false, transient, cause };
             }
+            let untrusted = causes().any(is_of_certificate);
             let http = causes().find_map(|it| it.downcast_ref::<HttpError>());
-            let transient = http.is_some_and(|it| it.kind() != HttpErrorKind::InvalidRequest)
-                && !cause.contains("certificate");
-            return Self { status: None, code: String::new(), transient, cause };
+            let transient =
+                http.is_some_and(|it| it.kind() != HttpErrorKind::InvalidRequest) && !untrusted;
+            return Self { status: None, code: String::new(), untrusted, transient, cause };
         };
         // The rest of the body can repeat the request, including its session token.
         let body = response.and_then(RetryError::body).unwrap_or_default();
@@ -75,7 +79,7 @@ impl Failure {
         let transient = matches!(status, 408 | 409 | 429 | 500 | 502..=504)
             && code != "InvalidBucketState"
             || TRANSIENT.contains(&code);
-        Self { status: Some(status), code: code.to_owned(), transient, cause }
+        Self { status: Some(status), code: code.to_owned(), untrusted: false, transient, cause }
     }
 
     pub fn is_missing_object(&self) -> bool {
@@ -93,6 +97,7 @@ impl Failure {
     /// Returns the error with this message, followed by advice.
     pub fn to_error(&self, message: &str, can_renew: bool) -> Error {
         const CREDENTIALS: &str = "; check the S3 credentials and their permissions";
+        // Stores report these mistakes under general codes, such as `InvalidArgument`.
         let mentions = |word| !self.transient && self.cause.to_lowercase().contains(word);
         let (variant, advice): (fn(String) -> Error, _) = match (self.status, &*self.code) {
             (_, "RequestTimeTooSkewed") => (Error::Denied, "; check the clock"),
@@ -122,8 +127,8 @@ impl Failure {
                  AWS_REQUEST_CHECKSUM_CALCULATION is when_required",
             ),
             (_, "NoSuchBucket") => (Error::Invalid, "; create it first"),
-            _ if self.cause.contains("region") => (Error::Invalid, "; check --s3-region"),
-            _ if self.cause.contains("certificate") => (Error::Invalid, "; check --s3-ca-file"),
+            _ if mentions("region") => (Error::Invalid, "; check --s3-region"),
+            _ if self.untrusted => (Error::Invalid, "; check --s3-ca-file"),
             (_, "") => (Error::Store, "; check the store and --s3-endpoint"),
             _ => (Error::Store, ""),
         };
@@ -131,6 +136,34 @@ impl Failure {
     }
 }
 
+fn is_of_certificate(error: &(dyn StdError + 'static)) -> bool {
+    use rustls::Error::{InvalidCertificate, NoCertificatesPresented};
+    // The `source` of an I/O error skips the error that it wraps.
+    match error.downcast_ref().and_then(io::Error::get_ref) {
+        Some(inner) => is_of_certificate(inner),
+        None => {
+            matches!(error.downcast_ref(), Some(InvalidCertificate(_) | NoCertificatesPresented))
+        }
+    }
+}
+
 pub(super) fn element<'a>(xml: &'a str, tag: &str) -> Option<&'a str> {
     Some(xml.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_words_of_an_outage_do_not_make_it_permanent() {
+        let classify = |cause: io::Error| {
+            let source = Box::new(HttpError::new(HttpErrorKind::Connect, io::Error::other(cause)));
+            Failure::new(&object_store::Error::Generic { store: "S3", source }).to_error("", false)
+        };
+        let outage = io::Error::other("certificates.region.example is unreachable");
+        assert!(matches!(classify(outage), Error::Store(_)));
+        let untrusted = rustls::Error::from(rustls::CertificateError::UnknownIssuer);
+        assert!(matches!(classify(io::Error::other(untrusted)), Error::Invalid(_)));
+    }
 }

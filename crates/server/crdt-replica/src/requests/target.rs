@@ -149,7 +149,7 @@ pub(super) fn schema_of(keyspace: &MapKeyspace) -> Result<Schema, Failure> {
 
 pub(super) fn not_crdt(keyspace: &MapKeyspace) -> Failure {
     let message = format!(
-        "the keyspace \"{}\" has no CRDT type; use the Kv service, or create a keyspace with \
+        "the keyspace \"{}\" has no CRDT type; use get, put and delete, or create a keyspace with \
          `kvctl keyspace create NAME --type TYPE`",
         keyspace.name
     );

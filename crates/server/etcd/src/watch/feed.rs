@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_proto::etcd::KeyRange;
+use quorate_proto::etcd::{EtcdError, KeyRange};
 use quorate_proto::etcdserverpb::ResponseHeader;
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::raft::v1::{EtcdChanges, EtcdState, ReadEtcdRequest, ReadEtcdResponse};
@@ -64,7 +64,7 @@ impl Watches {
         let message = format!(
             "etcdserver: this listener has {limit} watchers, which is the limit (--max-watches)"
         );
-        Err(Failure::of(Reason::Overloaded, message))
+        Err(Failure { field: EtcdError::FIELD.into(), ..Failure::of(Reason::Overloaded, message) })
     }
 
     /// Adds a stream to the feed of the keyspace `id`, which starts at `now` unless it is running.

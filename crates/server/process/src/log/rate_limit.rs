@@ -57,7 +57,7 @@ impl CallsiteLimiter {
     /// Logs how many lines were suppressed since the last report.
     pub(super) fn report(&self) {
         for (count, like) in self.take() {
-            tracing::warn!(count, like, "log: lines left out, they repeat");
+            tracing::warn!(count, like, "{}", super::LINES_LEFT_OUT);
         }
     }
 
