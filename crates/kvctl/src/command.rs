@@ -279,12 +279,18 @@ pub enum Command {
 
 impl Command {
     /// Returns the properties that determine how the command's [`Context`] is set up.
-    pub fn properties<'a>(&self, name: &'a str) -> Properties<'a> {
+    pub fn properties<'a>(&self, name: &'a str, global: &GlobalArgs) -> Properties<'a> {
         Properties {
             name,
             ack: self.ack(),
             is_single_write: self.is_single_write(),
             is_long_running: self.is_long_running(),
+            is_stream: match self {
+                Command::Scan(_) | Command::Dump(_) | Command::Watch(_) => true,
+                Command::Elect(_) => !global.has_option("value") && !global.has_option("once"),
+                Command::Revert(_) => global.has_option("dry-run"),
+                _ => global.has_option("watch"),
+            },
             // `cert` creates the files that the environment may already name.
             loads_tls_files: !matches!(self, Command::Auth(AuthCommand::Cert { .. })),
         }

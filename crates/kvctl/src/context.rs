@@ -40,6 +40,8 @@ pub struct Properties<'a> {
     pub is_single_write: bool,
     /// Whether the timeout applies to each request instead of the whole command.
     pub is_long_running: bool,
+    /// Whether the command only prints, at length, so that it can end with its reader.
+    pub is_stream: bool,
     /// Whether the files named by the TLS options must exist.
     pub loads_tls_files: bool,
 }
@@ -109,7 +111,10 @@ impl Context {
         }
         Ok(Context {
             client,
-            output: Output::stdout(global.output),
+            output: match command.is_stream {
+                true => Output::stdout(global.output),
+                false => Output::optional_stdout(global.output),
+            },
             interrupt,
             input,
             global: global.clone(),

@@ -94,7 +94,7 @@ async fn run(cli: Cli, name: &str) -> Result<Exit> {
     // and Ctrl-C can simply kill the process because nothing has been sent.
     let input = command::input(&cli.command)?;
     let interrupt = Interrupt::listen();
-    let properties = cli.command.properties(name);
+    let properties = cli.command.properties(name, &cli.global);
     let mut context = Context::new(&cli.global, properties, input, interrupt.clone())?;
     let (time, times_each_request) = (context.total_timeout, context.times_each_request.clone());
     let reports_nodes = cli.command.reports_nodes();

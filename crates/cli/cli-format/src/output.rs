@@ -55,24 +55,51 @@ struct Entries {
     rows: usize,
 }
 
+const BUFFER_BYTES: usize = 64 << 10;
+
 /// Maximum number of rows of one table; further rows start a new one.
 const ENTRIES_MAX: usize = 1_000;
 
 /// A longer cell of a stream does not widen the rows after it.
 const STREAM_WIDTH_MAX: usize = 40;
 
+/// Discards what is written after the reader has closed the pipe.
+struct Discarding(io::Stdout);
+
+impl Write for Discarding {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.0.write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(bytes.len()),
+            result => result,
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        match self.0.flush() {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            result => result,
+        }
+    }
+}
+
 impl Output {
     /// Creates an output that writes to standard output.
     pub fn stdout(format: Option<Format>) -> Output {
         let terminal = io::stdout().is_terminal();
         Output {
-            writer: Box::new(BufWriter::with_capacity(64 << 10, io::stdout())),
+            writer: Box::new(BufWriter::with_capacity(BUFFER_BYTES, io::stdout())),
             terminal,
             color: terminal && color_wanted(),
             format,
             entries: None,
             widths: Vec::new(),
         }
+    }
+
+    /// Like [`Self::stdout`], for a command that must finish even if nobody reads its output.
+    pub fn optional_stdout(format: Option<Format>) -> Output {
+        let writer = Box::new(BufWriter::with_capacity(BUFFER_BYTES, Discarding(io::stdout())));
+        Output { writer, ..Output::stdout(format) }
     }
 
     /// Returns the `--output` format, or `default` if none was given.

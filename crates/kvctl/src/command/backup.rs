@@ -206,7 +206,6 @@ async fn verify(
     let printed = print::verified(&mut context.output, &result, &problems, sealed);
     let printed = printed.and_then(|()| context.output.flush());
     if !problems.is_empty() {
-        // A closed pipe would turn a plain exit code into success.
         problems.iter().for_each(|problem| context.explain(problem));
         for chain in result.chains.iter().map(|report| &report.chain) {
             if let Some(shortfall) = chain.shortfall() {

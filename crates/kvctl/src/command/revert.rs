@@ -189,7 +189,6 @@ async fn apply(context: &mut Context, revert: &mut Revert, progress: &Progress) 
         ));
     }
     if exit != Exit::Done {
-        // A closed pipe would turn a plain exit code into success.
         let keys = plural(totals.changed + totals.rejected, "key");
         return Err(Failure::new(exit, format!("did not revert {keys}")));
     }

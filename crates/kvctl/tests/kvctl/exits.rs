@@ -271,3 +271,19 @@ fn every_rule_of_the_exit_codes_holds() {
     let untrue = untrue.into_inner().unwrap();
     assert!(untrue.is_empty(), "{} rules are untrue:\n{}", untrue.len(), untrue.join("\n"));
 }
+
+#[test]
+fn a_closed_pipe_changes_neither_the_effect_nor_the_code() {
+    let fake = FakeCluster::single();
+    many_rows(&fake);
+    let code = |words: &str| {
+        let (_, closed) = std::io::pipe().unwrap();
+        let mut command = program();
+        command.args(["--endpoints", &fake.addresses[0], "-o", "json"]).args(words.split(' '));
+        wait(&mut command.stdout(closed).spawn().unwrap())
+    };
+    assert_eq!(code("put row00000 v --if-absent"), Some(1));
+    assert_eq!(code("status --watch"), Some(0));
+    assert_eq!(code("del --prefix row --yes"), Some(0));
+    assert_eq!(fake.state().store.rows.len(), 0);
+}
