@@ -155,6 +155,14 @@ impl Context {
         Ok(map.keyspace_named(name).cloned())
     }
 
+    /// Refuses `--keyspace` for a command that can delete data in every keyspace.
+    pub fn forbid_keyspace(&self, remedy: &str) -> Result<()> {
+        if self.global.keyspace.is_none() || self.global.keyspace_is_inherited {
+            return Ok(());
+        }
+        Err(Failure::usage(format!("--keyspace does not limit this command; {remedy}")))
+    }
+
     /// Returns the id of the write to retry, if `--write-id` names one.
     pub fn retry_write_id(&self) -> Option<WriteId> {
         self.global.write_id.clone()

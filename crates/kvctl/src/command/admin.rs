@@ -58,7 +58,12 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
         AdminCommand::Shard(change) => {
             let dry_run = change.dry_run;
             let (request, shard) = match change.what {
-                ShardCommand::Recover(args) => return recover::run(context, args, dry_run).await,
+                ShardCommand::Recover(args) => {
+                    if args.shards.is_empty() {
+                        context.forbid_keyspace("name the shards to recover")?;
+                    }
+                    return recover::run(context, args, dry_run).await;
+                }
                 ShardCommand::Split { shard, at, at_key, key_encoding } => {
                     (split_request(shard.id, at, at_key, key_encoding, dry_run)?, shard)
                 }
@@ -79,7 +84,10 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
         }
         AdminCommand::Balance(change) => balance_request(&change.what, change.dry_run),
         AdminCommand::Cluster(change) => match change.what {
-            ClusterCommand::Set(setting) => setting_request(setting, change.dry_run),
+            ClusterCommand::Set(setting) => {
+                context.forbid_keyspace("use `kvctl keyspace alter` for one keyspace")?;
+                setting_request(setting, change.dry_run)
+            }
             ClusterCommand::Resize { nodes, only, no_wait } => {
                 waits = !no_wait;
                 request!(Resize, ResizeRequest { nodes, only, dry_run: change.dry_run })

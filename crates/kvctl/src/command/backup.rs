@@ -226,6 +226,7 @@ async fn verify(
 }
 
 async fn prune(context: &mut Context, args: &PruneArgs) -> Result<Exit> {
+    context.forbid_keyspace("omit it to prune the chains of all keyspaces")?;
     let PruneArgs { keep, older_than, grace, dry_run, .. } = *args;
     let forget = args.forget.clone();
     let policy = PrunePolicy { keep: keep.map(usize::from), older_than, grace, forget, dry_run };

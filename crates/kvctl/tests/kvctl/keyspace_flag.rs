@@ -110,3 +110,13 @@ fn shards_and_locate_follow_the_keyspace() {
     assert_eq!(locate("tsv"), "shard\t102\nstart\tm\nreplicas\tn1\nleader\tn1\n");
     assert!(locate("json").starts_with(r#"{"key":"z","shard":102,"shard_epoch""#));
 }
+
+#[test]
+fn a_command_that_deletes_in_every_keyspace_refuses_the_flag() {
+    let fake = cluster();
+    for words in ["cluster set replicas 1", "shard recover", "backup prune absent --keep 1"] {
+        let called = call(&fake, &Vec::from_iter(words.split(' ').chain(["-k", "a"])));
+        assert_eq!(called.code, Some(2), "{called:?}");
+        assert!(called.stderr.contains("--keyspace does not limit"), "{called:?}");
+    }
+}
