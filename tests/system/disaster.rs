@@ -6,6 +6,7 @@ mod crdt;
 mod encryption;
 mod fixture;
 mod gaps;
+mod holds;
 mod interrupted;
 mod limits;
 mod mirror;

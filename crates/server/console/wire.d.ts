@@ -12,6 +12,7 @@ type Bytes = string;
 interface Methods {
   "Auth/Login": { token: string };
   "Auth/WhoAmI": Identity;
+  "Backup/Hold": object;
   "Backup/ListMirrors": { checkpoints: MirrorCheckpoint[]; now: U64 };
   "Cluster/GetMap": { map?: ClusterMap };
   "Cluster/GetStatus": NodeStatus;
@@ -21,6 +22,7 @@ interface Methods {
   "Crdt/Update": { counter?: { decimal: string } };
   "History/Cut": { time: U64 };
   "Keyspaces/CreateKeyspace": object;
+  "Keyspaces/ListKeyspaces": { keyspaces: { keyspace: Keyspace; history_bytes?: U64 }[] };
   "Kv/CompareAndSet": { applied: boolean; revision: U64 };
   "Kv/Delete": { applied: boolean };
   "Kv/Get": StoredKey;
@@ -50,7 +52,8 @@ interface ClusterMap {
 interface MapShard { id: U64; keyspace: number; replicas: { node_id: U64 }[] }
 interface Keyspace {
   id: number; name: string; partitioner: string; crdt_type: string; mode: string;
-  backed_up: U64; standby_epoch: U64; holds: { name: string; time: U64 }[];
+  backed_up: U64; standby_epoch: U64;
+  holds: { name: string; time: U64; expires_at_ms: U64; overrun: boolean }[];
   settings?: { retention?: Duration };
 }
 

@@ -64,24 +64,6 @@ fn resolve(path: &Path) -> PathBuf {
     resolved.unwrap_or(path).components().collect()
 }
 
-/// Removes all holds of a location, and returns the keyspaces that had one.
-///
-/// # Errors
-/// If the cluster is unavailable or denies the request.
-pub async fn release(cluster: &Cluster, location: LocationId) -> Result<Vec<String>> {
-    let (prefix, mut released) = (location.hold_prefix(), Vec::new());
-    for keyspace in cluster.client().keyspaces().await?.into_iter().filter_map(|it| it.keyspace) {
-        for hold in keyspace.holds.into_iter().filter(|hold| hold.name.starts_with(&prefix)) {
-            let (keyspaces, name) = (vec![keyspace.name.clone()], hold.name);
-            let request = HoldRequest { keyspaces, name, release: true, ..Default::default() };
-            cluster.retry(|| cluster.client().hold(request.clone())).await?;
-            released.push(keyspace.name.clone());
-        }
-    }
-    released.dedup();
-    Ok(released)
-}
-
 /// The hold of one location and selection, or that of reverts.
 pub(crate) struct Hold<'a> {
     cluster: &'a Cluster,

@@ -29,6 +29,6 @@ pub use capture::Backup;
 pub use create::{CreateOptions, Schedule, create, follow};
 pub use error::{Error, Result};
 pub use gap::gaps_within;
-pub use hold::{LocationId, release};
+pub use hold::LocationId;
 pub use observer::Observer;
 pub use restore::{RestoreOptions, RestoreScope, Restored, RestoredKeyspace, abandon, restore};

@@ -14,7 +14,7 @@ use quorate_backup::{
 use quorate_client::escape::controls;
 
 pub use self::args::{BackupCommand, IdentityArgs, S3Args};
-use self::args::{CreateArgs, LocationArgs, PruneArgs, RestoreArgs};
+use self::args::{CreateArgs, PruneArgs, RestoreArgs};
 use self::progress::{Progress, rate};
 use crate::cli::Format;
 use crate::cli::history::NOW;
@@ -27,6 +27,7 @@ use crate::output::describe::{log_time, plural};
 use crate::output::json::Object;
 
 mod args;
+mod holds;
 pub(super) mod print;
 pub(super) mod progress;
 
@@ -44,7 +45,8 @@ pub async fn run(context: &mut Context, command: BackupCommand) -> Result<Exit> 
         BackupCommand::Prune(args) => prune(context, &args).await,
         BackupCommand::Restore(args) if args.abandon => Box::pin(abandon(context, &args)).await,
         BackupCommand::Restore(args) => restore(context, &args).await,
-        BackupCommand::Release(location) => release(context, &location).await,
+        BackupCommand::Holds => Box::pin(holds::list(context)).await,
+        BackupCommand::Release(args) => Box::pin(holds::release(context, &args)).await,
         BackupCommand::Keygen { file } => keygen(context, &file),
     }
 }
@@ -337,20 +339,6 @@ async fn abandon(context: &mut Context, args: &RestoreArgs) -> Result<Exit> {
     context.explain(match names.len() {
         0 => "no keyspace is being restored".to_owned(),
         count => format!("emptied and activated {}", plural(count as u64, "keyspace")),
-    });
-    Ok(Exit::Done)
-}
-
-async fn release(context: &mut Context, location: &LocationArgs) -> Result<Exit> {
-    let id = location.id()?;
-    let names = quorate_backup::release(&cluster(context), id).await?;
-    let hold = id.hold_prefix();
-    let json = Object::new().with("hold", &*hold).with("keyspaces", &*names);
-    print::keyspaces(&mut context.output, &names, json)?;
-    context.output.flush()?;
-    context.explain(match names.is_empty() {
-        true => format!("no keyspace has the hold {hold}"),
-        false => format!("released the hold {hold}"),
     });
     Ok(Exit::Done)
 }

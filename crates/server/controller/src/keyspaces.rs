@@ -123,6 +123,7 @@ pub(crate) async fn describe(
         keyspace: Some(keyspace.clone()),
         shards: map.shards_in(keyspace.id).to_vec(),
         bytes: keyspaces::usage(map, &reports, keyspace.id),
+        history_bytes: keyspaces::history_usage(map, &reports, keyspace.id),
     };
     Ok(selected.into_iter().map(status).collect())
 }

@@ -50,6 +50,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             applied: state.applied.index.0,
             bytes: state.counts.bytes,
             other_bytes: state.counts.other_bytes,
+            history_bytes: Some(state.counts.history_bytes),
             recording: shard.watermark().history.recording,
             mode_epoch: shard.watermark().mode.epoch,
             received_bytes: shard.stats.received_bytes.load(Ordering::Relaxed),

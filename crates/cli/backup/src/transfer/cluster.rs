@@ -131,6 +131,7 @@ impl Cluster {
                 keyspace: Some(keyspace.clone()),
                 shards: map.shards_in(keyspace.id).to_vec(),
                 bytes: listed.and_then(|it| it.bytes),
+                history_bytes: listed.and_then(|it| it.history_bytes),
             })
         };
         Ok(map.all_keyspaces().filter(|it| !it.is_dropping()).filter_map(status).collect())

@@ -1,5 +1,6 @@
 //! Measures keyspaces and flags those that have used up their quota.
 
+use quorate_proto::raft::v1::HeldReplica;
 use quorate_proto::v1::{ClusterMap, MapKeyspace, MapShard};
 
 use crate::reports::NodeReports;
@@ -10,13 +11,27 @@ pub fn usage(map: &ClusterMap, reports: &NodeReports, keyspace: u32) -> Option<u
     map.shards_in(keyspace).iter().map(|shard| size(reports, shard)).sum()
 }
 
-/// Returns the size of the most up-to-date replica, as a lagging one may still hold deleted keys.
+/// Like [`usage`], for the change history. Older nodes do not report it.
+#[must_use]
+pub fn history_usage(map: &ClusterMap, reports: &NodeReports, keyspace: u32) -> Option<u64> {
+    map.shards_in(keyspace).iter().map(|shard| measure(reports, shard, |it| it.history_bytes)).sum()
+}
+
 fn size(reports: &NodeReports, shard: &MapShard) -> Option<u64> {
+    measure(reports, shard, |it| Some(it.bytes))
+}
+
+/// Measures the most up-to-date replica, as a lagging one may still hold deleted keys.
+fn measure(
+    reports: &NodeReports,
+    shard: &MapShard,
+    bytes: fn(&HeldReplica) -> Option<u64>,
+) -> Option<u64> {
     if shard.is_creating() {
         return Some(0);
     }
     let reported = shard.replicas.iter().filter_map(|replica| reports.replica(shard.id, replica));
-    reported.filter(|it| !it.damaged).max_by_key(|it| it.applied).map(|it| it.bytes)
+    reported.filter(|it| !it.damaged).max_by_key(|it| it.applied).and_then(bytes)
 }
 
 /// Returns the next value of `over_quota`. Once set, it stays set until usage is known to be at

@@ -45,8 +45,10 @@ pub enum BackupCommand {
     Prune(PruneArgs),
     /// Restore keyspaces that are absent or empty
     Restore(RestoreArgs),
-    /// Stop keeping changes for a location's next increment
-    Release(LocationArgs),
+    /// List the holds of backups, mirrors and reverts, and the history that they keep
+    Holds,
+    /// Stop keeping changes for a location's next increment, or for the hold of this name
+    Release(ReleaseArgs),
     /// Create a private key for encrypted backups, and print its public key
     Keygen {
         /// File to create, in the format of age; only you can read it
@@ -151,6 +153,20 @@ impl IdentityArgs {
         let identities = Identities::read(&self.identity)?;
         Ok(archive.with_codec(Codec { identities, ..Codec::default() }))
     }
+}
+
+/// Arguments of `backup release`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+LOCATION can also be a name from `kvctl backup holds`. With --keyspace, other keyspaces keep the
+hold. Its backup or mirror may then need a full copy. An absent hold is not an error.")]
+pub struct ReleaseArgs {
+    /// Take LOCATION as the name of a hold, even if a directory has that name
+    #[arg(long)]
+    pub hold: bool,
+
+    #[command(flatten)]
+    pub target: LocationArgs,
 }
 
 /// Arguments of `backup prune`.

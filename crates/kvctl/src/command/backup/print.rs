@@ -5,6 +5,7 @@ use std::io;
 use quorate_archive::{Chain, ChainState, Manifest, Omission, Pruned, Verification};
 use quorate_backup::etcd::{Contents, ImportOptions};
 use quorate_backup::{Backup, Restored};
+use quorate_client::HoldStatus;
 use quorate_client::api::{AuthMode, ImportAuthResponse};
 use quorate_client::escape::controls;
 use serde_json::Value;
@@ -356,6 +357,39 @@ pub fn keyspaces(output: &mut Output, names: &[String], json: Object) -> io::Res
         true => output.json(&json.into()),
         false => rows(output, ["KEYSPACE"], names.iter().map(|name| [text(name)])),
     }
+}
+
+/// Prints the result of `backup holds`.
+pub fn holds(output: &mut Output, holds: &[HoldStatus]) -> io::Result<()> {
+    if is_json(output) {
+        return holds.iter().try_for_each(|it| {
+            let object = Object::new()
+                .with("name", &*it.hold.name)
+                .with("keyspace", &*it.keyspace)
+                .with("time", it.hold.time.to_string())
+                .with("expires_at_ms", it.hold.expires_at_ms)
+                .with("bytes", it.bytes)
+                .with("oldest", it.is_oldest)
+                .with("overrun", it.hold.overrun);
+            output.json(&object.into())
+        });
+    }
+    let cells = holds.iter().map(|it| {
+        let state = match (it.hold.overrun, it.is_oldest) {
+            (true, _) => "overrun",
+            (_, true) => "oldest",
+            _ => "later",
+        };
+        [
+            text(&it.hold.name),
+            text(&it.keyspace),
+            text(log_time(it.hold.time)),
+            text(describe::time(it.hold.expires_at_ms)),
+            it.bytes.map_or_else(|| text("-"), Cell::Bytes),
+            text(state),
+        ]
+    });
+    rows(output, ["HOLD", "KEYSPACE", "SINCE", "EXPIRES", "HISTORY", "STATE"], cells)
 }
 
 /// Prints the result of `etcd import`.

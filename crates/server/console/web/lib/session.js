@@ -60,6 +60,8 @@ const grants = (right) => session.identity?.grants.filter((grant) => grant.right
 export const mayMonitor = () =>
   !enforced() || grants("RIGHT_MONITOR").length + grants("RIGHT_CLUSTER").length > 0;
 
+export const mayBackUp = () => !enforced() || grants("RIGHT_BACKUP").length > 0;
+
 /** The disjoint ranges with a right, in order. @param {string} right @param {string} keyspace */
 function bounds(right, keyspace) {
   if (!enforced() || (right !== "RIGHT_WRITE" && grants("RIGHT_BACKUP").length)) {

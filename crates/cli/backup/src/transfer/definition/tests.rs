@@ -51,7 +51,7 @@ fn list(partitions: Vec<ListPartition>) -> MapKeyspace {
 
 fn status(keyspace: &MapKeyspace) -> KeyspaceStatus {
     let shards = ["", "g", "p", "t"].map(|it| MapShard { start: it.into(), ..Default::default() });
-    KeyspaceStatus { keyspace: Some(keyspace.clone()), shards: shards.into(), bytes: None }
+    KeyspaceStatus { keyspace: Some(keyspace.clone()), shards: shards.into(), ..Default::default() }
 }
 
 fn create(
