@@ -7,6 +7,7 @@ use quorate_bugs::{CrashPoint, crash_point};
 use quorate_raft::GroupId;
 
 use super::generation::Generation;
+use super::header::ShardHeader;
 use super::intent::{HEADERS, header_key, intent_key, orphan_key};
 use super::view::SharedShard;
 use crate::database::Database;
@@ -77,6 +78,17 @@ impl OrphanTree {
             all.extend(mark.map(|_| tree));
         }
         Ok(all)
+    }
+
+    /// Returns the header with which the tree was detached, unless it is corrupt or the tree never
+    /// held a complete state.
+    ///
+    /// # Errors
+    /// A database error.
+    pub fn header(self, database: &Database) -> Result<Option<ShardHeader>> {
+        let mark = database.tree(HEADERS)?.get(&self.key())?;
+        let header = mark.and_then(|bytes| ShardHeader::decode(self.group, &bytes).ok());
+        Ok(header.filter(|header| header.generation == self.generation))
     }
 
     /// Deletes rows while `continues` returns true, and drops the tree once it is empty. Dropping

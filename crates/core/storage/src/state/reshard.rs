@@ -80,6 +80,8 @@ struct Children {
     route: fn(&RowKey) -> Destination<'_>,
     /// Whether every row so far had a child. After a crash, one of two children may already exist.
     is_complete: bool,
+    /// Whether the only child gets every row, whatever its key.
+    is_exact: bool,
     /// Each parent's broadcast rows. The trees hold their union, in which the first parent wins.
     /// Counts and digests do not include them yet.
     broadcast: Vec<BTreeMap<RowKey, Bytes>>,
@@ -112,10 +114,23 @@ impl ReshardCopy {
             all: all.collect::<Result<_>>()?,
             route,
             is_complete: true,
+            is_exact: false,
             broadcast: vec![BTreeMap::new(); parents.len()],
         };
         let parents = parents.into_iter().enumerate().map(Parent::new).collect();
         Ok(Self { database: database.clone(), parents, children, behind: usize::MAX })
+    }
+
+    /// Starts a copy of all rows into one child.
+    ///
+    /// # Errors
+    /// A database error.
+    pub fn exact(database: &Database, parent: ShardReader, child: ShardInit) -> Result<Self> {
+        let mut copy = Self::start(database, vec![parent], vec![child], |key| {
+            Destination::OwnerOf(key.key())
+        })?;
+        copy.children.is_exact = true;
+        Ok(copy)
     }
 
     /// Returns the bytes copied so far, without those of broadcast rows.
@@ -338,7 +353,8 @@ impl Drop for Parent {
 
 impl Children {
     fn owner_of(&mut self, routing_key: &[u8]) -> Option<&mut Child> {
-        let child = self.all.iter_mut().find(|child| child.init.span.contains(routing_key));
+        let child =
+            self.all.iter_mut().find(|it| self.is_exact || it.init.span.contains(routing_key));
         self.is_complete &= child.is_some();
         child
     }

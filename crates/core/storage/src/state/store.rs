@@ -21,6 +21,7 @@ use super::header::{AppliedState, ShardHeader, ShardSpan};
 use super::intent::{CheckpointIntent, HEADERS, header_key, intent_key, orphan_key};
 use super::pins::{PinKind, Pins};
 use super::reader::ShardReader;
+use super::removal::OrphanTree;
 use super::scan::Scan;
 use super::snapshot::{Installed, Installer, SnapshotSource};
 use super::stored::StoredRows;
@@ -186,6 +187,38 @@ impl ShardStore {
             };
         }
         Ok(shards)
+    }
+
+    /// Opens one shard again, if it has a header. All its earlier handles must have been dropped.
+    ///
+    /// # Errors
+    /// The shard is corrupt, or a database error.
+    pub fn reopen(
+        database: &Database,
+        group: GroupId,
+        budget: Arc<DeltaBudget>,
+    ) -> Result<Option<ShardStore>> {
+        let headers = database.tree(HEADERS)?;
+        let Some(bytes) = headers.get(&header_key(group))? else { return Ok(None) };
+        ShardStore::open(database, &headers, ShardHeader::decode(group, &bytes)?, budget).map(Some)
+    }
+
+    /// Opens the last checkpoint of a detached replica. Its deletion must not have begun.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`] if it is missing or corrupt, or a database error.
+    pub fn read_detached(
+        database: &Database,
+        replica: ReplicaId,
+        budget: Arc<DeltaBudget>,
+    ) -> Result<ShardReader> {
+        for tree in OrphanTree::all(database)? {
+            if let Some(header) = tree.header(database)?.filter(|it| it.replica == replica) {
+                let headers = database.tree(HEADERS)?;
+                return Ok(ShardStore::open(database, &headers, header, budget)?.reader());
+            }
+        }
+        Err(StorageError::damaged(format!("the state of replica {} is missing", replica.0)))
     }
 
     fn open(
