@@ -264,6 +264,17 @@ impl Engine {
         let _ = removed.blocking_recv();
     }
 
+    /// Stops a replica and returns its log, which stays on disk until [`Engine::remove`]. Blocks.
+    pub fn suspend(&self, group: GroupId) -> RecoveredGroup {
+        let (reply, entries) = oneshot::channel();
+        self.shards.remove(group);
+        self.event_loop(group).complete(Input::Suspend(group, reply));
+        RecoveredGroup {
+            entries: entries.blocking_recv().unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+
     /// Takes the next step of a move, if this node leads its group.
     pub async fn change_replicas(
         &self,

@@ -14,8 +14,8 @@ use fnv::FnvHashMap;
 use parking_lot::Mutex;
 use quorate_proto::version::BACKLOG_LEVEL;
 use quorate_raft::{
-    Envelope, GroupId, Index, Liveness, Message, NodeId, Replica, ReplicaId, RoleKind, Term, Ticks,
-    TransferError,
+    Entry, Envelope, GroupId, Index, Liveness, Message, NodeId, Replica, ReplicaId, RoleKind, Term,
+    Ticks, TransferError,
 };
 use quorate_state_machine::{CLOCK_SKEW_MAX_MS, LogTime};
 use quorate_storage::{DeltaBudget, DeltaLevel};
@@ -201,6 +201,7 @@ impl EventLoop {
             }
             Input::Add(group) => self.add(group),
             Input::Remove(group, done) => self.remove(now, group, done),
+            Input::Suspend(group, reply) => self.suspend(now, group, reply),
             Input::Status(reply) => {
                 let all = &self.state.groups;
                 let _ =
@@ -317,7 +318,18 @@ impl EventLoop {
     }
 
     fn remove(&mut self, now: Ticks, id: GroupId, done: oneshot::Sender<()>) {
-        let Some(mut group) = self.state.groups.remove(&id) else { return };
+        let Some(group) = self.stop(now, id) else { return };
+        self.log.complete(LogInput::Forget { group: id, replica: group.shard.replica.id, done });
+    }
+
+    fn suspend(&mut self, now: Ticks, id: GroupId, reply: oneshot::Sender<Vec<Entry>>) {
+        let Some(group) = self.stop(now, id) else { return };
+        let last = group.raft.status().last.index;
+        let _ = reply.send(group.raft.entries_through(last).cloned().collect());
+    }
+
+    fn stop(&mut self, now: Ticks, id: GroupId) -> Option<Box<Group>> {
+        let mut group = self.state.groups.remove(&id)?;
         self.state.deadlines.remove(&(group.deadline, id));
         self.state.quiesced -= usize::from(group.quiesced.is_some());
         group.lagging.release(id, &mut self.out.catch_up);
@@ -330,7 +342,7 @@ impl EventLoop {
             ..Leadership::default()
         });
         self.out.apply.push((id, ApplyInput::Remove(id)));
-        self.log.complete(LogInput::Forget { group: id, replica: group.shard.replica.id, done });
+        Some(group)
     }
 
     /// Schedules elections for the groups led by a node whose process exited, with 100 ms of jitter

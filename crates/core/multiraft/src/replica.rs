@@ -5,6 +5,7 @@ pub(crate) mod applied_index;
 pub(crate) mod change_replicas;
 pub(crate) mod changes;
 pub(crate) mod group;
+pub(crate) mod kept_copy;
 pub(crate) mod key_sampler;
 pub(crate) mod lagging;
 pub(crate) mod restore;

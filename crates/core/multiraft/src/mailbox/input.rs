@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_raft::{
-    Envelope, GroupId, Index, Message, NodeId, PersistToken, ReplicaId, ReplicationSession,
+    Entry, Envelope, GroupId, Index, Message, NodeId, PersistToken, ReplicaId, ReplicationSession,
     SnapshotMeta, Status, TransferError,
 };
 use tokio::sync::oneshot;
@@ -54,6 +54,8 @@ pub(crate) enum Input {
     Add(Box<Group>),
     /// The sender is dropped after the replica's last write completion.
     Remove(GroupId, oneshot::Sender<()>),
+    /// Like `Remove`, but leaves the log on disk and returns its entries.
+    Suspend(GroupId, oneshot::Sender<Vec<Entry>>),
     Status(oneshot::Sender<Vec<(GroupId, Status)>>),
     Stop,
 }
