@@ -121,6 +121,12 @@ impl ClusterMap {
         replica < self.next_replica_id && self.replica(group, replica).is_none()
     }
 
+    /// Returns whether a tombstoned replica's state must be kept for a later recovery.
+    #[must_use]
+    pub fn keeps_copy(&self, replica: u64) -> bool {
+        self.all_shards().flat_map(|shard| &shard.kept).any(|copy| copy.replica_id == replica)
+    }
+
     /// Alias of [`Self::is_tombstoned`].
     #[deprecated(note = "renamed to `is_tombstoned`")]
     #[must_use]

@@ -8,7 +8,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The highest feature level that this binary can apply, as advertised in `Hello`. Commands of a
 /// level are proposed only after the cluster version has reached that level.
-pub const FEATURE_LEVEL: u32 = 6;
+pub const FEATURE_LEVEL: u32 = 7;
 
 /// The feature level that introduces membership changes and replica moves.
 pub const SHAPE_LEVEL: u32 = 3;
@@ -72,6 +72,12 @@ pub const DEMAND_LEVEL: u32 = 6;
 /// The feature level from which holds exceed the default size of the history, and the map lists
 /// the gaps of backups and mirrors.
 pub const GAP_LEVEL: u32 = 6;
+
+/// The feature level from which a recovery keeps the copies of the other survivors.
+pub const KEPT_COPY_LEVEL: u32 = 7;
+
+/// The feature level from which the map has the creation times and unknown periods of keyspaces.
+pub const PERIOD_LEVEL: u32 = 7;
 
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 

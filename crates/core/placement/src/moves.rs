@@ -179,16 +179,21 @@ pub fn end(map: &mut ClusterMap, movement: &MapMove, succeeded: bool) {
     map.note(format!("{}: {what} ({})", group_names(&[movement.shard]), movement.why));
 }
 
-/// Marks a node's data directory and all its replicas as lost, and sets the node's state.
+/// Marks a node's data directory and all its replicas as lost, and sets the node's state. A
+/// leaving node is removed in any case: its successor in a vacant entry would be a full member.
 pub fn mark_node_lost(map: &mut ClusterMap, id: u64, state: MapNodeState) {
     cancel(map, |_, (_, to)| to == id);
     let standby = map.reshardings.iter_mut().flat_map(|movement| &mut movement.standby);
     let shards = map.shards.iter_mut().chain(&mut map.keyspace_shards).chain(standby);
-    let of_shards = shards.flat_map(|shard| &mut shard.replicas);
+    let of_shards = shards.flat_map(|shard| {
+        shard.kept.retain(|copy| copy.node_id != id);
+        &mut shard.replicas
+    });
     let replicas = of_shards.chain(&mut map.meta_replicas).filter(|it| it.node_id == id);
     replicas.for_each(|replica| replica.set_role(MapReplicaRole::Lost));
     for node in map.nodes.iter_mut().filter(|node| node.id == id) {
-        node.set_state(state);
+        let is_leaving = node.state() == MapNodeState::Leaving;
+        node.set_state(if is_leaving { MapNodeState::Removed } else { state });
         node.incarnation.clear();
         node.peer_address.clear();
         node.client_address.clear();

@@ -1,22 +1,26 @@
 //! Recovers shards that have lost their majority, while the meta group has its own.
 //!
-//! 1. One map change retires the lost nodes, and leaves the best survivor as the only voter.
+//! 1. One map change retires the lost nodes, and leaves the best survivor as the only voter. The
+//!    other survivors become [kept copies](kept).
 //! 2. That replica's node stores the map, and drops its links to the lost nodes. The replica then
 //!    appends a seal, and makes itself the only member. It accepts no write under the old id.
-//! 3. The other replicas leave the map. Until then, the recovery can be repeated with one of them.
+//! 3. The lost replicas leave the map. So do the other survivors below cluster version 7.
 //! 4. Like any sealed shard, it is [renewed](crate::resharding). The child's greater id ends the
 //!    transactions that lost leaders coordinated, and its revisions start above all lost ones.
 //!
 //! A CRDT shard is neither sealed nor renewed: it has no revisions, and journals refer to its id.
+
+pub mod kept;
 
 use std::collections::BTreeSet;
 
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::{HeldReplica, SurvivingLog};
 use quorate_proto::v1::{
-    ClusterMap, Failure, KeyspaceMode, MapNode, MapNodeState, MapRecovery, MapReplica,
+    ClusterMap, Failure, KeyspaceMode, MapKeptCopy, MapNode, MapNodeState, MapRecovery, MapReplica,
     MapReplicaRole, MapShard, MapShardState, RecoverShardsRequest, ShardRecovery,
 };
+use quorate_proto::version::KEPT_COPY_LEVEL;
 
 use crate::failure::{bad_request, refused};
 use crate::journals::{is_crdt, loss_warning};
@@ -99,7 +103,8 @@ fn lacks_majority(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> 
     }
     if shard.is_recovering() {
         let is_awaited = |voter: &MapReplica| {
-            shard.recovery.is_some_and(|it| it.empty)
+            shard.recovery.is_some_and(|it| it.empty || it.source.is_some())
+                && reports.replica(*id, voter).is_none()
                 && reports.by_node.contains_key(&voter.node_id)
         };
         return !voters(replicas).any(|it| reports.is_healthy(*id, it) || is_awaited(it));
@@ -152,10 +157,19 @@ fn has_labels(map: &ClusterMap, shard: &MapShard, node: u64) -> bool {
     map.node(node).is_some_and(|node| node.matches(&map.placement_of(shard).required))
 }
 
-/// Makes the replica with the newest log, or else a new one, the only voter of a shard.
+/// Continues a shard from the replica or kept copy with the newest log, or else empty.
 fn take_over(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> Result<(), Failure> {
     if let Some(op) = map.resharding_of(id).cloned() {
-        if op.has_switched() {
+        let holders = resharding::parent_holders(map, reports, &op);
+        if resharding::parents_are_last_copy(map, reports, &op) {
+            return refused(format!(
+                "{}, and only the old replicas on {} are left; retry once they are copied, or, if \
+                 `kvctl moves` shows no progress, keep them with `kvnode recover`",
+                resharding::describe(&op, false),
+                node_names(&holders)
+            ));
+        }
+        if op.has_switched() && !holders.is_empty() {
             return refused(format!(
                 "{}; retry once `kvctl moves` no longer lists that",
                 resharding::describe(&op, false)
@@ -165,13 +179,56 @@ fn take_over(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> Result<(),
     }
     map.moves.retain(|it| it.shard != id);
     let Some(mut shard) = map.shard(id).cloned() else { return Ok(()) };
+    kept::forget_unusable(&mut shard, reports);
     let survivors = shard.replicas.iter().filter_map(|it| Some((*it, log_of(reports, id, it)?)));
-    let best = survivors.max_by_key(|(it, log)| {
+    let survivors: Vec<_> = survivors.collect();
+    let best = survivors.iter().copied().max_by_key(|(it, log)| {
         (log.last_term, log.last_index, has_labels(map, &shard, it.node_id), log.commit)
     });
-    let (MapReplica { replica_id, node_id, .. }, log) = match best {
-        Some(best) => best,
-        None => (new_replica(map, reports, &shard)?, SurvivingLog::default()),
+    let newest = best.map(|(_, log)| (log.last_term, log.last_index));
+    let (voter, source) = match (kept::newer_than(map, &shard, newest), best) {
+        (Some(copy), _) => (new_replica(map, copy.node_id), Source::Kept(copy)),
+        (None, Some((replica, log))) => (replica, Source::Replica(log)),
+        (None, None) => {
+            let node = free_node(map, reports, &shard)?;
+            (new_replica(map, node), Source::Empty)
+        }
+    };
+    if map.cluster_version >= KEPT_COPY_LEVEL {
+        for (replica, log) in survivors.iter().filter(|(it, _)| *it != voter) {
+            kept::add(&mut shard, replica, log);
+        }
+        // A node holds one replica of a shard, so a damaged one must make room.
+        shard.replicas.retain(|it| it.node_id != voter.node_id);
+    }
+    let now = reports.assessments.get(&voter.node_id).map_or(0, |it| it.now);
+    begin(map, shard, voter, source, now);
+    Ok(())
+}
+
+/// Takes step 1 for an offline recovery that has found nothing newer than a kept copy.
+pub fn start_from_copy(map: &mut ClusterMap, id: u64, copy: MapKeptCopy, now: u64) {
+    map.reshardings.retain(|op| !op.parents.contains(&id));
+    let Some(shard) = map.shard(id).cloned() else { return };
+    let voter = new_replica(map, copy.node_id);
+    begin(map, MapShard { replicas: Vec::new(), ..shard }, voter, Source::Kept(copy), now);
+}
+
+/// The state from which a shard continues.
+#[derive(Clone, Copy)]
+enum Source {
+    Replica(SurvivingLog),
+    Kept(MapKeptCopy),
+    Empty,
+}
+
+/// Makes `voter` the only voter of a shard. `now` is a log time.
+fn begin(map: &mut ClusterMap, mut shard: MapShard, voter: MapReplica, source: Source, now: u64) {
+    let MapReplica { replica_id, node_id, .. } = voter;
+    let (log, copy) = match source {
+        Source::Replica(log) => (log, None),
+        Source::Kept(copy) => (kept::log_of(&copy), Some(copy)),
+        Source::Empty => (SurvivingLog::default(), None),
     };
     shard.replicas.retain(|it| it.replica_id != replica_id);
     shard.replicas.iter_mut().for_each(|it| it.set_role(MapReplicaRole::Lost));
@@ -179,7 +236,6 @@ fn take_over(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> Result<(),
     shard.set_state(MapShardState::Recovering);
 
     let mut keyspace = map.keyspace(shard.keyspace).cloned().unwrap_or_default();
-    let now = reports.assessments.get(&node_id).map_or(0, |it| it.now);
     let log_time = now.max(log.log_time.saturating_add(TIME_MARGIN));
     keyspace.recovered = log_time.max(keyspace.recovered + 1);
     if keyspace.mode().accepts_imports() {
@@ -196,18 +252,15 @@ fn take_over(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> Result<(),
         log_time: keyspace.recovered,
         mode: keyspace.mode,
         mode_epoch: keyspace.mode_epoch,
-        empty: best.is_none(),
+        empty: matches!(source, Source::Empty),
+        source: copy,
     });
     keyspaces::put(map, keyspace);
     map.put_shard(shard);
-    Ok(())
 }
 
-fn new_replica(
-    map: &mut ClusterMap,
-    reports: &NodeReports,
-    shard: &MapShard,
-) -> Result<MapReplica, Failure> {
+/// Chooses the node for a shard that starts empty.
+fn free_node(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> Result<u64, Failure> {
     let is_free = |node: &&MapNode| {
         let report = reports.by_node.get(&node.id).filter(|_| node.is_member());
         report.is_some_and(|report| report.replicas.iter().all(|it| it.shard != shard.id))
@@ -220,8 +273,12 @@ fn new_replica(
             shard.id
         ));
     };
+    Ok(node_id)
+}
+
+fn new_replica(map: &mut ClusterMap, node_id: u64) -> MapReplica {
     map.next_replica_id += 1;
-    Ok(MapReplica { replica_id: map.next_replica_id - 1, node_id, ..MapReplica::default() })
+    MapReplica { replica_id: map.next_replica_id - 1, node_id, ..MapReplica::default() }
 }
 
 /// Returns a revision above all that can have followed `known`. Restores rely on revisions that
@@ -244,8 +301,13 @@ fn describe_shard(
     shard: &MapShard,
 ) -> Option<ShardRecovery> {
     let (voter, keyspace) = (voters(&shard.replicas).next()?, map.keyspace(shard.keyspace)?);
-    let log = log_of(reports, shard.id, voter).unwrap_or_default();
+    let copy = shard.recovery?.source.as_ref().map(kept::log_of);
+    let log = copy.or(log_of(reports, shard.id, voter)).unwrap_or_default();
+    let drops_survivors =
+        shard.replicas.iter().any(|it| it != voter && log_of(reports, shard.id, it).is_some());
     let warnings = [
+        (copy.is_some(), "it continues from a copy that an earlier recovery has kept"),
+        (drops_survivors, "below cluster version 7, its other surviving replicas are deleted"),
         (log.prepared > 0, "it has prepared transactions, which may be kept only in other shards"),
         (!has_labels(map, shard, voter.node_id), "that node lacks the required labels"),
         (keyspace.mode().accepts_imports(), "its restore or mirror stops, and must copy again"),
@@ -258,12 +320,14 @@ fn describe_shard(
         last_index: log.last_index,
         kept_until: log.log_time,
         keys: log.keys,
+        copy_node_ids: kept::nodes(shard).into_iter().collect(),
         warnings: warnings.iter().filter(|it| it.0).map(|it| it.1.to_owned()).collect(),
     })
 }
 
-/// Takes step 3 for the shards whose survivor leads alone.
+/// Takes step 3 for the shards whose survivor leads alone, and releases the copies that are due.
 pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
+    kept::release(map, reports);
     for mut shard in Vec::from_iter(map.all_shards().filter(|it| it.is_recovering()).cloned()) {
         shard.replicas.retain(MapReplica::is_voter);
         let Some(report) = sole_leader(reports, &shard) else { continue };

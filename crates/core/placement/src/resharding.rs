@@ -7,7 +7,8 @@
 //! 3. When all copies are ready, a log entry seals each parent. Each node copies the last rows and
 //!    starts the children, whose logs continue from the seals.
 //! 4. When the children have leaders, the map switches to them. Requests wait only from 3 to here.
-//! 5. When every node has its children, or after a timeout, the parents are deleted.
+//! 5. When every node has its children, or after a timeout, the parents are deleted. They stay
+//!    while a child has no reachable replica.
 //!
 //! Nothing is routed to a child before the switch, so the operation can be aborted until then. A
 //! shard left sealed by an abort is *renewed*: replaced by one child with the same range.
@@ -74,7 +75,7 @@ pub(crate) fn add(
     parents: &[MapShard],
     at: Option<SplitPoint<'_>>,
 ) -> String {
-    let MapShard { keyspace, start, first, .. } = parents[0].clone();
+    let MapShard { keyspace, start, first, kept, .. } = parents[0].clone();
     let MapShard { end, last, .. } = parents[parents.len() - 1].clone();
     let min_revision = map.keyspace(keyspace).map_or(0, |it| it.min_revision);
     let recoveries = parents.iter().filter_map(|parent| parent.recovery);
@@ -87,6 +88,7 @@ pub(crate) fn add(
         last,
         epoch: 1,
         min_revision,
+        kept,
         ..MapShard::default()
     };
     let children = match at {
@@ -260,6 +262,9 @@ pub fn to_seal(map: &ClusterMap, reports: &NodeReports) -> Vec<u64> {
 /// timeout, because it blocks repairs of its shards.
 #[must_use]
 pub fn stall_reason(map: &ClusterMap, reports: &NodeReports, op: &MapResharding) -> Option<String> {
+    if parents_are_last_copy(map, reports, op) {
+        return None;
+    }
     let is_damaged = |(id, it)| reports.replica(id, it).is_some_and(|reported| reported.damaged);
     if replicas(map, &op.children).any(is_damaged) {
         return Some("a new replica is damaged".to_owned());
@@ -304,7 +309,7 @@ pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
         if !op.has_begun() {
             begin(map, reports, &op);
         } else if op.has_switched() {
-            if !needs_parents(map, reports, &op) {
+            if !needs_parents(map, reports, &op) && !parents_are_last_copy(map, reports, &op) {
                 end(map, op.id(), "");
             }
         } else if op.children.iter().all(|id| reports.leader(map, *id).is_some()) {
@@ -314,6 +319,33 @@ pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
             }
         }
     }
+}
+
+/// Returns the nodes that have an intact replica of a parent, or may return with one.
+pub(crate) fn parent_holders(
+    map: &ClusterMap,
+    reports: &NodeReports,
+    op: &MapResharding,
+) -> BTreeSet<u64> {
+    let may_return = |it: &MapReplica| !it.is_lost() && !reports.by_node.contains_key(&it.node_id);
+    let intact =
+        replicas(map, &op.parents).filter(|(id, it)| reports.is_healthy(*id, it) || may_return(it));
+    intact.map(|(_, replica)| replica.node_id).collect()
+}
+
+/// Returns whether a child's rows may be left only in the parents, on a node that missed the
+/// switch.
+pub(crate) fn parents_are_last_copy(
+    map: &ClusterMap,
+    reports: &NodeReports,
+    op: &MapResharding,
+) -> bool {
+    let is_missing = |child: &MapShard| {
+        is_in_use(map, child) && !child.replicas.iter().any(|it| reports.is_healthy(child.id, it))
+    };
+    op.has_switched()
+        && op.children.iter().filter_map(|id| map.shard(*id)).any(is_missing)
+        && !parent_holders(map, reports, op).is_empty()
 }
 
 /// Returns whether a node has yet to build a child from its parents.
@@ -383,6 +415,7 @@ fn due_for_split<'a>(
     map.all_shards().filter(move |shard| {
         may_start
             && is_in_use(map, shard)
+            && shard.kept.is_empty()
             && exceeds_split_threshold(map, reports, shard)
             && copy_blocker(map, reports, &[shard.id]).is_none()
     })

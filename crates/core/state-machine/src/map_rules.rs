@@ -13,7 +13,10 @@ use quorate_proto::{
     limits::{ID_BYTES, READERS_MAX, REPLICAS_MAX, SHARDS_MAX},
     map::voters,
     v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
-    version::{MARK_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL},
+    version::{
+        KEPT_COPY_LEVEL, MARK_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL,
+        TXN_LEVEL,
+    },
 };
 use thiserror::Error;
 
@@ -60,6 +63,8 @@ pub fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
     rule!(version >= NAME_LEVEL || !has_names, "cluster version {version} has no node names");
     let recovers = map.all_shards().any(|shard| shard.recovery.is_some());
     rule!(version >= RECOVERY_LEVEL || !recovers, "cluster version {version} recovers no shard");
+    let keeps = map.all_shards().any(|shard| !shard.kept.is_empty());
+    rule!(version >= KEPT_COPY_LEVEL || !keeps, "cluster version {version} keeps no copies");
     check_nodes(&map.nodes)?;
     check_shards(map)?;
     keyspaces::check(map)?;
@@ -101,7 +106,8 @@ pub fn check_incremental(old: &ClusterMap, new: &ClusterMap) -> Result<(), Inval
     let stay: BTreeSet<u64> =
         all_groups(new).flat_map(|(_, of)| of).map(|it| it.replica_id).collect();
     let mut exempt = keyspaces::dropping_shards(old);
-    exempt.extend(old.all_shards().filter(|it| it.is_recovering()).map(|it| it.id));
+    let shards = old.all_shards().chain(new.all_shards().filter(|_| version >= KEPT_COPY_LEVEL));
+    exempt.extend(shards.filter(|it| it.is_recovering()).map(|it| it.id));
     for (group, replicas) in old.groups().filter(|(group, _)| !exempt.contains(group)) {
         for id in replicas.iter().map(|it| it.replica_id).filter(|id| !stay.contains(id)) {
             let ends = |one: &MapMove| {

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_bugs::{Bug, CrashPoint, crash_point};
-use quorate_multiraft::create_replicas;
+use quorate_multiraft::{create_replicas, keep_copy};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, MapShard, NodePhase};
 use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, ReplicaId};
 use quorate_router::node_context::NodeContext;
 use quorate_state_machine::voters_of;
 use quorate_storage::{
-    Database, DiskLevel, NodeRecords, OpenHandles, OrphanTree, ShardInit, ShardSpan, StorageError,
-    TABLES_LEVEL,
+    Database, DiskLevel, NodeRecords, OpenHandles, OrphanTree, RecoveredGroup, ShardInit,
+    ShardSpan, StorageError, TABLES_LEVEL,
 };
 use tracing::{error, info};
 
 use crate::creation_mark::CreationMark;
-use crate::recovery;
+use crate::recovery::Takeovers;
 use crate::split_merge::ChildBuilder;
 
 /// How long to delete rows before checking the map again. Deletion takes a tenth of the time, or
@@ -31,11 +31,14 @@ pub struct ReplicaReconciler {
     node_ctx: Arc<NodeContext>,
     database: Database,
     child_builder: ChildBuilder,
+    takeovers: Takeovers,
     created: CreationMark,
     /// Replicas per shard in the initial map, and the first replica id that it did not use.
     initial: (usize, u64),
     /// Stopped replicas whose state may still have readers.
     stopping: BTreeMap<GroupId, OpenHandles>,
+    /// The logs of those among them that become kept copies.
+    keeping: BTreeMap<GroupId, (ReplicaId, RecoveredGroup)>,
     /// The tree being deleted, and the key to resume from.
     deleting: Option<(OrphanTree, Vec<u8>)>,
 }
@@ -58,9 +61,11 @@ impl ReplicaReconciler {
             node_ctx,
             database,
             child_builder,
+            takeovers: Takeovers::default(),
             created,
             initial,
             stopping: BTreeMap::new(),
+            keeping: BTreeMap::new(),
             deleting: None,
         }
     }
@@ -95,7 +100,8 @@ impl ReplicaReconciler {
         let is_electing = self.elect_first_leaders(map);
         let has_ended = self.gc_replicas(map)?;
         // A new replica must wait until its predecessor on this node is gone.
-        let is_recovering = !has_ended && recovery::take_over(&self.node_ctx, &self.database, map)?;
+        let is_recovering =
+            !has_ended && self.takeovers.advance(&self.node_ctx, &self.database, map)?;
         Ok(self.delete_orphan_trees(map)?
             && !has_ended
             && !is_electing
@@ -144,7 +150,11 @@ impl ReplicaReconciler {
                 })
         };
         for (group, id, users) in here.into_iter().filter(ends) {
-            engine.remove(group, id);
+            if map.keeps_copy(id.0) {
+                self.keeping.insert(group, (id, engine.suspend(group)));
+            } else {
+                engine.remove(group, id);
+            }
             crash_point(CrashPoint::ReplicaEnded);
             self.node_ctx.damaged.lock().remove(&group);
             self.stopping.insert(group, users);
@@ -153,7 +163,12 @@ impl ReplicaReconciler {
         self.stopping.keys().for_each(|group| engine.staged().discard(*group));
         let has_ended = !self.stopping.is_empty();
         for (group, _) in self.stopping.extract_if(.., |_, users| users.all_dropped()) {
-            OrphanTree::detach(&self.database, group)?;
+            let Some((id, log)) = self.keeping.remove(&group) else {
+                OrphanTree::detach(&self.database, group)?;
+                continue;
+            };
+            keep_copy(&self.database, &self.node_ctx.budget, group, log)?;
+            engine.remove(group, id);
         }
         Ok(has_ended)
     }
@@ -246,12 +261,13 @@ impl ReplicaReconciler {
                 0 => count % 2 == 1,
                 _ if is_initializing(map, group) => !self.child_builder.fills(orphan),
                 _ if replicas.is_empty() => !map.children_of(group).into_iter().any(is_empty),
-                _ => map
-                    .shard(group)
-                    .is_some_and(|it| count >= map.placement_of(it).replicas as usize),
+                _ => map.shard(group).is_some_and(|it| {
+                    !it.is_recovering() && count >= map.placement_of(it).replicas as usize
+                }),
             }
         };
-        let Some(orphan) = OrphanTree::all(&self.database)?.into_iter().find(is_due) else {
+        let due = OrphanTree::all(&self.database)?.into_iter().filter(is_due);
+        let Some(orphan) = first_not_kept(&self.database, map, due)? else {
             // Keep polling: the map does not change when a child receives its snapshot.
             return Ok(!map.lineage.iter().any(|line| is_empty(line.child)));
         };
@@ -262,6 +278,19 @@ impl ReplicaReconciler {
         orphan.delete(&self.database, from, || started.elapsed() < slice)?;
         Ok(false)
     }
+}
+
+fn first_not_kept(
+    database: &Database,
+    map: &ClusterMap,
+    orphans: impl Iterator<Item = OrphanTree>,
+) -> Result<Option<OrphanTree>, StorageError> {
+    for orphan in orphans {
+        if orphan.header(database)?.is_none_or(|header| !map.keeps_copy(header.replica.0)) {
+            return Ok(Some(orphan));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the membership with which a first voter of a new shard starts. Lost voters count, as

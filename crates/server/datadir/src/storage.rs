@@ -12,8 +12,8 @@ use std::time::Duration;
 use prost::Message;
 use quorate_config::{Config, LogStore};
 use quorate_multiraft::panic_guard::guarded_open;
-use quorate_multiraft::reset_conflicting_logs;
 use quorate_multiraft::scrub::{self, LastRun};
+use quorate_multiraft::{keep_copy, reset_conflicting_logs};
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::GroupId;
@@ -221,9 +221,6 @@ fn open_all(
     // A tombstoned replica must not run again, because its log may no longer hold its vote.
     let is_tombstoned =
         |(group, id): ReplicaKey| map.as_ref().is_some_and(|map| map.is_tombstoned(group.0, id.0));
-    for ((group, replica), _) in recovered.extract_if(.., |key, _| is_tombstoned(*key)) {
-        log.forget(group, replica);
-    }
     let promise = if config.lease_reads { config.election_min } else { Duration::ZERO };
     let promised = lease_promise::longest(promise, &records)?;
     let watermarks = peer_watermarks::load(&records)?.map_err(OpenFailure::StayUp)?;
@@ -233,8 +230,13 @@ fn open_all(
     for (group, store) in ShardStore::open_all(&sled, &budget)? {
         match store {
             Ok(store) if is_tombstoned((group, store.header().replica)) => {
+                let replica = store.header().replica;
                 drop(store);
-                OrphanTree::detach(&sled, group)?;
+                let is_kept = map.as_ref().is_some_and(|map| map.keeps_copy(replica.0));
+                match recovered.get(&(group, replica)).filter(|_| is_kept) {
+                    Some(log) => keep_copy(&sled, &budget, group, log.clone())?,
+                    None => OrphanTree::detach(&sled, group)?,
+                }
             }
             Ok(store) => stores.push(store),
             // Only this replica is lost; its peers serve the shard.
@@ -243,6 +245,9 @@ fn open_all(
                 damaged.insert(group);
             }
         }
+    }
+    for ((group, replica), _) in recovered.extract_if(.., |key, _| is_tombstoned(*key)) {
+        log.forget(group, replica);
     }
     reset_conflicting_logs(&mut log, stores.iter().map(ShardStore::header), &mut recovered)?;
     let (journal, journals) = Journal::open(&sled, records.clone(), dir.path())?;

@@ -78,6 +78,7 @@ fn to_json(it: &ShardRecovery) -> Value {
         "last_index": it.last_index,
         "keys": it.keys,
         "kept_until": kept_until(it),
+        "copy_node_ids": it.copy_node_ids,
         "warnings": it.warnings,
     })
 }

@@ -250,6 +250,10 @@ fn find<'a>(map: &'a ClusterMap, field: &str, id: u64) -> Result<&'a MapShard, F
         (Some(shard), _) if shard.recovery.is_some() => {
             refused(format!("shard {id} is being recovered; see `kvctl moves`"))
         }
+        (Some(shard), _) if !shard.kept.is_empty() => refused(format!(
+            "shard {id} still lacks replicas after its recovery; add nodes or lower its number of \
+             replicas, and run `kvctl moves --wait`"
+        )),
         (Some(shard), _) if is_in_use(map, shard) => Ok(shard),
         (Some(_), _) => {
             refused(format!("shard {id} is being created or dropped; see `kvctl keyspaces`"))

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::v1::{MapNode, MapNodeState};
+use quorate_proto::v1::{MapNode, MapNodeState, MapShard};
 
 use super::ScheduleBuilder;
 use crate::constraints::ADD_NODES;
@@ -41,6 +41,7 @@ impl ScheduleBuilder<'_> {
             let why = raise_blocker(self.map, self.reports, shard.id)?;
             Some(format!("the renewal of shard {} is blocked: {why}", shard.id))
         }));
+        all.extend(self.map.all_shards().filter_map(|shard| self.blocked_recovery(shard)));
         let holds = |id| holds_replicas(self.map, id);
         all.extend(self.unreachable().filter(|id| holds(*id)).map(|id| self.absent_holder(id)));
         all.extend(blocked_handovers(self.map, self.reports));
@@ -59,6 +60,17 @@ impl ScheduleBuilder<'_> {
             all.extend(self.zone_risk());
         }
         all
+    }
+
+    fn blocked_recovery(&self, shard: &MapShard) -> Option<String> {
+        let (id, voter) = (shard.id, shard.recovery.and(shard.replicas.first())?);
+        let is_damaged = self.reports.replica(id, voter).is_some_and(|it| it.damaged);
+        (is_damaged || !self.reports.by_node.contains_key(&voter.node_id)).then(|| {
+            format!(
+                "the recovery of shard {id} is blocked: its replica is unreachable or damaged; if \
+                 that lasts, repeat `kvctl shard recover`"
+            )
+        })
     }
 
     /// Describes an unreachable node that holds replicas, and why its repair is late, if it is.

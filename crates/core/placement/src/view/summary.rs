@@ -9,6 +9,7 @@ use super::remedies::Cause;
 use super::{ClusterView, Divergence, META, NodeView, ShardView, Unavailability};
 use crate::gaps::{self, Gap};
 use crate::groups_at_zone_risk;
+use crate::recovery::kept;
 
 /// The maximum number of shard problems in the summary. Further ones are only counted.
 const GROUPS_NAMED_MAX: usize = 3;
@@ -128,6 +129,7 @@ impl ClusterView {
         }
         add(Cause::Journal, self.journal_problems());
         add(Cause::Change, self.changes());
+        add(Cause::UnderReplicated, self.map.iter().filter_map(kept::describe).collect());
         add(Cause::Keyspace, self.keyspace_problems());
         let mut by_factor: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
         for shard in self.under_replicated() {
