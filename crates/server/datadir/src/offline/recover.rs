@@ -2,10 +2,11 @@
 //!
 //! In each shard, the replica with the most up-to-date log becomes the only voter. A new meta group
 //! gets a map with a new history id, which tombstones all other replicas and marks the lost nodes
-//! as vacant. Normal repair then restores replication.
+//! as vacant. Their copies are kept until normal repair has restored replication.
 
 mod apply;
 mod journals;
+mod kept;
 mod keyspaces;
 mod transactions;
 
@@ -15,7 +16,8 @@ use std::path::{Path, PathBuf};
 use quorate_placement::resharding;
 use quorate_process::Fatal;
 use quorate_proto::ids::Incarnation;
-use quorate_proto::v1::{AuthMode, AuthState, ClusterMap, MapShard};
+use quorate_proto::v1::{AuthMode, AuthState, ClusterMap, MapKeptCopy, MapShard};
+use quorate_proto::version::KEPT_COPY_LEVEL;
 use quorate_raft::ReplicaId;
 use quorate_state_machine::{LogTime, SessionId};
 
@@ -26,7 +28,7 @@ use crate::offline::inspect::{
     self, CopyPlace, Health, Journal, LOST_TAIL, LogTip, Report, Source,
 };
 
-/// The map event that marks a recovery. Later recoveries match on this text.
+/// The map event that marks a recovery. Below cluster version 7, it is the only such mark.
 const RECOVERED: &str = "the cluster was recovered from its survivors, with a new history";
 
 /// A recovery plan.
@@ -60,6 +62,8 @@ pub struct Saved {
     pub gap: u64,
     replica: ReplicaId,
     tip: LogTip,
+    /// Set if it is a kept copy, from which its node recovers the shard after the start.
+    source: Option<MapKeptCopy>,
 }
 
 impl Saved {
@@ -110,6 +114,9 @@ impl Recovery {
             .all_shards()
             .map(|shard| (shard.id, best_replica(&survivors, &map, shard.id)))
             .collect();
+        for (id, saved) in &mut shards {
+            kept::plan(&survivors, &mut map, *id, saved);
+        }
         let parents = shards.iter_mut().filter(|(id, _)| undecided.contains(id));
         parents.flat_map(|(_, saved)| saved).for_each(|saved| saved.is_complete = false);
         let unsettled = merge_journals(&survivors, &map, &mut shards);
@@ -259,8 +266,7 @@ fn best_replica(
         .replicas
         .iter()
         .filter(|it| !it.reader || tip.members.is_voter(ReplicaId(it.replica_id)));
-    let is_forced = voters.1 == 1
-        && (may_vote.count() > 1 || map.events.iter().any(|it| it.sentence == RECOVERED));
+    let is_forced = voters.1 == 1 && (may_vote.count() > 1 || was_recovered(map));
     let through = tip.last.index.0;
     Some(Saved {
         node,
@@ -274,12 +280,35 @@ fn best_replica(
         gap: commit.saturating_sub(through),
         replica,
         tip: tip.clone(),
+        source: None,
     })
+}
+
+fn was_recovered(map: &ClusterMap) -> bool {
+    map.policy.as_ref().is_some_and(|policy| policy.recovered_offline)
+        || map.events.iter().any(|event| event.sentence == RECOVERED)
+}
+
+fn mark_recovered(map: &mut ClusterMap) {
+    map.policy.get_or_insert_default().recovered_offline = map.cluster_version >= KEPT_COPY_LEVEL;
+    map.note(RECOVERED.to_owned());
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_recovery_is_remembered_after_its_event_unless_the_map_is_older() {
+        for (cluster_version, is_remembered) in [(6, false), (7, true)] {
+            let mut map = ClusterMap { cluster_version, ..ClusterMap::default() };
+            assert!(!was_recovered(&map));
+            mark_recovered(&mut map);
+            assert!(was_recovered(&map));
+            (0..128).for_each(|_| map.note(String::new()));
+            assert_eq!(was_recovered(&map), is_remembered);
+        }
+    }
 
     #[test]
     fn the_newest_users_are_kept_and_half_enabled_counts_as_enabled() {

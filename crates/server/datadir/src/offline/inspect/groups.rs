@@ -49,7 +49,7 @@ pub(super) struct InspectedGroup {
 }
 
 /// The state of a replica at the end of its log.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LogTip {
     pub last: LogId,
     /// Log time of the last entry.

@@ -9,6 +9,7 @@ use quorate_config::Key;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::{replica_init, reset_conflicting_logs, restored};
 use quorate_placement::moves::{mark_node_lost, rebalance};
+use quorate_placement::recovery::start_from_copy;
 use quorate_process::Fatal;
 use quorate_proto::raft::v1::TxnAttempt;
 use quorate_proto::v1::{ClusterMap, MapNodeState, MapReplica};
@@ -16,7 +17,7 @@ use quorate_proto::version::SHAPE_LEVEL;
 use quorate_raft::{
     Entry, EntryKind, GroupId, HardState, Index, LogId, Membership, NodeId, Replica, Term,
 };
-use quorate_state_machine::{Record, RowValue, row_destination, rows_of_map, voters_of};
+use quorate_state_machine::{LogTime, Record, RowValue, row_destination, rows_of_map, voters_of};
 use quorate_storage::{
     Database, DatabaseOptions, DeltaBudget, NodeRecords, OrphanTree, RecordLog, ReshardCopy,
     RowKey, RowKind, Section, SectionKind, ShardInit, ShardSpan, ShardStore, StorageError,
@@ -24,7 +25,7 @@ use quorate_storage::{
 };
 use quorate_util::pinned::Shown;
 
-use super::{RECOVERED, Recovery, journals, keyspaces, transactions};
+use super::{Recovery, journals, keyspaces, mark_recovered, transactions};
 use crate::offline::migrate::fatal;
 use crate::{MAP_RECORD, open_offline, replaced_error, superseded};
 
@@ -98,6 +99,13 @@ impl Recovery {
                 keyspaces::adopt_mode(&mut map, shard.keyspace, saved.tip.mode);
             }
         }
+        let shards = self.map.all_shards().zip(&self.shards);
+        let losses = shards.filter_map(|(shard, (_, saved))| match saved {
+            Some(saved) => (!saved.is_complete).then_some((shard.keyspace, saved.tip.stamp)),
+            None => Some((shard.keyspace, 0)),
+        });
+        let now = LogTime::from_millis(Clock.unix_millis());
+        keyspaces::mark_losses(&mut map, &Vec::from_iter(losses), now.0);
         // This also stops a running restore or mirror, whose earlier imports may be lost.
         for keyspace in map.keyspaces.iter_mut().filter(|keyspace| keyspace.mode_epoch > 0) {
             keyspace.mode_epoch += ID_JUMP;
@@ -105,13 +113,18 @@ impl Recovery {
         }
         let empty = self.shards.iter().filter(|(_, saved)| saved.is_none()).map(|(id, _)| *id);
         transactions::renew_owners(&mut map, &self.attempts(), &empty.collect());
+        map.next_replica_id = next_id + 1;
+        for (id, saved) in &self.shards {
+            if let Some(copy) = saved.as_ref().and_then(|it| it.source) {
+                start_from_copy(&mut map, *id, copy, LogTime::from_millis(Clock.unix_millis()).0);
+            }
+        }
         rebalance(&mut map);
-        map.note(RECOVERED.to_owned());
+        mark_recovered(&mut map);
         map.events.last_mut().into_iter().for_each(|event| event.clock_ms = Clock.unix_millis());
         ClusterMap {
             epoch: map.epoch + ID_JUMP,
             history: rand::random::<[u8; 16]>().to_vec().into(),
-            next_replica_id: next_id + 1,
             cluster_version: map.cluster_version.max(SHAPE_LEVEL),
             ..map
         }
@@ -175,7 +188,10 @@ impl Recovery {
         let mut stores = ShardStore::open_all(database, budget)?;
         let attempts = self.attempts();
         for (shard, saved) in &self.shards {
-            let Some(saved) = saved.as_ref().filter(|it| it.node == node.0) else { continue };
+            let Some(saved) = saved.as_ref().filter(|it| it.node == node.0 && it.source.is_none())
+            else {
+                continue;
+            };
             let (group, replica, last) = (GroupId(*shard), saved.replica, saved.tip.last);
             let store = stores.remove(&group).ok_or_else(changed)??;
             reset_conflicting_logs(&mut log, [store.header()], &mut logs)?;

@@ -104,7 +104,11 @@ pub(super) fn write(
             }
             replace(journal.replica_id, usable, journal.damaged);
         }
-        if let Some(voter) = map.replicas_of(*shard).first().filter(|it| it.node_id == node) {
+        // A voter that is yet to be created gets the updates when the journals are handed over.
+        let settled = map.shard(*shard).filter(|it| !it.is_recovering());
+        if let Some(voter) =
+            settled.and_then(|it| it.replicas.first()).filter(|it| it.node_id == node)
+        {
             replace(voter.replica_id, kept.iter().collect(), false);
         }
     }

@@ -4,8 +4,10 @@ use quorate_placement::NodeReports;
 use quorate_placement::keyspaces::retire_revisions;
 use quorate_proto::lane::Lane;
 use quorate_proto::raft::v1::ModeSettings;
-use quorate_proto::v1::{ClusterMap, KeyspaceMode, MapShard, MapShardState, Partitioner};
-use quorate_proto::version::BACKUP_LEVEL;
+use quorate_proto::v1::{
+    ClusterMap, KeyspaceMode, MapKeyspace, MapShard, MapShardState, Partitioner, UnknownPeriod,
+};
+use quorate_proto::version::{BACKUP_LEVEL, PERIOD_LEVEL};
 
 /// Completes the drops and creations in progress, as the lost nodes may have done.
 pub(super) fn finish_changes(map: &mut ClusterMap) {
@@ -30,12 +32,35 @@ pub(super) fn adopt_mode(map: &mut ClusterMap, id: u32, of_shard: ModeSettings) 
         keyspace.standby_epoch = of_shard.mode_epoch;
     }
     (keyspace.mode, keyspace.mode_epoch) = (of_shard.mode, of_shard.mode_epoch);
+    put(map, keyspace);
+    map.cluster_version = map.cluster_version.max(BACKUP_LEVEL);
+}
+
+/// Records the times whose writes may be lost. `losses` has the keyspace of each incomplete shard,
+/// and the time of its last entry.
+pub(super) fn mark_losses(map: &mut ClusterMap, losses: &[(u32, u64)], now: u64) {
+    if map.cluster_version < PERIOD_LEVEL {
+        return;
+    }
+    // The recovery may have completed a promotion.
+    map.keyspaces.iter_mut().for_each(|keyspace| keyspace.close_unknown_period(now));
+    for mut keyspace in Vec::from_iter(map.all_keyspaces().filter(|it| !it.is_crdt()).cloned()) {
+        let kept = losses.iter().filter(|it| it.0 == keyspace.id).map(|it| it.1).min();
+        if let Some(after) = kept.filter(|after| *after < now) {
+            let period =
+                UnknownPeriod { after, until: now, recovery: true, checkpoints: Vec::new() };
+            keyspace.add_unknown_period(period);
+            put(map, keyspace);
+        }
+    }
+}
+
+fn put(map: &mut ClusterMap, keyspace: MapKeyspace) {
     // The map omits the default keyspace until it changes.
-    match map.keyspaces.binary_search_by_key(&id, |it| it.id) {
+    match map.keyspaces.binary_search_by_key(&keyspace.id, |it| it.id) {
         Ok(at) => map.keyspaces[at] = keyspace,
         Err(at) => map.keyspaces.insert(at, keyspace),
     }
-    map.cluster_version = map.cluster_version.max(BACKUP_LEVEL);
 }
 
 /// Returns whether `node` has the labels that `shard` requires of its voters.
@@ -63,7 +88,7 @@ fn lane_index(map: &ClusterMap, shard: &MapShard) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::v1::{MapKeyspace, MapKeyspaceState};
+    use quorate_proto::v1::MapKeyspaceState;
 
     use super::*;
 
