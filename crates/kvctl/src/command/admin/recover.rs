@@ -10,7 +10,9 @@ use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
 use crate::output::moves::summary;
-use crate::wire::{Reason, RecoverShardsRequest, ShapeReport};
+use crate::wire::{
+    ClusterMap, GetStatusResponse, NodePhase, Reason, RecoverShardsRequest, ShapeReport,
+};
 
 /// How long a node that is said to be stopped gets to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,7 +57,11 @@ async fn send(context: &Context, request: RecoverShardsRequest) -> Result<ShapeR
 async fn check_stopped(context: &Context, stopped: &[u64]) -> Result<()> {
     let map = context.client.map().await?;
     let statuses = context.client.status(PROBE_TIMEOUT).await;
-    let mut running = statuses.iter().filter_map(|it| it.status.as_ref().ok().and(it.node_id));
+    let mut running = statuses.iter().filter_map(|it| match &it.status {
+        Ok(status) => member_id(status, &map),
+        // Only a running node gives a reason, and this one has shown no other identity.
+        Err(error) => error.reason().and(it.node_id),
+    });
     match running.find(|id| stopped.contains(id) && map.node(*id).is_some_and(|it| !it.is_gone())) {
         None => Ok(()),
         Some(id) => Err(Failure::new(
@@ -66,6 +72,16 @@ async fn check_stopped(context: &Context, stopped: &[u64]) -> Result<()> {
             ),
         )),
     }
+}
+
+/// Returns the id of a responder, unless its directory is empty or belongs to another cluster. A
+/// member that is still opening its storage names no cluster.
+fn member_id(status: &GetStatusResponse, map: &ClusterMap) -> Option<u64> {
+    let is_member = match status.cluster_id.is_empty() {
+        true => status.phase() != NodePhase::Forming,
+        false => status.cluster_id == map.cluster_id,
+    };
+    is_member.then_some(status.node_id)
 }
 
 async fn wait_until_served(context: &Context, accepted: &ShapeReport) -> Result<()> {
@@ -85,5 +101,25 @@ async fn wait_until_served(context: &Context, accepted: &ShapeReport) -> Result<
             return Ok(());
         }
         progress.tick(context, with_obstacles(summary(&report), &report)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_responder_is_the_member_unless_it_shows_otherwise() {
+        let map = ClusterMap { cluster_id: "ours".into(), ..Default::default() };
+        for (cluster, phase, expected) in [
+            ("ours", NodePhase::Ready, Some(3)),
+            ("", NodePhase::Starting, Some(3)),
+            ("", NodePhase::Forming, None),
+            ("other", NodePhase::Ready, None),
+        ] {
+            let (cluster_id, phase) = (cluster.into(), phase.into());
+            let status = GetStatusResponse { node_id: 3, cluster_id, phase, ..Default::default() };
+            assert_eq!(member_id(&status, &map), expected, "{status:?}");
+        }
     }
 }
