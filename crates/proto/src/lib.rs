@@ -25,6 +25,7 @@ pub mod method;
 mod mode;
 pub mod node_name;
 pub mod order;
+mod period;
 #[doc(hidden)]
 pub mod pipeline;
 #[doc(hidden)]

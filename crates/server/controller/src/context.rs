@@ -11,7 +11,7 @@ use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1::shape_client::ShapeClient;
 use quorate_proto::raft::v1::{AskRequest, ReshapeStage};
 use quorate_proto::v1::{ClusterMap, Failure, Reason};
-use quorate_proto::version::SHAPE_LEVEL;
+use quorate_proto::version::{PERIOD_LEVEL, SHAPE_LEVEL};
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::forward::ConnectionClass;
 use quorate_router::history_mark::{needs_run, start_run};
@@ -197,6 +197,11 @@ pub(crate) async fn propose(
     for event in new.events.iter_mut().filter(|event| event.clock_ms == 0) {
         event.clock_ms = node_ctx.clock.unix_millis();
         events.push(event.sentence.clone());
+    }
+    if let Some(old) = old.filter(|old| old.cluster_version >= PERIOD_LEVEL) {
+        for keyspace in new.keyspaces.iter_mut().filter(|it| old.keyspace(it.id).is_none()) {
+            keyspace.created = quorate_router::time::now(node_ctx).0;
+        }
     }
     if needs_run(node_ctx, old.unwrap_or(&new)) {
         start_run(node_ctx, &mut new);

@@ -3,6 +3,7 @@
 //! A fresh cut takes the greatest log time that a linearizable read finds in any shard, and closes
 //! it in the others. See docs/internals/history.md for why that splits no transaction.
 
+mod known;
 mod scope;
 mod strict;
 
@@ -33,6 +34,7 @@ pub use crate::recording::{
     check_retention, compacted, demand_recording, extend_recording, not_recording, resume_margin,
     retention_of, wait_for_recording,
 };
+pub use known::check_known;
 pub(crate) use scope::CutScope;
 pub use strict::{Barrier, StrictCuts};
 
@@ -184,8 +186,8 @@ pub(crate) async fn fix_level(
     options: &mut Option<ReadOptions>,
 ) -> Result<Consistency, Failure> {
     let level = Consistency::of(node_ctx, keyspace, options.as_ref())?;
-    history_mark::confirm(node_ctx, context, options.as_ref().map_or(0, |it| it.history_mark))
-        .await?;
+    let mark = options.as_ref().map_or(0, |it| it.history_mark);
+    history_mark::confirm(node_ctx, context, mark).await?;
     let (Consistency::Snapshot(_), Some(ReadOptions { at, .. })) = (&level, options) else {
         return Ok(level);
     };
@@ -197,6 +199,10 @@ pub(crate) async fn fix_level(
         *at = time.0;
     } else {
         check_retention(node_ctx, context, keyspace).await?;
+        // A forwarded time has been checked, or is that of a fresh cut.
+        if context.hops == 0 {
+            Box::pin(check_known(node_ctx, context, keyspace, *at..=*at, mark)).await?;
+        }
     }
     Ok(Consistency::Snapshot(LogTime(*at)))
 }
@@ -263,7 +269,7 @@ impl Cut<'_> {
         let mut current = self.query(0, &ShardTimes::new()).await?;
         let latest = current.iter().map(|(shard, times)| (times.log_time, *shard)).max();
         let (latest, shard) = latest.unwrap_or_default();
-        let time = latest.max(earliest.0);
+        let time = latest.max(earliest.0).max(known::earliest_cut(self.node_ctx, self.keyspaces));
         if current.values().any(|times| times.resolved_time < time) {
             let explain = |failure| if time == latest { blame(shard, failure) } else { failure };
             current.extend(self.query(time, &current).await.map_err(explain)?);

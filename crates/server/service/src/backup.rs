@@ -8,6 +8,7 @@ mod map;
 pub mod mirrors;
 mod modes;
 mod owners;
+mod periods;
 #[cfg(test)]
 mod tests;
 pub mod upkeep;
@@ -168,7 +169,9 @@ impl Backup for BackupService {
         self.unary(request, |node_ctx, context, request| async move {
             history_mark::confirm(&node_ctx, &context, request.history_mark).await?;
             mirrors::record(&node_ctx, &context, &request.checkpoints).await?;
-            mirrors::record_omissions(&self.editor(node_ctx), &context, &request.omissions).await?;
+            let editor = self.editor(node_ctx);
+            periods::follow_checkpoints(&editor, &context, &request.checkpoints).await?;
+            mirrors::record_omissions(&editor, &context, &request.omissions).await?;
             Ok(RecordMirrorResponse {})
         })
         .await

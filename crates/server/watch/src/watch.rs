@@ -123,7 +123,11 @@ impl Watch {
                 let now = cut::fresh(node_ctx, context, keyspace, &range, age_max);
                 Bookmark::after(Box::pin(now).await?.0)
             }
-            after => Bookmark::after(after),
+            after => {
+                let (times, mark) = (after..=plan.until, request.history_mark);
+                Box::pin(cut::check_known(node_ctx, context, keyspace, times, mark)).await?;
+                Bookmark::after(after)
+            }
         };
         if request.after != 0 || !request.resume_token.is_empty() {
             // Otherwise the watch would skip the writes that are still to be stamped below it.

@@ -56,7 +56,8 @@ async fn read_checkpoint(site: &Site, target: &Target) -> Result<Undo> {
     let client = &site.cluster.client().keyspace(&target.keyspace.name);
     for keys in changed.chunks(KEYS_PER_READ) {
         let read = || async move {
-            client.multi_get(keys.iter().cloned()).at(time).await.into_iter().collect()
+            let get = client.multi_get(keys.iter().cloned()).at(time);
+            get.history_mark(site.cluster.history_mark()).await.into_iter().collect()
         };
         let states: Vec<_> = site.cluster.retry(read).await.map_err(Error::of_standby)?;
         let mut writes = Writes::default();
@@ -115,7 +116,11 @@ pub(crate) async fn is_possible(site: &Site, target: &Target) -> transfer::Resul
         return Ok(false);
     }
     let time = target.checkpoint.standby_time;
-    let mut window = site.reader([&target.keyspace]).window(time, time.saturating_add(1));
+    // With a mark, the standby reads its own history whatever the clocks showed.
+    let mark = site.cluster.client().known_map().map_or(0, |map| map.history_mark());
+    let mut reader = site.reader([&target.keyspace]);
+    reader.cluster = site.cluster.continuing(mark);
+    let mut window = reader.window(time, time.saturating_add(1));
     loop {
         match window.next().await {
             Ok(Some(_)) => {}

@@ -57,7 +57,7 @@ impl Target {
     }
 
     pub fn is_passive(&self) -> bool {
-        matches!(self.keyspace.mode(), KeyspaceMode::Standby | KeyspaceMode::Promoting)
+        self.keyspace.is_passive()
     }
 
     pub fn was_promoted(&self) -> bool {

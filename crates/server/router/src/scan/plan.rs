@@ -104,6 +104,10 @@ impl ScanPlan {
         }
         if let Some(options) = options {
             options.at = self.token.at;
+            // A scan that has begun outlasts the promotion of its standby.
+            if options.at != 0 && options.history_mark == 0 && !self.token.last_key.is_empty() {
+                options.history_mark = self.token.history_mark;
+            }
         }
         let ScanRange { keyspace, start, end, .. } = self.range.clone();
         let range = TxnRange { start, end: end.unwrap_or_default() };

@@ -11,6 +11,7 @@ use quorate_proto::v1::KeyspaceMode::{self, Promoting, ReadOnly, Restoring, Stan
 use quorate_proto::v1::{
     ClusterMap, Failure, KeyspaceVersion, MapKeyspace, Reason, SetModeRequest,
 };
+use quorate_proto::version::PERIOD_LEVEL;
 use quorate_router::context::RequestContext;
 use quorate_router::routing::RETRY_DELAY;
 use quorate_router::time;
@@ -20,7 +21,7 @@ use quorate_state_machine::LogTime;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::map::{MapEditor, check_names, current, find_version};
-use super::mirrors;
+use super::{mirrors, periods};
 
 /// One SetMode request.
 #[derive(Clone)]
@@ -125,10 +126,18 @@ impl ModeChange {
                 *version = frozen.version();
             }
         }
+        let (_, stored) = mirrors::read(&self.editor.node_ctx, context).await?;
         let now = time::now(&self.editor.node_ctx);
         let edit = |map: &ClusterMap| {
-            let found = versions.iter().map(|it| find_version(map, it));
-            found.map(|it| Ok(apply(it?, &self.request, now))).collect()
+            let changed = versions.iter().map(|version| {
+                let old = find_version(map, version)?;
+                let mut new = apply(old, &self.request, now);
+                if map.cluster_version >= PERIOD_LEVEL {
+                    periods::follow_mode(old, &mut new, &stored, now);
+                }
+                Ok(new)
+            });
+            changed.collect()
         };
         self.editor.update(context, edit).await
     }

@@ -8,12 +8,13 @@ use quorate_proto::raft::v1::StoredMirrors;
 use quorate_proto::v1::KeyspaceMode::{self, Active, Promoting, ReadOnly, Restoring, Standby};
 use quorate_proto::v1::{
     ClusterMap, CrdtType, Failure, HoldRequest, MapKeyspace, MirrorCheckpoint, Reason,
-    SetModeRequest,
+    SetModeRequest, UnknownPeriod,
 };
+use quorate_proto::version::PERIOD_LEVEL;
 use quorate_state_machine::LogTime;
 
 use super::holds::HoldChange;
-use super::{mirrors, modes};
+use super::{mirrors, modes, periods};
 
 const NOW: LogTime = LogTime(1 << 50);
 
@@ -137,6 +138,34 @@ fn the_standby_epoch_changes_only_on_entering_that_mode() {
         (keyspace.mode_epoch, keyspace.standby_epoch, keyspace.min_revision)
     });
     assert_eq!(states, [(6, 6, 50), (7, 6, 50), (8, 6, 50), (9, 9, 60)]);
+}
+
+#[test]
+fn a_switchover_keeps_the_earlier_past_known_and_a_first_copy_does_not() {
+    for (source_time, after, checkpoints) in [(7, 10, vec![15]), (0, 0, vec![])] {
+        let mut map = ClusterMap { cluster_version: PERIOD_LEVEL, ..map_in(ReadOnly) };
+        let mut stored = StoredMirrors::default();
+        for (mode, now) in [(Standby, 10), (Promoting, 20), (Active, 30), (ReadOnly, 40)] {
+            let mut new = modes::apply(&map.keyspaces[0], &setting(&map, mode), LogTime(now));
+            periods::follow_mode(&map.keyspaces[0], &mut new, &stored, LogTime(now));
+            map.keyspaces[0] = new;
+            if mode == Standby {
+                let keyspace = Some(map.keyspaces[0].version());
+                let checkpoint = MirrorCheckpoint {
+                    keyspace,
+                    source_time,
+                    standby_time: 15,
+                    ..Default::default()
+                };
+                if let Some(widened) = periods::widen(&map, &checkpoint) {
+                    map.keyspaces[0] = widened;
+                }
+                stored.checkpoints.insert(1, checkpoint);
+            }
+        }
+        let expected = UnknownPeriod { after, until: 30, recovery: false, checkpoints };
+        assert_eq!(map.keyspaces[0].unknown_periods, [expected]);
+    }
 }
 
 #[test]
