@@ -11,6 +11,7 @@ mod interrupted;
 mod limits;
 mod mirror;
 mod modes;
+mod past;
 mod restores;
 mod reverts;
 mod revisions;

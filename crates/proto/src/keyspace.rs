@@ -26,6 +26,10 @@ pub const STANDBY_HOLD: &str = "standby";
 /// The hold that all reverts share, so that they cannot crowd out those of backups.
 pub const REVERT_HOLD: &str = "revert";
 
+/// The hold that keeps the cuts of earlier reverts once [`REVERT_HOLD`] has moved past them. It is
+/// never renewed.
+pub const EARLIER_REVERT_HOLD: &str = "revert-earlier";
+
 /// The start of the name of a mirror's hold on its source.
 pub const MIRROR_HOLD_PREFIX: &str = "mirror-";
 

@@ -13,7 +13,7 @@ use super::support::{
 };
 
 /// Runs commands that are separated by semicolons, and returns the output of the last.
-fn script(cluster: &Cluster, commands: &str) -> String {
+pub fn script(cluster: &Cluster, commands: &str) -> String {
     commands.split(';').fold(String::new(), |_, command| kvctl(cluster, command))
 }
 
@@ -53,6 +53,9 @@ async fn a_key_a_prefix_and_a_keyspace_are_reverted_and_that_is_undone() {
     let (start, end) = (time(&done["start_cut"]), time(&done["end_cut"]));
     script(&cluster, &format!("put c 3; revert --prefix= --yes --to {start} --start {end}"));
     assert_eq!(state(&cluster), "a/bob=1 a/bobby=1 a/same=1 b=2 c=3");
+    let holds = definition(&cluster, "default").await.holds;
+    let times = Vec::from_iter(holds.iter().map(|it| format!("{} {}", it.name, it.time)));
+    assert_eq!(times, [format!("revert {start}"), format!("revert-earlier {cut}")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

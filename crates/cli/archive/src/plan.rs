@@ -44,6 +44,8 @@ pub struct Plan {
     pub time: u64,
     /// Whether `time` is a strict cut.
     pub strict: bool,
+    /// Whether a backup ends at `time`.
+    pub ends_backup: bool,
     /// The greatest revision in any chain of the source.
     pub max_revision: u64,
     /// The latest cut in any chain of the source.
@@ -220,8 +222,8 @@ impl Archive {
             |name: &&String| plan.keyspaces.iter().any(|it| it.definition.name == **name);
         if let Some(name) = names.iter().find(|name| !is_planned(name)) {
             let time = format_time(time);
-            return Err(Error::NotCovered(format!(
-                "keyspace {name} was created or dropped at {time}; choose another time with --at"
+            return Err(Error::Invalid(format!(
+                "keyspace {name} was created or dropped at {time}; choose another time"
             )));
         }
         let listing = self.store.list(&chain.name).await?;
@@ -274,6 +276,7 @@ impl Plan {
         let is_wanted = |name: &String| names.is_empty() || names.contains(name);
         self.source = manifest.source.clone();
         self.time = manifest.time.min(target);
+        self.ends_backup = is_whole;
         self.strict = manifest.strict && is_whole;
         self.omitted = manifest.omitted.iter().filter(|it| is_wanted(&it.name)).cloned().collect();
         if is_whole {

@@ -126,10 +126,8 @@ impl<'a> Hold<'a> {
         self.send(self.request(keyspaces.iter().map(|it| it.name.clone()).collect())).await
     }
 
-    /// Keeps a keyspace's changes after `time`, and any earlier ones that the hold has.
-    pub async fn extend_to(&self, keyspace: &MapKeyspace, time: u64) -> Result<()> {
-        let own = keyspace.holds.iter().filter(|hold| hold.name == self.name);
-        let time = own.map(|hold| hold.time).fold(time, u64::min);
+    /// Keeps a keyspace's changes after `time`.
+    pub async fn move_to(&self, keyspace: &MapKeyspace, time: u64) -> Result<()> {
         self.send(HoldRequest { time, ..self.request(vec![keyspace.name.clone()]) }).await
     }
 
@@ -200,7 +198,7 @@ impl<'a> Hold<'a> {
         }
     }
 
-    async fn send(&self, request: HoldRequest) -> Result<()> {
+    pub async fn send(&self, request: HoldRequest) -> Result<()> {
         if request.keyspaces.is_empty() {
             return Ok(());
         }

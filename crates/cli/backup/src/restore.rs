@@ -13,6 +13,7 @@ pub(crate) use self::targets::{Targets, has_keys};
 use crate::coverage::{inexact_copy, is_crdt, omission};
 use crate::error::{Error, Result};
 use crate::observer::Observer;
+use crate::standby::is_between_checkpoints;
 use crate::transfer::{Cluster, Importer, LeasedKeys, RateLimit, restore_min_revision};
 use crate::users::{self, USERS};
 
@@ -170,7 +171,7 @@ async fn run(
         targets.activate().await?;
     }
 
-    adapted.extend(caveats(&plan, options));
+    adapted.extend(caveats(&plan));
     let Plan { chain, time, strict, omitted, .. } = plan;
     // If all are CRDT keyspaces, none may be as new as the plan.
     let time = keyspaces.iter().map(|keyspace| keyspace.time).max().unwrap_or(time);
@@ -224,7 +225,7 @@ async fn plan(archive: &Archive, options: &RestoreOptions) -> Result<Plan> {
     Ok(plan)
 }
 
-fn caveats(plan: &Plan, options: &RestoreOptions) -> Vec<String> {
+fn caveats(plan: &Plan) -> Vec<String> {
     let mut caveats = Vec::new();
     for keyspace in &plan.keyspaces {
         let (name, mode) = (&keyspace.definition.name, keyspace.definition.mode());
@@ -240,10 +241,10 @@ fn caveats(plan: &Plan, options: &RestoreOptions) -> Vec<String> {
             caveats
                 .push(format!("keyspace {name} had the mode {}, and becomes active", mode.name()));
         }
-        if mode == KeyspaceMode::Standby && options.at.is_some() {
+        if is_between_checkpoints(plan, &keyspace.definition) {
             caveats.push(format!(
                 "standby {name} can hold parts of transactions, except at the cuts that kvctl \
-                 backup list --all shows"
+                 backup list --all shows, and lacks what its mirror had not yet copied"
             ));
         }
     }

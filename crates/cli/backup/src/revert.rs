@@ -27,8 +27,10 @@ use crate::transfer::{Cluster, KeyRange, Source};
 mod backup;
 mod cuts;
 mod difference;
+mod holds;
 mod options;
 mod rows;
+mod target;
 mod write;
 
 /// The number of concurrent writes.

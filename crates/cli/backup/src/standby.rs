@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use quorate_archive::Plan;
 use quorate_client::api::{KeyspaceMode, MapKeyspace, MirrorCheckpoint};
 use tokio::time::{sleep, timeout};
 
@@ -28,6 +29,16 @@ pub(crate) fn checkpoint_of<'a>(
             && version
                 .is_some_and(|it| it.id == standby.id && it.mode_epoch >= standby.standby_epoch)
     })
+}
+
+/// Returns whether a plan's time lies between two backups, and in a keyspace's time as a standby.
+pub(crate) fn is_between_checkpoints(plan: &Plan, keyspace: &MapKeyspace) -> bool {
+    let was_standby = match keyspace.unknown_periods.as_slice() {
+        // Backups from before cluster version 7 have no periods.
+        [] => keyspace.is_passive() && keyspace.standby_since < plan.time,
+        periods => periods.iter().any(|it| !it.recovery && it.contains(plan.time)),
+    };
+    was_standby && !plan.ends_backup
 }
 
 /// Waits for a fresh time, not before `reached`, at which every standby is at a checkpoint.

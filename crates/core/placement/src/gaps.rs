@@ -1,6 +1,6 @@
 //! What the existing backups and mirrors do not protect, as far as the cluster map shows it.
 
-use quorate_proto::keyspace::{MIRROR_HOLD_PREFIX, REVERT_HOLD, STANDBY_HOLD};
+use quorate_proto::keyspace::{EARLIER_REVERT_HOLD, MIRROR_HOLD_PREFIX, REVERT_HOLD, STANDBY_HOLD};
 use quorate_proto::v1::{ClusterMap, KeyspaceMode, MapKeyspace};
 use quorate_util::units::format_unix_ms;
 
@@ -55,7 +55,8 @@ pub fn find(map: &ClusterMap) -> Vec<Gap> {
     let mut add = |kind, name: &str, detail| gaps.push(Gap { kind, keyspace: name.into(), detail });
     for keyspace in keyspaces {
         let MapKeyspace { name, holds, backed_up, .. } = keyspace;
-        for hold in holds.iter().filter(|it| it.overrun && it.name != REVERT_HOLD) {
+        let is_revert = |name: &str| [REVERT_HOLD, EARLIER_REVERT_HOLD].contains(&name);
+        for hold in holds.iter().filter(|it| it.overrun && !is_revert(&it.name)) {
             let effect = match hold.name.as_str() {
                 STANDBY_HOLD => "it cannot be promoted until its mirror catches up",
                 name if name.starts_with(MIRROR_HOLD_PREFIX) => "its mirror may copy it again",

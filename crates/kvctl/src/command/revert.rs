@@ -66,6 +66,10 @@ pub struct RevertArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "now")]
     start: u64,
 
+    /// Accept a time before an etcd or list keyspace was created, which deletes the selected keys
+    #[arg(long, conflicts_with = "from")]
+    before_creation: bool,
+
     /// Print the differences without changing anything: action, key, current and target value
     #[arg(long)]
     dry_run: bool,
@@ -118,6 +122,7 @@ pub async fn run(context: &mut Context, args: &RevertArgs) -> Result<Exit> {
         },
         target: args.target()?,
         start: (args.start != NOW).then_some(args.start),
+        before_creation: args.before_creation,
         dry_run: args.dry_run,
     };
     context.interrupt.defer_first_signal();

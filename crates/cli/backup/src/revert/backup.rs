@@ -5,13 +5,14 @@ use std::future::ready;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use quorate_archive::{Archive, Error as ArchiveError, ObjectRef, Plan, Query, Row};
+use quorate_archive::{Archive, Error as ArchiveError, ObjectRef, Plan, Query, Row, format_time};
 use quorate_client::api::MapKeyspace;
 
 use super::rows::{Rows, join};
 use crate::coverage::is_crdt;
 use crate::error::{Error, Result};
 use crate::spool::Spool;
+use crate::standby::is_between_checkpoints;
 use crate::transfer::KeyRange;
 
 /// Finds the objects of one keyspace.
@@ -34,6 +35,14 @@ pub(super) async fn plan(
     if is_crdt(&plan.keyspaces[0].definition) {
         return Err(Error::Refused(format!("keyspace {name} has a CRDT type in the backup")));
     }
+    if is_between_checkpoints(&plan, &plan.keyspaces[0].definition) {
+        return Err(Error::Refused(format!(
+            "keyspace {name} was a standby at {}, so the backup has the times of its imports, not \
+             those of the writes; use a backup of its source, or a cut that kvctl backup list \
+             --all shows",
+            format_time(plan.time)
+        )));
+    }
     Ok(plan)
 }
 
@@ -43,12 +52,9 @@ fn advise(error: ArchiveError) -> ArchiveError {
         ArchiveError::Damaged { object, problem } => {
             ArchiveError::Damaged { object, problem: problem.replace("--at", "--to") }
         }
-        ArchiveError::NotCovered(text) => {
-            ArchiveError::NotCovered(match text.strip_suffix(" --at") {
-                Some(text) => format!("{text} --to"),
-                None => format!("{text}; for a time after the last backup, omit --from"),
-            })
-        }
+        ArchiveError::NotCovered(text) => ArchiveError::NotCovered(format!(
+            "{text}; for a time after the last backup, omit --from"
+        )),
         other => other,
     }
 }

@@ -6,10 +6,11 @@ use quorate_client::keyspace::REVERT_HOLD;
 use quorate_client::limits::HOLDS_MAX;
 
 use super::options::{RevertOptions, Target};
+use super::{holds, target};
 use crate::error::{Error, Result};
 use crate::hold::Hold;
 use crate::observer::Observer;
-use crate::transfer::{Cluster, Error as TransferError, KeyRange, Source};
+use crate::transfer::{Cluster, Error as TransferError, Source};
 
 pub(super) struct Cuts<'a> {
     cluster: &'a Cluster,
@@ -42,7 +43,10 @@ impl<'a> Cuts<'a> {
             return Err(Error::Invalid("--start must not be earlier than --to".into()));
         }
         for time in target.into_iter().chain(options.start) {
-            self.check_readable(&options.range, time).await?;
+            target::had_keys(self.cluster, &self.keyspace.name, &options.range, time).await?;
+        }
+        if let Some(time) = target {
+            target::check(self.cluster, self.keyspace, options, time).await?;
         }
         if !self.keyspace.records_changes() && (options.dry_run || !self.try_hold(0).await?) {
             return Ok(None);
@@ -72,11 +76,13 @@ impl<'a> Cuts<'a> {
         }
     }
 
-    /// Fails with the node's own error, which says where the history starts.
-    async fn check_readable(&self, range: &KeyRange, time: u64) -> Result<()> {
-        let scan = || self.client.scan().start(range.start.clone()).end(range.end.clone());
-        self.cluster.retry(|| scan().at(time).keys_only().limit(1).collect()).await?;
-        Ok(())
+    async fn place_holds(&self, time: u64) -> Result<()> {
+        let now_ms = self.cluster.cut(&[], false).await?.time >> 16;
+        let (time, earlier) = holds::plan(self.keyspace, time, now_ms);
+        if let Some(request) = earlier {
+            self.hold.send(request).await?;
+        }
+        self.hold.move_to(self.keyspace, time).await
     }
 
     /// Holds the changes after `time`, or from now if it is 0. Returns whether that is possible.
@@ -85,7 +91,7 @@ impl<'a> Cuts<'a> {
         {
             format!("the keyspace has the maximum of {HOLDS_MAX}")
         } else {
-            match self.hold.extend_to(self.keyspace, time).await {
+            match self.place_holds(time).await {
                 Err(Error::Cluster(TransferError::Client(error)))
                     if error.reason() == Some(Reason::PermissionDenied) =>
                 {

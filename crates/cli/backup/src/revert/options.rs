@@ -31,6 +31,8 @@ pub struct RevertOptions {
     pub target: Target,
     /// The cut after which changes are kept; `None` = a fresh one.
     pub start: Option<u64>,
+    /// Accept a target before the keyspace's creation, at which no key existed.
+    pub before_creation: bool,
     /// Place no hold.
     pub dry_run: bool,
 }
