@@ -98,6 +98,7 @@ async fn leases_are_skipped_and_deadlines_are_kept() {
 
     let done = kvctl_json(&cluster, &format!("revert --prefix= --yes --to {cut}"));
     assert_eq!([&done["reverted"], &done["leased"], &done["expired"]], [1, 2, 1]);
+    assert_mentions(kvctl_fails(&cluster, &format!("revert taken --to {cut}"), 5), "has a lease");
     assert_eq!(state(&cluster), "lasting=1 taken=2");
     assert!(client.get("lasting").await.unwrap().expires_at_ms.abs_diff(deadline) < 30_000);
 }

@@ -165,6 +165,8 @@ async fn a_backup_restores_users_and_an_import_prunes_the_others() {
     client.login("ada", "correct horse").await.expect("the old password");
     says(&new, "root", "user roles ada --add leaver", 0, "changed");
     says(&new, "root", &format!("{restore} --only-users"), 0, "kept user ada, which differs");
+    says(&old, "root", &create, 0, "unlike the previous backup");
+    says(&new, "root", &restore, 2, "use --only-users --chain");
 
     let file = old.directory().join("users.json");
     says(&old, "root", &format!("auth export {}", file.display()), 0, "wrote");

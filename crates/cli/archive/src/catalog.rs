@@ -57,13 +57,14 @@ impl Archive {
         self.store.delete(CATALOG, Vec::from_iter(Name::entry(&chain.name))).await
     }
 
-    /// Expects a chain from now on. The entry is a copy of its head.
-    pub(crate) async fn register(&self, chain: &str, head: Bytes) -> Result<()> {
+    /// Expects a chain from now on. The entry is a copy of its head. Returns false if the store
+    /// denies that.
+    pub(crate) async fn register(&self, chain: &str, head: Bytes) -> Result<bool> {
         let entry = Name::entry(chain).ok_or_else(|| self.no_chain(chain))?;
         match self.store.put(CATALOG, entry, head).await {
             // In a shared directory, the catalog is private to the user who came first.
-            Err(Error::Denied(_)) => Ok(()),
-            result => result,
+            Err(Error::Denied(_)) => Ok(false),
+            result => result.map(|()| true),
         }
     }
 }

@@ -128,6 +128,26 @@ impl Archive {
         }
     }
 
+    /// Returns the chain and the time of the last readable backup that has users and roles, among
+    /// those of the plan's cluster up to its time.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn last_with_users(&self, plan: &Plan) -> Result<Option<(String, u64)>> {
+        let mut last: Option<(String, u64)> = None;
+        let all = self.list().await?;
+        for chain in all.iter().filter(|it| it.is_committed() && it.is_of(&plan.source)) {
+            let walk = self.walk(chain, Some(plan.time), |_, it| {
+                let is_later = last.as_ref().is_none_or(|(_, time)| *time <= it.time);
+                if it.has_users && it.time <= plan.time && is_later {
+                    last = Some((it.chain.clone(), it.time));
+                }
+            });
+            record(walk.await, &mut Vec::new())?;
+        }
+        Ok(last)
+    }
+
     /// An older state must not pass for the latest.
     async fn require_no_deleted_successor(&self, chain: &Chain, all: &[Chain]) -> Result<()> {
         let Some(last) = &chain.last else { return Ok(()) };

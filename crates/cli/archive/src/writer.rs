@@ -192,6 +192,13 @@ impl Writer {
         &self.chain
     }
 
+    /// Whether it has entered the chain in the catalog, which reveals the chain's deletion. Each
+    /// commit tries that until the store allows it.
+    #[must_use]
+    pub fn is_registered(&self) -> bool {
+        self.is_registered
+    }
+
     /// The last committed manifest.
     #[must_use]
     pub fn last(&self) -> Option<&Manifest> {
@@ -274,8 +281,8 @@ impl Writer {
             encrypted: manifest.is_encrypted(),
         });
         archive.store.put(chain, Name::Head, head.clone()).await?;
-        if !mem::replace(&mut self.is_registered, true) {
-            archive.register(chain, head).await?;
+        if !self.is_registered {
+            self.is_registered = archive.register(chain, head).await?;
         }
         self.check_marker().await?;
         self.last = Some(manifest.clone());

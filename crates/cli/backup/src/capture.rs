@@ -45,6 +45,8 @@ pub struct Backup {
     pub full_because: Option<String>,
     /// The name of the hold for the next increment, if one remains.
     pub hold: Option<String>,
+    /// Whether the store accepted the chain's entry in the catalog.
+    pub in_catalog: bool,
     /// Whether it is a routine increment of a continuous backup, which reports no progress.
     pub periodic: bool,
 }
@@ -142,6 +144,12 @@ impl Job<'_> {
         coverage.confirm(Coverage::read(self.cluster, &self.selection, &[]).await?)?;
         let users = self.read_users().await?;
         coverage.omitted.retain(|it| users.is_none() || it.name != USERS);
+        if users.is_none() && writer.last().is_some_and(|last| last.has_users) {
+            self.observer.notice(
+                "unlike the previous backup, this one has no users and roles, so restoring them \
+                 needs --at until the next backup with --users",
+            );
+        }
         let gaps = self.gaps(writer.last(), &coverage.keyspaces, time);
         coverage.omitted.extend(gaps.omissions(writer.last()));
         let Coverage { keyspaces, omitted, .. } = coverage;
@@ -173,6 +181,7 @@ impl Job<'_> {
             took,
             full_because: None,
             hold,
+            in_catalog: writer.is_registered(),
             periodic: options.periodic,
         })
     }

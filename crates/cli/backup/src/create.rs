@@ -76,7 +76,7 @@ pub async fn create(
     observer: &dyn Observer,
     stop: impl Future<Output = ()>,
 ) -> Result<Backup> {
-    run(cluster, archive, options, observer, stop, async |run, [writer, next]| {
+    let backup = run(cluster, archive, options, observer, stop, async |run, [writer, next]| {
         let mut attempt = 1;
         loop {
             match run.open_chain(writer, run.full()).await {
@@ -91,7 +91,17 @@ pub async fn create(
             attempt += 1;
         }
     })
-    .await
+    .await?;
+    // It was there at the start, but a later attempt may have left it out.
+    let has =
+        |name: &String| backup.manifest.keyspaces.iter().any(|it| it.definition.name == *name);
+    if let Some(name) = options.selection.keyspaces.iter().find(|name| !has(name)) {
+        return Err(Error::Refused(format!(
+            "the backup was stored without keyspace {name}, which was dropped or changed its mode \
+             meanwhile; see `kvctl keyspaces`"
+        )));
+    }
+    Ok(backup)
 }
 
 /// Takes backups until `stop` completes, and passes each to `stored`. Once it has reached the

@@ -40,9 +40,16 @@ pub(crate) async fn restore(
 ) -> Result<ImportAuthResponse> {
     let content = archive.read::<AuthExport>(plan.users.as_slice()).try_concat().await?.pop();
     if content.is_none() {
+        // Older users may include revoked ones, so the operator has to choose them.
+        let remedy = match archive.last_with_users(plan).await? {
+            Some((chain, time)) => format!(
+                "for the users and roles as of {}, use --only-users --chain {chain} --at {time}",
+                format_time(time)
+            ),
+            None => "no earlier one has them either, so restore without users".to_owned(),
+        };
         return Err(Error::Invalid(format!(
-            "the backup as of {} was created without --users; restore without users, or choose \
-             another backup with --at or --chain",
+            "the backup as of {} was created without --users; {remedy}",
             format_time(plan.time)
         )));
     }

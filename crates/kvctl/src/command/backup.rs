@@ -144,7 +144,12 @@ fn remarks(backup: &Backup, ttl: Duration) -> Vec<String> {
             duration::format_rounded(ttl).trim_end_matches(" 0 min").trim_end_matches(" 0 s"),
         )
     });
-    omitted.map(|omission| format!("left out: {omission}")).chain(hold).collect()
+    let catalog = (!backup.in_catalog).then(|| {
+        "the chain's catalog entry, because writing to .catalog was denied; without one, verify \
+         and restore cannot notice that the chain has been deleted"
+            .to_owned()
+    });
+    omitted.chain(catalog).map(|omission| format!("left out: {omission}")).chain(hold).collect()
 }
 
 async fn list(context: &mut Context, archive: &Archive, all: bool) -> Result<Exit> {

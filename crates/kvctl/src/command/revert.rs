@@ -131,6 +131,10 @@ pub async fn run(context: &mut Context, args: &RevertArgs) -> Result<Exit> {
     let mut revert = prepared.map_err(|error| args.advise(error.into()))?;
     progress.end();
     print::plan(context, &revert);
+    if args.key.is_some() && revert.differences.counts.leased > 0 {
+        let message = "that key has a lease at one of the cuts, so it cannot be reverted";
+        return Err(Failure::refused("LEASED", message));
+    }
     if args.key.is_some() && revert.differences.counts.writes() == 0 {
         context.explain("that key needs no change; for the keys that start with it, use --prefix");
     }

@@ -141,5 +141,8 @@ async fn users_are_stored_when_they_change_and_only_then_is_the_format_new() {
         let read = archive.read::<AuthExport>(plan.users.as_slice()).try_concat().await;
         assert_eq!(read.unwrap().pop(), user.map(export));
     }
+    let with = archive.plan(&query(Some(30), &[])).await.unwrap();
+    let without = archive.plan(&query(Some(45), &[])).await.unwrap();
+    assert_eq!(archive.last_with_users(&without).await.unwrap(), Some((with.chain, with.time)));
     assert!(verify(&archive).await.is_ok());
 }

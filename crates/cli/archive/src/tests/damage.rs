@@ -175,3 +175,15 @@ async fn a_catalog_of_another_user_does_not_fail_a_backup() {
     assert!(store.names(crate::catalog::CATALOG).is_empty());
     assert_eq!(latest(&archive).await.unwrap(), "shop=10 votes=10");
 }
+
+#[tokio::test]
+async fn a_denied_catalog_entry_is_reported_and_written_later() {
+    let (archive, store) = Memory::archive();
+    let mut writer = create(&archive).await.unwrap();
+    for (at, is_allowed) in [(10, false), (20, true)] {
+        store.state().denied = (!is_allowed).then_some(crate::catalog::CATALOG);
+        writer.commit(cut(at, vec![keyspace(0, "default", at == 10)])).await.unwrap();
+        assert_eq!(writer.is_registered(), is_allowed);
+        assert_eq!(store.names(crate::catalog::CATALOG).len(), usize::from(is_allowed));
+    }
+}

@@ -101,6 +101,11 @@ impl<'a> Switchover<'a> {
         let earlier = self.finish(sites).await?;
         let pairs = self.remaining(sites, &earlier).await?;
         if pairs.is_empty() {
+            if self.mirror.users {
+                let message = "the switchover had already committed, so users and roles were \
+                               copied only if that run had --users";
+                self.mirror.emit(EventKind::Omitted, None, message);
+            }
             return Ok(earlier);
         }
         let count = pairs.len();
@@ -366,6 +371,17 @@ impl<'a> Switchover<'a> {
         let active = enter(KeyspaceMode::Active);
         source.set_mode(&mut keyspaces, active).await.map_err(Error::of_source)?;
         source.release(STANDBY_HOLD, stopped.clone()).await.map_err(Error::of_source)?;
+        for Target { keyspace, .. } in &passive {
+            if !mirror.keyspaces.is_empty() {
+                return Err(Error::Refused(format!(
+                    "aborted only for {}: the source's keyspace {} is already a standby; repeat \
+                     the command for it without --abort",
+                    stopped.join(", "),
+                    keyspace.name
+                )));
+            }
+            self.note(keyspace, "not aborted: it is a standby in the source");
+        }
         Ok(stopped)
     }
 

@@ -112,6 +112,7 @@ pub fn created(output: &mut Output, backup: &Backup) -> io::Result<()> {
                 .with("keys", backup.keys)
                 .with("changes", backup.changes)
                 .with("took_ms", millis_up(backup.took))
+                .with("in_catalog", backup.in_catalog)
                 .with_some("full_because", backup.full_because.as_deref())
                 .with_some("hold", backup.hold.as_deref());
             output.json(&object.into())?;
