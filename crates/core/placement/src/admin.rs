@@ -7,18 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::limits::REPLICAS_MAX;
 use quorate_proto::order::Order;
-use quorate_proto::v1::{BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, MapReplica};
+use quorate_proto::v1::{
+    BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, MapReplica, RemoveNodeRequest,
+    ReplaceNodeRequest,
+};
 use quorate_util::units::format_unix_ms;
 
-use crate::constraints::{Shortage, new_shortage};
+use crate::constraints::{Shortage, new_reliance_on_absent, new_shortage};
 use crate::failure::{bad_request, refused};
 use crate::journals::loss_warning;
 use crate::keyspaces;
 use crate::moves::{cancel, mark_node_lost, rebalance};
 use crate::pools::is_dropping;
 use crate::recovery;
-use crate::reports::{NodeReports, group_names, groups_on, node_names};
-use crate::tolerance::{unreachable_hint, usable_nodes};
+use crate::reports::{NodeReports, group_names, groups_on, holds_replicas, node_names};
+use crate::tolerance::{eligible, unreachable_hint, usable_nodes};
 use crate::zones::is_in;
 
 pub use names::{id_for, rename};
@@ -43,7 +46,7 @@ pub fn execute(
     order: &Order,
 ) -> Result<String, Failure> {
     let before = map.clone();
-    let message = match order {
+    let mut message = match order {
         Order::Resize(it) => names::resize(map, reports, it),
         Order::AddNode(it) if it.node_id == 0 && !it.name.is_empty() => {
             names::admit_named(map, &it.name)
@@ -68,6 +71,7 @@ pub fn execute(
         Order::VerifyShard(it) => shard_name(map, it.shard),
     }?;
     if !before.changes_to(map).is_empty() {
+        message += &check_reachable(&before, map, reports, order)?;
         map.note(message.clone());
         if !matches!(order, Order::SetBalance(_) | Order::CancelMove(_) | Order::AcceptTime(_)) {
             rebalance(map);
@@ -76,10 +80,29 @@ pub fn execute(
     Ok(message)
 }
 
+/// Gives up the data directory of a node that has started again without it. A member is replaced,
+/// and a leaving node is removed.
+///
+/// # Errors
+/// As for [`execute`]: the directory is still in use, or a group has no majority without it.
+pub fn give_up_directory(
+    map: &mut ClusterMap,
+    reports: &NodeReports,
+    node_id: u64,
+) -> Result<String, Failure> {
+    let order = if node(map, node_id)?.state() == MapNodeState::Leaving {
+        let even_so = !reports.by_node.contains_key(&node_id);
+        Order::RemoveNode(RemoveNodeRequest { node_id, even_so, ..Default::default() })
+    } else {
+        Order::ReplaceNode(ReplaceNodeRequest { node_id, ..Default::default() })
+    };
+    execute(map, reports, &order)
+}
+
 /// Adds a node with an empty data directory as a member.
 ///
 /// # Errors
-/// Its id or peer address is already in use.
+/// Its id is in use, or it is not expected and has the peer address of another node.
 pub fn join(map: &mut ClusterMap, mut node: MapNode) -> Result<(), String> {
     let id = node.id;
     match map.node(id) {
@@ -95,11 +118,15 @@ pub fn join(map: &mut ClusterMap, mut node: MapNode) -> Result<(), String> {
             ));
         }
     }
-    if let Some(other) = map.nodes.iter().find(|other| other.peer_address == node.peer_address) {
+    // An absent node keeps its last address in the map, which may have passed to an expected one.
+    if map.node(id).is_none()
+        && let Some(other) = map.nodes.iter().find(|other| other.peer_address == node.peer_address)
+    {
         let (address, other) = (&node.peer_address, other.id);
+        let this = if node.name.is_empty() { id.to_string() } else { node.name.clone() };
         return Err(format!(
             "{address} is the address of node {other}; give another one (--advertise), or run \
-             `kvctl node remove {other}` first"
+             `kvctl node remove {other}` first, or `kvctl node admit {this}` if that node moves"
         ));
     }
     node.labels.extend(node.given_labels.clone());
@@ -148,6 +175,34 @@ fn check_placements(
         return Ok(());
     };
     refused(format!("after this change, {cause}; first {remedy}"))
+}
+
+/// Refuses to give up a reachable node if only unreachable ones could take its place. Exchanging
+/// it for a new node costs no copy, and only returns a warning.
+fn check_reachable(
+    before: &ClusterMap,
+    after: &ClusterMap,
+    reports: &NodeReports,
+    order: &Order,
+) -> AdminResult {
+    let is_exchange = match order {
+        Order::Decommission(it) => {
+            holds_replicas(after, it.node_id)
+                && eligible(after)
+                    .any(|node| !holds_replicas(after, node.id) && !reports.is_lost(node.id))
+        }
+        Order::RemoveNode(it) if !it.even_so => false,
+        Order::Resize(_) | Order::LabelNode(_) | Order::SetZones(_) => false,
+        _ => return Ok(String::new()),
+    };
+    match new_reliance_on_absent(before, after, reports) {
+        None => Ok(String::new()),
+        Some(cause) if is_exchange => Ok(format!("; {cause}")),
+        Some(cause) => refused(format!(
+            "after this change, {cause}; first start, replace or remove the unreachable nodes, or \
+             add another node"
+        )),
+    }
 }
 
 /// Describes the shortfall if there are fewer eligible nodes than replicas per shard.
@@ -283,6 +338,12 @@ fn remove(map: &mut ClusterMap, reports: &NodeReports, id: u64, even_so: bool) -
 }
 
 fn replace(map: &mut ClusterMap, reports: &NodeReports, id: u64, even_so: bool) -> AdminResult {
+    if node(map, id)?.state() == MapNodeState::Leaving {
+        return refused(format!(
+            "n{id} is leaving, and a replacement would stay; run `kvctl node remove {id}`, or \
+             first cancel the decommission with `kvctl node admit {id}`"
+        ));
+    }
     if !node(map, id)?.is_gone() {
         if reports.by_node.contains_key(&id) && !even_so {
             return refused(format!(

@@ -6,7 +6,7 @@ use quorate_proto::v1::{ClusterMap, MapShard};
 
 use crate::matching::Matching;
 use crate::pools::{Pool, Pools, inactive_shards, label_names};
-use crate::reports::{NodeReports, node_names};
+use crate::reports::{NodeReports, node_names, nodes_are};
 use crate::tolerance::{eligible, unreachable_hint, usable_nodes};
 
 /// The remedy for a lack of suitable nodes.
@@ -68,6 +68,30 @@ pub(crate) fn new_shortage(
         cause: describe_shortage(after, pool, &nodes) + &down,
         remedy: format!("{ADD_NODES}, or {}", pool.alter_hint()),
     })
+}
+
+/// Describes a pool from which a change takes a reachable node, and which then counts on an
+/// unreachable one in its place.
+pub(crate) fn new_reliance_on_absent(
+    before: &ClusterMap,
+    after: &ClusterMap,
+    reports: &NodeReports,
+) -> Option<String> {
+    let by_presence = |map| -> (BTreeSet<u64>, BTreeSet<u64>) {
+        eligible(map).map(|node| node.id).partition(|id| reports.by_node.contains_key(id))
+    };
+    let (old_pools, (old_nodes, _)) = (Pools::of(before), by_presence(before));
+    let (pools, (nodes, absent)) = (Pools::of(after), by_presence(after));
+    let pool = pools.active().find(|pool| {
+        let (old, missing) = (old_pools.of_group(pool.shards[0].id), missing_nodes(pool, &nodes));
+        missing > old.map_or(0, |old| missing_nodes(old, &old_nodes))
+            && missing > missing_nodes(pool, &(&nodes | &absent))
+    })?;
+    Some(format!(
+        "{}, as {} unreachable",
+        describe_shortage(after, pool, &nodes),
+        nodes_are(&absent)?
+    ))
 }
 
 /// Counts the shards that have a voter on a node without the required labels, or whose read

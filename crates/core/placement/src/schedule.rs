@@ -46,6 +46,7 @@ pub(crate) fn schedule_within(
 ) -> Schedule {
     let builder = ScheduleBuilder::new(map, reports);
     let (mut steps, mut blocked) = builder.steps(moves_per_node);
+    steps.iter_mut().for_each(|step| builder.drop_unhealthy_first(step));
     steps.retain(|step| match builder.check(step) {
         Ok(()) => true,
         Err(reason) => {
@@ -232,6 +233,19 @@ impl<'a> ScheduleBuilder<'a> {
             let reason = if reader.is_lost() { MoveReason::Lost } else { MoveReason::Damaged };
             Some(PlanStep::remove_reader(shard, reader.node_id, reason))
         })
+    }
+
+    /// Redirects the removal of a surplus voter from a healthy replica to one that is not. The
+    /// planner sees only the health of nodes.
+    fn drop_unhealthy_first(&self, step: &mut PlanStep) {
+        if step.reason != MoveReason::OverReplicated || step.reader {
+            return;
+        }
+        let (shard, (from, _)) = (step.shard, step.change.endpoints());
+        let unhealthy = self.members(shard).filter(|it| !self.reports.is_healthy(shard, it));
+        if let Some(replica) = unhealthy.min_by_key(|it| it.node_id != from) {
+            step.change = ReplicaChange::Remove(replica.node_id);
+        }
     }
 
     /// Replaces a step whose target has a read replica by the removal of that replica. The next

@@ -2,10 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_placement::admin::{execute, id_for, join};
-use quorate_proto::order::Order;
+use quorate_placement::admin::{give_up_directory, id_for, join};
 use quorate_proto::raft::v1::{Applicant, AskRequest, AskResponse};
-use quorate_proto::v1::{ClusterMap, Failure, MapNode, MapReplica, Reason, ReplaceNodeRequest};
+use quorate_proto::v1::{ClusterMap, Failure, MapNode, MapReplica, Reason};
 use quorate_proto::version::SHAPE_LEVEL;
 use tokio::time::timeout;
 
@@ -59,8 +58,7 @@ async fn replace_failed_node(ctx: &ControllerContext, request: &AskRequest) -> R
             map.moves.is_empty() && map.groups().flat_map(|(_, of)| of).all(MapReplica::is_voter);
         if node.is_some_and(MapNode::is_member) && is_whole && reports.lost.contains(&node_id) {
             map.note(format!("the storage of n{node_id} has failed"));
-            let order = Order::ReplaceNode(ReplaceNodeRequest { node_id, ..Default::default() });
-            execute(map, &reports, &order)?;
+            give_up_directory(map, &reports, node_id)?;
         }
         Ok(())
     })
@@ -115,8 +113,7 @@ async fn replace_lost_node(
         // An earlier attempt may have succeeded meanwhile.
         if map.node(node_id) == Some(lost) {
             map.note(format!("{} has started with an empty data directory", lost.name));
-            let order = Order::ReplaceNode(ReplaceNodeRequest { node_id, ..Default::default() });
-            execute(map, &reports, &order)?;
+            give_up_directory(map, &reports, node_id)?;
         }
         Ok(())
     })

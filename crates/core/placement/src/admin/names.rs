@@ -7,7 +7,7 @@ use quorate_proto::v1::{ClusterMap, Failure, MapNode, MapNodeState, ResizeReques
 use quorate_proto::version::NAME_LEVEL;
 
 use super::{AdminResult, admit, bad_request, decommission, node, refused, remove};
-use crate::reports::NodeReports;
+use crate::reports::{NodeReports, holds_replicas};
 
 /// Formats a node as `n4` or `n4 (db-3)`.
 pub(super) fn describe(MapNode { id, name, .. }: &MapNode) -> String {
@@ -85,6 +85,28 @@ fn rank(node: &MapNode) -> impl Ord {
     (node.is_removed(), node.is_gone(), is_leaving, stem, node.name.len(), &node.name, node.id)
 }
 
+/// Refuses to keep an absent node at the cost of a working one. Choosing by health instead would
+/// remove another node than the one that an orchestrator stops next.
+fn check_kept_respond(
+    map: &ClusterMap,
+    reports: &NodeReports,
+    kept: &[MapNode],
+    others: &[MapNode],
+) -> Result<(), Failure> {
+    let responds = |node: &MapNode| reports.by_node.contains_key(&node.id);
+    let is_absent = |node: &&MapNode| match node.is_gone() {
+        true => holds_replicas(map, node.id),
+        false => !responds(node),
+    };
+    let working = others.iter().find(|node| node.is_member() && responds(node));
+    let Some((working, absent)) = working.zip(kept.iter().find(is_absent)) else { return Ok(()) };
+    let (working, id, absent) = (describe(working), absent.id, describe(absent));
+    refused(format!(
+        "{working} would leave while {absent} stays and is unreachable; first start or replace \
+         n{id}, or run `kvctl node remove {id}`, or name the nodes that stay in --only"
+    ))
+}
+
 pub(super) fn resize(
     map: &mut ClusterMap,
     reports: &NodeReports,
@@ -107,6 +129,8 @@ pub(super) fn resize(
         let member = describe(member);
         return refused(format!("{member} would leave, but {unknown} has never joined (--only)"));
     }
+
+    check_kept_respond(map, reports, &kept, &others)?;
 
     let mut effects = Vec::new();
     for node in &kept {

@@ -1,13 +1,14 @@
 //! Taking a node out either completes, is refused, or names what it waits for.
 
-use quorate_placement::admin::execute;
+use quorate_placement::admin::{execute, join};
 use quorate_placement::{compute_schedule, moves};
 use quorate_proto::order::Order;
 use quorate_proto::v1::{
-    AddNodeRequest, DecommissionRequest, RemoveNodeRequest, ReplaceNodeRequest,
+    AddNodeRequest, DecommissionRequest, LabelNodeRequest, RemoveNodeRequest, ReplaceNodeRequest,
+    SetZonesRequest,
 };
 
-use super::World;
+use super::{World, node};
 
 type Fault = fn(&mut World);
 
@@ -92,5 +93,50 @@ fn a_replica_that_has_applied_nothing_is_not_part_of_a_majority() {
         survey.by_node.get_mut(&2).unwrap().replicas[1].applied = 0;
         let message = execute(&mut world.map.clone(), &survey, &order).unwrap_err().message;
         assert!(message.contains("those on n2 have applied nothing"), "{message}");
+    }
+}
+
+#[test]
+fn an_unreachable_node_does_not_stand_in_for_a_working_one() {
+    let mut world = World::in_zones("aaa");
+    world.map.policy.get_or_insert_default().replica_zones = vec!["a".into(), "b".into()];
+    world.silent.push(2);
+    join(&mut world.map, node(4)).unwrap();
+    world.map.nodes[3].labels.insert("zone".into(), "b".into());
+    let leave =
+        |node_id| Order::Decommission(DecommissionRequest { node_id, ..Default::default() });
+    let remove = |even_so| {
+        Order::RemoveNode(RemoveNodeRequest { node_id: 4, even_so, ..Default::default() })
+    };
+    let labels = [("zone".into(), "c".into())].into();
+    for order in [
+        leave(4),
+        remove(false),
+        Order::SetZones(SetZonesRequest { zones: vec!["a".into()], ..Default::default() }),
+        Order::LabelNode(LabelNodeRequest { node_id: 4, labels, ..Default::default() }),
+    ] {
+        assert!(world.refusal(&order).contains("as n2 is unreachable"), "{order:?}");
+    }
+    for (order, warns) in [(leave(2), false), (remove(true), false), (leave(3), true)] {
+        let message = execute(&mut world.map.clone(), &world.survey(), &order).unwrap();
+        assert_eq!(message.contains("as n2 is unreachable"), warns, "{message}");
+    }
+    world.silent.clear();
+    world.settle();
+    world.silent.push(2);
+    assert!(world.refusal(&leave(3)).contains("as n2 is unreachable"));
+}
+
+#[test]
+fn a_lower_count_drops_a_damaged_replica_first_even_without_repairs() {
+    for at in 0..3 {
+        let mut world = World::new(3, 1);
+        let damaged = world.map.shards[0].replicas[at].replica_id;
+        world.damaged.push(damaged);
+        world.map.replicas_wanted = 1;
+        let mut survey = world.survey();
+        survey.repair_enabled = false;
+        moves::advance(&mut world.map, &survey);
+        assert_eq!(world.map.move_of(1).map(|it| it.remove_replica_id), Some(damaged));
     }
 }

@@ -2,7 +2,7 @@
 //! moves no data.
 
 use quorate_placement::admin::{execute, join};
-use quorate_placement::{compute_schedule, moves};
+use quorate_placement::{NodeReports, compute_schedule, moves};
 use quorate_proto::hash::key_hash;
 use quorate_proto::order::Order;
 use quorate_proto::v1::{
@@ -49,6 +49,20 @@ fn disturb(world: &mut World, random: &mut Random) -> Option<Order> {
     None
 }
 
+/// Returns reports with which the request has its released outcome, so that the planner gets the
+/// same input. That release counted on a silent node, unless it was lost and held nothing.
+fn released_survey(world: &World, order: &Order) -> NodeReports {
+    let holds = |id: u64| world.map.groups().flat_map(|(_, of)| of).any(|it| it.node_id == id);
+    let counts = |id: &&u64| match order {
+        Order::Decommission(it) if !holds(it.node_id) => true,
+        Order::Decommission(_) | Order::SetZones(_) => !world.lost.contains(id) || holds(**id),
+        _ => false,
+    };
+    let mut survey = world.survey();
+    survey.by_node.extend(world.silent.iter().filter(counts).map(|id| (*id, Default::default())));
+    survey
+}
+
 #[test]
 fn plans_without_keyspaces_are_unchanged() {
     let mut trace = Vec::new();
@@ -62,8 +76,8 @@ fn plans_without_keyspaces_are_unchanged() {
         for _ in 0..6 {
             if let Some(order) = disturb(&mut world, &mut random) {
                 let mut map = world.map.clone();
-                let result =
-                    execute(&mut map, &world.survey(), &order).inspect(|_| world.map = map);
+                let result = execute(&mut map, &released_survey(&world, &order), &order)
+                    .inspect(|_| world.map = map);
                 trace.push(result.unwrap_or_else(|failure| failure.message));
             }
             moves::rebalance(&mut world.map);

@@ -21,7 +21,7 @@ use quorate_placement::{
 use quorate_proto::order::Order;
 use quorate_proto::raft::v1::{HeldReplica, SurveyResponse};
 use quorate_proto::v1::{
-    ClusterMap, DecommissionRequest, DigestMark, MapNode, SetReplicasRequest, ShardLineage,
+    ClusterMap, DecommissionRequest, DigestMark, MapNode, Reason, SetReplicasRequest, ShardLineage,
 };
 
 fn node(id: u64) -> MapNode {
@@ -137,6 +137,12 @@ impl World {
     fn order(&mut self, order: &Order) {
         let survey = self.survey();
         execute(&mut self.map, &survey, order).unwrap();
+    }
+
+    fn refusal(&self, order: &Order) -> String {
+        let failure = execute(&mut self.map.clone(), &self.survey(), order).unwrap_err();
+        assert_eq!(failure.reason(), Reason::ChangeRefused);
+        failure.message
     }
 
     fn leave(&mut self, node_id: u64) {

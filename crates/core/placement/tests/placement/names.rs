@@ -1,8 +1,11 @@
 //! Named nodes, and resizing.
 
-use quorate_placement::admin::{execute, id_for, rename};
+use quorate_placement::admin::{execute, give_up_directory, id_for, join, rename};
+use quorate_placement::moves::mark_node_lost;
 use quorate_proto::order::Order;
-use quorate_proto::v1::{AddNodeRequest, MapNode, Reason, ResizeRequest};
+use quorate_proto::v1::{
+    AddNodeRequest, MapNode, MapNodeState, Reason, ReplaceNodeRequest, ResizeRequest,
+};
 use quorate_proto::version::NAME_LEVEL;
 
 use super::{World, node};
@@ -73,4 +76,58 @@ fn a_name_is_unique_and_waits_for_the_cluster_version() {
     let mut old = World::new(1, 1);
     rename(&mut old.map, 1, "a");
     assert_eq!(members(&old), [""]);
+}
+
+#[test]
+fn a_resize_does_not_keep_an_absent_node_in_place_of_a_working_one() {
+    let mut world = world("a b c d e");
+    world.silent.push(2);
+    for order in [resize(3, ""), resize(4, ""), resize(4, "a b c d")] {
+        assert!(world.refusal(&order).contains("while n2 (b) stays"), "{order:?}");
+    }
+    world.order(&resize(5, ""));
+    world.order(&Order::ReplaceNode(ReplaceNodeRequest { node_id: 2, ..Default::default() }));
+    assert!(world.refusal(&resize(4, "a b c d")).contains("`kvctl node remove 2`"));
+    world.silent.push(5);
+    world.order(&resize(4, "a b c d"));
+}
+
+#[test]
+fn a_resize_removes_an_absent_node_that_is_not_named() {
+    let mut world = world("a b c d");
+    world.silent.push(2);
+    world.order(&resize(3, "a c d"));
+    world.settle();
+    assert_eq!(members(&world), ["a", "c", "d"]);
+}
+
+#[test]
+fn a_leaving_node_that_loses_its_directory_does_not_return() {
+    let mut world = world("a b c d");
+    world.order(&resize(3, ""));
+    world.silent = vec![3, 4];
+    assert!(give_up_directory(&mut world.map.clone(), &world.survey(), 4).is_err());
+    world.silent = vec![4];
+    let replace = Order::ReplaceNode(ReplaceNodeRequest { node_id: 4, ..Default::default() });
+    assert!(world.refusal(&replace).contains("n4 is leaving"));
+
+    // Recoveries retire nodes in this way.
+    let mut recovered = world.map.clone();
+    mark_node_lost(&mut recovered, 4, MapNodeState::Vacant);
+    assert!(recovered.nodes[3].is_removed());
+
+    let survey = world.survey();
+    give_up_directory(&mut world.map, &survey, 4).unwrap();
+    assert!(id(&world, "d").unwrap_err().contains("n4 (d) was removed"));
+    world.settle();
+    assert_eq!(world.held(), [8, 8, 8, 0]);
+}
+
+#[test]
+fn only_an_expected_node_joins_at_the_last_address_of_another() {
+    let mut world = world("a b c");
+    let new = MapNode { name: "d".into(), peer_address: node(2).peer_address, ..node(4) };
+    assert!(join(&mut world.map, new.clone()).unwrap_err().contains("`kvctl node admit d`"));
+    world.order(&Order::AddNode(AddNodeRequest { name: "d".into(), ..Default::default() }));
+    assert_eq!(join(&mut world.map, new), Ok(()));
 }
