@@ -53,7 +53,7 @@ pub(super) struct ProcessFence {
     /// Whether a probe has found that `last` no longer responds.
     gone: bool,
     /// The other nodes' reports about this peer.
-    reports: LivenessReports,
+    pub(super) reports: LivenessReports,
     /// The process that is being evicted, and the report that caused it.
     eviction: Option<(PeerProcess, LivenessReport)>,
 }

@@ -443,6 +443,25 @@ impl Transport {
         self.shared.cluster_version.store(cluster_version, Ordering::Relaxed);
     }
 
+    /// Has a peer looked for at `address` when its last known address fails, provided that it has
+    /// this incarnation.
+    pub fn suggest_address(&self, node: NodeId, incarnation: Incarnation, address: &str) {
+        if let Some(peer) = self.shared.peer(node) {
+            peer.suggest_address(incarnation, address);
+        }
+    }
+
+    /// Suggests the addresses that peers report of each other. Two nodes that have both moved may
+    /// know of each other only through a third.
+    pub fn suggest_reported_addresses(&self) {
+        for peer in self.shared.peers.load().values() {
+            let reported = peer.fence.borrow().reports.newest(Instant::now()).cloned();
+            if let Some(process) = reported {
+                peer.suggest_address(process.incarnation, &process.address);
+            }
+        }
+    }
+
     /// Announces this node's shutdown stage to all peers immediately.
     pub fn announce_shutdown(&self, departure: Departure) {
         self.shared.departure.store(departure.into(), Ordering::Relaxed);

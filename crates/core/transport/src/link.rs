@@ -190,14 +190,14 @@ impl<Q: LaneQueue> Link<Q> {
         if self.is_control() {
             self.peer.probe_failed(ended);
         }
-        let seed = self.shared.config.seeds.get(&self.peer.node);
-        let seed = seed.filter(|seed| **seed != target.address && self.peer.may_have_moved());
+        let seed = self.peer.seed.lock().clone();
+        let seed = seed.filter(|seed| *seed != target.address && self.peer.may_have_moved());
         let Some(seed) = seed else { return end };
         let at_seed = PeerTarget { address: seed.clone(), ..target.clone() };
         match self.connection_to(&at_seed, false).await {
             LinkOutcome::Unreachable(dial::DialError { message: why, .. })
             | LinkOutcome::Unverified(PeerRejection { message: why, .. }) => {
-                message.push_str(&format!("; also tried its configured address {seed}: {why}"));
+                message.push_str(&format!("; also tried {seed}: {why}"));
                 end
             }
             found => found,

@@ -120,6 +120,12 @@ pub(super) struct LivenessReport {
 pub(super) struct LivenessReports(BTreeMap<NodeId, LivenessReport>);
 
 impl LivenessReports {
+    /// Returns the process of the newest report, unless that has expired.
+    pub fn newest(&self, now: Instant) -> Option<&PeerProcess> {
+        let fresh = self.0.values().filter(|report| is_fresh(report, now));
+        fresh.max_by_key(|report| report.received_at).map(|report| &report.process)
+    }
+
     /// Replaces the report from `by`. Returns whether the reported process has changed.
     pub fn set(&mut self, by: NodeId, report: Option<LivenessReport>, now: Instant) -> bool {
         let after = report.as_ref().map(|report| report.process.start);

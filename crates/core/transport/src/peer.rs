@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::{Envelope, NodeId};
 use tokio::sync::{Notify, Semaphore, watch};
@@ -27,6 +28,9 @@ pub(super) struct Peer {
     /// The last target passed to [`Peer::set_target`]. Only a change to it overrides an address
     /// that the peer has advertised since.
     configured: Mutex<PeerTarget>,
+    /// The address to try when the target fails: where the peer was last sighted, or else its
+    /// configured one.
+    pub(super) seed: Mutex<Option<String>>,
     pub(super) control: Arc<Outbox<LatestQueue>>,
     pub(super) bulk: Arc<Outbox<FifoQueue>>,
     pub(super) state: Mutex<LinkState>,
@@ -82,6 +86,7 @@ impl Peer {
             probe_now: Notify::new(),
             announce: Arc::clone(&shared.announce),
             configured: Mutex::new(target.clone()),
+            seed: Mutex::new(config.seeds.get(&node).cloned()),
             target: watch::Sender::new(target),
             control: Arc::new(Outbox::new(usize::MAX, config.frame_bytes_max)),
             bulk: Arc::new(Outbox::new(config.bulk_queue_bytes, config.frame_bytes_max)),
@@ -125,6 +130,19 @@ impl Peer {
             }
             changed
         });
+    }
+
+    /// Records where a directory was sighted, if it is the peer's. The target stays, because the
+    /// process there takes precedence over a clone.
+    pub fn suggest_address(&self, incarnation: Incarnation, address: &str) {
+        let is_elsewhere = {
+            let target = self.target.borrow();
+            target.incarnation == incarnation && target.address != address && !address.is_empty()
+        };
+        if is_elsewhere && self.seed.lock().replace(address.to_owned()).as_deref() != Some(address)
+        {
+            self.probe_now.notify_one();
+        }
     }
 
     /// Cuts the redial delay short when the peer connects: it is up and knows this node.

@@ -169,7 +169,13 @@ impl ControllerContext {
     /// Returns an `AskRequest` from this node. Its receiver need not know this node.
     pub(crate) fn ask_request(&self) -> AskRequest {
         let from_incarnation = self.incarnation.to_bytes().to_vec().into();
-        AskRequest { from_node: self.node_id(), from_incarnation, ..AskRequest::default() }
+        let peer_address = self.node_ctx.config.advertise.to_string();
+        AskRequest {
+            from_node: self.node_id(),
+            from_incarnation,
+            peer_address,
+            ..AskRequest::default()
+        }
     }
 }
 

@@ -27,8 +27,9 @@
 mod ask;
 mod decide;
 pub mod discover;
-mod founding;
+pub mod founding;
 mod join;
+pub mod locate;
 mod resolve;
 #[cfg(test)]
 mod tests;

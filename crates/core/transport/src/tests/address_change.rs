@@ -69,6 +69,28 @@ fn nodes_that_all_moved_find_each_other_by_their_flags() {
     assert_connected(&move_all(&fixture, nodes, vec![listener(), listener(), listener()]));
 }
 
+#[test]
+fn nodes_that_all_moved_find_each_other_through_the_one_that_they_have_sighted() {
+    let (fixture, mut nodes) = cluster(3);
+    let to = [listener(), listener(), listener()];
+    let targets = fixture.targets(&Vec::from_iter(nodes.iter().map(|node| node.address)));
+    nodes.iter_mut().for_each(Node::kill);
+    let start = |(index, listener)| fixture.start(index, listener, &targets, &|_| {});
+    let nodes = Vec::from_iter(to.into_iter().enumerate().map(start));
+    for node in &nodes[1..] {
+        // The second is another directory that claims to be node 1.
+        for sighted in &nodes[..2] {
+            let incarnation = targets[&sighted.id()].incarnation;
+            node.transport.suggest_address(NodeId(1), incarnation, &sighted.address.to_string());
+        }
+    }
+    nodes[1].wait_view(3, "the reported address", |view| {
+        nodes[1].transport.suggest_reported_addresses();
+        view.connected
+    });
+    assert_connected(&nodes);
+}
+
 /// The address that the flags have from long ago: nothing answers there, and nothing refuses.
 #[test]
 fn a_peer_that_ends_is_noticed_at_once_whatever_the_flags_say_of_it() {

@@ -78,6 +78,9 @@ impl AskHandler for BootstrapResponder {
         let is_member = request.from_node != 0 && request.cluster_name.is_empty();
         if is_member && request.map_newer_than.is_some() {
             self.consent.withdraw();
+            if !request.peer_address.is_empty() {
+                *self.consent.caller.lock() = Some(request.peer_address.clone());
+            }
         }
         Box::pin(async {
             wire::AskResponse {

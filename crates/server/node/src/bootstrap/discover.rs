@@ -75,6 +75,10 @@ pub async fn run(
             }
             JoinResult::Wait(why) | JoinResult::Refused(why) => why,
         };
+        let caller = consent.caller.lock().take();
+        if let Some(address) = caller {
+            joiner.learn_from_caller(&address).await;
+        }
         let reason = if joiner.found.is_some() {
             format!("not a member, and waiting to join: {to_join}")
         } else if consent.is_withdrawn() {

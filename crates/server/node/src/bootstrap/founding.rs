@@ -19,6 +19,8 @@ use super::BootstrapPlan;
 pub struct Consent {
     given: AtomicBool,
     withdrawn: AtomicBool,
+    /// The peer address of the member whose request last caused a withdrawal.
+    pub(super) caller: parking_lot::Mutex<Option<String>>,
 }
 
 impl Consent {

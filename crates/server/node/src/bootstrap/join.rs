@@ -92,6 +92,21 @@ impl<'a> Joiner<'a> {
         }
     }
 
+    /// Takes the map of a member that has contacted this node, since no configured address may
+    /// have a member left. The map must have this node's name: otherwise the member was looking for
+    /// an earlier user of the address.
+    pub(super) async fn learn_from_caller(&mut self, address: &str) -> Option<()> {
+        let request = self.complete(AskRequest::default());
+        let asked = quorate_transport::ask(address, request, self.credentials);
+        let response = tokio::time::timeout(JOIN_TIMEOUT, asked).await.ok()?.ok()?;
+        let (formed, map) = (formed_from_wire(&response.formed?).ok()?, response.map?);
+        check_fetched(&map, &formed.cluster_id.to_bytes()).ok()?;
+        let is_ours = formed.cluster_name == self.config.cluster_name
+            && map.node_named(&self.me.name).is_some()
+            && self.found.as_ref().is_none_or(|found| *found == formed);
+        is_ours.then(|| self.known = Some((formed, map)))
+    }
+
     /// Reports that this member's storage has failed. Succeeds once the node is vacant and has been
     /// removed from every group. Until then, the error says what is outstanding.
     pub(super) async fn report_failure(&mut self, identity: &Identity) -> Result<(), String> {
@@ -129,16 +144,21 @@ impl<'a> Joiner<'a> {
         all
     }
 
-    /// Sends `request` to all known addresses and keeps the newest map. Returns what blocks
-    /// joining.
-    async fn ask_all(&mut self, request: AskRequest) -> JoinResult {
-        let request = AskRequest {
+    /// Adds the sender to `request`, and asks for a newer map.
+    fn complete(&self, request: AskRequest) -> AskRequest {
+        AskRequest {
             from_node: self.me.id,
             from_incarnation: self.me.incarnation.clone(),
             cluster_name: self.config.cluster_name.clone(),
             map_newer_than: Some(self.known.as_ref().map_or(0, |(_, map)| map.epoch)),
             ..request
-        };
+        }
+    }
+
+    /// Sends `request` to all known addresses and keeps the newest map. Returns what blocks
+    /// joining.
+    async fn ask_all(&mut self, request: AskRequest) -> JoinResult {
+        let request = self.complete(request);
         let addresses = super::resolve::expand(self.addresses(), tokio::net::lookup_host).await;
         let asked = addresses.iter().map(|address| {
             let asked = quorate_transport::ask(address, request.clone(), self.credentials);

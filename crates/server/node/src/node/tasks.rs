@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use super::{Node, RunningNode};
 use crate::background::{caught_up, disk, gauges, readiness};
+use crate::bootstrap::locate;
 use crate::peers::{EngineInbound, GossipDriver};
 use crate::{limits, replicas};
 
@@ -82,6 +83,8 @@ impl Node {
         tokio::spawn(MapFetcher { ctx: ctx.clone(), map_source: map_source.clone() }.run());
         tokio::spawn(consistency_checker::run(ctx.clone()));
         tokio::spawn(scheduler::run(ctx));
+        let key = self.credentials.clone();
+        self.run_until_stopped(locate::run(node_ctx.clone(), transport.clone(), incarnation, key));
         let gossip = GossipDriver {
             node_ctx: node_ctx.clone(),
             identity: self.identity.clone(),
