@@ -10,6 +10,7 @@
 //! | [`plan`], [`compute_schedule()`] | chooses repairs and rebalancing steps |
 //! | [`forecast()`] | predicts all steps that follow a change |
 //! | [`moves`], [`resharding`] | tracks moves, splits and merges in the map |
+//! | [`awaited_groups`] | the copies for which a new node waits |
 //! | [`Tolerance`] | the failures that the cluster survives |
 //! | [`gaps`] | what backups and mirrors do not protect |
 //! | [`view`] | the cluster's health and problems, from the status of its nodes |
@@ -26,6 +27,7 @@ mod failure;
 mod first_map;
 mod forecast;
 pub mod gaps;
+mod joining;
 mod journals;
 pub mod keyspaces;
 mod matching;
@@ -44,6 +46,7 @@ mod zones;
 pub use constraints::{check_satisfiable, count_misplaced_shards};
 pub use first_map::{BootstrapConfig, META_VOTERS_MAX, first_map, meta_replicas};
 pub use forecast::forecast;
+pub use joining::awaited_groups;
 pub use planner::{
     BlockedReason, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PlanStep, PoolModel,
     ReplicaChange, ShardModel, plan,

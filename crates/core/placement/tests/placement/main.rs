@@ -6,6 +6,8 @@ mod constraints;
 mod crdt;
 mod decommission;
 mod frozen;
+mod joining;
+mod kept_copies;
 mod names;
 mod planner;
 mod tolerance;

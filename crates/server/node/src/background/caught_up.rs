@@ -7,12 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use quorate_datadir::MAP_RECORD;
+use quorate_placement::awaited_groups;
+use quorate_process::exit_on_storage_error;
 use quorate_proto::map::voters;
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::node_context::NodeContext;
 use quorate_router::read;
 use quorate_service::health::Health;
+use quorate_storage::{NodeRecords, StorageError};
 use quorate_transport::{PeerView, Transport};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -21,8 +26,27 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The most groups that are asked for their commit index at once.
 const CONCURRENCY: usize = 64;
 
+/// The node record that is 1 from a join until the node has first caught up, and then 0.
+const JOINING_RECORD: &str = "joining";
+
+/// Records a join, which must precede storing the first map. Only a joining node waits for new
+/// copies: otherwise a restart of all nodes during a long repair would leave none in service.
+pub fn record_join(records: &NodeRecords, joined_epoch: u64) -> Result<(), StorageError> {
+    if joined_epoch != 0 && matches!(records.get(MAP_RECORD), Ok(None)) {
+        records.put(JOINING_RECORD, &[1])?;
+    }
+    Ok(())
+}
+
 /// Reports what the node lacks to `health`, until it lacks nothing.
-pub async fn run(node_ctx: Arc<NodeContext>, transport: Transport, health: Health) {
+pub async fn run(
+    node_ctx: Arc<NodeContext>,
+    transport: Transport,
+    health: Health,
+    records: Arc<NodeRecords>,
+    joined_epoch: u64,
+) {
+    let is_joining = matches!(records.get(JOINING_RECORD), Ok(Some(mark)) if mark == [1]);
     let (started, mut current) = (Instant::now(), BTreeSet::new());
     loop {
         sleep((started.elapsed() / 10).clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX)).await;
@@ -31,11 +55,23 @@ pub async fn run(node_ctx: Arc<NodeContext>, transport: Transport, health: Healt
         }
         // The node may have gained groups while it was down. Without the meta group it has not.
         node_ctx.map_sync.sync(&node_ctx, started).await;
-        let result = check(&node_ctx, &transport, &mut current).await;
+        let mut result = check_rebuilt(&node_ctx);
+        if is_joining {
+            result = result.and_then(|()| check_copied(&node_ctx, joined_epoch));
+        }
+        if result.is_ok() {
+            result = check(&node_ctx, &transport, &mut current).await;
+        }
         health.set_caught_up(result.clone());
         if result.is_ok() {
-            return tracing::info!("node: caught up");
+            break;
         }
+    }
+    tracing::info!("node: caught up");
+    if is_joining
+        && let Ok(Err(error)) = spawn_blocking(move || records.put(JOINING_RECORD, &[0])).await
+    {
+        exit_on_storage_error(&error);
     }
 }
 
@@ -46,7 +82,6 @@ async fn check(
     current: &mut BTreeSet<u64>,
 ) -> Result<(), String> {
     let groups = voting_groups(node_ctx).ok_or("the cluster map is not known yet")?;
-    check_rebuilt(node_ctx)?;
     let others = groups.values().flatten().filter(|node| !node_ctx.members.is_down(**node));
     check_links(&others.copied().collect(), &transport.peers())?;
 
@@ -88,6 +123,17 @@ fn check_rebuilt(node_ctx: &NodeContext) -> Result<(), String> {
     match replicas.filter(|it| it.node_id == node_ctx.node.0 && it.is_lost()).count() {
         0 => Ok(()),
         lost => Err(format!("replicas that are not rebuilt yet: {lost}; see `kvctl moves`")),
+    }
+}
+
+/// A group below its replica count may depend on the node that stops next.
+fn check_copied(node_ctx: &NodeContext, joined_epoch: u64) -> Result<(), String> {
+    let map = node_ctx.map.get().filter(|map| map.epoch() >= joined_epoch);
+    let map = map.ok_or("the cluster map is not known yet")?;
+    let is_up = |node| !node_ctx.members.is_down(NodeId(node));
+    match awaited_groups(map.proto(), node_ctx.node.0, is_up).len() {
+        0 => Ok(()),
+        short => Err(format!("groups that still wait for copies: {short}; see `kvctl moves`")),
     }
 }
 

@@ -32,7 +32,10 @@ use tracing::warn;
 
 use super::tasks::GossipInbox;
 use super::{Node, RunningNode};
-use crate::peers::{self, EngineInbound, EngineOutbox, PeerStatusSource, send_snapshots};
+use crate::background::caught_up;
+use crate::peers::{
+    self, EngineInbound, EngineOutbox, MembershipWatch, PeerStatusSource, send_snapshots,
+};
 use crate::raft_config::raft_config;
 use crate::{address_check, replicas};
 
@@ -52,6 +55,8 @@ impl Node {
     ) -> Result<RunningNode, Fatal> {
         let NodeStorage { sled, budget, records, log, recovered, stores, .. } = storage;
         let NodeStorage { damaged, map, watermarks, promised, last_run, .. } = storage;
+        caught_up::record_join(&records, self.identity.joined_epoch())
+            .map_err(|error| Fatal::from(&error))?;
         let members = |map: &ClusterMap| map.nodes.iter().filter(|node| !node.is_gone()).count();
         let nodes = map.as_ref().map_or(formed.members.len(), members);
         let named_shards = map.as_ref().map_or(0, |map| map.keyspace_shards.len() as u32);

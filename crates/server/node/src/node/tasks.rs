@@ -101,7 +101,7 @@ impl Node {
     /// Starts the tasks that follow the gauges, the disk, the auth state and readiness.
     pub(super) fn start_monitors(
         &self,
-        RunningNode { node_ctx, transport, database, .. }: &RunningNode,
+        RunningNode { node_ctx, transport, records, database, .. }: &RunningNode,
     ) {
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
         let eventual = self.eventual.clone();
@@ -126,6 +126,8 @@ impl Node {
             node_ctx.clone(),
             transport.clone(),
             self.health.clone(),
+            records.clone(),
+            self.identity.joined_epoch(),
         ));
     }
 }
