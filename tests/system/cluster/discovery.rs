@@ -130,6 +130,63 @@ fn wiped_founders_found_nothing_while_an_unlisted_member_reaches_one_of_them() {
 
 #[test]
 #[ignore = "full tier"]
+fn the_last_listed_member_returns_empty_and_then_all_addresses_change() {
+    let mut hosts = Hosts::new();
+    hosts.flags += "--auto-replace";
+    hosts.start(ALL);
+    hosts.wait_caught_up(ALL);
+    hosts.kvctl("put key 1", 0);
+    hosts.kvctl("moves --wait", 0);
+    hosts.kvctl("cluster resize 3 --only a,d,e", 0);
+    hosts.kill("bc");
+    for is_replaced_first in [false, true] {
+        hosts.kvctl("moves --wait", 0);
+        hosts.wipe("a");
+        if is_replaced_first {
+            hosts.kvctl("health --wait", 0);
+            hosts.kvctl("node replace a", 0);
+        }
+        hosts.start("a");
+        hosts.wait_caught_up("a");
+    }
+    hosts.renumber();
+    hosts.start("ade");
+    hosts.wait_caught_up("ade");
+    assert_eq!(hosts.kvctl("get key", 0).trim_end(), "1");
+}
+
+#[test]
+#[ignore = "full tier"]
+fn a_new_node_waits_for_missing_copies_also_after_a_restart() {
+    let mut hosts = Hosts::new();
+    hosts.start("abc");
+    hosts.wait_caught_up("abc");
+    let rows = String::from_iter((0..1000).map(|key| format!("{key}\t{}\n", "v".repeat(20_000))));
+    fs::write(hosts.home.path().join("rows"), rows).unwrap();
+    hosts.kvctl("load rows", 0);
+    hosts.kill("c");
+    hosts.kvctl("health --wait", 0);
+    hosts.kvctl("node remove c --even-so", 0);
+    hosts.flags += "--move-rate 1MiB";
+    let probe = format!("health --caught-up --endpoint {}", hosts.client_address('d'));
+    for _ in 0..2 {
+        hosts.start("d");
+        until("d waits for its copies", TIMEOUT, || {
+            let (code, text) = hosts.run("kvnode", &probe);
+            assert_ne!(code, 0, "{text}");
+            text.contains("still wait for copies").then_some(())
+        });
+        hosts.kill("d");
+    }
+    hosts.flags.clear();
+    hosts.start("d");
+    hosts.wait_caught_up("d");
+    hosts.kill("a");
+    hosts.kvctl("health --wait", 0);
+}
+
+#[test]
+#[ignore = "full tier"]
 fn a_founder_must_be_reachable_at_its_advertised_address() {
     let mut hosts = Hosts::new();
     hosts.start("ab");

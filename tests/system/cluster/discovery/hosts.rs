@@ -105,6 +105,13 @@ impl Hosts {
         directories.filter(|it| it.exists()).for_each(|it| fs::remove_dir_all(it).expect("a wipe"));
     }
 
+    /// Stops all hosts, and gives them other ports.
+    pub fn renumber(&mut self) {
+        self.kill(ALL);
+        // The old ports stay leased, because the nodes still dial them.
+        self.ports.values_mut().for_each(|ports| drop(ports.splice(..0, lease(2))));
+    }
+
     /// Sets the hosts to which `from` cannot connect.
     pub fn cut(&self, from: char, to: &str) {
         let ports = Vec::from_iter(to.chars().map(|it| self.ports[&it][1].number().to_string()));
