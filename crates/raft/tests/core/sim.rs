@@ -25,6 +25,7 @@ mod rng;
 #[expect(clippy::disallowed_types, reason = "it measures real time, and no run depends on that")]
 mod shrink;
 pub mod situations;
+mod sole_member;
 #[expect(clippy::disallowed_types, reason = "it measures real time, and no run depends on that")]
 mod sweep;
 pub mod weather;

@@ -194,6 +194,25 @@ impl Oracle {
         );
     }
 
+    /// Forgets the history that `survivor` lacks, which [`Raft::force_sole_member`] may lose.
+    /// Returns whether that includes committed entries.
+    pub fn continue_from(&mut self, survivor: &Raft) -> bool {
+        let (base, term, before) = (Mark::of(survivor).base, survivor.term(), self.committed.len());
+        self.committed.retain(|&index, (_, entry)| {
+            index <= base.index || survivor.entry_id(index) == Some(entry.id())
+        });
+        self.entries.retain(|id, _| id.term <= term);
+        self.leaders.retain(|led, _| *led <= term);
+        self.highest_commit = survivor.commit();
+        self.commits.clear();
+        self.committed.len() < before
+    }
+
+    /// The committed entries, in order.
+    pub fn log(&self) -> impl Iterator<Item = &Entry> {
+        self.committed.values().map(|(_, entry)| entry)
+    }
+
     /// The stamp of a committed entry; 0 before the first.
     pub fn stamp_of(&self, index: Index) -> u64 {
         self.committed.get(&index).map_or(0, |known| known.1.stamp)

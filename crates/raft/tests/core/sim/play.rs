@@ -30,9 +30,19 @@ pub fn play(plan: &Plan, bugs: Bugs) -> Outcome {
     let config = world.config.clone();
     let mut cluster = Cluster::new(plan.seed, world, Weather { overtaking: true, ..Weather::FAIR });
     let begun = cluster.now;
+    inject_faults(&mut cluster, plan);
+    cluster.heal();
+    serve_again(&mut cluster, &config);
+    lose_leader_at_rest(&mut cluster, &config);
+    let ticks = cluster.now - begun;
+    Outcome { fingerprint: cluster.fingerprint(), ticks, tally: cluster.tally }
+}
+
+/// Runs the ticks of a plan, and leaves its last faults in effect.
+pub fn inject_faults(cluster: &mut Cluster, plan: &Plan) {
     for tick in 0..plan.ticks {
         for action in plan.at(tick) {
-            act(&mut cluster, action);
+            act(cluster, action);
         }
         // Two that believe to lead: one of them must not answer.
         let leaders = cluster.leaders();
@@ -42,11 +52,6 @@ pub fn play(plan: &Plan, bugs: Bugs) -> Outcome {
         }
         cluster.tick();
     }
-    cluster.heal();
-    serve_again(&mut cluster, &config);
-    lose_leader_at_rest(&mut cluster, &config);
-    let ticks = cluster.now - begun;
-    Outcome { fingerprint: cluster.fingerprint(), ticks, tally: cluster.tally }
 }
 
 /// If the group rests when it has nothing to do: then its leader is lost, and the others have to
