@@ -1,8 +1,8 @@
 use quorate_proto::raft::v1::HeldReplica;
-use quorate_proto::v1::{MapMove, MapNode};
+use quorate_proto::v1::{MapMove, MapNode, RecoverShardsRequest};
 
 use super::*;
-use crate::{BootstrapConfig, first_map};
+use crate::{BootstrapConfig, first_map, recovery};
 
 const HIGH: u64 = 1_800_000_000_000_000;
 
@@ -100,4 +100,30 @@ fn a_raise_waits_for_earlier_splits_and_moves() {
     map.moves.clear();
     (0..2).for_each(|_| round(&mut map, 3, 0));
     assert_eq!(below(&map), 0);
+}
+
+#[test]
+fn a_parent_stays_while_it_may_be_the_last_copy() {
+    let mut map = ClusterMap { keyspaces: Vec::new(), ..cluster(1) };
+    let parent = map.shards[0].clone();
+    let replica_id = parent.replicas.iter().find(|it| it.node_id == 3).unwrap().replica_id;
+    add(&mut map, &[parent], Some(SplitPoint::Hash(9)));
+    (0..2).for_each(|_| round(&mut map, 3, 0));
+    let op = map.reshardings[0].clone();
+    assert!(op.has_switched());
+
+    // Node 3 has missed the switch, and the other two are lost.
+    let mut reports = NodeReports::default();
+    assert_eq!(stall_reason(&map, &reports, &op), None, "node 3 may return");
+    let held = HeldReplica { shard: 1, replica_id, applied: 1, ..HeldReplica::default() };
+    reports.by_node.entry(3).or_default().replicas.push(held);
+    reports.assessments.entry(3).or_default();
+    assert_eq!(stall_reason(&map, &reports, &op), None);
+    let request = RecoverShardsRequest { stopped_node_ids: vec![1, 2], ..Default::default() };
+    let refusal = recovery::start(&mut map.clone(), &reports, &request).unwrap_err().message;
+    assert!(refusal.contains("only the old replicas on n3 are left"), "{refusal}");
+
+    reports.by_node.entry(3).or_default().replicas[0].damaged = true;
+    recovery::start(&mut map, &reports, &request).unwrap();
+    assert_eq!(map.reshardings, []);
 }
