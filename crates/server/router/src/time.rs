@@ -5,7 +5,7 @@
 //! leader therefore follows another log time only up to its [`ceiling`].
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quorate_multiraft::Shard;
 use quorate_multiraft::clock::offsets::CEILING_ROOM_MS;
@@ -38,6 +38,12 @@ const FIRST_WITNESS_WAIT: Duration = Duration::from_secs(2);
 #[must_use]
 pub fn now(node_ctx: &NodeContext) -> LogTime {
     LogTime::from_millis(node_ctx.clocks.median_ms(node_ctx.clock.moment()))
+}
+
+/// Like [`now`], for dates in the replicated state.
+#[must_use]
+pub fn system_now(node_ctx: &NodeContext) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(now(node_ctx).millis())
 }
 
 /// The latest log time to which this node's leaders advance on request.

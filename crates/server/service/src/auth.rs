@@ -12,7 +12,6 @@ pub mod records;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use prost::Message;
 use quorate_auth::{AUTH_KEY, Principal, RequiredPermissions, change, export};
@@ -24,6 +23,7 @@ use quorate_proto::v1::{self as wire, AuthMode, AuthReport, AuthState, Failure, 
 use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL};
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::{NodeContext, duration};
+use quorate_router::time::system_now;
 use tonic::{Request, Response, Status};
 
 use self::cache::AuthCache;
@@ -116,7 +116,7 @@ impl AuthService {
             _ => None,
         };
         let apply = |state: &mut AuthState| {
-            change::apply(state, &change, password.clone(), SystemTime::now())
+            change::apply(state, &change, password.clone(), system_now(node_ctx))
         };
         let (report, token) = self.edit(node_ctx, context, apply).await?;
         Ok(wire::ChangeAuthResponse { report: Some(report), token })
@@ -153,7 +153,7 @@ impl AuthService {
         let (report, response) = if request.dry_run {
             let (_, mut state) = records::read(node_ctx, context, AUTH_KEY, 0).await?;
             let response = merge(&mut state)?;
-            change::finalize(&mut state, SystemTime::now())?;
+            change::finalize(&mut state, system_now(node_ctx))?;
             (None, response)
         } else {
             let (report, response) = self.publish(node_ctx, context, merge).await?;
@@ -185,7 +185,7 @@ impl AuthService {
             ));
         }
         let begin = |state: &mut AuthState| {
-            change::apply(state, &Change::Enable(true), None, SystemTime::now())?;
+            change::apply(state, &Change::Enable(true), None, system_now(node_ctx))?;
             Ok(state.enabled_at)
         };
         let (prepared, began_at) = self.publish(node_ctx, context, begin).await?;
@@ -227,7 +227,7 @@ pub(crate) async fn commit<T>(
     loop {
         let (old, mut state) = records::read::<AuthState>(node_ctx, context, AUTH_KEY, 0).await?;
         let result = edit(&mut state)?;
-        change::finalize(&mut state, SystemTime::now())?;
+        change::finalize(&mut state, system_now(node_ctx))?;
         if records::swap(node_ctx, context, AUTH_KEY, old, state.encode_to_vec().into()).await? {
             return Ok((state.revision, result));
         }

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -21,6 +21,7 @@ use quorate_proto::v1::{AuthMode, AuthState, Failure, Reason};
 use quorate_proto::version::AUTH_LEVEL;
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
+use quorate_router::time::system_now;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use tracing::{debug, info, warn};
@@ -177,7 +178,7 @@ impl AuthCache {
         let resets = is_enforced
             && self.0.reset_of == state.enabled_at
             && is_reset(&node_ctx, state.enabled_at).await;
-        let rotates = leads && is_enforced && change::is_key_due(&state, SystemTime::now());
+        let rotates = leads && is_enforced && change::is_key_due(&state, system_now(&node_ctx));
         if !resets && !rotates {
             return;
         }
