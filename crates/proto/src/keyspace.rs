@@ -8,8 +8,8 @@ use bytes::Bytes;
 use crate::duration::non_negative;
 use crate::limits::{KEYSPACE_NAME_BYTES_MAX, RETENTION_BYTES_DEFAULT};
 use crate::v1::{
-    ClusterMap, KeyspaceMode, KeyspaceSettings, LabelMatch, ListPartition, MapKeyspace,
-    MapKeyspaceState, MapNode, MapShard, Partitioner, Placement,
+    ClusterMap, HistoryHold, KeyspaceMode, KeyspaceSettings, LabelMatch, ListPartition,
+    MapKeyspace, MapKeyspaceState, MapNode, MapShard, Partitioner, Placement,
 };
 use crate::version::DEMAND_LEVEL;
 
@@ -110,6 +110,22 @@ impl ClusterMap {
     }
 }
 
+impl HistoryHold {
+    /// Returns whether the hold keeps nothing until it is renewed: it is overrun, and its owner
+    /// cannot continue from a later time.
+    #[must_use]
+    pub fn is_spent(&self) -> bool {
+        self.overrun && self.checked_from_ms <= self.time_ms()
+    }
+
+    /// Returns `time` in Unix milliseconds, at least 1. As `checked_from_ms`, it says that the
+    /// owner has no later time from which to continue.
+    #[must_use]
+    pub fn time_ms(&self) -> u64 {
+        (self.time >> 16).max(1)
+    }
+}
+
 impl MapKeyspace {
     /// Returns the settings, or the defaults if there are none.
     #[must_use]
@@ -138,10 +154,10 @@ impl MapKeyspace {
         self.recording_demand != 0 && self.settings().retention.is_none()
     }
 
-    /// Returns the log time of the oldest hold, after which changes are kept.
+    /// Returns the log time of the oldest hold that is not spent, after which changes are kept.
     #[must_use]
     pub fn held_after(&self) -> Option<u64> {
-        self.holds.iter().map(|hold| hold.time).min()
+        self.holds.iter().filter(|hold| !hold.is_spent()).map(|hold| hold.time).min()
     }
 
     /// Returns the partition to which a shard of this list keyspace belongs.

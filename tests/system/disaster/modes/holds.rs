@@ -58,4 +58,8 @@ async fn a_hold_outlasts_the_retention_but_not_the_size_limit() {
     assert_eq!(client.get("k").at(second).await.unwrap().value, "2");
     fill(&client, "more", 400).await;
     wait_compacted(&client, second).await;
+
+    // The overrun hold keeps nothing more, although there is room again.
+    kvctl(&cluster, "keyspace alter default --retention-bytes 1GiB", 0);
+    wait_compacted(&client, put(&client, "4").await - 1).await;
 }

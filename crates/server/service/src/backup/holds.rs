@@ -127,8 +127,11 @@ impl<'a> HoldChange<'a> {
         };
         // A hold that starts now precedes the recording, so only a given time can be checked.
         if lists_gaps && (self.request.time != 0 || hold.checked_from_ms != 0) {
-            let delay_ms = if self.request.trailing { TRAILING_MS } else { 0 };
-            hold.checked_from_ms = self.now.millis() + delay_ms;
+            hold.checked_from_ms = match self.request {
+                HoldRequest { trailing: true, .. } => self.now.millis() + TRAILING_MS,
+                HoldRequest { time: 0, .. } => self.now.millis(),
+                _ => hold.time_ms(),
+            };
         }
         let evictable = (0..holds.len()).filter(|at| holds[*at].name != STANDBY_HOLD);
         let first = evictable.min_by_key(|at| holds[*at].expires_at_ms);

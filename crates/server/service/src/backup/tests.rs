@@ -10,7 +10,7 @@ use quorate_proto::v1::{
     ClusterMap, CrdtType, Failure, HoldRequest, MapKeyspace, MirrorCheckpoint, Reason,
     SetModeRequest, UnknownPeriod,
 };
-use quorate_proto::version::PERIOD_LEVEL;
+use quorate_proto::version::{GAP_LEVEL, PERIOD_LEVEL};
 use quorate_state_machine::LogTime;
 
 use super::holds::HoldChange;
@@ -56,6 +56,19 @@ fn a_renewal_keeps_the_time_and_the_last_backup() {
     let keyspaces = vec!["dropped".into(), "a".into()];
     hold(&mut map, &HoldRequest { keyspaces, release: true, ..holding("h", 1) }).unwrap();
     assert!(!map.keyspaces[0].records_changes());
+}
+
+#[test]
+fn an_overrun_hold_keeps_nothing_until_its_owner_returns() {
+    let (mut map, time) = (ClusterMap { cluster_version: GAP_LEVEL, ..map_in(Active) }, NOW.0 / 2);
+    for (trailing, kept) in [(true, Some(time)), (false, None)] {
+        hold(&mut map, &HoldRequest { time, trailing, ..holding("h", 9) }).unwrap();
+        assert_eq!(map.keyspaces[0].held_after(), Some(time));
+        map.keyspaces[0].holds[0].overrun = true;
+        assert_eq!(map.keyspaces[0].held_after(), kept);
+    }
+    hold(&mut map, &holding("h", 9)).unwrap();
+    assert_eq!(map.keyspaces[0].held_after(), Some(time));
 }
 
 #[test]

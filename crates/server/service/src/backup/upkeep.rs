@@ -32,6 +32,10 @@ const LIFETIME: Duration = DEMAND_RETENTION.saturating_add(RENEWAL_AGE);
 /// How long the gap of a backup is reported.
 const GAP_LIFETIME: Duration = Duration::from_secs(24 * 3_600);
 
+/// A backup renews its hold this often during a copy, which may still read shards that have lost
+/// nothing.
+const HOLD_RENEWAL_MS: u64 = 600_000;
+
 /// Runs on every node, until it is dropped.
 pub async fn run(node_ctx: Arc<NodeContext>, swapper: KeyspaceSwapper) {
     let editor = MapEditor { node_ctx: node_ctx.clone(), swapper };
@@ -89,6 +93,13 @@ impl Upkeep {
             for hold in &mut new.holds {
                 let is_checked = (1..=self.now.millis()).contains(&hold.checked_from_ms);
                 hold.overrun |= is_checked && compacted > hold.time;
+                // The owner of a trailing hold may have read on until `checked_from_ms`.
+                if hold.overrun
+                    && LogTime(compacted).millis() > hold.checked_from_ms
+                    && self.now.millis() > hold.checked_from_ms + HOLD_RENEWAL_MS
+                {
+                    hold.checked_from_ms = hold.time_ms();
+                }
             }
             let oldest_ms = self.now.millis().saturating_sub(GAP_LIFETIME.as_millis() as u64);
             new.backup_gap
@@ -115,6 +126,7 @@ impl Upkeep {
 
 #[cfg(test)]
 mod tests {
+    use quorate_proto::v1::HistoryHold;
     use quorate_proto::version::DEMAND_LEVEL;
 
     use super::*;
@@ -130,6 +142,23 @@ mod tests {
             tokio::time::advance(POLL_INTERVAL).await;
         }
         changes
+    }
+
+    #[test]
+    fn a_trailing_hold_is_spent_once_its_owner_cannot_continue() {
+        let time = LogTime::from_millis(1_000).0;
+        let holds = vec![HistoryHold { time, checked_from_ms: 5_000, ..Default::default() }];
+        let keyspaces = vec![MapKeyspace { id: 1, holds, ..Default::default() }];
+        let map = ClusterMap { keyspaces, ..Default::default() };
+        for (compacted_ms, now_ms, is_spent) in
+            [(4_000, 900_000, false), (6_000, 7_000, false), (6_000, 900_000, true)]
+        {
+            let compacted = [(1, LogTime::from_millis(compacted_ms).0)].into();
+            let now = LogTime::from_millis(now_ms);
+            let edited = Upkeep { now, compacted, ..Default::default() }.edit(&map);
+            let hold = &edited[0].holds[0];
+            assert_eq!((hold.overrun, hold.is_spent()), (true, is_spent));
+        }
     }
 
     #[tokio::test(start_paused = true)]
