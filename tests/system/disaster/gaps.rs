@@ -67,14 +67,14 @@ async fn a_hold_exceeds_the_default_limit_but_not_an_explicit_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn a_hold_gives_way_before_the_disk_of_a_leader_or_follower_is_full() {
+async fn a_hold_gives_way_before_the_disks_of_a_majority_are_full() {
     if !met("a_hold_gives_way", Need::LoopMount) {
         return;
     }
-    for leader in [1, 2] {
-        let disk = SmallDisk::new(620 << 20);
+    for leader in [1, 3] {
+        let disks = [(); 2].map(|()| SmallDisk::new(620 << 20));
         let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
-        cluster.set_data_dir(1, disk.path().to_owned());
+        (1..).zip(&disks).for_each(|(id, disk)| cluster.set_data_dir(id, disk.path().to_owned()));
         cluster.start_all().await;
         kvctl(&cluster, &format!("transfer 1 {leader}"));
         kvctl(&cluster, &format!("backup create {}", location(&cluster)));

@@ -5,7 +5,7 @@ mod probes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::raft::v1::{GossipKind, GossipMessage, GossipRecord};
+use quorate_proto::raft::v1::{DiskShortage, GossipKind, GossipMessage, GossipRecord};
 use quorate_proto::v1::MemberState;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -117,10 +117,10 @@ impl Detector {
         }
     }
 
-    /// Reports whether this node's disk is close to its reserve.
-    pub fn set_disk_tight(&mut self, is_tight: bool) {
-        if is_tight != self.own.disk_tight {
-            self.revise(|own| own.disk_tight = is_tight);
+    /// Reports what this node needs if its disk is close to its reserve.
+    pub fn set_disk_shortage(&mut self, shortage: Option<DiskShortage>) {
+        if shortage != self.own.disk_shortage {
+            self.revise(|own| (own.disk_tight, own.disk_shortage) = (shortage.is_some(), shortage));
         }
     }
 

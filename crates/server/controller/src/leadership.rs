@@ -1,4 +1,4 @@
-//! Leader placement: transfers leaderships to preferred nodes, and away from slow disks,
+//! Leader placement: transfers leaderships to preferred nodes, and away from slow or full disks,
 //! non-serving replicas and draining nodes.
 
 mod slow_disk;
@@ -12,6 +12,7 @@ use quorate_proto::raft::v1::Departure;
 use quorate_proto::v1::NodePhase;
 use quorate_raft::{GroupId, NodeId, ProgressKind, Replica, ReplicaId, Status, Term};
 use quorate_router::node_context::NodeContext;
+use quorate_storage::DiskLevel;
 use quorate_transport::{PeerView, Transport};
 use tracing::{debug, info, warn};
 
@@ -36,6 +37,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between evictions for a slow disk. A new leader needs a few writes to take
 /// over.
 const EVICT_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a node with a full disk waits before it transfers to one that is close to its reserve.
+/// Equal disks fill together, and gossip takes a moment to say so.
+const DISK_REPORT_WAIT: Duration = Duration::from_secs(3);
 
 /// Runs leader placement until the node exits.
 pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
@@ -45,6 +49,8 @@ pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
     let mut detector = SlowDiskDetector::default();
     let (mut preferred, mut non_serving) = (TransferHistory::default(), TransferHistory::default());
     let mut terms = ObservedTerms::default();
+    let (mut full_disk, mut level) = (TransferHistory::default(), DiskLevel::Ok);
+    let mut level_since = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if node_ctx.lifecycle.phase() == NodePhase::Draining {
@@ -61,6 +67,13 @@ pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
             warn!("disk: slower than those of others; transferring all leaderships");
             evict_leaders(&node_ctx).await;
         }
+        if level != node_ctx.disk.level() {
+            (full_disk, level) = (TransferHistory::default(), node_ctx.disk.level());
+            level_since = Instant::now();
+        }
+        if level != DiskLevel::Ok {
+            evict_for_space(&node_ctx, level, level_since, &mut full_disk).await;
+        }
         if busy > slow_disk {
             continue;
         }
@@ -68,6 +81,34 @@ pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
         if last_check.elapsed() >= PREFER_INTERVAL {
             last_check = Instant::now();
             transfer_to_preferred(&node_ctx, &peers, &mut preferred, &mut terms).await;
+        }
+    }
+}
+
+/// Transfers leaderships, even pinned ones, to voters whose disks are at a better level than
+/// `level`. Nothing moves between disks that are equally full.
+async fn evict_for_space(
+    node_ctx: &NodeContext,
+    level: DiskLevel,
+    since: Instant,
+    history: &mut TransferHistory,
+) {
+    let is_due = |shard: &Arc<Shard>| shard.leadership().is_leader && history.is_due(shard.group);
+    if !node_ctx.engine.shards().all().values().any(is_due) {
+        return;
+    }
+    let (members, is_recent) = (&node_ctx.members, since.elapsed() < DISK_REPORT_WAIT);
+    let without = ineligible_or(node_ctx, |node| {
+        members.disk_level(node) >= level || is_recent && members.disk_shortage(node).is_some()
+    });
+    let groups = node_ctx.engine.status().await;
+    let targets = best_targets(&groups, &without);
+    for (group, status) in &groups {
+        let Some(&to) = targets.get(group) else { continue };
+        if history.is_due(*group) && caught_up(status, to) {
+            info!(shard = group.0, to = to.0, "leader: transferring, the disk reserve is in use");
+            history.record(*group);
+            drop(node_ctx.engine.transfer(*group, to));
         }
     }
 }
@@ -136,6 +177,7 @@ async fn transfer_to_preferred(
             || !serves
             || !caught_up(&status, replica)
             || (node_ctx.is_draining)(node)
+            || node_ctx.members.disk_level(node) != DiskLevel::Ok
         {
             continue;
         }
@@ -196,9 +238,11 @@ fn best_targets(
     status.iter().filter_map(of_group).collect()
 }
 
-/// Transfers each of this node's leaderships to its most up-to-date follower, if any.
-pub async fn evict_leaders(node_ctx: &NodeContext) {
-    for (group, replica) in best_targets(&node_ctx.engine.status().await, &ineligible(node_ctx)) {
+/// Transfers each of this node's leaderships to its most up-to-date follower that has disk space.
+async fn evict_leaders(node_ctx: &NodeContext) {
+    let level = node_ctx.disk.level();
+    let without = ineligible_or(node_ctx, |node| node_ctx.members.disk_level(node) > level);
+    for (group, replica) in best_targets(&node_ctx.engine.status().await, &without) {
         drop(node_ctx.engine.transfer(group, replica));
     }
 }
@@ -225,10 +269,16 @@ pub async fn drain_leaders(node_ctx: &NodeContext, transport: &Transport) {
 
 /// Returns the replicas that must not become leaders: non-voters and those on draining nodes.
 fn ineligible(node_ctx: &NodeContext) -> BTreeSet<ReplicaId> {
+    ineligible_or(node_ctx, |_| false)
+}
+
+/// Like [`ineligible`], plus the replicas on nodes that are unfit.
+fn ineligible_or(node_ctx: &NodeContext, is_unfit: impl Fn(NodeId) -> bool) -> BTreeSet<ReplicaId> {
+    let is_excluded = |node| (node_ctx.is_draining)(node) || is_unfit(node);
     let Some(map) = node_ctx.map.get() else { return BTreeSet::new() };
     let replicas = map.proto().groups().flat_map(|(_, replicas)| replicas);
-    let ineligible = replicas
-        .filter(|replica| !replica.is_voter() || (node_ctx.is_draining)(NodeId(replica.node_id)));
+    let ineligible =
+        replicas.filter(|replica| !replica.is_voter() || is_excluded(NodeId(replica.node_id)));
     ineligible.map(|replica| ReplicaId(replica.replica_id)).collect()
 }
 
@@ -256,18 +306,16 @@ impl TransferHistory {
 
     /// Returns whether the backoff allows offering `group` to a node that connected at `since`.
     fn may_offer(&mut self, group: GroupId, since: Instant) -> bool {
-        match self.last(group) {
-            None => true,
-            Some(last) if last < since => {
-                self.by_group.remove(&group);
-                true
-            }
-            Some(last) => {
-                let checks =
-                    2u32.saturating_pow(self.count(group) as u32).min(OFFER_BACKOFF_POLLS_MAX);
-                last.elapsed() >= PREFER_INTERVAL * checks
-            }
+        if self.last(group).is_some_and(|last| last < since) {
+            self.by_group.remove(&group);
         }
+        self.is_due(group)
+    }
+
+    /// Returns whether the backoff since the last transfer of `group` has passed.
+    fn is_due(&self, group: GroupId) -> bool {
+        let checks = 2u32.saturating_pow(self.count(group) as u32).min(OFFER_BACKOFF_POLLS_MAX);
+        self.last(group).is_none_or(|last| last.elapsed() >= PREFER_INTERVAL * checks)
     }
 
     fn last(&self, group: GroupId) -> Option<Instant> {

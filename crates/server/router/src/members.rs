@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use quorate_proto::raft::v1::GossipRecord;
-use quorate_proto::v1::{MemberState, MemberStatus};
+use quorate_proto::limits::RETENTION_BYTES_DEFAULT;
+use quorate_proto::map::voters;
+use quorate_proto::raft::v1::{DiskShortage, GossipRecord};
+use quorate_proto::v1::{DiskLevel, MapReplica, MemberState, MemberStatus};
 use quorate_raft::NodeId;
 use tokio::time::Instant;
 
@@ -18,6 +21,7 @@ const LOADED_PERCENT: u32 = 80;
 #[derive(Debug, Default)]
 pub struct MemberHints {
     hints: ArcSwap<BTreeMap<NodeId, Hint>>,
+    has_tight_disk: AtomicBool,
     /// How long the last direct probe of each node took.
     pub round_trips: Mutex<BTreeMap<NodeId, Duration>>,
 }
@@ -43,7 +47,10 @@ impl MemberHints {
                 .then(|| known.and_then(|it| it.absent_since).unwrap_or(now));
             (node, Hint { record: record.clone(), state_since, absent_since })
         });
-        self.hints.store(Arc::new(hints.collect()));
+        let hints: BTreeMap<_, _> = hints.collect();
+        let has_tight_disk = hints.values().any(|hint| hint.record.disk_tight);
+        self.hints.store(Arc::new(hints));
+        self.has_tight_disk.store(has_tight_disk, Ordering::Relaxed);
     }
 
     /// Returns a node's liveness, or `None` if gossip does not cover it.
@@ -64,10 +71,50 @@ impl MemberHints {
         self.hints.load().get(&node).is_some_and(|hint| hint.record.load >= LOADED_PERCENT)
     }
 
-    /// Returns whether a running node's disk is close to its reserve.
+    /// Returns whether any node's disk is close to its reserve. It is cheap enough for every write.
     #[must_use]
-    pub fn is_disk_tight(&self, node: NodeId) -> bool {
-        self.hints.load().get(&node).is_some_and(|it| it.record.disk_tight) && !self.is_down(node)
+    pub fn has_tight_disk(&self) -> bool {
+        self.has_tight_disk.load(Ordering::Relaxed)
+    }
+
+    /// Returns what a running node needs if its disk is close to its reserve.
+    #[must_use]
+    pub fn disk_shortage(&self, node: NodeId) -> Option<DiskShortage> {
+        let hints = self.hints.load();
+        let hint = hints.get(&node).filter(|it| it.record.disk_tight && !self.is_down(node))?;
+        // An older node gives no details.
+        Some(hint.record.disk_shortage.unwrap_or(DiskShortage {
+            soft_history_limit: Some(RETENTION_BYTES_DEFAULT),
+            ..DiskShortage::default()
+        }))
+    }
+
+    /// Returns the level of a node's disk, which is `Ok` unless the node has reported another.
+    #[must_use]
+    pub fn disk_level(&self, node: NodeId) -> quorate_storage::DiskLevel {
+        match self.disk_shortage(node).unwrap_or_default().level() {
+            DiskLevel::Unspecified | DiskLevel::Ok => quorate_storage::DiskLevel::Ok,
+            DiskLevel::Low => quorate_storage::DiskLevel::Low,
+            DiskLevel::Critical => quorate_storage::DiskLevel::Critical,
+        }
+    }
+
+    /// Returns a follower whose reserve is in use, if the group has no majority without those.
+    pub(crate) fn needed_full_disk(
+        &self,
+        replicas: &[MapReplica],
+        leader: NodeId,
+    ) -> Option<NodeId> {
+        let followers = || voters(replicas).map(|it| NodeId(it.node_id)).filter(|it| *it != leader);
+        let is_full = |node: &NodeId| self.disk_level(*node) != quorate_storage::DiskLevel::Ok;
+        let lacking = followers().filter(|node| is_full(node) || self.is_down(*node)).count();
+        followers().find(is_full).filter(|_| lacking * 2 >= voters(replicas).count())
+    }
+
+    /// Returns whether a node is down and was last alive at least `period` ago.
+    #[must_use]
+    pub fn is_down_for(&self, node: NodeId, period: Duration) -> bool {
+        self.is_down(node) && self.allows_repair(node, period)
     }
 
     /// Returns whether a node is down and was last alive at least `period` ago. Gossip does not
@@ -108,6 +155,25 @@ impl MemberHints {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_follower_matters_only_if_the_majority_needs_it() {
+        let replicas = [1, 2, 3].map(|node_id| MapReplica { node_id, ..Default::default() });
+        let needed = |full: &[u64], down: &[u64]| {
+            let low = DiskShortage { level: DiskLevel::Low.into(), ..Default::default() };
+            let hints = MemberHints::default();
+            hints.publish(&[1, 2, 3].map(|node_id| {
+                let state =
+                    if down.contains(&node_id) { MemberState::Down } else { MemberState::Alive };
+                let (state, disk_tight) = (state.into(), full.contains(&node_id));
+                let disk_shortage = disk_tight.then_some(low);
+                GossipRecord { node_id, state, disk_tight, disk_shortage, ..Default::default() }
+            }));
+            hints.needed_full_disk(&replicas, NodeId(1))
+        };
+        assert_eq!([needed(&[2], &[]), needed(&[], &[2, 3]), needed(&[2], &[2])], [None; 3]);
+        assert_eq!([needed(&[2, 3], &[]), needed(&[2], &[3])], [Some(NodeId(2)); 2]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn repair_needs_a_node_that_is_down_and_was_absent_for_the_whole_period() {

@@ -260,6 +260,27 @@ impl NodeContext {
         Err(retry_after(self.failure(Reason::DiskFull, message), 1_000))
     }
 
+    /// Like [`Self::check_disk`], for the leader of `shard`. New values must also fit on a majority
+    /// of its voters, which would otherwise fill up until they stop.
+    ///
+    /// # Errors
+    /// DISK_FULL, with a retry delay.
+    pub fn check_disks(&self, shard: u64, frees_space: bool) -> Result<(), Failure> {
+        self.check_disk(frees_space)?;
+        if frees_space || !self.members.has_tight_disk() {
+            return Ok(());
+        }
+        let map = self.map()?;
+        let owner = map.shard(GroupId(shard));
+        let full = owner.and_then(|it| self.members.needed_full_disk(&it.replicas, self.node));
+        let Some(NodeId(node)) = full else { return Ok(()) };
+        let message = format!(
+            "disk reserve in use on node {node}, which shard {shard} needs for a majority: only \
+             deletes are accepted"
+        );
+        Err(retry_after(self.failure(Reason::DiskFull, message), 1_000))
+    }
+
     /// Checks that a quorum will remain to commit a new write. Draining nodes only acknowledge
     /// writes that are already in flight.
     ///

@@ -176,7 +176,7 @@ async fn write_to(
                         .await?;
                 }
                 node_ctx.check_quorum(owner)?;
-                node_ctx.check_disk(command.may_use_reserve())?;
+                node_ctx.check_disks(owner.id, command.may_use_reserve())?;
                 shard.stats.accesses.record(command.key());
                 if command.program().is_some() {
                     Box::pin(command.find_ended_leases(node_ctx, context, shard)).await?;

@@ -63,7 +63,7 @@ impl DataContext {
         if !self.leads(shard) {
             return self.protocol.prepare_shard(request).await;
         }
-        let room = match self.node_ctx.check_disk(!request.stores_values) {
+        let room = match self.node_ctx.check_disks(shard, !request.stores_values) {
             Ok(()) => self.node_ctx.wait_for_room(shard, bytes, Instant::now() + ROOM_WAIT).await,
             Err(failure) => Err(failure),
         };

@@ -5,26 +5,27 @@
 //! memory, and lets the shard stay quiescent.
 
 mod policy;
+mod space;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use quorate_proto::limits::{RETENTION_BYTES_DEFAULT, TTL_MAX};
+use quorate_proto::limits::TTL_MAX;
 use quorate_proto::raft::v1::{HistorySettings, ModeSettings, Tick, TrimHistory};
-use quorate_proto::v1::{ClusterMap, Failure, MapShard, Partitioner};
+use quorate_proto::v1::{Failure, MapShard, Partitioner};
 use quorate_proto::version::{GAP_LEVEL, SUCCESSION_LEVEL};
-use quorate_raft::{GroupId, NodeId};
+use quorate_raft::GroupId;
 use quorate_router::cut::{resume_margin, retention_of};
 use quorate_router::jobs::Job;
 use quorate_router::led::LedShard;
 use quorate_router::time;
 use quorate_state_machine::{LogTime, command};
-use quorate_storage::DiskLevel;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use policy::{Limits, Retained, Trim, Window};
+use space::DiskLimits;
 
 use crate::environment::DataContext;
 use crate::passes::Passes;
@@ -35,16 +36,24 @@ const TRIM_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The pause between the Ticks of a shrinking backlog while checkpoints are behind.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(500);
 
+/// How long a map that the meta group has confirmed is used for trims.
+const MAP_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// How long a step waits for that confirmation, and the pause after it has failed.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
+
 /// The sweeper's state for the change history.
 pub(crate) struct Retention {
     ctx: Arc<DataContext>,
+    disks: Arc<DiskLimits>,
     /// The shards to examine at the next poll.
     polled: BTreeSet<GroupId>,
 }
 
 impl Retention {
     pub fn new(ctx: Arc<DataContext>) -> Self {
-        Self { ctx, polled: BTreeSet::new() }
+        Self { ctx, disks: Arc::default(), polled: BTreeSet::new() }
     }
 
     /// Starts a pass if the shard needs one.
@@ -52,8 +61,9 @@ impl Retention {
         if passes.is_running(Job::Retention, led.shard.group) {
             return;
         }
-        if next_step(led).is_some() {
-            passes.start(Job::Retention, led, run_pass(self.ctx.clone(), led.clone()));
+        if next_step(led, &self.disks, true).is_some() {
+            let pass = run_pass(self.ctx.clone(), self.disks.clone(), led.clone());
+            passes.start(Job::Retention, led, pass);
         } else if led.shard.watermark().history.oldest.is_some() {
             self.poll_soon(led.shard.group);
         }
@@ -73,7 +83,9 @@ enum Step {
     Trim(Trim),
 }
 
-fn next_step(led: &LedShard) -> Option<Step> {
+/// Unless `trusts_map`, changes are dropped only for disk space, because a newer map may have a
+/// hold or a longer retention.
+fn next_step(led: &LedShard, disks: &DiskLimits, trusts_map: bool) -> Option<Step> {
     let (map, watermark) = (led.node_ctx.map.get()?, led.shard.watermark());
     let keyspace = map.proto().keyspace(led.shard.span.keyspace())?;
     let settings = keyspace.settings();
@@ -96,6 +108,7 @@ fn next_step(led: &LedShard) -> Option<Step> {
             && keyspace.min_revision > 0
             && map.proto().shards_in(keyspace.id).iter().all(MapShard::is_creating),
     });
+    let recording = recording.filter(|it| trusts_map || it.recording || !history.recording);
     let mode = (watermark.mode.epoch < keyspace.mode_epoch)
         .then_some(ModeSettings { mode: keyspace.mode, mode_epoch: keyspace.mode_epoch });
     if recording.is_some() || mode.is_some() {
@@ -120,29 +133,45 @@ fn next_step(led: &LedShard) -> Option<Step> {
         hold_exceeds_bytes: settings.retention_bytes == 0 && map.cluster_version() >= GAP_LEVEL,
         bytes: settings.history_bytes_max(),
     };
-    if led.node_ctx.disk.level() != DiskLevel::Ok {
-        limits.shrink_to(0);
-    } else if let Some(room) = room(led, map.proto()).filter(|room| retained.bytes > *room) {
+    let room = disks.room(&led.node_ctx.members, map.proto(), led.node_ctx.node, led.shard.group.0);
+    let is_exceeded = |room: &u64| retained.bytes > *room;
+    if !trusts_map {
+        limits = Limits::NONE;
+    } else if let Some(room) = room.soft.filter(is_exceeded) {
         // Only the history that the operator has configured may use up the disk.
         match settings.history_retention() {
             Some(_) => limits.held_after = None,
             None => limits.shrink_to(room),
         }
     }
+    if let Some(room) = room.hard.filter(is_exceeded) {
+        limits.shrink_to(room);
+    }
     // No change is old by this node's clock alone.
     let now_ms = led.clocks().map_or(0, |clocks| clocks.fire_ms);
     limits.trim(&retained, now_ms).map(Step::Trim)
 }
 
-/// Returns how much history the shard has room for, if a replica's disk is close to its reserve.
-fn room(led: &LedShard, map: &ClusterMap) -> Option<u64> {
-    let node_ctx = &led.node_ctx;
-    let share = |bytes| bytes / node_ctx.engine.shards().all().len().max(1) as u64;
-    let own = node_ctx.disk.scarce_bytes().map(share);
-    // One full follower refuses no write, so it must not end every backup chain and mirror.
-    let mut nodes = map.replicas_of(led.shard.group.0).iter().map(|it| NodeId(it.node_id));
-    let is_tight = nodes.any(|it| it != node_ctx.node && node_ctx.members.is_disk_tight(it));
-    own.into_iter().chain(is_tight.then_some(RETENTION_BYTES_DEFAULT)).min()
+/// Returns the next step, after bringing the map up to date if the step would drop changes.
+async fn confirmed_step(led: &LedShard, disks: &DiskLimits) -> Option<Step> {
+    let (now, records) = (Instant::now(), led.shard.watermark().history.recording);
+    let since = match next_step(led, disks, true)? {
+        Step::Trim(_) if records => now.checked_sub(MAP_AGE_MAX).unwrap_or(now),
+        Step::Configure(Tick { settings: Some(new), .. }) if records && !new.recording => now,
+        step => return Some(step),
+    };
+    // A trim that a disk needs does not wait for the meta group, which may need that disk too.
+    if let Some(Step::Trim(trim)) = next_step(led, disks, false)
+        && trim.free_bytes > 0
+    {
+        return Some(Step::Trim(trim));
+    }
+    let sync = led.node_ctx.map_sync.sync(&led.node_ctx, since);
+    let is_current = timeout(CONFIRM_TIMEOUT, sync).await == Ok(true);
+    if !is_current {
+        sleep(CONFIRM_PAUSE).await;
+    }
+    next_step(led, disks, is_current).filter(|_| led.is_led())
 }
 
 fn history_bytes(led: &LedShard) -> u64 {
@@ -150,7 +179,11 @@ fn history_bytes(led: &LedShard) -> u64 {
 }
 
 /// Works on a shard until nothing is due or a step has no effect.
-async fn run_pass(ctx: Arc<DataContext>, led: LedShard) -> Result<(), Failure> {
+async fn run_pass(
+    ctx: Arc<DataContext>,
+    disks: Arc<DiskLimits>,
+    led: LedShard,
+) -> Result<(), Failure> {
     let mut window = Window::default();
     let state = || {
         let now = led.shard.watermark();
@@ -158,7 +191,7 @@ async fn run_pass(ctx: Arc<DataContext>, led: LedShard) -> Result<(), Failure> {
     };
     while led.is_led() {
         let before = state();
-        match next_step(&led) {
+        match confirmed_step(&led, &disks).await {
             Some(Step::Configure(tick)) => propose(&led, tick).await?,
             Some(Step::Trim(trim)) => run_trim(&ctx, &led, trim, &mut window).await?,
             None => break,

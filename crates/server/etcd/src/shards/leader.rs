@@ -53,6 +53,6 @@ impl Leader<'_> {
         }
         check_mode_applied(keyspace, shard)?;
         node_ctx.check_quorum(owner)?;
-        node_ctx.check_disk(!stores)
+        node_ctx.check_disks(owner.id, !stores)
     }
 }

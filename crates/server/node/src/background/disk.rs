@@ -1,11 +1,10 @@
-//! Monitors disk usage and transfers leaderships away when space runs low.
+//! Monitors disk usage.
 
 use std::fs::{self, DirEntry};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_controller::leadership::evict_leaders;
 use quorate_router::node_context::NodeContext;
 use quorate_service::cluster::disk_status;
 use quorate_service::health::Health;
@@ -17,8 +16,7 @@ use crate::metrics::Metrics;
 /// Interval of the measurements.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Publishes disk usage and evicts all leaders when free space falls to the reserve. The disk level
-/// itself is updated on every sync.
+/// Publishes disk usage. The disk level itself is updated on every sync.
 pub(crate) async fn run(
     node_ctx: Arc<NodeContext>,
     metrics: Arc<Metrics>,
@@ -48,11 +46,6 @@ pub(crate) async fn run(
             let reusable = node_ctx.disk.reusable_bytes();
             let (level, before) = (level.name(), before.name());
             warn!(free, room = reusable, reserve, level, before, "disk: level changed");
-        }
-        if before == DiskLevel::Ok && level > DiskLevel::Ok {
-            // Only on crossing the threshold: if all nodes are low on space, none is a better
-            // leader.
-            evict_leaders(&node_ctx).await;
         }
         before = level;
         metrics.node.disk_used_bytes.set(used as i64);

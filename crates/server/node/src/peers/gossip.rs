@@ -1,5 +1,7 @@
 //! Drives the failure detector, and publishes its view as the node's member hints.
 
+mod shortage;
+
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -21,6 +23,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tracing::info;
 
+use self::shortage::ShortageMeter;
 use crate::metrics::Metrics;
 
 /// The limit on received messages that wait for the driver. More are dropped.
@@ -64,6 +67,7 @@ impl GossipDriver {
         let (mut measurements, mut cpu) = (interval(USAGE_INTERVAL), CpuMeter::default());
         let (mut published, mut has_left, mut pings) = (0, false, Pings::new());
         let mut published_at = Instant::now();
+        let mut shortage = ShortageMeter::new(Instant::now());
         loop {
             tokio::select! {
                 Some((from, message)) = inbox.recv() => {
@@ -76,7 +80,7 @@ impl GossipDriver {
                     if due.elapsed() >= probe_interval {
                         detector.degrade();
                     }
-                    detector.set_disk_tight(node_ctx.disk.scarce_bytes().is_some());
+                    detector.set_disk_shortage(shortage.measure(node_ctx));
                     detector.tick();
                 }
                 _ = measurements.tick() => {

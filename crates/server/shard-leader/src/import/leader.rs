@@ -48,7 +48,7 @@ impl LeaderCall for ImportShardRequest {
         let (mut until, mut ticket) = (None, None);
         loop {
             let of_shard = |failure| Failure { shard, ..failure };
-            ctx.node_ctx.check_disk(only_deletes).map_err(of_shard)?;
+            ctx.node_ctx.check_disks(shard, only_deletes).map_err(of_shard)?;
             let room = ctx.node_ctx.wait_for_room(shard, bytes, Instant::now() + CALL_TIMEOUT / 2);
             let room = room.await.map_err(of_shard)?;
             let mut import = command::import(batch.clone());

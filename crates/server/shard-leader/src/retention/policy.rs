@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_proto::limits::TTL_MAX;
 use quorate_state_machine::LogTime;
 
 /// Changes are kept for an extra tenth of the retention, up to this long. They then share Ticks,
@@ -63,9 +64,20 @@ impl Trim {
 }
 
 impl Limits {
-    /// Lowers the size limit, and applies it to held changes too.
+    /// Keeps every change that can be read.
+    pub const NONE: Self = Self {
+        age: TTL_MAX,
+        released: LogTime(0),
+        held_after: None,
+        hold_exceeds_bytes: false,
+        bytes: u64::MAX,
+    };
+
+    /// Lowers the size limit, and applies it to held changes too. A limit that they were allowed to
+    /// exceed is replaced, so that they lose no more than necessary.
     pub fn shrink_to(&mut self, bytes: u64) {
-        (self.bytes, self.hold_exceeds_bytes) = (self.bytes.min(bytes), false);
+        let is_exempt = std::mem::take(&mut self.hold_exceeds_bytes) && self.held_after.is_some();
+        self.bytes = if is_exempt { bytes } else { self.bytes.min(bytes) };
     }
 
     /// Returns the trim that is due, if any.
@@ -170,6 +182,16 @@ mod tests {
             limits.trim(&retained(1_601), 105_000).map(|it| (it.free_bytes, it.keep_after))
         };
         assert_eq!([99, 102].map(trim), [None, Some((101, Some(at(102))))]);
+    }
+
+    #[test]
+    fn a_full_disk_takes_no_more_than_it_needs() {
+        let held = Limits { held_after: Some(at(99)), hold_exceeds_bytes: true, ..LIMITS };
+        for mut limits in [held, Limits::NONE] {
+            assert_eq!(limits.trim(&retained(20_000), 500_000), None);
+            limits.shrink_to(16_000);
+            assert_eq!(limits.trim(&retained(20_000), 500_000).unwrap().free_bytes, 5_000);
+        }
     }
 
     #[test]

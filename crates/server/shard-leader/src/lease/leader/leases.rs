@@ -40,7 +40,7 @@ impl LeaseCall<'_> {
         if let Some(keyspace) = map.proto().keyspace(led.keyspace()) {
             self.check_quota(keyspace)?;
         }
-        led.node_ctx.check_disk(false)?;
+        led.node_ctx.check_disks(led.shard.group.0, false)?;
         let _room =
             led.node_ctx.wait_for_room(led.shard.group.0, 0, context.queue_deadline()).await?;
         let LiveLease { id, ttl_ms, principal: owner, .. } = lease;
