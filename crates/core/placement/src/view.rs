@@ -328,7 +328,8 @@ fn problem(status: &Result<GetStatusResponse, String>) -> Option<String> {
     }
     match status.disk.as_ref().map(|disk| (disk.level(), disk.writes_refused)) {
         Some((DiskLevel::Critical, _)) => {
-            return Some("rejects all writes, even deletes: its disk is full".into());
+            let cause = "its disk is full, so its replicas have stopped until it has space";
+            return Some(format!("rejects all writes, even deletes: {cause}"));
         }
         Some((DiskLevel::Low, _) | (_, true)) => {
             return Some("accepts only deletes: its disk is full up to the reserve".into());

@@ -66,7 +66,11 @@ impl Cause {
                 "Check the node's disk and its log. If the data cannot be repaired, run `kvctl \
                  node replace`.",
             ),
-            Self::DiskFull => (Warning, "Enlarge the disk, delete keys, or add a node."),
+            Self::DiskFull => (
+                Warning,
+                "Enlarge the disk, delete keys, shorten the change history, or add a node. Once \
+                 its replicas have stopped, only more space or `kvctl node replace` helps.",
+            ),
             Self::Phase => (Notice, "Wait. If this lasts, the node's log says what it waits for."),
             Self::Removable => {
                 (Notice, "Its replicas have been rebuilt elsewhere. Start the node or remove it.")

@@ -241,7 +241,10 @@ fn the_problem_of_a_full_disk_names_the_accepted_writes() {
     assert_eq!(problems(DiskLevel::Low), std::slice::from_ref(&low));
     // An older node, which only reports `writes_refused`.
     assert_eq!(problems(DiskLevel::Unspecified), [low]);
-    let critical = format!("{node} rejects all writes, even deletes: its disk is full");
+    let critical = format!(
+        "{node} rejects all writes, even deletes: its disk is full, so its replicas have stopped \
+         until it has space"
+    );
     assert_eq!(problems(DiskLevel::Critical), [critical]);
 }
 

@@ -153,6 +153,7 @@ impl Inbound for EngineInbound {
         from: NodeId,
         header: SnapshotHeader,
     ) -> Result<Box<dyn SnapshotSink>, String> {
+        check_space(&self.disk)?;
         let group = header.group;
         let shard = self.engine.shards().get(group);
         let shard = shard.ok_or_else(|| format!("this node holds no replica of {group}"))?;
@@ -164,8 +165,23 @@ impl Inbound for EngineInbound {
         let waiting = Some(installer);
         shard.stats.received_bytes.store(0, Ordering::Relaxed);
         let (engine, copy_limiter) = (self.engine.clone(), self.copy_limiter.clone());
-        Ok(Box::new(SnapshotReceiver { engine, copy_limiter, header, waiting, installer: None }))
+        Ok(Box::new(SnapshotReceiver {
+            engine,
+            disk: self.disk.clone(),
+            copy_limiter,
+            header,
+            waiting,
+            installer: None,
+        }))
     }
+}
+
+/// A replica that drops appends soon needs a snapshot, which would fill the rest of the disk.
+fn check_space(disk: &Disk) -> Result<(), String> {
+    if disk.level() == DiskLevel::Critical {
+        return Err("less than a quarter of the receiver's disk reserve is free".to_owned());
+    }
+    Ok(())
 }
 
 type WaitingInstaller = oneshot::Receiver<Result<Installer, InstallError>>;
@@ -173,6 +189,7 @@ type WaitingInstaller = oneshot::Receiver<Result<Installer, InstallError>>;
 /// Receives a snapshot into a new tree, which stays invisible until the Raft core accepts it.
 struct SnapshotReceiver {
     engine: Arc<Engine>,
+    disk: Arc<Disk>,
     copy_limiter: Arc<CopyRateLimiter>,
     header: SnapshotHeader,
     waiting: Option<WaitingInstaller>,
@@ -193,6 +210,7 @@ impl SnapshotReceiver {
 
 impl SnapshotSink for SnapshotReceiver {
     fn write(&mut self, chunk: Bytes, is_throttled: bool) -> Result<(), String> {
+        check_space(&self.disk)?;
         let shard = self.engine.shards().get(self.header.group);
         let shard =
             shard.filter(|it| it.replica == self.header.to).ok_or("the replica was removed")?;
@@ -238,7 +256,7 @@ mod tests {
     use quorate_raft::{
         HardState, Index, LogId, Replica, ReplicationSession, SnapshotMeta, Term, Timing,
     };
-    use quorate_storage::RecoveredGroup;
+    use quorate_storage::{RecoveredGroup, Space};
 
     use super::*;
     use crate::background::gauges;
@@ -283,6 +301,26 @@ mod tests {
         let receive = |counter| incoming.begin_snapshot(NodeId(2), header(counter))?.finish();
         assert_eq!(receive(1), Ok(()));
         wait("the next one may come", || receive(2).is_ok());
+        node.engine.stop();
+    }
+
+    #[test]
+    fn a_full_disk_takes_no_snapshot() {
+        let node = Node::start();
+        let membership = node.add(GROUP, 3, None, false).reader.header().membership.clone();
+        let (incoming, term) = (incoming(&node), Term(1));
+        let header = SnapshotHeader {
+            group: GROUP,
+            from: replica(2),
+            to: replica(1),
+            term,
+            session: ReplicationSession { term, counter: 1 },
+            meta: SnapshotMeta { last: LogId { term, index: Index(9) }, stamp: 1, membership },
+        };
+        let mut running = incoming.begin_snapshot(NodeId(2), header.clone()).unwrap();
+        incoming.disk.update(Space { total: 1 << 30, free: 1 << 20 }, 0);
+        assert!(running.write(Bytes::new(), false).unwrap_err().contains("disk reserve"));
+        assert!(incoming.begin_snapshot(NodeId(2), header).is_err());
         node.engine.stop();
     }
 

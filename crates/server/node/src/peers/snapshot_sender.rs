@@ -11,7 +11,7 @@ use quorate_placement::moves;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::node_context::NodeContext;
-use quorate_storage::SnapshotSource as StoredSnapshot;
+use quorate_storage::{DiskLevel, SnapshotSource as StoredSnapshot};
 use quorate_transport::{SnapshotHeader, SnapshotSource, Transport};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -25,6 +25,9 @@ const CHECKPOINT_WAIT: Duration = Duration::from_secs(10);
 
 /// How long a snapshot waits for the meta group's move to the same node.
 const META_WAIT: Duration = Duration::from_secs(2);
+
+/// The pause before each attempt to send to a node that reports a full disk, and so will refuse.
+const FULL_DISK_PAUSE: Duration = Duration::from_secs(5);
 
 /// State shared by all outgoing snapshots.
 struct SnapshotSender {
@@ -103,6 +106,9 @@ pub async fn send_snapshots(
         // runs one transfer per peer at a time.
         tokio::spawn(async move {
             let to = request.to;
+            if sender.node_ctx.members.disk_level(to.node) == DiskLevel::Critical {
+                tokio::time::sleep(FULL_DISK_PAUSE).await;
+            }
             let shard = sender.node_ctx.engine.shards().get(group);
             let voters = usize::from(shard.is_some_and(|it| it.members().is_voter(to.id)));
             sender.to_voters.fetch_add(voters, Ordering::Relaxed);
