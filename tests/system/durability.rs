@@ -11,6 +11,7 @@ mod lost_coordinators;
 mod power_cuts;
 mod replaced_dirs;
 mod restarts;
+mod returning_nodes;
 mod silent_corruption;
 mod small_disk;
 mod space;

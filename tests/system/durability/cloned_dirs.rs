@@ -13,7 +13,9 @@ use quorate_tests::named::{check, fill};
 use quorate_tests::ports::{Port, lease};
 use quorate_tests::process::Process;
 use quorate_tests::{Cluster, ClusterOptions, Exit, binaries, until, until_async};
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
+
+use super::returning_nodes::serves_stale_reads;
 
 fn options(arguments: &[&str]) -> ClusterOptions {
     let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
@@ -61,10 +63,13 @@ impl Second {
         fs::read_to_string(&self.log).expect("its log")
     }
 
-    async fn status(&self) -> Option<GetStatusResponse> {
+    fn channel(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.client.address()));
-        let channel = endpoint.expect("an address is an endpoint").connect_lazy();
-        let mut client = ClusterClient::new(channel);
+        endpoint.expect("an address is an endpoint").connect_lazy()
+    }
+
+    async fn status(&self) -> Option<GetStatusResponse> {
+        let mut client = ClusterClient::new(self.channel());
         let ask = client.get_status(GetStatusRequest::default());
         let answer = tokio::time::timeout(Duration::from_secs(2), ask).await.ok()?.ok()?;
         Some(answer.into_inner())
@@ -122,6 +127,7 @@ async fn a_copy_started_elsewhere_while_its_node_runs_takes_no_part() {
     let status = second.status().await.expect("it says how it stands");
     assert!(!status.ready && status.peers.iter().all(|peer| !peer.connected), "{status:?}");
     assert!(status.peers.iter().all(|p| p.detail.contains("another process")), "{status:?}");
+    assert!(!serves_stale_reads(second.channel()).await);
 
     // The original is not the one that is locked out, whichever connects first after a break.
     for _ in 0..3 {
@@ -183,6 +189,7 @@ async fn is_found_out(cluster: &Cluster) {
     })
     .await;
     assert!(!status.ready && status.live, "{status:?}");
+    assert!(!serves_stale_reads(cluster.channel(3)).await);
     for part in ["went back in time", "Stop it", "newest"] {
         assert!(status.detail.contains(part), "{part}: {}", status.detail);
     }

@@ -24,7 +24,8 @@
 //!
 //! **Fencing.** Only one process is accepted per peer (`fence`), and none whose data directory was
 //! rolled back (`watermarks`). Nodes tell each other which processes they are connected to, so that
-//! a clone is also rejected during a partition (`liveness`).
+//! a clone is also rejected during a partition (`liveness`). A node learns from its peers' answers
+//! whether it is still accepted itself (`answer`).
 //!
 //! **Failure detection.** Receivers acknowledge frames a few times per second. A peer that
 //! acknowledges none for five seconds is disconnected and redialled; HTTP/2 pings detect dead
@@ -36,6 +37,7 @@
 
 mod admission;
 mod announce;
+mod answer;
 mod ask;
 mod convert;
 pub mod dial;
@@ -66,7 +68,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_raft::{Envelope, GroupId, NodeId, ReplicaId};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tracing::error;
@@ -78,6 +80,7 @@ pub use ask::ask;
 pub use forward_auth::FORWARD_PROOF_HEADER;
 pub use handshake::OnAuthenticated;
 pub use hello::{PeerHello, WIRE_VERSION_MAX, WIRE_VERSION_MIN};
+pub use peer::Answer;
 pub use peer_auth::PeerCredentials;
 pub use service::PeerService;
 pub use snapshot::{
@@ -158,6 +161,10 @@ pub trait Inbound: Send + Sync + 'static {
     /// Called with the map epoch and address of an authenticated node of this cluster, which may
     /// not be a known peer yet.
     fn map_seen(&self, _epoch: u64, _address: &str) {}
+
+    /// Called when the authenticated node at `address` refuses this one because its map lacks this
+    /// data directory. `epoch` is that of the map, or `None` if the node gave no reason.
+    fn refused_by(&self, _address: &str, _epoch: Option<u64>) {}
 
     /// Starts receiving a snapshot.
     ///
@@ -307,6 +314,8 @@ struct TransportState {
     watermarks: Arc<PeerWatermarks>,
     /// Notified when the list of live processes changes.
     announce: Arc<Notify>,
+    /// Notified when an [`Answer`] changes.
+    answered: watch::Sender<()>,
     /// The latest list of live processes.
     roster: Mutex<Option<Arc<Roster>>>,
     /// The turns to dial a control link.
@@ -384,6 +393,7 @@ impl Transport {
             departure: AtomicI32::default(),
             watermarks: PeerWatermarks::start(stored)?,
             announce: Arc::default(),
+            answered: watch::Sender::default(),
             roster: Mutex::default(),
             dials: Semaphore::new(link::DIALS_MAX),
             fenced: OnceLock::new(),
@@ -428,6 +438,7 @@ impl Transport {
         }
         shared.peers.store(Arc::new(peers));
         drop(changing);
+        shared.answered.send_replace(());
         for node in gone {
             shared.inbound.peer_disconnected(node, "its data directory has left the cluster");
         }
@@ -437,9 +448,10 @@ impl Transport {
     }
 
     /// Sets the map epoch to report in later Hellos, and the cluster version, which is the lowest
-    /// feature level accepted from peers.
+    /// feature level accepted from peers. Call it after [`Self::set_peers`], because a refusal
+    /// cites the epoch as that of the peers.
     pub fn set_map(&self, map_epoch: u64, cluster_version: u32) {
-        self.shared.map_epoch.store(map_epoch, Ordering::Relaxed);
+        self.shared.map_epoch.store(map_epoch, Ordering::Release);
         self.shared.cluster_version.store(cluster_version, Ordering::Relaxed);
     }
 

@@ -20,7 +20,7 @@ use super::peer::{LinkState, Peer};
 use super::peer_auth::{MISMATCH_LINGER, Transcript, UNTRUSTED_MESSAGE_CHARS_MAX};
 use super::roster::RosterEncoder;
 use super::watermarks::StartId;
-use super::{Lane, PeerHello, PeerTarget, TransportState, dial, hello};
+use super::{Answer, Lane, PeerHello, PeerTarget, TransportState, dial, hello};
 
 /// The size limit of a response. The largest is a Hello.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
@@ -126,6 +126,7 @@ impl<Q: LaneQueue> Link<Q> {
                 never = pass_turn => never,
             };
             self.disconnect();
+            self.shared.record_answer(&self.peer, Answer::Missing);
             match end {
                 LinkOutcome::Disconnected(since, message) => {
                     self.disconnected(&message);
@@ -270,7 +271,7 @@ impl<Q: LaneQueue> Link<Q> {
         };
         let theirs = match first.and_then(|response| response.content) {
             Some(Content::Hello(theirs)) => theirs,
-            Some(Content::Refusal(refusal)) => return self.on_refusal(refusal),
+            Some(Content::Refusal(refusal)) => return self.on_refusal(refusal, &target.address),
             Some(Content::Ack(_) | Content::Challenge(_)) | None => {
                 return unreachable("the peer did not respond to the Hello".into());
             }
@@ -318,7 +319,7 @@ impl<Q: LaneQueue> Link<Q> {
     }
 
     /// Handles a rejection by an authenticated server.
-    fn on_refusal(&self, refusal: wire::Refusal) -> LinkOutcome {
+    fn on_refusal(&self, refusal: wire::Refusal, address: &str) -> LinkOutcome {
         if refusal.from_node == self.peer.node.0 {
             self.peer.probe_answered(StartId(refusal.start_id));
         }
@@ -326,9 +327,17 @@ impl<Q: LaneQueue> Link<Q> {
         match reason {
             wire::RefusalReason::Undecided => return unreachable(refusal.sentence),
             wire::RefusalReason::WentBack => self.shared.fence(&refusal.sentence),
-            wire::RefusalReason::AnotherProcess => {}
+            wire::RefusalReason::AnotherProcess => {
+                self.shared.record_answer(&self.peer, Answer::Duplicate);
+            }
             // The server does not know this node, and may belong to another cluster.
             wire::RefusalReason::Unspecified => {
+                let epoch = refusal.excluded_at_epoch;
+                if epoch != Some(0) {
+                    let answer = epoch.map_or(Answer::Unexplained, Answer::Excluded);
+                    self.shared.record_answer(&self.peer, answer);
+                    self.shared.inbound.refused_by(address, epoch);
+                }
                 return LinkOutcome::Unverified(refusal.sentence.into());
             }
         }
@@ -402,6 +411,7 @@ impl<Q: LaneQueue> Link<Q> {
             "peer: connected"
         );
         self.peer.update_address(&hello.peer_address);
+        self.shared.record_answer(&self.peer, Answer::Accepted(hello.map_epoch));
         self.shared.inbound.peer_connected(self.peer.node, hello);
     }
 

@@ -34,6 +34,7 @@ pub(super) struct Peer {
     pub(super) control: Arc<Outbox<LatestQueue>>,
     pub(super) bulk: Arc<Outbox<FifoQueue>>,
     pub(super) state: Mutex<LinkState>,
+    pub(super) answer: Mutex<Answer>,
     /// Whether the process at the end of the control link understands repeated lists.
     pub(super) accepts_repeats: AtomicBool,
     pub(super) paces: Mutex<Paces>,
@@ -57,6 +58,23 @@ pub(super) struct Peer {
     /// The cached header for requests forwarded to the peer's current process.
     forward_proof: Mutex<Option<(StartId, ForwardProof)>>,
     pub(super) stop: CancellationToken,
+}
+
+/// A peer's latest answer to a Hello. It stands until the next, because silence proves nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// The first attempt to connect has not ended.
+    Awaited,
+    /// No attempt has shown anything: for example, the peer is down or has another secret.
+    Missing,
+    /// The peer, whose map had this epoch, accepted this process.
+    Accepted(u64),
+    /// The peer's map of this epoch lacks this data directory.
+    Excluded(u64),
+    /// The peer accepts another process as this node.
+    Duplicate,
+    /// The peer refused without saying whether its map has this directory, as older versions do.
+    Unexplained,
 }
 
 /// The pace stated in the last announcement of each direction.
@@ -94,6 +112,7 @@ impl Peer {
                 detail: "not yet dialled".into(),
                 ..LinkState::default()
             }),
+            answer: Mutex::new(Answer::Awaited),
             accepts_repeats: AtomicBool::new(false),
             paces: Mutex::new(Paces { incoming: Pace::FULL, outgoing: Pace::FULL }),
             control_channel: Mutex::default(),

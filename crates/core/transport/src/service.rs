@@ -188,7 +188,7 @@ impl wire::peer_server::Peer for PeerService {
                     PendingLink { service, shared, hello, lane, on_authenticated, responses };
                 tokio::spawn(opening.run(pending, incoming));
             }
-            Err(message) => send(&responses, refusal(&shared, message.into())),
+            Err(message) => send(&responses, refusal(&shared, message.into(), None)),
         }
         Ok(Response::new(ReceiverStream::new(stream)))
     }
@@ -251,6 +251,7 @@ impl PendingLink {
             _ => None,
         };
         let proven = service.inner.handshake.verify_proof(hello.from_node, &pending, proof);
+        let claim = proven.is_ok().then_some(&hello);
         let enter = |()| on_authenticated.enter(&service.inner.handshake, hello.from_node);
         let admitted = match proven.and_then(enter) {
             // Admission may wait. A client that disconnects meanwhile must not displace its own
@@ -259,7 +260,7 @@ impl PendingLink {
                 admitted = service.inner.handshake.admit(&shared, &hello) => admitted,
                 () = responses.closed() => return,
             },
-            Err(message) => return send(&responses, refusal(&shared, message.into())),
+            Err(message) => return send(&responses, refusal(&shared, message.into(), claim)),
         };
         match admitted {
             Ok((peer, theirs, connection)) => {
@@ -270,17 +271,23 @@ impl PendingLink {
                 send(&responses, wire::link_response::Content::Hello(local_hello));
                 LinkReader { shared, peer, lane, responses, connection }.run(incoming, token).await;
             }
-            Err(rejection) => send(&responses, refusal(&shared, rejection)),
+            Err(rejection) => send(&responses, refusal(&shared, rejection, claim)),
         }
     }
 }
 
-fn refusal(shared: &TransportState, rejection: PeerRejection) -> wire::link_response::Content {
+/// `proven` is the refused Hello, if its sender has proved the secret.
+fn refusal(
+    shared: &TransportState,
+    rejection: PeerRejection,
+    proven: Option<&wire::Hello>,
+) -> wire::link_response::Content {
     wire::link_response::Content::Refusal(wire::Refusal {
         sentence: rejection.message,
         from_node: shared.local.node.0,
         reason: rejection.reason.into(),
         start_id: shared.start.0,
+        excluded_at_epoch: proven.map(|hello| shared.excluded_at_epoch(hello)),
     })
 }
 
@@ -301,7 +308,7 @@ impl LinkReader {
         let ended = tokio::select! {
             biased;
             rejection = self.connection.evicted() => {
-                let content = Some(refusal(&self.shared, rejection));
+                let content = Some(refusal(&self.shared, rejection, None));
                 let _ = self.responses.try_send(Ok(wire::LinkResponse { content }));
                 return;
             }

@@ -1,6 +1,7 @@
 //! Tests over loopback. Each node has its own runtime, and dropping it simulates a kill.
 
 mod address_change;
+mod answers;
 mod authentication;
 mod caller;
 mod corpus;

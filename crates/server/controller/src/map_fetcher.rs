@@ -45,12 +45,21 @@ pub struct MapSourceHint {
     /// the cluster.
     address: Mutex<Option<String>>,
     gossiped: Notify,
+    /// The addresses to fetch from at once, with the epochs of their maps, if those are known.
+    urgent: Mutex<BTreeMap<String, Option<u64>>>,
+    urged: Notify,
 }
 
 impl MapSourceHint {
     /// Records the peer address of such a node.
     pub fn set(&self, address: &str) {
         *self.address.lock() = Some(address.to_owned());
+    }
+
+    /// Requests the map of the node at `address`, because it decides whether this node may serve.
+    pub fn fetch_now(&self, address: &str, epoch: Option<u64>) {
+        self.urgent.lock().insert(address.to_owned(), epoch);
+        self.urged.notify_one();
     }
 
     /// Reports that the member hints show a newer epoch.
@@ -70,7 +79,24 @@ pub struct MapFetcher {
 impl MapFetcher {
     /// Runs until the node exits.
     pub async fn run(self) {
-        tokio::join!(self.follow_gossip(), self.poll());
+        tokio::join!(self.follow_gossip(), self.fetch_urgent(), self.poll());
+    }
+
+    /// Serves [`MapSourceHint::fetch_now`] in turn, so that one map makes the others unnecessary.
+    async fn fetch_urgent(&self) {
+        let node_ctx = &self.ctx.node_ctx;
+        loop {
+            self.map_source.urged.notified().await;
+            let sources = std::mem::take(&mut *self.map_source.urgent.lock());
+            for (address, epoch) in sources {
+                if epoch.is_none_or(|epoch| epoch > node_ctx.map.epoch())
+                    && let Some((_, map)) = self.fetch_from_address(&address).await
+                    && check_fetched(&map, &node_ctx.cluster_id).is_ok()
+                {
+                    node_ctx.map.offer(Map::new(map));
+                }
+            }
+        }
     }
 
     /// Fetches from one node that gossips a newer epoch. This is separate from [`Self::poll`], so

@@ -124,8 +124,8 @@ impl MapUpdater {
         }
         let shards = map.proto().all_shards().count();
         info!(epoch = map.epoch(), shards, "map: received a newer one");
-        self.transport.set_map(map.epoch(), map.cluster_version());
         self.transport.set_peers(&peer_targets(map.proto()));
+        self.transport.set_map(map.epoch(), map.cluster_version());
         let (bytes, records) = (map.proto().encode_to_vec(), self.records.clone());
         run_blocking(move || records.put(MAP_RECORD, &bytes)).await?;
         match RemovalReason::of(&self.identity, map.proto()) {

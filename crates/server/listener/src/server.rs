@@ -22,6 +22,7 @@ use quorate_proto::v1::leases_server::LeasesServer;
 use quorate_proto::v1::locks_server::LocksServer;
 use quorate_proto::v1::monitor_server::MonitorServer;
 use quorate_proto::v1::txn_server::TxnServer;
+use quorate_router::context::RequestContext;
 use quorate_service::auth::AuthService;
 use quorate_service::auth::cache::AuthCache;
 use quorate_service::backup::BackupService;
@@ -239,6 +240,15 @@ fn client_routes(services: Services, config: &Config) -> Routes {
 
 fn peer_routes(services: Services) -> Routes {
     let forwarded = limiter::admit_forwarded(services.peer.clone());
+    // For the services that reach a shard without passing the middleware.
+    let (mut admit, lifecycle) = (forwarded.clone(), services.health.lifecycle().clone());
+    let to_shard = move |request: tonic::Request<()>| {
+        let request = Interceptor::call(&mut admit, request)?;
+        match lifecycle.check_member() {
+            Err(failure) if lifecycle.is_out() => Err(RequestContext::internal().status(&failure)),
+            _ => Ok(request),
+        }
+    };
     let mut routes = Routes::builder();
     routes
         .add_service(InterceptedService::new(
@@ -246,19 +256,16 @@ fn peer_routes(services: Services) -> Routes {
             limiter::admit_peer_stream(),
         ))
         .add_service(InterceptedService::new(services.controller.into_server(), forwarded.clone()))
-        .add_service(InterceptedService::new(services.records.into_server(), forwarded.clone()))
+        .add_service(InterceptedService::new(services.records.into_server(), to_shard.clone()))
         .add_service(InterceptedService::new(kv(services.kv), forwarded.clone()))
         .add_service(InterceptedService::new(txn(services.txn), forwarded.clone()))
         .add_service(InterceptedService::new(crdt(services.crdt), forwarded.clone()))
         .add_service(InterceptedService::new(backup(services.backup), forwarded.clone()))
-        .add_service(InterceptedService::new(services.data.into_server(), forwarded.clone()))
-        .add_service(InterceptedService::new(services.changes.into_server(), forwarded.clone()))
-        .add_service(InterceptedService::new(
-            services.lease_shards.into_server(),
-            forwarded.clone(),
-        ))
-        .add_service(InterceptedService::new(services.eventual.into_server(), forwarded.clone()))
-        .add_service(InterceptedService::new(services.etcd.into_server(), forwarded.clone()))
+        .add_service(InterceptedService::new(services.data.into_server(), to_shard.clone()))
+        .add_service(InterceptedService::new(services.changes.into_server(), to_shard.clone()))
+        .add_service(InterceptedService::new(services.lease_shards.into_server(), to_shard.clone()))
+        .add_service(InterceptedService::new(services.eventual.into_server(), to_shard.clone()))
+        .add_service(InterceptedService::new(services.etcd.into_server(), to_shard))
         .add_service(InterceptedService::new(
             MonitorServer::new(services.monitor),
             forwarded.clone(),

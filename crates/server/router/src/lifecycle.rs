@@ -1,18 +1,32 @@
-//! The phase of a node, and the calls that a drain waits for.
+//! The phase of a node, its membership, and the calls that a drain waits for.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use quorate_proto::v1::NodePhase;
+use quorate_proto::v1::{Failure, NodePhase, Reason};
 use tokio::sync::Notify;
+
+/// What a node knows about its own membership.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Membership {
+    /// It has just started, and waits for its peers' answers.
+    Unconfirmed,
+    /// Nothing speaks against it.
+    Member,
+    /// It has this evidence that the cluster goes on without it.
+    Out(String),
+}
 
 /// The lifecycle of a node: its phase, and its calls in flight.
 #[derive(Debug)]
 pub struct Lifecycle {
     phase: AtomicU8,
     detail: Mutex<String>,
+    membership: Mutex<Membership>,
+    /// Spares a member's requests the lock of `membership`.
+    is_member: AtomicBool,
     /// Client calls being served.
     in_flight: AtomicUsize,
     /// Set when a draining node rejects new calls.
@@ -28,6 +42,8 @@ impl Default for Lifecycle {
         Self {
             phase: AtomicU8::new(NodePhase::Forming as u8),
             detail: Mutex::default(),
+            membership: Mutex::new(Membership::Member),
+            is_member: AtomicBool::new(true),
             in_flight: AtomicUsize::new(0),
             refusing: AtomicBool::new(false),
             refuses: Notify::new(),
@@ -37,11 +53,66 @@ impl Default for Lifecycle {
 }
 
 impl Lifecycle {
-    /// The current phase.
+    /// The current phase. Only a member is ready.
     #[must_use]
     pub fn phase(&self) -> NodePhase {
-        NodePhase::try_from(i32::from(self.phase.load(Ordering::Acquire)))
-            .unwrap_or(NodePhase::Unspecified)
+        match NodePhase::try_from(i32::from(self.phase.load(Ordering::Acquire))) {
+            Ok(NodePhase::Ready) if !self.is_member() => NodePhase::Starting,
+            phase => phase.unwrap_or(NodePhase::Unspecified),
+        }
+    }
+
+    /// Records the membership, and returns whether it changed. A node that is out and rejects
+    /// requests stays out.
+    pub fn set_membership(&self, new: Membership) -> bool {
+        let mut now = self.membership.lock();
+        if *now == new || matches!(*now, Membership::Out(_)) && self.refuses() {
+            return false;
+        }
+        self.is_member.store(new == Membership::Member, Ordering::Release);
+        *now = new;
+        true
+    }
+
+    /// Stops serving for good, and ends the open streams.
+    pub fn exclude(&self, evidence: String) {
+        let mut now = self.membership.lock();
+        self.is_member.store(false, Ordering::Release);
+        *now = Membership::Out(evidence);
+        self.start_rejecting();
+    }
+
+    /// Whether the node's membership allows it to serve.
+    #[must_use]
+    pub fn is_member(&self) -> bool {
+        self.is_member.load(Ordering::Acquire)
+    }
+
+    /// Whether the node has evidence that it is out.
+    #[must_use]
+    pub fn is_out(&self) -> bool {
+        !self.is_member() && matches!(*self.membership.lock(), Membership::Out(_))
+    }
+
+    /// Checks that the node's membership allows it to serve.
+    ///
+    /// # Errors
+    /// STARTING, on which clients try another node.
+    pub fn check_member(&self) -> Result<(), Failure> {
+        let Some(why) = self.membership_detail() else { return Ok(()) };
+        let state = if self.is_out() { "does not serve" } else { "is starting" };
+        Err(Failure::of(Reason::Starting, format!("the node {state}: {why}")))
+    }
+
+    fn membership_detail(&self) -> Option<String> {
+        if self.is_member() {
+            return None;
+        }
+        match &*self.membership.lock() {
+            Membership::Member => None,
+            Membership::Unconfirmed => Some("its peers have not answered yet".to_owned()),
+            Membership::Out(evidence) => Some(evidence.clone()),
+        }
     }
 
     /// Enters a phase. `detail` describes what the node is waiting for, or what failed.
@@ -90,7 +161,7 @@ impl Lifecycle {
     /// What the node is waiting for, or what failed.
     #[must_use]
     pub fn detail(&self) -> String {
-        self.detail.lock().clone()
+        self.membership_detail().unwrap_or_else(|| self.detail.lock().clone())
     }
 
     /// Locks the detail, which blocks a request that is about to be rejected.

@@ -50,6 +50,12 @@ impl Health {
         }
     }
 
+    /// The lifecycle of the node.
+    #[must_use]
+    pub fn lifecycle(&self) -> &Arc<Lifecycle> {
+        &self.lifecycle
+    }
+
     /// Sets the source of peer status.
     pub fn set_peers(&self, peers: Box<dyn PeerSource>) {
         self.peers.store(Some(Arc::new(peers)));

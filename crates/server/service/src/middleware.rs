@@ -412,6 +412,7 @@ impl Middleware {
             reason,
             permit,
             is_limited: false,
+            needs_member: false,
             is_timed: true,
         }
     }
@@ -462,6 +463,8 @@ impl Middleware {
         request: &R,
     ) -> Result<(Arc<NodeContext>, InFlightGuards), Failure> {
         self.authorize(call, request)?;
+        // The operations of a Pipeline fail one by one.
+        call.needs_member = R::METHOD != Method::Pipeline;
         let ActiveRequest { method, level, ref context, .. } = *call;
         let guard = Arc::new(self.cell.lifecycle.call());
         // Leases expire once their shard has a leader, so renewals cannot wait for the others.
@@ -484,6 +487,7 @@ impl Middleware {
     }
 
     fn check_phase(&self, needs_ready: bool) -> Result<Arc<NodeContext>, Failure> {
+        self.cell.lifecycle.check_member()?;
         match needs_ready {
             // A draining node rejects even stale reads, which would delay it and then be cut off.
             false if !self.cell.lifecycle.refuses() => self.cell.open(),

@@ -329,6 +329,7 @@ fn an_unauthenticated_server_has_no_effect() {
                 from_node: 2,
                 reason: wire::RefusalReason::WentBack.into(),
                 start_id: 5,
+                excluded_at_epoch: Some(9),
             };
             let content = Some(link_response::Content::Refusal(refusal));
             responses.try_send(Ok(wire::LinkResponse { content })).unwrap();
@@ -351,6 +352,7 @@ fn an_unauthenticated_server_has_no_effect() {
     let node = lone_node(&fixture, &address);
     node.wait_view(2, "the words", |view| view.detail.contains("went back in time"));
     assert_eq!(node.recorder.all(), [], "the stranger was believed");
+    assert_eq!(node.transport.answers(), [Answer::Missing]);
     let question = wire::AskRequest::default();
     let answer = runtime.block_on(ask(&address, question, &key()));
     assert_eq!(answer, Err("the peer sent no challenge".to_owned()));

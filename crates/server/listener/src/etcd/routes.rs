@@ -81,7 +81,7 @@ impl EtcdRoutes {
 
     /// Waits until the node has started, or has come far enough.
     async fn wait_for_start(&self, suffices: impl Fn(&NodeContextCell) -> bool) {
-        while self.is_starting() && !suffices(&self.cell) {
+        while self.is_starting() && !self.cell.lifecycle.is_out() && !suffices(&self.cell) {
             sleep(START_POLL_INTERVAL).await;
         }
     }
@@ -91,7 +91,9 @@ impl EtcdRoutes {
         let given = given_timeout(&MetadataMap::from_headers(headers.clone()));
         let patience = given.map_or(START_WAIT_MAX, |given| START_WAIT_MAX.min(given / 4 * 3));
         let is_served_early = matches!(method, Method::EtcdLeaseKeepAlive | Method::EtcdStatus);
-        let started = self.wait_for_start(|cell| is_served_early && cell.authorizer.is_confirmed());
+        let started = self.wait_for_start(|cell| {
+            is_served_early && cell.lifecycle.is_member() && cell.authorizer.is_confirmed()
+        });
         // The request is then refused, unless it is a stale read.
         let _ = timeout(patience, started).await;
     }

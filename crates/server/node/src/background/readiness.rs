@@ -32,6 +32,7 @@ pub async fn become_ready(node_ctx: Arc<NodeContext>, authorizer: Arc<Authorizer
     while !matches!(node_ctx.lifecycle.phase(), NodePhase::Draining | NodePhase::StorageFailed) {
         let awaits_run = started.elapsed() < run_timeout && run.is_pending(&node_ctx);
         let waiting = match count_current(&node_ctx).await {
+            _ if !node_ctx.lifecycle.is_member() => node_ctx.lifecycle.detail(),
             None => "the cluster map is not known yet".to_owned(),
             Some(_) if !authorizer.is_confirmed() && started.elapsed() < CATCH_UP_TIMEOUT => {
                 "the meta group has not confirmed users and roles yet".to_owned()

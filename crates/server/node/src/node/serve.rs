@@ -18,6 +18,7 @@ use quorate_proto::version::feature_level;
 use quorate_router::admission::AdmissionControl;
 use quorate_router::append_turns::AppendTurns;
 use quorate_router::forward::Forwarder;
+use quorate_router::lifecycle::Membership;
 use quorate_router::map_sync::MetaGroupSync;
 use quorate_router::members::MemberHints;
 use quorate_router::node_context::NodeContext;
@@ -72,12 +73,22 @@ impl Node {
         engine.clocks().set_awaits_reports(true);
         let (inbound, gossip_inbox) = self.build_inbound(&engine, &sled, &map_cell);
         let watermarks = peer_watermarks::with_store(watermarks, records.clone());
+        self.cell.lifecycle.set_membership(Membership::Unconfirmed);
         let transport = self.start_transport(&formed, nodes, watermarks, &inbound)?;
+        if let Some(map) = map_cell.get() {
+            transport.set_map(map.epoch(), map.cluster_version());
+        }
         outgoing.attach(transport.clone());
         self.peer_service.attach(&transport);
         self.health.set_peers(Box::new(PeerStatusSource(transport.clone())));
         let node_ctx = self.build_context(&inbound, &budget, &formed, transport.clone());
         self.cell.set(node_ctx.clone());
+        let membership = MembershipWatch {
+            node_ctx: node_ctx.clone(),
+            identity: self.identity.clone(),
+            transport: transport.clone(),
+            history: map_cell.get().map(|map| map.proto().history.clone()),
+        };
         let founding = (self.identity.joined_epoch() == 0).then_some(&formed);
         let waiting = replicas::open_replicas(
             &node_ctx, &sled, founding, stores, recovered, last_run, damaged,
@@ -105,6 +116,7 @@ impl Node {
         let running =
             RunningNode { node_ctx, transport, records, database: sled, journal: storage.journal };
         self.start_controller(&running, formed, &inbound, gossip_inbox);
+        self.peers.spawn(membership.run());
         self.start_monitors(&running);
         Ok(running)
     }
@@ -212,6 +224,7 @@ impl Node {
         transport: Transport,
     ) -> Arc<NodeContext> {
         let (peers, links) = (transport.clone(), transport.clone());
+        let lifecycle = self.cell.lifecycle.clone();
         Arc::new(NodeContext {
             config: Config::clone(&self.config),
             node: self.config.node_id,
@@ -221,7 +234,12 @@ impl Node {
             map_sync: Arc::new(MetaGroupSync::default()),
             append_turns: AppendTurns::default(),
             forwarder: Forwarder::new(
-                Box::new(move |node, call| transport.sign_forwarded(node, call)),
+                // Peers check only the secret of a request. A node that may be out must not act on
+                // their data or responses, so it calls only those that have accepted it.
+                Box::new(move |node, call| {
+                    (lifecycle.is_member() || transport.is_connected(node))
+                        && transport.sign_forwarded(node, call)
+                }),
                 self.tls.dialer(),
             ),
             is_draining: Box::new(move |node| peers.is_shutting_down(node)),

@@ -92,10 +92,15 @@ impl Inbound for EngineInbound {
 
     fn rolled_back(&self, reason: &str) {
         error!(why = reason, "storage: older than before; the node stays up without taking part");
+        self.lifecycle.exclude(reason.to_owned());
         self.lifecycle.enter(NodePhase::StorageFailed, reason);
     }
 
     fn deliver(&self, from: NodeId, _lane: Lane, mut messages: Vec<Envelope>) {
+        // Its votes could give a majority to nodes that do not know yet that they are out.
+        if self.lifecycle.is_out() {
+            return;
+        }
         // Sample the clock here, because queueing for an event loop would skew the offset.
         if let Some(clock) = offsets::reported(&messages) {
             self.clocks.record(from, clock, Clock.moment());
@@ -129,6 +134,9 @@ impl Inbound for EngineInbound {
 
     fn peer_connected(&self, node: NodeId, hello: PeerHello) {
         info!(peer = node.0, build = hello.build, "peer: connected");
+        if !self.lifecycle.is_member() && self.map.epoch() > 0 {
+            self.map_source.fetch_now(&hello.peer_address, Some(hello.map_epoch));
+        }
         self.peers.insert(node, hello);
     }
 
@@ -146,6 +154,10 @@ impl Inbound for EngineInbound {
             self.map_source.set(address);
             self.map.observe_epoch(epoch);
         }
+    }
+
+    fn refused_by(&self, address: &str, epoch: Option<u64>) {
+        self.map_source.fetch_now(address, epoch);
     }
 
     fn begin_snapshot(

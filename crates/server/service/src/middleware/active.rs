@@ -39,6 +39,8 @@ pub(super) struct ActiveRequest {
     pub permit: AuthPermit,
     /// Whether a principal's limit or the audit log rejected the request.
     pub is_limited: bool,
+    /// Whether the response is withheld if the node has learned meanwhile that it is out.
+    pub needs_member: bool,
     /// Whether its duration is a latency, rather than a wait for other clients.
     pub is_timed: bool,
 }
@@ -66,6 +68,14 @@ impl ActiveRequest {
 
     /// Authorizes and charges a message that is about to be sent.
     pub fn release<T: ResponseSize>(&mut self, reply: T) -> Result<T, Failure> {
+        if self.needs_member
+            && let Err(failure) = self.middleware.lifecycle().check_member()
+        {
+            return Err(match self.scope {
+                OutcomeScope::Read => failure,
+                _ => Failure::of(Reason::OutcomeUnknown, failure.message),
+            });
+        }
         let Self { context, middleware, permit, .. } = self;
         if let Some(caller) = &context.caller {
             middleware.guard().check_response(permit, caller, &context.request_id)?;

@@ -3,8 +3,10 @@
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use quorate_proto::v1::cluster_server::Cluster;
-use quorate_proto::v1::{GetInfoRequest, MultiGetRequest, NodePhase};
-use quorate_router::lifecycle::Lifecycle;
+use quorate_proto::v1::{
+    Failure, GetInfoRequest, MultiGetRequest, NodePhase, Outcome, ReadLevel, UpdateRequest,
+};
+use quorate_router::lifecycle::{Lifecycle, Membership};
 use quorate_router::read::{self, Consistency};
 
 use super::*;
@@ -76,6 +78,40 @@ fn calls_before_the_node_is_ready_are_counted() {
                 "method=MultiGet code=UNAVAILABLE level=linearizable 1",
             ]
         );
+    });
+}
+
+#[test]
+fn only_a_member_serves_even_stale_reads() {
+    run(|node| async {
+        let mut cell = NodeContextCell::default();
+        cell.lifecycle = node.shared.lifecycle.clone();
+        cell.set(node.shared.clone());
+        let calls = Middleware::new(cell, node.shared.metrics.clone());
+        let (kv, life) = (KvService::new(calls.clone()), calls.lifecycle());
+        let read = async || {
+            let mut get = GetRequest { key: "k".into(), ..GetRequest::default() };
+            get.read.get_or_insert_default().set_level(ReadLevel::Stale);
+            kv.get(Request::new(get)).await.map(drop).map_err(|status| status.code())
+        };
+        for membership in [Membership::Unconfirmed, Membership::Out("a clone".into())] {
+            life.set_membership(membership);
+            assert_eq!(read().await, Err(tonic::Code::Unavailable));
+            assert_eq!(life.phase(), NodePhase::Starting);
+            life.set_membership(Membership::Member);
+            assert_eq!((read().await, life.phase()), (Ok(()), NodePhase::Ready));
+        }
+
+        let in_flight = calls.unary(Request::new(UpdateRequest::default()), |_, _, _| async {
+            life.exclude("removed".into());
+            Ok(())
+        });
+        let status = in_flight.await.expect_err("it is not acknowledged");
+        let (failure, _) = Failure::from_details(status.details()).expect("details");
+        assert_eq!(failure.outcome(), Outcome::Unknown);
+        life.set_membership(Membership::Member);
+        assert_eq!(read().await, Err(tonic::Code::Unavailable));
+        node.stop();
     });
 }
 

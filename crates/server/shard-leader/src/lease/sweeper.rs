@@ -73,7 +73,9 @@ impl LeaseJobs {
     pub fn poll(&mut self, passes: &mut Passes) {
         // Read first, so that no pass uses a time from after an undetected stall.
         let now_ms = clock_ms(&self.router.node_ctx);
-        if std::mem::replace(&mut self.last_poll, Instant::now()).elapsed() > STALL_MIN {
+        let gap = std::mem::replace(&mut self.last_poll, Instant::now()).elapsed();
+        // A node that waits for its peers' answers accepts no renewals either.
+        if gap > STALL_MIN || !self.router.node_ctx.lifecycle.is_member() {
             self.shards.values().for_each(|shard| shard.restart_grace());
         }
         let polled = std::mem::take(&mut self.polled).into_iter();
