@@ -114,6 +114,14 @@ async fn recovered_shards_stay_correct_when_their_lost_nodes_return() {
     assert_all_valid(plans.map(|plan| Plan { processes: 12, ..plan })).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn crdts_lose_no_update_to_nodes_that_return_retired_or_rolled_back() {
+    let runs = [(CrdtKind::Set, FaultKind::Recover), (CrdtKind::Bounded, FaultKind::Rollback)];
+    let plans = runs.map(|(kind, fault)| plan(Workload::Crdt(kind), vec![fault]));
+    assert_all_valid(plans.map(|plan| Plan { processes: 12, shards: 2, ..plan })).await;
+}
+
 /// Plans a run on nodes that have crash points.
 fn with_crashes(workload: Workload, faults: Vec<FaultKind>) -> Plan {
     Plan { program: Some(programs::seeded()), processes: 12, ..plan(workload, faults) }

@@ -19,6 +19,9 @@ pub const SLOTS: u8 = 24;
 /// The reason of an `info` event for an update that was applied, but has fewer copies than asked.
 pub const APPLIED: &str = "applied";
 
+/// The reason of a `fail` event for a request that asks for more writers than its shard has.
+pub const TOO_FEW_WRITERS: &str = "too few writers";
+
 /// The kind of the fault event that marks the disks of the nodes in `restarts` as lost.
 pub const DISK_LOSS: &str = "disk-loss";
 

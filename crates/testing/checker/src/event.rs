@@ -13,6 +13,9 @@ use crate::step::is_default;
 /// The version of the format that this crate writes, and the only one that it reads.
 pub const VERSION: u32 = 1;
 
+/// The kind of fault that lasts from the recovery of shards until they have all their voters again.
+pub const FEWER_VOTERS: &str = "fewer-voters";
+
 /// The first line of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::attribution::EntryMatcher;
 use crate::entries::Log;
-use crate::event::{Connectivity, Event, Fault, Header, VERSION};
+use crate::event::{Connectivity, Event, FEWER_VOTERS, Fault, FaultState, Header, VERSION};
 use crate::operation::{NEVER, Operation, Outcome};
 use crate::request::Request;
 
@@ -149,6 +149,17 @@ impl History {
         let changes = &self.connectivity;
         let last = changes[..changes.partition_point(|change| change.at <= operation.ended)].last();
         last.filter(|last| last.at < operation.begun && !last.sides.is_empty())
+    }
+
+    /// Returns the start of the recovery of shards that overlaps an operation, if there is one.
+    pub(crate) fn recovery_during(&self, operation: &Operation) -> Option<u64> {
+        let marks = |state| {
+            let marks =
+                self.faults.iter().filter(move |it| it.state == state && it.kind == FEWER_VOTERS);
+            marks.map(|it| it.at)
+        };
+        let mut spans = marks(FaultState::Installed).zip(marks(FaultState::Undone).chain([NEVER]));
+        spans.find(|(from, to)| *from <= operation.ended && operation.begun <= *to).map(|it| it.0)
     }
 
     /// Returns the events in time order.

@@ -95,7 +95,7 @@ mod value;
 
 pub use ack::{Ack, Durability, EarlyEntry};
 pub use check::{Options, check};
-pub use event::{Connectivity, Coverage, Event, Fault, FaultState, Header, VERSION};
+pub use event::{Connectivity, Coverage, Event, FEWER_VOTERS, Fault, FaultState, Header, VERSION};
 pub use export::{elle, knossos, porcupine};
 pub use history::{History, ReadError};
 pub use level::Level;

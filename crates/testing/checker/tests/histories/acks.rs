@@ -1,8 +1,8 @@
 //! Acknowledgement levels: copies, the loss window, and flushes.
 
 use quorate_checker::{
-    Ack, AckCounts, Connectivity, Durability, EarlyEntry, Event, Header, History, Level, Options,
-    Report, Request, Response, Row, Verdict, check,
+    Ack, AckCounts, Connectivity, Durability, EarlyEntry, Event, FEWER_VOTERS, Fault, FaultState,
+    Header, History, Level, Options, Report, Request, Response, Row, Verdict, check,
 };
 
 use crate::anomalies::{at, did, finds_in, get, history_with, put};
@@ -63,6 +63,22 @@ fn copies_match_the_level_and_the_replication_factor() {
     finds(&["too few copies"], vec![write(Ack::All, Ack::All, 3, 4)]);
     finds(&["too few copies"], vec![write(Ack::All, Ack::All, 2, 2)]);
     finds(&["copies overstated"], vec![write(Ack::All, Ack::All, 4, 3)]);
+}
+
+#[test]
+fn only_a_recovered_shard_has_fewer_voters_and_only_until_it_is_rebuilt() {
+    let recovery = |from, to| {
+        let mark = |(at, state)| {
+            let (kind, target) = (FEWER_VOTERS.to_owned(), String::new());
+            Event::Fault(Fault { at, kind, target, state, restarts: Vec::new() })
+        };
+        Vec::from([(from, FaultState::Installed), (to, FaultState::Undone)].map(mark))
+    };
+    let alone = || write(Ack::Quorum, Ack::Quorum, 1, 1);
+    finds(&[], vec![alone(), recovery(5, 15)]);
+    finds(&["too few copies"], vec![alone(), recovery(5, 8), recovery(25, 30)]);
+    finds(&["too few copies"], vec![read(1, 4, Row::absent("x")), alone(), recovery(5, 15)]);
+    finds(&["too few copies"], vec![write(Ack::Quorum, Ack::Quorum, 1, 3), recovery(5, 15)]);
 }
 
 #[test]

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_checker::crdt::{
-    APPLIED, Change, CrdtAction, CrdtKind, CrdtRequest, CrdtResponse, Demand, Shown, amount,
+    APPLIED, Change, CrdtAction, CrdtKind, CrdtRequest, CrdtResponse, Demand, Shown,
+    TOO_FEW_WRITERS, amount,
 };
 use quorate_client::Error;
 use quorate_client::crdt::Crdt;
@@ -141,7 +142,7 @@ impl CrdtWorker {
         let update = request.changes.into_iter().fold(update, |all, change| all.change(change));
         update.copies(request.copies.map_or(1, |it| it.count)).await.map_err(|error| {
             let outcome = match &error {
-                Error::Invalid(_) => return malformed(error.to_string()),
+                Error::Invalid(it) => return invalid(&it.field, it.limit, error.to_string()),
                 Error::Unknown { detail, .. } if detail.outcome == Outcome::Applied => {
                     detail.outcome
                 }
@@ -210,9 +211,8 @@ fn copies(demand: Demand) -> Option<Copies> {
 fn received<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, Failed> {
     result.map(tonic::Response::into_inner).map_err(|status| {
         match Failure::from_details(status.details()) {
-            // The workloads send only valid requests.
             Some((failure, _)) if status.code() == Code::InvalidArgument => {
-                malformed(failure.message)
+                invalid(&failure.field, failure.limit, failure.message)
             }
             Some((failure, _)) => failed(failure.outcome(), failure.reason().name()),
             None => failed(Outcome::Unknown, &format!("{:?}", status.code())),
@@ -228,6 +228,14 @@ fn failed(outcome: Outcome, reason: &str) -> Failed {
             Completion::Fail(reason.to_owned())
         }
     })
+}
+
+/// The workloads send only valid requests, unless a recovery has left a shard with one writer.
+fn invalid(field: &str, limit: u64, why: String) -> Failed {
+    match (field, limit) {
+        ("copies" | "reads", 1) => failed(Outcome::NotApplied, TOO_FEW_WRITERS),
+        _ => malformed(why),
+    }
 }
 
 fn malformed(why: String) -> Failed {

@@ -187,10 +187,6 @@ impl FaultKind {
             FaultKind::Split | FaultKind::Merge => !is_crdt,
             // These are provoked with large values.
             FaultKind::KillInCheckpoint | FaultKind::KillInSnapshot => !is_crdt,
-            // Until it is fenced, the copy may serve old data and spend escrow rights again.
-            FaultKind::Rollback => !is_crdt,
-            // It loses two disks, and the nodes that return accept updates until they are fenced.
-            FaultKind::Recover if is_crdt => false,
             // Watches and snapshot reads end at a recovery.
             FaultKind::Recover => workload.subject().is_none_or(|it| it == Subject::Lock),
             // The holder of a lock has no rivals that would make it abort.

@@ -147,7 +147,7 @@ impl Nemesis<'_> {
             (status.ready && status.peers.iter().all(|peer| peer.connected)).then_some(())
         });
         met.await.ok_or("the node did not reconnect to its peers")?;
-        self.kill_node(id);
+        self.kill_for_good(id);
         self.cluster.wipe(id);
         copy(older.path(), &data)?;
         self.cluster.start_node(id);

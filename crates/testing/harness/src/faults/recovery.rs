@@ -1,11 +1,16 @@
 //! The recovery of shards whose lost nodes return.
 //!
 //! The two nodes are first cut off from each other, so that every commit needs a survivor. The
-//! recovery must then lose nothing, and the usual checks apply.
+//! recovery must then lose nothing but the CRDT updates that had a single copy when their node was
+//! killed. Nothing that the nodes acknowledge after their return is excused.
 
+use quorate_checker::{FEWER_VOTERS, FaultState};
 use quorate_client::Order;
+use quorate_client::crdt::Replicas;
 use quorate_proto::map::voters;
-use quorate_proto::v1::{GetStatusResponse, NodePhase, RecoverShardsRequest, ReplicaStatus};
+use quorate_proto::v1::{
+    ClusterMap, GetStatusResponse, NodePhase, RecoverShardsRequest, ReplicaStatus,
+};
 use rand::seq::IteratorRandom;
 
 use super::{ActiveFault, FaultKind, Nemesis, Undo, names};
@@ -25,15 +30,17 @@ impl Nemesis<'_> {
         });
         let lost = pairs.choose(self.random).filter(|_| map.meta_replicas.len() >= 5);
         let lost = lost.ok_or("needs five nodes, and shards with three voters")?;
-        let done = self.lose_and_recover(lost).await;
+        self.workers.record_fault(FEWER_VOTERS, &names(&lost), FaultState::Installed, &[]);
+        let done = self.lose_and_recover(&map, lost).await;
+        self.workers.record_fault(FEWER_VOTERS, &names(&lost), FaultState::Undone, &[]);
         self.violations
             .extend(done.err().map(|why| format!("recovery without {}: {why}", names(&lost))));
         Ok(ActiveFault::new(FaultKind::Recover, names(&lost), Undo::Start))
     }
 
-    async fn lose_and_recover(&mut self, lost: [u64; 2]) -> Result<(), String> {
+    async fn lose_and_recover(&mut self, map: &ClusterMap, lost: [u64; 2]) -> Result<(), String> {
         self.link_pair(lost, Link::Cut);
-        let caught_up = self.wait_for_survivors(lost).await;
+        let caught_up = self.wait_for_survivors(lost).await.and(self.copy_updates(map, lost).await);
         lost.into_iter().for_each(|id| self.kill_for_good(id));
         self.link_pair(lost, Link::Open);
         caught_up.ok_or("the survivors did not catch up")?;
@@ -72,6 +79,20 @@ impl Nemesis<'_> {
 
     fn link_pair(&self, [a, b]: [u64; 2], link: Link) {
         self.cluster.links().set_all(&[(a, b), (b, a)], link);
+    }
+
+    /// Makes the survivors fetch the CRDT updates whose two copies are both on `lost` nodes.
+    async fn copy_updates(&self, map: &ClusterMap, lost: [u64; 2]) -> Option<()> {
+        let crdt = self.cluster.client().crdt(self.workers.keyspace());
+        for (shard, replicas) in map.groups().filter(|it| map.crdt_type_of(it.0).is_some()) {
+            let survivor =
+                crdt.pinned(voters(replicas).find(|it| !lost.contains(&it.node_id))?.node_id);
+            try_until(TIMEOUT, || async {
+                survivor.list().shard(shard).reads(Replicas::All).limit(1).pages().next().await.ok()
+            })
+            .await?;
+        }
+        Some(())
     }
 
     /// Waits until other nodes have committed every entry that both `lost` nodes have.

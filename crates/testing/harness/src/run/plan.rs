@@ -147,8 +147,6 @@ impl Plan {
         header.etcd = self.uses_etcd();
         // A CRDT shard has fewer writers than voters until a new replica opens.
         let varies = header.crdt.is_some() && self.faults.iter().any(|kind| kind.moves_replicas());
-        // A recovered shard starts with one voter, as its receipts say.
-        let varies = varies || self.faults.contains(&FaultKind::Recover);
         header.replicas = (!varies).then(|| self.replicas());
         header.async_lag_ns = self.keyspace.map(|_| ASYNC_LAG.as_nanos() as u64);
         header.asked.loss =

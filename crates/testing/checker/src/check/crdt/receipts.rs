@@ -1,7 +1,7 @@
 //! Checks the claims of receipts and errors against the requests and the faults.
 
 use super::key::{Key, Op};
-use crate::crdt::{CrdtAction, CrdtResponse, Demand, Shown};
+use crate::crdt::{CrdtAction, CrdtResponse, Demand, Shown, TOO_FEW_WRITERS};
 use crate::report::{CrdtCounts, Finding};
 
 pub(super) fn check(key: &Key, counts: &mut CrdtCounts) -> Vec<Finding> {
@@ -31,9 +31,14 @@ fn may_be_sealed(key: &Key, op: &Op) -> bool {
     key.ops.iter().any(|it| it.request.action == CrdtAction::Seal && it.begun < op.ended)
 }
 
+fn is_in_recovery(key: &Key, op: &Op) -> bool {
+    key.history.recovery_during(&key.history.operations[op.number]).is_some()
+}
+
 fn is_wrongly_rejected(key: &Key, op: &Op) -> bool {
     match op.failure {
         Some("SEALED") => !may_be_sealed(key, op),
+        Some(TOO_FEW_WRITERS) => !is_in_recovery(key, op),
         Some("BELOW_BOUND") => {
             let (added, _) = key.sums(key.updates(|it| it.precedes(op)) & !key.excused(op));
             added >= key.sums(key.possible(op) | op.itself()).1
@@ -63,7 +68,11 @@ fn overstatement(key: &Key, op: &Op, response: &CrdtResponse) -> Option<&'static
         return (!is_justified).then_some("it is final, but the key is not sealed");
     }
     let reachable = op.side().map_or(u32::MAX, |side| side.len() as u32);
-    let voters = key.history.header.replicas.unwrap_or(response.writers.min(3));
+    let voters = match is_in_recovery(key, op) {
+        // The survivor votes alone, even before the lost writers are closed.
+        true => 1,
+        false => key.history.header.replicas.unwrap_or(response.writers.min(3)),
+    };
     if response.involved > reachable.min(response.writers) {
         Some("it counts more writers than could take part")
     } else if response.exact && reachable < response.writers {

@@ -4,8 +4,8 @@ use crate::crdt::Change::{Count, Remove, Write};
 use crate::crdt::CrdtKind::{Bounded, Counter, Lww, Register, Set};
 use crate::crdt::*;
 use crate::{
-    Connectivity, Fault, FaultState, Header, History, Operation, Options, Outcome, Report, Request,
-    Response, Verdict, check,
+    Connectivity, FEWER_VOTERS, Fault, FaultState, Header, History, Operation, Options, Outcome,
+    Report, Request, Response, Verdict, check,
 };
 
 const SECOND: u64 = 1_000_000_000;
@@ -291,4 +291,13 @@ fn an_isolated_node_acknowledges_updates() {
     let later = refused.then(|it| it.now += UNAVAILABLE_NS).update(1, Count(1));
     assert_eq!(later.last(1, counter(&[(1, 1)])).report().verdict, Verdict::Valid);
     later.failed("NO_LEADER").shows("unavailable");
+}
+
+#[test]
+fn a_recovery_excuses_a_lack_of_writers_but_no_update_of_a_returned_node() {
+    let recovering = script(Counter).fault(FEWER_VOTERS, 2);
+    recovering.update(1, Count(1)).failed(TOO_FEW_WRITERS).is_allowed();
+    script(Counter).update(1, Count(1)).failed(TOO_FEW_WRITERS).shows("wrong error");
+    recovering.update(2, Count(1)).fault(DISK_LOSS, 2).last(1, counter(&[])).is_allowed();
+    recovering.fault(DISK_LOSS, 2).update(2, Count(1)).last(1, counter(&[])).shows("lost update");
 }

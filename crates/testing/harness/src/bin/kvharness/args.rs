@@ -376,7 +376,6 @@ impl CampaignArgs {
         match kind {
             FaultKind::Upgrade => self.older.is_some(),
             FaultKind::Loss => namespaces::entered(),
-            FaultKind::Recover => self.faults.named.contains(&kind),
             kind => kind.crash_point().is_none(),
         }
     }
