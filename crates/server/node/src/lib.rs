@@ -81,6 +81,10 @@ mod peers;
 mod raft_config;
 mod replicas;
 mod security;
+#[cfg(test)]
+mod tests {
+    mod control_plane;
+}
 
 pub use metrics::Metrics;
 pub use metrics::http::serve as serve_metrics;

@@ -43,12 +43,7 @@ pub enum ChangeReplicasStatus {
 
 impl ChangeReplicas {
     /// Takes the next step. `newest` is the epoch of the newest map that this replica has acted on.
-    pub(crate) fn step(
-        &self,
-        raft: &mut Raft,
-        newest: &mut u64,
-        now: Ticks,
-    ) -> ChangeReplicasStatus {
+    pub fn step(&self, raft: &mut Raft, newest: &mut u64, now: Ticks) -> ChangeReplicasStatus {
         if !raft.is_leader() || raft.term() != self.term || self.map_epoch < *newest {
             return ChangeReplicasStatus::Stale;
         }

@@ -24,11 +24,11 @@ pub struct Consent {
 }
 
 impl Consent {
-    pub(super) fn give(&self) {
+    pub fn give(&self) {
         self.given.store(true, Ordering::SeqCst);
     }
 
-    pub(super) fn withdraw(&self) {
+    pub fn withdraw(&self) {
         self.withdrawn.store(true, Ordering::SeqCst);
     }
 
@@ -36,18 +36,18 @@ impl Consent {
         self.withdrawn.load(Ordering::SeqCst)
     }
 
-    pub(super) fn is_given(&self) -> bool {
+    pub fn is_given(&self) -> bool {
         self.given.load(Ordering::SeqCst) && !self.is_withdrawn()
     }
 }
 
 /// The unconfirmed result of the previous round.
 #[derive(Default)]
-pub(super) struct Founder(Option<ClusterIdentity>);
+pub struct Founder(Option<ClusterIdentity>);
 
 impl Founder {
     /// Returns the cluster on which the founders agree, or what is missing.
-    pub(super) fn decide(
+    pub fn decide(
         &mut self,
         plan: &BootstrapPlan,
         responses: BTreeMap<NodeId, Result<AskResponse, String>>,
