@@ -17,6 +17,7 @@ mod reverts;
 mod revisions;
 mod rollback;
 mod s3;
+mod second_loss;
 mod service;
 mod shard_recovery;
 pub mod support;
