@@ -10,12 +10,14 @@ use quorate_multiraft::{AckPolicy, CancelFlag, Proposal, ProposalOutcome};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1::shape_client::ShapeClient;
 use quorate_proto::raft::v1::{AskRequest, ReshapeStage};
-use quorate_proto::v1::{ClusterMap, Failure, Reason};
+use quorate_proto::v1::{ClusterMap, Failure, Partitioner, Reason};
 use quorate_proto::version::{PERIOD_LEVEL, SHAPE_LEVEL};
 use quorate_raft::{GroupId, NodeId};
+use quorate_router::cut::retention_of;
 use quorate_router::forward::ConnectionClass;
 use quorate_router::history_mark::{needs_run, start_run};
 use quorate_router::node_context::NodeContext;
+use quorate_router::time;
 use quorate_state_machine::command::{encode_change_map, encode_map_changes};
 use quorate_state_machine::{CommandResponse, Map, map_rules};
 use quorate_transport::{PeerCredentials, Transport};
@@ -206,7 +208,13 @@ pub(crate) async fn propose(
     }
     if let Some(old) = old.filter(|old| old.cluster_version >= PERIOD_LEVEL) {
         for keyspace in new.keyspaces.iter_mut().filter(|it| old.keyspace(it.id).is_none()) {
-            keyspace.created = quorate_router::time::now(node_ctx).0;
+            // The cuts of a predecessor can be ahead of the clocks. The shards of a list keyspace
+            // that records start at the ceiling, so none of its own cuts is below that.
+            let follows = keyspace.min_revision > 0
+                && keyspace.partitioner() == Partitioner::List
+                && retention_of(keyspace).is_ok();
+            keyspace.created =
+                if follows { time::ceiling(node_ctx).0 } else { time::now(node_ctx).0 };
         }
     }
     if needs_run(node_ctx, old.unwrap_or(&new)) {
