@@ -73,7 +73,8 @@ async fn a_hold_makes_keyspaces_record_until_it_expires() {
     wait_for_gauge(&cluster, "backup_last_timestamp_seconds", |it| it == seconds).await;
     let is_an_hour = |it| (Some(3_599.0)..Some(4_000.0)).contains(&it);
     wait_for_gauge(&cluster, "history_hold_age_seconds", is_an_hour).await;
-    assert_eq!(node.keyspace("a").await.held_after(), Some(time));
+    // The history is younger, so the hold is soon overrun and then keeps nothing.
+    assert_eq!(Vec::from_iter(node.keyspace("a").await.holds.iter().map(|it| it.time)), [time]);
 
     // On a slow machine, the hold may expire before the response.
     let ttl = Duration::from_secs(1).try_into().ok();

@@ -102,11 +102,12 @@ impl BackupMetrics {
     ) {
         let seconds = |time| Duration::from_millis(LogTime(time).millis()).as_secs_f64();
         let age = |time| seconds(now.0.saturating_sub(time));
+        let oldest_hold = keyspace.and_then(|it| it.holds.iter().map(|hold| hold.time).min());
         let label = KeyspaceLabel { keyspace: name.to_owned() };
         for (family, value) in [
             (&self.last_backup, keyspace.map(|it| it.backed_up).filter(|it| *it != 0).map(seconds)),
             (&self.mirror_lag, keyspace.and_then(|it| lags_since(it, stored)).map(age)),
-            (&self.hold_age, keyspace.and_then(MapKeyspace::held_after).map(age)),
+            (&self.hold_age, oldest_hold.map(age)),
             (&self.mode, keyspace.map(|it| it.mode.into())),
         ] {
             if let Some(value) = value {
