@@ -8,6 +8,7 @@ use quorate_tests::{Cluster, ClusterOptions, Network, until_async};
 use super::backups::assert_mentions;
 use super::support::{kvctl, kvctl_fails};
 use crate::cluster::membership::{map_where, recover as recover_offline};
+use crate::keyspaces::recovery::inspect;
 
 async fn recover(cluster: &Cluster, lost: u64) {
     let command = format!("shard recover --stopped-for-good n{lost} --accept-loss");
@@ -88,6 +89,7 @@ async fn an_offline_recovery_keeps_copies_and_continues_from_them() {
     let status = String::from_utf8(cluster.kvctl(&["status"]).stdout).unwrap();
     assert_mentions(status, "from before a recovery stay on");
     cluster.kill_all();
+    assert_mentions(inspect(&cluster, keeper, "--output=text"), "shards here: 1 (kept copy)");
 
     let plan = recover_offline(&cluster, &["apply", "--accept-loss"], &[keeper], 0);
     assert!(!plan.contains("all are"), "{plan}");

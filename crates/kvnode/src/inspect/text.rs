@@ -20,7 +20,8 @@ pub fn render(Inspection { report, keyspaces, pending, journals, .. }: &Inspecti
     lines.push(row("last run", report.last_run.map_or("none is known", last_run)));
     let formats = report.formats.iter().map(|(name, number)| format!("{name} {number}"));
     lines.push(row("formats", &formats.collect::<Vec<_>>().join(", ")));
-    if keyspaces.len() > 1 || keyspaces.iter().any(|it| !it.read_replicas.is_empty()) {
+    let has_only_voters = |it: &Keyspace| it.read_replicas.is_empty() && it.kept_copies.is_empty();
+    if keyspaces.len() > 1 || !keyspaces.iter().all(has_only_voters) {
         lines.extend(keyspaces.iter().map(|it| row("keyspace", &keyspace(it))));
     }
     lines.extend(pending.iter().map(|it| row("pending", &pending_rows(it))));
@@ -61,7 +62,8 @@ fn keyspace(keyspace: &Keyspace) -> String {
         let role = if keyspace.read_replicas.contains(shard) { " (read replica)" } else { "" };
         format!("{shard}{role}")
     });
-    let shards = or_none(shards.reduce(|list, shard| list + ", " + &shard));
+    let copies = keyspace.kept_copies.iter().map(|shard| format!("{shard} (kept copy)"));
+    let shards = or_none(shards.chain(copies).reduce(|list, shard| list + ", " + &shard));
     let kind = keyspace.crdt_type.unwrap_or(keyspace.partitioner);
     format!("{}, {kind}, shards here: {shards}", keyspace.name.escape_debug())
 }

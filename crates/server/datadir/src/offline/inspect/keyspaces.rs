@@ -1,9 +1,9 @@
 //! Groups the replicas of a directory by keyspace.
 
-use quorate_proto::v1::ClusterMap;
+use quorate_proto::v1::{ClusterMap, MapShard};
 use serde::Serialize;
 
-use super::report::Group;
+use super::report::Report;
 
 /// A keyspace and its replicas in the directory. Field names are part of the stable JSON output.
 #[derive(Clone, Debug, Serialize)]
@@ -22,10 +22,14 @@ pub struct Keyspace {
     pub shards: Vec<u64>,
     /// Those of `shards` whose replica is a read replica.
     pub read_replicas: Vec<u64>,
+    /// The shards of which a recovery has kept a copy here, according to the map.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub kept_copies: Vec<u64>,
 }
 
 /// Lists the keyspaces of the stored map, which also knows the replicas whose header is damaged.
-pub(super) fn list(map: &ClusterMap, groups: &[Group]) -> Vec<Keyspace> {
+pub(super) fn list(map: &ClusterMap, report: &Report) -> Vec<Keyspace> {
+    let is_kept = |shard: &&MapShard| shard.kept.iter().any(|it| it.node_id == report.node_id);
     let mut keyspaces: Vec<_> = map
         .all_keyspaces()
         .map(|keyspace| Keyspace {
@@ -35,9 +39,15 @@ pub(super) fn list(map: &ClusterMap, groups: &[Group]) -> Vec<Keyspace> {
             crdt_type: keyspace.is_crdt().then(|| keyspace.crdt_type().name()),
             shards: Vec::new(),
             read_replicas: Vec::new(),
+            kept_copies: map
+                .shards_in(keyspace.id)
+                .iter()
+                .filter(is_kept)
+                .map(|it| it.id)
+                .collect(),
         })
         .collect();
-    for group in groups {
+    for group in &report.groups {
         if let Some(shard) = map.shard(group.shard)
             && let Some(keyspace) = keyspaces.iter_mut().find(|it| it.id == shard.keyspace)
         {

@@ -135,7 +135,7 @@ pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
     report.groups = groups.values().map(|parts| parts.group.clone()).collect::<Vec<Group>>();
     report.sound = problems.is_empty();
     report.problems = problems;
-    let keyspaces = map.iter().flat_map(|map| keyspaces::list(map, &report.groups)).collect();
+    let keyspaces = map.iter().flat_map(|map| keyspaces::list(map, &report)).collect();
     let pending = groups.values().filter_map(|group| group.pending).collect();
     Ok(Inspection { report, keyspaces, pending, journals, map, groups })
 }
