@@ -49,6 +49,11 @@ impl NodeReports {
             && self.replica(group, replica).is_some_and(|it| it.applied == 0)
     }
 
+    /// Returns whether a replica is healthy and not empty.
+    pub(crate) fn has_data(&self, group: u64, replica: &MapReplica) -> bool {
+        self.is_healthy(group, replica) && !self.is_empty(group, replica)
+    }
+
     /// Whether a node has been unreachable for `--repair-after`, and still is.
     pub(crate) fn is_lost(&self, node: u64) -> bool {
         self.lost.contains(&node) && !self.by_node.contains_key(&node)

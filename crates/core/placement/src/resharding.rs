@@ -341,7 +341,7 @@ pub(crate) fn parents_are_last_copy(
     op: &MapResharding,
 ) -> bool {
     let is_missing = |child: &MapShard| {
-        is_in_use(map, child) && !child.replicas.iter().any(|it| reports.is_healthy(child.id, it))
+        is_in_use(map, child) && !child.replicas.iter().any(|it| reports.has_data(child.id, it))
     };
     op.has_switched()
         && op.children.iter().filter_map(|id| map.shard(*id)).any(is_missing)

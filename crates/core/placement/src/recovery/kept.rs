@@ -84,8 +84,7 @@ pub(super) fn release(map: &mut ClusterMap, reports: &NodeReports) {
 
 fn is_replicated(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> bool {
     let (id, wanted) = (shard.id, map.placement_of(shard));
-    let filled =
-        shard.replicas.iter().filter(|it| reports.is_healthy(id, it) && !reports.is_empty(id, it));
+    let filled = shard.replicas.iter().filter(|it| reports.has_data(id, it));
     let readers: u32 = wanted.readers.iter().map(|set| set.count).sum();
     shard.recovery.is_none()
         && map.resharding_of(id).is_none()

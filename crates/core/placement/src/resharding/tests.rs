@@ -123,6 +123,14 @@ fn a_parent_stays_while_it_may_be_the_last_copy() {
     let refusal = recovery::start(&mut map.clone(), &reports, &request).unwrap_err().message;
     assert!(refusal.contains("only the old replicas on n3 are left"), "{refusal}");
 
+    // Children that wait for a snapshot are no copies.
+    let mut waiting = reports.clone();
+    for (shard, child) in replicas(&map, &op.children).filter(|(_, it)| it.node_id == 3) {
+        let empty = HeldReplica { shard, replica_id: child.replica_id, ..HeldReplica::default() };
+        waiting.by_node.entry(3).or_default().replicas.push(empty);
+    }
+    assert_eq!(stall_reason(&map, &waiting, &op), None);
+
     reports.by_node.entry(3).or_default().replicas[0].damaged = true;
     recovery::start(&mut map, &reports, &request).unwrap();
     assert_eq!(map.reshardings, []);
