@@ -100,10 +100,11 @@ fn check_kept_respond(
     };
     let working = others.iter().find(|node| node.is_member() && responds(node));
     let Some((working, absent)) = working.zip(kept.iter().find(is_absent)) else { return Ok(()) };
+    let only = if working.name.is_empty() { "" } else { ", or name the nodes that stay in --only" };
     let (working, id, absent) = (describe(working), absent.id, describe(absent));
     refused(format!(
         "{working} would leave while {absent} stays and is unreachable; first start or replace \
-         n{id}, or run `kvctl node remove {id}`, or name the nodes that stay in --only"
+         n{id}, or run `kvctl node remove {id}`{only}"
     ))
 }
 
