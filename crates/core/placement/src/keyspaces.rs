@@ -74,7 +74,7 @@ pub fn swap(map: &mut ClusterMap, request: &SwapKeyspaces) -> Result<(), Failure
 }
 
 /// Adds or replaces a keyspace.
-pub(crate) fn put(map: &mut ClusterMap, keyspace: MapKeyspace) {
+pub fn put(map: &mut ClusterMap, keyspace: MapKeyspace) {
     match map.keyspaces.binary_search_by_key(&keyspace.id, |it| it.id) {
         Ok(position) => map.keyspaces[position] = keyspace,
         Err(position) => map.keyspaces.insert(position, keyspace),

@@ -153,7 +153,9 @@ fn log_of(reports: &NodeReports, shard: u64, replica: &MapReplica) -> Option<Sur
     reports.assessments.get(&replica.node_id)?.logs.get(&replica.replica_id).copied()
 }
 
-fn has_labels(map: &ClusterMap, shard: &MapShard, node: u64) -> bool {
+/// Returns whether `node` has the labels that `shard` requires of its voters.
+#[must_use]
+pub fn has_labels(map: &ClusterMap, shard: &MapShard, node: u64) -> bool {
     map.node(node).is_some_and(|node| node.matches(&map.placement_of(shard).required))
 }
 

@@ -11,6 +11,7 @@ use quorate_proto::map::voters;
 use quorate_proto::raft::v1::SurvivingLog;
 use quorate_proto::v1::{ClusterMap, MapKeptCopy, MapReplica, MapShard};
 
+use super::has_labels;
 use crate::reports::{NodeReports, group_names, node_names};
 
 /// Replaces a replica by a kept copy. An empty replica is only removed.
@@ -32,10 +33,10 @@ pub fn newer_than(
     shard: &MapShard,
     than: Option<(u64, u64)>,
 ) -> Option<MapKeptCopy> {
-    let required = map.placement_of(shard).required;
-    let has_labels = |id| map.node(id).is_some_and(|node| node.matches(&required));
     let newer = shard.kept.iter().filter(|it| Some((it.last_term, it.last_index)) > than);
-    newer.max_by_key(|it| (it.last_term, it.last_index, has_labels(it.node_id))).copied()
+    newer
+        .max_by_key(|it| (it.last_term, it.last_index, has_labels(map, shard, it.node_id)))
+        .copied()
 }
 
 /// Describes a copy as a log in which nothing is committed: it has no entry of the present shard.

@@ -13,6 +13,7 @@ mod transactions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use quorate_placement::recovery::has_labels;
 use quorate_placement::resharding;
 use quorate_process::Fatal;
 use quorate_proto::ids::Incarnation;
@@ -144,7 +145,7 @@ impl Recovery {
     pub fn misplaced_shards(&self) -> Vec<u64> {
         let misplaced = self.map.all_shards().zip(&self.shards).filter(|(shard, (_, saved))| {
             let node = saved.as_ref().map_or_else(|| self.host_of_empty(shard), |it| it.node);
-            !keyspaces::may_vote_on(&self.map, shard, node)
+            !has_labels(&self.map, shard, node)
         });
         misplaced.map(|(shard, _)| shard.id).collect()
     }
@@ -152,9 +153,7 @@ impl Recovery {
     /// Chooses the node for a shard of which no replica has survived.
     fn host_of_empty(&self, shard: &MapShard) -> u64 {
         let nodes = self.survivors.keys().copied();
-        nodes
-            .min_by_key(|node| !keyspaces::may_vote_on(&self.map, shard, *node))
-            .unwrap_or_default()
+        nodes.min_by_key(|node| !has_labels(&self.map, shard, *node)).unwrap_or_default()
     }
 }
 
@@ -250,7 +249,7 @@ fn best_replica(
     let candidates = healthy.iter().filter(|(_, (_, tip))| tip.last.index.0 >= start);
     // As in an election (Raft paper §5.4.1), except that read replicas take part.
     let (&replica, &(node, tip)) = candidates.max_by_key(|(_, (node, tip))| {
-        (tip.last.term, tip.last.index, keyspaces::may_vote_on(map, in_map, *node))
+        (tip.last.term, tip.last.index, has_labels(map, in_map, *node))
     })?;
     // A survivor that has lost writes is a usable source, but may have acknowledged more.
     let is_intact = |id: &ReplicaId| {

@@ -1,12 +1,10 @@
 //! The parts of a recovery that depend on a shard's keyspace.
 
 use quorate_placement::NodeReports;
-use quorate_placement::keyspaces::retire_revisions;
+use quorate_placement::keyspaces::{put, retire_revisions};
 use quorate_proto::lane::Lane;
 use quorate_proto::raft::v1::ModeSettings;
-use quorate_proto::v1::{
-    ClusterMap, KeyspaceMode, MapKeyspace, MapShard, MapShardState, Partitioner, UnknownPeriod,
-};
+use quorate_proto::v1::{ClusterMap, MapShard, MapShardState, Partitioner, UnknownPeriod};
 use quorate_proto::version::{BACKUP_LEVEL, PERIOD_LEVEL};
 
 /// Completes the drops and creations in progress, as the lost nodes may have done.
@@ -28,10 +26,10 @@ pub(super) fn finish_changes(map: &mut ClusterMap) {
 pub(super) fn adopt_mode(map: &mut ClusterMap, id: u32, of_shard: ModeSettings) {
     let outdated = map.keyspace(id).filter(|it| it.mode_epoch < of_shard.mode_epoch);
     let Some(mut keyspace) = outdated.cloned() else { return };
-    if matches!(of_shard.mode(), KeyspaceMode::Standby | KeyspaceMode::Promoting) {
+    (keyspace.mode, keyspace.mode_epoch) = (of_shard.mode, of_shard.mode_epoch);
+    if keyspace.is_passive() {
         keyspace.standby_epoch = of_shard.mode_epoch;
     }
-    (keyspace.mode, keyspace.mode_epoch) = (of_shard.mode, of_shard.mode_epoch);
     put(map, keyspace);
     map.cluster_version = map.cluster_version.max(BACKUP_LEVEL);
 }
@@ -55,19 +53,6 @@ pub(super) fn mark_losses(map: &mut ClusterMap, losses: &[(u32, u64)], now: u64)
     }
 }
 
-fn put(map: &mut ClusterMap, keyspace: MapKeyspace) {
-    // The map omits the default keyspace until it changes.
-    match map.keyspaces.binary_search_by_key(&keyspace.id, |it| it.id) {
-        Ok(at) => map.keyspaces[at] = keyspace,
-        Err(at) => map.keyspaces.insert(at, keyspace),
-    }
-}
-
-/// Returns whether `node` has the labels that `shard` requires of its voters.
-pub(super) fn may_vote_on(map: &ClusterMap, shard: &MapShard, node: u64) -> bool {
-    map.node(node).is_some_and(|node| node.matches(&map.placement_of(shard).required))
-}
-
 /// Returns the index after which the log of an empty `shard` must begin.
 pub(super) fn initial_index(map: &ClusterMap, shard: &MapShard) -> u64 {
     lane_index(map, shard).max(shard.min_revision)
@@ -88,7 +73,7 @@ fn lane_index(map: &ClusterMap, shard: &MapShard) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::v1::MapKeyspaceState;
+    use quorate_proto::v1::{KeyspaceMode, MapKeyspace, MapKeyspaceState};
 
     use super::*;
 
