@@ -9,7 +9,7 @@ use quorate_multiraft::panic_guard::guarded;
 use quorate_placement::NodeReports;
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::{AssessRequest, AssessResponse, SurvivingLog};
-use quorate_proto::v1::{ClusterMap, MapKeyspace};
+use quorate_proto::v1::{ClusterMap, MapKeptCopy, MapKeyspace};
 use quorate_raft::{GroupId, Membership, NodeId, ReplicaId};
 use quorate_router::node_context::NodeContext;
 use quorate_router::time;
@@ -18,7 +18,7 @@ use quorate_storage::{
     AppliedState, Database, DiskLevel, ReshardCopy, ShardInit, ShardStore, StorageError,
 };
 use tokio::time::timeout;
-use tracing::error;
+use tracing::{error, warn};
 
 use crate::context::{ControllerContext, RPC_TIMEOUT};
 
@@ -105,7 +105,7 @@ impl Takeovers {
                 }
                 _ if is_damaged => {}
                 (None, Some(source)) if node_ctx.disk.level() < DiskLevel::Critical => {
-                    self.try_copy(node_ctx, database, ReplicaId(source.replica_id), init)?;
+                    self.try_copy(node_ctx, database, source, init)?;
                 }
                 (None, None) if recovery.empty => {
                     create_replicas(database, budget, engine, *node, vec![init])?;
@@ -121,7 +121,7 @@ impl Takeovers {
         &mut self,
         node_ctx: &NodeContext,
         database: &Database,
-        source: ReplicaId,
+        source: MapKeptCopy,
         init: ShardInit,
     ) -> Result<(), StorageError> {
         let (group, replica) = (init.group, init.replica);
@@ -141,7 +141,7 @@ impl Takeovers {
         &mut self,
         node_ctx: &NodeContext,
         database: &Database,
-        source: ReplicaId,
+        source: MapKeptCopy,
         init: ShardInit,
     ) -> Result<(), StorageError> {
         let (key, started) = ((init.group, init.replica), Instant::now());
@@ -150,8 +150,14 @@ impl Takeovers {
             // One at a time, because each has buffers and delays the next map.
             None if !self.copies.is_empty() => return Ok(()),
             None => {
-                let rows = ShardStore::read_detached(database, source, node_ctx.budget.clone())?;
+                let kept = ReplicaId(source.replica_id);
+                let rows = ShardStore::read_detached(database, kept, node_ctx.budget.clone())?;
                 let state = rows.header().applied_state;
+                // A copy whose log was corrupt ends at its checkpoint, but may be the last one.
+                let missing = source.last_index.saturating_sub(state.applied.index.0);
+                if missing > 0 {
+                    warn!(shard = init.group.0, missing, "replica: its kept copy lacks entries");
+                }
                 (ReshardCopy::exact(database, rows, init)?, state)
             }
         };
