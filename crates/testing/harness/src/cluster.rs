@@ -2,12 +2,14 @@
 
 mod access;
 mod etcd;
+mod gray;
 mod journals;
 mod members;
 mod secure;
 mod status;
 mod transactions;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -26,6 +28,7 @@ use crate::links::{CLIENTS, Link, Links};
 use crate::logs::LogWatch;
 use crate::namespaces::{Namespaces, NodeAddresses};
 use crate::ports::{Port, lease};
+use crate::slow_disk::SlowDisk;
 use crate::wait::until;
 
 pub use crate::clients::RPC_TIMEOUT;
@@ -150,6 +153,7 @@ pub struct Cluster {
     /// Whether the nodes have names and find each other with `--discover`.
     discovers: bool,
     links: Links,
+    slow_disks: BTreeMap<u64, SlowDisk>,
     certificates: Option<Certificates>,
     directory: TempDir,
     slots: Slots,
@@ -185,6 +189,7 @@ impl Cluster {
             options,
             nodes,
             links,
+            slow_disks: BTreeMap::new(),
             certificates: None,
             directory,
             slots,
