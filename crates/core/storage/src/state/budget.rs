@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_raft::{QuotaUsage, SMALL_BYTES};
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
 
 use super::cache::ValueCache;
 
@@ -35,6 +37,8 @@ pub struct DeltaBudget {
     used: AtomicU64,
     /// The part of `used` that is records of more than [`SMALL_BYTES`].
     large: AtomicU64,
+    released: Notify,
+    half_used: Notify,
     cache: ValueCache,
 }
 
@@ -53,7 +57,8 @@ impl DeltaBudget {
     #[must_use]
     pub fn with_cache(limit: u64, cache: u64) -> DeltaBudget {
         let (used, large) = (AtomicU64::new(0), AtomicU64::new(0));
-        DeltaBudget { limit, used, large, cache: ValueCache::new(cache) }
+        let (released, half_used) = (Notify::new(), Notify::new());
+        DeltaBudget { limit, used, large, released, half_used, cache: ValueCache::new(cache) }
     }
 
     /// Returns the bytes that deltas hold now.
@@ -91,6 +96,23 @@ impl DeltaBudget {
         QuotaUsage { all: self.used() + ahead, large: large + ahead }.has_room(bytes, self.limit)
     }
 
+    /// Resolves when memory is next released. Call it before checking for room, so that a release
+    /// in between is not missed.
+    pub fn released(&self) -> Notified<'_> {
+        self.released.notified()
+    }
+
+    /// Waits until half of the budget is used, from where writes are throttled.
+    pub async fn wait_until_half_used(&self) {
+        loop {
+            let reached = self.half_used.notified();
+            if self.used() >= self.limit / 2 {
+                return;
+            }
+            reached.await;
+        }
+    }
+
     /// Returns the bytes that the cache of tree rows holds now.
     #[must_use]
     pub fn cache_used(&self) -> u64 {
@@ -103,15 +125,26 @@ impl DeltaBudget {
 
     /// Counts the growth of a layer.
     pub(crate) fn grow(&self, grown: SizeChange) {
-        for (count, by) in [(&self.used, grown.all), (&self.large, grown.large)] {
-            if by >= 0 {
-                count.fetch_add(by.unsigned_abs(), Ordering::Relaxed);
-                continue;
-            }
-            let before = count.fetch_sub(by.unsigned_abs(), Ordering::Relaxed);
-            assert!(before >= by.unsigned_abs(), "{by} bytes returned of {before} taken");
+        let before = add(&self.used, grown.all);
+        add(&self.large, grown.large);
+        if grown.all < 0 || grown.large < 0 {
+            self.released.notify_waiters();
+        }
+        let half = self.limit / 2;
+        if before < half && before.saturating_add_signed(grown.all) >= half {
+            self.half_used.notify_waiters();
         }
     }
+}
+
+/// Changes a count, and returns its previous value.
+fn add(count: &AtomicU64, by: i64) -> u64 {
+    if by >= 0 {
+        return count.fetch_add(by.unsigned_abs(), Ordering::Relaxed);
+    }
+    let before = count.fetch_sub(by.unsigned_abs(), Ordering::Relaxed);
+    assert!(before >= by.unsigned_abs(), "{by} bytes returned of {before} taken");
+    before
 }
 
 impl Default for DeltaBudget {
@@ -122,7 +155,27 @@ impl Default for DeltaBudget {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::{Pin, pin};
+    use std::task::{Context, Waker};
+
     use super::*;
+
+    fn is_ready(future: Pin<&mut impl Future>) -> bool {
+        future.poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[test]
+    fn waiters_learn_of_a_release_and_of_a_half_used_budget() {
+        let budget = DeltaBudget::new(100);
+        let mut released = pin!(budget.released());
+        let mut half_used = pin!(budget.wait_until_half_used());
+        budget.grow(SizeChange { all: 49, large: 0 });
+        assert!(!is_ready(half_used.as_mut()));
+        budget.grow(SizeChange { all: 1, large: 0 });
+        assert!(is_ready(half_used.as_mut()) && !is_ready(released.as_mut()));
+        budget.grow(SizeChange { all: -1, large: 0 });
+        assert!(is_ready(released.as_mut()));
+    }
 
     #[test]
     fn levels_begin_at_the_limit_and_at_twice_the_limit() {
