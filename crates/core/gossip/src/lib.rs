@@ -8,8 +8,10 @@
 //! `docs/internals/gossip.md` describes the protocol and its simulator.
 
 mod detector;
+mod faults;
 mod table;
 #[cfg(test)]
 mod tests;
 
 pub use detector::{Detector, TICKS_PER_PROBE};
+pub use faults::{Fault, Faults};

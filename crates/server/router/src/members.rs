@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use quorate_gossip::{Fault, Faults};
 use quorate_proto::limits::RETENTION_BYTES_DEFAULT;
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::{DiskShortage, GossipRecord};
 use quorate_proto::v1::{DiskLevel, MapReplica, MemberState, MemberStatus};
 use quorate_raft::NodeId;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The CPU use, in percent, from which a node counts as loaded.
@@ -22,6 +24,8 @@ const LOADED_PERCENT: u32 = 80;
 pub struct MemberHints {
     hints: ArcSwap<BTreeMap<NodeId, Hint>>,
     has_tight_disk: AtomicBool,
+    faults: ArcSwap<Faults>,
+    faults_changed: watch::Sender<()>,
     /// How long the last direct probe of each node took.
     pub round_trips: Mutex<BTreeMap<NodeId, Duration>>,
 }
@@ -51,6 +55,36 @@ impl MemberHints {
         let has_tight_disk = hints.values().any(|hint| hint.record.disk_tight);
         self.hints.store(Arc::new(hints));
         self.has_tight_disk.store(has_tight_disk, Ordering::Relaxed);
+    }
+
+    /// Replaces the gray failures.
+    pub fn publish_faults(&self, faults: Faults) {
+        self.faults.store(Arc::new(faults));
+        self.faults_changed.send_replace(());
+    }
+
+    /// Returns the gray failures.
+    #[must_use]
+    pub fn faults(&self) -> Arc<Faults> {
+        self.faults.load_full()
+    }
+
+    /// Returns a receiver that is notified when the gray failures change.
+    #[must_use]
+    pub fn watch_faults(&self) -> watch::Receiver<()> {
+        self.faults_changed.subscribe()
+    }
+
+    /// Returns whether the disk of a node, which may be this one, is much slower than most others.
+    #[must_use]
+    pub fn is_disk_slow(&self, node: NodeId) -> bool {
+        self.faults.load().active.contains(&Fault::SlowDisk(node.0))
+    }
+
+    /// Returns whether this node's link to `peer` is closed or silent in either direction.
+    #[must_use]
+    pub fn is_link_down(&self, peer: NodeId) -> bool {
+        self.faults.load().unreachable.contains(&peer.0)
     }
 
     /// Returns a node's liveness, or `None` if gossip does not cover it.
