@@ -165,7 +165,8 @@ impl Authorizer {
         self.policy_changed.send_replace(());
     }
 
-    /// Returns a receiver that is notified when the auth state or the JWKS changes.
+    /// Returns a receiver that is notified when the auth state or the JWKS changes, and when the
+    /// node gains a lease on that state.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.policy_changed.subscribe()
@@ -174,7 +175,10 @@ impl Authorizer {
     /// Renews the lease. The state must include every change committed before `asked`.
     pub fn renew_lease(&self, asked: Instant) {
         let until = (asked + self.lease).saturating_duration_since(self.created_at);
-        self.confirmed_until.fetch_max(until.as_millis() as u64, Ordering::Release);
+        let before = self.confirmed_until.fetch_max(until.as_millis() as u64, Ordering::AcqRel);
+        if u128::from(before) <= self.created_at.elapsed().as_millis() {
+            self.policy_changed.send_replace(());
+        }
     }
 
     /// Returns whether the node has an auth state, and a valid lease if it needs one.

@@ -56,9 +56,19 @@ impl EarlyAckBudget {
         Some(EarlyAck { max_lag, memory })
     }
 
-    /// Whether any leader on this node has yet to apply an early write.
-    #[must_use]
-    pub fn is_in_use(&self) -> bool {
+    /// Waits until the leaders on this node have applied all early writes. Meanwhile, there is no
+    /// room for new ones.
+    pub async fn wait_until_unused(&self) {
+        let (mut left, mut held) = (self.bytes, Vec::new());
+        while left > 0 {
+            let part = u32::try_from(left).unwrap_or(u32::MAX);
+            held.push(self.free.acquire_many(part).await);
+            left -= part as usize;
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_in_use(&self) -> bool {
         self.free.available_permits() < self.bytes
     }
 }

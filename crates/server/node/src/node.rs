@@ -302,12 +302,12 @@ impl Node {
         }
         node_ctx.lifecycle.start_rejecting();
         let started = Instant::now();
-        // Writes that were acknowledged early have no request left, but must still commit.
-        let is_busy =
-            || node_ctx.lifecycle.in_flight() > 0 || node_ctx.engine.early_acks().is_in_use();
-        while is_busy() && started.elapsed() < FINISH_TIMEOUT {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let finished = async {
+            node_ctx.lifecycle.wait_until(|it| it.in_flight() == 0).await;
+            // Writes that were acknowledged early have no request left, but must still commit.
+            node_ctx.engine.early_acks().wait_until_unused().await;
+        };
+        let _ = timeout(FINISH_TIMEOUT, finished).await;
         self.eventual.drain().await;
         leadership::wait_for_draining_peers(&transport, started + FINISH_TIMEOUT).await;
         self.stop.cancel();

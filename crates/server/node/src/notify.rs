@@ -21,8 +21,8 @@ use tracing::warn;
 
 /// The environment variable that holds the service manager's socket address.
 const VARIABLE: &str = "NOTIFY_SOCKET";
-/// Interval at which the node's phase is polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay before a failed send is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The service manager of this process.
 #[derive(Debug)]
@@ -70,9 +70,9 @@ impl ServiceManager {
     pub(crate) async fn report(self: Arc<Self>, lifecycle: Arc<Lifecycle>) {
         let mut reported = Reported::default();
         let mut is_failing = false;
-        let mut interval = tokio::time::interval(POLL_INTERVAL);
-        loop {
-            interval.tick().await;
+        let mut changes = lifecycle.subscribe();
+        changes.mark_changed();
+        while changes.changed().await.is_ok() {
             let phase = lifecycle.phase();
             if phase == NodePhase::Draining {
                 return;
@@ -81,10 +81,12 @@ impl ServiceManager {
             let Some(update) = next.update(phase, &lifecycle.detail()) else { continue };
             match self.send(&update) {
                 Ok(()) => (reported, is_failing) = (next, false),
-                Err(_) if is_failing => {}
                 Err(error) => {
-                    warn!(%error, "service manager: not notified; retrying");
-                    is_failing = true;
+                    if !std::mem::replace(&mut is_failing, true) {
+                        warn!(%error, "service manager: not notified; retrying");
+                    }
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    changes.mark_changed();
                 }
             }
         }
@@ -164,10 +166,10 @@ mod tests {
         tokio::spawn(
             Arc::new(ServiceManager::at(path.as_os_str().as_bytes()).unwrap()).report(lifecycle),
         );
-        tokio::time::sleep(3 * POLL_INTERVAL).await;
+        tokio::time::sleep(3 * RETRY_DELAY).await;
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_nonblocking(true).unwrap();
-        tokio::time::sleep(3 * POLL_INTERVAL).await;
+        tokio::time::sleep(3 * RETRY_DELAY).await;
         let mut text = [0; 64];
         let length = socket.recv(&mut text).unwrap();
         assert_eq!(&text[..length], b"READY=1\nSTATUS=ready");

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use quorate_proto::v1::{Failure, NodePhase, Reason};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 /// What a node knows about its own membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,8 +31,8 @@ pub struct Lifecycle {
     in_flight: AtomicUsize,
     /// Set when a draining node rejects new calls.
     refusing: AtomicBool,
-    /// Notified when `refusing` is set.
-    refuses: Notify,
+    /// Announces changes. The state is outside the channel, so that requests take no lock.
+    changed: watch::Sender<()>,
     /// When the process started.
     pub started: Instant,
 }
@@ -46,13 +46,30 @@ impl Default for Lifecycle {
             is_member: AtomicBool::new(true),
             in_flight: AtomicUsize::new(0),
             refusing: AtomicBool::new(false),
-            refuses: Notify::new(),
+            changed: watch::Sender::new(()),
             started: Instant::now(),
         }
     }
 }
 
 impl Lifecycle {
+    /// Returns a receiver that is notified when the phase, its detail or the membership changes,
+    /// storage has opened, the node starts rejecting calls, and the last call then ends.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Waits for a condition on the state that [`Self::subscribe`] covers.
+    pub async fn wait_until(&self, holds: impl Fn(&Self) -> bool) {
+        let mut changes = self.subscribe();
+        while !holds(self) && changes.changed().await.is_ok() {}
+    }
+
+    pub(crate) fn notify(&self) {
+        self.changed.send_replace(());
+    }
+
     /// The current phase. Only a member is ready.
     #[must_use]
     pub fn phase(&self) -> NodePhase {
@@ -71,6 +88,7 @@ impl Lifecycle {
         }
         self.is_member.store(new == Membership::Member, Ordering::Release);
         *now = new;
+        self.notify();
         true
     }
 
@@ -120,6 +138,7 @@ impl Lifecycle {
         let mut now = self.detail.lock();
         *now = detail.into();
         self.phase.store(phase as u8, Ordering::Release);
+        self.notify();
     }
 
     /// Enters `to` only if the node is still in `from`, and returns whether it was.
@@ -131,6 +150,7 @@ impl Lifecycle {
             phase.compare_exchange(from, to, Ordering::AcqRel, Ordering::Acquire).is_ok();
         if advanced {
             *now = detail.into();
+            self.notify();
         }
         advanced
     }
@@ -141,15 +161,12 @@ impl Lifecycle {
     /// either rejected or visible to [`Self::in_flight`].
     pub fn start_rejecting(&self) {
         self.refusing.store(true, Ordering::SeqCst);
-        self.refuses.notify_waiters();
+        self.notify();
     }
 
     /// Waits until new calls are rejected.
     pub async fn wait_until_rejecting(&self) {
-        let refuses = self.refuses.notified();
-        if !self.refuses() {
-            refuses.await;
-        }
+        self.wait_until(Self::refuses).await;
     }
 
     /// Whether new calls are rejected.
@@ -190,6 +207,33 @@ pub struct DrainGuard(Arc<Lifecycle>);
 
 impl Drop for DrainGuard {
     fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::SeqCst);
+        if self.0.in_flight.fetch_sub(1, Ordering::SeqCst) == 1 && self.0.refuses() {
+            self.0.notify();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_change_is_announced_and_the_end_of_a_call_only_to_a_drain() {
+        let life = Arc::new(Lifecycle::default());
+        let mut changes = life.subscribe();
+        let mut was_notified = || changes.borrow_and_update().has_changed();
+        drop(life.call());
+        assert!(!was_notified());
+        life.enter(NodePhase::Starting, "");
+        assert!(was_notified());
+        assert!(life.advance(NodePhase::Starting, NodePhase::Ready, "") && was_notified());
+        assert!(life.set_membership(Membership::Unconfirmed) && was_notified());
+        let (first, last) = (life.call(), life.call());
+        life.start_rejecting();
+        assert!(was_notified());
+        drop(first);
+        assert!(!was_notified());
+        drop(last);
+        assert!(was_notified());
     }
 }

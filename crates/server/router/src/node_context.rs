@@ -371,6 +371,7 @@ impl NodeContextCell {
     /// Makes the shared state available to all services.
     pub fn set(&self, node_ctx: Arc<NodeContext>) {
         self.node_ctx.store(Arc::new(Some(node_ctx)));
+        self.lifecycle.notify();
     }
 
     /// The shared state, if the node has opened its storage.

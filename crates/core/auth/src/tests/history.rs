@@ -88,7 +88,11 @@ fn a_recheck_follows_the_state_and_its_lease_and_uses_no_quota() {
     guard.install_state(state.clone());
     assert!(changes.has_changed().unwrap());
     assert_eq!(rejection(), Some(Reason::AuthUnconfirmed));
-    guard.renew_lease(Instant::now());
+    for is_news in [true, false] {
+        let changes = guard.subscribe();
+        guard.renew_lease(Instant::now());
+        assert_eq!(changes.has_changed().unwrap(), is_news);
+    }
     assert_eq!([rejection(), rejection(), rejection()], [None; 3]);
 
     state.users[1].roles = vec!["app".into()];

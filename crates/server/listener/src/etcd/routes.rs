@@ -12,7 +12,7 @@ use quorate_router::context::given_timeout;
 use quorate_router::node_context::NodeContextCell;
 use quorate_service::health::Health;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
@@ -22,7 +22,6 @@ use crate::dispatch::RouteTable;
 use crate::health;
 use crate::limiter::{CallerKind, admit};
 
-const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A node with open storage is ready after about this long, even if a shard has no leader.
 const START_WAIT_MAX: Duration = Duration::from_millis(10_500);
 
@@ -81,8 +80,14 @@ impl EtcdRoutes {
 
     /// Waits until the node has started, or has come far enough.
     async fn wait_for_start(&self, suffices: impl Fn(&NodeContextCell) -> bool) {
+        let (mut life, mut auth) =
+            (self.cell.lifecycle.subscribe(), self.cell.authorizer.subscribe());
         while self.is_starting() && !self.cell.lifecycle.is_out() && !suffices(&self.cell) {
-            sleep(START_POLL_INTERVAL).await;
+            // Both senders live as long as `self`.
+            tokio::select! {
+                _ = life.changed() => {}
+                _ = auth.changed() => {}
+            }
         }
     }
 
