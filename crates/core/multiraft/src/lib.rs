@@ -32,6 +32,7 @@ pub mod panic_guard;
 mod replica;
 mod request;
 pub mod scrub;
+mod sync_timer;
 #[cfg(feature = "testing")]
 pub mod testing;
 
@@ -58,6 +59,7 @@ pub use replica::snapshots::{SnapshotRequest, StagedSnapshots};
 pub use request::{
     CancelFlag, Proposal, ProposalOutcome, ProposalRejection, ReadGrant, ReadIndexRequest,
 };
+pub use sync_timer::SyncTimer;
 
 /// The engine's interface to the transport.
 pub trait Outbox: Send + Sync {

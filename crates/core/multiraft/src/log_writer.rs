@@ -17,6 +17,7 @@ use crate::mailbox::combiner::Combiner;
 use crate::mailbox::inbox::{Inbox, Weighted};
 use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
+use crate::sync_timer::SyncTimer;
 
 /// The interval between log maintenance runs while idle.
 const MAINTAIN_INTERVAL: Duration = Duration::from_millis(200);
@@ -64,6 +65,8 @@ pub struct LogProgress {
     engine_bytes: AtomicU64,
     /// The sequence of the last durable record.
     durable: AtomicU64,
+    /// How long its appends take.
+    pub syncs: SyncTimer,
 }
 
 impl LogProgress {
@@ -221,7 +224,8 @@ impl LogWriter {
             std::thread::sleep(Duration::from_millis(50));
         }
         if !sections.is_empty() {
-            self.watched(|log| log.append(&sections))?;
+            let progress = self.progress.clone();
+            progress.syncs.time(|| self.watched(|log| log.append(&sections)))?;
             self.progress.set_durable(self.log.last_sequence());
             self.metrics.fsync_seconds.observe_duration(started.elapsed());
             self.metrics.log_record_entries.observe(entries);

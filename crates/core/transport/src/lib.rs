@@ -101,6 +101,9 @@ pub const PEER_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long [`Transport::report`] waits for the peers' acknowledgements.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A control link whose acknowledgement is this late counts as silent, long before it is closed.
+const SILENT_AFTER: Duration = Duration::from_secs(1);
+
 /// The connection that carries a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
@@ -483,6 +486,13 @@ impl Transport {
     /// Returns whether the control link to a peer is up.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.shared.peer(node).is_some_and(|peer| peer.state.lock().connected)
+    }
+
+    /// Returns whether the control link to a peer is up, and its frames are acknowledged in time.
+    pub fn is_responding(&self, node: NodeId) -> bool {
+        let waited = self.shared.peer(node).and_then(|peer| peer.control.silent_for());
+        self.is_connected(node)
+            && waited.is_none_or(|waited| waited < self.shared.pace().stretch(SILENT_AFTER))
     }
 
     /// Returns whether a peer has announced its shutdown and has not restarted since.

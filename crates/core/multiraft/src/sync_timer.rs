@@ -1,0 +1,73 @@
+//! Measures how long the log's disk currently takes to sync.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// The durations of recent syncs and of those in flight.
+#[derive(Debug, Default)]
+pub struct SyncTimer(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// When each sync in flight started.
+    running: Vec<Instant>,
+    /// The longest sync that ended since the last sample.
+    longest: Duration,
+    last: Duration,
+    last_ended: Option<Instant>,
+}
+
+impl SyncTimer {
+    /// Runs and measures a write with its sync.
+    pub fn time<T>(&self, sync: impl FnOnce() -> T) -> T {
+        let started = Instant::now();
+        self.0.lock().running.push(started);
+        let result = sync();
+        self.0.lock().finish(started, Instant::now());
+        result
+    }
+
+    /// Returns the longest of the last sync, those in flight, and those since the previous call.
+    pub fn sample(&self) -> Duration {
+        self.0.lock().sample(Instant::now())
+    }
+
+    /// Returns whether no sync has run for `period`.
+    #[must_use]
+    pub fn is_idle_for(&self, period: Duration) -> bool {
+        let state = self.0.lock();
+        state.running.is_empty() && state.last_ended.is_none_or(|at| at.elapsed() >= period)
+    }
+}
+
+impl State {
+    fn finish(&mut self, started: Instant, now: Instant) {
+        self.running.retain(|it| *it != started);
+        (self.last, self.last_ended) = (now - started, Some(now));
+        self.longest = self.longest.max(self.last);
+    }
+
+    fn sample(&mut self, now: Instant) -> Duration {
+        let ended = std::mem::take(&mut self.longest).max(self.last);
+        self.running.iter().map(|started| now - *started).fold(ended, Duration::max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sync_counts_from_its_start_until_a_later_one_has_ended() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut state = State { running: vec![start], ..State::default() };
+        assert_eq!(state.sample(at(2)).as_secs(), 2);
+        state.finish(start, at(3));
+        assert_eq!([4, 9].map(|now| state.sample(at(now)).as_secs()), [3, 3]);
+        state.finish(at(10), at(15));
+        state.finish(at(15), at(16));
+        assert_eq!([16, 17].map(|now| state.sample(at(now)).as_secs()), [5, 1]);
+    }
+}
