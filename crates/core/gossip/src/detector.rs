@@ -26,6 +26,10 @@ const CANNOT_REACH_MAX: usize = 8;
 const LOAD_STEP: u32 = 5;
 /// Changes of the free space by at most this fraction (its reciprocal) are not reported.
 const FREE_STEP: u64 = 32;
+/// Shorter syncs are reported as 0, so that healthy disks cause no gossip.
+const SYNC_MS_MIN: u32 = 100;
+/// Changes of the sync time by at most this fraction (its reciprocal) are not reported.
+const SYNC_STEP: u32 = 8;
 
 /// One node's view of the cluster.
 #[derive(Debug)]
@@ -124,7 +128,22 @@ impl Detector {
         }
     }
 
-    /// Reports whether the connection to a member is up. A change triggers a probe, but is not
+    /// Reports how long this node's syncs take, in milliseconds.
+    pub fn set_sync_ms(&mut self, sync_ms: u32) {
+        let sync_ms = if sync_ms < SYNC_MS_MIN { 0 } else { sync_ms };
+        if sync_ms.abs_diff(self.own.sync_ms) > self.own.sync_ms / SYNC_STEP {
+            self.revise(|own| own.sync_ms = sync_ms);
+        }
+    }
+
+    /// Returns the members to which this node has no connection, or which report none to it.
+    #[must_use]
+    pub fn unreachable(&self) -> BTreeSet<u64> {
+        let reporting = self.others().filter(|it| it.cannot_reach.contains(&self.own.node_id));
+        reporting.map(|it| it.node_id).chain(self.disconnected.iter().copied()).collect()
+    }
+
+    /// Reports whether the connection to a member works. A change triggers a probe, but is not
     /// evidence by itself.
     pub fn set_connected(&mut self, node: u64, connected: bool) {
         let changed = match connected {

@@ -1,6 +1,10 @@
 //! Gray failures: cut links and slow disks of nodes that are alive.
 
+mod tracker;
+
 use std::collections::BTreeSet;
+
+pub use tracker::{FaultTracker, SLOW_SYNC_MS};
 
 /// A fault that leaves its nodes running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,6 +21,15 @@ impl Fault {
     pub fn link(a: u64, b: u64) -> Self {
         Self::CutLink(a.min(b), a.max(b))
     }
+
+    /// Returns whether `node` has this disk, or is at an end of this link.
+    #[must_use]
+    pub fn affects(self, node: u64) -> bool {
+        match self {
+            Self::CutLink(low, high) => node == low || node == high,
+            Self::SlowDisk(slow) => node == slow,
+        }
+    }
 }
 
 /// One node's view of the gray failures in the cluster.
@@ -28,4 +41,18 @@ pub struct Faults {
     pub active: BTreeSet<Fault>,
     /// The faults that have ended too recently for leaders to return.
     pub recent: BTreeSet<Fault>,
+}
+
+impl Faults {
+    /// Returns whether `node` has an active fault, and should give up its leaderships.
+    #[must_use]
+    pub fn affects(&self, node: u64) -> bool {
+        self.active.iter().any(|fault| fault.affects(node))
+    }
+
+    /// Returns whether `node` has an active or recent fault, and should receive no leaderships.
+    #[must_use]
+    pub fn avoids(&self, node: u64) -> bool {
+        self.active.iter().chain(&self.recent).any(|fault| fault.affects(node))
+    }
 }

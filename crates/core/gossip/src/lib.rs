@@ -5,6 +5,7 @@
 //! [`Detector::take_messages`] returns. Messages may be lost, delayed or reordered.
 //!
 //! The resulting [records](Detector::records) are hints, and never decide membership or ownership.
+//! A [`FaultTracker`] finds cut links and slow disks in them.
 //! `docs/internals/gossip.md` describes the protocol and its simulator.
 
 mod detector;
@@ -14,4 +15,4 @@ mod table;
 mod tests;
 
 pub use detector::{Detector, TICKS_PER_PROBE};
-pub use faults::{Fault, Faults};
+pub use faults::{Fault, FaultTracker, Faults, SLOW_SYNC_MS};

@@ -94,6 +94,17 @@ fn a_one_way_cut_is_reported_and_raises_no_suspicion() {
 }
 
 #[test]
+fn a_cut_link_and_a_slow_sync_are_known_within_a_second() {
+    for mut sim in clusters(&[3, 5]) {
+        sim.is_cut = Box::new(|from, to| (from, to) == (1, 3));
+        sim.with(1, |it| it.set_connected(3, false));
+        sim.until(1, |sim| sim.running[&3].unreachable() == BTreeSet::from([1]));
+        sim.with(2, |it| it.set_sync_ms(1_500));
+        sim.until(1, |sim| sim.running.keys().all(|it| sim.record(*it, 2).sync_ms == 1_500));
+    }
+}
+
+#[test]
 fn cannot_reach_is_bounded_and_omits_dead_nodes() {
     let mut sim = Simulator::new(20, 0);
     sim.running.remove(&5);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use quorate_gossip::{Fault, Faults};
+use quorate_gossip::{Fault, Faults, SLOW_SYNC_MS};
 use quorate_proto::limits::RETENTION_BYTES_DEFAULT;
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::{DiskShortage, GossipRecord};
@@ -79,6 +79,20 @@ impl MemberHints {
     #[must_use]
     pub fn is_disk_slow(&self, node: NodeId) -> bool {
         self.faults.load().active.contains(&Fault::SlowDisk(node.0))
+    }
+
+    /// Returns how long a node's syncs take, if its disk is slow.
+    #[must_use]
+    pub fn slow_sync(&self, node: NodeId) -> Option<Duration> {
+        let sync_ms = self.hints.load().get(&node)?.record.sync_ms;
+        (sync_ms > 0 && self.is_disk_slow(node)).then(|| Duration::from_millis(sync_ms.into()))
+    }
+
+    /// Returns whether a live node reports syncs that may make its disk count as slow.
+    #[must_use]
+    pub fn has_long_syncs(&self) -> bool {
+        let hints = self.hints.load();
+        hints.values().any(|it| it.absent_since.is_none() && it.record.sync_ms >= SLOW_SYNC_MS)
     }
 
     /// Returns whether this node's link to `peer` is closed or silent in either direction.
@@ -182,6 +196,8 @@ impl MemberHints {
             load: record.load,
             free_bytes: record.free_bytes,
             cannot_reach: record.cannot_reach.clone(),
+            slow_sync: self.slow_sync(node).and_then(|it| it.try_into().ok()),
+            avoided_by_leaders: self.faults.load().avoids(node.0),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Merging and spreading records.
 //!
-//! Each node pushes a change of liveness or a new epoch once, which reaches most nodes quickly. The
-//! comparison in each probe delivers the rest, so nothing is queued for retransmission.
+//! Each node pushes a change of liveness, links or sync time, or a new epoch, once. That reaches
+//! most nodes quickly. The comparison in each probe delivers the rest, so nothing is retransmitted.
 
 use quorate_proto::raft::v1::{GossipMessage, GossipRecord};
 use quorate_proto::v1::MemberState;
@@ -58,12 +58,13 @@ impl Detector {
 
     /// Replaces a record, and marks it as news if it is urgent.
     pub(super) fn store(&mut self, record: GossipRecord) {
-        let liveness = |record: &GossipRecord| (record.version, record.state);
+        let health = |it: &GossipRecord| (it.version, it.state, it.sync_ms);
+        let differs = |it: &GossipRecord| {
+            health(it) != health(&record) || it.cannot_reach != record.cannot_reach
+        };
         // A node that has just started learns of every member, which is not news to the others.
         let known = self.table.get(record.node_id).filter(|known| rank(known) > (0, 0, 0));
-        if known.is_some_and(|known| liveness(known) != liveness(&record))
-            || record.map_epoch > self.newest_epoch
-        {
+        if known.is_some_and(differs) || record.map_epoch > self.newest_epoch {
             self.news.insert(record.node_id);
         }
         self.newest_epoch = self.newest_epoch.max(record.map_epoch);

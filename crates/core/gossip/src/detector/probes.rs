@@ -64,6 +64,10 @@ impl Detector {
             let probe = Probe { number, version, stage: Stage::Direct, since: self.now };
             self.probes.insert(target, probe);
             self.ping(target, number, 0, checksum.take());
+            if self.disconnected.contains(&target) && self.table.is_alive(target) {
+                // Leaders wait to learn whether only the link has failed.
+                self.send_to_relays(target, number);
+            }
         }
     }
 
@@ -86,12 +90,17 @@ impl Detector {
     }
 
     fn ask_relays(&mut self, target: u64, probe: &mut Probe) {
-        let relays = self.choose_peers(Some(target));
-        probe.stage = Stage::Indirect { relays_silent: !relays.is_empty() };
+        probe.stage = Stage::Indirect { relays_silent: self.send_to_relays(target, probe.number) };
         probe.since = self.now;
-        let request = message(GossipKind::Relay, probe.number, target);
-        self.outbox.extend(relays.into_iter().map(|relay| (relay, request.clone())));
         self.ping(target, probe.number, 0, None);
+    }
+
+    /// Returns whether there was any relay to ask.
+    fn send_to_relays(&mut self, target: u64, probe: u64) -> bool {
+        let relays = self.choose_peers(Some(target));
+        let request = message(GossipKind::Relay, probe, target);
+        self.outbox.extend(relays.iter().map(|relay| (*relay, request.clone())));
+        !relays.is_empty()
     }
 
     fn suspect(&mut self, node: u64, version: u64) {
@@ -163,8 +172,10 @@ impl Detector {
     }
 
     pub(super) fn on_relayed(&mut self, response: &GossipMessage) {
-        if let Some(probe) = self.probes.values_mut().find(|it| it.number == response.probe) {
-            probe.stage = Stage::Indirect { relays_silent: false };
+        if let Some(probe) = self.probes.values_mut().find(|it| it.number == response.probe)
+            && let Stage::Indirect { relays_silent } = &mut probe.stage
+        {
+            *relays_silent = false;
         }
     }
 }
