@@ -13,6 +13,7 @@ use quorate_proto::v1::{
 };
 
 mod clocks;
+mod gray;
 mod journals;
 mod links;
 mod overview;
@@ -299,6 +300,7 @@ fn nodes(responses: Vec<NodeResponse>, connected: &BTreeSet<u64>) -> Vec<NodeVie
         })
         .collect();
     links::add_problems(&mut nodes);
+    gray::add_problems(&mut nodes);
     let clock_is_right = |node: &NodeView| !node.clock_ahead_ms.is_some_and(clocks::is_skewed);
     nodes.sort_by_key(|node| {
         (node.problem.is_none(), clock_is_right(node), node.id.unwrap_or(u64::MAX))

@@ -14,6 +14,8 @@ pub(super) enum Cause {
     Link,
     Storage,
     DiskFull,
+    SlowDisk,
+    Unstable,
     Phase,
     Removable,
     Clock,
@@ -35,6 +37,7 @@ impl Cause {
             Ok(it) if !it.live || it.phase() == NodePhase::StorageFailed => Self::Storage,
             Ok(it) if !it.ready => Self::Phase,
             Ok(it) if it.disk.is_some_and(|disk| disk.writes_refused) => Self::DiskFull,
+            _ if node.slow_sync().is_some() => Self::SlowDisk,
             _ => Self::Link,
         }
     }
@@ -71,6 +74,14 @@ impl Cause {
                 "Enlarge the disk, delete keys, shorten the change history, or add a node. Once \
                  its replicas have stopped, only more space or `kvctl node replace` helps.",
             ),
+            Self::SlowDisk => (
+                Warning,
+                "Check the disk with `iostat -x 1`, and stop its other writers or replace it. \
+                 Stop no other node meanwhile; see docs/gray-failures.md.",
+            ),
+            Self::Unstable => {
+                (Notice, "Wait up to three minutes. The node's log names the link or the disk.")
+            }
             Self::Phase => (Notice, "Wait. If this lasts, the node's log says what it waits for."),
             Self::Removable => {
                 (Notice, "Its replicas have been rebuilt elsewhere. Start the node or remove it.")

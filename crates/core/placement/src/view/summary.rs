@@ -114,6 +114,7 @@ impl ClusterView {
             Cause::Removable,
             self.nodes.iter().filter_map(|node| self.removal_hint(node)).collect(),
         );
+        add(Cause::Unstable, self.unstable_nodes());
         add(Cause::Clock, self.clock_problems());
         for status in self.nodes.iter().filter_map(|node| node.status.as_ref().ok()) {
             add(

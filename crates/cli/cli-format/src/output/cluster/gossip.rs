@@ -42,7 +42,9 @@ impl<'a> Gossip<'a> {
             .with("load_percent", member.load)
             .with("map_epoch", member.map_epoch)
             .with("free_bytes", member.free_bytes)
-            .with("cannot_reach_node_ids", member.cannot_reach.clone());
+            .with("cannot_reach_node_ids", member.cannot_reach.clone())
+            .with("slow_disk", member.slow_sync.is_some())
+            .with("avoided_by_leaders", member.avoided_by_leaders);
         Some(object.into())
     }
 
