@@ -30,7 +30,7 @@ use crate::cluster::membership::kvctl;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 78] = [
+const CONSTANT: [(&str, &str); 81] = [
     ("quorate_throttled_seconds", "the suite `api::overload` checks it"),
     ("quorate_etcd_watchers", "the suite `etcd::watches` checks it"),
     ("quorate_etcd_watch_events", "the same"),
@@ -103,6 +103,9 @@ const CONSTANT: [(&str, &str); 78] = [
     ("quorate_gossip_members_down", "the suite `cluster::gossip` checks it"),
     ("quorate_gossip_members_unreachable", "the same"),
     ("quorate_gossip_suspicions", "the same"),
+    ("quorate_disk_slow", "the suite `cluster::leader_eviction` checks it"),
+    ("quorate_peer_link_cut", "the same"),
+    ("quorate_leader_evictions", "the same"),
     ("quorate_build", "the version of the program"),
     ("quorate_disk_level", "the disk has room; the suite `small_disk` looks at others"),
     ("quorate_replicas_damaged", "no replica is damaged here; the suite `damage` looks at it"),

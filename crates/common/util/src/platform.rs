@@ -8,7 +8,7 @@ mod proc;
 use std::fs::File;
 use std::io;
 use std::os::unix::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -50,6 +50,24 @@ pub fn abstract_socket_address(name: &[u8]) -> io::Result<SocketAddr> {
         _ => Err(io::Error::new(
             io::ErrorKind::Unsupported,
             format!("the abstract socket @{} requires Linux", name.escape_ascii()),
+        )),
+    }
+}
+
+/// Creates a writable file on the file system of `directory` that never has a name.
+///
+/// # Errors
+/// It cannot be created, or the system or the file system has no such files.
+pub fn unnamed_file(directory: &Path) -> io::Result<File> {
+    cfg_select! {
+        target_os = "linux" => {
+            use rustix::fs::{Mode, OFlags, open};
+            let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+            Ok(open(directory, flags, Mode::WUSR)?.into())
+        }
+        _ => Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            format!("an unnamed file in {} requires Linux", directory.display()),
         )),
     }
 }

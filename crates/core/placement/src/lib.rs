@@ -55,3 +55,4 @@ pub use reports::{NodeReports, total_bytes};
 pub use ring::{Candidate, place};
 pub use schedule::{Schedule, compute_schedule, place_new_shards};
 pub use tolerance::{Faults, Tolerance, groups_at_zone_risk};
+pub use zones::may_lead;

@@ -21,7 +21,7 @@ use crate::pools::{Pool, Pools, inactive_shards};
 use crate::reports::{NodeReports, total_bytes};
 use crate::resharding::colocation_step;
 use crate::tolerance::groups_at_zone_risk;
-use crate::zones::is_in;
+use crate::zones::{is_in, suits_leader};
 
 /// The placement actions that are due, and what blocks others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -272,12 +272,9 @@ impl<'a> ScheduleBuilder<'a> {
         self.pools.of_group(group).map_or(&[], |pool| &pool.placement.leaders)
     }
 
-    /// Returns whether the node has the group's leader labels, which override the leader zones.
     fn may_lead(&self, group: u64, node: u64) -> bool {
-        self.map.node(node).is_some_and(|node| match self.leader_labels(group) {
-            [] => is_in(node, &self.policy.leader_zones),
-            labels => node.matches(labels),
-        })
+        let (labels, zones) = (self.leader_labels(group), &self.policy.leader_zones);
+        self.map.node(node).is_some_and(|node| suits_leader(node, labels, zones))
     }
 
     /// Moves preferred leaders to nodes that may lead, each to the one that leads the fewest

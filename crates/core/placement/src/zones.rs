@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_proto::v1::MapNode;
+use quorate_proto::v1::{ClusterMap, LabelMatch, MapNode};
 
 /// Returns the node's zone label.
 pub(crate) fn zone_of(node: &MapNode) -> Option<&str> {
@@ -12,6 +12,19 @@ pub(crate) fn zone_of(node: &MapNode) -> Option<&str> {
 /// Returns whether the node is in one of `zones`. An empty list allows every node.
 pub(crate) fn is_in(node: &MapNode, zones: &[String]) -> bool {
     zones.is_empty() || node.labels.get("zone").is_some_and(|zone| zones.contains(zone))
+}
+
+/// Returns whether the node has a group's leader labels, which override the leader zones.
+pub(crate) fn suits_leader(node: &MapNode, labels: &[LabelMatch], zones: &[String]) -> bool {
+    if labels.is_empty() { is_in(node, zones) } else { node.matches(labels) }
+}
+
+/// Returns whether the placement allows a node to lead a group.
+#[must_use]
+pub fn may_lead(map: &ClusterMap, group: u64, node: u64) -> bool {
+    let labels = map.shard(group).map(|it| map.placement_of(it).leaders).unwrap_or_default();
+    let zones = map.policy.as_ref().map_or(&[][..], |policy| &policy.leader_zones);
+    map.node(node).is_some_and(|node| suits_leader(node, &labels, zones))
 }
 
 /// The number of nodes in each failure domain.

@@ -1,25 +1,28 @@
 //! Leader placement: transfers leaderships to preferred nodes, and away from slow or full disks,
-//! non-serving replicas and draining nodes.
+//! cut links, non-serving replicas and draining nodes.
 
-mod slow_disk;
+mod successor;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use prometheus_client::metrics::counter::Counter;
 use quorate_multiraft::{Engine, Shard};
+use quorate_placement::may_lead;
+use quorate_proto::map::voters;
 use quorate_proto::raft::v1::Departure;
-use quorate_proto::v1::NodePhase;
+use quorate_proto::v1::{MapReplica, NodePhase};
 use quorate_raft::{GroupId, NodeId, ProgressKind, Replica, ReplicaId, Status, Term};
 use quorate_router::node_context::NodeContext;
 use quorate_storage::DiskLevel;
 use quorate_transport::{PeerView, Transport};
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
-use self::slow_disk::SlowDiskDetector;
+use self::successor::Voter;
 use crate::peers::ConnectedPeers;
 
-/// Interval of the checks for a slow disk and non-serving replicas.
+/// Interval of the checks for faults and non-serving replicas.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval of the checks for preferred leaders.
 const PREFER_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,19 +37,16 @@ const OFFER_BACKOFF_POLLS_MAX: u32 = 64;
 const NON_SERVING_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a draining node tries to transfer its leaderships.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum interval between evictions for a slow disk. A new leader needs a few writes to take
-/// over.
-const EVICT_INTERVAL: Duration = Duration::from_secs(10);
+/// With syncs this long, a slow disk loses even its pinned leaderships, which could barely serve.
+const PINNED_SYNC_MAX: Duration = Duration::from_secs(1);
 /// How long a node with a full disk waits before it transfers to one that is close to its reserve.
 /// Equal disks fill together, and gossip takes a moment to say so.
 const DISK_REPORT_WAIT: Duration = Duration::from_secs(3);
 
-/// Runs leader placement until the node exits.
-pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
-    let slow_disk = node_ctx.config.election_max;
+/// Runs leader placement until the node exits. `evictions` counts the transfers for faults.
+pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>, evictions: Counter) {
     let mut last_check = Instant::now();
-    let mut last_eviction: Option<Instant> = None;
-    let mut detector = SlowDiskDetector::default();
+    let (mut faulty, mut faulty_terms) = (TransferHistory::default(), ObservedTerms::default());
     let (mut preferred, mut non_serving) = (TransferHistory::default(), TransferHistory::default());
     let mut terms = ObservedTerms::default();
     let (mut full_disk, mut level) = (TransferHistory::default(), DiskLevel::Ok);
@@ -57,15 +57,11 @@ pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
             // A transfer to a preferred node could undo those of the drain.
             continue;
         }
-        let busy = node_ctx.engine.disk_busy_for();
-        if busy.is_zero() {
-            detector = SlowDiskDetector::default();
-        } else if detector.is_slow(&node_ctx.engine.status().await, slow_disk)
-            && last_eviction.is_none_or(|last_eviction| last_eviction.elapsed() >= EVICT_INTERVAL)
-        {
-            last_eviction = Some(Instant::now());
-            warn!("disk: slower than those of others; transferring all leaderships");
-            evict_leaders(&node_ctx).await;
+        if node_ctx.members.faults().affects(node_ctx.node.0) {
+            let count = evict_for_fault(&node_ctx, &mut faulty, &mut faulty_terms).await;
+            evictions.inc_by(count as u64);
+        } else {
+            faulty = TransferHistory::default();
         }
         if level != node_ctx.disk.level() {
             (full_disk, level) = (TransferHistory::default(), node_ctx.disk.level());
@@ -74,7 +70,7 @@ pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
         if level != DiskLevel::Ok {
             evict_for_space(&node_ctx, level, level_since, &mut full_disk).await;
         }
-        if busy > slow_disk {
+        if node_ctx.engine.disk_busy_for() > node_ctx.config.election_max {
             continue;
         }
         evict_non_serving(&node_ctx.engine, || ineligible(&node_ctx), &mut non_serving).await;
@@ -83,6 +79,56 @@ pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>) {
             transfer_to_preferred(&node_ctx, &peers, &mut preferred, &mut terms).await;
         }
     }
+}
+
+/// Transfers leaderships to voters that reach every node and have a normal disk. Returns how many.
+async fn evict_for_fault(
+    node_ctx: &NodeContext,
+    history: &mut TransferHistory,
+    terms: &mut ObservedTerms,
+) -> usize {
+    let is_due = |shard: &Arc<Shard>| shard.leadership().is_leader && history.is_due(shard.group);
+    if !node_ctx.engine.shards().all().values().any(is_due) {
+        return 0;
+    }
+    let Some(map) = node_ctx.map.get() else { return 0 };
+    let (map, members, own) = (map.proto(), &node_ctx.members, node_ctx.node.0);
+    let without = ineligible_or(node_ctx, |node| members.disk_level(node) > node_ctx.disk.level());
+    let overrides_pins = members.slow_sync(node_ctx.node) >= Some(PINNED_SYNC_MAX);
+    let (faults, mut count) = (members.faults(), 0);
+    for (group, status) in node_ctx.engine.status().await {
+        if status.progress.is_empty()
+            || status.transferring.is_some()
+            || !history.is_due(group)
+            || !terms.is_unchanged(group, status.term)
+        {
+            continue;
+        }
+        let is_pinned = node_ctx.pinned_leaders.is_pinned(group, status.term);
+        // A leader that is already outside its placement may move anywhere.
+        let is_placed = may_lead(map, group.0, own);
+        let describe = |it: &&MapReplica| {
+            let (node, id) = (it.node_id, ReplicaId(it.replica_id));
+            let responds = status.progress.iter().any(|it| it.replica == id && it.active);
+            Voter {
+                node,
+                is_active: node == own || responds,
+                is_ready: caught_up(&status, id) && !without.contains(&id),
+                is_allowed: !is_pinned && (!is_placed || may_lead(map, group.0, node)),
+            }
+        };
+        let replicas = Vec::from_iter(voters(map.replicas_of(group.0)));
+        let described = Vec::from_iter(replicas.iter().map(describe));
+        let turn = count + history.count(group);
+        if let Some(at) = successor::choose(&described, &faults, overrides_pins, turn) {
+            let to = replicas[at].node_id;
+            info!(shard = group.0, to, "leader: transferring, a link is cut or the disk is slow");
+            history.record(group);
+            drop(node_ctx.engine.transfer(group, ReplicaId(replicas[at].replica_id)));
+            count += 1;
+        }
+    }
+    count
 }
 
 /// Transfers leaderships, even pinned ones, to voters whose disks are at a better level than
@@ -102,7 +148,7 @@ async fn evict_for_space(
         members.disk_level(node) >= level || is_recent && members.disk_shortage(node).is_some()
     });
     let groups = node_ctx.engine.status().await;
-    let targets = best_targets(&groups, &without);
+    let targets = best_targets(node_ctx, &groups, &without);
     for (group, status) in &groups {
         let Some(&to) = targets.get(group) else { continue };
         if history.is_due(*group) && caught_up(status, to) {
@@ -178,6 +224,7 @@ async fn transfer_to_preferred(
             || !caught_up(&status, replica)
             || (node_ctx.is_draining)(node)
             || node_ctx.members.disk_level(node) != DiskLevel::Ok
+            || node_ctx.members.faults().avoids(node.0)
         {
             continue;
         }
@@ -224,27 +271,21 @@ fn caught_up(status: &Status, replica: ReplicaId) -> bool {
 }
 
 /// Returns the active follower with the highest match index for each group that this node leads,
-/// excluding `without`.
+/// excluding `without`. One with a cut link or a slow disk is the last choice.
 fn best_targets(
+    node_ctx: &NodeContext,
     status: &[(GroupId, Status)],
     without: &BTreeSet<ReplicaId>,
 ) -> BTreeMap<GroupId, ReplicaId> {
+    let faults = node_ctx.members.faults();
+    let avoided = ineligible_or(node_ctx, |node| faults.affects(node.0));
     let of_group = |(group, status): &(GroupId, Status)| {
         let others = status.progress.iter();
         let eligible = others.filter(|other| other.active && !without.contains(&other.replica));
-        let best = eligible.max_by_key(|other| other.matched)?;
+        let best = eligible.max_by_key(|it| (!avoided.contains(&it.replica), it.matched))?;
         Some((*group, best.replica))
     };
     status.iter().filter_map(of_group).collect()
-}
-
-/// Transfers each of this node's leaderships to its most up-to-date follower that has disk space.
-async fn evict_leaders(node_ctx: &NodeContext) {
-    let level = node_ctx.disk.level();
-    let without = ineligible_or(node_ctx, |node| node_ctx.members.disk_level(node) > level);
-    for (group, replica) in best_targets(&node_ctx.engine.status().await, &without) {
-        drop(node_ctx.engine.transfer(group, replica));
-    }
 }
 
 /// Transfers all leaderships before shutdown, to nodes that are not draining. A leadership without
@@ -255,7 +296,8 @@ pub async fn drain_leaders(node_ctx: &NodeContext, transport: &Transport) {
     // Let nodes that stop together learn of each other before they choose targets.
     transport.report().await;
     while started.elapsed() < DRAIN_TIMEOUT {
-        let targets = best_targets(&node_ctx.engine.status().await, &ineligible(node_ctx));
+        let groups = node_ctx.engine.status().await;
+        let targets = best_targets(node_ctx, &groups, &ineligible(node_ctx));
         if targets.is_empty() {
             break;
         }

@@ -2,5 +2,6 @@
 
 pub(crate) mod caught_up;
 pub(crate) mod disk;
+pub(crate) mod disk_probe;
 pub(crate) mod gauges;
 pub(crate) mod readiness;

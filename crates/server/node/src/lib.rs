@@ -18,7 +18,7 @@
 //! | `directories` | Detecting a replaced data or audit directory | Disk |
 //! | `audit` | The audit log, if enabled | Disk |
 //! | `log` | Log output | Standard error |
-//! | Blocking pools | 16 reads, 8 scans, snapshots, DNS lookups, planning | Disk, DNS |
+//! | Blocking pools | 16 reads, 8 scans, snapshots, DNS lookups, planning, disk probe | Disk, DNS |
 //!
 //! # Queues
 //!

@@ -163,6 +163,7 @@ pub struct PeerMetrics {
 
 struct PeerFamilies {
     connected: Family<PeerLabel, Gauge>,
+    link_cut: Family<PeerLabel, Gauge>,
     sent: Family<PeerLabel, Counter>,
     dropped: Family<PeerLabel, Counter>,
     clock_offset: Family<PeerLabel, RealGauge>,
@@ -261,6 +262,7 @@ impl Metrics {
     pub fn forget_peer(&self, peer: u64) {
         let label = PeerLabel { peer };
         self.peers.connected.remove(&label);
+        self.peers.link_cut.remove(&label);
         self.peers.sent.remove(&label);
         self.peers.dropped.remove(&label);
     }
@@ -277,6 +279,10 @@ impl Metrics {
                 self.peers.clock_offset.remove(&label);
             }
         }
+    }
+
+    pub(crate) fn set_link_cut(&self, peer: u64, is_cut: bool) {
+        self.peers.link_cut.get_or_create_owned(&PeerLabel { peer }).set(is_cut.into());
     }
 
     /// Encodes all metrics in the OpenMetrics text format.
@@ -305,12 +311,14 @@ impl fmt::Debug for Metrics {
 impl PeerFamilies {
     fn register(r: &mut Registry) -> Self {
         let connected = "1 if the control connection to a peer is up";
+        let cut = "1 if the link to a live peer fails in either direction";
         let dropped = "Messages to a peer that were dropped";
         let offset = "Seconds by which the wall clock of a peer is ahead of ours, as it reports \
                       in heartbeats and answers; too low by their latency; absent after 10 s \
                       without any";
         Self {
             connected: registered(r, "peer_connected", connected, Family::default()),
+            link_cut: registered(r, "peer_link_cut", cut, Family::default()),
             sent: registered(r, "peer_messages_sent", "Messages sent to a peer", Family::default()),
             dropped: registered(r, "peer_messages_dropped", dropped, Family::default()),
             clock_offset: registered(r, "clock_offset_seconds", offset, Family::default()),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_crdt_replica::EventualService;
+use quorate_gossip::Fault;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock::offsets::ClockOffsets;
 use quorate_placement::{Faults, Tolerance, count_misplaced_shards, groups_at_zone_risk};
@@ -32,7 +33,7 @@ pub async fn run(
     loop {
         interval.tick().await;
         groups(&node_ctx, &metrics.node).await;
-        peers(&metrics, &transport);
+        peers(&node_ctx, &metrics, &transport);
         keyspaces(&node_ctx, &metrics);
         eventual.update_gauges();
         node_ctx.map.get().iter().for_each(|map| placement(&metrics, map.proto()));
@@ -106,10 +107,13 @@ fn tolerance(metrics: &NodeMetrics, map: &ClusterMap) {
     metrics.groups_at_zone_risk.set(groups_at_zone_risk(map).len() as i64);
 }
 
-fn peers(metrics: &Metrics, transport: &Transport) {
+fn peers(node_ctx: &NodeContext, metrics: &Metrics, transport: &Transport) {
+    let faults = node_ctx.members.faults();
     for view in transport.peers() {
         let peer = metrics.peer(view.node.0);
         peer.connected.set(i64::from(view.connected));
+        let link = Fault::link(node_ctx.node.0, view.node.0);
+        metrics.set_link_cut(view.node.0, faults.active.contains(&link));
         // The transport reports totals, so add the difference.
         peer.sent.inc_by(view.messages_sent.saturating_sub(peer.sent.get()));
         peer.dropped.inc_by(view.bulk_dropped.saturating_sub(peer.dropped.get()));

@@ -15,5 +15,9 @@ metrics! {
         gossip_suspicions: counter,
         /// Bytes of gossip messages sent, without framing.
         gossip_sent_bytes: counter,
+        /// 1 if this node's disk syncs much more slowly than most others, otherwise 0.
+        disk_slow: gauge,
+        /// Leadership transfers that this node started because of its cut link or slow disk.
+        leader_evictions: counter,
     }
 }

@@ -15,7 +15,7 @@ use quorate_watch::WatchLimits;
 use tokio::sync::mpsc;
 
 use super::{Node, RunningNode};
-use crate::background::{caught_up, disk, gauges, readiness};
+use crate::background::{caught_up, disk, disk_probe, gauges, readiness};
 use crate::bootstrap::locate;
 use crate::peers::{EngineInbound, GossipDriver};
 use crate::{limits, replicas};
@@ -95,7 +95,8 @@ impl Node {
         };
         self.peers.spawn(gossip.run(gossip_inbox));
         tokio::spawn(limits::follow_map(self.config.clone(), node_ctx.map.clone()));
-        tokio::spawn(leadership::run(node_ctx.clone(), peers.clone()));
+        let evictions = self.metrics.gossip.leader_evictions.clone();
+        tokio::spawn(leadership::run(node_ctx.clone(), peers.clone(), evictions));
     }
 
     /// Starts the tasks that follow the gauges, the disk, the auth state and readiness.
@@ -116,6 +117,7 @@ impl Node {
             self.health.clone(),
             database.clone(),
         ));
+        self.run_until_stopped(disk_probe::run(node_ctx.clone()));
         self.run_until_stopped(quorate_service::health::log_etcd_warnings(node_ctx.clone()));
         tokio::spawn(self.auth.clone().run(node_ctx.clone()));
         if let Some(audit) = self.cell.authorizer.audit() {

@@ -1,5 +1,6 @@
 //! Drives the failure detector, and publishes its view as the node's member hints.
 
+mod faults;
 mod shortage;
 
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use prost::Message;
 use quorate_controller::{ConnectedPeers, MapSourceHint, peer_targets};
 use quorate_datadir::Identity;
-use quorate_gossip::{Detector, TICKS_PER_PROBE};
+use quorate_gossip::{Detector, FaultTracker, Faults, TICKS_PER_PROBE};
 use quorate_proto::raft::v1::{GossipKind, GossipMessage, GossipRecord};
 use quorate_proto::v1::MemberState;
 use quorate_proto::version::GOSSIP_LEVEL;
@@ -68,6 +69,7 @@ impl GossipDriver {
         let (mut published, mut has_left, mut pings) = (0, false, Pings::new());
         let mut published_at = Instant::now();
         let mut shortage = ShortageMeter::new(Instant::now());
+        let mut tracker = FaultTracker::default();
         loop {
             tokio::select! {
                 Some((from, message)) = inbox.recv() => {
@@ -75,13 +77,24 @@ impl GossipDriver {
                     detector.receive(from.0, message);
                 }
                 Ok(()) = maps.changed() => self.apply_map(&mut detector),
-                Ok(()) = connections.changed() => self.apply_connections(&mut detector),
+                Ok(()) = connections.changed() => {
+                    self.apply_connections(&mut detector);
+                    let known = Faults::clone(&node_ctx.members.faults());
+                    faults::publish(node_ctx, &self.metrics, &detector, known);
+                }
                 due = ticks.tick() => {
                     if due.elapsed() >= probe_interval {
                         detector.degrade();
                     }
                     detector.set_disk_shortage(shortage.measure(node_ctx));
+                    let sync = node_ctx.engine.log_progress().syncs.sample();
+                    detector.set_sync_ms(sync.as_millis() as u32);
+                    // A link that falls silent sends no notification.
+                    self.apply_connections(&mut detector);
                     detector.tick();
+                    // Counting ticks keeps a pause of this process from confirming a fault.
+                    let found = tracker.observe(detector.records(), ticks.period());
+                    faults::publish(node_ctx, &self.metrics, &detector, found);
                 }
                 _ = measurements.tick() => {
                     let free_bytes = node_ctx.disk.space().map_or(0, |space| space.free);
@@ -116,7 +129,7 @@ impl GossipDriver {
         let mut nodes: Vec<u64> = detector.records().map(|record| record.node_id).collect();
         nodes.retain(|node| *node != self.node_ctx.node.0);
         for node in nodes {
-            detector.set_connected(node, self.transport.is_connected(NodeId(node)));
+            detector.set_connected(node, self.transport.is_responding(NodeId(node)));
         }
     }
 
