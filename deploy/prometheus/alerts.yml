@@ -65,16 +65,16 @@ groups:
             Writes are under-replicated in the meantime.
           runbook: "docs/monitoring.md#quoratepeerunreachable"
       - alert: QuoratePartialPartition
-        expr: quorate_gossip_members_unreachable > 0
+        expr: max_over_time(quorate_peer_link_cut[2m]) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: >-
-            {{ $labels.instance }} cannot reach nodes that are alive
+            The link between {{ $labels.instance }} and node {{ $labels.peer }} is cut or flapping
           description: >-
-            Other nodes reach them, so no repair starts. Replicas that depend on the broken link
-            fall behind until it is restored.
+            Other nodes reach both, so no repair starts. Leaders that are not pinned move away from
+            both ends until the link is stable.
           runbook: "docs/monitoring.md#quoratepartialpartition"
       - alert: QuorateFollowerBehind
         expr: quorate_replication_lag_entries > 10000
@@ -175,6 +175,18 @@ groups:
             Every write waits for an fsync on a majority of its replicas, so slow syncs increase
             write latency.
           runbook: "docs/monitoring.md#quoratefsyncslow"
+      - alert: QuorateDiskSlow
+        expr: max_over_time(quorate_disk_slow[2m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The disk of {{ $labels.instance }} is much slower than those of the other nodes
+          description: >-
+            Leaders move to other nodes until it recovers. If another node fails meanwhile, writes
+            may have to wait for this disk.
+          runbook: "docs/monitoring.md#quoratediskslow"
       - alert: QuorateClockOffset
         expr: abs(quorate_clock_offset_seconds) > 0.5
         for: 2m

@@ -93,9 +93,9 @@ tests:
   - name: QuoratePartialPartition
     interval: 1m
     input_series:
-      - series: 'quorate_gossip_members_unreachable{job="quorate", instance="bad"}'
+      - series: 'quorate_peer_link_cut{job="quorate", instance="bad", peer="3"}'
         values: '1+0x60'
-      - series: 'quorate_gossip_members_unreachable{job="quorate", instance="good"}'
+      - series: 'quorate_peer_link_cut{job="quorate", instance="good", peer="3"}'
         values: '0+0x60'
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
@@ -105,7 +105,7 @@ tests:
         exp_samples:
           - labels: >-
               ALERTS{alertname="QuoratePartialPartition", alertstate="firing",
-              instance="bad", job="quorate", severity="warning"}
+              instance="bad", job="quorate", peer="3", severity="warning"}
             value: 1
   - name: QuorateFollowerBehind
     interval: 1m
@@ -265,6 +265,23 @@ tests:
         exp_samples:
           - labels: >-
               ALERTS{alertname="QuorateFsyncSlow", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
+  - name: QuorateDiskSlow
+    interval: 1m
+    input_series:
+      - series: 'quorate_disk_slow{job="quorate", instance="bad"}'
+        values: '1+0x60'
+      - series: 'quorate_disk_slow{job="quorate", instance="good"}'
+        values: '0+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateDiskSlow", alertstate="firing",
               instance="bad", job="quorate", severity="warning"}
             value: 1
   - name: QuorateClockOffset
