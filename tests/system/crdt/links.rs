@@ -43,11 +43,11 @@ async fn roles(cluster: &Cluster, shard: u64) -> [u64; 3] {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn a_write_needs_the_links_of_the_leader() {
+async fn only_a_write_to_all_voters_needs_every_link_of_the_leader() {
     let cluster = start(3, &[]).await;
     let [leader, cut_off, other] = roles(&cluster, 1).await;
     cut(&cluster, leader, cut_off).await;
-    expect_put(&cluster, cut_off, AckLevel::Quorum, false).await;
+    expect_put(&cluster, cut_off, AckLevel::Quorum, true).await;
     expect_put(&cluster, other, AckLevel::Quorum, true).await;
     expect_put(&cluster, other, AckLevel::All, false).await;
     will_say(&cluster, "status", "is cut off from");

@@ -30,7 +30,7 @@ use quorate_router::forward::{Forwarded, LostResponse};
 use quorate_router::leader::{Candidate, Retry, call_leader, not_led};
 use quorate_router::led::LedShard;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
-use quorate_router::routing;
+use quorate_router::{detour, routing};
 use quorate_state_machine::Map;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Response, Status};
@@ -105,6 +105,9 @@ impl EtcdShards {
         loop {
             let map = node_ctx.map()?;
             let Target { keyspace, owner, local } = Target::find(node_ctx, &map, request.keyspace)?;
+            // Even a serializable read should include what this node has acknowledged.
+            let local =
+                local.filter(|it| !detour::skips_replica(node_ctx, context, it, it.leadership()));
             let served = match local.filter(|shard| shard.is_serving()) {
                 Some(shard) => {
                     self.replicas.read(node_ctx, context, keyspace, shard, &request).await?
@@ -137,6 +140,7 @@ impl EtcdShards {
     pub(crate) async fn catch_up(node_ctx: &NodeContext, keyspace: u32, revision: u64) {
         if let Some(shard) = Self::local(node_ctx, keyspace)
             && shard.applied_index.applied() < Index(revision)
+            && !detour::is_impaired(node_ctx, &shard, shard.leadership())
         {
             // A stale result is allowed.
             let _ = timeout(CATCH_UP_TIMEOUT, shard.applied_index.wait(Index(revision))).await;
@@ -187,7 +191,7 @@ impl EtcdShards {
         if node == node_ctx.node {
             return Some(node_ctx.config.etcd_urls(keyspace));
         }
-        if node_ctx.members.is_down(node) {
+        if node_ctx.members.is_down(node) || detour::is_out_of_reach(node_ctx, node) {
             return None;
         }
         let deadline = Instant::now() + URLS_TIMEOUT;

@@ -18,6 +18,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::context::{RequestContext, read_timeout};
+use crate::detour;
 use crate::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
 use crate::intents::{key_locked, wait_deadline};
 use crate::leader::{Candidate, call_leader};
@@ -85,7 +86,11 @@ pub(crate) fn resolve<'a>(
             } else if watermark.sealed {
                 return Err(replaced(request.shard));
             }
-            match routing::leader_of(&shard, shard.leadership()) {
+            let leadership = shard.leadership();
+            if context.hops == 0 && detour::is_cut_off(node_ctx, &shard, leadership) {
+                return forward(node_ctx, context, request).await;
+            }
+            match routing::leader_of(&shard, leadership) {
                 LeaderLocation::Local if Instant::now() >= until => {
                     return Err(unresolved(&shard, &watermark, request));
                 }

@@ -18,6 +18,7 @@
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
 //! | [`keyspace`], [`map_sync`], [`append_turns`] | Finding the keyspace, shard and lane |
 //! | [`routing`], [`forward`] | Locating a leader, and sending requests to other nodes |
+//! | [`detour`] | Avoiding cut links and slow disks |
 //! | [`leader`], [`led`] | Calling the leader of a shard; a shard that this node leads |
 //! | [`jobs`] | Logging and counting the failures of background jobs |
 //! | [`history_mark`] | Whether a rollback has discarded a client's position |
@@ -42,6 +43,7 @@ pub mod context;
 pub mod coordinator;
 pub mod cut;
 pub mod demands;
+pub mod detour;
 pub mod forward;
 pub mod history_mark;
 mod intents;

@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::{RequestContext, read_timeout};
+use crate::detour;
 use crate::history_mark;
 use crate::keyspace;
 use crate::metrics::ShedReason;
@@ -38,8 +39,8 @@ pub(crate) use snapshot::{history_failure, record_at};
 /// The error detail for a replica that has left its group.
 const LEFT_GROUP: &str = "this node's replica has left the group";
 
-/// How long a read replica tries to catch up before it forwards a read.
-const READER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a follower tries to catch up before it forwards a read.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The staleness at which a watch exchanges its replica for another.
 const WATCHED_AGE_MAX: Duration = Duration::from_secs(3);
@@ -48,7 +49,7 @@ const WATCHED_AGE_MAX: Duration = Duration::from_secs(3);
 pub enum ReadRoute {
     /// It has applied everything that the level requires.
     Local(Receipt),
-    /// It is behind, joining or leaving, so the read must be forwarded.
+    /// It is behind, cut off, joining or leaving, so the read must be forwarded.
     Forward,
     /// The shard was split or merged, so the read must be routed again with the new map.
     Reroute,
@@ -183,6 +184,11 @@ pub(crate) async fn ready_for(
     scope: &ReadScope<'_>,
 ) -> Result<ReadRoute, Failure> {
     let leadership = shard.leadership();
+    if !matches!(level, Consistency::Stale)
+        && detour::skips_replica(node_ctx, context, shard, leadership)
+    {
+        return Ok(ReadRoute::Forward);
+    }
     if leadership.is_learner && is_reader(node_ctx, shard) {
         return Ok(Box::pin(ready_at_reader(node_ctx, context, shard, level, scope)).await);
     }
@@ -212,13 +218,17 @@ async fn ready_at_reader(
     level: &Consistency,
     scope: &ReadScope<'_>,
 ) -> ReadRoute {
-    let deadline = Instant::now() + READER_TIMEOUT.min(context.remaining() / 2);
+    let deadline = catch_up_deadline(context);
     let route = timeout_at(deadline, establish_level(node_ctx, context, shard, level, scope)).await;
     let Ok(Ok(route)) = route else { return ReadRoute::Forward };
     if matches!(route, ReadRoute::Local(_)) {
         node_ctx.metrics.calls.reader_reads.inc();
     }
     route
+}
+
+fn catch_up_deadline(context: &RequestContext) -> Instant {
+    Instant::now() + CATCH_UP_TIMEOUT.min(context.remaining() / 2)
 }
 
 async fn establish_level(
@@ -230,7 +240,7 @@ async fn establish_level(
 ) -> Result<ReadRoute, Failure> {
     shard.stats.reads.fetch_add(1, Ordering::Relaxed);
     if shard.applied_index.applied() < shard.min_read_index() {
-        wait_applied(context, shard, shard.min_read_index()).await?;
+        wait_applied(context.deadline, shard, shard.min_read_index()).await?;
     }
     let is_sealed = || shard.seal().is_some() && !node_ctx.config.bugs.is(Bug::SealedAnswersReads);
     let (mut age, mut log_time) = (None, 0);
@@ -243,36 +253,42 @@ async fn establish_level(
                        start again without its token";
         return Err(Failure { shard: shard.group.0, ..Failure::of(Reason::TokenForeign, message) });
     }
-    match level {
-        Consistency::Stale => age = local_staleness(shard),
-        _ if is_sealed() => {}
+    let is_reached = match level {
+        Consistency::Stale => {
+            age = local_staleness(shard);
+            true
+        }
+        _ if is_sealed() => true,
         Consistency::Linearizable => wait_for_read_index(node_ctx, context, shard, false).await?,
         Consistency::Lease => wait_for_read_index(node_ctx, context, shard, true).await?,
         Consistency::Snapshot(at) => {
-            if !Box::pin(snapshot::wait_for_cut(node_ctx, context, shard, *scope, *at)).await? {
-                return Ok(ReadRoute::Forward);
-            }
             log_time = at.0;
+            Box::pin(snapshot::wait_for_cut(node_ctx, context, shard, *scope, *at)).await?
         }
         Consistency::Bounded(bound) => {
-            age = Some(Box::pin(wait_until_fresh(node_ctx, context, shard, *bound)).await?);
+            age = Box::pin(wait_until_fresh(node_ctx, context, shard, *bound)).await?;
+            age.is_some()
         }
         Consistency::Session(token) if names_newer_shard(node_ctx, token, shard) => {
-            wait_for_read_index(node_ctx, context, shard, false).await?;
+            wait_for_read_index(node_ctx, context, shard, false).await?
         }
         Consistency::Session(token) => {
             let wanted = Index(token.index_of(shard.group.0));
-            if !Box::pin(wait_for_token(node_ctx, context, shard, wanted)).await? {
-                return Ok(ReadRoute::Forward);
-            }
+            let is_applied = Box::pin(wait_for_token(node_ctx, context, shard, wanted)).await?;
             age = local_staleness(shard);
+            is_applied
         }
+    };
+    if !is_reached {
+        return Ok(ReadRoute::Forward);
     }
     let is_restoring =
         || shard.mode() == KeyspaceMode::Restoring && !matches!(scope, ReadScope::Unchecked);
     if is_restoring() && !is_sealed() {
         // At a weaker level, this replica may not know yet that the restore has ended.
-        Box::pin(wait_for_read_index(node_ctx, context, shard, false)).await?;
+        if !Box::pin(wait_for_read_index(node_ctx, context, shard, false)).await? {
+            return Ok(ReadRoute::Forward);
+        }
         if is_restoring() && !is_sealed() {
             return Err(wrong_mode(KeyspaceMode::Restoring));
         }
@@ -314,23 +330,31 @@ fn names_newer_shard(node_ctx: &NodeContext, token: &SessionToken, shard: &Shard
     may && !node_ctx.config.bugs.is(Bug::ParentIgnoresToken)
 }
 
-/// Waits until this replica has applied every write acknowledged so far.
+/// Waits until this replica has applied every write acknowledged so far. A follower that lags
+/// returns `false` while there is still time to ask the leader, which has just responded.
 async fn wait_for_read_index(
     node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
     by_lease: bool,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     let started = Instant::now();
     let index = match read_index(node_ctx, context, shard, by_lease).await {
         Err(_) if node_ctx.config.bugs.is(Bug::ReadsWithoutLeader) => shard.reader.applied(),
         index => index?,
     };
     context.record_stage("leader confirmed");
-    wait_applied(context, shard, index).await?;
+    let may_forward = shard.applied_index.applied() < index
+        && context.hops == 0
+        && shard.leadership().leader.is_some_and(|leader| leader != node_ctx.node);
+    let until = if may_forward { catch_up_deadline(context) } else { context.deadline };
+    match wait_applied(until, shard, index).await {
+        Err(_) if may_forward => return Ok(false),
+        applied => applied?,
+    }
     context.record_stage("applied");
     node_ctx.admission.reads.observe(started.elapsed());
-    Ok(())
+    Ok(true)
 }
 
 /// Waits until a replica has applied all that its leader has committed by now.
@@ -339,11 +363,14 @@ async fn wait_for_read_index(
 /// A quorum has not confirmed the leader in time, or the replica is too far behind.
 pub async fn catch_up(node_ctx: &NodeContext, shard: &Shard) -> Result<(), Failure> {
     let context = RequestContext::internal();
-    wait_applied(&context, shard, read_index(node_ctx, &context, shard, false).await?).await
+    wait_applied(context.deadline, shard, read_index(node_ctx, &context, shard, false).await?).await
 }
 
 /// Returns whether a replica is recent enough to serve watches, or becomes so by `deadline`.
 pub async fn is_current(node_ctx: &NodeContext, shard: &Shard, deadline: Instant) -> bool {
+    if detour::is_impaired(node_ctx, shard, shard.leadership()) {
+        return false;
+    }
     let age_max = WATCHED_AGE_MAX.max(node_ctx.config.election_max * 2);
     if let Some((_, index)) = shard.age().filter(|(age, _)| *age <= age_max)
         && timeout_at(deadline, shard.applied_index.wait(index)).await.is_ok()
@@ -360,34 +387,35 @@ fn local_staleness(shard: &Shard) -> Option<Duration> {
 }
 
 /// Waits until the replica's staleness is within the bound, and returns it. As in a receipt,
-/// staleness is measured from the start of the read.
+/// staleness is measured from the start of the read. Returns `None` if it should be forwarded.
 async fn wait_until_fresh(
     node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
     bound: Duration,
-) -> Result<Duration, Failure> {
+) -> Result<Option<Duration>, Failure> {
     if let Some((age, index)) = shard.age().filter(|(age, _)| *age <= bound) {
         // The missing entries are committed and should be applied soon.
-        let until = Instant::now() + bound.saturating_sub(age).min(context.remaining());
+        let until = Instant::now() + bound.saturating_sub(age).min(context.remaining() / 2);
         let _ = timeout_at(until, shard.applied_index.wait(index)).await;
     }
     if let Some(age) = local_staleness(shard).filter(|age| *age <= bound) {
-        return Ok(age);
+        return Ok(Some(age));
     }
-    wait_for_read_index(node_ctx, context, shard, false).await.map_err(|failure| {
-        let known = shard.age().map_or("of unknown age".to_owned(), |(age, _)| {
-            format!("up to {} ms old", age.as_millis())
-        });
-        let message = format!(
-            "this node's replica of shard {} is {known}, more than max_staleness allows, and \
+    let applied =
+        wait_for_read_index(node_ctx, context, shard, false).await.map_err(|failure| {
+            let known = shard.age().map_or("of unknown age".to_owned(), |(age, _)| {
+                format!("up to {} ms old", age.as_millis())
+            });
+            let message = format!(
+                "this node's replica of shard {} is {known}, more than max_staleness allows, and \
              cannot catch up now: {}",
-            shard.group.0, failure.message
-        );
-        Failure { shard: shard.group.0, ..Failure::of(Reason::TooStale, message) }
-    })?;
+                shard.group.0, failure.message
+            );
+            Failure { shard: shard.group.0, ..Failure::of(Reason::TooStale, message) }
+        })?;
     // Every write acknowledged before the read began is now applied.
-    Ok(Duration::ZERO)
+    Ok(applied.then_some(Duration::ZERO))
 }
 
 /// The index that a linearizable read of this shard has to see (Raft thesis §6.4).
@@ -429,11 +457,7 @@ async fn read_index(
     }
 }
 
-async fn wait_applied(
-    context: &RequestContext,
-    shard: &Shard,
-    index: Index,
-) -> Result<(), Failure> {
+async fn wait_applied(until: Instant, shard: &Shard, index: Index) -> Result<(), Failure> {
     if shard.applied_index.applied() >= index {
         return Ok(());
     }
@@ -446,7 +470,7 @@ async fn wait_applied(
             _ = left => Err(no_leader(shard, LEFT_GROUP)),
         }
     };
-    Box::pin(timeout_at(context.deadline, applied)).await.map_err(|_| {
+    Box::pin(timeout_at(until, applied)).await.map_err(|_| {
         let failure = read_timeout("this replica to apply what is committed");
         Failure { shard: shard.group.0, ..failure }
     })?
@@ -475,7 +499,7 @@ async fn wait_for_token(
                 Failure { shard: shard.group.0, ..Failure::of(Reason::TokenAhead, message) };
             return Err(failure);
         }
-        wait_applied(context, shard, wanted).await?;
+        wait_applied(context.deadline, shard, wanted).await?;
         return Ok(true);
     }
     let _parked = context.park();

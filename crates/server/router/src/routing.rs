@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::RequestContext;
+use crate::detour;
 use crate::forward::{ConnectionClass, Forward, Forwarded, LostResponse, is_not_serving};
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
@@ -150,8 +151,9 @@ pub async fn wait_for_change(
 }
 
 /// The other nodes with a replica of the shard, in the order in which to try them: the known
-/// leader, voters in map order (preferred leader first), learners, and nodes that are down or were
-/// recently unreachable. Within each class, loaded nodes come last.
+/// leader, voters in map order (preferred leader first), learners, nodes with a slow disk, and
+/// nodes that may not respond. Within each class, loaded nodes come last. A node behind a cut link
+/// is left out if there is another.
 #[must_use]
 pub fn other_replicas(node_ctx: &NodeContext, owner: &MapShard) -> Vec<NodeId> {
     let shard = node_ctx.engine.shards().get(GroupId(owner.id));
@@ -162,17 +164,20 @@ pub fn other_replicas(node_ctx: &NodeContext, owner: &MapShard) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> =
         owner.replicas.iter().filter(|r| !r.is_lost()).map(|r| NodeId(r.node_id)).collect();
     nodes.retain(|node| *node != node_ctx.node);
+    if !nodes.iter().all(|node| detour::is_out_of_reach(node_ctx, *node)) {
+        nodes.retain(|node| !detour::is_out_of_reach(node_ctx, *node));
+    }
     // Cached, because the hints may change during the sort.
     nodes.sort_by_cached_key(|&node| {
-        let is_down = known.is_unreachable(node) || node_ctx.members.is_down(node);
-        let is_loaded = node_ctx.members.is_loaded(node);
-        (is_down, Some(node) != leader, !owner.has_voter_on(node.0), is_loaded)
+        let (is_suspect, members) = (detour::is_suspect(node_ctx, node), &node_ctx.members);
+        let (is_slow, is_loaded) = (members.is_disk_slow(node), members.is_loaded(node));
+        (is_suspect, Some(node) != leader, is_slow, !owner.has_voter_on(node.0), is_loaded)
     });
     nodes
 }
 
 /// Forwards a request to the shard's other replicas until one is reached. An idempotent request
-/// divides its time among them, and moves on when a response is lost.
+/// divides its time among them, and moves on when a response is lost or a read times out.
 ///
 /// # Errors
 /// The failure from the node that was reached, or NO_LEADER if none was. If the last node tried is
@@ -218,6 +223,10 @@ async fn try_replicas<R: Forward>(
                 if R::ON_LOSS == LostResponse::Write && !failure.is_cached() =>
             {
                 return Err(applied.or(lost).unwrap_or(failure));
+            }
+            // That replica may lag, and it had only a share of the time.
+            Forwarded::Failed(failure) if failure.reason() == Reason::ReadTimeout && may_repeat => {
+                lost = Some(failure);
             }
             Forwarded::Failed(failure) => return Err(failure),
             Forwarded::Lost(failure) if !may_repeat => return Err(failure),

@@ -28,6 +28,7 @@ use quorate_storage::{RowKey, RowKind};
 use tokio::time::Instant;
 
 use crate::context::RequestContext;
+use crate::detour;
 use crate::forward::Forwarded;
 use crate::keyspace;
 use crate::node_context::NodeContext;
@@ -162,7 +163,9 @@ async fn write_to(
     let mut leadership = shard.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();
-        if now.is_non_voter {
+        // A detour takes two hops, and a Pipeline's later writes could overtake it.
+        let may_detour = context.hops == 0 && context.stream_slot.is_none() && !now.is_leader;
+        if now.is_non_voter || may_detour && detour::is_cut_off(node_ctx, shard, now) {
             let forwarded =
                 routing::forward_to_replicas(node_ctx, context, owner, command, leader_deadline);
             return forwarded.await.map(WriteAttempt::Remote);

@@ -58,10 +58,7 @@ impl Source {
         if owner.replicas.iter().any(|replica| replica.node_id == this.0) {
             nodes.insert(0, this);
         }
-        nodes.sort_by_cached_key(|&node| {
-            let is_cut_off = node != this && !(self.node_ctx.is_connected)(node);
-            (self.failed.lock().contains_key(&(shard, node)), is_cut_off)
-        });
+        nodes.sort_by_cached_key(|&node| self.failed.lock().contains_key(&(shard, node)));
         for node in nodes {
             let result = match node == this {
                 true => self.local.read(request, user).await,

@@ -13,6 +13,7 @@ use quorate_proto::v1::{
 };
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::context::RequestContext;
+use quorate_router::detour;
 use quorate_router::forward::Forwarded;
 use quorate_router::keyspace;
 use quorate_router::node_context::NodeContext;
@@ -87,7 +88,9 @@ async fn ask_leader(
 
 /// Returns the connected node to which this one would forward a write.
 fn next_hop(node_ctx: &NodeContext, context: &RequestContext, shard: u64) -> Option<NodeId> {
-    let nodes = match leader_at_voter(node_ctx, shard) {
+    let nodes = match leader_at_voter(node_ctx, shard)
+        .filter(|_| !takes_detour(node_ctx, context, shard))
+    {
         Some(LeaderLocation::Remote(leader)) => vec![leader],
         None if context.caller.is_some() => {
             let map = node_ctx.map.get()?;
@@ -96,6 +99,12 @@ fn next_hop(node_ctx: &NodeContext, context: &RequestContext, shard: u64) -> Opt
         _ => return None,
     };
     nodes.into_iter().find(|node| (node_ctx.is_connected)(*node))
+}
+
+/// Whether a client's read or write of a plain key would reach the leader by way of another voter.
+fn takes_detour(node_ctx: &NodeContext, context: &RequestContext, shard: u64) -> bool {
+    let replica = node_ctx.engine.shards().get(GroupId(shard)).filter(|_| context.hops == 0);
+    replica.is_some_and(|it| detour::is_cut_off(node_ctx, &it, it.leadership()))
 }
 
 /// Locates the leader if this node has a voter, which forwards to no other node.
@@ -322,7 +331,9 @@ fn describe_plain(
     if request.level() == ReadLevel::Snapshot && !can_record {
         return Ok(ruled_out(response, "the keyspace has no retention"));
     }
-    Ok(if coordination == Coordination::None { response } else { with_leader(response, target) })
+    let calls_leader = coordination != Coordination::None
+        && !takes_detour(target.node_ctx(), target.context, target.shard);
+    Ok(if calls_leader { with_leader(response, target) } else { response })
 }
 
 fn plain_write(ack: AckLevel) -> (Coordination, &'static str) {

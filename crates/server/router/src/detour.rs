@@ -1,0 +1,75 @@
+//! Which nodes and replicas a request avoids while a link is cut or a disk is slow.
+//!
+//! These are hints. The replica that serves a request still establishes its level, so a wrong hint
+//! costs only a hop.
+
+use quorate_gossip::Fault;
+use quorate_multiraft::{Leadership, Shard};
+use quorate_raft::NodeId;
+
+use crate::context::{HOPS_MAX, RequestContext};
+use crate::node_context::NodeContext;
+
+/// Whether another node may not respond, so that it should be tried last.
+#[must_use]
+pub fn is_suspect(node_ctx: &NodeContext, peer: NodeId) -> bool {
+    !is_linked(node_ctx, peer)
+        || node_ctx.members.is_down(peer)
+        || node_ctx.forwarder.leaders.is_unreachable(peer)
+}
+
+/// Whether a cut link keeps this node's calls from reaching a running node.
+#[must_use]
+pub fn is_out_of_reach(node_ctx: &NodeContext, peer: NodeId) -> bool {
+    is_cut(node_ctx, peer) && !(node_ctx.is_connected)(peer)
+}
+
+/// Whether a cut link may separate a local replica from its leader, and another voter can take its
+/// requests. Without such a link, an election is under way, and forwarding would not help.
+#[must_use]
+pub fn is_cut_off(node_ctx: &NodeContext, shard: &Shard, leadership: Leadership) -> bool {
+    let is_separated = match leadership.leader {
+        Some(leader) => is_cut(node_ctx, leader),
+        None => shard.members().voters().any(|voter| is_cut(node_ctx, voter.node)),
+    };
+    is_separated && has_healthy_voter(node_ctx, shard)
+}
+
+/// Whether a local replica cannot keep up with its leader, while another voter can.
+#[must_use]
+pub fn is_impaired(node_ctx: &NodeContext, shard: &Shard, leadership: Leadership) -> bool {
+    if leadership.leader == Some(node_ctx.node) {
+        return false;
+    }
+    match node_ctx.members.is_disk_slow(node_ctx.node) {
+        true => has_healthy_voter(node_ctx, shard),
+        false => is_cut_off(node_ctx, shard, leadership),
+    }
+}
+
+/// Whether a read should be forwarded as if this node had no replica.
+#[must_use]
+pub fn skips_replica(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    shard: &Shard,
+    leadership: Leadership,
+) -> bool {
+    context.hops < HOPS_MAX && is_impaired(node_ctx, shard, leadership)
+}
+
+fn is_linked(node_ctx: &NodeContext, peer: NodeId) -> bool {
+    !node_ctx.members.is_link_down(peer) && (node_ctx.is_connected)(peer)
+}
+
+fn is_cut(node_ctx: &NodeContext, peer: NodeId) -> bool {
+    let members = &node_ctx.members;
+    members.is_link_down(peer)
+        && members.faults().active.contains(&Fault::link(node_ctx.node.0, peer.0))
+}
+
+fn has_healthy_voter(node_ctx: &NodeContext, shard: &Shard) -> bool {
+    shard.members().voters().map(|voter| voter.node).any(|node| {
+        node != node_ctx.node && is_linked(node_ctx, node) && !node_ctx.members.is_disk_slow(node)
+    })
+}
