@@ -59,6 +59,11 @@ pub trait Forward: Sync {
         ConnectionClass::Unary
     }
 
+    /// Like [`Self::connection`], for a request that counts its streams to each node.
+    fn connection_to(&self, _node: NodeId) -> ConnectionClass {
+        self.connection()
+    }
+
     /// The receipt of a response, if it has one.
     fn receipt(_response: &Self::Response) -> Option<&Receipt> {
         None
@@ -300,8 +305,9 @@ impl Forwarder {
         address: &str,
         message: &R,
     ) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
-        let (channel, mut request) =
-            self.request(node, message.connection(), address, ()).map_err(Forwarded::NotSent)?;
+        let (channel, mut request) = self
+            .request(node, message.connection_to(node), address, ())
+            .map_err(Forwarded::NotSent)?;
         context.forward_into(request.metadata_mut()).map_err(Forwarded::Failed)?;
         let left = context.remaining();
         request.set_timeout(left);

@@ -181,7 +181,7 @@ pub fn other_replicas(node_ctx: &NodeContext, owner: &MapShard) -> Vec<NodeId> {
 ///
 /// # Errors
 /// The failure from the node that was reached, or NO_LEADER if none was. If the last node tried is
-/// not serving, its failure is returned.
+/// not serving, or a read finds its address invalid, that failure is returned.
 pub async fn forward_to_replicas<R: Forward>(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
@@ -237,7 +237,11 @@ async fn try_replicas<R: Forward>(
             break;
         }
     }
-    if let Some(failure) = applied.or(lost).or(last.take_if(|last| is_not_serving(last))) {
+    let is_specific = |last: &mut Failure| {
+        is_not_serving(last)
+            || R::ON_LOSS == LostResponse::Read && last.reason() == Reason::Internal
+    };
+    if let Some(failure) = applied.or(lost).or(last.take_if(is_specific)) {
         return Err(failure);
     }
     let why = last.map_or("no other node holds a replica".to_owned(), |last| last.message);

@@ -8,18 +8,22 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
-use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest};
+use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest, ScanResponse};
 use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::history::PastRows;
 use quorate_storage::ScanRange;
 use tokio::sync::OnceCell;
 use tokio::time::timeout_at;
+use tonic::transport::Channel;
+use tonic::{Request, Status, Streaming};
 
 use super::pin::{Pinned, pin, pin_share, pin_unlocked};
 use super::plan::ScanPlan;
 use super::source::{RemoteScan, RowSource};
 use crate::context::RequestContext;
-use crate::forward::{ConnectionClass, SCANS_PER_CONNECTION, is_not_serving, kv};
+use crate::forward::{
+    ConnectionClass, Forward, LostResponse, SCANS_PER_CONNECTION, is_not_serving, kv,
+};
 use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
@@ -53,6 +57,31 @@ impl RemoteStreams {
         let opened = opened.entry(node).or_default();
         *opened += 1;
         ConnectionClass::Scans(((*opened - 1) / SCANS_PER_CONNECTION) as u32)
+    }
+}
+
+/// The part of a scan that another node reads from one shard.
+struct ShardScan<'a> {
+    shard: u64,
+    request: ScanRequest,
+    context: &'a RequestContext,
+    remote: &'a RemoteStreams,
+}
+
+impl Forward for ShardScan<'_> {
+    type Response = Streaming<ScanResponse>;
+    const ON_LOSS: LostResponse = LostResponse::Read;
+
+    fn connection_to(&self, node: NodeId) -> ConnectionClass {
+        self.remote.connection(node)
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
+        let mut request = head.map(|()| self.request.clone());
+        request.metadata_mut().insert(ONLY_SHARD_HEADER, self.shard.into());
+        // A replica has a share of the time to open the stream, but all of it to send rows.
+        request.set_timeout(self.context.remaining());
+        Ok(kv(channel).scan(request).await?.into_inner())
     }
 }
 
@@ -177,55 +206,29 @@ impl ScanOpener<'_> {
             true => None,
             false => Some(self.permit(remote).await?),
         };
-        let mut last = format!("no node with a replica of shard {} can be reached", owner.id);
-        for node in routing::other_replicas(node_ctx, owner) {
-            let map = node_ctx.map()?;
-            let Some(address) = map.node(node).map(|node| node.peer_address.clone()) else {
-                continue;
-            };
-            let message = ScanRequest {
-                prefix: Bytes::new(),
-                start: plan.range.start.clone(),
-                end: plan.range.end.clone().unwrap_or_default(),
-                // Even a count needs the keys, to merge them and find where the page ends.
-                keys_only: plan.keys_only,
-                count_only: false,
-                limit: if plan.rows_left == u64::MAX { 0 } else { plan.rows_left },
-                page_token: Bytes::new(),
-                keyspace: keyspace::forwarded_name(&request.keyspace),
-                route: keyspace::pin(None, plan.range.keyspace),
-                ..request.clone()
-            };
-            let class = remote.connection(node);
-            let (channel, mut call) =
-                match node_ctx.forwarder.request(node, class, &address, message) {
-                    Ok(prepared) => prepared,
-                    Err(failure) if failure.reason() == Reason::NoLeader => {
-                        last = failure.message;
-                        continue;
-                    }
-                    Err(failure) => return Err(failure),
-                };
-            if let Err(failure) = context.forward_into(call.metadata_mut()) {
-                return Err(Failure { shard: owner.id, ..failure });
+        let request = ScanRequest {
+            prefix: Bytes::new(),
+            start: plan.range.start.clone(),
+            end: plan.range.end.clone().unwrap_or_default(),
+            // Even a count needs the keys, to merge them and find where the page ends.
+            keys_only: plan.keys_only,
+            count_only: false,
+            limit: if plan.rows_left == u64::MAX { 0 } else { plan.rows_left },
+            page_token: Bytes::new(),
+            keyspace: keyspace::forwarded_name(&request.keyspace),
+            route: keyspace::pin(None, plan.range.keyspace),
+            ..request.clone()
+        };
+        let scan = ShardScan { shard: owner.id, request, context, remote };
+        match routing::forward_to_replicas(node_ctx, context, owner, &scan, context.deadline).await
+        {
+            Ok(responses) => Ok(RemoteScan::new(Box::pin(responses), permit)),
+            // That describes another node, and this one is serving.
+            Err(failure) if is_not_serving(&failure) => {
+                let failure = Failure::of(Reason::NoLeader, failure.message);
+                Err(retry_after(Failure { shard: owner.id, ..failure }, 100))
             }
-            if let Ok(shard) = owner.id.to_string().parse() {
-                call.metadata_mut().insert(ONLY_SHARD_HEADER, shard);
-            }
-            call.set_timeout(context.remaining());
-            match kv(channel).scan(call).await {
-                Ok(response) => {
-                    let responses = Box::pin(response.into_inner());
-                    return Ok(RemoteScan::new(responses, permit));
-                }
-                Err(status) => match Failure::from_details(status.details()) {
-                    Some((failure, _)) if is_not_serving(&failure) => last = failure.message,
-                    Some((failure, _)) => return Err(failure),
-                    None => last = format!("node {node} cannot be reached: {}", status.message()),
-                },
-            }
+            Err(failure) => Err(Failure { shard: owner.id, ..failure }),
         }
-        let failure = Failure { shard: owner.id, ..Failure::of(Reason::NoLeader, last) };
-        Err(retry_after(failure, 100))
     }
 }
