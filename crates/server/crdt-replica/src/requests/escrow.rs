@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quorate_crdt::{Cell, Command};
 use quorate_proto::v1::crdt_change::Action;
 use quorate_proto::v1::{Failure, Reason, UpdateRequest};
+use quorate_raft::NodeId;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::local::Local;
@@ -100,7 +101,7 @@ impl<'a> Subtraction<'a> {
         }
     }
 
-    /// Asks the reachable writers, the richest first, until a transfer arrives.
+    /// Asks the reachable writers, the richest first and slow ones last, until a transfer arrives.
     async fn request_transfer(&self, counter: &Cell, missing: u64) {
         let Local { target, writer, .. } = self.local;
         let mut donors: Vec<(i128, u64)> = (writer.replica.ledger().writers.iter())
@@ -108,7 +109,8 @@ impl<'a> Subtraction<'a> {
             .map(|(id, donor)| (counter.rights(*id), donor.node))
             .filter(|(rights, _)| *rights > 0)
             .collect();
-        donors.sort_unstable();
+        let is_fast = |node| !target.node_ctx().members.is_disk_slow(NodeId(node));
+        donors.sort_by_cached_key(|&(rights, node)| (is_fast(node), rights, node));
         while let Some((_, node)) = donors.pop() {
             let transfer = async {
                 let key = self.key.clone();

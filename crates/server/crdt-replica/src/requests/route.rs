@@ -10,6 +10,7 @@ use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::v1::{Failure, MapNode, Reason};
 use quorate_raft::NodeId;
 use quorate_router::context::RequestContext;
+use quorate_router::detour;
 use quorate_router::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
 use quorate_router::outcome::retry_after;
 use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY, forward_to};
@@ -49,6 +50,13 @@ where
 {
     let give_up = target.deadline().min(Instant::now() + LEADER_TIMEOUT);
     let may_serve = only.is_none_or(|node| node == target.node_ctx().node);
+    // A writer shows no update before it is on its disk, so reads avoid a slow one too.
+    if only.is_none() && method != Method::ExportCrdt && target.prefers_other_writers() {
+        match Box::pin(forward(target, None, request, target.no_writer())).await {
+            Err(failure) if needs_another_writer(&failure) || is_full(&failure) => {}
+            result => return result,
+        }
+    }
     loop {
         let result = match Local::find(target, method).filter(|_| may_serve) {
             None => Err(target.no_writer()),
@@ -89,6 +97,10 @@ fn needs_another_writer(failure: &Failure) -> bool {
     is_no_writer(failure) || matches!(failure.reason(), Reason::TokenAhead | Reason::ReplicaDamaged)
 }
 
+fn is_full(failure: &Failure) -> bool {
+    matches!(failure.reason(), Reason::JournalFull | Reason::DiskFull)
+}
+
 /// Tries each other replica once. Returns the last rejection by a writer if none serves.
 async fn forward<R, T>(
     target: &Target<'_>,
@@ -115,10 +127,7 @@ where
             Forwarded::NotSent(_) => {}
             Forwarded::Lost(_) if is_read => {}
             Forwarded::Failed(failure) if is_no_writer(&failure) => {}
-            Forwarded::Failed(failure)
-                if needs_another_writer(&failure)
-                    || matches!(failure.reason(), Reason::JournalFull | Reason::DiskFull) =>
-            {
+            Forwarded::Failed(failure) if needs_another_writer(&failure) || is_full(&failure) => {
                 rejection = failure;
             }
             Forwarded::Failed(failure) | Forwarded::Lost(failure) => return Err(failure),
@@ -127,8 +136,8 @@ where
     Err(rejection)
 }
 
-/// The connected nodes with a replica: healthy before suspect ones, then the nearest, then those
-/// with spare CPU. Sending to a disconnected node would only make the outcome unknown.
+/// The connected nodes with a replica: healthy before slow and suspect ones, then the nearest, then
+/// those with spare CPU. Sending to a disconnected node would only make the outcome unknown.
 fn nearest_replicas(target: &Target<'_>) -> Vec<NodeId> {
     let node_ctx = target.node_ctx();
     let map = node_ctx.map.get().unwrap_or_else(|| target.map.clone());
@@ -138,12 +147,11 @@ fn nearest_replicas(target: &Target<'_>) -> Vec<NodeId> {
         .filter(|node| *node != node_ctx.node)
         .collect();
     nodes.sort_by_cached_key(|&node| {
-        let is_suspect = node_ctx.members.is_down(node)
-            || node_ctx.forwarder.leaders.is_unreachable(node)
-            || (node_ctx.is_draining)(node);
+        let is_suspect = detour::is_suspect(node_ctx, node) || (node_ctx.is_draining)(node);
+        let is_slow = node_ctx.members.is_disk_slow(node);
         let pair = map.node(node_ctx.node).zip(map.node(node));
         let closeness = pair.map(|(own, other)| closeness(own, other));
-        (is_suspect, Reverse(closeness), node_ctx.members.is_loaded(node))
+        (is_suspect, is_slow, Reverse(closeness), node_ctx.members.is_loaded(node))
     });
     nodes
 }

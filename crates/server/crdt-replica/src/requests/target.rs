@@ -84,6 +84,11 @@ impl<'a> Target<'a> {
         self.context.caller.is_none()
     }
 
+    /// Whether this node's disk is slow, and the request may still be forwarded.
+    pub fn prefers_other_writers(&self) -> bool {
+        !self.is_forwarded() && self.node_ctx().members.is_disk_slow(self.node_ctx().node)
+    }
+
     /// Whether `node` is this node, or is connected to it.
     pub fn can_reach(&self, node: u64) -> bool {
         node == self.node_ctx().node.0 || (self.node_ctx().is_connected)(NodeId(node))

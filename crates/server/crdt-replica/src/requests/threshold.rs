@@ -71,7 +71,8 @@ async fn check_until_final(
 ) -> Result<AwaitThresholdResponse, Failure> {
     loop {
         let (writer, started) = (target.ctx.writer(target.shard), Instant::now());
-        let changed = writer.as_deref().map(Writer::changed);
+        let changed =
+            writer.as_deref().filter(|_| !target.prefers_other_writers()).map(Writer::changed);
         match check(target, request, required).await {
             Ok(response) if is_final(&response) => return Ok(response),
             Err(failure) if failure.code == Reason::BadRequest.code() as i32 => {
