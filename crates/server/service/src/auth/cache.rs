@@ -145,15 +145,19 @@ impl AuthCache {
         context: &RequestContext,
         revision: u64,
     ) -> Vec<u64> {
-        let mut is_here = self.refresh(node_ctx, context).await.is_ok();
+        // The change is committed, so a slow disk or a cut link must not use up the deadline.
+        let refreshed = timeout(context.remaining() / 2, self.refresh(node_ctx, context)).await;
+        let mut is_here = matches!(refreshed, Ok(Ok(())));
         loop {
             let (epoch, map) = (node_ctx.map.epoch(), node_ctx.map.get());
             let nodes = map.iter().flat_map(|map| &map.proto().nodes).filter(|it| !it.is_gone());
             let others: Vec<u64> =
                 nodes.map(|it| it.id).filter(|id| *id != node_ctx.node.0).collect();
-            let answers =
-                join_all(others.iter().map(|node| request_refresh(node_ctx, *node, revision)))
-                    .await;
+            let patience = context.remaining() / 4 * 3;
+            let ask = async |node: &u64| {
+                timeout(patience, request_refresh(node_ctx, *node, revision)).await.ok().flatten()
+            };
+            let answers = join_all(others.iter().map(ask)).await;
             let newest = answers.iter().flatten().map(|it| it.map_epoch).fold(epoch, u64::max);
             if newest > epoch && context.remaining() > RETRY_INTERVAL {
                 node_ctx.map.observe_epoch(newest);

@@ -14,6 +14,7 @@ use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::context::RequestContext;
+use quorate_router::detour;
 use quorate_router::forward::ConnectionClass;
 use quorate_router::node_context::NodeContext;
 use quorate_router::read::{self, Consistency, ReadRoute};
@@ -43,12 +44,14 @@ pub(super) fn call<T>(
     Some((RecordsClient::new(channel), request))
 }
 
-/// The nodes of the meta group's voters: this node first, the others shuffled so that an
-/// unreachable one does not delay every request.
+/// The nodes of the meta group's voters: this node first, and suspect ones last. The order is
+/// otherwise random, so that a voter that has just failed does not delay every request.
 pub(super) fn meta_voters(node_ctx: &NodeContext) -> Vec<u64> {
     let Some(map) = node_ctx.map.get() else { return Vec::new() };
     let mut nodes: Vec<u64> = voters(&map.proto().meta_replicas).map(|it| it.node_id).collect();
-    nodes.sort_by_cached_key(|node| (*node != node_ctx.node.0, rand::random::<u8>()));
+    nodes.sort_by_cached_key(|&node| {
+        (node != node_ctx.node.0, detour::is_suspect(node_ctx, NodeId(node)), rand::random::<u8>())
+    });
     nodes
 }
 
