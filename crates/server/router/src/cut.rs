@@ -18,15 +18,16 @@ use quorate_proto::v1::{CutRequest, CutResponse, Failure, ReadOptions, Reason, T
 use quorate_raft::GroupId;
 use quorate_state_machine::LogTime;
 use quorate_storage::{RowKind, ScanRange};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::closing::{self, subrequest};
 use crate::context::RequestContext;
 use crate::demands::stamp_age;
+use crate::leader::Retry;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::read::{Consistency, ReadRoute, ReadScope, ready_for};
-use crate::routing::{LEADER_TIMEOUT, RETRY_DELAY};
+use crate::routing::route_changed;
 use crate::{history_mark, keyspace, time};
 
 pub use crate::closing::close;
@@ -292,7 +293,7 @@ impl Cut<'_> {
     /// `time`. Follows splits and merges.
     async fn query(&self, time: u64, known: &ShardTimes) -> Result<ShardTimes, Failure> {
         let Self { node_ctx, context, .. } = *self;
-        let until = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
+        let mut retry = Retry::idempotent();
         loop {
             let (mut calls, map_epoch) = (Vec::new(), node_ctx.map.epoch());
             for (shard, (_, range)) in self.owners().await? {
@@ -301,15 +302,13 @@ impl Cut<'_> {
                 }
             }
             let calls = stream::iter(calls).map(|request| self.call(request));
-            match calls.buffer_unordered(SHARDS_AT_ONCE).try_collect().await {
-                Err(moved) if moved.reason() == Reason::WrongShard => {
-                    if Instant::now() + RETRY_DELAY >= until {
-                        return Err(unavailable(moved.shard, moved.message));
-                    }
-                }
+            let moved = match calls.buffer_unordered(SHARDS_AT_ONCE).try_collect().await {
+                Err(moved) if moved.reason() == Reason::WrongShard => moved,
                 result => return result,
-            }
-            sleep(RETRY_DELAY).await;
+            };
+            let shard = moved.shard;
+            let paused = retry.pause_until(context, moved, route_changed(node_ctx, shard)).await;
+            paused.map_err(|failure| Failure { shard, ..failure })?;
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_multiraft::{Leadership, Shard};
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Outcome, Reason, RouteHint};
 use quorate_raft::{GroupId, NodeId};
@@ -148,6 +149,19 @@ pub async fn wait_for_change(
     };
     // The caller checks again in either case.
     let _ = timeout_at(until, leadership.changed()).await;
+}
+
+/// Waits for a newer map, or until the local replica of a shard sees its leadership change.
+pub fn route_changed(node_ctx: &NodeContext, shard: u64) -> BoxFuture<'static, ()> {
+    let mut maps = node_ctx.map.watch();
+    let leadership = node_ctx.engine.shards().get(GroupId(shard)).map(|it| it.watch_leadership());
+    Box::pin(async move {
+        let elected = async move { leadership?.changed().await.ok() };
+        tokio::select! {
+            _ = maps.changed() => {}
+            Some(()) = elected => {}
+        }
+    })
 }
 
 /// The other nodes with a replica of the shard, in the order in which to try them: the known

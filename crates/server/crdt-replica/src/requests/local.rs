@@ -12,8 +12,8 @@ use quorate_proto::method::Method;
 use quorate_proto::v1::{Coordination, Copies, Failure, Outcome, ReadLevel, Reason, Receipt};
 use quorate_router::admission::Parked;
 use quorate_router::context::read_timeout;
-use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY};
-use tokio::time::{Instant, sleep, timeout_at};
+use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY, route_changed};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::target::{Target, node_names, replica_count};
 use crate::access::{self, AccessError, ShardView};
@@ -238,7 +238,7 @@ impl<'a> Local<'a> {
             if Instant::now() + 2 * RETRY_DELAY >= give_up {
                 return Err(failure);
             }
-            sleep(RETRY_DELAY).await;
+            let _ = timeout(RETRY_DELAY, route_changed(target.node_ctx(), target.shard)).await;
         }
     }
 

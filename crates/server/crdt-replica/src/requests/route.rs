@@ -12,9 +12,9 @@ use quorate_raft::NodeId;
 use quorate_router::context::RequestContext;
 use quorate_router::detour;
 use quorate_router::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
-use quorate_router::outcome::retry_after;
-use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY, forward_to};
-use tokio::time::{Instant, sleep};
+use quorate_router::leader::Retry;
+use quorate_router::routing::{forward_to, route_changed};
+use tokio::time::Instant;
 
 use super::local::Local;
 use super::mode;
@@ -48,7 +48,7 @@ where
     R: Forward<Response = T>,
     F: Future<Output = Result<T, Failure>>,
 {
-    let give_up = target.deadline().min(Instant::now() + LEADER_TIMEOUT);
+    let mut retry = Retry::idempotent();
     let may_serve = only.is_none_or(|node| node == target.node_ctx().node);
     // A writer shows no update before it is on its disk, so reads avoid a slow one too.
     if only.is_none() && method != Method::ExportCrdt && target.prefers_other_writers() {
@@ -80,13 +80,18 @@ where
                 format!("this node reaches no writer of shard {} on n{node}", target.shard);
             return Err(target.failure(Reason::NoLeader, message));
         }
-        // A writer may be opening, or a link reconnecting.
-        if Instant::now() + RETRY_DELAY >= give_up {
-            let message = format!("this node cannot reach any writer of shard {}", target.shard);
-            return Err(retry_after(target.failure(Reason::NoLeader, message), 100));
-        }
-        sleep(RETRY_DELAY).await;
+        Box::pin(wait_for_writer(target, &mut retry)).await?;
     }
+}
+
+/// Waits for the next attempt, because a writer may be opening, or a link reconnecting.
+async fn wait_for_writer(target: &Target<'_>, retry: &mut Retry) -> Result<(), Failure> {
+    let shard = target.shard;
+    let context = RequestContext { deadline: target.deadline(), ..target.context.clone() };
+    let message = format!("this node cannot reach any writer of shard {shard}");
+    let changed = route_changed(target.node_ctx(), shard);
+    let paused = retry.pause_until(&context, Failure::of(Reason::NoLeader, message), changed).await;
+    paused.map_err(|failure| Failure { shard, ..failure })
 }
 
 fn is_no_writer(failure: &Failure) -> bool {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_proto::v1::{Failure, Outcome, Reason};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use crate::context::RequestContext;
 use crate::outcome::retry_after;
@@ -79,9 +79,22 @@ impl Retry {
         context: &RequestContext,
         failure: Failure,
     ) -> Result<(), Failure> {
+        self.pause_until(context, failure, std::future::pending()).await
+    }
+
+    /// Like [`Self::pause`], but the next attempt is due as soon as `changed` completes.
+    ///
+    /// # Errors
+    /// Those of [`Self::delay`].
+    pub async fn pause_until(
+        &mut self,
+        context: &RequestContext,
+        failure: Failure,
+        changed: impl Future<Output = ()>,
+    ) -> Result<(), Failure> {
         let delay = self.delay(context, failure)?;
         if !delay.is_zero() {
-            sleep(delay).await;
+            let _ = timeout(delay, changed).await;
         }
         Ok(())
     }

@@ -153,6 +153,17 @@ async fn a_write_is_repeated_only_if_it_was_certainly_not_applied() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_change_ends_the_pause_between_attempts() {
+    let (context, mut retry) = (RequestContext::internal(), Retry::idempotent());
+    let soon = RETRY_DELAY / 10;
+    for (change, pause) in [(soon, Duration::ZERO), (soon, soon), (LEADER_TIMEOUT, RETRY_DELAY)] {
+        let (before, changed) = (context.started.elapsed(), tokio::time::sleep(change));
+        retry.pause_until(&context, not_led(1), changed).await.expect("another attempt");
+        assert_eq!(context.started.elapsed() - before, pause);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_write_that_leaders_have_throttled_still_waits_for_the_next_leader() {
     let (context, mut retry) = (RequestContext::untimed(), Retry::at_most_once());
     for _ in 0..3 {

@@ -12,17 +12,18 @@ use quorate_proto::v1::{
 };
 use quorate_raft::GroupId;
 use quorate_storage::ScanRange;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::open::{ScanOpener, not_in_map};
 use super::plan::ScanPlan;
 use super::source::RowSource;
 use crate::context::RequestContext;
 use crate::keyspace;
+use crate::leader::Retry;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::read::Consistency;
-use crate::routing::{LEADER_TIMEOUT, RETRY_DELAY};
+use crate::routing::{LEADER_TIMEOUT, route_changed};
 
 /// After `n` empty key ranges in a row, the next `n / 4` are opened together. A page cannot end
 /// without a row, so it must cross thousands of empty shards within one deadline.
@@ -71,19 +72,16 @@ impl ScanRoute {
     ) -> Result<Vec<RowSource>, Failure> {
         let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
         self.confirm_list_values(context, &plan.range, leader_deadline).await?;
+        let mut retry = Retry::idempotent();
         loop {
             self.ranges = self.key_ranges(context, plan).await?;
-            match self.open_next(context, plan).await {
+            let moved = match self.open_next(context, plan).await {
                 // A shard was split or merged, and this node or another has yet to get that map.
-                Err(failure)
-                    if failure.reason() == Reason::WrongShard
-                        && !self.is_forwarded()
-                        && Instant::now() + RETRY_DELAY < leader_deadline =>
-                {
-                    sleep(RETRY_DELAY).await;
-                }
+                Err(moved) if moved.reason() == Reason::WrongShard && !self.is_forwarded() => moved,
                 opened => return opened,
-            }
+            };
+            let changed = route_changed(&self.node_ctx, moved.shard);
+            retry.pause_until(context, moved.clone(), changed).await.map_err(|_| moved)?;
         }
     }
 

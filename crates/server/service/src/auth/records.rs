@@ -23,7 +23,7 @@ use quorate_router::write::{LocalProposal, propose_local, rejected};
 use quorate_state_machine::CommandResponse;
 use quorate_state_machine::command::encode_swap;
 use quorate_storage::{RowKey, RowKind};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
@@ -60,11 +60,15 @@ fn no_leader() -> Failure {
 }
 
 /// Waits for the next round of attempts.
-async fn pause(context: &RequestContext, delay: Duration) -> Result<(), Failure> {
+async fn pause(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    delay: Duration,
+) -> Result<(), Failure> {
     if Instant::now() + delay >= context.deadline {
         return Err(no_leader());
     }
-    sleep(delay).await;
+    let _ = timeout(delay, routing::route_changed(node_ctx, META.0)).await;
     Ok(())
 }
 
@@ -97,7 +101,7 @@ pub(crate) async fn read<T: Message + Default>(
         }
         // Every node reads at its start. Together they must not starve the voters' election.
         let nodes = node_ctx.map.get().map_or(0, |map| map.proto().nodes.len());
-        pause(context, RETRY_DELAY * (nodes / 3).clamp(1, 30) as u32).await?;
+        pause(node_ctx, context, RETRY_DELAY * (nodes / 3).clamp(1, 30) as u32).await?;
     }
 }
 
@@ -151,7 +155,7 @@ pub(crate) async fn swap(
                 decided => return decided,
             }
         }
-        pause(context, RETRY_DELAY).await?;
+        pause(node_ctx, context, RETRY_DELAY).await?;
     }
 }
 

@@ -20,6 +20,7 @@ use quorate_router::leader::{Candidate, Retry, call_leader, not_led};
 use quorate_router::leases::LeaseUser;
 use quorate_router::led::LedShard;
 use quorate_router::node_context::NodeContext;
+use quorate_router::routing::route_changed;
 use quorate_router::txn::TxnCoordinator;
 use quorate_state_machine::leases::home_key;
 use tokio::time::Instant;
@@ -113,7 +114,7 @@ impl Calls<'_> {
             let (key, call) = next();
             match self.attempt(self.router.owner(self.keyspace, key.as_ref()), call, retry).await {
                 Ok(response) => return Ok(response),
-                Err(failure) => retry.pause(self.context, failure).await?,
+                Err(failure) => self.pause(&mut retry, failure).await?,
             }
         }
     }
@@ -150,7 +151,7 @@ impl Calls<'_> {
                 Ok(response) => break Ok(response.leases),
                 Err(failure) => failure,
             };
-            if let Err(failure) = retry.pause(self.context, failure).await {
+            if let Err(failure) = self.pause(&mut retry, failure).await {
                 break Err(failure);
             }
             if ids.first().is_some_and(|id| self.home(*id) != home) {
@@ -201,8 +202,13 @@ impl Calls<'_> {
                 }
             }
             let Some(failure) = failed else { return Ok(()) };
-            retry.pause(self.context, failure).await?;
+            self.pause(&mut retry, failure).await?;
         }
+    }
+
+    async fn pause(&self, retry: &mut Retry, failure: Failure) -> Result<(), Failure> {
+        let changed = route_changed(&self.router.node_ctx, failure.shard);
+        retry.pause_until(self.context, failure, changed).await
     }
 
     async fn attempt(&self, shard: u64, call: Call, retry: Retry) -> Answer {
