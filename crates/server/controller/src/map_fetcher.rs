@@ -108,7 +108,7 @@ impl MapFetcher {
         loop {
             let (mut sources, epoch) = (self.ctx.transport.peers(), node_ctx.map.epoch());
             sources.retain(|it| it.connected && node_ctx.members.map_epoch(it.node) > Some(epoch));
-            if sources.is_empty() || self.ctx.meta_leader().is_some() {
+            if sources.is_empty() || self.follows_log() {
                 self.map_source.gossiped.notified().await;
                 continue;
             }
@@ -140,7 +140,7 @@ impl MapFetcher {
                 (asked, swept, heard) = (Instant::now(), Instant::now(), false);
                 continue;
             }
-            if ctx.meta_leader().is_some() {
+            if self.follows_log() {
                 // A disconnected peer may belong to a cluster that was recovered without this node.
                 if peers.iter().any(|peer| !peer.connected) && is_due(false, asked.elapsed()) {
                     self.fetch(&mut refused, false).await;
@@ -162,6 +162,14 @@ impl MapFetcher {
                 (asked, heard) = (Instant::now(), false);
             }
         }
+    }
+
+    /// Returns whether new maps arrive promptly through the log. An entry is applied only after it
+    /// is synced, and requests wait for the map of a split or of a first watch.
+    fn follows_log(&self) -> bool {
+        let node_ctx = &self.ctx.node_ctx;
+        let is_slow = node_ctx.members.is_disk_slow(node_ctx.node);
+        self.ctx.meta_leader().is_some_and(|leader| !is_slow || leader == node_ctx.node.0)
     }
 
     /// Returns whether peers are absent, and this is one of the first nodes among those present.
