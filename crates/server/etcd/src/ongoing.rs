@@ -109,7 +109,11 @@ pub(crate) fn until(interrupted: BoxFuture<'static, Status>, responses: Messages
 /// Waits while the node does not know whether its users and roles are current.
 pub(crate) async fn confirmed(authorizer: &Authorizer) {
     while !authorizer.is_confirmed() {
-        sleep(REPEAT_DELAY).await;
+        // Every response passes here, so subscribe only now, and check again.
+        let mut changes = authorizer.subscribe();
+        if !authorizer.is_confirmed() {
+            let _ = changes.changed().await;
+        }
     }
 }
 

@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use quorate_proto::limits::{SCAN_BYTES_MAX, SCAN_MESSAGE_BYTES_MAX, SCAN_TIME_MAX};
 use quorate_proto::v1::{Failure, Reason, Receipt, ScanResponse, ScanRow, SessionToken};
-use quorate_storage::DeltaBudget;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::plan::ScanPlan;
 use super::route::ScanRoute;
@@ -21,7 +20,7 @@ use crate::context::{RequestContext, read_timeout};
 use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
-use crate::routing::RETRY_DELAY;
+use crate::routing::{RETRY_DELAY, route_changed};
 
 /// The approximate encoded size of a row, excluding its key and value.
 const ROW_OVERHEAD: usize = 40;
@@ -32,9 +31,6 @@ const STEP_ROWS: usize = 4_096;
 const PASSED_KEYS_MAX: u64 = 16_384;
 /// How long before the deadline a page ends, so that its last message arrives in time.
 const TIME_TO_END: Duration = Duration::from_millis(50);
-
-/// How often a scan that is blocked on its client checks for memory pressure.
-const PRESSURE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The head of a source in the merge.
 struct MergeHead {
@@ -169,8 +165,9 @@ impl ScanMerge {
                     let slot = tokio::select! {
                         biased;
                         slot = slot => slot,
-                        // The message has rows, so every page makes progress.
-                        () = wait_for_memory_pressure(&self.node_ctx.budget) => {
+                        // Pins retain old rows in the deltas, which would now throttle writes. The
+                        // message has rows, so every page makes progress.
+                        () = self.node_ctx.budget.wait_until_half_used() => {
                             return self.finish(false).map(Some);
                         }
                     };
@@ -208,7 +205,7 @@ impl ScanMerge {
         self.sources = match self.route.open_next(&context, &self.plan).await {
             Err(failure) if failure.reason() == Reason::WrongShard && !self.has_advanced() => {
                 self.earlier_receipts.clear();
-                sleep(RETRY_DELAY).await;
+                let _ = timeout(RETRY_DELAY, route_changed(&self.node_ctx, failure.shard)).await;
                 self.route.open_first(&context, &self.plan).await?
             }
             opened => opened?,
@@ -326,14 +323,6 @@ impl ScanMerge {
         let all =
             self.earlier_receipts.iter().chain(self.sources.iter().flat_map(RowSource::receipts));
         all.filter(|receipt| seen.insert(receipt.shard)).cloned().collect()
-    }
-}
-
-/// Waits until the delta budget is half used. Pins retain old rows in the deltas, and writes are
-/// throttled from then on, so a blocked scan must end first.
-async fn wait_for_memory_pressure(budget: &DeltaBudget) {
-    while budget.used() < budget.limit() / 2 {
-        sleep(PRESSURE_INTERVAL).await;
     }
 }
 
