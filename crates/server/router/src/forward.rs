@@ -260,7 +260,8 @@ impl Forwarder {
     ) -> Result<Slot, Failure> {
         let create = || Slots::new(count);
         let streams = self.streams.lock().entry(connection).or_insert_with(create).clone();
-        let stream = tokio::time::timeout_at(context.deadline, streams.acquire(context.principal));
+        let stream =
+            tokio::time::timeout_at(context.queue_deadline(), streams.acquire(context.principal));
         stream.await.map_err(|_| {
             let message = format!(
                 "too many requests wait at node {}; the limit is {count} \

@@ -288,8 +288,8 @@ pub async fn send_to<R: Forward>(
         let message = format!("the cluster map has no node {node}");
         return Forwarded::NotSent(Failure::of(Reason::NoLeader, message));
     };
-    let _stream = match (context.principal, request.connection()) {
-        (Some(_), class @ (ConnectionClass::Waiting | ConnectionClass::Coordinated)) => {
+    let _stream = match request.connection() {
+        class @ (ConnectionClass::Waiting | ConnectionClass::Coordinated) => {
             let count = node_ctx.config.max_calls_per_connection as usize;
             match Box::pin(node_ctx.forwarder.stream(context, (node, class), count)).await {
                 Ok(stream) => Some(stream),
