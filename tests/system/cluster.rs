@@ -3,6 +3,7 @@
 mod address_change;
 mod bootstrap;
 pub(crate) mod clocks;
+mod detours;
 mod discovery;
 mod dns;
 mod gossip;

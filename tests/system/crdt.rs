@@ -6,7 +6,7 @@ mod dev;
 mod durability;
 pub(crate) mod errors;
 mod links;
-mod operations;
+pub(crate) mod operations;
 mod replication;
 
 use quorate_harness::links::Link;

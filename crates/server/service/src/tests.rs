@@ -3,6 +3,7 @@
 mod bounds;
 mod calls;
 mod corpus;
+mod detours;
 mod intents;
 mod keyspaces;
 mod multi_get;

@@ -1,0 +1,166 @@
+//! Every kind of request through every node, while one link is cut or one disk is slow.
+
+mod caller;
+mod etcd;
+mod native;
+
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use quorate_proto::v1::AddUser;
+use quorate_proto::v1::change_auth_request::Change;
+use quorate_tests::cluster::TIMEOUT;
+use quorate_tests::needs::{Need, met};
+use quorate_tests::ports::lease;
+use quorate_tests::{Cluster, ClusterOptions, Network, slots};
+
+use self::caller::{Caller, PASSWORD, USER};
+use super::membership::kvctl;
+use crate::etcd::KEYSPACE as ETCD;
+
+const SHARDS: u32 = 5;
+/// How long requests may fail after a fault begins.
+const GRACE: Duration = Duration::from_secs(10);
+/// Longer than a node's lease on the auth state.
+const OBSERVED: Duration = Duration::from_secs(12);
+
+#[derive(Clone, Copy)]
+enum Fault {
+    CutLink,
+    CutOutbound,
+    CutInbound,
+    SlowDisk { sync_ms: u64 },
+}
+
+struct Scenario {
+    cluster: Cluster,
+    /// One for each node, in the order of their ids.
+    callers: Vec<Caller>,
+    /// The node with the fault. It led the etcd keyspace when that began.
+    victim: u64,
+}
+
+impl Scenario {
+    /// Starts a cluster with authentication, and injects the fault once all requests succeed.
+    async fn start(nodes: u64, fault: Fault) -> Self {
+        let options = ClusterOptions::of(nodes, SHARDS, &["--lease-reads"]);
+        let mut cluster = Cluster::prepare(ClusterOptions { network: Network::Proxies, ..options });
+        if matches!(fault, Fault::SlowDisk { .. }) {
+            cluster.use_slow_disks().expect("FUSE");
+        }
+        cluster.serve_etcd(ETCD);
+        let mut callers = Vec::new();
+        for (id, http) in (1..).zip(lease(nodes as usize)) {
+            cluster.set_env(id, "QUORATE_HTTP_LISTEN", http.address());
+            callers.push(Caller::new(&cluster, id, http));
+        }
+        cluster.start_all().await;
+        let (user, password, roles) = (USER.into(), PASSWORD.into(), vec!["root".into()]);
+        cluster.change_auth(Change::AddUser(AddUser { user, password, roles })).await;
+        kvctl(&cluster, &format!("keyspace create {ETCD} --etcd"), 0);
+        kvctl(&cluster, "keyspace create counters --type counter --shards 2", 0);
+        kvctl(&cluster, "keyspace create unwatched --shards 1", 0);
+        cluster.settle().await.expect("the moves end");
+
+        let map = cluster.newest_map().await.expect("the map");
+        let keyspace = map.keyspace_named(ETCD).expect("the keyspace").id;
+        let victim = cluster.leader(map.shards_in(keyspace)[0].id).await;
+        let meta_leader = cluster.leader(0).await;
+        let peer = if meta_leader == victim { victim % nodes + 1 } else { meta_leader };
+        callers[0].enable_auth().await;
+        let mut scenario = Self { cluster, callers, victim };
+        scenario.wait_until_served().await;
+        let cluster = &scenario.cluster;
+        match fault {
+            Fault::CutLink => cluster.cut_link(victim, peer),
+            Fault::CutOutbound => cluster.cut_one_way(victim, peer),
+            Fault::CutInbound => cluster.cut_one_way(peer, victim),
+            Fault::SlowDisk { sync_ms } => {
+                cluster.slow_disk(victim).set_sync(Duration::from_millis(sync_ms));
+            }
+        }
+        scenario
+    }
+
+    /// Waits until each node has served a round without a failure.
+    async fn wait_until_served(&mut self) {
+        for caller in &mut self.callers {
+            let started = Instant::now();
+            while let failures @ [_, ..] = &round(caller).await[..] {
+                assert!(started.elapsed() < TIMEOUT, "{failures:#?}");
+            }
+        }
+    }
+
+    /// Starts rounds at all nodes for a time, and returns their failures.
+    async fn load(&mut self, period: Duration) -> Vec<String> {
+        let started = Instant::now();
+        let rounds = self.callers.iter_mut().map(async |caller| {
+            let mut failures = Vec::new();
+            while started.elapsed() < period {
+                failures.extend(round(caller).await);
+            }
+            failures
+        });
+        join_all(rounds).await.concat()
+    }
+}
+
+/// Sends every kind of request, and returns the failures.
+async fn round(caller: &mut Caller) -> Vec<String> {
+    let results = [
+        caller.log_in().await,
+        native::keys(caller).await,
+        native::transactions(caller).await,
+        native::watch(caller, "").await,
+        native::locks(caller).await,
+        native::counters(caller).await,
+        native::http(caller).await,
+        etcd::keys(caller).await,
+        etcd::locks(caller).await,
+    ];
+    results.into_iter().filter_map(Result::err).collect()
+}
+
+async fn assert_no_request_fails(nodes: u64, fault: Fault) {
+    if matches!(fault, Fault::SlowDisk { .. }) && !met("detours", Need::Fuse) {
+        return;
+    }
+    slots::run_alone();
+    let mut scenario = Scenario::start(nodes, fault).await;
+    tokio::time::timeout(GRACE, Box::pin(scenario.load(TIMEOUT)))
+        .await
+        .expect_err("it is cut short");
+    let (mut failures, victim) = (scenario.load(OBSERVED).await, scenario.victim);
+    // These change the meta group's state.
+    let caller = &scenario.callers[victim as usize - 1];
+    failures.extend(native::watch(caller, "unwatched").await.err());
+    failures.extend(native::add_role(caller).await.err());
+    assert!(failures.is_empty(), "with the fault at n{victim}: {failures:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_serves_every_api_across_a_cut_link() {
+    let mut scenario = Scenario::start(3, Fault::CutLink).await;
+    scenario.wait_until_served().await;
+    assert!(scenario.cluster.links().fault_hits() > 0);
+}
+
+macro_rules! no_request_fails {
+    ($($name:ident: $nodes:literal, $fault:expr;)+) => {$(
+        #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "full tier"]
+        async fn $name() {
+            Box::pin(assert_no_request_fails($nodes, $fault)).await;
+        }
+    )+};
+}
+
+no_request_fails! {
+    a_cut_link_fails_no_request_on_three_nodes: 3, Fault::CutLink;
+    a_cut_link_fails_no_request_on_five_nodes: 5, Fault::CutLink;
+    a_one_way_cut_fails_no_request_on_three_nodes: 3, Fault::CutInbound;
+    a_one_way_cut_fails_no_request_on_five_nodes: 5, Fault::CutOutbound;
+    a_slow_disk_fails_no_request_on_three_nodes: 3, Fault::SlowDisk { sync_ms: 3_000 };
+    a_slow_disk_fails_no_request_on_five_nodes: 5, Fault::SlowDisk { sync_ms: 1_500 };
+}
