@@ -12,7 +12,7 @@ use quorate_harness::workload::Workload;
 use quorate_proto::v1::Partitioner;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::runs::concurrently;
-use quorate_tests::{Network, frozen, programs, seed};
+use quorate_tests::{Network, frozen, programs, seed, slots};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -60,6 +60,7 @@ async fn every_workload_and_every_fault_runs() {
     kinds.retain(|kind| !kind.name().starts_with("kill-in") && *kind != FaultKind::Rotate);
     kinds.retain(|kind| kind.is_supported_by(Network::Proxies) && kind.crash_point().is_none());
     kinds.retain(|kind| kind.suits(Workload::Register) && *kind != FaultKind::Recover);
+    kinds.retain(|kind| !kind.is_gray());
     for (need, dependent) in [
         (Need::ControlGroups, &[FaultKind::Memory, FaultKind::Cpu][..]),
         (Need::LoopMount, &[FaultKind::DiskFull]),
@@ -120,6 +121,32 @@ async fn crdts_lose_no_update_to_nodes_that_return_retired_or_rolled_back() {
     let runs = [(CrdtKind::Set, FaultKind::Recover), (CrdtKind::Bounded, FaultKind::Rollback)];
     let plans = runs.map(|(kind, fault)| plan(Workload::Crdt(kind), vec![fault]));
     assert_all_valid(plans.map(|plan| Plan { processes: 12, shards: 2, ..plan })).await;
+}
+
+/// Runs each gray fault once. Requests have a deadline, so no other cluster may run meanwhile.
+async fn assert_serves_through_gray_faults(plan: Plan) {
+    if !met("the gray faults", Need::Fuse) {
+        return;
+    }
+    slots::run_alone();
+    let faults = FaultKind::named("gray").expect("the gray faults");
+    if let Some(failure) = failure(Plan { faults, processes: 6, defaults: true, ..plan }).await {
+        panic!("{failure}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn three_nodes_serve_both_apis_through_gray_faults() {
+    let plan = Plan { keyspace: Some(Keyspace::ETCD), ..plan(Workload::Register, Vec::new()) };
+    Box::pin(assert_serves_through_gray_faults(plan)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn five_nodes_serve_all_shards_through_gray_faults() {
+    let plan = Plan { nodes: 5, shards: 8, ..plan(Workload::Bank, Vec::new()) };
+    Box::pin(assert_serves_through_gray_faults(plan)).await;
 }
 
 /// Plans a run on nodes that have crash points.

@@ -9,6 +9,7 @@ pub(crate) mod etcd;
 mod interactive;
 mod native;
 mod pages;
+pub(crate) mod pinned;
 mod plain;
 mod program;
 

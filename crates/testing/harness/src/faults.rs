@@ -6,6 +6,7 @@
 
 mod clocks;
 mod crashes;
+mod gray;
 mod host;
 mod kind;
 mod members;
@@ -66,6 +67,8 @@ enum Undo {
     Disk,
     /// Remove the sync delay.
     SlowDisk,
+    /// Remove the sync delay of this node, in a cluster where each has a slow disk.
+    Syncs(u64),
     /// Remove the node from its cgroup.
     Cgroup(Cgroup),
 }
@@ -206,6 +209,10 @@ impl Nemesis<'_> {
             FaultKind::Rotate => self.rotate().await,
             FaultKind::DiskFull => self.fill_disk().await,
             FaultKind::DiskSlow => self.slow_disk_down().await,
+            FaultKind::GrayLink | FaultKind::GrayOneWay | FaultKind::GrayFlapping => {
+                self.cut_one_link(kind).await
+            }
+            FaultKind::GrayDisk => self.slow_one_disk().await,
             FaultKind::Memory => self.limit_memory().await,
             FaultKind::Cpu => self.limit_cpu().await,
             FaultKind::Storm => unreachable!("a storm consists of the others"),
@@ -317,6 +324,7 @@ impl Nemesis<'_> {
                 Undo::Clocks(nodes) => self.reset_clocks(&nodes).await,
                 Undo::Disk => self.resources.free_disk(),
                 Undo::SlowDisk => self.resources.speed_disk_up(),
+                Undo::Syncs(node) => self.cluster.slow_disk(node).set_sync(Duration::ZERO),
                 Undo::Cgroup(group) => drop(group),
             }
         }

@@ -1,5 +1,6 @@
 //! A test run: starts a cluster and a workload, injects faults in sequence, and checks the result.
 
+mod availability;
 mod episodes;
 mod plan;
 mod testbed;

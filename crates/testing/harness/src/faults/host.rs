@@ -42,6 +42,8 @@ pub struct FaultResources {
     disk: Option<Result<SmallDisk, String>>,
     /// As `disk`.
     slow: Option<Result<SlowDisk, String>>,
+    /// Why the nodes did not get a slow disk each, if a fault needs that.
+    pub(super) slow_disks_error: Option<String>,
     pub(super) clocks: Option<Clocks>,
     /// The crashes in transactions that the run includes.
     pub(super) crashes: Vec<FaultKind>,
@@ -73,6 +75,9 @@ impl FaultResources {
             }
             resources.slow = Some(disk);
         }
+        if kinds.contains(&FaultKind::GrayDisk) {
+            resources.slow_disks_error = cluster.use_slow_disks().err().map(|it| it.to_string());
+        }
         if has(FaultKind::Clock) || has(FaultKind::ClockDrift) {
             resources.clocks = Clocks::prepare(cluster);
         }
@@ -103,6 +108,19 @@ impl FaultResources {
     }
 }
 
+/// Delays a disk's syncs, and waits until one was delayed.
+pub(super) async fn delay_syncs(disk: &SlowDisk, delay: Duration) -> Result<(), String> {
+    disk.set_sync(delay);
+    let before = disk.syncs();
+    // The first sync may have started before the delay was set.
+    let slow = try_until(EFFECT_TIMEOUT, || async { (disk.syncs() > before + 1).then_some(()) });
+    if slow.await.is_none() {
+        disk.set_sync(Duration::ZERO);
+        return Err("the node wrote nothing".into());
+    }
+    Ok(())
+}
+
 impl Nemesis<'_> {
     pub(super) async fn fill_disk(&mut self) -> Result<ActiveFault, String> {
         match &self.resources.disk {
@@ -127,15 +145,7 @@ impl Nemesis<'_> {
             Some(Err(reason)) => return Err(reason.clone()),
             None => return Err("no node has a disk that can be slow".into()),
         };
-        disk.set_sync(SLOW_SYNC);
-        let before = disk.syncs();
-        // The first sync may have started before the delay was set.
-        let slow =
-            try_until(EFFECT_TIMEOUT, || async { (disk.syncs() > before + 1).then_some(()) });
-        if slow.await.is_none() {
-            disk.set_sync(Duration::ZERO);
-            return Err("the node wrote nothing".into());
-        }
+        delay_syncs(disk, SLOW_SYNC).await?;
         Ok(ActiveFault::new(FaultKind::DiskSlow, names(&[SLOW_NODE]), Undo::SlowDisk)
             .on(&[SLOW_NODE]))
     }

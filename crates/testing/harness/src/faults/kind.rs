@@ -152,6 +152,15 @@ kinds! {
     Cpu "cpu",
     /// Combines a host fault, a network fault, a process fault and leadership transfers.
     Storm "storm",
+    /// Cuts the link between a leader and one node. After 10 s of a gray fault, no request may fail
+    /// at any node. Gray faults combine only with each other.
+    GrayLink "gray-link",
+    /// Cuts such a link in one direction.
+    GrayOneWay "gray-one-way",
+    /// Cuts and restores such a link every few seconds.
+    GrayFlapping "gray-flapping",
+    /// Delays every sync of one node by 1.5 s.
+    GrayDisk "gray-disk",
 }
 
 impl FaultKind {
@@ -171,7 +180,8 @@ impl FaultKind {
         if found.is_empty() {
             let names: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
             return Err(format!(
-                "there is no fault {word}; expected all, kill, crash, partition, or one of {}",
+                "there is no fault {word}; expected all, kill, crash, partition, gray, or one of \
+                 {}",
                 names.join(", ")
             ));
         }
@@ -191,8 +201,17 @@ impl FaultKind {
             FaultKind::Recover => workload.subject().is_none_or(|it| it == Subject::Lock),
             // The holder of a lock has no rivals that would make it abort.
             FaultKind::CrashAborting => workload.subject() != Some(Subject::Lock),
+            // The clients that judge availability send no CRDT updates.
+            kind if kind.is_gray() => !is_crdt,
             _ => true,
         }
+    }
+
+    /// Whether every node must keep serving during the fault. That holds only without other faults,
+    /// some of whose effects last, so a run has either only such faults or none.
+    #[must_use]
+    pub fn is_gray(self) -> bool {
+        self.name().starts_with("gray-")
     }
 
     /// Whether the fault needs a cluster of at least five nodes.

@@ -37,8 +37,22 @@ impl Nemesis<'_> {
         self.cluster.links().set_all(links, link);
     }
 
+    /// Sets the state of links, and waits until traffic has met it.
+    pub(super) async fn disturb(&self, links: &[(u64, u64)], link: Link) -> Result<(), String> {
+        let before = self.cluster.links().fault_hits();
+        self.set_links(links, link);
+        let met = try_until(EFFECT_TIMEOUT, || async {
+            (self.cluster.links().fault_hits() > before).then_some(())
+        });
+        if met.await.is_none() {
+            self.cluster.links().heal();
+            return Err("nothing was sent over these links".into());
+        }
+        Ok(())
+    }
+
     /// Chooses whether a partition drops packets or resets connections.
-    fn closed_link(&mut self) -> Link {
+    pub(super) fn closed_link(&mut self) -> Link {
         if self.random.random() { Link::Blackhole } else { Link::Cut }
     }
 
@@ -157,15 +171,7 @@ impl Nemesis<'_> {
         if !self.cluster.links().can(link) {
             return Err("not supported by this --network".into());
         }
-        let before = self.cluster.links().fault_hits();
-        self.set_links(&links, link);
-        let met = try_until(EFFECT_TIMEOUT, || async {
-            (self.cluster.links().fault_hits() > before).then_some(())
-        });
-        if met.await.is_none() {
-            self.cluster.links().heal();
-            return Err("nothing was sent over these links".into());
-        }
+        self.disturb(&links, link).await?;
         let mut fault = ActiveFault::new(kind, target, Undo::Heal);
         match kind {
             FaultKind::PartitionOne => fault.isolated = vec![one.to_vec()],

@@ -7,6 +7,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
+use super::availability::{self, Availability};
 use super::plan::Plan;
 use super::testbed::Testbed;
 use super::timed_out;
@@ -98,6 +99,10 @@ impl ActiveRun<'_> {
 
     async fn episode(&mut self, kind: FaultKind, plan: &Plan) -> Episode {
         self.progress.fault(kind);
+        let pinned = match kind.is_gray() {
+            true => Some(Box::pin(Availability::start(&self.testbed.cluster, plan)).await),
+            false => None,
+        };
         let leaders = self.testbed.cluster.leaders().await;
         let begun = Instant::now();
         let Testbed { cluster, resources } = &mut self.testbed;
@@ -111,6 +116,14 @@ impl ActiveRun<'_> {
                 self.progress.now(format!("{kind}: {target}"));
                 let hold = nemesis.time(&fault, plan.time);
                 nemesis.hold(&fault, hold).await;
+                if let Some(pinned) = pinned {
+                    let (summary, found) = Box::pin(pinned.judge(nemesis.cluster, begun)).await;
+                    self.progress.say(&format!("{kind}: {summary}"));
+                    if !found.is_empty() {
+                        let what = format!("during {kind} ({target}), {}", found.join("; "));
+                        nemesis.violations.push(timed_out(what));
+                    }
+                }
                 let hit = fault.nodes.clone();
                 nemesis.end(fault).await;
                 Ok((target, hit))
@@ -171,6 +184,10 @@ impl ActiveRun<'_> {
         if self.workers.is_crdt() {
             let open = self.testbed.cluster.wait_writers_open().await;
             self.violations.extend(open.err().map(|why| timed_out(format!("after {kind}, {why}"))));
+        }
+        if kind.is_gray() {
+            let back = Box::pin(availability::wait_leaders_returned(&self.testbed.cluster)).await;
+            self.violations.extend(back.err().map(|why| timed_out(format!("after {kind}, {why}"))));
         }
         (since - healed, served.saturating_duration_since(since))
     }
@@ -249,6 +266,7 @@ impl Nemesis<'_> {
     /// Chooses the duration of a fault in a run of this length.
     fn time(&mut self, fault: &ActiveFault, run: Duration) -> Duration {
         let seconds = match fault.kind {
+            kind if kind.is_gray() => return availability::DURATION,
             // These faults are complete once injected.
             FaultKind::Restart
             | FaultKind::Add

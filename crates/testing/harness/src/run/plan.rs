@@ -170,6 +170,10 @@ impl Plan {
         if self.nodes > 8 || self.faults.contains(&FaultKind::Recover) {
             return 3;
         }
+        // With the default, some nodes have no replica and must forward across the fault.
+        if self.defaults && self.faults.iter().any(|kind| kind.is_gray()) {
+            return 3;
+        }
         (self.nodes as u32 - 1) / 2 * 2 + 1
     }
 

@@ -80,7 +80,13 @@ impl Faults {
     /// Returns the kinds that this cluster supports. Fails if an unsupported one was named
     /// explicitly.
     fn of(&self, nodes: u64, network: Network, older: bool) -> Result<Vec<FaultKind>, String> {
+        let gray = self.kinds.iter().filter(|kind| kind.is_gray()).count();
+        let is_all = self.kinds == FaultKind::ALL;
+        if gray > 0 && !is_all && (gray < self.kinds.len() || nodes < 3) {
+            return Err("gray faults need --nodes 3 or more, and no other --faults".to_owned());
+        }
         let has = |kind: &&FaultKind| match kind {
+            kind if kind.is_gray() => !is_all,
             FaultKind::Upgrade => older,
             // It lowers the replication factor, which would weaken the other faults.
             FaultKind::Recover if !self.named.contains(kind) => false,
@@ -102,6 +108,7 @@ impl Faults {
                 | FaultKind::PartitionThree),
             ) => Err(format!("{kind} needs --nodes 3 or more")),
             Some(FaultKind::DiskSlow) => Err("disk-slow needs --nodes 2 or more".to_owned()),
+            Some(kind) if kind.is_gray() => Err(format!("{kind} cannot be combined with all")),
             Some(FaultKind::Loss) => Err("loss needs --network namespaces".to_owned()),
             Some(kind) => Err(format!("{kind} needs --network proxies")),
             None => Ok(self.kinds.iter().filter(has).copied().collect()),
@@ -287,7 +294,8 @@ impl RunArgs {
     /// Returns the faults to inject. `all` includes crashes only where they are possible.
     fn faults(&self) -> Result<Vec<FaultKind>, String> {
         let mut faults = self.faults.of(self.nodes, self.network.into(), self.older.is_some())?;
-        if let Some(kind) = self.faults.named.iter().find(|kind| !kind.suits(self.workload)) {
+        let mut required = self.faults.named.iter().chain(faults.iter().filter(|it| it.is_gray()));
+        if let Some(kind) = required.find(|kind| !kind.suits(self.workload)) {
             return Err(format!("{kind} does not work with --workload {}", self.workload));
         }
         let needs_shards = |kind: &FaultKind| {
@@ -519,6 +527,9 @@ mod tests {
             ("--faults repair", "repair does not work"),
             ("--workload watch --unfenced", "--workload lock"),
             ("--workload lock --partition list", "hash or range"),
+            ("--faults gray,kill", "no other --faults"),
+            ("--faults gray --nodes 2", "--nodes 3"),
+            ("--faults gray --workload crdt-set", "gray-link does not work"),
             ("--readers 1", "--partition"),
             ("--workload bank --shards 1", "--shards 2"),
             ("--workload bank --faults crash", "--kvnode"),

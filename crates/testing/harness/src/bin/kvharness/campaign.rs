@@ -88,8 +88,9 @@ impl Schedule {
             FaultKind::Loss => Network::Namespaces,
             _ => Network::Proxies,
         };
-        let of_run =
-            pairs.iter().filter(|(of, kind)| *of == workload && kind.is_supported_by(network));
+        let of_run = pairs.iter().filter(|(of, kind)| {
+            *of == workload && kind.is_supported_by(network) && kind.is_gray() == first.is_gray()
+        });
         let faults: Vec<FaultKind> = of_run.map(|(_, kind)| *kind).take(FAULTS).collect();
         for kind in &faults {
             // Charge the time now, so that concurrent clusters choose different pairs.
