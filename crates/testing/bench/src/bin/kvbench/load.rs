@@ -1,8 +1,9 @@
-//! The loops that drive the CRDT, watch, backup and expiry trials.
+//! The loops that drive the trials of several subcommands.
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
+use futures::stream::FuturesUnordered;
 use futures::{StreamExt, stream};
 use quorate_client::Error;
 use quorate_client::crdt::Update;
@@ -117,6 +118,32 @@ where
         return Err(format!("no operation succeeded in {duration:?} (--duration)").into());
     }
     Ok(all)
+}
+
+/// Starts numbered operations at a fixed `rate` until `work` ends, and returns all results. Unlike
+/// in a closed loop, a stall delays every operation that falls into it.
+pub(super) async fn open_loop<T, F: Future>(
+    rate: f64,
+    in_flight_max: usize,
+    operation: impl Fn(usize) -> F,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<(T, Vec<F::Output>), Failure> {
+    let (mut work, mut pending) = (Box::pin(work), FuturesUnordered::new());
+    let (begun, mut sent, mut outcomes) = (Instant::now(), 0_usize, Vec::new());
+    let mut ticks = tokio::time::interval(Duration::from_millis(1));
+    let result = loop {
+        while sent as f64 <= rate * begun.elapsed().as_secs_f64() && pending.len() < in_flight_max {
+            pending.push(operation(sent));
+            sent += 1;
+        }
+        tokio::select! {
+            result = &mut work => break result?,
+            Some(outcome) = pending.next() => outcomes.push(outcome),
+            _ = ticks.tick() => {}
+        }
+    };
+    outcomes.extend(pending.collect::<Vec<_>>().await);
+    Ok((result, outcomes))
 }
 
 /// Sends `count` updates, or as many as the time limit allows. Returns how many it sent.

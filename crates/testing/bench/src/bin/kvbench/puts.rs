@@ -1,14 +1,13 @@
 //! The puts that fill a cluster, and those that run beside a backup, a mirror or an expiry.
 
 use std::ops::Range;
-use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use futures::TryFutureExt;
-use futures::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
+use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_client::{Client, Error};
 
-use crate::load::{FILL_LIMIT, Failure, Tally, value};
+use crate::load::{FILL_LIMIT, Failure, Tally, open_loop, value};
 
 const IN_FLIGHT_MAX: usize = 1_024;
 
@@ -24,34 +23,21 @@ pub(super) async fn fill(client: &Client, numbers: Range<u32>) -> Result<(), Err
     puts.buffer_unordered(IN_FLIGHT_MAX / 4).try_collect().await
 }
 
-/// Overwrites random keys at a fixed `rate` until `work` ends. Unlike in a closed loop, a stall
-/// delays every put that falls into it.
+/// Overwrites random keys at a fixed `rate` until `work` ends.
 pub(super) async fn during<T>(
     client: &Client,
     keys: u32,
     rate: f64,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<(T, Tally), Failure> {
-    let (mut work, mut pending) = (pin!(work), FuturesUnordered::new());
-    let (begun, mut sent, mut tally) = (Instant::now(), 0.0, Tally::default());
-    let mut record = |result: Result<Duration, Error>| match result {
-        Ok(latency) => tally.latencies.record(latency),
-        Err(error) => tally.fail(&error),
-    };
-    let mut ticks = tokio::time::interval(Duration::from_millis(1));
-    let result = loop {
-        while sent <= rate * begun.elapsed().as_secs_f64() && pending.len() < IN_FLIGHT_MAX {
-            pending.push(put(client, rand::random_range(0..keys)));
-            sent += 1.0;
+    let send = |_| put(client, rand::random_range(0..keys));
+    let (result, outcomes) = open_loop(rate, IN_FLIGHT_MAX, send, work).await?;
+    let mut tally = Tally::default();
+    for outcome in outcomes {
+        match outcome {
+            Ok(latency) => tally.latencies.record(latency),
+            Err(error) => tally.fail(&error),
         }
-        tokio::select! {
-            result = &mut work => break result?,
-            Some(outcome) = pending.next() => record(outcome),
-            _ = ticks.tick() => {}
-        }
-    };
-    while let Some(outcome) = pending.next().await {
-        record(outcome);
     }
     Ok((result, tally))
 }
