@@ -537,7 +537,7 @@ fn node(id: u64, directory: &Path, options: &ClusterOptions, links: &Links) -> N
 
 /// Creates the nodes, each in its own network namespace.
 fn in_namespaces(options: &ClusterOptions, directory: &Path) -> (Vec<Node>, Links) {
-    let mut namespaces = Namespaces::new();
+    let mut namespaces = Namespaces::create();
     let nodes = (1..=options.nodes).map(|id| {
         let mut ports = NodePorts::lease();
         let home = namespaces.add(id, ports.client.number(), ports.peer.number());

@@ -65,11 +65,11 @@ pub fn can_enter() -> Result<(), String> {
 
 /// The addresses of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NodeAddresses {
+pub struct NodeAddresses {
     /// The bind address.
     pub(crate) listen: Ipv4Addr,
     /// The address for peers and clients, which is subject to network faults.
-    pub(crate) linked: Ipv4Addr,
+    pub linked: Ipv4Addr,
     /// The address for monitoring, which bypasses network faults.
     pub(crate) direct: Ipv4Addr,
 }
@@ -90,7 +90,7 @@ struct Ports {
 
 /// The namespaces of a cluster's nodes and the states of their links.
 #[derive(Debug)]
-pub(crate) struct Namespaces {
+pub struct Namespaces {
     /// Distinguishes this network's names and addresses from others in the process.
     number: u8,
     nodes: BTreeMap<u64, Ports>,
@@ -100,7 +100,12 @@ pub(crate) struct Namespaces {
 }
 
 impl Namespaces {
-    pub(crate) fn new() -> Namespaces {
+    /// Creates a network without nodes.
+    ///
+    /// # Panics
+    /// Unless this process has [`entered`] a private namespace.
+    #[must_use]
+    pub fn create() -> Namespaces {
         assert!(entered(), "the harness is not in a private network namespace");
         let number = NETWORKS.fetch_add(1, Ordering::Relaxed) % 100;
         Namespaces { number, nodes: BTreeMap::new(), links: BTreeMap::new(), met: 0 }
@@ -117,12 +122,10 @@ impl Namespaces {
     }
 
     /// Creates a node's namespace.
-    pub(crate) fn add(
-        &mut self,
-        node: u64,
-        client: u16,
-        peer: u16,
-    ) -> Result<NodeAddresses, String> {
+    ///
+    /// # Errors
+    /// Names the command that failed.
+    pub fn add(&mut self, node: u64, client: u16, peer: u16) -> Result<NodeAddresses, String> {
         let (name, here) = (self.name(node), format!("q{}x{node}", self.number));
         let [harness, linked, direct] = [1, 2, 3].map(|last| self.address(node, last));
         run("ip", &["netns", "add", &name], "")?;
@@ -145,12 +148,12 @@ impl Namespaces {
     }
 
     /// Returns the path of a node's namespace.
-    pub(crate) fn file(&self, node: u64) -> PathBuf {
+    pub fn file(&self, node: u64) -> PathBuf {
         Path::new(NAMES).join(self.name(node))
     }
 
     /// Sets the state of these links.
-    pub(crate) fn set(&mut self, links: &[(u64, u64)], link: Link) {
+    pub fn set(&mut self, links: &[(u64, u64)], link: Link) {
         self.met = self.met();
         self.links.extend(links.iter().map(|between| (*between, link)));
         self.links.retain(|_, link| *link != Link::Open);
@@ -163,7 +166,7 @@ impl Namespaces {
     }
 
     /// Returns how many packets have hit a link that was not open.
-    pub(crate) fn met(&self) -> u64 {
+    pub fn met(&self) -> u64 {
         let table = format!("q{}", self.number);
         // The table does not exist until rules are first set.
         let shown = run("nft", &["list", "table", "ip", &table], "").unwrap_or_default();

@@ -45,7 +45,15 @@ impl SlowDisk {
     /// # Errors
     /// Fails if it cannot be mounted, for example without root.
     pub fn new() -> io::Result<SlowDisk> {
-        let directory = tempfile::Builder::new().prefix("quorate-slow-").tempdir()?;
+        SlowDisk::new_in(&std::env::temp_dir())
+    }
+
+    /// Like [`SlowDisk::new`], but keeps the files under `parent`.
+    ///
+    /// # Errors
+    /// As [`SlowDisk::new`].
+    pub fn new_in(parent: &Path) -> io::Result<SlowDisk> {
+        let directory = tempfile::Builder::new().prefix("quorate-slow-").tempdir_in(parent)?;
         let (below, path) = (directory.path().join("below"), directory.path().join("mounted"));
         fs::create_dir(&below)?;
         fs::create_dir(&path)?;
