@@ -3,6 +3,8 @@
 mod backup;
 mod etcd_api;
 mod expiry;
+mod gray;
+mod overload;
 mod scale;
 mod size;
 mod values;
@@ -18,6 +20,8 @@ use quorate_loadgen::VALUE_SIZE_MIN;
 pub(super) use self::backup::{BackupArgs, BackupTrial};
 pub(super) use self::etcd_api::EtcdApiArgs;
 pub(super) use self::expiry::ExpiryArgs;
+pub(super) use self::gray::{GrayArgs, GrayFault};
+pub(super) use self::overload::{OverloadArgs, OverloadKind};
 pub(super) use self::scale::ScaleArgs;
 pub(super) use self::size::{LoadArgs, SizeArgs};
 pub(super) use self::values::{Api, ValuesArgs, ValuesTrial};
@@ -243,6 +247,29 @@ pub(super) enum Command {
     /// Each round runs bench put, and loads a file of new keys, the same keys with other values,
     /// and that file again. Both commands have their default settings and values of 256 bytes.
     Load(LoadArgs),
+    /// Measure failed requests and p99 under a cut link or a slow disk, beside etcd; needs root
+    ///
+    /// Each fault has a new cluster for each of Quorate's APIs and for etcd. Every node has a
+    /// network namespace and, for the disk faults, a FUSE file system. Stubs send puts of 1 KiB and
+    /// linearizable gets at a fixed rate to each node in turn, with a deadline of 2 s and no
+    /// retries. Failures count from 10 s after the fault begins. Latencies count from 3 s, and
+    /// include the requests that fail. Exits with 3 if Quorate fails a request that counts, except
+    /// under packet loss.
+    Gray(GrayArgs),
+    /// Measure throughput by offered load, for contended keys and large values
+    ///
+    /// Each load has a new cluster, and stubs that use random nodes and make one attempt. Its
+    /// capacity is the best rate of 1, 64 and 256 clients in a closed loop, with a deadline of
+    /// 20 s. Open loops then offer 0.5, 1, 1.5, 2 and 5 times that, beside 10 puts of other keys
+    /// per second and, except for large puts, a strict cut every 2 s. After the last two, the load
+    /// falls to 0.5. It has recovered at the first of three seconds without failures whose median
+    /// latency is within the earlier p99 at that load, or three times the earlier median.
+    ///
+    /// Exits with 3 if a closed loop has an error, or if a gate is missed at twice the capacity:
+    /// 0.9 of the load is sent, it keeps 0.8 of the peak of all loops, and it recovers within 10 s.
+    /// For transfers and the lock, at most 1% of the outcomes are unknown, and no other request
+    /// fails. The median refusal of a transfer takes at most half of the deadline.
+    Overload(OverloadArgs),
     /// Run a no-op server until standard input is closed
     #[command(hide = true)]
     Noop {
@@ -410,6 +437,11 @@ pub(super) enum Output {
     Table,
     /// One JSON object, which also has the results of each round
     Json,
+}
+
+/// Returns a value's name on the command line.
+pub(super) fn name_of(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default()
 }
 
 fn value_size(text: &str) -> Result<u32, String> {

@@ -4,11 +4,13 @@
 //! durability: a majority syncs its log before a write is acknowledged.
 
 mod etcd;
+mod faults;
 mod noop;
 mod proxy;
 mod quorate;
 
 use std::fs;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,6 +18,7 @@ use std::time::{Duration, Instant};
 use quorate_testkit::ports;
 use tempfile::TempDir;
 
+use self::faults::Faults;
 use self::proxy::DelayProxy;
 use super::error::KvbenchError;
 use super::http;
@@ -81,6 +84,10 @@ pub(super) struct ClusterSetup {
     pub(super) memory: Option<&'static str>,
     /// The one-way delay to add between nodes.
     pub(super) delay: Option<Duration>,
+    /// Whether each node has a network namespace, instead of sharing 127.0.0.1.
+    pub(super) namespaces: bool,
+    /// Whether each node has a disk whose syncs can be delayed.
+    pub(super) slow_disks: bool,
     /// The parent of the clusters' temporary directories.
     pub(super) directory: PathBuf,
 }
@@ -124,6 +131,7 @@ pub(super) struct Cluster {
     // Field order matters: the processes must exit before their cgroups and directory are deleted.
     nodes: Vec<Node>,
     quotas: Option<Quotas>,
+    faults: Faults,
     _directory: TempDir,
 }
 
@@ -137,8 +145,13 @@ impl Cluster {
         setup: &ClusterSetup,
     ) -> Result<Cluster, KvbenchError> {
         let directory = temporary_directory(setup)?;
-        let addresses = lease(setup.nodes.unwrap_or(NODES), setup.delay);
-        let addresses = addresses.map_err(KvbenchError::io("cannot find free ports"))?;
+        let mut faults = Faults::default();
+        let addresses = lease(setup, &mut faults);
+        let addresses = addresses.map_err(KvbenchError::io("cannot reserve addresses"))?;
+        for id in (1..=addresses.len()).filter(|_| setup.slow_disks) {
+            let mounted = faults.add_disk(directory.path(), &data(directory.path(), id));
+            mounted.map_err(KvbenchError::io("cannot mount a FUSE file system"))?;
+        }
         let commands = match kind {
             StoreKind::Quorate | StoreKind::QuorateEtcd => {
                 quorate::commands(kind, setup, directory.path(), &addresses)?
@@ -147,11 +160,18 @@ impl Cluster {
             StoreKind::Noop => noop::commands(directory.path(), &addresses)?,
         };
         let shards = setup.shards;
-        let mut cluster =
-            Cluster { kind, shards, nodes: Vec::new(), quotas: None, _directory: directory };
+        let mut cluster = Cluster {
+            kind,
+            shards,
+            nodes: Vec::new(),
+            quotas: None,
+            faults,
+            _directory: directory,
+        };
         for (id, (addresses, command)) in (1..).zip(addresses.into_iter().zip(commands)) {
             let home = cluster._directory.path();
             let (data, log) = (data(home, id), home.join(format!("n{id}.log")));
+            let command = cluster.faults.enter(id - 1, command);
             let process = start(&command, &log)?;
             cluster.nodes.push(Node { process, command, data, log, addresses });
         }
@@ -192,6 +212,11 @@ impl Cluster {
     pub(super) fn set_partitioned(&self, is_cut: bool) {
         let proxies = self.nodes.iter().flat_map(|node| &node.addresses.proxy);
         proxies.for_each(|proxy| proxy.set_cut(is_cut));
+    }
+
+    /// Returns the links and disks, if the setup asked for them.
+    pub(super) fn faults(&mut self) -> &mut Faults {
+        &mut self.faults
     }
 
     /// Restarts a stopped node with its existing data.
@@ -374,15 +399,20 @@ fn data(home: &Path, id: usize) -> PathBuf {
 
 /// Reserves four ports per node. Ephemeral ports would not do: an outgoing connection could take
 /// one before the server binds it, or while the server is down.
-fn lease(nodes: usize, delay: Option<Duration>) -> std::io::Result<Vec<NodeAddresses>> {
-    let ports = ports::try_lease(4 * nodes)?;
-    let addresses = ports.chunks_exact(4).map(|four| {
+fn lease(setup: &ClusterSetup, faults: &mut Faults) -> std::io::Result<Vec<NodeAddresses>> {
+    let ports = ports::try_lease(4 * setup.nodes.unwrap_or(NODES))?;
+    let addresses = ports.chunks_exact(4).enumerate().map(|(node, four)| {
+        let host = match setup.namespaces {
+            true => faults.add_namespace(node, four[0].number(), four[1].number())?,
+            false => Ipv4Addr::LOCALHOST,
+        };
+        let address = |at: usize| format!("{host}:{}", four[at].number());
         Ok(NodeAddresses {
-            client: four[0].address(),
-            peer: four[1].address(),
-            metrics: four[2].address(),
-            etcd: four[3].address(),
-            proxy: delay.map(|delay| DelayProxy::start(four[1].address(), delay)).transpose()?,
+            client: address(0),
+            peer: address(1),
+            metrics: address(2),
+            etcd: address(3),
+            proxy: setup.delay.map(|delay| DelayProxy::start(address(1), delay)).transpose()?,
             _leases: four.to_vec(),
         })
     });
@@ -410,12 +440,12 @@ fn run(program: &Path, arguments: &[&str]) -> Result<String, KvbenchError> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Creates a node's data directory.
+/// Creates a node's data directory, unless it is a slow disk.
 fn create_data_dir(home: &Path, id: usize) -> Result<String, KvbenchError> {
     let data = data(home, id);
     // Both stores expect a private directory.
     let mut builder = fs::DirBuilder::new();
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700).recursive(true);
     builder.create(&data).map_err(KvbenchError::io(format!("cannot create {}", data.display())))?;
     Ok(data.display().to_string())
 }
@@ -428,7 +458,7 @@ mod tests {
 
     #[test]
     fn the_ports_of_a_cluster_are_free_and_differ() {
-        let addresses = lease(NODES, None).unwrap();
+        let addresses = lease(&ClusterSetup::default(), &mut Faults::default()).unwrap();
         assert_eq!(addresses.len(), NODES);
         let all: BTreeSet<&str> =
             addresses.iter().flat_map(|p| [&*p.client, &*p.peer, &*p.metrics]).collect();

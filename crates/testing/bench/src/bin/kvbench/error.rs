@@ -44,6 +44,9 @@ pub(super) enum KvbenchError {
         /// The tail of the node's log.
         log: String,
     },
+    /// The results miss these gates.
+    #[error("missed gates:\n{}", .0.join("\n"))]
+    Gates(Vec<String>),
     /// A trial produced no result.
     #[error("{trial}: {why}")]
     Trial {
@@ -64,6 +67,7 @@ impl KvbenchError {
     pub(super) fn code(&self) -> u8 {
         match self {
             KvbenchError::Usage(_) => 2,
+            KvbenchError::Gates(_) => 3,
             KvbenchError::Interrupted => 130,
             _ => 1,
         }

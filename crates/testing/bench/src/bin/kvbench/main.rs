@@ -16,6 +16,9 @@
 //! | `expiry` | How soon keys and leases expire, and what that costs other writes |
 //! | `size` | Throughput, memory, disk and restart time as the data grows |
 //! | `scale`, `quota` | Throughput by number of nodes, each with the same CPU quota |
+//! | `gray` | Failed requests and latency under a cut link or a slow disk |
+//! | `overload` | Throughput by offered load |
+//! | `samples` | The times and outcomes of single requests, for those two |
 //! | `bulk` | `kvctl load`, compared with `kvctl bench put` |
 //! | `load`, `puts`, `kvctl` | The loops that several trials share; running kvctl |
 //! | `versus`, `interleave` | Comparing two `kvnode` binaries under alternating load |
@@ -48,11 +51,13 @@ mod crdt;
 mod error;
 mod etcd_api;
 mod expiry;
+mod gray;
 mod http;
 mod interleave;
 mod kvctl;
 mod load;
 mod noop;
+mod overload;
 mod plot;
 mod process;
 mod puts;
@@ -60,6 +65,7 @@ mod quantities;
 mod quota;
 mod report;
 mod rounds;
+mod samples;
 mod scale;
 mod size;
 mod stats;
@@ -79,9 +85,13 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Parser as _;
+use quorate_harness::namespaces;
 use tokio::signal::unix::{SignalKind, signal};
 
-use args::{Args, Command, CrdtArgs, Output, ScaleArgs, SizeArgs, TableArgs, ValuesArgs};
+use args::{
+    Args, Command, CrdtArgs, GrayArgs, Output, OverloadArgs, ScaleArgs, SizeArgs, TableArgs,
+    ValuesArgs,
+};
 use cluster::ClusterSetup;
 use error::KvbenchError;
 use report::{BenchReport, MachineInfo};
@@ -134,6 +144,8 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
         Some(Command::Size(args)) => measure_sizes(args),
         Some(Command::Scale(args)) => measure_scaling(args),
         Some(Command::Crdt(args)) => measure_crdts(args),
+        Some(Command::Gray(args)) => measure_gray_failures(args),
+        Some(Command::Overload(args)) => measure_overload(args),
         Some(Command::Noop { listen }) => {
             run_interruptible(noop::serve(*listen, table::VALUE_SIZE))
         }
@@ -235,6 +247,44 @@ fn measure_crdts(args: &CrdtArgs) -> Result<(), KvbenchError> {
         print(serde_json::to_string(&serde_json::json!({"machine": machine, "rows": rows})))?;
     }
     Ok(())
+}
+
+/// Runs `kvbench gray`.
+fn measure_gray_failures(args: &GrayArgs) -> Result<(), KvbenchError> {
+    let setup = args.setup()?;
+    if !namespaces::entered() {
+        // On success, this executes the binary again and does not return.
+        let Err(why) = namespaces::enter();
+        return Err(KvbenchError::Usage(why));
+    }
+    let machine = machine(&setup)?;
+    let rows = run_interruptible(gray::run(args, &setup))?;
+    print(match args.common.output {
+        Output::Json => {
+            serde_json::to_string(&serde_json::json!({"machine": machine, "rows": rows}))
+        }
+        Output::Table => Ok(format!("{}\n\n{}", gray::table(&rows), machine.versions())),
+    })?;
+    check_gates(gray::missed_gates(&rows))
+}
+
+/// Runs `kvbench overload`.
+fn measure_overload(args: &OverloadArgs) -> Result<(), KvbenchError> {
+    let setup = args.common.setup(args.shards, None)?;
+    let machine = machine(&setup)?;
+    let loads = run_interruptible(overload::run(args, &setup))?;
+    print(match args.common.output {
+        Output::Json => {
+            serde_json::to_string(&serde_json::json!({"machine": machine, "loads": loads}))
+        }
+        Output::Table => Ok(format!("{}\n\n{}", overload::tables(&loads), machine.versions())),
+    })?;
+    args.plot.iter().try_for_each(|file| overload::plot(file, &loads))?;
+    check_gates(overload::missed_gates(&loads))
+}
+
+fn check_gates(missed: Vec<String>) -> Result<(), KvbenchError> {
+    if missed.is_empty() { Ok(()) } else { Err(KvbenchError::Gates(missed)) }
 }
 
 /// Runs the comparison specified by the flags.

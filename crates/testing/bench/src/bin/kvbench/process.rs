@@ -59,6 +59,8 @@ impl ServerProcess {
         }
         command
             .args(arguments)
+            // etcd would use an HTTP proxy for peers in other network namespaces.
+            .env("NO_PROXY", "*")
             // The pipe closes when this process exits, for any reason.
             .stdin(Stdio::piped())
             .stdout(output.try_clone()?)

@@ -107,3 +107,16 @@ pub(super) fn table(rows: &[Row]) -> String {
     }
     table.to_string()
 }
+
+/// Formats a Markdown table whose columns after the first are numbers.
+pub(super) fn markdown<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let mut table = Table::new();
+    table.load_preset(presets::ASCII_MARKDOWN).set_header(header).add_rows(rows);
+    for column in table.column_iter_mut().skip(1) {
+        column.set_cell_alignment(CellAlignment::Right);
+    }
+    table.to_string()
+}

@@ -179,7 +179,7 @@ impl Testbed {
 }
 
 /// Opens `each` connections to every node, ordered so that neighbours go to different nodes.
-async fn connect(endpoints: &[String], each: u32) -> Result<Vec<Channel>, KvbenchError> {
+pub(super) async fn connect(endpoints: &[String], each: u32) -> Result<Vec<Channel>, KvbenchError> {
     let mut channels = Vec::new();
     for _ in 0..each {
         for address in endpoints {

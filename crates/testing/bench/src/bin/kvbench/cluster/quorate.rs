@@ -54,7 +54,9 @@ pub(super) fn commands(
         if kind == StoreKind::QuorateEtcd {
             flags.push(("etcd-listen", format!("{}={ETCD_KEYSPACE}", at.etcd)));
         }
-        let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
+        let mut first = vec!["start".to_owned(), "--exit-with-parent".to_owned()];
+        // The addresses are not loopback, but only this process can reach them.
+        first.extend(setup.namespaces.then(|| "--insecure".to_owned()));
         let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));
         Ok((setup.kvnode.clone(), first.into_iter().chain(flags).collect()))
     };
