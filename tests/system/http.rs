@@ -5,6 +5,7 @@ mod console;
 mod dev;
 mod keys;
 mod monitor;
+mod streams;
 mod watch;
 
 use std::process::Command;

@@ -45,9 +45,12 @@ async fn many_streams_outlast_the_age_limit_and_leave_room_for_requests() {
     for _ in 0..256 + 300 {
         renewals.push(leases.lease_keep_alive(futures::stream::pending()).await.unwrap());
     }
-    assert_fails(write("a").await, Code::ResourceExhausted, "--max-watches");
+    let renew =
+        async || leases.clone().lease_keep_alive(futures::stream::pending()).await.map(drop);
+    assert_fails(renew().await, Code::ResourceExhausted, "--max-watches");
+    write("a").await.unwrap();
     drop(held);
-    until_async("there is room again", TIMEOUT, || async { write("a").await.ok() }).await;
+    until_async("there is room again", TIMEOUT, || async { renew().await.ok() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

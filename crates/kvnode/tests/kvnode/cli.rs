@@ -81,6 +81,7 @@ memory 1GiB node.toml:2
 journal-bytes 128MiB default: an eighth of memory
 max-value-size 1MiB default
 max-connections 1024 default
+max-http-connections 256 default: as max-connections, at most 256
 max-calls-per-connection 256 default
 max-watches 10000 default
 max-connection-idle 5m default

@@ -216,8 +216,14 @@ macros::settings! {
         /// Maximum size of a value
         MaxValueSize "max-value-size" max_value_size: Size = Size(1 << 20), check value_size;
 
-        /// Maximum number of client connections per listener
+        /// Maximum number of client connections of the gRPC listener, and of each etcd listener
         MaxConnections "max-connections" max_connections: usize = 1024, check within(1..=1 << 16);
+
+        /// Maximum number of connections of the HTTP listener
+        /// [default: --max-connections, at most 256]
+        MaxHttpConnections "max-http-connections" max_http_connections: usize =>
+            (max_connections.clamp(1, 256), "as max-connections, at most 256"),
+            check within(1..=1 << 16);
 
         /// Maximum number of requests in flight per client connection
         MaxCallsPerConnection "max-calls-per-connection" max_calls_per_connection: u32 = 256,

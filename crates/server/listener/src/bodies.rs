@@ -256,12 +256,12 @@ impl Drop for Reservation {
 /// The properties of a request that are needed to limit or reject it.
 #[derive(Clone)]
 pub(crate) struct RequestInfo {
-    method: Option<Method>,
+    pub(crate) method: Option<Method>,
     /// Set once the caller is known.
     pub(crate) user: User,
     request_id: Option<HeaderValue>,
     /// Whether the client streams messages, and so may be idle between them.
-    streams: bool,
+    pub(crate) streams: bool,
     /// Whether responses were already admitted by the budget, as a Pipeline's are.
     prepaid: bool,
     is_watch: bool,
@@ -333,7 +333,7 @@ impl RequestInfo {
     }
 
     /// Returns the status for a request that was not fully received and therefore had no effect.
-    fn refusal(&self, failure: Failure) -> Status {
+    pub(crate) fn refusal(&self, failure: Failure) -> Status {
         self.status(&self.scope.report(failure))
     }
 

@@ -29,6 +29,7 @@ use crate::etcd::{EtcdDispatcher, EtcdRoutes};
 use crate::executor::ConnectionExecutor;
 use crate::http::{HttpDispatcher, HttpRoutes};
 use crate::limiter::ConnectionSlot;
+use crate::limiter::streams::with_reserve;
 use crate::resets::ResetPacer;
 
 /// Ping interval on idle connections.
@@ -95,11 +96,13 @@ impl Protocol for RouteTable {
     async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
         let Connection { executor, calls_max, slot, acceptor, caller, bodies, stop } = connection;
         let mut server = http2::Builder::new(executor);
-        configure_http2!(server, calls_max, bodies);
+        let streams_max = if acceptor.is_for_peers() { calls_max } else { with_reserve(calls_max) };
+        configure_http2!(server, streams_max, bodies);
         if acceptor.is_for_peers() {
             server.max_frame_size(PEER_FRAME_BYTES);
         }
-        let dispatcher = Arc::new(Dispatcher::new(self, slot.clone(), acceptor, caller, bodies));
+        let dispatcher =
+            Arc::new(Dispatcher::new(self, slot.clone(), acceptor, caller, bodies, calls_max));
         let dispatcher = service_fn(move |request| dispatcher.clone().dispatch(request));
         let serving = pin!(server.serve_connection(TokioIo::new(stream), dispatcher));
         let ended = supervise(serving, |it| it.graceful_shutdown(), &slot, &stop).await;
@@ -120,10 +123,10 @@ impl Protocol for EtcdRoutes {
 impl Protocol for HttpRoutes {
     async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
         let Connection { slot, acceptor, caller, bodies, calls_max, .. } = connection.clone();
-        let grpc = Dispatcher::new(self.table.clone(), slot, acceptor, caller, bodies);
+        let grpc = Dispatcher::new(self.table.clone(), slot, acceptor, caller, bodies, calls_max);
         let dispatcher = Arc::new(HttpDispatcher { routes: self, grpc });
         let dispatch = move |request| dispatcher.clone().dispatch(request);
-        serve_any_version(connection, stream, calls_max, true, dispatch).await
+        serve_any_version(connection, stream, with_reserve(calls_max), true, dispatch).await
     }
 }
 

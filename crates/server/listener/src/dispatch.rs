@@ -14,7 +14,7 @@ use hyper::http::{HeaderMap, HeaderValue, Request, Response};
 use quorate_auth::Caller;
 use quorate_service::direct::{self, DirectServices};
 use quorate_service::middleware::{CallerConnection, Connection, RequestOrigin, RequestTracker};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -24,6 +24,7 @@ use tonic::{Code, Status};
 
 use crate::acceptor::{ConnectionAcceptor, is_peer_call};
 use crate::bodies::{BodyBudget, PeerBody, RequestBody, RequestInfo, ResponseBody};
+use crate::limiter::streams::{HEALTH_WATCH, is_stream};
 use crate::limiter::{ConnectionSlot, RequestGuard};
 use crate::protocol::NotGrpc;
 
@@ -65,6 +66,10 @@ pub(crate) struct Dispatcher {
     pub caller: Arc<Caller>,
     connection: CallerConnection,
     pub bodies: Arc<BodyBudget>,
+    /// The limit on a client's streams, and separately on its short requests.
+    pub calls_max: usize,
+    /// Limits the short requests that are being served. HTTP/2 cannot tell them from streams.
+    pub turns: Arc<Semaphore>,
 }
 
 impl Dispatcher {
@@ -74,9 +79,11 @@ impl Dispatcher {
         acceptor: Arc<ConnectionAcceptor>,
         caller: Arc<Caller>,
         bodies: Arc<BodyBudget>,
+        calls_max: u32,
     ) -> Self {
+        let (calls_max, turns) = (calls_max as usize, Arc::new(Semaphore::new(calls_max as usize)));
         let connection = CallerConnection(Arc::new(SlotHandle(slot.clone())));
-        Self { table, slot, acceptor, caller, connection, bodies }
+        Self { table, slot, acceptor, caller, connection, bodies, calls_max, turns }
     }
 
     /// Handles one request.
@@ -90,19 +97,25 @@ impl Dispatcher {
         let mut limited = RequestInfo::of(&request);
         let (mut head, body) = request.into_parts();
         let not_grpc = NotGrpc::of(&head);
-        let caller = match not_grpc {
+        let mut caller = match not_grpc {
             None => self.acceptor.screen(&head, &self.caller),
             Some(cause) => Err(cause.status()),
         };
+        // A Pipeline tracks its operations individually.
+        let mut call = (caller.is_ok() && head.uri.path() != PIPELINE).then(|| self.slot.begin());
+        let mut needs_turn = false;
+        if let (Ok(known), Some(limited)) = (&caller, &mut limited) {
+            limited.user = self.acceptor.user(known);
+            match call.as_mut().map_or(Ok(false), |call| self.admit(&head, known, limited, call)) {
+                Ok(is_short) => needs_turn = is_short,
+                Err(status) => caller = Err(status),
+            }
+        }
         if let (Err(status), Some(tracker)) = (&caller, &tracker) {
             tracker.answered(status.code() as i32);
         }
-        if let (Ok(caller), Some(limited)) = (&caller, &mut limited) {
-            limited.user = self.acceptor.user(caller);
-        }
-        // A Pipeline tracks its operations individually.
-        let call = (caller.is_ok() && head.uri.path() != PIPELINE).then(|| self.slot.begin());
         async move {
+            let mut turn = None;
             let response = match (caller, &limited) {
                 (Err(status), _) => {
                     let mut response = status.into_http();
@@ -113,7 +126,14 @@ impl Dispatcher {
                 }
                 (Ok(caller), Some(call)) => {
                     let from_peer = self.slot.is_peer();
-                    let body = RequestBody::new(body, call.clone(), self.bodies.clone(), from_peer);
+                    let mut body =
+                        RequestBody::new(body, call.clone(), self.bodies.clone(), from_peer);
+                    if needs_turn {
+                        turn = match self.turns.clone().try_acquire_owned() {
+                            Ok(turn) => Some(turn),
+                            Err(_) => Box::pin(self.wait_for_turn(&mut body)).await,
+                        };
+                    }
                     match self.try_direct(&mut head, body, &caller, tracker.as_deref()).await {
                         Ok(response) => response,
                         Err(body) => {
@@ -132,9 +152,38 @@ impl Dispatcher {
                 body,
                 _call: call,
                 _tracker: tracker,
-                _extra: None,
+                _extra: turn,
             }))
         }
+    }
+
+    /// Counts a client's stream. Returns whether the request is instead a short one of a client.
+    fn admit(
+        &self,
+        head: &Parts,
+        caller: &Caller,
+        info: &RequestInfo,
+        call: &mut RequestGuard,
+    ) -> Result<bool, Status> {
+        if self.acceptor.is_for_peers() || self.acceptor.is_shared() && is_peer_call(head) {
+            return Ok(false);
+        }
+        if !info.method.is_some_and(is_stream) && head.uri.path() != HEALTH_WATCH {
+            return Ok(!info.streams);
+        }
+        if self.acceptor.grants_slot(head.uri.path(), caller) {
+            call.count_as_stream(self.calls_max).map_err(|it| info.refusal(it))?;
+        }
+        Ok(false)
+    }
+
+    /// Returns `None` if the request has failed, which its handler then reports.
+    async fn wait_for_turn(&self, body: &mut RequestBody) -> Option<OwnedSemaphorePermit> {
+        // An unread body would fill the window that the requests with a turn need to finish.
+        if !body.read_ahead().await {
+            return None;
+        }
+        self.turns.clone().acquire_owned().await.ok()
     }
 
     /// Handles a request on the fast path, or returns its body for normal routing.
@@ -263,7 +312,7 @@ pub(crate) struct TrackedBody {
     pub _call: Option<RequestGuard>,
     /// A draining node waits for this to be dropped.
     pub _tracker: Option<Arc<RequestTracker>>,
-    /// Held by a request beyond the limit of its connection.
+    /// A short request's turn, or on an etcd listener a place beyond the limit of the connection.
     pub _extra: Option<OwnedSemaphorePermit>,
 }
 

@@ -24,14 +24,15 @@ use quorate_proto::method::Method;
 use quorate_service::direct::PREFIX_BYTES;
 use quorate_service::middleware::{RequestOrigin, RequestTracker};
 use tokio::sync::Semaphore;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap, MetadataValue};
+use tonic::{Code, Status};
 
 use crate::acceptor::{ConnectionAcceptor, screen_caller, user_of};
 use crate::bodies::{BodyBudget, RequestBody, RequestInfo, ResponseBody, gunzip};
 use crate::dispatch::{Dispatcher, Payload, TrackedBody, unary_response};
-use crate::limiter::{CallerKind, ConnectionSlot};
+use crate::limiter::streams::{HEALTH_WATCH, is_stream};
+use crate::limiter::{CallerKind, ConnectionSlot, RequestGuard};
 use crate::protocol::NotGrpc;
 use crate::stream_body::StreamBody;
 use reader::MessageReader;
@@ -75,8 +76,14 @@ impl EtcdDispatcher {
         let renewal = routes.config.etcd_renew_tokens.then_some(routes.config.login_ttl);
         let turns = Semaphore::new(routes.config.max_calls_per_connection as usize);
         let renewing = Arc::new(Caller { renewal, ..Caller::clone(&caller) });
-        let health =
-            Dispatcher::new(routes.health.clone(), slot.clone(), acceptor, caller, bodies.clone());
+        let health = Dispatcher::new(
+            routes.health.clone(),
+            slot.clone(),
+            acceptor,
+            caller,
+            bodies.clone(),
+            routes.streams_max(),
+        );
         Self { routes, slot, caller: renewing, bodies, turns, health: Arc::new(health) }
     }
 
@@ -85,13 +92,18 @@ impl EtcdDispatcher {
         self: Arc<Self>,
         request: Request<Incoming>,
     ) -> Result<Response<TrackedBody>, Infallible> {
-        let extra = self.routes.admit_stream(self.slot.calls() + 1);
-        if extra.is_ok() && request.uri().path().starts_with("/grpc.health.v1.Health/") {
+        let (head, body) = request.into_parts();
+        let (path, is_grpc) = (head.uri.path(), NotGrpc::of(&head).is_none());
+        let method = if is_grpc { quorate_etcd::method_at(path) } else { json::method_at(path) };
+        let is_long = method.map_or(path == HEALTH_WATCH, |it| stays_open(it, is_grpc));
+        let others = if is_long { self.slot.calls() } else { self.slot.short_calls() };
+        let extra = self.routes.admit_stream(others + 1);
+        if extra.is_ok() && path.starts_with("/grpc.health.v1.Health/") {
+            let request = Request::from_parts(head, body);
             let Ok(response) = Box::pin(self.health.clone().dispatch(request)).await;
             return Ok(response.map(|body| TrackedBody { _extra: extra.ok().flatten(), ..body }));
         }
-        let ((head, body), call) = (request.into_parts(), self.slot.begin());
-        let is_grpc = NotGrpc::of(&head).is_none();
+        let mut call = self.slot.begin();
         let origin = head.headers.get(header::ORIGIN).cloned();
         // Any web page can send a request to a loopback address, and the gateway ignores its type.
         let is_refused =
@@ -105,12 +117,16 @@ impl EtcdDispatcher {
             Ok(Box::pin(pages::serve(&self.routes.api, self.routes.config.etcd_version, &head))
                 .await)
         } else {
-            let path = head.uri.path();
-            let method =
-                if is_grpc { quorate_etcd::method_at(path) } else { json::method_at(path) };
             limits = method.map(|method| RequestInfo::of_method(&head.headers, method, is_grpc));
             let requires_leader = head.headers.get(REQUIRE_LEADER).is_some_and(|it| it == "true");
-            let served = self.serve(head, body, method.zip(limits.as_mut()), is_grpc, &mut tracker);
+            let served = self.serve(
+                head,
+                body,
+                method.zip(limits.as_mut()),
+                is_grpc,
+                &mut call,
+                &mut tracker,
+            );
             served.await.map_err(|status| match method {
                 Some(method) => conclude(status, method, requires_leader),
                 None => status,
@@ -133,6 +149,7 @@ impl EtcdDispatcher {
         body: Incoming,
         known: Option<(Method, &mut RequestInfo)>,
         is_grpc: bool,
+        guard: &mut RequestGuard,
         tracker: &mut Option<Arc<RequestTracker>>,
     ) -> Result<Response<Payload>, Status> {
         let method = known.as_ref().map(|it| it.0);
@@ -141,7 +158,8 @@ impl EtcdDispatcher {
         }
         let track = || RequestTracker::of_method(method, self.slot.metrics());
         let admitted = known.ok_or_else(|| unimplemented(head.uri.path()));
-        let admitted = admitted.and_then(|known| Ok((self.admit(known.0, &head)?, known)));
+        let stream = method.is_some_and(|it| stays_open(it, is_grpc)).then_some(guard);
+        let admitted = admitted.and_then(|known| Ok((self.admit(known.0, &head, stream)?, known)));
         let (caller, (method, limits)) =
             admitted.inspect_err(|status| track().answered(status.code() as i32))?;
         limits.user = user_of(&self.routes.cell, &caller);
@@ -160,7 +178,12 @@ impl EtcdDispatcher {
     }
 
     /// Checks the caller before the body is read, and gives its connection a slot.
-    fn admit(&self, method: Method, head: &Parts) -> Result<Arc<Caller>, Status> {
+    fn admit(
+        &self,
+        method: Method,
+        head: &Parts,
+        stream: Option<&mut RequestGuard>,
+    ) -> Result<Arc<Caller>, Status> {
         if head.headers.get(ENCODING).is_some_and(|it| it != "identity" && it != "gzip") {
             let mut status = Status::unimplemented("the only supported compression is gzip");
             status
@@ -185,6 +208,17 @@ impl EtcdDispatcher {
         );
         let (cell, rule) = (&self.routes.cell, AccessRule::of(method));
         let caller = screen_caller(cell, rule, head, caller)?;
+        // `admit_stream` has applied the limit of the connection.
+        if let Some(Err(failure)) = stream.map(|it| it.count_as_stream(usize::MAX)) {
+            // The Go client resumes a watch only after UNAVAILABLE.
+            let code = if method == Method::EtcdWatch {
+                Code::Unavailable
+            } else {
+                Code::ResourceExhausted
+            };
+            let message = format!("etcdserver: too many requests; {}", failure.message);
+            return Err(Status::new(code, message));
+        }
         // Anyone can attempt a login, and must not be able to occupy all slots that way.
         if self.slot.is_pending()
             && (rule.access != Access::Password || !cell.authorizer.is_unauthenticated(&caller))
@@ -254,6 +288,11 @@ impl EtcdDispatcher {
         let responses = responses.map_err(move |it| conclude(it, method, requires_leader));
         streamed(method, is_grpc, responses.boxed(), CHUNK_BYTES_MAX).await
     }
+}
+
+/// Returns whether a request counts as a stream. Clients of the gateway send one renewal at a time.
+fn stays_open(method: Method, is_grpc: bool) -> bool {
+    is_stream(method) && (is_grpc || method != Method::EtcdLeaseKeepAlive)
 }
 
 /// Returns a response whose body is produced as it is sent. See [`json_chunks`] for `bytes_max`.

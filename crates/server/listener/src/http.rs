@@ -27,11 +27,9 @@ use tonic::{Code, Status};
 
 use crate::bodies::{DrainOnDrop, RequestBody, RequestInfo, ResponseBody};
 use crate::dispatch::{Dispatcher, Payload, RouteTable, TrackedBody};
-use crate::limiter::CallerKind;
+use crate::limiter::streams::is_stream;
+use crate::limiter::{CallerKind, RequestGuard};
 use crate::stream_body::StreamBody;
-
-/// The limit on the connections of the HTTP listener, unless `--max-connections` is lower.
-pub const HTTP_CONNECTIONS_MAX: usize = 256;
 
 /// What the HTTP listener serves.
 #[derive(Clone)]
@@ -62,10 +60,10 @@ impl HttpDispatcher {
         self: Arc<Self>,
         request: Request<Incoming>,
     ) -> Result<Response<TrackedBody>, Infallible> {
-        let ((head, body), call, held) =
+        let ((head, body), mut call, held) =
             (request.into_parts(), self.grpc.slot.begin(), Mutex::default());
         let mut body = Some(body);
-        let served = Box::pin(self.serve(&head, &mut body, &held)).await;
+        let served = Box::pin(self.serve(&head, &mut body, &mut call, &held)).await;
         drop(body.map(|unread| DrainOnDrop::new(unread, true)));
         let mut response = served.unwrap_or_else(|error| error.response().map(Content::Whole));
         self.grpc
@@ -96,6 +94,7 @@ impl HttpDispatcher {
         &self,
         head: &Parts,
         body: &mut Option<Incoming>,
+        call: &mut RequestGuard,
         held: &Mutex<Held>,
     ) -> Result<Response<Content>, HttpError> {
         browser::check_site(head, &self.routes.hosts)?;
@@ -110,7 +109,7 @@ impl HttpDispatcher {
             return Ok(page.map(Content::Whole));
         }
         let request = ApiRequest::parse(head)?;
-        self.execute(&request, head, body, held).await.map_err(|error| {
+        self.execute(&request, head, body, call, held).await.map_err(|error| {
             held.lock().tracker.get_or_insert_with(|| {
                 let tracker =
                     RequestTracker::of_method(Some(request.method), self.grpc.slot.metrics());
@@ -126,24 +125,27 @@ impl HttpDispatcher {
         request: &ApiRequest<'_>,
         head: &Parts,
         body: &mut Option<Incoming>,
+        call: &mut RequestGuard,
         held: &Mutex<Held>,
     ) -> Result<Response<Content>, HttpError> {
         let grpc @ Dispatcher { acceptor, slot, bodies, .. } = &self.grpc;
         let screened = grpc_head(request.method, head);
         let caller = acceptor.screen(&screened, &grpc.caller)?;
+        let mut limits = RequestInfo::of_method(&head.headers, request.method, false);
+        let is_stream = is_stream(request.method);
         if acceptor.grants_slot(screened.uri.path(), &caller) {
+            if is_stream {
+                call.count_as_stream(grpc.calls_max).map_err(|it| limits.refusal(it))?;
+            }
             slot.admit(CallerKind::Client, &tonic::Request::new(()))?;
         }
-        let mut limits = RequestInfo::of_method(&head.headers, request.method, false);
         limits.user = acceptor.user(&caller);
         held.lock().limits = Some(limits.clone());
         let body = body.take().expect("a request is executed once");
-        let body = receive(
-            request,
-            head.version,
-            RequestBody::new(body, limits.clone(), bodies.clone(), true),
-        )
-        .await?;
+        let mut charged = RequestBody::new(body, limits.clone(), bodies.clone(), true);
+        let body = receive(request, head.version, &mut charged).await?;
+        let _turn = if is_stream { None } else { grpc.turns.acquire().await.ok() };
+        drop(charged);
         let backend = Calls {
             grpc,
             head,
@@ -163,11 +165,11 @@ impl HttpDispatcher {
 async fn receive(
     request: &ApiRequest<'_>,
     version: Version,
-    mut body: RequestBody,
+    body: &mut RequestBody,
 ) -> Result<Bytes, HttpError> {
     request.check_size(body.size_hint().lower())?;
     let mut bytes = Vec::new();
-    while let Some(frame) = next_frame(&mut body).await? {
+    while let Some(frame) = next_frame(body).await? {
         bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
         request.check_size(bytes.len() as u64)?;
     }

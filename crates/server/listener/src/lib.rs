@@ -3,7 +3,7 @@
 //! | Stage | Module |
 //! |---|---|
 //! | Accept a connection and run HTTP on it | `server`, `connection` |
-//! | Limit the number and lifetime of connections | `limiter` |
+//! | Limit the number and lifetime of connections, and their streams | `limiter` |
 //! | Complete the TLS handshake and check request headers | `acceptor`, `authority`, `protocol` |
 //! | Limit the memory and time that bodies use, also once decoded | `bodies` |
 //! | Pass each request to its service | `dispatch`, `history`, `etcd`, `http` |
@@ -32,7 +32,7 @@ mod stream_body;
 pub use acceptor::ConnectionAcceptor;
 pub use bodies::BodyBudget;
 pub use etcd::EtcdRoutes;
-pub use http::{HTTP_CONNECTIONS_MAX, HttpRoutes};
+pub use http::HttpRoutes;
 pub use limiter::{EVICTED_MAX, PENDING_MAX, peer_connections_max};
 pub use metrics::ListenerMetrics;
 pub use server::{Services, serve_clients, serve_etcd, serve_http, serve_peers};

@@ -9,11 +9,12 @@
 //! no slot is free, the client that has been idle longest is evicted. Peer connections never
 //! expire.
 
+pub(crate) mod streams;
 #[cfg(test)]
 mod tests;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -71,6 +72,8 @@ pub fn peer_connections_max(peers: usize) -> usize {
 pub(crate) struct ConnectionLimits {
     /// Number of client slots.
     pub(crate) clients: usize,
+    /// The setting that raises `clients`.
+    pub(crate) setting: Key,
     /// Idle timeout of a client connection.
     pub(crate) idle: Duration,
     /// Maximum age of a client connection.
@@ -90,6 +93,7 @@ impl ConnectionLimits {
     pub(crate) fn of(config: &Config) -> Self {
         Self {
             clients: config.max_connections,
+            setting: Key::MaxConnections,
             idle: config.max_connection_idle,
             age: config.max_connection_age,
             first_request: FIRST_REQUEST_TIMEOUT,
@@ -102,6 +106,8 @@ pub(crate) struct ConnectionLimiter {
     limits: ConnectionLimits,
     /// Admitted clients, by slot id.
     clients: Mutex<HashMap<u64, Arc<ConnectionSlot>>>,
+    /// The connections that have [`streams`].
+    streaming: AtomicUsize,
     /// The peer slots in use. Lock order: after `ConnectionSlot::state`.
     peers: Mutex<usize>,
     /// Returns the current number of other nodes.
@@ -121,6 +127,7 @@ impl ConnectionLimiter {
         Self {
             limits,
             clients: Mutex::default(),
+            streaming: AtomicUsize::new(0),
             peers: Mutex::new(0),
             peer_count: Box::new(peer_count),
             next: AtomicU64::new(0),
@@ -142,7 +149,7 @@ impl ConnectionLimiter {
             idle: idle.mul_f64(factor),
             ages_at: now + age.mul_f64(factor),
             state: Mutex::new(SlotState::Pending),
-            activity: Mutex::new(Activity { calls: 0, idle_since: now }),
+            activity: Mutex::new(Activity { calls: 0, streams: 0, idle_since: now }),
             admitted: Notify::new(),
             leaving: CancellationToken::new(),
             closed: CancellationToken::new(),
@@ -162,15 +169,11 @@ impl ConnectionLimiter {
     /// Returns the failure for a request without a slot. Clients are told to try another node; a
     /// forwarding peer has no alternative.
     fn refusal(&self, caller: CallerKind, message: String) -> Failure {
-        let refused = Failure::of(Reason::Overloaded, message);
         match caller {
-            CallerKind::Peer => refused,
-            CallerKind::Client | CallerKind::Probe => Failure {
-                only_this_node: true,
-                limit: self.limits.clients as u64,
-                config_key: Key::MaxConnections.name().to_owned(),
-                ..refused
-            },
+            CallerKind::Peer => Failure::of(Reason::Overloaded, message),
+            CallerKind::Client | CallerKind::Probe => {
+                over_limit(message, self.limits.clients, self.limits.setting)
+            }
         }
     }
 
@@ -180,8 +183,7 @@ impl ConnectionLimiter {
             CallerKind::Client | CallerKind::Probe => format!(
                 "this node already serves {} client connections, and none is idle; the limit is \
                  --{}",
-                self.limits.clients,
-                Key::MaxConnections
+                self.limits.clients, self.limits.setting
             ),
             CallerKind::Peer => {
                 format!("this node already serves {} peer connections", self.peers_max())
@@ -192,7 +194,7 @@ impl ConnectionLimiter {
     /// Evicts the longest-idle client if no slot is free, unless [`EVICTED_MAX`] evictions are
     /// outstanding. Returns whether a slot is now free.
     fn ensure_capacity(&self, clients: &mut HashMap<u64, Arc<ConnectionSlot>>) -> bool {
-        if clients.len() < self.limits.clients {
+        if clients.len() < self.clients_max() {
             return true;
         }
         if self.evicted.load(Ordering::Relaxed) >= EVICTED_MAX {
@@ -203,6 +205,16 @@ impl ConnectionLimiter {
         let Some(slot) = clients.remove(&id) else { return false };
         slot.evict();
         true
+    }
+}
+
+/// Returns the failure for a client that another node may have room for.
+fn over_limit(message: String, limit: usize, setting: Key) -> Failure {
+    Failure {
+        only_this_node: true,
+        limit: limit as u64,
+        config_key: setting.name().to_owned(),
+        ..Failure::of(Reason::Overloaded, message)
     }
 }
 
@@ -251,17 +263,26 @@ enum SlotState {
 struct Activity {
     /// Requests in flight.
     calls: usize,
+    /// Those of them that are [`streams`].
+    streams: usize,
     /// When the last request finished, or else when the connection was accepted.
     idle_since: Instant,
 }
 
 /// Counts a request as in flight until dropped.
-pub(crate) struct RequestGuard(Arc<ConnectionSlot>);
+pub(crate) struct RequestGuard {
+    slot: Arc<ConnectionSlot>,
+    is_stream: bool,
+}
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        let mut activity = self.0.activity.lock();
+        let mut activity = self.slot.activity.lock();
         activity.calls -= 1;
+        activity.streams -= usize::from(self.is_stream);
+        if self.is_stream && activity.streams == 0 {
+            self.slot.limiter.streaming.fetch_sub(1, Ordering::Relaxed);
+        }
         activity.idle_since = Instant::now();
     }
 }
@@ -305,7 +326,7 @@ impl ConnectionSlot {
     /// Counts a request as in flight.
     pub(crate) fn begin(self: &Arc<Self>) -> RequestGuard {
         self.activity.lock().calls += 1;
-        RequestGuard(self.clone())
+        RequestGuard { slot: self.clone(), is_stream: false }
     }
 
     /// Returns the number of requests in flight.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_config::Config;
+use quorate_config::{Config, Key};
 use quorate_gateway::browser::Files;
 use quorate_proto::limits::{DECODE_BYTES_MAX, TTL_MAX};
 use quorate_proto::v1::backup_server::BackupServer;
@@ -55,7 +55,7 @@ use crate::etcd::EtcdRoutes;
 use crate::executor::ConnectionExecutor;
 use crate::health;
 use crate::history::HistoryRoutes;
-use crate::http::{HTTP_CONNECTIONS_MAX, HttpRoutes};
+use crate::http::HttpRoutes;
 use crate::limiter::{self, CallerKind, ConnectionLimiter, ConnectionLimits, ConnectionSlot};
 use crate::metrics::ListenerMetrics;
 use crate::reflection::{reflection_v1, reflection_v1alpha};
@@ -183,9 +183,10 @@ pub fn serve_http(
     stop: CancellationToken,
 ) -> BoxFuture<'_, ()> {
     // Its clients, like etcd's, may not repeat a request that meets a closing connection.
-    let clients = config.max_connections.min(HTTP_CONNECTIONS_MAX);
-    let limits = ConnectionLimits { clients, age: TTL_MAX, ..ConnectionLimits::of(config) }
-        .short_without_id(config);
+    let (clients, setting) = (config.max_http_connections, Key::MaxHttpConnections);
+    let limits =
+        ConnectionLimits { clients, setting, age: TTL_MAX, ..ConnectionLimits::of(config) }
+            .short_without_id(config);
     let limiter = Arc::new(ConnectionLimiter::new(limits, || 0, metrics));
     Box::pin(serve(
         listener,
@@ -348,10 +349,11 @@ async fn serve(
             stream = accept(&listener) => stream,
         };
         let Some((stream, address)) = stream else { continue };
-        if pending.len() >= limiter::PENDING_MAX {
+        let pending_max = limiter.pending_max();
+        if pending.len() >= pending_max {
             pending.retain(|slot| slot.is_pending());
         }
-        if pending.len() >= limiter::PENDING_MAX
+        if pending.len() >= pending_max
             && let Some(oldest) = pending.pop_front()
         {
             oldest.evict_pending();

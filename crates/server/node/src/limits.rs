@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_config::{Config, Key, LogStore};
-use quorate_listener::{EVICTED_MAX, HTTP_CONNECTIONS_MAX, PENDING_MAX, peer_connections_max};
+use quorate_listener::{EVICTED_MAX, PENDING_MAX, peer_connections_max};
 use quorate_multiraft::MapCell;
 use quorate_process::Fatal;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -26,7 +26,7 @@ fn needed(config: &Config, others: usize, peer_connections: usize) -> u64 {
     let peers = config.peer_listen.map_or(0, |_| PENDING_MAX + peer_connections);
     let metrics = config.metrics_listen.map_or(0, |_| http::CONNECTIONS);
     let clients = (config.max_connections + PENDING_MAX) * (1 + config.etcd_listen.len());
-    let http = config.http_listen.map_or(0, |_| HTTP_CONNECTIONS_MAX + PENDING_MAX);
+    let http = config.http_listen.map_or(0, |_| config.max_http_connections + PENDING_MAX);
     let inbound = clients + http + peers + metrics;
     let log = match config.log_store {
         Some(LogStore::Sled) => 0,
@@ -50,11 +50,15 @@ pub fn raise_open_files(config: &Config) -> Result<(), Fatal> {
     if let Some(most) = limit.maximum
         && most < needed
     {
-        let key = Key::MaxConnections;
+        let (key, value) = match config.http_listen {
+            Some(_) if config.max_http_connections > config.max_connections => {
+                (Key::MaxHttpConnections, config.max_http_connections)
+            }
+            _ => (Key::MaxConnections, config.max_connections),
+        };
         return Err(Fatal::Usage(format!(
-            "this process may open {most} files, but {key} = {} needs {needed}; raise the limit \
-             (ulimit -n) or lower --{key}",
-            config.max_connections
+            "this process may open {most} files, but {key} = {value} needs {needed}; raise the \
+             limit (ulimit -n) or lower --{key}"
         )));
     }
     limit.current = Some(needed);

@@ -29,8 +29,7 @@ pub(crate) struct RequestBody {
     framing: Framing,
     /// A received frame that is waiting for budget.
     next: Option<Frame<Bytes>>,
-    /// Frames read ahead by [`Self::decode_single_frame`], in reverse order. They are returned
-    /// first.
+    /// Frames that were read ahead, in reverse order. They are returned first.
     ahead: Vec<Result<Frame<Bytes>, Status>>,
     overdraft: Overdraft,
     /// Deadline of the current message. `None` between streamed messages and after the end.
@@ -106,6 +105,23 @@ impl RequestBody {
             self.ahead.extend(second.into_iter().chain([Ok(Frame::data(data))]));
         }
         taken
+    }
+
+    /// Receives a whole unary body, which stays charged and can still be read. Returns whether that
+    /// succeeded; if not, the next read returns the error.
+    pub(crate) async fn read_ahead(&mut self) -> bool {
+        let mut bytes = Vec::new();
+        while let Some(frame) = self.frame().await {
+            match frame {
+                Ok(frame) => bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
+                Err(status) => {
+                    self.ahead.push(Err(status));
+                    return false;
+                }
+            }
+        }
+        self.ahead.push(Ok(Frame::data(bytes.into())));
+        true
     }
 
     /// Returns the status for a body whose sender gave up.

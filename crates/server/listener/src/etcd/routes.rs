@@ -50,10 +50,10 @@ impl EtcdRoutes {
     /// Returns the HTTP/2 limit on the streams of a connection. At that limit, a client would wait
     /// without an error, so it lets a stream reach the refusal that explains it.
     pub(crate) fn streams_max(&self) -> u32 {
-        self.config.max_calls_per_connection + extra_streams_max(&self.config) as u32 + 1
+        2 * self.config.max_calls_per_connection + extra_streams_max(&self.config) as u32 + 1
     }
 
-    /// Admits a stream to a connection that has `streams` with it.
+    /// Admits a request that competes with `streams` on its connection, including itself.
     pub(super) fn admit_stream(
         &self,
         streams: usize,

@@ -7,8 +7,13 @@ const AGE: Duration = Duration::from_secs(1000);
 
 fn limiter(clients: usize) -> (Arc<ConnectionLimiter>, Arc<ListenerMetrics>) {
     let metrics = ListenerMetrics::unregistered();
-    let limits =
-        ConnectionLimits { clients, idle: IDLE, age: AGE, first_request: FIRST_REQUEST_TIMEOUT };
+    let limits = ConnectionLimits {
+        clients,
+        setting: Key::MaxConnections,
+        idle: IDLE,
+        age: AGE,
+        first_request: FIRST_REQUEST_TIMEOUT,
+    };
     (Arc::new(ConnectionLimiter::new(limits, || 0, metrics.clone())), metrics)
 }
 
@@ -152,4 +157,32 @@ async fn the_limit_on_peer_connections_follows_the_map() {
     peers.send_replace(2);
     second.iter().chain(&first[..1]).for_each(|slot| slot.release());
     assert_eq!(fill().len(), 1);
+}
+
+#[tokio::test]
+async fn streams_have_the_whole_limit_and_short_requests_a_reserve_beyond_it() {
+    let (limiter, _) = limiter(300);
+    let connect = |is_stream: bool| {
+        let slot = limiter.register();
+        let mut call = slot.begin();
+        if is_stream {
+            call.count_as_stream(2).ok()?;
+        }
+        slot.take(CallerKind::Client).ok().map(|()| call)
+    };
+    let fill = |is_stream| Vec::from_iter((0..1_000).map_while(|_| connect(is_stream)));
+    let (mut long, short) = (fill(true), fill(false));
+    assert_eq!((long.len(), short.len()), (300, streams::RESERVE_MAX));
+    assert_eq!(short.len() + limiter.pending_max(), PENDING_MAX, "no more files are open");
+
+    let refused = short[0].slot.begin().count_as_stream(2).unwrap_err();
+    assert_eq!((refused.limit, refused.config_key.as_str()), (300, "max-connections"));
+    let mut second = long[0].slot.begin();
+    second.count_as_stream(2).unwrap();
+    let refused = long[0].slot.begin().count_as_stream(2).unwrap_err();
+    assert_eq!((refused.limit, refused.config_key.as_str()), (2, "max-calls-per-connection"));
+    drop(long.remove(0));
+    assert!(connect(true).is_none(), "that connection has another stream");
+    drop(second);
+    assert!(connect(true).is_some());
 }

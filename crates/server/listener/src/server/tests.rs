@@ -65,6 +65,7 @@ const CALLS_MAX: u32 = 256;
 /// Long times, so that only the limit under test closes a connection.
 const LIMITS: ConnectionLimits = ConnectionLimits {
     clients: 2,
+    setting: Key::MaxConnections,
     idle: Duration::from_secs(600),
     age: Duration::from_secs(600),
     first_request: TIMEOUT,
@@ -111,7 +112,7 @@ async fn call_slow(sender: &mut Sender, method: &str) -> Result<String, hyper::E
     Ok(answer.headers()["grpc-status"].to_str().unwrap().to_owned())
 }
 
-/// What a client asks beyond them waits at the client.
+/// What a client asks beyond them waits.
 #[tokio::test]
 async fn a_connection_has_so_many_calls_under_way() {
     let sender =

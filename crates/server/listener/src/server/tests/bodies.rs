@@ -448,3 +448,22 @@ async fn one_plain_message_goes_directly_and_all_else_to_the_routes_whole() {
         assert_eq!(response.headers()["grpc-status"], "3", "a second message is refused");
     }
 }
+
+#[tokio::test]
+async fn requests_that_wait_for_their_turn_do_not_fill_the_window_of_the_connection() {
+    let server = TestServer { budget: BUDGET, calls_max: 1, ..TestServer::new() };
+    let (address, _, bodies) = server.start().await;
+    let sender = plain_connection_of_small_windows(address).await;
+    let unread = post(&sender, "test.Large/Call", Body::empty()).await.unwrap();
+    // More than the window, so it only arrives if it is read.
+    let length = bodies.connection_window() + MESSAGE;
+    let message = [&[0][..], &length.to_be_bytes(), &vec![0; length as usize]].concat();
+    let body = Body::new(Sending { parts: vec![message], ends: true });
+    let with_window = bodies.used() + u64::from(bodies.connection_window());
+    let waiting = tokio::spawn(async move { post(&sender, "quorate.v1.Kv/Any", body).await });
+    until("it has been read", || bodies.used() > with_window).await;
+    assert!(!waiting.is_finished());
+    drop(unread);
+    let response = waiting.await.unwrap().unwrap();
+    assert!(!response.headers().contains_key("grpc-message"), "{response:?}");
+}
