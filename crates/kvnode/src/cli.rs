@@ -142,6 +142,9 @@ struct HealthArgs {
     /// Check that the node is ready and has caught up since its start, so the next one may stop
     #[arg(long, conflicts_with_all = ["ready", "live"])]
     caught_up: bool,
+    /// Check that the node can serve what other nodes can, so a load balancer may use it
+    #[arg(long, conflicts_with_all = ["ready", "live", "caught_up"])]
+    serving: bool,
     /// Client address of the node [default: the listen setting from the environment or --config]
     #[arg(long, value_name = "HOST:PORT", alias = "endpoints")]
     endpoint: Option<String>,
@@ -292,6 +295,7 @@ fn health(args: HealthArgs) -> Result<u8, Fatal> {
     let kind = match args {
         HealthArgs { live: true, .. } => ProbeKind::Live,
         HealthArgs { caught_up: true, .. } => ProbeKind::CaughtUp,
+        HealthArgs { serving: true, .. } => ProbeKind::Serving,
         _ => ProbeKind::Ready,
     };
     let endpoint = match args.endpoint {

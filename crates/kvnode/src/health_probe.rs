@@ -10,7 +10,9 @@ use tonic_health::pb::health_client::HealthClient;
 
 use quorate_config::HostPort;
 use quorate_proto::escape;
-use quorate_proto::health::{CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE, REASON_HEADER};
+use quorate_proto::health::{
+    CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE, REASON_HEADER, SERVING_SERVICE,
+};
 
 /// The kind of health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +23,8 @@ pub enum ProbeKind {
     Live,
     /// The node has been current in all its groups since its start.
     CaughtUp,
+    /// The node can serve what other nodes can.
+    Serving,
 }
 
 impl ProbeKind {
@@ -29,6 +33,7 @@ impl ProbeKind {
             Self::Ready => READY_SERVICE,
             Self::Live => LIVE_SERVICE,
             Self::CaughtUp => CAUGHT_UP_SERVICE,
+            Self::Serving => SERVING_SERVICE,
         }
     }
 
@@ -37,6 +42,16 @@ impl ProbeKind {
             Self::Ready => "ready",
             Self::Live => "live",
             Self::CaughtUp => "caught up",
+            Self::Serving => "serving",
+        }
+    }
+
+    /// Returns the release that added the check, unless all have it.
+    const fn since(self) -> Option<&'static str> {
+        match self {
+            Self::Ready | Self::Live => None,
+            Self::CaughtUp => Some("0.2.0"),
+            Self::Serving => Some("0.3.0"),
         }
     }
 }
@@ -67,7 +82,7 @@ pub fn probe(endpoint: &HostPort, kind: ProbeKind, timeout: Duration) -> Result<
     match result {
         Ok(Ok((ServingStatus::Serving, _))) => Ok(format!("{name}: {endpoint}")),
         Ok(Ok((_, None))) => Err(format!("not {name}: {endpoint} reports that it is not serving")),
-        Ok(Ok((_, Some(reason)))) if kind == ProbeKind::CaughtUp => {
+        Ok(Ok((_, Some(reason)))) if !matches!(kind, ProbeKind::Ready | ProbeKind::Live) => {
             Err(format!("not {name}: {endpoint}: {reason}"))
         }
         // Scripts may look for the beginning of this line.
@@ -97,9 +112,12 @@ async fn check(
             let reason = reason.map(|it| escape::controls(String::from_utf8_lossy(&it)));
             Ok((response.get_ref().status(), reason))
         }
-        Err(status) if status.code() == tonic::Code::NotFound && kind == ProbeKind::CaughtUp => {
-            Err("nodes before 0.2.0 lack this check; use --ready and `kvctl status`".to_owned())
-        }
+        Err(status) if status.code() == tonic::Code::NotFound => Err(match kind.since() {
+            Some(release) => {
+                format!("nodes before {release} lack this check; use --ready and `kvctl status`")
+            }
+            None => status.message().to_owned(),
+        }),
         // The transport failed after connecting, or the server has no health service.
         Err(status)
             if std::error::Error::source(&status).is_some()

@@ -3,9 +3,9 @@
 use quorate_proto::v1::history_client::HistoryClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{PutRequest, WatchRequest};
-use quorate_tests::WatchedProcess;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::failure;
+use quorate_tests::{WatchedProcess, until};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
@@ -39,6 +39,9 @@ async fn watches_lock_no_short_request_or_probe_out_of_any_port() {
     watcher.get("/v3/watch").says(503, "raise --max-connections");
     gateway.send("POST", "/v3/kv/put", r#"{"key": "YQ=="}"#).is(200);
     gateway.send("POST", "/v3/lease/keepalive", r#"{"ID": 1}"#).is(200);
+    for port in [http.header("Host: balancer.example"), gateway] {
+        until("the probe passes", TIMEOUT, || (port.get("/servingz").status == 200).then_some(()));
+    }
 
     let watch = async |channel: &Channel| {
         let mut history = HistoryClient::new(channel.clone());

@@ -1,10 +1,12 @@
-//! The probes by which an orchestrator starts a cluster and restarts its nodes.
+//! The probes by which an orchestrator starts and restarts nodes, and a balancer chooses one.
 
 use std::process::Command;
 use std::time::Duration;
 
 use quorate_harness::links::Link;
+use quorate_testkit::http;
 use quorate_tests::cluster::TIMEOUT;
+use quorate_tests::ports::lease;
 use quorate_tests::{
     Cluster, ClusterOptions, Network, WatchedProcess, binaries, until, until_async,
 };
@@ -71,4 +73,34 @@ async fn a_node_is_caught_up_once_it_has_every_link_and_entry_and_then_stays_so(
     // A node that stays down does not hold the others back.
     cluster.start_node(2);
     probe_says(&cluster, 2, "--caught-up", 0, "caught up");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_node_serves_with_one_cut_link_and_not_without_any() {
+    let options = ClusterOptions { network: Network::Proxies, ..ClusterOptions::of(3, 1, &[]) };
+    let (mut cluster, port) = (Cluster::prepare(options), lease(1).remove(0));
+    cluster.set_env(3, "QUORATE_HTTP_LISTEN", port.address());
+    cluster.start_all().await;
+    let on_http_port = || http::get(&port.address(), "/servingz", TIMEOUT).unwrap().0;
+    let statuses = || [1, 2, 3].map(|id| cluster.page(id, "/servingz").0);
+    let all_serve = || until("all serve", TIMEOUT, || (statuses() == [200; 3]).then_some(()));
+    probe_says(&cluster, 3, "--caught-up", 0, "caught up");
+    all_serve();
+
+    cluster.cut_link(1, 3);
+    until("the cut is known", TIMEOUT, || {
+        assert_eq!((statuses(), on_http_port()), ([200; 3], 200));
+        (cluster.metric(3, "quorate_gossip_members_unreachable") == 1.0).then_some(())
+    });
+    let (inward, outward) = ([(1, 3), (2, 3)], [(3, 1), (3, 2)]);
+    for links in [&[inward, outward].concat()[..], &inward, &outward] {
+        cluster.links().set_all(links, Link::Blackhole);
+        probe_says(&cluster, 3, "--serving", 1, "no working link to n1, n2");
+        assert_eq!((statuses(), on_http_port()), ([200, 200, 503], 503), "{links:?}");
+        assert_eq!(cluster.metric(3, "quorate_serving"), 0.0);
+        assert_eq!(["/livez", "/readyz", "/caughtupz"].map(|it| cluster.page(3, it).0), [200; 3]);
+        cluster.reconnect(3);
+        all_serve();
+    }
 }

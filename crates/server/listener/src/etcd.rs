@@ -31,6 +31,7 @@ use tonic::{Code, Status};
 use crate::acceptor::{ConnectionAcceptor, screen_caller, user_of};
 use crate::bodies::{BodyBudget, RequestBody, RequestInfo, ResponseBody, gunzip};
 use crate::dispatch::{Dispatcher, Payload, TrackedBody, unary_response};
+use crate::health;
 use crate::limiter::streams::{HEALTH_WATCH, is_stream};
 use crate::limiter::{CallerKind, ConnectionSlot, RequestGuard};
 use crate::protocol::NotGrpc;
@@ -77,7 +78,7 @@ impl EtcdDispatcher {
         let turns = Semaphore::new(routes.config.max_calls_per_connection as usize);
         let renewing = Arc::new(Caller { renewal, ..Caller::clone(&caller) });
         let health = Dispatcher::new(
-            routes.health.clone(),
+            routes.health_routes.clone(),
             slot.clone(),
             acceptor,
             caller,
@@ -113,6 +114,8 @@ impl EtcdDispatcher {
             Err(refusal.clone())
         } else if is_refused {
             Err(Status::permission_denied("the page's origin is not listed in --etcd-origins"))
+        } else if let Some(page) = health::page(&self.routes.health, &head) {
+            Ok(page.map(Payload::Plain))
         } else if !is_grpc && head.method != http::Method::POST {
             Ok(Box::pin(pages::serve(&self.routes.api, self.routes.config.etcd_version, &head))
                 .await)

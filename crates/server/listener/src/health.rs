@@ -1,12 +1,16 @@
-//! The gRPC health service.
+//! The gRPC health service, and the probe for load balancers on the HTTP and etcd listeners.
 //!
 //! The protocol requires `Watch` of an unknown service to answer SERVICE_UNKNOWN and stay open.
 //! tonic ends it with NOT_FOUND.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use hyper::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use hyper::http::request::Parts;
+use hyper::http::{self, HeaderValue, Method, StatusCode};
 use quorate_auth::Caller;
 use quorate_proto::health::REASON_HEADER;
 use quorate_service::health::Health as NodeHealth;
@@ -27,6 +31,28 @@ pub(crate) fn server(node: NodeHealth) -> HealthServer<impl Health> {
         statuses: HealthService::from_health_reporter(node.reporter()),
         node,
     })
+}
+
+/// Answers a request for `/servingz`. A balancer may have neither credentials nor the node's host
+/// name, so anyone gets the status, and nobody the reason.
+pub(crate) fn page(node: &NodeHealth, head: &Parts) -> Option<http::Response<Bytes>> {
+    // HAProxy checks with OPTIONS by default.
+    if head.uri.path() != "/servingz"
+        || !matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS)
+    {
+        return None;
+    }
+    let (status, text) = match node.check_serving() {
+        Ok(()) => (StatusCode::OK, "ok\n"),
+        Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "not serving; see `kvnode health --serving`\n"),
+    };
+    let mut response = http::Response::new(Bytes::from(text));
+    *response.status_mut() = status;
+    response.headers_mut().extend([
+        (CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8")),
+        (CONTENT_LENGTH, text.len().into()),
+    ]);
+    Some(response)
 }
 
 struct Service {

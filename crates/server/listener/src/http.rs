@@ -19,6 +19,7 @@ use quorate_proto::method::Method;
 use quorate_proto::v1::Reason;
 use quorate_router::context::{REQUEST_ID, TRACEPARENT};
 use quorate_service::direct::PREFIX_BYTES;
+use quorate_service::health::Health;
 use quorate_service::middleware::RequestTracker;
 use quorate_tls::TlsStatus;
 use tokio::time::Instant;
@@ -27,6 +28,7 @@ use tonic::{Code, Status};
 
 use crate::bodies::{DrainOnDrop, RequestBody, RequestInfo, ResponseBody};
 use crate::dispatch::{Dispatcher, Payload, RouteTable, TrackedBody};
+use crate::health;
 use crate::limiter::streams::is_stream;
 use crate::limiter::{CallerKind, RequestGuard};
 use crate::stream_body::StreamBody;
@@ -35,6 +37,7 @@ use crate::stream_body::StreamBody;
 #[derive(Clone)]
 pub struct HttpRoutes {
     pub(crate) table: RouteTable,
+    pub(crate) health: Health,
     pub(crate) hosts: Arc<[String]>,
     pub(crate) console: browser::Files,
 }
@@ -97,6 +100,9 @@ impl HttpDispatcher {
         call: &mut RequestGuard,
         held: &Mutex<Held>,
     ) -> Result<Response<Content>, HttpError> {
+        if let Some(page) = health::page(&self.routes.health, head) {
+            return Ok(page.map(Content::Whole));
+        }
         browser::check_site(head, &self.routes.hosts)?;
         // The console must not ask for a password on such a connection.
         if matches!(self.grpc.caller.tls_status, TlsStatus::Plaintext) {

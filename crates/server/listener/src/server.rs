@@ -205,6 +205,7 @@ impl HttpRoutes {
     pub fn new(services: Services, config: &Config, console: Files) -> Self {
         let own = [&config.advertise, &config.advertise_client].map(|it| &it.host);
         Self {
+            health: services.health.clone(),
             table: RouteTable {
                 routes: client_routes(services, config),
                 peers: None,

@@ -43,6 +43,8 @@ metrics! {
         ready: gauge,
         /// 1 if the node is ready and has caught up since its start. Same as `/caughtupz`.
         caught_up: gauge,
+        /// 1 if the node can serve what other nodes can. Same as `/servingz`.
+        serving: gauge,
         /// 1 if the event loops and the disk make progress, otherwise 0. Same as `/livez`.
         live: gauge,
         /// Groups led by this node.

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use quorate_proto::health::{CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE};
+use quorate_proto::health::{CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE, SERVING_SERVICE};
 use quorate_proto::v1::{DiskStatus, NodePhase, PeerStatus};
 use quorate_router::lifecycle::Lifecycle;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
+use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
@@ -31,6 +32,7 @@ pub struct Health {
     disk: Arc<ArcSwap<Option<DiskStatus>>>,
     warnings: Arc<ArcSwap<Vec<String>>>,
     caught_up: Arc<ArcSwap<Result<(), String>>>,
+    reach: watch::Sender<Result<(), String>>,
     reporter: HealthReporter,
 }
 
@@ -46,6 +48,7 @@ impl Health {
             disk: Arc::default(),
             warnings: Arc::default(),
             caught_up: Arc::new(ArcSwap::from_pointee(Err("waiting for its groups".into()))),
+            reach: watch::Sender::new(Err("waiting for its peers".into())),
             reporter: HealthReporter::new(),
         }
     }
@@ -136,12 +139,38 @@ impl Health {
         self.check_ready().and_then(|()| Result::clone(&self.caught_up.load()))
     }
 
+    /// Records whether the node reaches the groups that other nodes can serve.
+    pub fn set_reach(&self, result: Result<(), String>) {
+        match (self.reach.send_replace(result.clone()), result) {
+            (Ok(()), Err(why)) if self.check_ready().is_ok() => {
+                tracing::warn!(why, "node: cut off");
+            }
+            (Err(_), Ok(())) => tracing::info!("node: in contact with its groups"),
+            _ => {}
+        }
+    }
+
+    /// Checks that the node can serve what other nodes can.
+    ///
+    /// # Errors
+    /// Why a load balancer should prefer the others.
+    pub fn check_serving(&self) -> Result<(), String> {
+        self.check_ready()?;
+        self.check_live()?;
+        self.reach.borrow().clone()?;
+        match self.cell.authorizer.is_confirmed() {
+            true => Ok(()),
+            false => Err("the meta group has not confirmed users and roles (--auth-lease)".into()),
+        }
+    }
+
     /// Runs the check of each name in the gRPC health service.
-    pub fn checks(&self) -> [(&'static str, Result<(), String>); 3] {
+    pub fn checks(&self) -> [(&'static str, Result<(), String>); 4] {
         [
             (READY_SERVICE, self.check_ready()),
             (LIVE_SERVICE, self.check_live()),
             (CAUGHT_UP_SERVICE, self.check_caught_up()),
+            (SERVING_SERVICE, self.check_serving()),
         ]
     }
 
@@ -153,7 +182,7 @@ impl Health {
 
     /// Registers the checks with the gRPC health service, and keeps them current from now on.
     pub async fn start_reporting(self) {
-        let mut reported = [None; 3];
+        let mut reported = [None; 4];
         self.report_changes(&mut reported).await;
         tokio::spawn(async move {
             loop {

@@ -31,7 +31,8 @@ pub struct EtcdRoutes {
     pub(super) api: EtcdApi,
     pub(super) cell: NodeContextCell,
     pub(super) config: Arc<Config>,
-    pub(super) health: RouteTable,
+    pub(super) health: Health,
+    pub(super) health_routes: RouteTable,
     /// The streams that all connections together may have beyond `--max-calls-per-connection`.
     extra_streams: Arc<Semaphore>,
 }
@@ -40,11 +41,12 @@ impl EtcdRoutes {
     /// Creates the routes to the API of a keyspace, and to the node's gRPC health service.
     #[must_use]
     pub fn new(api: EtcdApi, cell: NodeContextCell, config: Arc<Config>, health: Health) -> Self {
-        let health = InterceptedService::new(health::server(health), admit(CallerKind::Probe));
-        let health =
-            RouteTable { routes: Routes::new(health).prepare(), peers: None, direct: None };
+        let service =
+            InterceptedService::new(health::server(health.clone()), admit(CallerKind::Probe));
+        let health_routes =
+            RouteTable { routes: Routes::new(service).prepare(), peers: None, direct: None };
         let extra_streams = Arc::new(Semaphore::new(extra_streams_max(&config)));
-        Self { api, cell, config, health, extra_streams }
+        Self { api, cell, config, health, health_routes, extra_streams }
     }
 
     /// Returns the HTTP/2 limit on the streams of a connection. At that limit, a client would wait

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use crate::metrics::Metrics;
 
-/// The checks behind `/livez`, `/readyz` and `/caughtupz`.
+/// The checks behind `/livez`, `/readyz`, `/caughtupz` and `/servingz`.
 pub trait HealthSource: Send + Sync + 'static {
     /// Checks that the event loops and the log writer make progress. Never depends on other nodes.
     ///
@@ -47,6 +47,14 @@ pub trait HealthSource: Send + Sync + 'static {
     fn caught_up(&self) -> Result<(), String> {
         self.ready()
     }
+
+    /// Checks that the node can serve what other nodes can.
+    ///
+    /// # Errors
+    /// Why it cannot.
+    fn serving(&self) -> Result<(), String> {
+        self.ready()
+    }
 }
 
 impl HealthSource for Health {
@@ -60,6 +68,10 @@ impl HealthSource for Health {
 
     fn caught_up(&self) -> Result<(), String> {
         self.check_caught_up()
+    }
+
+    fn serving(&self) -> Result<(), String> {
+        self.check_serving()
     }
 }
 
@@ -104,6 +116,7 @@ pub async fn serve(
         .route("/livez", get(live))
         .route("/readyz", get(ready))
         .route("/caughtupz", get(caught_up))
+        .route("/servingz", get(serving))
         .layer(middleware::from_fn_with_state(state.clone(), refuse_foreign_host))
         .with_state(state);
     tokio::select! {
@@ -152,6 +165,7 @@ async fn scrape(
     let node = &state.metrics.node;
     node.ready.set(i64::from(state.health.ready().is_ok()));
     node.caught_up.set(i64::from(state.health.caught_up().is_ok()));
+    node.serving.set(i64::from(state.health.serving().is_ok()));
     node.live.set(i64::from(state.health.live().is_ok()));
     match state.metrics.encode() {
         Ok(text) => ([(header::CONTENT_TYPE, TYPE)], text).into_response(),
@@ -169,6 +183,10 @@ async fn ready(State(state): State<Arc<HttpState>>) -> Response {
 
 async fn caught_up(State(state): State<Arc<HttpState>>) -> Response {
     probe_response(state.health.caught_up())
+}
+
+async fn serving(State(state): State<Arc<HttpState>>) -> Response {
+    probe_response(state.health.serving())
 }
 
 fn probe_response(result: Result<(), String>) -> Response {

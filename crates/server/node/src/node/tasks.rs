@@ -15,7 +15,7 @@ use quorate_watch::WatchLimits;
 use tokio::sync::mpsc;
 
 use super::{Node, RunningNode};
-use crate::background::{caught_up, disk, disk_probe, gauges, readiness};
+use crate::background::{caught_up, disk, disk_probe, gauges, reach, readiness};
 use crate::bootstrap::locate;
 use crate::peers::{EngineInbound, GossipDriver};
 use crate::{limits, replicas};
@@ -124,6 +124,7 @@ impl Node {
             tokio::spawn(anchor::run(node_ctx.clone(), audit.clone()));
         }
         tokio::spawn(readiness::become_ready(node_ctx.clone(), self.cell.authorizer.clone()));
+        self.run_until_stopped(reach::run(node_ctx.clone(), self.health.clone()));
         self.run_until_stopped(caught_up::run(
             node_ctx.clone(),
             transport.clone(),
