@@ -15,7 +15,7 @@ def install(release: Release) -> None:
     notes = release.install()
     release.settle(3)
     run("helm", "test", release.name)
-    release.execute("kvnode", "health", "--caught-up")
+    release.execute("kvnode", "health", "--caught-up", "--serving")
     assert not release.may_found()
     assert not release.cluster.incidents, release.cluster.incidents
     assert {HOSTS[pod.spec["nodeName"]] for pod in release.pods()} == set(HOSTS.values())
@@ -129,6 +129,32 @@ def delete_pod_and_volume(release: Release) -> None:
     assert release.api.get(claim)["spec"]["volumeName"] != volume
 
 
+def cut_off_a_pod(release: Release) -> None:
+    """Only its peer traffic is dropped, so the kubelet and the clients still reach it."""
+
+    def in_service() -> set[str]:
+        selector = f"--selector=kubernetes.io/service-name={release.prefix}"
+        slices = json.loads(run("kubectl", "get", "endpointslices", selector, "--output=json"))
+        endpoints = [it for part in slices["items"] for it in part["endpoints"] or []]
+        return {it["targetRef"]["name"] for it in endpoints if it["conditions"]["ready"]}
+
+    *others, pod = release.pods()
+    assert pod.sandbox
+    until("all pods are in the Service", lambda: len(in_service()) == len(others) + 1)
+    table = f"""table ip cut {{
+        chain peers {{ type filter hook forward priority 0;
+            ip saddr {pod.sandbox.link.address} tcp dport 7501 drop;
+            ip daddr {pod.sandbox.link.address} tcp dport 7501 drop; }}
+        }}\n"""
+    run("nft", "-f", "-", stdin=table)
+    until("it has left the Service", lambda: in_service() == {it.name for it in others})
+    assert "cut off" in pod.readiness, pod.readiness
+    run("nft", "delete", "table", "ip", "cut")
+    until("it is back in the Service", lambda: pod.name in in_service())
+    release.settle(len(others) + 1)
+    assert not release.cluster.incidents, release.cluster.incidents
+
+
 def kill_and_delete_all_pods(release: Release) -> None:
     time.sleep(2)  # Lets the writers start, so that the crash follows fresh writes.
     for pod in release.pods():
@@ -159,7 +185,12 @@ def reinstall_over_volumes(release: Release) -> None:
     assert not release.may_found()
 
 
-UNPLANNED = [kill_and_delete_all_pods, roll_back_a_stopped_cluster, reinstall_over_volumes]
+UNPLANNED = [
+    cut_off_a_pod,
+    kill_and_delete_all_pods,
+    roll_back_a_stopped_cluster,
+    reinstall_over_volumes,
+]
 STEPS = [
     scale_3_5_3_5,
     abandon_a_shrink,

@@ -42,6 +42,18 @@ class Chart(unittest.TestCase):
         five = render("--set=replicas=5,users.ada.roles={root},allowFounding=false")["StatefulSet"]
         self.assertEqual(one["spec"]["template"], five["spec"]["template"])
 
+    def test_readiness_covers_traffic_and_rollouts_but_not_the_peers(self) -> None:
+        objects = render()
+        spec = objects["StatefulSet"]["spec"]
+        [node] = spec["template"]["spec"]["containers"]
+        self.assertEqual(node["readinessProbe"]["httpGet"]["path"], "/caughtupz?serving=true")
+        [rollout] = [it for it in node["env"] if it["name"] == "QUORATE_ROLLOUT_ID"]
+        self.assertIn("controller-revision-hash", rollout["valueFrom"]["fieldRef"]["fieldPath"])
+        self.assertNotIn("publishNotReadyAddresses", objects["Service"]["spec"])
+        # A stopped cluster needs both to start.
+        self.assertTrue(objects["Service-peers"]["spec"]["publishNotReadyAddresses"])
+        self.assertEqual(spec["podManagementPolicy"], "Parallel")
+
     def test_the_console_has_its_names_and_can_be_turned_off(self) -> None:
         on = json.dumps(render("--set=http.hosts={db.example}"))
         self.assertRegex(on, r"http-hosts = [^=]*q-quorate\.default\.svc,[^=]*,db\.example")
@@ -113,6 +125,7 @@ class Chart(unittest.TestCase):
             "replicas=0": "/replicas",
             "replicas=2": "/replicas",
             "config.expect=3": "managed by the chart",
+            "config.rollout-id=a": "managed by the chart",
             "tls.enabled=false": "authentication needs TLS",
             "tls.source=existing": "needs tls.existing.",
             "etcdListeners.a=7401": "is taken",

@@ -142,8 +142,9 @@ struct HealthArgs {
     /// Check that the node is ready and has caught up since its start, so the next one may stop
     #[arg(long, conflicts_with_all = ["ready", "live"])]
     caught_up: bool,
-    /// Check that the node can serve what other nodes can, so a load balancer may use it
-    #[arg(long, conflicts_with_all = ["ready", "live", "caught_up"])]
+    /// Check that the node can serve what other nodes can, so a load balancer may use it. With
+    /// --caught-up, this is the readiness probe of the Helm chart
+    #[arg(long, conflicts_with_all = ["ready", "live"])]
     serving: bool,
     /// Client address of the node [default: the listen setting from the environment or --config]
     #[arg(long, value_name = "HOST:PORT", alias = "endpoints")]
@@ -294,6 +295,7 @@ fn show(args: ConfigArgs) -> Result<u8, Fatal> {
 fn health(args: HealthArgs) -> Result<u8, Fatal> {
     let kind = match args {
         HealthArgs { live: true, .. } => ProbeKind::Live,
+        HealthArgs { caught_up: true, serving: true, .. } => ProbeKind::CaughtUpAndServing,
         HealthArgs { caught_up: true, .. } => ProbeKind::CaughtUp,
         HealthArgs { serving: true, .. } => ProbeKind::Serving,
         _ => ProbeKind::Ready,

@@ -11,7 +11,8 @@ use tonic_health::pb::health_client::HealthClient;
 use quorate_config::HostPort;
 use quorate_proto::escape;
 use quorate_proto::health::{
-    CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE, REASON_HEADER, SERVING_SERVICE,
+    CAUGHT_UP_AND_SERVING_SERVICE, CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE, REASON_HEADER,
+    SERVING_SERVICE,
 };
 
 /// The kind of health check.
@@ -25,6 +26,8 @@ pub enum ProbeKind {
     CaughtUp,
     /// The node can serve what other nodes can.
     Serving,
+    /// The node may get traffic, and a rollout may stop the next node.
+    CaughtUpAndServing,
 }
 
 impl ProbeKind {
@@ -34,6 +37,7 @@ impl ProbeKind {
             Self::Live => LIVE_SERVICE,
             Self::CaughtUp => CAUGHT_UP_SERVICE,
             Self::Serving => SERVING_SERVICE,
+            Self::CaughtUpAndServing => CAUGHT_UP_AND_SERVING_SERVICE,
         }
     }
 
@@ -43,6 +47,7 @@ impl ProbeKind {
             Self::Live => "live",
             Self::CaughtUp => "caught up",
             Self::Serving => "serving",
+            Self::CaughtUpAndServing => "caught up and serving",
         }
     }
 
@@ -51,7 +56,7 @@ impl ProbeKind {
         match self {
             Self::Ready | Self::Live => None,
             Self::CaughtUp => Some("0.2.0"),
-            Self::Serving => Some("0.3.0"),
+            Self::Serving | Self::CaughtUpAndServing => Some("0.3.0"),
         }
     }
 }

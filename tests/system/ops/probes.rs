@@ -4,6 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_harness::links::Link;
+use quorate_proto::v1::GetMapRequest;
+use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_testkit::http;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::ports::lease;
@@ -12,11 +14,18 @@ use quorate_tests::{
 };
 use tokio::task::block_in_place;
 
+/// The readiness probe of the Helm chart.
+const BOTH: &str = "--caught-up --serving";
+const BOTH_PATH: &str = "/caughtupz?serving=true";
+
 /// Waits until `kvnode health` exits with `code` and prints `words`.
-pub fn probe_says(cluster: &Cluster, id: u64, flag: &str, code: i32, words: &str) {
+pub fn probe_says(cluster: &Cluster, id: u64, flags: &str, code: i32, words: &str) {
     let probe = || {
         let mut command = Command::new(binaries::path("kvnode"));
-        let output = command.args(["health", flag, "--endpoint", &cluster.endpoint(id)]).output();
+        let output = command
+            .args(["health", "--endpoint", &cluster.endpoint(id)])
+            .args(flags.split(' '))
+            .output();
         let output = output.expect("kvnode starts");
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         eprint!("{text}");
@@ -100,7 +109,45 @@ async fn a_node_serves_with_one_cut_link_and_not_without_any() {
         assert_eq!((statuses(), on_http_port()), ([200, 200, 503], 503), "{links:?}");
         assert_eq!(cluster.metric(3, "quorate_serving"), 0.0);
         assert_eq!(["/livez", "/readyz", "/caughtupz"].map(|it| cluster.page(3, it).0), [200; 3]);
+        assert_eq!(cluster.page(3, BOTH_PATH).0, 503);
+        cluster.links().set_all(&[(2, 3), (3, 2)], Link::Open);
+        if links.contains(&(3, 1)) {
+            // It could serve, but not stand in for n2.
+            probe_says(&cluster, 3, BOTH, 1, "cannot reach n1");
+        }
         cluster.reconnect(3);
+        probe_says(&cluster, 3, BOTH, 0, "caught up and serving");
         all_serve();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_shard_without_a_majority_holds_back_a_rollout_but_not_a_restart() {
+    let mut cluster = Cluster::prepare(ClusterOptions::of(5, 5, &[]));
+    cluster.set_env(1, "QUORATE_ROLLOUT_ID", "first");
+    cluster.start_all().await;
+    probe_says(&cluster, 1, BOTH, 0, "caught up and serving");
+    let map = ClusterClient::new(cluster.channel(1)).get_map(GetMapRequest::default()).await;
+    let shards = map.unwrap().into_inner().map.unwrap().shards;
+    let replicas = &shards.iter().find(|it| it.has_voter_on(1)).unwrap().replicas;
+    let others: Vec<_> = replicas.iter().map(|it| it.node_id).filter(|it| *it != 1).collect();
+    cluster.kill_together(&others);
+
+    cluster.kill(1);
+    cluster.start_node(1);
+    probe_says(&cluster, 1, BOTH, 0, "caught up and serving");
+    assert_eq!([BOTH_PATH, "/caughtupz"].map(|it| cluster.page(1, it).0), [200, 503]);
+
+    cluster.kill(1);
+    cluster.set_env(1, "QUORATE_ROLLOUT_ID", "second");
+    cluster.start_node(1);
+    probe_says(&cluster, 1, BOTH, 1, "too many of its voters are down");
+    assert_eq!([BOTH_PATH, "/servingz"].map(|it| cluster.page(1, it).0), [503, 200]);
+
+    // A stopped cluster starts, also in the middle of a rollout.
+    let running: Vec<_> = (1..=5).filter(|it| !others.contains(it)).collect();
+    cluster.kill_together(&running);
+    cluster.start_all().await;
+    (1..=5).for_each(|id| probe_says(&cluster, id, BOTH, 0, "caught up and serving"));
 }

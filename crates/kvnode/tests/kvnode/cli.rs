@@ -71,6 +71,7 @@ join - default: none
 discover - default: none
 expect 0 default
 auto-replace false default
+rollout-id - default: none
 secret-file - default: none
 accept-secret-file - default: none
 shards 16 node.toml:1

@@ -174,6 +174,10 @@ macros::settings! {
         /// under the checks of `kvctl node replace`
         AutoReplace "auto-replace" auto_replace: bool = false;
 
+        /// A name that changes with each rollout, which makes `kvnode health --caught-up --serving`
+        /// wait for groups without a majority too [default: none]
+        RolloutId "rollout-id" rollout_id: String => (String::new(), "none");
+
         /// File with the secret that authenticates nodes to each other, created by `kvnode secret`
         /// [default: peers are not authenticated; a single node generates its own]
         SecretFile "secret-file" secret_file: Option<FilePath> => (None, "none");

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use quorate_proto::health::{CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE, SERVING_SERVICE};
+use quorate_proto::health::{
+    CAUGHT_UP_AND_SERVING_SERVICE, CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE, SERVING_SERVICE,
+};
 use quorate_proto::v1::{DiskStatus, NodePhase, PeerStatus};
 use quorate_router::lifecycle::Lifecycle;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
@@ -32,6 +34,7 @@ pub struct Health {
     disk: Arc<ArcSwap<Option<DiskStatus>>>,
     warnings: Arc<ArcSwap<Vec<String>>>,
     caught_up: Arc<ArcSwap<Result<(), String>>>,
+    current: Arc<ArcSwap<Result<(), String>>>,
     reach: watch::Sender<Result<(), String>>,
     reporter: HealthReporter,
 }
@@ -48,6 +51,7 @@ impl Health {
             disk: Arc::default(),
             warnings: Arc::default(),
             caught_up: Arc::new(ArcSwap::from_pointee(Err("waiting for its groups".into()))),
+            current: Arc::new(ArcSwap::from_pointee(Err("waiting for its groups".into()))),
             reach: watch::Sender::new(Err("waiting for its peers".into())),
             reporter: HealthReporter::new(),
         }
@@ -164,13 +168,34 @@ impl Health {
         }
     }
 
+    /// Follows [`Self::set_reach`].
+    #[must_use]
+    pub fn watch_reach(&self) -> watch::Receiver<Result<(), String>> {
+        self.reach.subscribe()
+    }
+
+    /// Records what [`Self::check_caught_up_and_serving`] waits for besides serving.
+    pub fn set_current(&self, result: Result<(), String>) {
+        self.current.store(Arc::new(result));
+    }
+
+    /// Checks that the node serves, and has caught up since it started or was last cut off. Groups
+    /// without a majority count only during a rollout.
+    ///
+    /// # Errors
+    /// What it is waiting for.
+    pub fn check_caught_up_and_serving(&self) -> Result<(), String> {
+        self.check_serving().and_then(|()| Result::clone(&self.current.load()))
+    }
+
     /// Runs the check of each name in the gRPC health service.
-    pub fn checks(&self) -> [(&'static str, Result<(), String>); 4] {
+    pub fn checks(&self) -> [(&'static str, Result<(), String>); 5] {
         [
             (READY_SERVICE, self.check_ready()),
             (LIVE_SERVICE, self.check_live()),
             (CAUGHT_UP_SERVICE, self.check_caught_up()),
             (SERVING_SERVICE, self.check_serving()),
+            (CAUGHT_UP_AND_SERVING_SERVICE, self.check_caught_up_and_serving()),
         ]
     }
 
@@ -182,7 +207,7 @@ impl Health {
 
     /// Registers the checks with the gRPC health service, and keeps them current from now on.
     pub async fn start_reporting(self) {
-        let mut reported = [None; 4];
+        let mut reported = [None; 5];
         self.report_changes(&mut reported).await;
         tokio::spawn(async move {
             loop {

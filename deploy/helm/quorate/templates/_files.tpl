@@ -37,7 +37,7 @@
   {{- $listener := printf "%s:%d=%s" $any (int $port) $keyspace -}}
   {{- $_ := set $own "etcd-listen" (append (dig "etcd-listen" list $own) $listener) -}}
 {{- end -}}
-{{- $reserved := splitList " " "data-dir name node-id expect join initial-cluster advertise advertise-client etcd-listen" -}}
+{{- $reserved := splitList " " "data-dir name rollout-id node-id expect join initial-cluster advertise advertise-client etcd-listen" -}}
 {{- range $key, $value := .Values.config -}}
   {{- if or (hasKey $own $key) (has $key $reserved) -}}
     {{- fail (printf "config.%s is managed by the chart" $key) -}}

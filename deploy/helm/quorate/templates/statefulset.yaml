@@ -70,6 +70,9 @@ spec:
             - name: QUORATE_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            - name: QUORATE_ROLLOUT_ID
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['controller-revision-hash']"}
             - name: QUORATE_ADVERTISE
               value: $(QUORATE_NAME).{{ include "quorate.peersHost" . }}:7501
             - name: QUORATE_ADVERTISE_CLIENT
@@ -97,9 +100,10 @@ spec:
             {{- range .Values.etcdListeners }}
             - {name: etcd-{{ . }}, containerPort: {{ . }}}
             {{- end }}
-          # A rollout stops the next pod as soon as this passes, so /readyz would not be enough.
+          # A rollout stops the next pod as soon as this passes, so /servingz would not be enough.
+          # Images before 0.3.0 ignore the parameter.
           readinessProbe:
-            httpGet: {path: /caughtupz, port: metrics, scheme: {{ $scheme }}}
+            httpGet: {path: "/caughtupz?serving=true", port: metrics, scheme: {{ $scheme }}}
             periodSeconds: 2
             timeoutSeconds: 4
           livenessProbe:

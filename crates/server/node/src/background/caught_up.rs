@@ -1,6 +1,7 @@
 //! Decides when a node that has started can stand in for the next one that stops.
 //!
-//! The result is final. Otherwise one lost quorum would take every node out of its load balancer.
+//! For the caught-up probe, the result is final. The probe that also covers serving starts over
+//! after the node was cut off, and skips groups without a majority unless a rollout waits for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,6 +29,8 @@ const CONCURRENCY: usize = 64;
 
 /// The node record that is 1 from a join until the node has first caught up, and then 0.
 const JOINING_RECORD: &str = "joining";
+/// The node record with the `--rollout-id` under which the node last caught up.
+const ROLLOUT_RECORD: &str = "rollout";
 
 /// Records a join, which must precede storing the first map. Only a joining node waits for new
 /// copies: otherwise a restart of all nodes during a long repair would leave none in service.
@@ -38,7 +41,20 @@ pub fn record_join(records: &NodeRecords, joined_epoch: u64) -> Result<(), Stora
     Ok(())
 }
 
-/// Reports what the node lacks to `health`, until it lacks nothing.
+/// Why the node has not caught up.
+struct Lack {
+    why: String,
+    /// Whether it waits only for groups that have lost their majority.
+    is_only_majorities: bool,
+}
+
+impl From<String> for Lack {
+    fn from(why: String) -> Self {
+        Self { why, is_only_majorities: false }
+    }
+}
+
+/// Reports what the node lacks to `health`, until the node stops.
 pub async fn run(
     node_ctx: Arc<NodeContext>,
     transport: Transport,
@@ -46,42 +62,69 @@ pub async fn run(
     records: Arc<NodeRecords>,
     joined_epoch: u64,
 ) {
-    let is_joining = matches!(records.get(JOINING_RECORD), Ok(Some(mark)) if mark == [1]);
-    let (started, mut current) = (Instant::now(), BTreeSet::new());
+    let mut is_joining = matches!(records.get(JOINING_RECORD), Ok(Some(mark)) if mark == [1]);
+    let rollout = node_ctx.config.rollout_id.as_bytes();
+    let mut is_rolling_out =
+        !records.get(ROLLOUT_RECORD).is_ok_and(|it| it.unwrap_or_default() == rollout);
+    let (mut started, mut current) = (Instant::now(), BTreeSet::new());
+    let (mut reach, mut has_caught_up) = (health.watch_reach(), false);
     loop {
         sleep((started.elapsed() / 10).clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX)).await;
         if health.check_ready().is_err() {
             continue;
         }
+        let reached = reach.borrow().clone();
         // The node may have gained groups while it was down. Without the meta group it has not.
         node_ctx.map_sync.sync(&node_ctx, started).await;
         let mut result = check_rebuilt(&node_ctx);
         if is_joining {
             result = result.and_then(|()| check_copied(&node_ctx, joined_epoch));
         }
-        if result.is_ok() {
-            result = check(&node_ctx, &transport, &mut current).await;
+        let result = match result {
+            Ok(()) => check(&node_ctx, &transport, &mut current).await,
+            Err(why) => Err(why.into()),
+        };
+        // The next node that a rollout stops could cost further groups their majority.
+        let is_excused = !is_rolling_out && result.as_ref().is_err_and(|it| it.is_only_majorities);
+        let result = result.map_err(|it| it.why);
+        if result.is_ok() && std::mem::take(&mut is_rolling_out) {
+            store(records.clone(), ROLLOUT_RECORD, rollout.to_vec()).await;
         }
-        health.set_caught_up(result.clone());
-        if result.is_ok() {
-            break;
+        health.set_current(reached.clone().and(if is_excused { Ok(()) } else { result.clone() }));
+        if !has_caught_up {
+            health.set_caught_up(result.clone());
+        }
+        if result.is_ok() && !std::mem::replace(&mut has_caught_up, true) {
+            tracing::info!("node: caught up");
+            if std::mem::take(&mut is_joining) {
+                store(records.clone(), JOINING_RECORD, vec![0]).await;
+            }
+        }
+        if reached.is_err() {
+            current.clear();
+        } else if result.is_ok() {
+            // `health` keeps the sender.
+            let _ = reach.wait_for(Result::is_err).await;
+            health.set_current(Err("catching up after it was cut off".to_owned()));
+            (started, current) = (Instant::now(), BTreeSet::new());
         }
     }
-    tracing::info!("node: caught up");
-    if is_joining
-        && let Ok(Err(error)) = spawn_blocking(move || records.put(JOINING_RECORD, &[0])).await
-    {
+}
+
+async fn store(records: Arc<NodeRecords>, name: &'static str, value: Vec<u8>) {
+    if let Ok(Err(error)) = spawn_blocking(move || records.put(name, &value)).await {
         exit_on_storage_error(&error);
     }
 }
 
-/// `current` has the groups that have been found current since the start.
+/// `current` has the groups that have already been found current.
 async fn check(
     node_ctx: &NodeContext,
     transport: &Transport,
     current: &mut BTreeSet<u64>,
-) -> Result<(), String> {
-    let groups = voting_groups(node_ctx).ok_or("the cluster map is not known yet")?;
+) -> Result<(), Lack> {
+    let groups =
+        voting_groups(node_ctx).ok_or_else(|| "the cluster map is not known yet".to_owned())?;
     let others = groups.values().flatten().filter(|node| !node_ctx.members.is_down(**node));
     check_links(&others.copied().collect(), &transport.peers())?;
 
@@ -91,8 +134,13 @@ async fn check(
         stream::iter(unknown).map(ask).buffer_unordered(CONCURRENCY).collect().await;
     current.extend(found.into_iter().flatten());
 
-    let mut behind = groups.keys().filter(|group| !current.contains(group));
-    let Some(&first) = behind.next() else { return Ok(()) };
+    let lacks_majority = |voters: &[NodeId]| {
+        voters.iter().filter(|it| node_ctx.members.is_down(**it)).count() * 2 >= voters.len()
+    };
+    let behind = groups.iter().filter(|(group, _)| !current.contains(group));
+    let behind: Vec<_> = behind.map(|(group, voters)| (lacks_majority(voters), *group)).collect();
+    // Groups that have a majority sort first.
+    let Some(&(is_only_majorities, first)) = behind.iter().min() else { return Ok(()) };
     let name = if first == 0 { "the meta group".to_owned() } else { format!("shard {first}") };
     let cause = match node_ctx.engine.shards().get(GroupId(first)) {
         Some(shard) if shard.is_damaged() => "has a damaged replica here",
@@ -100,11 +148,10 @@ async fn check(
         Some(_) => "is behind its leader",
         None => "has no open replica here",
     };
-    Err(format!(
-        "{} of {} groups are not current; {name} {cause}",
-        behind.count() + 1,
-        groups.len()
-    ))
+    let note = if is_only_majorities { ", and too many of its voters are down" } else { "" };
+    let (behind, all) = (behind.len(), groups.len());
+    let why = format!("{behind} of {all} groups are not current; {name} {cause}{note}");
+    Err(Lack { why, is_only_majorities })
 }
 
 /// Returns the groups in which this node votes, with all their voters.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -55,6 +55,14 @@ pub trait HealthSource: Send + Sync + 'static {
     fn serving(&self) -> Result<(), String> {
         self.ready()
     }
+
+    /// Checks that the node may get traffic, and that a rollout may stop the next node.
+    ///
+    /// # Errors
+    /// What the node is waiting for.
+    fn caught_up_and_serving(&self) -> Result<(), String> {
+        self.serving().and_then(|()| self.caught_up())
+    }
 }
 
 impl HealthSource for Health {
@@ -72,6 +80,10 @@ impl HealthSource for Health {
 
     fn serving(&self) -> Result<(), String> {
         self.check_serving()
+    }
+
+    fn caught_up_and_serving(&self) -> Result<(), String> {
+        self.check_caught_up_and_serving()
     }
 }
 
@@ -181,8 +193,14 @@ async fn ready(State(state): State<Arc<HttpState>>) -> Response {
     probe_response(state.health.ready())
 }
 
-async fn caught_up(State(state): State<Arc<HttpState>>) -> Response {
-    probe_response(state.health.caught_up())
+/// Older nodes ignore the parameter, so one chart can run the images of both.
+async fn caught_up(State(state): State<Arc<HttpState>>, uri: Uri) -> Response {
+    probe_response(
+        match uri.query().unwrap_or_default().split('&').any(|it| it == "serving=true") {
+            true => state.health.caught_up_and_serving(),
+            false => state.health.caught_up(),
+        },
+    )
 }
 
 async fn serving(State(state): State<Arc<HttpState>>) -> Response {
