@@ -4,8 +4,10 @@
 //! thread only freezes and finishes checkpoints; [`super::checkpointer`] writes them.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::{Context, Wake, Waker};
 use std::time::{Duration, Instant};
 
 use fnv::FnvHashMap;
@@ -32,9 +34,6 @@ use crate::panic_guard::guarded;
 use crate::replica::group::CommittedEntry;
 use crate::replica::snapshots::StagedSnapshots;
 use crate::request::{ProposalOutcome, respond_all};
-
-/// How often a thread that is blocked on the delta budget checks it again.
-const RESUME_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Batched responses older than this are sent before the next entry is applied, since applying may
 /// read from disk.
@@ -96,6 +95,8 @@ pub(crate) enum ApplyInput {
     },
     /// Pin the last checkpoint to send it as a snapshot.
     Pin { group: GroupId, reply: oneshot::Sender<Result<SnapshotSource, StorageError>> },
+    /// Memory was released, so parked inputs may fit in the delta budget.
+    Resume,
     /// Exit after handling the earlier inputs.
     Stop,
 }
@@ -116,6 +117,12 @@ impl Weighted for ApplyInput {
     fn weight(&self) -> usize {
         // The queue needs no limit: the core submits at most `max_committed_bytes` per group.
         1
+    }
+}
+
+impl Wake for Inbox<ApplyInput> {
+    fn wake(self: Arc<Self>) {
+        self.complete(ApplyInput::Resume);
     }
 }
 
@@ -191,10 +198,7 @@ impl ApplyThread {
         // because the checkpoint that frees memory needs this thread.
         let mut parked: VecDeque<ApplyInput> = VecDeque::new();
         loop {
-            let waits_for_budget = !parked.is_empty();
-            let timeout =
-                if waits_for_budget { RESUME_INTERVAL } else { Duration::from_secs(3600) };
-            self.inbox.drain(&mut inputs, timeout);
+            self.receive(&mut inputs, !parked.is_empty());
             let mut stop = false;
             for input in inputs.drain(..) {
                 match input {
@@ -216,6 +220,17 @@ impl ApplyThread {
                 return;
             }
         }
+    }
+
+    /// Blocks until there are inputs or, if it `needs_memory`, until some is released.
+    fn receive(&self, inputs: &mut Vec<ApplyInput>, needs_memory: bool) {
+        let mut released = pin!(self.budget.released());
+        let can_resume = needs_memory && {
+            let waker = Waker::from(self.inbox.clone());
+            released.as_mut().poll(&mut Context::from_waker(&waker)).is_ready()
+                || self.budget.level() < DeltaLevel::Double
+        };
+        self.inbox.drain(inputs, Duration::from_secs(if can_resume { 0 } else { 3600 }));
     }
 
     fn handle(&mut self, input: ApplyInput) {
@@ -258,6 +273,7 @@ impl ApplyThread {
                     let _ = reply.send(applier.store.pin_snapshot());
                 }
             }
+            ApplyInput::Resume => {}
             ApplyInput::Stop => unreachable!("the thread ends before it handles a stop"),
         }
     }
