@@ -323,6 +323,11 @@ impl Engine {
         })
     }
 
+    /// Resolves when a proposal that is refused after this call can be repeated.
+    pub fn queue_drained(&self, group: GroupId) -> impl Future<Output = ()> {
+        self.event_loop(group).drained()
+    }
+
     /// Proposes a command even if the queue is full. It is for commands that release resources, and
     /// the caller must limit how many it has in flight.
     pub fn propose_exempt(&self, proposal: Proposal) {

@@ -39,7 +39,7 @@ use crate::outcome::retry_after;
 use crate::pinned_leaders::PinnedLeaders;
 use crate::response_budget::ResponseBudget;
 use crate::shares::Slots;
-use crate::throttle::{POLL_INTERVAL, WriteRoom};
+use crate::throttle::{WAIT_MIN, WriteRoom};
 use crate::validate::RequestRules;
 
 /// The shared state of a node that has opened its storage.
@@ -219,7 +219,7 @@ impl NodeContext {
     /// Records a wait for capacity that began at `started`, unless it was negligible.
     pub(crate) fn record_throttled(&self, started: Instant) {
         let waited = started.elapsed();
-        if waited >= POLL_INTERVAL {
+        if waited >= WAIT_MIN {
             self.metrics.calls.throttled_seconds.observe_duration(waited);
             *self.admission.throttle.last_wait.lock() = Some(started + waited);
         }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_raft::{SMALL_BYTES, limit_for};
 use quorate_storage::DeltaBudget;
-use tokio::sync::{Mutex as Turn, Semaphore};
+use tokio::sync::{Mutex as Turn, Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::metrics::ShedReason;
@@ -37,8 +37,8 @@ const RATE_MIN: f64 = 1.0 / 64.0;
 const RATE_STEEP: f64 = 1.0 / 4.0;
 /// Unused rate is saved for this many seconds, which covers the resolution of timers.
 const BURST_SECONDS: f64 = 0.01;
-/// How often the first waiter of a queue tries again.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The shortest wait for the pace, which is the resolution of timers.
+pub(crate) const WAIT_MIN: Duration = Duration::from_millis(1);
 
 /// The queues of a node. Its arrays are indexed by whether a write is large.
 #[derive(Debug, Default)]
@@ -49,6 +49,8 @@ pub(crate) struct Throttle {
     paces: [Mutex<Pace>; 2],
     /// The bytes of large writes that have passed and are not yet applied.
     ahead: AtomicU64,
+    /// Notified when `ahead` falls.
+    large_write_ended: Notify,
     /// When a write last finished waiting for capacity.
     pub(crate) last_wait: Mutex<Option<Instant>>,
 }
@@ -111,7 +113,7 @@ impl WriteRoom<'_> {
         let permits = self.shard.window.try_acquire_many(self.permits());
         self.has_window = permits.map(|it| it.forget()).is_ok();
         // Waiters use up the saved rate, so they go first whenever the pace is what holds them.
-        self.has_window && self.try_delta(budget, BURST_SECONDS / 2.0)
+        self.has_window && self.try_delta(budget, BURST_SECONDS / 2.0).is_ok()
     }
 
     /// Waits for the room, and returns what was lacking if that takes past `until`.
@@ -142,28 +144,35 @@ impl WriteRoom<'_> {
         let class = usize::from(self.is_large());
         let _first_of_shard = shard.turns[class].lock().await;
         let _first = throttle.turns[class].lock().await;
-        while !self.try_delta(budget, 0.0) {
-            sleep(POLL_INTERVAL).await;
+        loop {
+            let (released, ended) = (budget.released(), throttle.large_write_ended.notified());
+            let Err(due_in) = self.try_delta(budget, 0.0) else { return };
+            tokio::select! {
+                () = released => {}
+                () = ended => {}
+                () = sleep(due_in.unwrap_or_default()), if due_in.is_some() => {}
+            }
         }
     }
 
-    /// Takes room in the delta, if the pace has saved `saved` seconds.
-    fn try_delta(&mut self, budget: &DeltaBudget, saved: f64) -> bool {
+    /// Takes room in the delta, if the pace has saved `saved` seconds. Otherwise returns when the
+    /// pace allows the next write, or `None` if the delta is full.
+    fn try_delta(&mut self, budget: &DeltaBudget, saved: f64) -> Result<(), Option<Duration>> {
         let Throttle { paces, ahead, .. } = self.throttle;
         if !budget.has_room(self.bytes, ahead.load(Ordering::Relaxed)) {
-            return false;
+            return Err(None);
         }
         if let Some(rate) = paced_rate(budget.used(), budget.limit(), self.bytes) {
             let mut pace = paces[usize::from(self.is_large())].lock();
             if !pace.take(self.bytes + OVERHEAD_BYTES, rate, saved, Instant::now()) {
-                return false;
+                return Err(Some(pace.due_in(rate)));
             }
         }
         if self.is_large() {
             ahead.fetch_add(self.bytes, Ordering::Relaxed);
             self.is_ahead = true;
         }
-        true
+        Ok(())
     }
 }
 
@@ -171,6 +180,7 @@ impl Drop for WriteRoom<'_> {
     fn drop(&mut self) {
         if self.is_ahead {
             self.throttle.ahead.fetch_sub(self.bytes, Ordering::Relaxed);
+            self.throttle.large_write_ended.notify_waiters();
         }
         if self.has_window {
             self.shard.window.add_permits(self.permits() as usize);
@@ -207,6 +217,11 @@ impl Pace {
             self.balance -= bytes as f64;
         }
         is_due
+    }
+
+    /// How long the debt lasts at this rate.
+    fn due_in(&self, rate: f64) -> Duration {
+        Duration::try_from_secs_f64(-self.balance / rate).unwrap_or_default().max(WAIT_MIN)
     }
 }
 
@@ -250,6 +265,26 @@ mod tests {
             }
         }
         assert!((LIMIT / 16 * 15..LIMIT).contains(&used), "{used}");
+    }
+
+    #[test]
+    fn a_paced_write_is_due_when_the_previous_one_is_paid_for() {
+        let (now, mut pace) = (Instant::now(), Pace::default());
+        assert!(pace.take(510, 1_000.0, 0.0, now) && !pace.take(1, 1_000.0, 0.0, now));
+        assert_eq!(pace.due_in(1_000.0), Duration::from_millis(500));
+        assert!(pace.take(1, 1_000.0, 0.0, now + Duration::from_millis(500)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_gets_the_memory_of_another_without_delay() {
+        let (throttle, budget) = (Throttle::default(), DeltaBudget::new(1 << 20));
+        let until = Instant::now() + Duration::from_secs(1);
+        let [mut first, mut second] = [1, 2].map(|shard| throttle.enter(shard, 1 << 20));
+        assert_eq!(first.take(&budget, until).await, Ok(()));
+        let mut waiting = Box::pin(second.take(&budget, until));
+        assert_eq!(waiting.as_mut().now_or_never(), None);
+        drop(first);
+        assert_eq!(waiting.now_or_never(), Some(Ok(())));
     }
 
     #[tokio::test(start_paused = true)]

@@ -246,6 +246,11 @@ impl Combiner {
         self.inbox.bytes()
     }
 
+    /// See [`Inbox::drained`].
+    pub(crate) fn drained(&self) -> impl Future<Output = ()> {
+        self.inbox.drained()
+    }
+
     /// Waits until [`Self::has_room`].
     pub(crate) async fn wait_for_capacity(&self) {
         self.inbox.wait_for_capacity().await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use quorate_raft::QuotaUsage;
 use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
 
 /// An item with a size that counts towards a queue's limit.
 pub(crate) trait Weighted {
@@ -25,7 +26,7 @@ pub(crate) struct Inbox<T> {
     bound: usize,
     queue: Mutex<Queue<T>>,
     filled: Condvar,
-    /// Notified when a full queue is drained.
+    /// Notified when a queue that is full, or has refused an offer, is drained.
     drained: Notify,
     /// Whether pushing an input wakes the consumer.
     wakes_on_push: bool,
@@ -35,6 +36,8 @@ pub(crate) struct Inbox<T> {
 struct Queue<T> {
     items: Vec<T>,
     usage: QuotaUsage,
+    /// Since the last drain. A large offer is refused before the queue is full.
+    has_refused: bool,
     closed: bool,
     receiver_waits: bool,
 }
@@ -62,6 +65,7 @@ impl<T: Weighted> Inbox<T> {
         let queue = Queue {
             items: Vec::new(),
             usage: QuotaUsage::default(),
+            has_refused: false,
             closed: false,
             receiver_waits: false,
         };
@@ -104,6 +108,7 @@ impl<T: Weighted> Inbox<T> {
             return Err(OfferError::Closed(item));
         }
         if !queue.usage.has_room(weight as u64, bound as u64) {
+            queue.has_refused = true;
             return Err(OfferError::Full(item));
         }
         self.push(&mut queue, item, weight);
@@ -128,6 +133,11 @@ impl<T: Weighted> Inbox<T> {
             }
             drained.await;
         }
+    }
+
+    /// Resolves when an offer that is refused after this call can be repeated.
+    pub fn drained(&self) -> Notified<'_> {
+        self.drained.notified()
     }
 
     /// Queues a completion regardless of the limit. It is dropped if the queue is closed.
@@ -200,7 +210,8 @@ impl<T: Weighted> Inbox<T> {
             );
             queue.receiver_waits = false;
         }
-        let was_full = queue.bytes() >= self.offer_bound();
+        let was_full =
+            std::mem::take(&mut queue.has_refused) || queue.bytes() >= self.offer_bound();
         queue.usage = QuotaUsage::default();
         if into.is_empty() {
             std::mem::swap(into, &mut queue.items);
@@ -241,6 +252,17 @@ mod tests {
         fn weight(&self) -> usize {
             self.0
         }
+    }
+
+    #[test]
+    fn a_refused_large_offer_learns_of_the_next_drain() {
+        let large = SMALL_BYTES as usize + 1;
+        let inbox = Inbox::new(16 * large);
+        let mut drained = std::pin::pin!(inbox.drained());
+        while inbox.offer(Item(large)).is_ok() {}
+        assert!(inbox.has_room() && !drained.as_mut().enable());
+        inbox.drain(&mut Vec::new(), Duration::ZERO);
+        assert!(drained.enable());
     }
 
     #[test]

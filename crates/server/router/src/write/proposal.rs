@@ -10,14 +10,13 @@ use quorate_proto::v1::{AckLevel, Failure, Outcome, ReadLevel, Reason, Receipt};
 use quorate_raft::{LogId, NodeId};
 use quorate_state_machine::{CommandResponse, LogTime, OperationResult, WriteKey, WriteResult};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
 use crate::context::RequestContext;
 use crate::metrics::ShedReason;
 use crate::node_context::{NodeContext, duration};
 use crate::outcome::retry_after;
-use crate::throttle::POLL_INTERVAL;
 
 /// The result of [`propose_local`].
 pub(super) type Proposed = Result<Option<(Receipt, CommandResponse)>, Failure>;
@@ -84,13 +83,13 @@ async fn wait_for_queue(
 ) -> Result<(), Failure> {
     let started = Instant::now();
     let result = loop {
-        if Instant::now() >= until {
-            break Err(node_ctx.out_of_time(ShedReason::Proposals));
-        }
-        sleep(POLL_INTERVAL).await;
+        let drained = node_ctx.engine.queue_drained(proposal.group);
         match node_ctx.engine.propose(*proposal) {
             Ok(()) => break Ok(()),
             Err(refused) => proposal = refused,
+        }
+        if timeout_at(until, drained).await.is_err() || Instant::now() >= until {
+            break Err(node_ctx.out_of_time(ShedReason::Proposals));
         }
     };
     node_ctx.record_throttled(started);
