@@ -6,7 +6,6 @@
 
 use std::iter;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -24,7 +23,7 @@ use quorate_router::response_budget::ResponseReservation;
 use quorate_router::shares::User;
 use quorate_service::direct::PREFIX_BYTES;
 use quorate_state_machine::etcd::Deferred;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout_at};
 
 use crate::keyspace::Call;
 use crate::outline::{Outline, Part, Parts};
@@ -33,8 +32,6 @@ use crate::shards::{EtcdShards, FRAME_BYTES};
 /// What the keys of responses leave of the budget, so that frames can always proceed. It is also
 /// the most that a frame waits for.
 const HEADROOM_BYTES: usize = 1 << 20;
-/// The longest pause between two attempts to reserve memory.
-const PAUSE_MAX: Duration = Duration::from_millis(32);
 
 /// Where the remainder of a response comes from.
 pub(crate) struct Source {
@@ -79,7 +76,7 @@ impl Source {
 
     /// Reserves memory for the keys of a response, for as long as it is being sent.
     pub fn hold(&self, bytes: usize) -> Option<ResponseReservation> {
-        self.reserve(bytes).filter(|_| self.reserve(HEADROOM_BYTES).is_some())
+        self.reserve(bytes.saturating_add(HEADROOM_BYTES)).map(without_headroom)
     }
 
     /// Waits until `bytes` can be [held](Self::hold), or half of the budget is free.
@@ -96,7 +93,7 @@ impl Source {
         deadline: Instant,
     ) -> Result<ResponseReservation, Failure> {
         let half = self.node_ctx.config.memory.bodies as usize / 2;
-        self.wait_for(|| self.hold(bytes.min(half)), deadline).await
+        self.wait_for_room(bytes.min(half) + HEADROOM_BYTES, deadline).await.map(without_headroom)
     }
 
     pub async fn wait_for_room(
@@ -104,27 +101,23 @@ impl Source {
         bytes: usize,
         deadline: Instant,
     ) -> Result<ResponseReservation, Failure> {
-        self.wait_for(|| self.reserve(bytes), deadline).await
-    }
-
-    async fn wait_for(
-        &self,
-        reserve: impl Fn() -> Option<ResponseReservation>,
-        deadline: Instant,
-    ) -> Result<ResponseReservation, Failure> {
-        let mut pause = Duration::from_millis(1);
+        let budget = &self.node_ctx.response_budget;
         loop {
-            if let Some(room) = reserve() {
+            let released = budget.released(bytes as u64);
+            if let Some(room) = self.reserve(bytes) {
                 return Ok(room);
             }
-            if Instant::now() + pause >= deadline {
-                self.node_ctx.response_budget.record_rejection();
+            if Instant::now() >= deadline || timeout_at(deadline, released).await.is_err() {
+                budget.record_rejection();
                 return Err(EtcdError::ResponseTooLarge.into());
             }
-            sleep(pause).await;
-            pause = PAUSE_MAX.min(2 * pause);
         }
     }
+}
+
+fn without_headroom(mut room: ResponseReservation) -> ResponseReservation {
+    room.shrink(HEADROOM_BYTES as u64);
+    room
 }
 
 /// The keys of a range that have not been read.

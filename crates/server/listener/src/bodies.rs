@@ -39,6 +39,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hyper::http::{HeaderMap, HeaderValue, Request};
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, Reason};
@@ -48,7 +49,7 @@ use quorate_router::outcome::OutcomeScope;
 use quorate_router::response_budget::ResponseBudget;
 use quorate_router::shares::{Share, Shares, User};
 use quorate_service::middleware::{oversized, undecodable};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -90,6 +91,9 @@ impl BodyTimeouts {
 pub struct BodyBudget {
     limit: u64,
     used: AtomicU64,
+    /// `released` is notified when `used` falls below this, so most releases wake nobody.
+    notify_below: AtomicU64,
+    released: Notify,
     shares: Arc<Shares>,
     /// The bytes beyond the budget: for the windows of streams that wait for the overdraft, and for
     /// the rest of large unary requests.
@@ -118,6 +122,8 @@ impl BodyBudget {
         Self {
             limit,
             used: AtomicU64::new(0),
+            notify_below: AtomicU64::new(0),
+            released: Notify::new(),
             shares: Arc::default(),
             allowance: Arc::new(Semaphore::new(limit as usize)),
             overdraft: Arc::new(Semaphore::new(1)),
@@ -154,7 +160,7 @@ impl BodyBudget {
     fn take(&self, size: u64, bytes: u64) -> bool {
         let limit = limit_for(size, self.limit);
         let fits = |used: u64| used.checked_add(bytes).filter(|after| *after <= limit);
-        let taken = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_ok();
+        let taken = self.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, fits).is_ok();
         if taken {
             self.metrics.body_bytes.inc_by(i64::try_from(bytes).unwrap_or(i64::MAX));
         }
@@ -168,9 +174,13 @@ impl BodyBudget {
     }
 
     fn return_bytes(&self, bytes: u64) {
-        let before = self.used.fetch_sub(bytes, Ordering::Relaxed);
+        let before = self.used.fetch_sub(bytes, Ordering::SeqCst);
         assert!(before >= bytes, "{bytes} bytes of bodies returned of {before} taken");
         self.metrics.body_bytes.dec_by(i64::try_from(bytes).unwrap_or(i64::MAX));
+        if before - bytes < self.notify_below.load(Ordering::SeqCst) {
+            self.notify_below.store(0, Ordering::SeqCst);
+            self.released.notify_waiters();
+        }
     }
 
     /// Counts a rejection and returns its error message.
@@ -202,6 +212,13 @@ impl ResponseBudget for BodyBudget {
 
     fn release(&self, bytes: u64) {
         self.return_bytes(bytes);
+    }
+
+    fn released(&self, bytes: u64) -> BoxFuture<'_, ()> {
+        let released = self.released.notified();
+        let fits_below = (limit_for(bytes, self.limit) + 1).saturating_sub(bytes);
+        self.notify_below.fetch_max(fits_below, Ordering::SeqCst);
+        Box::pin(released)
     }
 }
 
@@ -366,7 +383,20 @@ impl RequestInfo {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
+
+    #[test]
+    fn a_waiter_is_woken_by_the_release_that_makes_room_for_it() {
+        let budget = BodyBudget::new(1_000, 0, &ListenerMetrics::unregistered());
+        assert!(budget.try_reserve(1_000));
+        let mut released = budget.released(100);
+        budget.release(99);
+        assert!((&mut released).now_or_never().is_none());
+        budget.release(1);
+        assert!(released.now_or_never().is_some() && budget.try_reserve(100));
+    }
 
     #[test]
     fn the_stalled_bodies_of_one_user_leave_room_for_another() {

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+
 use crate::shares::{Share, User};
 
 /// The node-wide memory budget for responses that clients have not yet read.
@@ -17,6 +19,9 @@ pub trait ResponseBudget: Send + Sync {
     /// Releases a reservation.
     fn release(&self, bytes: u64);
 
+    /// Resolves at the latest when a release after this call leaves room for `bytes`.
+    fn released(&self, bytes: u64) -> BoxFuture<'_, ()>;
+
     /// Counts a response that was rejected or stripped of its values because it did not fit.
     fn record_rejection(&self);
 }
@@ -25,7 +30,7 @@ pub trait ResponseBudget: Send + Sync {
 pub struct ResponseReservation {
     budget: Arc<dyn ResponseBudget>,
     bytes: u64,
-    _share: Share,
+    share: Share,
 }
 
 impl ResponseReservation {
@@ -38,13 +43,21 @@ impl ResponseReservation {
     /// Like [`Self::take`], within a user's share. For reservations that the user can prolong.
     #[must_use]
     pub fn take_for(budget: &Arc<dyn ResponseBudget>, user: User, bytes: u64) -> Option<Self> {
-        let _share = budget.share(user, bytes)?;
-        budget.try_reserve(bytes).then(|| Self { budget: budget.clone(), bytes, _share })
+        let share = budget.share(user, bytes)?;
+        budget.try_reserve(bytes).then(|| Self { budget: budget.clone(), bytes, share })
+    }
+
+    /// Releases `bytes` of the reservation.
+    pub fn shrink(&mut self, bytes: u64) {
+        self.bytes -= bytes;
+        // The share goes first, because the release wakes those that wait for either.
+        self.share.shrink(bytes);
+        self.budget.release(bytes);
     }
 }
 
 impl Drop for ResponseReservation {
     fn drop(&mut self) {
-        self.budget.release(self.bytes);
+        self.shrink(self.bytes);
     }
 }

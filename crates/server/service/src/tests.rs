@@ -104,6 +104,10 @@ impl ResponseBudget for TestBudget {
         self.used.fetch_sub(bytes, Ordering::SeqCst);
     }
 
+    fn released(&self, _: u64) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::task::yield_now())
+    }
+
     fn record_rejection(&self) {}
 }
 

@@ -219,6 +219,10 @@ mod tests {
 
         fn release(&self, _: u64) {}
 
+        fn released(&self, _: u64) -> futures::future::BoxFuture<'_, ()> {
+            Box::pin(tokio::task::yield_now())
+        }
+
         fn record_rejection(&self) {}
     }
 
