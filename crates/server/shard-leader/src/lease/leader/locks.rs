@@ -1,5 +1,7 @@
 //! Waiting for a lock and taking it, on the leader of its key.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_proto::duration::non_negative;
 use quorate_proto::raft::v1::CommandOperation;
@@ -13,7 +15,8 @@ use quorate_router::Store;
 use quorate_router::context::RequestContext;
 use quorate_router::led::LedShard;
 use quorate_router::write::{WriteCommand, WriteGuards, WriteOutput};
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
 
 use super::waits::{LockState, LockWaits, Subscription};
 use crate::lease::metrics::Counts;
@@ -52,7 +55,7 @@ impl LockCall<'_> {
                 return Ok(found);
             }
             let is_news = |state: &LockState| state.revision == 0 || state.revision != revision;
-            waiter.lock.wait(until, |state| is_news(state) && is_first(state)).await;
+            waiter.wait(until, |state| is_news(state) && is_first(state)).await;
         }
     }
 
@@ -67,7 +70,7 @@ impl LockCall<'_> {
             if revision_of(&found) != known || Instant::now() >= until {
                 return Ok(found);
             }
-            lock.wait(until, |state| state.revision != known).await;
+            lock.wait(until, known).await;
         }
     }
 
@@ -136,17 +139,33 @@ struct Waiter<'a> {
     lock: Subscription,
     lease: u64,
     counts: &'a Counts,
+    wake: Arc<Notify>,
     may_return: bool,
 }
 
 impl<'a> Waiter<'a> {
     fn new(lock: Subscription, lease: u64, counts: &'a Counts) -> Self {
+        let mut wake = Arc::default();
         lock.state.send_if_modified(|state| {
-            state.queue.enter(lease, Instant::now());
+            wake = state.queue.enter(lease, Instant::now());
             false
         });
         counts.lock_waiters.inc();
-        Self { lock, lease, counts, may_return: false }
+        Self { lock, lease, counts, wake, may_return: false }
+    }
+
+    /// Waits until `is_turn` holds, for the end of the leadership, or at most `until`.
+    async fn wait(&self, until: Instant, is_turn: impl Fn(&LockState) -> bool) {
+        let is_over = || {
+            let state = self.lock.state.borrow();
+            state.is_closed || is_turn(&state)
+        };
+        loop {
+            let woken = self.wake.notified();
+            if is_over() || timeout_at(until, woken).await.is_err() {
+                return;
+            }
+        }
     }
 }
 
@@ -154,8 +173,12 @@ impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         self.counts.lock_waiters.dec();
         self.lock.state.send_if_modified(|state| {
-            state.queue.leave(self.lease, self.may_return, Instant::now());
-            state.revision == 0
+            let now = Instant::now();
+            state.queue.leave(self.lease, self.may_return, now);
+            if state.revision == 0 {
+                state.queue.wake_first(now);
+            }
+            false
         });
     }
 }

@@ -1,12 +1,18 @@
 //! The order in which waiters get a lock. It affects only fairness: apply decides who holds it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// How long a waiter keeps its place between two calls.
 pub(super) const LINGER: Duration = Duration::from_millis(500);
+
+/// For this long after a waiter has not returned, a free lock does not wait for absent ones. Under
+/// overload, the first place always belongs to a waiter that has just given up.
+const SKIP_ABSENT_FOR: Duration = Duration::from_secs(10);
 
 /// The leases that wait for one lock.
 #[derive(Default)]
@@ -15,12 +21,14 @@ pub(super) struct Queue {
     numbers: BTreeMap<u64, u64>,
     /// Keyed by a number that grows in order of arrival.
     places: BTreeMap<u64, Place>,
+    skips_absent_until: Option<Instant>,
 }
 
 struct Place {
     lease: u64,
     calls: usize,
     kept_until: Instant,
+    wake: Arc<Notify>,
 }
 
 impl Place {
@@ -30,11 +38,14 @@ impl Place {
 }
 
 impl Queue {
-    /// Adds a call, at its lease's place if it has one.
-    pub fn enter(&mut self, lease: u64, now: Instant) {
+    /// Adds a call, at its lease's place if it has one. Returns what wakes the calls there.
+    pub fn enter(&mut self, lease: u64, now: Instant) -> Arc<Notify> {
         let last = self.places.last_key_value().map_or(0, |(number, _)| *number);
         let number = *self.numbers.entry(lease).or_insert(last + 1);
-        self.places.entry(number).or_insert(Place { lease, calls: 0, kept_until: now }).calls += 1;
+        let new = || Place { lease, calls: 0, kept_until: now, wake: Arc::default() };
+        let place = self.places.entry(number).or_insert_with(new);
+        place.calls += 1;
+        place.wake.clone()
     }
 
     /// Removes a call, and keeps its place for another if it `may_return`.
@@ -51,15 +62,35 @@ impl Queue {
 
     /// Whether nobody is ahead of the lease at the time `at`, if no waiter returns until then.
     pub fn is_first(&self, lease: u64, at: Instant) -> bool {
-        self.places.values().find(|place| place.is_taken(at)).is_none_or(|it| it.lease == lease)
+        self.first(at).is_none_or(|place| place.lease == lease)
+    }
+
+    fn first(&self, at: Instant) -> Option<&Place> {
+        let skips_absent = self.skips_absent_until.is_some_and(|until| at < until);
+        self.places.values().find(|it| if skips_absent { it.calls > 0 } else { it.is_taken(at) })
+    }
+
+    /// Wakes only the calls that may take the lock, so that a long queue does not slow it down.
+    pub fn wake_first(&self, now: Instant) {
+        if let Some(place) = self.first(now) {
+            place.wake.notify_waiters();
+        }
+    }
+
+    pub fn wake_all(&self) {
+        self.places.values().for_each(|place| place.wake.notify_waiters());
     }
 
     /// Drops the places of waiters that have not returned, and returns whether there were any.
     pub fn prune(&mut self, now: Instant) -> bool {
         let before = self.places.len();
         self.places.retain(|_, place| place.is_taken(now));
-        self.numbers.retain(|_, number| self.places.contains_key(number));
-        self.places.len() < before
+        let has_dropped = self.places.len() < before;
+        if has_dropped {
+            self.numbers.retain(|_, number| self.places.contains_key(number));
+            self.skips_absent_until = Some(now + SKIP_ABSENT_FOR);
+        }
+        has_dropped
     }
 
     /// The waiting leases, in order.
@@ -78,7 +109,9 @@ mod tests {
 
     fn queue_of(leases: &[u64]) -> (Queue, Instant) {
         let (mut queue, now) = (Queue::default(), Instant::now());
-        leases.iter().for_each(|lease| queue.enter(*lease, now));
+        for lease in leases {
+            queue.enter(*lease, now);
+        }
         (queue, now)
     }
 
@@ -93,6 +126,40 @@ mod tests {
         assert!(queue.prune(now + LINGER));
         queue.enter(9, now + LINGER);
         assert!(queue.is_first(3, now + LINGER));
+    }
+
+    /// Each step brings five waiters, who give up after a second, and has time for one holder.
+    #[test]
+    fn waiters_that_give_up_do_not_keep_an_overloaded_lock_free() {
+        let ((mut queue, start), mut taken) = (queue_of(&[]), 0);
+        let mut waiting = std::collections::BTreeSet::new();
+        for step in 0..200 {
+            let now = start + Duration::from_millis(100 * step);
+            for lease in 5 * step..5 * (step + 1) {
+                queue.enter(lease, now);
+                waiting.insert(lease);
+                if lease >= 50 && waiting.remove(&(lease - 50)) {
+                    queue.leave(lease - 50, true, now);
+                }
+            }
+            queue.prune(now);
+            if queue.is_first(*waiting.first().unwrap(), now) {
+                queue.leave(waiting.pop_first().unwrap(), false, now);
+                taken += 1;
+            }
+        }
+        assert!(taken >= 195, "{taken}");
+    }
+
+    #[test]
+    fn only_the_first_waiter_is_woken() {
+        let (mut queue, now) = queue_of(&[]);
+        let wakes = [9, 3].map(|lease| queue.enter(lease, now));
+        let mut waits = wakes.each_ref().map(|wake| Box::pin(wake.notified()));
+        queue.wake_first(now);
+        assert_eq!(waits.each_mut().map(|it| it.as_mut().enable()), [true, false]);
+        queue.wake_all();
+        assert!(waits[1].as_mut().enable());
     }
 
     #[test]

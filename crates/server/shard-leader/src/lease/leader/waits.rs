@@ -36,7 +36,7 @@ pub(super) struct LockState {
     pub revision: u64,
     pub queue: Queue,
     /// Whether the monitor has stopped.
-    is_closed: bool,
+    pub is_closed: bool,
 }
 
 #[derive(Default)]
@@ -104,7 +104,12 @@ impl LockWaits {
         waits.locks.retain(|_, lock| {
             lock.send_if_modified(|state| {
                 state.is_closed = is_closed;
-                is_closed || (state.queue.prune(now) && state.revision == 0)
+                if is_closed {
+                    state.queue.wake_all();
+                } else if state.queue.prune(now) && state.revision == 0 {
+                    state.queue.wake_first(now);
+                }
+                is_closed
             });
             !is_closed && (lock.receiver_count() > 0 || !lock.borrow().queue.is_empty())
         });
@@ -129,7 +134,13 @@ impl LockWaits {
 }
 
 fn publish(lock: &watch::Sender<LockState>, revision: u64) -> bool {
-    lock.send_if_modified(|state| std::mem::replace(&mut state.revision, revision) != revision)
+    lock.send_if_modified(|state| {
+        let has_changed = std::mem::replace(&mut state.revision, revision) != revision;
+        if has_changed {
+            state.queue.wake_first(Instant::now());
+        }
+        has_changed
+    })
 }
 
 /// One call's interest in a lock.
@@ -148,8 +159,9 @@ impl Subscription {
         }
     }
 
-    /// Waits for a state, for the end of the leadership, or at most `until`.
-    pub async fn wait(&mut self, until: Instant, is_awaited: impl Fn(&LockState) -> bool) {
-        let _ = timeout_at(until, self.changes.wait_for(|it| it.is_closed || is_awaited(it))).await;
+    /// Waits for a revision other than `known`, for the end of the leadership, or at most `until`.
+    pub async fn wait(&mut self, until: Instant, known: u64) {
+        let changed = self.changes.wait_for(|it| it.is_closed || it.revision != known);
+        let _ = timeout_at(until, changed).await;
     }
 }
