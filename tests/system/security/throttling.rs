@@ -9,6 +9,8 @@ use quorate_client::{Client, ClientConfig};
 use quorate_tests::Cluster;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::failure;
+use tokio::sync::oneshot;
+use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{client_of, owns, start};
@@ -18,6 +20,8 @@ use super::{client_of, owns, start};
 pub struct Flood {
     pub served_per_second: f64,
     pub p99_alone: Duration,
+    /// While the user only sends what its limit allows.
+    pub p99_at_limit: Duration,
     pub p99_beside: Duration,
 }
 
@@ -90,16 +94,20 @@ pub async fn assert_throttled(share: u32, rounds: usize) -> Vec<Flood> {
     floods
 }
 
-/// Sends ten times `share` through `kv`, while `other` measures its latency.
-async fn flood(kv: &KvClient<Channel>, share: u32, other: &Client) -> Flood {
-    let alone = slowest(other).await;
-    let (began, mut calls) = (Instant::now(), tokio::task::JoinSet::new());
-    let mut turns = tokio::time::interval(Duration::from_secs(1) / (10 * share));
-    // A busy machine must not pile up calls in this process, which measures too.
-    let mut ends = Vec::new();
-    let floods = async {
-        loop {
+/// Sends `rate` puts per second. Returns the p99 of `other` meanwhile, and their errors.
+async fn beside_puts(
+    kv: &KvClient<Channel>,
+    rate: u32,
+    other: &Client,
+) -> (Duration, Vec<Option<Status>>) {
+    let (kv, (running, measuring)) = (kv.clone(), oneshot::channel::<()>());
+    // In the measuring task, sending the puts would count towards the latency.
+    let sender = tokio::spawn(async move {
+        let (mut calls, mut ends) = (tokio::task::JoinSet::new(), Vec::new());
+        let mut turns = tokio::time::interval(Duration::from_secs(1) / rate);
+        while !running.is_closed() {
             turns.tick().await;
+            // A busy machine must not pile up calls in this process, which measures too.
             if calls.len() >= 256 {
                 ends.extend(calls.join_next().await.map(|end| end.expect("no panic")));
             }
@@ -107,20 +115,28 @@ async fn flood(kv: &KvClient<Channel>, share: u32, other: &Client) -> Flood {
                 (kv.clone(), PutRequest { key: "a/2".into(), ..Default::default() });
             calls.spawn(async move { kv.put(put).await.err() });
         }
-    };
-    let measures = async {
-        // Its burst is used up by then.
-        slowest(other).await;
-        slowest(other).await
-    };
-    let beside = tokio::select! { beside = measures => beside, () = floods => unreachable!() };
-    ends.extend(calls.join_all().await);
+        ends.extend(calls.join_all().await);
+        ends
+    });
+    // The user's burst is used up after this.
+    slowest(other).await;
+    let p99 = slowest(other).await;
+    drop(measuring);
+    (p99, sender.await.expect("no panic"))
+}
+
+/// Sends `share` and then ten times as much through `kv`, while `other` measures its latency.
+async fn flood(kv: &KvClient<Channel>, share: u32, other: &Client) -> Flood {
+    let (at_limit, _) = beside_puts(kv, share, other).await;
+    let (alone, began) = (slowest(other).await, Instant::now());
+    let (beside, ends) = beside_puts(kv, 10 * share, other).await;
     let (served, time) = (ends.iter().filter(|end| end.is_none()).count(), began.elapsed());
-    println!("p99 alone {alone:?}, beside {beside:?}; {served} of {} in {time:?}", ends.len());
+    println!("p99 alone {alone:?}, at the limit {at_limit:?}, beside the flood {beside:?}");
+    println!("served {served} of {} in {time:?}", ends.len());
     assert!(served > 0 && served as f64 <= f64::from(share) * (time.as_secs_f64() + 1.0));
     let refused = failure(ends.iter().flatten().next().expect("some are refused"));
     assert!(refused.reason() == Reason::Overloaded && refused.retry_after.is_some(), "{refused:?}");
     // The burst of one second does not count towards the rate.
     let served_per_second = (served as f64 - f64::from(share)) / time.as_secs_f64();
-    Flood { served_per_second, p99_alone: alone, p99_beside: beside }
+    Flood { served_per_second, p99_alone: alone, p99_at_limit: at_limit, p99_beside: beside }
 }
