@@ -10,20 +10,23 @@ mod anchor;
 mod pinned;
 mod validate;
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{CommitRequest, CommitResponse, Failure, Outcome, Program, Reason};
 use quorate_proto::version::TXN_LEVEL;
 use quorate_raft::GroupId;
-use quorate_state_machine::Map;
-use tokio::time::sleep;
+use quorate_state_machine::{Map, command};
+use tokio::time::{sleep, timeout};
 
 use crate::context::RequestContext;
 use crate::metrics::CommitPath;
 use crate::node_context::NodeContext;
-use crate::routing::RETRY_DELAY;
+use crate::routing::{RETRY_DELAY, route_changed};
 use crate::validate::{check_cluster_version, check_session};
 use crate::write::{self, ValidatedWrite, WriteOutput};
 use crate::{keyspace, leases};
@@ -126,7 +129,14 @@ impl Commit<'_> {
         let Self { node_ctx, context, .. } = *self;
         write.check_lease_access(node_ctx, context).await?;
         loop {
-            let group = match write::write(node_ctx, context, write).await? {
+            let blocked =
+                self.park_if_blocked(write.keyspace(), Bytes::copy_from_slice(write.key()));
+            let written = tokio::select! {
+                biased;
+                written = write::write(node_ctx, context, write) => written?,
+                never = blocked => match never {},
+            };
+            let group = match written {
                 WriteOutput::CrossShard(group) => group,
                 done => return Ok((CommitPath::OneShard, done)),
             };
@@ -138,8 +148,23 @@ impl Commit<'_> {
                 return Err(Failure { shard: group.0, ..Failure::of(Reason::NoLeader, message) });
             }
             write.mark_blocked(context);
-            sleep(RETRY_DELAY).await;
+            let _ = timeout(RETRY_DELAY, route_changed(node_ctx, group.0)).await;
         }
+    }
+
+    /// Parks a transaction across shards whose coordinator on another node takes long. It is
+    /// probably queued for its keys there, and must not use up this node's concurrency limit.
+    async fn park_if_blocked(&self, keyspace: u32, anchor: Bytes) -> Infallible {
+        sleep(BLOCKED_AFTER).await;
+        let span = self
+            .node_ctx
+            .map
+            .get()
+            .and_then(|map| Some(map.proto().shard_in(keyspace, &anchor)?.span()));
+        let is_cross_shard =
+            span.is_some_and(|span| !command::fits_in(&self.program.lock_set(), &span));
+        let _parked = is_cross_shard.then(|| self.context.park());
+        pending().await
     }
 
     /// Runs two-phase commit. Returns `None` if the transaction must be routed again.
