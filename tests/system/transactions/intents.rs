@@ -73,6 +73,37 @@ async fn kvctl_shows_a_blocked_transaction_and_its_waiter() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
+async fn a_long_queue_refuses_more_transactions_and_lets_other_keys_pass() {
+    let cluster = start(1).await;
+    let (client, keys) = (cluster.client(), accounts("queue"));
+    hold(&cluster, DECIDE);
+    let stubs = [(); 2].map(|()| TxnClient::new(cluster.channel(1)));
+    let mut accepted = tokio::task::JoinSet::new();
+    for number in 0..257 {
+        let (mut stub, sent) = (stubs[number % 2].clone(), request("", transfer(&keys)));
+        accepted.spawn(async move { stub.commit(within(TIMEOUT, sent)).await });
+    }
+    wait_listed(&client, |it| it.waiter_count == 256).await;
+    let refused = until_async("the queue counts as too slow", TIMEOUT, || async {
+        let sent = within(SHORT, request("", transfer(&keys)));
+        let status = stubs[0].clone().commit(sent).await.unwrap_err();
+        Some(Failure::from_details(status.details())?.0)
+            .filter(|it| it.reason() == Reason::Overloaded)
+    })
+    .await;
+    assert_eq!(refused.outcome(), Outcome::NotApplied);
+    assert!(refused.message.contains("queued for the same keys"), "{refused:?}");
+    client.put("other", "1").await.unwrap();
+
+    release(&cluster, DECIDE);
+    for result in accepted.join_all().await {
+        result.unwrap();
+    }
+    assert_eq!(balances(&client, &keys).await, [-257, 257]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_cancel_bars_a_prepared_transaction() {
     let (cluster, keys) = (start(1).await, accounts("barred"));
     let sent = in_session(&cluster, request("", transfer(&keys))).await;

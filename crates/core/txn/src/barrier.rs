@@ -15,6 +15,16 @@ use crate::node::{Node, rejected, shard_failure, timed};
 /// How long a leader keeps a barrier, so that a lost shard or node cannot block the other shards.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(1);
 
+/// How many times as fast as a transaction a strict cut ages. It would otherwise wait for all
+/// transactions that were queued when it arrived.
+const AGING_FACTOR: u32 = 10;
+
+/// Returns the arrival time that ranks the next barrier of a cut that has `waited` so far.
+#[must_use]
+pub fn cut_priority_us(now_us: u64, waited: Duration) -> u64 {
+    now_us.saturating_sub((waited * AGING_FACTOR).as_micros() as u64)
+}
+
 /// Removes a barrier with an entry above the time of the cut. It is not batched with other
 /// resolutions, because its response must say whether this intent was present.
 pub(crate) async fn release(node: &Node, request: ReleaseBarrierRequest) -> Result<(), Failure> {

@@ -1,6 +1,7 @@
 //! Coordinates a transaction on the leader of its anchor: runs attempts until one is decided.
 
 mod abort;
+mod admission;
 mod attempt;
 mod prepare;
 mod request;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 
 use quorate_proto::v1::Failure;
 use quorate_state_machine::LogTime;
+use quorate_state_machine::program::lock_set;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -20,15 +22,19 @@ use attempt::Attempt;
 use request::Request;
 pub use request::{Committed, Transaction};
 
-pub(crate) async fn commit(
+pub(crate) async fn commit<G>(
     node: &Arc<Node>,
-    transaction: Transaction,
+    mut transaction: Transaction,
+    while_queued: impl FnOnce() -> G,
 ) -> Result<Committed, Failure> {
-    let shard = transaction.shard;
+    let (shard, arrived_us) = (transaction.shard, node.env.now_us());
+    limit_after(node, &mut transaction).await?;
+    let locks = Arc::new(lock_set(&transaction.program, transaction.guards.fence.as_ref()));
+    let turn = admission::wait_for_turn(node, &transaction, locks.clone(), while_queued).await?;
     let (reply, result) = oneshot::channel();
     // In its own task, an attempt is finished even if the caller goes away.
     node.spawn(|node| async move {
-        let mut request = Request::new(&node, transaction, reply);
+        let mut request = Request::new(transaction, locks, turn, arrived_us, reply);
         let result = coordinate(&node, &mut request).await;
         request.answer(result);
     });
@@ -36,7 +42,6 @@ pub(crate) async fn commit(
 }
 
 async fn coordinate(node: &Arc<Node>, request: &mut Request) -> Result<Committed, Failure> {
-    limit_after(node, &mut request.txn).await?;
     let deadline = request.prepare_deadline;
     let mut backoff = BACKOFF;
     let (mut previous, mut refusal) = (None, None);

@@ -26,6 +26,8 @@ pub enum Event {
     },
     /// A client's lower bound for the commit time was too far ahead of the clocks.
     AfterIgnored,
+    /// A transaction made no attempt, because too many were queued for its keys.
+    Shed,
 }
 
 /// Why an attempt was aborted.

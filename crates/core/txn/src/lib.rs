@@ -10,11 +10,12 @@
 //! | `protocol`, `node` | The entry points, and the state that they share |
 //! | `environment`, `event` | What the protocol needs from a node, and what it reports |
 //! | `coordinator` | Attempts: Prepare everywhere, evaluate, Decide |
+//! | `turns` | Queueing conflicting transactions before their first attempt |
 //! | `participant` | Prepare in one shard |
 //! | `wait_queue`, `locks` | Who waits for whom, and who gives way |
 //! | `delivery`, `resolver` | Sending Resolve to the participants, and proposing it there |
 //! | `recovery` | Finishing the work of a lost coordinator |
-//! | `barrier` | Releasing the intent of a strict cut |
+//! | `barrier` | Ranking and releasing the intent of a strict cut |
 //! | `batch`, `routing`, `ceiling` | Batching, finding participants, bounding log time |
 
 mod barrier;
@@ -31,8 +32,10 @@ mod protocol;
 mod recovery;
 mod resolver;
 mod routing;
+mod turns;
 mod wait_queue;
 
+pub use barrier::cut_priority_us;
 pub use coordinator::{Committed, Transaction};
 pub use environment::{Applied, Environment, Replica};
 pub use event::{AbortCause, Event};

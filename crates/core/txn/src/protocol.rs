@@ -28,13 +28,18 @@ impl Protocol {
         Self(Arc::new(Node::new(env, waits, bugs)))
     }
 
-    /// Coordinates a transaction whose anchor is in a shard that this node leads.
+    /// Coordinates a transaction whose anchor is in a shard that this node leads. If it has to
+    /// queue behind conflicting ones, it holds the result of `while_queued` for that time.
     ///
     /// # Errors
     /// The failure's outcome says whether this request may have been applied. After NO_LEADER and
     /// WRONG_SHARD, which always concern the anchor's shard, route the request again.
-    pub async fn commit(&self, transaction: Transaction) -> Result<Committed, Failure> {
-        coordinator::commit(&self.0, transaction).await
+    pub async fn commit<G>(
+        &self,
+        transaction: Transaction,
+        while_queued: impl FnOnce() -> G,
+    ) -> Result<Committed, Failure> {
+        coordinator::commit(&self.0, transaction, while_queued).await
     }
 
     /// Handles `Data.PrepareShard`.

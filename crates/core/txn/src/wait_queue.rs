@@ -4,6 +4,7 @@
 //! because apply checks every conflict again. Each entry belongs to a request in progress, which
 //! bounds their length.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::locks::contended_key;
+use crate::turns::Turns;
 
 /// What waits for an intent. Younger Prepares give way to all kinds but `Read`, which ignores later
 /// intents and so cannot starve.
@@ -59,6 +61,7 @@ pub struct Waiter {
 pub struct WaitQueues {
     entries: Mutex<Entries>,
     entered: Notify,
+    pub(crate) turns: Turns,
 }
 
 /// A shard, and a number that grows in order of entry.
@@ -136,15 +139,18 @@ impl WaitQueues {
     /// Returns the requests that wait in a shard, longest wait first.
     #[must_use]
     pub fn waiters(&self, shard: u64) -> Vec<Waiter> {
-        let entries = self.entries.lock();
+        let queued = |(locks, waited)| Waiter { kind: WaitKind::Transaction, locks, waited };
+        let mut waiters: Vec<_> = self.turns.queued(shard).into_iter().map(queued).collect();
+        let (entries, now) = (self.entries.lock(), Instant::now());
         let waiting = entries.of(shard).filter(|(_, entry)| !entry.is_proposed());
-        waiting
-            .map(|(_, entry)| Waiter {
-                kind: entry.kind,
-                locks: entry.locks.clone(),
-                waited: entry.since.elapsed(),
-            })
-            .collect()
+        waiters.extend(waiting.map(|(_, entry)| Waiter {
+            kind: entry.kind,
+            locks: entry.locks.clone(),
+            waited: now - entry.since,
+        }));
+        drop(entries);
+        waiters.sort_by_key(|waiter| Reverse(waiter.waited));
+        waiters
     }
 
     pub(crate) fn enter_prepare(

@@ -51,6 +51,8 @@ metrics! {
 pub enum ShedReason {
     /// Admission control rejected it.
     Calls,
+    /// Too many transactions were queued for its keys.
+    Contention,
     /// A write's deadline passed before it was proposed.
     Deadline,
     /// The delta is full: checkpoints are falling behind.
@@ -73,8 +75,9 @@ pub enum ShedReason {
 
 impl ShedReason {
     /// All reasons.
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Calls,
+        Self::Contention,
         Self::Deadline,
         Self::Delta,
         Self::Disk,
@@ -90,6 +93,7 @@ impl ShedReason {
     const fn label(self) -> &'static str {
         match self {
             Self::Calls => "calls",
+            Self::Contention => "contention",
             Self::Deadline => "deadline",
             Self::Delta => "delta",
             Self::Disk => "disk",

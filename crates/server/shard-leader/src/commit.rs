@@ -28,7 +28,7 @@ pub(crate) async fn commit(
         deadline: context.deadline,
     };
     context.mark_dispatched("coordinating");
-    match ctx.protocol.commit(transaction).await {
+    match ctx.protocol.commit(transaction, || context.park()).await {
         Ok(committed) => Ok(Some(respond(&ctx.node_ctx, &shard, committed))),
         Err(moved) if matches!(moved.reason(), Reason::NoLeader | Reason::WrongShard) => Ok(None),
         Err(failure) => Err(failure),

@@ -15,6 +15,7 @@ use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::GroupId;
 use quorate_router::jobs::Job;
 use quorate_router::led::LedShard;
+use quorate_router::metrics::ShedReason;
 use quorate_router::node_context::NodeContext;
 use quorate_state_machine::Map;
 use quorate_txn::{Environment, Event, Protocol, Replica};
@@ -174,6 +175,9 @@ impl Environment for NodeEnvironment {
             Event::OutcomeLearned { .. } => {
                 self.metrics.counts.txn_recoveries.inc();
                 crash_point(CrashPoint::TxnOutcomeLearned);
+            }
+            Event::Shed => {
+                self.node_ctx.metrics.shed(ShedReason::Contention).inc();
             }
             Event::AfterIgnored => {
                 self.node_ctx.metrics.calls.after_ignored.inc();

@@ -35,14 +35,7 @@ impl Abort {
     }
 
     pub fn contended(shard: u64) -> Self {
-        let message = format!(
-            "the transaction did not get its keys in shard {shard} before the deadline; retry, or \
-             see `kvctl txns` for what holds them"
-        );
-        Self::retry(
-            AbortCause::Conflict,
-            Failure { shard, ..Failure::of(Reason::Contended, message) },
-        )
+        Self::retry(AbortCause::Conflict, contended(shard))
     }
 
     /// The deadline passed while `shard` had not answered. That is put down to locked keys, unless
@@ -80,6 +73,14 @@ impl Abort {
         );
         Self::retry(cause, Failure { shard, ..Failure::of(Reason::NoQuorum, message) })
     }
+}
+
+pub(super) fn contended(shard: u64) -> Failure {
+    let message = format!(
+        "the transaction did not get its keys in shard {shard} before the deadline; retry, or see \
+         `kvctl txns` for what holds them"
+    );
+    Failure { shard, ..Failure::of(Reason::Contended, message) }
 }
 
 pub(super) fn unknown(shard: u64, why: &str) -> Failure {

@@ -101,7 +101,7 @@ impl<'a> Attempt<'a> {
         };
         self.node.env.observe(Event::Prepared);
         let evaluation = self.evaluate().map_err(|failure| Abort::failed(shard, failure))?;
-        self.decide(self.request.locks.clone(), evaluation, not_after).await
+        self.decide(LockSet::clone(&self.request.locks), evaluation, not_after).await
     }
 
     /// Takes all intents, and returns the latest commit time that the participants accept.
@@ -110,7 +110,7 @@ impl<'a> Attempt<'a> {
         let failed = |failure| Abort::failed(shard, failure);
         let (map, locks, started) = (self.node.env.map(), &self.request.locks, Instant::now());
         let parts = routing::participants(&map, keyspace, locks).map_err(failed)?;
-        self.prepares.run(parts, obstacle).await?;
+        self.prepares.run(parts, obstacle, self.request).await?;
         if routing::may_omit_shards(&map, keyspace, locks) {
             let map =
                 timed(0, self.node.env.current_map()).await.map_err(|it| Abort::failed(0, it))?;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -13,6 +14,7 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Reason, ScanRow, SessionTokenPart};
 use quorate_state_machine::LogTime;
+use tokio::time::{Instant, timeout_at};
 
 use super::abort::Abort;
 use super::request::Request;
@@ -25,6 +27,9 @@ const CALLS_MAX: usize = 64;
 
 /// The same for an attempt that locks ranges.
 const RANGE_CALLS_MAX: usize = 16;
+
+/// How long a transaction may keep its turn for keys that it is not asking for.
+const FULL_TURN: Duration = Duration::from_millis(100);
 
 /// The Prepares of one attempt, and what they have returned.
 pub(super) struct Prepares<'a> {
@@ -67,6 +72,7 @@ impl<'a> Prepares<'a> {
         &mut self,
         mut parts: BTreeMap<u64, LockSet>,
         obstacle: Option<u64>,
+        request: &Request,
     ) -> Result<(), Abort> {
         let has_ranges = parts.values().any(|locks| !locks.ranges.is_empty());
         let width = parts.len().min(if has_ranges { RANGE_CALLS_MAX } else { CALLS_MAX });
@@ -77,14 +83,34 @@ impl<'a> Prepares<'a> {
             None
         };
         if let Some((shard, locks)) = obstacle.and_then(|shard| parts.remove_entry(&shard)) {
-            self.send(shard, locks, true);
-            self.receive_until(0).await?;
+            self.pass_obstacle(shard, locks, request).await?;
         }
         for (shard, locks) in parts {
             self.receive_until(width - 1).await?;
             self.send(shard, locks, false);
         }
         self.receive_until(0).await
+    }
+
+    /// Prepares one shard alone. If the transaction is held up for long, those that need only its
+    /// other keys go ahead meanwhile.
+    async fn pass_obstacle(
+        &mut self,
+        shard: u64,
+        locks: LockSet,
+        request: &Request,
+    ) -> Result<(), Abort> {
+        self.send(shard, locks.clone(), true);
+        let until = request.started + FULL_TURN;
+        if Instant::now() < until
+            && let Ok(result) = timeout_at(until, self.receive_until(0)).await
+        {
+            return result;
+        }
+        request.keep_turn_for(Arc::new(locks));
+        self.receive_until(0).await?;
+        request.keep_turn_for(request.locks.clone());
+        Ok(())
     }
 
     fn send(&mut self, shard: u64, locks: LockSet, holds_nothing: bool) {

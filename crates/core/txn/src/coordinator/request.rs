@@ -1,5 +1,6 @@
 //! A client's transaction, and what stays the same over its attempts.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,12 +9,12 @@ use quorate_proto::raft::v1::{CommandSession, LockSet};
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::{Failure, Program, SessionTokenPart};
 use quorate_state_machine::command::PrincipalTag;
-use quorate_state_machine::program::{Guards, lock_set};
+use quorate_state_machine::program::Guards;
 use quorate_state_machine::{CommandResponse, LogTime};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::node::Node;
+use crate::turns::Turn;
 
 /// The most time that is set aside for Decide and the response.
 const DECIDE_RESERVE_MAX: Duration = Duration::from_millis(100);
@@ -58,7 +59,7 @@ type Reply = oneshot::Sender<Result<Committed, Failure>>;
 
 pub(super) struct Request {
     pub txn: Transaction,
-    pub locks: LockSet,
+    pub locks: Arc<LockSet>,
     pub stores_values: bool,
     /// When to stop trying for the keys. A Decide just before the deadline would leave the client
     /// with an unknown outcome instead of a definite failure.
@@ -66,13 +67,19 @@ pub(super) struct Request {
     /// With `first_id`, the priority. It is kept, so that the request eventually is the oldest.
     pub arrived_us: u64,
     pub first_id: Option<Bytes>,
+    pub started: Instant,
+    turn: Option<Turn>,
     reply: Option<Reply>,
 }
 
 impl Request {
-    pub fn new(node: &Node, txn: Transaction, reply: Reply) -> Self {
-        let locks = lock_set(&txn.program, txn.guards.fence.as_ref());
-        let arrived_us = node.env.now_us();
+    pub fn new(
+        txn: Transaction,
+        locks: Arc<LockSet>,
+        turn: Turn,
+        arrived_us: u64,
+        reply: Reply,
+    ) -> Self {
         let stores_values = txn.program.steps().into_iter().any(|step| {
             let Step::Key(operation) = step else { return false };
             matches!(operation.action, Some(Action::Put(_) | Action::Increment(_)))
@@ -86,12 +93,22 @@ impl Request {
             stores_values,
             arrived_us,
             first_id: None,
+            started: Instant::now(),
+            turn: Some(turn),
             reply: Some(reply),
         }
     }
 
-    /// Answers the caller, unless it has been answered or has gone away.
+    /// Changes the keys on which other transactions of this node queue behind this one.
+    pub fn keep_turn_for(&self, locks: Arc<LockSet>) {
+        if let Some(turn) = &self.turn {
+            turn.set_locks(locks);
+        }
+    }
+
+    /// Ends the turn and answers the caller, unless it has been answered or has gone away.
     pub fn answer(&mut self, result: Result<Committed, Failure>) {
+        self.turn = None;
         if let Some(reply) = self.reply.take() {
             let _ = reply.send(result);
         }

@@ -19,7 +19,7 @@ use crate::oracle::{Property, Violations};
 use crate::programs::key;
 use crate::server;
 use crate::shard::{NODES, Proposal, Shard};
-use crate::world::{COMMIT_LATENCY, Process, State, World, ms};
+use crate::world::{COMMIT_LATENCY, Process, STEP_CPU, State, World, ms};
 
 /// The result of a run.
 #[derive(Debug, PartialEq)]
@@ -120,7 +120,8 @@ async fn replicate(world: World, id: u64) {
             continue;
         }
         let stalls_until = world.state().shard(id).stalls_until;
-        sleep_until(stalls_until.max(Instant::now() + COMMIT_LATENCY)).await;
+        let wait = world.state().spend(STEP_CPU * count as u32);
+        sleep_until(stalls_until.max(Instant::now() + wait + COMMIT_LATENCY)).await;
         let leader = commit(&mut world.state(), id, term, count);
         if let Some(leader) = leader {
             advance(&world, id, leader, usize::MAX);

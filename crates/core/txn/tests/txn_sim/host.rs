@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use crate::oracle::Rows;
 use crate::shard::Proposal;
-use crate::world::{World, current_request, ms};
+use crate::world::{CHECK_CPU, STEP_CPU, World, current_request, ms};
 
 /// One process of a node. After a crash at a protocol step, the current task runs on until it
 /// yields, so everything that it could affect checks [`Host::is_alive`].
@@ -92,6 +92,10 @@ pub async fn call<T: Send + 'static, F: Future<Output = Result<T, Failure>> + Se
         if !transmit(&remote).await {
             return;
         }
+        let wait = remote.state().spend(STEP_CPU);
+        if !wait.is_zero() {
+            sleep(wait).await;
+        }
         let (host, notices_drop) = (Host::new(&remote, node), remote.chance(0.5));
         let serve = async move {
             tokio::select! {
@@ -162,6 +166,8 @@ impl Environment for Host {
     }
 
     fn now_us(&self) -> u64 {
+        // A Prepare reads this clock once for each check.
+        self.world.state().spend(CHECK_CPU);
         self.clock_ms() * 1_000
     }
 

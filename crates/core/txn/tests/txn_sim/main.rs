@@ -12,6 +12,7 @@ mod client;
 mod cluster;
 mod host;
 mod oracle;
+mod overload;
 mod pitfalls;
 mod programs;
 mod scenarios;

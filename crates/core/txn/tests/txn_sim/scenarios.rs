@@ -20,7 +20,7 @@ use crate::host::Host;
 use crate::programs::{add, get, key, program, put, random_transfer, scan_all, transfer};
 use crate::world::{COMMIT_LATENCY, ELECTION_MS, START_MS, State, World, ms};
 
-fn run(scenario: impl AsyncFnOnce(&World)) -> Report {
+pub fn run(scenario: impl AsyncFnOnce(&World)) -> Report {
     let report = simulate(0, Bugs::default(), range_shards(), scenario);
     assert!(report.violations.0.is_empty(), "{report:#?}");
     report
@@ -133,6 +133,25 @@ fn a_blocked_transaction_waits_without_spinning_or_holding_keys() {
         assert_eq!(not_applied(result, Reason::Contended).shard, 2);
     });
     assert_eq!(report.tally["attempt"], 2);
+}
+
+#[test]
+fn transactions_that_queue_for_a_blocked_key_leave_their_other_keys_free() {
+    run(async |world| {
+        let waits = Host::new(world, 1).waits();
+        let _older = waits.enter(2, WaitKind::Expiry, key_locks([(key(3), true)]));
+        let blocked = (0..3).map(|_| async {
+            not_applied(Client::new(world).commit(transfer(0, 3)).await, Reason::Contended);
+        });
+        let other = async {
+            sleep(ms(10)).await;
+            let mut client = Client::new(world);
+            client.timeout = ms(250);
+            client.commit(transfer(0, 6)).await.unwrap();
+            assert_eq!(Host::new(world, 0).waits().waiters(1).len(), 2);
+        };
+        join(join_all(blocked), Box::pin(other)).await;
+    });
 }
 
 #[test]

@@ -1,14 +1,19 @@
-//! A model of the rest of a node: writes on one shard, reads and expiry.
+//! A model of the rest of a node: writes on one shard, reads, strict cuts and expiry.
 
 use bytes::Bytes;
-use quorate_proto::raft::v1::{Command, CommandOperation, LockSet, Tick};
+use futures::future::join_all;
+use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
+use quorate_proto::raft::v1::{
+    Command, CommandOperation, LockSet, Prepare, PrepareShardRequest, RangeLock,
+    ReleaseBarrierRequest, Tick, TxnAttempt,
+};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::{CommandResponse, LogTime, Record, Rejection, command};
-use quorate_txn::{Environment, Event, Replica, Transaction, WaitKind, key_locks};
+use quorate_txn::{Environment, Event, Replica, Transaction, WaitKind, cut_priority_us, key_locks};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::host::Host;
-use crate::world::ms;
+use crate::world::{World, ms};
 
 /// Executes a transaction, or the `plain` write that is equivalent to it.
 pub async fn execute(
@@ -18,7 +23,7 @@ pub async fn execute(
 ) -> Result<CommandResponse, Failure> {
     let (replica, locks) = (host.local(txn.shard), txn.program.lock_set());
     if !command::fits_in(&locks, &replica.ownership().span) {
-        return Ok(host.protocol().commit(txn).await?.response);
+        return Ok(host.protocol().commit(txn, || ()).await?.response);
     }
     let Transaction { shard, program, session, mut after, deadline, .. } = txn;
     let mut command = match plain {
@@ -75,6 +80,42 @@ pub async fn read(
         replica.until(|it| !it.intents.contains(&conflict.holder.attempt.id)).await?;
     }
     Ok(replica.rows().get(&key).cloned())
+}
+
+/// Tries barriers until one holds, on shards that still have their first leaders.
+pub async fn strict_cut(world: &World) {
+    let (host, shards) = (Host::new(world, 0), [1, 2, 3]);
+    let leader = |shard: u64| Host::new(world, shard as usize - 1).protocol();
+    let arrived = Instant::now();
+    loop {
+        let arrived_us = cut_priority_us(host.now_us(), arrived.elapsed());
+        let (id, started) = (Bytes::copy_from_slice(&host.random_id()), Instant::now());
+        let attempt = Some(TxnAttempt {
+            id: id.clone(),
+            first_id: id.clone(),
+            arrived_us,
+            ..TxnAttempt::default()
+        });
+        let locks = Some(LockSet { keys: Vec::new(), ranges: vec![RangeLock::default()] });
+        let prepare = Some(Prepare { attempt, locks });
+        let raise = async |shard| {
+            let request =
+                PrepareShardRequest { shard, prepare: prepare.clone(), ..Default::default() };
+            match leader(shard).prepare_shard(request).await.result {
+                Some(Vote::Prepared(prepared)) => prepared.log_time,
+                _ => 0,
+            }
+        };
+        let time = join_all(shards.map(&raise)).await.into_iter().fold(0, u64::max);
+        let release = async |shard| {
+            let request = ReleaseBarrierRequest { shard, id: id.clone(), time };
+            leader(shard).release_barrier(request).await.failure
+        };
+        if join_all(shards.map(&release)).await.iter().all(Option::is_none) {
+            return;
+        }
+        sleep(ms(10).max(4 * started.elapsed())).await;
+    }
 }
 
 /// Proposes the deletion of due keys, whether or not they are locked.

@@ -29,6 +29,13 @@ pub const START_MS: u64 = 1_800_000_000_000;
 /// How long a batch of entries takes to commit.
 pub const COMMIT_LATENCY: Duration = ms(10);
 
+/// The CPU time of a call or a log entry. As on real nodes, an uncontended transfer then needs
+/// about a third of [`COMMIT_LATENCY`].
+pub const STEP_CPU: Duration = Duration::from_micros(400);
+
+/// The CPU time with which a Prepare looks for conflicts in the wait queue.
+pub const CHECK_CPU: Duration = Duration::from_micros(100);
+
 /// How long a shard is without a leader, in milliseconds.
 pub const ELECTION_MS: Range<u64> = 10..300;
 
@@ -77,6 +84,8 @@ pub struct State {
     pub rates: FaultRates,
     /// The next node to report this step crashes, and stays down for a minute.
     pub crash_at: Option<Event>,
+    /// When the CPU that all nodes share has done its work so far; `None` if work takes no time.
+    pub busy_until: Option<Instant>,
     pub nodes: [Node; NODES],
     pub shards: BTreeMap<u64, Shard>,
     pub map: Arc<Map>,
@@ -91,6 +100,16 @@ pub struct State {
 impl State {
     pub fn count(&mut self, situation: &'static str) {
         *self.tally.entry(situation).or_default() += 1;
+    }
+
+    /// Adds work for the CPU, and returns in whole milliseconds how long it waits for earlier work.
+    pub fn spend(&mut self, cpu: Duration) -> Duration {
+        let (Some(until), now) = (&mut self.busy_until, Instant::now()) else {
+            return Duration::ZERO;
+        };
+        let wait = until.saturating_duration_since(now);
+        *until = now + wait + cpu;
+        ms(wait.as_millis() as u64)
     }
 
     pub fn clock_ms(&self, node: usize) -> u64 {
@@ -186,6 +205,7 @@ impl World {
             bugs,
             rates: FaultRates::default(),
             crash_at: None,
+            busy_until: None,
             nodes: std::array::from_fn(node),
             shards: BTreeMap::new(),
             map,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::LogTime;
+use quorate_txn::cut_priority_us;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Cut, unavailable};
@@ -21,7 +22,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 pub struct Barrier {
     /// All shards of the cut, each with the id of its keyspace.
     pub shards: BTreeMap<u64, u32>,
-    /// When the request arrived, in Unix microseconds. Younger transactions give way.
+    /// The arrival time that ranks it, in Unix microseconds. Younger transactions give way.
     pub arrived_us: u64,
 }
 
@@ -38,13 +39,15 @@ pub(super) async fn take(
     strict: &dyn StrictCuts,
 ) -> Result<LogTime, Failure> {
     let context = cut.context;
-    let arrived_us = time::now(cut.node_ctx).millis().saturating_mul(1_000);
+    let arrived = Instant::now();
     loop {
         // No writer is stopped unless every shard has just responded.
         cut.fresh(earliest).await?;
         let owners = cut.owners().await?;
         let shards = owners.iter().map(|(shard, (keyspace, _))| (*shard, *keyspace)).collect();
         let started = Instant::now();
+        let now_us = time::now(cut.node_ctx).millis().saturating_mul(1_000);
+        let arrived_us = cut_priority_us(now_us, started - arrived);
         let barrier = strict.run_barrier(Barrier { shards, arrived_us });
         let late = |_| read_timeout("the shards of a strict cut");
         let failure = match timeout_at(context.deadline, barrier).await.map_err(late)? {
