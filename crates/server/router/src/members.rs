@@ -13,7 +13,6 @@ use quorate_proto::map::voters;
 use quorate_proto::raft::v1::{DiskShortage, GossipRecord};
 use quorate_proto::v1::{DiskLevel, MapReplica, MemberState, MemberStatus};
 use quorate_raft::NodeId;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The CPU use, in percent, from which a node counts as loaded.
@@ -25,7 +24,6 @@ pub struct MemberHints {
     hints: ArcSwap<BTreeMap<NodeId, Hint>>,
     has_tight_disk: AtomicBool,
     faults: ArcSwap<Faults>,
-    faults_changed: watch::Sender<()>,
     /// How long the last direct probe of each node took.
     pub round_trips: Mutex<BTreeMap<NodeId, Duration>>,
 }
@@ -60,19 +58,12 @@ impl MemberHints {
     /// Replaces the gray failures.
     pub fn publish_faults(&self, faults: Faults) {
         self.faults.store(Arc::new(faults));
-        self.faults_changed.send_replace(());
     }
 
     /// Returns the gray failures.
     #[must_use]
     pub fn faults(&self) -> Arc<Faults> {
         self.faults.load_full()
-    }
-
-    /// Returns a receiver that is notified when the gray failures change.
-    #[must_use]
-    pub fn watch_faults(&self) -> watch::Receiver<()> {
-        self.faults_changed.subscribe()
     }
 
     /// Returns whether the disk of a node, which may be this one, is much slower than most others.
