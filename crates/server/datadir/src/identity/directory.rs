@@ -213,7 +213,7 @@ impl DataDir {
     /// Reads `IDENTITY`, or returns `None` for a new directory. [`NO_ID`] matches every node.
     ///
     /// # Errors
-    /// See [`Identity::open`].
+    /// See [`Identity::open`](crate::Identity::open).
     pub fn read_record(&self, node_id: NodeId) -> Result<Option<IdentityRecord>, IdentityError> {
         match read_identity(self.path())? {
             Some(record) if node_id == NO_ID => Ok(Some(record)),
