@@ -8,7 +8,7 @@ mod discovery;
 mod dns;
 mod gossip;
 mod labs;
-mod leader_eviction;
+pub mod leader_eviction;
 mod leader_transfer;
 mod many_nodes;
 pub(crate) mod membership;

@@ -7,6 +7,7 @@ use quorate_proto::v1::{MemberState, MemberStatus};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, Network, until, until_async};
 
+use super::leader_eviction::lead_across_cut;
 use super::membership::{holders, kvctl, map_where, will_say};
 
 /// Waits until the view of each running node satisfies a condition.
@@ -43,10 +44,10 @@ async fn a_cut_link_causes_no_repair_but_a_killed_node_does() {
     all_see(&cluster, "all alive", are_alive).await;
     let map = map_where(&cluster, "the first placement", |_| true).await;
     let controller = map.meta_replicas[0].node_id;
-    kvctl(&cluster, &format!("transfer 0 n{controller}"), 0);
     let victim = holders(&map).into_iter().find(|id| *id != controller).expect("three holders");
 
     cluster.links().set_all(&[(controller, victim), (victim, controller)], Link::Cut);
+    lead_across_cut(&cluster, 0, controller, victim).await;
     will_say(&cluster, "nodes", &format!("n{victim} is alive, but n{controller} cannot reach it"));
     until("the metric", TIMEOUT, || {
         (metric(&cluster, controller, "members_unreachable") == 1.0).then_some(())

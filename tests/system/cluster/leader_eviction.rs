@@ -50,6 +50,23 @@ async fn leaders_are_preferred(cluster: &Cluster) {
     }
 }
 
+/// Makes `node` lead a group although its link to `peer` is cut. An earlier transfer would not
+/// last.
+pub async fn lead_across_cut(cluster: &Cluster, group: u64, node: u64, peer: u64) {
+    until_cut(cluster, node, peer, true);
+    until_async("the transfer", TIMEOUT, || async {
+        let output = cluster.kvctl(&["transfer", &group.to_string(), &format!("n{node}")]);
+        output.status.success().then_some(())
+    })
+    .await;
+}
+
+fn until_cut(cluster: &Cluster, node: u64, peer: u64, is_cut: bool) {
+    let link = format!("quorate_peer_link_cut{{peer=\"{peer}\"}}");
+    let holds = || (cluster.metric(node, &link) == 1.0) == is_cut;
+    until(&format!("{link} is {is_cut} on n{node}"), TIMEOUT, || holds().then_some(()));
+}
+
 /// Waits for more syncs on a node's disk, which an idle node makes as probes.
 fn await_syncs(cluster: &Cluster, id: u64, count: u64) {
     let wanted = cluster.slow_disk(id).syncs() + count;
@@ -61,12 +78,13 @@ async fn leaders_leave_both_ends_of_a_silent_link() {
     let cluster = with_proxies(ClusterOptions::of(3, SHARDS, &[])).await;
     let meta = cluster.leader(0).await;
     let other = meta % 3 + 1;
+    kvctl(&cluster, &format!("transfer 1 n{other}"), 0);
     cluster.cut_link(meta, other);
     leaders_leave(&cluster, &[meta, other]).await;
     will_say(&cluster, "status", &format!("is cut off from n{other}"));
     will_say(&cluster, "status", MOVED);
-    let link = format!("quorate_peer_link_cut{{peer=\"{other}\"}}");
-    until("the metric", TIMEOUT, || (cluster.metric(meta, &link) == 1.0).then_some(()));
+    lead_across_cut(&cluster, 1, meta, other).await;
+    will_say(&cluster, "status", "it still leads shard 1 (pinned");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,19 +107,16 @@ async fn a_flapping_link_moves_each_leader_once_and_no_pinned_one() {
     kvctl(&cluster, "node label 2 role=lead", 0);
     kvctl(&cluster, "keyspace create pinned --shards 1 --leaders role=lead", 0);
     leaders_are_preferred(&cluster).await;
-    kvctl(&cluster, "transfer 1 n1", 0);
     let at_the_ends = cluster.leaders().await.into_values().filter(|it| *it != 3).count();
     for _ in 0..4 {
         cluster.links().set_all(&[(1, 2), (2, 1)], Link::Cut);
-        let is_cut = || cluster.metric(1, "quorate_peer_link_cut{peer=\"2\"}") == 1.0;
-        until("the cut", TIMEOUT, || is_cut().then_some(()));
-        will_say(&cluster, "status", "it still leads shard 1 (pinned");
+        until_cut(&cluster, 1, 2, true);
         will_say(&cluster, "status", &format!("it still leads shard {} (pinned", SHARDS + 1));
         cluster.links().heal();
-        until("its end", TIMEOUT, || (!is_cut()).then_some(()));
+        until_cut(&cluster, 1, 2, false);
         will_say(&cluster, "status", "n1 recently had a cut link");
     }
-    assert_eq!(total(&cluster, EVICTIONS), (at_the_ends - 2) as f64);
+    assert_eq!(total(&cluster, EVICTIONS), (at_the_ends - 1) as f64);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,6 +9,7 @@ use quorate_tests::{Cluster, until_async};
 use super::operations::Operation::Update;
 use super::operations::{SETTLED, at, create_all, erase, incr};
 use super::start;
+use crate::cluster::leader_eviction::lead_across_cut;
 use crate::cluster::membership::{kvctl, will_say};
 
 async fn cut(cluster: &Cluster, a: u64, b: u64) {
@@ -47,6 +48,7 @@ async fn only_a_write_to_all_voters_needs_every_link_of_the_leader() {
     let cluster = start(3, &[]).await;
     let [leader, cut_off, other] = roles(&cluster, 1).await;
     cut(&cluster, leader, cut_off).await;
+    lead_across_cut(&cluster, 1, leader, cut_off).await;
     expect_put(&cluster, cut_off, AckLevel::Quorum, true).await;
     expect_put(&cluster, other, AckLevel::Quorum, true).await;
     expect_put(&cluster, other, AckLevel::All, false).await;
@@ -72,6 +74,7 @@ async fn only_logged_crdt_operations_need_the_leader() {
     let caller = at(&cluster, cut_off, "counter");
     caller.update(incr("k", 1, SETTLED)).await.expect("the writer is open");
     cut(&cluster, leader, cut_off).await;
+    lead_across_cut(&cluster, 2, leader, cut_off).await;
     for operation in [Update(incr("k", 1, None)), Update(incr("k", 1, SETTLED)), erase("k")] {
         let plan = caller.predict(operation.clone()).await.expect("a plan");
         let result = caller.impatient().execute(operation).await;

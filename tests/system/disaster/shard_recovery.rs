@@ -78,11 +78,9 @@ async fn a_shard_continues_from_its_survivor_and_clients_notice_the_loss() {
     cluster.isolate(4);
     cluster.links().set_all(&[(1, 2), (2, 1), (1, 3), (3, 1)], Default::default());
     until_planned(&cluster, "n4 still responds to clients").await;
-    // The meta group's leader would move to n3, and from there see a majority of the shard.
-    let pin =
-        || async { cluster.kvctl(&["transfer", "meta", "n2"]).status.success().then_some(()) };
-    until_async("n2 leads the meta group", TIMEOUT, pin).await;
     cluster.links().set_all(&[(3, 4), (4, 3)], Default::default());
+    // The meta group's leader moves to n3, and from there sees a majority of the shard.
+    crate::cluster::leader_eviction::lead_across_cut(&cluster, 0, 2, 4).await;
     until_planned(&cluster, "n4 was reachable from n3").await;
     cluster.kill(4);
     cluster.links().heal();

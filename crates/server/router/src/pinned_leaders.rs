@@ -31,6 +31,11 @@ impl PinnedLeaders {
         self.pinned.lock().insert(group, term);
     }
 
+    /// Ends all pins, when a fault begins that the operator could not have known of.
+    pub fn clear(&self) {
+        self.pinned.lock().clear();
+    }
+
     /// Whether the group's leadership is pinned to this node in this term.
     #[must_use]
     pub fn is_pinned(&self, group: GroupId, term: Term) -> bool {

@@ -20,6 +20,9 @@ pub(super) fn publish(
     }
     for fault in faults.active.symmetric_difference(&before.active).filter(|it| it.affects(node)) {
         let has_begun = faults.active.contains(fault);
+        if has_begun {
+            node_ctx.pinned_leaders.clear();
+        }
         match *fault {
             Fault::SlowDisk(_) if has_begun => warn!("disk: slower than those of other nodes"),
             Fault::SlowDisk(_) => info!("disk: no longer slower than those of other nodes"),
