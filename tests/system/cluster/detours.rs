@@ -135,7 +135,9 @@ async fn assert_no_request_fails(nodes: u64, fault: Fault) {
     // These change the meta group's state.
     let caller = &scenario.callers[victim as usize - 1];
     failures.extend(native::watch(caller, "unwatched").await.err());
-    failures.extend(native::add_role(caller).await.err());
+    for admin in &scenario.callers {
+        failures.extend(native::new_user(admin, caller).await.err());
+    }
     assert!(failures.is_empty(), "with the fault at n{victim}: {failures:#?}");
 }
 

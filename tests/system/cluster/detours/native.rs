@@ -10,7 +10,7 @@ use quorate_proto::v1::*;
 use quorate_tests::raw::{at, key_in, seen, within_age};
 
 use super::SHARDS;
-use super::caller::{Caller, Served, unique, value};
+use super::caller::{Caller, PASSWORD, Served, unique, value};
 use crate::crdt::operations::{SETTLED, TWO, incr};
 
 fn put(key: &Bytes) -> PutRequest {
@@ -116,7 +116,11 @@ pub async fn http(caller: &Caller) -> Served {
     caller.http(&format!("DELETE {path}"), String::new()).await.map(drop)
 }
 
-pub async fn add_role(caller: &Caller) -> Served {
-    let change = Some(Change::AddRole(unique()));
-    caller.call(Method::ChangeAuth, ChangeAuthRequest { change, ..Default::default() }).await
+/// Adds a user through one node, and logs in at once through another.
+pub async fn new_user(admin: &Caller, caller: &Caller) -> Served {
+    let (user, password) = (unique(), PASSWORD.to_owned());
+    let add = AddUser { user: user.clone(), password: password.clone(), roles: Vec::new() };
+    let add = ChangeAuthRequest { change: Some(Change::AddUser(add)), ..Default::default() };
+    admin.call::<()>(Method::ChangeAuth, add).await?;
+    caller.call(Method::Login, LoginRequest { user, password, ..Default::default() }).await
 }

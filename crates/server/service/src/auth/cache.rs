@@ -3,12 +3,16 @@
 //!
 //! While authentication is disabled, a node fetches the state at startup and when another node asks
 //! it to. Such a cluster can serve without its meta group, and lets that group quiesce.
+//!
+//! A change takes effect before it is persisted, so that a slow disk delays neither a new password
+//! nor a revocation. The node confirms only what it has persisted, because a restart must not undo
+//! a confirmed change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use quorate_auth::AUTH_KEY;
 use quorate_auth::change;
@@ -21,7 +25,10 @@ use quorate_proto::v1::{AuthMode, AuthState, Failure, Reason};
 use quorate_proto::version::AUTH_LEVEL;
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
+use quorate_router::routing::route_changed;
 use quorate_router::time::system_now;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use tracing::{debug, info, warn};
@@ -50,16 +57,64 @@ struct AuthCacheState {
     reset_of: u64,
     /// Serializes installations.
     installing: Mutex<()>,
+    /// Serializes writes of the file.
+    persisting: Mutex<()>,
+    /// The revision that the node would start with, if it has a state.
+    persisted: watch::Sender<Option<u64>>,
     /// The revision of the record that is cached, or 0 if unknown.
     record: AtomicU64,
+}
+
+impl AuthCacheState {
+    /// Writes `state`, unless the file is already as new. Blocks.
+    fn persist(&self, state: &AuthState) {
+        let _persisting = self.persisting.lock();
+        if *self.persisted.borrow() < Some(state.revision) {
+            (self.persist)(&StoredAuth { state: Some(state.clone()), reset_of: self.reset_of });
+            self.persisted.send_replace(Some(state.revision));
+        }
+    }
+
+    /// Adopts a state if it is newer than the cached one. Blocks.
+    fn install(self: Arc<Self>, record: u64, state: AuthState) {
+        let (_installing, authorizer) = (self.installing.lock(), &self.cell.authorizer);
+        let own = authorizer.state().map(|own| own.revision);
+        if own < Some(state.revision) {
+            if own.is_none() {
+                // A node that has served can do so after a restart, even without the meta group.
+                self.persisted.send_replace(None);
+                self.persist(&state);
+            }
+            let (revision, mode) = (state.revision, state.mode());
+            authorizer.install_state(state);
+            let mode = match mode {
+                AuthMode::Unspecified => "disabled",
+                AuthMode::Enabling => "enabling",
+                AuthMode::Enabled => "enabled",
+            };
+            info!(revision, mode, "auth state: taken");
+            let this = self.clone();
+            spawn_blocking(move || this.persist(&this.cell.authorizer.state().unwrap_or_default()));
+        }
+        self.record.fetch_max(record, Ordering::Release);
+    }
 }
 
 impl AuthCache {
     /// Creates the cache for the state that the cell's guard was started with.
     #[must_use]
     pub fn new(cell: NodeContextCell, reset_of: u64, persist: PersistAuth) -> Self {
-        let (installing, record) = Default::default();
-        Self(Arc::new(AuthCacheState { cell, persist, reset_of, installing, record }))
+        let (installing, persisting, record) = Default::default();
+        let persisted = watch::Sender::new(cell.authorizer.state().map(|state| state.revision));
+        Self(Arc::new(AuthCacheState {
+            cell,
+            persist,
+            reset_of,
+            installing,
+            persisting,
+            persisted,
+            record,
+        }))
     }
 
     /// Returns the Records service. The peer listener authenticates its callers.
@@ -89,7 +144,7 @@ impl AuthCache {
                 let context = RequestContext::internal();
                 if let Err(failure) = self.refresh(&node_ctx, &context).await {
                     debug!(why = failure.message, "auth state: not confirmed");
-                    sleep(RETRY_INTERVAL).await;
+                    let _ = timeout(RETRY_INTERVAL, route_changed(&node_ctx, META.0)).await;
                     continue;
                 }
                 has_asked = true;
@@ -113,29 +168,31 @@ impl AuthCache {
         Ok(())
     }
 
-    /// Persists and adopts a state if it is newer than the cached one, even if the caller is
-    /// cancelled. Returns `false` if the blocking task did not complete.
+    /// Adopts a state even if the caller is cancelled. Returns `false` if that did not complete.
     async fn install(&self, record: u64, state: AuthState) -> bool {
         let inner = self.0.clone();
-        let install = move || {
-            let (_installing, authorizer) = (inner.installing.lock(), &inner.cell.authorizer);
-            if authorizer.state().is_none_or(|own| own.revision < state.revision) {
-                let (revision, mode) = (state.revision, state.mode());
-                (inner.persist)(&StoredAuth {
-                    state: Some(state.clone()),
-                    reset_of: inner.reset_of,
-                });
-                authorizer.install_state(state);
-                let mode = match mode {
-                    AuthMode::Unspecified => "disabled",
-                    AuthMode::Enabling => "enabling",
-                    AuthMode::Enabled => "enabled",
-                };
-                info!(revision, mode, "auth state: taken");
-            }
-            inner.record.fetch_max(record, Ordering::Release);
-        };
-        tokio::task::spawn_blocking(install).await.is_ok()
+        spawn_blocking(move || inner.install(record, state)).await.is_ok()
+    }
+
+    /// Refreshes the cache if it is older than `revision`, and waits until it is persisted.
+    async fn confirm(
+        &self,
+        node_ctx: &Arc<NodeContext>,
+        context: &RequestContext,
+        revision: u64,
+    ) -> Result<(), Failure> {
+        let cached = || self.0.cell.authorizer.state().map(|state| state.revision);
+        if cached() < Some(revision) {
+            self.refresh(node_ctx, context).await?;
+        }
+        let (wanted, mut persisted) = (cached().min(Some(revision)), self.0.persisted.subscribe());
+        // The sender lives as long as the cache.
+        let _ = persisted.wait_for(|it| *it >= wanted).await;
+        Ok(())
+    }
+
+    fn persisted_revision(&self) -> u64 {
+        self.0.persisted.borrow().unwrap_or(0)
     }
 
     /// Asks every node to adopt a committed revision, and returns those that have not.
@@ -146,26 +203,25 @@ impl AuthCache {
         revision: u64,
     ) -> Vec<u64> {
         // The change is committed, so a slow disk or a cut link must not use up the deadline.
-        let refreshed = timeout(context.remaining() / 2, self.refresh(node_ctx, context)).await;
-        let mut is_here = matches!(refreshed, Ok(Ok(())));
         loop {
+            let (mut maps, patience) = (node_ctx.map.watch(), context.remaining() / 4 * 3);
             let (epoch, map) = (node_ctx.map.epoch(), node_ctx.map.get());
             let nodes = map.iter().flat_map(|map| &map.proto().nodes).filter(|it| !it.is_gone());
             let others: Vec<u64> =
                 nodes.map(|it| it.id).filter(|id| *id != node_ctx.node.0).collect();
-            let patience = context.remaining() / 4 * 3;
             let ask = async |node: &u64| {
                 timeout(patience, request_refresh(node_ctx, *node, revision)).await.ok().flatten()
             };
-            let answers = join_all(others.iter().map(ask)).await;
+            let here = timeout(patience, self.confirm(node_ctx, context, revision));
+            let (answers, _) = join(join_all(others.iter().map(ask)), here).await;
             let newest = answers.iter().flatten().map(|it| it.map_epoch).fold(epoch, u64::max);
             if newest > epoch && context.remaining() > RETRY_INTERVAL {
                 node_ctx.map.observe_epoch(newest);
-                sleep(RETRY_INTERVAL).await;
+                let _ = timeout(RETRY_INTERVAL, maps.changed()).await;
                 continue;
             }
             // With an outdated map, this node may have missed some nodes.
-            is_here &= newest == epoch;
+            let is_here = self.persisted_revision() >= revision && newest == epoch;
             let has_it = answers.iter().map(|it| it.is_some_and(|it| it.revision >= revision));
             let all = others.into_iter().zip(has_it).chain([(node_ctx.node.0, is_here)]);
             return all.filter(|(_, has_it)| !has_it).map(|(node, _)| node).collect();
@@ -247,14 +303,15 @@ impl Records for AuthCache {
         &self,
         call: Request<ConfirmAuthRequest>,
     ) -> RpcResult<ConfirmAuthResponse> {
-        let revision = || self.0.cell.authorizer.state().map_or(0, |state| state.revision);
-        if revision() < call.get_ref().revision {
+        let wanted = call.get_ref().revision;
+        if self.persisted_revision() < wanted {
             let node_ctx =
                 self.0.cell.get().ok_or_else(|| Status::unavailable("it is starting"))?;
             // The returned revision shows whether this succeeded.
-            let _ = self.refresh(&node_ctx, &RequestContext::of(call.metadata())).await;
+            let _ = self.confirm(&node_ctx, &RequestContext::of(call.metadata()), wanted).await;
         }
         let (reset_of, map_epoch) = (self.0.reset_of, self.0.cell.map_epoch());
-        Ok(Response::new(ConfirmAuthResponse { revision: revision(), reset_of, map_epoch }))
+        let revision = self.persisted_revision();
+        Ok(Response::new(ConfirmAuthResponse { revision, reset_of, map_epoch }))
     }
 }
