@@ -12,6 +12,7 @@ use quorate_auth::{Authorizer, Caller};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::{RequestContext, given_timeout};
 use quorate_router::node_context::NodeContext;
+use quorate_router::routing::wait_for_route;
 use quorate_service::middleware::{OngoingPermit, RequestOrigin, RequestTracker};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,7 @@ use crate::access::{Access, Incoming};
 use crate::keyspace::{Call, Keyspace, Messages};
 use crate::status::{self, REQUIRE_LEADER};
 
-/// The pause before a failed step is repeated.
+/// The longest pause before a failed step is repeated.
 pub(crate) const REPEAT_DELAY: Duration = Duration::from_millis(250);
 /// A stream that requires a leader ends at the second check in a row that finds none.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -117,8 +118,22 @@ pub(crate) async fn confirmed(authorizer: &Authorizer) {
     }
 }
 
+/// Waits for `delay`, or until the route to the keyspace's shard changes.
+pub(crate) async fn wait_for_shard(keyspace: &Keyspace, delay: Duration) {
+    let Ok(node_ctx) = keyspace.shards.node_ctx() else { return sleep(delay).await };
+    let shard = node_ctx.map.get().and_then(|map| {
+        let id = map.proto().keyspace_named(&keyspace.name)?.id;
+        map.proto().shards_in(id).first().map(|shard| shard.id)
+    });
+    // Without a shard, the next attempt depends on the meta group.
+    wait_for_route(&node_ctx, shard.unwrap_or(0), delay).await;
+}
+
 /// Repeats a read for as long as the shard is unavailable.
-pub(crate) async fn retry_while_unavailable<T, F>(mut read: impl FnMut() -> F) -> Result<T, Failure>
+pub(crate) async fn retry_while_unavailable<T, F>(
+    keyspace: &Keyspace,
+    mut read: impl FnMut() -> F,
+) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
 {
@@ -127,7 +142,7 @@ where
             Err(failure) if status::of_failure(&failure).code() == Code::Unavailable => {}
             result => return result,
         }
-        sleep(REPEAT_DELAY).await;
+        wait_for_shard(keyspace, REPEAT_DELAY).await;
     }
 }
 

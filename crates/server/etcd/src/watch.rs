@@ -36,7 +36,7 @@ use tonic::{Code, Status};
 
 use crate::access::Incoming;
 use crate::keyspace::{Keyspace, Messages, decode};
-use crate::ongoing::{REPEAT_DELAY, StreamOrigin, confirmed};
+use crate::ongoing::{REPEAT_DELAY, StreamOrigin, confirmed, wait_for_shard};
 use crate::status;
 use crate::transfer::Transfer;
 use cursors::{Delivery, Work};
@@ -251,7 +251,9 @@ impl WatchStream {
                 // The node's storage has failed, so the client should use another.
                 Err(status) if keyspace.shards.node_ctx().is_err() => return Err(status),
                 // An error would end the stream's other watchers too.
-                Err(status) if status.code() == Code::Unavailable => sleep(REPEAT_DELAY).await,
+                Err(status) if status.code() == Code::Unavailable => {
+                    wait_for_shard(keyspace, REPEAT_DELAY).await;
+                }
                 Err(status) => return self.refuse(refusal(&status)),
             }
         };
@@ -393,7 +395,7 @@ impl WatchStream {
             }
             // The feed reports the failures that last.
             Err(_) => {
-                sleep(RETRY_DELAY).await;
+                wait_for_shard(&self.keyspace, RETRY_DELAY).await;
                 subscription.resume(id, None);
             }
         }

@@ -9,7 +9,7 @@ use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Outcome, Reason, RouteHi
 use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::Map;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::context::RequestContext;
 use crate::detour;
@@ -162,6 +162,13 @@ pub fn route_changed(node_ctx: &NodeContext, shard: u64) -> BoxFuture<'static, (
             Some(()) = elected => {}
         }
     })
+}
+
+/// The pause of a retry loop that [`Retry`](crate::leader::Retry) does not fit, such as a stream's.
+/// It lasts for `delay`, or until the [route changes](route_changed). Earlier changes do not count,
+/// so the loop cannot spin.
+pub async fn wait_for_route(node_ctx: &NodeContext, shard: u64, delay: Duration) {
+    let _ = timeout(delay, route_changed(node_ctx, shard)).await;
 }
 
 /// The other nodes with a replica of the shard, in the order in which to try them: the known

@@ -7,8 +7,9 @@ use quorate_proto::raft::v1::ReadChangesRequest;
 use quorate_proto::v1::Reason;
 use quorate_router::context::RequestContext;
 use quorate_router::cut;
+use quorate_router::routing::wait_for_route;
 use quorate_state_machine::LogTime;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::feed::Feed;
@@ -63,7 +64,7 @@ async fn fill(source: &Source, shard: u64, feed: &Feed) {
             Err(_) => {
                 let since = failing_since.get_or_insert(started);
                 feed.set_unavailable(since.elapsed() >= UNAVAILABLE_AFTER);
-                sleep(RETRY_DELAY).await;
+                wait_for_route(&source.node_ctx, shard, RETRY_DELAY).await;
                 continue;
             }
         };

@@ -24,7 +24,7 @@ use crate::metrics::WatchMetrics;
 use crate::page::Page;
 use crate::replica::{LocalReplicas, unavailable};
 
-/// The pause after no replica has served a read.
+/// The longest pause after no replica has served a read.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The time limit of a call, including its long poll.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -14,6 +14,7 @@ use quorate_proto::v1::{Failure, Reason, TxnRange, WatchEvent, WatchRequest, Wat
 use quorate_router::context::RequestContext;
 use quorate_router::demands::DemandGuard;
 use quorate_router::outcome::retry_after;
+use quorate_router::routing::wait_for_route;
 use quorate_router::{cut, history_mark, keyspace, time};
 use quorate_state_machine::LogTime;
 use tokio::task::{JoinError, JoinSet, coop};
@@ -317,7 +318,7 @@ impl Watch {
         self.jobs.spawn(async move {
             let page = source.read(&request, user).await.map_err(Box::new);
             if page.is_err() {
-                sleep(RETRY_DELAY).await;
+                wait_for_route(&source.node_ctx, shard, RETRY_DELAY).await;
             }
             Job::Fetched { shard, page }
         });

@@ -12,8 +12,8 @@ use quorate_proto::method::Method;
 use quorate_proto::v1::{Coordination, Copies, Failure, Outcome, ReadLevel, Reason, Receipt};
 use quorate_router::admission::Parked;
 use quorate_router::context::read_timeout;
-use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY, route_changed};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY, wait_for_route};
+use tokio::time::{Instant, timeout_at};
 
 use super::target::{Target, node_names, replica_count};
 use crate::access::{self, AccessError, ShardView};
@@ -209,7 +209,7 @@ impl<'a> Local<'a> {
                 self.writer.wait_until(|replica| replica.contains(&heads)).await;
                 return node;
             }
-            sleep(RETRY_DELAY).await;
+            wait_for_route(self.target.node_ctx(), self.target.shard, RETRY_DELAY).await;
         }
     }
 
@@ -238,7 +238,7 @@ impl<'a> Local<'a> {
             if Instant::now() + 2 * RETRY_DELAY >= give_up {
                 return Err(failure);
             }
-            let _ = timeout(RETRY_DELAY, route_changed(target.node_ctx(), target.shard)).await;
+            wait_for_route(target.node_ctx(), target.shard, RETRY_DELAY).await;
         }
     }
 

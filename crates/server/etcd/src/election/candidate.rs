@@ -4,6 +4,8 @@
 //! attempt therefore writes the key, and removes it only if no later attempt has written it since.
 //! One that found the key does not remove it once it leads, which an earlier one may have reported.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::compare::TargetUnion::{CreateRevision, ModRevision};
@@ -17,18 +19,20 @@ use quorate_proto::limits::TIMEOUT_DEFAULT;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::lifecycle::DrainGuard;
 use quorate_state_machine::etcd::key_values;
-use tokio::time::sleep;
+use tokio::time::Instant;
 use tonic::Code;
 
 use super::keys::{delete, delete_unless_first, first, only_if, read, write};
 use crate::lease;
-use crate::ongoing::{LongCall, REPEAT_DELAY, retry_while_unavailable};
+use crate::ongoing::{LongCall, REPEAT_DELAY, retry_while_unavailable, wait_for_shard};
 use crate::status::verbatim;
 use crate::watch::KeyWatch;
 
 /// The lease of a caller that names none, in seconds.
 const DEFAULT_TTL: i64 = 60;
+/// A withdrawal gives up only after both, because changes of the route can use up its attempts.
 const WITHDRAW_ATTEMPTS: usize = 12;
+const WITHDRAW_PATIENCE: Duration = Duration::from_secs(3);
 
 pub(super) struct Candidate {
     long_call: LongCall,
@@ -85,7 +89,7 @@ impl Candidate {
         let txn = &only_if(key.clone(), CreateRevision(*rev), RequestRange(ahead));
         loop {
             let look = || async { read(&long_call.step(TIMEOUT_DEFAULT), txn.clone()).await };
-            let (state, mut found) = retry_while_unavailable(look).await?;
+            let (state, mut found) = retry_while_unavailable(&long_call.keyspace, look).await?;
             if !found.succeeded {
                 return Err(expired());
             }
@@ -113,17 +117,19 @@ impl Drop for Candidate {
         let txn = only_if(key, ModRevision(self.entered.revision), removal);
         tokio::spawn(async move {
             let _delays_drain = in_flight;
+            let until = Instant::now() + WITHDRAW_PATIENCE;
             for attempt in 1.. {
                 let Err(failure) = write(&long_call.step(TIMEOUT_DEFAULT), txn.clone()).await
                 else {
                     return;
                 };
-                if attempt == WITHDRAW_ATTEMPTS || long_call.node_ctx.lifecycle.refuses() {
+                let is_exhausted = attempt >= WITHDRAW_ATTEMPTS && Instant::now() >= until;
+                if is_exhausted || long_call.node_ctx.lifecycle.refuses() {
                     let error = failure.message;
                     tracing::warn!(error, "etcd API: a cancelled lock stays until its lease ends");
                     return;
                 }
-                sleep(REPEAT_DELAY).await;
+                wait_for_shard(&long_call.keyspace, REPEAT_DELAY).await;
             }
         });
     }

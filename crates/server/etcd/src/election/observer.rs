@@ -77,7 +77,7 @@ impl Observer {
 
     async fn read_again(&mut self) -> Result<(), Failure> {
         let Self { long_call, name, .. } = &*self;
-        let current = retry_while_unavailable(|| async {
+        let current = retry_while_unavailable(&long_call.keyspace, || async {
             read_leader(&long_call.step(TIMEOUT_DEFAULT), name).await
         })
         .await?;

@@ -14,15 +14,15 @@ use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
 use quorate_router::shares::{Share, Shares, Slots, User};
 use tokio::sync::Notify;
-use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cursors::{Cursors, Point, Work};
 use crate::keyspace::Keyspace;
 use crate::metrics::EtcdMetrics;
+use crate::ongoing::wait_for_shard;
 use crate::transfer::Source;
 
-/// The pause after no replica has served a read.
+/// The longest pause after no replica has served a read.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The watchers of one listener.
@@ -158,7 +158,7 @@ impl Feed {
                         self.dropped.get_or_init(|| failure);
                         self.cursors.lock().wake_all();
                     }
-                    sleep(RETRY_DELAY).await;
+                    wait_for_shard(&self.keyspace, RETRY_DELAY).await;
                 }
             }
         }

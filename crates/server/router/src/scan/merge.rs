@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_proto::limits::{SCAN_BYTES_MAX, SCAN_MESSAGE_BYTES_MAX, SCAN_TIME_MAX};
 use quorate_proto::v1::{Failure, Reason, Receipt, ScanResponse, ScanRow, SessionToken};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::plan::ScanPlan;
 use super::route::ScanRoute;
@@ -20,7 +20,7 @@ use crate::context::{RequestContext, read_timeout};
 use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
-use crate::routing::{RETRY_DELAY, route_changed};
+use crate::routing::{RETRY_DELAY, wait_for_route};
 
 /// The approximate encoded size of a row, excluding its key and value.
 const ROW_OVERHEAD: usize = 40;
@@ -205,7 +205,7 @@ impl ScanMerge {
         self.sources = match self.route.open_next(&context, &self.plan).await {
             Err(failure) if failure.reason() == Reason::WrongShard && !self.has_advanced() => {
                 self.earlier_receipts.clear();
-                let _ = timeout(RETRY_DELAY, route_changed(&self.node_ctx, failure.shard)).await;
+                wait_for_route(&self.node_ctx, failure.shard, RETRY_DELAY).await;
                 self.route.open_first(&context, &self.plan).await?
             }
             opened => opened?,

@@ -13,10 +13,10 @@ use quorate_router::admin::KeyspaceSwapper;
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
 use quorate_router::outcome::retry_after;
-use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY, route_changed};
+use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY, wait_for_route};
 use quorate_router::validate::{invalid, over_limit};
 use quorate_state_machine::Map;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// The number of keyspaces that an event names.
 const EVENT_NAMES_MAX: usize = 4;
@@ -87,7 +87,7 @@ pub(super) async fn current(
             let message = "the meta group, which keeps holds, modes and checkpoints, has no leader";
             return Err(retry_after(Failure::of(Reason::NoLeader, message), 100));
         }
-        let _ = timeout(RETRY_DELAY, route_changed(node_ctx, 0)).await;
+        wait_for_route(node_ctx, 0, RETRY_DELAY).await;
     }
     node_ctx.map()
 }

@@ -13,12 +13,12 @@ use quorate_proto::v1::{
 };
 use quorate_proto::version::PERIOD_LEVEL;
 use quorate_router::context::RequestContext;
-use quorate_router::routing::RETRY_DELAY;
+use quorate_router::routing::{RETRY_DELAY, wait_for_route};
 use quorate_router::time;
 use quorate_router::validate::invalid;
 use quorate_shard_leader::DataService;
 use quorate_state_machine::LogTime;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::map::{MapEditor, check_names, current, find_version};
 use super::{mirrors, periods};
@@ -160,7 +160,9 @@ impl ModeChange {
                 Ok(reverted) => {
                     return self.wait_for_shards(context, &reverted).await.map_err(after_change);
                 }
-                Err(_) if context.remaining() > RETRY_DELAY => sleep(RETRY_DELAY).await,
+                Err(_) if context.remaining() > RETRY_DELAY => {
+                    wait_for_route(&self.editor.node_ctx, 0, RETRY_DELAY).await;
+                }
                 Err(failure) => {
                     let error = &failure.message;
                     tracing::warn!(error, "mode: not reverted; a keyspace may remain read-only");

@@ -14,6 +14,21 @@ fn get(route: Option<RouteHint>, read: Option<ReadOptions>) -> Request<GetReques
 }
 
 #[test]
+fn a_new_map_ends_only_the_pauses_that_have_begun() {
+    run(|node| async move {
+        // After a write, the leadership no longer changes.
+        node.put("k", vec![1]).await;
+        let pause = || Box::pin(routing::wait_for_route(&node.shared, 1, Duration::from_secs(600)));
+        let mut begun = pause();
+        assert!(begun.as_mut().now_or_never().is_none());
+        let known = node.shared.map().expect("a map").proto().clone();
+        node.shared.map.offer(Map::new(ClusterMap { epoch: known.epoch + 1, ..known }));
+        assert!(begun.now_or_never().is_some());
+        assert!(pause().now_or_never().is_none());
+    });
+}
+
+#[test]
 fn a_node_hears_of_newer_maps_from_its_callers() {
     run(|node| async move {
         let epoch = node.shared.map.epoch();

@@ -9,8 +9,8 @@ use quorate_router::context::RequestContext;
 use quorate_router::leader::transient;
 use quorate_router::led::failure;
 use quorate_router::outcome::retry_after;
-use quorate_router::routing::RETRY_DELAY;
-use tokio::time::{Instant, sleep, timeout_at};
+use quorate_router::routing::{RETRY_DELAY, wait_for_route};
+use tokio::time::{Instant, timeout_at};
 
 use super::leader::{CALL_TIMEOUT, LeaderCall};
 use super::validate;
@@ -68,7 +68,7 @@ impl<'a> Fanout<'a> {
         let (node_ctx, since) = (&self.ctx.node_ctx, Instant::now());
         while timeout_at(self.deadline, node_ctx.map_sync.sync(node_ctx, since)).await != Ok(true) {
             let message = "the meta group did not confirm the cluster map";
-            self.pause(Failure::of(Reason::NoLeader, message)).await?;
+            self.pause(0, Failure::of(Reason::NoLeader, message)).await?;
         }
         Ok(())
     }
@@ -88,22 +88,22 @@ impl<'a> Fanout<'a> {
         while let Some((call, result)) = calls.next().await {
             match &result {
                 Ok(_) => self.last_progress = Instant::now(),
-                Err(failure) => obstacle = Some(transient(failure.clone())?),
+                Err(failure) => obstacle = Some((call.shard(), transient(failure.clone())?)),
             }
             results.push((call, result.ok()));
         }
-        if let Some(obstacle) = obstacle {
-            self.pause(obstacle).await?;
+        if let Some((shard, obstacle)) = obstacle {
+            self.pause(shard, obstacle).await?;
         }
         Ok(results)
     }
 
-    /// Waits for the next attempt, or returns `obstacle` if there is no time for one.
-    async fn pause(&self, obstacle: Failure) -> Result<(), Failure> {
+    /// Waits for the next attempt at `shard`, or returns `obstacle` if there is no time for one.
+    async fn pause(&self, shard: u64, obstacle: Failure) -> Result<(), Failure> {
         if Instant::now() + RETRY_DELAY >= self.deadline.min(self.last_progress + self.stall_max) {
             return Err(retry_after(obstacle, 100));
         }
-        sleep(RETRY_DELAY).await;
+        wait_for_route(&self.ctx.node_ctx, shard, RETRY_DELAY).await;
         Ok(())
     }
 }
