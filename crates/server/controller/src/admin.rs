@@ -20,17 +20,15 @@ use quorate_proto::v1::{
 };
 use quorate_proto::version::{KEYSPACE_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, TXN_LEVEL};
 use quorate_router::context::RequestContext;
-use quorate_router::routing::LEADER_TIMEOUT;
+use quorate_router::leader::Retry;
+use quorate_router::routing::{LEADER_TIMEOUT, route_changed};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::timeout_at;
 use tonic::Code;
 
-use crate::context::{ControllerContext, no_leader, outcome_unknown};
+use crate::context::{ControllerContext, META, no_leader, outcome_unknown};
 use crate::recovery::assess_all;
 use crate::{consistency_checker, keyspaces, reports, seals, split_keys};
-
-/// Delay between attempts to find the meta leader.
-const ATTEMPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Minimum window for measuring a copy rate. Bytes arrive in chunks, so a shorter window can show a
 /// multiple of the true rate.
@@ -79,7 +77,11 @@ async fn route(
     context: &RequestContext,
     request: &OrderRequest,
 ) -> Result<ShapeReport, Failure> {
+    // The search ends early, because an attempt that meets the deadline has an unknown outcome.
     let deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
+    let search = RequestContext { deadline, ..context.clone() };
+    // Only attempts that had no effect are repeated.
+    let mut retry = Retry::idempotent();
     loop {
         let map = ctx.node_ctx.map()?;
         let nodes: Vec<u64> = match ctx.meta_leader() {
@@ -93,10 +95,7 @@ async fn route(
                 Err(_) => return Err(response_lost(request)),
             }
         }
-        if Instant::now() + ATTEMPT_PAUSE >= deadline {
-            return Err(no_leader());
-        }
-        sleep(ATTEMPT_PAUSE).await;
+        retry.pause_until(&search, no_leader(), route_changed(&ctx.node_ctx, META.0)).await?;
     }
 }
 

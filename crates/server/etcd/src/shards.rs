@@ -32,7 +32,7 @@ use quorate_router::led::LedShard;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
 use quorate_router::{detour, routing};
 use quorate_state_machine::Map;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use forward::{Batcher, PeerRead, PeerUrls};
@@ -159,9 +159,9 @@ impl EtcdShards {
         loop {
             let map = node_ctx.map()?;
             let target = Target::find(node_ctx, &map, keyspace)?;
-            // Subscribed first, so that a change during the attempt ends the pause after it.
-            let mut leadership = target.local.as_ref().map(|shard| shard.watch_leadership());
             let shard = target.owner.id;
+            // Subscribed first, so that a change during the attempt ends the pause after it.
+            let changed = routing::route_changed(node_ctx, shard);
             let attempt = match LedShard::find(node_ctx, GroupId(shard)) {
                 Some(led) => target.leader(&led, context).propose(command.clone()).await,
                 None => {
@@ -171,13 +171,9 @@ impl EtcdShards {
                     call_leader(node_ctx, shard, LostResponse::Write, send).await.into_result()
                 }
             };
-            let delay = match attempt {
+            match attempt {
                 Ok(response) => return Ok(response),
-                Err(failure) => retry.delay(context, failure)?,
-            };
-            match &mut leadership {
-                Some(leadership) => _ = timeout(delay, leadership.changed()).await,
-                None => sleep(delay).await,
+                Err(failure) => retry.pause_until(context, failure, changed).await?,
             }
         }
     }
