@@ -21,12 +21,12 @@ use quorate_proto::v1::{CommitRequest, CommitResponse, Failure, Outcome, Program
 use quorate_proto::version::TXN_LEVEL;
 use quorate_raft::GroupId;
 use quorate_state_machine::{Map, command};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::context::RequestContext;
 use crate::metrics::CommitPath;
 use crate::node_context::NodeContext;
-use crate::routing::{RETRY_DELAY, route_changed};
+use crate::routing::{RETRY_DELAY, wait_for_route};
 use crate::validate::{check_cluster_version, check_session};
 use crate::write::{self, ValidatedWrite, WriteOutput};
 use crate::{keyspace, leases};
@@ -148,7 +148,7 @@ impl Commit<'_> {
                 return Err(Failure { shard: group.0, ..Failure::of(Reason::NoLeader, message) });
             }
             write.mark_blocked(context);
-            let _ = timeout(RETRY_DELAY, route_changed(node_ctx, group.0)).await;
+            wait_for_route(node_ctx, group.0, RETRY_DELAY).await;
         }
     }
 

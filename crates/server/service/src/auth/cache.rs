@@ -25,7 +25,7 @@ use quorate_proto::v1::{AuthMode, AuthState, Failure, Reason};
 use quorate_proto::version::AUTH_LEVEL;
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
-use quorate_router::routing::route_changed;
+use quorate_router::routing::wait_for_route;
 use quorate_router::time::system_now;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -144,7 +144,7 @@ impl AuthCache {
                 let context = RequestContext::internal();
                 if let Err(failure) = self.refresh(&node_ctx, &context).await {
                     debug!(why = failure.message, "auth state: not confirmed");
-                    let _ = timeout(RETRY_INTERVAL, route_changed(&node_ctx, META.0)).await;
+                    wait_for_route(&node_ctx, META.0, RETRY_INTERVAL).await;
                     continue;
                 }
                 has_asked = true;

@@ -68,7 +68,7 @@ async fn pause(
     if Instant::now() + delay >= context.deadline {
         return Err(no_leader());
     }
-    let _ = timeout(delay, routing::route_changed(node_ctx, META.0)).await;
+    routing::wait_for_route(node_ctx, META.0, delay).await;
     Ok(())
 }
 
