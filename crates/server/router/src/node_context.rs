@@ -236,7 +236,9 @@ impl NodeContext {
             ),
             ShedReason::Uncommitted => "the shard has too many uncommitted entries".to_owned(),
             ShedReason::Proposals => "the proposal queue, a share of --memory, is full".to_owned(),
-            _ => "this node has too many writes in flight".to_owned(),
+            _ => "this node has too many writes in flight, or their bytes exceed a share of \
+                  --memory"
+                .to_owned(),
         };
         let message = format!(
             "the write could not be proposed in time: {cause}; retry later, or increase the timeout"
