@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use futures::future::LocalBoxFuture;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::kv_client::KvClient;
@@ -155,6 +156,22 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
     }
 }
 
+/// Sends the head of a put, and never its body. Dropping the result cancels it.
+async fn begin_put(sent: &mut Sent, channel: Channel) -> LocalBoxFuture<'static, ()> {
+    let mut half = Grpc::new(channel.clone());
+    half.ready().await.expect("a connection");
+    let codec = ProstCodec::<PutRequest, PutResponse>::default();
+    let path = tonic::codegen::http::uri::PathAndQuery::from_static("/quorate.v1.Kv/Put");
+    let whole = tonic::Request::new(futures::stream::pending::<PutRequest>());
+    let mut begun = Box::pin(async move { drop(half.client_streaming(whole, path, codec).await) });
+    assert!(futures::poll!(&mut begun).is_pending());
+    // Its head leaves before this does.
+    let get = GetRequest { key: "k".into(), read: at(ReadLevel::Stale), ..GetRequest::default() };
+    KvClient::new(channel).get(get).await.expect("a read");
+    sent.note("Get", Code::Ok, 1);
+    begun
+}
+
 /// A scan of more than a connection takes without being read.
 async fn begin_scan(kv: &mut KvClient<Channel>) -> Streaming<ScanResponse> {
     kv.scan(ScanRequest::default()).await.expect("it begins").into_inner()
@@ -212,28 +229,26 @@ async fn each_call_is_counted_once_whatever_its_end() {
     sent.send("Put", Code::OutOfRange, 2, large).await;
     let nowhere = async || send_raw(&channel, "/quorate.v1.Kv/Nowhere", vec![b""]).await;
     sent.send("unknown", Code::Unimplemented, 3, nowhere).await;
-    let mut half = Grpc::new(channel.clone());
-    half.ready().await.expect("a connection");
-    let codec = ProstCodec::<PutRequest, PutResponse>::default();
-    let path = tonic::codegen::http::uri::PathAndQuery::from_static("/quorate.v1.Kv/Put");
-    let whole = futures::stream::pending::<PutRequest>();
-    let mut given_up = Box::pin(half.client_streaming(tonic::Request::new(whole), path, codec));
-    assert!(futures::poll!(&mut given_up).is_pending());
-    // Its head leaves before this does.
-    sent.send("Get", Code::Ok, 1, async || kv.get(get(ReadLevel::Stale)).await).await;
-    drop(given_up);
+    drop(begin_put(&mut sent, channel.clone()).await);
     sent.note("Put", Code::Cancelled, 1);
     sent.is_counted(&cluster, 1);
 
-    // At the door: two connections are busy, each with a scan that is not read.
+    // At the door: two connections are busy, each with a scan that is not read. Unfinished puts
+    // take the reserve beside them.
     let mut busy = [cluster.kv(1), cluster.kv(1)];
     let mut unread = Vec::new();
     for kv in &mut busy {
         unread.push(begin_scan(kv).await);
     }
-    let mut third = cluster.kv(1);
-    let refused = async || third.put(put("k")).await;
+    let mut unfinished = Vec::new();
+    for _ in 0..2 {
+        unfinished.push(begin_put(&mut sent, cluster.channel(1)).await);
+    }
+    let mut fifth = cluster.kv(1);
+    let refused = async || fifth.put(put("k")).await;
     sent.send("Put", Code::ResourceExhausted, 6, refused).await;
+    drop(unfinished);
+    sent.note("Put", Code::Cancelled, 2);
     sent.is_counted(&cluster, 1);
 
     // Callers that leave in a stream.

@@ -1,5 +1,7 @@
 //! Watches at the limits of each port.
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use quorate_proto::v1::history_client::HistoryClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{PutRequest, WatchRequest};
@@ -45,17 +47,28 @@ async fn watches_lock_no_short_request_or_probe_out_of_any_port() {
 
     let watch = async |channel: &Channel| {
         let mut history = HistoryClient::new(channel.clone());
-        timeout(TIMEOUT, history.watch(WatchRequest::default())).await.expect("it does not wait")
+        timeout(TIMEOUT, history.watch(WatchRequest::default())).await.expect("it is answered")
     };
     let ([full, other, late], mut held) = ([(); 3].map(|()| cluster.channel(1)), Vec::new());
     for channel in [&full, &full, &full, &full, &other] {
         held.push(watch(channel).await.unwrap());
     }
-    for (channel, setting) in [(full, "max-calls-per-connection"), (late, "max-connections")] {
-        let refused = failure(&watch(&channel).await.unwrap_err());
+    // As many may queue as run, so one of these is refused.
+    let mut queued = FuturesUnordered::new();
+    for _ in 0..5 {
+        queued.push(watch(&full));
+    }
+    let refusals = [
+        (queued.next().await.unwrap(), full.clone(), "max-calls-per-connection"),
+        (watch(&late).await, late.clone(), "max-connections"),
+    ];
+    for (result, channel, setting) in refusals {
+        let refused = failure(&result.unwrap_err());
         assert!(refused.config_key == setting && refused.message.ends_with(setting), "{refused:?}");
         let put =
             PutRequest { key: "b".into(), value: vec![7; 4_096].into(), ..Default::default() };
         timeout(TIMEOUT, KvClient::new(channel).put(put)).await.expect("it is sent").unwrap();
     }
+    drop(held);
+    queued.next().await.unwrap().unwrap();
 }

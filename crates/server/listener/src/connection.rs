@@ -143,6 +143,8 @@ where
 {
     let Connection { executor, calls_max, slot, bodies, stop, .. } = connection;
     let header_bytes_max = if is_http_api { HTTP_HEADER_BYTES_MAX } else { HEADER_BYTES_MAX };
+    // The limit of an etcd listener is too high to allow as many resets.
+    let calls_max = if is_http_api { streams_max } else { calls_max };
     let stalled = executor.stalled.clone();
     let mut server = auto::Builder::new(executor);
     // A client that is paused keeps its watches. TCP's keepalive finds one that is gone.

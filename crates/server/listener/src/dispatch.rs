@@ -12,6 +12,7 @@ use hyper::http::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
 use hyper::http::{HeaderMap, HeaderValue, Request, Response};
 use quorate_auth::Caller;
+use quorate_proto::method::Method;
 use quorate_service::direct::{self, DirectServices};
 use quorate_service::middleware::{CallerConnection, Connection, RequestOrigin, RequestTracker};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -24,7 +25,7 @@ use tonic::{Code, Status};
 
 use crate::acceptor::{ConnectionAcceptor, is_peer_call};
 use crate::bodies::{BodyBudget, PeerBody, RequestBody, RequestInfo, ResponseBody};
-use crate::limiter::streams::{HEALTH_WATCH, is_stream};
+use crate::limiter::streams::{HEALTH_WATCH, StreamKind, StreamPermit, StreamQueue, is_stream};
 use crate::limiter::{ConnectionSlot, RequestGuard};
 use crate::protocol::NotGrpc;
 
@@ -58,6 +59,14 @@ pub(crate) struct RouteTable {
     pub(crate) direct: Option<DirectServices>,
 }
 
+/// What a request waits for before it is served.
+#[derive(Clone, Copy)]
+enum Need {
+    Nothing,
+    Turn,
+    Stream(StreamKind),
+}
+
 /// Dispatches the requests of one connection.
 pub(crate) struct Dispatcher {
     table: RouteTable,
@@ -66,8 +75,7 @@ pub(crate) struct Dispatcher {
     pub caller: Arc<Caller>,
     connection: CallerConnection,
     pub bodies: Arc<BodyBudget>,
-    /// The limit on a client's streams, and separately on its short requests.
-    pub calls_max: usize,
+    pub streams: StreamQueue,
     /// Limits the short requests that are being served. HTTP/2 cannot tell them from streams.
     pub turns: Arc<Semaphore>,
 }
@@ -81,9 +89,10 @@ impl Dispatcher {
         bodies: Arc<BodyBudget>,
         calls_max: u32,
     ) -> Self {
-        let (calls_max, turns) = (calls_max as usize, Arc::new(Semaphore::new(calls_max as usize)));
+        let streams = StreamQueue::new(calls_max as usize);
+        let turns = Arc::new(Semaphore::new(calls_max as usize));
         let connection = CallerConnection(Arc::new(SlotHandle(slot.clone())));
-        Self { table, slot, acceptor, caller, connection, bodies, calls_max, turns }
+        Self { table, slot, acceptor, caller, connection, bodies, streams, turns }
     }
 
     /// Handles one request.
@@ -103,11 +112,11 @@ impl Dispatcher {
         };
         // A Pipeline tracks its operations individually.
         let mut call = (caller.is_ok() && head.uri.path() != PIPELINE).then(|| self.slot.begin());
-        let mut needs_turn = false;
+        let mut need = Need::Nothing;
         if let (Ok(known), Some(limited)) = (&caller, &mut limited) {
             limited.user = self.acceptor.user(known);
-            match call.as_mut().map_or(Ok(false), |call| self.admit(&head, known, limited, call)) {
-                Ok(is_short) => needs_turn = is_short,
+            match self.admit(&head, known, limited, call.as_mut()) {
+                Ok(needed) => need = needed,
                 Err(status) => caller = Err(status),
             }
         }
@@ -115,7 +124,7 @@ impl Dispatcher {
             tracker.answered(status.code() as i32);
         }
         async move {
-            let mut turn = None;
+            let (mut turn, mut stream) = (None, None);
             let response = match (caller, &limited) {
                 (Err(status), _) => {
                     let mut response = status.into_http();
@@ -124,15 +133,29 @@ impl Dispatcher {
                     }
                     response
                 }
-                (Ok(caller), Some(call)) => {
+                (Ok(caller), Some(call)) => 'served: {
                     let from_peer = self.slot.is_peer();
                     let mut body =
                         RequestBody::new(body, call.clone(), self.bodies.clone(), from_peer);
-                    if needs_turn {
-                        turn = match self.turns.clone().try_acquire_owned() {
-                            Ok(turn) => Some(turn),
-                            Err(_) => Box::pin(self.wait_for_turn(&mut body)).await,
-                        };
+                    match need {
+                        Need::Nothing => {}
+                        Need::Turn => {
+                            turn = match self.turns.clone().try_acquire_owned() {
+                                Ok(turn) => Some(turn),
+                                Err(_) => Box::pin(self.wait_for_turn(&mut body)).await,
+                            };
+                        }
+                        Need::Stream(kind) => {
+                            match Box::pin(self.enter(kind, &mut body, call)).await {
+                                Ok(permit) => stream = permit,
+                                Err(status) => {
+                                    if let Some(tracker) = &tracker {
+                                        tracker.answered(status.code() as i32);
+                                    }
+                                    break 'served status.into_http();
+                                }
+                            }
+                        }
                     }
                     match self.try_direct(&mut head, body, &caller, tracker.as_deref()).await {
                         Ok(response) => response,
@@ -153,28 +176,46 @@ impl Dispatcher {
                 _call: call,
                 _tracker: tracker,
                 _extra: turn,
+                _stream: stream,
             }))
         }
     }
 
-    /// Counts a client's stream. Returns whether the request is instead a short one of a client.
+    /// Classifies a request, and counts a client's stream against the limit of the listener.
     fn admit(
         &self,
         head: &Parts,
         caller: &Caller,
         info: &RequestInfo,
-        call: &mut RequestGuard,
-    ) -> Result<bool, Status> {
+        call: Option<&mut RequestGuard>,
+    ) -> Result<Need, Status> {
         if self.acceptor.is_for_peers() || self.acceptor.is_shared() && is_peer_call(head) {
-            return Ok(false);
+            return Ok(Need::Nothing);
         }
-        if !info.method.is_some_and(is_stream) && head.uri.path() != HEALTH_WATCH {
-            return Ok(!info.streams);
+        let path = head.uri.path();
+        let kind = match info.method {
+            _ if info.streams => return Ok(Need::Stream(StreamKind::Requests)),
+            Some(Method::Scan | Method::ExportCrdt) => StreamKind::Scan,
+            method if method.is_some_and(is_stream) || path == HEALTH_WATCH => StreamKind::Wait,
+            _ => return Ok(Need::Turn),
+        };
+        if let Some(call) = call.filter(|_| self.acceptor.grants_slot(path, caller)) {
+            call.count_as_stream(kind).map_err(|it| info.refusal(it))?;
         }
-        if self.acceptor.grants_slot(head.uri.path(), caller) {
-            call.count_as_stream(self.calls_max).map_err(|it| info.refusal(it))?;
+        Ok(Need::Stream(kind))
+    }
+
+    /// Like [`Self::wait_for_turn`], for a stream.
+    async fn enter(
+        &self,
+        kind: StreamKind,
+        body: &mut RequestBody,
+        info: &RequestInfo,
+    ) -> Result<Option<StreamPermit>, Status> {
+        if kind != StreamKind::Requests && !body.read_ahead().await {
+            return Ok(None);
         }
-        Ok(false)
+        self.streams.enter(kind, self.slot.leaving()).await.map(Some).map_err(|it| info.refusal(it))
     }
 
     /// Returns `None` if the request has failed, which its handler then reports.
@@ -314,6 +355,7 @@ pub(crate) struct TrackedBody {
     pub _tracker: Option<Arc<RequestTracker>>,
     /// A short request's turn, or on an etcd listener a place beyond the limit of the connection.
     pub _extra: Option<OwnedSemaphorePermit>,
+    pub _stream: Option<StreamPermit>,
 }
 
 impl HttpBody for TrackedBody {

@@ -32,7 +32,7 @@ use crate::acceptor::{ConnectionAcceptor, screen_caller, user_of};
 use crate::bodies::{BodyBudget, RequestBody, RequestInfo, ResponseBody, gunzip};
 use crate::dispatch::{Dispatcher, Payload, TrackedBody, unary_response};
 use crate::health;
-use crate::limiter::streams::{HEALTH_WATCH, is_stream};
+use crate::limiter::streams::{HEALTH_WATCH, StreamKind, is_stream};
 use crate::limiter::{CallerKind, ConnectionSlot, RequestGuard};
 use crate::protocol::NotGrpc;
 use crate::stream_body::StreamBody;
@@ -142,7 +142,13 @@ impl EtcdDispatcher {
         }
         let response = response.map(|body| ResponseBody::new(body, limits, self.bodies.clone()));
         let _extra = extra.ok().flatten();
-        Ok(response.map(|body| TrackedBody { body, _call: Some(call), _tracker: tracker, _extra }))
+        Ok(response.map(|body| TrackedBody {
+            body,
+            _call: Some(call),
+            _tracker: tracker,
+            _extra,
+            _stream: None,
+        }))
     }
 
     /// Serves a request for a method. `tracker` counts it if no handler does.
@@ -212,7 +218,7 @@ impl EtcdDispatcher {
         let (cell, rule) = (&self.routes.cell, AccessRule::of(method));
         let caller = screen_caller(cell, rule, head, caller)?;
         // `admit_stream` has applied the limit of the connection.
-        if let Some(Err(failure)) = stream.map(|it| it.count_as_stream(usize::MAX)) {
+        if let Some(Err(failure)) = stream.map(|it| it.count_as_stream(StreamKind::Wait)) {
             // The Go client resumes a watch only after UNAVAILABLE.
             let code = if method == Method::EtcdWatch {
                 Code::Unavailable

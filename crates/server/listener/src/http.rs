@@ -29,7 +29,7 @@ use tonic::{Code, Status};
 use crate::bodies::{DrainOnDrop, RequestBody, RequestInfo, ResponseBody};
 use crate::dispatch::{Dispatcher, Payload, RouteTable, TrackedBody};
 use crate::health;
-use crate::limiter::streams::is_stream;
+use crate::limiter::streams::{StreamKind, StreamPermit, is_stream};
 use crate::limiter::{CallerKind, RequestGuard};
 use crate::stream_body::StreamBody;
 
@@ -55,6 +55,7 @@ struct Held {
     /// That of the last call.
     tracker: Option<Arc<RequestTracker>>,
     request_id: Option<HeaderValue>,
+    stream: Option<StreamPermit>,
 }
 
 impl HttpDispatcher {
@@ -75,7 +76,7 @@ impl HttpDispatcher {
             .http_responses
             .get_or_create(&[("status", response.status().as_u16())])
             .inc();
-        let Held { limits, tracker, request_id } = held.into_inner();
+        let Held { limits, tracker, request_id, stream } = held.into_inner();
         browser::protect(response.headers_mut());
         if let Some(id) = request_id {
             response.headers_mut().insert(REQUEST_ID, id);
@@ -89,7 +90,13 @@ impl HttpDispatcher {
                 Content::Events(events) => Payload::Stream(Body::new(StreamBody::json(events))),
             };
             let body = ResponseBody::new(payload, limits, self.grpc.bodies.clone());
-            TrackedBody { body, _call: Some(call), _tracker: tracker, _extra: None }
+            TrackedBody {
+                body,
+                _call: Some(call),
+                _tracker: tracker,
+                _extra: None,
+                _stream: stream,
+            }
         }))
     }
 
@@ -141,7 +148,7 @@ impl HttpDispatcher {
         let is_stream = is_stream(request.method);
         if acceptor.grants_slot(screened.uri.path(), &caller) {
             if is_stream {
-                call.count_as_stream(grpc.calls_max).map_err(|it| limits.refusal(it))?;
+                call.count_as_stream(StreamKind::Wait).map_err(|it| limits.refusal(it))?;
             }
             slot.admit(CallerKind::Client, &tonic::Request::new(()))?;
         }
@@ -150,7 +157,13 @@ impl HttpDispatcher {
         let body = body.take().expect("a request is executed once");
         let mut charged = RequestBody::new(body, limits.clone(), bodies.clone(), true);
         let body = receive(request, head.version, &mut charged).await?;
-        let _turn = if is_stream { None } else { grpc.turns.acquire().await.ok() };
+        let _turn = if is_stream {
+            let entered = grpc.streams.enter(StreamKind::Wait, slot.leaving()).await;
+            held.lock().stream = Some(entered.map_err(|it| limits.refusal(it))?);
+            None
+        } else {
+            grpc.turns.acquire().await.ok()
+        };
         drop(charged);
         let backend = Calls {
             grpc,

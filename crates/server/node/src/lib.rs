@@ -55,7 +55,7 @@
 //! | CRDT updates in flight, per peer | One request of about 1 MiB | They wait in the journal |
 //! | Disk reads | 16 threads | Waits until its deadline |
 //! | Disk scans | 8 threads | Waits, then is rejected |
-//! | Client connections | `--max-connections`; up to 128 more beside watches | Rejected |
+//! | Client connections | `--max-connections`; up to 128 more beside streams | Rejected |
 //! | Peer connections, per listener | 16 per peer, at least 192 | Rejected |
 //! | Gossip | 1,024 messages received; 32 to each peer | Dropped |
 //! | Pending connections, per listener | 256, for 10 s each | The oldest is closed |
@@ -69,7 +69,7 @@
 //! | Lock requests in flight | As many bytes as writes, at 8 KiB more each | Rejected |
 //! | Send buffer, per connection | 64 KiB plus one frame | The connection waits |
 //! | Short requests, per connection | `--max-calls-per-connection` | They wait |
-//! | Watches and waits, per connection | `--max-calls-per-connection` | Rejected |
+//! | Streams, per connection | `--max-calls-per-connection` | As many wait; then rejected |
 
 mod address_check;
 mod background;

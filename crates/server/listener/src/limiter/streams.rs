@@ -1,23 +1,50 @@
-//! Limits on *streams*: watches and other requests that may stay open indefinitely.
+//! Limits on *streams*: watches, scans and other requests that may stay open for long.
 //!
 //! Streams may use all of a configured limit. Short requests have a reserve on top of it, both of
 //! connections and within each connection, so streams cannot lock them out.
+//!
+//! HTTP/2 has one limit for both, at which a client queues all its requests. So excess streams wait
+//! in a [`StreamQueue`] instead, and are refused only if that is full and does not move.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_config::Key;
 use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::Failure;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::{ConnectionLimiter, ConnectionSlot, PENDING_MAX, RequestGuard, over_limit};
 
 /// The most clients beyond a listener's limit. They use the open files of pending connections.
 pub(super) const RESERVE_MAX: usize = PENDING_MAX / 2;
 
-/// The only stream that is not in the method tables.
+/// The streams of a connection, running or queued, as a multiple of its limit. Short requests can
+/// use the same room in HTTP/2, and their bodies are buffered while they wait, so it is small.
+const PLACES_PER_CALL: u32 = 2;
+
+/// How long a stream may occupy the reserve of its connection while it waits for a place.
+pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+
+/// The only watch that is not in the method tables.
 pub(crate) const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 
-/// Returns whether a method is a stream. A Pipeline is not, because it carries short requests.
+/// Why a request stays open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StreamKind {
+    /// It waits for something to happen.
+    Wait,
+    /// A scan or an export, which lasts as long as its client takes to read it.
+    Scan,
+    /// It carries short requests, as a Pipeline does, and counts as those do on its listener.
+    Requests,
+}
+
+/// Returns whether a method is a stream in every API. A scan is not: over HTTP, it is one page.
 pub(crate) fn is_stream(method: Method) -> bool {
     method.class() == MethodClass::LongPoll
         || matches!(method, Method::Watch | Method::AwaitThreshold)
@@ -25,9 +52,9 @@ pub(crate) fn is_stream(method: Method) -> bool {
         || quorate_etcd::is_long_lived(method)
 }
 
-/// Returns the HTTP/2 limit of a connection that may have `calls_max` streams.
+/// Returns the HTTP/2 limit of a connection that may run `calls_max` streams of a kind.
 pub(crate) fn with_reserve(calls_max: u32) -> u32 {
-    calls_max + calls_max.div_ceil(4)
+    PLACES_PER_CALL * calls_max + calls_max.div_ceil(4)
 }
 
 impl ConnectionLimiter {
@@ -51,31 +78,23 @@ impl ConnectionSlot {
 }
 
 impl RequestGuard {
-    /// Counts the request as one of at most `streams_max` streams of its connection.
+    /// Counts the request as a stream.
     ///
     /// # Errors
-    /// `OVERLOADED` if the connection or the listener has reached its limit.
-    pub(crate) fn count_as_stream(&mut self, streams_max: usize) -> Result<(), Failure> {
+    /// `OVERLOADED` if it is the first of its connection, and the listener has reached its limit.
+    pub(crate) fn count_as_stream(&mut self, kind: StreamKind) -> Result<(), Failure> {
         let (limiter, mut activity) = (&self.slot.limiter, self.slot.activity.lock());
-        if activity.streams >= streams_max {
-            let key = Key::MaxCallsPerConnection;
-            let message = format!(
-                "this connection already has {streams_max} watches and waits; open another, or \
-                 raise --{key}"
-            );
-            return Err(over_limit(message, streams_max, key));
-        }
         let (limit, key) = (limiter.limits.clients, limiter.limits.setting);
-        let one_more = |count| (count < limit).then_some(count + 1);
+        // Most scans are short, so watches must not lock them out either.
+        let extra = if kind == StreamKind::Scan { limit.min(RESERVE_MAX / 2) } else { 0 };
+        let one_more = |count| (count < limit + extra).then_some(count + 1);
         if activity.streams == 0
-            && limiter
-                .streaming
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more)
-                .is_err()
+            && let Err(count) =
+                limiter.streaming.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more)
         {
             let message = format!(
-                "this port already has {limit} connections with watches or waits; use another \
-                 node, or raise --{key}"
+                "this port already has {count} connections with watches, waits or scans; use \
+                 another node, or raise --{key}"
             );
             limiter.refused(&message);
             return Err(over_limit(message, limit, key));
@@ -83,5 +102,68 @@ impl RequestGuard {
         activity.streams += 1;
         self.is_stream = true;
         Ok(())
+    }
+}
+
+/// The streams of one connection. Each has a *place*, and runs once it also has a *turn*.
+pub(crate) struct StreamQueue {
+    calls_max: usize,
+    places: Arc<Semaphore>,
+    wait_turns: Arc<Semaphore>,
+    scan_turns: Arc<Semaphore>,
+    refused_at: Mutex<Option<Instant>>,
+}
+
+/// A stream's place and turn, released on drop.
+pub(crate) struct StreamPermit {
+    _permits: [Option<OwnedSemaphorePermit>; 2],
+}
+
+impl StreamQueue {
+    pub(crate) fn new(calls_max: usize) -> Self {
+        let [places, wait_turns, scan_turns] =
+            [PLACES_PER_CALL as usize, 1, 1].map(|it| Arc::new(Semaphore::new(it * calls_max)));
+        Self { calls_max, places, wait_turns, scan_turns, refused_at: Mutex::default() }
+    }
+
+    /// Waits until a stream may run. It needs no turn once the connection is `leaving`, which
+    /// leaves time for only one more round of requests.
+    ///
+    /// # Errors
+    /// `OVERLOADED` if it finds no place.
+    pub(crate) async fn enter(
+        &self,
+        kind: StreamKind,
+        leaving: &CancellationToken,
+    ) -> Result<StreamPermit, Failure> {
+        let place = self.place().await?;
+        let turns = match kind {
+            StreamKind::Wait => &self.wait_turns,
+            StreamKind::Scan => &self.scan_turns,
+            // Its unread requests would fill the window of the connection while it waits.
+            StreamKind::Requests => return Ok(StreamPermit { _permits: [Some(place), None] }),
+        };
+        let turn = leaving.run_until_cancelled(turns.clone().acquire_owned()).await;
+        Ok(StreamPermit { _permits: [Some(place), turn.and_then(Result::ok)] })
+    }
+
+    async fn place(&self) -> Result<OwnedSemaphorePermit, Failure> {
+        if let Ok(place) = self.places.clone().try_acquire_owned() {
+            return Ok(place);
+        }
+        // The client may have queued many more ahead of a short request, so they do not each wait.
+        let is_stuck = self.refused_at.lock().is_some_and(|it| it.elapsed() < PATIENCE);
+        if !is_stuck
+            && let Ok(Ok(place)) = timeout(PATIENCE, self.places.clone().acquire_owned()).await
+        {
+            return Ok(place);
+        }
+        *self.refused_at.lock() = Some(Instant::now());
+        let (count, key) = (PLACES_PER_CALL as usize * self.calls_max, Key::MaxCallsPerConnection);
+        let message = format!(
+            "this connection already has {count} watches, waits and other streams, running or \
+             queued; open another, or raise --{key}"
+        );
+        Err(over_limit(message, self.calls_max, key))
     }
 }

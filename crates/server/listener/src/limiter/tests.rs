@@ -1,5 +1,8 @@
 //! Tests of connection eviction and expiry, in virtual time and without sockets.
 
+use futures::FutureExt;
+
+use super::streams::{PATIENCE, StreamKind, StreamQueue};
 use super::*;
 
 const IDLE: Duration = Duration::from_secs(100);
@@ -166,7 +169,7 @@ async fn streams_have_the_whole_limit_and_short_requests_a_reserve_beyond_it() {
         let slot = limiter.register();
         let mut call = slot.begin();
         if is_stream {
-            call.count_as_stream(2).ok()?;
+            call.count_as_stream(StreamKind::Wait).ok()?;
         }
         slot.take(CallerKind::Client).ok().map(|()| call)
     };
@@ -175,14 +178,33 @@ async fn streams_have_the_whole_limit_and_short_requests_a_reserve_beyond_it() {
     assert_eq!((long.len(), short.len()), (300, streams::RESERVE_MAX));
     assert_eq!(short.len() + limiter.pending_max(), PENDING_MAX, "no more files are open");
 
-    let refused = short[0].slot.begin().count_as_stream(2).unwrap_err();
+    let refused = short[0].slot.begin().count_as_stream(StreamKind::Wait).unwrap_err();
     assert_eq!((refused.limit, refused.config_key.as_str()), (300, "max-connections"));
     let mut second = long[0].slot.begin();
-    second.count_as_stream(2).unwrap();
-    let refused = long[0].slot.begin().count_as_stream(2).unwrap_err();
-    assert_eq!((refused.limit, refused.config_key.as_str()), (2, "max-calls-per-connection"));
+    second.count_as_stream(StreamKind::Wait).unwrap();
     drop(long.remove(0));
     assert!(connect(true).is_none(), "that connection has another stream");
     drop(second);
     assert!(connect(true).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn excess_streams_wait_and_are_refused_only_while_the_queue_is_stuck() {
+    let (queue, leaving) = (StreamQueue::new(1), CancellationToken::new());
+    let enter = || Box::pin(queue.enter(StreamKind::Wait, &leaving));
+    let running = enter().await.unwrap();
+    let [mut second, mut third] = [enter(), enter()];
+    assert!((&mut second).now_or_never().is_none() && (&mut third).now_or_never().is_none());
+    drop(running);
+    let _running = second.await.unwrap();
+    assert!(tokio::time::timeout(PATIENCE * 100, &mut third).await.is_err(), "it has a place");
+
+    let began = Instant::now();
+    for _ in 0..10 {
+        let refused = enter().await.err().expect("no place is free");
+        assert_eq!((refused.limit, refused.config_key.as_str()), (1, "max-calls-per-connection"));
+    }
+    assert!((PATIENCE..PATIENCE * 2).contains(&began.elapsed()), "only the first has waited");
+    leaving.cancel();
+    assert!(third.now_or_never().is_some_and(|it| it.is_ok()));
 }

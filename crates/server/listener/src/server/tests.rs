@@ -57,6 +57,7 @@ macro_rules! service {
 mod bodies;
 mod protocol;
 mod resets;
+mod streams;
 
 const TIMEOUT: Duration = Duration::from_millis(500);
 
