@@ -33,6 +33,8 @@ pub const PRINCIPAL: &str = "quorate-principal";
 pub const HOPS_MAX: u32 = 2;
 /// The part of the client's timeout that is reserved for returning the response.
 const MARGIN: Duration = Duration::from_millis(20);
+/// A shorter wait before the handler is not worth parsing the timeout again.
+const NEGLIGIBLE_WAIT: Duration = Duration::from_millis(1);
 /// The most time that a throttled write keeps for its commit.
 const COMMIT_MARGIN: Duration = Duration::from_secs(1);
 /// The longest request id that is kept; a longer one is replaced.
@@ -127,6 +129,16 @@ impl RequestContext {
         let tag = metadata.get(PRINCIPAL).filter(|_| caller.is_none());
         let principal = tag.and_then(|tag| hex::decode(tag).ok()?.try_into().ok());
         Self { caller, principal, ..Self::of(metadata) }
+    }
+
+    /// Counts the time that the request took to arrive, and waited in the listener, towards the
+    /// caller's timeout. The default timeout does not include it, so a slow upload can succeed.
+    pub fn deduct(&mut self, waited: Duration, metadata: &MetadataMap) {
+        if waited >= NEGLIGIBLE_WAIT
+            && let Some(given) = given_timeout(metadata)
+        {
+            self.deadline = self.started + effective_timeout(Some(given.saturating_sub(waited)));
+        }
     }
 
     /// Derives the context of a pipelined operation from that of its stream. Moves the request id
@@ -303,6 +315,19 @@ mod tests {
         for bad in ["", "m", "5", "123456789m", "-1S", "5x", "5é"] {
             assert_eq!(parse_timeout(bad), None, "{bad}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_wait_before_the_handler_counts_only_towards_the_callers_timeout() {
+        let left_ms = |timeout: Option<&str>, waited_ms| {
+            let mut metadata = MetadataMap::new();
+            timeout.map(|it| metadata.insert("grpc-timeout", it.parse().expect("ascii")));
+            let mut context = RequestContext::of(&metadata);
+            context.deduct(Duration::from_millis(waited_ms), &metadata);
+            (context.deadline - context.started).as_millis()
+        };
+        assert_eq!([0, 500, 3_000].map(|waited| left_ms(Some("2S"), waited)), [1_980, 1_480, 0]);
+        assert_eq!([left_ms(None, 8_000), left_ms(Some("1H"), 60_000)], [5_000, 29_980]);
     }
 
     #[tokio::test]

@@ -383,14 +383,11 @@ impl Middleware {
         origin: RequestOrigin<'_>,
         request: &R,
     ) -> ActiveRequest {
-        if let Some(tracker) = origin.tracker {
-            tracker.mark_handled();
+        let mut context = RequestContext::of_caller(origin.metadata, origin.caller.cloned());
+        if let Some(waited) = origin.tracker.and_then(RequestTracker::mark_handled) {
+            context.deduct(waited, origin.metadata);
         }
-        self.call(
-            level,
-            RequestContext::of_caller(origin.metadata, origin.caller.cloned()),
-            request,
-        )
+        self.call(level, context, request)
     }
 
     fn call<R: RequestInfo>(

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quorate_proto::method::Method;
 use quorate_router::lifecycle::DrainGuard;
@@ -45,9 +45,9 @@ impl RequestTracker {
         })
     }
 
-    /// Leaves the counting to the handler.
-    pub(super) fn mark_handled(&self) {
-        self.handled.store(true, Ordering::Relaxed);
+    /// Leaves the counting to the handler. The first call returns the time since the arrival.
+    pub(super) fn mark_handled(&self) -> Option<Duration> {
+        (!self.handled.swap(true, Ordering::Relaxed)).then(|| self.started.elapsed())
     }
 
     /// Delays a drain until the response is sent.
