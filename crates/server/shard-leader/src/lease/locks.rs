@@ -65,9 +65,12 @@ pub(crate) async fn acquire(
     find_usable(&calls, lease).await?;
     loop {
         let lock = until_drain(router, calls.to_key(next)).await?.lock.unwrap_or_default();
+        if !lock.acquired && wait.is_over() {
+            return Ok(lock);
+        }
         // If the lease ended while the key was being written, the sweeper deletes the key.
         find_usable(&calls, lease).await?;
-        if lock.acquired || wait.is_over() {
+        if lock.acquired {
             return Ok(lock);
         }
     }

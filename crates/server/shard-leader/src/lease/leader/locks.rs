@@ -1,6 +1,7 @@
 //! Waiting for a lock and taking it, on the leader of its key.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::duration::non_negative;
@@ -9,17 +10,21 @@ use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::condition::Expect;
 use quorate_proto::v1::{
     AcquireLockRequest, AcquireLockResponse, Condition, Failure, GetRequest, GetResponse,
-    LockHolder, ObserveLockRequest, RouteHint,
+    LockHolder, ObserveLockRequest, ReadLevel, ReadOptions, Reason, RouteHint,
 };
 use quorate_router::Store;
 use quorate_router::context::RequestContext;
 use quorate_router::led::LedShard;
+use quorate_router::node_context::duration;
 use quorate_router::write::{WriteCommand, WriteGuards, WriteOutput};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::waits::{LockState, LockWaits, Subscription};
+use super::waits::{LockState, LockWaits, Subscription, applied_record};
 use crate::lease::metrics::Counts;
+
+/// A smaller bound on staleness is rarely met without asking a quorum.
+const AGE_MIN: Duration = Duration::from_millis(100);
 
 pub(super) struct LockCall<'a> {
     pub context: &'a RequestContext,
@@ -33,26 +38,30 @@ impl LockCall<'_> {
         &self,
         request: AcquireLockRequest,
     ) -> Result<AcquireLockResponse, Failure> {
-        let (lease, until) = (request.lease_id, self.end_of(request.wait));
+        let (lease, began, until) = (request.lease_id, Instant::now(), self.end_of(request.wait));
         // A single try ignores the queue, because the calls ahead may never take the lock.
         let waits = request.wait.is_some();
         let is_first = |state: &LockState| state.queue.is_first(lease, Instant::now());
         let mut waiter =
             Waiter::new(self.waits.subscribe(self.led, &request.key), lease, self.counts);
         loop {
-            let found = self.read(&waiter.lock, &request.keyspace, &request.key).await?;
-            let revision = revision_of(&found);
-            if found.holder.as_ref().is_some_and(|holder| holder.lease_id == lease) {
-                return Ok(AcquireLockResponse { acquired: true, ..found });
-            }
-            if revision == 0 && (!waits || is_first(&waiter.lock.state.borrow())) {
+            // Only the response needs a quorum, so a long queue costs little.
+            let (revision, holder) = self.peek(&waiter.lock, &request.key).await?;
+            let may_take = !waits || is_first(&waiter.lock.state.borrow());
+            if revision == 0 && may_take {
                 let Some(taken) = self.take(&request).await? else { continue };
                 waiter.lock.report(revision_of(&taken));
                 return Ok(taken);
             }
-            if Instant::now() >= until {
-                waiter.may_return = waits;
-                return Ok(found);
+            if holder == Some(lease) || Instant::now() >= until {
+                let found = self.read(&waiter.lock, &request.keyspace, &request.key, began).await?;
+                let acquired = found.holder.as_ref().is_some_and(|it| it.lease_id == lease);
+                let is_free_now = found.holder.is_none() && may_take;
+                if acquired || Instant::now() >= until && !is_free_now {
+                    waiter.may_return = waits && !acquired;
+                    return Ok(AcquireLockResponse { acquired, ..found });
+                }
+                continue;
             }
             let is_news = |state: &LockState| state.revision == 0 || state.revision != revision;
             waiter.wait(until, |state| is_news(state) && is_first(state)).await;
@@ -66,7 +75,7 @@ impl LockCall<'_> {
         let (known, until) = (request.known_revision, self.end_of(request.wait));
         let mut lock = self.waits.subscribe(self.led, &request.key);
         loop {
-            let found = self.read(&lock, &request.keyspace, &request.key).await?;
+            let found = self.read(&lock, &request.keyspace, &request.key, Instant::now()).await?;
             if revision_of(&found) != known || Instant::now() >= until {
                 return Ok(found);
             }
@@ -79,18 +88,39 @@ impl LockCall<'_> {
             + wait.and_then(non_negative).unwrap_or_default().min(self.context.remaining())
     }
 
-    /// Reads the holder linearizably.
+    /// Returns the revision and the lease of the key as this replica has applied it.
+    async fn peek(&self, lock: &Subscription, key: &[u8]) -> Result<(u64, Option<u64>), Failure> {
+        self.led.check_led()?;
+        let record = applied_record(self.led, self.context, key).await?;
+        let (revision, lease) = record.map_or((0, None), |it| (it.revision, it.lease));
+        lock.report(revision);
+        Ok((revision, lease))
+    }
+
+    /// Reads the holder as it was at some moment after `since`. After a wait, a heartbeat has
+    /// usually confirmed the leadership in that time, and the read needs no quorum of its own.
     async fn read(
         &self,
         lock: &Subscription,
         keyspace: &str,
         key: &Bytes,
+        since: Instant,
     ) -> Result<AcquireLockResponse, Failure> {
         self.led.check_led()?;
         let (store, context, route) = self.store();
         let (key, keyspace) = (key.clone(), keyspace.to_owned());
-        let get = GetRequest { key, keyspace, route, ..GetRequest::default() };
-        let key = store.read(&context, &get).await?;
+        // Half of the time allows for any drift of the clock.
+        let age_max = since.elapsed() / 2;
+        let read = (age_max >= AGE_MIN).then(|| ReadOptions {
+            level: ReadLevel::Bounded.into(),
+            max_staleness: Some(duration(age_max)),
+            ..ReadOptions::default()
+        });
+        let get = GetRequest { key, keyspace, route, read, ..GetRequest::default() };
+        let key = store.read(&context, &get).await.map_err(|failure| match failure.reason() {
+            Reason::TooStale => self.led.deposed(),
+            _ => failure,
+        })?;
         let fence = key.create_revision.max(key.takeover_revision);
         let GetResponse { found, value, revision, lease_id, log_time, .. } = key;
         lock.report(revision);

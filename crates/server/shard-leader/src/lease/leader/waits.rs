@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_proto::v1::AwaitedLock;
+use quorate_proto::v1::{AwaitedLock, Failure};
 use quorate_raft::{GroupId, Index, Term};
 use quorate_router::context::RequestContext;
 use quorate_router::led::LedShard;
 use quorate_router::read;
+use quorate_state_machine::Record;
 use quorate_storage::{RowKey, RowKind};
 use tokio::sync::{Notify, watch};
+use tokio::task::coop;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
 use super::queue::Queue;
@@ -25,6 +27,9 @@ const PRUNE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// After a round, a monitor pauses this many times as long, which bounds its share of a core.
 const PAUSE_FACTOR: u32 = 10;
+
+/// A round over this many locks is too short for a pause, which would delay each handover.
+const UNPACED_LOCKS_MAX: usize = 8;
 
 /// The waiters of a lock that are listed.
 const LISTED_MAX: usize = 16;
@@ -92,8 +97,11 @@ impl LockWaits {
             }
             next = Index(applied.applied().0 + 1);
             let started = Instant::now();
-            self.read_all(&led).await;
-            sleep(PRUNE_INTERVAL.min(started.elapsed() * PAUSE_FACTOR)).await;
+            if self.read_all(&led).await > UNPACED_LOCKS_MAX {
+                sleep(PRUNE_INTERVAL.min(started.elapsed() * PAUSE_FACTOR)).await;
+            } else {
+                coop::consume_budget().await;
+            }
         }
     }
 
@@ -120,17 +128,28 @@ impl LockWaits {
         is_needed
     }
 
-    /// Ignores a failed read, because each waiter reads the key itself when its wait ends.
-    async fn read_all(&self, led: &LedShard) {
+    /// Returns the number of locks. Ignores a failed read, because each waiter reads the key itself
+    /// when its wait ends.
+    async fn read_all(&self, led: &LedShard) -> usize {
         let locks = self.0.lock().get(&led.id()).map(|it| it.locks.clone()).unwrap_or_default();
         let context = RequestContext::internal();
-        for (key, lock) in locks {
-            let key = RowKey::new(RowKind::User, led.keyspace(), &key);
-            if let Ok(record) = read::record(&led.node_ctx, &context, &led.shard, key).await {
-                publish(&lock, record.map_or(0, |record| record.revision));
+        for (key, lock) in &locks {
+            if let Ok(record) = applied_record(led, &context, key).await {
+                publish(lock, record.map_or(0, |record| record.revision));
             }
         }
+        locks.len()
     }
+}
+
+/// Reads a lock's key without confirming the leadership.
+pub(super) async fn applied_record(
+    led: &LedShard,
+    context: &RequestContext,
+    key: &[u8],
+) -> Result<Option<Record>, Failure> {
+    let key = RowKey::new(RowKind::User, led.keyspace(), key);
+    read::record(&led.node_ctx, context, &led.shard, key).await
 }
 
 fn publish(lock: &watch::Sender<LockState>, revision: u64) -> bool {
