@@ -4,6 +4,7 @@
 //!
 //! 1. Room in its shard's *window* of proposed bytes. The window is below Raft's limit on
 //!    uncommitted bytes, which rejects instead of waiting and so would break a Pipeline's order.
+//!    Large writes also share a window of the node, which fits in the send queue to a peer.
 //! 2. Memory in the delta. Once half of it is used, checkpoints run continuously and writes are
 //!    paced: the less is left, the lower the rate. The rate thus settles at that of checkpoints.
 //!
@@ -27,6 +28,9 @@ use crate::shares::Registry;
 const WINDOW_BYTES: u32 = 11 << 19;
 /// The part of the window that large writes may use.
 const LARGE_WINDOW_BYTES: u32 = 4 << 20;
+/// The window for the large writes of all shards. More would overflow the send queues, and the
+/// repeated entries would displace new ones.
+const NODE_WINDOW_BYTES: u64 = 6 << 20;
 /// What a write takes in the log and the delta beyond its own size, roughly.
 const OVERHEAD_BYTES: u64 = 512;
 /// In the middle of the paced range, the rate would fill the whole delta in this many seconds.
@@ -59,6 +63,8 @@ pub(crate) struct Throttle {
 struct ShardQueue {
     window: Semaphore,
     large_window: Semaphore,
+    /// The shard's part of [`Throttle::ahead`].
+    ahead: AtomicU64,
     /// Held by the shard's only write that queues for the node's turn.
     turns: [Turn<()>; 2],
 }
@@ -67,7 +73,7 @@ impl ShardQueue {
     fn new() -> Self {
         let [window, large_window] =
             [WINDOW_BYTES, LARGE_WINDOW_BYTES].map(|bytes| Semaphore::new(bytes as usize));
-        Self { window, large_window, turns: Default::default() }
+        Self { window, large_window, ahead: AtomicU64::new(0), turns: Default::default() }
     }
 }
 
@@ -127,7 +133,8 @@ impl WriteRoom<'_> {
         }
         // A window is also full while the writes in it wait for the delta.
         let is_paced = budget.used() >= budget.limit() / 2;
-        Err(if self.has_window || is_paced { ShedReason::Delta } else { ShedReason::Uncommitted })
+        let has_windows = self.has_window && self.fits_node_window();
+        Err(if has_windows || is_paced { ShedReason::Delta } else { ShedReason::Uncommitted })
     }
 
     async fn wait(&mut self, budget: &DeltaBudget) {
@@ -143,6 +150,13 @@ impl WriteRoom<'_> {
         }
         let class = usize::from(self.is_large());
         let _first_of_shard = shard.turns[class].lock().await;
+        loop {
+            let ended = throttle.large_write_ended.notified();
+            if self.fits_node_window() {
+                break;
+            }
+            ended.await;
+        }
         let _first = throttle.turns[class].lock().await;
         loop {
             let (released, ended) = (budget.released(), throttle.large_write_ended.notified());
@@ -153,6 +167,13 @@ impl WriteRoom<'_> {
                 () = sleep(due_in.unwrap_or_default()), if due_in.is_some() => {}
             }
         }
+    }
+
+    /// Each shard may have one write beyond it, so that those without a majority stop no other.
+    fn fits_node_window(&self) -> bool {
+        !self.is_large()
+            || self.throttle.ahead.load(Ordering::Relaxed) < NODE_WINDOW_BYTES
+            || self.shard.ahead.load(Ordering::Relaxed) == 0
     }
 
     /// Takes room in the delta, if the pace has saved `saved` seconds. Otherwise returns when the
@@ -170,6 +191,7 @@ impl WriteRoom<'_> {
         }
         if self.is_large() {
             ahead.fetch_add(self.bytes, Ordering::Relaxed);
+            self.shard.ahead.fetch_add(self.bytes, Ordering::Relaxed);
             self.is_ahead = true;
         }
         Ok(())
@@ -180,6 +202,7 @@ impl Drop for WriteRoom<'_> {
     fn drop(&mut self) {
         if self.is_ahead {
             self.throttle.ahead.fetch_sub(self.bytes, Ordering::Relaxed);
+            self.shard.ahead.fetch_sub(self.bytes, Ordering::Relaxed);
             self.throttle.large_write_ended.notify_waiters();
         }
         if self.has_window {
@@ -284,6 +307,23 @@ mod tests {
         let mut waiting = Box::pin(second.take(&budget, until));
         assert_eq!(waiting.as_mut().now_or_never(), None);
         drop(first);
+        assert_eq!(waiting.now_or_never(), Some(Ok(())));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shards_share_a_window_of_large_writes_but_each_may_have_one() {
+        let (throttle, budget) = (Throttle::default(), DeltaBudget::new(LIMIT));
+        let until = Instant::now() + Duration::from_secs(1);
+        let mut held = Vec::from([1, 1, 1, 2, 2, 2, 3].map(|shard| throttle.enter(shard, 1 << 20)));
+        for room in &mut held {
+            assert_eq!(room.take(&budget, until).await, Ok(()));
+        }
+        let late = throttle.enter(3, 1 << 20).take(&budget, until).await;
+        assert_eq!(late, Err(ShedReason::Uncommitted));
+        let (mut next, until) = (throttle.enter(3, 1 << 20), until + Duration::from_secs(1));
+        let mut waiting = Box::pin(next.take(&budget, until));
+        assert_eq!(waiting.as_mut().now_or_never(), None);
+        held.drain(..2);
         assert_eq!(waiting.now_or_never(), Some(Ok(())));
     }
 

@@ -26,8 +26,9 @@ pub(crate) fn transport_config(config: &Config, nodes: usize) -> TransportConfig
     let own =
         TransportConfig::new(config.advertise.to_string(), config.advertise_client.to_string());
     TransportConfig {
-        // Divide the transport's memory share among the peers.
-        bulk_queue_bytes: (config.memory.transport_queue as usize / peers).clamp(2 << 20, 8 << 20),
+        // Divide the transport's memory share among the peers. A queue should hold the node's
+        // window of large writes, because each dropped message makes its leader repeat others.
+        bulk_queue_bytes: (config.memory.transport_queue as usize / peers).clamp(2 << 20, 16 << 20),
         name: config.name.clone(),
         labels: config.locality.clone(),
         seeds: config.initial_cluster.iter().map(|(node, at)| (*node, at.to_string())).collect(),
