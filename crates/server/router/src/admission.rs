@@ -169,6 +169,9 @@ impl ConcurrencyLimiter {
                      {bytes} bytes; the limit is {limit} bytes, a share of --memory; try again \
                      later"
                 ),
+                Full::Late => "this node is offered more large writes than it can commit before \
+                               their deadlines; try again later, or increase the timeout"
+                    .to_owned(),
             })
         })?;
         if permit.turn.is_none() {
@@ -465,6 +468,40 @@ mod tests {
         let permits = admitted(&admission, large);
         assert_eq!(permits.len(), FLOOR / 4 * 3);
         assert_eq!(admitted(&admission, 1).len(), FLOOR / 4);
+    }
+
+    /// Offers puts of 256 KiB for 15 s to a log that commits 100 per second, whether or not their
+    /// callers still wait. Returns how many of the last 5 s succeeded, and how many timed out.
+    async fn offer_large_puts(rate: u32, timeout: &str) -> (usize, usize) {
+        let (control, mut puts) = (AdmissionControl::new(64 << 20), Vec::new());
+        let busy_until = Arc::new(Mutex::new(Instant::now()));
+        for _ in 0..15 * rate {
+            let (context, busy_until) = (context(timeout), busy_until.clone());
+            let permit = control.writes.admit("", &context, 256 << 10).ok();
+            puts.push(tokio::spawn(async move {
+                let mut permit = permit?;
+                if let Some(turn) = permit.turn.take() {
+                    tokio::time::timeout_at(context.queue_deadline(), turn).await.ok()?.ok()?;
+                }
+                let committed = Instant::now().max(*busy_until.lock()) + Duration::from_millis(10);
+                *busy_until.lock() = committed;
+                tokio::time::sleep_until(committed.min(context.deadline)).await;
+                Some(committed <= context.deadline)
+            }));
+            tokio::time::advance(Duration::from_secs(1) / rate).await;
+        }
+        let ends = futures::future::try_join_all(puts.split_off(10 * rate as usize)).await.unwrap();
+        let count = |end| ends.iter().filter(|it| **it == Some(end)).count();
+        (count(true), count(false))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_writes_beyond_the_capacity_are_refused_and_the_others_commit_in_time() {
+        for rate in [200, 500] {
+            let (succeeded, late) = offer_large_puts(rate, "2S").await;
+            assert!(succeeded >= 450 && late == 0, "{rate}/s: {succeeded} in time, {late} late");
+        }
+        assert_eq!(offer_large_puts(110, "10S").await, (550, 0), "patient callers are not refused");
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,6 +8,8 @@
 //! - that user's other keyspaces;
 //! - forwarded requests. Otherwise two nodes could be full of writes that wait for each other.
 
+mod large_limit;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,6 +19,7 @@ use quorate_raft::{QuotaUsage, SMALL_BYTES, limit_for};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use self::large_limit::LargeLimit;
 use crate::shares::User;
 
 /// The maximum number of parked requests. Further ones stay active while they wait.
@@ -148,6 +151,7 @@ pub(crate) struct Pools {
     bytes_max: u64,
     /// The limit on the bytes of queued requests; 0 if they never queue.
     queued_bytes_max: u64,
+    large_limit: LargeLimit,
 }
 
 impl Pools {
@@ -157,7 +161,21 @@ impl Pools {
 
     fn check_active(&self, flow: Flow, bytes: u64) -> Result<(), Full> {
         let places = limit_for(bytes, self.places as u64) as usize;
-        self.active.check(flow, bytes, places, self.bytes_max)
+        self.active.check(flow, bytes, places, self.bytes_max)?;
+        if !self.is_large_write(flow, bytes) {
+            return Ok(());
+        }
+        let Pool { total, forwarded, by_keyspace, .. } = &self.active;
+        let limit = self.large_limit.bytes_max();
+        // Each user and keyspace may have one, so that none waits behind the flood of another.
+        let has_room = total.except(*forwarded).bytes.large < limit
+            || by_keyspace.get(&(flow.user, flow.keyspace)).is_none_or(|it| it.bytes.large == 0);
+        if has_room { Ok(()) } else { Err(Full::Late) }
+    }
+
+    /// Whether [`LargeLimit`] applies. A forwarded write has passed that of its first node.
+    fn is_large_write(&self, flow: Flow, bytes: u64) -> bool {
+        bytes > SMALL_BYTES && !flow.is_forwarded && self.queued_bytes_max > 0
     }
 
     /// Queues a request, unless the queue is full or its wait has become longer than `patience`.
@@ -168,6 +186,10 @@ impl Pools {
         patience: Duration,
     ) -> Option<(u64, oneshot::Receiver<()>)> {
         let (key, since) = (queue_key(flow, bytes), Instant::now());
+        let ahead = self.queued.total.bytes.large;
+        if self.is_large_write(flow, bytes) && self.large_limit.refuses(ahead, patience) {
+            return None;
+        }
         let is_open = match self.queues.get(&key).and_then(VecDeque::front) {
             Some(first) => since - first.since < patience,
             None => self.queued_bytes_max > 0 && self.queues.len() < QUEUES_MAX,
@@ -215,6 +237,8 @@ impl Pools {
 pub(crate) enum Full {
     Places(usize),
     Bytes(u64),
+    /// That of [`LargeLimit`].
+    Late,
 }
 
 /// The permit of one request in flight, released on drop.
@@ -232,6 +256,8 @@ struct Admitted {
     bytes: u64,
     /// Set if the request was queued at first.
     ticket: Option<u64>,
+    /// When a large write runs out of patience.
+    due: Option<Instant>,
     /// The number of its [`Parked`] guards. Locked before `pools`.
     waits: Mutex<usize>,
 }
@@ -244,10 +270,15 @@ impl AdmissionPermit {
         flow: Flow,
         bytes: u64,
         places: usize,
-        patience: impl FnOnce() -> Duration,
+        patience: impl Fn() -> Duration,
     ) -> Result<(Self, usize), Full> {
         let mut locked = pools.lock();
-        if std::mem::replace(&mut locked.places, places) < places {
+        let due = locked.is_large_write(flow, bytes).then(|| {
+            let now = Instant::now();
+            locked.large_limit.advance(now);
+            now + patience()
+        });
+        if std::mem::replace(&mut locked.places, places) < places || due.is_some() {
             locked.activate_queued();
         }
         // Whatever fits is activated at once, so a request that fits overtakes none of its queue.
@@ -260,7 +291,8 @@ impl AdmissionPermit {
         };
         let count = locked.active.total.count;
         drop(locked);
-        let admitted = Admitted { pools: pools.clone(), flow, bytes, ticket, waits: Mutex::new(0) };
+        let (pools, waits) = (pools.clone(), Mutex::new(0));
+        let admitted = Admitted { pools, flow, bytes, ticket, due, waits };
         Ok((Self { admitted: Arc::new(admitted), turn }, count))
     }
 
@@ -272,7 +304,11 @@ impl AdmissionPermit {
 impl Drop for Admitted {
     fn drop(&mut self) {
         let (flow, bytes, pools) = (self.flow, self.bytes, &mut *self.pools.lock());
-        if self.ticket.and_then(|ticket| pools.dequeue(queue_key(flow, bytes), ticket)).is_some() {
+        let waiter = self.ticket.and_then(|ticket| pools.dequeue(queue_key(flow, bytes), ticket));
+        if let Some(due) = self.due {
+            pools.large_limit.record(if waiter.is_some() { 0 } else { bytes }, due);
+        }
+        if waiter.is_some() {
             return;
         }
         let pool = if *self.waits.get_mut() == 0 { &mut pools.active } else { &mut pools.parked };

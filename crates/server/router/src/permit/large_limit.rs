@@ -1,0 +1,60 @@
+//! Limits the large writes that clients have in flight through this node, while they run late.
+//!
+//! The limit on bytes in flight is sized for memory, and may take seconds to commit. Under
+//! overload, each write would then be forwarded and proposed with too little time left, and time
+//! out. This limit is what the node has recently completed in [`DELAY`] (Little's law), so the
+//! excess waits or is refused before it causes work.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The time that the writes in flight should take, beyond that for [`BYTES_MIN`].
+const DELAY: Duration = Duration::from_millis(250);
+const BYTES_MIN: u64 = 1 << 20;
+/// How long the limit applies after a write has run late or was refused.
+const HOLD: Duration = Duration::from_secs(5);
+/// The limit is lifted this often. On a slow disk, it could itself keep the writes late.
+const EPISODE_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct LargeLimit {
+    /// The bytes completed, decaying with the time constant [`DELAY`].
+    completed: f64,
+    updated: Option<Instant>,
+    /// When the first and the last write of the current overload ran late.
+    late: Option<(Instant, Instant)>,
+}
+
+impl LargeLimit {
+    /// Refuses a write that would spend over half of its patience behind the `queued` bytes. In a
+    /// longer queue, each write would start with little time left.
+    pub fn refuses(&mut self, queued: u64, patience: Duration) -> bool {
+        let is_refused = DELAY.mul_f64(queued as f64 / self.bytes_max() as f64) > patience / 2;
+        if is_refused {
+            self.record(0, Instant::now());
+        }
+        is_refused
+    }
+
+    /// The bytes from which further writes must wait, as of the last update.
+    pub fn bytes_max(&self) -> u64 {
+        self.late.map_or(u64::MAX, |_| BYTES_MIN + self.completed as u64)
+    }
+
+    pub fn advance(&mut self, now: Instant) {
+        let elapsed = self.updated.replace(now).map_or(Duration::ZERO, |last| now - last);
+        self.completed *= (-elapsed.div_duration_f64(DELAY)).exp();
+        self.late.take_if(|(first, last)| now - *last >= HOLD || now - *first >= EPISODE_MAX);
+    }
+
+    /// Records the end of a write that was due by `due`. One that never started has no bytes.
+    pub fn record(&mut self, bytes: u64, due: Instant) {
+        let now = Instant::now();
+        self.advance(now);
+        self.completed += bytes as f64;
+        if now >= due {
+            self.late.get_or_insert((now, now)).1 = now;
+        }
+    }
+}
