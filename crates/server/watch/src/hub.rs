@@ -22,6 +22,8 @@ use crate::source::Source;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit on the shards of all watches together, each of which takes some memory.
 const CURSORS_MAX: usize = 1 << 20;
+/// A `--max-watches` above the default raises that limit to this many for each watch.
+const CURSORS_PER_WATCH: usize = 100;
 /// The small responses per second and core beyond which watches batch their events.
 const RESPONSE_RATE: f64 = 2_500.0;
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(50);
@@ -118,10 +120,11 @@ impl Hub {
             fits.then_some(share).ok_or_else(|| overloaded(limit, of))
         };
         let of_watches = "watches; use another node, or raise --max-watches";
-        let of_cursors = "shards over all watches; use another node";
+        let of_cursors = "shards over all watches; use another node, or raise --max-watches";
+        let cursors_max = CURSORS_MAX.max(limit.saturating_mul(CURSORS_PER_WATCH));
         let _shares = [
             take(&watches.shares, watches.by_id.len(), 1, limit, of_watches)?,
-            take(&watches.cursor_shares, watches.cursors, cursors, CURSORS_MAX, of_cursors)?,
+            take(&watches.cursor_shares, watches.cursors, cursors, cursors_max, of_cursors)?,
         ];
         let (id, wake) = (watches.next_id, Arc::<Notify>::default());
         watches.next_id += 1;
