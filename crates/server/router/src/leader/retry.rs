@@ -42,14 +42,7 @@ impl Retry {
     }
 
     /// Returns the delay before the next attempt.
-    ///
-    /// # Errors
-    /// The failure to report, if another attempt is unsafe, cannot help or has no time.
-    pub fn delay(
-        &mut self,
-        context: &RequestContext,
-        failure: Failure,
-    ) -> Result<Duration, Failure> {
+    fn delay(&mut self, context: &RequestContext, failure: Failure) -> Result<Duration, Failure> {
         let is_shed = matches!(failure.reason(), Reason::Overloaded | Reason::NoQuorum);
         if !self.is_idempotent && (is_shed || failure.outcome() != Outcome::NotApplied) {
             return Err(failure);
@@ -73,7 +66,7 @@ impl Retry {
     /// Waits for the next attempt.
     ///
     /// # Errors
-    /// Those of [`Self::delay`].
+    /// The failure to report, if another attempt is unsafe, cannot help or has no time.
     pub async fn pause(
         &mut self,
         context: &RequestContext,
@@ -85,7 +78,7 @@ impl Retry {
     /// Like [`Self::pause`], but the next attempt is due as soon as `changed` completes.
     ///
     /// # Errors
-    /// Those of [`Self::delay`].
+    /// Those of [`Self::pause`].
     pub async fn pause_until(
         &mut self,
         context: &RequestContext,
