@@ -676,6 +676,6 @@ fn throughput_is_plotted_by_offered_load() {
     let report = gated(&["overload", "--only=transfers", "--plot", plot.path().to_str().unwrap()]);
     let steps = list(&report["loads"][0], "steps");
     assert!(steps[0]["succeeded"].as_f64() > Some(0.0), "{report}");
-    assert!(steps[4]["sent"].as_f64() > steps[4]["succeeded"].as_f64(), "{report}");
+    assert!(steps[3]["sent"].as_f64() > steps[3]["succeeded"].as_f64(), "{report}");
     assert_eq!(fs::read_to_string(plot).unwrap().matches("<circle").count(), 2 * steps.len());
 }

@@ -258,17 +258,23 @@ pub(super) enum Command {
     Gray(GrayArgs),
     /// Measure throughput by offered load, for contended keys and large values
     ///
-    /// Each load has a new cluster, and stubs that use random nodes and make one attempt. Its
-    /// capacity is the best rate of 1, 64 and 256 clients in a closed loop, with a deadline of
-    /// 20 s. Open loops then offer 0.5, 1, 1.5, 2 and 5 times that, beside 10 puts of other keys
-    /// per second and, except for large puts, a strict cut every 2 s. After the last two, the load
-    /// falls to 0.5. It has recovered at the first of three seconds without failures whose median
-    /// latency is within the earlier p99 at that load, or three times the earlier median.
+    /// Each load has a new cluster, and stubs that use random nodes and make one attempt. On Linux,
+    /// the stubs get a quarter of the cores, at least one, and the nodes get the others. Beside
+    /// every loop, there are 10 puts of other keys per second and, except for large puts, a strict
+    /// cut every 2 s.
+    ///
+    /// The capacity is the best rate of 1, 64 and 256 clients in a closed loop, with a deadline of
+    /// 20 s. Open loops then offer 0.5, 1, 2 and 5 times that. The best closed loop is repeated
+    /// after each, and the peak of an open loop is the mean of the closed loops before and after
+    /// it. Twice the capacity is offered three times, and the median round counts. After an
+    /// overload, the load falls to 0.5. It has recovered at the first of three seconds without
+    /// failures whose median latency is within the earlier p99 at that load, or three times the
+    /// earlier median.
     ///
     /// Exits with 3 if a closed loop has an error, or if a gate is missed at twice the capacity:
-    /// 0.9 of the load is sent, it keeps 0.8 of the peak of all loops, and it recovers within 10 s.
-    /// For transfers and the lock, at most 1% of the outcomes are unknown, and no other request
-    /// fails. The median refusal of a transfer takes at most half of the deadline.
+    /// 0.9 of the load is sent, it keeps 0.8 of its peak, and it recovers within 10 s. For
+    /// transfers and the lock, at most 1% of the outcomes are unknown, and no other request fails.
+    /// The median refusal of a transfer takes at most half of the deadline.
     Overload(OverloadArgs),
     /// Run a no-op server until standard input is closed
     #[command(hide = true)]

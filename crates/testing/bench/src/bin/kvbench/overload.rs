@@ -1,5 +1,6 @@
 //! `kvbench overload`: throughput by offered load, and the recovery when that load falls.
 
+mod cores;
 mod report;
 mod stubs;
 
@@ -24,7 +25,10 @@ const CLIENTS: [u32; 3] = [1, 64, 256];
 const CLOSED_DEADLINE: Duration = Duration::from_secs(20);
 
 /// The offered loads, as multiples of the best closed loop. The first defines normal latency.
-const MULTIPLES: [f64; 5] = [0.5, 1.0, 1.5, report::GATED_MULTIPLE, 5.0];
+const MULTIPLES: [f64; 4] = [0.5, 1.0, report::GATED_MULTIPLE, 5.0];
+
+/// The rounds at the gated multiple.
+const ROUNDS: usize = 3;
 
 /// The rates of the requests that must go on beside the load.
 const OTHER_KEYS_RATE: f64 = 10.0;
@@ -45,7 +49,7 @@ pub(super) async fn run(
     for kind in &args.only {
         let mut cluster = Cluster::start(StoreKind::Quorate, setup).await?;
         cluster.wait_balanced().await?;
-        let report = Box::pin(measure(args, *kind, &cluster.endpoints())).await;
+        let report = Box::pin(measure(args, *kind, &cluster)).await;
         cluster.check_alive()?;
         let trial = name_of(kind);
         reports.push(report.map_err(|why| KvbenchError::Trial { trial, why: why.to_string() })?);
@@ -56,51 +60,89 @@ pub(super) async fn run(
 async fn measure(
     args: &OverloadArgs,
     kind: OverloadKind,
-    endpoints: &[String],
+    cluster: &Cluster,
 ) -> Result<LoadReport, Failure> {
-    let (name, stubs) = (name_of(&kind), Stubs::connect(kind, endpoints).await?);
+    let _cores = cores::divide(cluster.process_ids())?;
+    let (name, stubs) = (name_of(&kind), Stubs::connect(kind, &cluster.endpoints()).await?);
     // The first cut starts the change history, whose cost the capacity must include.
     stubs.clone().strict_cut(CLOSED_DEADLINE).await.map_err(|it| it.message)?;
-    let (mut closed_loops, duration) = (Vec::new(), args.duration / 2);
+    let mut closed_loops = Vec::new();
     for clients in CLIENTS {
-        let send = |stubs: Arc<Stubs>| stubs.send(CLOSED_DEADLINE);
-        let tally = closed_loop(clients, duration, &stubs, send).await?;
-        let per_second = tally.latencies.count() as f64 / duration.as_secs_f64();
-        eprintln!("{name}: a closed loop of {clients} reaches {per_second:.0} per second");
-        closed_loops.push(ClosedLoop { clients, per_second, errors: tally.errors });
+        let closed = closed(args, &stubs, clients).await?;
+        eprintln!("{name}: a closed loop of {clients} reaches {:.0} per second", closed.per_second);
+        closed_loops.push(closed);
     }
-    let capacity = closed_loops.iter().map(|it| it.per_second).fold(0.0, f64::max);
-    let (mut steps, mut normal) = (Vec::new(), None);
+    let best = closed_loops.iter_mut().max_by(|a, b| a.per_second.total_cmp(&b.per_second));
+    let best = best.expect("there are closed loops");
+    let (mut capacity, mut steps, mut normal) = (best.per_second, Vec::new(), None);
     for multiple in MULTIPLES {
-        eprintln!("{name}: offering {:.0} per second", multiple * capacity);
-        steps.push(Box::pin(step(args, &stubs, capacity, multiple, &mut normal)).await?);
+        let count = if multiple == report::GATED_MULTIPLE { ROUNDS } else { 1 };
+        let mut rounds = Vec::new();
+        for round in 1..=count {
+            eprintln!("{name}: offering {:.0} per second", multiple * capacity);
+            let falls = multiple >= report::GATED_MULTIPLE && round == count;
+            let step = Box::pin(step(args, &stubs, capacity, multiple, falls, &mut normal)).await?;
+            // The speed of a machine drifts, so a step is compared with the loops next to it.
+            let after = closed(args, &stubs, best.clients).await?;
+            best.errors += after.errors;
+            rounds.push(Step { peak: capacity.midpoint(after.per_second), ..step });
+            capacity = after.per_second;
+        }
+        steps.push(Step::median(rounds));
     }
-    let deadline_ms = millis(args.deadline);
-    Ok(LoadReport { kind, name, deadline_ms, capacity, closed_loops, steps })
+    Ok(LoadReport { kind, name, deadline_ms: millis(args.deadline), closed_loops, steps })
 }
 
-/// Offers one load. After an overload, it falls to the normal one without a pause.
+/// Runs a closed loop, beside the same other requests as an open one.
+async fn closed(
+    args: &OverloadArgs,
+    stubs: &Arc<Stubs>,
+    clients: u32,
+) -> Result<ClosedLoop, Failure> {
+    let (send, duration) = (|stubs: Arc<Stubs>| stubs.send(CLOSED_DEADLINE), args.duration / 2);
+    let (tally, others_failed) = tokio::try_join!(
+        closed_loop(clients, duration, stubs, send),
+        offer_others(stubs, duration + duration / 4, CLOSED_DEADLINE),
+    )?;
+    let per_second = tally.latencies.count() as f64 / duration.as_secs_f64();
+    Ok(ClosedLoop { clients, per_second, errors: tally.errors + others_failed as u64 })
+}
+
+/// Sends the puts of other keys and the strict cuts, and returns how many failed.
+async fn offer_others(
+    stubs: &Arc<Stubs>,
+    duration: Duration,
+    deadline: Duration,
+) -> Result<usize, Failure> {
+    let (puts, cuts) = tokio::try_join!(
+        offer(OTHER_KEYS_RATE, duration, |_| stubs.clone().put_other_key(deadline)),
+        offer(CUTS_RATE, duration, |_| stubs.clone().strict_cut(deadline)),
+    )?;
+    Ok(failures("other keys", &puts) + failures("strict cuts", &cuts))
+}
+
+/// Offers one load. If it `falls`, the normal one follows without a pause.
 async fn step(
     args: &OverloadArgs,
     stubs: &Arc<Stubs>,
     capacity: f64,
     multiple: f64,
+    falls: bool,
     normal: &mut Option<LatencySummary>,
 ) -> Result<Step, Failure> {
     let window = args.duration / 3..args.duration / 3 + args.duration;
     let send = |_: usize| stubs.clone().send(args.deadline);
     let fall = async {
-        if multiple < report::GATED_MULTIPLE {
+        if !falls {
             return Ok(Vec::new());
         }
         tokio::time::sleep(window.end).await;
         let duration = Duration::from_secs(report::RECOVERY_SECONDS + NORMAL_SECONDS);
         offer(MULTIPLES[0] * capacity, duration, send).await
     };
-    let (load, others, cuts, after) = tokio::try_join!(
+    let (load, others_failed, after) = tokio::try_join!(
         offer(multiple * capacity, window.end, send),
-        offer(OTHER_KEYS_RATE, window.end, |_| stubs.clone().put_other_key(args.deadline)),
-        offer(CUTS_RATE, window.end, |_| stubs.clone().strict_cut(args.deadline)),
+        offer_others(stubs, window.end, args.deadline),
         fall,
     )?;
     let ended = |is_refused: Option<bool>| -> Vec<&Sample> {
@@ -111,14 +153,16 @@ async fn step(
     let served = latency(ended(None));
     Ok(Step {
         multiple,
+        offered: multiple * capacity,
         sent: rate(load.iter().filter(|it| window.contains(&it.sent)).count()),
         succeeded: rate(ended(None).len()),
         refused: rate(failures("refused", ended(Some(true)))),
         unknown: rate(failures("unknown", ended(Some(false)))),
         p99_ms: millis(served.p99),
         refusal_p50_ms: millis(latency(ended(Some(true))).p50),
-        others_failed: failures("other keys", &others) + failures("strict cuts", &cuts),
+        others_failed,
         recovery_seconds: recovery(&after, normal.get_or_insert(served)),
+        ..Step::default()
     })
 }
 

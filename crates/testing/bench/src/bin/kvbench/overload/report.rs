@@ -36,6 +36,11 @@ pub(super) struct ClosedLoop {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct Step {
     pub(super) multiple: f64,
+    /// The mean rate of the closed loops before and after it.
+    pub(super) peak: f64,
+    /// The least and the greatest share of the peak that a round kept.
+    pub(super) kept_range: [f64; 2],
+    pub(super) offered: f64,
     pub(super) sent: f64,
     pub(super) succeeded: f64,
     pub(super) refused: f64,
@@ -49,27 +54,36 @@ pub(super) struct Step {
     pub(super) recovery_seconds: Option<u64>,
 }
 
+impl Step {
+    /// Returns the round of median throughput, with the other failures of all rounds and the
+    /// recovery after the last.
+    pub(super) fn median(mut rounds: Vec<Step>) -> Step {
+        let recovery_seconds = rounds.last().and_then(|it| it.recovery_seconds);
+        let others_failed = rounds.iter().map(|it| it.others_failed).sum();
+        rounds.sort_by(|a, b| a.kept().total_cmp(&b.kept()));
+        let kept_range = [0, rounds.len() - 1].map(|at| rounds[at].kept());
+        Step { kept_range, others_failed, recovery_seconds, ..rounds[rounds.len() / 2] }
+    }
+
+    fn kept(&self) -> f64 {
+        self.succeeded / self.peak
+    }
+}
+
 #[derive(Debug, Serialize)]
 pub(crate) struct LoadReport {
     #[serde(skip)]
     pub(super) kind: OverloadKind,
     pub(super) name: String,
     pub(super) deadline_ms: f64,
-    /// The rate of the best closed loop.
-    pub(super) capacity: f64,
     pub(super) closed_loops: Vec<ClosedLoop>,
     pub(super) steps: Vec<Step>,
 }
 
 impl LoadReport {
-    /// Returns a step's throughput relative to the highest of any loop.
-    fn kept(&self, step: &Step) -> f64 {
-        step.succeeded / self.steps.iter().map(|it| it.succeeded).fold(self.capacity, f64::max)
-    }
-
     fn missed_at(&self, step: &Step) -> Vec<String> {
-        let Step { sent, unknown, refusal_p50_ms, others_failed, .. } = *step;
-        let (kept, offered) = (self.kept(step), step.multiple * self.capacity);
+        let Step { offered, sent, unknown, refusal_p50_ms, others_failed, .. } = *step;
+        let kept = step.kept();
         // The puts saturate whole nodes, which then refuse requests for any key.
         let is_contended = matches!(self.kind, OverloadKind::Transfers | OverloadKind::Lock);
         // A lock's contenders ask to wait.
@@ -143,7 +157,10 @@ fn cells(load: &LoadReport, step: &Step) -> [String; 10] {
         format!("{} × {}", load.name, step.multiple),
         format!("{:.0}", step.sent),
         format!("{:.0}", step.succeeded),
-        format!("{:.2}", load.kept(step)),
+        match step.kept_range {
+            [least, most] if least < most => format!("{:.2} ({least:.2}–{most:.2})", step.kept()),
+            _ => format!("{:.2}", step.kept()),
+        },
         format!("{:.1}", step.refused),
         format!("{:.1}", step.unknown),
         format!("{:.0}", step.p99_ms),
@@ -163,14 +180,15 @@ fn cells(load: &LoadReport, step: &Step) -> [String; 10] {
 /// See [`plot::write`].
 pub(crate) fn plot(file: &Path, loads: &[LoadReport]) -> Result<(), KvbenchError> {
     let panel = |load: &LoadReport| {
-        let curve = |name: &str, rate: fn(&Step) -> f64| Curve {
-            name: name.to_owned(),
-            kind: StoreKind::Quorate,
-            points: load.steps.iter().map(|it| (it.sent / load.capacity, rate(it))).collect(),
+        let curve = |name: &str, rate: fn(&Step) -> f64| {
+            let point =
+                |it: &Step| (it.multiple * it.sent / it.offered, 100.0 * rate(it) / it.peak);
+            let points = load.steps.iter().map(point).collect();
+            Curve { name: name.to_owned(), kind: StoreKind::Quorate, points }
         };
         let curves =
             vec![curve("succeeded", |it| it.succeeded), curve("unknown outcome", |it| it.unknown)];
-        Panel { title: format!("{}: per second", load.name), curves }
+        Panel { title: format!("{}: % of the peak", load.name), curves }
     };
     let end = loads.iter().flat_map(|it| &it.steps).map(|it| it.multiple).fold(1.0, f64::max);
     let label = &|multiple: &f64| format!("{multiple:.0}");
@@ -187,16 +205,27 @@ mod tests {
             kind: OverloadKind::Transfers,
             name: "transfers".into(),
             deadline_ms: 2_000.0,
-            capacity: 400.0,
             closed_loops: vec![ClosedLoop { clients: 256, per_second: 400.0, errors }],
-            steps: vec![Step { multiple: 1.5, succeeded: 500.0, ..Step::default() }, step],
+            steps: vec![step],
         }])
+    }
+
+    #[test]
+    fn the_median_round_hides_no_failure_of_another_request() {
+        let round = |(succeeded, peak, others_failed)| Step {
+            peak,
+            succeeded,
+            others_failed,
+            ..Step::default()
+        };
+        let step = Step::median([(1.0, 1.0, 1), (2.0, 8.0, 2), (3.0, 6.0, 0)].map(round).into());
+        assert_eq!((step.kept(), step.kept_range, step.others_failed), (0.5, [0.25, 1.0], 3));
     }
 
     #[test]
     fn each_gate_can_be_missed_alone() {
         let good = Step { multiple: 2.0, sent: 800.0, succeeded: 405.0, ..Step::default() };
-        let good = Step { recovery_seconds: Some(10), ..good };
+        let good = Step { peak: 500.0, offered: 800.0, recovery_seconds: Some(10), ..good };
         assert_eq!(missed(good, 0), [""; 0]);
         for (step, errors, expected) in [
             (good, 3, "a closed loop of 256 has 3 errors"),

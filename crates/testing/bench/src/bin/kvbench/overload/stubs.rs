@@ -33,6 +33,10 @@ const LOCK: &str = "lock";
 /// Longer than any run, so that leases need no renewal.
 const LEASE_TTL: Duration = Duration::from_secs(86_400);
 
+/// How long the lease of a contender that gave up stays unused, so that no other inherits its
+/// place.
+const LEASE_REST: Duration = Duration::from_millis(600);
+
 pub(super) struct Stubs {
     kind: OverloadKind,
     channels: Vec<Channel>,
@@ -41,7 +45,7 @@ pub(super) struct Stubs {
     /// Shared by all puts, so that the load generator takes less CPU time from the nodes.
     value: Bytes,
     /// The leases that no request is using.
-    leases: Mutex<Vec<u64>>,
+    leases: Arc<Mutex<Vec<u64>>>,
 }
 
 fn any(channels: &[Channel]) -> Channel {
@@ -58,7 +62,7 @@ impl Stubs {
             channels: connect(endpoints, CONNECTIONS).await?,
             others: connect(endpoints, 1).await?,
             value: ValueGenerator::new(0, 0, LARGE_BYTES).next_value().into(),
-            leases: Mutex::default(),
+            leases: Arc::default(),
         }))
     }
 
@@ -110,7 +114,11 @@ impl Stubs {
         };
         let result = take_and_release(node, lease, deadline).await;
         if matches!(result, Ok(false)) {
-            // The contender gives up. Reusing its lease would let another inherit its place.
+            let leases = self.leases.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(LEASE_REST).await;
+                leases.lock().await.push(lease);
+            });
             return Err(Failed { is_refused: true, message: "the wait for the lock ended".into() });
         }
         // After an error the lease may hold the lock, which its next user then releases.
