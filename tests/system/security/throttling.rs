@@ -1,5 +1,6 @@
 //! A user who exceeds a rate limit.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use quorate_client::api::change_auth_request::Change;
@@ -9,11 +10,17 @@ use quorate_client::{Client, ClientConfig};
 use quorate_tests::Cluster;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::failure;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{client_of, owns, start};
+
+/// The flooding user's thread. In the other user's runtime, it would add to the measured latency.
+static FLOODER: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
+});
 
 /// What a flooding user got, and another user's latency before and during the flood.
 #[derive(Debug)]
@@ -70,7 +77,10 @@ pub async fn assert_throttled(share: u32, rounds: usize) -> Vec<Flood> {
     let ada = client_of(&cluster, "ada");
     slowest(&ada).await;
     let hog = cluster.certificates().of_user("hog");
-    let kv = KvClient::new(Cluster::channel_to(&cluster.endpoint(1), Some(&hog)));
+    let kv = {
+        let _entered = FLOODER.enter();
+        KvClient::new(Cluster::channel_to(&cluster.endpoint(1), Some(&hog)))
+    };
     let mut floods = Vec::new();
     for _ in 0..rounds {
         floods.push(flood(&kv, share, &ada).await);
@@ -101,8 +111,7 @@ async fn beside_puts(
     other: &Client,
 ) -> (Duration, Vec<Option<Status>>) {
     let (kv, (running, measuring)) = (kv.clone(), oneshot::channel::<()>());
-    // In the measuring task, sending the puts would count towards the latency.
-    let sender = tokio::spawn(async move {
+    let sender = FLOODER.spawn(async move {
         let (mut calls, mut ends) = (tokio::task::JoinSet::new(), Vec::new());
         let mut turns = tokio::time::interval(Duration::from_secs(1) / rate);
         while !running.is_closed() {
