@@ -9,8 +9,8 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -58,6 +58,8 @@ pub enum PipelineError {
 #[derive(Clone, Debug)]
 pub struct PipelineSender {
     waiting: mpsc::Sender<QueuedOperation>,
+    /// Why the stream could not be opened. It is set before `waiting` closes.
+    rejection: Arc<Mutex<Option<Status>>>,
 }
 
 /// A queued operation and the channel for its response.
@@ -81,8 +83,9 @@ impl PipelineSender {
     #[must_use]
     pub fn open(client: KvClient<Channel>, metadata: MetadataMap) -> Self {
         let (waiting, jobs) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(run(client, metadata, jobs));
-        Self { waiting }
+        let rejection = Arc::default();
+        tokio::spawn(run(client, metadata, jobs, Arc::clone(&rejection)));
+        Self { waiting, rejection }
     }
 
     /// Returns whether the stream accepts operations. It may close at any time.
@@ -99,11 +102,20 @@ impl PipelineSender {
         let (response, pending) = oneshot::channel();
         let sent = Arc::new(AtomicBool::new(false));
         let job = QueuedOperation { operation, deadline, sent: sent.clone(), response };
-        if let Err(TrySendError::Full(job)) = self.waiting.try_send(job) {
-            let message = format!("the send queue is full ({QUEUE_CAPACITY} operations)");
-            job.fail(&Status::resource_exhausted(message));
+        match self.waiting.try_send(job) {
+            Ok(()) => {}
+            Err(TrySendError::Full(job)) => {
+                let message = format!("the send queue is full ({QUEUE_CAPACITY} operations)");
+                job.fail(&Status::resource_exhausted(message));
+            }
+            Err(TrySendError::Closed(job)) => {
+                let rejection = self.rejection.lock().unwrap_or_else(PoisonError::into_inner);
+                // Without one, dropping the job resolves the future.
+                if let Some(status) = &*rejection {
+                    job.fail(status);
+                }
+            }
         }
-        // If the stream is closed, dropping the response sender resolves the future.
         PendingResponse { sent, response: pending }
     }
 }
@@ -136,6 +148,7 @@ async fn run(
     mut client: KvClient<Channel>,
     metadata: MetadataMap,
     mut jobs: mpsc::Receiver<QueuedOperation>,
+    rejection: Arc<Mutex<Option<Status>>>,
 ) {
     // Build each frame only when the connection can take it, to batch as much as possible.
     let (frames, outgoing) = mpsc::channel(1);
@@ -144,8 +157,10 @@ async fn run(
     match client.pipeline(request).await {
         Ok(answers) => StreamDriver::new(jobs, frames).drive(answers.into_inner()).await,
         Err(status) => {
+            *rejection.lock().unwrap_or_else(PoisonError::into_inner) = Some(status.clone());
             jobs.close();
-            while let Ok(job) = jobs.try_recv() {
+            // Unlike `try_recv`, this waits for an operation that another thread is just queueing.
+            while let Some(job) = jobs.recv().await {
                 job.fail(&status);
             }
         }
