@@ -76,11 +76,11 @@ async fn a_user_at_ten_times_its_limit_gets_its_rate_and_stalls_no_other() {
     let floods = throttling::assert_throttled(200, 7).await;
     assert!(floods.iter().all(|it| it.served_per_second >= 0.9 * 200.0), "{floods:?}");
     let slowdowns = floods.iter().map(|it| it.p99_beside.div_duration_f64(it.p99_alone));
-    // This flood, which never backs off, does not yet stay within the 2.6 of the manual.
-    assert!(median("p99 beside the flood / alone", slowdowns.collect()) < 20.0);
+    // Both bounds are about twice the medians in the manual, because single rounds vary that much.
+    assert!(median("p99 beside the flood / alone", slowdowns.collect()) < 5.0);
     // That includes the permitted puts, whose commits share the cores with the gets.
     let by_excess = floods.iter().map(|it| it.p99_beside.div_duration_f64(it.p99_at_limit));
-    median("p99 beside the flood / at the limit", by_excess.collect());
+    assert!(median("p99 beside the flood / at the limit", by_excess.collect()) < 2.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
