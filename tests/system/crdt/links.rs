@@ -75,6 +75,12 @@ async fn only_logged_crdt_operations_need_the_leader() {
     caller.update(incr("k", 1, SETTLED)).await.expect("the writer is open");
     cut(&cluster, leader, cut_off).await;
     lead_across_cut(&cluster, 2, leader, cut_off).await;
+    // The node does not hear of that transfer, and predicts by the previous leader for a while.
+    until_async("it knows no leader", TIMEOUT, || async {
+        let replicas = cluster.status(cut_off).await?.replicas;
+        replicas.iter().any(|it| it.shard == 2 && it.leader_node_id == 0).then_some(())
+    })
+    .await;
     for operation in [Update(incr("k", 1, None)), Update(incr("k", 1, SETTLED)), erase("k")] {
         let plan = caller.predict(operation.clone()).await.expect("a plan");
         let result = caller.impatient().execute(operation).await;
