@@ -8,11 +8,12 @@
 //! nor a revocation. The node confirms only what it has persisted, because a restart must not undo
 //! a confirmed change.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::future::{join, join_all};
+use futures::future::{Either, join, join_all, select};
 use parking_lot::Mutex;
 use quorate_auth::AUTH_KEY;
 use quorate_auth::change;
@@ -23,7 +24,9 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{AuthMode, AuthState, Failure, Reason};
 use quorate_proto::version::AUTH_LEVEL;
+use quorate_raft::NodeId;
 use quorate_router::context::RequestContext;
+use quorate_router::detour;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
 use quorate_router::routing::wait_for_route;
 use quorate_router::time::system_now;
@@ -267,12 +270,33 @@ async fn is_reset(node_ctx: &NodeContext, enabled_at: u64) -> bool {
     marked * 2 > voters.len()
 }
 
+/// Asks a node to adopt a revision. If the link to it may be cut, a third node also forwards that.
 async fn request_refresh(
     node_ctx: &NodeContext,
     node: u64,
     revision: u64,
 ) -> Option<ConfirmAuthResponse> {
-    let (mut client, request) = records::call(node_ctx, node, ConfirmAuthRequest { revision })?;
+    let is_suspect = |node: u64| detour::is_suspect(node_ctx, NodeId(node));
+    let direct = send(node_ctx, node, ConfirmAuthRequest { revision, forward_to: 0 });
+    let forwarded = async {
+        let mut others = records::meta_voters(node_ctx).into_iter().filter(|_| is_suspect(node));
+        let third = others.find(|it| *it != node_ctx.node.0 && !is_suspect(*it))?;
+        let response = send(node_ctx, third, ConfirmAuthRequest { revision, forward_to: node });
+        response.await.filter(|it| it.forwarded_to == node)
+    };
+    match select(pin!(direct), pin!(forwarded)).await {
+        Either::Left((None, other)) => other.await,
+        Either::Right((None, other)) => other.await,
+        Either::Left((response, _)) | Either::Right((response, _)) => response,
+    }
+}
+
+async fn send(
+    node_ctx: &NodeContext,
+    node: u64,
+    request: ConfirmAuthRequest,
+) -> Option<ConfirmAuthResponse> {
+    let (mut client, request) = records::call(node_ctx, node, request)?;
     Some(timeout(PROPAGATE_TIMEOUT, client.confirm_auth(request)).await.ok()?.ok()?.into_inner())
 }
 
@@ -303,15 +327,20 @@ impl Records for AuthCache {
         &self,
         call: Request<ConfirmAuthRequest>,
     ) -> RpcResult<ConfirmAuthResponse> {
-        let wanted = call.get_ref().revision;
+        let ConfirmAuthRequest { revision: wanted, forward_to } = *call.get_ref();
+        let node_ctx = || self.0.cell.get().ok_or_else(|| Status::unavailable("it is starting"));
+        if forward_to != 0 {
+            let request = ConfirmAuthRequest { revision: wanted, forward_to: 0 };
+            let response = send(&*node_ctx()?, forward_to, request).await;
+            let response = response.ok_or_else(|| Status::unavailable("it does not respond"))?;
+            return Ok(Response::new(ConfirmAuthResponse { forwarded_to: forward_to, ..response }));
+        }
         if self.persisted_revision() < wanted {
-            let node_ctx =
-                self.0.cell.get().ok_or_else(|| Status::unavailable("it is starting"))?;
             // The returned revision shows whether this succeeded.
-            let _ = self.confirm(&node_ctx, &RequestContext::of(call.metadata()), wanted).await;
+            let _ = self.confirm(&node_ctx()?, &RequestContext::of(call.metadata()), wanted).await;
         }
         let (reset_of, map_epoch) = (self.0.reset_of, self.0.cell.map_epoch());
         let revision = self.persisted_revision();
-        Ok(Response::new(ConfirmAuthResponse { revision, reset_of, map_epoch }))
+        Ok(Response::new(ConfirmAuthResponse { revision, reset_of, map_epoch, forwarded_to: 0 }))
     }
 }
