@@ -14,9 +14,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use prost::Message;
 use quorate_multiraft::Shard;
-use quorate_proto::etcdserverpb::TxnResponse;
+use quorate_proto::etcdserverpb::{TxnResponse, request_op};
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::method::Method;
+use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::raft::v1::etcd_shard_server::{EtcdShard, EtcdShardServer};
 use quorate_proto::raft::v1::{
     EtcdCommand, EtcdWriteResult, GetEtcdUrlRequest, GetEtcdUrlResponse, ReadEtcdRequest,
@@ -25,6 +26,7 @@ use quorate_proto::raft::v1::{
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Reason};
 use quorate_proto::version::VALUES_LEVEL;
 use quorate_raft::{GroupId, Index, NodeId};
+use quorate_router::admission::RequestTarget;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forwarded, LostResponse};
 use quorate_router::leader::{Candidate, Retry, call_leader, not_led};
@@ -215,8 +217,8 @@ impl EtcdShards {
             // Each command has its own permit.
             let context = &context.clone();
             let bytes = command.encoded_len() as u64;
-            let name = &target.keyspace.name;
-            let mut permit = node_ctx.admission.admit(Method::EtcdTxn, name, context, bytes)?;
+            let key = RequestTarget::new(&target.keyspace.name, first_key(&command));
+            let mut permit = node_ctx.admission.admit(Method::EtcdTxn, key, context, bytes)?;
             node_ctx.wait_for_turn(context, &mut permit).await?;
             target.leader(led, context).propose(command).await
         };
@@ -256,5 +258,16 @@ impl EtcdShard for EtcdShards {
         let node_ctx = self.cell.open().map_err(|it| RequestContext::internal().status(&it))?;
         let urls = node_ctx.config.etcd_urls(&request.get_ref().keyspace);
         Ok(Response::new(GetEtcdUrlResponse { urls }))
+    }
+}
+
+/// The key of a command's first operation, or none if that is a nested transaction.
+fn first_key(command: &EtcdCommand) -> &[u8] {
+    let Some(Action::Txn(txn)) = &command.action else { return &[] };
+    match txn.operations().next() {
+        Some(request_op::Request::RequestPut(put)) => &put.key,
+        Some(request_op::Request::RequestRange(range)) => &range.key,
+        Some(request_op::Request::RequestDeleteRange(delete)) => &delete.key,
+        Some(request_op::Request::RequestTxn(_)) | None => &[],
     }
 }

@@ -17,10 +17,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_auth::{RequiredPermission, RequiredPermissions};
 use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::{Failure, Reason};
 use tokio::time::Instant;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::context::RequestContext;
 pub use crate::permit::{AdmissionPermit, Parked, PermitHandle};
@@ -40,6 +41,34 @@ const CEILING: usize = 4_096;
 const QUEUED_BYTES_MAX: u64 = 32 << 20;
 /// The retry delay suggested to a rejected caller.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// The keyspace and the first key of a request, which decide the reserves that it may use.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RequestTarget {
+    keyspace: u64,
+    key: u64,
+}
+
+impl RequestTarget {
+    /// The target with this key.
+    #[must_use]
+    pub fn new(keyspace: &str, key: &[u8]) -> Self {
+        let keyspace = xxh3_64(keyspace.as_bytes());
+        Self { keyspace, key: xxh3_64_with_seed(key, keyspace) }
+    }
+
+    /// The target of a request. Those that name no single key share one.
+    #[must_use]
+    pub fn of(request: &dyn RequiredPermissions) -> Self {
+        let (keyspace, mut first) = (request.keyspace(), None);
+        request.for_each_permission(&mut |permission| {
+            if let RequiredPermission::Key(_, key) = permission {
+                first.get_or_insert_with(|| Self::new(keyspace, key));
+            }
+        });
+        first.unwrap_or_else(|| Self::new(keyspace, &[]))
+    }
+}
 
 /// The concurrency limit for one class of requests.
 #[derive(Debug)]
@@ -114,11 +143,11 @@ impl AdmissionControl {
     pub fn admit(
         &self,
         method: Method,
-        keyspace: &str,
+        target: RequestTarget,
         context: &RequestContext,
         bytes: u64,
     ) -> Result<Option<AdmissionPermit>, Failure> {
-        self.of(method).map(|admission| admission.admit(keyspace, context, bytes)).transpose()
+        self.of(method).map(|admission| admission.admit(target, context, bytes)).transpose()
     }
 }
 
@@ -146,14 +175,15 @@ impl ConcurrencyLimiter {
     /// OVERLOADED if a limit is reached, or the deadline is nearer than the minimum delay.
     fn admit(
         &self,
-        keyspace: &str,
+        target: RequestTarget,
         context: &RequestContext,
         bytes: u64,
     ) -> Result<AdmissionPermit, Failure> {
         let what = self.what;
         let flow = Flow {
             user: context.principal,
-            keyspace: xxh3_64(keyspace.as_bytes()),
+            keyspace: target.keyspace,
+            key: target.key,
             is_forwarded: context.caller.is_none(),
         };
         let patience = || context.queue_deadline().saturating_duration_since(Instant::now());
@@ -267,6 +297,10 @@ mod tests {
     use super::*;
     use crate::permit::{PARKED_MAX, QUEUED_MAX};
 
+    fn to(keyspace: &str) -> RequestTarget {
+        RequestTarget::new(keyspace, b"hot")
+    }
+
     fn context(timeout: &str) -> RequestContext {
         let mut metadata = MetadataMap::new();
         metadata.insert("grpc-timeout", timeout.parse().expect("ascii"));
@@ -294,7 +328,7 @@ mod tests {
             (Load::default(), VecDeque::<(Instant, AdmissionPermit)>::new());
         for _ in 0..seconds * steps {
             for _ in 0..offered / steps {
-                match admission.admit("", &context("5S"), 0) {
+                match admission.admit(to(""), &context("5S"), 0) {
                     Ok(permit) => queue.push_back((Instant::now(), permit)),
                     Err(failure) => {
                         assert_eq!(failure.reason(), Reason::Overloaded);
@@ -327,7 +361,7 @@ mod tests {
     ) -> Vec<(Option<AdmissionPermit>, Option<Parked>)> {
         let admit = || {
             let context = RequestContext { principal: Some([user; 16]), ..context("5S") };
-            Some((control.admit(method, "", &context, bytes).ok()?, context.park()))
+            Some((control.admit(method, to(""), &context, bytes).ok()?, context.park()))
         };
         std::iter::from_fn(admit).collect()
     }
@@ -352,8 +386,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_frees_its_bytes_until_its_last_wait_ends() {
         let (reads, waiter) = (ConcurrencyLimiter::of("reads", 1_000), context("5S"));
-        let has_room = || reads.admit("", &context("5S"), 0).is_ok();
-        let _permit = reads.admit("", &waiter, 1_000).unwrap();
+        let has_room = || reads.admit(to(""), &context("5S"), 0).is_ok();
+        let _permit = reads.admit(to(""), &waiter, 1_000).unwrap();
         assert!(!has_room());
         for _wait in [waiter.park(), waiter.park()] {
             assert!(has_room());
@@ -369,7 +403,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn writes_beyond_the_limit_queue_in_order_until_the_queue_is_full() {
         let control = AdmissionControl::new(4 << 20);
-        let admit = |timeout| control.writes.admit("a", &context(timeout), 100).ok();
+        let admit = |timeout| control.writes.admit(to("a"), &context(timeout), 100).ok();
         let mut permits: Vec<_> = std::iter::from_fn(|| admit("5S")).collect();
         assert_eq!(permits.len(), FLOOR + QUEUED_MAX);
         assert_eq!(permits.iter_mut().position(|it| !is_active(it)), Some(FLOOR));
@@ -388,11 +422,52 @@ mod tests {
         for bytes in [4 << 10, 1 << 20] {
             let (writes, own) = (AdmissionControl::new(4 << 20).writes, context("5S"));
             let _flood: Vec<_> =
-                std::iter::from_fn(|| writes.admit("a", &own, bytes).ok()).collect();
+                std::iter::from_fn(|| writes.admit(to("a"), &own, bytes).ok()).collect();
             let forwarded = RequestContext { caller: None, ..context("5S") };
-            let others = [writes.admit("b", &own, bytes), writes.admit("a", &forwarded, bytes)];
+            let others =
+                [writes.admit(to("b"), &own, bytes), writes.admit(to("a"), &forwarded, bytes)];
             assert!(others.map(|it| is_active(&mut it.unwrap())) == [true; 2], "{bytes}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_one_key_leaves_a_reserve_for_the_other_keys() {
+        let (writes, own) = (AdmissionControl::new(64 << 20).writes, context("5S"));
+        let forwarded = RequestContext { caller: None, ..context("5S") };
+        let flood =
+            |from| Vec::from_iter(std::iter::from_fn(|| writes.admit(to(""), from, 9).ok()));
+        let floods = [flood(&own), flood(&forwarded)];
+        assert_eq!(floods.each_ref().map(Vec::len), [FLOOR, FLOOR / 4].map(|it| it + QUEUED_MAX));
+        let other = |key: usize| {
+            let from = [&own, &forwarded][key % 2];
+            writes.admit(RequestTarget::new("", &key.to_le_bytes()), from, 9).unwrap()
+        };
+        let mut others = Vec::from_iter((0..=FLOOR / 4).map(other));
+        assert_eq!(others.iter_mut().position(|it| !is_active(it)), Some(FLOOR / 4));
+        drop((floods, others));
+        assert_eq!(writes.in_flight(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_many_keys_gets_no_reserve() {
+        let (writes, own) = (AdmissionControl::new(64 << 20).writes, context("5S"));
+        let admit = |key: u64| writes.admit(RequestTarget::new("", &key.to_le_bytes()), &own, 9);
+        assert_eq!(Vec::from_iter((0..).map_while(|it| admit(it).ok())).len(), FLOOR + QUEUED_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_large_writes_of_one_user_are_not_counted_against_another() {
+        let writes = AdmissionControl::new(64 << 20).writes;
+        let admit = |user: u8| {
+            let context = RequestContext { principal: Some([user; 16]), ..context("2S") };
+            writes.admit(to(""), &context, 1 << 20).ok()
+        };
+        let late = admit(1);
+        tokio::time::advance(Duration::from_secs(2)).await;
+        drop(late);
+        let flood = Vec::from_iter(std::iter::from_fn(|| admit(1)));
+        assert!(flood.len() < 16, "{} were admitted", flood.len());
+        assert!([admit(2), admit(2)].iter().all(Option::is_some));
     }
 
     const FAST: Duration = Duration::from_millis(1);
@@ -437,12 +512,12 @@ mod tests {
     async fn a_call_without_enough_time_is_refused_at_once() {
         let admission = ConcurrencyLimiter::of("reads", u64::MAX);
         admission.observe(Duration::from_millis(30));
-        assert!(admission.admit("", &context("100m"), 0).is_ok());
-        let refused = admission.admit("", &context("20m"), 0).expect_err("30 ms are more");
+        assert!(admission.admit(to(""), &context("100m"), 0).is_ok());
+        let refused = admission.admit(to(""), &context("20m"), 0).expect_err("30 ms are more");
         assert_eq!(refused.reason(), Reason::Overloaded);
         assert!(refused.message.starts_with("the call has 18.0ms left, and reads now take 30.0ms"));
         tokio::time::advance(3 * WINDOW).await;
-        assert!(admission.admit("", &context("20m"), 0).is_ok(), "the delay was long ago");
+        assert!(admission.admit(to(""), &context("20m"), 0).is_ok(), "the delay was long ago");
         assert_eq!(admission.in_flight(), 0, "each place was given back");
     }
 
@@ -450,7 +525,7 @@ mod tests {
     async fn large_requests_leave_places_and_bytes_to_small_ones() {
         let (large, time) = (SMALL_BYTES + 1, context("5S"));
         let admitted = |admission: &Arc<ConcurrencyLimiter>, bytes: u64| -> Vec<AdmissionPermit> {
-            (0..1_000).map_while(|_| admission.admit("", &time, bytes).ok()).collect()
+            (0..1_000).map_while(|_| admission.admit(to(""), &time, bytes).ok()).collect()
         };
         // The byte limit is reached first.
         let admission = ConcurrencyLimiter::of("writes", 16 * large);
@@ -477,7 +552,7 @@ mod tests {
         let busy_until = Arc::new(Mutex::new(Instant::now()));
         for _ in 0..15 * rate {
             let (context, busy_until) = (context(timeout), busy_until.clone());
-            let permit = control.writes.admit("", &context, 256 << 10).ok();
+            let permit = control.writes.admit(to(""), &context, 256 << 10).ok();
             puts.push(tokio::spawn(async move {
                 let mut permit = permit?;
                 if let Some(turn) = permit.turn.take() {
@@ -508,7 +583,7 @@ mod tests {
     async fn lock_waits_are_limited_by_bytes_and_shed_nothing_else() {
         let (control, context) = (AdmissionControl::new(5_000 << 10), context("5S"));
         tokio::time::advance(WINDOW).await;
-        let admit = |method| control.admit(method, "", &context, 1 << 10).ok();
+        let admit = |method| control.admit(method, to(""), &context, 1 << 10).ok();
         let waits: Vec<_> = (0..6_000).map_while(|_| admit(Method::AcquireLock)).collect();
         assert_eq!(waits.len(), 5_000);
         for method in [Method::Put, Method::Get, Method::KeepAlive, Method::ReleaseLock] {

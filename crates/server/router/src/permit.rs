@@ -1,4 +1,4 @@
-//! Accounts for the admitted requests of one class, by user and keyspace.
+//! Accounts for the admitted requests of one class, by user, keyspace and key.
 //!
 //! A request is *active*, *queued* until it may become so, or *parked* while it waits for something
 //! other than the node's capacity. Each state has its own limits. One user may use all of a limit,
@@ -6,6 +6,7 @@
 //!
 //! - the other users;
 //! - that user's other keyspaces;
+//! - the other keys, if one key takes the limit;
 //! - forwarded requests. Otherwise two nodes could be full of writes that wait for each other.
 
 mod large_limit;
@@ -24,7 +25,8 @@ use crate::shares::User;
 
 /// The maximum number of parked requests. Further ones stay active while they wait.
 pub(crate) const PARKED_MAX: usize = 4_096;
-/// The maximum number of queued requests. It is small, so that overload is rejected at once.
+/// The maximum number of queued requests from clients, and of those from other nodes. It is small,
+/// so that overload is rejected at once.
 pub(crate) const QUEUED_MAX: usize = 512;
 /// The maximum number of queues, which bounds the work of choosing the next request.
 const QUEUES_MAX: usize = 64;
@@ -35,6 +37,8 @@ pub(crate) struct Flow {
     pub user: User,
     /// A hash of the keyspace's name.
     pub keyspace: u64,
+    /// A hash of the keyspace's name and the request's first key.
+    pub key: u64,
     pub is_forwarded: bool,
 }
 
@@ -66,6 +70,9 @@ pub(crate) struct Pool {
     forwarded: Usage,
     by_user: BTreeMap<User, Usage>,
     by_keyspace: BTreeMap<(User, u64), Usage>,
+    by_key: BTreeMap<u64, Usage>,
+    /// The key with the most requests when one was last added. There are too many keys to search.
+    hottest: u64,
 }
 
 impl Pool {
@@ -92,13 +99,21 @@ impl Pool {
             let (&(_, keyspace), &usage) = keyspaces.max_by_key(|(_, usage)| weight(usage))?;
             (keyspace != flow.keyspace).then(|| of_user.except(usage))
         });
-        others.into_iter().chain(flow.is_forwarded.then_some(self.forwarded))
+        let hot = self.by_key.get(&self.hottest).filter(|_| flow.key != self.hottest);
+        let other_keys = hot.map(|usage| self.total.except(*usage));
+        others.into_iter().chain(other_keys).chain(flow.is_forwarded.then_some(self.forwarded))
     }
 
     fn add(&mut self, flow: Flow, bytes: u64) {
         self.total.add(bytes);
         self.by_user.entry(flow.user).or_default().add(bytes);
         self.by_keyspace.entry((flow.user, flow.keyspace)).or_default().add(bytes);
+        let most = self.by_key.get(&self.hottest).map_or(0, |it| it.count);
+        let of_key = self.by_key.entry(flow.key).or_default();
+        of_key.add(bytes);
+        if of_key.count > most {
+            self.hottest = flow.key;
+        }
         if flow.is_forwarded {
             self.forwarded.add(bytes);
         }
@@ -108,6 +123,7 @@ impl Pool {
         self.total.remove(bytes);
         remove_from(&mut self.by_user, flow.user, bytes);
         remove_from(&mut self.by_keyspace, (flow.user, flow.keyspace), bytes);
+        remove_from(&mut self.by_key, flow.key, bytes);
         if flow.is_forwarded {
             self.forwarded.remove(bytes);
         }
@@ -122,16 +138,17 @@ fn remove_from<K: Ord + Copy>(usages: &mut BTreeMap<K, Usage>, key: K, bytes: u6
     }
 }
 
-/// Requests share a FIFO queue if the same limits apply to them: by flow, and whether it is large.
+/// Requests share a FIFO queue if they differ only in their keys, and are all large or all small.
 type QueueKey = (Flow, bool);
 
 fn queue_key(flow: Flow, bytes: u64) -> QueueKey {
-    (flow, bytes > SMALL_BYTES)
+    (Flow { key: 0, ..flow }, bytes > SMALL_BYTES)
 }
 
 #[derive(Debug)]
 struct Waiter {
     ticket: u64,
+    flow: Flow,
     bytes: u64,
     since: Instant,
     turn: oneshot::Sender<()>,
@@ -186,7 +203,8 @@ impl Pools {
         patience: Duration,
     ) -> Option<(u64, oneshot::Receiver<()>)> {
         let (key, since) = (queue_key(flow, bytes), Instant::now());
-        let ahead = self.queued.total.bytes.large;
+        let own = self.queued.by_keyspace.get(&(flow.user, flow.keyspace));
+        let ahead = own.map_or(0, |it| it.bytes.large);
         if self.is_large_write(flow, bytes) && self.large_limit.refuses(ahead, patience) {
             return None;
         }
@@ -194,14 +212,17 @@ impl Pools {
             Some(first) => since - first.since < patience,
             None => self.queued_bytes_max > 0 && self.queues.len() < QUEUES_MAX,
         };
-        let places = limit_for(bytes, QUEUED_MAX as u64) as usize;
+        // Forwarded requests have places of their own. Rejecting one wastes the work of two nodes.
+        let Pool { total, forwarded, .. } = &self.queued;
+        let apart = if flow.is_forwarded { total.count - forwarded.count } else { forwarded.count };
+        let places = limit_for(bytes, QUEUED_MAX as u64) as usize + apart;
         if !is_open || self.queued.check(flow, bytes, places, self.queued_bytes_max).is_err() {
             return None;
         }
         self.queued.add(flow, bytes);
         self.last_ticket += 1;
         let (ticket, (turn, receiver)) = (self.last_ticket, oneshot::channel());
-        self.queues.entry(key).or_default().push_back(Waiter { ticket, bytes, since, turn });
+        self.queues.entry(key).or_default().push_back(Waiter { ticket, flow, bytes, since, turn });
         Some((ticket, receiver))
     }
 
@@ -213,7 +234,7 @@ impl Pools {
         if queue.is_empty() {
             self.queues.remove(&key);
         }
-        self.queued.remove(key.0, waiter.bytes);
+        self.queued.remove(waiter.flow, waiter.bytes);
         Some(waiter)
     }
 
@@ -221,12 +242,12 @@ impl Pools {
     fn activate_queued(&mut self) {
         loop {
             let heads = self.queues.iter().filter_map(|(key, queue)| Some((*key, queue.front()?)));
-            let fitting = heads.filter(|(key, it)| self.check_active(key.0, it.bytes).is_ok());
+            let fitting = heads.filter(|(_, it)| self.check_active(it.flow, it.bytes).is_ok());
             let Some((ticket, key)) = fitting.map(|(key, it)| (it.ticket, key)).min() else {
                 return;
             };
-            let Some(Waiter { bytes, turn, .. }) = self.dequeue(key, ticket) else { return };
-            self.active.add(key.0, bytes);
+            let Some(Waiter { flow, bytes, turn, .. }) = self.dequeue(key, ticket) else { return };
+            self.active.add(flow, bytes);
             // A request that has just given up releases its place when its permit is dropped.
             let _ = turn.send(());
         }

@@ -20,7 +20,7 @@ use quorate_proto::limits::VALUE_BYTES_CEILING;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason};
 use quorate_router::Store;
-use quorate_router::admission::AdmissionPermit;
+use quorate_router::admission::{AdmissionPermit, RequestTarget};
 use quorate_router::context::{ANONYMOUS, RequestContext, ResponseStream, read_timeout};
 use quorate_router::lifecycle::{DrainGuard, Lifecycle};
 use quorate_router::metrics::{ServiceMetrics, ShedReason};
@@ -473,8 +473,8 @@ impl Middleware {
         if context.caller.is_some() {
             self.metrics.recent.sample(request.permissions());
         }
-        let keyspace = request.permissions().keyspace();
-        match node_ctx.admission.admit(method, keyspace, context, request.held_bytes()) {
+        let target = RequestTarget::of(request.permissions());
+        match node_ctx.admission.admit(method, target, context, request.held_bytes()) {
             Ok(permit) => Ok((node_ctx, (guard, permit))),
             Err(failure) => {
                 node_ctx.metrics.shed(ShedReason::Calls).inc();

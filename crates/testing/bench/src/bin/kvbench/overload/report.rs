@@ -84,7 +84,7 @@ impl LoadReport {
     fn missed_at(&self, step: &Step) -> Vec<String> {
         let Step { offered, sent, unknown, refusal_p50_ms, others_failed, .. } = *step;
         let kept = step.kept();
-        // The puts saturate whole nodes, which then refuse requests for any key.
+        // The puts saturate whole nodes, where a write can run out of time at any stage.
         let is_contended = matches!(self.kind, OverloadKind::Transfers | OverloadKind::Lock);
         // A lock's contenders ask to wait.
         let refuses_early = self.kind == OverloadKind::Transfers;
@@ -97,7 +97,7 @@ impl LoadReport {
                 format!("{unknown:.1} of {sent:.0}/s have an unknown outcome"),
             ),
             (
-                is_contended && others_failed > 0,
+                others_failed > 0,
                 format!("{others_failed} puts of other keys or strict cuts failed"),
             ),
             (
