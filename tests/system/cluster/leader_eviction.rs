@@ -3,8 +3,11 @@
 use std::time::{Duration, Instant};
 
 use quorate_harness::links::Link;
+use quorate_proto::v1::kv_client::KvClient;
+use quorate_proto::v1::{GetRequest, PutRequest};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
+use quorate_tests::raw::within;
 use quorate_tests::{Cluster, ClusterOptions, Network, until, until_async};
 
 use super::gossip::{all_see, are_alive};
@@ -166,4 +169,29 @@ async fn no_leader_moves_when_all_disks_are_slow() {
         client.put("key", vec![0; 1_024]).timeout(TIMEOUT).await.expect("a write");
     }
     assert_eq!((total(&cluster, EVICTIONS), cluster.leaders().await), (0.0, leaders));
+}
+
+/// The election and the first commit take three syncs in a row, which is longer than a request
+/// usually waits for a leader.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn requests_outlast_an_election_on_slow_disks() {
+    if !met("requests_outlast_an_election_on_slow_disks", Need::Fuse) {
+        return;
+    }
+    let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
+    cluster.use_slow_disks().expect("FUSE");
+    cluster.start_all().await;
+    let leader = cluster.leader(1).await;
+    let other = leader % 3 + 1;
+    cluster.ids().into_iter().for_each(|id| cluster.slow_disk(id).set_sync(SLOW_SYNC));
+    cluster.kill(leader);
+    let link = format!("quorate_peer_connected{{peer=\"{leader}\"}}");
+    until("the link is closed", TIMEOUT, || (cluster.metric(other, &link) == 0.0).then_some(()));
+
+    let [mut writer, mut reader] = [(); 2].map(|()| KvClient::new(cluster.channel(other)));
+    let put = within(TIMEOUT, PutRequest { key: "key".into(), ..Default::default() });
+    let get = within(TIMEOUT, GetRequest { key: "key".into(), ..Default::default() });
+    let (put, get) = tokio::join!(writer.put(put), reader.get(get));
+    assert!(put.is_ok() && get.is_ok(), "{put:?}, {get:?}");
 }

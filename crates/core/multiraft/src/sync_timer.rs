@@ -4,6 +4,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+/// A sync that takes this long is slow.
+const SLOW: Duration = Duration::from_millis(250);
+/// How long a slow sync is remembered, which exceeds the longest election timeout that it causes.
+const SLOW_MEMORY: Duration = Duration::from_secs(10);
+
 /// The durations of recent syncs and of those in flight.
 #[derive(Debug, Default)]
 pub struct SyncTimer(Mutex<State>);
@@ -16,6 +21,7 @@ struct State {
     longest: Duration,
     last: Duration,
     last_ended: Option<Instant>,
+    slow_ended: Option<Instant>,
 }
 
 impl SyncTimer {
@@ -33,6 +39,12 @@ impl SyncTimer {
         self.0.lock().sample(Instant::now())
     }
 
+    /// Returns whether a sync is slow, or recently was.
+    #[must_use]
+    pub fn was_slow(&self) -> bool {
+        self.0.lock().was_slow(Instant::now())
+    }
+
     /// Returns whether no sync has run for `period`.
     #[must_use]
     pub fn is_idle_for(&self, period: Duration) -> bool {
@@ -46,6 +58,14 @@ impl State {
         self.running.retain(|it| *it != started);
         (self.last, self.last_ended) = (now - started, Some(now));
         self.longest = self.longest.max(self.last);
+        if self.last >= SLOW {
+            self.slow_ended = Some(now);
+        }
+    }
+
+    fn was_slow(&self, now: Instant) -> bool {
+        self.slow_ended.is_some_and(|ended| now - ended < SLOW_MEMORY)
+            || self.running.iter().any(|started| now - *started >= SLOW)
     }
 
     fn sample(&mut self, now: Instant) -> Duration {
@@ -69,5 +89,16 @@ mod tests {
         state.finish(at(10), at(15));
         state.finish(at(15), at(16));
         assert_eq!([16, 17].map(|now| state.sample(at(now)).as_secs()), [5, 1]);
+    }
+
+    #[test]
+    fn a_slow_sync_is_remembered_beyond_fast_ones() {
+        let start = Instant::now();
+        let at = |millis| start + Duration::from_millis(millis);
+        let mut state = State { running: vec![start], ..State::default() };
+        assert_eq!([249, 250].map(|now| state.was_slow(at(now))), [false, true]);
+        state.finish(start, at(1_000));
+        state.finish(at(2_000), at(2_001));
+        assert_eq!([10_999, 11_000].map(|now| state.was_slow(at(now))), [true, false]);
     }
 }

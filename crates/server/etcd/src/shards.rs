@@ -173,10 +173,9 @@ impl EtcdShards {
                     call_leader(node_ctx, shard, LostResponse::Write, send).await.into_result()
                 }
             };
-            match attempt {
-                Ok(response) => return Ok(response),
-                Err(failure) => retry.pause_until(context, failure, changed).await?,
-            }
+            let Err(failure) = attempt else { return attempt };
+            retry.set_allowance(routing::election_allowance(node_ctx));
+            retry.pause_until(context, failure, changed).await?;
         }
     }
 

@@ -20,6 +20,9 @@ use crate::outcome::retry_after;
 /// How long a request waits for a leader: twice the longest election timeout. After that, the
 /// client is better off trying another node.
 pub const LEADER_TIMEOUT: Duration = Duration::from_millis(2_400);
+/// What is added to that while syncs are slow, because Raft then stretches its election timeouts up
+/// to this.
+const SLOW_ELECTION: Duration = Duration::from_millis(7_200);
 /// The delay between attempts to reach a leader. A change of leadership cuts it short.
 pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -101,6 +104,22 @@ pub(crate) fn leader_deadline(
 ) -> Instant {
     let throttled = node_ctx.admission.throttle.last_wait.lock().unwrap_or(since);
     context.deadline.min(since.max(throttled) + LEADER_TIMEOUT)
+}
+
+/// How much longer than usual a request waits for a leader. Under overload, the syncs of all voters
+/// are slow, so an election takes longer and another node would serve no sooner.
+#[must_use]
+pub fn election_allowance(node_ctx: &NodeContext) -> Duration {
+    if node_ctx.engine.log_progress().syncs.was_slow() { SLOW_ELECTION } else { Duration::ZERO }
+}
+
+/// Adds the [`election_allowance`] to a [`leader_deadline`], as far as it leaves time to commit.
+pub(crate) fn with_allowance(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    deadline: Instant,
+) -> Instant {
+    deadline.max(context.queue_deadline().min(deadline + election_allowance(node_ctx)))
 }
 
 /// The failure of a request that found no leader in time. Its write will not be applied.

@@ -228,8 +228,9 @@ async fn write_to(
             }
             LeaderLocation::Unknown => "it has no known leader".to_owned(),
         };
-        Box::pin(wait_for_change(&mut leadership, location, leader_deadline)).await;
-        if Instant::now() >= leader_deadline {
+        let until = || routing::with_allowance(node_ctx, context, leader_deadline);
+        Box::pin(wait_for_change(&mut leadership, location, until())).await;
+        if Instant::now() >= until() {
             return Err(no_leader(shard, &cause));
         }
     }

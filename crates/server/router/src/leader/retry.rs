@@ -16,6 +16,8 @@ pub struct Retry {
     failures: u32,
     /// After this, the client is better off trying another node.
     until: Option<Instant>,
+    /// How long attempts continue after `until`.
+    allowance: Duration,
     /// When the attempt after the last failure was due.
     due: Option<Instant>,
 }
@@ -25,7 +27,7 @@ impl Retry {
     /// failure.
     #[must_use]
     pub fn idempotent() -> Self {
-        Self { is_idempotent: true, failures: 0, until: None, due: None }
+        Self { is_idempotent: true, failures: 0, until: None, allowance: Duration::ZERO, due: None }
     }
 
     /// For a write that is repeated only if it was certainly not applied, and not if it was shed.
@@ -33,6 +35,11 @@ impl Retry {
     #[must_use]
     pub fn at_most_once() -> Self {
         Self { is_idempotent: false, ..Self::idempotent() }
+    }
+
+    /// Sets the current [`election_allowance`](crate::routing::election_allowance).
+    pub fn set_allowance(&mut self, allowance: Duration) {
+        self.allowance = allowance;
     }
 
     /// Whether no attempt has failed yet.
@@ -52,7 +59,7 @@ impl Retry {
         if let Some(due) = self.due.filter(|_| !self.is_idempotent) {
             *until += now.saturating_duration_since(due);
         }
-        if now + RETRY_DELAY >= context.deadline.min(*until) {
+        if now + RETRY_DELAY >= context.deadline.min(*until + self.allowance) {
             let reason = if self.is_idempotent { failure.reason() } else { Reason::NoLeader };
             return Err(retry_after(Failure::of(reason, failure.message), 100));
         }

@@ -150,6 +150,9 @@ async fn a_write_is_repeated_only_if_it_was_certainly_not_applied() {
     assert_eq!(give_up(once(), Reason::Overloaded).await.0, never);
     assert_eq!(give_up(Retry::idempotent(), Reason::Overloaded).await.0, long);
     assert_eq!(give_up(Retry::idempotent(), Reason::NoLease).await.0, never);
+    let mut patient = once();
+    patient.set_allowance(RETRY_DELAY * 10);
+    assert_eq!(give_up(patient, Reason::NoLeader).await.0, long + RETRY_DELAY * 10);
 }
 
 #[tokio::test(start_paused = true)]

@@ -329,8 +329,9 @@ async fn read_index(
         }
         let leader_deadline = *deadline
             .get_or_insert_with(|| routing::leader_deadline(node_ctx, context, context.started));
-        Box::pin(wait_for_change(&mut leadership, place, leader_deadline)).await;
-        if Instant::now() >= leader_deadline {
+        let until = || routing::with_allowance(node_ctx, context, leader_deadline);
+        Box::pin(wait_for_change(&mut leadership, place, until())).await;
+        if Instant::now() >= until() {
             return Err(no_leader(shard, "it has no known leader"));
         }
     }
