@@ -134,8 +134,8 @@ groups:
           summary: >-
             {{ $labels.instance }} is low on disk space and rejects new values
           description: >-
-            Free space is below the reserve. Shards led by this node accept deletes but reject new
-            values with DISK_FULL, and leadership moves to other nodes.
+            Free space is below the reserve. Shards that this node leads, or that need it for a
+            majority, accept deletes but reject new values with DISK_FULL. Leaders move to other nodes.
           runbook: "docs/monitoring.md#quoratedisklow"
       - alert: QuorateDiskCritical
         expr: quorate_disk_level == 2
