@@ -196,7 +196,7 @@ impl FaultKind {
             FaultKind::PartitionRestart | FaultKind::Repair => is_crdt,
             FaultKind::Split | FaultKind::Merge => !is_crdt,
             // These are provoked with large values.
-            FaultKind::KillInCheckpoint | FaultKind::KillInSnapshot => !is_crdt,
+            FaultKind::KillInCheckpoint | FaultKind::KillInSnapshot | FaultKind::Memory => !is_crdt,
             // Watches and snapshot reads end at a recovery.
             FaultKind::Recover => workload.subject().is_none_or(|it| it == Subject::Lock),
             // The holder of a lock has no rivals that would make it abort.
