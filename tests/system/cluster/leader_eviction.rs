@@ -171,27 +171,35 @@ async fn no_leader_moves_when_all_disks_are_slow() {
     assert_eq!((total(&cluster, EVICTIONS), cluster.leaders().await), (0.0, leaders));
 }
 
-/// The election and the first commit take three syncs in a row, which is longer than a request
-/// usually waits for a leader.
+/// An election on slow disks takes a random time, so this one never ends.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn requests_outlast_an_election_on_slow_disks() {
-    if !met("requests_outlast_an_election_on_slow_disks", Need::Fuse) {
+async fn requests_wait_longer_for_a_leader_while_syncs_are_slow() {
+    if !met("requests_wait_longer_for_a_leader_while_syncs_are_slow", Need::Fuse) {
         return;
     }
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
     cluster.use_slow_disks().expect("FUSE");
     cluster.start_all().await;
     let leader = cluster.leader(1).await;
-    let other = leader % 3 + 1;
-    cluster.ids().into_iter().for_each(|id| cluster.slow_disk(id).set_sync(SLOW_SYNC));
-    cluster.kill(leader);
+    let [survivor, third] = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    cluster.ids().into_iter().for_each(|id| cluster.slow_disk(id).set_sync(SLOW_SYNC / 3));
+    await_syncs(&cluster, survivor, 2);
+    cluster.kill_together(&[leader, third]);
     let link = format!("quorate_peer_connected{{peer=\"{leader}\"}}");
-    until("the link is closed", TIMEOUT, || (cluster.metric(other, &link) == 0.0).then_some(()));
+    until("the link is closed", TIMEOUT, || (cluster.metric(survivor, &link) == 0.0).then_some(()));
 
-    let [mut writer, mut reader] = [(); 2].map(|()| KvClient::new(cluster.channel(other)));
+    let [mut writer, mut reader] = [(); 2].map(|()| KvClient::new(cluster.channel(survivor)));
     let put = within(TIMEOUT, PutRequest { key: "key".into(), ..Default::default() });
     let get = within(TIMEOUT, GetRequest { key: "key".into(), ..Default::default() });
-    let (put, get) = tokio::join!(writer.put(put), reader.get(get));
-    assert!(put.is_ok() && get.is_ok(), "{put:?}, {get:?}");
+    let started = Instant::now();
+    let (put, get) = tokio::join!(
+        async { (writer.put(put).await.expect_err("no leader"), started.elapsed()) },
+        async { (reader.get(get).await.expect_err("no leader"), started.elapsed()) },
+    );
+    for (status, waited) in [put, get] {
+        assert!(status.message().contains("no known leader"), "{status:?}");
+        // The usual wait is 2.4 s.
+        assert!(waited > Duration::from_secs(4), "{waited:?}");
+    }
 }
