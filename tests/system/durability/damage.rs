@@ -323,10 +323,30 @@ pub fn lose(data: &Path, lost: &str) -> Database {
     database
 }
 
-/// The same, and makes its last run one that the machine's end cut off.
-fn lose_in_power_cut(data: &Path, lost: &str) {
-    let records = NodeRecords::open(&lose(data, lost)).expect("the records");
+/// Records that a crash of the machine ended the last run of a stopped node.
+fn end_in_power_cut(database: &Database) {
+    let records = NodeRecords::open(database).expect("the records");
     records.put("last-run", b"running another-boot").expect("written");
+}
+
+/// Loses a row in a power cut, after which sled has skipped a part of its file.
+fn lose_in_power_cut(data: &Path, lost: &str) {
+    end_in_power_cut(&lose(data, lost));
+    fs::write(data.join("sled/LOST_GAP"), []).expect("a marker");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn after_a_power_cut_that_took_nothing_a_node_serves_without_a_scrub() {
+    let mut cluster = Cluster::start(ClusterOptions::of(1, 2, &[])).await;
+    cluster.client().put("kept", vec![7; 300_000]).await.expect("a put");
+    assert_eq!(cluster.stop(1), Exit::Code(0));
+    let sled = cluster.node(1).data.join("sled");
+    end_in_power_cut(&Database::open(&sled, DatabaseOptions::default()).expect("it opens"));
+
+    cluster.start_all().await;
+    assert_eq!(cluster.client().get("kept").await.expect("a read").value, vec![7; 300_000]);
+    assert!(!cluster.log(1).contains("scrub: completed"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,9 +1,11 @@
 //! Scrubbing: verifies each replica's rows against its header.
 //!
-//! After an unclean shutdown and a reboot, the page cache may have been lost, so a replica is
-//! scrubbed before it applies, serves reads or sends snapshots. It still votes and appends. After a
-//! process kill, and once a day, a throttled scrub runs in the background. A mismatch stops only
-//! that replica.
+//! After an unclean shutdown, and once a day, a throttled scrub runs in the background. A mismatch
+//! stops only that replica.
+//!
+//! A replica whose reads might not notice a loss is scrubbed before it applies, serves reads or
+//! sends snapshots; it still votes and appends. That is every replica if sled has lost writes, and
+//! after a machine crash those with rows outside tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -30,12 +30,13 @@ pub(crate) fn open_replicas(
     last_run: LastRun,
     mut damaged: BTreeSet<GroupId>,
 ) -> Result<Vec<Arc<Shard>>, Fatal> {
-    let scrub_first = last_run == LastRun::MayHaveLost;
+    let has_lost = sled.loss().is_some();
     let mut waiting = Vec::new();
     let mut has_meta = false;
     for store in stores {
         let (group, replica) = (store.header().group, store.header().replica);
         has_meta |= group == META;
+        let scrub_first = last_run == LastRun::MayHaveLost && (has_lost || !store.is_in_tables());
         match node_ctx.engine.add(store, recovered.remove(&(group, replica)), scrub_first) {
             Ok(shard) if scrub_first => waiting.push(shard),
             Ok(_) => {}

@@ -304,6 +304,13 @@ impl ShardStore {
         &self.view.header
     }
 
+    /// Returns whether every stored row is in a table. A read then fails on a missing block,
+    /// whereas a missing row version reads as an absent key.
+    #[must_use]
+    pub fn is_in_tables(&self) -> bool {
+        self.view.stored.boundary.is_none()
+    }
+
     /// Returns the last entry applied.
     #[must_use]
     pub fn applied(&self) -> LogId {
