@@ -5,7 +5,7 @@
 //! A loop device loses the end of what was written. The FUSE file system also tears and reorders
 //! writes, and its node moves its values between sled and files at every few starts.
 //!
-//! `QUORATE_POWER_CUTS=200 cargo suite power_cuts --ignored` cuts 200 times; the default is 8.
+//! `QUORATE_POWER_CUTS=200 cargo suite power_cuts --ignored` cuts 200 times; the default is 16.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ const KEYS: u32 = 16_000;
 const WRITERS: u32 = 32;
 /// With so little memory, a checkpoint follows every few thousand writes.
 const FLAGS: [&str; 2] = ["--memory=128MiB", "--log-level=info,quorate_multiraft::apply=debug"];
-/// More history than is written between two cuts, and less than between eight.
+/// More history than is written between two cuts, and less than between sixteen.
 const RETAIN: &str = "keyspace alter default --retention 1h --retention-bytes 32MiB";
 
 /// Most of a node's time then passes within a sync, and so most cuts interrupt one.
@@ -198,7 +198,7 @@ async fn a_missing_sync_of_a_value_file_or_of_its_directory_is_caught() {
 }
 
 async fn survives_power_cuts(mut disk: Disk) {
-    let cuts = std::env::var("QUORATE_POWER_CUTS").map_or(8, |it| it.parse().expect("a number"));
+    let cuts = std::env::var("QUORATE_POWER_CUTS").map_or(16, |it| it.parse().expect("a number"));
     let mut random = StdRng::seed_from_u64(seed());
     let mut cluster = prepare(2, disk.path());
     cluster.start_all().await;
@@ -211,8 +211,10 @@ async fn survives_power_cuts(mut disk: Disk) {
         assert!(cut < cuts + 100, "no cut interrupts a checkpoint");
         let (after, before) = (watcher::cut(&cluster, 1, "").await, settled());
         let (client, enough) = (cluster.client(), Notify::new());
+        // Short runs end during the work that follows a start, such as a conversion.
+        let least = 188_u32 << random.random_range(0..6);
         let (last, seed) =
-            (writes.get() + random.random_range(2_000..12_000), random.random::<u32>());
+            (writes.get() + random.random_range(least..2 * least), random.random::<u32>());
         let count = || {
             writes.set(writes.get() + 1);
             if writes.get() == last {
