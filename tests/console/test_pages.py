@@ -51,6 +51,13 @@ class Pages(ConsoleCase):
         self.sees("No prepared transactions")
         self.check_layout("locks")
 
+    def test_keyspaces_show_their_space(self) -> None:
+        self.cluster.kvctl("keyspace create sized --shards 1", "-k sized put key value")
+        self.open("data")
+        sizes = self.rows("Keyspaces").filter(has_text="sized").locator("td.number")
+        expect(sizes).to_have_text(["1", "8 B", "0 B", "0 B"])
+        self.check_layout("keyspaces")
+
     def test_backups_and_mirrors(self) -> None:
         self.open("activity", tab="backups")
         self.sees("never", "No mirrors")

@@ -25,7 +25,9 @@ interface Methods {
   "Crdt/Update": { counter?: { decimal: string } };
   "History/Cut": { time: U64 };
   "Keyspaces/CreateKeyspace": object;
-  "Keyspaces/ListKeyspaces": { keyspaces: { keyspace: Keyspace; history_bytes?: U64 }[] };
+  "Keyspaces/ListKeyspaces": {
+    keyspaces: { keyspace: Keyspace; bytes?: U64; history_bytes?: U64; garbage_bytes?: U64 }[];
+  };
   "Kv/CompareAndSet": { applied: boolean; revision: U64 };
   "Kv/Delete": { applied: boolean; found: boolean };
   "Kv/Get": StoredKey;

@@ -1,13 +1,14 @@
 // The key browser: a keyspace, its tree, and one key or the live tail.
 
+import { rpc } from "../../lib/api.js";
 import { fromEscaped, toEscaped } from "../../lib/bytes.js";
 import { clusterMap, isCrdt } from "../../lib/cluster.js";
 import { h } from "../../lib/dom.js";
 import { findDraft } from "../../lib/drafts.js";
-import { enumName, plural } from "../../lib/format.js";
+import { enumName, plural, size } from "../../lib/format.js";
 import { go, href, param } from "../../lib/route.js";
 import { grantedRanges } from "../../lib/session.js";
-import { keep } from "../../lib/store.js";
+import { keep, query } from "../../lib/store.js";
 import { empty, loaded } from "../../ui/states.js";
 import { button, card, muted, select, table } from "../../ui/widgets.js";
 import { tailCard } from "./changes.js";
@@ -28,13 +29,26 @@ const shardCount = (map, { id }) =>
   (id ? map.keyspace_shards.filter((shard) => shard.keyspace === id) : map.shards).length;
 
 /** @param {ClusterMap} map @param {Keyspace[]} keyspaces */
-const keyspaceList = (map, keyspaces) => card("Keyspaces", null,
-  table(keyspaces, ({ name }) => name, {
+function keyspaceList(map, keyspaces) {
+  // This request asks every node, so it is not repeated often.
+  const { data } = query("space", (signal) => rpc("Keyspaces/ListKeyspaces", {}, { signal }),
+    { every: 10000 });
+  const usage = new Map(data?.keyspaces.map((it) => [it.keyspace.name, it]));
+  /** @param {"bytes" | "history_bytes" | "garbage_bytes"} part */
+  const space = (part) => (/** @type {Keyspace} */ { name }) => {
+    const bytes = usage.get(name)?.[part];
+    return bytes && size(bytes);
+  };
+  return card("Keyspaces", "Sizes count one replica", table(keyspaces, ({ name }) => name, {
     Name: ({ name }) => h("a", { href: href("data", { keyspace: name }) }, name),
     Kind: kind,
     Mode: ({ mode }) => enumName(mode, "KEYSPACE_MODE"),
     "#Shards": (keyspace) => shardCount(map, keyspace),
+    "#Data": space("bytes"),
+    "#History": space("history_bytes"),
+    "#Garbage": space("garbage_bytes"),
   }));
+}
 
 /** @param {ClusterMap} map @param {Keyspace} keyspace @param {Bytes} key
  * @param {() => void} changed */
