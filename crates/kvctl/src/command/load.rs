@@ -47,7 +47,8 @@ Pairs (without --delimiter, --key-field and --value-field), as dump writes them:
          \\xHH for the byte HH (hexadecimal)
   csv    key, comma, value; quotes around fields with commas, quotes or line ends
   jsonl  {\"key\": K, \"value\": V} on each line; key_base64 and value_base64 instead if not
-         UTF-8; other fields, such as ttl, are ignored with a notice
+         UTF-8; other fields, such as ttl, are ignored with a notice. A value that is an
+         object, array, number or boolean is stored exactly as written.
 A key that expires has a third field expires_at_ms=N, or in jsonl \"expires_at_ms\": N. It is always
 written, unless that time has passed on this machine's clock.
 Records (with one of these flags, tsv and csv): the key is one field of the record. The value is

@@ -59,6 +59,12 @@ fn another_delimiter_is_an_error_that_names_the_flags() {
 }
 
 #[test]
+fn json_objects_and_numbers_are_stored_as_written() {
+    let text = "{\"key\":\"a\",\"value\": {\"n\": [1.0]}}\r\n{\"key\":\"b\",\"value\":2.50}\r\n";
+    load("x.jsonl", text, 0, "a={\"n\": [1.0]}|b=2.50", "");
+}
+
+#[test]
 fn extensions_are_case_insensitive() {
     load("USERS.CSV --key-field 1", "1,Ada\n", 0, "1=1,Ada", "");
     load("x.Jsonl", "{\"key\":\"a\",\"value\":\"1\"}\n", 0, "a=1", "");

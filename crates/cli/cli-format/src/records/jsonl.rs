@@ -12,13 +12,13 @@ use crate::records::encoding::escape_json_controls;
 
 /// Other fields are ignored, so that `scan -o json` can be loaded too.
 #[derive(Default, Deserialize, Serialize)]
-struct JsonRecord {
+struct JsonRecord<V> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
+    value: Option<V>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -27,11 +27,43 @@ struct JsonRecord {
 
 /// Parses a line into key, value and deadline.
 pub fn parse(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>, u64), String> {
-    let line: JsonRecord = object(text)
+    let line: JsonRecord<IgnoredAny> = object(text)
         .map_err(|error| format!("is not a JSON object with a key and a value: {error}"))?;
     let key = one_of("key", line.key, line.key_base64)?;
-    let value = one_of("value", line.value, line.value_base64)?;
+    let value = line.value.and_then(|_| value_text(text)).map(stored_text).transpose()?;
+    let value = one_of("value", value, line.value_base64)?;
     Ok((key, value, line.expires_at_ms.unwrap_or(0)))
+}
+
+/// Returns the contents of a string, and any other JSON value as it is written. Parsing and
+/// printing it would round numbers and drop repeated names.
+fn stored_text(json: &[u8]) -> Result<String, String> {
+    if json.starts_with(b"\"") {
+        return serde_json::from_slice(json)
+            .map_err(|error| format!("within the value: {}", describe(&error)));
+    }
+    String::from_utf8(json.to_vec()).map_err(|error| format!("within the value: {error}"))
+}
+
+/// Returns the text of the field `value` of a valid object. serde_json's `RawValue` would do this,
+/// but its Cargo feature gives one field name a special meaning in all JSON that a node parses.
+fn value_text(mut rest: &[u8]) -> Option<&[u8]> {
+    loop {
+        let (name, after_name) = split_item(rest)?;
+        let (value, after_value) = split_item(after_name)?;
+        if serde_json::from_slice::<String>(name).ok()? == "value" {
+            return Some(value);
+        }
+        rest = after_value;
+    }
+}
+
+/// Skips one `{`, `:` or `,`, and returns the name or value after it and the remaining text.
+fn split_item(text: &[u8]) -> Option<(&[u8], &[u8])> {
+    let text = text.trim_ascii_start().get(1..)?.trim_ascii_start();
+    let mut items = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
+    items.next()?.ok()?;
+    text.split_at_checked(items.byte_offset())
 }
 
 /// The fields of a record, and those that `get` and `scan` print about its origin.
@@ -95,7 +127,7 @@ pub fn write(
     value: &[u8],
     expires_at_ms: Option<u64>,
 ) -> io::Result<()> {
-    let mut line = JsonRecord { expires_at_ms, ..JsonRecord::default() };
+    let mut line = JsonRecord::<String> { expires_at_ms, ..JsonRecord::default() };
     match str::from_utf8(key) {
         Ok(text) => line.key = Some(text.to_owned()),
         Err(_) => line.key_base64 = Some(to_base64(key)),

@@ -147,6 +147,45 @@ fn what_scan_prints_as_json_can_be_loaded() {
 }
 
 #[test]
+fn a_json_value_that_is_not_a_string_keeps_its_text() {
+    for value in [
+        r#"{"b": 1.50,  "a": {"value": "}\"\u00e9"}, "b": null}"#,
+        r#"[1, "é", [] ]"#,
+        "{}",
+        "-0.10",
+        "1E999",
+        "123456789012345678901234567890",
+        "false",
+    ] {
+        for line in [
+            format!(r#"{{"key":"value","value":{value}}}"#),
+            format!(r#" {{ "value" : {value} , "key" : "value" }} "#),
+            format!(r#"{{"x":{{"value":0}},"n":7,"v\u0061lue":{value},"key":"value"}}"#),
+        ] {
+            let loaded = pairs(line.as_bytes(), layout(RecordFormat::Jsonl));
+            assert_eq!(loaded, [(b"value".to_vec(), value.as_bytes().to_vec())], "{line}");
+        }
+    }
+}
+
+#[test]
+fn a_json_value_must_be_valid_and_not_null() {
+    for (value, expected) in [
+        (&b"null"[..], "expected value or value_base64"),
+        (b"01", "invalid number"),
+        (b"[1,", "is not a JSON object"),
+        (b"[\"\xe9\"]", "within the value: invalid utf-8"),
+        (br#""\ud800""#, "within the value: "),
+        (br#"1,"value":2"#, "duplicate field"),
+        (br#"1,"value_base64":"""#, "only one of value"),
+    ] {
+        let line = [&br#"{"key":"k","value":"#[..], value, b"}"].concat();
+        let (_, message) = error(&line, layout(RecordFormat::Jsonl));
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
+#[test]
 fn a_byte_order_mark_at_the_beginning_is_not_part_of_the_first_record() {
     let bom = "\u{feff}";
     for (format, text) in [
