@@ -67,6 +67,7 @@ Files from other programs:
   Lines end in LF, CRLF or CR. A UTF-8 byte order mark, blank lines, rows of only delimiters and
   empty padding columns are ignored. UTF-16 is refused with the iconv command that converts it.
   Values are bytes: spaces, numbers and dates are stored as written.
+  The first escape in tsv pairs gets a notice. With --value-field 2, backslashes are plain text.
   A header with key and value, in any case and order, selects the columns and the delimiter.
   Any other header is stored, unless --header skips it.
   A title above a header with key and value is an error, unless --header skips both. Above any

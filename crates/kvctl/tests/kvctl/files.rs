@@ -131,6 +131,28 @@ fn doubtful_records_are_stored_with_a_notice() {
 }
 
 #[test]
+fn tsv_escapes_are_reported_with_the_flags_that_keep_backslashes() {
+    let (paths, decoded) = ("a\t1\nb\tC:\\temp\\new\n", "a=1|b=C:\temp\new");
+    load("x.tsv", paths, 0, decoded, r"line 2: escapes such as \t and \n are decoded");
+    load("x.tsv", paths, 0, decoded, "not a dump, --value-field 2 keeps");
+    load("x.tsv --value-field 2", paths, 0, r"a=1|b=C:\temp\new", "");
+    load("x.tsv", "a\tC:\\Users\n", 2, "", "not a dump, --value-field 2 keeps");
+    load("x.csv", "a,C:\\temp\n", 0, r"a=C:\temp", "");
+
+    let (swapped, flags) = ("value\tkey\n1\ta\\\\b\n", "--key-field 2 --value-field 1");
+    load("x.tsv", swapped, 0, r"a\b=1", flags);
+    load(&format!("x.tsv {flags}"), swapped, 0, r"a\\b=1", "skipped the header");
+
+    let notices = |text: &str| {
+        let called = call_with(&FakeCluster::single(), &["load", "-"], text.as_bytes());
+        assert_eq!(called.code, Some(0), "{called:?}");
+        called.stderr.matches("are decoded").count()
+    };
+    assert_eq!(notices("a\t\\n\nb\t\\t\n"), 1);
+    assert_eq!(notices("key\tvalue\tunused\na\t1\t\\n\n"), 0);
+}
+
+#[test]
 fn a_title_above_the_header_is_an_error_except_in_a_dump() {
     load("x.csv", "Title,\n,\nkey,value\na,1\n", 2, "", "above the header in line 3");
     load("x.csv", "Title,\nkey,value\n", 0, "Title=|key=value", "both are stored");

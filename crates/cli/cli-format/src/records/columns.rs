@@ -62,9 +62,8 @@ impl Columns {
         let count = fields.len();
         let has_data_after = |index| fields.iter().skip(index).any(|field| !field.is_empty());
         let field = |name: &str, index: usize| match fields.get(index) {
-            Some(field) if self.escaped && self.dialect.format == RecordFormat::Tsv => {
-                unescape(field).map_err(|error| format!("the {name} {error}"))
-            }
+            Some(field) if self.has_escapes() => unescape(field)
+                .map_err(|error| format!("the {name} {error}; {}", self.backslash_advice())),
             Some(field) => Ok(field.clone()),
             None => {
                 let plural = if count == 1 { "" } else { "s" };
@@ -87,6 +86,32 @@ impl Columns {
             ValueSource::Field(index) => field("value", index)?,
         };
         Ok((field("key", self.key)?, value, deadline))
+    }
+
+    fn has_escapes(&self) -> bool {
+        self.escaped && self.dialect.format == RecordFormat::Tsv
+    }
+
+    /// Returns whether [`Self::parse`] decodes an escape in the key or value of this record.
+    pub fn decodes_escape(&self, text: &[u8]) -> bool {
+        let is_stored = |index| index == self.key || index == self.value_index();
+        let mut fields = text.split(|byte| *byte == self.dialect.delimiter).enumerate();
+        self.has_escapes() && fields.any(|(at, field)| is_stored(at) && field.contains(&b'\\'))
+    }
+
+    /// Names the flags that read the same columns without escapes.
+    pub fn backslash_advice(&self) -> String {
+        let (key, value) = (self.key + 1, self.value_index() + 1);
+        let key_flag = if key == 1 { String::new() } else { format!("--key-field {key} ") };
+        format!("if the file is not a dump, {key_flag}--value-field {value} keeps its backslashes")
+    }
+
+    /// Returns the index of a pair's value.
+    fn value_index(&self) -> usize {
+        match self.value {
+            ValueSource::Field(index) => index,
+            ValueSource::Second | ValueSource::Record => 1,
+        }
     }
 
     /// Removes and returns the deadline that follows a pair, if there is one.

@@ -17,6 +17,8 @@ pub struct Notices {
     /// Whether the file began with a header, which concatenated files repeat.
     pub header_skipped: bool,
     given: Vec<String>,
+    /// Whether an escape has been reported, so that later records need no search for one.
+    escape_reported: bool,
     /// Whether the first record ended with a lone carriage return.
     first_ended_with_cr: Option<bool>,
     /// The line of the previous record, if that was the first and had no value.
@@ -59,6 +61,12 @@ impl Notices {
         }
         if format == Tsv && line.text.contains(&b'\r') {
             self.add(line, "a carriage return within the line is stored as data");
+        }
+        // A path such as C:\temp\new cannot be told from a dump of a tab and a line feed.
+        if !self.escape_reported && columns.decodes_escape(&line.text) {
+            self.escape_reported = true;
+            let advice = columns.backslash_advice();
+            self.add(line, &format!(r"escapes such as \t and \n are decoded; {advice}"));
         }
         if columns.value == ValueSource::Record {
             return;
