@@ -32,9 +32,11 @@ async fn a_file_is_planned_applied_repeated_and_changed() {
         let line = format!("--timeout 30s apply {}{flags}", file.display());
         let output = kvctl(&cluster, &cluster.admin().expect("TLS"), &line, "", code);
         assert!(output.contains(words), "{output}");
+        output
     };
     fs::write(&password, "first password\r\n").expect("a file");
-    apply(FILE, " --dry-run", 0, "dry run: 4 changes");
+    let planned = apply(FILE, " --dry-run", 0, "dry run: 4 changes");
+    assert!(!planned.contains("a grant names"), "the file creates the keyspace: {planned}");
     apply(&FILE.replace("[\"clerk\"]", "[\"typo\"]"), "", 2, "no role \"typo\"");
     apply(FILE, "", 0, "4 changes");
 
@@ -59,4 +61,12 @@ async fn a_file_is_planned_applied_repeated_and_changed() {
     assert_eq!(shop.settings().max_bytes, 2 << 30);
     apply("[keyspaces.shop]\nmax-bytes = []", "", 0, "1 change");
     apply("[keyspaces.shop]\nreplicas = 2", "", 2, "keyspaces.shop: ");
+
+    let grant = |name: &str| format!("{{ rights = ['read'], keyspace = '{name}', exact = 'k' }}");
+    let grants = ["shpo", "shop", "*", "default"].map(grant).join(", ");
+    let misspelt = format!("[roles.clerk]\ngrants = [{grants}]");
+    for flags in [" --dry-run", ""] {
+        apply(&misspelt, flags, 0, "a grant names the keyspace shpo, which is neither");
+    }
+    apply(&misspelt, " -o json", 0, r#""missing_keyspaces":["shpo"]"#);
 }

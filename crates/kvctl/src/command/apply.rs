@@ -58,15 +58,26 @@ struct Plan {
     steps: Vec<(Vec<String>, Step)>,
     /// What the cluster has and the file does not.
     unlisted: Vec<String>,
+    /// The keyspaces that grants name, and that neither the cluster nor the file has.
+    missing_keyspaces: Vec<String>,
 }
 
 pub async fn run(context: &mut Context, args: ApplyArgs) -> Result<Exit> {
     let invalid = |why| Failure::usage(format!("{}: {why}", args.file.display()));
     let manifest = Manifest::parse(&context.input, &args.file).map_err(invalid)?;
     let (client, mut plan) = (context.client.clone(), Plan::default());
+    let defined: Vec<String> = manifest.keyspaces.iter().map(|it| it.name().to_owned()).collect();
     let keyspaces = Box::pin(plan.add_keyspaces(&client, manifest.keyspaces));
     context.wait_for("the keyspaces", keyspaces).await?;
     context.wait_for("the users", plan.add_auth(&client, manifest.roles, manifest.users)).await?;
+    plan.missing_keyspaces.retain(|name| !defined.contains(name));
+    for name in &plan.missing_keyspaces {
+        context.explain(format!(
+            "a grant names the keyspace {}, which is neither in the cluster nor in the file; the \
+             grant has no effect until that keyspace is created",
+            name.escape_debug()
+        ));
+    }
 
     let (prefix, mut changes) = (if args.dry_run { "dry run: " } else { "" }, Vec::new());
     for (descriptions, step) in plan.steps {
@@ -85,6 +96,7 @@ pub async fn run(context: &mut Context, args: ApplyArgs) -> Result<Exit> {
         count => format!("{prefix}{count} changes"),
     };
     let fields = Object::new().with("changes", &changes[..]).with("unlisted", &plan.unlisted[..]);
+    let fields = fields.with("missing_keyspaces", &plan.missing_keyspaces[..]);
     context.output.done(&summary, fields.with("dry_run", args.dry_run))?;
     Ok(Exit::Done)
 }

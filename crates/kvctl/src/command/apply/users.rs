@@ -36,6 +36,7 @@ impl Plan {
             ..existing.users.iter().find(|old| old.name == it.name).cloned().unwrap_or_default()
         };
         let checked = client.import_auth(import(users.iter().map(outline).collect(), true)).await?;
+        self.missing_keyspaces = checked.missing_keyspaces;
         let added = checked.added.iter().map(|it| format!("{it} is added"));
         let all = added.chain(checked.replaced.iter().map(|it| format!("{it} gets other grants")));
         let descriptions: Vec<String> = all.filter(|it| it.starts_with("role ")).collect();
