@@ -259,27 +259,12 @@ impl Identity {
         self.write(record)
     }
 
-    /// Persists that this directory joined the cluster no later than map epoch `joined_epoch`.
+    /// Persists that this directory joined the cluster as `node_id`, no later than map epoch
+    /// `joined_epoch`, which is 0 for a founder. An id from discovery applies from the next start.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
     pub fn set_joined(
-        &self,
-        formed: ClusterIdentity,
-        joined_epoch: u64,
-    ) -> Result<(), IdentityError> {
-        let _writing = self.writing.lock();
-        let record =
-            IdentityRecord { formed: Some(formed), joined_epoch, ..self.record.read().clone() };
-        self.write(record)
-    }
-
-    /// Persists the id and the cluster that discovery has yielded. They apply from the next start.
-    /// `joined_epoch` is 0 for a founder.
-    ///
-    /// # Errors
-    /// [`IdentityError::Io`].
-    pub fn set_discovered(
         &self,
         node_id: NodeId,
         formed: ClusterIdentity,

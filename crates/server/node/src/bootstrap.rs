@@ -238,7 +238,7 @@ pub async fn form_or_join(
         match joiner.try_join().await {
             join::JoinResult::Member(formed, map) => {
                 crash_point(quorate_bugs::CrashPoint::NodeAdmitted);
-                identity.set_joined(formed.clone(), map.epoch)?;
+                identity.set_joined(identity.node_id(), formed.clone(), map.epoch)?;
                 crash_point(quorate_bugs::CrashPoint::NodeJoined);
                 return Ok((formed, Some(*map)));
             }

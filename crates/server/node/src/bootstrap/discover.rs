@@ -104,5 +104,5 @@ pub async fn run(
     };
     consent.withdraw();
     report(&format!("{} is n{} of cluster {}", config.name, id.0, formed.cluster_id));
-    identity.set_discovered(id, formed, joined_epoch)
+    identity.set_joined(id, formed, joined_epoch)
 }
