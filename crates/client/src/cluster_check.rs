@@ -32,14 +32,17 @@ impl ClusterCheck {
         }
     }
 
-    /// Records that an endpoint of the cluster `old` now leads to `new`.
-    pub fn record_replacement(&self, address: &str, old: &Bytes, new: &Bytes) {
+    /// Records that an endpoint of the cluster `old` now leads to `new`, or to a cluster that does
+    /// not tell this client its id.
+    pub fn record_replacement(&self, address: &str, old: &Bytes, new: Option<&Bytes>) {
         self.replaced.get_or_init(|| {
-            let (old, new) = (short_id(old), short_id(new));
-            let message = format!(
-                "{address} now belongs to cluster {new} instead of {old}, as after a rebuild or a \
-                 switchover; connect again"
-            );
+            let old = short_id(old);
+            let finding = match new.map(short_id) {
+                Some(new) => format!("now belongs to cluster {new} instead of {old}"),
+                None => format!("rejects the credentials that cluster {old} accepts"),
+            };
+            let message =
+                format!("{address} {finding}, as after a rebuild or a switchover; connect again");
             tracing::warn!(why = message, "endpoints: the cluster was replaced");
             let failure = Failure::of(Reason::TokenForeign, message);
             AttemptError::from_failure(Failure { field: CLUSTER_FIELD.to_owned(), ..failure }, "")

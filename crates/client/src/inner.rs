@@ -63,6 +63,8 @@ pub(crate) struct ClientInner {
     pub outage: Outage,
     pub created: Instant,
     pub accepts_standbys: AtomicBool,
+    /// Whether a node has ever refused a request because of its keyspace's mode.
+    pub has_met_wrong_mode: AtomicBool,
     /// Held while reads wait for a map. The value is the last epoch that they waited for.
     catching_up: tokio::sync::Mutex<u64>,
     /// Held while one task fetches the map, so that others wait for it. The value is the time of
@@ -97,6 +99,7 @@ impl ClientInner {
             outage: Outage::new("the client"),
             created: Instant::now(),
             accepts_standbys: AtomicBool::new(false),
+            has_met_wrong_mode: AtomicBool::new(false),
             catching_up: tokio::sync::Mutex::default(),
             fetching: tokio::sync::Mutex::default(),
             refreshing: AtomicBool::new(false),
@@ -250,7 +253,7 @@ impl ClientInner {
         let mut last = None;
         let mut clusters = Vec::new();
         let (started, mut has_members, mut stranger) = (Instant::now(), false, None);
-        let mut until: Option<Instant> = None;
+        let (mut until, mut rejecting_seed) = (None::<Instant>, None);
         loop {
             let next = match until {
                 None => asked.next().await,
@@ -293,7 +296,16 @@ impl ClientInner {
                         until.get_or_insert_with(|| Instant::now() + CLUSTERS_TIMEOUT);
                     }
                 }
-                Err(error) => last = last.filter(AttemptError::is_auth_error).or(Some(error)),
+                Err(error) => {
+                    // Members can disagree briefly, as during a key rotation.
+                    if error.code == Code::Unauthenticated
+                        && self.router.is_seed(&connection)
+                        && !table.nodes().any(|(_, node)| Arc::ptr_eq(node, &connection))
+                    {
+                        rejecting_seed = Some(address);
+                    }
+                    last = last.filter(AttemptError::is_auth_error).or(Some(error));
+                }
             }
         }
         if newer_than == 0 {
@@ -305,9 +317,14 @@ impl ClientInner {
         // One stranger proves nothing, because addresses are reused. Neither does the silence of
         // members that had no time to respond.
         let is_complete = Instant::now() < deadline || started.elapsed() >= MAP_TIMEOUT;
-        let is_gone = (!has_members && is_complete) || self.has_demoted_keyspaces();
-        if let Some((address, cluster)) = stranger.filter(|_| newer_than != 0 && is_gone) {
-            self.clusters.record_replacement(&address, &known.cluster_id, &cluster);
+        let is_gone = (!has_members && is_complete) || self.needs_active_cluster();
+        if newer_than != 0 && is_gone {
+            if let Some((address, cluster)) = stranger {
+                self.clusters.record_replacement(&address, &known.cluster_id, Some(&cluster));
+            } else if let Some(address) = rejecting_seed.filter(|_| has_members) {
+                // A login is valid only in the cluster that issued it.
+                self.clusters.record_replacement(&address, &known.cluster_id, None);
+            }
         }
         if let Err(error) = self.clusters.check_replacement() {
             let error = error.into_error("");

@@ -163,6 +163,7 @@ impl LongCall {
 
 /// Keeps the map current for a client that receives no receipts.
 pub(crate) fn observe_failure(inner: &ClientInner, error: &AttemptError) {
+    inner.observe_mode(error);
     match &error.failure {
         Some(failure) => {
             inner.observe_epoch(failure.map_epoch);

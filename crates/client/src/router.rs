@@ -362,6 +362,10 @@ pub(crate) fn supersedes(map: &ClusterMap, known: &ClusterMap) -> bool {
         || (map.epoch == known.epoch && known.partial && map != known)
 }
 
+pub(crate) fn is_standby(keyspace: &MapKeyspace) -> bool {
+    matches!(keyspace.mode(), KeyspaceMode::Standby | KeyspaceMode::Promoting)
+}
+
 /// Builds the routing table for a new map, keeping known leaders that still hold a replica.
 fn build_table(
     map: ClusterMap,
@@ -386,9 +390,7 @@ fn build_table(
         let earlier = old.map.keyspace(*id).filter(|_| old.map.epoch != 0);
         old.demoted.contains(id) || earlier.is_some_and(|it| !it.mode().accepts_imports())
     };
-    let is_standby =
-        |it: &&MapKeyspace| matches!(it.mode(), KeyspaceMode::Standby | KeyspaceMode::Promoting);
-    let standbys = map.keyspaces.iter().filter(is_standby).map(|it| it.id);
+    let standbys = map.keyspaces.iter().filter(|it| is_standby(it)).map(|it| it.id);
     RoutingTable {
         demoted: standbys.filter(was_primary).collect(),
         proximity: proximity.filter(|(_, labels)| *labels > 0).collect(),

@@ -2,11 +2,11 @@
 //!
 //! Each seed has a connection by name, which goes to whichever address accepts first. The addresses
 //! may be different nodes, and a frozen node also accepts connections, so a name with several
-//! addresses gets an additional connection to each.
+//! addresses gets an additional connection to each. So does a name whose address has changed.
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -41,6 +41,8 @@ pub(crate) struct Seed {
     /// The connection to the endpoint as configured.
     pub given: Arc<Connection>,
     is_name: bool,
+    /// The result of the first lookup that succeeded.
+    first_addresses: OnceLock<Vec<SocketAddr>>,
     /// `None` until the first lookup has ended.
     resolved: watch::Sender<Option<Vec<Arc<Connection>>>>,
     /// The latest lookup and its start.
@@ -54,6 +56,7 @@ impl Seed {
         Arc::new(Seed {
             given: pool.connection(address),
             is_name: address.parse::<SocketAddr>().is_err(),
+            first_addresses: OnceLock::new(),
             resolved: watch::Sender::new(None),
             lookup: Mutex::default(),
             resolver,
@@ -97,9 +100,10 @@ impl Seed {
             let Ok(mut addresses) = found else { return };
             addresses.sort_unstable();
             addresses.dedup();
-            // If there used to be several addresses, keep even a single one, because the connection
+            // If there used to be other addresses, keep even a single one, because the connection
             // by name may still lead to an old one.
-            if addresses.len() == 1 && known.is_empty() {
+            let first = self.first_addresses.get_or_init(|| addresses.clone());
+            if addresses.len() == 1 && known.is_empty() && *first == addresses {
                 return;
             }
             let connection = |address: SocketAddr| {

@@ -8,6 +8,7 @@ use quorate_proto::v1::Reason;
 use crate::attempt::AttemptError;
 use crate::client::Client;
 use crate::inner::ClientInner;
+use crate::router::is_standby;
 
 impl Client {
     /// Lets this client and its clones keep reading keyspaces that have become standbys.
@@ -21,6 +22,24 @@ impl Client {
 }
 
 impl ClientInner {
+    /// After a refusal for a keyspace's mode, checks whether the endpoints now lead elsewhere.
+    /// Requests go to the nodes of the map, so nothing else would reveal that to a writer.
+    pub(crate) fn observe_mode(&self, error: &AttemptError) {
+        if error.reason() == Some(Reason::WrongMode) {
+            self.has_met_wrong_mode.store(true, Ordering::Relaxed);
+            self.refresh_if_due();
+        }
+    }
+
+    /// Returns whether the client's cluster is a standby that cannot serve it. A client that
+    /// connected during a switchover has never seen it active, but its writes are refused.
+    pub(crate) fn needs_active_cluster(&self) -> bool {
+        let is_refused = self.has_met_wrong_mode.load(Ordering::Relaxed)
+            && !self.accepts_standbys.load(Ordering::Relaxed)
+            && self.router.table().map.keyspaces.iter().any(is_standby);
+        is_refused || self.has_demoted_keyspaces()
+    }
+
     /// Fails if a response from a node with the map `epoch` may be that of a former primary.
     pub(crate) async fn check_response(
         &self,

@@ -140,6 +140,8 @@ async fn addresses_follow_the_name_and_outlast_a_failed_lookup() {
         seed.resolved()
     };
     assert!(after(&[1, 1]).await.is_empty());
+    assert!(after(&[1]).await.is_empty());
+    assert_eq!(after(&[4]).await[0].address(), "127.0.0.1:4", "as after a switchover");
     let (old, new) = (after(&[1, 2]).await, after(&[2, 3]).await);
     assert!(Arc::ptr_eq(&old[1], &new[0]), "an address that stays keeps its connection");
     assert_eq!(Arc::strong_count(&old[0]), 1, "one that is gone is released");

@@ -31,6 +31,7 @@ impl Call<'_> {
             self.applied = Some(Box::new(error.clone().detail(&self.request_id)));
         }
         self.inner.outage.record_failure(&error, self.started);
+        self.inner.observe_mode(&error);
         let mut known_leader = false;
         if let Some(failure) = &error.failure {
             self.inner.observe_epoch(failure.map_epoch);

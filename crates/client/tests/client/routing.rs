@@ -3,7 +3,7 @@
 use std::future::IntoFuture;
 use std::time::{Duration, Instant};
 
-use quorate_client::api::{Failure, ReadLevel, Reason};
+use quorate_client::api::{Failure, KeyspaceMode, Partitioner, ReadLevel, Reason};
 use quorate_client::{Client, ClientConfig, Error};
 use quorate_fake_cluster::{CLUSTER, Calls, FakeCluster, Step, VERSION, failure};
 
@@ -234,6 +234,26 @@ async fn a_client_whose_cluster_was_replaced_fails_and_loses_its_leases() {
     assert_eq!(client.known_map().unwrap().epoch, 1);
     assert!(client.put("k", "v").await.unwrap_err().is_cluster_replaced());
     assert!(lease.lost().await.is_cluster_replaced());
+}
+
+#[tokio::test]
+async fn a_writer_on_a_standby_learns_that_its_endpoint_leads_to_another_cluster() {
+    let (old, new) = (FakeCluster::single(), FakeCluster::single());
+    let mut foreign = new.state().map.take().unwrap();
+    (foreign.cluster_id, foreign.epoch) = ("another-cluster!".into(), 9);
+    old.state().create_keyspace("copy", Partitioner::Range).set_mode(KeyspaceMode::Standby);
+    old.always_on(1, Calls::Writes, Step::Refuse(Reason::WrongMode));
+    let endpoints = [&old.addresses[0], &new.addresses[0]];
+    let client = Client::connect(ClientConfig::new(endpoints).unwrap()).await.unwrap();
+    assert_eq!(client.put("k", "v").await.unwrap_err().reason(), Some(Reason::WrongMode));
+
+    new.state().map = Some(foreign);
+    let learned = async {
+        while !client.put("k", "v").await.unwrap_err().is_cluster_replaced() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), learned).await.unwrap();
 }
 
 #[tokio::test]
