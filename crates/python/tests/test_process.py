@@ -59,10 +59,12 @@ def test_a_fork_reconnects_and_leaves_the_parent_intact(cluster: Cluster) -> Non
 
         watch, aio = db.watch(key="forks"), asyncio.run(quorate.aio.connect(endpoints))
         scan, other = db.scan(), db.keyspace("default")
+        copy, lease, t = db.local_copy("forks"), db.lease(), db.transact(lambda t: t)
         (closed := quorate.connect(endpoints)).close()
         uses = [lambda: db.put("k", "", guard=lock), lambda: db.put("k", "", lease=lock.lease),
                 lambda: next(watch), lambda: list(scan), lambda: lock.release(),
-                lambda: closed.get("k")]
+                lambda: closed.get("k"), lambda: copy.get("forks"), lambda: lease.revoke(),
+                lambda: t.get("k")]
         threading.Thread(target=busy, args=[db], daemon=True).start()
         with db, watch, db.lock("forked") as lock:
             for n in range(1, 11):
