@@ -46,10 +46,11 @@ def generate_stubs(directory: Path) -> None:
 
 
 class Cluster:
-    def __init__(self, path: Path, tls: bool, size: int) -> None:
+    def __init__(self, path: Path, tls: bool, size: int, is_direct: bool) -> None:
         addresses, self.ids = free_addresses(2 * size), range(1, size + 1)
         self.path, self.tls, self.endpoints = path, tls, addresses[:size]
-        self.peers = ",".join(f"{node}={addresses[size + node - 1]}" for node in self.ids)
+        peers = self.endpoints if is_direct else addresses[size:]
+        self.peers = ",".join(f"{node}={peers[node - 1]}" for node in self.ids)
         self.nodes: dict[int, subprocess.Popen[bytes]] = {}
         self.env = {
             "HOME": str(path),
@@ -110,8 +111,11 @@ class Cluster:
 
 
 @contextmanager
-def running(path: Path, tls: bool = False, size: int = 3) -> Iterator[Cluster]:
-    cluster = Cluster(path, tls, size)
+def running(
+    path: Path, tls: bool = False, size: int = 3, is_direct: bool = False
+) -> Iterator[Cluster]:
+    """A single node advertises an address that clients can reach only if it `is_direct`."""
+    cluster = Cluster(path, tls, size, is_direct)
     try:
         cluster.start(*cluster.ids)
         yield cluster

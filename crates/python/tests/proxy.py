@@ -16,9 +16,14 @@ class Proxy:
     def accept(self) -> None:
         with suppress(OSError):
             while True:
-                self.sockets.append(near := self.listener.accept()[0])
+                near = self.listener.accept()[0]
                 host, port = self.target.split(":")
-                self.sockets.append(far := socket.create_connection((host, int(port))))
+                try:
+                    far = socket.create_connection((host, int(port)))
+                except OSError:
+                    near.close()
+                    continue
+                self.sockets += near, far
                 for ends in (near, far), (far, near):
                     threading.Thread(target=self.copy, args=ends).start()
 
@@ -26,6 +31,7 @@ class Proxy:
         with suppress(OSError):
             while data := source.recv(1 << 16):
                 sink.sendall(data)
+        with suppress(OSError):
             sink.shutdown(socket.SHUT_RDWR)
 
     def switch(self, target: str) -> None:
