@@ -7,7 +7,6 @@ use bytes::Bytes;
 use quorate_proto::hash::key_hash;
 use quorate_proto::limits::{BATCH_OPERATIONS_MAX, TXN_DEPTH_MAX};
 use quorate_proto::pipeline::{Answer as StreamAnswer, Operation};
-use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{
     self, AckLevel, CommitRequest, CommitResponse, Feature, MultiGetRequest, MultiGetResponse,
@@ -140,8 +139,7 @@ macro_rules! reads_current {
         is_current($request.read.as_ref())
     };
     (batch, $request:ident) => {
-        ($request.operations.iter())
-            .all(|it| matches!(it.action, Some(Action::Get(_) | Action::Check(_))))
+        !$request.operations.iter().any(v1::BatchOperation::may_write)
     };
     (cut, $request:ident) => {
         true

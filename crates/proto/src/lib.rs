@@ -15,6 +15,8 @@ pub mod grant;
 pub mod hash;
 pub mod health;
 pub mod ids;
+#[doc(hidden)]
+pub mod key_action;
 pub mod keyspace;
 pub mod lane;
 pub mod level;

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::grant::ShownKey;
+use crate::key_action::KeyAction;
 use crate::raft::v1::{KeyLock, LockSet, ProgramRefusal, RangeLock, RefusalCause};
 use crate::span::{ShardSpan, is_before};
-use crate::v1::batch_operation::Action;
 use crate::v1::compare::{Subject, Target};
 use crate::v1::condition::Expect;
 use crate::v1::{
@@ -36,10 +36,7 @@ pub enum Step<'a> {
 impl Step<'_> {
     fn writes(self) -> bool {
         match self {
-            Step::Key(operation) => matches!(
-                operation.action,
-                Some(Action::Put(_) | Action::Delete(_) | Action::Increment(_))
-            ),
+            Step::Key(operation) => operation.may_write(),
             Step::DeleteRange(_) => true,
             Step::Compare(_) | Step::Scan(_) | Step::Nested => false,
         }
@@ -54,7 +51,7 @@ impl Step<'_> {
                 let expect = operation.condition.as_ref().and_then(|it| it.expect.as_ref());
                 operation.return_previous
                     || matches!(expect, Some(Expect::Value(_)))
-                    || matches!(operation.action, Some(Action::Get(_) | Action::Increment(_)))
+                    || operation.key_action().is_some_and(KeyAction::needs_value)
             }
             Step::Scan(scan) => !scan.keys_only && !scan.count_only,
             Step::DeleteRange(_) | Step::Nested => false,
@@ -64,7 +61,7 @@ impl Step<'_> {
     /// The most keys that the step can remove.
     fn deletes_max(self) -> u64 {
         match self {
-            Step::Key(BatchOperation { action: Some(Action::Delete(_)), .. }) => 1,
+            Step::Key(it) => u64::from(it.key_action().is_some_and(KeyAction::may_delete)),
             Step::DeleteRange(_) => u64::MAX,
             _ => 0,
         }
@@ -107,6 +104,26 @@ impl Program {
         steps
     }
 
+    /// Returns the operations on single keys of all branches.
+    pub fn key_operations(&self) -> impl Iterator<Item = &BatchOperation> {
+        self.steps().into_iter().filter_map(|step| match step {
+            Step::Key(operation) => Some(operation),
+            _ => None,
+        })
+    }
+
+    /// Returns whether any branch can use up disk space.
+    #[must_use]
+    pub fn needs_space(&self) -> bool {
+        self.key_operations().any(BatchOperation::writes_record)
+    }
+
+    /// Returns whether any branch stores a new value.
+    #[must_use]
+    pub fn stores_value(&self) -> bool {
+        self.key_operations().any(BatchOperation::stores_value)
+    }
+
     /// Returns whether no branch writes.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
@@ -116,17 +133,13 @@ impl Program {
     /// Returns whether any branch sets a time to live.
     #[must_use]
     pub fn has_ttl(&self) -> bool {
-        self.steps().iter().any(|step| matches!(step, Step::Key(it) if it.ttl.is_some()))
+        self.key_operations().any(|it| it.ttl.is_some())
     }
 
     /// Returns the leases to which any branch attaches a key.
     #[must_use]
     pub fn lease_ids(&self) -> BTreeSet<u64> {
-        let lease_of = |step| match step {
-            Step::Key(operation) if operation.lease_id != 0 => Some(operation.lease_id),
-            _ => None,
-        };
-        self.steps().into_iter().filter_map(lease_of).collect()
+        self.key_operations().map(|it| it.lease_id).filter(|id| *id != 0).collect()
     }
 
     /// Returns the key whose shard decides the transaction and caches its response.

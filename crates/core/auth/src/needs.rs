@@ -13,7 +13,6 @@ mod txn;
 
 use bytes::Bytes;
 use quorate_proto::raft::v1::CommandOperation;
-use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, Grant, Right};
 
@@ -86,14 +85,7 @@ impl RequiredPermissions for () {}
 
 impl RequiredPermissions for CommandOperation {
     fn for_each_permission(&self, each: &mut dyn FnMut(RequiredPermission<'_>)) {
-        let (writes, reads) = match self.kind {
-            Some(Kind::Get(_) | Kind::Check(_)) => (false, true),
-            Some(Kind::Put(_) | Kind::Delete(_)) => {
-                (true, self.condition.is_some() || self.return_previous)
-            }
-            // Any other kind is a read-modify-write, whose result can reveal the value.
-            _ => (true, true),
-        };
+        let (writes, reads) = self.writes_and_reads();
         require_key(&self.key, writes, reads, each);
     }
 }

@@ -48,9 +48,9 @@ impl Lifetime {
         Self { expiry, lease }
     }
 
-    /// Returns the lifetime after an increment, which keeps the current one unless it sets its own.
-    pub fn or_kept<V>(self, current: Option<&Record<V>>) -> Self {
-        if self == Self::default() { Self::of(current) } else { self }
+    /// Returns this lifetime if it has a deadline or a lease, and otherwise `other`.
+    pub fn or(self, other: Self) -> Self {
+        if self == Self::default() { other } else { self }
     }
 
     pub fn of<V>(record: Option<&Record<V>>) -> Self {

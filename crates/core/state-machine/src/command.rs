@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::content::{content_digest, content_hash};
+use quorate_proto::key_action::KeyAction;
 use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
 use quorate_proto::raft::v1::{
@@ -25,7 +26,6 @@ use quorate_proto::version::{
 use crate::error::{ApplyError, DecodeError};
 use crate::execute::has_ttl;
 use crate::map_rules::keyspaces::requires_keyspace_level;
-use crate::operation::dispatch;
 use crate::program::{self, Guards};
 use crate::range_set::ends_within;
 use crate::value::INLINE_BYTES_MAX;
@@ -59,7 +59,7 @@ pub fn write(operations: Vec<CommandOperation>, session: Option<CommandSession>)
 }
 
 fn level_of_operation(operation: &CommandOperation) -> u32 {
-    let of_kind = operation.kind.as_ref().map_or(0, |kind| dispatch(kind, |op| op.feature_level()));
+    let of_kind = operation.key_action().map_or(0, KeyAction::feature_level);
     let of_keyspace = if operation.keyspace == DEFAULT_KEYSPACE_ID { 0 } else { KEYSPACE_LEVEL };
     let of_ttl = if operation.ttl_ms == 0 { 0 } else { TXN_LEVEL };
     of_kind.max(of_keyspace).max(of_ttl)
@@ -295,9 +295,8 @@ pub fn downgrade_to(command: &mut Command, cluster_version: u32) {
 /// Selects the newest rules for a command that all nodes at `cluster_version` can apply.
 pub fn upgrade_to(command: &mut Command, cluster_version: u32) {
     let is_large = |value: &Bytes| value.len() > INLINE_BYTES_MAX;
-    let stores_large = |operation: &CommandOperation| match &operation.kind {
-        Some(Kind::Put(value) | Kind::Append(value)) => is_large(value),
-        _ => false,
+    let stores_large = |operation: &CommandOperation| {
+        operation.key_action().and_then(KeyAction::value).is_some_and(is_large)
     };
     let level = match &command.action {
         Some(Action::Write(write)) if write.operations.iter().any(stores_large) => VALUES_LEVEL,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_proto::raft::v1::{CommandOperation, LockSet, Write};
 
 use crate::intents::{Holder, IntentTable};
-use crate::operation::{append, dispatch};
+use crate::operation::append;
 
 /// An intent that blocks a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(crate) fn of_write(intents: &IntentTable, write: &Write, index: u64) -> Opti
         return None;
     }
     let blocked = |holder: &Holder, operation: &CommandOperation| {
-        let writes = dispatch(operation.kind.as_ref()?, |operation| operation.may_write());
+        let writes = operation.key_action()?.may_write();
         let created = append::created_key(operation, index);
         let key = created.as_ref().unwrap_or(&operation.key);
         holder.blocks(key, writes).then(|| key.clone())

@@ -19,8 +19,7 @@ use super::{
     error::ApplyError,
     log_time::LogTime,
     operation::{
-        EvalContext, Mutation, NotANumber, OperationResult, PreviousValue, ReadValue, append,
-        dispatch,
+        BadSum, Mutation, NotANumber, Operation, OperationResult, PreviousValue, ReadValue, append,
     },
     program::holds,
     record::StoredRecord,
@@ -51,8 +50,7 @@ pub(crate) fn has_ttl(write: &Write) -> bool {
 
 /// Returns whether any operation can change its key.
 pub(crate) fn may_write(write: &Write) -> bool {
-    let mut kinds = write.operations.iter().filter_map(|operation| operation.kind.as_ref());
-    kinds.any(|kind| dispatch(kind, |operation| operation.may_write()))
+    write.operations.iter().any(CommandOperation::may_write)
 }
 
 /// Validates a write. The proposer has done so already, but apply does not rely on that.
@@ -81,9 +79,7 @@ pub fn check_write(write: &Write, index: u64) -> Result<Result<(), Rejection>, A
                 operation.key.len()
             ));
         }
-        if operation.ttl_ms != 0
-            && !matches!(operation.kind, Some(Kind::Put(_) | Kind::Increment(_) | Kind::Append(_)))
-        {
+        if operation.ttl_ms != 0 && !operation.writes_record() {
             return malformed(format!("operation {at} has a TTL but stores no value"));
         }
         if matches!(operation.kind, Some(Kind::Append(_)))
@@ -123,13 +119,18 @@ pub(crate) fn execute(
         step.current = read(&step.row_key, rows)?;
         let mut value = step.returned_value(applied, &mut budget, rows)?;
         let mut result = step.initial_result(&mut value);
-        if applied && let Some(kind) = &step.operation.kind {
-            let current = step.current.as_ref();
-            let context = EvalContext { position, current, read: value, result: &mut result };
-            match dispatch(kind, |operation| operation.evaluate(context)) {
-                Ok(mutation) => step.mutation = mutation,
-                Err(error) => return Ok(Err(error)),
+        if applied {
+            // Only a read still has its value; a previous one is in the result.
+            if let Some(value) = value {
+                result.read = ReadValue::Value(value);
             }
+            step.mutation = match step.evaluate(entry.clock_ms) {
+                Ok(mutation) => mutation,
+                Err(cause) => {
+                    let overflow = cause == BadSum::Overflow;
+                    return Ok(Err(NotANumber { operation: position, overflow }));
+                }
+            };
         }
         if let Some(StoredRecord { value: RowValue::Inline(value), .. }) = &mut step.current {
             *value = Bytes::new();
@@ -189,7 +190,16 @@ impl<'a> PendingOperation<'a> {
     }
 
     fn is_read(&self) -> bool {
-        self.operation.kind.as_ref().is_some_and(|kind| dispatch(kind, |op| op.is_read()))
+        self.operation.returns_value()
+    }
+
+    /// Computes the change to the key, if the write is applied with this clock.
+    fn evaluate(&self, clock_ms: u64) -> Result<Mutation, BadSum> {
+        let Some(action) = self.operation.key_action() else { return Ok(Mutation::None) };
+        let (current, ttl_ms) = (self.current.as_ref(), self.operation.ttl_ms);
+        let expiry = (ttl_ms != 0).then(|| clock_ms.saturating_add(ttl_ms));
+        let operation = Operation { action, lifetime: Lifetime { expiry, lease: None } };
+        operation.evaluate(current.map(|it| (it.value.inline(), Lifetime::of(current))))
     }
 
     /// Reads the current value if the response includes it, and charges it to `budget`.
@@ -241,15 +251,15 @@ impl<'a> PendingOperation<'a> {
         rows: &mut impl RowTransaction,
         derived: &mut Derived,
     ) -> Result<(), ApplyError> {
-        let EntryPosition { index: revision, log_time, clock_ms, level, .. } = entry;
-        let (key, current, ttl_ms) = (&self.row_key, self.current.as_ref(), self.operation.ttl_ms);
-        let deadline = (ttl_ms != 0).then(|| clock_ms.saturating_add(ttl_ms));
-        let own = Lifetime { expiry: deadline, lease: None };
-        let (value, lifetime) = match (self.mutation, current) {
-            (Mutation::None, _) | (Mutation::Delete, None) => return Ok(()),
-            (Mutation::Delete, Some(_)) => (None, own),
-            (Mutation::Put(value), _) => (Some(value), own),
-            (Mutation::Update(value), _) => (Some(value), own.or_kept(current)),
+        let EntryPosition { index: revision, log_time, level, .. } = entry;
+        let (key, current) = (&self.row_key, self.current.as_ref());
+        let (value, lifetime) = match self.mutation {
+            Mutation::None => return Ok(()),
+            Mutation::Delete => (None, Lifetime::default()),
+            Mutation::Store { value, lifetime, sum } => {
+                result.number = sum;
+                (Some(value), lifetime)
+            }
         };
         // Only a change row needs the previous value.
         let whole = if derived.history.records(log_time) { read(key, rows)? } else { None };

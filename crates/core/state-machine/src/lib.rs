@@ -10,7 +10,7 @@
 //! | `machine` | [`StateMachine`]: decodes entries and dispatches commands |
 //! | `shard_command`, `ownership` | The checks and effects of each command in a shard |
 //! | `execute` | Conditions and atomicity of a write |
-//! | `operation` | Put, delete and the other operations, one file each |
+//! | `operation` | The effect of an operation on its key, in writes and transactions |
 //! | [`program`], `user_rows` | The evaluator of transactions, and the records that it reads |
 //! | `value`, `separation` | Large values in rows of their own, and the conversion to them |
 //! | `change`, `expiry` | Every change to a user row, and the index of deadlines |

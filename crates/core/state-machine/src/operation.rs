@@ -1,77 +1,65 @@
-//! The operations of a write, and their results.
-//!
-//! To add an operation, implement [`Operation`] in a new submodule and list it in [`dispatch`].
-//! Conditions, atomicity, revisions, deduplication and log summaries then apply to it.
+//! The effect of an operation on its key, in a write or a transaction, and its result in a write.
 
 pub(crate) mod append;
-mod check;
-mod delete;
-mod get;
-pub(crate) mod increment;
-mod put;
+pub(crate) mod number;
 
 use bytes::Bytes;
-use quorate_proto::raft::v1::command_operation::Kind;
+use quorate_proto::key_action::KeyAction;
 
+use crate::change::Lifetime;
 use crate::codec::{RowReader, put_bytes, put_varint};
 use crate::error::DecodeError;
 use crate::log_time::LogTime;
-use crate::record::StoredRecord;
 
-/// Calls `f` with the implementation of an operation.
-pub(crate) fn dispatch<T>(kind: &Kind, f: impl FnOnce(&dyn Operation) -> T) -> T {
-    match kind {
-        Kind::Put(value) => f(&put::Put(value)),
-        Kind::Delete(_) => f(&delete::Delete),
-        Kind::Increment(delta) => f(&increment::Increment(*delta)),
-        Kind::Check(_) => f(&check::Check),
-        Kind::Get(_) => f(&get::Get),
-        Kind::Append(value) => f(&append::Append(value)),
-    }
-}
-
-/// An operation on one key.
-pub(crate) trait Operation {
-    /// Returns the name shown in log summaries.
-    fn name(&self) -> &'static str;
-
-    /// Returns the feature level that introduced the operation.
-    fn feature_level(&self) -> u32;
-
-    /// Returns whether the result reports the value in `read` rather than in `previous`.
-    fn is_read(&self) -> bool {
-        false
-    }
-
-    /// Returns whether it can change the key, and therefore conflicts with shared intents.
-    fn may_write(&self) -> bool {
-        true
-    }
-
-    /// Computes the change to the key, and sets the result fields specific to this operation.
-    /// Called only if all conditions of the write hold. An error rejects the whole write.
-    fn evaluate(&self, context: EvalContext<'_>) -> Result<Mutation, NotANumber>;
-}
-
-/// The input and output of [`Operation::evaluate`].
-pub(crate) struct EvalContext<'a> {
-    /// The operation's position in the write.
-    pub position: usize,
-    /// The key's record before the write.
-    pub current: Option<&'a StoredRecord>,
-    /// Its value, if the operation [is a read](Operation::is_read) and the response has room.
-    pub read: Option<Bytes>,
-    pub result: &'a mut OperationResult,
+/// An operation whose write is applied, because all conditions hold.
+#[derive(Clone, Copy)]
+pub(crate) struct Operation<'a> {
+    pub action: KeyAction<'a>,
+    /// The deadline or lease that the operation names.
+    pub lifetime: Lifetime,
 }
 
 /// An operation's change to its key.
 pub(crate) enum Mutation {
     None,
-    /// Replaces the value, the deadline and the lease.
-    Put(Bytes),
-    /// Replaces the value, and keeps the deadline or lease unless the operation sets one.
-    Update(Bytes),
+    /// Replaces the record. An increment also reports its `sum`.
+    Store {
+        value: Bytes,
+        lifetime: Lifetime,
+        sum: Option<i64>,
+    },
+    /// Removes the key, which is present.
     Delete,
+}
+
+/// Why an increment rejects its whole write or transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BadSum {
+    NotANumber,
+    Overflow,
+}
+
+impl Operation<'_> {
+    /// Computes the change to a key from its value and lifetime, if it is present. A value that is
+    /// too long for a number may be given as empty.
+    pub fn evaluate(self, current: Option<(&[u8], Lifetime)>) -> Result<Mutation, BadSum> {
+        let own = self.lifetime;
+        let stored = current.map(|(_, lifetime)| lifetime).unwrap_or_default();
+        Ok(match self.action {
+            KeyAction::Put(value) | KeyAction::Append(value) => {
+                Mutation::Store { value: value.clone(), lifetime: own, sum: None }
+            }
+            KeyAction::Increment(delta) => {
+                let before = current.map_or(Some(0), |(value, _)| number::parse_number(value));
+                let before = before.ok_or(BadSum::NotANumber)?;
+                let sum = before.checked_add(delta).ok_or(BadSum::Overflow)?;
+                let (value, lifetime) = (sum.to_string().into(), own.or(stored));
+                Mutation::Store { value, lifetime, sum: Some(sum) }
+            }
+            KeyAction::Delete if current.is_some() => Mutation::Delete,
+            KeyAction::Delete | KeyAction::Check | KeyAction::Get => Mutation::None,
+        })
+    }
 }
 
 /// The result of one operation.

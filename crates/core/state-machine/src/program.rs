@@ -19,7 +19,6 @@ use prost::Message;
 use quorate_proto::duration::ttl_ms;
 use quorate_proto::limits::TXN_RESULT_BYTES_MAX;
 use quorate_proto::raft::v1::{ProgramOutcome, ProgramRefusal, RefusalCause, TxnWrite};
-use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::{
     BatchOperation, BatchResult, Program, ProgramResult, StoredValue, TxnRange, TxnResult, TxnScan,
     TxnScanResult, txn_operation, txn_result,
@@ -27,7 +26,7 @@ use quorate_proto::v1::{
 use quorate_proto::version::SUCCESSION_LEVEL;
 
 use crate::change::{Lifetime, Succession};
-use crate::operation::increment::parse_number;
+use crate::operation::{BadSum, Mutation, Operation};
 use crate::record::Record;
 use buffer::{Halt, WriteBuffer};
 
@@ -179,19 +178,20 @@ impl<S: RowSource> Evaluator<'_, S> {
         let key = &operation.key;
         let current = self.rows.get(key)?;
         let mut result = current.as_ref().map(|it| read_result(operation, it)).unwrap_or_default();
+        let Some(action) = operation.key_action().filter(|_| self.applied) else {
+            return Ok(result);
+        };
         let ttl = ttl_ms(operation.ttl).ok().filter(|ttl| *ttl > 0);
         let deadline = ttl.map_or(0, |ttl| self.stamp.clock_ms.saturating_add(ttl));
-        let own = Lifetime::new(deadline, operation.lease_id);
-        let content: Option<(Bytes, Lifetime)> = match &operation.action {
-            _ if !self.applied => return Ok(result),
-            Some(Action::Put(put)) => Some((put.value.clone(), own)),
-            Some(Action::Increment(increment)) => {
-                result.number = add(key, current.as_ref(), increment.delta)?;
-                Some((result.number.to_string().into(), own.or_kept(current.as_ref())))
-            }
-            Some(Action::Delete(_)) if current.is_some() => None,
-            Some(Action::Delete(_) | Action::Check(_) | Action::Get(_)) | None => {
-                return Ok(result);
+        let lifetime = Lifetime::new(deadline, operation.lease_id);
+        let stored = current.as_ref().map(|it| (&it.value[..], Lifetime::of(Some(it))));
+        let mutation = Operation { action, lifetime }.evaluate(stored);
+        let content = match mutation.map_err(|cause| Halt::Refused(bad_sum(key, cause)))? {
+            Mutation::None => return Ok(result),
+            Mutation::Delete => None,
+            Mutation::Store { value, lifetime, sum } => {
+                result.number = sum.unwrap_or(0);
+                Some((value, lifetime))
             }
         };
         self.guards.check_lease(operation.lease_id)?;
@@ -256,7 +256,7 @@ fn read_result(operation: &BatchOperation, record: &Record) -> BatchResult {
     let Record { revision, create_revision, log_time, expiry, lease, value, .. } = record.clone();
     let result =
         BatchResult { found: true, revision, create_revision, log_time, ..BatchResult::default() };
-    if matches!(operation.action, Some(Action::Get(_))) {
+    if operation.returns_value() {
         let (expires_at_ms, lease_id) = (expiry.unwrap_or(0), lease.unwrap_or(0));
         return BatchResult { value, expires_at_ms, lease_id, ..result };
     }
@@ -264,11 +264,10 @@ fn read_result(operation: &BatchOperation, record: &Record) -> BatchResult {
     BatchResult { previous: operation.return_previous.then_some(previous), ..result }
 }
 
-fn add<E>(key: &Bytes, current: Option<&Record>, delta: i64) -> Result<i64, Halt<E>> {
-    let refuse = |cause: RefusalCause| {
-        Halt::Refused(ProgramRefusal { key: key.clone(), ..ProgramRefusal::of(cause, 0) })
+fn bad_sum(key: &Bytes, cause: BadSum) -> ProgramRefusal {
+    let cause = match cause {
+        BadSum::NotANumber => RefusalCause::NotANumber,
+        BadSum::Overflow => RefusalCause::Overflow,
     };
-    let before = current.map_or(Some(0), |record| parse_number(&record.value));
-    let before = before.ok_or_else(|| refuse(RefusalCause::NotANumber))?;
-    before.checked_add(delta).ok_or_else(|| refuse(RefusalCause::Overflow))
+    ProgramRefusal { key: key.clone(), ..ProgramRefusal::of(cause, 0) }
 }

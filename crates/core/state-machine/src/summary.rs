@@ -8,7 +8,6 @@ use quorate_proto::{
 
 use crate::command::decode;
 use crate::error::{ApplyError, DecodeError};
-use crate::operation::dispatch;
 use crate::session_id::SessionId;
 
 /// A redacted description of a command.
@@ -107,7 +106,7 @@ impl CommandSummary {
 }
 
 fn summarize(operation: &CommandOperation) -> Option<OperationSummary> {
-    let name = dispatch(operation.kind.as_ref()?, |operation| operation.name());
+    let name = operation.key_action()?.name();
     let conditional = operation.condition.is_some();
     Some(OperationSummary { name, key_hash: key_hash(&operation.key), conditional })
 }

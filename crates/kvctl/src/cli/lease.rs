@@ -8,7 +8,6 @@ use quorate_cli_format::records::batch::parse_lease_id;
 
 use crate::encoding::Encoding;
 use crate::failure::{Failure, Result};
-use crate::wire::batch_operation::Action;
 use crate::wire::txn_operation::Kind;
 use crate::wire::{BatchOperation, Program};
 
@@ -23,8 +22,7 @@ pub struct LeaseArgs {
 impl LeaseArgs {
     /// Gives the lease to a put or increment that has neither a lease nor a TTL of its own.
     pub fn attach(self, operation: &mut BatchOperation) {
-        let stores = matches!(operation.action, Some(Action::Put(_) | Action::Increment(_)));
-        if stores && operation.ttl.is_none() && operation.lease_id == 0 {
+        if operation.stores_value() && operation.ttl.is_none() && operation.lease_id == 0 {
             operation.lease_id = self.id.unwrap_or(0);
         }
     }

@@ -108,14 +108,8 @@ fn print(
 
 /// Converts the result of one operation to JSON.
 pub fn result_json(operation: &BatchOperation, result: &BatchResult, applied: bool) -> Object {
-    let (op, is_get) = match &operation.action {
-        Some(Action::Put(_)) => ("put", false),
-        Some(Action::Delete(_)) => ("delete", false),
-        Some(Action::Increment(_)) => ("increment", false),
-        Some(Action::Check(_)) => ("check", false),
-        Some(Action::Get(_)) => ("get", true),
-        None => ("none", false),
-    };
+    let op = operation.key_action().map_or("none", |action| action.name());
+    let is_get = operation.returns_value();
     let mut object = Object::new()
         .with("op", op)
         .with_bytes("key", &operation.key)

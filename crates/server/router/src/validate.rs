@@ -10,10 +10,7 @@ use quorate_proto::{
     keyspace::DEFAULT_KEYSPACE_ID,
     limits::{KEY_BYTES_MAX, SESSION_UNANSWERED_MAX, SESSION_WIRE_BYTES},
     raft::v1::{CommandOperation, CommandSession},
-    v1::{
-        BatchOperation, Condition, Failure, Reason, WriteSession, batch_operation::Action,
-        condition::Expect,
-    },
+    v1::{BatchOperation, Condition, Failure, Reason, WriteSession, condition::Expect},
 };
 use quorate_state_machine::SessionKey;
 
@@ -114,11 +111,14 @@ pub(crate) fn check_condition(
 
 /// Checks that an operation can have its lease, if it names one.
 pub(crate) fn check_lease(operation: &BatchOperation) -> Result<(), Failure> {
-    let message = match operation.action {
-        _ if operation.lease_id == 0 => return Ok(()),
-        _ if operation.ttl.is_some() => "lease_id excludes ttl; the key expires with its lease",
-        Some(Action::Put(_) | Action::Increment(_)) => return Ok(()),
-        _ => "lease_id is only for a put or an increment",
+    let message = if operation.lease_id == 0 {
+        return Ok(());
+    } else if operation.ttl.is_some() {
+        "lease_id excludes ttl; the key expires with its lease"
+    } else if !operation.stores_value() {
+        "lease_id is only for a put or an increment"
+    } else {
+        return Ok(());
     };
     Err(invalid(Reason::BadRequest, "lease_id", message))
 }

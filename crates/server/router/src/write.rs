@@ -40,7 +40,6 @@ pub use destination::Destination;
 pub(crate) use destination::generated_keys;
 pub use guards::WriteGuards;
 pub use operation::from_batch_operations;
-pub(crate) use operation::program_stores_value;
 pub use output::{WriteOutput, rejected};
 pub use proposal::{LocalProposal, propose_exempt, propose_local};
 pub use session_origin::session_suffix;

@@ -2,7 +2,6 @@
 //! depends on stored data.
 
 use quorate_proto::limits::KEYSPACE_NAME_BYTES_MAX;
-use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::compare::Subject;
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{BatchOperation, Grant, Program, Right, TxnRange};
@@ -50,12 +49,6 @@ fn require_program(
 }
 
 fn require_operation(operation: &BatchOperation, each: &mut dyn FnMut(RequiredPermission<'_>)) {
-    let (writes, reads) = match operation.action {
-        Some(Action::Get(_) | Action::Check(_)) => (false, true),
-        Some(Action::Put(_) | Action::Delete(_)) => {
-            (true, operation.condition.is_some() || operation.return_previous)
-        }
-        _ => (true, true),
-    };
+    let (writes, reads) = operation.writes_and_reads();
     require_key(&operation.key, writes, reads, each);
 }

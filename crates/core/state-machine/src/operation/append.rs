@@ -7,25 +7,7 @@ use bytes::Bytes;
 use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::lane::Lane;
 use quorate_proto::raft::v1::CommandOperation;
-use quorate_proto::version::KEYSPACE_LEVEL;
-
-use super::{EvalContext, Kind, Mutation, NotANumber, Operation};
-
-pub(super) struct Append<'a>(pub &'a Bytes);
-
-impl Operation for Append<'_> {
-    fn name(&self) -> &'static str {
-        "append"
-    }
-
-    fn feature_level(&self) -> u32 {
-        KEYSPACE_LEVEL
-    }
-
-    fn evaluate(&self, _: EvalContext<'_>) -> Result<Mutation, NotANumber> {
-        Ok(Mutation::Put(self.0.clone()))
-    }
-}
+use quorate_proto::raft::v1::command_operation::Kind;
 
 /// Returns whether an append is unconditional and addresses the tail of a lane.
 pub(crate) fn is_well_formed(append: &CommandOperation) -> bool {

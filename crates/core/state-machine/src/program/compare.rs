@@ -9,7 +9,7 @@ use quorate_proto::v1::{Compare, Relation};
 
 use super::buffer::{Halt, WriteBuffer};
 use super::source::RowSource;
-use crate::operation::increment::parse_number;
+use crate::operation::number::parse_number;
 use crate::record::Record;
 
 /// Returns whether the condition of an operation holds.

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use quorate_proto::limits::{CROSS_SHARD_READ_BYTES_MAX, TXN_ROWS_MAX, TXN_VISITED_BYTES_MAX};
 use quorate_proto::program::PENDING_TIME;
 use quorate_proto::span::ShardSpan;
+use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::compare::{Subject, Target};
 use quorate_proto::v1::condition::Expect;
 use quorate_proto::v1::txn_operation::Kind;

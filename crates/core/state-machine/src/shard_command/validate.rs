@@ -2,6 +2,7 @@
 //! too, but a row that storage refuses, or that does not decode, would stop every replica.
 
 use prost::Message;
+use quorate_proto::key_action::KeyAction;
 use quorate_proto::limits::{
     IMPORT_ROWS_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PRINCIPAL_TAG_BYTES, TXN_ROWS_MAX,
     TXN_STEPS_MAX, VALUE_BYTES_CEILING,
@@ -12,9 +13,7 @@ use quorate_proto::raft::v1::{
     TxnWrite,
 };
 use quorate_proto::span::is_before;
-use quorate_proto::v1::{
-    BatchOperation, CrdtType, KeyspaceMode, LeaseRow, Program, batch_operation::Action,
-};
+use quorate_proto::v1::{CrdtType, KeyspaceMode, LeaseRow, Program};
 use quorate_proto::version::TXN_LEVEL;
 
 use crate::leases::LEASES_PER_ENTRY_MAX;
@@ -36,8 +35,10 @@ pub(super) fn txn(txn: &RunProgram) -> Result<(&Program, LockSet), Rejection> {
     let marker = usize::from(matches!(steps.last(), Some(Step::Nested)));
     at_most(steps.len() - marker, TXN_STEPS_MAX, "compares and operations")?;
     for step in steps {
-        if let Step::Key(BatchOperation { action: Some(Action::Put(put)), .. }) = step {
-            value(&put.value)?;
+        if let Step::Key(operation) = step
+            && let Some(given) = operation.key_action().and_then(KeyAction::value)
+        {
+            value(given)?;
         }
     }
     let lock_set = lock_set(program, txn.fence.as_ref());

@@ -16,7 +16,7 @@ use super::build::{OWNERSHIP, START_MS, put, when};
 use crate::{
     CommandResponse, LogTime, NotANumber, OperationResult, PreviousValue, ReadValue, Record,
     Rejection, SessionId, SessionLimitExceeded, SessionLimits, WriteResult,
-    operation::increment::parse_number,
+    operation::number::parse_number,
 };
 
 #[derive(Clone, Debug)]

@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::program::Step;
 use quorate_proto::raft::v1::{CommandSession, LockSet};
-use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::{Failure, Program, SessionTokenPart};
 use quorate_state_machine::command::PrincipalTag;
 use quorate_state_machine::program::Guards;
@@ -80,10 +78,7 @@ impl Request {
         arrived_us: u64,
         reply: Reply,
     ) -> Self {
-        let stores_values = txn.program.steps().into_iter().any(|step| {
-            let Step::Key(operation) = step else { return false };
-            matches!(operation.action, Some(Action::Put(_) | Action::Increment(_)))
-        });
+        let stores_values = txn.program.needs_space();
         let remaining = txn.deadline.saturating_duration_since(Instant::now());
         let prepare_deadline = txn.deadline - DECIDE_RESERVE_MAX.min(remaining / 10);
         Self {

@@ -5,7 +5,7 @@ use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, Partitioner, Program, 
 
 use crate::keyspace;
 use crate::validate::invalid;
-use crate::write::{generated_keys, program_stores_value};
+use crate::write::generated_keys;
 
 /// Checks that the keyspace allows the program, and returns the key by which it is routed.
 pub(super) fn choose(
@@ -16,7 +16,7 @@ pub(super) fn choose(
     let (id, anchor) = (keyspace.id, program.anchor());
     match keyspace.partitioner() {
         Partitioner::Unspecified | Partitioner::Hash | Partitioner::Range => return Ok(anchor),
-        Partitioner::RoundRobin if program_stores_value(program) => {
+        Partitioner::RoundRobin if program.stores_value() => {
             return Err(generated_keys(&keyspace.name));
         }
         Partitioner::RoundRobin | Partitioner::List => {}

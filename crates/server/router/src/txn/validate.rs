@@ -126,12 +126,15 @@ fn check_key_operation(operation: &BatchOperation, rules: &RequestRules) -> Resu
     match &operation.action {
         None => bad("action", "must be put, delete, increment, check or get"),
         Some(Action::Put(put)) => check_value("put.value", &put.value, rules),
-        Some(Action::Increment(_)) => Ok(()),
-        Some(_) if operation.ttl.is_some() => bad("ttl", "is only for a put or an increment"),
+        Some(_) if operation.ttl.is_some() && !operation.writes_record() => {
+            bad("ttl", "is only for a put or an increment")
+        }
         Some(Action::Check(_)) if operation.condition.is_none() => {
             Err(invalid(Reason::BadCondition, "condition", "condition is required in a check"))
         }
-        Some(Action::Delete(_) | Action::Check(_) | Action::Get(_)) => Ok(()),
+        Some(Action::Increment(_) | Action::Delete(_) | Action::Check(_) | Action::Get(_)) => {
+            Ok(())
+        }
     }
 }
 

@@ -9,7 +9,6 @@ use quorate_proto::version::KEYSPACE_LEVEL;
 use quorate_state_machine::{Map, SessionKey};
 
 use super::command::{WriteAction, WriteCommand};
-use super::operation::stores_value;
 use crate::context::RequestContext;
 use crate::keyspace::{self, Resolved};
 use crate::node_context::NodeContext;
@@ -139,7 +138,7 @@ impl WriteCommand {
                  put, or `kvctl keyspace create NAME --partition round-robin`",
                 partitioner.name()
             ),
-            (WriteAction::Operations(all), true) if all.iter().any(stores_value) => {
+            (WriteAction::Operations(all), true) if all.iter().any(|it| it.stores_value()) => {
                 return Err(generated_keys(name));
             }
             _ => return Ok(()),

@@ -4,13 +4,12 @@
 use std::time::Duration;
 
 use quorate_proto::duration::ttl_ms;
-use quorate_proto::program::Step;
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::raft::v1::{CheckKey, CommandOperation, DeleteKey, GetKey};
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::{
-    BatchOperation, CheckAction, DeleteAction, Failure, GetAction, IncrementAction, Program,
-    PutAction, Reason,
+    BatchOperation, CheckAction, DeleteAction, Failure, GetAction, IncrementAction, PutAction,
+    Reason,
 };
 
 use crate::node_context::duration;
@@ -68,19 +67,7 @@ pub(super) fn to_ttl(ttl_ms: u64) -> Option<prost_types::Duration> {
 
 /// Whether the operation's result can contain a value.
 pub(super) fn returns_value(operation: &CommandOperation) -> bool {
-    operation.return_previous || matches!(operation.kind, Some(Kind::Get(_)))
-}
-
-/// Whether the operation can add to the stored data.
-pub(super) fn stores_value(operation: &CommandOperation) -> bool {
-    matches!(operation.kind, Some(Kind::Put(_) | Kind::Increment(_) | Kind::Append(_)))
-}
-
-/// Whether any branch of the program can add to the stored data.
-pub(crate) fn program_stores_value(program: &Program) -> bool {
-    let stores =
-        |it: &BatchOperation| matches!(it.action, Some(Action::Put(_) | Action::Increment(_)));
-    program.steps().iter().any(|step| matches!(step, Step::Key(operation) if stores(operation)))
+    operation.return_previous || operation.returns_value()
 }
 
 /// Validates the arguments of an operation. `position` is its index if it came in a Batch.
@@ -95,7 +82,7 @@ pub(super) fn check_kind(
         Some(Kind::Put(value)) if position.is_none() => check_value("value", value, rules),
         Some(Kind::Put(value)) => check_value(&field("put.value"), value, rules),
         Some(Kind::Append(value)) => check_value("value", value, rules),
-        Some(Kind::Delete(_) | Kind::Check(_) | Kind::Get(_)) if operation.ttl_ms != 0 => {
+        Some(_) if operation.ttl_ms != 0 && !operation.writes_record() => {
             let message = "only a put or an increment can have a TTL";
             Err(invalid(Reason::BadRequest, &field("ttl"), message))
         }

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use super::command::{WriteAction, WriteCommand, WriteOptions};
 use super::destination::Destination;
-use super::operation::{check_kind, program_stores_value, stores_value, to_batch_operation};
+use super::operation::{check_kind, to_batch_operation};
 use crate::context::RequestContext;
 use crate::keyspace::{self, Resolved};
 use crate::node_context::NodeContext;
@@ -168,13 +168,13 @@ impl ValidatedWrite {
 
     /// Whether it can add to the stored data.
     pub(super) fn stores_value(&self) -> bool {
-        self.operations().iter().any(stores_value)
-            || self.program().is_some_and(program_stores_value)
+        self.operations().iter().any(CommandOperation::stores_value)
+            || self.program().is_some_and(Program::stores_value)
     }
 
     /// Whether it may use the disk reserve.
     pub(super) fn may_use_reserve(&self) -> bool {
-        self.options.frees_space() || self.program().is_some_and(|it| !program_stores_value(it))
+        self.options.frees_space() || self.program().is_some_and(|it| !it.needs_space())
     }
 
     /// Whether every voter must confirm it. A Cancel and a read-only transaction must work while a

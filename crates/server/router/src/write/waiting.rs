@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use quorate_multiraft::Shard;
 use quorate_proto::raft::v1::LockSet;
-use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::{Failure, KeyspaceSettings, Reason};
 use quorate_state_machine::command::needs_clock;
 use quorate_state_machine::{CommandResponse, Conflict, LogTime, Rejection};
@@ -155,9 +154,6 @@ fn wanted_locks(write: &ValidatedWrite) -> (WaitKind, LockSet) {
     if let Some(locks) = write.lock_set() {
         return (WaitKind::Transaction, locks);
     }
-    let keys = write.operations().iter().map(|operation| {
-        let only_reads = matches!(operation.kind, Some(Kind::Get(_) | Kind::Check(_)));
-        (operation.key.clone(), !only_reads)
-    });
+    let keys = write.operations().iter().map(|it| (it.key.clone(), it.may_write()));
     (WaitKind::Write, key_locks(keys))
 }

@@ -1,27 +1,4 @@
-//! Increment: adds to a decimal value. An absent key counts as 0.
-
-use super::{EvalContext, Mutation, NotANumber, Operation};
-
-pub(super) struct Increment(pub i64);
-
-impl Operation for Increment {
-    fn name(&self) -> &'static str {
-        "increment"
-    }
-
-    fn feature_level(&self) -> u32 {
-        1
-    }
-
-    fn evaluate(&self, context: EvalContext<'_>) -> Result<Mutation, NotANumber> {
-        let error = |overflow| NotANumber { operation: context.position, overflow };
-        // A value that is stored apart is too long for a number.
-        let before = context.current.map_or(Some(0), |it| parse_number(it.value.inline()));
-        let sum = before.ok_or(error(false))?.checked_add(self.0).ok_or(error(true))?;
-        context.result.number = Some(sum);
-        Ok(Mutation::Update(sum.to_string().into()))
-    }
-}
+//! The numbers that increments and compares read from values.
 
 /// Parses a canonical decimal number: no plus sign, leading zeros or spaces. Each number has one
 /// spelling, so a condition on the value compares numbers.
