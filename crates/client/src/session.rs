@@ -181,6 +181,7 @@ impl SequenceGuard {
             sequence: self.sequence,
             answered_below: self.session.window.lock().answered_below,
             last,
+            ..WriteSession::default()
         }
     }
 

@@ -77,6 +77,14 @@ pub fn fenced_digest(
     finish(form.chain_update(fence.to_le_bytes()).chain_update(lock), None)
 }
 
+/// Returns the digest under which shards store an idempotency key: that of the form's version (6),
+/// the sequence and the key.
+#[must_use]
+pub fn idempotency_digest(key: &str, sequence: u64) -> [u8; CONTENT_DIGEST_BYTES] {
+    let form = Sha256::new_with_prefix([6]).chain_update(sequence.to_le_bytes());
+    finish(form.chain_update(key), None)
+}
+
 fn finish(
     mut form: Sha256,
     principal: Option<&[u8; PRINCIPAL_TAG_BYTES]>,

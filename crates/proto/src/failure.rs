@@ -14,6 +14,9 @@ use crate::v1::{Failure, Outcome, Reason};
 /// `ErrorInfo.domain` of every failure.
 pub const DOMAIN: &str = "quorate";
 
+/// `Failure.field` of the failures that concern an idempotency key.
+pub const IDEMPOTENCY_KEY_FIELD: &str = "session.idempotency_key";
+
 const TYPE_PREFIX: &str = "type.googleapis.com/";
 const FAILURE: &str = "quorate.v1.Failure";
 const ERROR_INFO: &str = "google.rpc.ErrorInfo";

@@ -67,6 +67,9 @@ pub const SESSION_TTL: Duration = Duration::from_secs(600);
 /// Maximum number of sequences per session whose responses the client has not acknowledged.
 pub const SESSION_UNANSWERED_MAX: u64 = 1_024;
 
+/// Maximum size of an idempotency key.
+pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+
 /// Maximum total size of the previous values in a cached response.
 pub const STORED_PREVIOUS_BYTES_MAX: usize = 1 << 10;
 

@@ -79,6 +79,9 @@ pub const KEPT_COPY_LEVEL: u32 = 7;
 /// The feature level from which the map has the creation times and unknown periods of keyspaces.
 pub const PERIOD_LEVEL: u32 = 7;
 
+/// The feature level that introduces idempotency keys.
+pub const IDEMPOTENCY_LEVEL: u32 = 7;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

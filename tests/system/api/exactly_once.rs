@@ -193,7 +193,7 @@ async fn new_session(cluster: &Cluster) -> WriteSession {
     let opened =
         cluster.kv(1).open_session(within(RPC_TIMEOUT, OpenSessionRequest::default())).await;
     let id = opened.expect("a session").into_inner().session_id;
-    WriteSession { id, sequence: 1, answered_below: 1, last: false }
+    WriteSession { id, sequence: 1, answered_below: 1, ..Default::default() }
 }
 
 /// Adds 10 to a key under one number of one session, at one node.

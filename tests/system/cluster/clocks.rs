@@ -101,7 +101,7 @@ async fn refused_first_attempts(cluster: &Cluster, offset: i64) -> Vec<(u64, u64
                     id: session.session_id.clone(),
                     sequence: shard,
                     answered_below: 1,
-                    last: false,
+                    ..Default::default()
                 }),
                 ..PutRequest::default()
             };

@@ -105,7 +105,7 @@ async fn heritage(cluster: &Cluster) {
         .expect("a session")
         .into_inner()
         .session_id;
-    let session = Some(WriteSession { id, sequence: 1, answered_below: 1, last: false });
+    let session = Some(WriteSession { id, sequence: 1, answered_below: 1, ..Default::default() });
     let add = IncrementRequest { key: key.clone().into(), delta: 1, session, ..Default::default() };
     let first = kv.increment(add.clone()).await.expect("an increment").into_inner();
     let mut scan = ScanRequest { prefix: "before-".into(), page_size: 20, ..Default::default() };

@@ -67,7 +67,7 @@ async fn every_partitioner_is_raised_while_a_node_is_down() {
     let (mut kv, lanes) = (cluster.kv(1), cluster.client().keyspace("lanes"));
     let opened = kv.open_session(OpenSessionRequest::default()).await.expect("a session");
     let id = opened.into_inner().session_id;
-    let session = Some(WriteSession { id, sequence: 1, answered_below: 1, last: false });
+    let session = Some(WriteSession { id, sequence: 1, answered_below: 1, ..Default::default() });
     let add = IncrementRequest { key: "n".into(), delta: 1, session, ..Default::default() };
     let first = kv.increment(add.clone()).await.expect("an increment").into_inner();
     let early = lanes.append("early").timeout(TIMEOUT).await.expect("an append");

@@ -19,7 +19,7 @@ async fn fences_leases_sessions_and_watch_positions_end_with_their_keyspace() {
     run(&watch, 0);
     let open = OpenSessionRequest { keyspace: "a".into(), ..Default::default() };
     let id = cluster.kv(1).open_session(open).await.unwrap().into_inner().session_id;
-    let session = Some(WriteSession { id, sequence: 1, answered_below: 1, last: false });
+    let session = Some(WriteSession { id, sequence: 1, answered_below: 1, ..Default::default() });
     let put = PutRequest { keyspace: "a".into(), key: "k".into(), session, ..Default::default() };
     let revision = cluster.kv(1).put(put.clone()).await.unwrap().into_inner().revision;
 

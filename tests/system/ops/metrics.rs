@@ -30,7 +30,7 @@ use crate::cluster::membership::kvctl;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 81] = [
+const CONSTANT: [(&str, &str); 83] = [
     ("quorate_throttled_seconds", "the suite `api::overload` checks it"),
     ("quorate_etcd_watchers", "the suite `etcd::watches` checks it"),
     ("quorate_etcd_watch_events", "the same"),
@@ -83,6 +83,8 @@ const CONSTANT: [(&str, &str); 81] = [
     ("quorate_expired_keys", "the same"),
     ("quorate_expiry_lag_seconds", "the same"),
     ("quorate_log_time_ahead_seconds", "the same"),
+    ("quorate_idempotency_replays", "the suite `http::retries` checks it"),
+    ("quorate_idempotency_table_bytes", "the same"),
     ("quorate_ack_all", "the suite `keyspaces::replication` checks it"),
     ("quorate_ack_all_failures", "the same"),
     ("quorate_ack_leader", "the same"),

@@ -14,7 +14,7 @@ use crate::ops::probes::probe_says;
 async fn increment(cluster: &Cluster) -> IncrementRequest {
     let open = || async { cluster.kv(1).open_session(OpenSessionRequest::default()).await.ok() };
     let id = until_async("a session", TIMEOUT, open).await.into_inner().session_id;
-    let session = Some(WriteSession { id, sequence: 1, answered_below: 1, last: false });
+    let session = Some(WriteSession { id, sequence: 1, answered_below: 1, ..Default::default() });
     IncrementRequest { key: "n".into(), delta: 1, session, ..Default::default() }
 }
 

@@ -76,7 +76,7 @@ impl Call<'_> {
                 // All that is known is that every sequence number at least one window below this
                 // one has been acknowledged.
                 answered_below: id.sequence.saturating_sub(SESSION_UNANSWERED_MAX - 1).max(1),
-                last: false,
+                ..WriteSession::default()
             }),
             SessionMode::Shared | SessionMode::OneShot => {
                 let last = self.options.session == SessionMode::OneShot;

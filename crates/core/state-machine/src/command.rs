@@ -19,8 +19,9 @@ use quorate_proto::v1::{
     ClusterMap, Condition, ImportRow, MapChange, Program, condition::Expect, map_change::Change,
 };
 use quorate_proto::version::{
-    AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, GAP_LEVEL, KEYSPACE_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL,
-    SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL, feature_level,
+    AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, GAP_LEVEL, IDEMPOTENCY_LEVEL, KEYSPACE_LEVEL,
+    LEASE_TIMER_LEVEL, MARK_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL,
+    feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -340,13 +341,18 @@ pub(crate) fn decode(index: u64, payload: Bytes) -> Result<Command, ApplyError> 
 }
 
 fn at_txn_level(action: Action, session: Option<CommandSession>) -> Command {
-    Command { feature_level: TXN_LEVEL, ..new_command(action, session) }
+    let command = new_command(action, session);
+    Command { feature_level: command.feature_level.max(TXN_LEVEL), ..command }
 }
 
 fn new_command(action: Action, session: Option<CommandSession>) -> Command {
     Command {
         version: COMMAND_VERSION,
-        feature_level: if session.is_some() { DIGEST_LEVEL } else { BASE_LEVEL },
+        feature_level: match &session {
+            Some(session) if session.keyed => IDEMPOTENCY_LEVEL,
+            Some(_) => DIGEST_LEVEL,
+            None => BASE_LEVEL,
+        },
         shard: 0,
         shard_epoch: 0,
         session,

@@ -23,7 +23,7 @@
 //! | `crdt_rows` | The rows of CRDT shards, whose rules are in [`quorate_crdt`] |
 //! | `watermark`, `txn_table` | The state that apply publishes: [`Watermark`] |
 //! | `row_kind` | How rows are loaded, split and merged, one file per kind |
-//! | `sessions` | Deduplication of retried writes |
+//! | `sessions`, `idempotency` | Deduplication of retried writes |
 //! | `session_id`, `session_key` | Generating and signing session ids |
 //! | `map`, [`map_rules`], `map_state` | Lookups, validation and storage of the cluster map |
 //! | `record`, `cached_response`, `codec` | Row formats |
@@ -46,6 +46,7 @@ pub mod etcd;
 mod execute;
 mod expiry;
 pub mod history;
+mod idempotency;
 mod intents;
 pub mod leases;
 mod log_time;
@@ -83,6 +84,7 @@ pub use decisions::{Decision, DecisionTable};
 pub use error::{ApplyError, DecodeError};
 pub use execute::check_write;
 pub use expiry::{decode_expiry_key, expiry_key};
+pub use idempotency::KeyedWrite;
 pub use intents::{Holder, IntentTable};
 pub use log_time::{CLOCK_SKEW_MAX_MS, LogTime, median, next_stamp, stamp_after};
 pub use machine::{AppliedEntry, StateMachine};

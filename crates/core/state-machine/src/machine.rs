@@ -169,6 +169,15 @@ impl StateMachine {
         }
     }
 
+    /// Returns the bytes that idempotency keys take of their table's limit.
+    #[must_use]
+    pub fn idempotency_bytes(&self) -> u64 {
+        match &self.group {
+            GroupState::Shard { state, .. } => state.idempotency.bytes(),
+            GroupState::Meta(_) => 0,
+        }
+    }
+
     /// Returns the ownership of a shard; `None` for group 0.
     #[must_use]
     pub fn ownership(&self) -> Option<&Ownership> {
@@ -193,6 +202,7 @@ impl StateMachine {
             && state.seal.is_none()
         {
             state.sessions.expire(log_time, rows)?;
+            state.idempotency.expire(log_time, rows)?;
         }
         match entry.kind {
             EntryKind::Noop => Ok(AppliedEntry::Noop),

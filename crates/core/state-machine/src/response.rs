@@ -123,6 +123,18 @@ pub enum SessionLimitExceeded {
         /// The free bytes in the table, which are the client's current limit.
         free: u64,
     },
+    /// The shard's table of idempotency keys is full.
+    IdempotencyTable {
+        /// The table's size limit in bytes.
+        bytes: u64,
+    },
+    /// The principal's idempotency keys occupy at least as much as their table has free.
+    IdempotencyQuota {
+        /// The bytes used by the principal's keys.
+        own: u64,
+        /// The free bytes in the table, which are the principal's current limit.
+        free: u64,
+    },
 }
 
 /// The reason a command was rejected without effect. Only [`Rejection::NotANumber`] is cached.
@@ -167,7 +179,9 @@ pub enum Rejection {
         /// The sequence.
         sequence: u64,
     },
-    /// The session, the session table or the client's quota is full.
+    /// The idempotency key was already used for different operations.
+    IdempotencyKeyReused,
+    /// The session, a table of cached responses or the client's quota is full.
     SessionsFull(SessionLimitExceeded),
     /// An increment found a non-numeric value or would overflow. Retries within a session get the
     /// same rejection, even if the value has changed.
@@ -236,7 +250,9 @@ impl Rejection {
             Rejection::SequencePast { .. }
             | Rejection::SessionEnded { .. }
             | Rejection::SequenceCancelled { .. } => Reason::SequencePast,
-            Rejection::SequenceReused { .. } => Reason::SequenceReused,
+            Rejection::SequenceReused { .. } | Rejection::IdempotencyKeyReused => {
+                Reason::SequenceReused
+            }
             Rejection::SessionsFull(_) => Reason::SessionsFull,
             Rejection::NotANumber(_) => Reason::NotANumber,
             Rejection::KeyLocked(_) => Reason::KeyLocked,
@@ -259,6 +275,7 @@ impl Rejection {
             | Rejection::SessionForeign
             | Rejection::SequencePast { .. }
             | Rejection::SessionEnded { .. }
+            | Rejection::IdempotencyKeyReused
             | Rejection::SequenceReused { .. } => Outcome::AttemptNotApplied,
             _ => Outcome::NotApplied,
         }
@@ -271,8 +288,14 @@ impl Rejection {
             Rejection::SessionsFull(SessionLimitExceeded::Session { sequences }) => {
                 Some(*sequences as u64)
             }
-            Rejection::SessionsFull(SessionLimitExceeded::Table { bytes }) => Some(*bytes),
-            Rejection::SessionsFull(SessionLimitExceeded::ClientQuota { free, .. }) => Some(*free),
+            Rejection::SessionsFull(
+                SessionLimitExceeded::Table { bytes }
+                | SessionLimitExceeded::IdempotencyTable { bytes },
+            ) => Some(*bytes),
+            Rejection::SessionsFull(
+                SessionLimitExceeded::ClientQuota { free, .. }
+                | SessionLimitExceeded::IdempotencyQuota { free, .. },
+            ) => Some(*free),
             Rejection::TxnsFull { limit, .. } | Rejection::TxnTooLarge { limit, .. } => {
                 Some(*limit)
             }
@@ -339,6 +362,23 @@ impl fmt::Display for Rejection {
                  session table, and may not use more than the {free} bytes that are free; space is \
                  freed when sessions expire"
             ),
+            Rejection::IdempotencyKeyReused => f.write_str(
+                "the idempotency key was already used for a different write; use a new key for \
+                 each write",
+            ),
+            Rejection::SessionsFull(SessionLimitExceeded::IdempotencyTable { bytes }) => write!(
+                f,
+                "the shard's table of idempotency keys has reached its limit of {bytes} bytes; \
+                 space is freed when keys expire"
+            ),
+            Rejection::SessionsFull(SessionLimitExceeded::IdempotencyQuota { own, free }) => {
+                write!(
+                    f,
+                    "this user's idempotency keys take {own} bytes of the shard's table, and may \
+                     not take more than the {free} bytes that are free; space is freed when keys \
+                     expire"
+                )
+            }
             Rejection::NotANumber(NotANumber { overflow: false, .. }) => {
                 f.write_str("the value is not a decimal signed 64-bit number")
             }

@@ -23,6 +23,7 @@ use crate::change::Derived;
 use crate::decisions::DecisionTable;
 use crate::error::{ApplyError, DecodeError};
 use crate::history::HistoryState;
+use crate::idempotency::IdempotencyTable;
 use crate::intents::IntentTable;
 use crate::mode::ModeState;
 use crate::rows::MemoryRows;
@@ -93,6 +94,7 @@ impl ParentRow<'_> {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ShardState {
     pub sessions: SessionTable,
+    pub idempotency: IdempotencyTable,
     pub seal: Option<meta::Seal>,
     pub mode: ModeState,
     pub intents: IntentTable,
@@ -108,6 +110,7 @@ impl ShardState {
     ) -> Result<Self, ApplyError> {
         let mut state = Self {
             sessions: SessionTable::new(limits),
+            idempotency: IdempotencyTable::new(limits),
             seal: None,
             mode: ModeState::default(),
             intents: IntentTable::default(),

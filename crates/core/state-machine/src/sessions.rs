@@ -453,6 +453,6 @@ fn duplicate(row: &IndexedRow, command: &SessionRequest<'_>) -> SessionCheck {
     }
 }
 
-fn row_cost(key: &RowKey, value: &[u8]) -> u32 {
+pub(crate) fn row_cost(key: &RowKey, value: &[u8]) -> u32 {
     (key.as_bytes().len() + value.len()) as u32 + ROW_OVERHEAD_BYTES as u32
 }

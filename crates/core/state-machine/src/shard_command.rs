@@ -14,12 +14,14 @@ mod validate;
 use quorate_proto::content::CONTENT_DIGEST_BYTES;
 use quorate_proto::raft::v1::{CommandSession, Write};
 use quorate_proto::v1::KeyspaceMode;
+use quorate_proto::version::IDEMPOTENCY_LEVEL;
 
 use crate::cached_response::{CachedOutcome, Fingerprint};
 use crate::command::{DIGEST_LEVEL, PrincipalTag};
 use crate::conflict;
 use crate::error::ApplyError;
 use crate::execute::{self, EntryPosition};
+use crate::idempotency::{self, KeyedWrite};
 use crate::ownership::Ownership;
 use crate::response::{CommandResponse, Rejection};
 use crate::row_kind::ShardState;
@@ -49,6 +51,12 @@ impl From<ApplyError> for CommandError {
 }
 
 type CommandResult<T = CommandResponse> = Result<T, CommandError>;
+
+/// What tells a retry from a new command.
+enum Identity<'a> {
+    Session(SessionRequest<'a>),
+    Keyed(KeyedWrite),
+}
 
 /// The context in which a command is applied to a shard.
 pub(crate) struct ShardCommand<'a, R> {
@@ -84,7 +92,9 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     pub fn cancel(&mut self) -> CommandResult {
         let no_digest = [0; CONTENT_DIGEST_BYTES];
         let session = self.session_request(RequestContent::Cancel, 0, &no_digest)?;
-        let session = session.ok_or_else(|| Rejection::malformed("a Cancel names no session"))?;
+        let Some(Identity::Session(session)) = session else {
+            return Err(Rejection::malformed("a Cancel names no session").into());
+        };
         let admission = self.state.sessions.admit(&session, self.position.log_time);
         if admission == SessionCheck::Duplicate {
             return Ok(self.state.sessions.replay(&session, self.rows)?.into());
@@ -101,7 +111,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     /// `owned` is the result of checking the keys.
     fn run_once(
         &mut self,
-        session: Option<&SessionRequest<'_>>,
+        session: Option<&Identity<'_>>,
         owned: Result<(), Rejection>,
         run: impl FnOnce(&mut Self) -> CommandResult<CachedOutcome>,
     ) -> CommandResult {
@@ -112,17 +122,32 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         };
         // Look up the cached response before reporting a wrong shard. Otherwise the retry of an
         // applied write could be reported as not applied.
-        let admission = self.state.sessions.admit(session, self.position.log_time);
+        let admission = self.admit(session);
         if admission == SessionCheck::Duplicate {
-            return Ok(self.state.sessions.replay(session, self.rows)?.into());
+            let cached = match session {
+                Identity::Session(it) => self.state.sessions.replay(it, self.rows)?,
+                Identity::Keyed(it) => idempotency::replay(it, self.rows)?,
+            };
+            return Ok(cached.into());
         }
         owned?;
         if let SessionCheck::Rejected(rejection) = admission {
             return Err(rejection.into());
         }
         let outcome = run(self)?;
-        self.state.sessions.record(session, &outcome, self.rows)?;
+        let now = self.position.log_time;
+        match session {
+            Identity::Session(it) => self.state.sessions.record(it, &outcome, self.rows)?,
+            Identity::Keyed(it) => self.state.idempotency.record(it, &outcome, now, self.rows)?,
+        }
         Ok(outcome.into())
+    }
+
+    fn admit(&self, identity: &Identity<'_>) -> SessionCheck {
+        match identity {
+            Identity::Session(it) => self.state.sessions.admit(it, self.position.log_time),
+            Identity::Keyed(it) => self.state.idempotency.admit(it, self.position.log_time),
+        }
     }
 
     /// Checks that the mode allows a client's command, which reads or else `writes`.
@@ -144,9 +169,14 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         content: RequestContent<'c>,
         hash: u64,
         digest: &[u8],
-    ) -> Result<Option<SessionRequest<'c>>, Rejection> {
+    ) -> Result<Option<Identity<'c>>, Rejection> {
         let Some(session) = self.session else { return Ok(None) };
-        let CommandSession { ref id, ref client, sequence, answered_below, last } = *session;
+        let CommandSession { ref id, ref client, sequence, answered_below, last, keyed } = *session;
+        if keyed && self.position.level >= IDEMPOTENCY_LEVEL {
+            let write = KeyedWrite::new(id, digest, self.principal)
+                .ok_or_else(|| Rejection::malformed("its key or content digest is invalid"))?;
+            return Ok(Some(Identity::Keyed(write)));
+        }
         let bad = |what: &str, bytes: &[u8]| {
             Rejection::malformed(format!("its {what} is {} bytes long", bytes.len()))
         };
@@ -160,6 +190,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                 principal: self.principal,
             }
         };
-        Ok(Some(SessionRequest { id, sequence, answered_below, last, fingerprint, content }))
+        let request = SessionRequest { id, sequence, answered_below, last, fingerprint, content };
+        Ok(Some(Identity::Session(request)))
     }
 }

@@ -69,7 +69,7 @@ impl CommandSummary {
     pub fn read(index: u64, payload: Bytes) -> Result<CommandSummary, ApplyError> {
         let command = decode(index, payload)?;
         let damaged = |what: String| DecodeError::new("a command entry", what);
-        let session = command.session.map(|session| {
+        let session = command.session.filter(|it| !it.keyed).map(|session| {
             let id = SessionId::from_slice(&session.id).ok_or_else(|| {
                 damaged(format!("at index {index}: its session id has a wrong length"))
             })?;

@@ -10,6 +10,7 @@ mod etcd;
 mod expiry;
 mod formats;
 mod history;
+mod idempotency;
 mod keyspaces;
 mod large_values;
 mod leases;

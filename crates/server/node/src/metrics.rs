@@ -71,6 +71,8 @@ metrics! {
         replication_lag_entries: gauge,
         /// Sessions stored by the replicas of this node.
         sessions: gauge,
+        /// Size of the fullest table of idempotency keys on this node. The limit is 16 MiB.
+        idempotency_table_bytes: gauge,
         /// Snapshots successfully sent to followers.
         snapshots_sent: counter,
         /// Open inbound gRPC connections.

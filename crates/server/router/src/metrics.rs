@@ -39,6 +39,8 @@ metrics! {
         after_ignored: counter,
         /// Reads and writes that waited for a key that a prepared transaction held.
         intent_waits: counter,
+        /// Repeated writes that this leader answered with the result of their idempotency key.
+        idempotency_replays: counter,
         /// Fresh cuts that this node has taken for snapshot reads, watches and Cut requests.
         fresh_cuts: counter,
         /// Log entries proposed only to close a time for a cut or a watch.

@@ -205,6 +205,7 @@ impl Commit<'_> {
         };
         let Some((receipt, response)) = decided else { return Ok(None) };
         context.mark_dispatched("decided");
+        write::count_replay(node_ctx, write, &response);
         let mut output = WriteOutput::new(write, response, node_ctx.token(&receipt), receipt)?;
         if let Some(all_voters) = all_voters {
             Box::pin(all_voters.confirm(&mut output)).await?;

@@ -6,9 +6,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_config::Key;
 use quorate_proto::{
+    content::idempotency_digest,
+    failure::IDEMPOTENCY_KEY_FIELD,
     grant::ShownKey,
     keyspace::DEFAULT_KEYSPACE_ID,
-    limits::{KEY_BYTES_MAX, SESSION_UNANSWERED_MAX, SESSION_WIRE_BYTES},
+    limits::{
+        IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, SESSION_UNANSWERED_MAX, SESSION_WIRE_BYTES,
+    },
     raft::v1::{CommandOperation, CommandSession},
     v1::{BatchOperation, Condition, Failure, Reason, WriteSession, condition::Expect},
 };
@@ -135,6 +139,9 @@ pub(crate) fn check_session(
     keyspace: u32,
     rules: &RequestRules,
 ) -> Result<CommandSession, Failure> {
+    if !session.idempotency_key.is_empty() {
+        return check_idempotency_key(session);
+    }
     let (id, client) = check_session_id("session.id", &session.id, keyspace, rules)?;
     check_sequence("session.sequence", session.sequence)?;
     let WriteSession { sequence, answered_below, last, .. } = *session;
@@ -156,7 +163,23 @@ pub(crate) fn check_session(
             over_limit(Reason::SessionsFull, field, message, SESSION_UNANSWERED_MAX as usize);
         return Err(retry_after(full, 1_000));
     }
-    Ok(CommandSession { id, sequence, answered_below, last, client })
+    Ok(CommandSession { id, sequence, answered_below, last, client, keyed: false })
+}
+
+fn check_idempotency_key(session: &WriteSession) -> Result<CommandSession, Failure> {
+    let WriteSession { id, sequence, answered_below, last, idempotency_key: key } = session;
+    if key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
+        let limit = IDEMPOTENCY_KEY_BYTES_MAX;
+        let message =
+            format!("the idempotency key is {} bytes long; the limit is {limit} bytes", key.len());
+        return Err(over_limit(Reason::BadToken, IDEMPOTENCY_KEY_FIELD, message, limit));
+    }
+    if !id.is_empty() || *answered_below != 0 || *last {
+        let message = "an idempotency key excludes a session's id, answered_below and last";
+        return Err(invalid(Reason::BadToken, IDEMPOTENCY_KEY_FIELD, message));
+    }
+    let id = Bytes::copy_from_slice(&idempotency_digest(key, *sequence));
+    Ok(CommandSession { id, keyed: true, ..CommandSession::default() })
 }
 
 /// Verifies a session id. Returns the id as shards store it, and the tag of its client.

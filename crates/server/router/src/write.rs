@@ -24,7 +24,6 @@ use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Reason, Receipt};
 use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, Rejection};
-use quorate_storage::{RowKey, RowKind};
 use tokio::time::Instant;
 
 use crate::context::RequestContext;
@@ -117,6 +116,7 @@ pub(crate) async fn write(
             if !(may_reroute && is_misplaced(&written)) {
                 return match written? {
                     WriteAttempt::Local(receipt, response) => {
+                        count_replay(node_ctx, command, &response);
                         WriteOutput::new(command, response, node_ctx.token(&receipt), receipt)
                     }
                     WriteAttempt::Remote(output) => Ok(output),
@@ -125,6 +125,22 @@ pub(crate) async fn write(
             }
         }
         Box::pin(routing::wait_for_children(node_ctx, context, owner.id)).await?;
+    }
+}
+
+/// Counts a write that was answered from the table of idempotency keys.
+pub(crate) fn count_replay(
+    node_ctx: &NodeContext,
+    write: &ValidatedWrite,
+    response: &CommandResponse,
+) {
+    let is_replayed = match response {
+        CommandResponse::Completed(result) => result.replayed,
+        CommandResponse::Transaction(result) => result.replayed,
+        _ => false,
+    };
+    if is_replayed && write.keyed().is_some() {
+        node_ctx.metrics.calls.idempotency_replays.inc();
     }
 }
 
@@ -242,7 +258,7 @@ pub(crate) async fn is_replay(
     shard: &Shard,
     write: &ValidatedWrite,
 ) -> bool {
-    let Some(key) = write.write_key() else { return false };
-    let cached = read::row(node_ctx, context, shard, RowKey::new(RowKind::Session, 0, &key));
+    let Some(key) = write.response_key() else { return false };
+    let cached = read::row(node_ctx, context, shard, key);
     matches!(cached.await, Ok(Some(_)))
 }

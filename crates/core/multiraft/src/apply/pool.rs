@@ -476,6 +476,7 @@ impl Applier {
         stats.delta_bytes.store(self.store.active_bytes(), Ordering::Relaxed);
         let sessions = self.machine.sessions().map_or(0, |table| table.len() as u64);
         stats.sessions.store(sessions, Ordering::Relaxed);
+        stats.idempotency_bytes.store(self.machine.idempotency_bytes(), Ordering::Relaxed);
     }
 }
 

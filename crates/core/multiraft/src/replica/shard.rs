@@ -55,6 +55,8 @@ pub struct ShardStats {
     pub delta_bytes: AtomicU64,
     /// Sessions in the shard's state.
     pub sessions: AtomicU64,
+    /// Bytes in the shard's table of idempotency keys.
+    pub idempotency_bytes: AtomicU64,
     /// Bytes received of the latest snapshot.
     pub received_bytes: AtomicU64,
     /// Bytes copied to the children of a split or merge.

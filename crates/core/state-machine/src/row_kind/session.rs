@@ -9,6 +9,7 @@ use quorate_storage::{Destination, RowKey};
 use super::{LoadFrom, ParentRow, Row, RowPolicy, ShardState};
 use crate::cached_response::{CachedOutcome, CachedResponse, decode_response_key, response_key};
 use crate::error::DecodeError;
+use crate::idempotency::{decode_row, is_keyed};
 use crate::session_id::SessionId;
 
 pub(super) struct SessionRows;
@@ -24,7 +25,9 @@ impl RowPolicy for SessionRows {
     ///   is valid for the other write. Its retries then report an unknown outcome.
     /// - Limits drop nothing. A session or table over its limit keeps all its responses, and
     ///   accepts no new sequences until it is below the limit again.
+    /// - Of two responses for one idempotency key and content, the earlier has expired.
     fn merge(&self, rows: &[ParentRow<'_>], merged: &mut Vec<Row>) -> Result<(), DecodeError> {
+        let (rows, keyed) = rows.split_at(rows.partition_point(|row| !is_keyed(row.key)));
         for session in rows.chunk_by(|a, b| session_of(a.key) == session_of(b.key)) {
             let rows = session.iter().map(ParentRow::to_row);
             // Requests are waiting, so skip decoding in the common case of a single source.
@@ -37,6 +40,15 @@ impl RowPolicy for SessionRows {
                 merged.push((response_key(&id, sequence), row.encode().into()));
             }
         }
+        for same in keyed.chunk_by(|a, b| a.key == b.key) {
+            let mut latest = &same[0];
+            for other in &same[1..] {
+                if decode_row(other.value.clone())?.0 > decode_row(latest.value.clone())?.0 {
+                    latest = other;
+                }
+            }
+            merged.push(latest.to_row());
+        }
         Ok(())
     }
 
@@ -45,6 +57,9 @@ impl RowPolicy for SessionRows {
     }
 
     fn load(&self, state: &mut ShardState, key: &RowKey, row: Bytes) -> Result<(), DecodeError> {
+        if is_keyed(key) {
+            return state.idempotency.load_row(key, row);
+        }
         state.sessions.load_row(key, row)
     }
 }

@@ -126,7 +126,8 @@ pub fn session(born_after_ms: u64) -> SessionId {
 pub fn within(command: Command, id: SessionId, sequence: u64, answered_below: u64) -> Command {
     let id = Bytes::copy_from_slice(id.as_bytes());
     let client = Bytes::copy_from_slice(client(1).as_bytes());
-    let session = CommandSession { id, sequence, answered_below, last: false, client };
+    let session =
+        CommandSession { id, sequence, answered_below, last: false, client, keyed: false };
     Command { feature_level: command.feature_level.max(2), session: Some(session), ..command }
 }
 

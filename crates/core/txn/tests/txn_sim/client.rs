@@ -58,6 +58,7 @@ impl Client {
             sequence: self.sequence,
             answered_below: self.sequence,
             last: false,
+            keyed: false,
         };
         let id = self.world.state().oracle.new_operation(program.clone());
         Operation { id, program, plain: None, session: Some(session) }

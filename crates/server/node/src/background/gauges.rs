@@ -1,6 +1,7 @@
 //! Updates gauges and checks for clock skew once a second.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_crdt_replica::EventualService;
@@ -66,6 +67,8 @@ async fn groups(node_ctx: &NodeContext, metrics: &NodeMetrics) {
     metrics.leaders.set(leaders);
     metrics.groups_without_leader.set(leaderless);
     metrics.sessions.set(sessions);
+    let tables = shards.values().map(|it| it.stats.idempotency_bytes.load(Ordering::Relaxed));
+    metrics.idempotency_table_bytes.set(tables.max().unwrap_or(0) as i64);
     metrics.replicas_damaged.set(damaged);
     let (mut apply_lag, mut replication_lag) = (0, 0);
     for (group, status) in node_ctx.engine.status().await {

@@ -109,7 +109,10 @@ impl WriteCommand {
             return None;
         }
         let session = self.options.session.as_ref();
-        let of_session = session.map(|it| Lane::for_write(&it.id, it.sequence, keyspace.lanes));
+        let of_session = session.map(|it| {
+            let name = if it.id.is_empty() { it.idempotency_key.as_bytes() } else { &it.id[..] };
+            Lane::for_write(name, it.sequence, keyspace.lanes)
+        });
         let turn = match &mut self.action {
             WriteAction::Append { turn, .. } if of_session.is_none() => turn,
             WriteAction::Append { .. } => return of_session,

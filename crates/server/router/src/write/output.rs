@@ -1,5 +1,6 @@
 //! Conversion of the state machine's results to the store's output.
 
+use quorate_proto::failure::IDEMPOTENCY_KEY_FIELD;
 use quorate_proto::lane::Lane;
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::ProgramRefusal;
@@ -165,6 +166,7 @@ pub(super) fn failure(refusal: &Rejection, several: bool) -> Failure {
             let message = format!("{field}: {refusal}");
             (field, message)
         }
+        Rejection::IdempotencyKeyReused => (IDEMPOTENCY_KEY_FIELD.to_owned(), refusal.to_string()),
         refusal => (String::new(), refusal.to_string()),
     };
     Failure {

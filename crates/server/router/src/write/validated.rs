@@ -17,9 +17,10 @@ use quorate_proto::v1::{
     AckLevel, BatchOperation, ClusterMap, Failure, KeyspaceSettings, MapKeyspace, MapShard,
     Partitioner, Program, Reason, WriteSession,
 };
-use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL};
+use quorate_proto::version::{AUTH_LEVEL, IDEMPOTENCY_LEVEL, KEYSPACE_LEVEL};
 use quorate_state_machine::program::{Guards, lock_set};
-use quorate_state_machine::{ClientTag, Map, SessionId, WriteKey, command};
+use quorate_state_machine::{ClientTag, KeyedWrite, Map, SessionId, WriteKey, command};
+use quorate_storage::{RowKey, RowKind};
 use tokio::time::Instant;
 
 use super::command::{WriteAction, WriteCommand, WriteOptions};
@@ -131,16 +132,39 @@ impl ValidatedWrite {
         &self.key
     }
 
-    /// Identifies the write by session and sequence. `None` without a session, and for a Cancel.
+    /// Identifies the write by session and sequence, or by idempotency key and content. `None`
+    /// without either, and for a Cancel.
     pub(super) fn write_key(&self) -> Option<WriteKey> {
+        if let Some(keyed) = self.keyed() {
+            return Some(keyed.write_key());
+        }
         let session = self.command.session.as_ref()?;
         let is_write = matches!(self.command.action, Some(Action::Write(_) | Action::Txn(_)));
         let id = SessionId::from_slice(&session.id).filter(|_| is_write)?;
         Some(id.write_key(session.sequence))
     }
 
+    /// The key of the row that caches the response.
+    pub(super) fn response_key(&self) -> Option<RowKey> {
+        match self.keyed() {
+            Some(keyed) => Some(keyed.row_key()),
+            None => Some(RowKey::new(RowKind::Session, 0, &self.write_key()?)),
+        }
+    }
+
+    /// The identity of the write, if it has an idempotency key.
+    pub(super) fn keyed(&self) -> Option<KeyedWrite> {
+        let session = self.command.session.as_ref().filter(|it| it.keyed)?;
+        let content = match &self.command.action {
+            Some(Action::Write(write)) => &write.content_digest,
+            Some(Action::Txn(txn)) => &txn.content_digest,
+            _ => return None,
+        };
+        KeyedWrite::new(&session.id, content, self.command.principal[..].try_into().ok())
+    }
+
     pub(super) fn session_id(&self) -> Option<&[u8]> {
-        Some(&self.command.session.as_ref()?.id)
+        Some(&self.command.session.as_ref().filter(|it| !it.keyed)?.id)
     }
 
     /// The tag of the client that opened the session, if there is a session.
@@ -266,6 +290,9 @@ impl ValidatedWrite {
         if self.ack() == AckLevel::All {
             check_cluster_version("ack level all", KEYSPACE_LEVEL, cluster_version)?;
         }
+        if self.keyed().is_some() {
+            check_cluster_version("an idempotency key", IDEMPOTENCY_LEVEL, cluster_version)?;
+        }
         match self.command.feature_level {
             ..=AUTH_LEVEL => Ok(()),
             level if command::needs_clock(&self.command) => {
@@ -351,7 +378,7 @@ fn check_cancel(
     let WriteSession { id, sequence, .. } = options.session.clone().unwrap_or_default();
     let (id, client) = check_session_id("session_id", &id, keyspace, rules)?;
     check_sequence("sequence", sequence)?;
-    Ok(CommandSession { id, sequence, answered_below: 0, last: false, client })
+    Ok(CommandSession { id, sequence, client, ..CommandSession::default() })
 }
 
 /// Explains how to keep two keys in one shard.

@@ -325,7 +325,8 @@ fn cancel_reports_a_transactions_branch_and_its_other_shards() {
             prepared: vec![SessionTokenPart { shard: 7, index: 70 }],
             ..Default::default()
         };
-        let session = CommandSession { id, client, sequence, answered_below: 1, last: false };
+        let session =
+            CommandSession { id, client, sequence, answered_below: 1, ..Default::default() };
         let commit_time = submit(&node, encode(command::decide(decide, Some(session))), 0).await;
 
         let cancel =

@@ -112,7 +112,7 @@ pub fn session() -> WriteSession {
 pub fn session_born(millis: u64) -> WriteSession {
     let id = SessionId::from_parts(LogTime::from_millis(millis), 1, 1, rand::random());
     let id = Bytes::copy_from_slice(&SESSION_KEY.sign(&id, &SESSION_KEY.client(None), 0));
-    WriteSession { id, sequence: 1, answered_below: 1, last: false }
+    WriteSession { id, sequence: 1, answered_below: 1, ..Default::default() }
 }
 
 /// One way.

@@ -76,7 +76,8 @@ async fn opened(node: &Node) -> Bytes {
 
 /// The failure of a Put in this session; `None` if it was applied.
 async fn put_in(node: &Node, id: &Bytes, sequence: u64, answered_below: u64) -> Option<Failure> {
-    let session = Some(WriteSession { id: id.clone(), sequence, answered_below, last: false });
+    let session =
+        Some(WriteSession { id: id.clone(), sequence, answered_below, ..Default::default() });
     let key = Bytes::from_static(b"k");
     let put = PutRequest { key, session, ..PutRequest::default() };
     let status = node.kv.put(Request::new(put)).await.err()?;

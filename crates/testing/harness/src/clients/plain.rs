@@ -256,7 +256,7 @@ impl Plain {
         self.sequence += 1;
         let (id, sequence) = (self.session.clone()?, self.sequence);
         // Earlier writes are never retried, so their responses can be dropped.
-        Some(WriteSession { id, sequence, answered_below: sequence, last: false })
+        Some(WriteSession { id, sequence, answered_below: sequence, ..Default::default() })
     }
 
     /// Discards the session if the node no longer accepts it.

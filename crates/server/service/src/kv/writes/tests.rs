@@ -51,7 +51,7 @@ fn session_id() -> Bytes {
 }
 
 fn session(sequence: u64, answered_below: u64) -> WriteSession {
-    WriteSession { id: session_id(), sequence, answered_below, last: true }
+    WriteSession { id: session_id(), sequence, answered_below, last: true, ..Default::default() }
 }
 
 fn step(key: &'static str, action: Asked) -> BatchOperation {
