@@ -35,7 +35,7 @@ pub use commit::{CommitResponseExt, Txn};
 pub use compare::{Key, KeyRange, Quantity, Value, key, prefix, range};
 pub use interactive::{Committed, Transact};
 pub use operation::{
-    KeyOperation, ProgramBuilder, ScanOperation, delete, delete_range, get, increment, program,
-    put, scan,
+    KeyOperation, ProgramBuilder, ScanOperation, delete, delete_range, expire, get, increment,
+    program, put, scan,
 };
 pub use transaction::{Transaction, TransactionScan};

@@ -8,9 +8,9 @@
 //! u8 the form's version; u32 number of operations; then for each operation:
 //!   u32 keyspace id; string key
 //!   u8 condition: 0 none · 1 absent (revision 0 too) · 2 revision, u64 · 3 value, string
-//!   u8 flags: 1 return_previous · 2 a TTL follows, u64 milliseconds
+//!   u8 flags: 1 return_previous · 2 a TTL follows, u64 milliseconds · 4 keep_ttl
 //!   u8 kind: 0 none · 1 put, string · 2 delete · 3 increment, i64 · 4 check · 5 get ·
-//!            6 append, string
+//!            6 append, string · 7 expire
 //! in version 3 then: the tag of the principal, 16 bytes
 //! ```
 //!
@@ -146,7 +146,8 @@ impl<H: Hasher> CanonicalHasher<H> {
             }
         }
         let has_ttl = operation.ttl_ms > 0;
-        self.byte(u8::from(operation.return_previous) | u8::from(has_ttl) << 1);
+        let flags = u8::from(operation.return_previous) | u8::from(has_ttl) << 1;
+        self.byte(flags | u8::from(operation.keep_ttl) << 2);
         if has_ttl {
             self.0.update(&operation.ttl_ms.to_le_bytes());
         }
@@ -163,6 +164,7 @@ impl<H: Hasher> CanonicalHasher<H> {
             }
             Some(Kind::Check(_)) => self.byte(4),
             Some(Kind::Get(_)) => self.byte(5),
+            Some(Kind::Expire(_)) => self.byte(7),
             Some(Kind::Append(value)) => {
                 self.byte(6);
                 self.string(value);
@@ -191,7 +193,7 @@ mod tests {
     use xxhash_rust::xxh3::xxh3_64;
 
     use super::*;
-    use crate::raft::v1::{CheckKey, DeleteKey, GetKey};
+    use crate::raft::v1::{CheckKey, DeleteKey, ExpireKey, GetKey};
     use crate::v1::Condition;
 
     fn operation(key: &'static str, kind: Kind) -> CommandOperation {
@@ -274,6 +276,8 @@ mod tests {
             vec![operation("k", Kind::Increment(1))],
             vec![CommandOperation { ttl_ms: 1_000, ..operation("k", value("v")) }],
             vec![CommandOperation { ttl_ms: 2_000, ..operation("k", value("v")) }],
+            vec![CommandOperation { keep_ttl: true, ..operation("k", value("v")) }],
+            vec![operation("k", Kind::Expire(ExpireKey {}))],
             vec![under(Expect::Absent(true))],
             vec![under(Expect::Revision(1))],
             vec![under(Expect::Value(Bytes::new()))],

@@ -3,7 +3,7 @@
 use crate::v1::Feature;
 
 /// The features that this version supports.
-pub const FEATURES: [Feature; 9] = [
+pub const FEATURES: [Feature; 10] = [
     Feature::Ttl,
     Feature::Lease,
     Feature::Fence,
@@ -13,6 +13,7 @@ pub const FEATURES: [Feature; 9] = [
     Feature::AckLevels,
     Feature::Crdt,
     Feature::Backup,
+    Feature::Expire,
 ];
 
 impl Feature {

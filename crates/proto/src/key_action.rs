@@ -9,7 +9,7 @@ use crate::raft::v1::CommandOperation;
 use crate::raft::v1::command_operation::Kind;
 use crate::v1::BatchOperation;
 use crate::v1::batch_operation::Action;
-use crate::version::KEYSPACE_LEVEL;
+use crate::version::{EXPIRE_LEVEL, KEYSPACE_LEVEL};
 
 /// The action of an operation, whether that is in a request or in a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub enum KeyAction<'a> {
     Append(&'a Bytes),
     /// Adds to a decimal number.
     Increment(i64),
+    /// Sets or removes the deadline of a present key.
+    Expire,
     /// Removes the key.
     Delete,
     /// Only checks the operation's condition.
@@ -33,6 +35,7 @@ impl<'a> From<&'a Action> for KeyAction<'a> {
         match action {
             Action::Put(put) => Self::Put(&put.value),
             Action::Increment(increment) => Self::Increment(increment.delta),
+            Action::Expire(_) => Self::Expire,
             Action::Delete(_) => Self::Delete,
             Action::Check(_) => Self::Check,
             Action::Get(_) => Self::Get,
@@ -46,6 +49,7 @@ impl<'a> From<&'a Kind> for KeyAction<'a> {
             Kind::Put(value) => Self::Put(value),
             Kind::Append(value) => Self::Append(value),
             Kind::Increment(delta) => Self::Increment(*delta),
+            Kind::Expire(_) => Self::Expire,
             Kind::Delete(_) => Self::Delete,
             Kind::Check(_) => Self::Check,
             Kind::Get(_) => Self::Get,
@@ -61,6 +65,7 @@ impl<'a> KeyAction<'a> {
             Self::Put(_) => "put",
             Self::Append(_) => "append",
             Self::Increment(_) => "increment",
+            Self::Expire => "expire",
             Self::Delete => "delete",
             Self::Check => "check",
             Self::Get => "get",
@@ -73,6 +78,7 @@ impl<'a> KeyAction<'a> {
         match self {
             Self::Put(_) | Self::Increment(_) | Self::Delete | Self::Check | Self::Get => 1,
             Self::Append(_) => KEYSPACE_LEVEL,
+            Self::Expire => EXPIRE_LEVEL,
         }
     }
 
@@ -81,7 +87,7 @@ impl<'a> KeyAction<'a> {
     pub fn value(self) -> Option<&'a Bytes> {
         match self {
             Self::Put(value) | Self::Append(value) => Some(value),
-            Self::Increment(_) | Self::Delete | Self::Check | Self::Get => None,
+            Self::Increment(_) | Self::Delete | Self::Check | Self::Get | Self::Expire => None,
         }
     }
 
@@ -90,7 +96,9 @@ impl<'a> KeyAction<'a> {
     #[must_use]
     pub fn may_write(self) -> bool {
         match self {
-            Self::Put(_) | Self::Append(_) | Self::Increment(_) | Self::Delete => true,
+            Self::Put(_) | Self::Append(_) | Self::Increment(_) | Self::Delete | Self::Expire => {
+                true
+            }
             Self::Check | Self::Get => false,
         }
     }
@@ -101,7 +109,7 @@ impl<'a> KeyAction<'a> {
     pub fn stores_value(self) -> bool {
         match self {
             Self::Put(_) | Self::Append(_) | Self::Increment(_) => true,
-            Self::Delete | Self::Check | Self::Get => false,
+            Self::Delete | Self::Check | Self::Get | Self::Expire => false,
         }
     }
 
@@ -109,7 +117,7 @@ impl<'a> KeyAction<'a> {
     #[must_use]
     pub fn writes_record(self) -> bool {
         match self {
-            Self::Put(_) | Self::Append(_) | Self::Increment(_) => true,
+            Self::Put(_) | Self::Append(_) | Self::Increment(_) | Self::Expire => true,
             Self::Delete | Self::Check | Self::Get => false,
         }
     }
@@ -119,7 +127,12 @@ impl<'a> KeyAction<'a> {
     pub fn may_delete(self) -> bool {
         match self {
             Self::Delete => true,
-            Self::Put(_) | Self::Append(_) | Self::Increment(_) | Self::Check | Self::Get => false,
+            Self::Put(_)
+            | Self::Append(_)
+            | Self::Increment(_)
+            | Self::Check
+            | Self::Get
+            | Self::Expire => false,
         }
     }
 
@@ -127,7 +140,7 @@ impl<'a> KeyAction<'a> {
     #[must_use]
     pub fn needs_value(self) -> bool {
         match self {
-            Self::Increment(_) | Self::Get => true,
+            Self::Increment(_) | Self::Get | Self::Expire => true,
             Self::Put(_) | Self::Append(_) | Self::Delete | Self::Check => false,
         }
     }
@@ -137,9 +150,12 @@ impl<'a> KeyAction<'a> {
     pub fn returns_value(self) -> bool {
         match self {
             Self::Get => true,
-            Self::Put(_) | Self::Append(_) | Self::Increment(_) | Self::Delete | Self::Check => {
-                false
-            }
+            Self::Put(_)
+            | Self::Append(_)
+            | Self::Increment(_)
+            | Self::Delete
+            | Self::Check
+            | Self::Expire => false,
         }
     }
 
@@ -148,7 +164,7 @@ impl<'a> KeyAction<'a> {
     pub fn reveals_value(self) -> bool {
         match self {
             Self::Increment(_) | Self::Check | Self::Get => true,
-            Self::Put(_) | Self::Append(_) | Self::Delete => false,
+            Self::Put(_) | Self::Append(_) | Self::Delete | Self::Expire => false,
         }
     }
 }
@@ -162,6 +178,21 @@ macro_rules! operation_methods {
             #[must_use]
             pub fn key_action(&self) -> Option<KeyAction<'_>> {
                 self.$field.as_ref().map(KeyAction::from)
+            }
+
+            /// Returns whether it is an expire or keeps a TTL, which needs [`EXPIRE_LEVEL`].
+            #[doc(hidden)]
+            #[must_use]
+            pub fn needs_expire(&self) -> bool {
+                self.keep_ttl || self.key_action() == Some(KeyAction::Expire)
+            }
+
+            /// Returns the feature level that introduced its action and its options.
+            #[doc(hidden)]
+            #[must_use]
+            pub fn feature_level(&self) -> u32 {
+                let of_options = if self.keep_ttl { EXPIRE_LEVEL } else { 0 };
+                self.key_action().map_or(0, KeyAction::feature_level).max(of_options)
             }
 
             /// See [`KeyAction::may_write`].

@@ -33,6 +33,7 @@ macro_rules! methods {
                 Increment: increment(IncrementRequest) -> IncrementResponse;
                 Batch: batch(BatchRequest) -> BatchResponse;
                 Append: append(AppendRequest) -> AppendResponse;
+                Expire: expire(ExpireRequest) -> ExpireResponse;
             }
             unary_writes (Kv, KeyWrite, Write, Keys) {
                 Cancel: cancel(CancelRequest) -> CancelResponse;

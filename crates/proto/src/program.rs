@@ -112,6 +112,18 @@ impl Program {
         })
     }
 
+    /// Returns the feature level of the newest operation in any branch; 0 if there is none.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        self.key_operations().map(BatchOperation::feature_level).max().unwrap_or(0)
+    }
+
+    /// Returns whether any branch has an expire or keeps a TTL.
+    #[must_use]
+    pub fn needs_expire(&self) -> bool {
+        self.key_operations().any(BatchOperation::needs_expire)
+    }
+
     /// Returns whether any branch can use up disk space.
     #[must_use]
     pub fn needs_space(&self) -> bool {

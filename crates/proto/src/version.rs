@@ -73,6 +73,9 @@ pub const DEMAND_LEVEL: u32 = 6;
 /// the gaps of backups and mirrors.
 pub const GAP_LEVEL: u32 = 6;
 
+/// The feature level that introduces the operation `expire`, and writes that keep a TTL.
+pub const EXPIRE_LEVEL: u32 = 7;
+
 /// The feature level from which a recovery keeps the copies of the other survivors.
 pub const KEPT_COPY_LEVEL: u32 = 7;
 

@@ -123,6 +123,7 @@ async fn unreadable(sent: &mut Sent, channel: &Channel) {
                 "Increment",
                 "Batch",
                 "Append",
+                "Expire",
                 "Pipeline",
                 "Cancel",
                 "Commit",

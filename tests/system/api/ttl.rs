@@ -280,7 +280,7 @@ pub async fn a_bad_ttl_is_refused_and_changes_nothing(cluster: &Cluster) {
         assert!(batch(Action::Put(PutAction::default()), ttl).await.contains(limit));
     }
     let message = batch(Action::Delete(DeleteAction {}), TIMEOUT.try_into().ok()).await;
-    assert!(message.contains("only a put or an increment"), "{message}");
+    assert!(message.contains("only a put, an increment or an expire"), "{message}");
     assert!(!get(cluster, 1, "key", None).await.found);
     Expiring::put(&cluster.client(), "key", 315_576_000).await.remains(cluster, 1).await;
 }

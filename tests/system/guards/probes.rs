@@ -127,6 +127,8 @@ pub fn of(method: Method, input: &Input) -> Vec<Probe> {
         Delete => Removes new!(v1::DeleteRequest { keyspace, key });
         CompareAndSet => Adds new!(v1::CompareAndSetRequest { keyspace, key, value, expect });
         Increment => Adds new!(v1::IncrementRequest { keyspace, key, delta: 1 });
+        // It is allowed wherever a delete is, because it stores no value.
+        Expire => Removes new!(v1::ExpireRequest { keyspace, key, ttl });
         Batch => Adds batch(store), Removes batch(remove), Reads batch(read);
         Commit => Adds commit(store), Removes commit(remove), Reads commit(read);
         Append => Adds new!(v1::AppendRequest { keyspace: QUEUE.into(), value });

@@ -12,9 +12,9 @@ use quorate_proto::raft::v1::peer_client::PeerClient;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
-    AppendRequest, BatchRequest, CancelRequest, CompareAndSetRequest, DeleteRequest, GetRequest,
-    IncrementRequest, MultiGetRequest, OpenSessionRequest, PutRequest, PutResponse, Reason,
-    ScanRequest,
+    AppendRequest, BatchRequest, CancelRequest, CompareAndSetRequest, DeleteRequest, ExpireRequest,
+    GetRequest, IncrementRequest, MultiGetRequest, OpenSessionRequest, PutRequest, PutResponse,
+    Reason, ScanRequest,
 };
 use quorate_tests::binaries::repository;
 use quorate_tests::cluster::TIMEOUT;
@@ -263,6 +263,7 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     let _ = kv.compare_and_set(CompareAndSetRequest::default()).await;
     let _ = kv.increment(IncrementRequest { key: key(), ..IncrementRequest::default() }).await;
     let _ = kv.append(AppendRequest::default()).await;
+    let _ = kv.expire(ExpireRequest::default()).await;
     let _ = kv.batch(BatchRequest::default()).await;
     let scan = kv.scan(ScanRequest::default()).await.expect("a scan");
     let mut answers = scan.into_inner();

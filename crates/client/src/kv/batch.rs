@@ -6,8 +6,8 @@ use bytes::Bytes;
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::condition::Expect;
 use quorate_proto::v1::{
-    BatchOperation, BatchRequest, BatchResponse, CheckAction, Condition, DeleteAction, Feature,
-    GetAction, IncrementAction, PutAction,
+    BatchOperation, BatchRequest, BatchResponse, CheckAction, Condition, DeleteAction,
+    ExpireAction, Feature, GetAction, IncrementAction, PutAction,
 };
 
 use super::builder::{fence_methods, require, wire_ttl, write_builder};
@@ -70,6 +70,16 @@ impl Batch<'_> {
         self.act(key, Action::Increment(IncrementAction { delta }))
     }
 
+    /// Adds an operation that sets or removes a deadline, like [`Client::expire`].
+    pub fn expire(self, key: impl Into<Bytes>, ttl: impl Into<Option<Duration>>) -> Self {
+        self.operation(BatchOperation {
+            key: key.into(),
+            action: Some(Action::Expire(ExpireAction {})),
+            ttl: ttl.into().and_then(wire_ttl),
+            ..BatchOperation::default()
+        })
+    }
+
     /// Adds a condition on a key that is not written.
     pub fn check(self, key: impl Into<Bytes>, expect: Expect) -> Self {
         self.operation(BatchOperation {
@@ -89,6 +99,9 @@ impl Batch<'_> {
     pub fn operation(mut self, operation: BatchOperation) -> Self {
         if operation.ttl.is_some() {
             require(&mut self.request.required_features, Feature::Ttl);
+        }
+        if operation.needs_expire() {
+            require(&mut self.request.required_features, Feature::Expire);
         }
         if operation.lease_id != 0 {
             require(&mut self.request.required_features, Feature::Lease);

@@ -297,6 +297,20 @@ macro_rules! ttl_method {
     };
 }
 
+/// Defines the `keep_ttl` method of a write.
+macro_rules! keep_ttl_method {
+    () => {
+        /// Keeps the key's deadline or lease. A [`ttl`](Self::ttl) then applies only to a key that
+        /// has neither. Cannot be combined with a lease.
+        pub fn keep_ttl(mut self) -> Self {
+            let features = &mut self.request.required_features;
+            $crate::kv::builder::require(features, $crate::api::Feature::Expire);
+            self.request.keep_ttl = true;
+            self
+        }
+    };
+}
+
 /// Defines the `lease` method of a write.
 macro_rules! lease_method {
     () => {
@@ -316,7 +330,7 @@ macro_rules! fence_methods {
     () => {
         /// Applies the write only while `lock` is held. Otherwise it fails with `FENCED`.
         /// A lock of another keyspace is [invalid](crate::Error::Invalid). A put of the lock's own
-        /// key keeps the lock's lease, and is invalid with a TTL.
+        /// key keeps the lock's lease, and any write that gives that key a TTL is invalid.
         pub fn guarded_by(self, lock: &$crate::Lock) -> Self {
             let mut fenced = self.fence(lock.name().clone(), lock.fence());
             fenced.guard = Some(lock.guard());
@@ -336,8 +350,8 @@ macro_rules! fence_methods {
 }
 
 pub(crate) use {
-    common_methods, condition_methods, fence_methods, lease_method, read_methods, ttl_method,
-    write_builder,
+    common_methods, condition_methods, fence_methods, keep_ttl_method, lease_method, read_methods,
+    ttl_method, write_builder,
 };
 
 /// Returns the session mode of writes that do not set one.

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use quorate_proto::v1::{CompareAndSetRequest, CompareAndSetResponse};
 
-use super::builder::{condition_methods, fence_methods, lease_method, ttl_method, write_builder};
+use super::builder::{
+    condition_methods, fence_methods, keep_ttl_method, lease_method, ttl_method, write_builder,
+};
 use crate::client::Client;
 
 impl Client {
@@ -28,6 +30,7 @@ write_builder! {
 impl CompareAndSet<'_> {
     condition_methods!(expect);
     ttl_method!("By default, the write removes any deadline.");
+    keep_ttl_method!();
     lease_method!();
     fence_methods!();
 }

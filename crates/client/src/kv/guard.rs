@@ -46,8 +46,15 @@ struct LockKey<'a> {
 }
 
 impl LockKey<'_> {
-    /// Checks a write that replaces the TTL or lease of `key`.
-    fn put(&mut self, key: &Bytes, has_ttl: bool, lease_id: &mut u64) -> Result<()> {
+    /// Checks a write that replaces the TTL or lease of `key`. It names the lease even in place of
+    /// `keep_ttl`, because an earlier step of a transaction may have deleted the key.
+    fn put(
+        &mut self,
+        key: &Bytes,
+        has_ttl: bool,
+        lease_id: &mut u64,
+        keep_ttl: &mut bool,
+    ) -> Result<()> {
         if key != self.name || *lease_id != 0 {
             return Ok(());
         }
@@ -56,17 +63,22 @@ impl LockKey<'_> {
                            that lease and no TTL";
             return Err(Error::invalid(Reason::BadRequest, message));
         };
-        *lease_id = guard.lease_id;
+        (*lease_id, *keep_ttl) = (guard.lease_id, false);
         if !self.features.contains(&(Feature::Lease as u32)) {
             self.features.push(Feature::Lease as u32);
         }
         Ok(())
     }
 
+    /// Checks a write that keeps the lease of `key` unless it has a TTL.
+    fn update(&mut self, key: &Bytes, has_ttl: bool) -> Result<()> {
+        if has_ttl { self.put(key, true, &mut 0, &mut false) } else { Ok(()) }
+    }
+
     fn operation(&mut self, operation: &mut BatchOperation) -> Result<()> {
         let has_ttl = operation.ttl.is_some();
         if has_ttl || matches!(operation.action, Some(Action::Put(_))) {
-            self.put(&operation.key, has_ttl, &mut operation.lease_id)?;
+            self.put(&operation.key, has_ttl, &mut operation.lease_id, &mut operation.keep_ttl)?;
         }
         Ok(())
     }
@@ -98,10 +110,11 @@ macro_rules! guarded {
 }
 
 guarded! {
-    PutRequest: |it, lock| lock.put(&it.key, it.ttl.is_some(), &mut it.lease_id);
-    CompareAndSetRequest: |it, lock| lock.put(&it.key, it.ttl.is_some(), &mut it.lease_id);
-    IncrementRequest: |it, lock|
-        it.ttl.map_or(Ok(()), |_| lock.put(&it.key, true, &mut it.lease_id));
+    PutRequest: |it, lock| lock.put(&it.key, it.ttl.is_some(), &mut it.lease_id, &mut it.keep_ttl);
+    CompareAndSetRequest: |it, lock|
+        lock.put(&it.key, it.ttl.is_some(), &mut it.lease_id, &mut it.keep_ttl);
+    IncrementRequest: |it, lock| lock.update(&it.key, it.ttl.is_some());
+    ExpireRequest: |it, lock| lock.update(&it.key, it.ttl.is_some());
     BatchRequest: |it, lock| it.operations.iter_mut().try_for_each(|it| lock.operation(it));
     CommitRequest: |it, lock| it.program.iter_mut().try_for_each(|it| lock.program(it));
 }

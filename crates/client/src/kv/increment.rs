@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use quorate_proto::v1::{IncrementRequest, IncrementResponse};
 
-use super::builder::{condition_methods, fence_methods, lease_method, ttl_method, write_builder};
+use super::builder::{
+    condition_methods, fence_methods, keep_ttl_method, lease_method, ttl_method, write_builder,
+};
 use crate::client::Client;
 
 impl Client {
@@ -22,6 +24,7 @@ write_builder! {
 impl Increment<'_> {
     condition_methods!(condition);
     ttl_method!("By default, the key keeps its deadline.");
+    keep_ttl_method!();
     lease_method!();
     fence_methods!();
 }

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use quorate_proto::v1::{PutRequest, PutResponse};
 
-use super::builder::{condition_methods, fence_methods, lease_method, ttl_method, write_builder};
+use super::builder::{
+    condition_methods, fence_methods, keep_ttl_method, lease_method, ttl_method, write_builder,
+};
 use crate::client::Client;
 
 impl Client {
@@ -25,6 +27,7 @@ write_builder! {
 impl Put<'_> {
     condition_methods!(condition);
     ttl_method!("By default, the write removes any deadline.");
+    keep_ttl_method!();
     lease_method!();
     fence_methods!();
 }

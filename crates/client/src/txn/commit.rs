@@ -56,6 +56,9 @@ fn prepare(request: &mut CommitRequest, options: CallOptions) -> CallOptions {
     if program.has_ttl() {
         require(&mut request.required_features, Feature::Ttl);
     }
+    if program.needs_expire() {
+        require(&mut request.required_features, Feature::Expire);
+    }
     if !program.lease_ids().is_empty() {
         require(&mut request.required_features, Feature::Lease);
     }

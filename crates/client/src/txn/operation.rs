@@ -6,8 +6,8 @@ use bytes::Bytes;
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{
-    BatchOperation, Compare, DeleteAction, GetAction, IncrementAction, Program, PutAction,
-    TxnOperation, TxnRange, TxnScan,
+    BatchOperation, Compare, DeleteAction, ExpireAction, GetAction, IncrementAction, Program,
+    PutAction, TxnOperation, TxnRange, TxnScan,
 };
 
 use crate::kv::builder::{condition_methods, wire_ttl};
@@ -30,6 +30,13 @@ pub fn delete(key: impl Into<Bytes>) -> KeyOperation {
 /// Adds `delta` to the decimal integer stored at `key`. An absent key counts as 0.
 pub fn increment(key: impl Into<Bytes>, delta: i64) -> KeyOperation {
     KeyOperation::new(key, Action::Increment(IncrementAction { delta }))
+}
+
+/// Sets or removes the deadline of a key, like [`Client::expire`](crate::Client::expire).
+pub fn expire(key: impl Into<Bytes>, ttl: impl Into<Option<Duration>>) -> KeyOperation {
+    let mut operation = KeyOperation::new(key, Action::Expire(ExpireAction {}));
+    operation.request.ttl = ttl.into().and_then(wire_ttl);
+    operation
 }
 
 /// Reads a range, as earlier operations have left it.
@@ -63,9 +70,16 @@ impl KeyOperation {
 
     condition_methods!(condition);
 
-    /// Deletes the key after this time, from 1 s to 10 years. Valid only for a put or increment.
+    /// Deletes the key after this time, from 1 s to 10 years. Not valid for a get or delete.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.request.ttl = wire_ttl(ttl);
+        self
+    }
+
+    /// Keeps the key's deadline or lease, so that a TTL applies only to a key that has neither. Not
+    /// valid for a get or delete, or with a lease.
+    pub fn keep_ttl(mut self) -> Self {
+        self.request.keep_ttl = true;
         self
     }
 

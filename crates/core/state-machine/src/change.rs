@@ -120,6 +120,33 @@ pub(crate) fn change_with(
     rows: &mut impl RowTransaction,
     derived: &mut Derived,
 ) -> Result<u64, ApplyError> {
+    replace(adjust, None, change, rows, derived)
+}
+
+/// Like [`change`], but keeps the current value in place of `change.value`. A value that is stored
+/// apart is neither read nor copied.
+pub(crate) fn change_lifetime(
+    mut change: Change<'_>,
+    rows: &mut impl RowTransaction,
+    derived: &mut Derived,
+) -> Result<u64, ApplyError> {
+    let (value, kept) = match change.current.map(|it| it.value.clone()) {
+        None => return Ok(0),
+        Some(RowValue::Inline(value)) => (value, None),
+        apart => (Bytes::new(), apart),
+    };
+    change.value = Some(value);
+    replace(|record| record, kept, change, rows, derived)
+}
+
+/// Makes a change. The new record refers to the value `kept`, if there is one.
+fn replace(
+    adjust: impl FnOnce(Record) -> Record,
+    kept: Option<RowValue>,
+    change: Change<'_>,
+    rows: &mut impl RowTransaction,
+    derived: &mut Derived,
+) -> Result<u64, ApplyError> {
     let Change { key, current, value, lifetime, revision, level, commit_time, cause, position } =
         change;
     let counted = current.filter(|_| derived.history.revisions.is_some());
@@ -133,7 +160,10 @@ pub(crate) fn change_with(
         takeover: current.and_then(|record| record.takeover),
         value,
     });
-    let store = |value| RowValue::store(value, key, (level, revision), rows);
+    let store = |value| match kept {
+        Some(kept) => Ok(kept),
+        None => RowValue::store(value, key, (level, revision), rows),
+    };
     let record = record.map(|record| adjust(record).try_map(store)).transpose()?;
     let record = record.as_ref();
     match (record, current) {
@@ -145,8 +175,8 @@ pub(crate) fn change_with(
     if derived.history.records(commit_time) {
         let row = ChangeRow { cause, revision, position, record, previous: current };
         derived.history.append(key, commit_time, &row, rows)?;
-    } else if let Some(replaced) = current {
-        replaced.value.release(key.keyspace(), key.key(), rows);
+    } else if let Some(replaced) = current.and_then(|it| it.value_replaced_by(record)) {
+        replaced.release(key.keyspace(), key.key(), rows);
     }
     Ok(record.map_or(0, |record| record.create_revision))
 }

@@ -60,10 +60,9 @@ pub fn write(operations: Vec<CommandOperation>, session: Option<CommandSession>)
 }
 
 fn level_of_operation(operation: &CommandOperation) -> u32 {
-    let of_kind = operation.key_action().map_or(0, KeyAction::feature_level);
     let of_keyspace = if operation.keyspace == DEFAULT_KEYSPACE_ID { 0 } else { KEYSPACE_LEVEL };
     let of_ttl = if operation.ttl_ms == 0 { 0 } else { TXN_LEVEL };
-    of_kind.max(of_keyspace).max(of_ttl)
+    operation.feature_level().max(of_keyspace).max(of_ttl)
 }
 
 /// Creates a transaction for a shard that the program [fits in](fits_in).
@@ -85,8 +84,9 @@ pub fn guarded_txn(
         Some(_) => program::digest(keyspace, &program, fence.as_ref(), None),
         None => Bytes::new(),
     };
+    let feature_level = program.feature_level().max(TXN_LEVEL);
     let txn = RunProgram { keyspace, program: Some(program), content_digest, fence, ended_leases };
-    at_txn_level(Action::Txn(txn), session)
+    Command { feature_level, ..new_command(Action::Txn(txn), session) }
 }
 
 /// Returns whether `span` has every key that `locks` can touch, present or not.

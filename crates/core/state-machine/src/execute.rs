@@ -15,7 +15,7 @@ use quorate_proto::{
 use quorate_storage::{RowKey, RowKind};
 
 use super::{
-    change::{Change, Derived, Lifetime, change},
+    change::{Change, Derived, Lifetime, change, change_lifetime},
     error::ApplyError,
     log_time::LogTime,
     operation::{
@@ -79,7 +79,7 @@ pub fn check_write(write: &Write, index: u64) -> Result<Result<(), Rejection>, A
                 operation.key.len()
             ));
         }
-        if operation.ttl_ms != 0 && !operation.writes_record() {
+        if (operation.ttl_ms != 0 || operation.keep_ttl) && !operation.writes_record() {
             return malformed(format!("operation {at} has a TTL but stores no value"));
         }
         if matches!(operation.kind, Some(Kind::Append(_)))
@@ -198,7 +198,8 @@ impl<'a> PendingOperation<'a> {
         let Some(action) = self.operation.key_action() else { return Ok(Mutation::None) };
         let (current, ttl_ms) = (self.current.as_ref(), self.operation.ttl_ms);
         let expiry = (ttl_ms != 0).then(|| clock_ms.saturating_add(ttl_ms));
-        let operation = Operation { action, lifetime: Lifetime { expiry, lease: None } };
+        let lifetime = Lifetime { expiry, lease: None };
+        let operation = Operation { action, lifetime, keep_ttl: self.operation.keep_ttl };
         operation.evaluate(current.map(|it| (it.value.inline(), Lifetime::of(current))))
     }
 
@@ -253,16 +254,19 @@ impl<'a> PendingOperation<'a> {
     ) -> Result<(), ApplyError> {
         let EntryPosition { index: revision, log_time, level, .. } = entry;
         let (key, current) = (&self.row_key, self.current.as_ref());
+        let keeps_value = matches!(self.mutation, Mutation::Expire(_));
         let (value, lifetime) = match self.mutation {
             Mutation::None => return Ok(()),
+            Mutation::Expire(lifetime) => (None, lifetime),
             Mutation::Delete => (None, Lifetime::default()),
             Mutation::Store { value, lifetime, sum } => {
                 result.number = sum;
                 (Some(value), lifetime)
             }
         };
-        // Only a change row needs the previous value.
-        let whole = if derived.history.records(log_time) { read(key, rows)? } else { None };
+        // Only a change row and an expire need the previous value.
+        let needs_value = keeps_value || derived.history.records(log_time);
+        let whole = if needs_value { read(key, rows)? } else { None };
         let current = whole.as_ref().or(current);
         let (commit_time, cause) = (log_time, ChangeCause::Write);
         let written = Change {
@@ -276,7 +280,10 @@ impl<'a> PendingOperation<'a> {
             cause,
             position: 0,
         };
-        result.create_revision = change(written, rows, derived)?;
+        result.create_revision = match keeps_value {
+            true => change_lifetime(written, rows, derived)?,
+            false => change(written, rows, derived)?,
+        };
         (result.revision, result.log_time) = (revision, log_time);
         Ok(())
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_proto::{
     raft::v1::{Command, Tick, Write, command::Action},
     v1::ClusterMap,
-    version::{AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
+    version::{AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, EXPIRE_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
 };
 use quorate_raft::{Entry, EntryKind, GroupId, LogId, Membership};
 use quorate_storage::{RowKey, RowKind, ShardStore, StorageError};
@@ -298,7 +298,13 @@ impl StateMachine {
 /// Stops the replica on an action above the command's feature level, as older versions do.
 fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError> {
     let (is_supported, what) = match action {
+        Action::Write(write) if write.operations.iter().any(|it| it.needs_expire()) => {
+            (level >= EXPIRE_LEVEL, "expire and keep_ttl")
+        }
         Action::Write(_) | Action::Cancel(_) => return Ok(()),
+        Action::Txn(txn) if txn.program.as_ref().is_some_and(|it| it.needs_expire()) => {
+            (level >= EXPIRE_LEVEL, "expire and keep_ttl")
+        }
         Action::ChangeMap(change) => (
             change.changes.iter().all(|it| it.change.is_some() && level >= command::level_of(it)),
             "these incremental map changes",

@@ -17,6 +17,8 @@ pub(crate) struct Operation<'a> {
     pub action: KeyAction<'a>,
     /// The deadline or lease that the operation names.
     pub lifetime: Lifetime,
+    /// Whether the key's own deadline or lease takes precedence.
+    pub keep_ttl: bool,
 }
 
 /// An operation's change to its key.
@@ -28,6 +30,8 @@ pub(crate) enum Mutation {
         lifetime: Lifetime,
         sum: Option<i64>,
     },
+    /// Replaces the lifetime of the key, which is present.
+    Expire(Lifetime),
     /// Removes the key, which is present.
     Delete,
 }
@@ -43,8 +47,8 @@ impl Operation<'_> {
     /// Computes the change to a key from its value and lifetime, if it is present. A value that is
     /// too long for a number may be given as empty.
     pub fn evaluate(self, current: Option<(&[u8], Lifetime)>) -> Result<Mutation, BadSum> {
-        let own = self.lifetime;
         let stored = current.map(|(_, lifetime)| lifetime).unwrap_or_default();
+        let own = if self.keep_ttl { stored.or(self.lifetime) } else { self.lifetime };
         Ok(match self.action {
             KeyAction::Put(value) | KeyAction::Append(value) => {
                 Mutation::Store { value: value.clone(), lifetime: own, sum: None }
@@ -55,6 +59,12 @@ impl Operation<'_> {
                 let sum = before.checked_add(delta).ok_or(BadSum::Overflow)?;
                 let (value, lifetime) = (sum.to_string().into(), own.or(stored));
                 Mutation::Store { value, lifetime, sum: Some(sum) }
+            }
+            KeyAction::Expire => {
+                // A deadline replaces a lease, but removing the deadline leaves the lease.
+                let lifetime = own.or(Lifetime { expiry: None, ..stored });
+                let changes = current.is_some() && lifetime != stored;
+                if changes { Mutation::Expire(lifetime) } else { Mutation::None }
             }
             KeyAction::Delete if current.is_some() => Mutation::Delete,
             KeyAction::Delete | KeyAction::Check | KeyAction::Get => Mutation::None,

@@ -185,9 +185,11 @@ impl<S: RowSource> Evaluator<'_, S> {
         let deadline = ttl.map_or(0, |ttl| self.stamp.clock_ms.saturating_add(ttl));
         let lifetime = Lifetime::new(deadline, operation.lease_id);
         let stored = current.as_ref().map(|it| (&it.value[..], Lifetime::of(Some(it))));
-        let mutation = Operation { action, lifetime }.evaluate(stored);
+        let mutation =
+            Operation { action, lifetime, keep_ttl: operation.keep_ttl }.evaluate(stored);
         let content = match mutation.map_err(|cause| Halt::Refused(bad_sum(key, cause)))? {
             Mutation::None => return Ok(result),
+            Mutation::Expire(lifetime) => current.as_ref().map(|it| (it.value.clone(), lifetime)),
             Mutation::Delete => None,
             Mutation::Store { value, lifetime, sum } => {
                 result.number = sum.unwrap_or(0);

@@ -132,6 +132,13 @@ impl StoredRecord {
         self.try_map(|value| value.load(keyspace, key, get))
     }
 
+    /// Returns the value, unless the key's `next` record has taken over its value row.
+    pub(crate) fn value_replaced_by(&self, next: Option<&Self>) -> Option<&RowValue> {
+        let is_apart = matches!(self.value, RowValue::Apart(_));
+        let is_kept = is_apart && next.is_some_and(|next| next.value == self.value);
+        (!is_kept).then_some(&self.value)
+    }
+
     /// Returns the record without reading anything. A value that is stored apart becomes empty.
     #[must_use]
     pub fn unloaded(self) -> Record {

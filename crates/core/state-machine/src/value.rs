@@ -5,8 +5,9 @@
 //! wrote it (8, big-endian) ‖ the user key, and its record is the value.
 //!
 //! One row *owns* each value row, and deletes it: first the user row and then, with a change
-//! history, the change that replaced it. The change that wrote the value only refers to it, which
-//! is safe because changes are trimmed in the order of time.
+//! history, the change that replaced it. The change that wrote the value, and those that changed
+//! only its deadline, just refer to it. That is safe because changes are trimmed in the order of
+//! time.
 
 use bytes::Bytes;
 use quorate_proto::version::VALUES_LEVEL;

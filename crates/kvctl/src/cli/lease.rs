@@ -22,7 +22,8 @@ pub struct LeaseArgs {
 impl LeaseArgs {
     /// Gives the lease to a put or increment that has neither a lease nor a TTL of its own.
     pub fn attach(self, operation: &mut BatchOperation) {
-        if operation.stores_value() && operation.ttl.is_none() && operation.lease_id == 0 {
+        let has_own = operation.ttl.is_some() || operation.keep_ttl || operation.lease_id != 0;
+        if operation.stores_value() && !has_own {
             operation.lease_id = self.id.unwrap_or(0);
         }
     }

@@ -119,6 +119,8 @@ pub(crate) fn check_lease(operation: &BatchOperation) -> Result<(), Failure> {
         return Ok(());
     } else if operation.ttl.is_some() {
         "lease_id excludes ttl; the key expires with its lease"
+    } else if operation.keep_ttl {
+        "lease_id excludes keep_ttl; the key expires with its lease"
     } else if !operation.stores_value() {
         "lease_id is only for a put or an increment"
     } else {

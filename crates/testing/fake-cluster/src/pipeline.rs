@@ -64,7 +64,7 @@ async fn execute(node: &impl Kv, operation: PipelineOperation) -> Result<Answere
     }
     execute!(
         Get get, Put put, Delete delete, CompareAndSet compare_and_set, Increment increment,
-        Batch batch, Append append
+        Batch batch, Append append, Expire expire
     )
 }
 

@@ -148,6 +148,7 @@ impl Store {
                 Some(Action::Put(put)) => Some(Change::Set(put.value)),
                 Some(Action::Delete(_)) => Some(Change::Remove),
                 Some(Action::Increment(increment)) => Some(Change::Add(increment.delta)),
+                Some(Action::Expire(_)) => before.clone().map(|row| Change::Set(row.value)),
                 Some(Action::Check(_) | Action::Get(_)) | None => None,
             };
             let after = match change.map(|change| change.apply(before.as_ref())) {

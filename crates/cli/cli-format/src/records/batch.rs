@@ -5,7 +5,8 @@ use std::time::Duration;
 use quorate_client::api::batch_operation::Action;
 use quorate_client::api::condition::Expect;
 use quorate_client::api::{
-    BatchOperation, CheckAction, Condition, DeleteAction, GetAction, IncrementAction, PutAction,
+    BatchOperation, CheckAction, Condition, DeleteAction, ExpireAction, GetAction, IncrementAction,
+    PutAction,
 };
 use quorate_client::limits::{LEASE_ID_MAX, TTL_MAX, TTL_MIN};
 use serde::Deserialize;
@@ -13,6 +14,9 @@ use serde_json::Value;
 
 use crate::records::bom;
 use crate::records::jsonl::{object, one_of};
+
+/// The TTL with which an expire removes a deadline.
+pub const NEVER: &str = "never";
 
 /// One line of the input.
 #[derive(Deserialize)]
@@ -25,6 +29,7 @@ struct BatchLine {
     value_base64: Option<String>,
     by: Option<i64>,
     ttl: Option<Value>,
+    keep_ttl: Option<bool>,
     lease_id: Option<Value>,
     if_absent: Option<bool>,
     if_revision: Option<u64>,
@@ -41,6 +46,7 @@ enum Op {
     Delete,
     #[serde(alias = "incr")]
     Increment,
+    Expire,
     Check,
     Get,
 }
@@ -97,22 +103,35 @@ fn convert(line: BatchLine, json: &Value) -> Result<BatchOperation, String> {
     if line.op == Op::Increment {
         reject_null(json, &["by"])?;
     }
-    let takes_ttl = matches!(line.op, Op::Put | Op::Increment);
+    let stores = matches!(line.op, Op::Put | Op::Increment);
+    let takes_ttl = stores || line.op == Op::Expire;
     given("ttl", line.ttl.is_some(), takes_ttl)?;
-    given("lease_id", line.lease_id.is_some(), takes_ttl)?;
+    given("keep_ttl", line.keep_ttl.is_some(), takes_ttl)?;
+    given("lease_id", line.lease_id.is_some(), stores)?;
     if takes_ttl {
-        reject_null(json, &["ttl", "lease_id"])?;
+        reject_null(json, &["ttl", "keep_ttl", "lease_id"])?;
+    }
+    let keep_ttl = line.keep_ttl.unwrap_or(false);
+    if keep_ttl && line.lease_id.is_some() {
+        return Err("expected only one of keep_ttl and lease_id".into());
     }
     if line.ttl.is_some() && line.lease_id.is_some() {
         return Err("expected only one of ttl and lease_id".into());
     }
-    let ttl = line.ttl.as_ref().map(ttl).transpose()?;
+    let ttl = match &line.ttl {
+        None if line.op == Op::Expire => {
+            return Err(r#"expire needs a ttl, such as "30s" or "never""#.into());
+        }
+        Some(given) if line.op == Op::Expire && given.as_str() == Some(NEVER) => None,
+        given => given.as_ref().map(ttl).transpose()?,
+    };
     let action = match line.op {
         Op::Put => {
             Action::Put(PutAction { value: one_of("value", line.value, line.value_base64)?.into() })
         }
         Op::Delete => Action::Delete(DeleteAction {}),
         Op::Increment => Action::Increment(IncrementAction { delta: line.by.unwrap_or(1) }),
+        Op::Expire => Action::Expire(ExpireAction {}),
         Op::Check if condition.is_none() => return Err("check needs a condition".into()),
         Op::Check => Action::Check(CheckAction {}),
         Op::Get => Action::Get(GetAction {}),
@@ -123,6 +142,7 @@ fn convert(line: BatchLine, json: &Value) -> Result<BatchOperation, String> {
         return_previous: false,
         action: Some(action),
         ttl: ttl.and_then(|ttl| ttl.try_into().ok()),
+        keep_ttl,
         lease_id: line.lease_id.as_ref().map_or(Ok(0), lease_id)?,
     })
 }

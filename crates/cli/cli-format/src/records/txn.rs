@@ -145,7 +145,7 @@ fn operation(mut fields: Fields) -> Result<TxnOperation, String> {
             Kind::Key(batch::operation_from(&object).map_err(|error| fields.error(error))?)
         }
         _ => {
-            let names = "put, delete, increment, check, get, scan, delete_range or txn";
+            let names = "put, delete, increment, expire, check, get, scan, delete_range or txn";
             return Err(fields.error(format!("op must be {names}")));
         }
     };

@@ -12,8 +12,8 @@
 //! | var, n | the new record; empty for a deletion |
 //! | rest | the previous record; empty if the key was absent |
 //!
-//! If the previous value is [stored apart](crate::value), the change owns it, and all of this
-//! follows `0x80` and the value's length (4).
+//! If the previous value is [stored apart](crate::value) and the new record does not refer to it
+//! too, the change owns it, and all of this follows `0x80` and the value's length (4).
 //!
 //! A marker has the user key as its key. Its value is the format byte 1 and the time of the key's
 //! last deletion (8). It lasts as long as that change row, and is ignored while the key exists.
@@ -80,7 +80,8 @@ impl ChangeRow<&StoredRecord> {
         let records = [self.record, self.previous];
         let [new_bytes, old_bytes] = records.map(|it| it.map_or(0, Record::encoded_len));
         let mut out = Vec::with_capacity(HEADER_BYTES_MAX + new_bytes + old_bytes);
-        if let Some(Record { value: RowValue::Apart(owned), .. }) = self.previous {
+        let replaced = self.previous.and_then(|it| it.value_replaced_by(self.record));
+        if let Some(RowValue::Apart(owned)) = replaced {
             owned.encode_owner(&mut out);
         }
         let format = if self.position == 0 { FORMAT } else { FORMAT_WITH_POSITION };

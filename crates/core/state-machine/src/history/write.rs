@@ -133,8 +133,8 @@ impl HistoryState {
 fn remove(row_key: &RowKey, row: Bytes, rows: &mut impl RowTransaction) -> Result<(), ApplyError> {
     let (time, key) = split_number(row_key)?;
     let (ChangeRow { record, previous, .. }, _) = ChangeRow::decode(row.clone())?;
-    if let Some(previous) = previous {
-        previous.value.release(row_key.keyspace(), key, rows);
+    if let Some(owned) = previous.as_ref().and_then(|it| it.value_replaced_by(record.as_ref())) {
+        owned.release(row_key.keyspace(), key, rows);
     }
     if record.is_none() {
         let marker = marker_key(row_key.keyspace(), key);

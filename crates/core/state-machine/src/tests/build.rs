@@ -89,6 +89,7 @@ fn operation(key: &str, kind: Kind) -> CommandOperation {
         keyspace: 0,
         key: Bytes::copy_from_slice(key.as_bytes()),
         condition: None,
+        keep_ttl: false,
         return_previous: false,
         kind: Some(kind),
         ttl_ms: 0,
@@ -330,5 +331,6 @@ fn random_operation() -> impl Strategy<Value = CommandOperation> {
         return_previous,
         kind: Some(kind),
         ttl_ms: 0,
+        keep_ttl: false,
     })
 }

@@ -279,6 +279,13 @@ impl Model {
         result: &mut OperationResult,
     ) -> Result<(), bool> {
         let log_time = LogTime::from_millis(self.now_ms);
+        let stored = cell.and_then(|cell| cell.expiry);
+        let expiry = match (operation.ttl_ms, &operation.kind) {
+            _ if operation.keep_ttl && stored.is_some() => stored,
+            (0, Some(Kind::Increment(_))) => stored,
+            (0, _) => None,
+            (ttl_ms, _) => Some(self.clock_ms + ttl_ms),
+        };
         let value = match operation.kind.as_ref().unwrap() {
             Kind::Put(value) => value.to_vec(),
             Kind::Append(_) => unreachable!("an append is modelled as a put"),
@@ -302,13 +309,12 @@ impl Model {
                 return Ok(());
             }
             Kind::Check(_) => return Ok(()),
+            Kind::Expire(_) => match cell {
+                Some(cell) if cell.expiry != expiry => cell.value.clone(),
+                _ => return Ok(()),
+            },
         };
         let create_revision = cell.map_or(self.index, |cell| cell.create_revision);
-        let expiry = match (operation.ttl_ms, &operation.kind) {
-            (0, Some(Kind::Increment(_))) => cell.and_then(|cell| cell.expiry),
-            (0, _) => None,
-            (ttl_ms, _) => Some(self.clock_ms + ttl_ms),
-        };
         let new =
             Cell { value, create_revision, revision: self.index, log_time: log_time.0, expiry };
         self.cells.insert(operation.key.to_vec(), new);

@@ -155,6 +155,7 @@ impl RecordWriter {
                 action: Some(Action::Put(PutAction { value: record.value.clone() })),
                 condition: condition_from_flags(self.mode == WriteMode::IfAbsent, None),
                 ttl,
+                keep_ttl: false,
                 lease_id,
                 return_previous: false,
             });

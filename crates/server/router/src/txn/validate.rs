@@ -124,17 +124,24 @@ fn check_key_operation(operation: &BatchOperation, rules: &RequestRules) -> Resu
     ttl_ms(operation.ttl)?;
     check_lease(operation)?;
     match &operation.action {
-        None => bad("action", "must be put, delete, increment, check or get"),
+        None => bad("action", "must be put, delete, increment, expire, check or get"),
         Some(Action::Put(put)) => check_value("put.value", &put.value, rules),
         Some(_) if operation.ttl.is_some() && !operation.writes_record() => {
-            bad("ttl", "is only for a put or an increment")
+            bad("ttl", "is only for a put, an increment or an expire")
+        }
+        Some(_) if operation.keep_ttl && !operation.writes_record() => {
+            bad("keep_ttl", "is only for a put, an increment or an expire")
         }
         Some(Action::Check(_)) if operation.condition.is_none() => {
             Err(invalid(Reason::BadCondition, "condition", "condition is required in a check"))
         }
-        Some(Action::Increment(_) | Action::Delete(_) | Action::Check(_) | Action::Get(_)) => {
-            Ok(())
-        }
+        Some(
+            Action::Increment(_)
+            | Action::Expire(_)
+            | Action::Delete(_)
+            | Action::Check(_)
+            | Action::Get(_),
+        ) => Ok(()),
     }
 }
 
@@ -218,6 +225,8 @@ mod tests {
             ),
             (on_key(put(""), |it| it.ttl = Some(Default::default())), "then[0].key.ttl"),
             (on_key(get(), |it| it.lease_id = 1), "then[0].key.lease_id"),
+            (on_key(get(), |it| it.keep_ttl = true), "then[0].key.keep_ttl"),
+            (on_key(put(""), |it| (it.keep_ttl, it.lease_id) = (true, 1)), "then[0].key.lease_id"),
             (on_key(put("long"), |_| ()), "then[0].key.put.value"),
             (on_key(Action::Check(CheckAction {}), |_| ()), "then[0].key.condition"),
         ] {

@@ -2,7 +2,7 @@
 //!
 //! A command is re-encoded as a request of the released client API, which nodes of every version
 //! accept. Batch can express most operations, so new methods and the node's own writes need nothing
-//! here. The four single-key methods keep their own requests, because a Batch is treated
+//! here. The single-key methods keep their own requests, because a Batch is treated
 //! differently: it has a lower size limit, cannot use the disk reserve, and has its own metrics.
 //! Append has its own too, because a Batch names its keys. A transaction is forwarded as a Commit.
 
@@ -14,8 +14,8 @@ use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::v1::txn_client::TxnClient;
 use quorate_proto::v1::{
     AppendRequest, BatchRequest, BatchResponse, BatchResult, CancelRequest, CommitRequest,
-    CompareAndSetRequest, DeleteRequest, IncrementRequest, Program, PutRequest, Receipt, RouteHint,
-    WriteSession,
+    CompareAndSetRequest, DeleteRequest, ExpireRequest, IncrementRequest, Program, PutRequest,
+    Receipt, RouteHint, WriteSession,
 };
 use quorate_raft::SMALL_BYTES;
 use tonic::transport::Channel;
@@ -55,7 +55,7 @@ impl ValidatedWrite {
             guards,
             request_bytes: _,
         } = self.forwarded_options();
-        let ttl = to_ttl(first.ttl_ms);
+        let (ttl, keep_ttl) = (to_ttl(first.ttl_ms), first.keep_ttl);
         let lease_id = guards.as_ref().map_or(0, |guards| guards.lease_of(0));
         let (lock, fence) = guards.map(|it| (it.lock, it.fence)).unwrap_or_default();
         macro_rules! single_key {
@@ -70,14 +70,19 @@ impl ValidatedWrite {
             };
         }
         Some(match (method, first.kind.clone().filter(|_| operations.len() == 1)) {
-            (Method::Put, Some(Kind::Put(value))) => {
-                Operation::Put(single_key!(PutRequest { condition, value, ttl, lease_id }))
-            }
+            (Method::Put, Some(Kind::Put(value))) => Operation::Put(single_key!(PutRequest {
+                condition,
+                value,
+                ttl,
+                keep_ttl,
+                lease_id
+            })),
             (Method::CompareAndSet, Some(Kind::Put(value))) => {
                 Operation::CompareAndSet(single_key!(CompareAndSetRequest {
                     expect,
                     value,
                     ttl,
+                    keep_ttl,
                     lease_id
                 }))
             }
@@ -89,8 +94,12 @@ impl ValidatedWrite {
                     condition,
                     delta,
                     ttl,
+                    keep_ttl,
                     lease_id
                 }))
+            }
+            (Method::Expire, Some(Kind::Expire(_))) => {
+                Operation::Expire(single_key!(ExpireRequest { condition, ttl, keep_ttl }))
             }
             (_, Some(Kind::Append(value))) => {
                 let append = AppendRequest {
@@ -211,6 +220,7 @@ impl Forward for ValidatedWrite {
             (Method::CompareAndSet, Answer::CompareAndSet(it)) => from_single_key!(it),
             (Method::Delete, Answer::Delete(it)) => from_single_key!(it),
             (Method::Increment, Answer::Increment(it)) => from_single_key!(it, number),
+            (Method::Expire, Answer::Expire(it)) => from_single_key!(it),
             (Method::Append, Answer::Append(it)) => return Some(WriteOutput::Append(it)),
             (_, Answer::Batch(it)) if it.results.len() == self.operations().len() => it,
             _ => return None,

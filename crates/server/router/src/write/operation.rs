@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use quorate_proto::duration::ttl_ms;
 use quorate_proto::raft::v1::command_operation::Kind;
-use quorate_proto::raft::v1::{CheckKey, CommandOperation, DeleteKey, GetKey};
+use quorate_proto::raft::v1::{CheckKey, CommandOperation, DeleteKey, ExpireKey, GetKey};
 use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::{
-    BatchOperation, CheckAction, DeleteAction, Failure, GetAction, IncrementAction, PutAction,
-    Reason,
+    BatchOperation, CheckAction, DeleteAction, ExpireAction, Failure, GetAction, IncrementAction,
+    PutAction, Reason,
 };
 
 use crate::node_context::duration;
@@ -33,31 +33,36 @@ pub fn from_batch_operations(
 }
 
 fn from_batch_operation(operation: BatchOperation, ttl_ms: u64) -> CommandOperation {
-    let BatchOperation { key, condition, return_previous, action, ttl: _, lease_id: _ } = operation;
+    let BatchOperation { key, condition, return_previous, action, keep_ttl, ttl: _, lease_id: _ } =
+        operation;
     let kind = action.map(|action| match action {
         Action::Put(put) => Kind::Put(put.value),
         Action::Delete(_) => Kind::Delete(DeleteKey {}),
         Action::Increment(increment) => Kind::Increment(increment.delta),
+        Action::Expire(_) => Kind::Expire(ExpireKey {}),
         Action::Check(_) => Kind::Check(CheckKey {}),
         Action::Get(_) => Kind::Get(GetKey {}),
     });
     // A get always returns the value, and equivalent writes must have the same content digest.
     let return_previous = return_previous && !matches!(kind, Some(Kind::Get(_)));
-    CommandOperation { keyspace: 0, key, condition, return_previous, kind, ttl_ms }
+    CommandOperation { keyspace: 0, key, condition, return_previous, kind, ttl_ms, keep_ttl }
 }
 
 /// The inverse of [`from_batch_operation`].
 pub(super) fn to_batch_operation(operation: CommandOperation, lease_id: u64) -> BatchOperation {
-    let CommandOperation { keyspace: _, key, condition, return_previous, kind, ttl_ms } = operation;
+    let CommandOperation { keyspace: _, key, condition, return_previous, kind, ttl_ms, keep_ttl } =
+        operation;
     let action = kind.and_then(|kind| match kind {
         Kind::Put(value) => Some(Action::Put(PutAction { value })),
         Kind::Delete(_) => Some(Action::Delete(DeleteAction {})),
         Kind::Increment(delta) => Some(Action::Increment(IncrementAction { delta })),
+        Kind::Expire(_) => Some(Action::Expire(ExpireAction {})),
         Kind::Check(_) => Some(Action::Check(CheckAction {})),
         Kind::Get(_) => Some(Action::Get(GetAction {})),
         Kind::Append(_) => None,
     });
-    BatchOperation { key, condition, return_previous, action, ttl: to_ttl(ttl_ms), lease_id }
+    let ttl = to_ttl(ttl_ms);
+    BatchOperation { key, condition, return_previous, action, ttl, keep_ttl, lease_id }
 }
 
 /// Converts an operation's TTL to its form in a request.
@@ -83,17 +88,23 @@ pub(super) fn check_kind(
         Some(Kind::Put(value)) => check_value(&field("put.value"), value, rules),
         Some(Kind::Append(value)) => check_value("value", value, rules),
         Some(_) if operation.ttl_ms != 0 && !operation.writes_record() => {
-            let message = "only a put or an increment can have a TTL";
+            let message = "only a put, an increment or an expire can have a TTL";
             Err(invalid(Reason::BadRequest, &field("ttl"), message))
+        }
+        Some(_) if operation.keep_ttl && !operation.writes_record() => {
+            let message = "only a put, an increment or an expire can keep a TTL";
+            Err(invalid(Reason::BadRequest, &field("keep_ttl"), message))
         }
         Some(Kind::Check(_)) if operation.condition.is_none() => {
             let message = "a check operation requires a condition";
             Err(invalid(Reason::BadCondition, &field("condition"), message))
         }
-        Some(Kind::Delete(_) | Kind::Increment(_) | Kind::Check(_) | Kind::Get(_)) => Ok(()),
+        Some(
+            Kind::Delete(_) | Kind::Increment(_) | Kind::Expire(_) | Kind::Check(_) | Kind::Get(_),
+        ) => Ok(()),
         None => {
-            let message =
-                format!("operations[{at}] must set one of put, delete, increment, check or get");
+            let actions = "put, delete, increment, expire, check or get";
+            let message = format!("operations[{at}] must set one of {actions}");
             Err(invalid(Reason::BadRequest, &field("action"), message))
         }
     }

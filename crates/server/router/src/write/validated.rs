@@ -17,7 +17,7 @@ use quorate_proto::v1::{
     AckLevel, BatchOperation, ClusterMap, Failure, KeyspaceSettings, MapKeyspace, MapShard,
     Partitioner, Program, Reason, WriteSession,
 };
-use quorate_proto::version::{AUTH_LEVEL, IDEMPOTENCY_LEVEL, KEYSPACE_LEVEL};
+use quorate_proto::version::{AUTH_LEVEL, EXPIRE_LEVEL, IDEMPOTENCY_LEVEL, KEYSPACE_LEVEL};
 use quorate_state_machine::program::{Guards, lock_set};
 use quorate_state_machine::{ClientTag, KeyedWrite, Map, SessionId, WriteKey, command};
 use quorate_storage::{RowKey, RowKind};
@@ -196,6 +196,11 @@ impl ValidatedWrite {
             || self.program().is_some_and(Program::stores_value)
     }
 
+    fn needs_expire(&self) -> bool {
+        self.operations().iter().any(CommandOperation::needs_expire)
+            || self.program().is_some_and(Program::needs_expire)
+    }
+
     /// Whether it may use the disk reserve.
     pub(super) fn may_use_reserve(&self) -> bool {
         self.options.frees_space() || self.program().is_some_and(|it| !it.needs_space())
@@ -292,6 +297,9 @@ impl ValidatedWrite {
         }
         if self.keyed().is_some() {
             check_cluster_version("an idempotency key", IDEMPOTENCY_LEVEL, cluster_version)?;
+        }
+        if self.command.feature_level > cluster_version && self.needs_expire() {
+            check_cluster_version("expire or keep_ttl", EXPIRE_LEVEL, cluster_version)?;
         }
         match self.command.feature_level {
             ..=AUTH_LEVEL => Ok(()),

@@ -10,7 +10,7 @@ use quorate_auth::RequiredPermissions;
 use quorate_proto::duration::ttl_ms;
 use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::raft::v1::command_operation::Kind;
-use quorate_proto::raft::v1::{CommandOperation, DeleteKey};
+use quorate_proto::raft::v1::{CommandOperation, DeleteKey, ExpireKey};
 use quorate_proto::v1::{self, Failure, Reason, StoredValue, WriteSession};
 use quorate_router::Store;
 use quorate_router::context::RequestContext;
@@ -54,10 +54,11 @@ macro_rules! options {
     };
 }
 
-/// Builds the command of a request with one key.
+/// Builds the command of a request with one key. `$ttl` is its `ttl` and its `keep_ttl`.
 macro_rules! single_key_command {
     ($request:ident, $condition:expr, $kind:expr, $ttl:expr, $lease_id:expr) => {{
-        let (ttl_ms, invalid) = convert_ttl($ttl);
+        let (ttl, keep_ttl) = $ttl;
+        let (ttl_ms, invalid) = convert_ttl(ttl);
         let options =
             options!($request, WriteGuards::of([$lease_id], $request.lock, $request.fence));
         let operation = CommandOperation {
@@ -67,6 +68,7 @@ macro_rules! single_key_command {
             return_previous: $request.return_previous,
             kind: Some($kind),
             ttl_ms,
+            keep_ttl,
         };
         WriteCommand::new(WriteAction::Operations(vec![operation]), options).with_invalid(invalid)
     }};
@@ -101,7 +103,13 @@ macro_rules! single_key_response {
 
 impl WriteRequest for v1::PutRequest {
     fn into_command(self) -> WriteCommand {
-        single_key_command!(self, self.condition, Kind::Put(self.value), self.ttl, self.lease_id)
+        single_key_command!(
+            self,
+            self.condition,
+            Kind::Put(self.value),
+            (self.ttl, self.keep_ttl),
+            self.lease_id
+        )
     }
 
     single_key_response!();
@@ -109,7 +117,7 @@ impl WriteRequest for v1::PutRequest {
 
 impl WriteRequest for v1::DeleteRequest {
     fn into_command(self) -> WriteCommand {
-        single_key_command!(self, self.condition, Kind::Delete(DeleteKey {}), None, 0)
+        single_key_command!(self, self.condition, Kind::Delete(DeleteKey {}), (None, false), 0)
     }
 
     single_key_response!();
@@ -126,7 +134,7 @@ impl WriteRequest for v1::CompareAndSetRequest {
             self,
             Some(self.expect.unwrap_or_default()),
             Kind::Put(self.value),
-            self.ttl,
+            (self.ttl, self.keep_ttl),
             self.lease_id
         );
         command.with_invalid(invalid)
@@ -141,12 +149,21 @@ impl WriteRequest for v1::IncrementRequest {
             self,
             self.condition,
             Kind::Increment(self.delta),
-            self.ttl,
+            (self.ttl, self.keep_ttl),
             self.lease_id
         )
     }
 
     single_key_response!(number);
+}
+
+impl WriteRequest for v1::ExpireRequest {
+    fn into_command(self) -> WriteCommand {
+        let kind = Kind::Expire(ExpireKey {});
+        single_key_command!(self, self.condition, kind, (self.ttl, self.keep_ttl), 0)
+    }
+
+    single_key_response!();
 }
 
 impl WriteRequest for v1::BatchRequest {

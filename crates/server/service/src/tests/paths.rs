@@ -45,6 +45,7 @@ pub fn one(operation: Operation) -> Asked {
         Operation::Increment(increment) => &increment.session,
         Operation::Batch(batch) => &batch.session,
         Operation::Append(append) => &append.session,
+        Operation::Expire(expire) => &expire.session,
     };
     let subject = if session.is_some() { OutcomeScope::Attempt } else { OutcomeScope::Write };
     Asked { subject, request: Sent::Operation(operation) }
@@ -200,6 +201,7 @@ impl Way {
             Sent::Operation(Operation::Increment(by)) => call!(by, increment).map(drop),
             Sent::Operation(Operation::Batch(batch)) => call!(batch, batch).map(drop),
             Sent::Operation(Operation::Append(append)) => call!(append, append).map(drop),
+            Sent::Operation(Operation::Expire(expire)) => call!(expire, expire).map(drop),
             Sent::Cancel(cancel) => call!(cancel, cancel).map(drop),
             Sent::Scan(scan) => {
                 let first = call!(scan, scan)?.into_inner().next().await;

@@ -10,8 +10,8 @@ use quorate_proto::{
     raft::v1::{Command, command::Action},
     v1::{
         BatchOperation, BatchRequest, CancelRequest, CheckAction, CompareAndSetRequest, Condition,
-        DeleteAction, GetAction, IncrementAction, MapShard, Outcome, PutAction, PutRequest,
-        batch_operation::Action as Asked, condition::Expect,
+        DeleteAction, ExpireAction, GetAction, IncrementAction, MapShard, Outcome, PutAction,
+        PutRequest, batch_operation::Action as Asked, condition::Expect,
     },
 };
 use quorate_router::validate::RequestRules;
@@ -182,7 +182,7 @@ fn batches_are_checked() {
     let message = "the Batch has 4097 operations; the limit is 4096";
     refused(write(many), Reason::TooLarge, "operations", (4_096, ""), message);
     let no_action = BatchOperation { action: None, ..step_put("k") };
-    let message = "operations[1] must set one of put, delete, increment, check or get";
+    let message = "operations[1] must set one of put, delete, increment, expire, check or get";
     let refusal = write(vec![step_put("j"), no_action]);
     refused(refusal, Reason::BadRequest, "operations[1].action", NONE, message);
     let message = "a check operation requires a condition";
@@ -427,16 +427,32 @@ fn a_forwarded_command_is_the_request_that_arrived() {
         };
     }
     let (k, v, when) = (|| "k".into(), || "v".into(), || on(Some(Expect::Revision(4))));
-    let (return_previous, lease_id) = (true, 0);
+    let (return_previous, keep_ttl, lease_id) = (true, true, 0);
     let ttl = Some(prost_types::Duration { seconds: 2, nanos: 5_000_000 });
     check!(
         Put,
-        PutRequest { key: k(), value: v(), condition: when(), return_previous, ttl, lease_id }
+        PutRequest {
+            key: k(),
+            value: v(),
+            condition: when(),
+            return_previous,
+            ttl,
+            keep_ttl,
+            lease_id
+        }
     );
     check!(Delete, DeleteRequest { key: k(), condition: when(), return_previous });
     check!(
         Increment,
-        IncrementRequest { key: k(), delta: -2, condition: when(), return_previous, ttl, lease_id }
+        IncrementRequest {
+            key: k(),
+            delta: -2,
+            condition: when(),
+            return_previous,
+            ttl,
+            keep_ttl,
+            lease_id
+        }
     );
     check!(
         CompareAndSet,
@@ -446,15 +462,18 @@ fn a_forwarded_command_is_the_request_that_arrived() {
             expect: when(),
             return_previous,
             ttl,
+            keep_ttl,
             lease_id
         }
     );
+    check!(Expire, ExpireRequest { key: k(), condition: when(), return_previous, ttl, keep_ttl });
     check!(Batch, BatchRequest { operations: vec![step_put("a")] });
     let operations = vec![
         BatchOperation { return_previous, ..step("a", Asked::Delete(DeleteAction {})) },
         BatchOperation { condition: when(), ..step("b", Asked::Check(CheckAction {})) },
         BatchOperation { ttl, ..step("c", Asked::Increment(IncrementAction { delta: 7 })) },
         step("d", Asked::Get(GetAction {})),
+        BatchOperation { ttl, keep_ttl, ..step("e", Asked::Expire(ExpireAction {})) },
     ];
     check!(Batch, BatchRequest { operations });
 }
@@ -464,7 +483,8 @@ proptest! {
     #[test]
     fn what_is_accepted_is_never_malformed(
         keys in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..3), 0..4),
-        action in 0..6u8,
+        action in 0..7u8,
+        keep_ttl in any::<bool>(),
         ttl in prop::option::of(-1..3i64),
         condition in prop::option::of(prop::option::of(0..3u64)),
     ) {
@@ -473,6 +493,7 @@ proptest! {
             condition: condition.map(|expect| Condition { expect: expect.map(Expect::Revision) }),
             return_previous: true,
             lease_id: 0,
+            keep_ttl,
             ttl: ttl.map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
             action: match action {
                 0 => None,
@@ -480,6 +501,7 @@ proptest! {
                 2 => Some(Asked::Delete(DeleteAction {})),
                 3 => Some(Asked::Increment(IncrementAction { delta: 1 })),
                 4 => Some(Asked::Check(CheckAction {})),
+                5 => Some(Asked::Expire(ExpireAction {})),
                 _ => Some(Asked::Get(GetAction {})),
             },
         };
