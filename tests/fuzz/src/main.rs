@@ -11,8 +11,8 @@ use std::sync::LazyLock;
 mod bodies {
     use {
         quorate_archive as archive, quorate_auth as auth, quorate_cli_format::records,
-        quorate_config as config, quorate_service as service, quorate_storage as storage,
-        quorate_transport as transport,
+        quorate_config as config, quorate_gateway as gateway, quorate_service as service,
+        quorate_storage as storage, quorate_transport as transport,
     };
 
     use crate::private::{convert, peer_auth};
@@ -29,6 +29,8 @@ mod bodies {
     pub mod of_config;
     #[path = "gateway.rs"]
     pub mod of_gateway;
+    #[path = "http.rs"]
+    pub mod of_http;
     #[path = "records.rs"]
     pub mod of_records;
     #[path = "service.rs"]
@@ -67,6 +69,7 @@ static BODY: LazyLock<fn(&[u8])> = LazyLock::new(|| {
         "backup" => of_archive::backup,
         "config" => of_config::config,
         "gateway" => of_gateway::gateway,
+        "http" => of_http::http,
         "jwt" => of_auth::jwt,
         "link" => of_transport::link,
         "load_file" => of_records::load_file,

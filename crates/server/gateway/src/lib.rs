@@ -20,6 +20,8 @@ mod openapi;
 mod query;
 mod request;
 mod response;
+#[cfg(test)]
+mod tests;
 mod watch;
 
 pub use backend::{Backend, Messages};
