@@ -51,7 +51,7 @@ async fn keys_have_etags_conditions_and_limits() {
     node.get("/v1/kv/a?consistency=weak").says(400, "linearizable");
     assert_eq!(
         node.send("POST", "/v1/kv/a", "0").is(405).header("allow"),
-        "GET, HEAD, PUT, DELETE"
+        "GET, HEAD, PUT, PATCH, DELETE"
     );
     node.get("/v1/kv/a").is(404);
 

@@ -1,10 +1,10 @@
-//! GET, PUT and DELETE of one key.
+//! GET, PUT, PATCH and DELETE of one key.
 
 use bytes::Bytes;
 use quorate_proto::v1::condition::Expect;
 use quorate_proto::v1::{
-    Condition, DeleteRequest, DeleteResponse, Feature, GetRequest, Outcome, PutRequest,
-    PutResponse, Reason,
+    Condition, DeleteRequest, ExpireRequest, Feature, GetRequest, Outcome, PutRequest, PutResponse,
+    Reason,
 };
 use serde_json::json;
 use tonic::codegen::http::{Response, StatusCode};
@@ -16,6 +16,30 @@ use crate::query::Query;
 use crate::response::{json_response, set_etag, set_guarantee, whole};
 
 const ATTEMPTS_MAX: usize = 16;
+
+/// What a request does to its key.
+#[derive(Clone, PartialEq)]
+pub(crate) enum KeyWrite {
+    Put(Bytes),
+    Expire,
+    Delete,
+}
+
+/// Converts the response to another write of one key.
+macro_rules! as_put {
+    ($response:expr) => {{
+        let it = $response;
+        PutResponse {
+            applied: it.applied,
+            found: it.found,
+            revision: it.revision,
+            replayed: it.replayed,
+            receipt: it.receipt,
+            token: it.token,
+            ..Default::default()
+        }
+    }};
+}
 
 /// A request for one key.
 pub(crate) struct KeyRequest<'a> {
@@ -54,15 +78,15 @@ impl KeyRequest<'_> {
         Ok(response)
     }
 
-    /// Writes the key, or deletes it if there is no value.
+    /// Writes the key.
     ///
     /// A write can expect only one revision. If it finds another for which the conditions also
     /// hold, as with `If-Match: *`, it is repeated with that one.
-    pub async fn write(self, value: Option<Bytes>) -> Result<Response<Bytes>, HttpError> {
+    pub async fn write(self, write: KeyWrite) -> Result<Response<Bytes>, HttpError> {
         let mut expected = (!self.conditions.is_empty()).then(|| self.conditions.first_guess());
         for _ in 0..ATTEMPTS_MAX {
             let PutResponse { applied, found, revision, receipt, token, .. } =
-                self.attempt(value.clone(), expected).await?;
+                self.attempt(write.clone(), expected).await?;
             if !applied && self.conditions.hold(revision) {
                 expected = Some(revision);
                 continue;
@@ -70,11 +94,16 @@ impl KeyRequest<'_> {
             let success =
                 json_response(&json!({ "revision": revision.to_string(), "found": found }));
             let mut response = match applied {
-                true if value.is_some() && !found => with_status(success, StatusCode::CREATED),
+                true if !found && write == KeyWrite::Expire => {
+                    HttpError::not_found("the key does not exist").response()
+                }
+                true if !found && write != KeyWrite::Delete => {
+                    with_status(success, StatusCode::CREATED)
+                }
                 true => success,
                 false => HttpError::precondition(revision).response(),
             };
-            if value.is_some() || !applied {
+            if write != KeyWrite::Delete || !applied {
                 set_etag(response.headers_mut(), revision);
             }
             set_guarantee(response.headers_mut(), receipt.as_slice(), token.as_ref());
@@ -86,36 +115,48 @@ impl KeyRequest<'_> {
 
     async fn attempt(
         &self,
-        value: Option<Bytes>,
+        write: KeyWrite,
         expected: Option<u64>,
     ) -> Result<PutResponse, HttpError> {
         let (key, keyspace) = (self.key.clone(), self.query.keyspace());
         let condition = expected.map(|it| Condition { expect: Some(Expect::Revision(it)) });
-        let Some(value) = value else {
-            let request = DeleteRequest { key, keyspace, condition, ..Default::default() };
-            let DeleteResponse { applied, found, revision, receipt, token, .. } =
-                self.backend.unary(&request).await?;
-            return Ok(PutResponse {
-                applied,
-                found,
-                revision,
-                receipt,
-                token,
-                ..Default::default()
-            });
-        };
-        let ttl = self.query.duration("ttl")?;
-        let required_features = ttl.iter().map(|_| Feature::Ttl as u32).collect();
-        let request = PutRequest {
-            key,
-            value,
-            keyspace,
-            condition,
-            ttl,
-            required_features,
-            ..Default::default()
-        };
-        Ok(self.backend.unary(&request).await?)
+        let keep_ttl = self.query.flag("keep_ttl")?;
+        match write {
+            KeyWrite::Put(value) => {
+                let ttl = self.query.duration("ttl")?;
+                let features = [ttl.map(|_| Feature::Ttl), keep_ttl.then_some(Feature::Expire)];
+                let request = PutRequest {
+                    key,
+                    value,
+                    keyspace,
+                    condition,
+                    ttl,
+                    keep_ttl,
+                    required_features: features.into_iter().flatten().map(|it| it as u32).collect(),
+                    ..Default::default()
+                };
+                Ok(self.backend.unary(&request).await?)
+            }
+            KeyWrite::Expire => {
+                let ttl = match &self.query.bytes("ttl")[..] {
+                    b"" => {
+                        return Err(HttpError::invalid(
+                            "ttl",
+                            "PATCH needs ttl=DURATION or ttl=never",
+                        ));
+                    }
+                    b"never" => None,
+                    _ => self.query.duration("ttl")?,
+                };
+                let request =
+                    ExpireRequest { key, keyspace, condition, ttl, keep_ttl, ..Default::default() };
+                Ok(as_put!(self.backend.unary(&request).await?))
+            }
+            KeyWrite::Delete => {
+                let request = DeleteRequest { key, keyspace, condition, ..Default::default() };
+                Ok(as_put!(self.backend.unary(&request).await?))
+            }
+        }
     }
 }
 

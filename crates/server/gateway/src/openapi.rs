@@ -64,6 +64,7 @@ fn plain_paths() -> Value {
             ],
             "get": get,
             "put": put,
+            "patch": operation("ExpireKey", "Sets or removes a TTL.", query::PATCH, &written),
             "delete": operation("DeleteKey", "Deletes a key.", query::DELETE, &written),
         },
         "/v1/kv": { "get": operation("ListPage", "Lists keys in order.", query::LIST, &page) },

@@ -35,8 +35,11 @@ const RANGE: &[Parameter] = &[
 
 pub(crate) const RPC: Parameters = &[&[TIMEOUT]];
 pub(crate) const GET: Parameters = &[COMMON, READ];
+const KEEP_TTL: Parameter = ("keep_ttl", "true keeps the key's deadline or lease, if it has one.");
 pub(crate) const PUT: Parameters =
-    &[COMMON, &[("ttl", "Deletes the key after a time, such as 90s.")]];
+    &[COMMON, &[("ttl", "Deletes the key after a time, such as 90s."), KEEP_TTL]];
+pub(crate) const PATCH: Parameters =
+    &[COMMON, &[("ttl", "The time until the key is deleted, such as 90s, or never."), KEEP_TTL]];
 pub(crate) const DELETE: Parameters = &[COMMON];
 pub(crate) const LIST: Parameters = &[
     COMMON,

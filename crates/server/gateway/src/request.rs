@@ -14,7 +14,7 @@ use tonic::codegen::http::{HeaderMap, Response};
 use crate::backend::{Backend, first};
 use crate::conditions::Conditions;
 use crate::error::HttpError;
-use crate::keys::KeyRequest;
+use crate::keys::{KeyRequest, KeyWrite};
 use crate::query::{self, Query};
 use crate::response::{Content, JSON, whole};
 use crate::{json, list, watch};
@@ -60,8 +60,9 @@ impl<'a> ApiRequest<'a> {
             ("kv", "", "GET" | "HEAD") => (Route::List, Method::Scan, query::LIST),
             ("kv", _, "GET" | "HEAD") => (key(), Method::Get, query::GET),
             ("kv", _, "PUT") => (key(), Method::Put, query::PUT),
+            ("kv", _, "PATCH") => (key(), Method::Expire, query::PATCH),
             ("kv", _, "DELETE") => (key(), Method::Delete, query::DELETE),
-            ("kv", ..) => return Err(HttpError::wrong_method("GET, HEAD, PUT, DELETE")),
+            ("kv", ..) => return Err(HttpError::wrong_method("GET, HEAD, PUT, PATCH, DELETE")),
             ("watch", "", "GET") => (Route::Watch, Method::Watch, query::WATCH),
             ("watch", "", _) => return Err(HttpError::wrong_method("GET")),
             ("rpc", _, "POST") => (Route::Rpc, unary_method(rest)?, query::RPC),
@@ -113,6 +114,10 @@ impl<'a> ApiRequest<'a> {
                 let message = "DELETE takes no body; use parameters in the URL, and If-Match";
                 return Err(HttpError::invalid("", message));
             }
+            Route::Key(_) if method == Method::Expire && !is_blank(&body) => {
+                let message = "PATCH takes no body; it changes only the TTL, as in ?ttl=5m";
+                return Err(HttpError::invalid("", message));
+            }
             Route::Key(key) => {
                 let request = KeyRequest {
                     backend,
@@ -122,7 +127,9 @@ impl<'a> ApiRequest<'a> {
                 };
                 match method {
                     Method::Get => request.get().await?,
-                    _ => request.write((method == Method::Put).then_some(body)).await?,
+                    Method::Put => request.write(KeyWrite::Put(body)).await?,
+                    Method::Expire => request.write(KeyWrite::Expire).await?,
+                    _ => request.write(KeyWrite::Delete).await?,
                 }
             }
             Route::Rpc => {
