@@ -1,6 +1,6 @@
 //! Validated manifests.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_proto::keyspace::is_valid_name;
@@ -36,6 +36,8 @@ pub struct Manifest {
     pub strict: bool,
     /// The greatest revision at this or an earlier cut.
     pub max_revision: u64,
+    /// The same for single etcd keyspaces, by name. Older releases omit it.
+    pub etcd_revisions: BTreeMap<String, u64>,
     /// The cluster's history mark after the cut, or 0.
     pub history_mark: u64,
     /// Every keyspace that can be restored to `time`.
@@ -178,6 +180,7 @@ impl Manifest {
             time: stored.time,
             strict: stored.strict,
             max_revision: stored.max_revision,
+            etcd_revisions: stored.etcd_revisions,
             history_mark: stored.history_mark,
             keyspaces: stored.keyspaces.into_iter().map(Keyspace::from).collect(),
             omitted: omitted.collect(),

@@ -73,6 +73,11 @@ pub struct KeyspacePlan {
     pub base: Vec<ObjectRef>,
     /// The changes, to be applied in order. Skip those after the plan's time.
     pub changes: Vec<ObjectRef>,
+    /// For an etcd keyspace: like [`Plan::max_revision`], but without the other keyspaces if the
+    /// backups tell them apart.
+    pub max_revision: u64,
+    /// For an etcd keyspace: the latest cut in any chain that selects it.
+    pub latest: u64,
 }
 
 impl Archive {
@@ -340,6 +345,14 @@ impl Plan {
         for last in others.filter(|it| it.is_committed()).flat_map(|it| &it.last) {
             self.max_revision = self.max_revision.max(last.max_revision);
             self.latest = self.latest.max(last.time);
+            for plan in self.keyspaces.iter_mut().filter(|it| it.definition.etcd) {
+                let name = &plan.definition.name;
+                if selects(&last.selection, name) {
+                    let own = last.etcd_revisions.get(name).copied();
+                    plan.max_revision = plan.max_revision.max(own.unwrap_or(last.max_revision));
+                    plan.latest = plan.latest.max(last.time);
+                }
+            }
             for name in last.keyspaces.iter().map(|it| &it.definition.name) {
                 if !query.keyspaces.is_empty() || self.omitted.iter().any(|it| it.name == *name) {
                     continue;

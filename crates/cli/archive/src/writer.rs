@@ -33,6 +33,8 @@ pub struct Commit {
     pub strict: bool,
     /// The greatest revision at the cut.
     pub max_revision: u64,
+    /// The same for single etcd keyspaces, by name, if the cluster reports it.
+    pub etcd_revisions: BTreeMap<String, u64>,
     /// The cluster's history mark after the cut, or 0.
     pub history_mark: u64,
     /// Every keyspace that can be restored to `time`, including those without new rows.
@@ -313,6 +315,11 @@ impl Writer {
     fn describe(&self, commit: Commit) -> ArchiveManifest {
         let none = Manifest::default();
         let previous = self.last().unwrap_or(&none);
+        // A keyspace that has left the chain can still be restored to an earlier time.
+        let mut etcd_revisions = previous.etcd_revisions.clone();
+        etcd_revisions
+            .retain(|name, _| commit.keyspaces.iter().all(|it| it.definition.name != *name));
+        etcd_revisions.extend(commit.etcd_revisions);
         let layout = |shard| MapShard { replicas: Vec::new(), ..shard };
         let keyspaces = commit.keyspaces.into_iter().map(|it| ArchiveKeyspace {
             definition: Some(it.definition),
@@ -334,6 +341,7 @@ impl Writer {
             strict: commit.strict,
             history_mark: commit.history_mark,
             max_revision: commit.max_revision.max(previous.max_revision),
+            etcd_revisions,
             keyspaces: keyspaces.collect(),
             omitted: commit.omitted,
             objects: self.uploaded.clone(),

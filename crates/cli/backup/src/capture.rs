@@ -163,6 +163,7 @@ impl Job<'_> {
             time,
             strict,
             max_revision: cut.max_revision,
+            etcd_revisions: cut.etcd_revisions,
             history_mark,
             keyspaces,
             omitted,

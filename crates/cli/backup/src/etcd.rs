@@ -80,7 +80,7 @@ async fn run(
 
     // Lets a stop during the check take effect before anything changes.
     tokio::task::yield_now().await;
-    targets.prepare(min_revision, changed).await?;
+    targets.prepare(|_| min_revision, changed).await?;
     let version = targets.list[0].version.clone().unwrap_or_default();
     let mut importer = Importer::new(cluster, version, LeasedKeys::Omit);
     observer.begin(Some(contents.bytes));

@@ -3,7 +3,9 @@
 use std::cell::{Cell, OnceCell};
 use std::time::{Duration, Instant, SystemTime};
 
-use quorate_archive::{Archive, Omission, Plan, Query, ReaderMarker, Selection, format_time};
+use quorate_archive::{
+    Archive, KeyspacePlan, Omission, Plan, Query, ReaderMarker, Selection, format_time,
+};
 use quorate_client::api::{ImportAuthResponse, KeyspaceMode};
 
 use self::replay::Replay;
@@ -14,7 +16,9 @@ use crate::coverage::{inexact_copy, is_crdt, omission};
 use crate::error::{Error, Result};
 use crate::observer::Observer;
 use crate::standby::is_between_checkpoints;
-use crate::transfer::{Cluster, Importer, LeasedKeys, RateLimit, restore_min_revision};
+use crate::transfer::{
+    Cluster, Importer, LeasedKeys, RateLimit, etcd_restore_min_revision, restore_min_revision,
+};
 use crate::users::{self, USERS};
 
 mod limits;
@@ -142,10 +146,15 @@ async fn run(
     let mut targets =
         Targets::new(cluster, &plan.keyspaces, options.rename.as_deref(), options.ignore_placement);
     let mut adapted = targets.check(observer).await?;
-    let min_revision = restore_min_revision(plan.max_revision, plan.latest, SystemTime::now());
+    let now = SystemTime::now();
+    let min_revision = |it: &KeyspacePlan| match it.definition.etcd {
+        true => etcd_restore_min_revision(it.max_revision, it.latest, now),
+        false => restore_min_revision(plan.max_revision, plan.latest, now),
+    };
+    let highest = plan.keyspaces.iter().map(min_revision).max().unwrap_or(0);
     let new = targets.list.iter().filter(|target| target.version.is_none());
     let map = cluster.retry(|| cluster.client().map()).await?;
-    limits::check(&map, new.map(|target| target.plan), min_revision)?;
+    limits::check(&map, new.map(|target| target.plan), highest)?;
     if !options.dry_run {
         adapted = targets.prepare(min_revision, changed).await?;
     }

@@ -14,6 +14,7 @@ pub mod kept;
 
 use std::collections::BTreeSet;
 
+use quorate_proto::etcd::{revision_at_time, revisions_in};
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::{HeldReplica, SurvivingLog};
 use quorate_proto::v1::{
@@ -247,10 +248,15 @@ fn begin(map: &mut ClusterMap, mut shard: MapShard, voter: MapReplica, source: S
             keyspace.standby_epoch = keyspace.mode_epoch;
         }
     }
+    let known = log.last_index.max(revision_reached(map, &shard));
+    let revision = match keyspace.etcd {
+        true => next_etcd_revision(known, log.log_time.max(keyspace.created), now),
+        false => next_revision(known, now),
+    };
     shard.recovery = Some(MapRecovery {
         // A later leader may have replaced the entries above the commit index.
         lost_from: shard.recovery.iter().map(|it| it.lost_from).fold(log.commit + 1, u64::min),
-        revision: next_revision(log.last_index.max(revision_reached(map, &shard)), now),
+        revision,
         log_time: keyspace.recovered,
         mode: keyspace.mode,
         mode_epoch: keyspace.mode_epoch,
@@ -288,6 +294,14 @@ fn new_replica(map: &mut ClusterMap, node_id: u64) -> MapReplica {
 fn next_revision(known: u64, now: u64) -> u64 {
     let (least, greatest) = REVISION_STEPS;
     ((now >> 16) * 1_000).clamp(known.saturating_add(least), known.saturating_add(greatest))
+}
+
+/// Like [`next_revision`], on the slower scale of etcd keyspaces. `known` may be ahead of that
+/// scale, and was the highest revision at the log time `since` or later.
+fn next_etcd_revision(known: u64, since: u64, now: u64) -> u64 {
+    let ((least, greatest), micros) = (REVISION_STEPS, |time: u64| (time >> 16) * 1_000);
+    let by_rate = known.saturating_add(least + revisions_in(micros(now.saturating_sub(since))));
+    revision_at_time(micros(now)).max(by_rate).min(known.saturating_add(greatest))
 }
 
 /// Describes what the recoveries in `map` keep.
@@ -358,4 +372,21 @@ pub fn to_seal(map: &ClusterMap, reports: &NodeReports) -> Vec<u64> {
 
 fn sole_leader<'a>(reports: &'a NodeReports, shard: &MapShard) -> Option<&'a HeldReplica> {
     reports.replica(shard.id, voters(&shard.replicas).next()?).filter(|it| it.sole_member)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_etcd_keyspace_continues_above_its_lost_revisions_on_its_own_scale() {
+        let (now, (least, greatest)) = (1_800_000_000_000 << 16, REVISION_STEPS);
+        let (minute_ago, clock) = (now - (60_000 << 16), 6_431_040_000_000);
+        assert_eq!(next_etcd_revision(7, minute_ago, now), 7 + greatest);
+        assert_eq!(next_etcd_revision(clock - 2 * least, minute_ago, now), clock);
+        for ahead in [2 * clock, 1 << 50] {
+            assert_eq!(next_etcd_revision(ahead, minute_ago, now), ahead + least + 6_000_000);
+            assert_eq!(next_etcd_revision(ahead, 0, now), ahead + greatest);
+        }
+    }
 }

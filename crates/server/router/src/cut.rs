@@ -77,8 +77,8 @@ pub async fn take(
     })
 }
 
-/// Takes one cut across distinct keyspaces, no earlier than [`time::now`]. Returns its time and an
-/// upper bound on its revisions.
+/// Takes one cut across distinct keyspaces, no earlier than [`time::now`]. Returns its time and,
+/// for each shard, an upper bound on its revisions.
 ///
 /// # Errors
 /// Those of [`fresh`].
@@ -87,7 +87,7 @@ pub async fn take_across(
     context: &RequestContext,
     keyspaces: &[u32],
     strict: Option<&dyn StrictCuts>,
-) -> Result<(LogTime, u64), Failure> {
+) -> Result<(LogTime, BTreeMap<u64, u64>), Failure> {
     let cut = Cut { node_ctx, context, keyspaces, scope: CutScope::Range(&ALL_KEYS) };
     let now = time::now(node_ctx);
     let (time, shards) = match strict.filter(|_| !keyspaces.is_empty()) {
@@ -97,7 +97,7 @@ pub async fn take_across(
         }
         None => cut.fresh(now).await?,
     };
-    Ok((time, shards.values().map(|shard| shard.index).max().unwrap_or(0)))
+    Ok((time, shards.into_iter().map(|(shard, times)| (shard, times.index)).collect()))
 }
 
 /// Returns a time that includes every write to `range` that a quorum has acknowledged, and none

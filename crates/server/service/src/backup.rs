@@ -23,6 +23,7 @@ use quorate_proto::v1::{
     ImportResponse, ListMirrorsRequest, ListMirrorsResponse, RecordMirrorRequest,
     RecordMirrorResponse, SetModeRequest, SetModeResponse,
 };
+use quorate_raft::GroupId;
 use quorate_router::admin::KeyspaceSwapper;
 use quorate_router::context::{RequestContext, ResponseStream};
 use quorate_router::cut::{self, StrictCuts};
@@ -103,10 +104,24 @@ impl Backup for BackupService {
                 ids.push(keyspace::resolve(&node_ctx, &context, name, None).await?);
             }
             let strict = request.strict.then_some(&*self.strict_cuts);
-            let (time, max_revision) = cut::take_across(&node_ctx, &context, &ids, strict).await?;
-            let history = node_ctx.map()?.proto().history.clone();
-            let history_mark = node_ctx.map.history_mark();
-            Ok(CutKeyspacesResponse { time: time.0, max_revision, history, history_mark })
+            let (time, bounds) = cut::take_across(&node_ctx, &context, &ids, strict).await?;
+            let map = node_ctx.map()?;
+            let bound_of = |id: u32| {
+                // A shard that has left the map since the cut may have been of any keyspace.
+                let is_own =
+                    |shard: u64| map.shard(GroupId(shard)).is_none_or(|it| it.keyspace == id);
+                let own = bounds.iter().filter(|(shard, _)| is_own(**shard));
+                own.map(|(_, bound)| *bound).max()
+            };
+            let etcd = ids.iter().filter_map(|id| map.proto().keyspace(*id)).filter(|it| it.etcd);
+            let etcd_revisions = etcd.filter_map(|it| Some((it.name.clone(), bound_of(it.id)?)));
+            Ok(CutKeyspacesResponse {
+                time: time.0,
+                max_revision: bounds.values().copied().max().unwrap_or(0),
+                history: map.proto().history.clone(),
+                history_mark: node_ctx.map.history_mark(),
+                etcd_revisions: etcd_revisions.collect(),
+            })
         })
         .await
     }

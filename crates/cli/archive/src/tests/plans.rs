@@ -69,6 +69,24 @@ async fn the_chain_is_chosen_by_time_keyspace_and_cluster() {
 }
 
 #[tokio::test]
+async fn an_etcd_keyspace_has_its_own_greatest_revision_unless_a_backup_lacks_it() {
+    let (archive, _) = Memory::archive();
+    let mut writer = create(&archive).await.unwrap();
+    let mut k8s = keyspace(1, "k8s", true);
+    k8s.definition.etcd = true;
+    for (at, is_included, own, expected) in
+        [(10, true, Some(3), 3), (20, false, None, 3), (30, true, None, 30)]
+    {
+        let etcd_revisions = own.into_iter().map(|it| ("k8s".to_owned(), it)).collect();
+        let keyspaces = Vec::from_iter(is_included.then(|| k8s.clone()));
+        writer.commit(Commit { etcd_revisions, ..cut(at, keyspaces) }).await.unwrap();
+        let plan = archive.plan(&query(Some(10), &["k8s"])).await.unwrap();
+        let plan = &plan.keyspaces[0];
+        assert_eq!((plan.max_revision, plan.latest), (expected, second(at)));
+    }
+}
+
+#[tokio::test]
 async fn objects_are_bounded_and_keep_the_order_of_rows() {
     let (archive, _) = Memory::archive();
     let mut writer = create(&archive).await.unwrap();

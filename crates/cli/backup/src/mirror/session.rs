@@ -10,7 +10,7 @@ use std::mem;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use quorate_client::api::{KeyspaceMode, KeyspaceStatus};
+use quorate_client::api::{CutKeyspacesResponse, KeyspaceMode, KeyspaceStatus};
 use quorate_client::keyspace::STANDBY_HOLD;
 
 use crate::error::{Error, Result};
@@ -21,7 +21,7 @@ use crate::mirror::link::{Link, Phase};
 use crate::mirror::plan::{Sites, exclusion, is_restoring};
 use crate::mirror::site::{Survey, names};
 use crate::mirror::slice::Slicer;
-use crate::transfer::Error as TransferError;
+use crate::transfer::{Error as TransferError, max_revision_of};
 
 /// How often the holds move. Each move changes the cluster map.
 const HOLD_INTERVAL: Duration = Duration::from_secs(60);
@@ -97,7 +97,7 @@ impl<'a> Session<'a> {
         if mem::replace(&mut self.map_epoch, epoch) != epoch && self.follow_definitions().await? {
             return Ok(Step::Behind);
         }
-        self.raise_revisions(cut.max_revision).await?;
+        self.raise_revisions(&cut).await?;
         if let Some((index, chunk)) = chunk {
             self.links[index].add_chunk(self.mirror, chunk, cut.time);
         }
@@ -213,11 +213,11 @@ impl<'a> Session<'a> {
     }
 
     /// Keeps the standby's revisions above the source's, so that a promotion need not rebuild it.
-    async fn raise_revisions(&mut self, source_revision: u64) -> Result<()> {
+    async fn raise_revisions(&mut self, cut: &CutKeyspacesResponse) -> Result<()> {
         let standby = &self.sites.standby;
         let mut low = Vec::new();
         for link in &mut self.links {
-            link.target.checkpoint.source_revision = source_revision;
+            link.target.checkpoint.source_revision = max_revision_of(cut, &link.source);
             low.extend(link.target.needed_revision().map(|_| link));
         }
         let targets = low.iter_mut().map(|link| &mut link.target);

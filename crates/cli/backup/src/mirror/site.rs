@@ -70,8 +70,7 @@ impl Target {
 
     /// Returns a new `min_revision`, unless the current one is far enough above the source's.
     pub fn needed_revision(&self) -> Option<u64> {
-        let (current, source) = (self.keyspace.min_revision, self.checkpoint.source_revision);
-        mirror_min_revision(current, source, SystemTime::now())
+        mirror_min_revision(&self.keyspace, self.checkpoint.source_revision, SystemTime::now())
     }
 }
 
@@ -188,8 +187,13 @@ impl Site {
     ) -> Result<()> {
         let (mut request, mut low) = (enter(mode), Vec::new());
         for target in targets {
-            if let Some(revision) = target.needed_revision() {
-                request.min_revision = request.min_revision.max(revision);
+            let Some(min_revision) = target.needed_revision() else { continue };
+            if target.keyspace.etcd {
+                // It must not get the higher revisions of the others.
+                let own = SetModeRequest { min_revision, ..enter(mode) };
+                self.set_mode([&mut target.keyspace], own).await?;
+            } else {
+                request.min_revision = request.min_revision.max(min_revision);
                 low.push(&mut target.keyspace);
             }
         }

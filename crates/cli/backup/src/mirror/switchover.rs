@@ -27,6 +27,7 @@ use crate::mirror::promote::{Promotion, activate};
 use crate::mirror::session::{Session, Step};
 use crate::mirror::site::{Site, Target, demote, enter, names};
 use crate::mirror::users::Users;
+use crate::transfer::max_revision_of;
 
 /// A mirror that is starting at the same moment can fence an attempt.
 const ATTEMPTS: u32 = 3;
@@ -247,7 +248,8 @@ impl<'a> Switchover<'a> {
                 source_time: new.checkpoint.standby_time,
                 standby_time: new.checkpoint.source_time,
                 source: mirror.standby_endpoints.clone(),
-                source_revision: cut.max_revision.max(new.keyspace.min_revision),
+                source_revision: max_revision_of(&cut, &new.keyspace)
+                    .max(new.keyspace.min_revision),
                 switchover_time: sources.now,
                 has_leased_keys: true,
                 has_leases: true,

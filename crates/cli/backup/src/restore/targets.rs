@@ -1,6 +1,7 @@
 //! Checks the keyspaces that a restore fills, and takes them through their modes.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
 use quorate_archive::{KeyspacePlan, Selection};
 use quorate_client::api::{
@@ -90,7 +91,7 @@ impl<'a> Targets<'a> {
     /// Makes all keyspaces ready for imports, and returns how they were adapted.
     pub async fn prepare(
         &mut self,
-        min_revision: u64,
+        min_revision: impl Fn(&KeyspacePlan) -> u64,
         changed: &Cell<bool>,
     ) -> Result<Vec<String>> {
         // The cluster checks again that they are empty. This also fences an earlier restore.
@@ -123,7 +124,10 @@ impl<'a> Targets<'a> {
         // The shards are rebuilt while they are empty. CRDT keyspaces have no revisions, but their
         // next importer needs a new epoch too.
         let crdt = |target: &Target<'_>| is_crdt(&target.plan.definition);
-        self.set_mode(KeyspaceMode::Restoring, min_revision, |it| !crdt(it)).await?;
+        for revision in BTreeSet::from_iter(self.list.iter().map(|it| min_revision(it.plan))) {
+            let chosen = |it: &Target<'_>| !crdt(it) && min_revision(it.plan) == revision;
+            self.set_mode(KeyspaceMode::Restoring, revision, chosen).await?;
+        }
         self.set_mode(KeyspaceMode::Restoring, 0, |it| crdt(it) && it.unfinished).await?;
         Ok(adapted)
     }
