@@ -13,6 +13,7 @@ mod large;
 mod mirror;
 mod patroni;
 mod retries;
+mod revisions;
 mod scale;
 mod snapshots;
 mod users;

@@ -133,6 +133,13 @@ impl MapKeyspace {
         self.settings.as_ref().unwrap_or(&DEFAULT_SETTINGS)
     }
 
+    /// Returns whether its revisions count its changes, instead of being log indexes. That holds
+    /// for the etcd keyspaces that were created at cluster version 7 or later.
+    #[must_use]
+    pub fn counts_revisions(&self) -> bool {
+        self.etcd && self.created != 0
+    }
+
     /// Returns whether the keyspace is being dropped.
     #[must_use]
     pub fn is_dropping(&self) -> bool {

@@ -85,6 +85,9 @@ pub const PERIOD_LEVEL: u32 = 7;
 /// The feature level that introduces idempotency keys.
 pub const IDEMPOTENCY_LEVEL: u32 = 7;
 
+/// The feature level from which a new etcd keyspace numbers its revisions without gaps.
+pub const COUNTER_LEVEL: u32 = 7;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

@@ -1,7 +1,7 @@
 //! Sends the same random requests to etcd and to Quorate, and compares responses and events.
 //!
-//! Requests are generated with etcd's revisions. The generator avoids, and the comparison removes,
-//! only differences that docs/etcd.md lists.
+//! Revisions must be equal too. The generator avoids, and the comparison removes, only differences
+//! that docs/etcd.md lists.
 
 mod generator;
 mod messages;
@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 
 use super::{RealEtcd, Watch, bytes, connect, leader, revision, start};
 use generator::Generator;
-use messages::{Request, Revisions};
+use messages::Request;
 
 /// The number of nodes in each concurrent run.
 const RUNS: [u64; 4] = [1, 1, 1, 3];
@@ -45,11 +45,12 @@ type Both<T> = [T; 2];
 
 struct Run {
     nodes: Both<Channel>,
-    /// Watchers of all keys, whose events pair the revisions.
+    /// Watchers of all keys.
     all: Both<Watch>,
     /// Random watchers whose events are not compared yet.
     watchers: Vec<(WatchCreateRequest, Both<Watch>)>,
-    revisions: Revisions,
+    /// The current revision.
+    last: i64,
     compacted: i64,
     errors: BTreeSet<String>,
     events: usize,
@@ -61,25 +62,22 @@ impl Run {
         let all = WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
         let (theirs, _) = Watch::open(&nodes[0], all.clone()).await;
         let (ours, created) = Watch::open(&nodes[1], all).await;
-        let (all, revisions) = ([theirs, ours], Revisions::new(revision(created.header)));
+        assert_eq!(revision(created.header), 1);
         let (watchers, errors) = Default::default();
-        Run { nodes, all, watchers, revisions, compacted: 0, errors, events: 0 }
+        Run { nodes, all: [theirs, ours], watchers, last: 1, compacted: 0, errors, events: 0 }
     }
 
     async fn compare(&mut self, request: &Request) {
-        let translated = self.revisions.request(request);
         let (theirs, ours) =
-            tokio::join!(request.send(&self.nodes[0]), translated.send(&self.nodes[1]));
-        if theirs.as_ref().is_ok_and(|it| it.revision() > self.revisions.last()) {
+            tokio::join!(request.send(&self.nodes[0]), request.send(&self.nodes[1]));
+        if theirs.as_ref().is_ok_and(|it| it.revision() > self.last) {
             assert!(ours.is_ok(), "{request:?}\n{theirs:?}\n{ours:?}");
             let theirs = self.all[0].next().await.events;
-            let mut ours = self.all[1].next().await.events;
-            self.revisions.push(ours[0].kv.as_ref().expect("a key").mod_revision);
-            ours.iter_mut().for_each(|event| self.revisions.event(event));
+            let ours = self.all[1].next().await.events;
+            self.last += 1;
             assert_eq!(theirs, ours, "{request:?}");
             self.events += ours.len();
         }
-        let ours = ours.map(|response| self.revisions.response(response));
         let [theirs, ours] = [theirs, ours].map(|result| {
             let error = |it: tonic::Status| (it.code(), it.message().to_owned());
             result.map(|response| response.normalize(request)).map_err(error)
@@ -92,24 +90,16 @@ impl Run {
         }
     }
 
-    fn assert_same(&self, request: &WatchCreateRequest, [theirs, ours]: Both<WatchResponse>) {
-        let compact_revision = self.revisions.exact(ours.compact_revision);
-        let ours = WatchResponse { header: None, compact_revision, ..ours };
-        assert_eq!(WatchResponse { header: None, ..theirs }, ours, "{request:?}");
-    }
-
     async fn watch(&mut self, request: WatchCreateRequest) {
-        let start_revision = self.revisions.start(request.start_revision);
-        let translated = WatchCreateRequest { start_revision, ..request.clone() };
         let (mut theirs, first) = Watch::open(&self.nodes[0], request.clone()).await;
-        let (mut ours, second) = Watch::open(&self.nodes[1], translated).await;
+        let (mut ours, second) = Watch::open(&self.nodes[1], request.clone()).await;
         let is_refused = first.canceled;
-        self.assert_same(&request, [first, second]);
+        assert_same(&request, [first, second]);
         if is_refused {
             return;
         }
         if (1..self.compacted).contains(&request.start_revision) {
-            self.assert_same(&request, [theirs.next().await, ours.next().await]);
+            assert_same(&request, [theirs.next().await, ours.next().await]);
         } else {
             self.watchers.push((request, [theirs, ours]));
         }
@@ -125,10 +115,9 @@ impl Run {
             let delete = DeleteRangeRequest { key, ..Default::default() };
             self.compare(&Request::Kv(Operation::RequestDeleteRange(delete))).await;
             let omits_delete = request.filters.contains(&(FilterType::Nodelete as i32));
-            let last = self.revisions.last() - i64::from(omits_delete);
+            let last = self.last - i64::from(omits_delete);
             let theirs = events_until(&mut watches[0], last).await;
-            let mut ours = events_until(&mut watches[1], self.revisions.start(last)).await;
-            ours.iter_mut().for_each(|event| self.revisions.event(event));
+            let ours = events_until(&mut watches[1], last).await;
             // At the compaction revision, etcd has lost the deletions and the previous values.
             let [theirs, ours] = [theirs, ours].map(|mut events| {
                 events.retain(|event| revision_of(event) > self.compacted);
@@ -138,9 +127,14 @@ impl Run {
             self.events += ours.len();
             let cancel = WatchCancelRequest { watch_id: request.watch_id };
             watches.iter_mut().for_each(|it| it.send(RequestUnion::CancelRequest(cancel)));
-            self.assert_same(&request, [watches[0].next().await, watches[1].next().await]);
+            assert_same(&request, [watches[0].next().await, watches[1].next().await]);
         }
     }
+}
+
+fn assert_same(request: &WatchCreateRequest, responses: Both<WatchResponse>) {
+    let [theirs, ours] = responses.map(|response| WatchResponse { header: None, ..response });
+    assert_eq!(theirs, ours, "{request:?}");
 }
 
 fn revision_of(event: &Event) -> i64 {
@@ -162,7 +156,7 @@ async fn run(nodes: u64, seed: u64) -> usize {
     let mut run = Run::new([etcd.connect(), connect(&cluster, follower)]).await;
     let mut generator = Generator::new(seed);
     for _ in 0..REQUESTS_PER_RUN {
-        (generator.last, generator.compacted) = (run.revisions.last(), run.compacted);
+        (generator.last, generator.compacted) = (run.last, run.compacted);
         if let Some(watcher) = generator.watcher() {
             run.watch(watcher).await;
         }

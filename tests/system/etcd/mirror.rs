@@ -10,6 +10,7 @@ use quorate_proto::etcdserverpb::{
 };
 use quorate_tests::{WatchedProcess, binaries};
 
+use super::revisions::FIFTEEN_DIGITS;
 use super::{KEYSPACE, Watch, bytes, connect, get, prepare, put, revision, start, wait_serving};
 use crate::cluster::membership::kvctl;
 
@@ -49,7 +50,8 @@ async fn a_switchover_keeps_the_keys_and_invalidates_old_revisions() {
     assert_eq!(attributes, expected);
     let rows: Vec<_> = found.iter().map(|kv| (kv.key.clone(), kv.value.clone())).collect();
     assert_eq!(rows, [(bytes("copied"), bytes("before")), (bytes("followed"), bytes("after"))]);
-    assert!(revision(new.put(put("new", "")).await.unwrap().into_inner().header) > last);
+    let next = revision(new.put(put("new", "")).await.unwrap().into_inner().header);
+    assert!((last + 1..FIFTEEN_DIGITS).contains(&next), "{next}");
 
     let resumed =
         WatchCreateRequest { key: bytes("followed"), start_revision: last, ..Default::default() };

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::path::PathBuf;
 
 use quorate_archive::KeyspacePlan;
-use quorate_client::api::{KeyspaceMode, MapKeyspace, ReadLevel};
+use quorate_client::api::{CutKeyspacesRequest, KeyspaceMode, MapKeyspace, ReadLevel};
 use quorate_placement::keyspaces::revision_floor;
 use quorate_proto::limits::{KEY_BYTES_MAX, MIN_REVISION_MAX, VALUE_BYTES_CEILING};
 use quorate_proto::version::IMPORT_ATTRIBUTES_LEVEL;
@@ -121,6 +121,12 @@ async fn examine(cluster: &Cluster, name: &str) -> Result<(MapKeyspace, u64)> {
         KeyspaceMode::Standby | KeyspaceMode::Promoting => "is a standby",
         _ if has_keys(cluster, existing).await? => "is not empty",
         _ => {
+            // A cut needs the permission `backup`. Without it, the log index is an upper bound.
+            let keyspaces = vec![name.to_owned()];
+            let request = CutKeyspacesRequest { keyspaces, ..Default::default() };
+            if let Ok(cut) = cluster.client().cut_keyspaces(request).await {
+                return Ok((existing.clone(), cut.max_revision));
+            }
             let any =
                 cluster.client().keyspace(name).get("any").level(ReadLevel::Linearizable).await?;
             return Ok((existing.clone(), any.receipt.unwrap_or_default().index));

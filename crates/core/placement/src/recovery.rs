@@ -300,7 +300,7 @@ fn next_revision(known: u64, now: u64) -> u64 {
 /// scale, and was the highest revision at the log time `since` or later.
 fn next_etcd_revision(known: u64, since: u64, now: u64) -> u64 {
     let ((least, greatest), micros) = (REVISION_STEPS, |time: u64| (time >> 16) * 1_000);
-    let by_rate = known.saturating_add(least + revisions_in(micros(now.saturating_sub(since))));
+    let by_rate = known.saturating_add(revisions_in(least + micros(now.saturating_sub(since))));
     revision_at_time(micros(now)).max(by_rate).min(known.saturating_add(greatest))
 }
 
@@ -385,7 +385,7 @@ mod tests {
         assert_eq!(next_etcd_revision(7, minute_ago, now), 7 + greatest);
         assert_eq!(next_etcd_revision(clock - 2 * least, minute_ago, now), clock);
         for ahead in [2 * clock, 1 << 50] {
-            assert_eq!(next_etcd_revision(ahead, minute_ago, now), ahead + least + 6_000_000);
+            assert_eq!(next_etcd_revision(ahead, minute_ago, now), ahead + least / 10 + 6_000_000);
             assert_eq!(next_etcd_revision(ahead, 0, now), ahead + greatest);
         }
     }

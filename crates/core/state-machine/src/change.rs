@@ -14,6 +14,23 @@ use crate::record::{Record, StoredRecord};
 use crate::rows::RowTransaction;
 use crate::value::RowValue;
 
+/// The position and the times of the entry being applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EntryPosition {
+    /// The log index.
+    pub index: u64,
+    /// The revision of the written keys: the index, unless the shard counts its revisions.
+    pub revision: u64,
+    /// The term of the entry.
+    pub term: u64,
+    /// The log time.
+    pub log_time: LogTime,
+    /// The proposer's clock in Unix milliseconds, which sets and fires deadlines; 0 means none.
+    pub clock_ms: u64,
+    /// The command's feature level. It selects the rules, so that all versions agree on the result.
+    pub level: u32,
+}
+
 /// A change to one key.
 pub(crate) struct Change<'a> {
     pub key: &'a RowKey,
@@ -22,10 +39,8 @@ pub(crate) struct Change<'a> {
     /// The new value; `None` deletes the key.
     pub value: Option<Bytes>,
     pub lifetime: Lifetime,
-    /// The index of the entry being applied.
-    pub revision: u64,
-    /// The feature level of its command.
-    pub level: u32,
+    /// The entry being applied.
+    pub entry: EntryPosition,
     /// The entry's log time, or the commit time of the transaction that it resolves.
     pub commit_time: LogTime,
     pub cause: ChangeCause,
@@ -147,8 +162,8 @@ fn replace(
     rows: &mut impl RowTransaction,
     derived: &mut Derived,
 ) -> Result<u64, ApplyError> {
-    let Change { key, current, value, lifetime, revision, level, commit_time, cause, position } =
-        change;
+    let Change { key, current, value, lifetime, entry, commit_time, cause, position } = change;
+    let EntryPosition { index, revision, level, .. } = entry;
     let counted = current.filter(|_| derived.history.revisions.is_some());
     let record = value.map(|value| Record {
         create_revision: current.map_or(revision, |record| record.create_revision),
@@ -162,7 +177,7 @@ fn replace(
     });
     let store = |value| match kept {
         Some(kept) => Ok(kept),
-        None => RowValue::store(value, key, (level, revision), rows),
+        None => RowValue::store(value, key, (level, index), rows),
     };
     let record = record.map(|record| adjust(record).try_map(store)).transpose()?;
     let record = record.as_ref();
@@ -172,6 +187,11 @@ fn replace(
         (None, None) => return Ok(0),
     }
     reindex(key, Lifetime::of(current), Lifetime::of(record), rows, derived)?;
+    // A restore records nothing. Its deletions, and the keys that keep their revisions, use none,
+    // so that the next write follows an imported snapshot of etcd.
+    if derived.history.recording || record.is_some_and(|it| it.revision == revision) {
+        derived.history.count(revision, commit_time, rows)?;
+    }
     if derived.history.records(commit_time) {
         let row = ChangeRow { cause, revision, position, record, previous: current };
         derived.history.append(key, commit_time, &row, rows)?;

@@ -19,9 +19,9 @@ use quorate_proto::v1::{
     ClusterMap, Condition, ImportRow, MapChange, Program, condition::Expect, map_change::Change,
 };
 use quorate_proto::version::{
-    AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, GAP_LEVEL, IDEMPOTENCY_LEVEL, KEYSPACE_LEVEL,
-    LEASE_TIMER_LEVEL, MARK_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL,
-    feature_level,
+    AUTH_LEVEL, COUNTER_LEVEL, CRDT_LEVEL, ETCD_LEVEL, GAP_LEVEL, IDEMPOTENCY_LEVEL,
+    KEYSPACE_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL,
+    VALUES_LEVEL, feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -135,6 +135,9 @@ pub fn tick(tick: Tick, clock_ms: u64) -> Command {
 }
 
 pub(crate) fn level_of_tick(tick: &Tick) -> u32 {
+    if tick.settings.as_ref().is_some_and(|settings| settings.first_revision != 0) {
+        return COUNTER_LEVEL;
+    }
     if tick.trim.as_ref().is_some_and(|trim| trim.keep_after != 0) {
         return GAP_LEVEL;
     }

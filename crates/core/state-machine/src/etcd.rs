@@ -1,8 +1,8 @@
 //! The requests of the etcd API, evaluated on the rows of an etcd keyspace.
 //!
 //! Such a keyspace has one shard and no exclusive intents. Its changes therefore have the same
-//! order by time and by log index, and the index serves as etcd's revision. Keys, change rows and
-//! leases are those of the native API. All reads may block on the disk.
+//! order by time and by revision. Keys, revisions, change rows and leases are those of the native
+//! API. All reads may block on the disk.
 //!
 //! | Module | Responsibility |
 //! |---|---|

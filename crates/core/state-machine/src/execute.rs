@@ -15,7 +15,7 @@ use quorate_proto::{
 use quorate_storage::{RowKey, RowKind};
 
 use super::{
-    change::{Change, Derived, Lifetime, change, change_lifetime},
+    change::{Change, Derived, EntryPosition, Lifetime, change, change_lifetime},
     error::ApplyError,
     log_time::LogTime,
     operation::{
@@ -27,21 +27,6 @@ use super::{
     rows::RowTransaction,
     value::RowValue,
 };
-
-/// The position and the times of the entry being applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EntryPosition {
-    /// The log index, which becomes the revision of the written keys.
-    pub index: u64,
-    /// The term of the entry.
-    pub term: u64,
-    /// The log time.
-    pub log_time: LogTime,
-    /// The proposer's clock in Unix milliseconds, which sets and fires deadlines; 0 means none.
-    pub clock_ms: u64,
-    /// The command's feature level. It selects the rules, so that all versions agree on the result.
-    pub level: u32,
-}
 
 /// Returns whether any operation sets a TTL.
 pub(crate) fn has_ttl(write: &Write) -> bool {
@@ -143,7 +128,7 @@ pub(crate) fn execute(
     Ok(Ok(WriteResult {
         applied,
         replayed: false,
-        index: entry.index,
+        index: derived.history.revision_at(entry.index),
         log_time: entry.log_time,
         results,
     }))
@@ -252,7 +237,7 @@ impl<'a> PendingOperation<'a> {
         rows: &mut impl RowTransaction,
         derived: &mut Derived,
     ) -> Result<(), ApplyError> {
-        let EntryPosition { index: revision, log_time, level, .. } = entry;
+        let EntryPosition { revision, log_time, .. } = entry;
         let (key, current) = (&self.row_key, self.current.as_ref());
         let keeps_value = matches!(self.mutation, Mutation::Expire(_));
         let (value, lifetime) = match self.mutation {
@@ -269,17 +254,8 @@ impl<'a> PendingOperation<'a> {
         let whole = if needs_value { read(key, rows)? } else { None };
         let current = whole.as_ref().or(current);
         let (commit_time, cause) = (log_time, ChangeCause::Write);
-        let written = Change {
-            key,
-            current,
-            value,
-            lifetime,
-            revision,
-            level,
-            commit_time,
-            cause,
-            position: 0,
-        };
+        let written =
+            Change { key, current, value, lifetime, entry, commit_time, cause, position: 0 };
         result.create_revision = match keeps_value {
             true => change_lifetime(written, rows, derived)?,
             false => change(written, rows, derived)?,

@@ -4,6 +4,7 @@
 //! key are linked from newest to oldest, starting at its record or else at its deletion marker.
 
 mod changes;
+mod counter;
 mod past;
 pub(crate) mod row;
 mod state;
@@ -11,6 +12,7 @@ mod write;
 
 pub(crate) use changes::changes_in;
 pub use changes::{ChangePage, ChangePosition, read_changes};
+pub use counter::RevisionCounter;
 pub use past::{PastRows, PastScan};
 pub use row::ChangeEvent;
 pub use state::{HistoryError, HistoryState, RevisionBounds};

@@ -96,7 +96,7 @@ pub use ownership::Ownership;
 pub use quorate_crdt::check_import as check_crdt_import;
 pub use quorate_proto::v1::KeyspaceMode;
 pub use record::{Record, StoredRecord};
-pub use recovery::amend_recovered;
+pub use recovery::{amend_recovered, raise_revision};
 pub use response::{
     CommandResponse, EtcdResponse, Rejection, SessionLimitExceeded, TxnResponse, WriteResult,
 };

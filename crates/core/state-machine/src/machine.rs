@@ -13,10 +13,10 @@ use quorate_storage::{RowKey, RowKind, ShardStore, StorageError};
 
 use super::{
     cached_response::CachedOutcome,
-    change::Derived,
+    change::{Derived, EntryPosition},
     command::{self, PrincipalTag},
     error::{ApplyError, DecodeError},
-    execute::{self, EntryPosition},
+    execute,
     leases::LeaseHints,
     log_time::LogTime,
     map_state::MapState,
@@ -214,7 +214,11 @@ impl StateMachine {
             EntryKind::Command => {
                 let command = command::decode(index, entry.payload.clone())?;
                 let (clock_ms, level) = (command.clock_ms, command.feature_level);
-                let position = EntryPosition { index, term, log_time, clock_ms, level };
+                let revision = match &self.group {
+                    GroupState::Shard { state, .. } => state.derived.history.next_revision(index),
+                    GroupState::Meta(_) => index,
+                };
+                let position = EntryPosition { index, revision, term, log_time, clock_ms, level };
                 if let Some(Action::Seal(_)) = command.action
                     && let GroupState::Shard { ownership, state } = &mut self.group
                     && ownership.shard == command.shard

@@ -40,9 +40,9 @@ const REFERENCE_BYTES: usize = 4 + 8 + 16;
 /// A key's current value and its revisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record<V = Bytes> {
-    /// The Raft index at which the key was created, or created again after a delete; never 0.
+    /// The revision at which the key was created, or created again after a delete; never 0.
     pub create_revision: u64,
-    /// The Raft index of the last write; never below `create_revision`.
+    /// The revision of the last write; never below `create_revision`.
     pub revision: u64,
     /// The log time of the last write: Unix milliseconds << 16 | logical.
     pub log_time: u64,
@@ -53,7 +53,7 @@ pub struct Record<V = Bytes> {
     pub lease: Option<u64>,
     /// The number of writes since the key was created. Only etcd keyspaces count them.
     pub overwrites: u64,
-    /// The Raft index of the last write that attached the existing key to another lease.
+    /// The revision of the last write that attached the existing key to another lease.
     pub takeover: Option<u64>,
     /// The value.
     pub value: V,

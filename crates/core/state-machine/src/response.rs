@@ -71,7 +71,8 @@ pub struct WriteResult {
     pub applied: bool,
     /// Whether this is the cached response to an earlier attempt.
     pub replayed: bool,
-    /// The index of the write's log entry, which is the revision of every key it wrote.
+    /// The revision of every key that it wrote. That is the index of its log entry or, in a shard
+    /// that counts revisions, the counter after the entry.
     pub index: u64,
     /// The log time of that entry.
     pub log_time: LogTime,
@@ -87,7 +88,7 @@ pub struct TxnResponse {
     /// Whether this is the cached response to an earlier attempt. A Decide then changed nothing,
     /// and its own attempt must be aborted.
     pub replayed: bool,
-    /// The index of the Txn or Decide entry.
+    /// As [`WriteResult::index`], for the Txn or Decide entry.
     pub index: u64,
     /// The commit time.
     pub log_time: LogTime,

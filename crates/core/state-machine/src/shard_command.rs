@@ -17,10 +17,11 @@ use quorate_proto::v1::KeyspaceMode;
 use quorate_proto::version::IDEMPOTENCY_LEVEL;
 
 use crate::cached_response::{CachedOutcome, Fingerprint};
+use crate::change::EntryPosition;
 use crate::command::{DIGEST_LEVEL, PrincipalTag};
 use crate::conflict;
 use crate::error::ApplyError;
-use crate::execute::{self, EntryPosition};
+use crate::execute;
 use crate::idempotency::{self, KeyedWrite};
 use crate::ownership::Ownership;
 use crate::response::{CommandResponse, Rejection};

@@ -20,6 +20,7 @@ mod modes;
 mod random_history;
 mod random_logs;
 mod reshard;
+mod revisions;
 mod seal;
 mod sessions;
 mod storage;

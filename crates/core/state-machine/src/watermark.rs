@@ -39,6 +39,12 @@ pub struct Watermark {
 }
 
 impl Watermark {
+    /// Returns the shard's revision after the entry.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.history.revision_at(self.index)
+    }
+
     /// Returns the time up to which `start..end` is final: every later change to this shard's part
     /// of the range has a greater commit time.
     #[must_use]

@@ -43,6 +43,8 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
         // Only a recovery needs the members, and reading them copies them.
         let listed = map.as_ref().and_then(|map| map.shard(shard.group));
         let takes_over = now.is_leader && listed.is_some_and(|it| it.is_recovering());
+        let watermark = shard.watermark();
+        let counter = watermark.history.counter.filter(|_| watermark.sealed);
         HeldReplica {
             shard: shard.group.0,
             replica_id: shard.replica.id.0,
@@ -52,13 +54,14 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             other_bytes: state.counts.other_bytes,
             history_bytes: Some(state.counts.history_bytes),
             garbage_bytes: Some(shard.reader.garbage_bytes()),
-            recording: shard.watermark().history.recording,
-            mode_epoch: shard.watermark().mode.epoch,
+            recording: watermark.history.recording,
+            mode_epoch: watermark.mode.epoch,
             received_bytes: shard.stats.received_bytes.load(Ordering::Relaxed),
             damaged: shard.is_damaged(),
             sole_member: takes_over && shard.members().replicas().eq([shard.replica]),
             digests: digests.collect(),
             sealed_at: shard.seal().map_or(0, |seal| seal.at.index.0),
+            sealed_revision: counter.map_or(0, |counter| counter.last),
             copied_bytes: shard.stats.copied_bytes.load(Ordering::Relaxed),
             copied_for: shard.stats.copied_for.load(Ordering::Relaxed),
             reads: shard.stats.reads.load(Ordering::Relaxed),

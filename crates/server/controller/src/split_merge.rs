@@ -14,7 +14,9 @@ use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapRecovery, MapReplica, MapResharding, MapShard};
 use quorate_raft::{GroupId, Index, LogId, NodeId, Replica, ReplicaId, Term};
 use quorate_router::node_context::NodeContext;
-use quorate_state_machine::{ApplyError, Seal, amend_recovered, inherited_rows, row_destination};
+use quorate_state_machine::{
+    ApplyError, Seal, amend_recovered, inherited_rows, raise_revision, row_destination,
+};
 use quorate_storage::{
     Database, DiskLevel, OrphanTree, ReshardCopy, RowKey, ShardInit, ShardStore, StorageError,
 };
@@ -240,6 +242,7 @@ impl ChildBuilder {
             log_time = log_time.max(recovery.log_time);
             amend_recovered(&mut inherited, recovery)?;
         }
+        raise_revision(&mut inherited, start.min_index.0)?;
         self.start_children(copy.finish((at, log_time), &inherited, budget)?, &inherited);
         Ok(())
     }

@@ -225,5 +225,9 @@ pub(crate) async fn compact(
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Failure> {
     let revision = u64::try_from(request.revision).map_err(|_| EtcdError::Compacted)?;
-    Ok(CompactionResponse { header: call.write(Action::Compact(revision)).await?.header })
+    let header = call.write(Action::Compact(revision)).await?.header;
+    // A compaction has no revision for later serializable reads to wait for, so this waits for the
+    // local replica instead. If that fails, they may be stale.
+    let _ = call.state(false).await;
+    Ok(CompactionResponse { header })
 }

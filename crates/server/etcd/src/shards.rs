@@ -27,7 +27,7 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Reason};
 use quorate_proto::version::VALUES_LEVEL;
-use quorate_raft::{GroupId, Index, NodeId};
+use quorate_raft::{GroupId, NodeId};
 use quorate_router::admission::RequestTarget;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forwarded, LostResponse};
@@ -43,7 +43,7 @@ use forward::{Batcher, PeerRead, PeerUrls};
 pub(crate) use hold::HistoryHold;
 use leader::Leader;
 pub(crate) use replica::{FRAME_BYTES, single_range};
-use replica::{Replicas, Served};
+use replica::{Replicas, Served, wait_for_revision};
 
 /// How long a serializable read waits for its replica to apply what its node has acknowledged.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(250);
@@ -144,11 +144,11 @@ impl EtcdShards {
     /// Waits briefly for the local replica, if there is one, to reach a revision.
     pub(crate) async fn catch_up(node_ctx: &NodeContext, keyspace: u32, revision: u64) {
         if let Some(shard) = Self::local(node_ctx, keyspace)
-            && shard.applied_index.applied() < Index(revision)
+            && shard.watermark().revision() < revision
             && !detour::is_impaired(node_ctx, &shard, shard.leadership())
         {
             // A stale result is allowed.
-            let _ = timeout(CATCH_UP_TIMEOUT, shard.applied_index.wait(Index(revision))).await;
+            let _ = timeout(CATCH_UP_TIMEOUT, wait_for_revision(&shard, revision)).await;
         }
     }
 

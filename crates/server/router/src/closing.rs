@@ -121,7 +121,7 @@ pub(crate) fn times(watermark: &Watermark, request: &CloseTimeRequest) -> CloseT
         Some(TxnRange { start, end }) => watermark.resolved_time(start, end),
         None => watermark.log_time,
     };
-    let index = watermark.index;
+    let index = watermark.revision();
     CloseTimeResponse { log_time: watermark.log_time.0, resolved_time: resolved.0, index }
 }
 

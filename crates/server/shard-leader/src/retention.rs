@@ -107,6 +107,12 @@ fn next_step(led: &LedShard, disks: &DiskLimits, trusts_map: bool) -> Option<Ste
         has_predecessor: map.cluster_version() >= SUCCESSION_LEVEL
             && keyspace.min_revision > 0
             && map.proto().shards_in(keyspace.id).iter().all(MapShard::is_creating),
+        first_revision: match map.shard(led.shard.group).filter(|it| it.is_creating()) {
+            _ if !keyspace.counts_revisions() => 0,
+            Some(new) => new.min_revision.max(1),
+            // A shard that was recovered empty may have served, with log indexes as revisions.
+            None => u64::MAX,
+        },
     });
     let recording = recording.filter(|it| trusts_map || it.recording || !history.recording);
     let mode = (watermark.mode.epoch < keyspace.mode_epoch)
@@ -146,6 +152,11 @@ fn next_step(led: &LedShard, disks: &DiskLimits, trusts_map: bool) -> Option<Ste
     }
     if let Some(room) = room.hard.filter(is_exceeded) {
         limits.shrink_to(room);
+    }
+    if let Some(counter) = history.counter {
+        // etcd's clients watch from the current revision, however old its changes are.
+        let before = LogTime(counter.time.0.saturating_sub(1));
+        limits.held_after = Some(limits.held_after.map_or(before, |held| held.min(before)));
     }
     // No change is old by this node's clock alone.
     let now_ms = led.clocks().map_or(0, |clocks| clocks.fire_ms);

@@ -1,14 +1,13 @@
-//! Requests and responses, and their translation between the revisions of the two stores.
+//! Requests, and responses in a form that can be compared.
 
-use quorate_proto::etcdserverpb::compare::TargetUnion;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::range_request::SortTarget;
 use quorate_proto::etcdserverpb::request_op::Request as Operation;
 use quorate_proto::etcdserverpb::response_op::Response as Outcome;
 use quorate_proto::etcdserverpb::{
-    CompactionRequest, Event, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeResponse, ResponseHeader,
+    CompactionRequest, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeResponse, ResponseHeader,
 };
 use tonic::Status;
 use tonic::transport::Channel;
@@ -150,107 +149,4 @@ fn remove_ties(found: &mut RangeResponse, target: SortTarget) {
     let mut all = std::mem::replace(&mut found.kvs, fields);
     all.sort_by(|a, b| a.key.cmp(&b.key));
     found.kvs.extend(all.into_iter().filter(|_| !found.more));
-}
-
-/// Quorate's revision for each of etcd's, which begin at 1.
-pub struct Revisions(Vec<i64>);
-
-impl Revisions {
-    pub fn new(first: i64) -> Revisions {
-        Revisions(vec![0, first])
-    }
-
-    /// etcd's current revision.
-    pub fn last(&self) -> i64 {
-        self.0.len() as i64 - 1
-    }
-
-    pub fn push(&mut self, ours: i64) {
-        assert!(Some(&ours) > self.0.last(), "revisions increase");
-        self.0.push(ours);
-    }
-
-    fn ours(&self, theirs: &mut i64) {
-        *theirs = self.0.get(*theirs as usize).copied().unwrap_or(*theirs);
-    }
-
-    /// Translates the start of a watcher, which may be the next revision.
-    pub fn start(&self, theirs: i64) -> i64 {
-        self.0.get(theirs as usize).copied().unwrap_or_else(|| self.0[self.0.len() - 1] + 1)
-    }
-
-    /// Translates the revision of a change to etcd's.
-    pub fn exact(&self, ours: i64) -> i64 {
-        self.0.binary_search(&ours).unwrap_or_else(|_| panic!("nothing changed at {ours}")) as i64
-    }
-
-    /// Translates the revision of a state to etcd's.
-    fn floor(&self, ours: i64) -> i64 {
-        self.0.partition_point(|it| *it <= ours) as i64 - 1
-    }
-
-    pub fn request(&self, theirs: &Request) -> Request {
-        let mut request = theirs.clone();
-        match &mut request {
-            Request::Kv(operation) => self.operation(operation),
-            Request::Compact(revision) => self.ours(revision),
-            _ => {}
-        }
-        request
-    }
-
-    fn operation(&self, operation: &mut Operation) {
-        match operation {
-            Operation::RequestRange(range) => {
-                self.ours(&mut range.revision);
-                self.ours(&mut range.min_mod_revision);
-                self.ours(&mut range.max_mod_revision);
-                self.ours(&mut range.min_create_revision);
-                self.ours(&mut range.max_create_revision);
-            }
-            Operation::RequestTxn(txn) => {
-                for operand in txn.compare.iter_mut().flat_map(|it| &mut it.target_union) {
-                    if let TargetUnion::CreateRevision(it) | TargetUnion::ModRevision(it) = operand
-                    {
-                        self.ours(it);
-                    }
-                }
-                let branches = txn.success.iter_mut().chain(&mut txn.failure);
-                branches.flat_map(|it| &mut it.request).for_each(|it| self.operation(it));
-            }
-            _ => {}
-        }
-    }
-
-    pub fn response(&self, mut ours: Response) -> Response {
-        match &mut ours {
-            Response::Kv(outcome) => self.outcome(outcome),
-            Response::Other(revision, _) => *revision = self.floor(*revision),
-        }
-        ours
-    }
-
-    fn outcome(&self, outcome: &mut Outcome) {
-        header(outcome).iter_mut().for_each(|it| it.revision = self.floor(it.revision));
-        match outcome {
-            Outcome::ResponseRange(it) => self.keys(&mut it.kvs),
-            Outcome::ResponsePut(it) => self.keys(&mut it.prev_kv),
-            Outcome::ResponseDeleteRange(it) => self.keys(&mut it.prev_kvs),
-            Outcome::ResponseTxn(done) => {
-                let outcomes = done.responses.iter_mut().flat_map(|it| &mut it.response);
-                outcomes.for_each(|it| self.outcome(it));
-            }
-        }
-    }
-
-    pub fn event(&self, event: &mut Event) {
-        self.keys(event.kv.iter_mut().chain(&mut event.prev_kv));
-    }
-
-    fn keys<'a>(&self, all: impl IntoIterator<Item = &'a mut KeyValue>) {
-        for kv in all {
-            kv.create_revision = self.exact(kv.create_revision);
-            kv.mod_revision = self.exact(kv.mod_revision);
-        }
-    }
 }

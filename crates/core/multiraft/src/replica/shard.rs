@@ -164,7 +164,7 @@ impl Shard {
     }
 
     /// Subscribes to the watermark. The value is always current, but only a change of the intents,
-    /// decisions, history state, mode epoch, term or seal wakes the receiver.
+    /// decisions, extent of the history, mode epoch, term or seal wakes the receiver.
     #[must_use]
     pub fn watch_watermark(&self) -> watch::Receiver<Watermark> {
         self.watermark.subscribe()
@@ -194,7 +194,7 @@ impl Shard {
             std::mem::swap(current, &mut watermark);
             let changed = (current.term, current.sealed) != (watermark.term, watermark.sealed)
                 || current.mode.epoch != watermark.mode.epoch
-                || current.history != watermark.history
+                || !current.history.has_same_extent(&watermark.history)
                 || !current.intents.ptr_eq(&watermark.intents)
                 || !current.decisions.ptr_eq(&watermark.decisions);
             if changed {

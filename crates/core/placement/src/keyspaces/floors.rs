@@ -40,15 +40,19 @@ pub(crate) fn revision_reached(map: &ClusterMap, shard: &MapShard) -> u64 {
 pub fn retire_revisions(map: &mut ClusterMap, reports: &NodeReports, id: u32) {
     let has_floors = map.cluster_version >= SUCCESSION_LEVEL;
     let Some(keyspace) = map.keyspace(id).filter(|it| has_floors && !it.is_crdt()) else { return };
-    let last_index = |shard: &MapShard| {
+    let last_revision = |shard: &MapShard| {
         let reported = shard.replicas.iter().filter_map(|it| reports.replica(shard.id, it));
+        if let Some(counted) = reported.clone().find(|it| it.sealed_revision != 0) {
+            // The drop takes a revision too, so that no watcher continues in a successor.
+            return shard.recovery.map_or(0, |it| it.revision).max(counted.sealed_revision + 1);
+        }
         let least = keyspace.min_revision.max(revision_reached(map, shard));
         let known = reported.map(|it| it.applied).fold(least, u64::max);
         let seal = reports.seal(shard.id, &shard.replicas);
         seal.map_or(known + UNSEALED_ENTRIES, |seal| seal.max(known))
     };
     let served = map.shards_in(id).iter().filter(|shard| !shard.is_creating());
-    let last = served.map(last_index).fold(keyspace.min_revision, u64::max);
+    let last = served.map(last_revision).fold(keyspace.min_revision, u64::max);
     let slot = slot(&keyspace.name);
     raise(&mut map.policy.get_or_insert_default().revision_floors, slot, last + 1);
 }

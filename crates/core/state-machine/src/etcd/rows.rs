@@ -8,7 +8,7 @@ use quorate_proto::etcdserverpb::event::EventType;
 use quorate_proto::etcdserverpb::{Event, KeyValue};
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::EtcdChanges;
-use quorate_storage::{RowKey, RowKind, ScanPin};
+use quorate_storage::{Lookup, RowKey, RowKind, ScanPin};
 
 use super::deferred::{Deferred, deferring};
 use crate::error::ApplyError;
@@ -65,7 +65,7 @@ impl From<HistoryError> for EtcdFailure {
 pub struct Position {
     /// The keyspace id.
     pub keyspace: u32,
-    /// The log index.
+    /// The current revision.
     pub revision: u64,
     /// A log time that no change exceeds.
     pub log_time: LogTime,
@@ -75,15 +75,29 @@ pub struct Position {
 
 impl Position {
     /// Returns the position of pinned rows.
-    #[must_use]
-    pub fn of(pin: &ScanPin, keyspace: u32, min_revision: u64) -> Self {
+    ///
+    /// # Errors
+    /// A failed read, or a corrupt row.
+    pub fn of(pin: &ScanPin, keyspace: u32, min_revision: u64) -> Result<Self, ApplyError> {
+        let revision = HistoryState::read(pin)?.revision_at(pin.index().0);
         let log_time = LogTime(pin.applied_state().log_time);
-        Self { keyspace, revision: pin.index().0, log_time, min_revision }
+        Ok(Self { keyspace, revision, log_time, min_revision })
     }
 
-    /// Returns the earliest revision to read at or to watch from.
+    /// Returns whether [`Self::of`] needs nothing from the disk.
     #[must_use]
-    pub fn compact_revision(&self, history: &HistoryState) -> u64 {
+    pub fn is_in_memory(pin: &ScanPin) -> bool {
+        !matches!(pin.try_get(&HistoryState::key()), Lookup::Tree)
+    }
+
+    /// Returns the earliest revision to watch from.
+    #[must_use]
+    pub fn watchable_revision(&self, history: &HistoryState) -> u64 {
+        self.compact_revision(history).max(history.counter.unwrap_or_default().watchable)
+    }
+
+    /// Returns the earliest revision to read at.
+    fn compact_revision(&self, history: &HistoryState) -> u64 {
         let compacted = history.revisions.unwrap_or_default().compacted;
         compacted.max(self.min_revision.min(self.revision))
     }
@@ -270,7 +284,10 @@ impl<V: RowView + Clone> EtcdRows<V> {
             return Ok(EventPage { events: Vec::new(), revision: after, log_time });
         }
         let after_time = match request.after_time {
-            0 => self.check_readable(after + 1).and_then(|()| Ok(self.time_of(after)?))?,
+            0 if after + 1 < self.at.watchable_revision(&HistoryState::read(&self.rows)?) => {
+                return Err(EtcdError::Compacted.into());
+            }
+            0 => self.time_of(after)?,
             known => LogTime(known),
         };
         HistoryState::check_covers(&self.rows, after_time)?;

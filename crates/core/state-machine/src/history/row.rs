@@ -45,7 +45,7 @@ pub struct ChangeEvent<V = Bytes> {
     pub key: Bytes,
     /// The commit time.
     pub time: LogTime,
-    /// The index of the entry that made the change.
+    /// The revision of the entry that made the change.
     pub revision: u64,
     /// In a write through the etcd API, the number of operations that ran before its own.
     pub position: u64,

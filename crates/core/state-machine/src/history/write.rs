@@ -7,6 +7,7 @@ use quorate_proto::limits::TXN_VISITED_BYTES_MAX;
 use quorate_proto::raft::v1::{HistorySettings, TrimHistory};
 use quorate_storage::{RowKey, RowKind, size_with_value};
 
+use super::counter::RevisionCounter;
 use super::row::{ChangeRow, Links, change_key, decode_marker, encode_marker, marker_key};
 use super::state::{HistoryState, RevisionBounds};
 use crate::codec::split_number;
@@ -36,7 +37,34 @@ impl HistoryState {
             next.revisions = (etcd || self.revisions.is_some())
                 .then_some(RevisionBounds { compacted: revision, released: time });
         }
+        if let Some(counter) = next.counter.as_mut().filter(|_| !recording) {
+            // A restore replaces the keys unseen, so it must end even the watches that are current.
+            counter.last += u64::from(self.recording);
+            counter.forget(counter.last);
+        }
         self.store(next, rows)
+    }
+
+    /// Starts the counter at `revision`, unless that is 0 or the shard has a counter.
+    pub(crate) fn start_counter(
+        &mut self,
+        revision: u64,
+        rows: &mut impl RowTransaction,
+    ) -> Result<(), ApplyError> {
+        let new = (revision != 0).then(|| RevisionCounter { last: revision, ..Default::default() });
+        self.store(Self { counter: self.counter.or(new), ..*self }, rows)
+    }
+
+    /// Marks `revision` as used by a change at `time`.
+    pub(crate) fn count(
+        &mut self,
+        revision: u64,
+        time: LogTime,
+        rows: &mut impl RowTransaction,
+    ) -> Result<(), ApplyError> {
+        let Some(counter) = self.counter else { return Ok(()) };
+        let counter = Some(RevisionCounter { last: revision, time, ..counter });
+        self.store(Self { counter, ..*self }, rows)
     }
 
     /// Moves the bounds of an etcd keyspace forward. Later Ticks remove the rows.
@@ -113,7 +141,12 @@ impl HistoryState {
         })?;
         if let (Some(bounds), Some((_, last))) = (&mut next.revisions, removed.last()) {
             let revision = ChangeRow::decode(last.clone())?.0.revision;
-            bounds.compacted = bounds.compacted.max(revision + 1);
+            // A counter may still be at this revision, so its state must stay readable.
+            let readable = revision + u64::from(next.counter.is_none());
+            bounds.compacted = bounds.compacted.max(readable);
+            if let Some(counter) = &mut next.counter {
+                counter.forget(revision);
+            }
         }
         removed.into_iter().try_for_each(|(key, row)| remove(&key, row, rows))?;
         self.store(next, rows)

@@ -1,5 +1,6 @@
 //! Session rows: the cached responses that deduplicate writes.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use super::{LoadFrom, ParentRow, Row, RowPolicy, ShardState};
 use crate::cached_response::{CachedOutcome, CachedResponse, decode_response_key, response_key};
 use crate::error::DecodeError;
 use crate::idempotency::{decode_row, is_keyed};
+use crate::log_time::LogTime;
 use crate::session_id::SessionId;
 
 pub(super) struct SessionRows;
@@ -124,19 +126,28 @@ impl ResponseSummary {
         response_key(session, sequence)
     }
 
-    /// Summarizes a session row.
+    /// Summarizes a session row for the entry at index `at` and log time `stamp`. A shard that
+    /// counts revisions caches no index, so a repeated entry gets the revision of the original.
     ///
     /// # Errors
     /// The row is corrupt.
-    pub fn read(row: Bytes) -> Result<ResponseSummary, DecodeError> {
+    pub fn read(row: Bytes, at: u64, stamp: LogTime) -> Result<ResponseSummary, DecodeError> {
+        let index_of = |cached: u64, time: LogTime| match time.cmp(&stamp) {
+            Ordering::Less => cached,
+            Ordering::Equal => at,
+            Ordering::Greater => cached.max(at + 1),
+        };
         Ok(match CachedResponse::decode(row)?.stored {
-            CachedOutcome::Completed(done) if done.applied => Self::Applied { index: done.index },
-            CachedOutcome::Completed(done) => Self::ConditionFalse { index: done.index },
+            CachedOutcome::Completed(done) => {
+                let index = index_of(done.index, done.log_time);
+                if done.applied { Self::Applied { index } } else { Self::ConditionFalse { index } }
+            }
             CachedOutcome::Transaction(done) => {
+                let index = index_of(done.index, done.log_time);
                 match (done.outcome.applied, done.outcome.refusal) {
-                    (true, _) => Self::Applied { index: done.index },
-                    (false, None) => Self::ConditionFalse { index: done.index },
-                    (false, Some(_)) => Self::Refused { index: done.index },
+                    (true, _) => Self::Applied { index },
+                    (false, None) => Self::ConditionFalse { index },
+                    (false, Some(_)) => Self::Refused { index },
                 }
             }
             CachedOutcome::NotANumber(_) => Self::NotANumber,

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use quorate_proto::etcd::EtcdError;
-use quorate_proto::etcdserverpb::{TxnRequest, TxnResponse};
+use quorate_proto::etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse};
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::raft::v1::{EtcdCommand, LockSet, RangeLock};
 use quorate_proto::v1::ChangeCause;
@@ -33,8 +33,10 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             Some(Action::Compact(revision)) => self.compact(command, *revision),
             None => return Err(Rejection::malformed("it has no action").into()),
         };
+        let revision = self.state.derived.history.revision_at(self.position.index).cast_signed();
+        let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
         Ok(CommandResponse::Etcd(EtcdResponse(match result {
-            Ok(response) => Ok(Box::new(response)),
+            Ok(response) => Ok(Box::new(TxnResponse { header, ..response })),
             Err(EtcdFailure::Refused(error)) => Err(error),
             Err(EtcdFailure::Failed(error)) => return Err(error.into()),
         })))
@@ -44,7 +46,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     fn etcd_position(&self, command: &EtcdCommand) -> Position {
         Position {
             keyspace: self.ownership.span.keyspace(),
-            revision: self.position.index - 1,
+            revision: self.position.revision - 1,
             log_time: self.position.log_time,
             min_revision: command.min_revision,
         }
@@ -65,8 +67,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                 current,
                 value,
                 lifetime,
-                revision: entry.index,
-                level: entry.level,
+                entry,
                 commit_time: entry.log_time,
                 cause: ChangeCause::Write,
                 position,

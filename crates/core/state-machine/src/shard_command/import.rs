@@ -90,8 +90,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                 current: current.as_ref(),
                 value: (!row.deleted).then(|| row.value.clone()),
                 lifetime: Lifetime::new(row.expires_at_ms, row.lease_id),
-                revision: self.position.index,
-                level: self.position.level,
+                entry: self.position,
                 commit_time: self.position.log_time,
                 cause: ChangeCause::Write,
                 position: 0,
@@ -99,7 +98,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             // A keyspace that is being restored has no history whose order this could break.
             let is_kept = row.revision != 0 && self.state.mode.mode == KeyspaceMode::Restoring;
             let is_etcd = is_kept || self.state.derived.history.revisions.is_some();
-            let revision = self.position.index.min(if is_kept { row.revision } else { u64::MAX });
+            let revision =
+                self.position.revision.min(if is_kept { row.revision } else { u64::MAX });
             let adjust = |record: Record| match row.create_revision {
                 0 => Succession::ByLease.adjust(current.as_ref(), record),
                 created => Record {

@@ -68,7 +68,10 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                     ControlFlow::Break(())
                 })?;
             }
-            let start = if has_no_past { (LogTime(0), 0) } else { (now, self.position.index) };
+            let index = self.position.index;
+            history.start_counter(settings.first_revision.min(index), self.rows)?;
+            let start =
+                if has_no_past { (LogTime(0), 0) } else { (now, history.revision_at(index)) };
             history.configure(settings, start, self.rows)?;
         }
         if let Some(trim) = &tick.trim {
@@ -116,8 +119,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             current: Some(&current),
             value: None,
             lifetime: Lifetime::default(),
-            revision: self.position.index,
-            level: self.position.level,
+            entry: self.position,
             commit_time: self.position.log_time,
             cause,
             position: 0,

@@ -16,12 +16,11 @@ use quorate_storage::{RowKey, RowKind};
 
 use super::{CommandResult, ShardCommand, validate};
 use crate::cached_response::CachedOutcome;
-use crate::change::{Change, Lifetime, Succession, change_with};
+use crate::change::{Change, EntryPosition, Lifetime, Succession, change_with};
 use crate::command::fits_in;
 use crate::conflict;
 use crate::decisions::{DECISIONS_BYTES_MAX, Decision};
 use crate::error::ApplyError;
-use crate::execute::EntryPosition;
 use crate::intents::IntentRequest;
 use crate::log_time::LogTime;
 use crate::program::{CommitStamp, Evaluation, Guards, RowSource, evaluate_guarded};
@@ -34,7 +33,7 @@ use crate::user_rows::read_in;
 
 impl<R: RowTransaction> ShardCommand<'_, R> {
     pub fn txn(&mut self, txn: &RunProgram) -> CommandResult {
-        let EntryPosition { index, log_time, clock_ms, .. } = self.position;
+        let EntryPosition { index, revision, log_time, clock_ms, .. } = self.position;
         let (program, locks) = validate::txn(txn)?;
         if program.has_ttl() {
             validate::ttl(self.position.level, clock_ms)?;
@@ -45,7 +44,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             this.check_mode(|| has_exclusive(&locks))?;
             this.check_unlocked(&locks, &[])?;
             let stamp = CommitStamp {
-                revision: index,
+                revision,
                 log_time: log_time.0,
                 clock_ms,
                 level: this.position.level,
@@ -60,6 +59,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             for write in &writes {
                 this.apply_write(write, log_time)?;
             }
+            let index = this.state.derived.history.revision_at(index);
             let response =
                 TxnResponse { outcome, replayed: false, index, log_time, prepared: Vec::new() };
             Ok(CachedOutcome::Transaction(Box::new(response)))
@@ -211,7 +211,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         CachedOutcome::Transaction(Box::new(TxnResponse {
             outcome,
             replayed: false,
-            index: self.position.index,
+            index: self.state.derived.history.revision_at(self.position.index),
             log_time: commit_time,
             prepared: decide.prepared.clone(),
         }))
@@ -239,8 +239,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             current: current.as_ref(),
             value: write.value.clone(),
             lifetime: Lifetime::new(write.expires_at_ms, write.lease_id),
-            revision: self.position.index,
-            level: self.position.level,
+            entry: self.position,
             commit_time,
             cause: ChangeCause::Write,
             position: 0,

@@ -338,7 +338,8 @@ fn a_refusal_changes_nothing_and_is_cached() {
     assert_eq!(shard.answers(request), TxnResponse { replayed: true, ..refused });
     assert_eq!(shard.stored("a"), None);
     let (_, row) = shard.rows.of_kind(RowKind::Session).next().unwrap().unwrap();
-    assert_eq!(ResponseSummary::read(row), Ok(ResponseSummary::Refused { index: 2 }));
+    let summary = ResponseSummary::read(row, shard.index, shard.now());
+    assert_eq!(summary, Ok(ResponseSummary::Refused { index: 2 }));
 }
 
 #[test]

@@ -120,7 +120,7 @@ async fn hold(
     let history = led.shard.watermark().history;
     let is_late = if log_time == 0 {
         let time_of = move |pin: &ScanPin, keyspace| {
-            EtcdRows::new(pin.clone(), Position::of(pin, keyspace, 0)).time_of(revision)
+            EtcdRows::new(pin.clone(), Position::of(pin, keyspace, 0)?).time_of(revision)
         };
         time = led.read(context, time_of).await?;
         holds.renew(time);

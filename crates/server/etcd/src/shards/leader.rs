@@ -1,6 +1,6 @@
 //! Proposes commands on a shard that this node leads.
 
-use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
+use quorate_proto::etcdserverpb::TxnResponse;
 use quorate_proto::raft::v1::EtcdCommand;
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard};
@@ -20,7 +20,7 @@ pub(super) struct Leader<'a> {
 }
 
 impl Leader<'_> {
-    /// Proposes a command once. The response's header has the index and term of its entry.
+    /// Proposes a command once. The response's header has the revision and the term.
     pub async fn propose(&self, command: EtcdCommand) -> Result<TxnResponse, Failure> {
         let Self { led: led @ LedShard { node_ctx, shard, .. }, context, keyspace, .. } = *self;
         self.check(&command)?;
@@ -40,9 +40,8 @@ impl Leader<'_> {
         let payload = command::encode(&mut command, shard.group.0, shard.epoch);
         match propose_local(node_ctx, context, shard, LocalProposal::new(payload)).await? {
             Some((receipt, CommandResponse::Etcd(EtcdResponse(result)))) => {
-                let (revision, raft_term) = (receipt.index.cast_signed(), receipt.term);
-                let header = Some(ResponseHeader { revision, raft_term, ..Default::default() });
-                let mut txn = TxnResponse { header, ..*result? };
+                let mut txn = *result?;
+                txn.header.get_or_insert_default().raft_term = receipt.term;
                 if let Some(hold) = hold
                     && key_values(&mut txn).iter().any(|kv| Deferred::of(kv).is_some())
                 {

@@ -29,7 +29,7 @@ use super::listings::Listings;
 pub(crate) const FRAME_BYTES: usize = 256 << 10;
 /// The values that a page of changes has at most. Otherwise each watcher reads them for itself.
 const EVENT_VALUES_BYTES_MAX: usize = 4 << 20;
-/// How long a read of changes waits for one, and a continuation for its index.
+/// How long a read of changes waits for one, and a continuation for its state.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Few, so that watchers that are far behind leave the CPU to writers.
 const CATCH_UP_THREADS: usize = 2;
@@ -75,13 +75,8 @@ impl Replicas {
                 return Ok(Served::Elsewhere);
             }
         } else {
-            let needed = Index(request.continues);
-            if shard.applied_index.applied() < needed {
-                let deadline = Instant::now() + POLL_TIMEOUT;
-                let _ = Box::pin(timeout_at(deadline, shard.applied_index.wait(needed))).await;
-                if shard.applied_index.applied() < needed {
-                    return Ok(Served::Elsewhere);
-                }
+            if request.continues > 0 && !Box::pin(wait_to_continue(&shard, request)).await {
+                return Ok(Served::Elsewhere);
             }
             let level =
                 if request.serializable { Consistency::Stale } else { Consistency::Linearizable };
@@ -131,7 +126,29 @@ impl Replicas {
     }
 }
 
-/// Waits a while for an entry after the given revision. Returns `false` if the replica is stale.
+/// Waits until the replica has reached a revision, or is sealed and never will.
+pub(super) async fn wait_for_revision(shard: &Shard, revision: u64) {
+    loop {
+        // The watermark covers an entry before the index does.
+        let next = Index(shard.applied_index.applied().0 + 1);
+        if shard.watermark().revision() >= revision || shard.seal().is_some() {
+            return;
+        }
+        shard.applied_index.wait(next).await;
+    }
+}
+
+/// Waits a while for the state from which a response continues. Returns `false` if it is missing.
+async fn wait_to_continue(shard: &Shard, request: &ReadEtcdRequest) -> bool {
+    let deadline = Instant::now() + POLL_TIMEOUT;
+    match request.query {
+        Some(_) => timeout_at(deadline, wait_for_revision(shard, request.continues)).await,
+        None => timeout_at(deadline, shard.applied_index.wait(Index(request.continues))).await,
+    }
+    .is_ok()
+}
+
+/// Waits a while for a revision after the given one. Returns `false` if the replica is stale.
 async fn wait_for_changes(node_ctx: &NodeContext, shard: &Shard, changes: &EtcdChanges) -> bool {
     let deadline = Instant::now() + POLL_TIMEOUT;
     if shard.seal().is_some() {
@@ -140,9 +157,8 @@ async fn wait_for_changes(node_ctx: &NodeContext, shard: &Shard, changes: &EtcdC
     if shard.leadership().is_outside_group() || !read::is_current(node_ctx, shard, deadline).await {
         return false;
     }
-    let next = Index(changes.after.saturating_add(1));
     // Without one, the page is empty.
-    let _ = timeout_at(deadline, shard.applied_index.wait(next)).await;
+    let _ = timeout_at(deadline, wait_for_revision(shard, changes.after.saturating_add(1))).await;
     true
 }
 
@@ -194,17 +210,18 @@ impl Read {
         let has_value = |kv: &KeyValue| {
             Deferred::of(kv).is_none_or(|it| is_known(it.row_key(keyspace, &kv.key)))
         };
-        (key.is_none_or(has_record) && deferred.iter().all(has_value)).then_some(pin)
+        let has_rows = key.is_none_or(has_record) && deferred.iter().all(has_value);
+        (has_rows && Position::is_in_memory(&pin)).then_some(pin)
     }
 
     fn run(&self, pin: &ScanPin) -> Result<ReadEtcdResponse, EtcdFailure> {
         let (applied, keyspace) = (pin.applied_state(), self.request.keyspace);
-        let (revision, log_time) = (applied.applied.index.0, applied.log_time);
-        let at = Position::of(pin, keyspace, self.min_revision);
+        let at = Position::of(pin, keyspace, self.min_revision)?;
         let (leadership, request) = (self.shard.leadership(), &*self.request);
         let mut state = EtcdState {
-            revision,
-            log_time,
+            revision: at.revision,
+            index: applied.applied.index.0,
+            log_time: applied.log_time,
             term: leadership.term.0,
             compact_revision: 0,
             leader: leadership.leader.map_or(0, |leader| leader.0),
@@ -261,7 +278,7 @@ impl Read {
             }
         }
         if response.txn.is_none() {
-            state.compact_revision = at.compact_revision(&self.shard.watermark().history);
+            state.compact_revision = at.watchable_revision(&self.shard.watermark().history);
         }
         Ok(ReadEtcdResponse { state: Some(state), ..response })
     }

@@ -55,6 +55,8 @@ impl LocalWrite<'_> {
             .filter(|lag| {
                 !lag.is_zero() && self.is_blind() && lifecycle.phase() == NodePhase::Ready
             })
+            // Clients take the index in an early receipt for the revision.
+            .filter(|_| self.shard.watermark().history.counter.is_none())
             .and_then(|lag| engine.early_acks().reserve(payload.len(), lag));
         let proposed = self.submit(payload, early.map_or(AckPolicy::Quorum, AckPolicy::Leader));
         Ok(proposed.await?.inspect(|(receipt, _)| {

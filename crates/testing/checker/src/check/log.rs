@@ -20,6 +20,10 @@ pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     }
     let matcher = EntryMatcher::of(operations, log);
     for (number, operation) in operations.iter().enumerate() {
+        // A cached response identifies its entry only by a revision.
+        if view.history.header.etcd && operation.answer().is_some_and(|answer| answer.replayed) {
+            continue;
+        }
         for (shard, index) in entry_ids(operation) {
             let entry = log.entries.get(&(shard, index));
             let is_known = log.has_all(shard, index, index);

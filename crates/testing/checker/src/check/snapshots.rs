@@ -1,7 +1,7 @@
 //! Checks that each response matches its shard's state at the index in its receipt.
 //!
-//! Revisions are log indexes, so the state at any index is known. The guarantee depends on the kind
-//! of request, not on the read level:
+//! Except in an etcd keyspace, revisions are log indexes, so the state at any index is known. The
+//! guarantee depends on the kind of request, not on the read level:
 //!
 //! - **A write** is the entry at that index.
 //! - **A transaction or scan page** is a snapshot of each shard at that index. A page omits only
@@ -20,6 +20,9 @@ use super::scan_page::pages;
 
 pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     let mut findings = Vec::new();
+    if view.history.header.etcd {
+        return findings;
+    }
     // The shards that have owned each key, according to receipts.
     let mut shards: HashMap<&str, BTreeSet<u64>> = HashMap::new();
     for (name, key) in &view.keys {

@@ -81,7 +81,8 @@ impl EntryLine {
             if let (Some((session, sequence)), Some(state)) = (command.session, state)
                 && let Some(row) = state.get(&ResponseSummary::row_key(&session, sequence))?
             {
-                line.set_outcome(ResponseSummary::read(row)?, state.applied());
+                let summary = ResponseSummary::read(row, entry.index.0, stamp)?;
+                line.set_outcome(summary, state.applied());
             }
         }
         Ok(line)
