@@ -41,6 +41,7 @@ mod debug;
 mod del;
 mod dump;
 mod etcd;
+mod expire;
 mod explain;
 mod get;
 mod incr;
@@ -175,6 +176,8 @@ pub enum Command {
     Cas(cas::CasArgs),
     /// Add to the integer stored under a key; an absent key counts as 0
     Incr(incr::IncrArgs),
+    /// Set or remove the deadline of a key; exit code 1 if it is absent
+    Expire(expire::ExpireArgs),
     /// Store a value in a round-robin keyspace, and print its new key
     Append(append::AppendArgs),
     /// Apply several operations to one shard atomically
@@ -307,6 +310,7 @@ impl Command {
             Command::Del(args) => args.write.ack(),
             Command::Cas(args) => args.write.ack(),
             Command::Incr(args) => args.write.ack(),
+            Command::Expire(args) => args.write.ack(),
             Command::Append(args) => args.write.ack(),
             Command::Batch(args) => args.write.ack(),
             Command::Txn(args) => args.write.ack(),
@@ -363,6 +367,7 @@ impl Command {
             Command::Put(_)
             | Command::Cas(_)
             | Command::Incr(_)
+            | Command::Expire(_)
             | Command::Append(_)
             | Command::Batch(_)
             | Command::Txn(_) => true,
@@ -442,7 +447,12 @@ pub fn input(command: &Command) -> Result<Vec<u8>> {
 
 /// Runs a command.
 pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
-    if let Command::Cas(_) | Command::Append(_) | Command::Batch(_) | Command::Txn(_) = command {
+    if let Command::Cas(_)
+    | Command::Expire(_)
+    | Command::Append(_)
+    | Command::Batch(_)
+    | Command::Txn(_) = command
+    {
         CrdtKeyspace::forbid(context).await?;
     }
     match command {
@@ -468,6 +478,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
             Some(keyspace) => crdt::update::incr(&keyspace, &args)?.send(context).await,
             None => incr::run(context, args).await,
         },
+        Command::Expire(args) => expire::run(context, args).await,
         Command::Append(args) => append::run(context, args).await,
         Command::Batch(args) => batch::run(context, args).await,
         Command::Txn(args) => txn::run(context, args).await,

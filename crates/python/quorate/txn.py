@@ -28,6 +28,7 @@ __all__ = [
     "delete",
     "delete_range",
     "exists",
+    "expire",
     "get",
     "increment",
     "number",
@@ -171,18 +172,34 @@ def scan(
 
 
 def put(
-    key: Data, value: Data, *, ttl: Duration | None = None, lease: LeaseOrId | None = None
+    key: Data,
+    value: Data,
+    *,
+    ttl: Duration | None = None,
+    keep_ttl: bool = False,
+    lease: LeaseOrId | None = None,
 ) -> Operation:
     """Writes a key. The result is None."""
-    return Operation(_native.Operation.put(key, value, ttl, lease_id(lease)), lambda _: None)
+    native = _native.Operation.put(key, value, (ttl, keep_ttl, lease_id(lease)))
+    return Operation(native, lambda _: None)
 
 
 def increment(
-    key: Data, by: int = 1, *, ttl: Duration | None = None, lease: LeaseOrId | None = None
+    key: Data,
+    by: int = 1,
+    *,
+    ttl: Duration | None = None,
+    keep_ttl: bool = False,
+    lease: LeaseOrId | None = None,
 ) -> Operation:
     """Adds to a decimal integer. The result is the sum."""
-    native = _native.Operation.increment(key, by, ttl, lease_id(lease))
+    native = _native.Operation.increment(key, by, (ttl, keep_ttl, lease_id(lease)))
     return Operation(native, itemgetter("number"))
+
+
+def expire(key: Data, ttl: Duration | None, *, keep_ttl: bool = False) -> Operation:
+    """Sets or removes a TTL, like `Client.expire`. The result is whether the key is present."""
+    return Operation(_native.Operation.expire(key, ttl, keep_ttl), itemgetter("found"))
 
 
 def delete(key: Data) -> Operation:

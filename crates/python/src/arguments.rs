@@ -26,7 +26,18 @@ macro_rules! with {
     }};
 }
 
-pub(crate) use with;
+/// Calls the builder's `keep_ttl` if the flag is set.
+macro_rules! keeping_ttl {
+    ($builder:expr, $keep_ttl:expr) => {{
+        let builder = $builder;
+        if $keep_ttl { builder.keep_ttl() } else { builder }
+    }};
+}
+
+pub(crate) use {keeping_ttl, with};
+
+/// The `ttl`, `keep_ttl` and `lease` of a write.
+pub type Lifetime = (Option<Seconds>, bool, Option<Number>);
 
 macro_rules! argument {
     ($(#[$attribute:meta])* $name:ident($inner:ty), |$object:ident| $convert:expr) => {

@@ -11,7 +11,9 @@ use quorate_client::api::{Program, SessionToken};
 use quorate_client::crdt::CausalSession;
 use quorate_client::txn::CommitResponseExt;
 
-use crate::arguments::{Condition, Data, Number, Range, Read, Seconds, invalid, row_limit, with};
+use crate::arguments::{
+    Condition, Data, Lifetime, Number, Range, Read, Seconds, invalid, keeping_ttl, row_limit, with,
+};
 use crate::call::{Call, Effect};
 use crate::crdt::Crdt;
 use crate::cursor::{Cursor, READ_AHEAD};
@@ -145,13 +147,14 @@ impl Client {
         &self,
         key: Data,
         value: Data,
-        ttl: Option<Seconds>,
-        lease: Option<Number>,
+        lifetime: Lifetime,
         condition: Condition,
         write: Write,
     ) -> Call {
+        let (ttl, keep_ttl, lease) = lifetime;
         self.0.call(Effect::Write, |client| async move {
             let put = writing!(client.put(key.0.clone(), value.0), write);
+            let put = keeping_ttl!(put, keep_ttl);
             let put = with!(put, ttl: ttl, lease: lease, condition: condition.0).await;
             let put = put.map_err(|error| Fault::of_write(error, &client, key.0))?;
             Ok((put.applied, put.revision, put.log_time))
@@ -167,18 +170,29 @@ impl Client {
         })
     }
 
-    fn increment(
+    fn increment(&self, key: Data, by: i64, lifetime: Lifetime, write: Write) -> Call {
+        let (ttl, keep_ttl, lease) = lifetime;
+        self.0.call(Effect::Write, |client| async move {
+            let increment = writing!(client.increment(key.0.clone(), by), write);
+            let increment = keeping_ttl!(increment, keep_ttl);
+            let sum = with!(increment, ttl: ttl, lease: lease).await;
+            Ok(sum.map_err(|error| Fault::of_write(error, &client, key.0))?.number)
+        })
+    }
+
+    fn expire(
         &self,
         key: Data,
-        by: i64,
         ttl: Option<Seconds>,
-        lease: Option<Number>,
+        keep_ttl: bool,
+        condition: Condition,
         write: Write,
     ) -> Call {
         self.0.call(Effect::Write, |client| async move {
-            let increment = writing!(client.increment(key.0.clone(), by), write);
-            let sum = with!(increment, ttl: ttl, lease: lease).await;
-            Ok(sum.map_err(|error| Fault::of_write(error, &client, key.0))?.number)
+            let expire = writing!(client.expire(key.0.clone(), ttl.map(|it| it.0)), write);
+            let expire = with!(keeping_ttl!(expire, keep_ttl), condition: condition.0).await;
+            let expire = expire.map_err(|error| Fault::of_write(error, &client, key.0))?;
+            Ok(expire.applied && expire.found)
         })
     }
 

@@ -7,7 +7,9 @@ use quorate_client::api::txn_result::Kind;
 use quorate_client::api::{self, Relation, TxnOperation, TxnResult};
 use quorate_client::txn;
 
-use crate::arguments::{Data, Number, Range, Seconds, choose, invalid, row_limit, with};
+use crate::arguments::{
+    Data, Lifetime, Number, Range, Seconds, choose, invalid, keeping_ttl, row_limit, with,
+};
 use crate::row;
 
 const RELATIONS: [(&str, Relation); 6] = [
@@ -60,13 +62,22 @@ impl Operation {
     }
 
     #[staticmethod]
-    fn put(key: Data, value: Data, ttl: Option<Seconds>, lease: Option<Number>) -> Operation {
-        Operation(with!(txn::put(key.0, value.0), ttl: ttl, lease: lease).into())
+    fn put(key: Data, value: Data, lifetime: Lifetime) -> Operation {
+        let (ttl, keep_ttl, lease) = lifetime;
+        let put = keeping_ttl!(txn::put(key.0, value.0), keep_ttl);
+        Operation(with!(put, ttl: ttl, lease: lease).into())
     }
 
     #[staticmethod]
-    fn increment(key: Data, by: i64, ttl: Option<Seconds>, lease: Option<Number>) -> Operation {
-        Operation(with!(txn::increment(key.0, by), ttl: ttl, lease: lease).into())
+    fn increment(key: Data, by: i64, lifetime: Lifetime) -> Operation {
+        let (ttl, keep_ttl, lease) = lifetime;
+        let increment = keeping_ttl!(txn::increment(key.0, by), keep_ttl);
+        Operation(with!(increment, ttl: ttl, lease: lease).into())
+    }
+
+    #[staticmethod]
+    fn expire(key: Data, ttl: Option<Seconds>, keep_ttl: bool) -> Operation {
+        Operation(keeping_ttl!(txn::expire(key.0, ttl.map(|it| it.0)), keep_ttl).into())
     }
 
     #[staticmethod]

@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 use quorate_client::{Client, Error, WriteIdSlot, txn};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::arguments::{Data, Number, Range, Seconds, invalid, row_limit};
+use crate::arguments::{Data, Lifetime, Number, Range, Seconds, invalid, row_limit};
 use crate::call::{Call, Effect};
 use crate::failure::Fault;
 use crate::lease::{Write, writing};
@@ -87,21 +87,22 @@ impl Transaction {
         }))
     }
 
-    fn put(
-        &self,
-        key: Data,
-        value: Data,
-        ttl: Option<Seconds>,
-        lease: Option<Number>,
-    ) -> PyResult<()> {
+    fn put(&self, key: Data, value: Data, lifetime: Lifetime) -> PyResult<()> {
         let txn = self.0.open()?.running()?;
-        match (ttl, lease) {
-            (None, None) => txn.put(key.0, value.0),
-            (Some(ttl), None) => txn.put_with_ttl(key.0, value.0, ttl.0),
-            (None, Some(lease)) => txn.put_with_lease(key.0, value.0, lease.0),
-            (Some(_), Some(_)) => return invalid("ttl cannot be combined with lease"),
+        match lifetime {
+            (None, false, None) => txn.put(key.0, value.0),
+            (Some(ttl), false, None) => txn.put_with_ttl(key.0, value.0, ttl.0),
+            (ttl, true, None) => txn.put_keeping_ttl(key.0, value.0, ttl.map(|it| it.0)),
+            (None, false, Some(lease)) => txn.put_with_lease(key.0, value.0, lease.0),
+            (Some(_), _, Some(_)) => return invalid("ttl cannot be combined with lease"),
+            (None, true, Some(_)) => return invalid("keep_ttl cannot be combined with lease"),
         }
         Ok(())
+    }
+
+    fn expire(&self, key: Data, ttl: Option<Seconds>) -> Call {
+        let ttl = ttl.map(|it| it.0);
+        self.0.call(Effect::Read, |run| async move { Ok(run.running()?.expire(key.0, ttl).await?) })
     }
 
     fn delete(&self, key: Data) -> Result<(), Fault> {

@@ -12,6 +12,7 @@ use quorate_proto::v1::{ReadLevel, Reason, ScanRow, TxnRange};
 use tokio::sync::OnceCell;
 
 use super::buffer::{Buffer, Write};
+use super::operation;
 use crate::attempt::AttemptError;
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -98,6 +99,34 @@ impl Transaction {
     /// Writes a key that is deleted when the lease ends.
     pub fn put_with_lease(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, id: u64) {
         self.buffer.lock().write(key.into(), Write::PutWithLease { value: value.into(), id });
+    }
+
+    /// Writes a key and keeps its deadline or lease. `ttl` applies only if it has neither.
+    pub fn put_keeping_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Option<Duration>,
+    ) {
+        let (key, mut buffer) = (key.into(), self.buffer.lock());
+        buffer.write_value(key.clone(), value.into());
+        if ttl.is_some() {
+            buffer.expire(key.clone(), operation::expire(key, ttl).keep_ttl().into());
+        }
+    }
+
+    /// Sets or removes the deadline of a key, like [`Client::expire`]. It reads the key, and
+    /// returns whether it is present.
+    ///
+    /// # Errors
+    /// Fails like [`Client::get`].
+    pub async fn expire(&self, key: impl Into<Bytes>, ttl: Option<Duration>) -> Result<bool> {
+        let key = key.into();
+        let is_present = self.get(key.clone()).await?.is_some();
+        if is_present {
+            self.buffer.lock().expire(key.clone(), operation::expire(key, ttl).into());
+        }
+        Ok(is_present)
     }
 
     /// Deletes a key.

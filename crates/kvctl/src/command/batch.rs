@@ -24,11 +24,13 @@ Each line is one operation, a JSON object:
   {\"op\": \"put\", \"key\": K, \"value\": V}
   {\"op\": \"delete\", \"key\": K}                (or \"del\")
   {\"op\": \"increment\", \"key\": K, \"by\": N}    (or \"incr\"; without by: 1)
+  {\"op\": \"expire\", \"key\": K, \"ttl\": T}    (such as \"30s\", or \"never\")
   {\"op\": \"check\", \"key\": K, CONDITION}
   {\"op\": \"get\", \"key\": K}
-put, delete and increment take a CONDITION too: \"if_absent\": true, \"if_revision\": N or
+All writes take a CONDITION too: \"if_absent\": true, \"if_revision\": N or
 \"if_value\": V. Instead of key, value and if_value: key_base64, value_base64, if_value_base64.
 With \"ttl\": \"30s\" or \"lease_id\": \"ID\", put and increment make the key expire.
+With \"keep_ttl\": true, a key keeps any deadline or lease that it has.
 
 Example; the keys share the hash tag 42 and therefore the shard:
 kvctl batch <<'END'

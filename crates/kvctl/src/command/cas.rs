@@ -51,6 +51,10 @@ pub struct CasArgs {
     #[arg(conflicts_with = "lease")]
     pub ttl: Option<Duration>,
 
+    /// Keep the key's deadline or lease; --ttl then applies only if it has neither
+    #[arg(long, conflicts_with = "lease")]
+    pub keep_ttl: bool,
+
     #[command(flatten)]
     pub encodings: Encodings,
 

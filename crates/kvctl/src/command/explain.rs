@@ -7,7 +7,7 @@ use clap::Subcommand;
 
 use super::crdt::delete::Deletion;
 use super::crdt::{CrdtCommand, CrdtKeyspace, read, update};
-use super::{cas, del, get, incr, put, scan};
+use super::{cas, del, expire, get, incr, put, scan};
 use crate::context::Context;
 use crate::exit::Exit;
 use crate::failure::{Failure, Result};
@@ -30,6 +30,8 @@ pub enum Explained {
     Cas(cas::CasArgs),
     /// Add to an integer
     Incr(incr::IncrArgs),
+    /// Set or remove the deadline of a key
+    Expire(expire::ExpireArgs),
     /// Print keys and values
     Scan(scan::ScanArgs),
     #[command(flatten)]
@@ -44,7 +46,9 @@ impl Explained {
             Self::Del(args) => args.crdt.update.replica,
             Self::Incr(args) => args.crdt.replica,
             Self::Scan(args) => args.crdt.replica,
-            Self::Cas(_) => return CrdtKeyspace::forbid(context).await.map(|()| None),
+            Self::Cas(_) | Self::Expire(_) => {
+                return CrdtKeyspace::forbid(context).await.map(|()| None);
+            }
             Self::Crdt(it) => return CrdtKeyspace::require(context, it.replica()).await.map(Some),
         };
         CrdtKeyspace::find(context, replica).await
@@ -56,6 +60,7 @@ impl Explained {
             Self::Put(args) => args.encodings.keys(slice::from_ref(&args.key)),
             Self::Cas(args) => args.encodings.keys(slice::from_ref(&args.key)),
             Self::Incr(args) => args.encodings.keys(slice::from_ref(&args.key)),
+            Self::Expire(args) => args.encodings.keys(slice::from_ref(&args.key)),
             Self::Get(args) => args.encodings.keys(&args.keys),
             Self::Del(args) if args.prefix.is_none() => args.encodings.keys(&args.keys),
             Self::Del(_) => {
@@ -72,6 +77,7 @@ impl Explained {
             Self::Del(args) => (&args.fence, args.encodings),
             Self::Cas(args) => (&args.fence, args.encodings),
             Self::Incr(args) => (&args.fence, args.encodings),
+            Self::Expire(args) => (&args.fence, args.encodings),
             Self::Get(_) | Self::Scan(_) | Self::Crdt(_) => return Ok(None),
         };
         Ok(fence.decode(encodings.key_encoding)?.map(|(lock, _)| lock))
@@ -123,6 +129,7 @@ impl Explained {
             Self::Del(it) => (it.write.ack(), !it.if_absent && it.if_revision.is_none()),
             Self::Cas(it) => (it.write.ack(), false),
             Self::Incr(it) => (it.write.ack(), false),
+            Self::Expire(it) => (it.write.ack(), false),
             Self::Get(_) | Self::Scan(_) | Self::Crdt(_) => (AckLevel::Unspecified, false),
         };
         let has = |option| context.global.has_option(option);

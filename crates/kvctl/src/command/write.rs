@@ -60,6 +60,9 @@ macro_rules! store {
         if let Some(ttl) = $args.ttl {
             call = call.ttl(ttl);
         }
+        if $args.keep_ttl {
+            call = call.keep_ttl();
+        }
         if let Some(lease) = $args.lease.id {
             call = call.lease(lease);
         }

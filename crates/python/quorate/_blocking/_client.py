@@ -38,6 +38,7 @@ class Client:
 
     Options of writes:
         ttl: Deletes the key after this time, from 1 s to 10 years.
+        keep_ttl: Keeps the key's TTL or lease. `ttl` then applies only if it has neither.
         lease: Deletes the key when this lease ends.
         guard: Raises Fenced unless this lock is still held.
         ack: The replicas that must have the write before it returns; see `flush`.
@@ -226,6 +227,7 @@ class Client:
         value: Data,
         *,
         ttl: Duration | None = None,
+        keep_ttl: bool = False,
         lease: LeaseOrId | None = None,
         if_absent: bool = False,
         if_revision: int | EllipsisType = ...,
@@ -234,10 +236,13 @@ class Client:
         ack: Ack | None = None,
         timeout: Duration | None = None,
     ) -> PutResult:
-        """Writes a key, and replaces any TTL. The result is false if its one condition fails."""
+        """Writes a key. The result is false if its one condition fails.
+
+        Without keep_ttl, it replaces or removes the key's TTL or lease.
+        """
         condition = _condition(if_absent, if_revision, if_value)
         write = guard._native if guard else None, ack, timeout
-        call = self._native.put(key, value, ttl, lease_id(lease), condition, write)
+        call = self._native.put(key, value, (ttl, keep_ttl, lease_id(lease)), condition, write)
         return PutResult(*run(call))
 
     def delete(
@@ -262,6 +267,7 @@ class Client:
         items: Mapping[Key, Data] | Iterable[tuple[Data, Data]],
         *,
         ttl: Duration | None = None,
+        keep_ttl: bool = False,
         lease: LeaseOrId | None = None,
         guard: Lock | None = None,
         ack: Ack | None = None,
@@ -274,7 +280,9 @@ class Client:
         """
         with self._series(guard, ack, timeout) as series:
             for part in parts(items.items() if isinstance(items, Mapping) else items):
-                series.commit([txn.put(*it, ttl=ttl, lease=lease) for it in part.items()])
+                series.commit(
+                    [txn.put(*it, ttl=ttl, keep_ttl=keep_ttl, lease=lease) for it in part.items()]
+                )
 
     def delete_prefix(
         self,
@@ -313,6 +321,7 @@ class Client:
         by: int = 1,
         *,
         ttl: Duration | None = None,
+        keep_ttl: bool = False,
         lease: LeaseOrId | None = None,
         guard: Lock | None = None,
         ack: Ack | None = None,
@@ -320,7 +329,27 @@ class Client:
     ) -> int:
         """Adds to a 64-bit decimal integer, which starts at 0, and returns the sum."""
         write = guard._native if guard else None, ack, timeout
-        return run(self._native.increment(key, by, ttl, lease_id(lease), write))
+        return run(self._native.increment(key, by, (ttl, keep_ttl, lease_id(lease)), write))
+
+    def expire(
+        self,
+        key: Data,
+        ttl: Duration | None,
+        *,
+        keep_ttl: bool = False,
+        if_revision: int | EllipsisType = ...,
+        if_value: Data | EllipsisType = ...,
+        guard: Lock | None = None,
+        ack: Ack | None = None,
+        timeout: Duration | None = None,
+    ) -> bool:
+        """Gives a key a TTL in place of any TTL or lease. None removes its TTL, but not a lease.
+
+        Returns False if the key is absent, or the condition failed.
+        """
+        condition = _condition(False, if_revision, if_value)
+        write = guard._native if guard else None, ack, timeout
+        return run(self._native.expire(key, ttl, keep_ttl, condition, write))
 
     def append(
         self,

@@ -30,11 +30,21 @@ class Transaction:
         return run(self._native.scan((prefix, start, end), limit, reverse))
 
     def put(
-        self, key: Data, value: Data, *, ttl: Duration | None = None, lease: LeaseOrId | None = None
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        lease: LeaseOrId | None = None,
     ) -> None:
         """Writes a key when the transaction commits."""
         with translated():
-            self._native.put(key, value, ttl, lease_id(lease))
+            self._native.put(key, value, (ttl, keep_ttl, lease_id(lease)))
+
+    def expire(self, key: Data, ttl: Duration | None) -> bool:
+        """Reads a key, and sets or removes its TTL at the commit. Returns whether it is present."""
+        return run(self._native.expire(key, ttl))
 
     def delete(self, key: Data) -> None:
         """Deletes a key when the transaction commits."""

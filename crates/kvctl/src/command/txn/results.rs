@@ -94,7 +94,7 @@ fn print_key(
 ) -> io::Result<()> {
     let key = escape(&operation.key);
     let shown = match operation.action {
-        Some(Action::Get(_)) if !result.found => {
+        Some(Action::Get(_) | Action::Expire(_)) if !result.found => {
             context.explain(format!("there is no key {key}"));
             return Ok(());
         }
