@@ -155,6 +155,18 @@ def increment(at):
     assert failure.outcome == at.cluster.api.enum("Outcome")["NOT_APPLIED"], failure
 
 
+@case("Kv.Expire")
+def expire(at):
+    key = at.key("expire")
+    put = at.write("Kv.Put", key=key, value=b"one")
+    answer = at.write("Kv.Expire", key=key, ttl={"seconds": 3600})
+    assert answer.applied and answer.found and answer.revision > put.revision, answer
+    at.holds(key, b"one", answer)
+    assert at.node.call("Kv.Get", key=key).expires_at_ms
+    at.holds(key, b"one", at.write("Kv.Expire", key=key))
+    assert not at.node.call("Kv.Get", key=key).expires_at_ms
+
+
 @case("Kv.Batch")
 def batch(at):
     row = at.cluster.rows[at.shard][-1]

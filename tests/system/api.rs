@@ -4,6 +4,7 @@ pub(crate) mod bad_input;
 pub(crate) mod bounds;
 mod bulk_load;
 mod exactly_once;
+mod expire;
 mod overload;
 mod pipeline;
 mod reads;

@@ -14,6 +14,33 @@ use super::{Curl, column, prepare};
 use crate::cluster::membership::kvctl;
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_ttl_is_set_kept_and_removed() {
+    let Some((mut cluster, [node])) = prepare(&[]) else { return };
+    cluster.start_all().await;
+    let patch = |query: &str| node.send("PATCH", &format!("/v1/kv/a{query}"), "");
+    let deadline = || node.get("/v1/kv/a").is(200).header("quorate-expires-ms").to_owned();
+    patch("?ttl=5m").is(404);
+    let created = node.put("a", "1").is(201);
+    let changed = patch("?ttl=5m").is(200);
+    assert_ne!(changed.header("etag"), created.header("etag"));
+    let first = deadline();
+    assert_ne!(first, "");
+
+    node.put("a?keep_ttl=true", "2").is(200);
+    node.put("a?keep_ttl&ttl=1h", "3").is(200);
+    patch("?ttl=1h&keep_ttl").is(200);
+    let outdated = node.header(&format!("If-Match: {}", created.header("etag")));
+    outdated.send("PATCH", "/v1/kv/a?ttl=never", "").is(412);
+    patch("").says(400, "ttl=never");
+    patch("?ttl=1ms").says(400, "minimum of 1 s");
+    node.send("PATCH", "/v1/kv/a?ttl=1h", "4").says(400, "no body");
+    assert_eq!(deadline(), first);
+
+    patch("?ttl=never").is(200);
+    assert_eq!((&*deadline(), &*node.get("/v1/kv/a").body), ("", "3"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn keys_have_etags_conditions_and_limits() {
     let Some((mut cluster, [node])) = prepare(&[]) else { return };
     cluster.start_all().await;

@@ -102,6 +102,14 @@ fn what_shows_a_value_is_a_read_and_every_part_is_checked() {
     let delete = of_kind(Kind::Delete(Default::default()));
     check("Delete", &delete, "");
     check("Delete", &CommandOperation { return_previous: true, ..delete }, unread);
+    let expire = of_kind(Kind::Expire(Default::default()));
+    check("Expire", &expire, "");
+    check(
+        "Expire",
+        &CommandOperation { key: "r/1".into(), ..expire.clone() },
+        r#"write on the key "r/1""#,
+    );
+    check("Expire", &CommandOperation { return_previous: true, ..expire }, unread);
     check("Increment", &of_kind(Kind::Increment(1)), unread);
     check("Batch", &of_kind(Kind::Get(Default::default())), unread);
     let keys = vec!["r/1".into(), "w/1".into()];

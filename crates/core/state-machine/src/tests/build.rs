@@ -7,8 +7,8 @@ use quorate_proto::{
     content::{content_digest, content_hash},
     lane::Lane,
     raft::v1::{
-        CancelWrite, CheckKey, Command, CommandOperation, CommandSession, DeleteKey, GetKey, Write,
-        command::Action, command_operation::Kind,
+        CancelWrite, CheckKey, Command, CommandOperation, CommandSession, DeleteKey, ExpireKey,
+        GetKey, Write, command::Action, command_operation::Kind,
     },
     v1::{Condition, condition::Expect},
     version::KEYSPACE_LEVEL,
@@ -62,6 +62,14 @@ pub fn delete(key: &str) -> CommandOperation {
 
 pub fn add(key: &str, delta: i64) -> CommandOperation {
     operation(key, Kind::Increment(delta))
+}
+
+pub fn set_ttl(key: &str) -> CommandOperation {
+    operation(key, Kind::Expire(ExpireKey {}))
+}
+
+pub fn keeping_ttl(operation: CommandOperation) -> CommandOperation {
+    CommandOperation { keep_ttl: true, ..operation }
 }
 
 pub fn check(key: &str, expect: Expect) -> CommandOperation {

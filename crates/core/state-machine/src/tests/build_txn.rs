@@ -144,8 +144,9 @@ pub fn forget(number: u64) -> Command {
 }
 
 pub fn with_ttl(operation: CommandOperation, ttl_ms: u64, clock_ms: u64) -> Command {
+    let feature_level = operation.feature_level().max(TXN_LEVEL);
     let command = write(vec![CommandOperation { ttl_ms, ..operation }]);
-    Command { feature_level: TXN_LEVEL, clock_ms, ..command }
+    Command { feature_level, clock_ms, ..command }
 }
 
 impl Shard {
@@ -225,6 +226,15 @@ pub fn txn_log(steps: usize) -> impl Strategy<Value = Vec<Step>> {
                 if is_put { super::build::put(key, "1") } else { super::build::add(key, 1) };
             with_ttl(operation, ttl, 1)
         }),
+        2 => (random_key(), 0..3u8, any::<bool>(), prop::sample::select(vec![0, 1_000, 1_002u64]))
+            .prop_map(|(key, kind, keep_ttl, ttl)| {
+                let operation = match kind {
+                    0 => super::build::put(key, "1"),
+                    1 => super::build::add(key, 1),
+                    _ => super::build::set_ttl(key),
+                };
+                with_ttl(CommandOperation { keep_ttl, ..operation }, ttl, 1)
+            }),
         2 => (random_steps(), 5..=6u32).prop_map(|(steps, feature_level)| {
             Command { clock_ms: 1, feature_level, ..txn(&program(steps)) }
         }),

@@ -1,11 +1,18 @@
 //! Keys with a TTL, their expiry rows, and Ticks.
 
+use std::time::Duration;
+
 use quorate_proto::raft::v1::{Command, CommandOperation};
-use quorate_proto::version::{AUTH_LEVEL, TXN_LEVEL};
+use quorate_proto::v1::batch_operation::Action;
+use quorate_proto::v1::txn_operation::Kind;
+use quorate_proto::v1::{BatchOperation, ExpireAction, IncrementAction, PutAction};
+use quorate_proto::version::{AUTH_LEVEL, EXPIRE_LEVEL, TXN_LEVEL};
 
 use super::build::{
-    LANE, SMALL, Shard, add, append, delete, get, lane_span, put, session, within, write,
+    LANE, SMALL, Shard, add, append, delete, get, keeping_ttl, lane_span, put, session, set_ttl,
+    within, write,
 };
+use super::build_history::{LOW, grant};
 use super::build_txn::{
     abort, expire, increments, prepare, program, reads, scans, sets, span, txn, with_ttl,
 };
@@ -38,6 +45,80 @@ fn a_put_replaces_the_deadline_and_an_increment_keeps_it() {
         assert_eq!(shard.stored("k").and_then(|record| record.expiry), deadline);
         assert_eq!(shard.deadlines(), Vec::from_iter(deadline.map(|at| (at, "k".into()))));
     }
+}
+
+/// Returns an operation on `k` as a write and as a transaction, both with the clock 600.
+fn in_both_forms(name: &str, ttl_ms: u64, keep_ttl: bool) -> [Command; 2] {
+    let (operation, action) = match name {
+        "put" => (put("k", "2"), Action::Put(PutAction { value: "2".into() })),
+        "increment" => (add("k", 1), Action::Increment(IncrementAction { delta: 1 })),
+        _ => (set_ttl("k"), Action::Expire(ExpireAction {})),
+    };
+    let ttl = Duration::from_millis(ttl_ms).try_into().ok().filter(|_| ttl_ms != 0);
+    let step = BatchOperation {
+        key: "k".into(),
+        action: Some(action),
+        ttl,
+        keep_ttl,
+        ..Default::default()
+    };
+    let write = command::write(vec![CommandOperation { ttl_ms, keep_ttl, ..operation }], None);
+    [write, command::txn(0, program([Kind::Key(step)]), None)]
+        .map(|it| Command { clock_ms: 600, ..it })
+}
+
+#[test]
+fn writes_and_transactions_set_keep_and_remove_a_deadline_alike() {
+    let (none, leased) = (Some((None, None)), Some((None, Some(LOW))));
+    let [old, new] = [1_500, 2_600].map(|deadline| Some((Some(deadline), None)));
+    // The deadline and lease of a key that was absent, permanent, expiring or leased.
+    let before = [None, none, old, leased];
+    for (name, ttl_ms, keep_ttl, after) in [
+        ("put", 0, true, [none, none, old, leased]),
+        ("put", 2_000, true, [new, new, old, leased]),
+        ("increment", 2_000, true, [new, new, old, leased]),
+        ("expire", 2_000, false, [None, new, new, new]),
+        ("expire", 2_000, true, [None, new, old, leased]),
+        ("expire", 0, false, [None, none, none, leased]),
+        ("expire", 0, true, before),
+    ] {
+        for (at, expected) in after.into_iter().enumerate() {
+            for command in in_both_forms(name, ttl_ms, keep_ttl) {
+                let mut shard = Shard::new(SMALL);
+                match at {
+                    0 => {}
+                    1 => shard.accepts(write(vec![put("k", "1")])),
+                    2 => shard.accepts(with_ttl(put("k", "1"), 1_000, 500)),
+                    _ => {
+                        shard.accepts(grant(LOW, 1));
+                        shard.accepts(txn(&program([super::build_history::leased(
+                            sets("k", "1"),
+                            LOW,
+                        )])));
+                    }
+                }
+                let case = format!("{command:?} on {:?}", before[at]);
+                assert_eq!(command.feature_level, EXPIRE_LEVEL, "{case}");
+                shard.accepts(command);
+                let stored = shard.stored("k");
+                assert_eq!(stored.as_ref().map(|it| (it.expiry, it.lease)), expected, "{case}");
+                let deadline = expected.and_then(|it| it.0);
+                assert_eq!(shard.deadlines(), Vec::from_iter(deadline.map(|at| (at, "k".into()))));
+                if let Some(stored) = stored.filter(|_| name == "expire") {
+                    assert_eq!(stored.value, "1", "{case}");
+                    assert_eq!(stored.revision == shard.index, expected != before[at], "{case}");
+                }
+            }
+        }
+    }
+}
+
+/// A replica of that level would apply the command without the new field.
+#[test]
+fn keep_ttl_below_its_level_stops_the_replica() {
+    let command = with_ttl(keeping_ttl(put("k", "2")), 0, 0);
+    assert!(shard().try_apply(&command).is_ok());
+    assert!(shard().try_apply(&Command { feature_level: EXPIRE_LEVEL - 1, ..command }).is_err());
 }
 
 #[test]

@@ -6,9 +6,11 @@ use bytes::Bytes;
 use quorate_proto::raft::v1::{Command, CommandOperation, Tick};
 use quorate_storage::{RowKey, RowKind, StorageError, size_with_value};
 
-use super::build::{SMALL, Shard, and_previous, check, delete, entry, get, put, value, write};
+use super::build::{
+    SMALL, Shard, and_previous, check, delete, entry, get, put, set_ttl, value, write,
+};
 use super::build_history::{at_version_6, record, separate, trim};
-use super::build_txn::{clears, program, reads, scans, txn};
+use super::build_txn::{clears, program, reads, scans, txn, with_ttl};
 use crate::rows::RowTransaction;
 use crate::{AppliedEntry, CommandResponse, LogTime, MemoryRows, command, find_inline};
 
@@ -139,6 +141,27 @@ fn a_replaced_value_is_stored_once_and_counts_as_history_until_it_is_trimmed() {
     assert_eq!(kinds.map(|kind| kib(&shard, kind)), [4, 4, 8]);
     shard.accepts(trim(shard.now(), 0));
     assert_eq!(kinds.map(|kind| kib(&shard, kind)), [4, 0, 4]);
+}
+
+#[test]
+fn an_expire_shares_the_value_row_until_the_value_is_replaced() {
+    for recording in [false, true] {
+        let mut shard = Shard::new(SMALL);
+        shard.accepts(record(recording, 1));
+        shard.accepts(large("k", 1));
+        let expire = with_ttl(set_ttl("k"), 1_000, 500);
+        assert_eq!(copying(&shard, &expire).values_read, 0);
+        shard.accepts(expire);
+        assert_eq!(shard.count(RowKind::Value), 1);
+        shard.accepts(trim(shard.now(), 0));
+        let stored = shard.stored("k").unwrap();
+        assert_eq!((stored.value, stored.expiry), (Bytes::from(vec![1; 4_096]), Some(1_500)));
+
+        shard.accepts(with_ttl(set_ttl("k"), 0, 0));
+        shard.accepts(write(vec![delete("k")]));
+        shard.accepts(trim(shard.now(), 0));
+        assert_eq!(shard.count(RowKind::Value), 0);
+    }
 }
 
 #[test]

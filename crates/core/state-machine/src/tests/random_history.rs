@@ -35,7 +35,7 @@ enum Event {
 /// commit.
 pub fn random_command() -> impl Strategy<Value = Command> {
     let (keys, ids) = (prop::sample::select(KEYS), prop::sample::select(LEASES));
-    (0..32u8, keys, ids, 1..3_000u64).prop_map(|(choice, key, id, ms)| match choice {
+    (0..36u8, keys, ids, 1..3_000u64).prop_map(|(choice, key, id, ms)| match choice {
         0..3 => write(vec![put(key, ms.to_string())]),
         3..6 => write(vec![delete(key)]),
         6 => write(vec![add(key, 1)]),
@@ -54,6 +54,7 @@ pub fn random_command() -> impl Strategy<Value = Command> {
         26 => at_version_6(txn(&program([clears("", key), sets(key, &format!("{ms:600}"))]))),
         27 => write(vec![put(key, format!("{ms:600}"))]),
         28 => separate(&[key]),
+        29..33 => with_ttl(super::build::set_ttl(key), ms / 1_000 * 1_000, 1),
         _ => record(ms > 300, 1),
     })
 }
