@@ -5,6 +5,7 @@ mod console;
 mod dev;
 mod keys;
 mod monitor;
+mod retries;
 mod streams;
 mod watch;
 

@@ -78,7 +78,7 @@ async fn a_user_sees_only_its_keys_and_none_without_a_quorum() {
     let ada =
         stranger.header(&format!("Authorization: Bearer {}", login["token"].as_str().unwrap()));
     ada.put("a/1", "hunter2").is(201);
-    ada.put("b/1", "").says(403, "\"OUTCOME_NOT_APPLIED\"");
+    ada.put("b/1", "").says(403, "\"OUTCOME_ATTEMPT_NOT_APPLIED\"");
     ada.get("/v1/kv?prefix=a/").says(200, "a/1");
     ada.get("/v1/kv").is(403);
     ada.get("/v1/watch?prefix=a/").is(403);

@@ -47,7 +47,7 @@ async fn keys_have_etags_conditions_and_limits() {
     node.put("brief?ttl=1", "v").is(201);
     node.get("/v1/kv/a").is(404);
     for absent in ["If-Match: *", "If-Match: \"0\"", "If-Match: \"5\""] {
-        node.header(absent).put("a", "0").says(412, "OUTCOME_NOT_APPLIED");
+        node.header(absent).put("a", "0").says(412, "OUTCOME_ATTEMPT_NOT_APPLIED");
     }
     let created = node.header("If-None-Match: *").put("a", "1").is(201);
     let old = created.header("etag");
@@ -73,7 +73,9 @@ async fn keys_have_etags_conditions_and_limits() {
         ("ttl=1&ttl=2", "twice"),
         ("keyspace=none", "BAD_KEYSPACE"),
     ] {
-        node.put(&format!("a?{query}"), "0").says(400, cause).says(400, "OUTCOME_NOT_APPLIED");
+        node.put(&format!("a?{query}"), "0")
+            .says(400, cause)
+            .says(400, "OUTCOME_ATTEMPT_NOT_APPLIED");
     }
     node.get("/v1/kv/a?consistency=weak").says(400, "linearizable");
     assert_eq!(

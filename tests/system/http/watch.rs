@@ -4,7 +4,7 @@ use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Exit, WatchedProcess, until};
 use serde_json::Value;
 
-use super::{column, prepare};
+use super::{Curl, Reply, column, prepare};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_resumes_at_another_node_and_errors_state_the_outcome() {
@@ -52,7 +52,7 @@ async fn a_watch_resumes_at_another_node_and_errors_state_the_outcome() {
         match failed.json()["error"]["outcome"].as_str() {
             Some("OUTCOME_UNKNOWN") => None,
             _ => {
-                assert!(failed.body.contains("\"OUTCOME_NOT_APPLIED\""), "{failed:?}");
+                assert!(failed.body.contains("\"OUTCOME_ATTEMPT_NOT_APPLIED\""), "{failed:?}");
                 (failed.status == 503).then_some(())
             }
         }
@@ -60,4 +60,52 @@ async fn a_watch_resumes_at_another_node_and_errors_state_the_outcome() {
     assert_eq!(two.get(stale).says(200, "2").header("quorate-consistency"), "stale");
     assert_eq!(cluster.stop(2), Exit::Code(0));
     watch.line(&["event: failure"]);
+}
+
+/// Returns the id with which an `EventSource` would reconnect after this stream.
+fn resuming(node: &Curl, stream: &Reply) -> Curl {
+    let id = stream.body.lines().filter_map(|it| it.strip_prefix("id: ")).next_back();
+    node.header(&format!("Last-Event-ID: {}", id.unwrap_or_else(|| panic!("{stream:?}"))))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_source_outlasts_a_restart_and_stops_at_the_end() {
+    let Some((mut cluster, [node, _two, _three])) = prepare(&["--default-retention=10m"]) else {
+        return;
+    };
+    cluster.start_all().await;
+    let (client, source) = (cluster.client(), node.header("Accept: text/event-stream"));
+    let cut = || {
+        until("a cut", TIMEOUT, || {
+            node.rpc("History/Cut", "").json()["time"].as_str().map(str::to_owned)
+        })
+    };
+    let start = cut();
+    client.put("city", "Zürich\u{2028}").await.unwrap();
+    let path = format!("/v1/watch?key=city&after={start}&until={}", cut());
+    let whole = source.get(&path).says(200, r#""Z\u00fcrich\u2028""#).says(200, "event: end\n");
+    resuming(&source, &whole).get(&path).is(204);
+    resuming(&node, &whole).get(&path).says(200, "event: end\n");
+    client.put("city", "Bern").await.unwrap();
+    let later = format!("/v1/watch?key=city&until={}", cut());
+    assert!(!resuming(&source, &whole).get(&later).says(200, "Bern").body.contains("rich"));
+    source.get("/v1/watch?keyspace=none").says(400, "BAD_KEYSPACE");
+
+    cluster.kill_all();
+    cluster.start_node(1);
+    until("n1 listens", TIMEOUT, || {
+        node.command("/").output().ok().filter(|it| it.status.success())
+    });
+    resuming(&node, &whole).get(&later).is(503);
+    let refused = resuming(&source, &whole).get(&later).says(200, "event: failure\nretry: ");
+    assert_eq!(refused.header("content-type"), "text/event-stream");
+    cluster.start_all().await;
+    until("the watch resumes", TIMEOUT, || {
+        resuming(&source, &refused).get(&later).is(200).body.contains("Bern").then_some(())
+    });
+
+    // This time is before the change history. Only the shards know that, once the stream is open.
+    let compacted = "/v1/watch?key=city&after=2001-01-01T00:00:00Z";
+    let failed = source.get(compacted).says(200, "REASON_COMPACTED");
+    resuming(&source, &failed).get(compacted).is(204);
 }

@@ -14,7 +14,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use quorate_gateway::{HttpError, browser, json_response};
+use quorate_gateway::{HttpError, browser, failure_response, json_response};
 use quorate_proto::v1::Reason;
 use quorate_tls::Dialer;
 use serde_json::{Value, json};
@@ -176,8 +176,8 @@ impl Proxy {
 
 async fn handle(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
-    let mut response =
-        proxy.serve(head, body).await.unwrap_or_else(|it| it.response().map(Body::from));
+    let served = proxy.serve(head.clone(), body).await;
+    let mut response = served.unwrap_or_else(|it| failure_response(&head, it).map(Body::from));
     browser::protect(response.headers_mut());
     response
 }

@@ -1,5 +1,6 @@
 //! `If-Match` and `If-None-Match`, as RFC 9110 defines them. Revision 0 is an absent key.
 
+use quorate_proto::hash::key_hash;
 use tonic::codegen::http::HeaderMap;
 
 use crate::error::HttpError;
@@ -74,5 +75,21 @@ impl Conditions {
             _ => &[0],
         };
         listed.iter().copied().find(|it| self.hold(*it)).unwrap_or(u64::MAX)
+    }
+
+    /// Like [`Self::first_guess`], but differs for different conditions, so that a shard notices
+    /// the reuse of an idempotency key. Nodes of all versions must agree on it.
+    pub fn distinct_guess(&self) -> u64 {
+        let text = |tags: &Option<Tags>| match tags {
+            None => String::new(),
+            Some(Tags::Any) => "*".to_owned(),
+            Some(Tags::Revisions(all)) => Vec::from_iter(all.iter().map(u64::to_string)).join(","),
+        };
+        match (&self.matching, &self.none_matching) {
+            (None, Some(Tags::Any)) => self.first_guess(),
+            (Some(Tags::Revisions(all)), None) if all.len() == 1 => self.first_guess(),
+            // No key has such a revision.
+            (some, none) => key_hash(format!("{};{}", text(some), text(none)).as_bytes()) | 1 << 63,
+        }
     }
 }

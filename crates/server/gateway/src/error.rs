@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::duration::std_duration;
+use quorate_proto::failure::IDEMPOTENCY_KEY_FIELD;
 use quorate_proto::v1::{Failure, Outcome, Reason};
 use serde_json::{Value, json};
 use tonic::codegen::http::{Response, StatusCode};
@@ -92,6 +93,11 @@ impl HttpError {
         self.failure.code
     }
 
+    /// Returns whether the same request may succeed later.
+    pub(crate) fn is_temporary(&self) -> bool {
+        matches!(self.status.as_u16(), 408 | 429 | 500 | 503 | 504)
+    }
+
     pub(crate) fn body(&self) -> Value {
         let mut body = json!({ "error": encode_failure(&self.failure) });
         if !self.request_id.is_empty() {
@@ -128,6 +134,9 @@ impl From<Failure> for HttpError {
         let status = match (failure.reason(), Code::from(failure.code)) {
             (Reason::TooLarge | Reason::BadValue, _) if failure.limit != 0 => {
                 StatusCode::PAYLOAD_TOO_LARGE
+            }
+            (Reason::SequenceReused, _) if failure.field == IDEMPOTENCY_KEY_FIELD => {
+                StatusCode::UNPROCESSABLE_ENTITY
             }
             // 412 is kept for If-Match and If-None-Match.
             (_, Code::FailedPrecondition) => StatusCode::CONFLICT,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_proto::v1::condition::Expect;
 use quorate_proto::v1::{
     Condition, DeleteRequest, ExpireRequest, Feature, GetRequest, Outcome, PutRequest, PutResponse,
-    Reason,
+    Reason, WriteSession,
 };
 use serde_json::json;
 use tonic::codegen::http::{Response, StatusCode};
@@ -13,9 +13,9 @@ use crate::backend::Backend;
 use crate::conditions::Conditions;
 use crate::error::HttpError;
 use crate::query::Query;
-use crate::response::{json_response, set_etag, set_guarantee, whole};
+use crate::response::{json_response, set, set_etag, set_guarantee, whole};
 
-const ATTEMPTS_MAX: usize = 16;
+const ATTEMPTS_MAX: u64 = 16;
 
 /// What a request does to its key.
 #[derive(Clone, PartialEq)]
@@ -81,12 +81,27 @@ impl KeyRequest<'_> {
     /// Writes the key.
     ///
     /// A write can expect only one revision. If it finds another for which the conditions also
-    /// hold, as with `If-Match: *`, it is repeated with that one.
-    pub async fn write(self, write: KeyWrite) -> Result<Response<Bytes>, HttpError> {
-        let mut expected = (!self.conditions.is_empty()).then(|| self.conditions.first_guess());
-        for _ in 0..ATTEMPTS_MAX {
-            let PutResponse { applied, found, revision, receipt, token, .. } =
-                self.attempt(write.clone(), expected).await?;
+    /// hold, as with `If-Match: *`, it is repeated with that one. With an idempotency key, each
+    /// attempt has its own sequence, so a repeated request retraces the attempts of the first.
+    pub async fn write(
+        self,
+        write: KeyWrite,
+        keyed: Option<WriteSession>,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let (guess, outcome, advice) = match keyed {
+            Some(_) => (
+                self.conditions.distinct_guess(),
+                Outcome::NotApplied,
+                " with a new Idempotency-Key",
+            ),
+            // The condition may be false because an earlier copy of the request was applied.
+            None => (self.conditions.first_guess(), Outcome::AttemptNotApplied, ""),
+        };
+        let mut expected = (!self.conditions.is_empty()).then_some(guess);
+        for sequence in 0..ATTEMPTS_MAX {
+            let session = keyed.clone().map(|it| WriteSession { sequence, ..it });
+            let PutResponse { applied, found, revision, replayed, receipt, token, .. } =
+                self.attempt(write.clone(), expected, session).await?;
             if !applied && self.conditions.hold(revision) {
                 expected = Some(revision);
                 continue;
@@ -101,15 +116,19 @@ impl KeyRequest<'_> {
                     with_status(success, StatusCode::CREATED)
                 }
                 true => success,
-                false => HttpError::precondition(revision).response(),
+                false => HttpError::precondition(revision).with_outcome(outcome).response(),
             };
+            if replayed {
+                set(response.headers_mut(), "quorate-replayed", "true");
+            }
             if write != KeyWrite::Delete || !applied {
                 set_etag(response.headers_mut(), revision);
             }
             set_guarantee(response.headers_mut(), receipt.as_slice(), token.as_ref());
             return Ok(response);
         }
-        let message = format!("the key changed during each of {ATTEMPTS_MAX} attempts; retry");
+        let message =
+            format!("the key changed during each of {ATTEMPTS_MAX} attempts; retry{advice}");
         Err(HttpError::new(Reason::Contended, message))
     }
 
@@ -117,6 +136,7 @@ impl KeyRequest<'_> {
         &self,
         write: KeyWrite,
         expected: Option<u64>,
+        session: Option<WriteSession>,
     ) -> Result<PutResponse, HttpError> {
         let (key, keyspace) = (self.key.clone(), self.query.keyspace());
         let condition = expected.map(|it| Condition { expect: Some(Expect::Revision(it)) });
@@ -130,6 +150,7 @@ impl KeyRequest<'_> {
                     value,
                     keyspace,
                     condition,
+                    session,
                     ttl,
                     keep_ttl,
                     required_features: features.into_iter().flatten().map(|it| it as u32).collect(),
@@ -148,12 +169,20 @@ impl KeyRequest<'_> {
                     b"never" => None,
                     _ => self.query.duration("ttl")?,
                 };
-                let request =
-                    ExpireRequest { key, keyspace, condition, ttl, keep_ttl, ..Default::default() };
+                let request = ExpireRequest {
+                    key,
+                    keyspace,
+                    condition,
+                    session,
+                    ttl,
+                    keep_ttl,
+                    ..Default::default()
+                };
                 Ok(as_put!(self.backend.unary(&request).await?))
             }
             KeyWrite::Delete => {
-                let request = DeleteRequest { key, keyspace, condition, ..Default::default() };
+                let request =
+                    DeleteRequest { key, keyspace, condition, session, ..Default::default() };
                 Ok(as_put!(self.backend.unary(&request).await?))
             }
         }

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `request`, `query` | Routes and parameters |
 //! | `keys`, `conditions`, `list`, `watch` | Plain keys |
+//! | `retry` | Idempotency keys, and failures of requests that may be repeated |
 //! | [`json`], `openapi` | Methods as JSON, and their description |
 //! | [`browser`] | The console's files, and protection from other sites |
 //! | `backend`, `response`, `error` | Calls, responses and failures |
@@ -20,6 +21,7 @@ mod openapi;
 mod query;
 mod request;
 mod response;
+mod retry;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -28,3 +30,4 @@ pub use backend::{Backend, Messages};
 pub use error::{HttpError, http_status};
 pub use request::ApiRequest;
 pub use response::{Content, json_response};
+pub use retry::failure_response;

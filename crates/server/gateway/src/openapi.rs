@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::json::{CLIENT_API, unary};
 use crate::query::{self, Parameters};
 use crate::response::JSON;
+use crate::retry::{IDEMPOTENCY_KEY, session_field};
 
 pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
     let document = json!({
@@ -28,7 +29,7 @@ pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
 
 fn paths() -> Value {
     let mut paths = plain_paths();
-    for method in Method::ALL.iter().filter_map(|it| unary(*it)) {
+    for (id, method) in Method::ALL.iter().filter_map(|it| Some((*it, unary(*it)?))) {
         let about = comment(&method.parent_file(), method.path());
         let mut post = operation(
             method.name(),
@@ -36,6 +37,9 @@ fn paths() -> Value {
             query::RPC,
             &content(JSON, &reference(method.output().name())),
         );
+        if session_field(id).is_some() {
+            add_idempotency_key(&mut post);
+        }
         let service = method.parent_service();
         post["tags"] = json!([service.name()]);
         post["requestBody"] =
@@ -55,6 +59,13 @@ fn plain_paths() -> Value {
     let mut put = operation("PutKey", "Writes a key.", query::PUT, &written);
     put["requestBody"] = json!({ "content": value });
     put["responses"]["201"] = json!({ "description": "The key is new.", "content": written });
+    let mut delete = operation("DeleteKey", "Deletes a key.", query::DELETE, &written);
+    let mut patch = operation("ExpireKey", "Sets or removes a TTL.", query::PATCH, &written);
+    for write in [&mut put, &mut patch, &mut delete] {
+        add_idempotency_key(write);
+    }
+    let mut watch = operation("WatchKeys", "Streams changes.", query::WATCH, &events);
+    watch["responses"]["204"] = json!({ "description": "The watch of an EventSource has ended." });
     json!({
         "/v1/kv/{key}": {
             "parameters": [
@@ -64,13 +75,15 @@ fn plain_paths() -> Value {
             ],
             "get": get,
             "put": put,
-            "patch": operation("ExpireKey", "Sets or removes a TTL.", query::PATCH, &written),
-            "delete": operation("DeleteKey", "Deletes a key.", query::DELETE, &written),
+            "patch": patch,
+            "delete": delete,
         },
-        "/v1/kv": { "get": operation("ListPage", "Lists keys in order.", query::LIST, &page) },
+        "/v1/kv": {
+            "get": operation("ListPage", "Lists keys in order.", query::LIST, &page),
+        },
         "/v1/watch": {
             "parameters": [parameter("Last-Event-ID", "header", "Resume after this event.")],
-            "get": operation("WatchKeys", "Streams changes.", query::WATCH, &events),
+            "get": watch,
         },
     })
 }
@@ -88,6 +101,17 @@ fn operation(id: &str, description: &str, parameters: Parameters, success: &Valu
             "default": { "description": "Failure.", "content": failure },
         },
     })
+}
+
+fn add_idempotency_key(operation: &mut Value) {
+    let about = "A unique name for this write. For 10 minutes, a repeat gets the first result.";
+    if let Some(parameters) = operation["parameters"].as_array_mut() {
+        parameters.push(parameter(IDEMPOTENCY_KEY, "header", about));
+    }
+    operation["responses"]["422"] = json!({
+        "description": "The Idempotency-Key was used for a different write.",
+        "content": content(JSON, &reference("HttpError")),
+    });
 }
 
 fn parameter(name: &str, place: &str, description: &str) -> Value {

@@ -17,6 +17,7 @@ use crate::error::HttpError;
 use crate::keys::{KeyRequest, KeyWrite};
 use crate::query::{self, Query};
 use crate::response::{Content, JSON, whole};
+use crate::retry::{self, IDEMPOTENCY_KEY};
 use crate::{json, list, watch};
 
 /// The limit on a login, which anyone may send, and on a body that is ignored.
@@ -56,6 +57,7 @@ impl<'a> ApiRequest<'a> {
         let path = head.uri.path().strip_prefix("/v1/").unwrap_or_default();
         let (resource, rest) = path.split_once('/').unwrap_or((path, ""));
         let key = || Route::Key(percent_decode_str(rest).collect());
+        let query = head.uri.query().unwrap_or_default();
         let (route, method, parameters) = match (resource, rest, head.method.as_str()) {
             ("kv", "", "GET" | "HEAD") => (Route::List, Method::Scan, query::LIST),
             ("kv", _, "GET" | "HEAD") => (key(), Method::Get, query::GET),
@@ -70,7 +72,7 @@ impl<'a> ApiRequest<'a> {
             _ => return Err(HttpError::not_found(NO_SUCH_PATH)),
         };
         check_headers(&head.headers, &route, method)?;
-        let query = Query::parse(head.uri.query().unwrap_or_default(), parameters)?;
+        let query = Query::parse(query, parameters)?;
         let timeout = query.duration("timeout")?.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
         Ok(Self { method, timeout, route, query, headers: &head.headers })
     }
@@ -125,11 +127,12 @@ impl<'a> ApiRequest<'a> {
                     query,
                     conditions: Conditions::parse(headers)?,
                 };
+                let keyed = || retry::session(headers);
                 match method {
                     Method::Get => request.get().await?,
-                    Method::Put => request.write(KeyWrite::Put(body)).await?,
-                    Method::Expire => request.write(KeyWrite::Expire).await?,
-                    _ => request.write(KeyWrite::Delete).await?,
+                    Method::Put => request.write(KeyWrite::Put(body), keyed()?).await?,
+                    Method::Expire => request.write(KeyWrite::Expire, keyed()?).await?,
+                    _ => request.write(KeyWrite::Delete, keyed()?).await?,
                 }
             }
             Route::Rpc => {
@@ -138,6 +141,7 @@ impl<'a> ApiRequest<'a> {
                     HttpError::invalid("", it.message()).with_outcome(Outcome::AttemptNotApplied)
                 })?;
                 drop(body);
+                let request = retry::with_key(request, method, headers)?;
                 let response = first(&mut backend.call(method, request).await?).await?;
                 whole(
                     JSON,
@@ -149,14 +153,11 @@ impl<'a> ApiRequest<'a> {
         Ok(response.map(Content::Whole))
     }
 
-    /// Adjusts the outcome of a failure: a read has none, and a plain write has only one attempt.
+    /// Removes the outcome from the failure of a read.
     #[must_use]
     pub fn conclude(&self, error: HttpError) -> HttpError {
-        match (&self.route, error.failure.outcome()) {
-            _ if AccessRule::of(self.method).verb == AuditVerb::Read => {
-                error.with_outcome(Outcome::Unspecified)
-            }
-            (Route::Key(_), Outcome::AttemptNotApplied) => error.with_outcome(Outcome::NotApplied),
+        match AccessRule::of(self.method).verb {
+            AuditVerb::Read => error.with_outcome(Outcome::Unspecified),
             _ => error,
         }
     }
@@ -175,11 +176,14 @@ fn check_headers(headers: &HeaderMap, route: &Route, method: Method) -> Result<(
         _ if AccessRule::of(method).verb == AuditVerb::Read => {
             (&[("If-Match", CONDITION)], Outcome::Unspecified)
         }
+        Route::Rpc if retry::session_field(method).is_some() => {
+            (&[("If-Match", CONDITION), ("If-None-Match", CONDITION)], Outcome::AttemptNotApplied)
+        }
         _ => (
             &[
                 ("If-Match", CONDITION),
                 ("If-None-Match", CONDITION),
-                ("Idempotency-Key", "put a session from Kv/OpenSession in the body"),
+                (IDEMPOTENCY_KEY, "it is for /v1/kv/KEY, and for the methods that take a session"),
             ],
             Outcome::AttemptNotApplied,
         ),
@@ -217,8 +221,11 @@ mod tests {
     fn a_header_that_restricts_a_request_is_honoured_or_refused() {
         for (method, path, refused) in [
             ("PUT", "/v1/kv/a", [false; 3]),
-            ("POST", "/v1/rpc/Kv/Put", [true; 3]),
-            ("POST", "/v1/rpc/Txn/Commit", [true; 3]),
+            ("POST", "/v1/rpc/Kv/Put", [true, true, false]),
+            ("POST", "/v1/rpc/Kv/Cancel", [true; 3]),
+            ("POST", "/v1/rpc/Crdt/Update", [true; 3]),
+            ("POST", "/v1/rpc/Leases/GrantLease", [true; 3]),
+            ("POST", "/v1/rpc/Txn/Commit", [true, true, false]),
             ("POST", "/v1/rpc/Keyspaces/DropKeyspace", [true; 3]),
             ("POST", "/v1/rpc/Kv/Get", [true, false, false]),
             ("GET", "/v1/kv", [true, false, false]),

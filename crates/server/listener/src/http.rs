@@ -13,7 +13,9 @@ use hyper::http::request::Parts;
 use hyper::http::{HeaderValue, Request, Response, Uri, Version};
 use parking_lot::Mutex;
 use quorate_auth::{AccessRule, Caller};
-use quorate_gateway::{ApiRequest, Backend, Content, HttpError, Messages, browser};
+use quorate_gateway::{
+    ApiRequest, Backend, Content, HttpError, Messages, browser, failure_response,
+};
 use quorate_proto::grant::AUTHORIZATION;
 use quorate_proto::method::Method;
 use quorate_proto::v1::Reason;
@@ -69,7 +71,8 @@ impl HttpDispatcher {
         let mut body = Some(body);
         let served = Box::pin(self.serve(&head, &mut body, &mut call, &held)).await;
         drop(body.map(|unread| DrainOnDrop::new(unread, true)));
-        let mut response = served.unwrap_or_else(|error| error.response().map(Content::Whole));
+        let mut response =
+            served.unwrap_or_else(|error| failure_response(&head, error).map(Content::Whole));
         self.grpc
             .bodies
             .metrics

@@ -19,7 +19,9 @@ use tonic::Status;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Request, Response};
 
-use super::gateway::{ApiRequest, Backend, Content, HttpError, Messages, browser, json};
+use super::gateway::{
+    ApiRequest, Backend, Content, HttpError, Messages, browser, failure_response, json,
+};
 
 /// The keys of the backend, in order. Each is its own value, and has [`REVISION`].
 const KEYS: [&[u8]; 6] = [b"a", b"a/1", b"a/2/x", b"b\r\n\n\"", "é".as_bytes(), b"\xff\xff"];
@@ -49,7 +51,7 @@ pub fn exchange(data: &[u8]) -> Option<u16> {
     let node = Node { fault, ..Node::default() };
     let response = match RUNTIME.block_on(serve(&head, body.clone(), &node)) {
         Ok(response) => response.map(|content| RUNTIME.block_on(read(content))),
-        Err(error) => error.response(),
+        Err(error) => failure_response(&head, error),
     };
     check_response(&response);
     assert!(fault.is_some() || !response.status().is_server_error(), "{response:?}");
