@@ -5,6 +5,7 @@ mod console;
 mod dev;
 mod keys;
 mod monitor;
+mod prefix;
 mod retries;
 mod streams;
 mod watch;

@@ -4,7 +4,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `request`, `query` | Routes and parameters |
-//! | `keys`, `conditions`, `list`, `watch` | Plain keys |
+//! | `keys`, `conditions`, `list`, `prefix`, `watch` | Plain keys |
 //! | `retry` | Idempotency keys, and failures of requests that may be repeated |
 //! | [`json`], `openapi` | Methods as JSON, and their description |
 //! | [`browser`] | The console's files, and protection from other sites |
@@ -18,6 +18,7 @@ pub mod json;
 mod keys;
 mod list;
 mod openapi;
+mod prefix;
 mod query;
 mod request;
 mod response;

@@ -64,6 +64,9 @@ fn plain_paths() -> Value {
     for write in [&mut put, &mut patch, &mut delete] {
         add_idempotency_key(write);
     }
+    let (about, count) =
+        ("Deletes the keys with a prefix.", content(JSON, &reference("HttpDeleted")));
+    let delete_prefix = operation("DeletePrefix", about, query::DELETE_PREFIX, &count);
     let mut watch = operation("WatchKeys", "Streams changes.", query::WATCH, &events);
     watch["responses"]["204"] = json!({ "description": "The watch of an EventSource has ended." });
     json!({
@@ -80,6 +83,7 @@ fn plain_paths() -> Value {
         },
         "/v1/kv": {
             "get": operation("ListPage", "Lists keys in order.", query::LIST, &page),
+            "delete": delete_prefix,
         },
         "/v1/watch": {
             "parameters": [parameter("Last-Event-ID", "header", "Resume after this event.")],
@@ -149,6 +153,7 @@ fn schemas() -> Value {
     let mut schemas = json!({
         "HttpError": object("request_id", json!({ "error": reference("Failure") })),
         "HttpWrite": object("revision", json!({ "found": { "type": "boolean" } })),
+        "HttpDeleted": object("deleted", json!({})),
         "HttpPage": object("next at", json!({ "keys": keys, "prefixes": prefixes })),
     });
     for message in CLIENT_API

@@ -41,6 +41,12 @@ pub(crate) const PUT: Parameters =
 pub(crate) const PATCH: Parameters =
     &[COMMON, &[("ttl", "The time until the key is deleted, such as 90s, or never."), KEEP_TTL]];
 pub(crate) const DELETE: Parameters = &[COMMON];
+pub(crate) const DELETE_PREFIX: Parameters = &[&[
+    ("prefix", "Deletes the keys that start with this. It must not be empty."),
+    ("confirm", "Must be true."),
+    ("keyspace", "The keyspace."),
+    ("timeout", "How long each step may take; default 5s, at most 30s."),
+]];
 pub(crate) const LIST: Parameters = &[
     COMMON,
     READ,

@@ -18,7 +18,7 @@ use crate::keys::{KeyRequest, KeyWrite};
 use crate::query::{self, Query};
 use crate::response::{Content, JSON, whole};
 use crate::retry::{self, IDEMPOTENCY_KEY};
-use crate::{json, list, watch};
+use crate::{json, list, prefix, watch};
 
 /// The limit on a login, which anyone may send, and on a body that is ignored.
 const SMALL_BYTES_MAX: usize = 64 << 10;
@@ -33,6 +33,7 @@ const NO_SUCH_PATH: &str = "no such path; this port serves the console at /, and
 enum Route {
     Key(Bytes),
     List,
+    DeletePrefix,
     Watch,
     Rpc,
 }
@@ -58,8 +59,12 @@ impl<'a> ApiRequest<'a> {
         let (resource, rest) = path.split_once('/').unwrap_or((path, ""));
         let key = || Route::Key(percent_decode_str(rest).collect());
         let query = head.uri.query().unwrap_or_default();
+        let has_prefix = query.split('&').any(|it| it.starts_with("prefix="));
         let (route, method, parameters) = match (resource, rest, head.method.as_str()) {
             ("kv", "", "GET" | "HEAD") => (Route::List, Method::Scan, query::LIST),
+            ("kv", "", "DELETE") if has_prefix => {
+                (Route::DeletePrefix, Method::Commit, query::DELETE_PREFIX)
+            }
             ("kv", _, "GET" | "HEAD") => (key(), Method::Get, query::GET),
             ("kv", _, "PUT") => (key(), Method::Put, query::PUT),
             ("kv", _, "PATCH") => (key(), Method::Expire, query::PATCH),
@@ -75,6 +80,12 @@ impl<'a> ApiRequest<'a> {
         let query = Query::parse(query, parameters)?;
         let timeout = query.duration("timeout")?.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
         Ok(Self { method, timeout, route, query, headers: &head.headers })
+    }
+
+    /// Returns whether the timeout applies to each call, because their number has no limit.
+    #[must_use]
+    pub fn is_timed_per_call(&self) -> bool {
+        matches!(self.route, Route::DeletePrefix)
     }
 
     /// Checks the announced or received size of the body.
@@ -120,6 +131,10 @@ impl<'a> ApiRequest<'a> {
                 let message = "PATCH takes no body; it changes only the TTL, as in ?ttl=5m";
                 return Err(HttpError::invalid("", message));
             }
+            Route::DeletePrefix if !is_blank(&body) => {
+                return Err(HttpError::invalid("", "DELETE takes no body; use the URL"));
+            }
+            Route::DeletePrefix => prefix::delete(backend, query).await?,
             Route::Key(key) => {
                 let request = KeyRequest {
                     backend,
@@ -225,6 +240,7 @@ mod tests {
             ("POST", "/v1/rpc/Kv/Cancel", [true; 3]),
             ("POST", "/v1/rpc/Crdt/Update", [true; 3]),
             ("POST", "/v1/rpc/Leases/GrantLease", [true; 3]),
+            ("DELETE", "/v1/kv?prefix=a", [true; 3]),
             ("POST", "/v1/rpc/Txn/Commit", [true, true, false]),
             ("POST", "/v1/rpc/Keyspaces/DropKeyspace", [true; 3]),
             ("POST", "/v1/rpc/Kv/Get", [true, false, false]),

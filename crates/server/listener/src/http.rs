@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures::future::BoxFuture;
@@ -173,7 +174,8 @@ impl HttpDispatcher {
             head,
             caller,
             limits: &limits,
-            deadline: Instant::now() + request.timeout,
+            timeout: request.timeout,
+            started: (!request.is_timed_per_call()).then(Instant::now),
             held,
         };
         let response = request.serve(body, &backend).await?;
@@ -225,14 +227,17 @@ struct Calls<'a> {
     head: &'a Parts,
     caller: Arc<Caller>,
     limits: &'a RequestInfo,
-    deadline: Instant,
+    timeout: Duration,
+    /// When the timeout began, unless it begins anew with each call.
+    started: Option<Instant>,
     held: &'a Mutex<Held>,
 }
 
 impl Backend for Calls<'_> {
     fn call(&self, method: Method, request: Bytes) -> BoxFuture<'_, Result<Messages, Status>> {
         let mut head = grpc_head(method, self.head);
-        let left = self.deadline.saturating_duration_since(Instant::now()).as_millis().max(1);
+        let used = self.started.map_or(Duration::ZERO, |it| it.elapsed());
+        let left = self.timeout.saturating_sub(used).as_millis().max(1);
         if let Ok(timeout) = format!("{left}m").try_into() {
             head.headers.insert("grpc-timeout", timeout);
         }
