@@ -152,6 +152,16 @@ macro_rules! reads_current {
     };
 }
 
+/// Explains the failure of a method that nodes of the last release lack.
+macro_rules! explained {
+    (expire, $result:expr) => {
+        $result.map_err(explain_unknown_method)
+    };
+    ($_method:ident, $result:expr) => {
+        $result
+    };
+}
+
 /// The key by which a request is routed.
 macro_rules! routing_key {
     (batch, $request:ident) => {
@@ -180,7 +190,7 @@ macro_rules! rpc {
                 channel: Channel,
                 request: Request<Self>,
             ) -> Result<Response<$answer>, Status> {
-                kv(channel).$method(request).await
+                explained!($method, kv(channel).$method(request).await)
             }
 
             fn key(&self) -> Option<&Bytes> {

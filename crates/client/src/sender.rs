@@ -43,6 +43,8 @@ impl AttemptSender<'_> {
                 ..PipelineOperation::default()
             };
             match pipeline.send(operation, self.deadline).await {
+                // The node does not know the operation. As an RPC, it gets an error that says so.
+                Ok(Answer::Failure(failure)) if failure.field == "operations.operation" => {}
                 Ok(Answer::Failure(failure)) => {
                     return Err(AttemptError::from_failure(failure, self.request_id));
                 }
