@@ -59,6 +59,8 @@ async fn a_repeat_with_a_key_gets_the_first_result() {
         other.says(422, "a different write").says(422, "\"OUTCOME_ATTEMPT_NOT_APPLIED\"");
     }
     assert_eq!(node.get("/v1/kv/a").body, "later");
+    let expire = || keyed(&node, "expire").send("PATCH", "/v1/kv/a?ttl=1h", "").is(200);
+    assert_replays(&expire(), &expire());
 
     kvctl(&cluster, "keyspace create other --shards 1", 0);
     keyed(&node, "overwrite").put("a?keyspace=other", "elsewhere").is(201);

@@ -86,7 +86,8 @@ pub fn guarded_txn(
     };
     let feature_level = program.feature_level().max(TXN_LEVEL);
     let txn = RunProgram { keyspace, program: Some(program), content_digest, fence, ended_leases };
-    Command { feature_level, ..new_command(Action::Txn(txn), session) }
+    let command = new_command(Action::Txn(txn), session);
+    Command { feature_level: command.feature_level.max(feature_level), ..command }
 }
 
 /// Returns whether `span` has every key that `locks` can touch, present or not.

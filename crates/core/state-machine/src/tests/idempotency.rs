@@ -2,15 +2,16 @@
 
 use bytes::Bytes;
 use quorate_proto::content::idempotency_digest;
-use quorate_proto::raft::v1::{Command, CommandSession};
+use quorate_proto::raft::v1::{Command, CommandSession, Decide};
 use quorate_proto::span::ShardSpan;
+use quorate_proto::v1::Program;
 use quorate_proto::v1::condition::Expect;
 use quorate_proto::version::IDEMPOTENCY_LEVEL;
 use quorate_storage::RowKind;
 
 use super::build::*;
 use super::sessions::{add_in, done, rejection};
-use crate::command::set_principal;
+use crate::command::{self as commands, set_principal};
 use crate::{MemoryRows, Rejection, SessionLimitExceeded, SessionLimits, WriteResult};
 
 fn keyed(key: &str, command: Command) -> Command {
@@ -132,6 +133,18 @@ fn an_older_level_and_a_cancel_have_no_keys() {
     let mut shard = Shard::new(SMALL);
     for command in [Command { feature_level: 6, ..count("a") }, keyed("a", cancel())] {
         assert!(matches!(rejection(shard.apply(&command)), Rejection::Malformed { .. }));
+    }
+}
+
+#[test]
+fn every_command_with_a_key_has_its_level() {
+    let session = || count("a").session;
+    for built in [
+        commands::write(vec![add("n", 1)], session()),
+        commands::txn(0, Program::default(), session()),
+        commands::decide(Decide::default(), session()),
+    ] {
+        assert_eq!(built.feature_level, IDEMPOTENCY_LEVEL, "{built:?}");
     }
 }
 
