@@ -10,6 +10,7 @@ mod etcdctl;
 mod gateway;
 mod kubernetes;
 mod large;
+mod leases;
 mod mirror;
 mod patroni;
 mod retries;

@@ -82,6 +82,9 @@ pub const KEPT_COPY_LEVEL: u32 = 7;
 /// The feature level from which the map has the creation times and unknown periods of keyspaces.
 pub const PERIOD_LEVEL: u32 = 7;
 
+/// The feature level from which a new leader extends the leases of an etcd keyspace.
+pub const LEASE_EXTENSION_LEVEL: u32 = 7;
+
 /// The feature level that introduces idempotency keys.
 pub const IDEMPOTENCY_LEVEL: u32 = 7;
 

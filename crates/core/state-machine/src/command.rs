@@ -20,8 +20,8 @@ use quorate_proto::v1::{
 };
 use quorate_proto::version::{
     AUTH_LEVEL, COUNTER_LEVEL, CRDT_LEVEL, ETCD_LEVEL, GAP_LEVEL, IDEMPOTENCY_LEVEL,
-    KEYSPACE_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL,
-    VALUES_LEVEL, feature_level,
+    KEYSPACE_LEVEL, LEASE_EXTENSION_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL, SHAPE_LEVEL,
+    SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL, feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -125,7 +125,12 @@ pub fn resolve(resolve: Resolve) -> Command {
 /// Creates a command that changes leases. `clock_ms` sets and fires their deadlines.
 #[must_use]
 pub fn lease(change: LeaseChange, clock_ms: u64) -> Command {
-    Command { clock_ms, ..at_txn_level(Action::Lease(change), None) }
+    let feature_level = level_of_lease(&change);
+    Command { feature_level, clock_ms, ..new_command(Action::Lease(change), None) }
+}
+
+pub(crate) fn level_of_lease(change: &LeaseChange) -> u32 {
+    if change.extend.is_empty() { TXN_LEVEL } else { LEASE_EXTENSION_LEVEL }
 }
 
 /// Creates a command for background work. It deletes only keys that are due at `clock_ms`.
@@ -180,7 +185,9 @@ pub fn needs_clock(command: &Command) -> bool {
         Some(Action::Import(batch)) => !batch.leases.is_empty(),
         Some(Action::Write(write)) => has_ttl(write),
         Some(Action::Txn(txn)) => txn.program.as_ref().is_some_and(Program::has_ttl),
-        Some(Action::Lease(change)) => !change.grant.is_empty() || !change.renew.is_empty(),
+        Some(Action::Lease(it)) => {
+            !(it.grant.is_empty() && it.renew.is_empty() && it.extend.is_empty())
+        }
         _ => false,
     }
 }

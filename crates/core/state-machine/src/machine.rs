@@ -317,7 +317,7 @@ fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError
         Action::Txn(_) | Action::Prepare(_) | Action::Decide(_) | Action::Resolve(_) => {
             (level >= TXN_LEVEL, "transactions")
         }
-        Action::Lease(_) => (level >= TXN_LEVEL, "leases"),
+        Action::Lease(change) => (level >= command::level_of_lease(change), "leases"),
         Action::Tick(tick) => (level >= command::level_of_tick(tick), "this tick"),
         Action::Import(batch) => (level >= batch.feature_level(), "this import"),
         Action::Etcd(etcd) => (level >= ETCD_LEVEL && etcd.action.is_some(), "this etcd command"),

@@ -10,8 +10,9 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | format = 1 |
+//! | 1 | format: 2 with extensions, otherwise 1 |
 //! | 8, 8 | time to live and deadline, in milliseconds |
+//! | 1 | the number of extensions, only in format 2 |
 //! | var, n | the owner's tag |
 
 use bytes::Bytes;
@@ -22,8 +23,12 @@ use crate::error::{ApplyError, DecodeError};
 use crate::rows::RowTransaction;
 
 const FORMAT: u8 = 1;
+const FORMAT_EXTENDED: u8 = 2;
 const TAG_LEASE: u8 = 0;
 pub(super) const TAG_DEADLINE: u8 = 1;
+
+/// Limits the extensions between two renewals, so that elections cannot keep a dead holder's lease.
+const EXTENSIONS_MAX: u8 = 2;
 
 /// A lease in its home shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +42,8 @@ pub struct Lease {
     pub deadline_ms: u64,
     /// The tag of its principal; empty if it has none.
     pub owner: Bytes,
+    /// How often a leader has given it its whole TTL again since the last renewal.
+    pub extensions: u8,
 }
 
 impl Lease {
@@ -44,6 +51,14 @@ impl Lease {
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.deadline_ms != 0
+    }
+
+    /// Returns whether an extension at `clock_ms` is allowed, and would raise the deadline.
+    #[must_use]
+    pub fn is_extensible(&self, clock_ms: u64) -> bool {
+        self.is_alive()
+            && self.extensions < EXTENSIONS_MAX
+            && self.deadline_ms < clock_ms.saturating_add(self.ttl_ms)
     }
 
     /// Returns whether the principal with this tag may use the lease. An empty tag may use all.
@@ -58,8 +73,10 @@ impl Lease {
         keyspace: u32,
         rows: &mut impl RowTransaction,
     ) -> Result<(), ApplyError> {
-        let mut row = vec![FORMAT];
+        let is_extended = self.extensions > 0;
+        let mut row = vec![if is_extended { FORMAT_EXTENDED } else { FORMAT }];
         row.extend([self.ttl_ms, self.deadline_ms].into_iter().flat_map(u64::to_le_bytes));
+        row.extend(is_extended.then_some(self.extensions));
         put_bytes(&mut row, &self.owner);
         rows.put(&lease_key(keyspace, self.id), row)?;
         Ok(rows.insert_new(&deadline_key(keyspace, self.deadline_ms, self.id), &[])?)
@@ -77,11 +94,14 @@ impl Lease {
 
     pub(crate) fn decode(id: u64, row: Bytes) -> Result<Self, DecodeError> {
         let mut reader = RowReader::new(row, "a lease row");
-        if reader.u8()? != FORMAT {
-            return Err(reader.damaged("its format is not 1"));
+        let format = reader.u8()?;
+        if format != FORMAT && format != FORMAT_EXTENDED {
+            return Err(reader.damaged("its format is neither 1 nor 2"));
         }
-        let (ttl_ms, deadline_ms, owner) = (reader.u64()?, reader.u64()?, reader.bytes()?);
-        reader.end().map(|()| Self { id, ttl_ms, deadline_ms, owner })
+        let (ttl_ms, deadline_ms) = (reader.u64()?, reader.u64()?);
+        let extensions = if format == FORMAT_EXTENDED { reader.u8()? } else { 0 };
+        let owner = reader.bytes()?;
+        reader.end().map(|()| Self { id, ttl_ms, deadline_ms, owner, extensions })
     }
 }
 

@@ -1,4 +1,4 @@
-//! LeaseChange: grants, renews and ends leases, and deletes the keys of those that have ended.
+//! LeaseChange: grants, renews, extends and ends leases, and deletes the keys of ended ones.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -29,9 +29,9 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let clock_ms = self.position.clock_ms;
         validate::lease(change, clock_ms)?;
         self.check_epoch()?;
-        let LeaseChange { grant, renew, revoke, expire, detach, unrenewed } = change;
+        let LeaseChange { grant, renew, revoke, expire, detach, unrenewed, extend } = change;
         let expire: &Vec<u64> = &expire.iter().chain(unrenewed.keys()).copied().collect();
-        let claimed = renew.iter().chain(revoke).map(|claim| &claim.id);
+        let claimed = renew.iter().chain(revoke).map(|claim| &claim.id).chain(extend);
         let mut ids = grant.iter().map(|grant| &grant.id).chain(claimed).chain(expire);
         if let Some(id) = ids.find(|id| !self.is_home_of(**id)) {
             return Err(self.ownership.wrong_shard(&format!("lease {id} has another home")).into());
@@ -63,8 +63,15 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
                 it.deadline_ms <= clock_ms || unrenewed.get(&id) == Some(&it.deadline_ms)
             };
             if let Some(due) = self.live_lease(id)?.filter(is_due) {
-                self.set_deadline(due, ENDING)?;
+                self.set_deadline(due, ENDING, 0)?;
                 response.expired += 1;
+            }
+        }
+        for &id in extend {
+            if let Some(lease) = self.stored_lease(id)?.filter(|it| it.is_extensible(clock_ms)) {
+                let (deadline_ms, count) =
+                    (clock_ms.saturating_add(lease.ttl_ms), lease.extensions);
+                self.set_deadline(lease, deadline_ms, count + 1)?;
             }
         }
         let ended = revoke.iter().map(|claim| &claim.id).chain(expire).chain(detach);
@@ -89,7 +96,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             return Ok(LeaseResult::Denied);
         }
         let deadline_ms = self.position.clock_ms.saturating_add(ttl_ms);
-        Lease { id, ttl_ms, deadline_ms, owner }
+        Lease { id, ttl_ms, deadline_ms, owner, extensions: 0 }
             .store(self.ownership.span.keyspace(), self.rows)?;
         self.state.derived.lease_hints.note_deadline(deadline_ms);
         Ok(LeaseResult::Done { ttl_ms })
@@ -106,14 +113,19 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             return Ok(LeaseResult::Denied);
         }
         let (ttl_ms, deadline_ms) = (lease.ttl_ms, deadline(&lease));
-        self.set_deadline(lease, deadline_ms)?;
+        self.set_deadline(lease, deadline_ms, 0)?;
         Ok(LeaseResult::Done { ttl_ms })
     }
 
-    fn set_deadline(&mut self, lease: Lease, deadline_ms: u64) -> Result<(), ApplyError> {
+    fn set_deadline(
+        &mut self,
+        lease: Lease,
+        deadline_ms: u64,
+        extensions: u8,
+    ) -> Result<(), ApplyError> {
         let keyspace = self.ownership.span.keyspace();
         lease.remove(keyspace, self.rows)?;
-        Lease { deadline_ms, ..lease }.store(keyspace, self.rows)
+        Lease { deadline_ms, extensions, ..lease }.store(keyspace, self.rows)
     }
 
     /// Deletes the keys of the leases that are not alive here, and then the leases themselves.

@@ -99,10 +99,11 @@ pub(super) fn import(batch: &ImportBatch, has_cells: bool) -> Result<(), Rejecti
 }
 
 pub(super) fn lease(change: &LeaseChange, clock_ms: u64) -> Result<(), Rejection> {
-    let LeaseChange { grant, renew, revoke, expire, detach, unrenewed } = change;
+    let LeaseChange { grant, renew, revoke, expire, detach, unrenewed, extend } = change;
     let count = grant.len() + renew.len() + revoke.len() + expire.len() + detach.len();
-    at_most(count + unrenewed.len(), LEASES_PER_ENTRY_MAX, "leases")?;
-    require(clock_ms != 0 || grant.is_empty() && renew.is_empty(), "it has a TTL but no clock")?;
+    at_most(count + unrenewed.len() + extend.len(), LEASES_PER_ENTRY_MAX, "leases")?;
+    let has_ttl = !(grant.is_empty() && renew.is_empty() && extend.is_empty());
+    require(clock_ms != 0 || !has_ttl, "it has a TTL but no clock")?;
     grant.iter().try_for_each(|it| {
         require(it.id != 0 && it.ttl_ms != 0, "it grants a lease without an id or a TTL")?;
         at_most(it.owner.len(), PRINCIPAL_TAG_BYTES, "bytes in the owner of a lease")

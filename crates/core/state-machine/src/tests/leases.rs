@@ -228,6 +228,27 @@ fn a_lease_ends_before_its_deadline_only_if_it_was_not_renewed() {
 }
 
 #[test]
+fn a_lease_is_extended_twice_between_renewals() {
+    let mut shard = home();
+    let extend = |clock_ms| {
+        command::lease(LeaseChange { extend: vec![LOW], ..Default::default() }, clock_ms)
+    };
+    // The first extension would not raise the deadline, so it does not count.
+    for clock_ms in [1, 5_000, 9_000] {
+        shard.accepts(extend(clock_ms));
+    }
+    assert_eq!(shard.leases(expire_lease(LOW, 9_999)), Default::default());
+    assert_eq!(shard.leases(renew(LOW, "ann", 10_000)).renewed, [DONE]);
+    for clock_ms in [15_000, 19_000, 25_000] {
+        shard.accepts(extend(clock_ms));
+    }
+    assert_eq!(shard.leases(expire_lease(LOW, 19_999)), Default::default());
+    assert_eq!(shard.leases(expire_lease(LOW, 20_000)).expired, 1);
+    shard.accepts(extend(30_000));
+    assert_eq!(shard.rows.all().count(), 0);
+}
+
+#[test]
 fn hints_that_nobody_takes_stay_bounded() {
     let mut hints = LeaseHints::default();
     assert!(hints.merge(LeaseHints { attached: (0..5_000).collect(), ..LeaseHints::default() }));

@@ -1,9 +1,10 @@
-//! The background jobs of leases: expiry, timers and clean-up.
+//! The background jobs of leases: extension, expiry, timers and clean-up.
 //!
 //! They poll only the memory of shards that have leases or their keys.
 
 mod cleanup;
 mod expiry;
+mod extension;
 mod schedule;
 mod timers;
 mod tracked;
@@ -95,6 +96,15 @@ impl LeaseJobs {
 
     fn start_expiry(&self, shard: &Arc<Tracked>, now_ms: u64, passes: &mut Passes) {
         let (led, group) = (&shard.led, shard.led.shard.group);
+        // An extension counts from when holders can renew.
+        if shard.needs_extension()
+            && !passes.is_running(Job::LeaseExpiry, group)
+            && led.node_ctx.lifecycle.is_member()
+            && !led.shard.mode().accepts_imports()
+            && led.clocks().is_ok()
+        {
+            passes.start(Job::LeaseExpiry, led, extension::pass(shard.clone()));
+        }
         if !led.shard.is_active() {
             return shard.overdue_ms.store(NEVER, Relaxed);
         }

@@ -138,7 +138,7 @@ impl LeaseCall<'_> {
 
     fn alive(&self, rows: Vec<Lease>) -> Vec<LiveLease> {
         let now_ms = clock_ms(&self.led.node_ctx);
-        let live = |Lease { id, ttl_ms, deadline_ms, owner: principal }| {
+        let live = |Lease { id, ttl_ms, deadline_ms, owner: principal, .. }| {
             let remaining_ms = deadline_ms.saturating_sub(now_ms).min(ttl_ms);
             LiveLease { id, ttl_ms, remaining_ms, principal }
         };

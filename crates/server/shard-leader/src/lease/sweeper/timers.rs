@@ -58,7 +58,13 @@ mod tests {
     fn only_a_renewal_restarts_a_timer() {
         let (mut timers, start) = (Timers::default(), Instant::now());
         let after = |seconds| start + Duration::from_secs(seconds);
-        let lease = |id, deadline_ms| Lease { id, ttl_ms: 4_000, deadline_ms, owner: "".into() };
+        let lease = |id, deadline_ms| Lease {
+            id,
+            ttl_ms: 4_000,
+            deadline_ms,
+            owner: "".into(),
+            extensions: 0,
+        };
         timers.update(&[lease(1, 90_000), lease(2, 90_000), lease(3, 90_000)], start);
         timers.update(&[lease(1, 90_000), lease(2, 90_001)], after(3));
         assert_eq!([4, 5, 7, 8].map(|at| timers.due(after(at)).count()), [0, 1, 1, 2]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::v1::Failure;
-use quorate_proto::version::LEASE_TIMER_LEVEL;
+use quorate_proto::version::{LEASE_EXTENSION_LEVEL, LEASE_TIMER_LEVEL};
 use quorate_router::context::RequestContext;
 use quorate_router::led::{LedShard, clock_ms};
 use quorate_state_machine::leases;
@@ -23,6 +23,24 @@ pub(super) const NEVER: u64 = u64::MAX;
 
 const PAGE_LEASES: usize = 1_024;
 
+/// The time after an outage in which no lease expires.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Grace {
+    until: Instant,
+    /// The leases with greater ids have yet to be extended. The grace lasts until this is `None`.
+    pub extend_after: Option<u64>,
+}
+
+impl Grace {
+    fn begin(led: &LedShard) -> Self {
+        let extends = led.node_ctx.map.get().is_some_and(|map| {
+            map.cluster_version() >= LEASE_EXTENSION_LEVEL
+                && map.proto().keyspace(led.keyspace()).is_some_and(|it| it.etcd)
+        });
+        Self { until: Instant::now() + GRACE, extend_after: extends.then_some(0) }
+    }
+}
+
 pub(super) struct Tracked {
     pub led: LedShard,
     /// A lower bound on the deadlines of the shard's leases, unless an expiry pass has taken it.
@@ -35,12 +53,13 @@ pub(super) struct Tracked {
     pub needs_load: AtomicBool,
     pub checks: Mutex<Schedule>,
     pub timers: Mutex<Timers>,
-    grace_until: Mutex<Instant>,
+    pub grace: Mutex<Grace>,
 }
 
 impl Tracked {
     pub fn new(led: LedShard) -> Self {
         Self {
+            grace: Mutex::new(Grace::begin(&led)),
             led,
             earliest_ms: AtomicU64::new(NEVER),
             overdue_ms: AtomicU64::new(NEVER),
@@ -48,7 +67,6 @@ impl Tracked {
             needs_load: AtomicBool::new(true),
             checks: Mutex::default(),
             timers: Mutex::default(),
-            grace_until: Mutex::new(Instant::now() + GRACE),
         }
     }
 
@@ -56,16 +74,22 @@ impl Tracked {
     pub fn is_idle(&self) -> bool {
         self.earliest_ms.load(Ordering::Relaxed) == NEVER
             && !self.needs_load.load(Ordering::Relaxed)
+            && !self.needs_extension()
             && self.checks.lock().is_empty()
             && self.timers.lock().is_empty()
     }
 
     pub fn restart_grace(&self) {
-        *self.grace_until.lock() = Instant::now() + GRACE;
+        *self.grace.lock() = Grace::begin(&self.led);
     }
 
     pub fn is_in_grace(&self) -> bool {
-        Instant::now() < *self.grace_until.lock()
+        let Grace { until, extend_after } = *self.grace.lock();
+        Instant::now() < until || extend_after.is_some()
+    }
+
+    pub fn needs_extension(&self) -> bool {
+        self.grace.lock().extend_after.is_some()
     }
 
     /// Whether the shard has any rows of the kinds that include leases and attachments.
