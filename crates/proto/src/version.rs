@@ -85,6 +85,9 @@ pub const PERIOD_LEVEL: u32 = 7;
 /// The feature level from which a new leader extends the leases of an etcd keyspace.
 pub const LEASE_EXTENSION_LEVEL: u32 = 7;
 
+/// The feature level from which the map has the URLs of the nodes' etcd listeners.
+pub const ETCD_URLS_LEVEL: u32 = 7;
+
 /// The feature level that introduces idempotency keys.
 pub const IDEMPOTENCY_LEVEL: u32 = 7;
 

@@ -197,6 +197,7 @@ pub fn mark_node_lost(map: &mut ClusterMap, id: u64, state: MapNodeState) {
         node.incarnation.clear();
         node.peer_address.clear();
         node.client_address.clear();
+        node.etcd_urls.clear();
     }
 }
 

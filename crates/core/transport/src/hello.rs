@@ -51,6 +51,8 @@ pub struct PeerHello {
     pub name: String,
     /// Its locality labels.
     pub labels: BTreeMap<String, String>,
+    /// The URLs of its etcd listeners, by keyspace.
+    pub etcd_urls: BTreeMap<String, String>,
 }
 
 pub(super) fn lane_to_wire(lane: Lane) -> wire::Lane {
@@ -89,6 +91,7 @@ impl TransportState {
             uptime_ms: self.created_at.elapsed().as_millis() as u64,
             name: self.config.name.clone(),
             labels: self.config.labels.clone(),
+            etcd_urls: self.config.etcd_urls.clone(),
             nonce: peer_auth::nonce(),
             accepts_repeats: true,
         }
@@ -180,6 +183,7 @@ impl TransportState {
             client_address: hello.client_address.clone(),
             name: hello.name.clone(),
             labels: hello.labels.clone(),
+            etcd_urls: hello.etcd_urls.clone(),
         })
     }
 }

@@ -191,6 +191,8 @@ pub struct TransportConfig {
     pub name: String,
     /// This node's locality labels, sent in each Hello.
     pub labels: BTreeMap<String, String>,
+    /// The URLs of this node's etcd listeners by keyspace, sent in each Hello.
+    pub etcd_urls: BTreeMap<String, String>,
     /// The cluster version known at startup, or 0 (the default). Peers with a lower feature level
     /// are rejected.
     pub cluster_version: u32,
@@ -218,6 +220,7 @@ impl TransportConfig {
             client_address: client_address.into(),
             name: String::new(),
             labels: BTreeMap::new(),
+            etcd_urls: BTreeMap::new(),
             cluster_version: 0,
             seeds: BTreeMap::new(),
             bulk_queue_bytes: 8 * 1024 * 1024,

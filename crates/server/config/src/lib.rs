@@ -443,6 +443,13 @@ impl Config {
         addresses.iter().map(|address| format!("{scheme}://{address}")).collect()
     }
 
+    /// Returns the URLs of all etcd listeners, in the form that the cluster map has.
+    #[must_use]
+    pub fn announced_etcd_urls(&self) -> BTreeMap<String, String> {
+        let keyspaces = self.etcd_listen.iter().map(|it| &it.keyspace);
+        keyspaces.map(|name| (name.clone(), self.etcd_urls(name).join(","))).collect()
+    }
+
     /// Whether the settings ask for a node without a secret. Any other node without `secret-file`
     /// is a single node, which generates its own.
     #[must_use]

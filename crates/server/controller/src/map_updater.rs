@@ -8,6 +8,7 @@
 
 mod version;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,7 @@ use quorate_placement::{BootstrapConfig, first_map};
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::v1::{ClusterMap, MapNode, Reason};
-use quorate_proto::version::HISTORY_LEVEL;
+use quorate_proto::version::{ETCD_URLS_LEVEL, HISTORY_LEVEL};
 use quorate_raft::NodeId;
 use quorate_router::history_mark::needs_run;
 use quorate_router::node_context::NodeContext;
@@ -145,7 +146,9 @@ impl MapUpdater {
         }
         let old = self.node_ctx.map.get();
         let next = match &old {
-            None => self.initial_layout(started).map(|layout| self.with_names(first_map(&layout))),
+            None => {
+                self.initial_layout(started).map(|layout| self.with_details(first_map(&layout)))
+            }
             Some(map) => self.with_announcements(map),
         };
         let Some(next) = next else { return };
@@ -200,12 +203,22 @@ impl MapUpdater {
         })
     }
 
-    /// Returns `map` with the names that its members announce.
-    fn with_names(&self, mut map: ClusterMap) -> ClusterMap {
-        rename(&mut map, self.node_ctx.node.0, &self.node_ctx.config.name);
+    /// Returns `map` with the names and etcd listeners that its members announce.
+    fn with_details(&self, mut map: ClusterMap) -> ClusterMap {
+        let config = &self.node_ctx.config;
+        let mut urls = BTreeMap::from([(config.node_id.0, config.announced_etcd_urls())]);
+        rename(&mut map, config.node_id.0, &config.name);
         for (NodeId(id), (hello, _)) in self.peers.connected() {
             if map.node(id).is_some_and(|it| it.incarnation[..] == hello.incarnation.to_bytes()) {
                 rename(&mut map, id, &hello.name);
+                urls.insert(id, hello.etcd_urls);
+            }
+        }
+        if map.cluster_version >= ETCD_URLS_LEVEL {
+            for node in map.nodes.iter_mut().filter(|node| !node.is_gone()) {
+                if let Some(announced) = urls.remove(&node.id) {
+                    node.etcd_urls = announced;
+                }
             }
         }
         map
@@ -242,7 +255,7 @@ impl MapUpdater {
         }
         let level = min_feature_level(&next.nodes, self.node_ctx.config.node_id, &connected);
         next.cluster_version = next.cluster_version.max(level);
-        let mut next = self.with_names(next);
+        let mut next = self.with_details(next);
         if next == *map.proto() && !needs_run(&self.node_ctx, &next) {
             return None;
         }

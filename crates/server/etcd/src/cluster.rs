@@ -12,6 +12,7 @@ use quorate_proto::etcdserverpb::{
 };
 use quorate_proto::map::voters;
 use quorate_proto::v1::{Failure, MapKeyspace, MapNode, MapShard, Reason, TransferLeaderRequest};
+use quorate_proto::version::ETCD_URLS_LEVEL;
 use quorate_raft::NodeId;
 use quorate_router::context::read_timeout;
 use quorate_router::keyspace::over_quota;
@@ -30,7 +31,7 @@ const MEMBERS_TTL: Duration = Duration::from_secs(1);
 /// URLs by node.
 type Urls = BTreeMap<u64, Vec<String>>;
 
-/// The last URLs that each node has reported. A node that is down thus stays a member.
+/// The last URLs that each node has reported, for a cluster whose map does not have them yet.
 #[derive(Default)]
 pub(crate) struct Members(Mutex<(Option<Instant>, Urls)>);
 
@@ -43,6 +44,29 @@ impl Members {
         let header = call.header(&call.state(!request.linearizable).await?);
         let map = call.node_ctx.map()?;
         let nodes: Vec<&MapNode> = map.proto().nodes.iter().filter(|it| !it.is_gone()).collect();
+        let (name, mut urls) = (&*call.keyspace.name, Urls::new());
+        if map.cluster_version() < ETCD_URLS_LEVEL {
+            urls = self.ask(&call, &nodes).await?;
+        }
+        for node in &nodes {
+            if let Some(announced) = node.etcd_urls.get(name) {
+                urls.insert(node.id, announced.split(',').map(str::to_owned).collect());
+            }
+        }
+        urls.insert(call.node_ctx.node.0, call.node_ctx.config.etcd_urls(name));
+        let scheme = if call.node_ctx.config.peer_ca.is_some() { "https" } else { "http" };
+        let member = |node: &MapNode| {
+            Some(Member {
+                id: node.id,
+                name: format!("n{}", node.id),
+                peer_ur_ls: vec![format!("{scheme}://{}", node.peer_address)],
+                client_ur_ls: urls.get(&node.id).filter(|urls| !urls.is_empty())?.clone(),
+            })
+        };
+        Ok(MemberListResponse { header, members: nodes.into_iter().filter_map(member).collect() })
+    }
+
+    async fn ask(&self, call: &Call<'_>, nodes: &[&MapNode]) -> Result<Urls, Failure> {
         let deadline = call.context.deadline;
         let late = |_| read_timeout("the other members");
         let (asked, urls) = &mut *timeout_at(deadline, self.0.lock()).await.map_err(late)?;
@@ -56,16 +80,7 @@ impl Members {
             // A short deadline must not hide members from the next caller.
             *asked = Some(Instant::now()).filter(|now| *now < deadline);
         }
-        let scheme = if call.node_ctx.config.peer_ca.is_some() { "https" } else { "http" };
-        let member = |node: &MapNode| {
-            Some(Member {
-                id: node.id,
-                name: format!("n{}", node.id),
-                peer_ur_ls: vec![format!("{scheme}://{}", node.peer_address)],
-                client_ur_ls: urls.get(&node.id).filter(|urls| !urls.is_empty())?.clone(),
-            })
-        };
-        Ok(MemberListResponse { header, members: nodes.into_iter().filter_map(member).collect() })
+        Ok(urls.clone())
     }
 }
 

@@ -73,6 +73,7 @@ impl Scene {
             client_address: String::new(),
             name: String::new(),
             labels: BTreeMap::new(),
+            etcd_urls: BTreeMap::new(),
         };
         let mut decision = None;
         self.fence.send_modify(|fence| {

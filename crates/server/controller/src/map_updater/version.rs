@@ -62,6 +62,7 @@ mod tests {
             client_address: String::new(),
             name: String::new(),
             labels: BTreeMap::new(),
+            etcd_urls: BTreeMap::new(),
         };
         (NodeId(id), (hello, Instant::now()))
     }

@@ -31,6 +31,7 @@ pub(crate) fn transport_config(config: &Config, nodes: usize) -> TransportConfig
         bulk_queue_bytes: (config.memory.transport_queue as usize / peers).clamp(2 << 20, 16 << 20),
         name: config.name.clone(),
         labels: config.locality.clone(),
+        etcd_urls: config.announced_etcd_urls(),
         seeds: config.initial_cluster.iter().map(|(node, at)| (*node, at.to_string())).collect(),
         ..own
     }
