@@ -88,6 +88,9 @@ pub const LEASE_EXTENSION_LEVEL: u32 = 7;
 /// The feature level from which the map has the URLs of the nodes' etcd listeners.
 pub const ETCD_URLS_LEVEL: u32 = 7;
 
+/// The feature level from which the permissions that the etcd API grants stay separate.
+pub const SEPARATE_GRANTS_LEVEL: u32 = 7;
+
 /// The feature level that introduces idempotency keys.
 pub const IDEMPOTENCY_LEVEL: u32 = 7;
 

@@ -66,7 +66,7 @@ fn check_share(state: &AuthState, size: usize, admin: &Principal) -> Result<(), 
         grant.right().is_key_scoped()
             && admin.rights.allow_key(Right::Admin, &grant.keyspace, &grant.start)
     };
-    let grants = state.roles.iter().flat_map(|role| &role.grants);
+    let grants = state.roles.iter().chain(&state.separate_grants).flat_map(|role| &role.grants);
     let used: usize = grants.filter(is_administered).map(Message::encoded_len).sum();
     if size + used <= DELEGATED_BYTES_MAX {
         return Ok(());

@@ -19,7 +19,7 @@ use quorate_proto::v1::{
 use crate::capacity::SizeLimit;
 use crate::policy::{Principal, rights_of};
 use crate::rights::Rights;
-use crate::token;
+use crate::{separate, token};
 
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(3_653 * 24 * 3_600);
 /// The age at which a signing key is rotated. The old key is kept for another such period, which
@@ -124,12 +124,34 @@ pub fn grant(
         false => Rights::of(had.into_iter().chain(named)),
     };
     role.grants = rights.grants().to_vec();
+    separate::follow(state, request);
     let budget = match caller {
         Some(admin) if !admin.has(Right::Security) => SizeLimit::Delegated(admin),
         _ if request.revoke => SizeLimit::Restriction,
         _ => SizeLimit::Addition,
     };
     budget.check(state, before)
+}
+
+/// Removes those of a role's [separate] grants that equal one in `old`, and adds `new`.
+///
+/// # Errors
+/// BAD_REQUEST for an unknown or built-in role, or a malformed grant; TOO_LARGE if the state is
+/// full.
+pub fn replace_grants(
+    state: &mut AuthState,
+    name: &str,
+    old: &[Grant],
+    new: &[Grant],
+) -> Result<(), Failure> {
+    new.iter().try_for_each(check_grant)?;
+    let before = state.encoded_len();
+    let had = separate::grants(state, name).unwrap_or_default();
+    let given: Vec<Grant> = had.iter().filter(|it| !old.contains(it)).chain(new).cloned().collect();
+    role(state, name)?.grants = Rights::of(given.clone()).grants().to_vec();
+    separate::set(state, name, given);
+    let limit = if new.is_empty() { SizeLimit::Restriction } else { SizeLimit::Addition };
+    limit.check(state, before)
 }
 
 /// Fails if a grant for all keyspaces would still give one of the revoked permissions.
@@ -159,6 +181,7 @@ pub fn finalize(state: &mut AuthState, now: SystemTime) -> Result<(), Failure> {
     state.revision += 1;
     state.users.sort_by(|one, other| one.name.cmp(&other.name));
     state.roles.sort_by(|one, other| one.name.cmp(&other.name));
+    separate::prune(state);
     if is_key_due(state, now) {
         state.keys.drain(..state.keys.len().saturating_sub(1));
         let secret = rand::random::<[u8; 32]>().to_vec().into();

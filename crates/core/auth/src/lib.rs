@@ -37,6 +37,7 @@ mod request;
 mod require;
 mod rights;
 mod rules;
+pub mod separate;
 #[cfg(test)]
 mod tests;
 mod token;

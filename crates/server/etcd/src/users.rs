@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use quorate_auth::change;
+use quorate_auth::{change, separate};
 use quorate_proto::etcd::{EtcdError, KeyRange};
 use quorate_proto::etcdserverpb::permission::Type;
 use quorate_proto::etcdserverpb::{
@@ -12,12 +12,12 @@ use quorate_proto::etcdserverpb::{
     Permission, ResponseHeader,
 };
 use quorate_proto::grant::{ALL_KEYSPACES, ROOT};
-use quorate_proto::span::is_before;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{
-    AddUser, AuthMode, AuthState, ChangeGrantRequest, ChangeRoles, Failure, Grant, PasswordHash,
-    Reason, Right, SetPassword, User,
+    AddUser, AuthMode, AuthState, ChangeRoles, Failure, Grant, PasswordHash, Reason, Right,
+    SetPassword, User,
 };
+use quorate_proto::version::SEPARATE_GRANTS_LEVEL;
 use quorate_service::auth::AuthService;
 use tonic::Code;
 
@@ -195,16 +195,10 @@ pub(crate) async fn grant(
 ) -> Result<wire::AuthRoleGrantPermissionResponse, Failure> {
     let given = request.perm.ok_or_else(|| invalid("permission not given"))?;
     let kind = Type::try_from(given.perm_type).map_err(|_| invalid("invalid auth management"))?;
-    let (role, keys) = (&request.name, keys_of(&given.key, &given.range_end));
-    let apply = |state: &mut AuthState| {
-        // As in etcd, it replaces a permission on exactly these keys.
-        let mut replaced = native(&call, role, Type::Readwrite, &keys);
-        let had = grants(state, role)?;
-        replaced.grants.retain(|grant| had.contains(grant));
-        if !replaced.grants.is_empty() {
-            change::grant(state, &ChangeGrantRequest { revoke: true, ..replaced }, None)?;
-        }
-        change::grant(state, &native(&call, role, kind, &keys), None)
+    let keys = keys_of(&given.key, &given.range_end);
+    let apply = |state: &mut AuthState| match request.name.as_str() {
+        ROOT => Ok(()),
+        role => replace(state, role, &call, &keys, &native(&call, kind, &keys)),
     };
     Ok(wire::AuthRoleGrantPermissionResponse { header: edit(&call, &apply).await? })
 }
@@ -214,18 +208,37 @@ pub(crate) async fn revoke(
     request: wire::AuthRoleRevokePermissionRequest,
 ) -> Result<wire::AuthRoleRevokePermissionResponse, Failure> {
     let (role, keys) = (&request.role, keys_of(&request.key, &request.range_end));
-    let covers = |it: &Permission| {
-        let KeyRange { start, end } = keys_of(&it.key, &it.range_end);
-        start <= keys.start && (end.is_empty() || !is_before(&end, &keys.end))
-    };
+    let is_named = |it: &Permission| keys_of(&it.key, &it.range_end) == keys;
     let apply = |state: &mut AuthState| {
-        if !permissions(&call, &grants(state, role)?).iter().any(covers) {
+        if !permissions(&call, &grants(state, role)?).iter().any(is_named) {
             return Err(refused("permission is not granted to the role"));
         }
-        let all = native(&call, role, Type::Readwrite, &keys);
-        change::grant(state, &ChangeGrantRequest { revoke: true, ..all }, None)
+        replace(state, role, &call, &keys, &[])
     };
     Ok(wire::AuthRoleRevokePermissionResponse { header: edit(&call, &apply).await? })
+}
+
+/// Replaces the permission on exactly these keys. As in etcd, overlapping ones stay.
+fn replace(
+    state: &mut AuthState,
+    role: &str,
+    call: &Call<'_>,
+    keys: &KeyRange,
+    new: &[Grant],
+) -> Result<(), Failure> {
+    let (had, old) = (grants(state, role)?, native(call, Type::Readwrite, keys));
+    let lost = old.iter().filter(|it| it.right() != Right::Watch && !new.contains(it));
+    let mut wildcards = lost.map(|it| it.clone().in_keyspace(ALL_KEYSPACES));
+    if let Some(kept) = wildcards.find(|it| role != ROOT && had.contains(it)) {
+        return Err(refused(&format!(
+            "the role has {kept}, so change it with `kvctl revoke --keyspace '*'`"
+        )));
+    }
+    change::replace_grants(state, role, &old, new)?;
+    if call.node_ctx.map()?.cluster_version() < SEPARATE_GRANTS_LEVEL {
+        state.separate_grants.clear();
+    }
+    Ok(())
 }
 
 /// Reads the state for a caller who has the right `security`, or whom the request `concerns`.
@@ -270,8 +283,8 @@ fn user<'s>(state: &'s AuthState, name: &str) -> Result<&'s User, Failure> {
 
 fn grants(state: &AuthState, role: &str) -> Result<Vec<Grant>, Failure> {
     let everywhere = |right| Grant::of(right).in_keyspace(ALL_KEYSPACES);
-    match state.roles.iter().find(|it| it.name == role) {
-        Some(role) => Ok(role.grants.clone()),
+    match separate::grants(state, role) {
+        Some(grants) => Ok(grants.to_vec()),
         None if role == ROOT => Ok([Right::Read, Right::Write].map(everywhere).into()),
         None => Err(refused("role name not found")),
     }
@@ -282,7 +295,7 @@ fn keys_of(key: &[u8], range_end: &[u8]) -> KeyRange {
     KeyRange::of(if key == [0] && !range_end.is_empty() { &[] } else { key }, range_end)
 }
 
-fn native(call: &Call<'_>, role: &str, kind: Type, keys: &KeyRange) -> ChangeGrantRequest {
+fn native(call: &Call<'_>, kind: Type, keys: &KeyRange) -> Vec<Grant> {
     let rights: &[Right] = match kind {
         Type::Read => &[Right::Read, Right::Watch],
         Type::Write => &[Right::Write],
@@ -292,8 +305,7 @@ fn native(call: &Call<'_>, role: &str, kind: Type, keys: &KeyRange) -> ChangeGra
         let KeyRange { start, end } = keys.clone();
         Grant { start, end, ..Grant::of(*right) }.in_keyspace(&call.keyspace.name)
     };
-    let grants = rights.iter().map(grant).collect();
-    ChangeGrantRequest { role: role.to_owned(), grants, ..Default::default() }
+    rights.iter().map(grant).collect()
 }
 
 /// Converts the grants that apply in the keyspace.

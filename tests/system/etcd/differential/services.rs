@@ -55,8 +55,9 @@ fn generate(random: &mut StdRng) -> (&'static str, Value) {
     let mut any = |choices: &[&'static str]| *choices.choose(random).expect("a choice");
     let (user, role, lease) = (any(&["ada", "bob"]), any(&["app", "ops"]), any(&["26", "-3", "7"]));
     let (name, value) = (any(&["YQ==", "Yg=="]), any(&["", "MQ==", "Mg=="]));
-    // A key, a range and an open range, which do not touch.
-    let (key, end) = any(&["YQ==,", "Yw==,ZA==", "eA==,AA=="]).split_once(',').expect("a comma");
+    // A key, an open range, and a range with one inside it and one next to it.
+    let ranges = ["YQ==,", "eA==,AA==", "Yg==,ZQ==", "Yw==,ZA==", "ZQ==,Zg=="];
+    let (key, end) = any(&ranges).split_once(',').expect("a comma");
     let perm =
         json!({ "permType": any(&["READ", "WRITE", "READWRITE"]), "key": key, "range_end": end });
     match random.random_range(0..28) {
