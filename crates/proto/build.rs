@@ -48,6 +48,8 @@ const ADDED_METHODS: [&str; 7] = [
 ];
 /// The same for the services between nodes.
 const ADDED_PEER_METHODS: [&str; 1] = ["HoldEtcdHistoryRequest"];
+/// The same for etcd's services.
+const ADDED_ETCD_METHODS: [&str; 2] = ["AuthEnableRequest", "AuthDisableRequest"];
 
 const CODEC: &str = "crate::codec::Codec";
 
@@ -81,6 +83,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     fix_etcd_paths(&out.join("quorate.raft.v1.rs"))?;
     add_default_bodies(&out.join("quorate.raft.v1.rs"), &ADDED_PEER_METHODS)?;
+    add_default_bodies(&out.join("etcdserverpb.rs"), &ADDED_ETCD_METHODS)?;
     add_default_bodies(&out.join("quorate.v1.rs"), &ADDED_METHODS)
 }
 

@@ -309,6 +309,10 @@ macro_rules! etcd_methods {
                 (ObserveRequest -> LeaderResponse);
             EtcdResign (KeyWrite, Write, Keys) "v3electionpb.Election/Resign"
                 (ResignRequest -> ResignResponse);
+            EtcdAuthEnable (Idempotent, Admin, Right(Security)) "etcdserverpb.Auth/AuthEnable"
+                (AuthEnableRequest -> AuthEnableResponse);
+            EtcdAuthDisable (Idempotent, Admin, Right(Security)) "etcdserverpb.Auth/AuthDisable"
+                (AuthDisableRequest -> AuthDisableResponse);
         }
     };
 }

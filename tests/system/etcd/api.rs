@@ -139,7 +139,6 @@ async fn errors_name_their_cause() {
         ("/etcdserverpb.Maintenance/Downgrade", "Maintenance/Downgrade"),
         ("/etcdserverpb.Cluster/MemberAdd", "`kvctl node`"),
         ("/etcdserverpb.Auth/AuthEnable", "`kvctl auth enable`"),
-        ("/etcdserverpb.Auth/AuthDisable", "`kvctl auth disable`"),
         ("/quorate.v1.Kv/Get", "--listen"),
     ] {
         assert_fails(send_raw(&node, path, vec![b""]).await, Code::Unimplemented, advice);

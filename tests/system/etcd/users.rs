@@ -5,10 +5,13 @@ use quorate_proto::etcdserverpb::auth_client::AuthClient;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::permission::Type;
 use quorate_proto::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGetRequest,
-    AuthUserGrantRoleRequest, AuthenticateRequest, LockRequest, Permission, WatchCreateRequest,
+    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGetRequest,
+    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
+    AuthUserGetRequest, AuthUserGrantRoleRequest, AuthenticateRequest, LockRequest, Permission,
+    WatchCreateRequest,
 };
 use quorate_proto::method::Method;
+use quorate_proto::v1::change_auth_request::Change;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Cluster, until_async};
 use tonic::transport::Channel;
@@ -17,6 +20,7 @@ use tonic::{Code, Status};
 use super::{
     KEYSPACE, Watch, assert_fails, bytes, call, connect, get, prepare, put, start_prepared,
 };
+use crate::cluster::membership::kvctl;
 use crate::security::{anonymous, bearing};
 
 const PASSWORD: &str = "correct horse";
@@ -49,6 +53,47 @@ async fn start(arguments: &[&str]) -> Result<(Cluster, Channel), Status> {
 async fn login(node: &Channel, password: &str) -> Result<String, Status> {
     let request = AuthenticateRequest { name: "ada".into(), password: password.into() };
     Ok(AuthClient::new(node.clone()).authenticate(request).await?.into_inner().token)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_have_etcds_meaning_or_fail() {
+    let (cluster, _) = start(&[]).await.unwrap();
+    let mut root = AuthClient::new(connect(&cluster, 1));
+    let tls = cluster.certificates().of_user("ada");
+    let ada = KvClient::new(Cluster::channel_to(&cluster.etcd_endpoint(KEYSPACE, 1), Some(&tls)));
+    let can_write = async |key: &str| ada.clone().put(put(key, "")).await.is_ok();
+    let revocation = |key: &str, end: &str| AuthRoleRevokePermissionRequest {
+        role: "app".into(),
+        key: bytes(key),
+        range_end: bytes(end),
+    };
+    let mut narrow = permission(Type::Write);
+    narrow.perm = Some(Permission {
+        perm_type: Type::Write.into(),
+        key: bytes("a/b"),
+        range_end: bytes("a/c"),
+    });
+    let refused = root.role_revoke_permission(revocation("a/b", "a/c")).await;
+    assert_fails(refused, Code::FailedPrecondition, "permission is not granted to the role");
+    root.role_grant_permission(narrow.clone()).await.unwrap();
+    let listed = root.role_get(AuthRoleGetRequest { role: "app".into() }).await.unwrap();
+    let given = [permission(Type::Readwrite), narrow.clone()].map(|it| it.perm.unwrap());
+    assert_eq!(listed.into_inner().perm, given);
+    root.role_revoke_permission(revocation("a/b", "a/c")).await.unwrap();
+    assert!(can_write("a/b").await);
+    root.role_grant_permission(narrow).await.unwrap();
+    root.role_revoke_permission(revocation("a/", "a0")).await.unwrap();
+    assert!(can_write("a/b").await && !can_write("a/a").await);
+
+    // The results of these hold already.
+    kvctl(&cluster, "user roles ada --add root", 0);
+    root.role_add(AuthRoleAddRequest { name: "root".into() }).await.unwrap();
+    root.user_grant_role(role("root")).await.unwrap();
+    root.auth_enable(AuthEnableRequest {}).await.unwrap();
+    let refused = root.auth_disable(AuthDisableRequest {}).await;
+    assert_fails(refused, Code::Unimplemented, "`kvctl auth disable`");
+    cluster.change_auth(Change::Enable(false)).await;
+    root.auth_disable(AuthDisableRequest {}).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -214,6 +214,6 @@ pub fn of(method: Method, input: &Input) -> Vec<Probe> {
         EtcdMoveLeader | EtcdUserAdd | EtcdUserGet | EtcdUserList | EtcdUserDelete
             | EtcdUserChangePassword | EtcdUserGrantRole | EtcdUserRevokeRole | EtcdRoleAdd
             | EtcdRoleGet | EtcdRoleList | EtcdRoleDelete | EtcdRoleGrantPermission
-            | EtcdRoleRevokePermission => Other ();
+            | EtcdRoleRevokePermission | EtcdAuthEnable | EtcdAuthDisable => Other ();
     }
 }

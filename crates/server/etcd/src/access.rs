@@ -253,6 +253,8 @@ impl Access for wire::DefragmentRequest {}
 impl Access for wire::MemberListRequest {}
 impl Access for wire::AlarmRequest {}
 impl Access for wire::AuthStatusRequest {}
+impl Access for wire::AuthEnableRequest {}
+impl Access for wire::AuthDisableRequest {}
 
 /// A request, and the keyspace of the listener that received it.
 pub(crate) struct Incoming<R> {

@@ -95,6 +95,8 @@ impl EtcdApi {
             Method::EtcdAlarm => self.serve(origin, message, cluster::alarm),
             Method::EtcdStatus => self.serve(origin, message, cluster::status),
             Method::EtcdAuthStatus => self.serve(origin, message, users::auth_status),
+            Method::EtcdAuthEnable => self.serve(origin, message, users::enable_auth),
+            Method::EtcdAuthDisable => self.serve(origin, message, users::disable_auth),
             Method::EtcdAuthenticate => self.serve(origin, message, users::authenticate),
             Method::EtcdDefragment => self.serve(origin, message, cluster::defragment),
             Method::EtcdMoveLeader => self.serve(origin, message, cluster::move_leader),

@@ -37,6 +37,8 @@ pub fn method_at(path: &str) -> Option<Method> {
         "maintenance/alarm" => Method::EtcdAlarm,
         "maintenance/status" => Method::EtcdStatus,
         "auth/status" => Method::EtcdAuthStatus,
+        "auth/enable" => Method::EtcdAuthEnable,
+        "auth/disable" => Method::EtcdAuthDisable,
         "auth/authenticate" => Method::EtcdAuthenticate,
         "maintenance/defragment" => Method::EtcdDefragment,
         "maintenance/hash" | "maintenance/hashkv" => Method::EtcdHashKv,

@@ -33,6 +33,35 @@ pub(crate) async fn auth_status(
     Ok(AuthStatusResponse { header: call.plain_header().await?, enabled, auth_revision })
 }
 
+pub(crate) async fn enable_auth(
+    call: Call<'_>,
+    _: wire::AuthEnableRequest,
+) -> Result<wire::AuthEnableResponse, Failure> {
+    Ok(wire::AuthEnableResponse { header: confirm(&call, AuthMode::Enabled, "enable").await? })
+}
+
+pub(crate) async fn disable_auth(
+    call: Call<'_>,
+    _: wire::AuthDisableRequest,
+) -> Result<wire::AuthDisableResponse, Failure> {
+    let header = confirm(&call, AuthMode::Unspecified, "disable").await?;
+    Ok(wire::AuthDisableResponse { header })
+}
+
+/// Fails unless authentication is in this mode already.
+async fn confirm(
+    call: &Call<'_>,
+    mode: AuthMode,
+    verb: &str,
+) -> Result<Option<ResponseHeader>, Failure> {
+    if read(call, |_| false).await?.mode() == mode {
+        return call.plain_header().await;
+    }
+    let text =
+        format!("etcdserver: authentication affects every keyspace, so run `kvctl auth {verb}`");
+    Err(verbatim(Code::Unimplemented, &text))
+}
+
 pub(crate) async fn authenticate(
     call: Call<'_>,
     request: AuthenticateRequest,
@@ -116,8 +145,9 @@ pub(crate) async fn grant_role(
     request: wire::AuthUserGrantRoleRequest,
 ) -> Result<wire::AuthUserGrantRoleResponse, Failure> {
     let apply = |state: &mut AuthState| {
-        let user = user(state, &request.user)?.name.clone();
-        if request.role == ROOT {
+        let User { name, roles, .. } = user(state, &request.user)?;
+        let user = name.clone();
+        if request.role == ROOT && !roles.contains(&request.role) {
             return Err(refused(&format!(
                 "the role root covers every keyspace, so run `kvctl user roles {user} --add root`"
             )));
@@ -149,6 +179,8 @@ pub(crate) async fn add_role(
 ) -> Result<wire::AuthRoleAddResponse, Failure> {
     let apply = |state: &mut AuthState| match grants(state, &request.name) {
         _ if request.name.is_empty() => Err(invalid("role name is empty")),
+        // It is built in here, whereas etcd's setup adds it.
+        _ if request.name == ROOT => Ok(()),
         Ok(_) => Err(refused("role name already exists")),
         Err(_) => apply(state, &Change::AddRole(request.name.clone()), None),
     };

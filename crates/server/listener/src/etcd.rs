@@ -348,16 +348,13 @@ fn json_chunks(method: Method, frames: Messages, bytes_max: usize) -> Result<Mes
 
 fn unimplemented(path: &str) -> Status {
     let path: String = path.chars().take(128).collect();
-    let advice = match path.rsplit('/').next().unwrap_or_default() {
-        _ if path.starts_with("/quorate.") => {
-            let message =
-                format!("this port serves etcd's API; send {path} to the port of --listen");
-            return Status::unimplemented(message);
-        }
-        "AuthEnable" | "enable" => "it affects every keyspace, so run `kvctl auth enable`",
-        "AuthDisable" | "disable" => "it affects every keyspace, so run `kvctl auth disable`",
-        _ if path.to_lowercase().contains("member") => "change members with `kvctl node`",
-        _ => "docs/etcd.md lists the methods",
+    if path.starts_with("/quorate.") {
+        let message = format!("this port serves etcd's API; send {path} to the port of --listen");
+        return Status::unimplemented(message);
+    }
+    let advice = match path.to_lowercase().contains("member") {
+        true => "change members with `kvctl node`",
+        false => "docs/etcd.md lists the methods",
     };
     Status::unimplemented(format!("Quorate does not serve {path} of etcd's API; {advice}"))
 }
