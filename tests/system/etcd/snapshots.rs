@@ -1,8 +1,11 @@
 //! `etcdctl snapshot save` and `kvctl etcd import`.
 
 use std::fs;
+use std::io::Write;
 use std::process::Command;
 
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -14,7 +17,7 @@ use quorate_proto::etcdserverpb::{
 };
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
-use quorate_tests::{WatchedProcess, binaries, until};
+use quorate_tests::{WatchedProcess, binaries, until, until_async};
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -127,6 +130,38 @@ async fn a_saved_keyspace_is_imported_with_its_revisions_and_leases() {
     assert_continues(node, &saved).await;
     LeaseClient::new(node.clone()).lease_revoke(LeaseRevokeRequest { id: LEASE }).await.unwrap();
     assert_eq!(contents(node).await.1.len(), saved.1.len() - 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gzipped_snapshot_is_imported_only_within_the_quota() {
+    let cluster = start(1).await;
+    let (node, client) = (&connect(&cluster, 1), cluster.client());
+    fill(node, 4).await;
+    let mut parts =
+        MaintenanceClient::new(node.clone()).snapshot(SnapshotRequest {}).await.unwrap();
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+    while let Some(part) = parts.get_mut().message().await.unwrap() {
+        gzip.write_all(&part.blob).unwrap();
+    }
+    let (file, path) = (gzip.finish().unwrap(), cluster.directory().join("saved.db.gz"));
+    let import = format!("etcd import {} --as copy", path.display());
+    fs::write(&path, &file[..file.len() - 4]).unwrap();
+    says(&cluster, &import, 5, "cannot decompress");
+    fs::write(&path, &file).unwrap();
+
+    kvctl(&cluster, "keyspace create copy --etcd --max-bytes 1MiB", 0);
+    let refusal = kvctl(&cluster, &import, 5);
+    assert!(refusal.contains("kvctl keyspace alter copy --max-bytes"), "{refusal}");
+    assert_eq!(kvctl(&cluster, "-k copy scan --count", 0).trim(), "0");
+    let (_, rest) = refusal.split_once("keys need ").unwrap();
+    let needed: u64 = rest.split(' ').next().unwrap().parse().unwrap();
+    kvctl(&cluster, &format!("keyspace alter copy --max-bytes {}B", needed + 1), 0);
+    kvctl(&cluster, &import, 0);
+    until_async("both keyspaces use what kvctl has computed", TIMEOUT, || async {
+        let used = async |name: &str| client.describe_keyspace(name).await.ok()?.bytes;
+        (used("k8s").await? == needed && used("copy").await? == needed).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

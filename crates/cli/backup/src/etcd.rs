@@ -26,7 +26,7 @@ const LEASES_PER_REQUEST: usize = 4_096;
 /// The options of [`import`].
 #[derive(Clone, Debug, Default)]
 pub struct ImportOptions {
-    /// The file of `etcdctl snapshot save`.
+    /// The file of `etcdctl snapshot save`, which may be compressed with gzip.
     pub file: PathBuf,
     /// The keyspace, which is absent, empty, or left over from an interrupted import.
     pub keyspace: String,
@@ -69,11 +69,13 @@ async fn run(
 ) -> Result<Contents> {
     let file = SnapshotFile::open(&options.file)?;
     let (definition, former_revision) = examine(cluster, &options.keyspace).await?;
+    let quota = definition.settings().max_bytes;
     let plans = [KeyspacePlan { definition, ..Default::default() }];
     let mut targets = Targets::new(cluster, &plans, None, false);
     targets.check(observer).await?;
     let contents = file.check(options.skip_hash_check, observer)?;
     let min_revision = accept(&contents, former_revision, options, observer)?;
+    check_quota(&file, quota, &options.keyspace)?;
     if options.dry_run {
         return Ok(contents);
     }
@@ -136,6 +138,20 @@ async fn examine(cluster: &Cluster, name: &str) -> Result<(MapKeyspace, u64)> {
         "keyspace {name} {obstacle}, and an import never overwrites data; choose another name with \
          --as"
     )))
+}
+
+/// Imports bypass the quota, and the keyspace would then reject its clients' first write.
+fn check_quota(file: &SnapshotFile<'_>, quota: u64, name: &str) -> Result<()> {
+    if quota == 0 {
+        return Ok(());
+    }
+    match file.usage()? {
+        usage if usage < quota => Ok(()),
+        usage => Err(Error::Refused(format!(
+            "the snapshot's keys need {usage} bytes, and the quota of keyspace {name} is {quota}; \
+             raise it with `kvctl keyspace alter {name} --max-bytes SIZE`"
+        ))),
+    }
 }
 
 /// Reports what will be left out, and returns the revision after which the keyspace continues.

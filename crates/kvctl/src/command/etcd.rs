@@ -29,7 +29,7 @@ pub enum EtcdCommand {
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// Snapshot of etcd 3.4 or later
+    /// Snapshot of etcd 3.4 or later, plain or gzipped
     file: PathBuf,
     /// Keyspace to create, or an empty one that was created with --etcd
     #[arg(long = "as", value_name = "KEYSPACE", value_parser = NonEmptyStringValueParser::new())]

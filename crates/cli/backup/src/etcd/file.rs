@@ -1,10 +1,13 @@
 //! Converts the keys and leases of a snapshot file.
 
+use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
+use flate2::read::MultiGzDecoder;
 use indexmap::IndexMap;
 use prost::Message;
 use quorate_client::api::{ImportRow, LeaseRow};
@@ -44,7 +47,7 @@ pub(super) struct SnapshotFile<'p> {
 impl<'p> SnapshotFile<'p> {
     pub fn open(path: &'p Path) -> Result<Self> {
         let open = || match path.metadata()?.is_file() {
-            true => Reader::open(File::open(path)?),
+            true => Reader::open(decompressed(File::open(path)?)?),
             false => Err(io::Error::other("a snapshot must be a regular file")),
         };
         Ok(Self { path, reader: open().map_err(|error| failure(path, &error))? })
@@ -83,6 +86,19 @@ impl<'p> SnapshotFile<'p> {
         Ok(Contents { oversized: oversized.into_values().collect(), ..contents })
     }
 
+    /// Returns what the keys will count towards a quota. It needs memory for a hash of each key.
+    pub fn usage(&self) -> Result<u64> {
+        let mut sizes = HashMap::new();
+        for row in self.rows()? {
+            match row?.0 {
+                Some(row) if row.deleted => _ = sizes.remove(&xxh3_128(&row.key)),
+                Some(row) => _ = sizes.insert(xxh3_128(&row.key), stored_bytes(&row)),
+                None => {}
+            }
+        }
+        Ok(sizes.values().sum())
+    }
+
     /// Returns the row for each change, unless its key is too long, and its size in the file.
     pub fn rows(&self) -> Result<impl Iterator<Item = Result<(Option<ImportRow>, u64)>>> {
         Ok(self.named(self.reader.changes())?.map(|change| {
@@ -103,6 +119,38 @@ impl<'p> SnapshotFile<'p> {
     fn named<T>(&self, result: io::Result<T>) -> Result<T> {
         result.map_err(|error| failure(self.path, &error))
     }
+}
+
+/// Returns the file or, if gzip has compressed it, a temporary file with its content.
+fn decompressed(file: File) -> io::Result<File> {
+    let mut start = [0; 2];
+    if file.read_exact_at(&mut start, 0).is_err() || start != [0x1f, 0x8b] {
+        return Ok(file);
+    }
+    let unwritable = |error: io::Error| {
+        let directory = std::env::temp_dir();
+        io::Error::other(format!(
+            "cannot decompress it into {} (TMPDIR): {error}",
+            directory.display()
+        ))
+    };
+    let mut copy = tempfile::tempfile().map_err(unwritable)?;
+    let (mut decoder, mut buffer) = (MultiGzDecoder::new(file), vec![0; 1 << 20]);
+    loop {
+        match decoder.read(&mut buffer) {
+            Ok(0) => return Ok(copy),
+            Ok(bytes) => copy.write_all(&buffer[..bytes]).map_err(unwritable)?,
+            Err(error) => return Err(invalid(&format!("cannot decompress it: {error}"))),
+        }
+    }
+}
+
+/// Returns the size of a key and its record: a header, optional fields, the value, and for a large
+/// value the reference to it.
+fn stored_bytes(row: &ImportRow) -> u64 {
+    let optional = usize::from(row.lease_id != 0) + usize::from(row.overwrites != 0);
+    let reference = if row.value.len() > 512 { 28 } else { 0 };
+    (row.key.len() + 26 + 8 * optional + row.value.len() + reference) as u64
 }
 
 fn row(&Change { revision, is_deletion, ref encoded }: &Change) -> io::Result<(ImportRow, u64)> {
