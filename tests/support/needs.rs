@@ -57,6 +57,8 @@ pub enum Need {
     Systemd,
     /// promtool, of Debian's package `prometheus`.
     Promtool,
+    /// The server of that package.
+    Prometheus,
     /// Optimised builds of `kvnode` and `kvctl`.
     ReleaseBinaries,
 }
@@ -110,6 +112,7 @@ impl fmt::Display for Need {
             }
             Self::Systemd => "systemd-analyze (Debian's package systemd)",
             Self::Promtool => "promtool (Debian's package prometheus)",
+            Self::Prometheus => "prometheus (Debian's package prometheus)",
             Self::ReleaseBinaries => "release binaries in QUORATE_BIN_DIR",
         })
     }
@@ -167,6 +170,7 @@ impl Need {
             }
             Self::Systemd => succeeds("systemd-analyze", &["--version"]),
             Self::Promtool => succeeds("promtool", &["--version"]),
+            Self::Prometheus => succeeds("prometheus", &["--version"]),
             Self::ReleaseBinaries => !cfg!(debug_assertions) || std::env::var_os(BIN_DIR).is_some(),
         }
     }

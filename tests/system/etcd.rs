@@ -12,6 +12,7 @@ mod kubernetes;
 mod large;
 mod leases;
 mod mirror;
+mod monitoring;
 mod patroni;
 mod retries;
 mod revisions;

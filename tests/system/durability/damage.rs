@@ -311,9 +311,13 @@ pub async fn read_at_3(cluster: &Cluster, key: &str) -> Option<bytes::Bytes> {
 /// Renames one row in the state of a stopped node, so that only a comparison of the whole tree
 /// with its header finds it.
 pub fn lose(data: &Path, lost: &str) -> Database {
+    lose_in_keyspace(data, 0, lost)
+}
+
+pub fn lose_in_keyspace(data: &Path, keyspace: u32, lost: &str) -> Database {
     let database =
         Database::open(&data.join("sled"), DatabaseOptions::default()).expect("it opens");
-    let lost = RowKey::new(RowKind::User, 0, lost.as_bytes());
+    let lost = RowKey::new(RowKind::User, keyspace, lost.as_bytes());
     let mut renamed = lost.as_bytes().to_vec();
     *renamed.last_mut().expect("a key") += 1;
     let names = database.tree_names().into_iter().filter(|name| name.contains(&b'/'));

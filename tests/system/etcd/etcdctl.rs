@@ -52,7 +52,7 @@ impl Etcdctl {
         response["header"]["revision"].clone()
     }
 
-    fn wait_for(&self, line: &str, expected: impl Fn(&str) -> bool) {
+    pub fn wait_for(&self, line: &str, expected: impl Fn(&str) -> bool) {
         until(line, TIMEOUT, || expected(&self.attempt(line, "").1).then_some(()));
     }
 }

@@ -12,6 +12,7 @@
 //! | `rights` | sets of permissions over key ranges |
 //! | `policy` | the auth state, indexed for lookups |
 //! | [`change`], `capacity` | edits to that state, and its size limits |
+//! | [`separate`] | a role's grants as the etcd API gave them |
 //! | [`export`] | moving users and roles to another cluster |
 //! | `token`, `renewal`, `jwt`, `password`, `attempts` | credentials, and login throttling |
 //! | `quota` | per-principal limits |

@@ -1,11 +1,12 @@
 //! The entry points of a listener.
 
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
-use quorate_auth::AccessRule;
+use quorate_proto::etcdserverpb::AlarmType;
 use quorate_proto::method::Method;
 use quorate_proto::v1::Failure;
 use quorate_router::context::RequestContext;
@@ -17,35 +18,16 @@ use tonic::{Response, Status};
 
 use crate::access::Access;
 use crate::cluster::{self, Members};
+use crate::exporter::{CountedCall, Exporter, NodeSeries};
 use crate::keyspace::{Call, Keyspace, Messages, Reply, decode};
 use crate::metrics::EtcdMetrics;
 use crate::ongoing::{self, LongRequest, StreamOrigin};
 use crate::shards::EtcdShards;
 use crate::watch::{WatchStream, Watches};
-use crate::{election, kv, lease, snapshot, users};
+use crate::{alarms, election, kv, lease, snapshot, users};
 
 /// The most renewals that one stream has in flight.
 const RENEWALS_MAX: usize = 64;
-
-/// Returns the method at a gRPC path, such as `/etcdserverpb.KV/Range`.
-#[must_use]
-pub fn method_at(path: &str) -> Option<Method> {
-    let methods = &Method::ALL[Method::EtcdRange as usize..];
-    methods.iter().copied().find(|method| AccessRule::of(*method).path == path)
-}
-
-/// Returns whether a method has streams of requests and responses.
-#[must_use]
-pub fn is_streaming(method: Method) -> bool {
-    matches!(method, Method::EtcdWatch | Method::EtcdLeaseKeepAlive)
-}
-
-/// Returns whether a method has one request, and may take any time to respond to it.
-#[must_use]
-pub fn is_long_lived(method: Method) -> bool {
-    use Method::{EtcdCampaign, EtcdHashKv, EtcdLock, EtcdObserve, EtcdSnapshot};
-    matches!(method, EtcdLock | EtcdCampaign | EtcdObserve | EtcdSnapshot | EtcdHashKv)
-}
 
 /// The etcd API of one keyspace. Requests are bare messages, and responses have gRPC's prefix.
 #[derive(Clone)]
@@ -53,6 +35,7 @@ pub struct EtcdApi {
     keyspace: Arc<Keyspace>,
     watches: Arc<Watches>,
     members: Arc<Members>,
+    exporter: Arc<Exporter>,
 }
 
 type Pending<'a> = BoxFuture<'a, Result<Response<Reply<Bytes>>, Status>>;
@@ -67,9 +50,30 @@ impl EtcdApi {
         leases: LeaseService,
         auth: AuthService,
         metrics: EtcdMetrics,
+        series: NodeSeries,
     ) -> Self {
         let keyspace = Arc::new(Keyspace::new(keyspace, middleware, shards, leases, auth));
-        Self { keyspace, watches: Arc::new(Watches::new(metrics)), members: Arc::default() }
+        let (watches, exporter) =
+            (Arc::new(Watches::new(metrics)), Arc::new(Exporter::new(series)));
+        Self { keyspace, watches, members: Arc::default(), exporter }
+    }
+
+    /// Begins to count a call in [`Self::metrics`].
+    #[must_use]
+    pub fn count(&self, method: Method) -> CountedCall {
+        CountedCall::begin(self.exporter.clone(), method)
+    }
+
+    /// Returns the metrics that have etcd's names, in the OpenMetrics text format.
+    pub fn metrics(&self) -> BoxFuture<'_, Result<String, fmt::Error>> {
+        Box::pin(self.exporter.encode(&self.keyspace))
+    }
+
+    /// Returns the kinds of the alarms that are raised.
+    #[must_use]
+    pub fn alarms(&self) -> Vec<AlarmType> {
+        let Ok(node_ctx) = self.keyspace.shards.node_ctx() else { return Vec::new() };
+        alarms::raised(&node_ctx, &self.keyspace.name).iter().map(|it| it.kind).collect()
     }
 
     /// Serves a unary request.
@@ -92,7 +96,7 @@ impl EtcdApi {
             Method::EtcdMemberList => {
                 self.serve(origin, message, |call, request| self.members.list(call, request))
             }
-            Method::EtcdAlarm => self.serve(origin, message, cluster::alarm),
+            Method::EtcdAlarm => self.serve(origin, message, alarms::serve),
             Method::EtcdStatus => self.serve(origin, message, cluster::status),
             Method::EtcdAuthStatus => self.serve(origin, message, users::auth_status),
             Method::EtcdAuthEnable => self.serve(origin, message, users::enable_auth),
@@ -154,7 +158,8 @@ impl EtcdApi {
         ongoing::until(interrupted, responses)
     }
 
-    /// Serves a [long-lived](is_long_lived) request. Each frame of its reply is a whole response.
+    /// Serves a [long-lived](crate::is_long_lived) request. Each frame of its reply is a whole
+    /// response.
     ///
     /// # Errors
     /// It failed before its first response.

@@ -4,23 +4,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
-    Member, MemberListRequest, MemberListResponse, MoveLeaderRequest, MoveLeaderResponse,
-    StatusRequest, StatusResponse,
+    DefragmentRequest, DefragmentResponse, Member, MemberListRequest, MemberListResponse,
+    MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
 };
 use quorate_proto::map::voters;
-use quorate_proto::v1::{Failure, MapKeyspace, MapNode, MapShard, Reason, TransferLeaderRequest};
+use quorate_proto::v1::{Failure, MapKeyspace, MapNode, MapShard, TransferLeaderRequest};
 use quorate_proto::version::ETCD_URLS_LEVEL;
 use quorate_raft::NodeId;
 use quorate_router::context::read_timeout;
-use quorate_router::keyspace::over_quota;
 use quorate_service::cluster::transfer::transfer;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
+use crate::alarms::{self, Alarm};
 use crate::keyspace::Call;
 use crate::shards::EtcdShards;
 use crate::status::verbatim;
@@ -88,22 +86,10 @@ fn definition(call: &Call<'_>) -> Result<MapKeyspace, Failure> {
     Ok(call.node_ctx.map()?.proto().keyspace(call.id).cloned().unwrap_or_default())
 }
 
-pub(crate) async fn alarm(call: Call<'_>, request: AlarmRequest) -> Result<AlarmResponse, Failure> {
-    if request.action != AlarmAction::Get as i32 {
-        let message = "alarms cannot be set or cleared; NOSPACE lasts while the keyspace is over \
-                       its quota (kvctl keyspace alter --max-bytes)";
-        return Err(Failure::of(Reason::NotOffered, message));
-    }
-    let is_raised = definition(&call)?.over_quota && request.alarm() != AlarmType::Corrupt;
-    let alarm = AlarmMember { member_id: call.node_ctx.node.0, alarm: AlarmType::Nospace.into() };
-    let alarms = is_raised.then_some(alarm).into_iter().collect();
-    Ok(AlarmResponse { header: call.plain_header().await?, alarms })
-}
-
 pub(crate) async fn status(call: Call<'_>, _: StatusRequest) -> Result<StatusResponse, Failure> {
     let (state, keyspace) = (call.state(true).await?, definition(&call)?);
     let no_leader = (state.leader == 0).then(|| "etcdserver: no leader".to_owned());
-    let no_space = keyspace.over_quota.then(|| over_quota(&keyspace).message);
+    let alarms = alarms::raised(&call.node_ctx, &call.keyspace.name);
     Ok(StatusResponse {
         header: call.header(&state),
         version: call.node_ctx.config.etcd_version.to_string(),
@@ -112,7 +98,7 @@ pub(crate) async fn status(call: Call<'_>, _: StatusRequest) -> Result<StatusRes
         raft_index: state.index.max(state.revision),
         raft_term: state.term,
         raft_applied_index: state.index.max(state.revision),
-        errors: no_leader.into_iter().chain(no_space).collect(),
+        errors: no_leader.into_iter().chain(alarms.into_iter().flat_map(Alarm::errors)).collect(),
         db_size_in_use: state.bytes.cast_signed(),
         db_size_quota: keyspace.settings().max_bytes.try_into().unwrap_or(i64::MAX),
     })

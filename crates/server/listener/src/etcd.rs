@@ -17,7 +17,7 @@ use hyper::http::request::Parts;
 use hyper::http::{self, Request, Response, StatusCode};
 use quorate_auth::{Access, AccessRule, Caller};
 use quorate_etcd::status::{REQUIRE_LEADER, conclude, translate};
-use quorate_etcd::{Messages, Reply, StreamOrigin, is_long_lived, is_streaming, json};
+use quorate_etcd::{CountedCall, Messages, Reply, StreamOrigin, is_long_lived, is_streaming, json};
 use quorate_gateway::http_status;
 use quorate_gateway::json::run;
 use quorate_proto::method::Method;
@@ -63,6 +63,7 @@ struct Call<'a> {
     metadata: MetadataMap,
     caller: Arc<Caller>,
     limits: &'a mut RequestInfo,
+    counted: &'a mut CountedCall,
     messages: MessageReader<RequestBody>,
 }
 
@@ -117,8 +118,8 @@ impl EtcdDispatcher {
         } else if let Some(page) = health::page(&self.routes.health, &head) {
             Ok(page.map(Payload::Plain))
         } else if !is_grpc && head.method != http::Method::POST {
-            Ok(Box::pin(pages::serve(&self.routes.api, self.routes.config.etcd_version, &head))
-                .await)
+            let (api, version) = (&self.routes.api, self.routes.config.etcd_version);
+            Ok(Box::pin(pages::serve(api, version, &self.caller, &head)).await)
         } else {
             limits = method.map(|method| RequestInfo::of_method(&head.headers, method, is_grpc));
             let requires_leader = head.headers.get(REQUIRE_LEADER).is_some_and(|it| it == "true");
@@ -169,8 +170,11 @@ impl EtcdDispatcher {
         let admitted = known.ok_or_else(|| unimplemented(head.uri.path()));
         let stream = method.is_some_and(|it| stays_open(it, is_grpc)).then_some(guard);
         let admitted = admitted.and_then(|known| Ok((self.admit(known.0, &head, stream)?, known)));
-        let (caller, (method, limits)) =
-            admitted.inspect_err(|status| track().answered(status.code() as i32))?;
+        let (caller, (method, limits)) = admitted.inspect_err(|status| {
+            track().answered(status.code() as i32);
+            method.iter().for_each(|method| self.routes.api.count(*method).end(status.code()));
+        })?;
+        let mut counted = self.routes.api.count(method);
         limits.user = user_of(&self.routes.cell, &caller);
         let body = RequestBody::new(body, limits.clone(), self.bodies.clone(), false);
         let mut messages = MessageReader::new(body, method, is_grpc);
@@ -178,12 +182,16 @@ impl EtcdDispatcher {
             messages.decompress = Some(gunzip);
         }
         let metadata = MetadataMap::from_headers(head.headers);
-        let call = Call { method, is_grpc, metadata, caller, limits, messages };
-        if is_streaming(method) {
-            return Box::pin(self.stream(call)).await;
-        }
-        let tracker = tracker.insert(track());
-        self.unary(call, tracker).await.inspect_err(|it| tracker.answered(it.code() as i32))
+        let call =
+            Call { method, is_grpc, metadata, caller, limits, counted: &mut counted, messages };
+        let result = if is_streaming(method) {
+            Box::pin(self.stream(call)).await
+        } else {
+            let tracker = tracker.insert(track());
+            self.unary(call, tracker).await.inspect_err(|it| tracker.answered(it.code() as i32))
+        };
+        counted.end(result.as_ref().map_or_else(Status::code, |_| Code::Ok));
+        result
     }
 
     /// Checks the caller before the body is read, and gives its connection a slot.
@@ -242,7 +250,7 @@ impl EtcdDispatcher {
         call: Call<'_>,
         tracker: &RequestTracker,
     ) -> Result<Response<Payload>, Status> {
-        let Call { method, is_grpc, metadata, caller, limits, mut messages } = call;
+        let Call { method, is_grpc, metadata, caller, limits, counted, mut messages } = call;
         // An unread body would fill the window of the connection. It stays charged while it waits.
         messages.receive().await?;
         let api = &self.routes.api;
@@ -251,7 +259,9 @@ impl EtcdDispatcher {
         }
         let response = if is_long_lived(method) {
             let origin = StreamOrigin::new(metadata, caller, self.slot.leaving().clone(), is_grpc);
-            let served = api.long_lived(method, origin, tracker, messages.only().await?);
+            let message = messages.only().await?;
+            counted.received(message.len());
+            let served = api.long_lived(method, origin, tracker, message);
             tonic::Response::new(Box::pin(served).await?)
         } else {
             let _turn = self.turns.acquire().await;
@@ -260,13 +270,18 @@ impl EtcdDispatcher {
                 caller: Some(&caller),
                 tracker: Some(tracker),
             };
-            api.unary(method, origin, messages.only().await?).await?
+            let message = messages.only().await?;
+            counted.received(message.len());
+            api.unary(method, origin, message).await?
         };
         if method == Method::EtcdAuthenticate {
             // The connection now has a user, so it must not time out under further logins.
             self.slot.admit(CallerKind::Client, &tonic::Request::new(()))?;
         }
         let (metadata, reply, extensions) = response.into_parts();
+        if let Reply::Whole(message) = &reply {
+            counted.sent(message.len());
+        }
         let mut response = match reply {
             Reply::Whole(message) if is_grpc => {
                 let response = tonic::Response::from_parts(metadata, message, extensions);
@@ -279,7 +294,7 @@ impl EtcdDispatcher {
             }
             Reply::InFrames { frames, .. } => {
                 limits.prepay();
-                Box::pin(streamed(method, is_grpc, frames, 0)).await?
+                Box::pin(streamed(method, is_grpc, counted.sending(frames), 0)).await?
             }
         };
         response.headers_mut().extend(metadata.into_headers());
@@ -287,15 +302,15 @@ impl EtcdDispatcher {
     }
 
     async fn stream(&self, call: Call<'_>) -> Result<Response<Payload>, Status> {
-        let Call { method, is_grpc, metadata, caller, messages, .. } = call;
+        let Call { method, is_grpc, metadata, caller, counted, messages, .. } = call;
         let requires_leader = metadata.get(REQUIRE_LEADER).is_some_and(|it| it == "true");
         if requires_leader {
             self.routes.api.require_leader().await?;
         }
         let origin = StreamOrigin::new(metadata, caller, self.slot.leaving().clone(), is_grpc);
-        let responses = self.routes.api.stream(method, origin, messages.all());
+        let responses = self.routes.api.stream(method, origin, counted.receiving(messages.all()));
         let responses = responses.map_err(move |it| conclude(it, method, requires_leader));
-        streamed(method, is_grpc, responses.boxed(), CHUNK_BYTES_MAX).await
+        streamed(method, is_grpc, counted.sending(responses.boxed()), CHUNK_BYTES_MAX).await
     }
 }
 

@@ -18,7 +18,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quorate_auth::AuthMetrics;
 use quorate_crdt_replica::EventualMetrics;
-use quorate_etcd::EtcdMetrics;
+use quorate_etcd::{EtcdMetrics, NodeSeries};
 use quorate_listener::ListenerMetrics;
 use quorate_metrics::{metrics, process, registered};
 use quorate_multiraft::EngineMetrics;
@@ -119,6 +119,8 @@ pub struct Metrics {
     pub(crate) watch: Arc<WatchMetrics>,
     pub(crate) lease: Arc<LeaseMetrics>,
     pub(crate) etcd: EtcdMetrics,
+    /// What the etcd listeners export under etcd's names.
+    pub(crate) etcd_series: NodeSeries,
     /// Metrics of CRDT replication.
     pub(crate) eventual: Arc<EventualMetrics>,
     pub(crate) gossip: GossipMetrics,
@@ -191,8 +193,10 @@ impl Metrics {
         registered(r, "log_lines_dropped", dropped, log::dropped());
         let http = "Responses of the console and the HTTP API, by status";
         let expiry = "Unix time at which the certificate in a file expires; for CAs, the latest";
+        let engine = Arc::new(EngineMetrics::register(r));
         Self {
-            engine: Arc::new(EngineMetrics::register(r)),
+            etcd_series: NodeSeries::new(engine.fsync_seconds.clone()),
+            engine,
             service: Arc::new(ServiceMetrics::register(r)),
             auth: AuthMetrics::register(r),
             node: NodeMetrics::register(r),
@@ -273,6 +277,7 @@ impl Metrics {
         self.peers.link_cut.remove(&label);
         self.peers.sent.remove(&label);
         self.peers.dropped.remove(&label);
+        self.etcd_series.forget_peer(peer);
     }
 
     /// Sets a peer's wall clock offset in seconds. `None` removes the series, so that it does not

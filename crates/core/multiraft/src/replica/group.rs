@@ -435,6 +435,7 @@ impl Group {
         let now = self.shard.leadership().leader;
         if now.is_some() && now != before {
             metrics.leader_changes.inc();
+            self.shard.stats.leader_changes.fetch_add(1, Ordering::Relaxed);
         }
     }
 

@@ -63,6 +63,8 @@ pub struct ShardStats {
     pub copied_bytes: AtomicU64,
     /// The first child's id once the copy lacks only the latest writes; otherwise 0.
     pub copied_for: AtomicU64,
+    /// Times the replica learnt of another leader.
+    pub leader_changes: AtomicU64,
     /// Read requests received.
     pub reads: AtomicU64,
     /// The keys of recent reads and writes.

@@ -1,19 +1,38 @@
-//! What an etcd listener serves to methods other than POST. None of it needs credentials.
+//! What an etcd listener serves to methods other than POST. None of it needs a user.
 
 use bytes::Bytes;
 use hyper::http::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::{Method, Response, StatusCode};
+use quorate_auth::Caller;
 use quorate_config::EtcdVersion;
 use quorate_etcd::{EtcdApi, json::method_at};
+use quorate_proto::etcdserverpb::AlarmType;
+use quorate_tls::TlsStatus;
 use serde_json::json;
 
 use crate::dispatch::Payload;
 
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+const METRICS: HeaderValue =
+    HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
-pub(super) async fn serve(api: &EtcdApi, version: EtcdVersion, head: &Parts) -> Response<Payload> {
+/// The checks of etcd's probes.
+const CHECKS: [(&str, &str); 5] = [
+    ("/livez", "serializable_read"),
+    ("/readyz", "data_corruption"),
+    ("/readyz", "serializable_read"),
+    ("/readyz", "linearizable_read"),
+    ("/readyz", "non_learner"),
+];
+
+pub(super) async fn serve(
+    api: &EtcdApi,
+    version: EtcdVersion,
+    caller: &Caller,
+    head: &Parts,
+) -> Response<Payload> {
     let path = head.uri.path();
     if head.method == Method::OPTIONS {
         return preflight();
@@ -32,33 +51,81 @@ pub(super) async fn serve(api: &EtcdApi, version: EtcdVersion, head: &Parts) -> 
                 json!({ "etcdserver": server, "etcdcluster": cluster }).to_string().into(),
             )
         }
-        "/health" => {
-            let mut options = head.uri.query().unwrap_or_default().split('&');
-            let (code, reason) = health(api, options.any(|it| it == "serializable=true")).await;
-            let health = code.is_success().to_string();
-            json(
-                code,
-                json!({ "health": health, "reason": reason.unwrap_or_default() })
-                    .to_string()
-                    .into(),
-            )
-        }
-        "/livez" | "/readyz" => {
-            let (code, reason) = health(api, path == "/livez").await;
-            page(code, TEXT, format!("{}\n", reason.unwrap_or("ok")).into())
-        }
-        _ => {
-            let hint = "not found; this port serves etcd's v3 API, over gRPC and at POST /v3/...\n";
-            page(StatusCode::NOT_FOUND, TEXT, hint.into())
-        }
+        "/health" => health(api, head).await,
+        "/metrics" => metrics(api, caller).await,
+        _ => probe(api, head).await,
     }
 }
 
+/// Returns whether the query has this parameter, such as `exclude=NOSPACE`.
+fn has_option(head: &Parts, option: &str) -> bool {
+    head.uri.query().unwrap_or_default().split('&').any(|it| it == option)
+}
+
+fn status_of(is_healthy: bool) -> StatusCode {
+    if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+}
+
 /// Names only the reason of a failure, because the caller is not authenticated.
-async fn health(api: &EtcdApi, serializable: bool) -> (StatusCode, Option<&'static str>) {
-    match api.check_health(serializable).await {
-        Ok(()) => (StatusCode::OK, None),
-        Err(failure) => (StatusCode::SERVICE_UNAVAILABLE, Some(failure.reason().name())),
+async fn read_failure(api: &EtcdApi, serializable: bool) -> Option<&'static str> {
+    api.check_health(serializable).await.err().map(|failure| failure.reason().name())
+}
+
+async fn health(api: &EtcdApi, head: &Parts) -> Response<Payload> {
+    let is_checked = |it: &AlarmType| !has_option(head, &format!("exclude={}", it.as_str_name()));
+    let alarm = api.alarms().into_iter().find(is_checked);
+    let reason = match alarm {
+        Some(alarm) => Some(format!("ALARM {}", alarm.as_str_name())),
+        None => read_failure(api, has_option(head, "serializable=true")).await.map(str::to_owned),
+    };
+    let is_healthy = reason.is_none();
+    let body = json!({ "health": is_healthy.to_string(), "reason": reason.unwrap_or_default() });
+    json(status_of(is_healthy), body.to_string().into())
+}
+
+/// Serves `/livez` and `/readyz`, and each of their checks below those paths.
+async fn probe(api: &EtcdApi, head: &Parts) -> Response<Payload> {
+    let path = head.uri.path();
+    let mut checks = Vec::new();
+    for (probe, check) in CHECKS {
+        if path == probe || path == format!("{probe}/{check}") {
+            checks.push(check);
+        }
+    }
+    if checks.is_empty() {
+        let hint = "not found; this port serves etcd's v3 API, over gRPC and at POST /v3/...\n";
+        return page(StatusCode::NOT_FOUND, TEXT, hint.into());
+    }
+    checks.retain(|check| !has_option(head, &format!("exclude={check}")));
+    let mut lines = String::new();
+    for check in checks {
+        let failure = match check {
+            "data_corruption" => api.alarms().contains(&AlarmType::Corrupt).then_some("CORRUPT"),
+            // A node without a vote serves every request too.
+            "non_learner" => None,
+            _ => read_failure(api, check == "serializable_read").await,
+        };
+        if let Some(reason) = failure {
+            let text = format!("{lines}[-]{check} failed: {reason}\n");
+            return page(status_of(false), TEXT, text.into());
+        }
+        lines.extend(["[+]", check, " ok\n"]);
+    }
+    if !has_option(head, "verbose") && !has_option(head, "verbose=true") {
+        lines.clear();
+    }
+    page(status_of(true), TEXT, (lines + "ok\n").into())
+}
+
+/// Has the same requirements as the page of `--metrics-listen`.
+async fn metrics(api: &EtcdApi, caller: &Caller) -> Response<Payload> {
+    if !matches!(caller.tls_status, TlsStatus::NotRequired | TlsStatus::Verified(_)) {
+        let reason = "the metrics need TLS, and with --client-ca a valid certificate\n";
+        return page(StatusCode::FORBIDDEN, TEXT, reason.into());
+    }
+    match api.metrics().await {
+        Ok(text) => page(StatusCode::OK, METRICS, text.into()),
+        Err(error) => page(StatusCode::INTERNAL_SERVER_ERROR, TEXT, error.to_string().into()),
     }
 }
 

@@ -103,7 +103,8 @@ impl Node {
         let middleware = Middleware::new(cell.clone(), self.metrics.service.clone());
         let (leases, metrics) = (self.leases.clone(), self.metrics.etcd.clone());
         let (shards, auth) = (services.etcd.clone(), services.auth.clone());
-        let api = EtcdApi::new(keyspace, middleware, shards, leases, auth, metrics);
+        let series = self.metrics.etcd_series.clone();
+        let api = EtcdApi::new(keyspace, middleware, shards, leases, auth, metrics, series);
         let acceptor =
             ConnectionAcceptor::for_clients(self.tls.for_clients().with_http1(), cell.clone());
         let routes = EtcdRoutes::new(api, cell, config.clone(), services.health.clone());

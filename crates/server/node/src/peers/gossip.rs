@@ -140,6 +140,7 @@ impl GossipDriver {
         {
             pings.remove(&from.0);
             self.node_ctx.members.round_trips.lock().insert(from, sent.elapsed());
+            self.metrics.etcd_series.observe_round_trip(from.0, sent.elapsed());
         }
     }
 
