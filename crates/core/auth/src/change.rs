@@ -116,6 +116,7 @@ pub fn grant(
     }
     request.grants.iter().try_for_each(check_grant)?;
     let before = state.encoded_len();
+    let given = separate::after(state, request);
     let role = role(state, &request.role)?;
     let had = std::mem::take(&mut role.grants);
     let named = request.grants.iter().map(|grant| grant.clone().in_keyspace(&grant.keyspace));
@@ -124,7 +125,7 @@ pub fn grant(
         false => Rights::of(had.into_iter().chain(named)),
     };
     role.grants = rights.grants().to_vec();
-    separate::follow(state, request);
+    given.into_iter().for_each(|given| separate::set(state, &request.role, given));
     let budget = match caller {
         Some(admin) if !admin.has(Right::Security) => SizeLimit::Delegated(admin),
         _ if request.revoke => SizeLimit::Restriction,

@@ -12,14 +12,15 @@ use std::time::{Duration, SystemTime};
 use prost::Message;
 use quorate_proto::grant::ROOT;
 use quorate_proto::v1::{
-    AuthConflict, AuthExport, AuthState, Failure, ImportAuthRequest, ImportAuthResponse, Reason,
-    Role, StaticToken, User,
+    AuthConflict, AuthExport, AuthState, Failure, Grant, ImportAuthRequest, ImportAuthResponse,
+    Reason, Role, StaticToken, User,
 };
 
 use crate::capacity::SizeLimit;
 use crate::change::{ROLE_NAME, TOKEN_NAME, USER_NAME, bad_request, check_grant, check_name};
 use crate::password::check_hash;
 use crate::rights::Rights;
+use crate::separate;
 
 /// The number of conflicts that an error names.
 const CONFLICTS_SHOWN: usize = 8;
@@ -32,7 +33,13 @@ const EXPIRY_END: Duration = Duration::from_secs(253_402_300_800);
 /// Returns the part of the state that can move to another cluster.
 #[must_use]
 pub fn export(state: AuthState) -> AuthExport {
-    let AuthState { mut users, roles, limits, .. } = state;
+    // An import of any release merges the grants again.
+    let as_given = |role: &Role| {
+        let grants = separate::grants(&state, &role.name).unwrap_or_default().to_vec();
+        Role { name: role.name.clone(), grants }
+    };
+    let roles = state.roles.iter().map(as_given).collect();
+    let AuthState { mut users, limits, .. } = state;
     users.iter_mut().for_each(|user| user.tag.clear());
     AuthExport { users, roles, limits }
 }
@@ -55,11 +62,16 @@ pub fn import(
     let mut merge = Merge { on_conflict, seen: BTreeSet::new(), response };
 
     let mut roles: BTreeMap<_, _> = state.roles.drain(..).map(|it| (it.name.clone(), it)).collect();
+    let mut unmerged = Vec::new();
     for mut role in content.roles {
         check_name(&ROLE_NAME, &role.name, role.name == ROOT)?;
         let entry = format!("role {}", role.name);
-        normalize_role(&mut role).map_err(within(&entry))?;
-        if merge.takes(entry, roles.get(&role.name), &role)? {
+        let given = normalize_role(&mut role).map_err(within(&entry))?;
+        let is_same = on_conflict != AuthConflict::Keep && roles.get(&role.name) == Some(&role);
+        if merge.takes(entry, roles.get(&role.name), &role)? || is_same {
+            if given.len() > role.grants.len() || separate::is_kept(state, &role.name) {
+                unmerged.push((role.name.clone(), given));
+            }
             roles.insert(role.name.clone(), role);
         }
     }
@@ -80,6 +92,7 @@ pub fn import(
         state.limits = Some(limits);
     }
     (state.users, state.roles) = (users.into_values().collect(), roles.into_values().collect());
+    unmerged.into_iter().for_each(|(name, given)| separate::set(state, &name, given));
 
     merge.find_surplus(state, request.prune);
     let response = merge.finish()?;
@@ -153,11 +166,13 @@ fn within(entry: &str) -> impl Fn(Failure) -> Failure {
     move |failure| bad_request(format!("{entry}: {}", failure.message))
 }
 
-fn normalize_role(role: &mut Role) -> Result<(), Failure> {
+/// Merges the grants of a role, and returns them as they were.
+fn normalize_role(role: &mut Role) -> Result<Vec<Grant>, Failure> {
     role.grants.iter().try_for_each(check_grant)?;
     let grants = role.grants.iter().map(|grant| grant.clone().in_keyspace(&grant.keyspace));
-    role.grants = Rights::of(grants).grants().to_vec();
-    Ok(())
+    let given: Vec<Grant> = grants.collect();
+    role.grants = Rights::of(given.clone()).grants().to_vec();
+    Ok(given)
 }
 
 fn normalize_user(user: &mut User, roles: &BTreeMap<String, Role>) -> Result<(), Failure> {

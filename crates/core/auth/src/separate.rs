@@ -10,40 +10,51 @@ use crate::rights::Rights;
 /// Returns the grants of a role as they were given, or `None` if there is no such role.
 #[must_use]
 pub fn grants<'s>(state: &'s AuthState, name: &str) -> Option<&'s [Grant]> {
-    let mut roles = state.separate_grants.iter().chain(&state.roles);
-    roles.find(|it| it.name == name).map(|it| &it.grants[..])
+    let separate = state.separate_grants.iter().filter(|it| !it.grants.is_empty());
+    separate.chain(&state.roles).find(|it| it.name == name).map(|it| &it.grants[..])
 }
 
-/// Remembers the grants whose union a role has.
+/// Returns whether a role keeps its grants apart.
+pub(crate) fn is_kept(state: &AuthState, name: &str) -> bool {
+    state.separate_grants.iter().any(|it| it.name == name)
+}
+
+/// Remembers the grants whose union a role has, and keeps its future ones apart too.
 pub(crate) fn set(state: &mut AuthState, name: &str, given: Vec<Grant>) {
+    let mut entry = Role { name: name.to_owned(), grants: sorted(given) };
     state.separate_grants.retain(|it| it.name != name);
-    state.separate_grants.push(Role { name: name.to_owned(), grants: sorted(given) });
-    prune(state);
+    if trim(&mut entry, &state.roles) {
+        state.separate_grants.push(entry);
+    }
 }
 
-/// Repeats a change of the native API, where a revocation takes its keys from every grant.
-pub(crate) fn follow(state: &mut AuthState, request: &ChangeGrantRequest) {
-    let Some(role) = state.separate_grants.iter_mut().find(|it| it.name == request.role) else {
-        return;
-    };
-    let had = std::mem::take(&mut role.grants).into_iter();
+/// Returns the grants that a change of the native API will leave, if its role keeps them apart. A
+/// revocation takes its keys from every grant.
+pub(crate) fn after(state: &AuthState, request: &ChangeGrantRequest) -> Option<Vec<Grant>> {
+    let had = grants(state, &request.role).filter(|_| is_kept(state, &request.role))?;
+    let had = had.iter().cloned();
     let named = request.grants.iter().map(|grant| grant.clone().in_keyspace(&grant.keyspace));
-    role.grants = sorted(if request.revoke {
+    Some(if request.revoke {
         let taken = Rights::of(named);
         had.flat_map(|grant| Rights::of([grant]).without(&taken).grants().to_vec()).collect()
     } else {
         had.chain(named).collect()
-    });
+    })
 }
 
-/// Forgets the grants of roles that were removed or replaced, and those that equal their union.
+/// Forgets the grants of roles that were removed or replaced.
 pub(crate) fn prune(state: &mut AuthState) {
     let AuthState { roles, separate_grants, .. } = state;
-    separate_grants.retain(|given| {
-        roles.iter().find(|role| role.name == given.name).is_some_and(|role| {
-            role.grants != given.grants && role.grants == Rights::of(given.grants.clone()).grants()
-        })
-    });
+    separate_grants.retain_mut(|entry| trim(entry, roles));
+}
+
+/// Empties an entry that repeats or contradicts its role. Returns whether the role exists.
+fn trim(entry: &mut Role, roles: &[Role]) -> bool {
+    let Some(role) = roles.iter().find(|role| role.name == entry.name) else { return false };
+    if role.grants == entry.grants || role.grants != Rights::of(entry.grants.clone()).grants() {
+        entry.grants.clear();
+    }
+    true
 }
 
 /// Sorts grants in the order of [`Rights`], and removes duplicates.
@@ -59,11 +70,11 @@ fn sorted(mut grants: Vec<Grant>) -> Vec<Grant> {
 mod tests {
     use std::time::SystemTime;
 
-    use quorate_proto::v1::Right;
     use quorate_proto::v1::change_auth_request::Change;
+    use quorate_proto::v1::{ImportAuthRequest, Right};
 
     use super::*;
-    use crate::change;
+    use crate::{change, export};
 
     fn read(prefix: &str) -> Vec<Grant> {
         vec![Grant::of_prefix(Right::Read, prefix.as_bytes())]
@@ -86,7 +97,19 @@ mod tests {
             change::replace_grants(&mut found, "app", &read(revoked), &[]).unwrap();
             assert_eq!(found, state(&left), "{revoked}");
         }
-        assert_eq!(state(&["ab", "b"]).separate_grants, []);
+        assert_eq!(state(&["ab", "b"]).separate_grants[0].grants, []);
+    }
+
+    #[test]
+    fn grants_stay_apart_beside_a_native_one_and_through_an_export() {
+        let (mut source, mut target) = (state(&["a"]), AuthState::default());
+        let request =
+            ChangeGrantRequest { role: "app".into(), grants: read("b"), ..Default::default() };
+        change::grant(&mut source, &request, None).unwrap();
+        assert_eq!(source, state(&["a", "b"]));
+        let content = Some(export::export(source.clone()));
+        export::import(&mut target, &ImportAuthRequest { content, ..Default::default() }).unwrap();
+        assert_eq!(target, source);
     }
 
     #[test]

@@ -17,7 +17,6 @@ use quorate_proto::v1::{
     AddUser, AuthMode, AuthState, ChangeRoles, Failure, Grant, PasswordHash, Reason, Right,
     SetPassword, User,
 };
-use quorate_proto::version::SEPARATE_GRANTS_LEVEL;
 use quorate_service::auth::AuthService;
 use tonic::Code;
 
@@ -266,11 +265,7 @@ fn replace(
             "the role has {kept}, so change it with `kvctl revoke --keyspace '*'`"
         )));
     }
-    change::replace_grants(state, role, &old, new)?;
-    if call.node_ctx.map()?.cluster_version() < SEPARATE_GRANTS_LEVEL {
-        state.separate_grants.clear();
-    }
-    Ok(())
+    change::replace_grants(state, role, &old, new)
 }
 
 /// Reads the state for a caller who has the right `security`, or whom the request `concerns`.

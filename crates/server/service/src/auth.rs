@@ -20,7 +20,7 @@ use quorate_proto::keyspace::is_default;
 use quorate_proto::v1::auth_server::Auth;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{self as wire, AuthMode, AuthReport, AuthState, Failure, Reason, Right};
-use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL};
+use quorate_proto::version::{AUTH_LEVEL, KEYSPACE_LEVEL, SEPARATE_GRANTS_LEVEL};
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::{NodeContext, duration};
 use quorate_router::time::system_now;
@@ -228,6 +228,9 @@ pub(crate) async fn commit<T>(
         let (old, mut state) = records::read::<AuthState>(node_ctx, context, AUTH_KEY, 0).await?;
         let result = edit(&mut state)?;
         change::finalize(&mut state, system_now(node_ctx))?;
+        if version < SEPARATE_GRANTS_LEVEL {
+            state.separate_grants.clear();
+        }
         if records::swap(node_ctx, context, AUTH_KEY, old, state.encode_to_vec().into()).await? {
             return Ok((state.revision, result));
         }

@@ -69,18 +69,21 @@ impl Users {
             return Ok(());
         }
         let (request, kept) = request(mirror, &exports).await?;
-        if changes(&import(mirror, request.clone(), true).await?).is_empty() {
-            if self.settled.replace(exports).is_some() {
-                // The source may just have removed that user.
-                report_kept(mirror, kept);
+        let is_settled = changes(&import(mirror, request.clone(), true).await?).is_empty();
+        // An import reports no change if a role's grants are only divided differently.
+        let [source, standby] = &exports;
+        if !is_settled || source.roles.iter().any(|role| !standby.roles.contains(role)) {
+            // While the exports were awaited, the source may have been wiped or the standby
+            // promoted.
+            session.sites.source.reader([]).cut(false).await.map_err(Error::of_source)?;
+            session.check_ownership().await?;
+            for change in changes(&import(mirror, request, false).await?) {
+                mirror.emit(EventKind::Users, None, &change);
             }
-            return Ok(());
         }
-        // While the exports were awaited, the source may have been wiped or the standby promoted.
-        session.sites.source.reader([]).cut(false).await.map_err(Error::of_source)?;
-        session.check_ownership().await?;
-        for change in changes(&import(mirror, request, false).await?) {
-            mirror.emit(EventKind::Users, None, &change);
+        if is_settled && self.settled.replace(exports).is_some() {
+            // The source may just have removed that user.
+            report_kept(mirror, kept);
         }
         Ok(())
     }
