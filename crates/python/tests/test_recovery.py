@@ -137,23 +137,6 @@ def test_a_lock_is_not_renewed_behind_a_switched_address(node: Cluster, standby:
                     call(db)
 
 
-@pytest.mark.parametrize("connects_late", [False, True])
-def test_a_writer_learns_of_a_switched_address(
-    node: Cluster, standby: Cluster, connects_late: bool
-) -> None:
-    def error_of_put() -> quorate.Refused:
-        with pytest.raises(quorate.Refused) as caught:
-            db.put("k", "w")
-        return caught.value
-
-    with Proxy(node.endpoints[0]) as proxy, connect(proxy.address) as early:
-        standby.kvctl(f"mirror switchover --from {node.endpoints[0]}")
-        db = connect(proxy.address) if connects_late else early
-        assert error_of_put().reason == "WRONG_MODE"
-        proxy.switch(standby.endpoints[0])
-        until(lambda: isinstance(error_of_put(), quorate.ClusterReplaced))
-
-
 @pytest.mark.parametrize("last_step", [lambda t: t.put("slow", ""), lambda t: t.get("slow/other")])
 def test_a_slow_transaction_names_its_timeout(
     db: Client, last_step: Callable[[quorate.Transaction], object]

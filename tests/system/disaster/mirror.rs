@@ -5,6 +5,7 @@ mod attributes;
 mod failover;
 mod faults;
 mod kills;
+mod redirect;
 mod replication;
 mod users;
 
