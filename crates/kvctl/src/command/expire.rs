@@ -23,7 +23,7 @@ pub struct ExpireArgs {
     /// Key whose deadline to change
     pub key: OsString,
 
-    /// Time until the key is deleted, such as 5m; never removes its deadline
+    /// Time until the key is deleted, such as 5m, or "never" to remove its deadline
     #[arg(value_name = "DURATION", value_parser = parse_lifetime)]
     lifetime: Lifetime,
 

@@ -270,6 +270,7 @@ fn fields_of_one_meaning_have_one_number_in_kv() {
         ("ack", 21),
         ("lock", 22),
         ("after", 23),
+        ("keep_ttl", 24),
     ]);
     let files = ours(FILE_DESCRIPTOR_SET);
     let kv = files.iter().find(|f| f.name().ends_with("/kv.proto")).unwrap();

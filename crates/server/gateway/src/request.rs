@@ -128,7 +128,7 @@ impl<'a> ApiRequest<'a> {
                 return Err(HttpError::invalid("", message));
             }
             Route::Key(_) if method == Method::Expire && !is_blank(&body) => {
-                let message = "PATCH takes no body; it changes only the TTL, as in ?ttl=5m";
+                let message = "PATCH changes only the TTL and takes no body; use ttl=5m in the URL";
                 return Err(HttpError::invalid("", message));
             }
             Route::DeletePrefix if !is_blank(&body) => {
