@@ -5,7 +5,9 @@ import itertools
 import json
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import test_proxy
 from dev_cluster import PATIENCE_S, encoded, until
@@ -16,6 +18,8 @@ REPEATS = [
     ("proxy_next_upstream off;", ""),
     ("proxy_buffering off;", "proxy_buffering off; proxy_next_upstream error non_idempotent;"),
 ]
+# Otherwise a restarted node would have no requests when it is killed again.
+NO_BACKOFF = (":7480;", ":7480 max_fails=0;")
 OPEN_SOURCE = """(url) => {
     const seen = window.seen = { values: [], opened: 0, errors: 0 };
     window.source = new EventSource(url);
@@ -64,8 +68,20 @@ class Writer:
 
 
 class Retries(test_proxy.ProxyCase):
+    def restart(self, node: int, meanwhile: Callable[[], None]) -> None:
+        def status() -> int | None:
+            with suppress(OSError):
+                return self.cluster.http("GET", "/servingz", via=node)[0]
+            return None
+
+        self.cluster.command(f"kill {node}")
+        until(lambda: status() is None, "the node's end")
+        meanwhile()
+        self.cluster.command(f"start {node}")
+        until(lambda: status() == 200, "the node's return")
+
     def test_writes_with_a_key_count_once(self) -> None:
-        writer = Writer(self.proxy(*REPEATS))
+        writer = Writer(self.proxy(*REPEATS, NO_BACKOFF))
         with ThreadPoolExecutor(12) as pool:
             workers = [pool.submit(writer.run, worker) for worker in range(12)]
 
@@ -82,10 +98,7 @@ class Retries(test_proxy.ProxyCase):
                     if kills >= 6 and len(writer.replayed) >= 3:
                         break
                     await_writes()
-                    self.cluster.command(f"kill {kills % 3 + 1}")
-                    await_writes()
-                    self.cluster.command(f"start {kills % 3 + 1}")
-                    self.cluster.await_health()
+                    self.restart(kills % 3 + 1, await_writes)
             finally:
                 writer.stopped.set()
             for worker in workers:
