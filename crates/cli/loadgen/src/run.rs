@@ -14,9 +14,6 @@ use crate::keys::{KeyChooser, ValueGenerator};
 use crate::plan::{LoadPlan, OperationMix};
 use crate::report::LoadReport;
 
-/// The time limit for preloading keys.
-const PRELOAD_TIMEOUT: Duration = Duration::from_secs(120);
-
 /// The minimum number of workers that preload keys.
 const PRELOAD_WORKERS: u32 = 64;
 
@@ -29,13 +26,6 @@ const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 pub enum BenchError {
     /// A write failed while preloading keys.
     Preload(Error),
-    /// Preloading exceeded its time limit.
-    TooManyKeys {
-        /// The number of keys stored.
-        stored: u64,
-        /// The number of keys requested.
-        keys: u64,
-    },
     /// A worker panicked.
     Worker(String),
 }
@@ -45,10 +35,6 @@ impl fmt::Display for BenchError {
         match self {
             BenchError::Preload(error) => {
                 write!(f, "cannot preload the keys to read: {error}")
-            }
-            BenchError::TooManyKeys { stored, keys } => {
-                let seconds = PRELOAD_TIMEOUT.as_secs();
-                write!(f, "preloaded only {stored} of {keys} keys in {seconds} s; use fewer keys")
             }
             BenchError::Worker(what) => write!(f, "a worker failed: {what}"),
         }
@@ -135,7 +121,7 @@ impl RunState {
 /// Runs `plan` over `connections`, which must not be empty.
 ///
 /// Takes at most the plan's duration plus one timeout. A plan with reads first preloads the keys,
-/// which has its own time limit.
+/// which ends at the first write that fails or times out.
 pub async fn run(
     connections: &[Client],
     plan: LoadPlan,
@@ -404,7 +390,6 @@ async fn preload(
 ) -> Result<Vec<String>, BenchError> {
     let next = Arc::new(AtomicU64::new(0));
     let failed = Arc::new(AtomicBool::new(false));
-    let deadline = Instant::now() + PRELOAD_TIMEOUT;
     let mut workers = JoinSet::new();
     for worker in 0..plan.clients.max(PRELOAD_WORKERS) {
         let client = connections[worker as usize % connections.len()].clone();
@@ -414,8 +399,7 @@ async fn preload(
         let mut values = ValueGenerator::new(run, number, plan.value_size);
         workers.spawn(async move {
             let mut appended = Vec::new();
-            while Instant::now() < deadline && !progress.ended() && !failed.load(Ordering::Relaxed)
-            {
+            while !progress.ended() && !failed.load(Ordering::Relaxed) {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= plan.keys {
                     break;
@@ -437,12 +421,5 @@ async fn preload(
             Err(_) => {}
         }
     }
-    if let Some(error) = worst {
-        return Err(BenchError::Preload(error));
-    }
-    let stored = progress.preloaded();
-    if stored < plan.keys && !progress.ended() {
-        return Err(BenchError::TooManyKeys { stored, keys: plan.keys });
-    }
-    Ok(appended)
+    worst.map_or(Ok(appended), |error| Err(BenchError::Preload(error)))
 }

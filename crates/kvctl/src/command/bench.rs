@@ -268,7 +268,6 @@ fn failed(error: quorate_loadgen::BenchError) -> Failure {
     let message = error.to_string();
     match error {
         quorate_loadgen::BenchError::Preload(error) => Failure { message, ..Failure::from(error) },
-        quorate_loadgen::BenchError::TooManyKeys { .. } => Failure::usage(message),
         quorate_loadgen::BenchError::Worker(_) => Failure::new(Exit::Bug, message),
     }
 }
