@@ -101,3 +101,11 @@ def test_a_guarded_put_of_the_lock_keeps_its_lease(db: Client) -> None:
             assert db.holder("own") == quorate.Holder(b"v", lock.fence, lock.lease.id)
     with db.lock("own") as lock, pytest.raises(quorate.Invalid, match="detach its own lock"):
         db.put("own", "v", ttl=60, guard=lock)
+
+
+def test_a_guarded_transaction_recreates_the_lock_with_its_lease(db: Client) -> None:
+    for delete in [txn.delete("recreated"), txn.delete_range(prefix="recreated")]:
+        with db.lock("recreated", timeout=PATIENCE) as lock:
+            db.commit(then=[delete, txn.increment("recreated")], guard=lock)
+            holder = db.holder("recreated")
+            assert holder and (holder.value, holder.lease_id) == (b"1", lock.lease.id)

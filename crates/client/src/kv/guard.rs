@@ -1,7 +1,7 @@
 //! The lock that guards a write.
 
 use bytes::Bytes;
-use quorate_proto::v1::batch_operation::Action;
+use quorate_proto::key_action::KeyAction;
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{self, BatchOperation, Feature, Program, Reason};
 
@@ -43,6 +43,8 @@ struct LockKey<'a> {
     name: &'a Bytes,
     guard: Option<&'a Guard>,
     features: &'a mut Vec<u32>,
+    /// Whether an earlier step may have deleted the key, so that an update would create it.
+    may_be_deleted: bool,
 }
 
 impl LockKey<'_> {
@@ -76,8 +78,10 @@ impl LockKey<'_> {
     }
 
     fn operation(&mut self, operation: &mut BatchOperation) -> Result<()> {
+        let Some(action) = operation.action.as_ref().map(KeyAction::from) else { return Ok(()) };
+        self.may_be_deleted |= action.may_delete() && operation.key == self.name;
         let has_ttl = operation.ttl.is_some();
-        if has_ttl || matches!(operation.action, Some(Action::Put(_))) {
+        if has_ttl || action.value().is_some() || action.stores_value() && self.may_be_deleted {
             self.put(&operation.key, has_ttl, &mut operation.lease_id, &mut operation.keep_ttl)?;
         }
         Ok(())
@@ -88,7 +92,11 @@ impl LockKey<'_> {
         steps.try_for_each(|step| match &mut step.kind {
             Some(Kind::Key(operation)) => self.operation(operation),
             Some(Kind::Nested(nested)) => self.program(nested),
-            Some(Kind::Scan(_) | Kind::DeleteRange(_)) | None => Ok(()),
+            Some(Kind::DeleteRange(range)) => {
+                self.may_be_deleted |= range.contains(self.name);
+                Ok(())
+            }
+            Some(Kind::Scan(_)) | None => Ok(()),
         })
     }
 }
@@ -102,7 +110,7 @@ macro_rules! guarded {
                     return Ok(());
                 }
                 let features = &mut $it.required_features;
-                let mut $lock = LockKey { name: &$it.lock, guard, features };
+                let mut $lock = LockKey { name: &$it.lock, guard, features, may_be_deleted: false };
                 $check
             }
         }
