@@ -55,7 +55,8 @@ class Pages(ConsoleCase):
         self.cluster.kvctl("keyspace create sized --shards 1", "-k sized put key value")
         self.open("data")
         sizes = self.rows("Keyspaces").filter(has_text="sized").locator("td.number")
-        expect(sizes).to_have_text(["1", "8 B", "0 B", "0 B"])
+        # The sizes include the headers of the rows.
+        expect(sizes).to_have_text(["1", "34 B", "92 B", "0 B"])
         self.check_layout("keyspaces")
 
     def test_backups_and_mirrors(self) -> None:
