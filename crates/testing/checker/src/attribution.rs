@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::entries::{Entry, EntryId, Log, WriteId, write_id};
+use crate::history::History;
 use crate::operation::{Decision, NEVER, Operation};
 use crate::response::Part;
 use crate::step::{Action, Expect, Step};
@@ -18,6 +19,8 @@ type Signature<'a> = (u64, &'a str, &'a str, bool);
 pub(crate) struct EntryMatcher<'a> {
     operations: &'a [Operation],
     log: &'a Log,
+    /// False in an etcd keyspace, which counts its revisions.
+    revisions_are_indexes: bool,
     /// Each key's newest shard. The logs of split or merged shards no longer exist.
     shards: HashMap<&'a str, u64>,
     /// Each key's hash in the log.
@@ -28,25 +31,6 @@ pub(crate) struct EntryMatcher<'a> {
     seen: HashMap<u64, Vec<(u64, u64)>>,
     /// Sessionless entries not attributed to any operation.
     unattributed: BTreeMap<Signature<'a>, Vec<&'a Entry>>,
-}
-
-/// Returns the entries of an acknowledged write. For a replayed response the row's revision
-/// identifies the entry, because the receipt belongs to the retry.
-pub(crate) fn entry_ids(operation: &Operation) -> Vec<EntryId> {
-    let Some(answer) = operation.answer().filter(|_| operation.writes()) else { return Vec::new() };
-    let written = |key: &str| {
-        let steps = &operation.request.steps;
-        answer.applied && steps.iter().any(|step| step.key == key && step.action != Action::Get)
-    };
-    let entry_id = |part: &Part| {
-        let receipt = part.receipt?;
-        if !answer.replayed {
-            return Some((receipt.shard, receipt.index));
-        }
-        let row = part.rows.iter().find(|row| written(&row.key))?;
-        Some((receipt.shard, row.revision.filter(|revision| *revision > 0)?))
-    };
-    answer.parts.iter().filter_map(entry_id).collect()
 }
 
 /// Returns an action's name in the log, if it has a command of its own.
@@ -60,17 +44,26 @@ fn name(action: Action) -> Option<&'static str> {
 }
 
 impl<'a> EntryMatcher<'a> {
-    pub(crate) fn of(operations: &'a [Operation], log: &'a Log) -> EntryMatcher<'a> {
+    pub(crate) fn of(history: &'a History) -> EntryMatcher<'a> {
+        let (operations, log) = (&history.operations[..], &history.log);
         let (shards, names, shown, seen) = Default::default();
         let unattributed = BTreeMap::new();
-        let mut matcher =
-            EntryMatcher { operations, log, shards, names, shown, seen, unattributed };
+        let mut matcher = EntryMatcher {
+            operations,
+            log,
+            revisions_are_indexes: !history.header.etcd,
+            shards,
+            names,
+            shown,
+            seen,
+            unattributed,
+        };
         operations.iter().for_each(|operation| matcher.observe(operation));
         let shown =
             matcher.indeterminate().filter_map(|(_, operation)| matcher.observed_entry(operation));
         let mut owned: HashSet<EntryId> = shown.collect();
         for operation in operations {
-            for entry_id in entry_ids(operation) {
+            for entry_id in matcher.entry_ids(operation) {
                 owned.insert(entry_id);
                 let entry = log.entries.get(&entry_id);
                 if let ([step], Some([name])) =
@@ -99,6 +92,32 @@ impl<'a> EntryMatcher<'a> {
             }
         }
         matcher
+    }
+
+    /// Returns the entries of an acknowledged write. For a replayed response the row's revision
+    /// identifies the entry, because the receipt belongs to the retry.
+    pub(crate) fn entry_ids(&self, operation: &Operation) -> Vec<EntryId> {
+        let Some(answer) = operation.answer().filter(|_| operation.writes()) else {
+            return Vec::new();
+        };
+        let written = |key: &str| {
+            let steps = &operation.request.steps;
+            answer.applied && steps.iter().any(|step| step.key == key && step.action != Action::Get)
+        };
+        let entry_id = |part: &Part| {
+            let receipt = part.receipt?;
+            if !answer.replayed {
+                return Some((receipt.shard, receipt.index));
+            }
+            let row = part.rows.iter().find(|row| written(&row.key))?;
+            self.entry_at(receipt.shard, row.revision?)
+        };
+        answer.parts.iter().filter_map(entry_id).collect()
+    }
+
+    /// Returns the entry that wrote a revision, if the revision identifies one.
+    fn entry_at(&self, shard: u64, revision: u64) -> Option<EntryId> {
+        (self.revisions_are_indexes && revision > 0).then_some((shard, revision))
     }
 
     /// Records the shards, values and indexes that an operation observed.
@@ -209,8 +228,7 @@ impl<'a> EntryMatcher<'a> {
         let [Step { key, action: Action::Put(value), .. }] = &operation.request.steps[..] else {
             return None;
         };
-        let revision = self.shown.get(&(&key[..], *value)).filter(|revision| **revision > 0)?;
-        Some((*self.shards.get(&key[..])?, *revision))
+        self.entry_at(*self.shards.get(&key[..])?, *self.shown.get(&(&key[..], *value))?)
     }
 
     /// Whether no observation can distinguish two steps.

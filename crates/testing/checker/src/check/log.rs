@@ -2,7 +2,7 @@
 //!
 //! A response identifies its entry, so this finds a lost write even if it was never read.
 
-use crate::attribution::{EntryMatcher, entry_ids};
+use crate::attribution::EntryMatcher;
 use crate::entries::Entry;
 use crate::indexed::IndexedHistory;
 use crate::operation::Operation;
@@ -18,13 +18,9 @@ pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
         let what = format!("entry {index} of shard {shard} is not the same on all nodes");
         findings.push(Finding::new("different entries", what, Vec::new()));
     }
-    let matcher = EntryMatcher::of(operations, log);
+    let matcher = EntryMatcher::of(view.history);
     for (number, operation) in operations.iter().enumerate() {
-        // A cached response identifies its entry only by a revision.
-        if view.history.header.etcd && operation.answer().is_some_and(|answer| answer.replayed) {
-            continue;
-        }
-        for (shard, index) in entry_ids(operation) {
+        for (shard, index) in matcher.entry_ids(operation) {
             let entry = log.entries.get(&(shard, index));
             let is_known = log.has_all(shard, index, index);
             if is_known && !entry.is_some_and(|entry| fits(entry, operation, &matcher)) {

@@ -183,6 +183,26 @@ fn a_write_that_is_not_in_the_log_was_not_applied() {
 }
 
 #[test]
+fn a_revision_of_an_etcd_keyspace_identifies_no_entry() {
+    let written = |index, revision| {
+        let level = Level::Linearizable;
+        let receipt = Receipt { level, shard: 1, term: 2, index, node: 1, age_ns: None };
+        Response::new(Some(receipt), vec![Row::at("a", revision)])
+    };
+    let loses_a_write = |etcd| {
+        let mut history = history(vec![
+            (vec![Step::put("a", 1)], Some((1, 2, Response { replayed: true, ..written(4, 2) }))),
+            (vec![Step::put("a", 2)], Some((3, 4, written(5, 3)))),
+        ]);
+        history.header.etcd = etcd;
+        let log = [plain(2, "put", "other"), plain(5, "put", "h")].concat();
+        history.resolve(log.as_bytes()).expect("entries");
+        check(&history, &Options::default()).findings.iter().any(|it| it.anomaly == "lost write")
+    };
+    assert_eq!([false, true].map(loses_a_write), [true, false]);
+}
+
+#[test]
 fn the_log_has_what_was_answered_and_nothing_else() {
     let found = |lines: &[&str]| {
         let mut history = written_and_lost();
