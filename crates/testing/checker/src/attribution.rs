@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::entries::{Entry, EntryId, Log, WriteId, write_id};
-use crate::history::History;
+use crate::event::Header;
 use crate::operation::{Decision, NEVER, Operation};
 use crate::response::Part;
 use crate::step::{Action, Expect, Step};
@@ -44,14 +44,13 @@ fn name(action: Action) -> Option<&'static str> {
 }
 
 impl<'a> EntryMatcher<'a> {
-    pub(crate) fn of(history: &'a History) -> EntryMatcher<'a> {
-        let (operations, log) = (&history.operations[..], &history.log);
+    pub(crate) fn of(header: &Header, operations: &'a [Operation], log: &'a Log) -> Self {
         let (shards, names, shown, seen) = Default::default();
         let unattributed = BTreeMap::new();
         let mut matcher = EntryMatcher {
             operations,
             log,
-            revisions_are_indexes: !history.header.etcd,
+            revisions_are_indexes: !header.etcd,
             shards,
             names,
             shown,

@@ -137,7 +137,7 @@ impl History {
             // The summaries of its entries name no keys.
             return Ok(0);
         }
-        let decisions = EntryMatcher::of(self).decisions();
+        let decisions = EntryMatcher::of(&self.header, &self.operations, &self.log).decisions();
         for (number, decision) in &decisions {
             self.operations[*number].decision = Some(*decision);
         }

@@ -18,7 +18,7 @@ pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
         let what = format!("entry {index} of shard {shard} is not the same on all nodes");
         findings.push(Finding::new("different entries", what, Vec::new()));
     }
-    let matcher = EntryMatcher::of(view.history);
+    let matcher = EntryMatcher::of(&view.history.header, operations, log);
     for (number, operation) in operations.iter().enumerate() {
         for (shard, index) in matcher.entry_ids(operation) {
             let entry = log.entries.get(&(shard, index));
