@@ -4,12 +4,12 @@ use std::mem;
 
 use bytes::Bytes;
 use quorate_client::api::{ReadLevel, ScanRow};
+use quorate_proto::etcd::KeyRange;
 use tokio::sync::mpsc::Sender;
 
 use crate::transfer::cluster::Retries;
 use crate::transfer::error::Result;
 use crate::transfer::prefetch::Prefetch;
-use crate::transfer::range::KeyRange;
 use crate::transfer::source::{Source, row_bytes};
 
 /// The memory at which a batch ends.

@@ -3,11 +3,11 @@
 use futures::{TryStreamExt, stream};
 use quorate_client::api::{WatchEvent, WatchResponse};
 use quorate_client::{Error as ClientError, Watcher};
+use quorate_proto::etcd::KeyRange;
 use tokio::sync::mpsc::Sender;
 
 use crate::transfer::error::{Result, stalled};
 use crate::transfer::prefetch::Prefetch;
-use crate::transfer::range::KeyRange;
 use crate::transfer::source::{Source, row_bytes};
 
 /// The number of keyspaces that are read at once. Each buffers a few responses.
