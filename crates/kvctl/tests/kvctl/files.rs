@@ -89,6 +89,18 @@ fn a_header_is_skipped_with_a_notice() {
 }
 
 #[test]
+fn the_header_of_a_sorted_file_is_reported_and_follows_a_flag_with_any_line_ending() {
+    let (lf, crlf) = ("key,value\nz,1\n", "key,value\r\nz,1\r\n");
+    // Only the first can be a dump, which must not lose its key `key`.
+    load("x.csv", lf, 0, "key=value|z=1", "use --header to skip it");
+    load("x.csv", crlf, 0, "z=1", "--no-header stores it");
+    for text in [lf, crlf] {
+        load("x.csv --header", text, 0, "z=1", "");
+        load("x.csv --no-header", text, 0, "key=value|z=1", "");
+    }
+}
+
+#[test]
 fn a_sep_line_sets_the_delimiter() {
     load("x.csv", "sep=;\r\nkey;value\r\ntea;1,50\r\n", 0, "tea=1,50", "skipped 'sep=;'");
     load("x.csv", "sep=,\na,1\n", 0, "a=1", "skipped 'sep=,'");
