@@ -50,6 +50,8 @@ pub(crate) struct LeaseJobs {
     shards: BTreeMap<GroupId, Arc<Tracked>>,
     /// The shards to visit at the next poll.
     polled: BTreeSet<GroupId>,
+    /// The time from which the rounds of checks count.
+    epoch: Instant,
     last_poll: Instant,
     surveying: Option<AbortHandle>,
     surveyed: Instant,
@@ -58,7 +60,16 @@ pub(crate) struct LeaseJobs {
 impl LeaseJobs {
     pub(super) fn new(router: Arc<Router>, metrics: Arc<LeaseMetrics>) -> Self {
         let ((shards, polled), now) = (Default::default(), Instant::now());
-        Self { router, metrics, shards, polled, last_poll: now, surveying: None, surveyed: now }
+        Self {
+            router,
+            metrics,
+            shards,
+            polled,
+            epoch: now,
+            last_poll: now,
+            surveying: None,
+            surveyed: now,
+        }
     }
 
     /// Follows the leadership of a shard, and has the next poll visit it.
@@ -139,7 +150,7 @@ impl LeaseJobs {
         }
         for ((keyspace, _), checks) in homes {
             let checks = checks.into_values().collect();
-            passes.start_shared(cleanup::check(self.router.clone(), keyspace, checks));
+            passes.start_shared(cleanup::check(self.router.clone(), keyspace, checks, self.epoch));
         }
     }
 

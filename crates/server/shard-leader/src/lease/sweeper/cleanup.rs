@@ -13,6 +13,7 @@ use quorate_router::jobs::Job;
 use quorate_state_machine::leases;
 use tokio::time::Instant;
 
+use super::schedule::in_round;
 use super::tracked::Tracked;
 use crate::lease::change;
 use crate::lease::router::Router;
@@ -28,8 +29,8 @@ const UNCERTAIN_INTERVAL: Duration = Duration::from_secs(1);
 /// A local shard, and leases whose checks it has started.
 pub(super) type Checks = (Arc<Tracked>, Vec<u64>);
 
-/// Runs checks of leases that have the same home.
-pub(super) async fn check(router: Arc<Router>, keyspace: u32, checks: Vec<Checks>) {
+/// Runs checks of leases that have the same home. The rounds of the next ones count from `epoch`.
+pub(super) async fn check(router: Arc<Router>, keyspace: u32, checks: Vec<Checks>, epoch: Instant) {
     let ids: BTreeSet<u64> = checks.iter().flat_map(|(_, ids)| ids).copied().collect();
     let context = RequestContext::internal();
     let answer = router.calls(&context, keyspace).live_leases(ids.into_iter().collect()).await;
@@ -40,7 +41,7 @@ pub(super) async fn check(router: Arc<Router>, keyspace: u32, checks: Vec<Checks
     let due = |it: &LiveLease| {
         let limit =
             if it.remaining_ms < it.ttl_ms { CHECK_INTERVAL_MAX } else { UNCERTAIN_INTERVAL };
-        context.started + limit.min(Duration::from_millis(it.remaining_ms))
+        in_round(epoch, context.started, limit.min(Duration::from_millis(it.remaining_ms)))
     };
     let next: BTreeMap<_, _> = alive.iter().map(|it| (it.id, due(it))).collect();
     let mut work = Vec::new();

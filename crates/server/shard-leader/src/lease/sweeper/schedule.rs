@@ -1,8 +1,21 @@
 //! When a shard next asks about each lease that has keys in it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use tokio::time::Instant;
+
+/// The longest time between two rounds of checks.
+const ROUND_SECONDS_MAX: u64 = 2;
+
+/// Returns the time of a check that is due `wait` after `now`. It is brought forward to a round,
+/// so that the checks of all shards that count from `epoch` share their requests. The last second
+/// before a deadline is exact, because the lease may end then.
+pub(super) fn in_round(epoch: Instant, now: Instant, wait: Duration) -> Instant {
+    let period = wait.as_secs().min(ROUND_SECONDS_MAX);
+    let rounds = (now + wait - epoch).as_secs().checked_div(period);
+    rounds.map_or(now + wait, |rounds| epoch + Duration::from_secs(rounds * period))
+}
 
 /// At most one pending and one running check per lease.
 #[derive(Default)]
@@ -49,9 +62,25 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
+
+    #[test]
+    fn checks_share_rounds_and_reach_each_deadline_exactly() {
+        let (epoch, mut times) = (Instant::now(), BTreeSet::new());
+        for deadline_ms in (3_000..7_000).step_by(37) {
+            let deadline = epoch + Duration::from_millis(deadline_ms);
+            let mut now = epoch + Duration::from_millis(deadline_ms % 700);
+            let mut checks = 0;
+            while now != deadline {
+                let next = in_round(epoch, now, deadline - now);
+                assert!(now < next && next <= deadline);
+                times.extend((next < deadline).then(|| next - epoch));
+                (now, checks) = (next, checks + 1);
+            }
+            assert!(checks <= 3, "{checks} checks until {deadline_ms}");
+        }
+        assert_eq!(Vec::from_iter(times), [2, 3, 4, 5, 6].map(Duration::from_secs));
+    }
 
     #[test]
     fn a_key_attached_during_a_check_gets_another() {
