@@ -52,12 +52,18 @@ pub(super) async fn check(router: Arc<Router>, keyspace: u32, checks: Vec<Checks
     join_all(work).await;
 }
 
-/// Schedules the next check of those leases that still have keys in the shard.
+/// Schedules the next check of the leases, except those found to have no keys left in the shard.
 async fn reschedule(shard: &Tracked, alive: Vec<u64>, next: &BTreeMap<u64, Instant>) {
-    if alive.is_empty() {
-        return;
+    let searched = shard.checks.lock().start_search(&alive, Instant::now());
+    let unused = without_keys(shard, searched).await;
+    finish(shard, &alive, |id| next.get(&id).copied().filter(|_| !unused.contains(&id)));
+}
+
+/// Returns the leases that have no keys in the shard, or none after a failed read.
+async fn without_keys(shard: &Tracked, ids: Vec<u64>) -> BTreeSet<u64> {
+    if ids.is_empty() {
+        return BTreeSet::new();
     }
-    let ids = alive.clone();
     let read = move |pin: &_, keyspace| {
         let mut unused = BTreeSet::new();
         for id in ids {
@@ -68,9 +74,7 @@ async fn reschedule(shard: &Tracked, alive: Vec<u64>, next: &BTreeMap<u64, Insta
         Ok(unused)
     };
     let unused = shard.led.read(&RequestContext::internal(), read).await;
-    let unused =
-        unused.inspect_err(|it| shard.led.report(Job::LeaseCleanup, it)).unwrap_or_default();
-    finish(shard, &alive, |id| next.get(&id).copied().filter(|_| !unused.contains(&id)));
+    unused.inspect_err(|it| shard.led.report(Job::LeaseCleanup, it)).unwrap_or_default()
 }
 
 async fn purge(shard: &Tracked, ended: Vec<u64>) {

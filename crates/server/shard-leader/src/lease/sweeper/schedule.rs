@@ -8,6 +8,9 @@ use tokio::time::Instant;
 /// The longest time between two rounds of checks.
 const ROUND_SECONDS_MAX: u64 = 2;
 
+/// How long a lease is assumed to still have keys. Looking for them costs more than a check.
+const KEYS_ASSUMED: Duration = Duration::from_secs(30);
+
 /// Returns the time of a check that is due `wait` after `now`. It is brought forward to a round,
 /// so that the checks of all shards that count from `epoch` share their requests. The last second
 /// before a deadline is exact, because the lease may end then.
@@ -23,6 +26,8 @@ pub(super) struct Schedule {
     by_lease: BTreeMap<u64, Instant>,
     by_time: BTreeSet<(Instant, u64)>,
     running: BTreeSet<u64>,
+    /// When the shard last looked for the keys of each lease.
+    searched: BTreeMap<u64, Instant>,
 }
 
 impl Schedule {
@@ -52,10 +57,20 @@ impl Schedule {
         due
     }
 
+    /// Returns those of the running leases whose keys the caller is to look for.
+    pub fn start_search(&mut self, leases: &[u64], now: Instant) -> Vec<u64> {
+        let is_due =
+            |lease: &u64| self.searched.get(lease).is_none_or(|at| *at + KEYS_ASSUMED <= now);
+        let due: Vec<u64> = leases.iter().copied().filter(is_due).collect();
+        self.searched.extend(due.iter().map(|lease| (*lease, now)));
+        due
+    }
+
     pub fn finish(&mut self, lease: u64, again: Option<Instant>) {
         self.running.remove(&lease);
-        if let Some(at) = again {
-            self.add(lease, at);
+        match again {
+            Some(at) => self.add(lease, at),
+            None => _ = self.searched.remove(&lease),
         }
     }
 }
@@ -80,6 +95,16 @@ mod tests {
             assert!(checks <= 3, "{checks} checks until {deadline_ms}");
         }
         assert_eq!(Vec::from_iter(times), [2, 3, 4, 5, 6].map(Duration::from_secs));
+    }
+
+    #[test]
+    fn keys_are_searched_at_the_first_check_and_then_rarely() {
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        assert_eq!(schedule.start_search(&[7, 8], now), [7, 8]);
+        schedule.finish(7, Some(now));
+        schedule.finish(8, None);
+        assert_eq!(schedule.start_search(&[7, 8], now + KEYS_ASSUMED / 2), [8]);
+        assert_eq!(schedule.start_search(&[7, 8], now + KEYS_ASSUMED), [7]);
     }
 
     #[test]
