@@ -82,24 +82,6 @@ pub fn list(
     Ok(leases)
 }
 
-/// Returns the deadline and id of the leases that are due in `from_ms..=up_to_ms`, in that order.
-/// Keep the interval short, because the read steps over a tombstone for each renewal.
-///
-/// # Errors
-/// A failed read, or a corrupt row.
-pub fn deadlines(
-    rows: &impl RowView,
-    keyspace: u32,
-    from_ms: u64,
-    up_to_ms: u64,
-    limit: usize,
-) -> Result<Vec<(u64, u64)>, ApplyError> {
-    let start = row::deadline_key(keyspace, from_ms, 0);
-    let end = [row::deadline_key(keyspace, up_to_ms, u64::MAX).key(), &[0]].concat();
-    let due = rows.range(RowKind::Lease, keyspace, start.key(), &end, false).take(limit);
-    due.map(|row| Ok(numbers_of::<2>(&row?.0)?.into())).collect()
-}
-
 /// Returns the first keys of a lease in this shard, in order.
 ///
 /// # Errors

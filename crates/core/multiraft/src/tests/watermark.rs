@@ -90,8 +90,10 @@ fn the_start_of_a_history_and_new_leases_wake_the_sweeper() {
         let grant = vec![LeaseGrant { id: ttl_ms, ttl_ms, ..Default::default() }];
         encode(command::lease(LeaseChange { grant, ..Default::default() }, 1))
     };
-    assert_eq!([5_000, 6_000, 4_000].map(grant).map(notifies), [true, false, true]);
-    assert_eq!(shard.take_lease_hints().earliest_deadline_ms, Some(4_001));
+    assert_eq!([5_000, 6_000, 4_000].map(grant).map(notifies), [true, false, false]);
+    let deadlines = Vec::from_iter(shard.take_lease_hints().deadlines);
+    assert_eq!(deadlines, [(4_001, 4_000), (5_001, 5_000), (6_001, 6_000)]);
+    assert!(notifies(grant(7_000)));
     node.engine.stop();
 }
 

@@ -98,7 +98,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let deadline_ms = self.position.clock_ms.saturating_add(ttl_ms);
         Lease { id, ttl_ms, deadline_ms, owner, extensions: 0 }
             .store(self.ownership.span.keyspace(), self.rows)?;
-        self.state.derived.lease_hints.note_deadline(deadline_ms);
+        self.state.derived.lease_hints.note_deadline(deadline_ms, id);
         Ok(LeaseResult::Done { ttl_ms })
     }
 
@@ -143,7 +143,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             let is_finished = self.detach(id, &mut deleted_bytes, response)?;
             match lease {
                 Some(it) if is_finished => it.remove(self.ownership.span.keyspace(), self.rows)?,
-                Some(_) => self.state.derived.lease_hints.note_deadline(ENDING),
+                Some(_) => self.state.derived.lease_hints.note_deadline(ENDING, id),
                 None => {}
             }
             if !is_finished {

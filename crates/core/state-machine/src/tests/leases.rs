@@ -74,7 +74,8 @@ fn a_lease_is_ending_while_an_intent_holds_its_key() {
     shard.accepts(prepare(1, [reads("lock")]));
     let revoked = shard.leases(revoke(LOW, "ann"));
     assert_eq!((revoked.unfinished, revoked.locked), (vec![LOW], vec![bytes("lock")]));
-    assert_eq!(shard.machine.take_lease_hints().earliest_deadline_ms, Some(0));
+    let hints = shard.machine.take_lease_hints();
+    assert_eq!(Vec::from_iter(hints.deadlines), [(0, LOW), (1_001, LOW)]);
     assert!(!leases::get(&shard.rows, 0, LOW).unwrap().unwrap().is_alive());
     assert_eq!(shard.leases(grant(LOW, 1)).granted, [LeaseResult::Denied]);
     assert_eq!(refusal(shard.answers(attach("a", LOW))), Some(RefusalCause::NoLease));
@@ -250,7 +251,12 @@ fn a_lease_is_extended_twice_between_renewals() {
 
 #[test]
 fn hints_that_nobody_takes_stay_bounded() {
-    let mut hints = LeaseHints::default();
-    assert!(hints.merge(LeaseHints { attached: (0..5_000).collect(), ..LeaseHints::default() }));
-    assert_eq!(hints, LeaseHints { rescan: true, ..LeaseHints::default() });
+    for many in [
+        LeaseHints { attached: (0..5_000).collect(), ..LeaseHints::default() },
+        LeaseHints { deadlines: (0..5_000).map(|id| (1, id)).collect(), ..LeaseHints::default() },
+    ] {
+        let mut hints = LeaseHints::default();
+        assert!(hints.merge(many));
+        assert_eq!(hints, LeaseHints { rescan: true, ..LeaseHints::default() });
+    }
 }

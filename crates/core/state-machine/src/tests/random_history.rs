@@ -115,11 +115,10 @@ impl Oracle {
         for shard in shards {
             self.history.check(shard);
             let stored = leases::list(&shard.rows, 0, 0, 9).unwrap();
-            let due = BTreeSet::from_iter(stored.iter().map(|it| (it.deadline_ms, it.id)));
-            assert_eq!(
-                leases::deadlines(&shard.rows, 0, 0, u64::MAX, 9).unwrap(),
-                Vec::from_iter(due)
-            );
+            let due = BTreeSet::from_iter(stored.iter().map(|it| [it.deadline_ms, it.id]));
+            let rows = shard.rows.of_kind(RowKind::Lease).skip(stored.len());
+            let index = rows.map(|row| leases::numbers_of::<2>(&row.unwrap().0).unwrap());
+            assert_eq!(BTreeSet::from_iter(index), due);
             alive
                 .extend(stored.iter().filter(|it| it.is_alive()).map(|it| (it.id, it.deadline_ms)));
 

@@ -3,6 +3,7 @@
 //! They poll only the memory of shards that have leases or their keys.
 
 mod cleanup;
+mod deadlines;
 mod expiry;
 mod extension;
 mod schedule;
@@ -23,8 +24,9 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
 use cleanup::Checks;
+use deadlines::NEVER;
 pub(crate) use tracked::GRACE;
-use tracked::{NEVER, Tracked};
+use tracked::Tracked;
 
 use crate::lease::change::ENTRY_LEASES_MAX;
 use crate::lease::metrics::LeaseMetrics;
@@ -94,8 +96,8 @@ impl LeaseJobs {
         let shards = polled.filter_map(|group| self.shards.get(&group));
         let shards: Vec<_> = shards.filter(|shard| shard.led.is_led()).cloned().collect();
         for shard in &shards {
-            take_hints(shard, passes);
-            // Before a pass takes the bound. Its end has the shard examined again.
+            take_hints(shard, now_ms, passes);
+            // Before a pass takes the deadlines. Its end has the shard examined again.
             if !shard.is_idle() {
                 self.polled.insert(shard.led.shard.group);
             }
@@ -127,7 +129,7 @@ impl LeaseJobs {
                 passes.start(Job::LeaseTimers, led, pass);
             }
         }
-        if !passes.is_running(Job::LeaseExpiry, group) && shard.earliest_ms.load(Relaxed) <= now_ms
+        if !passes.is_running(Job::LeaseExpiry, group) && shard.deadlines.lock().next_ms() <= now_ms
         {
             let pass = expiry::pass(shard.clone(), self.metrics.clone(), now_ms);
             passes.start(Job::LeaseExpiry, led, pass);
@@ -185,7 +187,7 @@ impl LeaseJobs {
 }
 
 /// Takes over what apply has done since the last poll.
-fn take_hints(shard: &Arc<Tracked>, passes: &mut Passes) {
+fn take_hints(shard: &Arc<Tracked>, now_ms: u64, passes: &mut Passes) {
     let Tracked { led, needs_load, .. } = &**shard;
     let hints = led.shard.take_lease_hints();
     if led.shard.mode().accepts_imports() {
@@ -194,16 +196,14 @@ fn take_hints(shard: &Arc<Tracked>, passes: &mut Passes) {
         return shard.restart_grace();
     }
     shard.check_soon(hints.attached);
-    if let Some(deadline_ms) = hints.earliest_deadline_ms {
-        shard.earliest_ms.fetch_min(deadline_ms, Relaxed);
-    }
+    shard.deadlines.lock().add(hints.deadlines, now_ms);
     if !((needs_load.swap(false, Relaxed) || hints.rescan) && shard.may_have_leases()) {
         return;
     }
     if passes.is_running(Job::LeaseCleanup, led.shard.group) {
         return needs_load.store(true, Relaxed);
     }
-    shard.earliest_ms.store(0, Relaxed);
+    shard.deadlines.lock().request_load();
     let shard = shard.clone();
     passes.start(Job::LeaseCleanup, led, async move {
         shard.load_attached().await.inspect_err(|_| shard.needs_load.store(true, Relaxed))

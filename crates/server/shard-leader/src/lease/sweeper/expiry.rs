@@ -8,61 +8,57 @@ use std::sync::atomic::Ordering::Relaxed;
 use quorate_proto::raft::v1::LeaseChange;
 use quorate_proto::v1::Failure;
 use quorate_router::context::RequestContext;
-use quorate_state_machine::leases;
+use quorate_state_machine::leases::{self, Lease};
 
-use super::tracked::{NEVER, Tracked};
+use super::deadlines::NEVER;
+use super::tracked::{PAGE_LEASES, Tracked};
 use crate::lease::change::{ENTRY_LEASES_MAX, commit};
 use crate::lease::metrics::LeaseMetrics;
 
-/// How far a pass looks for the next deadline. Every renewal leaves a tombstone in the future, and
-/// the read has to step over each.
-const LOOKAHEAD_MS: u64 = 1_000;
-
-/// Ends one page of the leases that are due at `now_ms`.
+/// Ends as many of the leases that are due at `now_ms` as fit in one entry.
 pub(super) async fn pass(
     shard: Arc<Tracked>,
     metrics: Arc<LeaseMetrics>,
     now_ms: u64,
 ) -> Result<(), Failure> {
-    // Taken before the rows are read, so that a deadline is in the page or in the next bound.
-    let from_ms = shard.earliest_ms.swap(NEVER, Relaxed);
-    let next_ms = expire(&shard, &metrics, from_ms, now_ms).await;
-    shard.earliest_ms.fetch_min(*next_ms.as_ref().unwrap_or(&from_ms), Relaxed);
-    next_ms.map(drop)
+    let overdue = find_overdue(&shard, now_ms).await;
+    let overdue = overdue.inspect_err(|_| shard.deadlines.lock().request_load())?;
+    // They stay due until a later pass finds them ended or renewed.
+    shard.deadlines.lock().add(overdue.iter().copied(), now_ms);
+    shard.overdue_ms.store(overdue.iter().map(|it| it.0).min().unwrap_or(NEVER), Relaxed);
+    if overdue.is_empty() || shard.is_in_grace() {
+        return Ok(());
+    }
+    let expire = overdue.iter().take(ENTRY_LEASES_MAX).map(|it| it.1).collect();
+    let change = LeaseChange { expire, ..LeaseChange::default() };
+    end(&shard, &metrics, change, shard.led.clocks()?.fire_ms).await
 }
 
-/// Returns a lower bound on the remaining deadlines.
-async fn expire(
-    shard: &Tracked,
-    metrics: &LeaseMetrics,
-    from_ms: u64,
-    now_ms: u64,
-) -> Result<u64, Failure> {
-    let (led, context) = (&shard.led, &RequestContext::internal());
-    if from_ms == 0 {
-        // These leases have ended and still have keys, which may be locked for a long time.
-        let read = |pin: &_, keyspace| leases::deadlines(pin, keyspace, 0, 0, usize::MAX);
-        shard.check_soon(led.read(context, read).await?.into_iter().map(|(_, id)| id));
+/// Takes overdue leases out of the shard's deadlines, and returns their deadlines and ids.
+async fn find_overdue(shard: &Tracked, now_ms: u64) -> Result<Vec<(u64, u64)>, Failure> {
+    let entry = |lease: &Lease| (lease.deadline_ms, lease.id);
+    let needs_load = shard.deadlines.lock().start_load(now_ms);
+    if needs_load {
+        let add = |page: Vec<Lease>| shard.deadlines.lock().add(page.iter().map(entry), now_ms);
+        shard.visit_leases(add).await?;
     }
-    let horizon_ms = now_ms.saturating_add(LOOKAHEAD_MS);
-    let read = move |pin: &_, keyspace| {
-        let page = leases::deadlines(pin, keyspace, from_ms.max(1), horizon_ms, ENTRY_LEASES_MAX)?;
-        let earliest_ms = match page.first() {
-            Some((deadline_ms, _)) => *deadline_ms,
-            None if leases::list(pin, keyspace, 0, 1)?.is_empty() => NEVER,
-            None => horizon_ms,
+    let mut overdue = Vec::new();
+    while overdue.len() < ENTRY_LEASES_MAX {
+        let ids = shard.deadlines.lock().take_due(now_ms, PAGE_LEASES);
+        if ids.is_empty() {
+            break;
+        }
+        let read = move |pin: &_, keyspace| {
+            ids.iter().filter_map(|id| leases::get(pin, keyspace, *id).transpose()).collect()
         };
-        Ok((page, earliest_ms))
-    };
-    let (page, earliest_ms) = led.read(context, read).await?;
-    let expire: Vec<u64> = page.iter().filter(|it| it.0 <= now_ms).map(|it| it.1).collect();
-    shard.overdue_ms.store(if expire.is_empty() { NEVER } else { earliest_ms }, Relaxed);
-    if expire.is_empty() || shard.is_in_grace() {
-        return Ok(earliest_ms);
+        let page: Vec<Lease> = shard.led.read(&RequestContext::internal(), read).await?;
+        // These leases have ended and still have keys, which may be locked for a long time.
+        shard.check_soon(page.iter().filter(|it| !it.is_alive()).map(|it| it.id));
+        let alive = page.iter().filter(|it| it.is_alive()).map(entry);
+        overdue.extend(alive.clone().filter(|it| it.0 <= now_ms));
+        shard.deadlines.lock().add(alive.filter(|it| it.0 > now_ms), now_ms);
     }
-    let change = LeaseChange { expire, ..LeaseChange::default() };
-    end(shard, metrics, change, led.clocks()?.fire_ms).await?;
-    Ok(earliest_ms)
+    Ok(overdue)
 }
 
 /// Ends the leases whose timers have run out, given with their deadlines.

@@ -8,9 +8,10 @@ use quorate_proto::v1::Failure;
 use quorate_proto::version::{LEASE_EXTENSION_LEVEL, LEASE_TIMER_LEVEL};
 use quorate_router::context::RequestContext;
 use quorate_router::led::{LedShard, clock_ms};
-use quorate_state_machine::leases;
+use quorate_state_machine::leases::{self, Lease};
 use tokio::time::Instant;
 
+use super::deadlines::{Deadlines, NEVER};
 use super::schedule::Schedule;
 use super::timers::{Timers, is_overlong};
 
@@ -18,10 +19,8 @@ use super::timers::{Timers, is_overlong};
 /// delays of the sweeper, keys are deleted within 3 s.
 pub(crate) const GRACE: Duration = Duration::from_millis(2_500);
 
-/// Stands for the absence of a deadline.
-pub(super) const NEVER: u64 = u64::MAX;
-
-const PAGE_LEASES: usize = 1_024;
+/// The most leases of one read.
+pub(super) const PAGE_LEASES: usize = 1_024;
 
 /// The time after an outage in which no lease expires.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,8 +42,7 @@ impl Grace {
 
 pub(super) struct Tracked {
     pub led: LedShard,
-    /// A lower bound on the deadlines of the shard's leases, unless an expiry pass has taken it.
-    pub earliest_ms: AtomicU64,
+    pub deadlines: Mutex<Deadlines>,
     /// The deadline of the most overdue lease, or [`NEVER`].
     pub overdue_ms: AtomicU64,
     /// The number of leases at the last survey.
@@ -61,7 +59,7 @@ impl Tracked {
         Self {
             grace: Mutex::new(Grace::begin(&led)),
             led,
-            earliest_ms: AtomicU64::new(NEVER),
+            deadlines: Mutex::new(Deadlines::new()),
             overdue_ms: AtomicU64::new(NEVER),
             count: AtomicU64::new(0),
             needs_load: AtomicBool::new(true),
@@ -72,7 +70,7 @@ impl Tracked {
 
     /// Whether nothing can become due until apply reports a change.
     pub fn is_idle(&self) -> bool {
-        self.earliest_ms.load(Ordering::Relaxed) == NEVER
+        self.deadlines.lock().next_ms() == NEVER
             && !self.needs_load.load(Ordering::Relaxed)
             && !self.needs_extension()
             && self.checks.lock().is_empty()
@@ -124,26 +122,35 @@ impl Tracked {
         Ok(())
     }
 
+    /// Reads all leases whose home is the shard, including those that are ending, in pages.
+    pub async fn visit_leases(&self, mut visit: impl FnMut(Vec<Lease>)) -> Result<(), Failure> {
+        let mut next = self.may_have_leases().then_some(0);
+        while let Some(after) = next {
+            let read = move |pin: &_, keyspace| leases::list(pin, keyspace, after, PAGE_LEASES);
+            let page = self.led.read(&RequestContext::internal(), read).await?;
+            next = page.last().map(|lease| lease.id);
+            visit(page);
+        }
+        Ok(())
+    }
+
     /// Updates `count` and `timers`.
     pub async fn survey(&self) -> Result<(), Failure> {
         let LedShard { node_ctx, shard, .. } = &self.led;
         // The holders of imported leases cannot renew them here yet.
         let has_timers = !shard.mode().accepts_imports()
             && node_ctx.map.get().is_some_and(|map| map.cluster_version() >= LEASE_TIMER_LEVEL);
-        let mut timed = Vec::new();
-        let (mut next, mut count) = (self.may_have_leases().then_some(0), 0);
-        while let Some(after) = next {
-            let read = move |pin: &_, keyspace| leases::list(pin, keyspace, after, PAGE_LEASES);
-            let page = self.led.read(&RequestContext::internal(), read).await?;
+        let (mut timed, mut count) = (Vec::new(), 0);
+        let visit = |page: Vec<Lease>| {
             count += page.iter().filter(|lease| lease.is_alive()).count() as u64;
-            next = page.last().map(|lease| lease.id);
             if has_timers {
                 let (now_ms, timers) = (clock_ms(node_ctx), self.timers.lock());
                 timed.extend(
                     page.into_iter().filter(|it| is_overlong(it, now_ms) || timers.is_running(it)),
                 );
             }
-        }
+        };
+        self.visit_leases(visit).await?;
         self.timers.lock().update(&timed, Instant::now());
         self.count.store(count, Ordering::Relaxed);
         Ok(())
