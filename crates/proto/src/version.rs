@@ -85,6 +85,9 @@ pub const PERIOD_LEVEL: u32 = 7;
 /// The feature level from which a new leader extends the leases of an etcd keyspace.
 pub const LEASE_EXTENSION_LEVEL: u32 = 7;
 
+/// The feature level from which a lease is stored without a row for its deadline.
+pub const LEASE_ROW_LEVEL: u32 = 7;
+
 /// The feature level from which the map has the URLs of the nodes' etcd listeners.
 pub const ETCD_URLS_LEVEL: u32 = 7;
 

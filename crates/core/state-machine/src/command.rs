@@ -20,8 +20,8 @@ use quorate_proto::v1::{
 };
 use quorate_proto::version::{
     AUTH_LEVEL, COUNTER_LEVEL, CRDT_LEVEL, ETCD_LEVEL, GAP_LEVEL, IDEMPOTENCY_LEVEL,
-    KEYSPACE_LEVEL, LEASE_EXTENSION_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL, SHAPE_LEVEL,
-    SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL, feature_level,
+    KEYSPACE_LEVEL, LEASE_EXTENSION_LEVEL, LEASE_ROW_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL,
+    SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL, feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -317,6 +317,7 @@ pub fn upgrade_to(command: &mut Command, cluster_version: u32) {
             SUCCESSION_LEVEL
         }
         Some(Action::Tick(tick)) if tick.settings.is_some() => SUCCESSION_LEVEL,
+        Some(Action::Lease(_)) if cluster_version >= LEASE_ROW_LEVEL => LEASE_ROW_LEVEL,
         Some(Action::Lease(_)) => LEASE_TIMER_LEVEL,
         _ => return,
     };

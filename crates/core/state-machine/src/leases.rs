@@ -14,7 +14,7 @@ use crate::error::ApplyError;
 use crate::rows::RowView;
 
 pub use hints::LeaseHints;
-pub use row::{Lease, home_key};
+pub use row::{Lease, home_key, is_lease_row};
 pub(crate) use row::{attachment_bounds, attachment_key, lease_key, numbers_of};
 
 /// The most leases that one entry may name.

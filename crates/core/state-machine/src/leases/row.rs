@@ -6,13 +6,14 @@
 //! | its deadline | 4 | 1 ‖ deadline (8) ‖ id (8) |
 //! | attachment | 12 | id (8) ‖ user key |
 //!
-//! Only the first has a value:
+//! The deadline row is for the leaders of earlier releases, which find overdue leases by it. Only
+//! the first row has a value:
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | format: 2 with extensions, otherwise 1 |
+//! | 1 | format: 3 without a deadline row, else 2 with extensions, else 1 |
 //! | 8, 8 | time to live and deadline, in milliseconds |
-//! | 1 | the number of extensions, only in format 2 |
+//! | 1 | the number of extensions, except in format 1 |
 //! | var, n | the owner's tag |
 
 use bytes::Bytes;
@@ -24,8 +25,12 @@ use crate::rows::RowTransaction;
 
 const FORMAT: u8 = 1;
 const FORMAT_EXTENDED: u8 = 2;
+const FORMAT_UNINDEXED: u8 = 3;
 const TAG_LEASE: u8 = 0;
 pub(super) const TAG_DEADLINE: u8 = 1;
+
+/// The size of a lease's value in formats 2 and 3, without the bytes of the owner's tag.
+const FIXED_BYTES: usize = 19;
 
 /// Limits the extensions between two renewals, so that elections cannot keep a dead holder's lease.
 const EXTENSIONS_MAX: u8 = 2;
@@ -44,6 +49,8 @@ pub struct Lease {
     pub owner: Bytes,
     /// How often a leader has given it its whole TTL again since the last renewal.
     pub extensions: u8,
+    /// Whether it has a deadline row.
+    pub is_indexed: bool,
 }
 
 impl Lease {
@@ -67,19 +74,28 @@ impl Lease {
         caller.is_empty() || self.owner.is_empty() || self.owner == caller
     }
 
-    /// Writes the rows of a lease that has none.
+    /// Writes the rows of a lease that has no deadline row.
     pub(crate) fn store(
         &self,
         keyspace: u32,
         rows: &mut impl RowTransaction,
     ) -> Result<(), ApplyError> {
-        let is_extended = self.extensions > 0;
-        let mut row = vec![if is_extended { FORMAT_EXTENDED } else { FORMAT }];
-        row.extend([self.ttl_ms, self.deadline_ms].into_iter().flat_map(u64::to_le_bytes));
-        row.extend(is_extended.then_some(self.extensions));
+        let format = match (self.is_indexed, self.extensions) {
+            (false, _) => FORMAT_UNINDEXED,
+            (true, 0) => FORMAT,
+            (true, _) => FORMAT_EXTENDED,
+        };
+        let mut row = Vec::with_capacity(FIXED_BYTES + self.owner.len());
+        row.push(format);
+        row.extend_from_slice(&self.ttl_ms.to_le_bytes());
+        row.extend_from_slice(&self.deadline_ms.to_le_bytes());
+        row.extend((format != FORMAT).then_some(self.extensions));
         put_bytes(&mut row, &self.owner);
         rows.put(&lease_key(keyspace, self.id), row)?;
-        Ok(rows.insert_new(&deadline_key(keyspace, self.deadline_ms, self.id), &[])?)
+        if self.is_indexed {
+            rows.insert_new(&deadline_key(keyspace, self.deadline_ms, self.id), &[])?;
+        }
+        Ok(())
     }
 
     /// Removes the rows of a stored lease.
@@ -88,20 +104,27 @@ impl Lease {
         keyspace: u32,
         rows: &mut impl RowTransaction,
     ) -> Result<(), ApplyError> {
-        rows.delete_known(&deadline_key(keyspace, self.deadline_ms, self.id), Bytes::new());
+        self.remove_deadline_row(keyspace, rows);
         Ok(rows.delete(&lease_key(keyspace, self.id))?)
+    }
+
+    /// Removes the deadline row of a stored lease, if it has one.
+    pub(crate) fn remove_deadline_row(&self, keyspace: u32, rows: &mut impl RowTransaction) {
+        if self.is_indexed {
+            rows.delete_known(&deadline_key(keyspace, self.deadline_ms, self.id), Bytes::new());
+        }
     }
 
     pub(crate) fn decode(id: u64, row: Bytes) -> Result<Self, DecodeError> {
         let mut reader = RowReader::new(row, "a lease row");
         let format = reader.u8()?;
-        if format != FORMAT && format != FORMAT_EXTENDED {
-            return Err(reader.damaged("its format is neither 1 nor 2"));
+        if !(FORMAT..=FORMAT_UNINDEXED).contains(&format) {
+            return Err(reader.damaged("its format is not 1, 2 or 3"));
         }
         let (ttl_ms, deadline_ms) = (reader.u64()?, reader.u64()?);
-        let extensions = if format == FORMAT_EXTENDED { reader.u8()? } else { 0 };
-        let owner = reader.bytes()?;
-        reader.end().map(|()| Self { id, ttl_ms, deadline_ms, owner, extensions })
+        let extensions = if format == FORMAT { 0 } else { reader.u8()? };
+        let (owner, is_indexed) = (reader.bytes()?, format != FORMAT_UNINDEXED);
+        reader.end().map(|()| Self { id, ttl_ms, deadline_ms, owner, extensions, is_indexed })
     }
 }
 
@@ -112,10 +135,18 @@ pub fn home_key(id: u64) -> [u8; 8] {
 }
 
 pub(crate) fn lease_key(keyspace: u32, id: u64) -> RowKey {
-    RowKey::new(RowKind::Lease, keyspace, &[&[TAG_LEASE][..], &home_key(id)].concat())
+    let mut key = [TAG_LEASE; 9];
+    key[1..].copy_from_slice(&home_key(id));
+    RowKey::new(RowKind::Lease, keyspace, &key)
 }
 
-pub(super) fn deadline_key(keyspace: u32, deadline_ms: u64, id: u64) -> RowKey {
+/// Returns whether a row of the lease kind is a lease, and not its deadline.
+#[must_use]
+pub fn is_lease_row(key: &RowKey) -> bool {
+    key.key().first() == Some(&TAG_LEASE)
+}
+
+fn deadline_key(keyspace: u32, deadline_ms: u64, id: u64) -> RowKey {
     let key = [&[TAG_DEADLINE][..], &deadline_ms.to_be_bytes(), &home_key(id)].concat();
     RowKey::new(RowKind::Lease, keyspace, &key)
 }

@@ -120,7 +120,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let (ttl_ms, remaining_ms) = row.millis().unwrap_or_default();
         let deadline_ms = self.position.clock_ms.saturating_add(remaining_ms);
         self.state.derived.lease_hints.note_deadline(deadline_ms, row.id);
-        Lease { id: row.id, ttl_ms, deadline_ms, owner: row.owner_tag.clone(), extensions: 0 }
+        let owner = row.owner_tag.clone();
+        Lease { id: row.id, ttl_ms, deadline_ms, owner, extensions: 0, is_indexed: true }
             .store(self.ownership.span.keyspace(), self.rows)
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_proto::limits::TXN_VISITED_BYTES_MAX;
 use quorate_proto::raft::v1::{LeaseChange, LeaseClaim, LeaseGrant};
 use quorate_proto::v1::ChangeCause;
-use quorate_proto::version::LEASE_TIMER_LEVEL;
+use quorate_proto::version::{LEASE_ROW_LEVEL, LEASE_TIMER_LEVEL};
 use quorate_storage::RowKind;
 
 use super::{CommandResult, ShardCommand, validate};
@@ -96,7 +96,8 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             return Ok(LeaseResult::Denied);
         }
         let deadline_ms = self.position.clock_ms.saturating_add(ttl_ms);
-        Lease { id, ttl_ms, deadline_ms, owner, extensions: 0 }
+        let is_indexed = self.position.level < LEASE_ROW_LEVEL;
+        Lease { id, ttl_ms, deadline_ms, owner, extensions: 0, is_indexed }
             .store(self.ownership.span.keyspace(), self.rows)?;
         self.state.derived.lease_hints.note_deadline(deadline_ms, id);
         Ok(LeaseResult::Done { ttl_ms })
@@ -124,8 +125,9 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         extensions: u8,
     ) -> Result<(), ApplyError> {
         let keyspace = self.ownership.span.keyspace();
-        lease.remove(keyspace, self.rows)?;
-        Lease { deadline_ms, extensions, ..lease }.store(keyspace, self.rows)
+        lease.remove_deadline_row(keyspace, self.rows);
+        let is_indexed = self.position.level < LEASE_ROW_LEVEL;
+        Lease { deadline_ms, extensions, is_indexed, ..lease }.store(keyspace, self.rows)
     }
 
     /// Deletes the keys of the leases that are not alive here, and then the leases themselves.

@@ -37,8 +37,12 @@ pub fn separate(keys: &[&str]) -> Command {
 }
 
 /// Returns the command as a leader proposes it at cluster version 6.
-pub fn at_version_6(mut command: Command) -> Command {
-    command::upgrade_to(&mut command, 6);
+pub fn at_version_6(command: Command) -> Command {
+    at_version(6, command)
+}
+
+pub fn at_version(version: u32, mut command: Command) -> Command {
+    command::upgrade_to(&mut command, version);
     command
 }
 

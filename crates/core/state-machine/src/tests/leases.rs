@@ -7,7 +7,7 @@ use quorate_storage::RowKind;
 
 use super::build::{SMALL, Shard, add, cancel, put, session, within, write};
 use super::build_history::{
-    HIGH, LOW, TTL_MS, attach, detach, expire_lease, grant, leased, renew, revoke,
+    HIGH, LOW, TTL_MS, at_version, attach, detach, expire_lease, grant, leased, renew, revoke,
 };
 use super::build_txn::{
     abort, bytes, clears, id, increments, prepare, program, reads, sets, span, txn, with_ttl,
@@ -168,11 +168,6 @@ fn a_fence_needs_its_lock_in_the_shard_and_without_an_exclusive_intent() {
     assert_eq!(shard.rejects(fenced("lock", 2, 1)), Rejection::KeyLocked(conflict));
 }
 
-fn at_version(version: u32, mut command: Command) -> Command {
-    command::upgrade_to(&mut command, version);
-    command
-}
-
 #[test]
 fn from_level_6_every_new_holder_has_a_new_fence() {
     let (delete, put) = (|| clears("lock", "locl"), |lease| leased(sets("lock", "1"), lease));
@@ -247,6 +242,20 @@ fn a_lease_is_extended_twice_between_renewals() {
     assert_eq!(shard.leases(expire_lease(LOW, 20_000)).expired, 1);
     shard.accepts(extend(30_000));
     assert_eq!(shard.rows.all().count(), 0);
+}
+
+#[test]
+fn a_lease_has_a_deadline_row_only_below_version_7() {
+    let mut shard = home();
+    for (version, clock_ms, rows) in [(6, 10, 2), (7, 20, 1), (7, 30, 1), (6, 40, 2), (7, 50, 1)] {
+        assert_eq!(shard.leases(at_version(version, renew(LOW, "ann", clock_ms))).renewed, [DONE]);
+        assert_eq!(shard.count(RowKind::Lease), rows, "at {clock_ms}");
+        let keys = shard.rows.of_kind(RowKind::Lease).map(|row| row.unwrap().0);
+        assert_eq!(keys.filter(leases::is_lease_row).count(), 1);
+        assert_eq!(shard.leases(expire_lease(LOW, clock_ms + TTL_MS - 1)), Default::default());
+    }
+    let ended = shard.leases(at_version(7, expire_lease(LOW, 50 + TTL_MS)));
+    assert_eq!((ended.expired, ended.deleted_keys, shard.rows.all().count()), (1, 1, 0));
 }
 
 #[test]

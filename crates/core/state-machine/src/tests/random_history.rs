@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use quorate_proto::raft::v1::{Command, command::Action};
+use quorate_proto::version::LEASE_TIMER_LEVEL;
 use quorate_storage::RowKind;
 
 use super::build::{SMALL, START_MS, Shard, add, delete, put, write};
 use super::build_history::{
-    HIGH, LOW, TTL_MS, at_version_6, attach, detach, expire_lease, grant, record, renew, revoke,
-    separate, trim,
+    HIGH, LOW, TTL_MS, at_version, at_version_6, attach, detach, expire_lease, grant, record,
+    renew, revoke, separate, trim,
 };
 use super::build_txn::{clears, expire, prepare, program, resolve, sets, span, txn, with_ttl};
 use super::model::history::History;
@@ -35,7 +36,7 @@ enum Event {
 /// commit.
 pub fn random_command() -> impl Strategy<Value = Command> {
     let (keys, ids) = (prop::sample::select(KEYS), prop::sample::select(LEASES));
-    (0..36u8, keys, ids, 1..3_000u64).prop_map(|(choice, key, id, ms)| match choice {
+    (0..39u8, keys, ids, 1..3_000u64).prop_map(|(choice, key, id, ms)| match choice {
         0..3 => write(vec![put(key, ms.to_string())]),
         3..6 => write(vec![delete(key)]),
         6 => write(vec![add(key, 1)]),
@@ -55,6 +56,9 @@ pub fn random_command() -> impl Strategy<Value = Command> {
         27 => write(vec![put(key, format!("{ms:600}"))]),
         28 => separate(&[key]),
         29..33 => with_ttl(super::build::set_ttl(key), ms / 1_000 * 1_000, 1),
+        33 => at_version(7, grant(id, ms)),
+        34 => at_version(7, renew(id, "ann", ms)),
+        35 => at_version(7, expire_lease(id, ms)),
         _ => record(ms > 300, 1),
     })
 }
@@ -94,7 +98,8 @@ impl Oracle {
             alive.entry(change.grant[0].id).or_insert(now + TTL_MS);
         }
         for claim in &change.renew {
-            alive.entry(claim.id).and_modify(|deadline| *deadline = (now + TTL_MS).max(*deadline));
+            let step = u64::from(command.feature_level >= LEASE_TIMER_LEVEL);
+            alive.entry(claim.id).and_modify(|at| *at = (now + TTL_MS).max(*at + step));
         }
         let is_revoked = |id: &u64| change.revoke.iter().any(|claim| claim.id == *id);
         alive.retain(|id, at| !is_revoked(id) && (*at > now || !change.expire.contains(id)));
@@ -115,7 +120,8 @@ impl Oracle {
         for shard in shards {
             self.history.check(shard);
             let stored = leases::list(&shard.rows, 0, 0, 9).unwrap();
-            let due = BTreeSet::from_iter(stored.iter().map(|it| [it.deadline_ms, it.id]));
+            let indexed = stored.iter().filter(|it| it.is_indexed);
+            let due = BTreeSet::from_iter(indexed.map(|it| [it.deadline_ms, it.id]));
             let rows = shard.rows.of_kind(RowKind::Lease).skip(stored.len());
             let index = rows.map(|row| leases::numbers_of::<2>(&row.unwrap().0).unwrap());
             assert_eq!(BTreeSet::from_iter(index), due);

@@ -5,7 +5,9 @@ use quorate_proto::raft::v1::{Command, CommandOperation, Decide};
 use quorate_storage::RowKind;
 
 use super::build::{OWNERSHIP, SMALL, Shard, put, session, within};
-use super::build_history::{attach, detach, expire_lease, grant, record, renew, revoke, trim};
+use super::build_history::{
+    at_version, attach, detach, expire_lease, grant, record, renew, revoke, trim,
+};
 use super::build_txn::{
     clears, decision, expire, forget, prepare, program, reads, resolve, scans, sets, span, with_ttl,
 };
@@ -96,6 +98,13 @@ fn the_bytes_of_intent_decision_and_expiry_rows_are_fixed() {
     assert_rows(decide(), RowKind::Decision, &[decision]);
     let expiry = "08 00000000 0000000000000403 00 6b =";
     assert_rows(with_ttl(put("k", "v"), 0x400, 3), RowKind::Expiry, &[expiry]);
+}
+
+#[test]
+fn the_bytes_of_a_lease_at_version_7_are_fixed() {
+    let lease =
+        "04 00000000 00 0000000000000009 = 03 e803000000000000 e903000000000000 00 03616e6e";
+    assert_rows(at_version(7, grant(9, 1)), RowKind::Lease, &[lease]);
 }
 
 #[test]

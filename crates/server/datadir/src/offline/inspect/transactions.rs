@@ -3,6 +3,7 @@
 use prost::Message;
 use quorate_proto::raft::v1::{Command, TxnAttempt, command::Action};
 use quorate_raft::Entry;
+use quorate_state_machine::leases::is_lease_row;
 use quorate_storage::{RowCounts, RowKind, ShardStore, StorageError};
 use serde::Serialize;
 
@@ -36,13 +37,15 @@ impl PendingRows {
             return Ok(None);
         }
         let count = |kind| store.rows(kind)?.try_fold(0_u64, |count, row| row.map(|_| count + 1));
+        let leases = store.rows(RowKind::Lease)?.try_fold(0_u64, |count, row| {
+            row.map(|(key, _)| count + u64::from(is_lease_row(&key)))
+        })?;
         Ok(Some(Self {
             shard: store.header().group.0,
             intents: count(RowKind::Intent)?,
             decisions: count(RowKind::Decision)?,
             expiring_keys: count(RowKind::Expiry)?,
-            // Each lease has a second row for its deadline.
-            leases: count(RowKind::Lease)? / 2,
+            leases,
             leased_keys: count(RowKind::Attachment)?,
             history_bytes,
             bytes,

@@ -64,6 +64,7 @@ mod tests {
             deadline_ms,
             owner: "".into(),
             extensions: 0,
+            is_indexed: false,
         };
         timers.update(&[lease(1, 90_000), lease(2, 90_000), lease(3, 90_000)], start);
         timers.update(&[lease(1, 90_000), lease(2, 90_001)], after(3));
