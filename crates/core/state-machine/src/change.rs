@@ -211,7 +211,7 @@ fn reindex(
 ) -> Result<(), ApplyError> {
     if old.expiry != new.expiry {
         if let Some(deadline) = old.expiry {
-            rows.delete(&expiry_key(key.keyspace(), deadline, key.key()))?;
+            rows.delete_known(&expiry_key(key.keyspace(), deadline, key.key()), Bytes::new());
         }
         if let Some(deadline) = new.expiry {
             rows.insert_new(&expiry_key(key.keyspace(), deadline, key.key()), &[])?;
