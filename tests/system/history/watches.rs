@@ -49,6 +49,33 @@ async fn a_watch_follows_and_replays_local_and_remote_shards() {
     assert!(cluster.metric(1, "quorate_watch_remote_pages_total") > 0.0);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_of_the_same_keys_get_the_same_events_through_a_split() {
+    let cluster = start(ClusterOptions::of(1, 2, &[])).await;
+    let (client, mut watchers) = (cluster.client(), Vec::new());
+    for i in 0..8 {
+        let request = WatchRequest { ordered: i & 1 != 0, previous: i & 2 != 0, ..all() };
+        watchers.push(Watcher::open(&cluster, 1, request).await);
+    }
+    let written = [key_in(1, 2, "a"), key_in(2, 2, "b")];
+    for round in 0..6 {
+        match round {
+            2 => watchers[0].resume(&cluster, 1).await,
+            4 => _ = kvctl(&cluster, "shard split 1", 0),
+            _ => {}
+        }
+        for key in &written {
+            client.put(key.clone(), round.to_string()).timeout(TIMEOUT).await.unwrap();
+        }
+        for watcher in &mut watchers {
+            for event in watcher.take(2).await {
+                assert_eq!(row(&event).value, round.to_string());
+                assert_eq!(event.previous.is_some(), watcher.request.previous && round > 0);
+            }
+        }
+    }
+}
+
 /// Idle replicas must also count as current, whether or not they have quiesced.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]

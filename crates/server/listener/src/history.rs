@@ -1,7 +1,8 @@
 //! The routes of the History service.
 //!
 //! tonic keeps a stream's encoding buffer at the size of its largest message. Thousands of idle
-//! watches would each hold that much, so their responses are encoded here instead.
+//! watches would each hold that much, so their responses are encoded here instead. This also lets
+//! them share events that are already encoded.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -11,7 +12,7 @@ use hyper::http::header::CONTENT_TYPE;
 use hyper::http::{Request, Response};
 use quorate_proto::codec::Codec;
 use quorate_proto::limits::DECODE_BYTES_MAX;
-use quorate_proto::v1::history_server::{self, History, HistoryServer};
+use quorate_proto::v1::history_server::{self, HistoryServer};
 use quorate_proto::v1::{WatchRequest, WatchResponse};
 use quorate_service::direct;
 use quorate_service::history::HistoryService;
@@ -69,7 +70,7 @@ impl Service<Request<Body>> for HistoryRoutes {
 async fn watch(service: HistoryService, request: Request<Body>) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     let request = tonic::Request::from_http(Request::from_parts(head, decode(body).await?));
-    let (metadata, responses, _) = service.watch(request).await?.into_parts();
+    let (metadata, responses, _) = service.watch_shared(request).await?.into_parts();
     let frames = responses.map_ok(|response| direct::encode(&response));
     let mut response = Response::new(Body::new(StreamBody::grpc(frames)));
     *response.headers_mut() = metadata.into_headers();

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt};
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::v1::history_server::History;
 use quorate_proto::v1::{CutRequest, CutResponse, WatchRequest, WatchResponse};
 use quorate_router::context::ResponseStream;
 use quorate_router::cut::{self, StrictCuts};
-use quorate_watch::WatchService;
+use quorate_watch::{SharedResponse, WatchService};
 use tonic::{Request, Response, Status};
 
 use crate::middleware::Middleware;
@@ -31,6 +33,19 @@ impl HistoryService {
     ) -> Self {
         Self { middleware, strict_cuts, watches }
     }
+
+    /// Starts a watch whose responses are cheap to encode. Each is authorized for this caller.
+    ///
+    /// # Errors
+    /// The request was rejected, or the watch could not start.
+    pub fn watch_shared(
+        &self,
+        request: Request<WatchRequest>,
+    ) -> BoxFuture<'_, Result<Response<ResponseStream<SharedResponse>>, Status>> {
+        let open =
+            move |context, request| async move { self.watches.watch(&context, request).await };
+        Box::pin(self.middleware.subscribe(request, watched_keys, open))
+    }
 }
 
 #[tonic::async_trait]
@@ -49,8 +64,8 @@ impl History for HistoryService {
         &self,
         request: Request<WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let open = |context, request| async move { self.watches.watch(&context, request).await };
-        self.middleware.subscribe(request, watched_keys, open).await
+        let response = self.watch_shared(request).await?;
+        Ok(response.map(|responses| responses.map_ok(WatchResponse::from).boxed()))
     }
 }
 

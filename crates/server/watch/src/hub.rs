@@ -1,4 +1,4 @@
-//! What the watches of a node share: feeds, limits, and notice of new maps and of shutdown.
+//! What the watches of a node share: feeds, groups, limits, and notice of new maps and shutdown.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::feed::Feed;
+use crate::group::Groups;
 use crate::page::{PAGE_BYTES_MAX, PAGE_BYTES_MIN};
 use crate::pump::Pump;
 use crate::ring::RingBudget;
@@ -27,6 +28,8 @@ const CURSORS_PER_WATCH: usize = 100;
 /// The small responses per second and core beyond which watches batch their events.
 const RESPONSE_RATE: f64 = 2_500.0;
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(50);
+/// The logs of groups take one of this many parts of the memory for recent changes.
+const BUFFER_PARTS: usize = 8;
 
 /// The limits on the watches of a node.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +42,7 @@ pub struct WatchLimits {
 
 pub(crate) struct Hub {
     pub source: Arc<Source>,
+    pub groups: Groups,
     limits: WatchLimits,
     budget: Arc<RingBudget>,
     pumps: Mutex<BTreeMap<u64, Weak<Pump>>>,
@@ -61,10 +65,12 @@ impl Hub {
     pub fn new(source: Source, limits: WatchLimits) -> Arc<Self> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let rate = RESPONSE_RATE * cores as f64;
+        let group_bytes = limits.buffer_bytes / BUFFER_PARTS;
         Arc::new(Self {
             source: Arc::new(source),
+            groups: Groups::new(RingBudget::new(group_bytes)),
             limits,
-            budget: RingBudget::new(limits.buffer_bytes),
+            budget: RingBudget::new(limits.buffer_bytes - group_bytes),
             pumps: Mutex::default(),
             watches: Mutex::default(),
             map_epoch: 0.into(),
@@ -96,13 +102,14 @@ impl Hub {
 
     fn sweep(&self) {
         self.source.forget_old_failures();
+        self.groups.sweep();
         self.pumps.lock().retain(|_, pump| pump.strong_count() > 0);
         let pumps: Vec<_> = self.pumps.lock().values().filter_map(Weak::upgrade).collect();
         let lag = pumps.iter().map(|pump| pump.feed.sweep()).max().unwrap_or_default();
         let metrics = &self.source.metrics;
         metrics.watch_lag_seconds.set(lag.as_secs() as i64);
         metrics.watch_feeds.set(pumps.len() as i64);
-        metrics.watch_buffer_bytes.set(self.budget.used() as i64);
+        metrics.watch_buffer_bytes.set((self.budget.used() + self.groups.budget.used()) as i64);
     }
 
     pub fn map_epoch(&self) -> u64 {

@@ -6,7 +6,7 @@ use quorate_proto::span::is_before;
 use quorate_proto::v1::MapShard;
 
 /// The keys `start..end`. An empty `end` is no limit.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct KeyRange {
     pub start: Bytes,
     pub end: Bytes,

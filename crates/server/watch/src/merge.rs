@@ -23,7 +23,9 @@ pub(crate) struct Cursor {
     /// Where the next page starts.
     pub read: Position,
     /// Everything before this has been sent.
-    sent: Position,
+    pub sent: Position,
+    /// No event from here on has been sent. It trails `sent` while there are no events.
+    unsent: Position,
     /// The events in `sent..read`.
     queue: VecDeque<WatchEvent>,
     /// The watched keys of the shard.
@@ -31,15 +33,21 @@ pub(crate) struct Cursor {
     /// The inherited parts of `span`, while any of them is ahead of `sent`.
     parts: Vec<(Span, Position)>,
     /// The event at `read` is large, and is not read again until it is the next to be sent.
-    pub is_deferred: bool,
+    is_deferred: bool,
+    /// The end of its last page was dropped, so the feed will not announce what follows `read`.
+    pub must_read: bool,
 }
 
 impl Cursor {
     fn new(shard: u64, span: Span, parts: Vec<(Span, Position)>, after: u64) -> Self {
         let least = parts.iter().map(|(_, position)| position).min();
         let read = least.cloned().unwrap_or_else(|| Position::after(after));
+        let greatest = parts.iter().map(|(_, position)| position).max().unwrap_or(&read);
+        let unsent = greatest.clone().within(&span.keys);
         let (sent, queue) = (read.clone(), VecDeque::new());
-        let mut cursor = Self { shard, read, sent, queue, span, parts, is_deferred: false };
+        let (is_deferred, must_read) = (false, false);
+        let mut cursor =
+            Self { shard, read, sent, unsent, queue, span, parts, is_deferred, must_read };
         cursor.update_sent(None);
         cursor
     }
@@ -153,7 +161,9 @@ impl Merge {
         if page.next <= cursor.read {
             return;
         }
-        page.events.retain(|event| event.time() <= self.until && !cursor.was_sent(event));
+        // The cursor may have skipped ahead while the page was being read.
+        let is_new = |it: &WatchEvent| it.order() >= cursor.read.order() && !cursor.was_sent(it);
+        page.events.retain(|event| event.time() <= self.until && is_new(event));
         self.newest = self.newest.max(page.events.last().map_or(0, Event::time));
         self.queued_bytes += page.size();
         // An ordered watch needs a page of every shard, and each could end with a huge event.
@@ -166,6 +176,7 @@ impl Merge {
             self.queued_bytes -= large.size();
             (page.next, cursor.is_deferred) = (Position::of(&large), true);
         }
+        cursor.must_read = cursor.is_deferred;
         cursor.read = page.next.min(Position::after(self.until));
         cursor.queue = page.events.into();
         cursor.update_sent(None);
@@ -176,21 +187,60 @@ impl Merge {
         if self.ordered { self.newest } else { 0 }
     }
 
-    /// Removes the events of the next response.
-    pub fn take_events(&mut self) -> Vec<WatchEvent> {
-        let picks = self.pick();
+    /// Records that the events of cursor `i` before `position` have been sent by other means.
+    pub fn skip_to(&mut self, i: usize, position: &Position) {
+        let cursor = &mut self.cursors[i];
+        if *position <= cursor.sent {
+            return;
+        }
+        let count = cursor.queue.partition_point(|event| event.order() < position.order());
+        self.queued_bytes -= cursor.queue.drain(..count).map(|it| it.size()).sum::<usize>();
+        cursor.is_deferred &= *position <= cursor.read;
+        cursor.read = position.max(&cursor.read).clone();
+        cursor.unsent = position.max(&cursor.unsent).clone();
+        cursor.sent = position.clone();
+        cursor.update_sent(None);
+    }
+
+    /// The position of each cursor, unless an inherited part is ahead of it, or an ordered watch
+    /// has resumed at positions that no ordered watch passes through.
+    pub fn boundary(&self) -> Option<Vec<Position>> {
+        let newest = self.cursors.iter().map(|cursor| cursor.unsent.order()).max();
+        if self.ordered && self.cursors.iter().any(|cursor| Some(cursor.next()) < newest) {
+            return None;
+        }
+        self.cursors.iter().map(|it| (it.unsent <= it.sent).then(|| it.sent.clone())).collect()
+    }
+
+    /// Whether each cursor has read all events before its position, and has sent none beyond it.
+    pub fn can_stop_at(&self, positions: &[Position]) -> bool {
+        self.cursors.iter().zip(positions).all(|(it, at)| it.unsent <= *at && *at <= it.read)
+    }
+
+    /// Whether each cursor has sent all events before its position.
+    pub fn has_reached(&self, positions: &[Position]) -> bool {
+        self.cursors.iter().zip(positions).all(|(cursor, at)| at.order() <= cursor.next())
+    }
+
+    /// Removes the next events for a response that already has `bytes`. With `before`, each cursor
+    /// stops at its position there.
+    pub fn take_events(&mut self, bytes: usize, before: Option<&[Position]>) -> Vec<WatchEvent> {
+        let picks = self.pick(bytes, before);
         let mut events = Vec::with_capacity(picks.len());
         for run in picks.chunk_by(|a, b| a == b) {
             let cursor = &mut self.cursors[run[0]];
             events.extend(cursor.queue.drain(..run.len()));
-            cursor.update_sent(events.last().map(Event::time));
+            let time = events.last().map_or(0, Event::time);
+            cursor.update_sent(Some(time));
+            let after = Position::after(time);
+            cursor.unsent = (&after).min(&cursor.sent).max(&cursor.unsent).clone();
         }
         self.queued_bytes -= events.iter().map(Event::size).sum::<usize>();
         events
     }
 
-    /// Returns the cursor of each event of the next response.
-    fn pick(&self) -> Vec<usize> {
+    /// Returns the cursor of each event to take.
+    fn pick(&self, mut bytes: usize, before: Option<&[Position]>) -> Vec<usize> {
         if self.queued_bytes == 0 {
             return Vec::new();
         }
@@ -200,14 +250,15 @@ impl Merge {
         let entry = |i: usize, n: usize| {
             let event = self.cursors[i].queue.get(n)?;
             let is_final = limit.is_none_or(|limit| event.order() < limit);
-            is_final.then(|| Reverse((event.order(), i, n, event.size())))
+            let is_wanted = before.is_none_or(|before| event.order() < before[i].order());
+            (is_final && is_wanted).then(|| Reverse((event.order(), i, n, event.size())))
         };
         let mut heap: BinaryHeap<_> = (0..self.cursors.len()).filter_map(|i| entry(i, 0)).collect();
-        let (mut picks, mut bytes, mut last_time) = (Vec::new(), 0, 0);
+        let (mut picks, mut last_time) = (Vec::new(), 0);
         while let Some(Reverse(((time, _), i, n, size))) = heap.pop() {
             bytes += size;
             let room = if time == last_time { RESPONSE_BYTES_MAX } else { PAGE_BYTES_MAX };
-            if bytes > room && !picks.is_empty() {
+            if bytes > room && bytes > size {
                 break;
             }
             picks.push(i);

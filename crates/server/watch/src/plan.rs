@@ -10,6 +10,7 @@ use quorate_proto::v1::{ClusterMap, Failure, Grant, Partitioner, Reason, Right, 
 use quorate_router::cut;
 use quorate_router::validate::{check_key, invalid};
 
+use crate::group::GroupKey;
 use crate::keys::{KeyRange, Span};
 
 /// A validated request.
@@ -50,6 +51,13 @@ impl Plan {
             progress_interval: progress_interval.transpose()?,
             until,
         })
+    }
+
+    /// Identifies the watches that see the same events in these shards.
+    pub fn group_key(&self, shards: &[(u64, Span)]) -> GroupKey {
+        let Self { previous, ordered, until, .. } = *self;
+        let shards = shards.iter().map(|(id, _)| *id).collect();
+        GroupKey { shards, keys: self.span.keys.clone(), previous, ordered, until }
     }
 
     /// Fails if the keyspace has been dropped or has stopped recording.

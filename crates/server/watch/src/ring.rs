@@ -28,20 +28,53 @@ impl RingBudget {
     }
 }
 
+/// The part of a budget that one ring uses, released on drop.
+pub(crate) struct Charge {
+    bytes: usize,
+    budget: Arc<RingBudget>,
+}
+
+impl Charge {
+    pub fn new(budget: Arc<RingBudget>) -> Self {
+        budget.rings.fetch_add(1, Relaxed);
+        Self { bytes: 0, budget }
+    }
+
+    pub fn add(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        self.budget.used.fetch_add(bytes, Relaxed);
+    }
+
+    pub fn remove(&mut self, bytes: usize) {
+        self.bytes -= bytes;
+        self.budget.used.fetch_sub(bytes, Relaxed);
+    }
+
+    /// Whether the ring must free something.
+    pub fn is_excessive(&self) -> bool {
+        self.bytes > 0 && !self.budget.allows(self.bytes)
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.remove(self.bytes);
+        self.budget.rings.fetch_sub(1, Relaxed);
+    }
+}
+
 /// All changes of a shard in `tail..head`.
 pub(crate) struct Ring {
     pub tail: Position,
     pub head: Position,
     /// The pages that have events, and their sizes.
     pages: VecDeque<(Arc<Page>, usize)>,
-    bytes: usize,
-    budget: Arc<RingBudget>,
+    charge: Charge,
 }
 
 impl Ring {
     pub fn new(head: Position, budget: Arc<RingBudget>) -> Self {
-        budget.rings.fetch_add(1, Relaxed);
-        Self { tail: head.clone(), head, pages: VecDeque::new(), bytes: 0, budget }
+        Self { tail: head.clone(), head, pages: VecDeque::new(), charge: Charge::new(budget) }
     }
 
     /// Appends the page that starts at `head`.
@@ -50,11 +83,10 @@ impl Ring {
         if !page.events.is_empty() {
             page.events.shrink_to_fit();
             let bytes = size_of::<Page>() + page.size();
-            self.bytes += bytes;
-            self.budget.used.fetch_add(bytes, Relaxed);
+            self.charge.add(bytes);
             self.pages.push_back((Arc::new(page), bytes));
         }
-        while self.bytes > 0 && !self.budget.allows(self.bytes) {
+        while self.charge.is_excessive() {
             self.pop();
         }
     }
@@ -70,8 +102,7 @@ impl Ring {
     fn pop(&mut self) {
         let Some((page, bytes)) = self.pages.pop_front() else { return };
         self.tail = page.next.clone();
-        self.bytes -= bytes;
-        self.budget.used.fetch_sub(bytes, Relaxed);
+        self.charge.remove(bytes);
     }
 
     /// Returns pages of about `bytes_max` that cover `from`, and the position after them.
@@ -86,12 +117,5 @@ impl Ring {
             }
         }
         (pages, from.max(&self.head).clone())
-    }
-}
-
-impl Drop for Ring {
-    fn drop(&mut self) {
-        self.budget.used.fetch_sub(self.bytes, Relaxed);
-        self.budget.rings.fetch_sub(1, Relaxed);
     }
 }

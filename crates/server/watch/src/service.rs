@@ -6,11 +6,12 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use quorate_proto::raft::v1::changes_server::{Changes, ChangesServer};
 use quorate_proto::raft::v1::{ReadChangesRequest, ReadChangesResponse};
-use quorate_proto::v1::{Failure, Reason, WatchRequest, WatchResponse};
+use quorate_proto::v1::{Failure, Reason, WatchRequest};
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
 use tonic::{Request, Response, Status};
 
+use crate::batch::{Batch, SharedResponse};
 use crate::hub::{Hub, WatchLimits};
 use crate::metrics::WatchMetrics;
 use crate::page::Page;
@@ -19,7 +20,7 @@ use crate::watch::Watch;
 
 /// The responses of a watch. The first has no events. The stream ends after a failure or at
 /// `until`, and does no work while it is not polled.
-pub type WatchStream = BoxStream<'static, Result<WatchResponse, Failure>>;
+pub type WatchStream = BoxStream<'static, Result<SharedResponse, Failure>>;
 
 /// The watches of one node. It can be served before storage is open, but requests succeed only
 /// after [`attach`](Self::attach).
@@ -59,7 +60,7 @@ impl WatchService {
     ) -> BoxFuture<'a, Result<WatchStream, Failure>> {
         Box::pin(async move {
             let mut watch = Box::pin(Watch::open(self.hub()?.clone(), context, &request)).await?;
-            let first = watch.respond(Vec::new());
+            let first = watch.respond(Batch::default());
             let rest = stream::try_unfold(watch, |mut watch| async move {
                 Ok(Watch::next(&mut watch).await?.map(|response| (response, watch)))
             });

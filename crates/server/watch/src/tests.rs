@@ -2,6 +2,7 @@
 
 mod corpus;
 mod feeds;
+mod groups;
 mod merges;
 mod model;
 mod requests;
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use quorate_proto::hash::even_range;
 use quorate_proto::v1::{ScanRow, WatchEvent};
 
+use crate::group::GroupKey;
 use crate::keys::{KeyRange, Span};
 use crate::merge::Merge;
 use crate::page::{Event, Page, Position};
@@ -38,6 +40,10 @@ fn range(start: &str, end: &str) -> KeyRange {
 
 fn codec(keys: &KeyRange) -> TokenCodec {
     TokenCodec::new(b"cluster", b"history", 0, keys.clone())
+}
+
+fn group_key(shards: Vec<u64>, ordered: bool) -> GroupKey {
+    GroupKey { shards, keys: KeyRange::default(), previous: false, ordered, until: u64::MAX }
 }
 
 /// A watch of all keys in equal hash ranges.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::raft::v1::ReadChangesRequest;
-use quorate_proto::v1::{Failure, Reason, TxnRange, WatchEvent, WatchRequest, WatchResponse};
+use quorate_proto::v1::{Failure, Reason, TxnRange, WatchRequest};
 use quorate_router::context::RequestContext;
 use quorate_router::demands::DemandGuard;
 use quorate_router::outcome::retry_after;
@@ -20,11 +20,13 @@ use quorate_state_machine::LogTime;
 use tokio::task::{JoinError, JoinSet, coop};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
+use crate::batch::{Batch, SharedResponse, Summary};
 use crate::feed::Subscription;
+use crate::group::Member;
 use crate::hub::{Hub, Registration};
 use crate::keys::KeyRange;
 use crate::merge::Merge;
-use crate::page::{Event, Page, Position};
+use crate::page::{Page, Position};
 use crate::plan::Plan;
 use crate::pump::Pump;
 use crate::schedule::{Schedule, position_age_max};
@@ -76,6 +78,8 @@ pub(crate) struct Watch {
     plan: Plan,
     codec: TokenCodec,
     merge: Merge,
+    /// Its place in the group that has the shards of `merge`.
+    member: Member,
     /// One for each cursor of `merge`.
     inputs: Vec<Input>,
     /// The input to read first, so that a busy shard starves no other.
@@ -143,6 +147,7 @@ impl Watch {
             _demand: demand,
             codec,
             merge,
+            member: hub.groups.join(plan.group_key(&[])),
             inputs: Vec::new(),
             turn: 0,
             window: hub.window(),
@@ -162,33 +167,35 @@ impl Watch {
     }
 
     /// Returns the next response, or `None` after `until`.
-    pub async fn next(&mut self) -> Result<Option<WatchResponse>, Failure> {
+    pub async fn next(&mut self) -> Result<Option<SharedResponse>, Failure> {
         if self.merge.is_finished() {
             return Ok(None);
         }
         self.run().await.map(Some).map_err(|failure| self.hub.source.node_ctx.complete(failure))
     }
 
-    async fn run(&mut self) -> Result<WatchResponse, Failure> {
+    async fn run(&mut self) -> Result<SharedResponse, Failure> {
         if let Some(until) = self.batch_until.take() {
             sleep_until(until).await;
         }
         loop {
             coop::consume_budget().await;
             self.update()?;
+            let mut batch = Batch::default();
+            self.member.follow(&mut self.merge, &mut batch, self.window);
             let has_read = self.read_inputs();
-            let events = self.merge.take_events();
-            if let Some(last) = events.last().filter(|_| self.plan.ordered) {
+            self.member.take(&mut self.merge, &mut batch, self.window);
+            let Summary { count, newest, .. } = batch.summary;
+            if count > 0 && self.plan.ordered {
                 // Only the progress tells that a large transaction is complete.
-                self.schedule.report_at(last.time());
+                self.schedule.report_at(newest);
             }
             let is_due = self.schedule.take_due(self.merge.progress());
-            if self.merge.horizon < self.schedule.awaited.max(events.last().map_or(0, Event::time))
-            {
+            if self.merge.horizon < self.schedule.awaited.max(newest) {
                 self.sync_map();
             }
-            if is_due || !events.is_empty() || self.merge.is_finished() {
-                return Ok(self.respond(events));
+            if is_due || count > 0 || self.merge.is_finished() {
+                return Ok(self.respond(batch));
             }
             if !has_read {
                 self.check_available()?;
@@ -242,6 +249,7 @@ impl Watch {
         // Only the feeds of the parents know how much this watch can skip.
         self.refresh_at = Instant::now();
         self.read_inputs();
+        self.member = self.hub.groups.join(self.plan.group_key(&layout.shards));
         self.merge.set_shards(layout.shards)?;
         let mut old: BTreeMap<_, _> =
             take(&mut self.inputs).into_iter().map(|it| (it.shard, it)).collect();
@@ -276,8 +284,7 @@ impl Watch {
         for i in (first..count).chain(0..first) {
             let (input, cursor) = (&mut self.inputs[i], &self.merge.cursors()[i]);
             let must_close = cursor.read.time <= awaited && input.awaited < awaited;
-            let is_due =
-                refresh || must_close || cursor.is_deferred || input.subscription.is_ready();
+            let is_due = refresh || must_close || cursor.must_read || input.subscription.is_ready();
             if !is_due || input.is_fetching || !self.merge.wants_page(i, self.window) {
                 continue;
             }
@@ -386,15 +393,12 @@ impl Watch {
         Err(retry_after(Failure { shard, ..Failure::of(Reason::NoLeader, message) }, 100))
     }
 
-    pub fn respond(&mut self, mut events: Vec<WatchEvent>) -> WatchResponse {
-        self.hub.source.metrics.watch_events.inc_by(events.len() as u64);
-        if (1..self.window / 2).contains(&events.iter().map(Event::size).sum::<usize>()) {
+    pub fn respond(&mut self, batch: Batch) -> SharedResponse {
+        self.hub.source.metrics.watch_events.inc_by(batch.summary.count as u64);
+        if (1..self.window / 2).contains(&batch.summary.size) {
             self.batch_until = self.hub.batch_delay().map(|delay| Instant::now() + delay);
         }
-        if !self.plan.previous {
-            events.iter_mut().for_each(|event| event.previous = None);
-        }
         let progress = self.merge.progress();
-        WatchResponse { events, progress, resume_token: self.merge.token(&self.codec) }
+        batch.into_response(progress, self.merge.token(&self.codec))
     }
 }

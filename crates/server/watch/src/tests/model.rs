@@ -1,15 +1,18 @@
-//! A randomized watch of a fixed history, while shards split, merge and lag.
+//! Randomized watches of the same keys in a fixed history, while shards split, merge and lag.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_proto::v1::WatchEvent;
+use prost::Message;
+use quorate_proto::v1::{WatchEvent, WatchResponse};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::{codec, event, range};
+use super::{codec, event, group_key, range};
+use crate::batch::Batch;
 use crate::feed::{Feed, Subscription};
+use crate::group::{Groups, Member};
 use crate::keys::{KeyRange, Span};
 use crate::merge::{Merge, RESPONSE_BYTES_MAX};
 use crate::page::{Event, PAGE_BYTES_MIN, Page, Position};
@@ -25,7 +28,15 @@ struct Shard {
     span: Span,
     feed: Arc<Feed>,
     head: Option<Position>,
-    subscription: Subscription,
+    /// One for each watcher.
+    subscriptions: Vec<Subscription>,
+}
+
+struct Watcher {
+    merge: Merge,
+    member: Member,
+    unsent: BTreeSet<Position>,
+    progress: u64,
 }
 
 struct World {
@@ -35,9 +46,8 @@ struct World {
     shards: Vec<Shard>,
     watched: Span,
     ordered: bool,
-    merge: Merge,
-    unsent: BTreeSet<Position>,
-    progress: u64,
+    groups: Groups,
+    watchers: Vec<Watcher>,
 }
 
 impl World {
@@ -53,12 +63,20 @@ impl World {
         let is_wanted = |at: &Position| {
             (AFTER + 1..=UNTIL).contains(&at.time) && watched.keys.contains(&at.key)
         };
-        let mut world = Self {
-            unsent: history.iter().map(Position::of).filter(is_wanted).collect(),
-            budget: RingBudget::new(1 << rng.random_range(10..28)),
+        let unsent: BTreeSet<_> = history.iter().map(Position::of).filter(is_wanted).collect();
+        let groups = Groups::new(RingBudget::new(1 << rng.random_range(10..28)));
+        let watchers = (0..=seed % 3).map(|_| Watcher {
             merge: Merge::new(Bookmark::after(AFTER), ordered, UNTIL),
-            shards: Vec::new(),
+            member: groups.join(group_key(Vec::new(), ordered)),
+            unsent: unsent.clone(),
             progress: 0,
+        });
+        let watchers = watchers.collect();
+        let mut world = Self {
+            budget: RingBudget::new(1 << rng.random_range(10..28)),
+            shards: Vec::new(),
+            groups,
+            watchers,
             rng,
             history,
             watched,
@@ -71,12 +89,21 @@ impl World {
     fn replace(&mut self, parents: std::ops::Range<usize>, children: Vec<Span>) {
         let children = children.into_iter().map(|span| {
             let feed = Feed::new(self.budget.clone());
-            let subscription = feed.subscribe(self.watched.keys.clone(), Arc::default());
-            Shard { id: self.rng.random(), span, feed, head: None, subscription }
+            let subscriptions = (0..self.watchers.len())
+                .map(|_| feed.subscribe(self.watched.keys.clone(), Arc::default()))
+                .collect();
+            Shard { id: self.rng.random(), span, feed, head: None, subscriptions }
         });
         self.shards.splice(parents, children);
+        (0..self.watchers.len()).for_each(|w| self.follow_map(w));
+    }
+
+    fn follow_map(&mut self, w: usize) {
         let watched = |it: &Shard| Some((it.id, it.span.intersection(&self.watched)?));
-        self.merge.set_shards(self.shards.iter().filter_map(watched).collect()).unwrap();
+        let shards: Vec<_> = self.shards.iter().filter_map(watched).collect();
+        let key = group_key(shards.iter().map(|it| it.0).collect(), self.ordered);
+        self.watchers[w].member = self.groups.join(key);
+        self.watchers[w].merge.set_shards(shards).unwrap();
     }
 
     fn split(&mut self, i: usize) {
@@ -116,6 +143,10 @@ impl World {
         Page { events, next }
     }
 
+    fn progress(&self) -> u64 {
+        self.watchers.iter().map(|it| it.progress).min().unwrap()
+    }
+
     fn pump(&mut self, i: usize) {
         let feed = self.shards[i].feed.clone();
         if let Some(head) = self.shards[i].head.clone().filter(|_| self.rng.random_bool(0.95)) {
@@ -124,17 +155,18 @@ impl World {
             feed.publish(page);
         } else {
             let head =
-                Position::at((self.progress + self.rng.random_range(0..8)).saturating_sub(2));
+                Position::at((self.progress() + self.rng.random_range(0..8)).saturating_sub(2));
             feed.restart(self.shards[i].head.insert(head).clone());
         }
     }
 
     /// Reads only when the feed says so, as a watch does.
-    fn read(&mut self, i: usize) {
-        let (Shard { id, subscription, .. }, cursors) = (&self.shards[i], self.merge.cursors());
+    fn read(&mut self, w: usize, i: usize) {
+        let (Shard { id, subscriptions, .. }, merge) = (&self.shards[i], &self.watchers[w].merge);
+        let (subscription, cursors) = (&subscriptions[w], merge.cursors());
         let Some(at) = cursors.iter().position(|it| it.shard == *id) else { return };
-        let is_due = subscription.is_ready() || cursors[at].is_deferred;
-        if is_due && self.merge.wants_page(at, PAGE_BYTES_MIN) {
+        let is_due = subscription.is_ready() || cursors[at].must_read;
+        if is_due && merge.wants_page(at, PAGE_BYTES_MIN) {
             let from = cursors[at].read.clone();
             let awaited = if self.rng.random_bool(0.7) { UNTIL } else { 0 };
             let page = subscription.read(&from, PAGE_BYTES_MIN, awaited).unwrap_or_else(|| {
@@ -142,49 +174,63 @@ impl World {
                 page.events.retain(|event| self.watched.keys.contains(event.key()));
                 page
             });
-            self.merge.push(at, page);
+            self.watchers[w].merge.push(at, page);
         }
     }
 
-    fn respond(&mut self) -> bool {
-        let events = self.merge.take_events();
+    fn respond(&mut self, w: usize) -> bool {
+        let Watcher { merge, member, unsent, progress } = &mut self.watchers[w];
+        let mut batch = Batch::default();
+        if self.rng.random() {
+            member.follow(merge, &mut batch, PAGE_BYTES_MIN);
+        }
+        member.take(merge, &mut batch, PAGE_BYTES_MIN);
+        let shared = batch.shared.into_iter().map(|it| WatchResponse::decode(it).unwrap());
+        let events: Vec<_> = shared.flat_map(|it| it.events).chain(batch.own).collect();
+        assert_eq!(events.len(), batch.summary.count);
         assert!(events.iter().map(Event::size).sum::<usize>() <= RESPONSE_BYTES_MAX);
         for at in events.iter().map(Position::of) {
-            let due = self.unsent.iter().find(|it| self.ordered || it.key == at.key);
+            let due = unsent.iter().find(|it| self.ordered || it.key == at.key);
             assert_eq!(due, Some(&at), "a gap, a duplicate or a wrong order");
-            self.unsent.remove(&at);
+            unsent.remove(&at);
         }
-        let before = std::mem::replace(&mut self.progress, self.merge.progress());
-        assert!(self.progress >= before, "progress went back");
-        assert!(self.unsent.first().is_none_or(|it| it.time > self.progress), "progress is early");
+        let before = std::mem::replace(progress, merge.progress());
+        assert!(*progress >= before, "progress went back");
+        assert!(unsent.first().is_none_or(|it| it.time > *progress), "progress is early");
         !events.is_empty()
     }
 
-    fn resume(&mut self) {
+    fn resume(&mut self, w: usize) {
         let codec = codec(&self.watched.keys);
-        let bookmark = codec.decode(&self.merge.token(&codec)).unwrap();
+        let bookmark = codec.decode(&self.watchers[w].merge.token(&codec)).unwrap();
         for (_, Position { key, .. }) in &bookmark.parts {
             assert!(key.is_empty() || self.watched.keys.contains(key), "the token reveals a key");
         }
-        self.merge = Merge::new(bookmark, self.ordered, UNTIL);
+        self.watchers[w].merge = Merge::new(bookmark, self.ordered, UNTIL);
         for shard in &mut self.shards {
-            shard.subscription = shard.feed.subscribe(self.watched.keys.clone(), Arc::default());
+            shard.subscriptions[w] =
+                shard.feed.subscribe(self.watched.keys.clone(), Arc::default());
         }
-        self.replace(0..0, Vec::new());
+        self.follow_map(w);
     }
 
     fn step(&mut self, resume_chance: f64, read_chance: f64) {
         let i = self.rng.random_range(0..self.shards.len());
-        match self.rng.random_range(0..60) {
+        let w = self.rng.random_range(0..self.watchers.len());
+        let count = self.watchers.len();
+        match self.rng.random_range(0..25 + 35 * count) {
             0 | 1 if self.shards.len() < 5 => self.split(i),
             2 | 3 => self.join(i),
-            4 => _ = self.shards[i].feed.sweep(),
+            4 => {
+                self.shards[i].feed.sweep();
+                self.groups.sweep();
+            }
             5..25 => self.pump(i),
             _ if !self.rng.random_bool(read_chance) => {}
-            25..50 => self.read(i),
+            action if action < 25 + 25 * count => self.read(w, i),
             _ => {
-                if self.respond() && self.rng.random_bool(resume_chance) {
-                    self.resume();
+                if self.respond(w) && self.rng.random_bool(resume_chance) {
+                    self.resume(w);
                 }
             }
         }
@@ -199,12 +245,14 @@ fn run(resume_chance: f64, read_chance: f64) {
         let mut world = World::new(seed);
         let has_finished = (0..500_000).any(|_| {
             world.step(resume_chance, read_chance);
-            world.merge.is_finished()
+            world.watchers.iter().all(|it| it.merge.is_finished())
         });
-        assert!(has_finished, "the watch stalls at {}", world.progress);
-        assert_eq!((world.unsent.len(), world.progress), (0, UNTIL));
+        assert!(has_finished, "a watch stalls at {}", world.progress());
+        for watcher in world.watchers.drain(..) {
+            assert_eq!((watcher.unsent.len(), watcher.progress), (0, UNTIL));
+        }
         world.shards.clear();
-        assert_eq!(world.budget.used(), 0);
+        assert_eq!((world.budget.used(), world.groups.budget.used()), (0, 0));
     }
 }
 
