@@ -5,12 +5,14 @@
 //! new node has no clients yet, and the receiver enforces the rate. Repairs are throttled only when
 //! clients saturate the CPU.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_multiraft::Shards;
 use quorate_proto::v1::{ClusterMap, MapReplica};
+use quorate_raft::ReplicaId;
 use quorate_util::platform::machine_cpu_seconds;
 use quorate_util::token_bucket::TokenBucket;
 
@@ -19,13 +21,13 @@ use crate::context::META;
 /// How much unused time a copy may make up for, such as after a disk sync.
 const BURST: Duration = Duration::from_millis(100);
 
-/// Reads plus applied entries per second at which a node counts as busy.
+/// Reads plus commands per second at which a node counts as busy.
 const BUSY_PER_SECOND: f64 = 20.0;
 
 /// Minimum time between load samples.
 const SAMPLE_WINDOW: Duration = Duration::from_millis(500);
 
-/// Reads plus applied entries per second at which CPU saturation is attributed to clients.
+/// Reads plus commands per second at which CPU saturation is attributed to clients.
 const HEAVY_PER_SECOND: f64 = 1_000.0;
 
 /// CPU utilization that counts as saturated. Closed-loop clients use more than this, and an
@@ -81,9 +83,32 @@ impl RateMeter {
     }
 }
 
+/// Counts the reads and commands of this node's shards. The total does not fall when a replica
+/// leaves, which would hide the clients' load while many are moving.
+#[derive(Debug, Default)]
+struct OperationCounter {
+    by_replica: BTreeMap<ReplicaId, u64>,
+    total: u64,
+}
+
+impl OperationCounter {
+    fn update(&mut self, shards: &Shards) -> u64 {
+        let before = std::mem::take(&mut self.by_replica);
+        for shard in shards.all().values().filter(|shard| shard.group != META) {
+            let (id, stats) = (shard.replica.id, &shard.stats);
+            let count =
+                stats.commands.load(Ordering::Relaxed) + stats.reads.load(Ordering::Relaxed);
+            self.total += count.saturating_sub(before.get(&id).copied().unwrap_or(0));
+            self.by_replica.insert(id, count);
+        }
+        self.total
+    }
+}
+
 /// Measures the client load on this node.
 #[derive(Debug)]
 pub struct LoadMonitor {
+    counter: Mutex<OperationCounter>,
     operations: Mutex<RateMeter>,
     used_seconds: Mutex<RateMeter>,
 }
@@ -91,7 +116,11 @@ pub struct LoadMonitor {
 impl Default for LoadMonitor {
     fn default() -> Self {
         let meter = |count| Mutex::new(RateMeter { at: Instant::now(), count, per_second: None });
-        Self { operations: meter(Some(0.0)), used_seconds: meter(machine_cpu_seconds()) }
+        Self {
+            counter: Mutex::default(),
+            operations: meter(Some(0.0)),
+            used_seconds: meter(machine_cpu_seconds()),
+        }
     }
 }
 
@@ -109,16 +138,7 @@ pub enum ClientLoad {
 impl LoadMonitor {
     /// Takes a sample if one is due and returns the load.
     pub fn load(&self, shards: &Shards) -> ClientLoad {
-        let operations = || {
-            let shards = shards.all();
-            let of_users = shards.values().filter(|shard| shard.group != META);
-            let counts =
-                of_users.map(|it| it.reader.applied().0 + it.stats.reads.load(Ordering::Relaxed));
-            // After a restore, the full sum is too large for an exact `f64`. A wrap spoils only
-            // one sample.
-            counts.fold(0, u64::wrapping_add) % (1 << f64::MANTISSA_DIGITS)
-        };
-        self.load_at(Instant::now(), operations, machine_cpu_seconds)
+        self.load_at(Instant::now(), || self.counter.lock().update(shards), machine_cpu_seconds)
     }
 
     fn load_at(
@@ -161,6 +181,7 @@ pub fn is_ahead_of_log(sent: f64, logged: f64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use quorate_multiraft::testing::{GROUP, Node, put};
     use quorate_proto::v1::{MapMove, MapNode, MapReplicaRole};
 
     use super::*;
@@ -177,6 +198,19 @@ mod tests {
             1,
             "never faster"
         );
+    }
+
+    #[test]
+    fn only_reads_and_commands_count_and_they_outlast_their_replica() {
+        let (node, mut counter) = (Node::start(), OperationCounter::default());
+        let (shard, shards) = (node.lead(GROUP, 1), node.engine.shards());
+        node.propose(GROUP, put(GROUP, "key", 1)).blocking_recv().unwrap();
+        assert_eq!(counter.update(shards), 1, "the entry of the election does not count");
+        shard.stats.reads.fetch_add(2, Ordering::Relaxed);
+        assert_eq!(counter.update(shards), 3);
+        node.engine.remove(GROUP, shard.replica.id);
+        assert_eq!(counter.update(shards), 3);
+        node.engine.stop();
     }
 
     #[test]

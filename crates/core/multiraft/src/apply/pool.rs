@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 
 use fnv::FnvHashMap;
 use quorate_bugs::{CrashPoint, crash_point};
-use quorate_raft::{GroupId, Index, Install, LogId, Membership, ReplicationSession, SnapshotMeta};
+use quorate_raft::{
+    EntryKind, GroupId, Index, Install, LogId, Membership, ReplicationSession, SnapshotMeta,
+};
 use quorate_state_machine::leases::LeaseHints;
 use quorate_state_machine::{AppliedEntry, ApplyError, Map, StateMachine};
 use quorate_storage::{
@@ -298,6 +300,8 @@ impl ApplyThread {
         }
         let started = Instant::now();
         let count = entries.len();
+        let commands = entries.iter().filter(|it| it.entry.kind == EntryKind::Command).count();
+        applier.shard.stats.commands.fetch_add(commands as u64, Ordering::Relaxed);
         // A panic means that this replica cannot apply an entry. Stop only the replica, so that
         // healthy shards keep running.
         let applied = guarded(|| applier.apply_all(entries, &self.map, &mut self.responses));
@@ -492,7 +496,7 @@ fn crash_point_for(members: &Membership) -> CrashPoint {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use quorate_raft::{Entry, EntryKind, Index, Membership, NodeId, Replica, ReplicaId, Term};
+    use quorate_raft::{Entry, Index, Membership, NodeId, Replica, ReplicaId, Term};
     use quorate_storage::{Database, DatabaseOptions, ShardInit, ShardSpan};
 
     use super::*;

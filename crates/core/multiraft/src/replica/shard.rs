@@ -65,6 +65,8 @@ pub struct ShardStats {
     pub copied_for: AtomicU64,
     /// Times the replica learnt of another leader.
     pub leader_changes: AtomicU64,
+    /// Commands applied since the replica was opened. Elections and moves add none.
+    pub commands: AtomicU64,
     /// Read requests received.
     pub reads: AtomicU64,
     /// The keys of recent reads and writes.
