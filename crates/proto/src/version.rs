@@ -94,6 +94,10 @@ pub const ETCD_URLS_LEVEL: u32 = 7;
 /// The feature level from which the permissions that the etcd API grants stay separate.
 pub const SEPARATE_GRANTS_LEVEL: u32 = 7;
 
+/// The feature level from which many small replicas move at once. Older nodes would take those
+/// moves for a change in the load of their clients.
+pub const SMALL_MOVES_LEVEL: u32 = 7;
+
 /// The feature level that introduces idempotency keys.
 pub const IDEMPOTENCY_LEVEL: u32 = 7;
 

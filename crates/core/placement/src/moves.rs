@@ -5,42 +5,29 @@
 //! Once that commits, the move ends and the old replica leaves the map, which makes its node delete
 //! it. A read replica is moved in the same way, but stays a learner.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod limits;
+
+use std::collections::BTreeSet;
 
 use quorate_proto::v1::{ClusterMap, MapMove, MapNodeState, MapReplica, MapReplicaRole};
 
+use self::limits::MoveLimits;
+pub use self::limits::{MOVES_PER_NODE, SMALL_MOVES_MAX};
 use crate::journals;
 use crate::planner::{MoveReason, PlanStep, ReplicaChange};
 use crate::pools::Pools;
 use crate::reports::{NodeReports, group_names, groups_on};
 use crate::schedule::schedule_within;
 
-/// The limit on concurrent moves per node, as the receiver or as the sending leader.
-pub const MOVES_PER_NODE: usize = 2;
-
 /// Starts the moves that can start, and ends completed decommissions and balancing rounds.
 pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
     cancel_misplaced(map);
-    // A full plan takes 3,000 searches when a node joins three others with 4,096 shards.
-    let schedule = schedule_within(map, reports, 8 * MOVES_PER_NODE);
-    let participants = |map: &ClusterMap, shard, to| {
-        let leader = reports.leader(map, shard).map_or(0, |(_, node)| node);
-        BTreeSet::from([leader, to]).into_iter().filter(|node| *node != 0)
-    };
-    let mut busy: BTreeMap<u64, usize> = BTreeMap::new();
-    for movement in &map.moves {
-        participants(map, movement.shard, endpoints(map, movement).1)
-            .for_each(|node| *busy.entry(node).or_default() += 1);
-    }
+    let mut limits = MoveLimits::new(map, reports);
+    let schedule = schedule_within(map, reports, limits.moves_to_plan());
     for step in &schedule.steps {
-        if matches!(step.change, ReplicaChange::TransferLeader(_)) {
-            begin(map, step);
-            continue;
-        }
-        let nodes: Vec<u64> = participants(map, step.shard, step.change.endpoints().1).collect();
-        let are_free = nodes.iter().all(|node| busy.get(node) < Some(&MOVES_PER_NODE));
-        if are_free && reports.leader(map, step.shard).is_some() {
-            nodes.into_iter().for_each(|node| *busy.entry(node).or_default() += 1);
+        if matches!(step.change, ReplicaChange::TransferLeader(_))
+            || limits.admit(map, step.shard, step.change.endpoints().1)
+        {
             begin(map, step);
         }
     }

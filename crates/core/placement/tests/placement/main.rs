@@ -10,6 +10,7 @@ mod joining;
 mod kept_copies;
 mod names;
 mod planner;
+mod small_moves;
 mod tolerance;
 mod transactions;
 mod zones;
@@ -25,6 +26,7 @@ use quorate_proto::raft::v1::{HeldReplica, SurveyResponse};
 use quorate_proto::v1::{
     ClusterMap, DecommissionRequest, DigestMark, MapNode, Reason, SetReplicasRequest, ShardLineage,
 };
+use quorate_proto::version::SMALL_MOVES_LEVEL;
 
 fn node(id: u64) -> MapNode {
     let (peer_address, client_address) = (format!("n{id}:1"), format!("n{id}:2"));
@@ -172,13 +174,15 @@ impl World {
                 Some(&self.map),
                 "it travels as changes"
             );
+            let is_older = self.map.cluster_version < SMALL_MOVES_LEVEL;
+            let limit = if is_older { moves::MOVES_PER_NODE } else { moves::SMALL_MOVES_MAX };
             for node in &self.map.nodes {
                 let gets = self
                     .map
                     .moves
                     .iter()
                     .filter(|one| moves::endpoints(&self.map, one).1 == node.id);
-                assert!(gets.count() <= moves::MOVES_PER_NODE);
+                assert!(gets.count() <= limit);
             }
         }
         panic!("the moves never end");

@@ -33,6 +33,7 @@ pub enum Event {
     Wiped,
     Partitioned,
     Moved,
+    MovedManyAtOnce,
     MoveUndone,
     Split,
     Merged,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_placement::NodeReports;
+use quorate_placement::{NodeReports, moves};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapNode, MapReplica, MapShard};
 
@@ -195,6 +195,9 @@ impl Cluster {
         let news = (map.last_event() - old.last_event()) as usize;
         map.events.iter().rev().take(news).rev().for_each(|event| history.log(&event.sentence));
         history.log(&format!("  map {}: {}", map.epoch, describe(map)));
+        let incoming = |id| map.moves.iter().filter(|it| moves::endpoints(map, it).1 == id).count();
+        let has_many = map.nodes.iter().any(|node| incoming(node.id) > moves::MOVES_PER_NODE);
+        history.note(Event::MovedManyAtOnce, has_many);
         for ended in old.moves.iter().filter(|it| map.move_of(it.shard).is_none()) {
             let new = map.replica(ended.shard, ended.add_replica_id);
             history.note(Event::Moved, new.is_some_and(MapReplica::is_voter));
