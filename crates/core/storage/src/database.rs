@@ -280,10 +280,15 @@ impl Database {
     /// Returns the names of all trees, in order.
     #[must_use]
     pub fn tree_names(&self) -> Vec<Vec<u8>> {
-        let default = self.0.db.name();
-        let mut names: Vec<Vec<u8>> = self.0.db.tree_names().iter().map(|n| n.to_vec()).collect();
-        names.retain(|name| name[..] != default[..]);
-        names.sort();
+        self.tree_names_with(b"")
+    }
+
+    /// Returns the names that begin with `prefix`, in order.
+    pub(crate) fn tree_names_with(&self, prefix: &[u8]) -> Vec<Vec<u8>> {
+        let (default, all) = (self.0.db.name(), self.0.db.tree_names());
+        let wanted = all.iter().filter(|name| name.starts_with(prefix) && name[..] != default[..]);
+        let mut names: Vec<Vec<u8>> = wanted.map(|name| name.to_vec()).collect();
+        names.sort_unstable();
         names
     }
 

@@ -1,7 +1,7 @@
 //! Reconciles local replicas with the cluster map: creates those assigned to this node and deletes
 //! those that are tombstoned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -144,9 +144,15 @@ impl ReplicaReconciler {
                 .iter()
                 .map(|(group, id)| (*group, *id, OpenHandles::default())),
         );
+        // `is_tombstoned` searches the whole map, so it is asked only about the others.
+        let replicas = map.groups().flat_map(|(_, replicas)| replicas);
+        let local = replicas.filter(|replica| replica.node_id == self.node_ctx.node.0);
+        let listed: BTreeSet<u64> = local.map(|replica| replica.replica_id).collect();
         let ends = |(group, id, _): &(GroupId, ReplicaId, OpenHandles)| {
             let is_moving = || map.move_of(group.0).is_some_and(|it| it.remove_replica_id == id.0);
-            map.is_tombstoned(group.0, id.0) && !bugs.is(Bug::KeepsRemovedReplica)
+            !listed.contains(&id.0)
+                && map.is_tombstoned(group.0, id.0)
+                && !bugs.is(Bug::KeepsRemovedReplica)
                 || bugs.when(Bug::DeletesBeforeMove, is_moving)
                 || bugs.when(Bug::DeletesParentsEarly, || {
                     map.shard(group.0).is_some_and(|it| !it.is_settled())
@@ -165,14 +171,16 @@ impl ReplicaReconciler {
         }
         self.stopping.keys().for_each(|group| engine.staged().discard(*group));
         let has_ended = !self.stopping.is_empty();
+        let mut stopped = Vec::new();
         for (group, _) in self.stopping.extract_if(.., |_, users| users.all_dropped()) {
             let Some((id, log)) = self.keeping.remove(&group) else {
-                OrphanTree::detach(&self.database, group)?;
+                stopped.push(group);
                 continue;
             };
             keep_copy(&self.database, &self.node_ctx.budget, group, log)?;
             engine.remove(group, id);
         }
+        OrphanTree::detach_all(&self.database, &stopped)?;
         Ok(has_ended)
     }
 
@@ -269,7 +277,10 @@ impl ReplicaReconciler {
                 }),
             }
         };
-        let due = OrphanTree::all(&self.database)?.into_iter().filter(is_due);
+        let is_in_use = |group: GroupId, generation: u64| {
+            here.get(&group).is_some_and(|it| it.reader.header().generation == generation)
+        };
+        let due = OrphanTree::all_except(&self.database, is_in_use)?.into_iter().filter(is_due);
         let Some(orphan) = first_not_kept(&self.database, map, due)? else {
             // Keep polling: the map does not change when a child receives its snapshot.
             return Ok(!map.lineage.iter().any(|line| is_empty(line.child)));

@@ -24,9 +24,13 @@ impl Generation {
     /// Returns a generation above those of all the group's trees, so leftover trees are never
     /// reused.
     pub(crate) fn unused(database: &Database, group: GroupId) -> u64 {
-        let names = database.tree_names();
-        let used = names.iter().filter_map(|name| Generation::parse_name(name));
-        used.filter(|(of, _)| *of == group).map(|(_, number)| number + 1).max().unwrap_or(1)
+        Generation::existing(database, group).into_iter().max().map_or(1, |last| last + 1)
+    }
+
+    /// Returns the generations of all the group's trees.
+    pub(crate) fn existing(database: &Database, group: GroupId) -> Vec<u64> {
+        let names = database.tree_names_with(format!("s{}/", group.0).as_bytes());
+        names.iter().filter_map(|name| Some(Generation::parse_name(name)?.1)).collect()
     }
 
     /// Returns the name of a shard's tree.

@@ -34,12 +34,6 @@ pub struct OrphanTree {
 }
 
 impl OrphanTree {
-    fn trees(database: &Database) -> impl Iterator<Item = OrphanTree> {
-        let names = database.tree_names().into_iter();
-        let trees = names.filter_map(|name| Generation::parse_name(&name));
-        trees.map(|(group, generation)| OrphanTree { group, generation })
-    }
-
     fn key(self) -> Vec<u8> {
         orphan_key(self.group, self.generation)
     }
@@ -50,18 +44,33 @@ impl OrphanTree {
     /// # Errors
     /// A database error.
     pub fn detach(database: &Database, group: GroupId) -> Result<()> {
-        let headers = database.tree(HEADERS)?;
-        let Some(header) = headers.get(&header_key(group))? else { return Ok(()) };
-        for tree in Self::trees(database).filter(|tree| tree.group == group) {
-            if headers.get(&tree.key())?.is_none() {
-                headers.insert(&tree.key(), &header)?;
+        Self::detach_all(database, &[group])
+    }
+
+    /// Like [`OrphanTree::detach`], for several groups that share the syncs.
+    ///
+    /// # Errors
+    /// A database error.
+    pub fn detach_all(database: &Database, groups: &[GroupId]) -> Result<()> {
+        let (headers, mut marked) = (database.tree(HEADERS)?, Vec::new());
+        for &group in groups {
+            let Some(header) = headers.get(&header_key(group))? else { continue };
+            for generation in Generation::existing(database, group) {
+                let key = orphan_key(group, generation);
+                if headers.get(&key)?.is_none() {
+                    headers.insert(&key, &header)?;
+                }
             }
+            // A later tree may have the number that the intent names.
+            headers.remove(&intent_key(group))?;
+            marked.push(group);
         }
-        // A later tree may have the number that the intent names.
-        headers.remove(&intent_key(group))?;
+        if marked.is_empty() {
+            return Ok(());
+        }
         database.sync()?;
         crash_point(CrashPoint::ReplicaMarked);
-        headers.remove(&header_key(group))?;
+        marked.into_iter().try_for_each(|group| headers.remove(&header_key(group)))?;
         database.sync()
     }
 
@@ -70,8 +79,23 @@ impl OrphanTree {
     /// # Errors
     /// A database error.
     pub fn all(database: &Database) -> Result<Vec<OrphanTree>> {
+        Self::all_except(database, |_, _| false)
+    }
+
+    /// Like [`OrphanTree::all`], but saves the lookups for each group and generation that the
+    /// caller knows to be in use.
+    ///
+    /// # Errors
+    /// A database error.
+    pub fn all_except(
+        database: &Database,
+        is_in_use: impl Fn(GroupId, u64) -> bool,
+    ) -> Result<Vec<OrphanTree>> {
         let (headers, mut all) = (database.tree(HEADERS)?, Vec::new());
-        for tree in Self::trees(database) {
+        let names = database.tree_names();
+        let trees = names.iter().filter_map(|name| Generation::parse_name(name));
+        for (group, generation) in trees.filter(|(group, number)| !is_in_use(*group, *number)) {
+            let tree = OrphanTree { group, generation };
             let header = headers.get(&header_key(tree.group))?;
             // After a crash between marking and removing the header, the tree is still in use.
             let mark = headers.get(&tree.key())?.filter(|copy| Some(copy) != header.as_ref());
@@ -117,5 +141,50 @@ impl OrphanTree {
         database.discard_tree(&name)?;
         tracing::info!(shard = self.group.0, generation = self.generation, "replica: deleted");
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use quorate_raft::{Membership, ReplicaId};
+
+    use super::*;
+    use crate::database::DatabaseOptions;
+    use crate::state::{ShardInit, ShardSpan, ShardStore};
+
+    #[test]
+    fn groups_that_are_detached_together_share_two_syncs() {
+        let (dir, syncs) = (tempfile::tempdir().unwrap(), Arc::new(AtomicUsize::new(0)));
+        let counter = syncs.clone();
+        let before_sync = Arc::new(move |_: &Path| {
+            counter.fetch_add(1, Ordering::SeqCst);
+            Ok(())
+        });
+        let options = DatabaseOptions { before_sync, ..DatabaseOptions::default() };
+        let database = Database::open(dir.path(), options).unwrap();
+        for id in [1, 2, 3, 12] {
+            let init = ShardInit {
+                group: GroupId(id),
+                replica: ReplicaId(id),
+                membership: Membership::default(),
+                span: ShardSpan::ALL,
+                shard_epoch: 1,
+            };
+            drop(ShardStore::create(&database, init, Arc::default()).unwrap());
+        }
+        assert_eq!(Generation::existing(&database, GroupId(1)), [1], "not those of shard 12");
+        let before = syncs.load(Ordering::SeqCst);
+        OrphanTree::detach_all(&database, &[GroupId(9)]).unwrap();
+        OrphanTree::detach_all(&database, &[1, 9, 2, 3].map(GroupId)).unwrap();
+        assert_eq!(syncs.load(Ordering::SeqCst), before + 2);
+
+        let orphans = OrphanTree::all_except(&database, |group, _| group.0 == 2).unwrap();
+        assert_eq!(Vec::from_iter(orphans.iter().map(|tree| tree.group.0)), [1, 3]);
+        let open = ShardStore::open_all(&database, &Arc::default()).unwrap();
+        assert_eq!(Vec::from_iter(open.into_keys()), [GroupId(12)]);
     }
 }
