@@ -156,6 +156,12 @@ impl Config {
         }
         Ok(())
     }
+
+    /// The longest time between a leader's messages where they are economised: two heartbeat
+    /// intervals, provided that three messages still fit into the minimum election timeout.
+    pub(crate) fn heartbeat_gap_max(&self) -> Ticks {
+        Ticks((2 * self.heartbeat.0).min(self.election_min.0 / 3).max(self.heartbeat.0))
+    }
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ impl Raft {
             _ if self.fault.is_some() => {}
             Role::Leader(leader) => {
                 if self.now >= leader.next_heartbeat {
-                    self.heartbeat();
+                    self.heartbeat(|_| true);
                 } else if self.now >= leader.next_poll {
                     self.poll_absent_learners();
                 }

@@ -72,7 +72,8 @@
 //!
 //! *Quiescence.* A group that is idle for [`Config::rest_after`] stops its heartbeats and timers
 //! until an input wakes it. One exchange per pair of nodes then monitors all their quiesced groups
-//! ([`Liveness`]).
+//! ([`Liveness`]). While a group is awake, [`Raft::advance_sparingly`] omits the heartbeat to a
+//! follower that has just acknowledged another message.
 //!
 //! *Freshness.* Responses carry the follower's clock reading and boot id ([`Timing`]). The leader
 //! echoes the reading with its commit index once a later round is confirmed ([`Raft::freshness`]).

@@ -121,11 +121,9 @@ impl Liveness {
     /// Creates an empty tracker with the timeouts of `config`. `boot` must change on every restart.
     #[must_use]
     pub fn new(config: &Config, boot: u64) -> Self {
-        // Pulses are an idle node's only work, so trade some freshness for a longer interval. Three
-        // pulses still fit into the follower's timeout.
-        let interval = (2 * config.heartbeat.0).min(config.election_min.0 / 3);
         Self {
-            interval: Ticks(interval.max(config.heartbeat.0)),
+            // Pulses are an idle node's only work, so trade some freshness for a longer interval.
+            interval: config.heartbeat_gap_max(),
             leader_timeout: config.election_max,
             follower_timeout: config.election_min,
             boot,

@@ -181,8 +181,9 @@ pub enum Message {
         /// See [`Timing`].
         timing: Timing,
     },
-    /// Sent by the leader at every multiple of the heartbeat interval, and when a read round
-    /// begins. The next one makes up for a loss.
+    /// Sent by the leader at every multiple of the heartbeat interval, unless
+    /// [`crate::Raft::advance_sparingly`] omits it, and when a read round begins. The next one
+    /// makes up for a loss.
     Heartbeat {
         /// The replication session for this follower.
         session: ReplicationSession,

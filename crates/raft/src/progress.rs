@@ -153,6 +153,8 @@ pub(crate) struct Progress {
     pub(crate) clock_at: Ticks,
     /// Whether the follower quiesced in response to the last heartbeat.
     pub(crate) quiesced: bool,
+    /// The time of the first of the heartbeats that have been omitted in a row.
+    pub(crate) omitted_since: Option<Ticks>,
     /// Whether its node reported that the replica does not exist.
     pub(crate) gone: bool,
     pub(crate) catch_up: CatchUp,
@@ -183,6 +185,7 @@ impl Progress {
             clock: 0,
             clock_at: now,
             quiesced: false,
+            omitted_since: None,
             gone: false,
             catch_up: CatchUp { end: next.prev(), begun: now, quick: false },
             removal: None,

@@ -6,6 +6,7 @@ mod follower;
 mod leader;
 mod pre_candidate;
 mod quiesce;
+mod sparse_heartbeats;
 mod transfer;
 
 pub(crate) use follower::Append;

@@ -43,7 +43,7 @@ impl Raft {
     }
 
     /// When the next heartbeat is due: heartbeats fall on multiples of the interval.
-    fn next_heartbeat_time(&self) -> Ticks {
+    pub(crate) fn next_heartbeat_time(&self) -> Ticks {
         let interval = self.config.heartbeat.0;
         Ticks((self.now.0 / interval + 1).saturating_mul(interval))
     }
@@ -109,8 +109,8 @@ impl Raft {
         }
     }
 
-    /// Sends heartbeats to all members, and starts a freshness round if none is running.
-    pub(crate) fn heartbeat(&mut self) {
+    /// Sends heartbeats to the `wanted` members, and starts a freshness round if none is running.
+    pub(crate) fn heartbeat(&mut self, wanted: impl Fn(ReplicaId) -> bool) {
         self.untrack_removed();
         let next_heartbeat = self.next_heartbeat_time();
         let commit = self.commit;
@@ -127,7 +127,7 @@ impl Raft {
             progress.retry_allowed = true;
             progress.quiesced = false;
         }
-        self.send_heartbeats(|_| true);
+        self.send_heartbeats(wanted);
         self.send_timeout_now();
         // A single voter is its own quorum.
         self.confirm_rounds();

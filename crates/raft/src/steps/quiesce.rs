@@ -172,7 +172,7 @@ impl Raft {
                 for progress in leader.progress.values_mut() {
                     progress.acked = now;
                 }
-                self.heartbeat();
+                self.heartbeat(|_| true);
             }
             Role::Follower(follower) => follower.deadline = deadline,
             Role::PreCandidate(ballot) | Role::Candidate(ballot) => ballot.deadline = deadline,

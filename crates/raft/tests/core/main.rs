@@ -15,5 +15,6 @@ mod receiver;
 mod scripted;
 mod scripts;
 mod sim;
+mod sparse_heartbeats;
 mod steps;
 mod support;

@@ -26,6 +26,7 @@ mod rng;
 mod shrink;
 pub mod situations;
 mod sole_member;
+mod sparse_heartbeats;
 #[expect(clippy::disallowed_types, reason = "it measures real time, and no run depends on that")]
 mod sweep;
 pub mod weather;

@@ -323,7 +323,10 @@ impl Cluster {
                 let now = self.reading(node);
                 let due = |raft: &Raft| raft.next_deadline() <= now;
                 if !stopped && self.rafts[node].as_ref().is_some_and(due) {
-                    self.input(node, |raft, now| raft.advance(now));
+                    let per_mille = self.world.sparse_heartbeats;
+                    let is_sparse = per_mille > 0 && self.rng.chance(per_mille);
+                    let advance = if is_sparse { Raft::advance_sparingly } else { Raft::advance };
+                    self.input(node, advance);
                 }
                 if !stopped && self.nodes[node].touched {
                     self.drain(node);

@@ -35,13 +35,25 @@ pub struct World {
     /// How often a driver's turn ends after one input, of 1,000; otherwise it takes all inputs that
     /// have arrived.
     pub short_turns: u64,
+    /// How often a driver lets its leader omit heartbeats, of 1,000.
+    pub sparse_heartbeats: u64,
 }
 
 impl World {
     pub fn of_voters(voters: u64, config: Config) -> Self {
         let (learners, joint, spares) = (0, false, None);
-        let (slots, mixed, short_turns) = (false, false, 500);
-        Self { config, voters, learners, joint, spares, slots, mixed, short_turns }
+        let (slots, mixed, short_turns, sparse_heartbeats) = (false, false, 500, 0);
+        Self {
+            config,
+            voters,
+            learners,
+            joint,
+            spares,
+            slots,
+            mixed,
+            short_turns,
+            sparse_heartbeats,
+        }
     }
 
     /// The members at the start.
@@ -183,5 +195,11 @@ pub const SETTINGS: &[Setting] = &[
         name: "short-turns",
         draw: |rng| Some([0, 500, 900][rng.below(3) as usize]),
         set: |world, per_mille| world.short_turns = per_mille,
+    },
+    Setting {
+        name: "sparse-heartbeats",
+        // It has a generator of its own, so that seeds keep their faults.
+        draw: |rng| Rng::new(rng.clone().next()).often(300, 500, 1_000),
+        set: |world, per_mille| world.sparse_heartbeats = per_mille,
     },
 ];
