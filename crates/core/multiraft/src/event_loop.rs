@@ -89,6 +89,10 @@ const RETRY_TICKS: u64 = 15;
 /// The maximum interval between checks of the quiesced groups.
 const QUIESCE_CHECK_TICKS: Ticks = Ticks(20);
 
+/// With more groups awake on a loop, all of them omit the heartbeats that they can. With fewer,
+/// only those with writes in flight do, because it leaves the followers of an idle group staler.
+pub(crate) const CROWDED_GROUPS: usize = 64;
+
 /// State private to one event loop.
 #[derive(Default)]
 pub(crate) struct LoopState {
@@ -413,10 +417,15 @@ impl EventLoop {
         let due = self.state.deadlines.range(..=(now, GroupId(u64::MAX)));
         let due: Vec<GroupId> = due.map(|(_, id)| *id).collect();
         let clock = self.clock.unix_millis();
+        let is_crowded = self.state.groups.len() - self.state.quiesced > CROWDED_GROUPS;
         for id in due {
             self.with(id, |group| {
                 group.raft.set_clock(clock);
-                group.raft.advance(now);
+                if is_crowded || group.has_uncommitted() {
+                    group.raft.advance_sparingly(now);
+                } else {
+                    group.raft.advance(now);
+                }
             });
         }
     }

@@ -61,6 +61,27 @@ fn a_group_without_work_rests_until_it_is_used_or_a_node_is_silent() {
 }
 
 #[test]
+fn idle_groups_omit_heartbeats_only_on_a_crowded_loop() {
+    let node = Node::start();
+    // It keeps the groups awake, and gets every heartbeat.
+    node.peers.slow.set(ReplicaId(3)).unwrap();
+    node.lead(GROUP, 3);
+    let heartbeats = |to| {
+        let is_one = |message: &Message| matches!(message, Message::Heartbeat { .. });
+        node.sent(|it| it.group == GROUP && it.to == replica(to) && is_one(&it.message))
+    };
+    let omitted = || heartbeats(3).saturating_sub(heartbeats(2));
+    wait("it sends heartbeats", || heartbeats(3) > 3);
+    assert_eq!(omitted(), 0);
+    for n in 1..=event_loop::CROWDED_GROUPS as u64 {
+        // With one to four event loops, these groups are on the same one.
+        node.add(GroupId(GROUP.0 + 12 * n), 3, None, false);
+    }
+    wait("it omits some", || omitted() > 1);
+    node.engine.stop();
+}
+
+#[test]
 fn log_retention_counts_new_groups_without_a_restart() {
     let node = Node::with(testing::TEST_LIMITS, 256 << 10);
     node.peers.slow.set(ReplicaId(3)).unwrap();
