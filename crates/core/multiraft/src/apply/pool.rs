@@ -190,6 +190,8 @@ pub(crate) struct ApplyThread {
     pub(crate) fatal: FatalHook,
     pub(crate) appliers: FnvHashMap<GroupId, Box<Applier>>,
     pub(crate) responses: ResponseBatch,
+    /// The loops with queued reports of applied entries. One iteration handles all of a batch.
+    pub(crate) unflushed: Vec<Arc<Combiner>>,
 }
 
 impl ApplyThread {
@@ -217,11 +219,16 @@ impl ApplyThread {
                 let Some(input) = parked.pop_front() else { break };
                 self.handle(input);
             }
-            self.responses.flush();
+            self.flush();
             if stop {
                 return;
             }
         }
+    }
+
+    fn flush(&mut self) {
+        self.responses.flush();
+        self.unflushed.drain(..).for_each(|event_loop| event_loop.flush());
     }
 
     /// Blocks until there are inputs or, if it `needs_memory`, until some is released.
@@ -238,7 +245,7 @@ impl ApplyThread {
     fn handle(&mut self, input: ApplyInput) {
         if !matches!(input, ApplyInput::Entries { .. }) {
             // Other inputs may block on a disk sync.
-            self.responses.flush();
+            self.flush();
         }
         match input {
             ApplyInput::Add(applier) => self.add(applier),
@@ -306,10 +313,13 @@ impl ApplyThread {
         // healthy shards keep running.
         let applied = guarded(|| applier.apply_all(entries, &self.map, &mut self.responses));
         match applied {
-            Ok(Ok(last)) => {
-                let applied = last.map(|last| Input::Applied(group, last));
-                applied.into_iter().for_each(|applied| applier.event_loop.complete_inline(applied));
+            Ok(Ok(Some(last))) => {
+                applier.event_loop.complete_later(Input::Applied(group, last));
+                if !self.unflushed.iter().any(|known| Arc::ptr_eq(known, &applier.event_loop)) {
+                    self.unflushed.push(applier.event_loop.clone());
+                }
             }
+            Ok(Ok(None)) => {}
             Ok(Err(ApplyError::Storage(error))) => self.fatal.exit(&error),
             Ok(Err(error)) => applier.stop(&error.to_string()),
             Err(panicked) => applier.stop(&panicked.to_string()),

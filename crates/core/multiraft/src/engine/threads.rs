@@ -37,6 +37,7 @@ impl Engine {
                 metrics: parts.metrics.clone(),
                 fatal: parts.fatal,
                 responses: Default::default(),
+                unflushed: Vec::new(),
                 appliers: Default::default(),
             };
             threads.apply.push(spawn(&format!("apply-{number}"), move || thread.run())?);

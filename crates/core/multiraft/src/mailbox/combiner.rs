@@ -185,6 +185,18 @@ impl Combiner {
         self.run_inline();
     }
 
+    /// Queues a completion without running the loop. The caller must [`Self::flush`] it.
+    pub(crate) fn complete_later(&self, input: Input) {
+        self.inbox.complete(input);
+    }
+
+    /// Runs the loop inline if inputs are queued, under the rules of [`Self::complete_inline`].
+    pub(crate) fn flush(&self) {
+        if !self.inbox.is_empty() {
+            self.run_inline();
+        }
+    }
+
     /// Queues a completion for the loop's own thread.
     pub(crate) fn complete(&self, input: Input) {
         self.inbox.complete(input);
@@ -335,6 +347,18 @@ mod tests {
             answered.await.expect("no request is overlooked");
         }
         assert_eq!(*sizes.lock(), [6, 6]);
+    }
+
+    #[test]
+    fn completions_share_the_turn_of_their_flush() {
+        let answers = Answers::default();
+        let sizes = answers.sizes.clone();
+        let combiner = Combiner::new(usize::MAX, Clock, answers);
+        let (questions, _statuses): (Vec<_>, Vec<_>) = (0..3).map(|_| ask()).unzip();
+        questions.into_iter().for_each(|question| combiner.complete_later(question));
+        combiner.flush();
+        combiner.flush();
+        assert_eq!(*sizes.lock(), [3]);
     }
 
     #[test]
