@@ -3,7 +3,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_bugs::{Bug, Bugs};
@@ -65,6 +65,7 @@ pub struct LogProgress {
     engine_bytes: AtomicU64,
     /// The sequence of the last durable record.
     durable: AtomicU64,
+    is_batching: AtomicBool,
     /// How long its appends take.
     pub syncs: SyncTimer,
 }
@@ -79,6 +80,12 @@ impl LogProgress {
     /// Publishes how far the log is durable. Called before anything that depends on it is sent.
     pub(crate) fn set_durable(&self, sequence: u64) {
         self.durable.store(sequence, Ordering::Release);
+    }
+
+    /// Whether the last record had more than one entry, and the writer has not been idle since.
+    /// Waiting for more work then pays, whereas it would only delay a single client.
+    pub(crate) fn is_batching(&self) -> bool {
+        self.is_batching.load(Ordering::Relaxed)
     }
 
     /// Bytes of the records on disk, including dead ones that are not yet removed.
@@ -105,8 +112,6 @@ pub(crate) struct LogWriter {
     pub(crate) syncs: Arc<SyncMonitor>,
     pub(crate) metrics: Arc<EngineMetrics>,
     pub(crate) bugs: Bugs,
-    /// Whether the last record had more than one entry.
-    pub(crate) last_was_batch: bool,
 }
 
 /// The tokens, per event loop, and the messages to release once a record is durable.
@@ -152,9 +157,11 @@ impl LogWriter {
         loop {
             let timeout = if self.log.is_behind() { BEHIND_INTERVAL } else { MAINTAIN_INTERVAL };
             self.inbox.drain(&mut inputs, timeout);
-            if !inputs.is_empty() && self.last_was_batch {
-                // Let other threads add writes to this sync. Skipped for a single client, which
-                // would only be delayed.
+            if inputs.is_empty() && timeout == MAINTAIN_INTERVAL {
+                self.progress.is_batching.store(false, Ordering::Relaxed);
+            }
+            if !inputs.is_empty() && self.progress.is_batching() {
+                // Let other threads add writes to this sync.
                 self.cpu_pressure.yield_now();
                 self.inbox.drain(&mut inputs, Duration::ZERO);
             }
@@ -230,7 +237,7 @@ impl LogWriter {
             self.metrics.fsync_seconds.observe_duration(started.elapsed());
             self.metrics.log_record_entries.observe(entries);
             self.metrics.log_record_bytes.observe(bytes);
-            self.last_was_batch = entries > 1;
+            self.progress.is_batching.store(entries > 1, Ordering::Relaxed);
         }
         self.release(waiting);
         Ok(())
@@ -318,7 +325,6 @@ mod tests {
                 syncs: engine.sync_monitor().clone(),
                 metrics: Arc::new(EngineMetrics::unregistered()),
                 bugs: Bugs::default(),
-                last_was_batch: false,
             };
             let mut writes = backlog(&mut open(header, None));
             for _ in 0..records {

@@ -67,7 +67,6 @@ impl Engine {
             metrics: parts.metrics.clone(),
             #[allow(deprecated, reason = "selects the seeded bug")]
             bugs: parts.raft.bugs,
-            last_was_batch: false,
         };
         threads.log = Some(spawn("log-writer", move || {
             if let Err(error) = writer.run() {
