@@ -39,12 +39,14 @@ mod admission;
 mod announce;
 mod answer;
 mod ask;
+mod config;
 mod convert;
 pub mod dial;
 mod fence;
 mod forward_auth;
 mod handshake;
 mod hello;
+mod inbound;
 mod link;
 mod liveness;
 mod outbox;
@@ -73,13 +75,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tracing::error;
 
-use quorate_proto::ids::{ClusterId, Incarnation};
+use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1::{AskRequest, AskResponse, Departure, GossipMessage};
 
 pub use ask::ask;
+pub use config::{LocalNode, PeerTarget, PeerTargets, TransportConfig};
 pub use forward_auth::FORWARD_PROOF_HEADER;
 pub use handshake::OnAuthenticated;
 pub use hello::{PeerHello, WIRE_VERSION_MAX, WIRE_VERSION_MIN};
+pub use inbound::Inbound;
 pub use peer::Answer;
 pub use peer_auth::PeerCredentials;
 pub use service::PeerService;
@@ -124,127 +128,6 @@ impl Lane {
     }
 }
 
-/// Notifications from the transport to the node. No method may block: they are called on the
-/// runtime's threads, and [`Inbound::bulk_dropped`] also on the thread that calls
-/// [`Transport::send`]. The transport holds no lock during a call.
-pub trait Inbound: Send + Sync + 'static {
-    /// Returns the sequence number of this node's last synced log record, or 0 if there is none.
-    /// Peers store it to detect a rollback of this node's data directory.
-    fn log_sequence(&self) -> u64;
-
-    /// Called once if a peer shows that this node's data directory was rolled back, so that votes
-    /// and acknowledgements may be lost. The transport has already stopped.
-    fn rolled_back(&self, reason: &str);
-
-    /// Delivers the messages of one frame from an accepted peer.
-    fn deliver(&self, from: NodeId, lane: Lane, messages: Vec<Envelope>);
-
-    /// Delivers a gossip message from an accepted peer.
-    fn deliver_gossip(&self, _from: NodeId, _message: GossipMessage) {}
-
-    /// Returns a future to await before the next bulk frame is read, if the node's inbox is full.
-    /// This applies backpressure to peers, while frames are still acknowledged. The control lane
-    /// never waits.
-    fn bulk_backpressure(&self) -> Option<BoxFuture<'static, ()>>;
-
-    /// Called when bulk messages to this replica were dropped or may be lost: once per cause, not
-    /// once per message.
-    fn bulk_dropped(&self, group: GroupId, to: ReplicaId);
-
-    /// Called when the control connection to `node` is established.
-    fn peer_connected(&self, node: NodeId, hello: PeerHello);
-
-    /// Called when an established control connection to `node` fails. `why` is for display.
-    fn peer_disconnected(&self, _node: NodeId, _reason: &str) {}
-
-    /// Called when the host of `node` refuses a reconnect, which means that the process has exited.
-    /// Called at most once per established control connection.
-    fn peer_exited(&self, node: NodeId);
-
-    /// Called with the map epoch and address of an authenticated node of this cluster, which may
-    /// not be a known peer yet.
-    fn map_seen(&self, _epoch: u64, _address: &str) {}
-
-    /// Called when the authenticated node at `address` refuses this one because its map lacks this
-    /// data directory. `epoch` is that of the map, or `None` if the node gave no reason.
-    fn refused_by(&self, _address: &str, _epoch: Option<u64>) {}
-
-    /// Starts receiving a snapshot.
-    ///
-    /// # Errors
-    /// The reason for rejecting it, which is returned to the sender.
-    fn begin_snapshot(
-        &self,
-        from: NodeId,
-        header: SnapshotHeader,
-    ) -> Result<Box<dyn SnapshotSink>, String>;
-}
-
-/// Transport settings. The defaults are meant to suit every cluster.
-#[derive(Clone, Debug)]
-pub struct TransportConfig {
-    /// The `host:port` advertised to peers in each Hello.
-    pub peer_address: String,
-    /// The `host:port` for clients, advertised in each Hello.
-    pub client_address: String,
-    /// This node's name, sent in each Hello; empty = none.
-    pub name: String,
-    /// This node's locality labels, sent in each Hello.
-    pub labels: BTreeMap<String, String>,
-    /// The URLs of this node's etcd listeners by keyspace, sent in each Hello.
-    pub etcd_urls: BTreeMap<String, String>,
-    /// The cluster version known at startup, or 0 (the default). Peers with a lower feature level
-    /// are rejected.
-    pub cluster_version: u32,
-    /// The configured `host:port` of each peer, tried when its last known address fails.
-    pub seeds: BTreeMap<NodeId, String>,
-    /// The capacity of each peer's bulk outbox, in bytes. Default 8 MiB: eight full appends.
-    pub bulk_queue_bytes: usize,
-    /// The maximum frame size, in bytes. A single message may exceed it. Default 1 MiB.
-    pub frame_bytes_max: usize,
-    /// Disconnect a peer that reads frames but acknowledges none for this long. Default 5 s.
-    pub ack_timeout: Duration,
-    /// How long a snapshot transfer may make no progress. Default 15 s.
-    pub snapshot_stall_max: Duration,
-    /// The delay before redialling after a rejected Hello. Default 5 s.
-    pub rejection_backoff: Duration,
-    /// The minimum and maximum of the jittered exponential reconnect delay. Default 50 ms to 1 s.
-    pub backoff: (Duration, Duration),
-}
-
-impl TransportConfig {
-    /// Returns the default settings for a node with these advertised addresses.
-    pub fn new(peer_address: impl Into<String>, client_address: impl Into<String>) -> Self {
-        Self {
-            peer_address: peer_address.into(),
-            client_address: client_address.into(),
-            name: String::new(),
-            labels: BTreeMap::new(),
-            etcd_urls: BTreeMap::new(),
-            cluster_version: 0,
-            seeds: BTreeMap::new(),
-            bulk_queue_bytes: 8 * 1024 * 1024,
-            frame_bytes_max: 1024 * 1024,
-            ack_timeout: Duration::from_secs(5),
-            snapshot_stall_max: Duration::from_secs(15),
-            rejection_backoff: Duration::from_secs(5),
-            backoff: (Duration::from_millis(50), Duration::from_secs(1)),
-        }
-    }
-}
-
-/// A peer's address and expected data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerTarget {
-    /// `host:port`. The name is resolved for each connection.
-    pub address: String,
-    /// The incarnation of its data directory.
-    pub incarnation: Incarnation,
-}
-
-/// The peers of a node. An entry for the node itself is ignored.
-pub type PeerTargets = BTreeMap<NodeId, PeerTarget>;
-
 /// The state of this node's connections to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerView {
@@ -271,25 +154,6 @@ pub struct PeerView {
     /// Bulk messages dropped since the start, because the outbox was full or the peer was not
     /// connected.
     pub bulk_dropped: u64,
-}
-
-/// The identity that this node presents to its peers.
-#[derive(Clone, Debug)]
-pub struct LocalNode {
-    /// The node id.
-    pub node: NodeId,
-    /// The incarnation of its data directory.
-    pub incarnation: Incarnation,
-    /// How many processes have started on that directory, including this one.
-    pub boot_counter: u64,
-    /// The id of its cluster.
-    pub cluster_id: ClusterId,
-    /// The cluster's name, for display.
-    pub cluster_name: String,
-    /// The feature level of its binary.
-    pub feature_level: u32,
-    /// The credentials with which it authenticates to peers.
-    pub credentials: PeerCredentials,
 }
 
 /// Handles `Ask` requests for a node's identity, before and after bootstrap.
