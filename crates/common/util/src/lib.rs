@@ -1,6 +1,7 @@
 //! Small utilities that several crates share. None of them knows about Quorate.
 
 pub mod backoff;
+pub mod future;
 pub mod pinned;
 pub mod platform;
 pub mod token_bucket;

@@ -15,6 +15,7 @@ use quorate_auth::Caller;
 use quorate_proto::method::Method;
 use quorate_service::direct::{self, DirectServices};
 use quorate_service::middleware::{CallerConnection, Connection, RequestOrigin, RequestTracker};
+use quorate_util::future::boxed;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
@@ -95,7 +96,7 @@ impl Dispatcher {
         Self { table, slot, acceptor, caller, connection, bodies, streams, turns }
     }
 
-    /// Handles one request.
+    /// Handles one request. The future is boxed, because hyper moves it several times.
     pub(crate) fn dispatch(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -123,7 +124,7 @@ impl Dispatcher {
         if let (Err(status), Some(tracker)) = (&caller, &tracker) {
             tracker.answered(status.code() as i32);
         }
-        async move {
+        boxed(|| async move {
             let (mut turn, mut stream) = (None, None);
             let response = match (caller, &limited) {
                 (Err(status), _) => {
@@ -178,7 +179,7 @@ impl Dispatcher {
                 _extra: turn,
                 _stream: stream,
             }))
-        }
+        })
     }
 
     /// Classifies a request, and counts a client's stream against the limit of the listener.

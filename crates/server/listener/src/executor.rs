@@ -5,7 +5,7 @@
 //! memory and wake each other for every response. The cost is that one connection's short requests
 //! use one core at a time, as a Pipeline's operations do.
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
@@ -35,13 +35,6 @@ pub(crate) struct ConnectionExecutor {
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor {
     fn execute(&self, task: F) {
-        let task = with_response_timeout(Box::pin(task), self.bodies.clone());
-        let stalled = self.stalled.clone();
-        let task = task.map(move |is_complete| {
-            if !is_complete {
-                stalled.notify_one();
-            }
-        });
         self.spawned.lock().push(Box::pin(task));
     }
 }
@@ -62,24 +55,29 @@ impl ConnectionExecutor {
         let batch_waker = Arc::<BatchWaker>::default();
         let waker = Waker::from(batch_waker.clone());
         loop {
-            advance(&mut tasks, &waker);
+            self.advance(&mut tasks, &waker);
             // The poll below handles the wake-ups caused by these responses.
             batch_waker.reset();
             if let Poll::Ready(end) = connection.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return end;
             }
-            tasks.extend(self.spawned.lock().drain(..));
-            advance(&mut tasks, &waker);
+            let timed = |task| with_response_timeout(task, self.bodies.clone());
+            tasks.extend(self.spawned.lock().drain(..).map(timed));
+            self.advance(&mut tasks, &waker);
             self.round.fetch_add(1, Ordering::Relaxed);
             batch_waker.notified().await;
         }
     }
-}
 
-/// Polls the woken requests. Bypasses tokio's cooperative budget, which is sized for one request.
-fn advance(tasks: &mut FuturesUnordered<Task>, waker: &Waker) {
-    let context = &mut Context::from_waker(waker);
-    while Pin::new(&mut unconstrained(tasks.next())).poll(context) == Poll::Ready(Some(())) {}
+    /// Polls the woken requests. Bypasses tokio's cooperative budget, which is sized for one.
+    fn advance(&self, tasks: &mut FuturesUnordered<impl Future<Output = bool>>, waker: &Waker) {
+        let context = &mut Context::from_waker(waker);
+        while let Poll::Ready(Some(is_complete)) = unconstrained(tasks.next()).poll_unpin(context) {
+            if !is_complete {
+                self.stalled.notify_one();
+            }
+        }
+    }
 }
 
 #[cfg(test)]

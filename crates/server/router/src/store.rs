@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use futures::{FutureExt, Stream};
+use futures::Stream;
 use quorate_proto::v1::{
     CommitRequest, CommitResponse, Failure, GetRequest, GetResponse, MultiGetRequest,
     MultiGetResponse, ReadLevel, ScanRequest, ScanResponse,
 };
 use quorate_raft::GroupId;
+use quorate_util::future::boxed;
 
 use crate::admission::AdmissionPermit;
 use crate::context::RequestContext;
@@ -40,22 +41,22 @@ impl Store {
     ///
     /// # Errors
     /// The failure's outcome says whether this attempt may have been applied.
+    #[inline]
     pub fn propose(
         &self,
         context: &RequestContext,
         command: WriteCommand,
     ) -> impl Future<Output = Result<WriteOutput, Failure>> + Send {
-        if !command.has_default_destination() || command.options.guards.is_some() {
-            return Box::pin(self.resolve_and_propose(context, command)).left_future();
+        let is_plain = command.has_default_destination() && command.options.guards.is_none();
+        // Not a choice between two futures, which would copy the whole of the larger one.
+        async move {
+            if !is_plain {
+                return boxed(|| self.resolve_and_propose(context, command)).await;
+            }
+            let mut validated =
+                ValidatedWrite::new(command, Destination::default(), &self.node_ctx.rules)?;
+            write::write(&self.node_ctx, context, &mut validated).await
         }
-        // Validated outside the future, which then holds only one copy of the command.
-        let mut validated =
-            ValidatedWrite::new(command, Destination::default(), &self.node_ctx.rules);
-        let write = async move {
-            let validated = validated.as_mut().map_err(std::mem::take)?;
-            write::write(&self.node_ctx, context, validated).await
-        };
-        write.right_future()
     }
 
     async fn resolve_and_propose(
@@ -88,14 +89,18 @@ impl Store {
     ///
     /// # Errors
     /// The request is invalid, or no replica can serve that level before the deadline.
+    #[inline]
     pub fn read(
         &self,
         context: &RequestContext,
         request: &GetRequest,
     ) -> impl Future<Output = Result<GetResponse, Failure>> + Send {
-        match request.read.as_ref().is_some_and(|read| read.level() == ReadLevel::Snapshot) {
-            true => Box::pin(self.read_snapshot(context, request.clone())).left_future(),
-            false => read::get(&self.node_ctx, context, request).right_future(),
+        let is_snapshot = request.read.as_ref().is_some_and(|it| it.level() == ReadLevel::Snapshot);
+        async move {
+            match is_snapshot {
+                true => Box::pin(self.read_snapshot(context, request.clone())).await,
+                false => read::get(&self.node_ctx, context, request).await,
+            }
         }
     }
 

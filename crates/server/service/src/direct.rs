@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes};
 use futures::future::BoxFuture;
 use prost::Message;
 use quorate_proto::v1;
+use quorate_util::future::boxed;
 use tonic::{Response, Status};
 
 use crate::crdt::CrdtService;
@@ -57,7 +58,7 @@ fn begin<'a, R: KvOperation>(
     body: &Bytes,
 ) -> Option<DirectResponse<'a>> {
     let (middleware, request) = (services.kv.middleware(), R::from(decode::<R::Request>(body)?));
-    Some(Box::pin(async move {
+    Some(boxed(|| async move {
         Ok(middleware.execute(origin, request).await?.map(|response| encode(&response)))
     }))
 }
@@ -68,7 +69,7 @@ fn begin_update<'a>(
     body: &Bytes,
 ) -> Option<DirectResponse<'a>> {
     let request = decode(body)?;
-    Some(Box::pin(async move {
+    Some(boxed(|| async move {
         Ok(services.crdt.serve_update(origin, request).await?.map(|response| encode(&response)))
     }))
 }
@@ -79,7 +80,7 @@ fn begin_read<'a>(
     body: &Bytes,
 ) -> Option<DirectResponse<'a>> {
     let request = decode(body)?;
-    Some(Box::pin(async move {
+    Some(boxed(|| async move {
         Ok(services.crdt.serve_read(origin, request).await?.map(|response| encode(&response)))
     }))
 }

@@ -183,59 +183,59 @@ impl Middleware {
         self.execute(RequestOrigin::of_parts(&metadata, &extensions), R::from(request)).await
     }
 
-    /// Like [`Self::operation`], for a request that is already converted.
-    pub(crate) async fn execute<R: KvOperation>(
+    /// Like [`Self::operation`], for a request that is already converted. Unless it is inlined,
+    /// its caller copies the whole future twice.
+    #[inline(always)]
+    pub(crate) fn execute<R: KvOperation>(
         &self,
         origin: RequestOrigin<'_>,
         request: R,
-    ) -> Result<Response<R::Response>, Status> {
+    ) -> impl Future<Output = Result<Response<R::Response>, Status>> {
         let mut call = self.begin(self.level_of(&request), origin, &request);
-        let (node_ctx, (_guard, mut permit)) = match self.admit(&mut call, origin, &request) {
-            Ok(admitted) => admitted,
-            Err(failure) => return Err(Box::pin(call.reject(request, failure)).await),
-        };
-        if let Err(failure) = node_ctx.wait_for_turn(&call.context, &mut permit).await {
-            return Err(call.fail(failure));
-        }
-        match request.execute(&Store::new(node_ctx), &call.context).await {
-            Ok(response) => call.respond(response),
-            Err(failure) => Err(call.fail(failure)),
+        // An `async fn` would store and copy its arguments twice.
+        async move {
+            let (node_ctx, (_guard, mut permit)) = match self.admit(&mut call, origin, &request) {
+                Ok(admitted) => admitted,
+                Err(failure) => return Err(Box::pin(call.reject(request, failure)).await),
+            };
+            if let Err(failure) = node_ctx.wait_for_turn(&call.context, &mut permit).await {
+                return Err(call.fail(failure));
+            }
+            match request.execute(&Store::new(node_ctx), &call.context).await {
+                Ok(response) => call.respond(response),
+                Err(failure) => Err(call.fail(failure)),
+            }
         }
     }
 
     /// Executes a pipelined operation. The returned guard delays a drain until the response is
     /// sent.
-    pub async fn pipelined<R: KvOperation>(
+    pub fn pipelined<R: KvOperation>(
         &self,
         context: RequestContext,
         request: R,
-    ) -> (Result<R::Response, Failure>, Option<Arc<DrainGuard>>) {
+    ) -> impl Future<Output = (Result<R::Response, Failure>, Option<Arc<DrainGuard>>)> {
         let mut call = self.call(self.level_of(&request), context, &request);
-        let (node_ctx, (guard, mut permit)) = match self.enter(&mut call, &request) {
-            Ok(entered) => entered,
-            Err(failure) => {
-                call.context.stream_slot.iter().for_each(|stream| stream.mark_dispatched());
-                let failure = Box::pin(call.delayed(request, failure)).await;
-                return (Err(call.report(failure)), None);
+        async move {
+            let (node_ctx, (guard, mut permit)) = match self.enter(&mut call, &request) {
+                Ok(entered) => entered,
+                Err(failure) => {
+                    call.context.stream_slot.iter().for_each(|stream| stream.mark_dispatched());
+                    let failure = Box::pin(call.delayed(request, failure)).await;
+                    return (Err(call.report(failure)), None);
+                }
+            };
+            if let Err(failure) = node_ctx.wait_for_turn(&call.context, &mut permit).await {
+                return (Err(call.report(failure)), Some(guard));
             }
-        };
-        if let Err(failure) = node_ctx.wait_for_turn(&call.context, &mut permit).await {
-            return (Err(call.report(failure)), Some(guard));
-        }
-        // The slot may release the permit early.
-        match &call.context.stream_slot {
-            Some(stream) => stream.hold_permit(permit),
-            None => drop(permit),
-        }
-        let result = request.execute(&Store::new(node_ctx), &call.context).await;
-        let result = match result.and_then(|response| call.release(response)) {
-            Ok(response) => {
-                call.code = Code::Ok as i32;
-                Ok(response)
+            // The slot may release the permit early.
+            match &call.context.stream_slot {
+                Some(stream) => stream.hold_permit(permit),
+                None => drop(permit),
             }
-            Err(failure) => Err(call.report(failure)),
-        };
-        (result, Some(guard))
+            let result = request.execute(&Store::new(node_ctx), &call.context).await;
+            (call.conclude(result), Some(guard))
+        }
     }
 
     /// Counts and reports a pipelined operation that its stream has rejected.

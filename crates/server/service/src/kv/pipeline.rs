@@ -19,7 +19,7 @@ use std::task::Poll;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use futures::{Stream, StreamExt, poll};
+use futures::{FutureExt, Stream, StreamExt, poll};
 use prost::Message;
 use quorate_bugs::{Bug, Bugs};
 use quorate_multiraft::batching::waker::with_batch_waker;
@@ -38,6 +38,7 @@ use quorate_router::shares::User;
 use quorate_router::stream::sequencer::{self, ShardLock, WriteSequencer};
 use quorate_router::stream::{STREAM_BUFFER_BYTES, StreamSlot};
 use quorate_router::validate::over_limit;
+use quorate_util::future::boxed;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::coop::unconstrained;
 use tokio::time::timeout_at;
@@ -216,7 +217,7 @@ impl PipelineDriver {
                 () = frames.closed(), if !has_frame => return,
                 frame = operations.message(), if takes => {
                     self.end = match frame {
-                        Ok(Some(frame)) => self.receive(frame).await.err().map(Err),
+                        Ok(Some(frame)) => self.receive(frame).err().map(Err),
                         Ok(None) => Some(Ok(())),
                         Err(status) => Some(Err(broken(&status))),
                     };
@@ -226,7 +227,7 @@ impl PipelineDriver {
     }
 
     /// Starts the operations of a frame. An error ends the stream.
-    async fn receive(&mut self, frame: PipelineRequest) -> Result<(), Failure> {
+    fn receive(&mut self, frame: PipelineRequest) -> Result<(), Failure> {
         let PipelineRequest { operations, required_features } = frame;
         let lengths: Vec<usize> = operations.iter().map(Message::encoded_len).collect();
         let whole: usize = lengths.iter().sum();
@@ -257,18 +258,13 @@ impl PipelineDriver {
             if self.busy_guard.is_none() {
                 self.busy_guard = self.connection.as_ref().map(|connection| connection.0.begin());
             }
-            self.begin(operation, credit, rejection).await;
+            self.begin(operation, credit, rejection);
         }
         Ok(())
     }
 
     /// Starts an operation and polls it once, so that writes queue for their shard in order.
-    async fn begin(
-        &mut self,
-        mut operation: PipelineOperation,
-        credit: u64,
-        rejection: Option<Failure>,
-    ) {
+    fn begin(&mut self, mut operation: PipelineOperation, credit: u64, rejection: Option<Failure>) {
         let id = operation.id;
         let stream = Arc::new(StreamSlot::new(self.buffer.clone()));
         let context = self.context.of_operation(&mut operation, stream.clone());
@@ -297,9 +293,10 @@ impl PipelineDriver {
             };
         }
         let mut running = quorate_proto::methods!(pipelined_writes => dispatch);
-        match poll!(unconstrained(&mut running)) {
-            Poll::Ready(done) => self.finish(done),
-            Poll::Pending => self.running.push(running),
+        // `self.running` polls it again, with a waker.
+        match unconstrained(&mut running).now_or_never() {
+            Some(done) => self.finish(done),
+            None => self.running.push(running),
         }
     }
 
@@ -323,7 +320,7 @@ impl PipelineDriver {
             let owner = command.locate(&node_ctx, &map);
             job.shard_lock = Some(self.sequencer.lock_for(&map, owner));
         }
-        Box::pin(job.execute(context, request, wrap))
+        boxed(|| job.execute(context, request, wrap))
     }
 
     fn finish(&mut self, mut done: Completed) {
@@ -418,30 +415,35 @@ struct PipelinedOperation {
 }
 
 impl PipelinedOperation {
-    async fn execute<R: KvOperation>(
+    fn execute<R: KvOperation>(
         mut self,
         context: RequestContext,
         mut request: R,
         wrap: fn(R::Response) -> Answer,
-    ) -> Completed {
-        if let Some(shard_lock) = self.shard_lock.take() {
-            let value_bytes_max = self.middleware.value_bytes_max();
-            let largest = request.command().map_or(0, |it| it.response_bytes_max(value_bytes_max));
-            let waits = async {
-                self.stream.hold_shard_lock(sequencer::acquire(shard_lock).await);
-                if largest > 0 {
-                    self.stream.reserve(largest).await;
+    ) -> impl Future<Output = Completed> {
+        let shard_lock = self.shard_lock.take();
+        // An `async fn` would store and copy its arguments twice.
+        async move {
+            if let Some(shard_lock) = shard_lock {
+                let value_bytes_max = self.middleware.value_bytes_max();
+                let largest =
+                    request.command().map_or(0, |it| it.response_bytes_max(value_bytes_max));
+                let waits = async {
+                    self.stream.hold_shard_lock(sequencer::acquire(shard_lock).await);
+                    if largest > 0 {
+                        self.stream.reserve(largest).await;
+                    }
+                };
+                if timeout_at(context.deadline, waits).await.is_err() {
+                    let message = "the deadline passed while the write was queued in its stream; \
+                                   it was not proposed";
+                    let failure = retry_after(Failure::of(Reason::Overloaded, message), 100);
+                    return self.reject(&context, &request, failure);
                 }
-            };
-            if timeout_at(context.deadline, waits).await.is_err() {
-                let message = "the deadline passed while the write was queued in its stream; it \
-                               was not proposed";
-                let failure = retry_after(Failure::of(Reason::Overloaded, message), 100);
-                return self.reject(&context, &request, failure);
             }
+            let (result, guard) = self.middleware.pipelined(context, request).await;
+            self.done(result.map_or_else(Answer::Failure, wrap), guard)
         }
-        let (result, guard) = self.middleware.pipelined(context, request).await;
-        self.done(result.map_or_else(Answer::Failure, wrap), guard)
     }
 
     fn reject<R: KvOperation>(

@@ -4,7 +4,6 @@
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use futures::FutureExt;
 use prost::Message;
 use quorate_auth::RequiredPermissions;
 use quorate_proto::duration::ttl_ms;
@@ -283,10 +282,9 @@ impl<R: WriteRequest> KvOperation for ConvertedWrite<R> {
         store: &Store,
         context: &RequestContext,
     ) -> impl Future<Output = Result<R::Response, Failure>> + Send {
-        store.propose(context, self.0).map(|output| {
-            let mismatch = || Failure::of(Reason::Internal, "the result does not fit the method");
-            R::response(output?).ok_or_else(mismatch)
-        })
+        let mismatch = || Failure::of(Reason::Internal, "the result does not fit the method");
+        let command = self.0;
+        async move { R::response(store.propose(context, command).await?).ok_or_else(mismatch) }
     }
 }
 

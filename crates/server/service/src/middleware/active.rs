@@ -97,6 +97,13 @@ impl ActiveRequest {
         Ok(response)
     }
 
+    /// Records the result of a pipelined operation, and returns what its caller gets.
+    pub fn conclude<T: ResponseSize>(&mut self, result: Result<T, Failure>) -> Result<T, Failure> {
+        let result = result.and_then(|reply| self.release(reply));
+        self.code = Code::Ok as i32;
+        result.map_err(|failure| self.report(failure))
+    }
+
     pub fn fail(mut self, failure: Failure) -> Status {
         let failure = self.report(failure);
         self.context.status(&failure)
