@@ -101,7 +101,10 @@ pub(crate) fn execute(
     let mut budget = BATCH_ANSWER_BYTES_MAX;
     let mut results = Vec::with_capacity(steps.len());
     for (position, step) in steps.iter_mut().enumerate() {
-        step.current = read(&step.row_key, rows)?;
+        step.current = match step.needs_value() || derived.history.records(entry.log_time) {
+            true => read(&step.row_key, rows)?,
+            false => read_header(&step.row_key, rows)?,
+        };
         let mut value = step.returned_value(applied, &mut budget, rows)?;
         let mut result = step.initial_result(&mut value);
         if applied {
@@ -138,6 +141,18 @@ fn read(key: &RowKey, rows: &mut impl RowTransaction) -> Result<Option<StoredRec
     Ok(rows.get(key)?.map(StoredRecord::decode).transpose()?)
 }
 
+/// Like [`read`], but an inline value may be truncated.
+fn read_header(
+    key: &RowKey,
+    rows: &mut impl RowTransaction,
+) -> Result<Option<StoredRecord>, ApplyError> {
+    match rows.get_head(key)?.map(StoredRecord::decode).transpose() {
+        Ok(record) => Ok(record),
+        // The head has room for only one optional field.
+        Err(_) => read(key, rows),
+    }
+}
+
 /// An operation, the state of its key before the write, and the change to make.
 struct PendingOperation<'a> {
     operation: &'a CommandOperation,
@@ -163,12 +178,13 @@ impl<'a> PendingOperation<'a> {
             // An append never overwrites.
             (Some(_), _) => rows.get(&row_key)?.is_none(),
             (None, None) => true,
-            (None, Some(expect)) => {
-                let current = read(&row_key, rows)?.map(|record| match expect {
-                    Expect::Value(_) => record.load(operation.keyspace, key, |it| rows.get(it)),
-                    _ => Ok(record.unloaded()),
-                });
+            (None, Some(expect @ Expect::Value(_))) => {
+                let current = read(&row_key, rows)?;
+                let current = current.map(|it| it.load(operation.keyspace, key, |it| rows.get(it)));
                 holds(expect, current.transpose()?.as_ref())
+            }
+            (None, Some(expect @ (Expect::Absent(_) | Expect::Revision(_)))) => {
+                holds(expect, read_header(&row_key, rows)?.map(StoredRecord::unloaded).as_ref())
             }
         };
         Ok(Self { operation, row_key, current: None, condition_held, mutation: Mutation::None })
@@ -176,6 +192,12 @@ impl<'a> PendingOperation<'a> {
 
     fn is_read(&self) -> bool {
         self.operation.returns_value()
+    }
+
+    /// Returns whether its effect or its result depends on the key's value.
+    fn needs_value(&self) -> bool {
+        self.operation.return_previous
+            || self.operation.key_action().is_some_and(|action| action.needs_value())
     }
 
     /// Computes the change to the key, if the write is applied with this clock.

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_proto::span::is_before;
 use quorate_storage::{
-    RowKey, RowKind, Scan, ScanPin, ScanRange, StorageError, Transaction, row_hash,
+    HEAD_BYTES, RowKey, RowKind, Scan, ScanPin, ScanRange, StorageError, Transaction, row_hash,
 };
 
 /// Access to a group's rows while one entry is applied. The entry sees its own writes immediately;
@@ -18,6 +18,13 @@ pub trait RowTransaction {
     /// # Errors
     /// A failed read.
     fn get(&mut self, key: &RowKey) -> Result<Option<Bytes>, StorageError>;
+    /// Like [`Self::get`], but may return only the first [`HEAD_BYTES`] of the row.
+    ///
+    /// # Errors
+    /// A failed read.
+    fn get_head(&mut self, key: &RowKey) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.get(key)?.map(|row| row.slice(..row.len().min(HEAD_BYTES))))
+    }
     /// Visits the rows in `start..end` in key order, or in `reverse`, until `visit` breaks. An
     /// empty `end` means no upper bound.
     ///
@@ -128,6 +135,10 @@ fn scan_range(kind: RowKind, keyspace: u32, start: &[u8], end: &[u8]) -> ScanRan
 impl RowTransaction for Transaction<'_> {
     fn get(&mut self, key: &RowKey) -> Result<Option<Bytes>, StorageError> {
         Transaction::get(self, key)
+    }
+
+    fn get_head(&mut self, key: &RowKey) -> Result<Option<Bytes>, StorageError> {
+        Transaction::get_head(self, key)
     }
 
     fn scan(

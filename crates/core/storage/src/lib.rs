@@ -75,9 +75,10 @@ pub use space::{Disk, DiskLevel, Space, SpaceProbe};
 pub use state::snapshot::{Installed, Installer, SnapshotSource};
 pub use state::{
     AppliedState, CheckpointJob, DeltaBudget, DeltaLevel, Destination, FinishedCheckpoint, GcJob,
-    Lookup, OWNER_FORMAT, OpenHandles, OrphanTree, RECORD_BYTES_MAX, ReadInterest, ReshardCopy,
-    RowCounts, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX, Scan, ScanPin, ScanRange, ShardHeader, ShardInit,
-    ShardReader, ShardSpan, ShardStatus, ShardStore, Transaction, row_hash, size_with_value,
+    HEAD_BYTES, Lookup, OWNER_FORMAT, OpenHandles, OrphanTree, RECORD_BYTES_MAX, ReadInterest,
+    ReshardCopy, RowCounts, SCAN_PINS_MAX, SNAPSHOT_PINS_MAX, Scan, ScanPin, ScanRange,
+    ShardHeader, ShardInit, ShardReader, ShardSpan, ShardStatus, ShardStore, Transaction, row_hash,
+    size_with_value,
 };
 
 /// Returns the name and version of each format. Some shards have a newer header; see

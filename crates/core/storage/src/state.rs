@@ -62,6 +62,7 @@ pub(crate) const FORMATS: [(&str, u8); 2] =
     [("shard_header", header::FORMAT), ("row_version", versions::FORMAT)];
 
 pub use budget::{DeltaBudget, DeltaLevel};
+pub use cache::HEAD_BYTES;
 pub use checkpoint::{CheckpointJob, FinishedCheckpoint};
 pub use counts::{OWNER_FORMAT, RowCounts, size_with_value};
 pub use digest::row_hash;

@@ -7,10 +7,14 @@ use proptest::prelude::*;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::{Command, Decide, TxnAttempt};
 use quorate_proto::span::ShardSpan;
+use quorate_proto::v1::condition::Expect;
 use quorate_raft::{Entry, GroupId, LogId, Membership, NodeId, Replica, ReplicaId};
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, RowKind, ShardInit, ShardStore};
 
-use super::build::{OWNERSHIP, SMALL, START_MS, Step, log, log_of, put};
+use super::build::{
+    OWNERSHIP, SMALL, START_MS, Step, add, and_previous, delete, log, log_of, put, value, when,
+    write,
+};
 use super::build_txn::{attempt, clears, decision, prepare, program, reads, txn_log, with_ttl};
 use super::random_history::random_command;
 use crate::row_kind::rows_to_load;
@@ -137,6 +141,41 @@ fn the_rows_of_a_longest_key_survive_a_restart() {
     assert_eq!(replica.machine, before);
     let kinds = [RowKind::Intent, RowKind::Decision, RowKind::Expiry];
     assert_eq!(kinds.map(|kind| replica.store.rows(kind).unwrap().count()), [2, 1, 1]);
+}
+
+#[test]
+fn writes_to_summarized_rows_have_the_effects_and_results_of_whole_rows() {
+    let (long, number) = ("a value that is longer than a summary's head", "1000000000000");
+    let commands = [
+        write(vec![put("k", long)]),
+        with_ttl(put("k", long), 1_000, 1),
+        write(vec![when(put("k", long), Expect::Revision(2))]),
+        write(vec![when(put("k", long), value(long))]),
+        write(vec![and_previous(put("k", number))]),
+        write(vec![add("k", 1)]),
+        write(vec![and_previous(delete("k"))]),
+        write(vec![put("k", long)]),
+        write(vec![delete("k")]),
+        write(vec![put("k", long)]),
+    ];
+    let steps = commands.map(|it| Step {
+        command: Some(Command { shard: GROUP.0, shard_epoch: OWNERSHIP.shard_epoch, ..it }),
+        after_ms: 1,
+    });
+    let (entries, dir) = (entries_of(&steps), tempfile::tempdir().unwrap());
+    let (mut replica, mut results) = (Replicated::create(dir.path()), Vec::new());
+    for entry in &entries {
+        let Some(CommandResponse::Completed(result)) = replica.apply(entry) else { panic!() };
+        assert!(result.applied, "entry {}", entry.index.0);
+        results.push(result.results[0].clone());
+        replica.checkpoint();
+        replica.store.reader().scrub(|_| {}).unwrap();
+    }
+    let created = Vec::from_iter(results.iter().map(|it| it.create_revision));
+    assert_eq!(created, [1, 1, 1, 1, 1, 1, 0, 8, 0, 10]);
+    let previous = |at: usize| results[at].previous.clone().unwrap().value.unwrap();
+    assert_eq!([previous(4), previous(6)], [long, "1000000000001"]);
+    assert_eq!(replica.store.rows(RowKind::Expiry).unwrap().count(), 0);
 }
 
 proptest! {

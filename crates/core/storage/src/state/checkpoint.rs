@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use quorate_raft::{GroupId, LogId};
 
+use super::cache::Summary;
 use super::convert::{self, DividedWrites};
 use super::delta::{Layer, RowWrite};
+use super::digest::Digest;
 use super::garbage::Garbage;
 use super::gc;
 use super::generation::Generation;
@@ -114,20 +116,20 @@ impl CheckpointJob {
     /// precede dropping the frozen layer (see `view`).
     fn writes(&self) -> Vec<RowWrite> {
         let (cache, cache_id) = (self.shared.budget.cache(), self.stored.generation.cache_id);
-        let rows = self.layer.read();
+        let (rows, mut digest) = (self.layer.read(), Digest::default());
         let mut writes = Vec::with_capacity(rows.len());
         for write in rows.writes() {
             // A bulk load of new rows must not evict the working set, nor must the deletion of
             // rows that nothing looks up again.
             let is_useless = match write.replaces {
                 None => !cache.is_mostly_empty(),
-                Some(_) => matches!(write.key.kind(), RowKind::Change | RowKind::Value),
+                Some(_) => {
+                    matches!(write.key.kind(), RowKind::Expiry | RowKind::Change | RowKind::Value)
+                }
             };
-            if is_useless {
-                cache.remove(cache_id, &write.key);
-            } else {
-                cache.put(cache_id, &write.key, write.record.as_ref(), || true);
-            }
+            let (key, record) = (&write.key, write.record.as_ref());
+            let summary = record.and_then(|record| Summary::of(key, record, &mut digest));
+            cache.replace(cache_id, key, (!is_useless).then_some(record), summary);
             if !write.is_noop() {
                 writes.push(write);
             }

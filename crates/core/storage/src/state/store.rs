@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, SnapshotMeta};
 
 use super::budget::DeltaBudget;
+use super::cache::Summary;
 use super::checkpoint::{CheckpointJob, FinishedCheckpoint};
 use super::counts::size_with_value;
 use super::delta::{Layer, RowWrite};
@@ -86,6 +87,12 @@ pub(super) enum OldRecord {
         size: usize,
         hash: u128,
     },
+}
+
+/// What [`ShardStore::get_or_summary`] finds.
+pub(super) enum Found {
+    Record(Option<Bytes>),
+    Summary(Summary),
 }
 
 impl OldRecord {
@@ -374,6 +381,21 @@ impl ShardStore {
 
     pub(super) fn get(&self, key: &RowKey) -> Result<Option<Bytes>> {
         self.shared.get(key)
+    }
+
+    /// Like [`ShardStore::get`], but prefers a stored row's summary to its record.
+    pub(super) fn get_or_summary(&self, key: &RowKey) -> Result<Found> {
+        if let Some(record) = self.view.newest(key) {
+            return Ok(Found::Record(record));
+        }
+        if self.view.stored.excludes(key) {
+            return Ok(Found::Record(None));
+        }
+        // A checkpoint changes only the summaries of its layer, which this view has until `finish`.
+        match self.shared.budget.cache().summary(self.view.stored.generation.cache_id, key) {
+            Some(summary) => Ok(Found::Summary(summary)),
+            None => self.get(key).map(Found::Record),
+        }
     }
 
     /// Returns the running digest, for a transaction to update.

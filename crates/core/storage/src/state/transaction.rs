@@ -10,7 +10,7 @@ use super::counts::size_with_value;
 use super::delta::RowWrite;
 use super::header::AppliedState;
 use super::scan::{Scan, ScanRange};
-use super::store::{OldRecord, ShardStore, Slot, Slots};
+use super::store::{Found, OldRecord, ShardStore, Slot, Slots};
 use super::versions::RECORD_BYTES_MAX;
 use crate::error::{Result, check_len};
 use crate::keys::{ROW_KEY_BYTES_MAX, RowKey};
@@ -84,6 +84,33 @@ impl<'a> Transaction<'a> {
                 let stored = self.store.get(key)?;
                 self.add_slot(key, stored.clone(), None);
                 Ok(stored)
+            }
+        }
+    }
+
+    /// Like [`Transaction::get`], but may return only the first [`HEAD_BYTES`](crate::HEAD_BYTES)
+    /// of the record. That usually lets a stored user row be replaced without a read.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`].
+    pub fn get_head(&mut self, key: &RowKey) -> Result<Option<Bytes>> {
+        let is_first = match self.slots.get(key) {
+            None => true,
+            Some(Slot { old: Some(OldRecord::Released { .. }), new: None }) => false,
+            Some(_) => return self.get(key),
+        };
+        match self.store.get_or_summary(key)? {
+            Found::Record(stored) => {
+                if is_first {
+                    self.add_slot(key, stored.clone(), None);
+                }
+                Ok(stored)
+            }
+            Found::Summary(summary) => {
+                let (len, hash) = (summary.record_len(), summary.hash());
+                let old = Some(OldRecord::Released { len, size: len, hash });
+                self.slots.insert(key.clone(), Slot { old, new: None });
+                Ok(Some(Bytes::copy_from_slice(summary.head())))
             }
         }
     }

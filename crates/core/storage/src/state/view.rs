@@ -74,6 +74,11 @@ impl View {
         std::iter::once(&self.active).chain(&self.frozen)
     }
 
+    /// Returns a row's newest record in the layers, or `None` if no layer has the row.
+    pub(crate) fn newest(&self, key: &RowKey) -> Option<Option<Bytes>> {
+        self.layers().find_map(|layer| layer.read().newest(key).cloned())
+    }
+
     pub(crate) fn same_checkpoint(&self, other: &View) -> bool {
         Arc::ptr_eq(&self.header, &other.header)
     }
@@ -198,12 +203,7 @@ impl SharedShard {
 
     /// Looks a row up without touching the tree.
     pub(crate) fn lookup(&self, view: &View, key: &RowKey) -> Lookup {
-        for layer in view.layers() {
-            if let Some(record) = layer.read().newest(key) {
-                return Lookup::known(record.clone());
-            }
-        }
-        self.lookup_cached(view, key)
+        view.newest(key).map_or_else(|| self.lookup_cached(view, key), Lookup::known)
     }
 
     /// Looks a row up in the key filter and the cache.

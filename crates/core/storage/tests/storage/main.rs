@@ -20,6 +20,7 @@ mod state_damage;
 mod state_new_rows;
 mod state_readers;
 mod state_reshard;
+mod state_summaries;
 mod state_tables;
 mod state_transactions;
 mod state_values;

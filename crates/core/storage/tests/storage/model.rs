@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, Membership, NodeId, Replica, ReplicaId, Term};
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, RowKey, RowKind, ScanPin, ScanRange, ShardInit,
-    ShardSpan, ShardStore, StorageError, row_hash,
+    Database, DatabaseOptions, DeltaBudget, HEAD_BYTES, RowKey, RowKind, ScanPin, ScanRange,
+    ShardInit, ShardSpan, ShardStore, StorageError, row_hash,
 };
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -97,6 +97,15 @@ pub fn apply_to_store(store: &mut ShardStore, index: u64, writes: &[Write]) -> V
     let mut transaction = store.begin(log_id(index), stamp(index));
     let mut outcomes = Vec::new();
     for (at, write) in writes.iter().enumerate() {
+        // The digest and the counts then depend on the row's summary, if it has one.
+        if index.is_multiple_of(2)
+            && is_first(at, write.key())
+            && write.key().kind() == RowKind::User
+        {
+            let head = |row: Bytes| row.slice(..row.len().min(HEAD_BYTES));
+            let found = transaction.get_head(write.key()).unwrap();
+            assert_eq!(found.map(head), reader.get(write.key()).unwrap().map(head));
+        }
         let took_effect = match write {
             Write::Put(key, record) if is_new(at, key) => {
                 transaction.insert_new(key, record).unwrap();
