@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::keys::RowKey;
 
-/// The maximum number of rows in one page of a scan.
+/// The maximum number of rows in one page of a scan, except the later pages of tables.
 pub(crate) const PAGE_ROWS: usize = 64;
 /// The maximum number of bytes in one page of a scan before its last row.
 pub(crate) const PAGE_BYTES: usize = 128 << 10;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::delta::Layer;
 use super::interrupt;
-use super::page::{Page, RowSpan};
+use super::page::{PAGE_ENTRIES, PAGE_ROWS, Page, RowSpan};
 use super::scan_pin::ScanPin;
 use crate::error::Result;
 use crate::keys::{RowKey, RowKind};
@@ -45,6 +45,9 @@ struct Source {
     buffer: VecDeque<(RowKey, Option<Bytes>)>,
     /// The part of the range that has not been read yet.
     rest: Option<RowSpan>,
+    /// The most rows in the tree's next page. Each page reads a block of every table again, so
+    /// pages grow as the scan proves to be long.
+    rows_max: usize,
 }
 
 impl Source {
@@ -56,6 +59,7 @@ impl Source {
             let page = self.page(pin, &span, reverse)?;
             self.buffer.extend(page.rows);
             self.rest = page.rest;
+            self.rows_max = PAGE_ENTRIES.min(2 * self.rows_max);
         }
         Ok(())
     }
@@ -63,7 +67,7 @@ impl Source {
     fn page(&self, pin: &ScanPin, span: &RowSpan, reverse: bool) -> Result<Page> {
         match &self.layer {
             Some(layer) => Ok(layer.read().page(span, pin.index().0, reverse)),
-            None => pin.view().stored.page(span, reverse),
+            None => pin.view().stored.page_of(self.rows_max, span, reverse),
         }
     }
 }
@@ -84,7 +88,12 @@ impl Scan {
     }
 
     pub(super) fn over(pin: ScanPin, span: &RowSpan, reverse: bool) -> Scan {
-        let source = |layer| Source { layer, buffer: VecDeque::new(), rest: Some(span.clone()) };
+        let source = |layer| Source {
+            layer,
+            buffer: VecDeque::new(),
+            rest: Some(span.clone()),
+            rows_max: PAGE_ROWS,
+        };
         let sources = pin.view().layers().cloned().map(Some).chain([None]).map(source).collect();
         Scan { pin, reverse, sources }
     }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::counts::RowCounts;
 use super::generation::Generation;
 use super::header::ShardHeader;
-use super::page::{Page, RowSpan};
+use super::page::{PAGE_ROWS, Page, RowSpan};
 use super::tables::{StoredPartition, TableSet, Written, block};
 use super::versions;
 use crate::codec;
@@ -133,7 +133,12 @@ impl StoredRows {
 
     /// Returns the next rows of `span`. A page does not cross the boundary.
     pub(crate) fn page(&self, span: &RowSpan, reverse: bool) -> Result<Page> {
-        let of_tables = |span| self.tables.page(self.tree(), span, reverse);
+        self.page_of(PAGE_ROWS, span, reverse)
+    }
+
+    /// Like [`StoredRows::page`], with up to `rows_max` rows from tables.
+    pub(crate) fn page_of(&self, rows_max: usize, span: &RowSpan, reverse: bool) -> Result<Page> {
+        let of_tables = |span| self.tables.page(self.tree(), span, reverse, rows_max);
         let of_versions = |span| versions::page(self.tree(), span, self.number, reverse);
         let Some(boundary) = self.boundary.as_ref().filter(|key| span.ends_after(key)) else {
             return of_tables(span);

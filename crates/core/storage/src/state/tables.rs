@@ -32,7 +32,7 @@ pub(crate) use self::writer::PartitionWriter;
 use super::bloom::KeyHash;
 use super::delta::RowWrite;
 use super::interrupt;
-use super::page::{PAGE_BYTES, PAGE_ENTRIES, PAGE_ROWS, Page, RowSpan, position_of};
+use super::page::{PAGE_BYTES, PAGE_ENTRIES, Page, RowSpan, position_of};
 use crate::database::Tree;
 use crate::error::Result;
 use crate::keys::RowKey;
@@ -179,8 +179,14 @@ impl TableSet {
         })
     }
 
-    /// Returns the next rows of `span`.
-    pub(crate) fn page(&self, tree: &Tree, span: &RowSpan, reverse: bool) -> Result<Page> {
+    /// Returns the next rows of `span`, at most `rows_max`.
+    pub(crate) fn page(
+        &self,
+        tree: &Tree,
+        span: &RowSpan,
+        reverse: bool,
+        rows_max: usize,
+    ) -> Result<Page> {
         let mut page = Page::default();
         let (mut bytes, mut visited) = (0, 0);
         let mut rest = self.partitions[span.overlapping(&self.partitions, Partition::start)].iter();
@@ -192,7 +198,7 @@ impl TableSet {
                     bytes += key.as_bytes().len() + record.len();
                     page.rows.push((key.clone(), Some(record)));
                 }
-                if page.rows.len() >= PAGE_ROWS || bytes >= PAGE_BYTES || visited >= PAGE_ENTRIES {
+                if page.rows.len() >= rows_max || bytes >= PAGE_BYTES || visited >= PAGE_ENTRIES {
                     page.rest = span.after(key, reverse);
                     return Ok(page);
                 }
