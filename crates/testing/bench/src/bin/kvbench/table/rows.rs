@@ -75,6 +75,8 @@ pub(super) const ROWS: &[RowSpec] = &[
         .baseline(Etcd("put 256 rate")),
     row(Speed, "… to etcd's transactions of 128", PerSecond, "native put 256 rate")
         .baseline(Etcd("bundle 2 rate")),
+    row(Speed, "put, 2 clients with 128 keys at a time", PerSecond, "native bundle 2 rate")
+        .baseline(Etcd("bundle 2 rate")),
     row(Speed, "get, 256 clients", PerSecond, "get 256 rate"),
     row(Speed, "get, 256 clients, server CPU", CpuTime, "get 256 cpu"),
     row(Speed, "get, 64 clients", PerSecond, "get 64 rate"),

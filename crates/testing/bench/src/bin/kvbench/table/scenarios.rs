@@ -129,7 +129,7 @@ async fn speed(entrant: &Entrant, scale: &Scale) -> Result<Readings, KvbenchErro
         (StaleGet, 256),
     ];
     let (bare, native): (Trials, Trials) = match entrant.kind {
-        StoreKind::Quorate => (BOTH, &[(Put, 256), (Get, 256)]),
+        StoreKind::Quorate => (BOTH, &[(Put, 256), (Bundle, 2), (Get, 256)]),
         StoreKind::QuorateEtcd | StoreKind::Etcd => (BOTH, &[(Bundle, 2)]),
         StoreKind::Noop => (&[(Put, 64), (Put, 256), (Get, 64), (Get, 256)], &[]),
     };
