@@ -5,7 +5,8 @@
 use bytes::Bytes;
 use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use quorate_util::time_slice::TimeSlice;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use crate::error::{Error, Result};
 
@@ -19,9 +20,17 @@ pub(crate) const BYTES_MAX: u64 = 64 << 20;
 const FIELDS_MAX: usize = 1 << 21;
 /// Exceeds the nesting depth of a manifest.
 const DEPTH_MAX: u32 = 8;
+/// The bytes that are hashed without looking at the clock.
+const HASHED_BYTES: usize = 16 << 10;
 
 pub(crate) fn sha256(bytes: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(digest(&SHA256, bytes).as_ref())
+    // An object takes milliseconds, for which the threads of a node on this machine would wait.
+    let (mut context, mut slice) = (Context::new(&SHA256), TimeSlice::begin());
+    for chunk in bytes.chunks(HASHED_BYTES) {
+        slice.yield_if_over();
+        context.update(chunk);
+    }
+    Bytes::copy_from_slice(context.finish().as_ref())
 }
 
 pub(crate) fn encode(message: &impl Message) -> Bytes {

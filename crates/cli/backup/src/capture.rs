@@ -8,6 +8,7 @@ use quorate_archive::{Commit, Keyspace, Manifest, Row, Selection, Writer};
 use quorate_client::api::{
     AuthExport, CutKeyspacesResponse as Cut, ExportCrdtRequest, MapKeyspace, ScanRow, WatchEvent,
 };
+use quorate_util::time_slice::TimeSlice;
 use tokio::time::timeout;
 
 use crate::coverage::{Coverage, inexact_copy, is_crdt, omission};
@@ -279,7 +280,9 @@ impl Capture<'_> {
                 Item::Rows { keyspace, rows } => {
                     self.keys += rows.len() as u64;
                     self.advance(rows.len(), rows.iter().map(size).sum());
+                    let mut slice = TimeSlice::begin();
                     for row in rows {
+                        slice.yield_if_over();
                         self.writer
                             .base(source.keyspaces[keyspace].id, &stored(row, false))
                             .await?;

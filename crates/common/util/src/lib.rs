@@ -4,5 +4,6 @@ pub mod backoff;
 pub mod future;
 pub mod pinned;
 pub mod platform;
+pub mod time_slice;
 pub mod token_bucket;
 pub mod units;

@@ -5,6 +5,7 @@ use std::mem;
 use bytes::Bytes;
 use quorate_client::api::{ReadLevel, ScanRow};
 use quorate_proto::etcd::KeyRange;
+use quorate_util::time_slice::TimeSlice;
 use tokio::sync::mpsc::Sender;
 
 use crate::transfer::cluster::Retries;
@@ -105,7 +106,9 @@ impl Reader {
         let (mut last, mut rows) = (Bytes::new(), open(&Bytes::new()));
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let mut retries = Retries::new(cluster.patience);
+        let mut slice = TimeSlice::begin();
         loop {
+            slice.yield_if_over();
             let row = match rows.next().await {
                 Ok(Some(row)) if row.key == last => continue,
                 Ok(Some(row)) => row,

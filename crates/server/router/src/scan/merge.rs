@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use quorate_proto::limits::{SCAN_BYTES_MAX, SCAN_MESSAGE_BYTES_MAX, SCAN_TIME_MAX};
 use quorate_proto::v1::{Failure, Reason, Receipt, ScanResponse, ScanRow, SessionToken};
+use quorate_util::time_slice::TimeSlice;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
@@ -26,6 +27,8 @@ use crate::routing::{RETRY_DELAY, wait_for_route};
 const ROW_OVERHEAD: usize = 40;
 /// The number of rows after which a scan yields its thread, even if the message is not full.
 const STEP_ROWS: usize = 4_096;
+/// The number of rows from which a page is bulk work, which gives way to other requests.
+const BULK_ROWS: u64 = 2_048;
 /// How many keys that were absent at its cut end a page, even one without rows. A snapshot scan
 /// thus advances however many keys were created or deleted.
 const PASSED_KEYS_MAX: u64 = 16_384;
@@ -216,8 +219,11 @@ impl ScanMerge {
 
     /// Continues until it has to wait for something other than the disk.
     fn step(&mut self) -> Result<MergeStep, Failure> {
-        let reverse = self.plan.reverse;
+        let (reverse, mut slice) = (self.plan.reverse, TimeSlice::begin());
         for _ in 0..STEP_ROWS {
+            if self.count >= BULK_ROWS {
+                slice.yield_if_over();
+            }
             // The next row is known only when the heap has a row from every source.
             while let Some(&source) = self.behind.last() {
                 match self.sources[source].next(&self.node_ctx, self.plan.keys_only)? {
