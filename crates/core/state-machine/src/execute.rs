@@ -142,7 +142,7 @@ fn read(key: &RowKey, rows: &mut impl RowTransaction) -> Result<Option<StoredRec
 }
 
 /// Like [`read`], but an inline value may be truncated.
-fn read_header(
+pub(crate) fn read_header(
     key: &RowKey,
     rows: &mut impl RowTransaction,
 ) -> Result<Option<StoredRecord>, ApplyError> {

@@ -13,6 +13,7 @@ use super::{CommandResult, ShardCommand, validate};
 use crate::change::{Change, Lifetime, change};
 use crate::conflict;
 use crate::error::ApplyError;
+use crate::execute::read_header;
 use crate::log_time::LogTime;
 use crate::mode::ModeState;
 use crate::record::StoredRecord;
@@ -104,7 +105,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     }
 
     /// Deletes a key if its record `qualifies`, and returns the size of the key and an inline
-    /// value.
+    /// value. For a TTL, that size is exact only while the history is recorded.
     pub(super) fn delete_if(
         &mut self,
         key: &[u8],
@@ -112,7 +113,11 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         qualifies: impl FnOnce(&StoredRecord) -> bool,
     ) -> Result<Option<usize>, ApplyError> {
         let row_key = RowKey::new(RowKind::User, self.ownership.span.keyspace(), key);
-        let current = self.rows.get(&row_key)?.map(StoredRecord::decode).transpose()?;
+        let current = if cause == ChangeCause::Ttl && !self.state.derived.history.recording {
+            read_header(&row_key, self.rows)?
+        } else {
+            self.rows.get(&row_key)?.map(StoredRecord::decode).transpose()?
+        };
         let Some(current) = current.filter(qualifies) else { return Ok(None) };
         let deletion = Change {
             key: &row_key,

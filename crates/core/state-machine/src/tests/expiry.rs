@@ -7,12 +7,13 @@ use quorate_proto::v1::batch_operation::Action;
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{BatchOperation, ExpireAction, IncrementAction, PutAction};
 use quorate_proto::version::{AUTH_LEVEL, EXPIRE_LEVEL, TXN_LEVEL};
+use quorate_storage::RowKind;
 
 use super::build::{
     LANE, SMALL, Shard, add, append, delete, get, keeping_ttl, lane_span, put, session, set_ttl,
     within, write,
 };
-use super::build_history::{LOW, grant};
+use super::build_history::{LOW, grant, record};
 use super::build_txn::{
     abort, expire, increments, prepare, program, reads, scans, sets, span, txn, with_ttl,
 };
@@ -26,6 +27,16 @@ fn shard() -> Shard {
     let mut shard = Shard::new(SMALL);
     shard.accepts(with_ttl(put("k", "1"), 1_000, 500));
     shard
+}
+
+#[test]
+fn an_expired_value_is_whole_in_the_change_history() {
+    let (mut shard, value) = (Shard::new(SMALL), "v".repeat(100));
+    shard.accepts(with_ttl(put("k", value.clone()), 1_000, 500));
+    shard.accepts(record(true, 1));
+    assert_eq!(shard.run(expire("k", 1_500)), EXPIRED);
+    let (_, change) = shard.rows.of_kind(RowKind::Change).last().unwrap().unwrap();
+    assert!(change.windows(value.len()).any(|bytes| bytes == value.as_bytes()));
 }
 
 #[test]
