@@ -21,7 +21,9 @@ pub(crate) fn buffers() -> BufferSettings {
 
 pub(crate) fn encode(message: &impl Message, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
     buffer.reserve(message.encoded_len());
-    message.encode(buffer).map_err(|error| Status::internal(error.to_string()))
+    // `encode` would compute the length again, to check a capacity that cannot run out.
+    message.encode_raw(buffer);
+    Ok(())
 }
 
 /// Encodes messages of type `T` and decodes those of type `U`.

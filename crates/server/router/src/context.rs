@@ -1,5 +1,6 @@
 //! The context of a request (deadline, id, caller and hop count), and its encoding in gRPC headers.
 
+use std::fmt::Write as _;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
@@ -153,10 +154,9 @@ impl RequestContext {
         let given = operation.timeout.and_then(non_negative);
         let metadata_bytes =
             operation.request_id.len() + operation.traceparent.len() + operation.principal.len();
-        let request_id = match operation.request_id.as_str() {
-            "" => format!("{}/{}", self.request_id, operation.id),
-            id if id.len() > REQUEST_ID_MAX => format!("{}/{}", self.request_id, operation.id),
-            _ => std::mem::take(&mut operation.request_id),
+        let request_id = match operation.request_id.len() {
+            1..=REQUEST_ID_MAX => std::mem::take(&mut operation.request_id),
+            _ => operation_id(&self.request_id, operation.id),
         };
         let traceparent =
             bounded_traceparent(&operation.traceparent).or_else(|| self.traceparent.clone());
@@ -247,6 +247,15 @@ impl RequestContext {
     pub fn echo_request_id(&self, metadata: &mut MetadataMap) {
         insert_unique(metadata, REQUEST_ID, &self.request_id);
     }
+}
+
+/// The request id of a pipelined operation that has none. `format!` would reallocate it twice.
+fn operation_id(stream: &str, operation: u64) -> String {
+    let mut id = String::with_capacity(stream.len() + "/18446744073709551615".len());
+    id.push_str(stream);
+    // Writing to a string cannot fail.
+    let _ = write!(id, "/{operation}");
+    id
 }
 
 fn bounded_traceparent(given: &str) -> Option<String> {
@@ -378,6 +387,18 @@ mod tests {
         };
         assert_eq!(tags(None), (Some([7; 16]), Some([8; 16])));
         assert_eq!(tags(Some(Arc::default())), (None, None));
+    }
+
+    #[test]
+    fn an_operation_without_a_valid_id_gets_one_from_its_stream() {
+        let stream = RequestContext { request_id: "s".to_owned(), ..RequestContext::internal() };
+        let ids = [0, 1, REQUEST_ID_MAX + 1].map(|length| {
+            let request_id = "x".repeat(length);
+            let mut operation = PipelineOperation { id: 7, request_id, ..Default::default() };
+            let slot = StreamSlot::new(Arc::new(tokio::sync::Semaphore::new(1)));
+            stream.of_operation(&mut operation, slot.into()).request_id
+        });
+        assert_eq!(ids, ["s/7", "x", "s/7"]);
     }
 
     #[test]

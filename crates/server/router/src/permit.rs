@@ -11,6 +11,7 @@
 
 mod large_limit;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -130,11 +131,11 @@ impl Pool {
     }
 }
 
-fn remove_from<K: Ord + Copy>(usages: &mut BTreeMap<K, Usage>, key: K, bytes: u64) {
-    let usage = usages.entry(key).or_default();
-    usage.remove(bytes);
-    if usage.count == 0 {
-        usages.remove(&key);
+fn remove_from<K: Ord>(usages: &mut BTreeMap<K, Usage>, key: K, bytes: u64) {
+    let Entry::Occupied(mut usage) = usages.entry(key) else { unreachable!("it was added") };
+    usage.get_mut().remove(bytes);
+    if usage.get().count == 0 {
+        usage.remove();
     }
 }
 

@@ -2,12 +2,12 @@
 
 pub mod sequencer;
 
-use std::any::Any;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::permit::AdmissionPermit;
 use sequencer::ShardLockGuard;
 
 /// The bytes of responses that one stream may buffer for a slow client.
@@ -21,8 +21,8 @@ const UNIT_BYTES: usize = 1 << 10;
 pub struct StreamSlot {
     /// A write's shard lock, held until it is proposed or forwarded.
     shard_lock: Mutex<Option<ShardLockGuard>>,
-    /// The admission permit. It is only ever dropped here, so its type is erased.
-    permit: Mutex<Option<Box<dyn Any + Send>>>,
+    /// The admission permit.
+    permit: Mutex<Option<AdmissionPermit>>,
     /// The buffer space reserved for the response.
     reserved: Mutex<Option<OwnedSemaphorePermit>>,
     /// The stream's response buffer.
@@ -58,8 +58,8 @@ impl StreamSlot {
     }
 
     /// Holds an admission permit until the operation ends or has to wait for buffer space.
-    pub fn hold_permit(&self, permit: impl Any + Send) {
-        *self.permit.lock() = Some(Box::new(permit));
+    pub fn hold_permit(&self, permit: Option<AdmissionPermit>) {
+        *self.permit.lock() = permit;
     }
 
     /// Reserves buffer space for a response without waiting. Returns whether a reservation is held.
