@@ -51,7 +51,7 @@ const ADDED_PEER_METHODS: [&str; 1] = ["HoldEtcdHistoryRequest"];
 /// The same for etcd's services.
 const ADDED_ETCD_METHODS: [&str; 2] = ["AuthEnableRequest", "AuthDisableRequest"];
 
-const CODEC: &str = "crate::codec::Codec";
+const CODEC: &str = "crate::codec::StreamCodec";
 
 fn main() -> Result<(), Box<dyn Error>> {
     // A symbolic link to the top-level directory, which `cargo package` replaces with a copy.

@@ -5,9 +5,10 @@
 
 use std::marker::PhantomData;
 
+use bytes::{Buf, Bytes};
 use prost::Message;
 use tonic::Status;
-use tonic::codec::{BufferSettings, EncodeBuf};
+use tonic::codec::{BufferSettings, DecodeBuf, EncodeBuf};
 use tonic_prost::ProstDecoder;
 
 /// Initial buffer size, which is enough for most messages.
@@ -24,6 +25,11 @@ pub(crate) fn encode(message: &impl Message, buffer: &mut EncodeBuf<'_>) -> Resu
     // `encode` would compute the length again, to check a capacity that cannot run out.
     message.encode_raw(buffer);
     Ok(())
+}
+
+/// Malformed input is INTERNAL, as in tonic's own codec.
+pub(crate) fn decode<M: Message + Default>(bytes: &mut Bytes) -> Result<M, Status> {
+    M::decode(std::mem::take(bytes)).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Encodes messages of type `T` and decodes those of type `U`.
@@ -59,6 +65,45 @@ impl<T: Message> tonic::codec::Encoder for Encoder<T> {
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         encode(&message, buffer)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+}
+
+/// The codec of the generated streaming methods. It differs from [`Codec`], whose decoder is part
+/// of a released interface, by decoding from [`Bytes`]: tonic's buffer costs a call for each field.
+#[derive(Default)]
+pub(crate) struct StreamCodec<T, U>(PhantomData<(T, U)>);
+
+pub(crate) struct StreamDecoder<U>(PhantomData<U>);
+
+impl<T, U> tonic::codec::Codec for StreamCodec<T, U>
+where
+    T: Message + Send + 'static,
+    U: Message + Default + Send + 'static,
+{
+    type Encode = T;
+    type Decode = U;
+    type Encoder = Encoder<T>;
+    type Decoder = StreamDecoder<U>;
+
+    fn encoder(&mut self) -> Encoder<T> {
+        Encoder(PhantomData)
+    }
+
+    fn decoder(&mut self) -> StreamDecoder<U> {
+        StreamDecoder(PhantomData)
+    }
+}
+
+impl<U: Message + Default> tonic::codec::Decoder for StreamDecoder<U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        decode(&mut buffer.copy_to_bytes(buffer.remaining())).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {

@@ -14,7 +14,7 @@ use tonic::codegen::{BoxFuture, StdError};
 use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
-use crate::codec::{buffers, encode};
+use crate::codec::{buffers, decode, encode};
 
 /// A message of any type.
 pub(crate) struct Outgoing(Box<dyn Encode>);
@@ -31,11 +31,6 @@ impl<M: Message> Encode for M {
 
 fn outgoing(message: impl Message + 'static) -> Outgoing {
     Outgoing(Box::new(message))
-}
-
-/// Malformed input is INTERNAL, as in tonic's own codec.
-fn decode<M: Message + Default>(bytes: &mut Bytes) -> Result<M, Status> {
-    M::decode(std::mem::take(bytes)).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Encodes any message, and passes on the bytes of those that it receives.
