@@ -1,5 +1,6 @@
 //! The `Watch` request.
 
+mod codec;
 mod follower;
 mod watcher;
 

@@ -6,6 +6,7 @@ use quorate_proto::limits::WATCH_HEARTBEAT;
 use quorate_proto::v1::{Reason, WatchRequest, WatchResponse};
 use tonic::{Code, Streaming};
 
+use super::codec;
 use crate::attempt::{AttemptError, explain_unknown_method};
 use crate::channel::Channel;
 use crate::error::Result;
@@ -13,7 +14,6 @@ use crate::long_call::{LongCall, retire_after};
 use crate::retry::Backoff;
 use crate::router::{Route, RoutingTable, after_prefix};
 use crate::stream_pool::StreamSlot;
-use crate::stub;
 
 /// How long a stream may be silent.
 const SILENCE_MAX: Duration = WATCH_HEARTBEAT.saturating_add(Duration::from_secs(5));
@@ -146,8 +146,8 @@ async fn subscribe(
     channel: Channel,
     request: WatchRequest,
 ) -> Result<(Stream, WatchResponse), AttemptError> {
-    let response = stub::history(channel).watch(request).await.map_err(explain_unknown_method);
-    let mut stream = response.map_err(|status| AttemptError::from_status(&status))?.into_inner();
+    let response = codec::call(channel, request).await.map_err(explain_unknown_method);
+    let mut stream = response.map_err(|status| AttemptError::from_status(&status))?;
     let first = receive(&mut stream).await?;
     Ok((stream, first))
 }
