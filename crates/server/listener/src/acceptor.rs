@@ -4,19 +4,22 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use hyper::http::header::AUTHORIZATION;
 use hyper::http::request::Parts;
 use quorate_auth::{Access, AccessRule, AuthRequest, Caller};
-use quorate_proto::grant::{AUTHORIZATION, check_token_length};
+use quorate_proto::grant::check_token_length;
 use quorate_proto::method::Method;
-use quorate_router::context::{REQUEST_ID, REQUEST_ID_MAX, RequestContext};
+use quorate_router::context::{REQUEST_ID_MAX, RequestContext};
 use quorate_router::node_context::NodeContextCell;
 use quorate_router::outcome::OutcomeScope;
 use quorate_router::shares::User;
 use quorate_tls::{Acceptor, CertIdentity, MaybeTlsStream, TlsStatus};
-use quorate_transport::{FORWARD_PROOF_HEADER, PeerService};
+use quorate_transport::PeerService;
 use tokio::net::TcpStream;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
+
+use crate::protocol::{FORWARD_PROOF, REQUEST_ID};
 
 /// Decides which connections and requests reach a listener's services.
 #[derive(Clone)]
@@ -128,7 +131,7 @@ impl ConnectionAcceptor {
 
 /// Returns whether a request on a shared listener is for the peer services, which authenticate it.
 pub(crate) fn is_peer_call(request: &Parts) -> bool {
-    request.headers.contains_key(FORWARD_PROOF_HEADER)
+    request.headers.contains_key(&FORWARD_PROOF)
         || AccessRule::of_path(request.uri.path()).is_some_and(|rule| rule.access == Access::Nodes)
 }
 
@@ -163,7 +166,7 @@ pub(crate) fn screen_caller(
     caller: Arc<Caller>,
 ) -> Result<Arc<Caller>, Status> {
     let text = |name| request.headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let (request_id, map_epoch) = (text(REQUEST_ID).unwrap_or_default(), cell.map_epoch());
+    let (request_id, map_epoch) = (text(&REQUEST_ID).unwrap_or_default(), cell.map_epoch());
     let request_id = request_id.get(..REQUEST_ID_MAX).unwrap_or(request_id);
     let ask = AuthRequest { caller: &caller, rule, request: &(), request_id, map_epoch };
     let token = caller.token.as_deref();

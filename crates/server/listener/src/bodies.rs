@@ -44,7 +44,7 @@ use hyper::http::{HeaderMap, HeaderValue, Request};
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::limit_for;
-use quorate_router::context::{REQUEST_ID, RequestContext as CallContext};
+use quorate_router::context::RequestContext as CallContext;
 use quorate_router::outcome::OutcomeScope;
 use quorate_router::response_budget::ResponseBudget;
 use quorate_router::shares::{Share, Shares, User};
@@ -62,6 +62,7 @@ pub(crate) use self::response::{ResponseBody, with_response_timeout};
 use self::watches::WatchBudget;
 use crate::history::WATCH;
 use crate::metrics::ListenerMetrics;
+use crate::protocol::REQUEST_ID;
 
 /// The most that a waiting stream leaves unread in its flow-control window. Waiters are limited so
 /// that these bytes together stay within the size of the budget.
@@ -301,7 +302,7 @@ impl RequestInfo {
         Some(Self {
             method,
             user: None,
-            request_id: request.headers().get(REQUEST_ID).cloned(),
+            request_id: request.headers().get(&REQUEST_ID).cloned(),
             streams: matches!(name, "Pipeline" | "ServerReflectionInfo"),
             prepaid: method == Some(Method::Pipeline),
             is_watch: path == WATCH,
@@ -318,7 +319,7 @@ impl RequestInfo {
         Self {
             method: Some(method),
             user: None,
-            request_id: headers.get(REQUEST_ID).cloned(),
+            request_id: headers.get(&REQUEST_ID).cloned(),
             streams,
             prepaid: !is_grpc,
             is_watch: matches!(method, Method::EtcdWatch | Method::Watch | Method::EtcdObserve),
@@ -344,7 +345,7 @@ impl RequestInfo {
     fn status(&self, failure: &Failure) -> Status {
         let mut headers = HeaderMap::new();
         if let Some(id) = &self.request_id {
-            headers.insert(REQUEST_ID, id.clone());
+            headers.insert(&REQUEST_ID, id.clone());
         }
         CallContext::of(&MetadataMap::from_headers(headers)).status(failure)
     }

@@ -28,7 +28,7 @@ use crate::acceptor::{ConnectionAcceptor, is_peer_call};
 use crate::bodies::{BodyBudget, PeerBody, RequestBody, RequestInfo, ResponseBody};
 use crate::limiter::streams::{HEALTH_WATCH, StreamKind, StreamPermit, StreamQueue, is_stream};
 use crate::limiter::{ConnectionSlot, RequestGuard};
-use crate::protocol::NotGrpc;
+use crate::protocol::{ENCODING, NotGrpc};
 
 /// The path of the Pipeline method.
 const PIPELINE: &str = "/quorate.v1.Kv/Pipeline";
@@ -237,7 +237,7 @@ impl Dispatcher {
         tracker: Option<&RequestTracker>,
     ) -> Result<Response<Payload>, Body> {
         // Only the normal routes assign slots and reject compressed requests.
-        let is_usual = self.slot.is_client() && !head.headers.contains_key("grpc-encoding");
+        let is_usual = self.slot.is_client() && !head.headers.contains_key(&ENCODING);
         let services = self.table.direct.as_ref().filter(|_| is_usual);
         let Some((services, begin)) = services.zip(direct::of_path(head.uri.path())) else {
             return Err(Body::new(body));

@@ -1,11 +1,19 @@
-//! Rejection of HTTP/2 requests that are not gRPC calls. tonic checks neither method nor type.
+//! The headers of a gRPC call, and the rejection of other HTTP/2 requests. tonic checks neither
+//! method nor type.
 
 use hyper::http::header::{ALLOW, CONTENT_TYPE};
 use hyper::http::request::Parts;
-use hyper::http::{HeaderValue, Method, Response, StatusCode};
+use hyper::http::{HeaderName, HeaderValue, Method, Response, StatusCode};
+use quorate_router::context;
+use quorate_transport::FORWARD_PROOF_HEADER;
 use tonic::Status;
 
 const GRPC: &[u8] = b"application/grpc";
+
+// Every request is searched for these headers. A lookup by a string would parse it each time.
+pub(crate) static REQUEST_ID: HeaderName = HeaderName::from_static(context::REQUEST_ID);
+pub(crate) static FORWARD_PROOF: HeaderName = HeaderName::from_static(FORWARD_PROOF_HEADER);
+pub(crate) static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// Why a request is not a gRPC call.
 #[derive(Clone, Copy)]

@@ -30,6 +30,8 @@ pub const TRACEPARENT: &str = "traceparent";
 pub const HOPS: &str = "quorate-hops";
 /// The header with the principal's tag, in hexadecimal. It is trusted only from another node.
 pub const PRINCIPAL: &str = "quorate-principal";
+/// The header with the caller's timeout.
+const TIMEOUT: &str = "grpc-timeout";
 /// The maximum number of times that a request is forwarded.
 pub const HOPS_MAX: u32 = 2;
 /// The part of the client's timeout that is reserved for returning the response.
@@ -100,13 +102,19 @@ impl RequestContext {
     /// Reads the context from request headers.
     #[must_use]
     pub fn of(metadata: &MetadataMap) -> Self {
-        let text = |name: &str| metadata.get(name).and_then(|value| value.to_str().ok());
-        let timeout = effective_timeout(given_timeout(metadata));
-        let (request_id, traceparent) = (text(REQUEST_ID), text(TRACEPARENT));
+        Self::of_caller(metadata, Some(ANONYMOUS.clone()))
+    }
+
+    /// Reads the context of a request from `caller`, or from another node if that is `None`.
+    #[must_use]
+    pub fn of_caller(metadata: &MetadataMap, caller: Option<Arc<Caller>>) -> Self {
+        let [timeout, request_id, traceparent, hops, tag] = header_texts(metadata);
+        let timeout = effective_timeout(timeout.and_then(parse_timeout));
+        let tag = tag.filter(|_| caller.is_none());
         let metadata_bytes = request_id.map_or(0, str::len) + traceparent.map_or(0, str::len);
         let request_id = request_id
             .filter(|id| !id.is_empty() && id.len() <= REQUEST_ID_MAX)
-            .map_or_else(|| hex::encode(rand::random::<[u8; 8]>()), str::to_owned);
+            .map_or_else(random_id, str::to_owned);
         let started = Instant::now();
         Self {
             request_id,
@@ -114,22 +122,14 @@ impl RequestContext {
             metadata_bytes,
             deadline: started + timeout,
             started,
-            hops: text(HOPS).and_then(|hops| hops.parse().ok()).unwrap_or(0).min(HOPS_MAX),
-            caller: Some(ANONYMOUS.clone()),
-            principal: None,
+            hops: hops.and_then(|hops| hops.parse().ok()).unwrap_or(0).min(HOPS_MAX),
+            caller,
+            principal: tag.and_then(|tag| hex::decode(tag).ok()?.try_into().ok()),
             own_leases_only: false,
             stream_slot: None,
             stages: Arc::default(),
             permit: OnceLock::new(),
         }
-    }
-
-    /// Reads the context of a request from `caller`, or from another node if that is `None`.
-    #[must_use]
-    pub fn of_caller(metadata: &MetadataMap, caller: Option<Arc<Caller>>) -> Self {
-        let tag = metadata.get(PRINCIPAL).filter(|_| caller.is_none());
-        let principal = tag.and_then(|tag| hex::decode(tag).ok()?.try_into().ok());
-        Self { caller, principal, ..Self::of(metadata) }
     }
 
     /// Counts the time that the request took to arrive, and waited in the listener, towards the
@@ -249,6 +249,31 @@ impl RequestContext {
     }
 }
 
+/// Returns the first value of the timeout, the request id, the trace context, the hop count and
+/// the principal. A request has few headers, so one pass costs less than five lookups.
+fn header_texts(metadata: &MetadataMap) -> [Option<&str>; 5] {
+    let mut texts = [None; 5];
+    for (name, value) in metadata.as_ref() {
+        let slot = match name.as_str() {
+            TIMEOUT => &mut texts[0],
+            REQUEST_ID => &mut texts[1],
+            TRACEPARENT => &mut texts[2],
+            HOPS => &mut texts[3],
+            PRINCIPAL => &mut texts[4],
+            _ => continue,
+        };
+        slot.get_or_insert_with(|| value.to_str().ok());
+    }
+    texts.map(Option::flatten)
+}
+
+/// Returns 16 random hexadecimal digits.
+fn random_id() -> String {
+    let mut digits = vec![0; 16];
+    hex::encode_to_slice(rand::random::<[u8; 8]>(), &mut digits).expect("two digits for a byte");
+    String::from_utf8(digits).expect("digits are ASCII")
+}
+
 /// The request id of a pipelined operation that has none. `format!` would reallocate it twice.
 fn operation_id(stream: &str, operation: u64) -> String {
     let mut id = String::with_capacity(stream.len() + "/18446744073709551615".len());
@@ -282,7 +307,7 @@ pub fn read_timeout(waited_for: &str) -> Failure {
 /// The timeout in a request's headers, however long it is.
 #[must_use]
 pub fn given_timeout(metadata: &MetadataMap) -> Option<Duration> {
-    parse_timeout(metadata.get("grpc-timeout")?.to_str().ok()?)
+    parse_timeout(metadata.get(TIMEOUT)?.to_str().ok()?)
 }
 
 /// The caller's timeout, capped at 30 s and reduced by a margin; 5 s if there is none.
