@@ -226,7 +226,11 @@ impl ConcurrencyLimiter {
 
     /// Records how long a request waited for the engine.
     pub fn observe(&self, delay: Duration) {
-        let now = Instant::now();
+        self.observe_at(delay, Instant::now());
+    }
+
+    /// Like [`Self::observe`], for a caller that has just read the clock.
+    pub(crate) fn observe_at(&self, delay: Duration, now: Instant) {
         let mut window = self.window.lock();
         self.roll_window(&mut window, now);
         window.min_delay = Some(window.min_delay.map_or(delay, |min_delay| min_delay.min(delay)));

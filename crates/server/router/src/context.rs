@@ -185,9 +185,14 @@ impl RequestContext {
 
     /// Records that the request has passed a stage.
     pub fn record_stage(&self, stage: &'static str) {
+        self.record_stage_at(stage, Instant::now());
+    }
+
+    /// Like [`Self::record_stage`], for a caller that has just read the clock.
+    pub(crate) fn record_stage_at(&self, stage: &'static str, now: Instant) {
         let mut stages = self.stages.lock();
         if stages.len() < STAGES_MAX {
-            stages.push((stage, self.started.elapsed()));
+            stages.push((stage, now - self.started));
         }
     }
 

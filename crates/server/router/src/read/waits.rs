@@ -222,17 +222,20 @@ async fn wait_for_read_index(
         Err(_) if node_ctx.config.bugs.is(Bug::ReadsWithoutLeader) => shard.reader.applied(),
         index => index?,
     };
-    context.record_stage("leader confirmed");
-    let may_forward = shard.applied_index.applied() < index
-        && context.hops == 0
-        && shard.leadership().leader.is_some_and(|leader| leader != node_ctx.node);
-    let until = if may_forward { catch_up_deadline(context) } else { context.deadline };
-    match wait_applied(until, shard, index).await {
-        Err(_) if may_forward => return Ok(false),
-        applied => applied?,
+    let mut now = Instant::now();
+    context.record_stage_at("leader confirmed", now);
+    if shard.applied_index.applied() < index {
+        let may_forward = context.hops == 0
+            && shard.leadership().leader.is_some_and(|leader| leader != node_ctx.node);
+        let until = if may_forward { catch_up_deadline(context) } else { context.deadline };
+        match wait_applied(until, shard, index).await {
+            Err(_) if may_forward => return Ok(false),
+            applied => applied?,
+        }
+        now = Instant::now();
     }
-    context.record_stage("applied");
-    node_ctx.admission.reads.observe(started.elapsed());
+    context.record_stage_at("applied", now);
+    node_ctx.admission.reads.observe_at(now - started, now);
     Ok(true)
 }
 
@@ -304,9 +307,9 @@ async fn read_index(
     shard: &Shard,
     by_lease: bool,
 ) -> Result<Index, Failure> {
-    let (mut leadership, mut deadline) = (shard.watch_leadership(), None);
+    let mut deadline = None;
     loop {
-        let now = *leadership.borrow_and_update();
+        let now = shard.leadership();
         if now.is_outside_group() {
             return Err(no_leader(shard, LEFT_GROUP));
         }
@@ -330,7 +333,11 @@ async fn read_index(
         let leader_deadline = *deadline
             .get_or_insert_with(|| routing::leader_deadline(node_ctx, context, context.started));
         let until = || routing::with_allowance(node_ctx, context, leader_deadline);
-        Box::pin(wait_for_change(&mut leadership, place, until())).await;
+        // Most reads never get here, and so need no subscription.
+        let mut leadership = shard.watch_leadership();
+        if *leadership.borrow_and_update() == now {
+            Box::pin(wait_for_change(&mut leadership, place, until())).await;
+        }
         if Instant::now() >= until() {
             return Err(no_leader(shard, "it has no known leader"));
         }

@@ -134,22 +134,23 @@ pub async fn propose_local(
         }
         Err(_) => return Err(unknown(shard, Code::DeadlineExceeded, "before it committed")),
     };
+    let now = Instant::now();
     let acknowledge = |at: LogId, level, ack: AckLevel, copies, replicas| {
-        let elapsed = started.elapsed();
-        node_ctx.admission.writes.observe(elapsed);
+        let elapsed = now - started;
+        node_ctx.admission.writes.observe_at(elapsed, now);
         node_ctx.metrics.calls.proposal_seconds.observe_duration(elapsed);
         let receipt = node_ctx.receipt(shard, level, at.term, at.index);
         Receipt { ack: ack.into(), copies, replicas, ..receipt }
     };
     match answer {
         ProposalOutcome::Applied { at, log_time, answer, voters } => {
-            context.record_stage("committed and applied");
+            context.record_stage_at("committed and applied", now);
             let (level, majority) = (ReadLevel::Linearizable, voters / 2 + 1);
             let receipt = acknowledge(at, level, AckLevel::Quorum, majority, voters);
             Ok(Some((Receipt { log_time, ..receipt }, answer)))
         }
         ProposalOutcome::Synced { at, voters, uncommitted_for } => {
-            context.record_stage("synced");
+            context.record_stage_at("synced", now);
             let mut receipt = acknowledge(at, ReadLevel::Eventual, AckLevel::Leader, 1, voters);
             receipt.uncommitted_for = Some(duration(uncommitted_for));
             Ok(Some((receipt, early_response())))
