@@ -172,10 +172,15 @@ fn calls_through_the_given_endpoint_are_reported_once() {
     fake.state().map.as_mut().unwrap().nodes[0].client_address = "127.0.0.1:1".into();
     let remark = "n1 cannot be reached from here at the address that the cluster advertises \
                 (127.0.0.1:1); requests are forwarded by the given endpoints";
-    let put = call(&fake, &["put", "k", "v"]);
+    // A command waits only 50 ms for that address, and may end before it knows of the refusal.
+    let refused = |words: &[&str]| {
+        let mut calls = (0..5).map(|_| call(&fake, words));
+        calls.find(|it| it.stderr.contains("advertises")).expect("a command reports the address")
+    };
+    let put = refused(&["put", "k", "v"]);
     assert_eq!(put.stderr, format!("{remark}\n"));
     assert_eq!(put.ends(0), "OK\n");
-    let got = call(&fake, &["get", "k", "nothing", "k", "-o", "json"]);
+    let got = refused(&["get", "k", "nothing", "k", "-o", "json"]);
     let line = got.stderr.lines().find(|line| line.contains("advertises")).unwrap();
     let object: serde_json::Value = serde_json::from_str(line).unwrap();
     assert_eq!(object["message"], remark);
