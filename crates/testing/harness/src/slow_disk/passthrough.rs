@@ -299,8 +299,13 @@ impl Filesystem for Passthrough {
     fn open(&self, _: &Request, file: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let writes = flags.acc_mode() != OpenAccMode::O_RDONLY;
         let open = || OpenOptions::new().read(true).write(writes).open(self.path(file)?);
+        // Tests of power cuts read every value after each cut, and each read opens a value file.
+        let caching = match *self.controls.unsynced.lock() {
+            Some(_) => FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH,
+            None => FopenFlags::empty(),
+        };
         match open() {
-            Ok(opened) => reply.opened(self.opened(file, opened), FopenFlags::empty()),
+            Ok(opened) => reply.opened(self.opened(file, opened), caching),
             Err(error) => reply.error(error.into()),
         }
     }
