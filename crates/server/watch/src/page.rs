@@ -1,7 +1,5 @@
 //! Positions in the change history, and the pages between them.
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
 use quorate_proto::raft::v1::WatchPosition;
 use quorate_proto::v1::WatchEvent;
@@ -14,7 +12,7 @@ pub(crate) const PAGE_BYTES_MIN: usize = 16 << 10;
 pub(crate) const PAGE_BYTES_MAX: usize = 256 << 10;
 
 /// The first time and key that have not been read.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     pub time: u64,
     /// Empty at the start of `time`.
@@ -51,22 +49,6 @@ impl Position {
         } else {
             Self::after(self.time)
         }
-    }
-}
-
-impl Ord for Position {
-    fn cmp(&self, other: &Self) -> Ordering {
-        // Most keys are empty, and need no call of `memcmp`.
-        self.time.cmp(&other.time).then_with(|| match (self.key.len(), other.key.len()) {
-            (a @ 0, b) | (a, b @ 0) => a.cmp(&b),
-            _ => self.key.cmp(&other.key),
-        })
-    }
-}
-
-impl PartialOrd for Position {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
     }
 }
 
