@@ -1,7 +1,7 @@
 //! Every guard against every method of the client API and the etcd API.
 
 mod caller;
-mod probes;
+pub(crate) mod probes;
 
 use std::pin::pin;
 use std::time::{Duration, Instant};

@@ -6,19 +6,19 @@ use std::fs;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Order, txn};
+use bytes::Bytes;
+use quorate_auth::AccessRule;
+use quorate_client::txn;
 use quorate_proto::raft::v1::AskRequest;
 use quorate_proto::raft::v1::peer_client::PeerClient;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{
-    AppendRequest, BatchRequest, CancelRequest, CompareAndSetRequest, DeleteRequest, ExpireRequest,
-    GetRequest, IncrementRequest, MultiGetRequest, OpenSessionRequest, PutRequest, PutResponse,
-    Reason, ScanRequest,
+    GetRequest, MultiGetRequest, PutRequest, PutResponse, Reason, ScanRequest,
 };
 use quorate_tests::binaries::repository;
 use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::raw::{failure, key_in, methods, send_raw, within};
+use quorate_tests::raw::{RawCodec, failure, key_in, methods, within};
 use quorate_tests::{Cluster, ClusterOptions, frozen, until_async};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -28,6 +28,7 @@ use tonic_prost::ProstCodec;
 
 use crate::cluster::membership::kvctl;
 use crate::durability::crash_points::{arm, disarm, use_seeded};
+use crate::guards::probes::{self, Input};
 
 /// Metrics that do not move, and why.
 const CONSTANT: [(&str, &str); 83] = [
@@ -249,9 +250,21 @@ impl Seen {
     }
 }
 
-/// Calls each method once. What becomes of the call does not matter: each is counted.
-async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
-    let key = || bytes::Bytes::from("method");
+/// Calls every method of the client API. Most refuse, because the probes' keyspaces do not exist,
+/// but each call is counted.
+async fn call_every_method(cluster: &Cluster) {
+    let input = Input { key: "method".into(), value: "1".into(), ..Input::default() };
+    let mut grpc = Grpc::new(cluster.channel(1));
+    for probe in probes::all(&input).into_iter().filter(|it| it.method.service() != "Etcd") {
+        let path = PathAndQuery::from_static(AccessRule::of(probe.method).path);
+        grpc.ready().await.expect("a connection");
+        let _ = grpc.unary(within(TIMEOUT, Bytes::from(probe.message)), path, RawCodec).await;
+    }
+}
+
+/// Reads and writes, and moves the metrics that a refused call does not.
+async fn read_and_write(cluster: &Cluster, kv: &mut KvClient<Channel>) {
+    let key = || Bytes::from("method");
     let put =
         PutRequest { key: key(), value: "1".into(), after: u64::MAX, ..PutRequest::default() };
     kv.put(put).await.expect("a put");
@@ -259,68 +272,30 @@ async fn call_every_method(cluster: &Cluster, kv: &mut KvClient<Channel>) {
     let many = MultiGetRequest { keys: vec![key(), key()], ..MultiGetRequest::default() };
     let mut answers = kv.multi_get(many).await.expect("a read of many keys").into_inner();
     while answers.message().await.expect("its results").is_some() {}
-    let _ = kv.delete(DeleteRequest { key: key(), ..DeleteRequest::default() }).await;
-    let _ = kv.compare_and_set(CompareAndSetRequest::default()).await;
-    let _ = kv.increment(IncrementRequest { key: key(), ..IncrementRequest::default() }).await;
-    let _ = kv.append(AppendRequest::default()).await;
-    let _ = kv.expire(ExpireRequest::default()).await;
-    let _ = kv.batch(BatchRequest::default()).await;
     let scan = kv.scan(ScanRequest::default()).await.expect("a scan");
     let mut answers = scan.into_inner();
     while answers.message().await.expect("an answer of the scan").is_some() {}
-    let _ = kv.pipeline(futures::stream::empty()).await;
-    let _ = kv.open_session(OpenSessionRequest::default()).await;
-    let _ = kv.cancel(CancelRequest::default()).await;
     let client = cluster.client();
     client.info().await.expect("the facts of a node");
     client.map().await.expect("the map");
     client.txn().then(txn::put(key(), "1")).await.expect("a transaction");
-    let _ = tokio::join!(client.list_transactions(Default::default()), client.accept_time(0));
+    client.put("session", "1").await.expect("a write of a session");
+    cluster.status(1).await.expect("the status");
+}
+
+/// Moves the metrics of leadership, quotas, CRDTs and authentication.
+async fn administer(cluster: &Cluster) {
+    let client = cluster.client();
     let _ = client.transfer_leader(1, 2).await;
-    for order in [
-        Order::AddNode(Default::default()),
-        Order::Decommission(Default::default()),
-        Order::RemoveNode(Default::default()),
-        Order::ReplaceNode(Default::default()),
-        Order::LabelNode(Default::default()),
-        Order::SetReplicas(Default::default()),
-        Order::Resize(Default::default()),
-        Order::RecoverShards(Default::default()),
-        Order::SetZones(Default::default()),
-        Order::SetBalance(Default::default()),
-        Order::SplitShard(Default::default()),
-        Order::MergeShards(Default::default()),
-        Order::CancelMove(Default::default()),
-        Order::VerifyShard(Default::default()),
-        Order::ListMoves(Default::default()),
-        Order::AlterKeyspace(Default::default()),
-        Order::DropKeyspace(Default::default()),
-    ] {
-        let _ = client.admin(order).await;
-    }
     kvctl(cluster, "keyspace create full --shards 1 --max-bytes 1", 0);
     kvctl(cluster, "-k full put key value", 0);
     kvctl(cluster, "keyspaces", 0);
     kvctl(cluster, "keyspace create votes --shards 1 --type counter", 0);
     kvctl(cluster, "-k votes incr yes 1 --copies 2", 0);
-    // Otherwise the watch below would never end.
+    // The large values that follow need no change history.
     kvctl(cluster, "keyspace alter default --retention 0", 0);
-    for (_, path) in methods() {
-        if ["Backup/", "Crdt/", "History/", "Leases/", "Locks/", "Monitor/"]
-            .iter()
-            .any(|service| path.contains(service))
-        {
-            let _ = send_raw(&cluster.channel(1), &path, vec![b""]).await;
-        }
-    }
     cluster.change_auth(Change::AddRole("role".into())).await;
-    let _ = client.change_grant(Default::default()).await;
-    let _ = client.change_password(Default::default()).await;
     let _ = client.login("user", "password").await;
-    let _ = tokio::join!(client.auth(), client.who_am_i(), client.audit_anchor(1));
-    let _ = tokio::join!(client.export_auth(), client.import_auth(Default::default()));
-    cluster.status(1).await.expect("the status");
-    client.put("session", "1").await.expect("a write of a session");
 }
 
 /// Writes large values into shard 1, until a follower that is away needs a snapshot.
@@ -392,7 +367,9 @@ async fn every_registered_metric_moves() {
     let connect = |_| TcpStream::connect(cluster.endpoint(1)).expect("a connection");
     let _silent: Vec<TcpStream> = (0..SILENT).map(connect).collect();
     let mut idle = cluster.kv(1);
-    call_every_method(&cluster, &mut idle).await;
+    read_and_write(&cluster, &mut idle).await;
+    call_every_method(&cluster).await;
+    administer(&cluster).await;
     // Not a node: it has no secret.
     let stranger = AskRequest { nonce: vec![1; 32].into(), ..AskRequest::default() };
     let place = format!("http://{}", cluster.peer_address(1));
