@@ -16,7 +16,7 @@ use crate::quantities::Quantity;
 pub(super) const KEYS: u32 = 10_000;
 
 /// The size of a value, as in the other benchmarks.
-const VALUE_BYTES: usize = 256;
+pub(super) const VALUE_BYTES: usize = 256;
 
 /// The limit on each wait.
 const TIME_LIMIT: Duration = Duration::from_secs(35);

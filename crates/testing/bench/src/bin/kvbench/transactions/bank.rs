@@ -10,10 +10,9 @@ use quorate_loadgen::{Latencies, ValueGenerator};
 use rand::Rng;
 use tokio::task::JoinSet;
 
-const PREFIX: &str = "account/";
+use crate::load::{VALUE_BYTES, p50_ms};
 
-/// The size of a put's value, as in the other benchmarks.
-const VALUE_BYTES: usize = 256;
+const PREFIX: &str = "account/";
 
 /// The number of accounts that are created concurrently.
 const OPENED_AT_ONCE: usize = 128;
@@ -99,7 +98,7 @@ impl Bank {
             return Err(format!("no operation succeeded in {duration:?} (--duration)"));
         }
         Ok(Measured {
-            p50_ms: latencies.summary().p50.as_secs_f64() * 1e3,
+            p50_ms: p50_ms(&latencies),
             per_second: latencies.count() as f64 / duration.as_secs_f64(),
             least_per_client: tallies[0].latencies.count(),
             median_per_client: tallies[tallies.len() / 2].latencies.count(),

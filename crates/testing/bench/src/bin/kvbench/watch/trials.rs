@@ -11,12 +11,11 @@ use super::subject::Subject;
 use super::{Figure, Result};
 use crate::args::WatchArgs;
 use crate::cluster::NODES;
-use crate::load::{Tally, closed_loop, millis};
+use crate::load::{Tally, VALUE_BYTES, closed_loop, millis};
 use crate::quantities::Quantity;
 use crate::store::OperationError;
 
 const KEYS: u32 = 100_000;
-const VALUE_BYTES: usize = 256;
 
 /// The number of unmeasured events at the start of a watch.
 const WARM_UP_EVENTS: usize = 20;
