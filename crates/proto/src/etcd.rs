@@ -9,7 +9,6 @@ use crate::etcdserverpb::request_op::Request;
 use crate::etcdserverpb::{RequestOp, TxnRequest};
 
 pub use error::EtcdError;
-pub use keys::KeyRange;
 pub use revisions::{EXACT_REVISIONS, revision_at_time, revisions_in};
 
 /// The encoded `FileDescriptorSet` of the etcd API.

@@ -1,4 +1,4 @@
-//! The keys that a shard owns, and the lookup of a key's shard.
+//! Ranges of keys, the keys that a shard owns, and the lookup of a key's shard.
 //!
 //! Clients, routing, the state machine and splits all decide ownership here, so they cannot
 //! disagree, and none of them needs to know how keys are partitioned. This module is shared by
@@ -11,6 +11,30 @@ use bytes::Bytes;
 use crate::hash::key_hash;
 use crate::keyspace::DEFAULT_KEYSPACE_ID;
 use crate::v1::{ClusterMap, MapShard};
+
+/// The keys `start..end`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct KeyRange {
+    /// The lower bound, inclusive.
+    pub start: Bytes,
+    /// The upper bound, exclusive; empty = none.
+    pub end: Bytes,
+}
+
+impl KeyRange {
+    /// Returns whether the range has `key`.
+    #[inline]
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        *self.start <= *key && is_before(key, &self.end)
+    }
+
+    /// Returns whether the end is not after the start.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        !is_before(&self.start, &self.end)
+    }
+}
 
 /// The keys that a shard owns: those of one keyspace that are in a range of keys, and whose
 /// [hash](key_hash) is in a range of hashes. This one rule serves every partitioner.

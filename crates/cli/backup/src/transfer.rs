@@ -23,7 +23,7 @@ pub use copy::{BaseCopy, Item};
 pub use definition::{DefineOptions, Defined, reduced_shard_count};
 pub use error::{Error, Result, is_transient};
 pub use importer::{Importer, Leased, LeasedKeys};
-pub use quorate_proto::etcd::KeyRange;
+pub use quorate_proto::span::KeyRange;
 pub use rate::RateLimit;
 pub use revision::restore_min_revision;
 pub(crate) use revision::{etcd_restore_min_revision, max_revision_of, mirror_min_revision};

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use super::error::EtcdError;
-use super::keys::KeyRange;
 use crate::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::etcdserverpb::request_op::Request;
 use crate::etcdserverpb::{RequestOp, TxnRequest};
 use crate::limits::{KEY_BYTES_MAX, TXN_DEPTH_MAX, TXN_STEPS_MAX, VALUE_BYTES_CEILING};
+use crate::span::KeyRange;
 
 impl TxnRequest {
     /// Checks the form and the limits, and that no key can change twice.

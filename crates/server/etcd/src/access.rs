@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use prost::Message;
 use quorate_auth::{AuditVerb, KeyspaceUse, RequiredPermission, RequiredPermissions};
-use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{self as wire, watch_request::RequestUnion};
 use quorate_proto::method::{Method, MethodClass};
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Grant, ReadLevel, Right};
 use quorate_router::outcome::OutcomeScope;
 use quorate_service::middleware::RequestInfo;

@@ -5,13 +5,14 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use quorate_auth::{change, separate};
-use quorate_proto::etcd::{EtcdError, KeyRange};
+use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::permission::Type;
 use quorate_proto::etcdserverpb::{
     self as wire, AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse,
     Permission, ResponseHeader,
 };
 use quorate_proto::grant::{ALL_KEYSPACES, ROOT};
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_proto::v1::{
     AddUser, AuthMode, AuthState, ChangeRoles, Failure, Grant, PasswordHash, Reason, Right,

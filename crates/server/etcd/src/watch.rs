@@ -17,7 +17,6 @@ use bytes::Bytes;
 use futures::future::OptionFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
-use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::event::EventType;
 use quorate_proto::etcdserverpb::watch_create_request::FilterType;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
@@ -26,6 +25,7 @@ use quorate_proto::etcdserverpb::{
 };
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::{EtcdChanges, EtcdState};
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
 use quorate_router::response_budget::ResponseReservation;

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use quorate_proto::span::KeyRange;
 use tokio::sync::Notify;
 
 use crate::index::RangeIndex;
-use crate::keys::KeyRange;
 use crate::page::{Event, PAGE_BYTES_MAX, Page, Position};
 use crate::ring::{Ring, RingBudget};
 

@@ -14,11 +14,11 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{WatchEvent, WatchResponse};
 use quorate_state_machine::LogTime;
 
 use crate::batch::{Batch, Summary};
-use crate::keys::KeyRange;
 use crate::merge::{Cursor, Merge};
 use crate::page::Position;
 use crate::ring::{Charge, RingBudget};

@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-
-use crate::keys::KeyRange;
+use quorate_proto::span::KeyRange;
 
 #[derive(Default)]
 pub(crate) struct RangeIndex {
@@ -25,7 +24,7 @@ struct Group {
 
 impl RangeIndex {
     pub fn insert(&mut self, keys: &KeyRange, id: u64) {
-        let prefix = keys.prefix();
+        let prefix = shared_prefix(keys);
         let groups = self.by_length.entry(prefix.len()).or_default().entry(prefix).or_default();
         if let Some(group) = groups.iter_mut().find(|group| group.keys == *keys) {
             group.ids.insert(id);
@@ -36,7 +35,7 @@ impl RangeIndex {
     }
 
     pub fn remove(&mut self, keys: &KeyRange, id: u64) {
-        let prefix = keys.prefix();
+        let prefix = shared_prefix(keys);
         let Some(prefixes) = self.by_length.get_mut(&prefix.len()) else { return };
         let Some(groups) = prefixes.get_mut(&prefix) else { return };
         groups.retain_mut(|group| !(group.ids.remove(&id) && group.ids.is_empty()));
@@ -64,4 +63,15 @@ impl RangeIndex {
         }
         ids
     }
+}
+
+/// Returns a prefix of all keys in the range.
+fn shared_prefix(KeyRange { start, end }: &KeyRange) -> Bytes {
+    let common = start.iter().zip(end).take_while(|(a, b)| a == b).count();
+    // The range of a prefix ends with the successor of its last byte.
+    let is_prefix = match (start.get(common), &end[common..]) {
+        (Some(byte), [last]) => byte.checked_add(1) == Some(*last),
+        _ => false,
+    };
+    start.slice(..common + usize::from(is_prefix))
 }

@@ -1,37 +1,8 @@
 //! Sets of keys within one keyspace.
 
-use bytes::Bytes;
 use quorate_proto::hash::key_hash;
-use quorate_proto::span::is_before;
+use quorate_proto::span::{KeyRange, is_before};
 use quorate_proto::v1::MapShard;
-
-/// The keys `start..end`. An empty `end` is no limit.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct KeyRange {
-    pub start: Bytes,
-    pub end: Bytes,
-}
-
-impl KeyRange {
-    pub fn contains(&self, key: &[u8]) -> bool {
-        *self.start <= *key && is_before(key, &self.end)
-    }
-
-    fn is_one_key(&self) -> bool {
-        self.end.strip_suffix(&[0]) == Some(&self.start[..])
-    }
-
-    /// A prefix of all keys in the range.
-    pub fn prefix(&self) -> Bytes {
-        let common = self.start.iter().zip(&self.end).take_while(|(a, b)| a == b).count();
-        // The range of a prefix ends with the successor of its last byte.
-        let is_prefix = match (self.start.get(common), &self.end[common..]) {
-            (Some(byte), [end]) => byte.checked_add(1) == Some(*end),
-            _ => false,
-        };
-        self.start.slice(..common + usize::from(is_prefix))
-    }
-}
 
 /// The keys of a range whose hash is in `first..=last`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +15,8 @@ pub(crate) struct Span {
 impl Span {
     /// The span that a watch of `keys` must cover.
     pub fn watched(keys: KeyRange) -> Self {
-        let hash = keys.is_one_key().then(|| key_hash(&keys.start));
+        let is_one_key = keys.end.strip_suffix(&[0]) == Some(&keys.start[..]);
+        let hash = is_one_key.then(|| key_hash(&keys.start));
         Self { keys, first: hash.unwrap_or(0), last: hash.unwrap_or(u64::MAX) }
     }
 

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 use quorate_proto::raft::v1::WatchPosition;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::WatchEvent;
-
-use crate::keys::KeyRange;
 
 /// The smallest page size. A page ends within a commit time only after this many bytes of it.
 pub(crate) const PAGE_BYTES_MIN: usize = 16 << 10;

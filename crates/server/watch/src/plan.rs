@@ -5,13 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::duration::non_negative;
 use quorate_proto::limits::{KEY_BYTES_MAX, PROGRESS_INTERVAL_MIN};
-use quorate_proto::span::is_before;
+use quorate_proto::span::{KeyRange, is_before};
 use quorate_proto::v1::{ClusterMap, Failure, Grant, Partitioner, Reason, Right, WatchRequest};
 use quorate_router::cut;
 use quorate_router::validate::{check_key, invalid};
 
 use crate::group::GroupKey;
-use crate::keys::{KeyRange, Span};
+use crate::keys::Span;
 
 /// A validated request.
 pub(crate) struct Plan {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_multiraft::Shard;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::ReadChangesRequest;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Failure, Reason, ScanRow, StoredValue, WatchEvent};
 use quorate_raft::{GroupId, Index};
 use quorate_router::context::RequestContext;
@@ -17,7 +18,6 @@ use quorate_state_machine::history::{ChangeEvent, ChangePosition, HistoryError, 
 use quorate_state_machine::{ApplyError, LogTime};
 use tokio::time::{Instant, timeout_at};
 
-use crate::keys::KeyRange;
 use crate::page::{Event, PAGE_BYTES_MAX, PAGE_BYTES_MIN, Page, Position};
 
 /// How long a read waits for a change.

@@ -9,10 +9,11 @@ mod requests;
 
 use bytes::Bytes;
 use quorate_proto::hash::even_range;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{ScanRow, WatchEvent};
 
 use crate::group::GroupKey;
-use crate::keys::{KeyRange, Span};
+use crate::keys::Span;
 use crate::merge::Merge;
 use crate::page::{Event, Page, Position};
 use crate::token::{Bookmark, TokenCodec};

@@ -7,11 +7,12 @@
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{decode_varint, encode_varint};
 use quorate_proto::limits::{KEY_BYTES_MAX, SHARDS_MAX};
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::validate::invalid;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::keys::{KeyRange, Span};
+use crate::keys::Span;
 use crate::page::Position;
 
 const VERSION: u8 = 1;

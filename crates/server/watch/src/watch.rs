@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::raft::v1::ReadChangesRequest;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Failure, Reason, TxnRange, WatchRequest};
 use quorate_router::context::RequestContext;
 use quorate_router::demands::DemandGuard;
@@ -24,7 +25,6 @@ use crate::batch::{Batch, SharedResponse, Summary};
 use crate::feed::Subscription;
 use crate::group::Member;
 use crate::hub::{Hub, Registration};
-use crate::keys::KeyRange;
 use crate::merge::Merge;
 use crate::page::{Page, Position};
 use crate::plan::Plan;

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::iter;
 
-use quorate_proto::span::is_before;
+use quorate_proto::span::{KeyRange, is_before};
 use quorate_proto::v1::Reason;
 
-use super::watch::keys::{KeyRange, Span};
+use super::watch::keys::Span;
 use super::watch::merge::Merge;
 use super::watch::page::Position;
 use super::watch::token::{Bookmark, PARTS_MAX, TokenCodec};

@@ -4,7 +4,7 @@ use std::mem;
 
 use bytes::Bytes;
 use quorate_client::api::{ReadLevel, ScanRow};
-use quorate_proto::etcd::KeyRange;
+use quorate_proto::span::KeyRange;
 use quorate_util::time_slice::TimeSlice;
 use tokio::sync::mpsc::Sender;
 

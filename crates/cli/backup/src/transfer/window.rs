@@ -3,7 +3,7 @@
 use futures::{TryStreamExt, stream};
 use quorate_client::api::{WatchEvent, WatchResponse};
 use quorate_client::{Error as ClientError, Watcher};
-use quorate_proto::etcd::KeyRange;
+use quorate_proto::span::KeyRange;
 use tokio::sync::mpsc::Sender;
 
 use crate::transfer::error::{Result, stalled};

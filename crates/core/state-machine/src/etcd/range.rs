@@ -4,11 +4,12 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 use prost::length_delimiter_len;
-use quorate_proto::etcd::{EtcdError, KeyRange};
+use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse};
 use quorate_proto::limits::{TXN_ROWS_MAX, TXN_VISITED_BYTES_MAX};
 use quorate_proto::raft::v1::EtcdRest;
+use quorate_proto::span::KeyRange;
 
 use super::deferred::{deferring, key_value, loaded_len};
 use super::rows::{EtcdFailure, EtcdRows, OVERHEAD_BYTES};

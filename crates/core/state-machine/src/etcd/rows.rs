@@ -3,11 +3,12 @@
 use std::iter;
 
 use bytes::Bytes;
-use quorate_proto::etcd::{EtcdError, KeyRange};
+use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::event::EventType;
 use quorate_proto::etcdserverpb::{Event, KeyValue};
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::EtcdChanges;
+use quorate_proto::span::KeyRange;
 use quorate_storage::{Lookup, RowKey, RowKind, ScanPin};
 
 use super::deferred::{Deferred, deferring};

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use quorate_proto::etcd::{EtcdError, KeyRange};
+use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::response_op::Response;
@@ -15,6 +15,7 @@ use quorate_proto::etcdserverpb::{
     RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use quorate_proto::raft::v1::EtcdRest;
+use quorate_proto::span::KeyRange;
 
 use super::deferred::{deferring, key_value};
 use super::range::{self, Extent, Listing, Meter};

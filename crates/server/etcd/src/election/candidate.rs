@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::compare::TargetUnion::{CreateRevision, ModRevision};
 use quorate_proto::etcdserverpb::range_request::SortOrder;
 use quorate_proto::etcdserverpb::request_op::Request::{RequestPut, RequestRange};
@@ -16,6 +15,7 @@ use quorate_proto::etcdserverpb::{
     TxnRequest,
 };
 use quorate_proto::limits::TIMEOUT_DEFAULT;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::lifecycle::DrainGuard;
 use quorate_state_machine::etcd::key_values;

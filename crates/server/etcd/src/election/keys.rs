@@ -1,7 +1,6 @@
 //! The reads and writes of which an election consists.
 
 use bytes::Bytes;
-use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use quorate_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcdserverpb::request_op::Request;
@@ -11,6 +10,7 @@ use quorate_proto::etcdserverpb::{
 use quorate_proto::raft::v1::EtcdState;
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::raft::v1::read_etcd_request::Query;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::Failure;
 use quorate_state_machine::etcd::key_values;
 

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::event::EventType;
 use quorate_proto::etcdserverpb::{Event, KeyValue, LeaderResponse};
 use quorate_proto::limits::TIMEOUT_DEFAULT;
 use quorate_proto::raft::v1::EtcdState;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::Failure;
 use quorate_service::direct::encode;
 

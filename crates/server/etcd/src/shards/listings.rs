@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use parking_lot::Mutex;
-use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::RangeRequest;
+use quorate_proto::span::KeyRange;
 use quorate_state_machine::etcd::Listing;
 
 /// The oldest are forgotten beyond this number. Their next page then counts its keys again.

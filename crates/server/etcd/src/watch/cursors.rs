@@ -9,8 +9,8 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use quorate_proto::etcd::KeyRange;
 use quorate_proto::raft::v1::EtcdChanges;
+use quorate_proto::span::KeyRange;
 use tokio::sync::Notify;
 
 use super::events::{OVERHEAD_BYTES, SharedEvent};

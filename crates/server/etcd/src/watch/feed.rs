@@ -5,10 +5,11 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_proto::etcd::{EtcdError, KeyRange};
+use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::ResponseHeader;
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::raft::v1::{EtcdChanges, EtcdState, ReadEtcdRequest, ReadEtcdResponse};
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_proto::etcd::KeyRange;
 use quorate_proto::etcdserverpb::Event;
 use quorate_proto::raft::v1::EtcdState;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::Failure;
 
 use super::cursors::Work;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::Message;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{WatchEvent, WatchResponse};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -13,7 +14,7 @@ use super::{codec, event, group_key, range};
 use crate::batch::Batch;
 use crate::feed::{Feed, Subscription};
 use crate::group::{Groups, Member};
-use crate::keys::{KeyRange, Span};
+use crate::keys::Span;
 use crate::merge::{Merge, RESPONSE_BYTES_MAX};
 use crate::page::{Event, PAGE_BYTES_MIN, Page, Position};
 use crate::ring::RingBudget;
