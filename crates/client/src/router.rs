@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
-use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use parking_lot::RwLock;
@@ -49,18 +48,6 @@ impl Route {
 /// Returns a keyspace's name as it is sent. Every release knows the default one by the empty name.
 pub(crate) fn wire_name(keyspace: impl Into<String>) -> String {
     Some(keyspace.into()).filter(|name| !is_default(name)).unwrap_or_default()
-}
-
-/// Returns the exclusive upper bound of a prefix, or an empty key if it is unbounded.
-pub(crate) fn after_prefix(prefix: &[u8]) -> Bytes {
-    match prefix.iter().rposition(|b| *b != 0xff) {
-        None => Bytes::new(),
-        Some(i) => {
-            let mut end = prefix[..=i].to_vec();
-            end[i] += 1;
-            end.into()
-        }
-    }
 }
 
 /// Routing table: the map and the known leaders. Replaced as a whole when the map changes.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_proto::hash::key_hash;
 use quorate_proto::limits::{BATCH_OPERATIONS_MAX, TXN_DEPTH_MAX};
 use quorate_proto::pipeline::{Answer as StreamAnswer, Operation};
+use quorate_proto::span::after_prefix;
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{
     self, AckLevel, CommitRequest, CommitResponse, Feature, MultiGetRequest, MultiGetResponse,
@@ -17,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::attempt::explain_unknown_method;
 use crate::channel::Channel;
-use crate::router::{RoutingTable, after_prefix};
+use crate::router::RoutingTable;
 use crate::stub::{history, kv, leases, locks, txn};
 
 /// The deepest program that the client sends, which is well within the recursion limit of the

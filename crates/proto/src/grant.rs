@@ -2,10 +2,9 @@
 
 use std::fmt;
 
-use bytes::Bytes;
-
 use crate::keyspace;
 use crate::limits::BEARER_TOKEN_BYTES_MAX;
+use crate::span::KeyRange;
 use crate::v1::{Failure, Grant, Reason, Right};
 
 /// The name of the built-in role.
@@ -80,22 +79,15 @@ impl Grant {
     /// Grants `right` on one key.
     #[must_use]
     pub fn of_key(right: Right, key: &[u8]) -> Self {
-        let (start, end) = (Bytes::copy_from_slice(key), [key, &[0]].concat().into());
+        let KeyRange { start, end } = KeyRange::of_key(key);
         Self { right: right.into(), start, end, ..Default::default() }
     }
 
     /// Grants `right` on all keys that start with `prefix`.
     #[must_use]
     pub fn of_prefix(right: Right, prefix: &[u8]) -> Self {
-        let mut end = prefix.to_vec();
-        while end.pop_if(|byte| *byte == 0xff).is_some() {}
-        end.last_mut().into_iter().for_each(|last| *last += 1);
-        Self {
-            right: right.into(),
-            start: Bytes::copy_from_slice(prefix),
-            end: end.into(),
-            ..Default::default()
-        }
+        let KeyRange { start, end } = KeyRange::of_prefix(prefix);
+        Self { right: right.into(), start, end, ..Default::default() }
     }
 }
 

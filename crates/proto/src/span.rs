@@ -22,6 +22,18 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
+    /// The range of one key.
+    #[must_use]
+    pub fn of_key(key: &[u8]) -> Self {
+        Self { start: Bytes::copy_from_slice(key), end: [key, &[0]].concat().into() }
+    }
+
+    /// The keys that start with `prefix`.
+    #[must_use]
+    pub fn of_prefix(prefix: &[u8]) -> Self {
+        Self { start: Bytes::copy_from_slice(prefix), end: after_prefix(prefix) }
+    }
+
     /// Returns whether the range has `key`.
     #[inline]
     #[must_use]
@@ -155,9 +167,29 @@ pub fn is_before(key: &[u8], end: &[u8]) -> bool {
     end.is_empty() || key < end
 }
 
+/// Returns the exclusive upper bound of a prefix, or an empty key if it is unbounded.
+#[must_use]
+pub fn after_prefix(prefix: &[u8]) -> Bytes {
+    match prefix.iter().rposition(|b| *b != 0xff) {
+        None => Bytes::new(),
+        Some(i) => {
+            let mut end = prefix[..=i].to_vec();
+            end[i] += 1;
+            end.into()
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_prefix_becomes_a_range() {
+        assert_eq!(after_prefix(b"ab"), b"ac"[..]);
+        assert_eq!(after_prefix(b"a\xff\xff"), b"b"[..]);
+        assert_eq!(after_prefix(b"\xff\xff"), b""[..]);
+    }
 
     #[test]
     fn locate_and_contains_agree_at_the_bounds() {

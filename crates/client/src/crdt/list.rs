@@ -1,12 +1,12 @@
 //! The `ListKeys` request, and paging through a keyspace.
 
 use bytes::Bytes;
+use quorate_proto::span::after_prefix;
 use quorate_proto::v1::{CrdtValue, ListKeysRequest, ListKeysResponse};
 
 use super::builder::{Replicas, builder, explain_method, read_methods, seen_method};
 use super::handle::Crdt;
 use crate::error::Result;
-use crate::router::after_prefix;
 
 impl Crdt {
     /// Lists keys in byte order.

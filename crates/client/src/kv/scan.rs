@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use futures::Stream;
+use quorate_proto::span::after_prefix;
 use quorate_proto::v1::{
     ReadLevel, Reason, Receipt, ScanRequest, ScanResponse, ScanRow, SessionToken,
 };
@@ -17,7 +18,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::inner::ClientInner;
 use crate::retry::{self, Backoff, RetryAction, RetryClass};
-use crate::router::{Route, after_prefix};
+use crate::router::Route;
 use crate::rpc::{Rpc, is_current};
 
 impl Client {
@@ -386,13 +387,6 @@ fn restart_after(request: &mut ScanRequest, last: &Bytes) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_prefix_becomes_a_range() {
-        assert_eq!(after_prefix(b"ab"), b"ac"[..]);
-        assert_eq!(after_prefix(b"a\xff\xff"), b"b"[..]);
-        assert_eq!(after_prefix(b"\xff\xff"), b""[..]);
-    }
 
     #[test]
     fn a_restart_scans_what_is_left() {

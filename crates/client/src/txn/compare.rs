@@ -1,10 +1,9 @@
 //! Builders for compares: a subject, one of its quantities, and a relation to an operand.
 
 use bytes::Bytes;
+use quorate_proto::span::after_prefix;
 use quorate_proto::v1::compare::{Subject, Target};
 use quorate_proto::v1::{Compare, Relation, TxnRange};
-
-use crate::router::after_prefix;
 
 /// Selects one key to compare.
 pub fn key(key: impl Into<Bytes>) -> Key {

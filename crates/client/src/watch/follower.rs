@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_proto::limits::WATCH_HEARTBEAT;
+use quorate_proto::span::after_prefix;
 use quorate_proto::v1::{Reason, WatchRequest, WatchResponse};
 use tonic::{Code, Streaming};
 
@@ -12,7 +13,7 @@ use crate::channel::Channel;
 use crate::error::Result;
 use crate::long_call::{LongCall, retire_after};
 use crate::retry::Backoff;
-use crate::router::{Route, RoutingTable, after_prefix};
+use crate::router::{Route, RoutingTable};
 use crate::stream_pool::StreamSlot;
 
 /// How long a stream may be silent.

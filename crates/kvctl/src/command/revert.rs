@@ -5,7 +5,6 @@ use std::ffi::OsString;
 use clap::{ArgGroup, Args};
 use quorate_backup::revert::{Outcome, Revert, RevertOptions, Target};
 use quorate_backup::transfer::KeyRange;
-use quorate_client::api::{Grant, Right};
 
 use self::print::Totals;
 use super::backup::progress::Progress;
@@ -115,13 +114,13 @@ impl RevertArgs {
 pub async fn run(context: &mut Context, args: &RevertArgs) -> Result<Exit> {
     let encodings = &args.encodings;
     let prefix = decode(encodings.key_encoding, args.prefix.as_deref().unwrap_or_default())?;
-    let Grant { start, end, .. } = match &args.key {
-        Some(key) => Grant::of_key(Right::Read, &encodings.key(key).map_err(Failure::usage)?),
-        None => Grant::of_prefix(Right::Read, &prefix),
+    let range = match &args.key {
+        Some(key) => KeyRange::of_key(&encodings.key(key).map_err(Failure::usage)?),
+        None => KeyRange::of_prefix(&prefix),
     };
     let options = RevertOptions {
         keyspace: context.client.keyspace_name().to_owned(),
-        range: KeyRange { start, end },
+        range,
         target: args.target()?,
         start: (args.start != NOW).then_some(args.start),
         before_creation: args.before_creation,

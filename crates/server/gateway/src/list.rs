@@ -9,8 +9,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use quorate_proto::limits::KEY_BYTES_MAX;
-use quorate_proto::span::is_before;
-use quorate_proto::v1::{Grant, ReadLevel, Right, ScanRequest, ScanRow};
+use quorate_proto::span::{after_prefix, is_before};
+use quorate_proto::v1::{ReadLevel, ScanRequest, ScanRow};
 use serde_json::{Value, json};
 use tonic::codegen::http::Response;
 
@@ -142,7 +142,7 @@ impl Page {
     fn visit(&mut self, row: &ScanRow) {
         self.next = match row.key.len() {
             ..KEY_BYTES_MAX => Some([&row.key[..], &[0]].concat().into()),
-            _ => after_prefix(&row.key),
+            _ => first_key_after(&row.key),
         };
         if !self.contains.is_empty() && end_of(&self.contains, &row.key).is_none() {
             return;
@@ -152,7 +152,7 @@ impl Page {
             let common = &row.key[..self.prefix.len() + length];
             self.prefixes.push(with_bytes(json!({}), "prefix", common));
             self.bytes += common.len();
-            self.next = after_prefix(common);
+            self.next = first_key_after(common);
         } else {
             self.keys.push(with_row(json!({}), row, self.has_values));
             self.bytes += row.key.len() + row.value.len();
@@ -166,6 +166,6 @@ fn end_of(part: &[u8], key: &[u8]) -> Option<usize> {
 }
 
 /// Returns the first key after all that have the prefix, if there is one.
-fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
-    Some(Grant::of_prefix(Right::Read, prefix).end).filter(|end| !end.is_empty())
+fn first_key_after(prefix: &[u8]) -> Option<Bytes> {
+    Some(after_prefix(prefix)).filter(|end| !end.is_empty())
 }

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use prost::Message;
 use quorate_proto::level::LEVELS;
-use quorate_proto::v1::{Grant, ReadLevel, ReadOptions, Right, SessionToken};
+use quorate_proto::span::KeyRange;
+use quorate_proto::v1::{ReadLevel, ReadOptions, SessionToken};
 use quorate_util::units::{parse_duration, parse_time};
 
 use crate::error::HttpError;
@@ -104,7 +105,7 @@ impl Query {
 
     /// Returns the start and the end of the selected keys. An empty end is after all keys.
     pub fn range(&self) -> (Bytes, Bytes) {
-        let Grant { start, end, .. } = Grant::of_prefix(Right::Read, &self.bytes("prefix"));
+        let KeyRange { start, end } = KeyRange::of_prefix(&self.bytes("prefix"));
         let end = [end, self.bytes("end")].into_iter().filter(|it| !it.is_empty()).min();
         (start.max(self.bytes("start")), end.unwrap_or_default())
     }

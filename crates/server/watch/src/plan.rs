@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_proto::duration::non_negative;
 use quorate_proto::limits::{KEY_BYTES_MAX, PROGRESS_INTERVAL_MIN};
 use quorate_proto::span::{KeyRange, is_before};
-use quorate_proto::v1::{ClusterMap, Failure, Grant, Partitioner, Reason, Right, WatchRequest};
+use quorate_proto::v1::{ClusterMap, Failure, Partitioner, Reason, WatchRequest};
 use quorate_router::cut;
 use quorate_router::validate::{check_key, invalid};
 
@@ -81,12 +81,10 @@ impl Plan {
 fn watched_keys(request: &WatchRequest) -> Result<KeyRange, Failure> {
     let WatchRequest { key, prefix, start, end, .. } = request;
     let range = match (key.len(), prefix.len(), start.len() + end.len()) {
-        (0, 0, _) if is_before(start, end) => {
-            Grant { start: start.clone(), end: end.clone(), ..Grant::default() }
-        }
+        (0, 0, _) if is_before(start, end) => KeyRange { start: start.clone(), end: end.clone() },
         (0, 0, _) => return Err(bad("end", "invalid watch range: start must be less than end")),
-        (0, _, 0) => Grant::of_prefix(Right::Watch, prefix),
-        (_, 0, 0) => check_key("key", key).map(|()| Grant::of_key(Right::Watch, key))?,
+        (0, _, 0) => KeyRange::of_prefix(prefix),
+        (_, 0, 0) => check_key("key", key).map(|()| KeyRange::of_key(key))?,
         (0, ..) => return Err(bad("prefix", "a watch takes a prefix, or start and end, not both")),
         _ => return Err(bad("key", "a watch of one key takes no prefix, start or end")),
     };
