@@ -174,6 +174,10 @@ pub const IMPORT_ROWS_MAX: usize = 16_384;
 /// numbers lose precision.
 pub const MIN_REVISION_MAX: u64 = (1 << 53) - (1 << 48);
 
+/// The least number that kvctl and the HTTP API accept as a cut. A smaller one would be in 1970, so
+/// it is probably a revision or a Unix time.
+pub const CUT_MIN: u64 = 1 << 48;
+
 /// The greatest lease id.
 pub const LEASE_ID_MAX: u64 = i64::MAX as u64;
 

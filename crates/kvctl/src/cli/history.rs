@@ -3,13 +3,11 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use quorate_client::limits::CUT_MIN;
 use quorate_util::units::TimeError;
 
 /// The time `now`, which stands for a fresh cut, as in the API.
 pub const NOW: u64 = 0;
-
-/// A smaller number would be a cut in 1970, so it is probably a revision or a Unix time.
-const CUT_MIN: u64 = 1 << 48;
 
 const EXPECTED: &str = "expected a cut as kvctl cut prints it, a time such as \
     2031-05-01T12:00:00Z or @1935403200, a duration ago such as 5m, or now";

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use prost::Message;
 use quorate_proto::level::LEVELS;
+use quorate_proto::limits::CUT_MIN;
 use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{ReadLevel, ReadOptions, SessionToken};
 use quorate_util::units::{parse_duration, parse_time};
@@ -139,8 +140,7 @@ impl Query {
     pub fn time(&self, name: &str) -> Result<u64, HttpError> {
         let parse = |text: &str| {
             if let Ok(time) = text.parse::<u64>() {
-                // A smaller number would be in 1970, so it is probably a revision or a Unix time.
-                return (time == 0 || time >= 1 << 48).then_some(time);
+                return (time == 0 || time >= CUT_MIN).then_some(time);
             }
             let unix = parse_time(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
             (unix.as_millis() << 16 | 0xffff).try_into().ok()

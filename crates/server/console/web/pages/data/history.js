@@ -20,7 +20,7 @@ import { excerpt, valueView } from "./value.js";
 
 /** The start of the history differs between shards, and advances meanwhile. */
 const ATTEMPTS = 5;
-/** The earliest log time that a watch accepts. Zero would start it now. */
+/** The earliest log time that a watch accepts, `CUT_MIN`. Zero would start it now. */
 const EARLIEST = String(2 ** 48);
 
 /** @param {ListedVersion | undefined} entry @returns {Version | undefined} */
