@@ -110,14 +110,19 @@ impl Policy {
         }
     }
 
+    /// Returns the size from which a table of values is worth a file.
+    fn large_table_bytes(&self) -> u64 {
+        self.partition_bytes / FILE_DIVISOR
+    }
+
     /// Returns the size from which a new table of values is a file, or `None` if none is.
     pub(super) fn file_bytes_min(&self) -> Option<u64> {
-        self.writes_files.then_some(self.partition_bytes / FILE_DIVISOR)
+        self.writes_files.then_some(self.large_table_bytes())
     }
 
     fn moves(&self, sizes: &PartitionSizes) -> bool {
         match self.moves_to {
-            Some(ValueBackend::File) => sizes.values_in_sled >= self.partition_bytes / FILE_DIVISOR,
+            Some(ValueBackend::File) => sizes.values_in_sled >= self.large_table_bytes(),
             Some(ValueBackend::Sled) => sizes.has_files,
             None => false,
         }
