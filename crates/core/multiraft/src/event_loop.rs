@@ -91,7 +91,7 @@ const QUIESCE_CHECK_TICKS: Ticks = Ticks(20);
 
 /// With more groups awake on a loop, all of them omit the heartbeats that they can. With fewer,
 /// only those with writes in flight do, because it leaves the followers of an idle group staler.
-pub(crate) const CROWDED_GROUPS: usize = 64;
+pub(crate) const MANY_AWAKE_GROUPS: usize = 64;
 
 /// State private to one event loop.
 #[derive(Default)]
@@ -417,11 +417,11 @@ impl EventLoop {
         let due = self.state.deadlines.range(..=(now, GroupId(u64::MAX)));
         let due: Vec<GroupId> = due.map(|(_, id)| *id).collect();
         let clock = self.clock.unix_millis();
-        let is_crowded = self.state.groups.len() - self.state.quiesced > CROWDED_GROUPS;
+        let are_many_awake = self.state.groups.len() - self.state.quiesced > MANY_AWAKE_GROUPS;
         for id in due {
             self.with(id, |group| {
                 group.raft.set_clock(clock);
-                if is_crowded || group.has_uncommitted() {
+                if are_many_awake || group.has_uncommitted() {
                     group.raft.advance_sparingly(now);
                 } else {
                     group.raft.advance(now);

@@ -61,7 +61,7 @@ fn a_group_without_work_rests_until_it_is_used_or_a_node_is_silent() {
 }
 
 #[test]
-fn idle_groups_omit_heartbeats_only_on_a_crowded_loop() {
+fn idle_groups_omit_heartbeats_only_while_many_are_awake() {
     let node = Node::start();
     // It keeps the groups awake, and gets every heartbeat.
     node.peers.slow.set(ReplicaId(3)).unwrap();
@@ -73,7 +73,7 @@ fn idle_groups_omit_heartbeats_only_on_a_crowded_loop() {
     let omitted = || heartbeats(3).saturating_sub(heartbeats(2));
     wait("it sends heartbeats", || heartbeats(3) > 3);
     assert_eq!(omitted(), 0);
-    for n in 1..=event_loop::CROWDED_GROUPS as u64 {
+    for n in 1..=event_loop::MANY_AWAKE_GROUPS as u64 {
         // With one to four event loops, these groups are on the same one.
         node.add(GroupId(GROUP.0 + 12 * n), 3, None, false);
     }
