@@ -85,7 +85,7 @@ pub const PERIOD_LEVEL: u32 = 7;
 /// The feature level from which a new leader extends the leases of an etcd keyspace.
 pub const LEASE_EXTENSION_LEVEL: u32 = 7;
 
-/// The feature level from which a lease is stored without a row for its deadline.
+/// The cluster version from which a lease is stored without a row for its deadline.
 pub const LEASE_ROW_LEVEL: u32 = 7;
 
 /// The feature level from which the map has the URLs of the nodes' etcd listeners.
@@ -94,7 +94,7 @@ pub const ETCD_URLS_LEVEL: u32 = 7;
 /// The feature level from which the permissions that the etcd API grants stay separate.
 pub const SEPARATE_GRANTS_LEVEL: u32 = 7;
 
-/// The feature level from which many small replicas move at once. Older nodes would take those
+/// The cluster version from which many small replicas move at once. Older nodes would take those
 /// moves for a change in the load of their clients.
 pub const SMALL_MOVES_LEVEL: u32 = 7;
 
