@@ -4,6 +4,7 @@
 //! every error, is left to the generated code.
 
 use bytes::{Buf, Bytes};
+use prost::encoding::{WireType, decode_varint};
 use prost::{DecodeError, Message};
 use quorate_proto::codec::{Codec, Encoder};
 use quorate_proto::limits::DECODE_BYTES_MAX;
@@ -15,16 +16,21 @@ use tonic::{Request, Status, Streaming};
 
 use crate::channel::Channel;
 
-/// The first bytes of fields: the number, and the wire type in the low three bits.
-const EVENT: u8 = (1 << 3) | 2;
-const ROW: u8 = (1 << 3) | 2;
-const DELETED: u8 = 2 << 3;
-const CAUSE: u8 = 3 << 3;
-const KEY: u8 = (1 << 3) | 2;
-const VALUE: u8 = (2 << 3) | 2;
-const REVISION: u8 = 3 << 3;
-const CREATE_REVISION: u8 = 4 << 3;
-const LOG_TIME: u8 = (5 << 3) | 1;
+// The fields of `WatchResponse`, `WatchEvent` and `ScanRow` that are decoded here.
+const RESPONSE_EVENTS: u8 = tag(1, WireType::LengthDelimited);
+const EVENT_ROW: u8 = tag(1, WireType::LengthDelimited);
+const EVENT_DELETED: u8 = tag(2, WireType::Varint);
+const EVENT_CAUSE: u8 = tag(3, WireType::Varint);
+const ROW_KEY: u8 = tag(1, WireType::LengthDelimited);
+const ROW_VALUE: u8 = tag(2, WireType::LengthDelimited);
+const ROW_REVISION: u8 = tag(3, WireType::Varint);
+const ROW_CREATE_REVISION: u8 = tag(4, WireType::Varint);
+const ROW_LOG_TIME: u8 = tag(5, WireType::SixtyFourBit);
+
+/// Returns the first byte of a field whose number is below 16.
+const fn tag(number: u8, wire_type: WireType) -> u8 {
+    (number << 3) | wire_type as u8
+}
 
 /// Starts a watch.
 pub(super) async fn call(
@@ -89,7 +95,7 @@ fn decode(message: &Bytes) -> Result<WatchResponse, DecodeError> {
 /// Advances only if the input starts with a whole event.
 fn next_event<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
     let mut rest = *input;
-    take_tag(&mut rest, EVENT).then_some(())?;
+    take_tag(&mut rest, RESPONSE_EVENTS).then_some(())?;
     let event = delimited(&mut rest)?;
     *input = rest;
     Some(event)
@@ -98,13 +104,14 @@ fn next_event<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
 /// Decodes an event that has no expiry, lease or previous value, and whose fields are in order.
 fn plain_event(message: &Bytes, mut event: &[u8]) -> Option<WatchEvent> {
     let event = &mut event;
-    take_tag(event, ROW).then_some(())?;
+    take_tag(event, EVENT_ROW).then_some(())?;
     let row = &mut delimited(event)?;
-    let key = if take_tag(row, KEY) { delimited(row)? } else { &[] };
-    let value = if take_tag(row, VALUE) { delimited(row)? } else { &[] };
-    let (revision, create_revision) = (number(row, REVISION)?, number(row, CREATE_REVISION)?);
-    let log_time = if take_tag(row, LOG_TIME) { row.try_get_u64_le().ok()? } else { 0 };
-    let (deleted, cause) = (number(event, DELETED)? != 0, number(event, CAUSE)? as i32);
+    let key = if take_tag(row, ROW_KEY) { delimited(row)? } else { &[] };
+    let value = if take_tag(row, ROW_VALUE) { delimited(row)? } else { &[] };
+    let revision = number(row, ROW_REVISION)?;
+    let create_revision = number(row, ROW_CREATE_REVISION)?;
+    let log_time = if take_tag(row, ROW_LOG_TIME) { row.try_get_u64_le().ok()? } else { 0 };
+    let (deleted, cause) = (number(event, EVENT_DELETED)? != 0, number(event, EVENT_CAUSE)? as i32);
     if !row.is_empty() || !event.is_empty() {
         return None;
     }
@@ -123,24 +130,11 @@ fn take_tag(input: &mut &[u8], tag: u8) -> bool {
 
 /// Reads a varint field, which is 0 if it is absent.
 fn number(input: &mut &[u8], tag: u8) -> Option<u64> {
-    if take_tag(input, tag) { varint(input) } else { Some(0) }
-}
-
-/// Reads a varint of up to nine bytes, which cannot overflow.
-fn varint(input: &mut &[u8]) -> Option<u64> {
-    let (bytes, mut value) = (*input, 0);
-    for (i, byte) in bytes.iter().take(9).enumerate() {
-        value |= u64::from(byte & 0x7f) << (7 * i);
-        if *byte < 0x80 {
-            *input = &bytes[i + 1..];
-            return Some(value);
-        }
-    }
-    None
+    if take_tag(input, tag) { decode_varint(input).ok() } else { Some(0) }
 }
 
 fn delimited<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::try_from(varint(input)?).ok()?;
+    let length = usize::try_from(decode_varint(input).ok()?).ok()?;
     let (field, rest) = input.split_at_checked(length)?;
     *input = rest;
     Some(field)
@@ -152,21 +146,36 @@ mod tests {
 
     use super::*;
 
+    /// This and `event` name every field, so that a new one does not compile until someone has
+    /// decided whether it is usual. The values differ, so that exchanged numbers show.
     fn row() -> ScanRow {
-        let (key, value) = (Bytes::from("key"), Bytes::from(vec![7; 130]));
-        ScanRow { key, value, revision: 300, create_revision: 2, log_time: 9, ..ScanRow::default() }
+        ScanRow {
+            key: Bytes::from("key"),
+            value: Bytes::from(vec![7; 130]),
+            revision: 300,
+            create_revision: 2,
+            log_time: 9,
+            expires_at_ms: 0,
+            lease_id: 0,
+            overwrites: 0,
+            takeover_revision: 0,
+        }
     }
 
     fn event(row: ScanRow) -> WatchEvent {
-        WatchEvent { row: Some(row), cause: 1, ..WatchEvent::default() }
+        WatchEvent { row: Some(row), deleted: false, cause: 1, previous: None }
     }
 
+    /// Fails if a field has another number or type in the schema than here.
     #[test]
     fn puts_and_deletes_take_the_fast_path() {
         let delete = WatchEvent { deleted: true, ..event(ScanRow { value: "".into(), ..row() }) };
         for event in [event(row()), delete] {
-            let encoded = Bytes::from(event.encode_to_vec());
-            assert_eq!(plain_event(&encoded, &encoded), Some(event));
+            let events = vec![event.clone()];
+            let response = WatchResponse { events, progress: 5, resume_token: "token".into() };
+            let message = Bytes::from(response.encode_to_vec());
+            let encoded = next_event(&mut &message[..]).unwrap();
+            assert_eq!(plain_event(&message, encoded), Some(event));
         }
     }
 
