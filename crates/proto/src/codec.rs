@@ -6,7 +6,7 @@
 use std::marker::PhantomData;
 
 use bytes::{Buf, Bytes};
-use prost::Message;
+use prost::{DecodeError, Message};
 use tonic::Status;
 use tonic::codec::{BufferSettings, DecodeBuf, EncodeBuf};
 use tonic_prost::ProstDecoder;
@@ -32,7 +32,7 @@ pub(crate) fn decode<M: Message + Default>(bytes: &mut Bytes) -> Result<M, Statu
     M::decode(std::mem::take(bytes)).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Encodes messages of type `T` and decodes those of type `U`.
+/// Like [`StreamCodec`], but with tonic's slower decoder. It remains because it was released.
 #[derive(Debug, Default)]
 pub struct Codec<T, U>(PhantomData<(T, U)>);
 
@@ -72,38 +72,54 @@ impl<T: Message> tonic::codec::Encoder for Encoder<T> {
     }
 }
 
-/// The codec of the generated streaming methods. It differs from [`Codec`], whose decoder is part
-/// of a released interface, by decoding from [`Bytes`]: tonic's buffer costs a call for each field.
-#[derive(Default)]
-pub(crate) struct StreamCodec<T, U>(PhantomData<(T, U)>);
+/// Encodes messages of type `T`, and decodes those of type `U` from [`Bytes`], because tonic's
+/// buffer costs a call for each field.
+#[derive(Debug)]
+pub struct StreamCodec<T, U> {
+    decode: fn(Bytes) -> Result<U, DecodeError>,
+    encodes: PhantomData<T>,
+}
 
-pub(crate) struct StreamDecoder<U>(PhantomData<U>);
+impl<T, U> StreamCodec<T, U> {
+    /// Creates a codec that uses `decode` instead of the generated code.
+    #[must_use]
+    pub fn with_decoder(decode: fn(Bytes) -> Result<U, DecodeError>) -> Self {
+        Self { decode, encodes: PhantomData }
+    }
+}
+
+impl<T, U: Message + Default> Default for StreamCodec<T, U> {
+    fn default() -> Self {
+        Self::with_decoder(<U as Message>::decode)
+    }
+}
 
 impl<T, U> tonic::codec::Codec for StreamCodec<T, U>
 where
     T: Message + Send + 'static,
-    U: Message + Default + Send + 'static,
+    U: Send + 'static,
 {
     type Encode = T;
     type Decode = U;
     type Encoder = Encoder<T>;
-    type Decoder = StreamDecoder<U>;
+    type Decoder = Self;
 
     fn encoder(&mut self) -> Encoder<T> {
         Encoder(PhantomData)
     }
 
-    fn decoder(&mut self) -> StreamDecoder<U> {
-        StreamDecoder(PhantomData)
+    fn decoder(&mut self) -> Self {
+        Self::with_decoder(self.decode)
     }
 }
 
-impl<U: Message + Default> tonic::codec::Decoder for StreamDecoder<U> {
+impl<T, U> tonic::codec::Decoder for StreamCodec<T, U> {
     type Item = U;
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        decode(&mut buffer.copy_to_bytes(buffer.remaining())).map(Some)
+        let message = (self.decode)(buffer.copy_to_bytes(buffer.remaining()));
+        message.map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 
     fn buffer_settings(&self) -> BufferSettings {

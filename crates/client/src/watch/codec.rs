@@ -6,11 +6,10 @@
 use bytes::{Buf, Bytes};
 use prost::encoding::{WireType, decode_varint};
 use prost::{DecodeError, Message};
-use quorate_proto::codec::{Codec, Encoder};
+use quorate_proto::codec::StreamCodec;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::{ScanRow, WatchEvent, WatchRequest, WatchResponse};
 use tonic::client::Grpc;
-use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status, Streaming};
 
@@ -41,39 +40,8 @@ pub(super) async fn call(
     let ready = grpc.ready().await;
     ready.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
     let path = PathAndQuery::from_static("/quorate.v1.History/Watch");
-    Ok(grpc.server_streaming(Request::new(request), path, WatchCodec).await?.into_inner())
-}
-
-struct WatchCodec;
-
-impl tonic::codec::Codec for WatchCodec {
-    type Encode = WatchRequest;
-    type Decode = WatchResponse;
-    type Encoder = Encoder<WatchRequest>;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self::Encoder {
-        tonic::codec::Codec::encoder(&mut Codec::<WatchRequest, WatchResponse>::default())
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Decoder for WatchCodec {
-    type Item = WatchResponse;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<WatchResponse>, Status> {
-        let response = decode(&buffer.copy_to_bytes(buffer.remaining()));
-        response.map(Some).map_err(|error| Status::internal(error.to_string()))
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        tonic::codec::Codec::decoder(&mut Codec::<WatchRequest, WatchResponse>::default())
-            .buffer_settings()
-    }
+    let codec = StreamCodec::with_decoder(|message| decode(&message));
+    Ok(grpc.server_streaming(Request::new(request), path, codec).await?.into_inner())
 }
 
 /// Returns the same as [`WatchResponse::decode`].

@@ -10,14 +10,13 @@ use std::task::{Context, Poll};
 use futures::TryStreamExt;
 use hyper::http::header::CONTENT_TYPE;
 use hyper::http::{Request, Response};
-use quorate_proto::codec::Codec;
+use quorate_proto::codec::StreamCodec;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::history_server::{self, HistoryServer};
 use quorate_proto::v1::{WatchRequest, WatchResponse};
 use quorate_service::direct;
 use quorate_service::history::HistoryService;
 use tonic::body::Body;
-use tonic::codec::Codec as _;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::server::NamedService;
@@ -79,7 +78,7 @@ async fn watch(service: HistoryService, request: Request<Body>) -> Result<Respon
 }
 
 async fn decode(body: Body) -> Result<WatchRequest, Status> {
-    let decoder = Codec::<WatchResponse, WatchRequest>::default().decoder();
+    let decoder = StreamCodec::<WatchResponse, WatchRequest>::default();
     let mut messages = Streaming::new_request(decoder, body, None, Some(DECODE_BYTES_MAX));
     let message = messages.message().await?;
     messages.trailers().await?;
