@@ -68,7 +68,9 @@ pub struct SharedResponse {
 
 impl From<SharedResponse> for WatchResponse {
     fn from(response: SharedResponse) -> Self {
-        Self::decode(Bytes::from(response.encode_to_vec())).expect("it was encoded here")
+        let SharedResponse { shared, rest } = response;
+        let decode = |events: Bytes| Self::decode(events).expect("it was encoded here").events;
+        Self { events: shared.into_iter().flat_map(decode).chain(rest.events).collect(), ..rest }
     }
 }
 

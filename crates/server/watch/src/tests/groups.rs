@@ -1,6 +1,7 @@
 //! What watches of the same events share.
 
 use bytes::Bytes;
+use prost::Message;
 use quorate_proto::v1::{StoredValue, WatchResponse};
 use quorate_state_machine::LogTime;
 
@@ -54,7 +55,10 @@ fn buffers(batch: &Batch) -> Vec<*const u8> {
 }
 
 fn sent(batch: Batch) -> Vec<u64> {
-    let response = WatchResponse::from(batch.into_response(7, "token".into()));
+    let response = batch.into_response(7, "token".into());
+    let encoded = Bytes::from(response.encode_to_vec());
+    let response = WatchResponse::from(response);
+    assert_eq!(response, WatchResponse::decode(encoded).unwrap());
     assert_eq!((response.progress, response.resume_token), (7, Bytes::from("token")));
     times(&response.events)
 }
