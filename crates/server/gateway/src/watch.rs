@@ -5,17 +5,25 @@
 //! It therefore gets a temporary failure as an event. The id of its last event says if the watch is
 //! over, and the next request then gets the status 204.
 
+mod cache;
+
 use std::fmt::Write;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use prost::encoding::{self, DecodeContext, decode_key};
+use prost::{DecodeError, Message};
 use quorate_proto::duration::std_duration;
+use quorate_proto::method::Method;
 use quorate_proto::v1::{Reason, ScanRow, WatchEvent, WatchRequest, WatchResponse};
 use serde_json::{Value, json};
+use tonic::Status;
 use tonic::codegen::http::{HeaderMap, Response, StatusCode};
 
+use self::cache::Cache;
 use crate::backend::{Backend, first};
 use crate::error::HttpError;
 use crate::query::{Query, opaque};
@@ -24,6 +32,8 @@ use crate::response::{Content, set, whole, with_row};
 const LAST_EVENT_ID: &str = "Last-Event-ID";
 const EVENT_STREAM: &str = "text/event-stream";
 const RETRY_MS_MIN: u128 = 1_000;
+/// The field number of `WatchResponse.events`.
+const EVENTS: u32 = 1;
 
 /// The id of an event: a resume token and, if the watch is over, a dot and its `until`. A program
 /// may still continue from there to a later time.
@@ -92,15 +102,19 @@ pub(crate) async fn watch(
         resume_token: last.token,
         ..Default::default()
     };
-    let mut responses = backend.stream(&request).await?;
+    let messages = backend.call(Method::Watch, request.encode_to_vec().into()).await?;
+    let cache = Cache::shared();
+    let mut responses = messages
+        .map(move |it| event(&cache, it?).map_err(|error| Status::internal(error.to_string())))
+        .boxed();
     // A failure before the first response becomes the HTTP status.
-    let start = first(&mut responses).await?;
-    let state = Some((responses, start.resume_token.clone()));
+    let (start, token) = first(&mut responses).await?;
+    let state = Some((responses, token));
     let rest = stream::unfold(state, move |state| async move {
         let (mut responses, token) = state?;
         let last_id = || ended.map(|_| EventId { token, ended }.line()).unwrap_or_default();
         Some(match responses.next().await {
-            Some(Ok(response)) => (event(&response), Some((responses, response.resume_token))),
+            Some(Ok((text, next))) => (text, Some((responses, next))),
             Some(Err(status)) => {
                 let error = HttpError::from(status);
                 // Any other lasting failure is the status of the next request.
@@ -111,7 +125,7 @@ pub(crate) async fn watch(
         })
     });
     let mut response = Response::new(Content::Events(
-        stream::iter([event(&start)]).chain(rest).map(|it| Ok(it.into())).boxed(),
+        stream::iter([start]).chain(rest).map(|it| Ok(it.into())).boxed(),
     ));
     set(response.headers_mut(), "content-type", EVENT_STREAM);
     // nginx would hold the events back.
@@ -119,15 +133,35 @@ pub(crate) async fn watch(
     Ok(response)
 }
 
-fn event(response: &WatchResponse) -> String {
-    let name = if response.events.is_empty() { "event: progress\n" } else { "" };
-    let changes = Value::from_iter(response.events.iter().filter_map(change));
-    let data = Value::from_iter([
-        ("changes", changes),
-        ("progress", response.progress.to_string().into()),
-    ]);
-    let id = EventId { token: response.resume_token.clone(), ended: None };
-    format!("{name}{}data: {}\n\n", id.line(), ascii(&data))
+/// Returns the event for an encoded response, and its resume token.
+fn event(cache: &Arc<Cache>, mut message: Bytes) -> Result<(String, Bytes), DecodeError> {
+    let (mut events, mut rest) = (Vec::<Bytes>::new(), WatchResponse::default());
+    while !message.is_empty() {
+        let (number, wire_type) = decode_key(&mut message)?;
+        let context = DecodeContext::default();
+        if number == EVENTS {
+            encoding::bytes::merge_repeated(wire_type, &mut events, &mut message, context)?;
+        } else {
+            rest.merge_field(number, wire_type, &mut message, context)?;
+        }
+    }
+    let name = if events.is_empty() { "event: progress\n" } else { "" };
+    let id = EventId { token: rest.resume_token, ended: None };
+    let (mut text, mut separator) = (format!("{name}{}data: {{\"changes\":[", id.line()), "");
+    for encoded in &events {
+        let json = cache.get_or_convert(encoded, change_text)?;
+        if !json.is_empty() {
+            text.extend([separator, &*json]);
+            separator = ",";
+        }
+    }
+    _ = write!(text, "],\"progress\":\"{}\"}}\n\n", rest.progress);
+    Ok((text, id.token))
+}
+
+/// Returns the JSON of an encoded change, which is empty if it has no row.
+fn change_text(encoded: Bytes) -> Result<String, DecodeError> {
+    Ok(change(&WatchEvent::decode(encoded)?).as_ref().map(ascii).unwrap_or_default())
 }
 
 fn failure_event(fields: &str, error: &HttpError) -> String {
@@ -172,6 +206,27 @@ fn change(event: &WatchEvent) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn watches_that_share_changes_keep_their_own_positions() {
+        let row =
+            ScanRow { key: "k".into(), value: "é".into(), revision: 3, ..Default::default() };
+        let put = WatchEvent { row: Some(row), ..Default::default() };
+        let delete = WatchEvent { deleted: true, ..put.clone() };
+        let changes = [change(&put), change(&delete)];
+        let events = vec![put, WatchEvent::default(), delete];
+        let cache = Arc::new(Cache::default());
+        for (watch, progress, id) in [(&cache.clone(), 1_u8, "AQ"), (&cache, 2, "Ag")] {
+            let response = WatchResponse {
+                events: events.clone(),
+                progress: progress.into(),
+                resume_token: vec![progress].into(),
+            };
+            let data = ascii(&json!({ "changes": changes, "progress": progress.to_string() }));
+            let expected = (format!("id: {id}\ndata: {data}\n\n"), response.resume_token.clone());
+            assert_eq!(event(watch, response.encode_to_vec().into()).unwrap(), expected);
+        }
+    }
 
     #[test]
     fn events_are_ascii_and_keep_their_text() {
