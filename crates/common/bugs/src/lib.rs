@@ -18,6 +18,8 @@ mod crash_points;
 
 #[cfg(feature = "seeded")]
 use std::sync::atomic::{AtomicU64, Ordering};
+#[cfg(feature = "seeded")]
+use std::sync::{PoisonError, RwLock};
 
 pub use crash_points::{CrashPoint, crash_point, is_held};
 
@@ -40,6 +42,9 @@ macro_rules! bugs {
 }
 
 bugs! {
+    /// Changes nothing. It lets the selection be tested without the patches.
+    Harmless = "harmless",
+
     // --- The engine --------------------------------------------------------------------------
     /// Entries are acknowledged and reported as durable 50 ms before they are written.
     AcknowledgesBeforeWriting = "acknowledges-before-writing",
@@ -143,6 +148,22 @@ pub struct Bugs {
 static REACHED: AtomicU64 = AtomicU64::new(0);
 
 #[cfg(feature = "seeded")]
+static SELECTED: RwLock<Bugs> = RwLock::new(Bugs { chosen: None });
+
+/// Selects the bug of this process.
+#[cfg(feature = "seeded")]
+pub fn select(bugs: Bugs) {
+    *SELECTED.write().unwrap_or_else(PoisonError::into_inner) = bugs;
+}
+
+/// Returns the bug of this process.
+#[cfg(feature = "seeded")]
+#[must_use]
+pub fn selected() -> Bugs {
+    *SELECTED.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(feature = "seeded")]
 impl Bugs {
     /// Selects a bug by name.
     ///
@@ -241,7 +262,16 @@ mod tests {
         }
         let unknown = Bugs::named("none").expect_err("there is none of this name");
         assert!(ALL.iter().all(|(name, ..)| unknown.contains(name)), "{unknown}");
-        assert!(!Bugs::default().is(Bug::ForgetsHardState));
+        assert!(!Bugs::default().is(Bug::Harmless));
+    }
+
+    #[cfg(feature = "seeded")]
+    #[test]
+    fn the_selection_holds_for_every_thread() {
+        assert_eq!(selected(), Bugs::default());
+        let bugs = Bugs::named("harmless").expect("it is one");
+        select(bugs);
+        assert_eq!(std::thread::spawn(selected).join().expect("it does not panic"), bugs);
     }
 
     #[cfg(not(feature = "seeded"))]
