@@ -70,8 +70,7 @@ pub struct Config {
     pub receiver_retain_bytes: u64,
     /// As `receiver_retain_bytes`, counted in entries. Default 524,288.
     pub receiver_retain_entries: u64,
-    /// The seeded bug selected in a test build. Only the engine and the patches in `tests/bugs` act
-    /// on it.
+    /// The seeded bug selected in a test build. Only the patches in `tests/bugs` act on it.
     #[deprecated(note = "the core ignores this field; use `..Config::default()`")]
     pub bugs: Bugs,
 }

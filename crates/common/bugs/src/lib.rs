@@ -45,14 +45,6 @@ bugs! {
     /// Changes nothing. It lets the selection be tested without the patches.
     Harmless = "harmless",
 
-    // --- The engine --------------------------------------------------------------------------
-    /// Entries are acknowledged and reported as durable 50 ms before they are written.
-    AcknowledgesBeforeWriting = "acknowledges-before-writing",
-    /// Term and vote are not written.
-    ForgetsHardState = "forgets-hard-state",
-    /// The proposer of a replaced entry gets the result of the entry that replaced it.
-    AnswersByIndexAlone = "answers-by-index-alone",
-
     // --- The service -------------------------------------------------------------------------
     /// A follower that is still behind the session token at half the timeout serves the read.
     AnswersBehindToken = "answers-behind-token",

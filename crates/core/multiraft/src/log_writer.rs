@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_bugs::{Bug, Bugs};
 use quorate_raft::{Entry, Envelope, GroupId, Index, NodeId, Persist, PersistToken, ReplicaId};
 use quorate_storage::{RecordLog, Section, SectionKind, StorageError, SyncMonitor};
 use tokio::sync::oneshot;
@@ -111,11 +110,9 @@ pub(crate) struct LogWriter {
     /// Exposes writes in progress to the watchdog.
     pub(crate) syncs: Arc<SyncMonitor>,
     pub(crate) metrics: Arc<EngineMetrics>,
-    pub(crate) bugs: Bugs,
 }
 
 /// The tokens, per event loop, and the messages to release once a record is durable.
-#[derive(Default)]
 struct Completions {
     done: Vec<Vec<(GroupId, PersistToken)>>,
     send: Vec<(NodeId, Envelope)>,
@@ -212,9 +209,7 @@ impl LogWriter {
             if let Some(position) = persist.reset {
                 push(SectionKind::Reset(position));
             }
-            if let Some(hard_state) = persist.hard_state
-                && !self.bugs.is(Bug::ForgetsHardState)
-            {
+            if let Some(hard_state) = persist.hard_state {
                 push(SectionKind::HardState(hard_state));
             }
             if !persist.entries.is_empty() {
@@ -225,10 +220,6 @@ impl LogWriter {
             waiting.done[event_loop].push((group, persist.token));
             let messages = persist.send_after.into_iter();
             waiting.send.extend(messages.map(|envelope| (envelope.to.node, envelope)));
-        }
-        if entries > 0 && self.bugs.is(Bug::AcknowledgesBeforeWriting) {
-            self.release(std::mem::take(&mut waiting));
-            std::thread::sleep(Duration::from_millis(50));
         }
         if !sections.is_empty() {
             let progress = self.progress.clone();
@@ -324,7 +315,6 @@ mod tests {
                 cpu_pressure: Arc::default(),
                 syncs: engine.sync_monitor().clone(),
                 metrics: Arc::new(EngineMetrics::unregistered()),
-                bugs: Bugs::default(),
             };
             let mut writes = backlog(&mut open(header, None));
             for _ in 0..records {

@@ -65,8 +65,6 @@ impl Engine {
             cpu_pressure: self.cpu_pressure.clone(),
             syncs: sled.sync_monitor().clone(),
             metrics: parts.metrics.clone(),
-            #[allow(deprecated, reason = "selects the seeded bug")]
-            bugs: parts.raft.bugs,
         };
         threads.log = Some(spawn("log-writer", move || {
             if let Err(error) = writer.run() {

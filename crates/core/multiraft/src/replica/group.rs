@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use quorate_bugs::Bug;
 use quorate_raft::{
     Entry, Envelope, Event, GroupId, Index, LogId, Message, ProposeError, Quiesced, Raft,
     ReadError, ReadId, ReadOutcome, ReplicationSession, RoleKind, Term, Ticks, TransferEnd,
@@ -380,17 +379,14 @@ impl Group {
                 let new_term = entry.term > self.committed_term;
                 self.committed_term = self.committed_term.max(entry.term);
                 while let Some((position, waiting)) = self.next_waiting(entry.index) {
-                    let matches = position == (entry.index, entry.term)
-                        || (position.0 == entry.index
-                            && self.raft.bugs().is(Bug::AnswersByIndexAlone));
-                    if matches {
+                    if position == (entry.index, entry.term) {
                         metrics.commit_seconds.observe_duration(now - waiting.proposed);
                         replies = waiting.replies;
                     } else {
                         respond_all(waiting.replies, ProposalOutcome::Lost);
                     }
                 }
-                if new_term && !self.raft.bugs().is(Bug::AnswersByIndexAlone) {
+                if new_term {
                     while let Some((_, waiting)) = self.next_waiting_before(entry.term) {
                         respond_all(waiting.replies, ProposalOutcome::Lost);
                     }
