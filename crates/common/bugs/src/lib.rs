@@ -45,31 +45,7 @@ bugs! {
     /// Changes nothing. It lets the selection be tested without the patches.
     Harmless = "harmless",
 
-    // --- The service -------------------------------------------------------------------------
-    /// A follower that is still behind the session token at half the timeout serves the read.
-    AnswersBehindToken = "answers-behind-token",
-    /// A replica does not wait for the index of a session token.
-    IgnoresToken = "ignores-token",
-    /// A linearizable read that finds no leader is answered from the state of this replica.
-    ReadsWithoutLeader = "reads-without-leader",
-    /// The response to a forwarded operation gets the id of another one in flight.
-    AnswersWrongCaller = "answers-wrong-caller",
-    /// A forwarded write whose response was lost is retried as a new write.
-    RetriesAsNewWrite = "retries-as-new-write",
-    /// A proposed write that times out is reported as not proposed.
-    SaysNotProposed = "says-not-proposed",
-    /// A scan leaves out the shards that have no leader.
-    ScanSkipsShard = "scan-skips-shard",
-    /// A MultiGet puts rows that are in memory before those that are read from the disk.
-    MultiGetOutOfOrder = "multi-get-out-of-order",
-
     // --- Moves, splits and merges ------------------------------------------------------------
-    /// A sealed shard still applies writes. It also needs the patch of this name.
-    SealedTakesWrites = "sealed-takes-writes",
-    /// A sealed shard answers linearizable reads.
-    SealedAnswersReads = "sealed-answers-reads",
-    /// A replica that has missed a split answers a session that has seen a child.
-    ParentIgnoresToken = "parent-ignores-token",
     /// A node that returns after its repair keeps running its old replicas.
     KeepsRemovedReplica = "keeps-removed-replica",
     /// The parent of a split or merge is deleted before its children exist.

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::{FutureExt, Stream, StreamExt, stream};
 use prost::Message;
-use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::{
@@ -376,11 +375,8 @@ impl MultiGetState {
             let Some(shard) = self.local_shard(at) else { break };
             shard.stats.accesses.record(&self.keys[at]);
             let key = RowKey::new(RowKind::User, self.keyspace, &self.keys[at]);
-            let is_next = |record: &Option<Record>| {
-                on_disk.is_empty()
-                    || record.is_some() && self.node_ctx.config.bugs.is(Bug::MultiGetOutOfOrder)
-            };
-            let Some(record) = cached_record(&shard.reader, &key).filter(is_next) else {
+            let cached = cached_record(&shard.reader, &key);
+            let Some(record) = cached.filter(|_| on_disk.is_empty()) else {
                 on_disk.push((shard.clone(), key));
                 continue;
             };

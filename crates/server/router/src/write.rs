@@ -19,7 +19,6 @@ mod waiting;
 
 use std::sync::Arc;
 
-use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Reason, Receipt};
 use quorate_raft::GroupId;
@@ -90,7 +89,7 @@ pub(crate) async fn write(
         routing::check_hint(node_ctx, command.options.route.as_ref(), owner)?;
         let shard = node_ctx.engine.shards().get(GroupId(owner.id));
         let is_sealed = || shard.as_ref().is_some_and(|shard| shard.seal().is_some());
-        if !is_sealed() || node_ctx.config.bugs.is(Bug::SealedTakesWrites) {
+        if !is_sealed() {
             let target = WriteTarget {
                 keyspace,
                 owner,
@@ -230,10 +229,6 @@ async fn write_to(
             LeaderLocation::Remote(node) => {
                 match forward_to(node_ctx, context, node, command).await {
                     Forwarded::Ok(response) => return Ok(WriteAttempt::Remote(response)),
-                    Forwarded::Lost(failure) if node_ctx.config.bugs.is(Bug::RetriesAsNewWrite) => {
-                        command.forget_session();
-                        failure.message
-                    }
                     Forwarded::Failed(failure) | Forwarded::Lost(failure) => return Err(failure),
                     Forwarded::NotSent(failure) => failure.message,
                 }

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use futures::Stream;
 use prost::Message;
 use quorate_auth::{AccessRule, AuthPermit, AuthRequest, Authorizer, Caller, Principal};
-use quorate_bugs::Bugs;
 use quorate_proto::limits::{KEYSPACE_NAME_BYTES_MAX, VALUE_BYTES_CEILING};
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason};
@@ -252,12 +251,6 @@ impl Middleware {
     #[must_use]
     pub fn response_budget(&self) -> Option<Arc<dyn ResponseBudget>> {
         Some(self.cell.get()?.response_budget.clone())
-    }
-
-    /// The active seeded bugs.
-    #[must_use]
-    pub fn bugs(&self) -> Bugs {
-        self.cell.get().map_or_else(Bugs::default, |node_ctx| node_ctx.config.bugs)
     }
 
     /// The cluster map, if the node has one.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_bugs::Bug;
 use quorate_multiraft::{Leadership, ReadGrant, ReadIndexRequest, Shard};
 use quorate_proto::v1::{Failure, KeyspaceMode, Reason, Receipt, SessionToken};
 use quorate_raft::{GroupId, Index};
@@ -121,7 +120,7 @@ async fn establish_level(
     if shard.applied_index.applied() < shard.min_read_index() {
         wait_applied(context.deadline, shard, shard.min_read_index()).await?;
     }
-    let is_sealed = || shard.seal().is_some() && !node_ctx.config.bugs.is(Bug::SealedAnswersReads);
+    let is_sealed = || shard.seal().is_some();
     let (mut age, mut log_time) = (None, 0);
     // Checked for each shard, because a read can wait through a recovery and be rerouted.
     if let Consistency::Session(token) = level
@@ -204,9 +203,8 @@ fn names_newer_shard(node_ctx: &NodeContext, token: &SessionToken, shard: &Shard
     let is_unknown = |id| map.shard(GroupId(id)).is_none();
     let mut younger = token.parts.iter().filter(|part| part.shard > shard.group.0).peekable();
     // The map may have changed since the read was routed by it.
-    let may = younger.peek().is_some() && is_unknown(shard.group.0)
-        || token.map_epoch > map.epoch() && younger.any(|part| is_unknown(part.shard));
-    may && !node_ctx.config.bugs.is(Bug::ParentIgnoresToken)
+    younger.peek().is_some() && is_unknown(shard.group.0)
+        || token.map_epoch > map.epoch() && younger.any(|part| is_unknown(part.shard))
 }
 
 /// Waits until this replica has applied every write acknowledged so far. A follower that lags
@@ -218,10 +216,7 @@ async fn wait_for_read_index(
     by_lease: bool,
 ) -> Result<bool, Failure> {
     let started = Instant::now();
-    let index = match read_index(node_ctx, context, shard, by_lease).await {
-        Err(_) if node_ctx.config.bugs.is(Bug::ReadsWithoutLeader) => shard.reader.applied(),
-        index => index?,
-    };
+    let index = read_index(node_ctx, context, shard, by_lease).await?;
     let mut now = Instant::now();
     context.record_stage_at("leader confirmed", now);
     if shard.applied_index.applied() < index {
@@ -371,7 +366,7 @@ async fn wait_for_token(
     shard: &Shard,
     wanted: Index,
 ) -> Result<bool, Failure> {
-    if shard.applied_index.applied() >= wanted || node_ctx.config.bugs.is(Bug::IgnoresToken) {
+    if shard.applied_index.applied() >= wanted {
         return Ok(true);
     }
     if shard.leadership().leader == Some(shard.replica.node) {
@@ -391,6 +386,5 @@ async fn wait_for_token(
     }
     let _parked = context.park();
     let half = Instant::now() + context.remaining() / 2;
-    let reached = timeout_at(half, shard.applied_index.wait(wanted)).await.is_ok();
-    Ok(reached || node_ctx.config.bugs.is(Bug::AnswersBehindToken))
+    Ok(timeout_at(half, shard.applied_index.wait(wanted)).await.is_ok())
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use quorate_bugs::Bug;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest, ScanResponse};
 use quorate_raft::{GroupId, NodeId};
@@ -103,17 +102,9 @@ pub(super) struct ScanOpener<'a> {
 impl ScanOpener<'_> {
     /// Opens shards concurrently. Fails with WRONG_SHARD if one has been split or merged.
     pub(super) async fn open_all(&self, shards: &[u64]) -> Result<Vec<RowSource>, Failure> {
-        let (node_ctx, map) = (self.node_ctx, self.node_ctx.map()?);
+        let map = self.node_ctx.map()?;
         let owners = shards.iter().map(|id| map.shard(GroupId(*id)).ok_or_else(|| not_in_map(*id)));
         let owners = owners.collect::<Result<Vec<_>, _>>()?;
-        let has_no_leader = |shard: &MapShard| {
-            let here = node_ctx.engine.shards().get(GroupId(shard.id));
-            here.is_some_and(|here| here.leadership().leader.is_none())
-        };
-        let skips = |shard: &MapShard| {
-            node_ctx.config.bugs.when(Bug::ScanSkipsShard, || has_no_leader(shard))
-        };
-        let owners: Vec<_> = owners.into_iter().filter(|shard| !skips(shard)).collect();
         let remote = RemoteStreams::default();
         let opened = try_join_all(owners.iter().map(|owner| self.open(&remote, owner))).await?;
         // Pin only once all shards are ready, so that pins are rarely held while waiting.

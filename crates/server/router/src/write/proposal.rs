@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use futures::FutureExt;
-use quorate_bugs::Bug;
 use quorate_multiraft::{
     AckPolicy, CancelFlag, Proposal, ProposalOutcome, ProposalRejection, Shard,
 };
@@ -126,7 +125,7 @@ pub async fn propose_local(
         Ok(Ok(answer)) => answer,
         // The replica stopped, or the node is shutting down.
         Ok(Err(_)) => ProposalOutcome::Unknown,
-        Err(_) if cancel_guard.0.try_claim() || node_ctx.config.bugs.is(Bug::SaysNotProposed) => {
+        Err(_) if cancel_guard.0.try_claim() => {
             node_ctx.metrics.shed(ShedReason::Deadline).inc();
             node_ctx.admission.writes.observe(started.elapsed());
             let message = "the deadline passed while the write was queued; it was not proposed";

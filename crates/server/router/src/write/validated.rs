@@ -177,11 +177,6 @@ impl ValidatedWrite {
         command::set_principal(&mut self.command, principal);
     }
 
-    /// Removes the session. Only a seeded bug calls this.
-    pub(super) fn forget_session(&mut self) {
-        self.command.session = None;
-    }
-
     /// The program, if this is a transaction or has a lease or fence.
     pub(super) fn program(&self) -> Option<&Program> {
         match &self.command.action {

@@ -21,7 +21,6 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt, poll};
 use prost::Message;
-use quorate_bugs::{Bug, Bugs};
 use quorate_multiraft::batching::waker::with_batch_waker;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::pipeline_answer::Result as Answer;
@@ -121,8 +120,6 @@ struct PipelineDriver {
     /// Whether the client should close the stream, and whether it has been told.
     ending: bool,
     ending_sent: bool,
-    /// The active seeded bugs; only for a stream from another node.
-    bugs: Bugs,
 }
 
 impl PipelineDriver {
@@ -135,9 +132,7 @@ impl PipelineDriver {
         let times = if of_node { PEER_CREDIT_FACTOR } else { 1 };
         let granted =
             PipelineCredit { operations: OPERATIONS_MAX * times, bytes: BYTES_MAX * times };
-        let bugs = if of_node { middleware.bugs() } else { Bugs::default() };
         Self {
-            bugs,
             middleware,
             context,
             connection,
@@ -323,11 +318,7 @@ impl PipelineDriver {
         boxed(|| job.execute(context, request, wrap))
     }
 
-    fn finish(&mut self, mut done: Completed) {
-        let other = || self.ids.iter().filter(|id| **id != done.answer.id).min().copied();
-        if self.bugs.when(Bug::AnswersWrongCaller, || other().is_some()) {
-            done.answer.id = other().unwrap_or(done.answer.id);
-        }
+    fn finish(&mut self, done: Completed) {
         self.done_bytes += done.length;
         if done.credit > 0 {
             self.earned.operations += 1;
