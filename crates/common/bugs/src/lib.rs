@@ -45,22 +45,6 @@ bugs! {
     /// Changes nothing. It lets the selection be tested without the patches.
     Harmless = "harmless",
 
-    // --- Moves, splits and merges ------------------------------------------------------------
-    /// A node that returns after its repair keeps running its old replicas.
-    KeepsRemovedReplica = "keeps-removed-replica",
-    /// The parent of a split or merge is deleted before its children exist.
-    DeletesParentsEarly = "deletes-parents-early",
-    /// The old replica of a move is deleted when the move begins.
-    DeletesBeforeMove = "deletes-before-move",
-    /// The log of a child begins at index 1.
-    ChildIndexRestarts = "child-index-restarts",
-    /// A merged shard continues after the index of its first parent, not the greater one.
-    MergeTakesFirstIndex = "merge-takes-first-index",
-    /// The children of a split begin without sessions.
-    SplitLosesSessions = "split-loses-sessions",
-    /// A merged shard lacks the sessions of its second parent.
-    MergeLosesSessions = "merge-loses-sessions",
-
     // --- Transactions ------------------------------------------------------------------------
     /// A shard that a transaction only read does not advance to its commit time.
     ReaderSkipsCommitTime = "reader-skips-commit-time",

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_bugs::{Bug, CrashPoint, crash_point};
+use quorate_bugs::{CrashPoint, crash_point};
 use quorate_multiraft::{create_replicas, keep_copy};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, MapShard, NodePhase};
@@ -130,7 +130,7 @@ impl ReplicaReconciler {
 
     /// Stops tombstoned replicas and detaches their trees. Returns whether there were any.
     fn gc_replicas(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
-        let (engine, bugs) = (&self.node_ctx.engine, self.node_ctx.config.bugs);
+        let engine = &self.node_ctx.engine;
         let mut here: Vec<_> = engine
             .shards()
             .all()
@@ -149,14 +149,7 @@ impl ReplicaReconciler {
         let local = replicas.filter(|replica| replica.node_id == self.node_ctx.node.0);
         let listed: BTreeSet<u64> = local.map(|replica| replica.replica_id).collect();
         let ends = |(group, id, _): &(GroupId, ReplicaId, OpenHandles)| {
-            let is_moving = || map.move_of(group.0).is_some_and(|it| it.remove_replica_id == id.0);
-            !listed.contains(&id.0)
-                && map.is_tombstoned(group.0, id.0)
-                && !bugs.is(Bug::KeepsRemovedReplica)
-                || bugs.when(Bug::DeletesBeforeMove, is_moving)
-                || bugs.when(Bug::DeletesParentsEarly, || {
-                    map.shard(group.0).is_some_and(|it| !it.is_settled())
-                })
+            !listed.contains(&id.0) && map.is_tombstoned(group.0, id.0)
         };
         for (group, id, users) in here.into_iter().filter(ends) {
             if map.keeps_copy(id.0) {

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_bugs::{Bug, CrashPoint, crash_point};
+use quorate_bugs::{CrashPoint, crash_point};
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::{Shard, replica_init};
 use quorate_proto::map::voters;
@@ -224,20 +224,10 @@ impl ChildBuilder {
         seals: &[Seal],
         start: ChildStart,
     ) -> Result<(), ApplyError> {
-        let NodeContext { budget, config, .. } = &*self.node_ctx;
+        let budget = &self.node_ctx.budget;
         let Seal { mut at, mut log_time } = seals.iter().copied().fold(seals[0], Seal::join);
         at.index = at.index.max(start.min_index);
-        if config.bugs.is(Bug::ChildIndexRestarts) {
-            at.index = Index(1);
-        } else if at.index > seals[0].at.index && config.bugs.is(Bug::MergeTakesFirstIndex) {
-            at.index = seals[0].at.index;
-        }
-        let mut rows = copy.broadcast_rows();
-        let loses = if rows.len() == 1 { Bug::SplitLosesSessions } else { Bug::MergeLosesSessions };
-        if config.bugs.is(loses) {
-            rows = &rows[..rows.len() - 1];
-        }
-        let mut inherited = inherited_rows(rows)?;
+        let mut inherited = inherited_rows(copy.broadcast_rows())?;
         if let Some(recovery) = &start.recovery {
             log_time = log_time.max(recovery.log_time);
             amend_recovered(&mut inherited, recovery)?;
