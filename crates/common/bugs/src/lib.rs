@@ -45,18 +45,6 @@ bugs! {
     /// Changes nothing. It lets the selection be tested without the patches.
     Harmless = "harmless",
 
-    // --- Transactions ------------------------------------------------------------------------
-    /// A shard that a transaction only read does not advance to its commit time.
-    ReaderSkipsCommitTime = "reader-skips-commit-time",
-    /// An attempt stops counting as running when its request times out.
-    TimeoutEndsAttempt = "timeout-ends-attempt",
-    /// A replica of a parent shard reports an attempt of its child as aborted.
-    ParentAnswersAbort = "parent-answers-abort",
-    /// A sealed participant's rejection counts as a completed Resolve.
-    ForgetsAfterSeal = "forgets-after-seal",
-    /// A Prepare waits for an older transaction instead of aborting.
-    YoungerWaits = "younger-waits",
-
     // --- CRDT keyspaces ----------------------------------------------------------------------
     /// A restarted writer continues its previous origin.
     ReusesOrigin = "reuses-origin",

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_bugs::Bug;
 use quorate_proto::raft::v1::{Resolution, Resolve, ResolveShardRequest, Tick, TxnWrite};
-use quorate_proto::v1::{Failure, Reason};
+use quorate_proto::v1::Failure;
 use quorate_state_machine::{Decision, LogTime, command};
 use tokio::task::yield_now;
 use tokio::time::sleep;
@@ -80,9 +79,6 @@ async fn deliver(
                 resolved.insert(shard);
                 node.env.observe(Event::ShardResolved);
             }
-            Err(failure)
-                if failure.reason() == Reason::WrongShard
-                    && node.bugs.is(Bug::ForgetsAfterSeal) => {}
             Err(failure) => result = Err(failure),
         }
     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_bugs::Bugs;
 use quorate_proto::raft::v1::Resolution;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::{CommandResponse, LogTime, Rejection};
@@ -41,7 +40,6 @@ pub(crate) type QueuedResolution = (Resolution, Option<Claim<ShardAttempt>>);
 pub(crate) struct Node {
     pub env: Arc<dyn Environment>,
     pub waits: Arc<WaitQueues>,
-    pub bugs: Bugs,
     /// The attempts coordinated here whose Decide may still apply. This is the only field on which
     /// safety depends.
     pub running: Mutex<BTreeSet<Bytes>>,
@@ -64,11 +62,10 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub fn new(env: Arc<dyn Environment>, waits: Arc<WaitQueues>, bugs: Bugs) -> Self {
+    pub fn new(env: Arc<dyn Environment>, waits: Arc<WaitQueues>) -> Self {
         Self {
             env,
             waits,
-            bugs,
             running: Mutex::default(),
             aborted: Mutex::default(),
             releasing: Claims::default(),

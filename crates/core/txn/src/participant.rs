@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_bugs::Bug;
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{
     LockSet, Prepare, PrepareConflict, PrepareShardRequest, Prepared, TxnAttempt,
@@ -114,7 +113,7 @@ impl Participant<'_> {
                 }
                 return Ok(None);
             };
-            let dies = blocked.by_older && !self.holds_nothing && !node.bugs.is(Bug::YoungerWaits);
+            let dies = blocked.by_older && !self.holds_nothing;
             if dies || Instant::now() >= self.deadline {
                 return Ok(Some(blocked.conflict));
             }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_bugs::Bugs;
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{
     GetOutcomeRequest, GetOutcomeResponse, PrepareShardRequest, PrepareShardResponse,
@@ -24,8 +23,8 @@ impl Protocol {
     /// Creates the protocol. A node must have only one, because it alone knows which of the node's
     /// attempts are still running.
     #[must_use]
-    pub fn new(env: Arc<dyn Environment>, waits: Arc<WaitQueues>, bugs: Bugs) -> Self {
-        Self(Arc::new(Node::new(env, waits, bugs)))
+    pub fn new(env: Arc<dyn Environment>, waits: Arc<WaitQueues>) -> Self {
+        Self(Arc::new(Node::new(env, waits)))
     }
 
     /// Coordinates a transaction whose anchor is in a shard that this node leads. If it has to

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_bugs::Bug;
 use quorate_proto::raft::v1::{GetOutcomeRequest, Resolution, TxnAttempt};
 use quorate_proto::v1::Failure;
 use quorate_state_machine::Watermark;
@@ -43,9 +42,7 @@ pub(crate) fn outcome(node: &Node, shard: u64, attempt: &TxnAttempt) -> Option<R
     }
     // A later term, or a child with its greater id, has every entry of the coordinator's term that
     // will ever commit.
-    let is_over = (shard, watermark.term) > coordinator
-        || (is_coordinator && !is_running)
-        || node.bugs.when(Bug::ParentAnswersAbort, || shard < attempt.coordinator_shard);
+    let is_over = (shard, watermark.term) > coordinator || (is_coordinator && !is_running);
     is_over.then(|| Resolution { id, ..Resolution::default() })
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_bugs::Bug;
 use quorate_proto::raft::v1::{Resolution, Resolve};
 use quorate_proto::v1::Failure;
 use quorate_state_machine::{LogTime, command};
@@ -90,10 +89,7 @@ fn propose(node: &Arc<Node>, shard: u64, batch: Batch<QueuedResolution>) {
     };
     let (resolutions, releasing): (Vec<_>, Vec<_>) = items.into_iter().unzip();
     // A shard that was only read must pass the commit time too, or a later write could precede it.
-    let after = resolutions
-        .iter()
-        .filter(|it| !node.bugs.when(Bug::ReaderSkipsCommitTime, || it.writes.is_empty()))
-        .fold(0, |after, it| it.commit_time.max(after));
+    let after = resolutions.iter().fold(0, |after, it| it.commit_time.max(after));
     let ids: Vec<Bytes> = resolutions.iter().map(|it| it.id.clone()).collect();
     let resolving = node.resolving.claim(shard);
     let proposal = replica.propose(command::resolve(Resolve { resolutions }), LogTime(after));

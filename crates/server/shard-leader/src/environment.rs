@@ -47,7 +47,7 @@ impl DataContext {
                 peers: peers.clone(),
                 ctx: ctx.clone(),
             });
-            let protocol = Protocol::new(environment, node_ctx.waits.clone(), node_ctx.config.bugs);
+            let protocol = Protocol::new(environment, node_ctx.waits.clone());
             Self { node_ctx, metrics, peers, protocol }
         })
     }

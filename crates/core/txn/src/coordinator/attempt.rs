@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_bugs::Bug;
 use quorate_proto::limits::{CROSS_SHARD_WRITES_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::program::PENDING_TIME;
 use quorate_proto::raft::v1::{
@@ -174,9 +173,6 @@ impl<'a> Attempt<'a> {
                 // Every timeout has the same status code, whatever its outcome.
                 let code = Reason::ReadTimeout.code() as i32;
                 self.request.answer(Err(Failure { code, ..unknown(shard, "the deadline passed") }));
-                if node.bugs.is(Bug::TimeoutEndsAttempt) {
-                    node.running.lock().remove(id);
-                }
                 proposal.await
             }
         };

@@ -1,7 +1,6 @@
 //! The random scenario: clients work under faults, and must all make progress once they end.
 
 use futures::future::{join_all, join3};
-use quorate_bugs::Bugs;
 use quorate_proto::span::ShardSpan;
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -19,9 +18,9 @@ const FAULTS_MS: u64 = 4_000;
 /// The largest error of a clock, other than a jump. Two such clocks stay within the ceiling.
 const SKEW_MS: i64 = 900;
 
-pub fn run(seed: u64, bugs: Bugs) -> Report {
+pub fn run(seed: u64) -> Report {
     let by_hash = seed % 2 == 1;
-    simulate(seed, bugs, if by_hash { hash_shards() } else { range_shards() }, async |world| {
+    simulate(seed, if by_hash { hash_shards() } else { range_shards() }, async |world| {
         let end = Instant::now() + ms(FAULTS_MS);
         choose_faults(&mut world.state());
         let clients = join_all((0..world.random(2..8)).map(|_| Box::pin(work(world, end))));

@@ -6,7 +6,6 @@ use std::mem::take;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::Bugs;
 use quorate_proto::span::ShardSpan;
 use quorate_state_machine::{CommandResponse, Rejection, command};
 use quorate_txn::{Environment, Protocol, WaitQueues};
@@ -44,13 +43,12 @@ pub fn hash_shards() -> [ShardSpan; 3] {
 /// Runs a scenario in virtual time, on a cluster in which node `n` leads shard `n + 1`.
 pub fn simulate(
     seed: u64,
-    bugs: Bugs,
     spans: [ShardSpan; NODES],
     scenario: impl AsyncFnOnce(&World),
 ) -> Report {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true).build().expect("a runtime").block_on(async {
-        let world = World::new(seed, bugs);
+        let world = World::new(seed);
         for (node, span) in spans.into_iter().enumerate() {
             let shard = add_shard(&world, span, &[]);
             let clock_ms = world.state().clock_ms(node);
@@ -175,14 +173,14 @@ async fn maintain(world: World) {
 fn maintain_node(world: &World, id: usize) {
     let (host, now) = (Host::new(world, id), Instant::now());
     let mut state = world.state();
-    let State { nodes, map, bugs, .. } = &mut *state;
+    let State { nodes, map, .. } = &mut *state;
     let node = &mut nodes[id];
     if now >= node.map_lags_until {
         node.map = map.clone();
     }
     if node.process.is_none() && now >= node.starts_at {
         let waits = Arc::<WaitQueues>::default();
-        let protocol = Protocol::new(Arc::new(host.clone()), waits.clone(), *bugs);
+        let protocol = Protocol::new(Arc::new(host.clone()), waits.clone());
         node.process = Some(Process { protocol, waits, tasks: JoinSet::new() });
         drop(state);
         host.spawn(Box::pin(server::expire_keys(host.clone())));

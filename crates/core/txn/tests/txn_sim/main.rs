@@ -13,7 +13,6 @@ mod cluster;
 mod host;
 mod oracle;
 mod overload;
-mod pitfalls;
 mod programs;
 mod scenarios;
 mod server;
@@ -23,7 +22,6 @@ mod world;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use quorate_bugs::Bugs;
 use quorate_txn::AbortCause;
 
 const DEFAULT_SEEDS: u64 = 20;
@@ -65,7 +63,7 @@ fn transactions_survive_random_faults() {
     let (mut seeds, mut tally) = (0, BTreeMap::<_, u64>::new());
     while seeds < count && minutes.is_none_or(|it| started.elapsed().as_secs() < 60 * it) {
         let seed = first.wrapping_add(seeds);
-        let report = chaos::run(seed, Bugs::default());
+        let report = chaos::run(seed);
         assert!(report.violations.0.is_empty(), "QUORATE_SIM_SEED={seed}: {report:#?}");
         for (situation, count) in report.tally {
             *tally.entry(situation).or_default() += count;
@@ -82,9 +80,8 @@ fn transactions_survive_random_faults() {
 
 #[test]
 fn a_seed_determines_the_whole_run() {
-    let run = |seed| chaos::run(seed, Bugs::default());
-    let reports = [1, 2, 3].map(run);
+    let reports = [1, 2, 3].map(chaos::run);
     // Another thread has other hash keys, and another random state in tokio.
-    assert_eq!(reports, std::thread::spawn(move || [1, 2, 3].map(run)).join().unwrap());
+    assert_eq!(reports, std::thread::spawn(|| [1, 2, 3].map(chaos::run)).join().unwrap());
     assert_ne!(reports[0].trace, reports[2].trace);
 }

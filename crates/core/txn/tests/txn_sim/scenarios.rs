@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use futures::future::{join, join_all};
-use quorate_bugs::Bugs;
 use quorate_proto::limits::{CROSS_SHARD_READ_BYTES_MAX, CROSS_SHARD_WRITES_MAX};
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{Prepare, PrepareShardRequest};
@@ -21,7 +20,7 @@ use crate::programs::{add, get, key, program, put, random_transfer, scan_all, tr
 use crate::world::{COMMIT_LATENCY, ELECTION_MS, START_MS, State, World, ms};
 
 pub fn run(scenario: impl AsyncFnOnce(&World)) -> Report {
-    let report = simulate(0, Bugs::default(), range_shards(), scenario);
+    let report = simulate(0, range_shards(), scenario);
     assert!(report.violations.0.is_empty(), "{report:#?}");
     report
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
-use quorate_bugs::Bugs;
 use quorate_proto::v1::ClusterMap;
 use quorate_state_machine::Map;
 use quorate_txn::{Event, Protocol, WaitQueues};
@@ -80,7 +79,6 @@ pub struct Node {
 
 pub struct State {
     pub rng: SmallRng,
-    pub bugs: Bugs,
     pub rates: FaultRates,
     /// The next node to report this step crashes, and stays down for a minute.
     pub crash_at: Option<Event>,
@@ -190,7 +188,7 @@ impl State {
 pub struct World(Arc<Mutex<State>>);
 
 impl World {
-    pub fn new(seed: u64, bugs: Bugs) -> Self {
+    pub fn new(seed: u64) -> Self {
         let (now, map) = (Instant::now(), Arc::new(Map::new(ClusterMap::default())));
         let node = |_| Node {
             process: None,
@@ -202,7 +200,6 @@ impl World {
         };
         Self(Arc::new(Mutex::new(State {
             rng: SmallRng::seed_from_u64(seed),
-            bugs,
             rates: FaultRates::default(),
             crash_at: None,
             busy_until: None,
