@@ -44,32 +44,6 @@ macro_rules! bugs {
 bugs! {
     /// Changes nothing. It lets the selection be tested without the patches.
     Harmless = "harmless",
-
-    // --- CRDT keyspaces ----------------------------------------------------------------------
-    /// A restarted writer continues its previous origin.
-    ReusesOrigin = "reuses-origin",
-    /// An update is sent to other writers before it is durable.
-    GossipsBeforeSync = "gossips-before-sync",
-    /// A writer accepts gossip whose dependencies it lacks.
-    IgnoresDependencies = "ignores-dependencies",
-    /// A read adds increments from the journal that its rows already include.
-    CountsSettledTwice = "counts-settled-twice",
-    /// An unsettled update is collected once every writer has it.
-    CollectsUnsettled = "collects-unsettled",
-    /// A removed writer closes before its journal is settled.
-    ClosesBeforeHandover = "closes-before-handover",
-    /// A replica adopts a settled state that is older than the one it has.
-    SettledGoesBack = "settled-goes-back",
-    /// A replica accepts updates before it is an open writer.
-    WritesBeforeOpen = "writes-before-open",
-    /// Exact reads and seals wait for only a majority of the open writers.
-    SkipsSilentWriter = "skips-silent-writer",
-    /// A writer reports its heads for a seal before it has applied the freeze.
-    ReportsBeforeFreeze = "reports-before-freeze",
-    /// A subtraction from a bounded counter overlooks those that are not durable yet.
-    EscrowIgnoresStaged = "escrow-ignores-staged",
-    /// An origin is retired without asking the writers for its remaining updates.
-    RetiresEarly = "retires-early",
 }
 
 /// The environment variable that selects a bug; `None` without the `seeded` feature.

@@ -67,12 +67,6 @@ impl Changes {
         self.changes.iter().flat_map(|it| it.context.iter().flatten().copied()).collect()
     }
 
-    /// Returns whether this subtracts from a bounded counter.
-    #[must_use]
-    pub fn subtracts(&self) -> bool {
-        self.changes.iter().any(|it| matches!(it.effect, Effect::Escrow(..0)))
-    }
-
     /// Returns whether every change is a remove.
     #[must_use]
     pub fn only_removes(&self) -> bool {

@@ -67,7 +67,7 @@ impl Writer {
             shard: group.0,
             id: id.0,
             is_damaged: journal.is_damaged || updates.len() < count,
-            replica: Replica::recover(identity, updates, host.now_ms(), host.node_ctx.config.bugs),
+            replica: Replica::recover(identity, updates, host.now_ms()),
             host,
             write_turn: Arc::default(),
             charged: Mutex::new(0),

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::Bug;
 use quorate_proto::v1::CounterValue;
 
 use super::state::{Phase, Replica, State};
 use super::version::{Position, Version};
 use crate::{
-    Cell, Changes, Delta, Dot, Frontier, Heads, Ledger, Origin, Overlay, Refusal, Rows, Schema,
-    Seen, Update, View,
+    Cell, Changes, Delta, Dot, Heads, Ledger, Origin, Overlay, Refusal, Rows, Schema, Seen, Update,
+    View,
 };
 
 /// The settled state of a shard at one applied index.
@@ -89,10 +88,8 @@ impl Overlay for Snapshot<'_> {
     }
 
     fn fold(&self, cell_key: &[u8], ledger: &Ledger, cell: &mut Cell) {
-        let counts_twice = self.replica.bugs.is(Bug::CountsSettledTwice);
-        let settled = if counts_twice { &Frontier::default() } else { &ledger.frontier };
         let state = self.replica.state.lock();
-        state.cells.fold(cell_key, &state.journal, settled, self.through, cell);
+        state.cells.fold(cell_key, &state.journal, &ledger.frontier, self.through, cell);
     }
 }
 
@@ -132,10 +129,7 @@ impl Replica {
         now_ms: u64,
     ) -> Result<Observed<Staged>, Error<R::Error>> {
         let _writing = self.writing.lock();
-        let ignores_staged = self.bugs.when(Bug::EscrowIgnoresStaged, || changes.subtracts());
-        let snapshot = self.snapshot(pinned, &changes.context_dots(), |state| {
-            if ignores_staged { &state.durable } else { &state.staged }
-        })?;
+        let snapshot = self.snapshot(pinned, &changes.context_dots(), |state| &state.staged)?;
         let mut view = snapshot.view(pinned);
         let prepared = view.prepare(changes, self.identity.writer, now_ms).map_err(Error::Rows)?;
         let deltas = prepared.map_err(Error::Refused)?;
@@ -178,7 +172,7 @@ impl Replica {
         version: impl FnOnce(&State) -> &Version,
     ) -> Result<Snapshot<'_>, Error<R::Error>> {
         let mut state = self.state.lock();
-        state.observe(self.identity.writer, pinned.index, &pinned.ledger, self.bugs);
+        state.observe(self.identity.writer, pinned.index, &pinned.ledger);
         if state.phase() != Phase::Open {
             return Err(Error::NotOpen);
         }
@@ -224,13 +218,8 @@ impl Replica {
     /// Returns the origin of local updates. A writer that was restored from a copy may learn of a
     /// later generation than its own. It then starts another, because older ones get retired.
     fn origin(&self, state: &mut State, now_ms: u64) -> Origin {
-        let Self { identity, bugs, .. } = self;
-        let known = &state.staged.frontier;
-        if state.origin.is_none() && bugs.is(Bug::ReusesOrigin) {
-            let origins = known.dots().map(|dot| dot.origin);
-            state.origin = origins.filter(|origin| origin.writer == identity.writer).max();
-        }
-        let latest = known.generation(identity.writer);
+        let identity = &self.identity;
+        let latest = state.staged.frontier.generation(identity.writer);
         state.origin.take_if(|origin| origin.generation < latest);
         let new_origin = || Origin::new(identity.writer, latest, now_ms, identity.nonce);
         *state.origin.get_or_insert_with(new_origin)

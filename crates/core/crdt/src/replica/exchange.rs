@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_bugs::Bug;
-
 use super::journal::{Record, batch, cost};
 use super::state::{Peer, Phase, Replica, State};
 use super::version::Position;
@@ -71,9 +69,7 @@ impl Replica {
     /// they only accompany local ones, or follow a probe, a report or a restart.
     pub fn push(&self, peer: u64, max_bytes: usize) -> Option<Push> {
         let state = self.state.lock();
-        let is_durable = |record: &&Record| {
-            record.position <= state.durable.position || self.bugs.is(Bug::GossipsBeforeSync)
-        };
+        let is_durable = |record: &&Record| record.position <= state.durable.position;
         let mut lacking = state.lacking(peer).take_while(is_durable).peekable();
         let probed = state.peers.get(&peer).map(|it| it.relay_through).unwrap_or_default();
         let relay_through = probed.max(state.relay_through);
@@ -102,9 +98,7 @@ impl Replica {
             return Position::default();
         }
         for update in &push.updates {
-            let known = &state.staged.frontier;
-            let is_next = || known.sequence(update.dot.origin) == update.dot.sequence - 1;
-            if known.is_ready(update) || self.bugs.when(Bug::IgnoresDependencies, is_next) {
+            if state.staged.frontier.is_ready(update) {
                 let Some(rest) = room.checked_sub(cost(update)) else { break };
                 room = rest;
                 state.stage(Arc::clone(update), now_ms);
@@ -167,7 +161,7 @@ impl Replica {
         let mut collected = 0;
         while let Some(Record { update, position, .. }) = state.journal.first()
             && *position <= state.durable.position
-            && (*position <= state.unindexed || self.bugs.is(Bug::CollectsUnsettled))
+            && *position <= state.unindexed
             && (self.other_writers(&state).all(|peer| state.is_held_by(peer, update.dot))
                 || state.journal.bytes_through(state.unindexed) > retained_bytes)
         {

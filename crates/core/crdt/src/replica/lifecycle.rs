@@ -1,7 +1,5 @@
 //! Opening a writer, handing its journal over, and closing it.
 
-use quorate_bugs::Bug;
-
 use super::state::{Identity, Phase, Replica};
 use crate::Command;
 
@@ -19,9 +17,7 @@ impl Replica {
         let lost = state.handover.as_ref().is_some_and(|handover| handover.is_damaged);
         match state.phase() {
             Phase::Opening => Some(Command::OpenWriter { writer, node, incarnation }),
-            Phase::HandingOver
-                if state.unsettled() == 0 || self.bugs.is(Bug::ClosesBeforeHandover) =>
-            {
+            Phase::HandingOver if state.unsettled() == 0 => {
                 Some(Command::CloseWriter { writer, lost, after: Vec::new() })
             }
             Phase::Open | Phase::HandingOver | Phase::Closed => None,

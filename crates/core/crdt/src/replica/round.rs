@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_bugs::Bug;
-
 use super::state::{Phase, Replica};
 use super::version::Position;
 use crate::{Command, Dot};
@@ -86,17 +84,10 @@ impl Round {
                 self.min_index = state.index;
             }
         }
-        if let Goal::Propose(commands) = &self.goal
-            && let [Command::Retire { .. }] = commands[..]
-            && replica.bugs.is(Bug::RetiresEarly)
-        {
-            return Step::Done(commands.clone());
-        }
 
         let silent = open.iter().filter(|(id, _)| self.reports[*id].is_none());
         let writers: Vec<_> = silent.map(|(id, writer)| (*id, writer.node)).collect();
-        let is_minority = || 2 * writers.len() < open.len();
-        if !writers.is_empty() && !replica.bugs.when(Bug::SkipsSilentWriter, is_minority) {
+        if !writers.is_empty() {
             return Step::Ask { writers, min_index: self.min_index };
         }
 
@@ -125,8 +116,7 @@ impl Replica {
         // The caller will wait for these updates, and their origins may be gone.
         state.relay_through = state.staged.position;
         let is_ready = matches!(state.phase(), Phase::HandingOver | Phase::Closed)
-            || state.index >= min_index.max(1)
-            || self.bugs.is(Bug::ReportsBeforeFreeze);
+            || state.index >= min_index.max(1);
         is_ready.then(|| (state.staged.heads.dots().to_vec(), state.staged.position))
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_bugs::{Bug, Bugs};
 use quorate_proto::ids::Incarnation;
 
 use super::cells::Cells;
@@ -121,12 +120,12 @@ impl State {
         }
     }
 
-    pub fn observe(&mut self, writer: u64, index: u64, ledger: &Arc<Ledger>, bugs: Bugs) {
-        if index <= self.index && !bugs.is(Bug::SettledGoesBack) {
+    pub fn observe(&mut self, writer: u64, index: u64, ledger: &Arc<Ledger>) {
+        if index <= self.index {
             return;
         }
         (self.index, self.ledger) = (index, Arc::clone(ledger));
-        self.is_open = ledger.is_open(writer) || bugs.is(Bug::WritesBeforeOpen);
+        self.is_open = ledger.is_open(writer);
         self.is_closed |= ledger.is_closed(writer);
         self.staged.merge(ledger);
         self.durable.merge(ledger);
@@ -167,7 +166,6 @@ impl State {
 #[derive(Debug)]
 pub struct Replica {
     pub(super) identity: Identity,
-    pub(super) bugs: Bugs,
     /// Held while a local update is prepared, so that it sees all earlier ones.
     pub(super) writing: Mutex<()>,
     /// Never held while rows are read.
@@ -177,7 +175,7 @@ pub struct Replica {
 impl Replica {
     /// Creates a replica from the durable records of its journal, which are none for a new writer.
     #[must_use]
-    pub fn recover(identity: Identity, records: Vec<Update>, now_ms: u64, bugs: Bugs) -> Self {
+    pub fn recover(identity: Identity, records: Vec<Update>, now_ms: u64) -> Self {
         let mut state = State::default();
         for update in records {
             state.stage(Arc::new(update), now_ms);
@@ -185,7 +183,7 @@ impl Replica {
         state.flushed = state.staged.position;
         state.relay_through = state.flushed;
         state.sync(state.flushed);
-        Self { identity, bugs, writing: Mutex::new(()), state: Mutex::new(state) }
+        Self { identity, writing: Mutex::new(()), state: Mutex::new(state) }
     }
 
     /// Adopts the settled state at `index`, after an entry or snapshot, unless it is outdated.
@@ -193,7 +191,7 @@ impl Replica {
     /// Records are collected on the strength of it. So after a restart, the first index that is
     /// observed must be at least the last one before.
     pub fn observe(&self, index: u64, ledger: &Arc<Ledger>) {
-        self.state.lock().observe(self.identity.writer, index, ledger, self.bugs);
+        self.state.lock().observe(self.identity.writer, index, ledger);
     }
 
     /// Passes the newly staged records, if any, to `append`, with the position to report to

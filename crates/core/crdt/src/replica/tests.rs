@@ -7,6 +7,7 @@
 
 #![allow(clippy::disallowed_types, reason = "real time only limits runs and measures costs")]
 
+mod bugs;
 mod chaos;
 mod clients;
 mod costs;
@@ -20,10 +21,6 @@ mod world;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
-
-use quorate_bugs::Bugs;
-
-use world::Property;
 
 /// One for each type.
 const DEFAULT_SEEDS: u64 = 8;
@@ -61,7 +58,7 @@ fn run_seeds(first: u64, count: u64, minutes: Option<u64>) {
     let (mut seeds, mut tally) = (0, BTreeMap::<_, u64>::new());
     while seeds < count && minutes.is_none_or(|it| started.elapsed().as_secs() < 60 * it) {
         let seed = first.wrapping_add(seeds);
-        let world = chaos::run(seed, Bugs::default());
+        let world = chaos::run(seed);
         assert_eq!(world.violation.get(), None, "QUORATE_SIM_SEED={seed}");
         for (situation, count) in world.tally {
             *tally.entry(situation).or_default() += count;
@@ -98,38 +95,9 @@ fn the_seeds_reach_every_situation() {
 #[ignore = "full tier"]
 fn a_seed_determines_the_whole_run() {
     let run = |seed| {
-        let world = chaos::run(seed, Bugs::default());
+        let world = chaos::run(seed);
         (world.latest().ledger.encode(), world.tally)
     };
     assert_eq!(run(2), std::thread::spawn(move || run(2)).join().unwrap());
     assert_ne!(run(2), run(10));
-}
-
-#[test]
-#[ignore = "full tier"]
-fn random_faults_expose_every_seeded_bug() {
-    // Each search starts at a seed that is known to end it soon.
-    let bugs = [
-        ("reuses-origin", Property::A1, 0),
-        ("gossips-before-sync", Property::A1, 0),
-        ("ignores-dependencies", Property::A2, 0),
-        ("counts-settled-twice", Property::A3, 0),
-        ("collects-unsettled", Property::A4, 0),
-        ("settled-goes-back", Property::A5, 0),
-        ("closes-before-handover", Property::A6, 10),
-        ("writes-before-open", Property::A6, 0),
-        ("skips-silent-writer", Property::Exact, 0),
-        ("reports-before-freeze", Property::Final, 0),
-        ("escrow-ignores-staged", Property::Bound, 0),
-        ("retires-early", Property::A4, 94),
-    ];
-    let missed = bugs.into_iter().filter(|(name, property, first)| {
-        let seed = (*first..1_000).find(|seed| {
-            let world = chaos::run(*seed, Bugs::named(name).unwrap());
-            world.violation.get().is_some_and(|violation| violation.0 == *property)
-        });
-        println!("{name} violates {property:?} with seed {seed:?}");
-        seed.is_none()
-    });
-    assert_eq!(missed.collect::<Vec<_>>(), []);
 }

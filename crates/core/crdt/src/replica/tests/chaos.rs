@@ -1,7 +1,6 @@
 //! Random schedules of clients, protocol steps and faults.
 
 use bytes::Bytes;
-use quorate_bugs::Bugs;
 use quorate_proto::v1::threshold::Predicate;
 use quorate_proto::v1::{CrdtType, CrdtValue};
 use rand::Rng;
@@ -45,8 +44,8 @@ struct Chaos {
     last_read: Option<LastRead>,
 }
 
-pub fn run(seed: u64, bugs: Bugs) -> World {
-    let mut world = World::new(TYPES[(seed % 8) as usize], 3 + seed / 3 % 3, seed, bugs);
+pub fn run(seed: u64) -> World {
+    let mut world = World::new(TYPES[(seed % 8) as usize], 3 + seed / 3 % 3, seed);
     let hazard = [Hazard::ClockJumps, Hazard::LostDisks, Hazard::Restores][(seed % 3) as usize];
     let flapping = world.rng.random_bool(0.5).then_some(2);
     let mut chaos = Chaos { world, hazard, flapping, last_read: None };

@@ -8,7 +8,7 @@ use crate::Update;
 impl World {
     pub fn add_host(&mut self) -> u64 {
         self.last_writer += 1;
-        let process = Process::start(self.last_writer, self.rng.random(), Vec::new(), self.bugs);
+        let process = Process::start(self.last_writer, self.rng.random(), Vec::new());
         let host = Host { disk: Disk::default(), backup: None, process, side: 0, skew_ms: 0 };
         self.hosts.insert(self.last_writer, host);
         self.last_writer
@@ -32,7 +32,7 @@ impl World {
     fn start(&mut self, writer: u64) {
         let host = self.hosts.get_mut(&writer).unwrap();
         let records = host.disk.journal().iter().map(|id| Update::clone(&self.facts[*id].update));
-        host.process = Process::start(writer, self.rng.random(), records.collect(), self.bugs);
+        host.process = Process::start(writer, self.rng.random(), records.collect());
         if host.disk.is_removed {
             host.process.replica.hand_over(host.disk.is_damaged);
         }

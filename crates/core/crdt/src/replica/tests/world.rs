@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_bugs::Bugs;
 use quorate_proto::ids::Incarnation;
 use quorate_proto::v1::{CrdtType, Threshold};
 use rand::SeedableRng;
@@ -87,11 +86,11 @@ pub struct Process {
 }
 
 impl Process {
-    pub fn start(writer: u64, nonce: u64, records: Vec<Update>, bugs: Bugs) -> Self {
+    pub fn start(writer: u64, nonce: u64, records: Vec<Update>) -> Self {
         let identity = Identity { writer, node: writer, incarnation: Incarnation(1), nonce };
         Self {
             nonce,
-            replica: Rc::new(Replica::recover(identity, records, 0, bugs)),
+            replica: Rc::new(Replica::recover(identity, records, 0)),
             unsynced: VecDeque::new(),
             receiving: Vec::new(),
             leader_round: None,
@@ -128,7 +127,6 @@ pub struct Promise {
 
 pub struct World {
     pub rng: SmallRng,
-    pub bugs: Bugs,
     pub schema: Schema,
     pub now_ms: u64,
     /// By writer id.
@@ -156,10 +154,9 @@ pub struct World {
 
 impl World {
     /// Creates a shard whose writers, numbered from 1, are open. The first one leads.
-    pub fn new(crdt_type: CrdtType, writers: u64, seed: u64, bugs: Bugs) -> Self {
+    pub fn new(crdt_type: CrdtType, writers: u64, seed: u64) -> Self {
         let mut world = Self {
             rng: SmallRng::seed_from_u64(seed),
-            bugs,
             schema: Schema { keyspace: 1, crdt_type },
             now_ms: 1_000_000,
             hosts: BTreeMap::new(),
@@ -189,7 +186,7 @@ impl World {
 
     /// Creates three correct writers for a scripted test.
     pub fn of(crdt_type: CrdtType) -> Self {
-        Self::new(crdt_type, 3, 0, Bugs::default())
+        Self::new(crdt_type, 3, 0)
     }
 
     pub fn host(&mut self, writer: u64) -> &mut Host {
