@@ -11,7 +11,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 patches=$PWD/tests/bugs
 out=$PWD/target/bugs
-# The test targets that have a test `bugs::seeded_bugs_are_caught`. setup.diff defines the last three.
+# The targets that have a test `bugs::seeded_bugs_are_caught`. setup.diff defines the last three.
 targets=(core txn_sim crdt_sim state_machine control_plane)
 
 # Copies the given paths to $out/source and patches them there.

@@ -16,7 +16,7 @@ pub fn released(version: &Path, program: &str) -> PathBuf {
     path
 }
 
-/// Returns a `kvnode` with the seeded bugs and crash points of `crates/common/bugs`.
+/// Returns a `kvnode` with the crash points of `crates/common/bugs`.
 #[must_use]
 pub fn seeded() -> PathBuf {
     test_build("kvnode")

@@ -30,6 +30,12 @@ fn the_state_machine_and_the_storage_name_no_seeded_bug() {
 }
 
 #[test]
+fn no_crate_has_a_branch_for_a_seeded_bug() {
+    let found = hits(&sources_outside(&["bugs"]), &["Bug::"]);
+    assert_none("a seeded bug is a patch in tests/bugs", &found);
+}
+
+#[test]
 fn one_module_names_sled() {
     let mut code = sources_outside(&[]);
     code.retain(|source| !source.path.contains("/storage/src/database"));

@@ -1,18 +1,17 @@
 //! Seeded bugs and crash points for test builds.
 //!
 //! Enabling one deliberate bug at a time shows that the tests can detect it; see
-//! docs/internals/testing.md#seeded-bugs. This file declares the bugs that are in the source. Those
-//! of the Raft core, the state machine and the storage are added by the patches in `tests/bugs`.
+//! docs/internals/testing.md#seeded-bugs. Each bug is declared and added by a patch in
+//! `tests/bugs`; the product contains none.
 //!
-//! A layer gets a [`Bugs`] with its settings, and checks it last in a condition, because every hit
-//! is counted:
+//! A patch of the Raft core gets a [`Bugs`] with its configuration, and the others call `selected`.
+//! The check comes last in a condition, because every hit is counted:
 //!
 //! ```text
-//! if entries > 0 && self.bugs.is(Bug::AcknowledgesBeforeWriting) { … }
+//! if entries > 0 && selected().is(Bug::AcknowledgesBeforeWriting) { … }
 //! ```
 //!
-//! Without the `seeded` feature, `Bugs` is zero-sized and every check is constant, so the binary
-//! contains neither the bugs nor their names.
+//! Without the `seeded` feature, `Bugs` is zero-sized and no bug can be selected.
 
 mod crash_points;
 
