@@ -372,6 +372,29 @@ async fn a_slow_move_shows_its_progress_and_is_cancelled() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
+async fn many_small_replicas_with_recent_writes_share_the_move_rate() {
+    const MIB: u32 = 16;
+    let mut cluster = start(3, 16, &["--move-rate=1MiB"]).await;
+    // A stop writes checkpoints. Without one, a shard has no snapshot to send.
+    for id in cluster.ids() {
+        assert_eq!(cluster.stop(id), Exit::Code(0));
+    }
+    cluster.start_all().await;
+    let client = cluster.client();
+    for number in 0..MIB * 16 {
+        let put = client.put(format!("recent-{number}"), vec![number as u8; 64 << 10]);
+        put.timeout(TIMEOUT).await.expect("a put");
+    }
+    kvctl(&cluster, "balance off", 0);
+    cluster.join().await;
+    let begun = Instant::now();
+    kvctl(&cluster, "node decommission 3", 0);
+    assert!(begun.elapsed().as_secs() >= u64::from(MIB - 2), "{:?}", begun.elapsed());
+    is_whole(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn copies_give_way_to_a_few_clients_and_repairs_do_not() {
     slots::run_alone();
     const MIB: u32 = 24;

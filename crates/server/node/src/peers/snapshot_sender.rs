@@ -23,6 +23,11 @@ use crate::metrics::Metrics;
 const LOG_FRACTION_MAX: f64 = 0.125;
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(10);
 
+/// The log that follows a snapshot is not rate-limited. A move first waits for a checkpoint if the
+/// log is longer than this, and than the previous checkpoint divided by `SHORT_LOG_DIVISOR`.
+const SHORT_LOG_BYTES: u64 = 4 << 10;
+const SHORT_LOG_DIVISOR: u64 = 16;
+
 /// How long a snapshot waits for the meta group's move to the same node.
 const META_WAIT: Duration = Duration::from_secs(2);
 
@@ -60,8 +65,7 @@ impl SnapshotSender {
 
     /// Returns the size of the shard's log and backlog as a fraction of `retain_bytes`.
     fn log_fraction(&self, shard: &Shard) -> f64 {
-        let backlog = shard.stats.backlog_bytes.load(Ordering::Relaxed);
-        (shard.log_bytes() + backlog) as f64 / self.retain_bytes as f64
+        log_bytes(shard) as f64 / self.retain_bytes as f64
     }
 
     /// Lets the meta group's small snapshot go first. A peer receives one snapshot at a time, and a
@@ -86,6 +90,18 @@ impl SnapshotSender {
             let _ = tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await;
         }
     }
+}
+
+/// Returns the size of the shard's log and backlog.
+fn log_bytes(shard: &Shard) -> u64 {
+    shard.log_bytes() + shard.stats.backlog_bytes.load(Ordering::Relaxed)
+}
+
+/// Returns whether much of a new replica's data would arrive as log entries.
+fn has_long_log(shard: &Shard) -> bool {
+    let header = shard.reader.header();
+    let short = SHORT_LOG_BYTES.max(header.applied_state.counts.bytes / SHORT_LOG_DIVISOR);
+    shard.reader.applied() > header.applied().index && log_bytes(shard) > short
 }
 
 /// Sends the requested snapshots until the engine stops. `retain_bytes` is the amount of log that a
@@ -135,6 +151,14 @@ async fn send_snapshot(
     request: &quorate_raft::SnapshotSend,
 ) -> Result<u64, String> {
     let (engine, transport) = (&sender.node_ctx.engine, &sender.transport);
+    // Before its turn, so that the moves of many small replicas wait at the same time.
+    if group != META
+        && let Some(shard) = engine.shards().get(group)
+        && !shard.members().is_voter(request.to.id)
+        && has_long_log(&shard)
+    {
+        let _ = tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await;
+    }
     sender.wait_for_meta_move(group, request.to.node).await;
     let turn =
         transport.snapshot_permit(request.to.node).await.map_err(|error| error.to_string())?;
