@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use hyper::body::{Body as HttpBody, Frame, Incoming};
@@ -21,7 +21,7 @@ use quorate_proto::grant::AUTHORIZATION;
 use quorate_proto::method::Method;
 use quorate_proto::v1::Reason;
 use quorate_router::context::{REQUEST_ID, TRACEPARENT};
-use quorate_service::direct::PREFIX_BYTES;
+use quorate_service::direct::{PREFIX_BYTES, Prefix};
 use quorate_service::health::Health;
 use quorate_service::middleware::RequestTracker;
 use quorate_tls::TlsStatus;
@@ -265,12 +265,12 @@ fn check_status(headers: &hyper::HeaderMap) -> Result<(), Status> {
 fn messages(body: Payload) -> Messages {
     let next = |(mut body, mut buffer): (Payload, BytesMut)| async move {
         loop {
-            let length =
-                buffer.get(1..PREFIX_BYTES).map(|mut it| PREFIX_BYTES + it.get_u32() as usize);
-            if let Some(length) = length.filter(|it| *it <= buffer.len()) {
+            if let Some(end) =
+                Prefix::read(&buffer).map(Prefix::end).filter(|it| *it <= buffer.len())
+            {
                 // Copied, so that an idle watch does not keep the buffer of its largest message.
-                let rest = BytesMut::from(&buffer[length..]);
-                return Ok(Some((buffer.freeze().slice(PREFIX_BYTES..length), (body, rest))));
+                let rest = BytesMut::from(&buffer[end..]);
+                return Ok(Some((buffer.freeze().slice(PREFIX_BYTES..end), (body, rest))));
             }
             let Some(frame) = next_frame(&mut body).await? else { return Ok(None) };
             frame.trailers_ref().map_or(Ok(()), check_status)?;

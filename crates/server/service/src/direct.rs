@@ -18,6 +18,30 @@ use crate::middleware::{KvOperation, RequestOrigin};
 /// The size of a gRPC message's prefix: a compression flag and a length.
 pub const PREFIX_BYTES: usize = 5;
 
+/// The prefix of a gRPC message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Prefix {
+    /// Whether the message is compressed.
+    pub is_compressed: bool,
+    /// The size of the message, without the prefix.
+    pub length: usize,
+}
+
+impl Prefix {
+    /// Reads the prefix at the start of `buffer`, or returns `None` if it is incomplete.
+    #[must_use]
+    pub fn read(buffer: &[u8]) -> Option<Self> {
+        let &[flag, ref length @ ..] = buffer.first_chunk::<PREFIX_BYTES>()?;
+        Some(Self { is_compressed: flag != 0, length: u32::from_be_bytes(*length) as usize })
+    }
+
+    /// Returns the size of the message with its prefix.
+    #[must_use]
+    pub fn end(self) -> usize {
+        PREFIX_BYTES + self.length
+    }
+}
+
 /// The services that have methods on the fast path.
 #[derive(Clone)]
 pub struct DirectServices {
@@ -86,8 +110,8 @@ fn begin_read<'a>(
 }
 
 fn decode<M: Message + Default>(body: &Bytes) -> Option<M> {
-    let (&[compressed, ref length @ ..], message) = body.split_first_chunk::<PREFIX_BYTES>()?;
-    if compressed != 0 || u32::from_be_bytes(*length) as usize != message.len() {
+    let prefix = Prefix::read(body)?;
+    if prefix.is_compressed || prefix.end() != body.len() {
         return None;
     }
     M::decode(body.slice(PREFIX_BYTES..)).ok()

@@ -3,7 +3,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, SerializeOptions};
-use quorate_service::direct::PREFIX_BYTES;
+use quorate_service::direct::{PREFIX_BYTES, Prefix};
 use tonic::Status;
 
 /// A nested message of up to this size is converted as a whole.
@@ -74,10 +74,9 @@ impl Converter {
     /// Returns `false` if it needs more input.
     fn step(&mut self, text: &mut Vec<u8>) -> Result<bool, Status> {
         let Some(open) = self.open.last_mut() else {
-            let Some(&[_, ref len @ ..]) = self.input.first_chunk::<PREFIX_BYTES>() else {
+            let Some(Prefix { length: left, .. }) = Prefix::read(&self.input) else {
                 return Ok(false);
             };
-            let left = u32::from_be_bytes(*len) as usize;
             self.input.advance(PREFIX_BYTES);
             self.open.push(Open { kind: self.response.clone(), left, last: None });
             text.extend(self.wrapping.0.bytes().chain(*b"{"));

@@ -9,7 +9,7 @@ use hyper::body::Body as HttpBody;
 use quorate_etcd::{Messages, is_streaming, json};
 use quorate_proto::limits::{DECODE_BYTES_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::method::Method;
-use quorate_service::direct::PREFIX_BYTES;
+use quorate_service::direct::{PREFIX_BYTES, Prefix};
 use tonic::Status;
 
 /// The maximum size of a streamed message, and of a login, which anyone may send.
@@ -97,19 +97,16 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static> Message
             let text = json::first_value(&self.buffer)?.map(|length| self.buffer.split_to(length));
             return text.map(|text| json::decode_request(self.method, &text)).transpose();
         }
-        let Some(&[compressed, ref length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() else {
-            return Ok(None);
-        };
+        let Some(prefix) = Prefix::read(&self.buffer) else { return Ok(None) };
         let unnamed = || Status::unimplemented("a compressed message needs grpc-encoding: gzip");
         let decompress =
-            (compressed != 0).then(|| self.decompress.ok_or_else(unnamed)).transpose()?;
-        let length = u32::from_be_bytes(*length) as usize;
-        self.check_size(length)?;
-        if self.buffer.len() < PREFIX_BYTES + length {
+            prefix.is_compressed.then(|| self.decompress.ok_or_else(unnamed)).transpose()?;
+        self.check_size(prefix.length)?;
+        if self.buffer.len() < prefix.end() {
             return Ok(None);
         }
         self.buffer.advance(PREFIX_BYTES);
-        let mut message = self.buffer.split_to(length).freeze();
+        let mut message = self.buffer.split_to(prefix.length).freeze();
         if let Some(decompress) = decompress {
             message = decompress(self.method, &message, self.bytes_max)?;
             self.check_size(message.len())?;
