@@ -2,6 +2,7 @@
 
 pub mod backoff;
 pub mod future;
+pub mod json;
 pub mod pinned;
 pub mod platform;
 pub mod time_slice;

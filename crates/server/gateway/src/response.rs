@@ -1,11 +1,12 @@
 //! Responses, and the forms of rows and receipts in them.
 
 use base64::Engine;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::duration::std_duration;
 use quorate_proto::v1::{Receipt, ScanRow, SessionToken};
+use quorate_util::json::bytes_field;
 use serde_json::Value;
 use tonic::codegen::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use tonic::codegen::http::{HeaderMap, HeaderValue, Response};
@@ -75,10 +76,8 @@ pub(crate) fn set_guarantee(
 
 /// Adds bytes as `name` if they are UTF-8, and otherwise as `name_base64`.
 pub(crate) fn with_bytes(mut object: Value, name: &str, bytes: &[u8]) -> Value {
-    match str::from_utf8(bytes) {
-        Ok(text) => object[name] = text.into(),
-        Err(_) => object[format!("{name}_base64")] = STANDARD.encode(bytes).into(),
-    }
+    let (name, text) = bytes_field(name, bytes);
+    object[name] = text.into();
     object
 }
 

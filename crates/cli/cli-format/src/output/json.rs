@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
+use quorate_util::json::bytes_field;
 use serde_json::{Map, Value};
 
-use crate::output::encoding::to_base64;
 use crate::output::wire::{self, AckLevel, ReadLevel, std_duration};
 
 /// An object whose fields keep the order in which they were added.
@@ -40,10 +40,8 @@ impl Object {
     /// Adds bytes: as `name` if they are UTF-8, else as `name_base64`.
     #[must_use]
     pub fn with_bytes(self, name: &str, bytes: &[u8]) -> Self {
-        match str::from_utf8(bytes) {
-            Ok(text) => self.with(name, text),
-            Err(_) => self.with(&format!("{name}_base64"), to_base64(bytes)),
-        }
+        let (name, text) = bytes_field(name, bytes);
+        self.with(&name, text)
     }
 
     /// Adds the version of a record: its revision, the revision that created the key, and the log
