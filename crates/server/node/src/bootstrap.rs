@@ -327,18 +327,29 @@ enum RoundResult {
     Refused(String),
 }
 
+/// Requires two successive rounds to agree on a cluster.
+#[derive(Default)]
+struct Confirmation(Option<ClusterIdentity>);
+
+impl Confirmation {
+    /// Records what a round agreed on, and returns whether the previous one agreed on the same.
+    fn confirms(&mut self, agreed: Option<&ClusterIdentity>) -> bool {
+        let previous = std::mem::replace(&mut self.0, agreed.cloned());
+        previous.is_some() && previous == self.0
+    }
+}
+
 /// The polling state of a node that is not yet a member.
 struct Bootstrapper {
     identity: Arc<Identity>,
     plan: BootstrapPlan,
     credentials: PeerCredentials,
-    /// The unconfirmed result of the previous round.
-    seen: Option<ClusterIdentity>,
+    confirmation: Confirmation,
 }
 
 impl Bootstrapper {
     fn new(identity: Arc<Identity>, plan: BootstrapPlan, credentials: PeerCredentials) -> Self {
-        Self { identity, plan, credentials, seen: None }
+        Self { identity, plan, credentials, confirmation: Confirmation::default() }
     }
 
     /// Polls the peers once.
@@ -367,18 +378,15 @@ impl Bootstrapper {
     }
 
     fn settle(&mut self, responses: &BTreeMap<NodeId, PeerState>) -> RoundResult {
-        let seen = self.seen.take();
-        match decide(self.identity.incarnation(), &self.plan, responses) {
-            BootstrapDecision::Form(agreed) if self.plan.initial_cluster.len() == 1 => {
-                RoundResult::Settled(agreed)
-            }
-            BootstrapDecision::Form(agreed) if seen.as_ref() == Some(&agreed) => {
-                RoundResult::Settled(agreed)
-            }
-            BootstrapDecision::Form(agreed) => {
-                self.seen = Some(agreed);
-                RoundResult::Again
-            }
+        let decision = decide(self.identity.incarnation(), &self.plan, responses);
+        let agreed = match &decision {
+            BootstrapDecision::Form(agreed) => Some(agreed),
+            _ => None,
+        };
+        let is_final = self.confirmation.confirms(agreed) || self.plan.initial_cluster.len() == 1;
+        match decision {
+            BootstrapDecision::Form(agreed) if is_final => RoundResult::Settled(agreed),
+            BootstrapDecision::Form(_) => RoundResult::Again,
             BootstrapDecision::Join(agreed) => RoundResult::Settled(agreed),
             BootstrapDecision::Wait(waiting) => RoundResult::Wait(waiting),
             BootstrapDecision::Refuse(message) => RoundResult::Refused(message),

@@ -12,7 +12,7 @@ use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1::AskResponse;
 use quorate_raft::NodeId;
 
-use super::BootstrapPlan;
+use super::{BootstrapPlan, Confirmation};
 
 /// Whether this node agrees to found a cluster. A withdrawal is final.
 #[derive(Debug, Default)]
@@ -41,9 +41,9 @@ impl Consent {
     }
 }
 
-/// The unconfirmed result of the previous round.
+/// Decides whether the founders agree.
 #[derive(Default)]
-pub struct Founder(Option<ClusterIdentity>);
+pub struct Founder(Confirmation);
 
 impl Founder {
     /// Returns the cluster on which the founders agree, or what is missing.
@@ -52,7 +52,6 @@ impl Founder {
         plan: &BootstrapPlan,
         responses: BTreeMap<NodeId, Result<AskResponse, String>>,
     ) -> Result<ClusterIdentity, String> {
-        let previous = self.0.take();
         let (mut members, mut names, mut missing) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
         for (node, response) in responses {
             match check(plan, response, &mut names) {
@@ -60,12 +59,12 @@ impl Founder {
                 Err(why) => missing.push(format!("{} {why}", plan.initial_cluster[&node])),
             }
         }
-        if !missing.is_empty() {
-            return Err(missing.join("; "));
-        }
-        let agreed = ClusterIdentity::new(&plan.cluster_name, members, plan.shards, plan.replicas);
-        let agreed = self.0.insert(agreed);
-        previous.filter(|it| it == agreed).ok_or_else(|| "the founders have yet to confirm".into())
+        let agreed = missing
+            .is_empty()
+            .then(|| ClusterIdentity::new(&plan.cluster_name, members, plan.shards, plan.replicas));
+        let is_confirmed = self.0.confirms(agreed.as_ref());
+        let agreed = agreed.ok_or_else(|| missing.join("; "))?;
+        is_confirmed.then_some(agreed).ok_or_else(|| "the founders have yet to confirm".into())
     }
 }
 
