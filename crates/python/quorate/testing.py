@@ -32,7 +32,7 @@ _STARTS_MAX = 3
 
 @pytest.fixture(scope="session")  # type: ignore[misc, unused-ignore]
 def quorate_endpoint(tmp_path_factory: Any) -> Iterator[str]:
-    """The address of a single node on a free port, which all tests of the session share."""
+    """The address of a single node on a free port, which all tests of a pytest run share."""
     for _ in range(_STARTS_MAX):
         directory = tmp_path_factory.mktemp("kvnode")
         with socket.create_server(("127.0.0.1", 0)) as probe:

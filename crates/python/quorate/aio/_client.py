@@ -380,7 +380,7 @@ class Client:
         """Returns whether the write that raised `error` was applied. If not, it never will be.
 
         For `commit`, it returns whether `then` was applied. It raises OutcomeUnknown while the
-        outage lasts, once the write's session has expired, and for a write without a session.
+        outage lasts, once the write's client session has expired, and for a write without one.
         """
         if error._ticket is None:
             if isinstance(error, FewerCopies):
