@@ -91,6 +91,7 @@ in_namespaces() {
     tar -xzf quorate-*.tar.gz -C /usr/local --strip-components 1 --no-overwrite-dir
     PATH="/usr/local/bin:$PATH" put_and_get kvnode dev --ephemeral
     [ -s /usr/local/share/doc/quorate/docs/monitoring.md ]
+    [ -s /usr/local/share/doc/quorate/docs/images/size.svg ]
     rm /usr/local/bin/{kvnode,kvctl}
 
     echo "--- Debian package"
