@@ -74,6 +74,7 @@ impl<T: Message> tonic::codec::Encoder for Encoder<T> {
 
 /// Encodes messages of type `T`, and decodes those of type `U` from [`Bytes`], because tonic's
 /// buffer costs a call for each field.
+#[doc(hidden)]
 #[derive(Debug)]
 pub struct StreamCodec<T, U> {
     decode: fn(Bytes) -> Result<U, DecodeError>,
