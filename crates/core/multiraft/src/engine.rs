@@ -354,9 +354,9 @@ impl Engine {
     /// Delivers a peer's messages, dropping them if the queue is full. For backpressure, await
     /// [`Engine::wait_for_capacity`] first.
     pub fn deliver(&self, envelopes: Vec<Envelope>) {
+        let gather = self.progress.is_batching();
         if self.loops.len() == 1 {
-            let _ = self.loops[0].offer_urgent(Input::Messages(envelopes));
-            return;
+            return self.loops[0].deliver(Input::Messages(envelopes), gather);
         }
         let mut by_loop: Vec<Vec<Envelope>> = vec![Vec::new(); self.loops.len()];
         for envelope in envelopes {
@@ -364,7 +364,7 @@ impl Engine {
         }
         for (inbox, envelopes) in self.loops.iter().zip(by_loop) {
             if !envelopes.is_empty() {
-                let _ = inbox.offer_urgent(Input::Messages(envelopes));
+                inbox.deliver(Input::Messages(envelopes), gather);
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_raft::{Entry, Envelope, GroupId, Index, NodeId, Persist, PersistToken, ReplicaId};
@@ -64,6 +64,7 @@ pub struct LogProgress {
     engine_bytes: AtomicU64,
     /// The sequence of the last durable record.
     durable: AtomicU64,
+    is_batching: AtomicBool,
     /// How long its appends take.
     pub syncs: SyncTimer,
 }
@@ -78,6 +79,12 @@ impl LogProgress {
     /// Publishes how far the log is durable. Called before anything that depends on it is sent.
     pub(crate) fn set_durable(&self, sequence: u64) {
         self.durable.store(sequence, Ordering::Release);
+    }
+
+    /// Whether the last record had more than one entry, and the writer has not been idle since.
+    /// Waiting for more work then pays, whereas it would only delay a single client.
+    pub(crate) fn is_batching(&self) -> bool {
+        self.is_batching.load(Ordering::Relaxed)
     }
 
     /// Bytes of the records on disk, including dead ones that are not yet removed.
@@ -103,8 +110,6 @@ pub(crate) struct LogWriter {
     /// Exposes writes in progress to the watchdog.
     pub(crate) syncs: Arc<SyncMonitor>,
     pub(crate) metrics: Arc<EngineMetrics>,
-    /// Whether the last record had more than one entry.
-    pub(crate) last_was_batch: bool,
 }
 
 /// The tokens, per event loop, and the messages to release once a record is durable.
@@ -149,9 +154,11 @@ impl LogWriter {
         loop {
             let timeout = if self.log.is_behind() { BEHIND_INTERVAL } else { MAINTAIN_INTERVAL };
             self.inbox.drain(&mut inputs, timeout);
-            if !inputs.is_empty() && self.last_was_batch {
-                // Let other threads add writes to this sync. Skipped for a single client, which
-                // would only be delayed.
+            if inputs.is_empty() && timeout == MAINTAIN_INTERVAL {
+                self.progress.is_batching.store(false, Ordering::Relaxed);
+            }
+            if !inputs.is_empty() && self.progress.is_batching() {
+                // Let other threads add writes to this sync.
                 self.cpu_pressure.yield_now();
                 self.inbox.drain(&mut inputs, Duration::ZERO);
             }
@@ -221,7 +228,7 @@ impl LogWriter {
             self.metrics.fsync_seconds.observe_duration(started.elapsed());
             self.metrics.log_record_entries.observe(entries);
             self.metrics.log_record_bytes.observe(bytes);
-            self.last_was_batch = entries > 1;
+            self.progress.is_batching.store(entries > 1, Ordering::Relaxed);
         }
         self.release(waiting);
         Ok(())
@@ -308,7 +315,6 @@ mod tests {
                 cpu_pressure: Arc::default(),
                 syncs: engine.sync_monitor().clone(),
                 metrics: Arc::new(EngineMetrics::unregistered()),
-                last_was_batch: false,
             };
             let mut writes = backlog(&mut open(header, None));
             for _ in 0..records {

@@ -82,6 +82,20 @@ fn idle_groups_omit_heartbeats_only_while_many_are_awake() {
 }
 
 #[test]
+fn messages_are_gathered_only_while_records_have_several_entries() {
+    let node = Node::start();
+    let is_batching = || node.engine.log_progress().is_batching();
+    node.lead(GROUP, 1);
+    assert!(!is_batching());
+    wait("writes share a record", || {
+        let writes: Vec<_> = (0..50).map(|_| node.propose(GROUP, put(GROUP, "key", 1))).collect();
+        writes.into_iter().any(|write| write.blocking_recv().is_ok() && is_batching())
+    });
+    wait("an idle writer forgets it", || !is_batching());
+    node.engine.stop();
+}
+
+#[test]
 fn log_retention_counts_new_groups_without_a_restart() {
     let node = Node::with(testing::TEST_LIMITS, 256 << 10);
     node.peers.slow.set(ReplicaId(3)).unwrap();

@@ -93,8 +93,8 @@ impl Space {
     }
 }
 
-/// Tracks the disk level. It is updated at every sync, so at most one log record, 512 KiB of
-/// state or 2 MiB of a value file is written between checks.
+/// Tracks the disk level. It is updated by syncs, so at most 64 KiB of the log plus one record,
+/// 512 KiB of state or 2 MiB of a value file is written between checks.
 #[derive(Default)]
 pub struct Disk {
     level: AtomicU8,

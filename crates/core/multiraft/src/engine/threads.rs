@@ -65,7 +65,6 @@ impl Engine {
             cpu_pressure: self.cpu_pressure.clone(),
             syncs: sled.sync_monitor().clone(),
             metrics: parts.metrics.clone(),
-            last_was_batch: false,
         };
         threads.log = Some(spawn("log-writer", move || {
             if let Err(error) = writer.run() {

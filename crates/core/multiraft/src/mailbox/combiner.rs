@@ -23,6 +23,10 @@ const MAX_IDLE: Duration = Duration::from_millis(500);
 /// The most iterations that an enqueuing thread runs before handing over to the loop's own thread.
 const MAX_INLINE_ITERATIONS: u32 = 4;
 
+/// Peer messages wait for others only while the queue is smaller than this, which keeps it far from
+/// the limit at which they are dropped.
+const GATHERED_BYTES_MAX: usize = 256 << 10;
+
 /// The body of an event loop.
 pub(crate) trait LoopBody: Send {
     /// Handles all inputs and expired timers. Returns `Break` to stop the loop.
@@ -65,6 +69,17 @@ impl Drop for BatchGuard {
     }
 }
 
+/// Like [`BatchGuard`], for peer messages. They have their own, because that of the requests may be
+/// waiting on an overloaded runtime.
+struct GatherGuard(Arc<Combiner>);
+
+impl Drop for GatherGuard {
+    fn drop(&mut self) {
+        self.0.is_gathering.swap(false, Ordering::AcqRel);
+        self.0.flush();
+    }
+}
+
 /// An event loop and its queue, run by whichever thread holds the lock.
 pub(crate) struct Combiner {
     inbox: Inbox<Input>,
@@ -79,6 +94,8 @@ pub(crate) struct Combiner {
     defers_proposals: AtomicBool,
     /// Whether a [`BatchGuard`] exists.
     batch_scheduled: AtomicBool,
+    /// Whether a [`GatherGuard`] exists.
+    is_gathering: AtomicBool,
     /// The number of reads in the current and the previous batch.
     reads: AtomicU64,
     reads_before: AtomicU64,
@@ -102,6 +119,7 @@ impl Combiner {
             last,
             defers_proposals,
             batch_scheduled,
+            is_gathering: AtomicBool::new(false),
             reads,
             reads_before,
         }
@@ -167,14 +185,27 @@ impl Combiner {
         }
     }
 
-    /// Queues peer messages and runs the loop inline.
-    ///
-    /// # Errors
-    /// See [`Inbox::offer_urgent`].
-    pub(crate) fn offer_urgent(&self, input: Input) -> Result<(), OfferError<Input>> {
-        self.inbox.offer_urgent(input)?;
-        self.run_inline();
-        Ok(())
+    /// Queues peer messages, or drops them if the queue is full, and runs the loop. With `gather`,
+    /// the connections that are ready are read first, so that all their messages share an
+    /// iteration, a disk sync, and a frame to each peer.
+    pub(crate) fn deliver(self: &Arc<Self>, input: Input, gather: bool) {
+        if self.inbox.offer_urgent(input).is_err() {
+            return;
+        }
+        if gather
+            && self.inbox.bytes() < GATHERED_BYTES_MAX
+            && let Ok(runtime) = Handle::try_current()
+        {
+            if !self.is_gathering.swap(true, Ordering::AcqRel) {
+                let guard = GatherGuard(self.clone());
+                runtime.spawn(async move {
+                    tokio::task::yield_now().await;
+                    drop(guard);
+                });
+            }
+        } else {
+            self.run_inline();
+        }
     }
 
     /// Queues a completion and runs the loop inline. The caller must not hold a lock that the loop
@@ -273,10 +304,12 @@ impl Combiner {
 mod tests {
     use std::sync::OnceLock;
 
-    use quorate_raft::{GroupId, Status};
+    use quorate_raft::{Envelope, GroupId, Message, Status, Term};
     use tokio::sync::oneshot;
 
     use super::*;
+    use crate::mailbox::input::envelope_bytes;
+    use crate::testing::replica;
 
     /// Responds to status requests, and can enqueue an input mid-iteration like another thread.
     #[derive(Default)]
@@ -347,6 +380,35 @@ mod tests {
             answered.await.expect("no request is overlooked");
         }
         assert_eq!(*sizes.lock(), [6, 6]);
+    }
+
+    #[tokio::test]
+    async fn messages_share_a_turn_only_if_they_are_gathered() {
+        for (gather, expected) in [(false, vec![1; 4]), (true, vec![2; 2])] {
+            let answers = Answers::default();
+            let sizes = answers.sizes.clone();
+            let combiner = Arc::new(Combiner::new(usize::MAX, Clock, answers));
+            for _ in 0..2 {
+                let (questions, statuses): (Vec<_>, Vec<_>) = (0..2).map(|_| ask()).unzip();
+                questions.into_iter().for_each(|question| combiner.deliver(question, gather));
+                let answered = futures::future::join_all(statuses);
+                let answered = tokio::time::timeout(Duration::from_secs(10), answered);
+                answered.await.expect("no message is overlooked");
+            }
+            assert_eq!(*sizes.lock(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn large_messages_are_not_gathered() {
+        let answers = Answers::default();
+        let sizes = answers.sizes.clone();
+        let combiner = Arc::new(Combiner::new(usize::MAX, Clock, answers));
+        let (group, from, to) = (GroupId(1), replica(2), replica(1));
+        let envelope = Envelope { group, from, to, term: Term(1), message: Message::ReplicaGone };
+        let count = GATHERED_BYTES_MAX / envelope_bytes(&envelope);
+        combiner.deliver(Input::Messages(vec![envelope; count]), true);
+        assert_eq!(*sizes.lock(), [1]);
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl Database {
         self.0.files.bytes()
     }
 
-    /// Returns the state of the disk's reserve, as of the last sync.
+    /// Returns the state of the disk's reserve, as of a recent sync.
     #[must_use]
     pub fn disk(&self) -> &Arc<Disk> {
         &self.0.disk
@@ -116,7 +116,7 @@ impl Database {
         Ok(file.len())
     }
 
-    /// Reads the free space of the file system, as each sync does, and updates [`Database::disk`].
+    /// Reads the free space of the file system, as syncs do, and updates [`Database::disk`].
     ///
     /// # Errors
     /// The system call failed.

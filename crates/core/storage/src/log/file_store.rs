@@ -29,6 +29,7 @@ use std::fs::{self, File};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use quorate_util::pinned::Shown;
 
@@ -54,6 +55,30 @@ const PREALLOCATE_BELOW_BYTES: usize = 32 << 10;
 /// Records of this size are never followed by zeros, and are written separately from their
 /// envelope, to avoid a copy.
 const LONG_RECORD_BYTES: usize = 256 << 10;
+/// The free space is read after a sync once this many bytes were written, or this much time has
+/// passed, since the last reading.
+const SPACE_CHECK_BYTES: usize = 64 << 10;
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Spaces out the readings of the free space, which delay the acknowledgement of a record.
+#[derive(Default)]
+struct SpaceChecks {
+    unchecked_bytes: usize,
+    last: Option<Instant>,
+}
+
+impl SpaceChecks {
+    /// Counts a record, and returns whether to read the free space.
+    fn is_due_after(&mut self, bytes: usize, now: Instant) -> bool {
+        self.unchecked_bytes += bytes;
+        let is_due = self.unchecked_bytes >= SPACE_CHECK_BYTES
+            || self.last.is_none_or(|last| now - last >= SPACE_CHECK_INTERVAL);
+        if is_due {
+            *self = Self { unchecked_bytes: 0, last: Some(now) };
+        }
+        is_due
+    }
+}
 
 /// One file of the log.
 struct Segment {
@@ -84,6 +109,7 @@ pub(super) struct FileStore {
     buffer: Vec<u8>,
     /// A moving average of the lengths of the records.
     average_len: usize,
+    space_checks: SpaceChecks,
     /// The size at which a file is rotated.
     file_bytes: u64,
 }
@@ -114,6 +140,7 @@ impl FileStore {
             locations: BTreeMap::new(),
             buffer: Vec::new(),
             average_len: 0,
+            space_checks: SpaceChecks::default(),
             file_bytes,
         };
         store.open_segments(broken)?;
@@ -392,7 +419,9 @@ impl LogStore for FileStore {
             synced.map_err(|e| self.sync_failed(&segment.path, &e))?;
         }
         crash::point("file.synced");
-        self.database.refresh_space_or_warn();
+        if self.space_checks.is_due_after(record.len(), Instant::now()) {
+            self.database.refresh_space_or_warn();
+        }
         Ok(())
     }
 
@@ -443,6 +472,14 @@ mod tests {
             assert_eq!((file.len(), store.stored_bytes()), (end as u64 + zeros, file.len()));
             assert_eq!(store.read(sequence).unwrap(), record);
         }
+    }
+
+    #[test]
+    fn short_records_in_quick_succession_share_a_reading_of_the_free_space() {
+        let (mut checks, start) = (SpaceChecks::default(), Instant::now());
+        let due = [(1, 0), (40 << 10, 1), (40 << 10, 2), (1, 21), (1, 22)]
+            .map(|(bytes, ms)| checks.is_due_after(bytes, start + Duration::from_millis(ms)));
+        assert_eq!(due, [true, false, true, false, true]);
     }
 
     #[test]

@@ -136,9 +136,9 @@ fn a_log_that_is_no_longer_written_frees_its_dead_records() {
     }
 }
 
-/// In a second 140 MB can be written, which is half of the reserve: every record must be checked.
+/// In a second 140 MB can be written, which is half of the reserve: a timer would not suffice.
 #[test]
-fn the_free_space_is_checked_with_every_record() {
+fn the_free_space_is_checked_with_every_long_record() {
     for backend in [LogBackend::Sled, LogBackend::File] {
         let free = Arc::new(AtomicU64::new(1 << 30));
         let seen = Arc::clone(&free);
