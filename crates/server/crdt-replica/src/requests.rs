@@ -6,7 +6,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `target`, `route` | Finding the shard, and a writer that can serve the request |
-//! | `local` | What all requests do at that writer: waits, proposals and receipts |
+//! | `local`, `quorum` | What all requests do at that writer: waits, proposals and receipts |
 //! | `update`, `escrow` | Updates, and the rights that a subtraction needs |
 //! | `read`, `list`, `threshold` | Queries |
 //! | `ordered` | Seals, erases and reclaims, which the Raft log orders |
@@ -20,6 +20,7 @@ mod list;
 mod local;
 mod mode;
 mod ordered;
+mod quorum;
 mod read;
 mod route;
 mod target;

@@ -15,6 +15,7 @@ use quorate_router::context::read_timeout;
 use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY, wait_for_route};
 use tokio::time::{Instant, timeout_at};
 
+use super::quorum::wait_among;
 use super::target::{Target, node_names, replica_count};
 use crate::access::{self, AccessError, ShardView};
 use crate::proposal::Committed;
@@ -75,23 +76,14 @@ impl<'a> Local<'a> {
         ledger.writers.keys().filter(counts).count().max(voters)
     }
 
-    /// Runs `wait` with the number of replicas that `copies` stands for, and restarts it whenever
-    /// that changes. Otherwise, `all` would keep waiting for a writer that has closed.
-    /// Also returns the number of writers that `copies` referred to, which belongs in the receipt.
+    /// Runs [`wait_among`] the writers of [`Self::writer_count`].
     pub async fn wait_for_replicas<F: Future>(
         &self,
         copies: Copies,
         wait: impl Fn(usize) -> F,
     ) -> (F::Output, usize) {
-        loop {
-            let writers = self.writer_count();
-            let count = copies.among(writers);
-            tokio::select! {
-                biased;
-                output = wait(count) => return (output, writers),
-                () = self.writer.wait_until(|_| copies.among(self.writer_count()) != count) => {}
-            }
-        }
+        let changed = |writers| self.writer.wait_until(move |_| self.writer_count() != writers);
+        wait_among(copies, || self.writer_count(), changed, wait).await
     }
 
     /// The nodes of the open writers.

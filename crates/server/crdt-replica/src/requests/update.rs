@@ -49,8 +49,7 @@ async fn serve(
     changes: &Arc<Changes>,
 ) -> Result<UpdateResponse, Failure> {
     let (target, operation) = (local.target, Operation::update(request));
-    let mut writers = local.writer_count();
-    let wanted = replica_count("copies", request.copies, writers)?;
+    let wanted = replica_count("copies", request.copies, local.writer_count())?;
     target.check_quota(changes.only_removes())?;
     target.wait_for_capacity(changes.only_removes(), request.encoded_len()).await?;
     let coordination = target.choose_path(operation, false);
@@ -59,15 +58,17 @@ async fn serve(
     let mut receipt = Receipt { copies: 1, ..local.receipt(unsettled) };
     if coordination != Coordination::None {
         let (dot, replica) = (staged.update.dot, &local.writer.replica);
-        match operation {
-            Operation::Update { copies: Demand::Settled, .. } => settle(&local, dot).await?,
-            _ if wanted > 1 => {
-                writers = replicate(&local, dot, request.copies.unwrap_or_default()).await?;
+        // The writers are counted after the copies, so they include every writer that has one.
+        let count = || (local.copies(dot), local.writer_count());
+        let (copies, writers) = match operation {
+            Operation::Update { copies: Demand::Settled, .. } => {
+                settle(&local, dot).await?;
+                count()
             }
-            _ => {}
-        }
-        receipt.copies = local.copies(dot) as u32;
-        receipt.replicas = receipt.copies.max(writers as u32);
+            _ if wanted > 1 => replicate(&local, dot, request.copies.unwrap_or_default()).await?,
+            _ => count(),
+        };
+        (receipt.copies, receipt.replicas) = (copies as u32, copies.max(writers) as u32);
         receipt.settled = replica.is_settled(&[dot]);
     }
     Ok(UpdateResponse {
@@ -103,14 +104,16 @@ async fn append(
     }
 }
 
-/// Waits for the copies, and returns the number of writers among which they count.
-async fn replicate(local: &Local<'_>, dot: Dot, copies: Copies) -> Result<usize, Failure> {
+/// Waits for the copies. Returns their number, and that of the writers among which they count.
+async fn replicate(local: &Local<'_>, dot: Dot, copies: Copies) -> Result<(usize, usize), Failure> {
     let (target, _parked) = (local.target, local.park());
-    let copied = |count| {
-        exchange::wait_for_copies(target.ctx, &local.writer, move || local.copies(dot) >= count)
+    let copied = |count| async move {
+        let has_enough = move || local.copies(dot) >= count;
+        exchange::wait_for_copies(target.ctx, &local.writer, has_enough).await;
+        local.copies(dot)
     };
     let result = timeout_at(target.deadline(), local.wait_for_replicas(copies, copied)).await;
-    result.map(|((), writers)| writers).map_err(|_| {
+    result.map_err(|_| {
         let (held, wanted) = (local.copies(dot), copies.among(local.writer_count()));
         fewer_copies(target, &format!("only {held} of {wanted} copies were confirmed"))
     })
