@@ -1,12 +1,15 @@
 //! Argument parsing and validation.
 
 mod backup;
+mod crdt;
 mod etcd_api;
 mod expiry;
 mod gray;
 mod overload;
 mod scale;
 mod size;
+mod table;
+mod transactions;
 mod values;
 mod watch;
 
@@ -18,18 +21,20 @@ use clap::{Parser, Subcommand, ValueEnum};
 use quorate_loadgen::VALUE_SIZE_MIN;
 
 pub(super) use self::backup::{BackupArgs, BackupTrial};
+pub(super) use self::crdt::{CrdtArgs, CrdtTrial};
 pub(super) use self::etcd_api::EtcdApiArgs;
 pub(super) use self::expiry::ExpiryArgs;
 pub(super) use self::gray::{GrayArgs, GrayFault};
 pub(super) use self::overload::{OverloadArgs, OverloadKind};
 pub(super) use self::scale::ScaleArgs;
 pub(super) use self::size::{LoadArgs, SizeArgs};
+pub(super) use self::table::TableArgs;
+pub(super) use self::transactions::TxnArgs;
 pub(super) use self::values::{Api, ValuesArgs, ValuesTrial};
 pub(super) use self::watch::{WatchArgs, WatchTrial};
 use super::cluster::{ClusterSetup, NODES};
 use super::error::KvbenchError;
 use super::rounds::BenchPlan;
-use super::table::{self, Entrant, Scale, Scenario};
 use super::testbed::plural;
 use super::trial::{TrialConfig, Workload};
 
@@ -282,157 +287,6 @@ pub(super) enum Command {
         /// Address to listen on
         listen: SocketAddr,
     },
-}
-
-/// The command line of `kvbench txn`.
-#[derive(Debug, clap::Args)]
-pub(super) struct TxnArgs {
-    #[command(flatten)]
-    pub(super) common: CommonArgs,
-
-    /// Number of shards, each with three replicas
-    #[arg(long, value_name = "N", default_value_t = SHARDS)]
-    #[arg(value_parser = clap::value_parser!(u32).range(2..=4096))]
-    pub(super) shards: u32,
-
-    /// Number of concurrent clients
-    #[arg(long, value_name = "N", default_value_t = 64)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(CALLS_PER_CONNECTION)))]
-    pub(super) clients: u32,
-
-    /// Number of accounts, and of keys for puts
-    #[arg(long, value_name = "N", default_value_t = 10_000)]
-    #[arg(value_parser = clap::value_parser!(u32).range(100..=1_000_000))]
-    pub(super) accounts: u32,
-
-    /// Number of accounts in the contended trial
-    #[arg(long, value_name = "N", default_value_t = 10)]
-    #[arg(value_parser = clap::value_parser!(u32).range(2..=100))]
-    pub(super) hot_accounts: u32,
-
-    /// Number of rounds; ratios are taken within each
-    #[arg(long, value_name = "N", default_value_t = 5)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    pub(super) rounds: u32,
-
-    /// Measured duration of each trial, after a warm-up of a quarter of that
-    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = duration)]
-    pub(super) duration: Duration,
-}
-
-/// The command line of `kvbench crdt`.
-#[derive(Debug, clap::Args)]
-pub(super) struct CrdtArgs {
-    #[command(flatten)]
-    pub(super) common: CommonArgs,
-
-    /// Trials to run
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
-    #[arg(default_value = "latency,throughput,convergence,large-set")]
-    pub(super) only: Vec<CrdtTrial>,
-
-    /// Number of shards of each keyspace, each with three replicas
-    #[arg(long, value_name = "N", default_value_t = SHARDS)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=256))]
-    pub(super) shards: u32,
-
-    /// Number of concurrent clients
-    #[arg(long, value_name = "N", default_value_t = 64)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(CALLS_PER_CONNECTION)))]
-    pub(super) clients: u32,
-
-    /// Round-trip time between nodes in the latency trial
-    #[arg(long, value_name = "DURATION", default_value = "50ms", value_parser = duration)]
-    pub(super) round_trip: Duration,
-
-    /// Number of updates during the partition
-    #[arg(long, value_name = "N", default_value_t = 100_000)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
-    pub(super) updates: u64,
-
-    /// Number of members of the large set
-    #[arg(long, value_name = "N", default_value_t = 1_000_000)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
-    pub(super) members: u64,
-
-    /// Number of rounds of the throughput trial; ratios are taken within each
-    #[arg(long, value_name = "N", default_value_t = 3)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    pub(super) rounds: u32,
-
-    /// Measured duration of each load
-    #[arg(long, value_name = "DURATION", default_value = "1500ms", value_parser = duration)]
-    pub(super) duration: Duration,
-}
-
-/// A trial of `kvbench crdt`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum CrdtTrial {
-    /// One client's updates and quorum puts, with a delay between nodes
-    Latency,
-    /// Updates, which are unary RPCs, against unary puts and against pipelined ones, the default
-    Throughput,
-    /// The time from healing a three-way partition until every node has every update
-    Convergence,
-    /// Adds to a large set and to small ones
-    LargeSet,
-}
-
-/// The command line of `kvbench table`.
-#[derive(Debug, clap::Args)]
-pub(super) struct TableArgs {
-    /// etcd binaries; each row is compared with the best of them [default: etcd in PATH]
-    #[arg(long, value_name = "FILE,…", value_delimiter = ',', conflicts_with = "without_etcd")]
-    pub(super) etcd: Vec<PathBuf>,
-
-    #[command(flatten)]
-    pub(super) common: CommonArgs,
-
-    /// Value for kvnode --log-store [default: kvnode's default]
-    #[arg(long, value_name = "STORE")]
-    pub(super) log_store: Option<String>,
-
-    /// Scenarios to run [default: all]
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
-    pub(super) only: Vec<Scenario>,
-
-    /// Number of rounds; cache, age and leader always run once
-    #[arg(long, value_name = "N", default_value_t = 3)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    pub(super) rounds: u32,
-
-    /// Run a quick smoke test, whose results are not meaningful
-    #[arg(long, conflicts_with = "rounds")]
-    pub(super) short: bool,
-
-    /// Also plot throughput and latency by number of clients to this SVG file
-    #[arg(long, value_name = "FILE")]
-    pub(super) plot: Option<PathBuf>,
-}
-
-impl TableArgs {
-    /// Returns the scenarios to run and their scale.
-    pub(super) fn scenarios(&self) -> (Vec<Scenario>, Scale) {
-        let all = Scenario::value_variants();
-        let wanted = |scenario: &Scenario| self.only.is_empty() || self.only.contains(scenario);
-        let scale = if self.short { Scale::short() } else { Scale::full(self.rounds) };
-        let plot = self.plot.as_ref().map(|_| Scenario::Curve);
-        (all.iter().copied().filter(wanted).chain(plot).collect(), scale)
-    }
-
-    /// Returns the configurations to measure.
-    ///
-    /// # Errors
-    /// A binary is missing, or etcd does not report its version.
-    pub(super) fn entrants(&self) -> Result<Vec<Entrant>, KvbenchError> {
-        let setup = self.common.setup(SHARDS, self.log_store.clone())?;
-        let etcds = match &self.etcd[..] {
-            _ if self.common.without_etcd => Vec::new(),
-            [] => vec![etcd(None)?],
-            named => named.iter().map(|named| etcd(Some(named))).collect::<Result<_, _>>()?,
-        };
-        table::entrants(&setup, &etcds)
-    }
 }
 
 /// The output format.
