@@ -59,12 +59,15 @@ impl Founder {
                 Err(why) => missing.push(format!("{} {why}", plan.initial_cluster[&node])),
             }
         }
-        let agreed = missing
-            .is_empty()
-            .then(|| ClusterIdentity::new(&plan.cluster_name, members, plan.shards, plan.replicas));
-        let is_confirmed = self.0.confirms(agreed.as_ref());
-        let agreed = agreed.ok_or_else(|| missing.join("; "))?;
-        is_confirmed.then_some(agreed).ok_or_else(|| "the founders have yet to confirm".into())
+        if !missing.is_empty() {
+            self.0 = Confirmation::default();
+            return Err(missing.join("; "));
+        }
+        let agreed = ClusterIdentity::new(&plan.cluster_name, members, plan.shards, plan.replicas);
+        if !self.0.confirms(Some(&agreed)) {
+            return Err("the founders have yet to confirm".to_owned());
+        }
+        Ok(agreed)
     }
 }
 
