@@ -33,6 +33,9 @@ mod tests {
     use std::cell::Cell;
     use std::future::{pending, ready};
 
+    use futures::FutureExt;
+    use quorate_proto::v1::CopiesRule;
+
     use super::*;
 
     #[tokio::test]
@@ -43,5 +46,18 @@ mod tests {
             ready(count)
         };
         assert_eq!(wait_among(two, || writers.get(), |_| pending(), wait).await, (2, 3));
+    }
+
+    #[test]
+    fn a_wait_for_all_ends_when_the_missing_writer_closes() {
+        let (all, writers) = (Copies { count: 0, rule: CopiesRule::All.into() }, Cell::new(3));
+        let closes = |_| async { writers.set(2) };
+        let wait = |count| async move {
+            if count > 2 {
+                pending::<()>().await;
+            }
+            count
+        };
+        assert_eq!(wait_among(all, || writers.get(), closes, wait).now_or_never(), Some((2, 2)));
     }
 }
