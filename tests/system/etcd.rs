@@ -7,7 +7,7 @@ mod connections;
 mod differential;
 mod elections;
 mod etcdctl;
-mod gateway;
+pub(crate) mod gateway;
 mod kubernetes;
 mod large;
 mod leases;

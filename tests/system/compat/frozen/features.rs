@@ -1,6 +1,8 @@
 //! The JSON output and the data of named keyspaces, transactions, expiry, CRDTs, the change
 //! history, leases, backups and the etcd API.
 
+mod level_7;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -18,6 +20,8 @@ use quorate_tests::{Cluster, ClusterOptions, Exit, frozen, until};
 use super::commands::see;
 use super::{archive, data};
 use crate::cluster::membership::kvctl;
+use crate::durability::value_files;
+use crate::etcd::gateway::http;
 use crate::etcd::{KEYSPACE, Watch, connect, get, put, revision, wait_serving};
 
 const JSON: &str = "json-features";
@@ -95,6 +99,8 @@ const OTHERS: &[(&str, &str)] = &[
     ("keyspace show", "k8s"),
     ("explain", "-k counter get key --exact"),
     ("txns", ""),
+    ("expire", "-k logs a 1h"),
+    ("expire", "-k logs a never"),
     ("leases", "-k logs"),
     ("lease show", "-k logs LEASE"),
     ("lease keep-alive", "-k logs LEASE --once"),
@@ -243,6 +249,10 @@ async fn json_keeps_its_fields_and_their_types() {
     run(&cluster, &reads, &mut seen);
     run(&cluster, OTHERS, &mut seen);
     frozen::check_since(3, JSON, seen);
+
+    let (_, page) = http(&cluster.etcd_endpoint(KEYSPACE, 1), "GET /metrics", "").expect("a page");
+    let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+    frozen::check_since(5, "etcd-metrics", types.map(str::to_owned));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -253,9 +263,11 @@ async fn released_data_opens() {
     for version in frozen::versions_since(3) {
         let (unpacked, mut cluster) = (archive::unpack(&version, DATA), prepare());
         let mut now = BTreeSet::from_iter(data::inspected(unpacked.path(), 3));
+        let port = level_7::serve_http(&mut cluster);
         archive::start(&mut cluster, unpacked.path()).await;
         now.extend(served(&cluster, unpacked.path()).await);
         now.extend(attributes(&cluster).await);
+        now.extend(level_7::served(&cluster, &port).await);
         frozen::check_version(&version, DATA, &now);
         cluster.wait_converged().await;
     }
@@ -263,19 +275,25 @@ async fn released_data_opens() {
 
 async fn freeze(version: &Path) {
     let (mut cluster, seen) = (prepare(), &mut BTreeSet::new());
+    let port = level_7::serve_http(&mut cluster);
     cluster.start_all().await;
     set_up(&cluster, seen).await;
+    level_7::set_up(&cluster);
     write(&cluster, "1", seen).await;
     write_level_6(&cluster, "1");
+    level_7::write(&cluster, &port, "1").await;
     // A clean shutdown writes checkpoints. The changes after it are only in the logs.
     for id in cluster.ids() {
         assert_eq!(cluster.stop(id), Exit::Code(0), "node {id}");
+        assert!(!value_files::files(&cluster, id).is_empty(), "node {id} has no value file");
     }
     cluster.start_all().await;
     write(&cluster, "2", seen).await;
     write_level_6(&cluster, "2");
+    level_7::write(&cluster, &port, "2").await;
     let mut lines = served(&cluster, cluster.directory()).await;
     lines.extend(attributes(&cluster).await);
+    lines.extend(level_7::served(&cluster, &port).await);
     cluster.wait_converged().await;
     cluster.kill_all();
     lines.extend(data::inspected(cluster.directory(), 3));

@@ -39,6 +39,15 @@ const REQUESTS: &[(&str, &str, &str, u16)] = &[
     ("POST /v1/rpc/Kv/Put", "", r#"{"misspelled":1}"#, 400),
     ("POST /v1/rpc/Kv/Increment", "", r#"{"key":"Yg==","delta":1}"#, 409),
     ("POST /v1/rpc/Kv/Get", "", r#"{"requiredFeatures":[999]}"#, 501),
+    ("PUT /v1/kv/d/a?ttl=1h&keep_ttl=true", "", "1", 201),
+    ("PATCH /v1/kv/d/a?ttl=2h", "", "", 200),
+    ("PATCH /v1/kv/d/a?ttl=never", "", "", 200),
+    ("PATCH /v1/kv/d/b?ttl=1h", "", "", 404),
+    ("PUT /v1/kv/d/b", "Idempotency-Key: once", "1", 201),
+    ("PUT /v1/kv/d/b", "Idempotency-Key: once", "1", 201),
+    ("PUT /v1/kv/d/b", "Idempotency-Key: once", "2", 422),
+    ("DELETE /v1/kv?prefix=d/", "", "", 400),
+    ("DELETE /v1/kv?prefix=d/&confirm=true", "", "", 200),
 ];
 
 /// The fields whose values programs compare.
@@ -54,7 +63,7 @@ fn send_once(address: &str, line: &str, header: &str, body: &str) -> (u16, Strin
 }
 
 /// As [`send_once`], but waits until the node is available.
-fn send(address: &str, line: &str, header: &str, body: &str) -> (u16, String, String) {
+pub fn send(address: &str, line: &str, header: &str, body: &str) -> (u16, String, String) {
     until(line, TIMEOUT, || Some(send_once(address, line, header, body)).filter(|it| it.0 != 503))
 }
 

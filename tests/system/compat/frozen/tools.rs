@@ -29,6 +29,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("put", "added v"),
     ("revert", "added --from DIR/backups --to now --dry-run"),
     ("revert", "added --from DIR/backups --to now"),
+    ("backup holds", ""),
     ("backup release", "DIR/backups"),
     ("backup keygen", "DIR/backup.key"),
     ("apply", "DIR/apply.toml"),
