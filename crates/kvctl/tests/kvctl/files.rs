@@ -138,6 +138,7 @@ fn records_are_not_cut_or_merged() {
 fn doubtful_records_are_stored_with_a_notice() {
     load("x.csv", "Title,\n,\na,1\n", 0, "Title=|a=1", "may be a title");
     load("x.csv", "a, 1\n", 0, "a= 1", "spaces after the delimiter");
+    load("x.csv", "key, value\nb,\"1\"\na, 2\n", 0, "a= 2|b=1", "line 3: spaces after the");
     load("x.tsv", "a\t\"1,2\"\r\n", 0, "a=\"1,2\"", "quotes are stored");
     load("x.csv", "key,value\na,1\nkey,value\n", 0, "a=1|key=value", "line 3: this looks like");
 }

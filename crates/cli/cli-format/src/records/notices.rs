@@ -85,7 +85,8 @@ impl Notices {
                 "this looks like a header, but is stored: only the first line can be one",
             );
         }
-        if format == Csv && is_first && value.starts_with(b" ") {
+        // Any value of a dump may begin with a space, but a dump has no header.
+        if format == Csv && (is_first || self.header_skipped) && value.starts_with(b" ") {
             self.add(line, "spaces after the delimiter are stored as part of the value");
         }
         // Dumps often hold JSON strings as values, but never end a line as spreadsheets do.
