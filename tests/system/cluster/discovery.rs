@@ -12,6 +12,7 @@ use quorate_tests::wait::TIMEOUT;
 use quorate_tests::{Exit, seed, until, until_async};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use rustix::process::Signal;
 use tokio::net::{TcpListener, TcpStream};
 
 use self::hosts::{ALL, Hosts};
@@ -165,7 +166,13 @@ fn a_new_node_waits_for_missing_copies_also_after_a_restart() {
     let rows = String::from_iter((0..1000).map(|key| format!("{key}\t{}\n", "v".repeat(20_000))));
     fs::write(hosts.home.path().join("rows"), rows).unwrap();
     hosts.kvctl("load rows", 0);
-    hosts.kill("c");
+    // Stopping writes a checkpoint. Without one, a shard moves as its log, which is not throttled.
+    for name in "ab".chars() {
+        hosts.process(name).signal(Signal::TERM);
+        assert_eq!(hosts.process(name).wait_exit(), Exit::Code(0));
+    }
+    hosts.kill("abc");
+    hosts.start("ab");
     hosts.kvctl("health --wait", 0);
     hosts.kvctl("node remove c --even-so", 0);
     hosts.flags += "--move-rate 1MiB";
