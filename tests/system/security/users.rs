@@ -4,11 +4,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use quorate_client::api::auth_client::AuthClient;
 use quorate_client::api::change_auth_request::Change;
 use quorate_client::api::kv_client::KvClient;
 use quorate_client::api::*;
 use quorate_tests::cluster::{ADMIN, TIMEOUT};
-use quorate_tests::raw::{at, failure};
+use quorate_tests::raw::{at, failure, within};
 use quorate_tests::{Cluster, ClusterOptions, Exit, Network, binaries, until_async};
 
 use super::{
@@ -105,11 +106,17 @@ async fn an_operator_and_a_user_at_the_command_line() {
     root(&cluster, "token revoke ada job", "", 0);
     ada(&get, "", 5);
 
-    let guesser = cluster.client_of(&[1]);
-    let guesses = futures::future::join_all((0..60).map(|_| guesser.login("ada", "a guess"))).await;
-    let slowed =
-        guesses.iter().filter(|it| it.as_ref().is_err_and(|it| it.detail().retry_after.is_some()));
-    assert!(slowed.count() >= 15, "each of three nodes looks at ten, and at one more a second");
+    let node = AuthClient::new(Cluster::channel_to(&cluster.endpoint(1), Some(&bare)));
+    let guess = async |_| {
+        let (user, password) = ("ada".into(), "a guess".into());
+        let login = within(TIMEOUT, LoginRequest { user, password, ..LoginRequest::default() });
+        failure(&node.clone().login(login).await.expect_err("it is wrong"))
+    };
+    let began = Instant::now();
+    let guesses = futures::future::join_all((0..60).map(guess)).await;
+    let checked = guesses.iter().filter(|it| it.retry_after.is_none()).count() as u64;
+    // A node checks ten, and one more each second.
+    assert!(checked <= 11 + began.elapsed().as_secs(), "{checked} in {:?}", began.elapsed());
     for log in cluster.ids().into_iter().map(|id| cluster.log(id)) {
         for secret in
             ["correct horse", "battery staple", "hunter2", "a/1", "quorate-login", job.trim()]
