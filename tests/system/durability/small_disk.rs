@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use quorate_client::{Client, Error};
-use quorate_proto::v1::{DiskLevel, DiskStatus, Reason};
+use quorate_proto::v1::{DiskLevel, DiskStatus, PutRequest, Reason, WriteSession};
 use quorate_storage::{DataLoss, Database, DatabaseOptions, Tree};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::disks::SmallDisk;
 use quorate_tests::named::{check, fill};
 use quorate_tests::needs::{Need, met};
 use quorate_tests::process::Process;
-use quorate_tests::raw::RPC_TIMEOUT;
+use quorate_tests::raw::{RPC_TIMEOUT, failure, key_in, within};
 use quorate_tests::{Cluster, ClusterOptions, Exit, slots, until, until_async};
 use rustix::process::Signal;
 
@@ -359,8 +359,7 @@ async fn led_by(cluster: &Cluster, id: u64) -> Vec<u64> {
     leaders.filter(|(_, leader)| *leader == id).map(|(shard, _)| shard).collect()
 }
 
-/// Leaderships leave the node after about one election timeout, a second; the process ends after 30
-/// seconds. Each bound is ten times, or a minute more.
+/// The leaders leave the node after about 3 s, and the process ends after 30 s.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn a_disk_that_hangs_costs_its_node_leaderships_at_once_and_the_process_later() {
@@ -375,14 +374,24 @@ async fn a_disk_that_hangs_costs_its_node_leaderships_at_once_and_the_process_la
     let client = cluster.client();
     fill(&client, "kept", 60).await;
     let led = until_async("node 1 leads some shards", TIMEOUT, || async {
-        Some(led_by(&cluster, 1).await).filter(|led| !led.is_empty())
+        Some(led_by(&cluster, 1).await).filter(|led| led.iter().any(|shard| *shard != 0))
     })
     .await;
+
+    let key = key_in(*led.iter().max().unwrap(), 6, "raw").into();
+    let id = client.open_session().await.unwrap().session_id;
+    let session = Some(WriteSession { id, sequence: 1, answered_below: 1, ..Default::default() });
+    let put = PutRequest { key, session, ..Default::default() };
+    let mut kv = cluster.kv(1);
 
     let frozen = disk.freeze();
     let begun = Instant::now();
     // Writes to all shards go on, those of node 1 too: somebody else leads them soon.
-    fill(&client, "hanging", 60).await;
+    let in_flight = kv.put(within(TIMEOUT, put.clone()));
+    let (given_up, ()) = tokio::join!(in_flight, fill(&client, "hanging", 60));
+    let given_up = failure(&given_up.expect_err("node 1 cannot apply it"));
+    assert!(given_up.message.contains("moved away from a slow disk"), "{given_up:?}");
+    assert!(kv.put(within(RPC_TIMEOUT, put)).await.unwrap().into_inner().replayed);
     let written = begun.elapsed();
     until_async("node 1 leads nothing any more", TIMEOUT, || async {
         led_by(&cluster, 1).await.is_empty().then_some(())

@@ -1,5 +1,7 @@
 //! Submits one encoded command to a local replica, and interprets the outcome.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::FutureExt;
 use quorate_multiraft::{
@@ -13,9 +15,13 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
 use crate::context::RequestContext;
+use crate::detour;
 use crate::metrics::ShedReason;
 use crate::node_context::{NodeContext, duration};
 use crate::outcome::retry_after;
+
+/// How often a session write that has no outcome checks whether its replica can still learn it.
+const IMPAIRMENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The result of [`propose_local`].
 pub(super) type Proposed = Result<Option<(Receipt, CommandResponse)>, Failure>;
@@ -106,8 +112,8 @@ pub async fn propose_local(
     shard: &Shard,
     proposal: LocalProposal,
 ) -> Result<Option<(Receipt, CommandResponse)>, Failure> {
-    let (sender, receiver) = oneshot::channel();
-    let started = Instant::now();
+    let (sender, mut receiver) = oneshot::channel();
+    let (started, is_repeatable) = (Instant::now(), proposal.write.is_some());
     // Dropping this future, as a disconnecting client does, cancels the proposal.
     let cancel_guard = CancelOnDrop(CancelFlag::default());
     let (bytes, until) = (proposal.payload.len() as u64, context.queue_deadline());
@@ -121,7 +127,20 @@ pub async fn propose_local(
         Box::pin(wait_for_queue(node_ctx, proposal, until)).await?;
     }
     context.mark_dispatched("proposed");
-    let answer = match timeout_at(context.deadline, receiver).await {
+    let mut next_check = if is_repeatable { started } else { context.deadline };
+    let waited = loop {
+        next_check = context.deadline.min(next_check + IMPAIRMENT_CHECK_INTERVAL);
+        let waited = timeout_at(next_check, &mut receiver).await;
+        if waited.is_ok() || next_check == context.deadline {
+            break waited;
+        }
+        // A former leader whose disk hangs never applies the entry. Its successor answers a retry.
+        if detour::is_impaired(node_ctx, shard, shard.leadership()) {
+            let when = "when the leader moved away from a slow disk or a cut link";
+            return Err(unknown(shard, Code::Unknown, when));
+        }
+    };
+    let answer = match waited {
         Ok(Ok(answer)) => answer,
         // The replica stopped, or the node is shutting down.
         Ok(Err(_)) => ProposalOutcome::Unknown,
