@@ -22,6 +22,11 @@ impl<'h> KeyHistory<'h> {
         KeyHistory { timeline: Timeline::of(&accesses), accesses }
     }
 
+    /// The lowest known revision.
+    pub(crate) fn first_revision(&self) -> Option<u64> {
+        self.timeline.range(..).next().map(|(revision, _)| revision)
+    }
+
     /// Whether the key has increments and no other writes.
     pub(crate) fn is_counter(&self) -> bool {
         let mut writes = self.accesses.iter().filter(|it| it.action != Action::Get).peekable();

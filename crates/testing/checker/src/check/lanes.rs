@@ -12,11 +12,11 @@
 use std::collections::{BTreeMap, HashMap};
 
 use crate::access::Access;
-use crate::indexed::IndexedHistory;
+use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::report::Finding;
 use crate::step::Action;
 
-use super::scan_page::pages;
+use super::scan_page::{KnownKeys, pages};
 
 pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     if view.history.operations.iter().all(|operation| operation.request.append.is_none()) {
@@ -69,18 +69,21 @@ fn check_order(view: &IndexedHistory) -> Vec<Finding> {
 
 fn check_gaps(view: &IndexedHistory) -> Vec<Finding> {
     let mut findings = Vec::new();
+    let known = KnownKeys::of(view, KeyHistory::first_revision);
     for page in pages(view) {
         let mut last: BTreeMap<&str, &str> = BTreeMap::new();
         for key in &page.keys {
             let highest = last.entry(lane(key)).or_default();
             *highest = (*highest).max(*key);
         }
-        let skipped = page.without(view).find(|(name, key)| {
+        // A lane is sorted by revision, which `check_keys` verifies.
+        let revision = |name: &&str| view.keys.get(name).and_then(KeyHistory::first_revision);
+        let highest = last.values().map(|name| revision(name).unwrap_or(u64::MAX)).max();
+        let skipped = known.missing_from(&page, highest.unwrap_or(0)).find(|name| {
             last.get(lane(name)).is_some_and(|last| name < last)
-                && key.timeline.range(..).next().is_some()
-                && key.accesses.iter().all(|access| access.action != Action::Delete)
+                && view.keys[name].accesses.iter().all(|access| access.action != Action::Delete)
         });
-        findings.extend(skipped.map(|(name, _)| {
+        findings.extend(skipped.map(|name| {
             view.finding("gap in lane", &format!("a scan skipped {name}"), &[page.number])
         }));
     }

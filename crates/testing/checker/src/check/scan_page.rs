@@ -1,7 +1,6 @@
 //! Scan pages and the key ranges that they cover.
 
 use std::collections::HashSet;
-use std::ops::Bound;
 
 use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::operation::Operation;
@@ -33,21 +32,44 @@ pub(super) fn pages<'h>(view: &IndexedHistory<'h>) -> Vec<Page<'h>> {
     pages.collect()
 }
 
-impl<'h> Page<'h> {
-    /// Returns the known keys in the page's range that it did not return.
-    pub(super) fn without<'v>(
-        &'v self,
-        view: &'v IndexedHistory<'h>,
-    ) -> impl Iterator<Item = (&'h str, &'v KeyHistory<'h>)> {
-        let from = match &self.scan.after {
-            Some(after) => Bound::Excluded(after.as_str()),
-            None => Bound::Included(self.scan.prefix.as_str()),
-        };
-        let after = view.keys.range::<str, _>((from, Bound::Unbounded));
-        let spoken_of = after.take_while(|(name, _)| {
-            name.starts_with(&self.scan.prefix) && self.last.is_none_or(|last| **name <= last)
+/// The number of neighbouring keys that a search can skip at once.
+const BLOCK: usize = 256;
+
+/// The keys that pages may have to return, each with the time or revision since which it exists.
+///
+/// A page at the end of a stream covers every key that is appended later. Visiting those keys for
+/// each page would take quadratic time, so a search skips the blocks that hold no older key.
+pub(super) struct KnownKeys<'h> {
+    /// Sorted by key.
+    keys: Vec<(&'h str, u64)>,
+    /// The lowest time or revision in each block.
+    earliest: Vec<u64>,
+}
+
+impl<'h> KnownKeys<'h> {
+    /// Collects the keys for which `since` has a value.
+    pub(super) fn of(
+        view: &IndexedHistory<'h>,
+        since: impl Fn(&KeyHistory<'h>) -> Option<u64>,
+    ) -> KnownKeys<'h> {
+        let keys: Vec<(&str, u64)> =
+            view.keys.iter().filter_map(|(name, key)| Some((*name, since(key)?))).collect();
+        let earliest = keys.chunks(BLOCK).filter_map(|block| block.iter().map(|it| it.1).min());
+        KnownKeys { earliest: earliest.collect(), keys }
+    }
+
+    /// Returns the keys in the page's range that existed at `by` and that it did not return.
+    pub(super) fn missing_from(&self, page: &Page, by: u64) -> impl Iterator<Item = &'h str> {
+        let (prefix, after) = (page.scan.prefix.as_str(), page.scan.after.as_deref());
+        let start = self.keys.partition_point(|(name, _)| *name < prefix || Some(*name) <= after);
+        let covered = self.keys[start..].partition_point(|(name, _)| {
+            name.starts_with(prefix) && page.last.is_none_or(|last| *name <= last)
         });
-        let absent = spoken_of.filter(|(name, _)| !self.keys.contains(*name));
-        absent.map(|(name, key)| (*name, key))
+        let end = start + covered;
+        (start / BLOCK..end.div_ceil(BLOCK))
+            .filter(move |block| self.earliest[*block] <= by)
+            .flat_map(move |it| &self.keys[start.max(it * BLOCK)..end.min((it + 1) * BLOCK)])
+            .filter(move |(name, since)| *since <= by && !page.keys.contains(name))
+            .map(|(name, _)| *name)
     }
 }

@@ -3,14 +3,14 @@
 //! Once an element's put is acknowledged or a read has observed it, every later linearizable scan
 //! must return it. Elements are checked independently, because a scan is atomic only per shard.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use crate::access::{Access, Effect};
 use crate::indexed::{IndexedHistory, KeyHistory};
 use crate::report::Finding;
 use crate::step::Action;
 
-use super::scan_page::pages;
+use super::scan_page::{KnownKeys, pages};
 
 pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     let mut pages = pages(view);
@@ -18,12 +18,11 @@ pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     if pages.is_empty() {
         return Vec::new();
     }
-    let known: HashMap<&str, &Access> =
-        view.keys.iter().filter_map(|(name, key)| Some((*name, first_known(key)?))).collect();
+    let known = KnownKeys::of(view, |key| first_known(key)?.ended.checked_add(1));
     let mut lost: BTreeMap<&str, (&Access, usize)> = BTreeMap::new();
     for page in &pages {
-        for (name, _) in page.without(view) {
-            if let Some(known) = known.get(name).filter(|one| one.ended < page.operation.begun) {
+        for name in known.missing_from(page, page.operation.begun) {
+            if let Some(known) = first_known(&view.keys[name]) {
                 lost.entry(name).or_insert((known, page.number));
             }
         }

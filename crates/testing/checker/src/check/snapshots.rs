@@ -16,7 +16,7 @@ use crate::report::Finding;
 use crate::response::Receipt;
 use crate::value::Content;
 
-use super::scan_page::pages;
+use super::scan_page::{KnownKeys, pages};
 
 pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -52,11 +52,14 @@ pub(crate) fn check(view: &IndexedHistory) -> Vec<Finding> {
             }
         }
     }
+    let known = KnownKeys::of(view, KeyHistory::first_revision);
     // In a multi-page scan, an absent key cannot be attributed to a receipt.
     for page in pages(view).into_iter().filter(|page| page.operation.is_snapshot()) {
         let receipts: HashMap<u64, &Receipt> =
             page.operation.receipts().map(|receipt| (receipt.shard, receipt)).collect();
-        for (name, key) in page.without(view) {
+        let highest = receipts.values().map(|receipt| receipt.index).max().unwrap_or(0);
+        for name in known.missing_from(&page, highest) {
+            let key = &view.keys[name];
             let mut its = shards.get(name).into_iter().flatten();
             if let Some(receipt) = its.find_map(|shard| receipts.get(shard)) {
                 findings.extend(check_revision(view, name, key, receipt, 0, page.number));

@@ -2,7 +2,7 @@
 
 use quorate_checker::{Event, Level, Request, Row, Scan};
 
-use crate::anomalies::{did, finds, rows};
+use crate::anomalies::{at, did, finds, rows};
 
 fn key(lane: u32, revision: u64) -> String {
     format!("{lane:04}-{revision:016x}")
@@ -62,4 +62,31 @@ fn even_a_stale_scan_sees_a_prefix_of_each_lane() {
         |seen| vec![appended((1, 2), 7, 0, 5), appended((1, 2), 8, 0, 6), scan(Level::Stale, seen)];
     finds(&[], then(&[(7, 0, 5)]));
     finds(&["gap in lane"], then(&[(8, 0, 6)]));
+}
+
+/// Appends to one lane, whose consumer reads each ten new keys. Its scans omit the key `skipped`.
+pub fn stream(length: u64, skipped: Option<u64>) -> Vec<Vec<Event>> {
+    let mut events = Vec::new();
+    for revision in 1..=length {
+        let (time, value) = (4 * revision, revision as i64);
+        let answer = at(STRONG, revision, vec![Row::at(key(0, revision), revision)]);
+        events.push(did(1, (time, time + 1), Request::append(value), answer));
+        if revision % 10 == 0 {
+            let new = (revision - 9..=revision).filter(|it| Some(*it) != skipped);
+            let seen = new.map(|it| Row::value(key(0, it), it, it as i64)).collect();
+            let scan = Scan { after: Some(key(0, revision - 10)), ..Scan::default() };
+            events.push(did(0, (time + 2, time + 3), scan, at(STRONG, revision, seen)));
+        }
+    }
+    events
+}
+
+/// The checker skips keys in blocks of 256.
+#[test]
+fn a_skipped_key_is_found_anywhere_in_a_long_lane() {
+    finds(&[], stream(600, None));
+    for skipped in [1, 251, 256, 257, 259, 513, 599] {
+        finds(&["gap in lane", "lost element", "not a snapshot"], stream(600, Some(skipped)));
+    }
+    finds(&["lost element", "not a snapshot"], stream(600, Some(600)));
 }

@@ -6,6 +6,8 @@ use quorate_checker::{Options, Verdict, check};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
+use crate::anomalies::finds;
+use crate::lanes::stream;
 use crate::model::{self, Size, Workload};
 use crate::mutants::without_revisions;
 
@@ -27,4 +29,16 @@ fn a_hundred_thousand_operations_are_checked_in_seconds() {
         assert_eq!(report.verdict, Verdict::Valid, "{report}");
         assert!(took < BOUND, "{name}: {took:?}");
     }
+}
+
+/// Each scan covers all later keys, so visiting them would take quadratic time.
+#[test]
+#[ignore = "full tier"]
+fn a_long_stream_is_checked_in_seconds() {
+    let events = stream(300_000, None);
+    let begun = Instant::now();
+    finds(&[], events);
+    let took = begun.elapsed();
+    eprintln!("{took:.1?}");
+    assert!(took < BOUND, "{took:?}");
 }
