@@ -26,6 +26,13 @@ mod interface_4 {
     include!("../../../../tests/frozen/interface-4/rust/api.rs");
 }
 
+#[allow(warnings, unused, clippy::all, clippy::pedantic)]
+mod interface_5 {
+    use crate::ext;
+
+    include!("../../../../tests/frozen/interface-5/rust/api.rs");
+}
+
 /// Declares one module of re-exports for each crate.
 macro_rules! crates {
     ($($name:ident => $items:tt)+) => {
