@@ -8,7 +8,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The highest feature level that this binary can apply, as advertised in `Hello`. Commands of a
 /// level are proposed only after the cluster version has reached that level.
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 
 /// The feature level that introduces membership changes and replica moves.
 pub const SHAPE_LEVEL: u32 = 3;
@@ -103,6 +103,10 @@ pub const IDEMPOTENCY_LEVEL: u32 = 7;
 
 /// The feature level from which a new etcd keyspace numbers its revisions without gaps.
 pub const COUNTER_LEVEL: u32 = 7;
+
+/// The feature level from which the map tells automatic boundaries from the user's, so that shards
+/// can be split to spread their load and merged again.
+pub const BOUNDARY_LEVEL: u32 = 8;
 
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
