@@ -2,7 +2,7 @@
 //! `kvnode` and `kvctl` uses only portable interfaces.
 
 mod children;
-mod memory;
+mod limits;
 mod proc;
 
 use std::fs::File;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 pub use children::{adopt_orphans, ignored_signals, process_parents, system_fatal_signals};
-pub use memory::memory_limit;
+pub use limits::{cpu_limit, memory_limit};
 pub use proc::{boot_id, machine_cpu_seconds, open_files, process_cpu_seconds, resident_bytes};
 
 /// Returns the time since boot. It includes time spent suspended, so that leases expire on a
