@@ -14,8 +14,8 @@ use quorate_proto::{
     map::voters,
     v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
     version::{
-        KEPT_COPY_LEVEL, MARK_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL,
-        TXN_LEVEL,
+        BOUNDARY_LEVEL, KEPT_COPY_LEVEL, MARK_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL,
+        SUCCESSION_LEVEL, TXN_LEVEL,
     },
 };
 use thiserror::Error;
@@ -65,6 +65,11 @@ pub fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
     rule!(version >= RECOVERY_LEVEL || !recovers, "cluster version {version} recovers no shard");
     let keeps = map.all_shards().any(|shard| !shard.kept.is_empty());
     rule!(version >= KEPT_COPY_LEVEL || !keeps, "cluster version {version} keeps no copies");
+    let has_origins = map.all_shards().chain(map.standby()).any(|shard| shard.boundary != 0);
+    rule!(
+        version >= BOUNDARY_LEVEL || !has_origins,
+        "cluster version {version} has no origins of boundaries"
+    );
     check_nodes(&map.nodes)?;
     check_shards(map)?;
     keyspaces::check(map)?;

@@ -298,7 +298,13 @@ impl SnapshotStream {
         self.digest.update(&data);
         let crc32c = crc32c::crc32c(&data);
         let (number, is_throttled) = (self.chunks, self.is_throttled);
-        Content::Chunk(wire::SnapshotChunk { number, data, crc32c, gives_way: is_throttled })
+        Content::Chunk(wire::SnapshotChunk {
+            number,
+            data,
+            crc32c,
+            gives_way: is_throttled,
+            has_spare_capacity: false,
+        })
     }
 
     fn poll_content(&mut self, cx: &mut Context<'_>) -> Poll<Option<Content>> {

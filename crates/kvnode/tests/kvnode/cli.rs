@@ -100,6 +100,7 @@ expiry-rate 4000 default
 default-retention 0ms default
 shard-split-bytes 512MiB default
 shard-split-load 50000 default
+shard-merge-bytes 128MiB default: a quarter of shard-split-bytes, at most 128MiB
 insecure false default
 cert - default: none
 key - default: none

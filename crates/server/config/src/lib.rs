@@ -304,9 +304,21 @@ macros::settings! {
         /// Split a shard when its keys and values exceed this size; 0B = never
         ShardSplitBytes "shard-split-bytes" shard_split_bytes: Size = Size(512 << 20);
 
-        /// Split a shard when it exceeds this many reads and writes per second over a minute; 0 =
-        /// never
+        /// Split a shard when it exceeds this many reads and writes per second; 0 = never split for
+        /// load
+        ///
+        /// A less busy shard is split only if that is needed to spread the load over the nodes.
         ShardSplitLoad "shard-split-load" shard_split_load: u32 = 50_000;
+
+        /// Merge idle neighbours from an automatic split when they total at most this size; 0B =
+        /// never [default: a quarter of --shard-split-bytes, at most 128MiB]
+        ShardMergeBytes "shard-merge-bytes" shard_merge_bytes: Size => (
+            Size(match shard_split_bytes.0 / 4 {
+                0 => 128 << 20,
+                quarter => quarter.min(128 << 20),
+            }),
+            "a quarter of shard-split-bytes, at most 128MiB"
+        );
 
         /// Allow non-loopback listeners without TLS, and non-loopback peers without --secret-file
         Insecure "insecure" insecure: bool = false;

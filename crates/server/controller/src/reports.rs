@@ -11,6 +11,7 @@ use quorate_proto::v1::{ClusterMap, DigestMark, MapMove, MapNode, MemberState};
 use quorate_proto::version::feature_level;
 use quorate_raft::NodeId;
 use quorate_router::context::RequestContext;
+use quorate_util::platform::{cpu_limit, process_cpu_seconds};
 use tokio::time::{sleep, timeout};
 
 use crate::context::{ControllerContext, RPC_TIMEOUT};
@@ -64,6 +65,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             sealed_revision: counter.map_or(0, |counter| counter.last),
             copied_bytes: shard.stats.copied_bytes.load(Ordering::Relaxed),
             copied_for: shard.stats.copied_for.load(Ordering::Relaxed),
+            pinned: now.is_leader && node_ctx.pinned_leaders.is_pinned(shard.group, now.term),
             reads: shard.stats.reads.load(Ordering::Relaxed),
         }
     });
@@ -76,6 +78,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
     }));
     replicas.sort_by_key(|replica| replica.shard);
     let (space, room) = (node_ctx.disk.space(), node_ctx.disk.reusable_bytes());
+    let millis = |seconds: Option<f64>| seconds.map_or(0, |it| (it * 1_000.0) as u64);
     SurveyResponse {
         incarnation: ctx.incarnation.to_bytes().to_vec().into(),
         feature_level: feature_level(),
@@ -83,6 +86,8 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
         free_bytes: space.map_or(0, |space| (space.free + room).saturating_sub(space.reserve())),
         replicas,
         journals: node_ctx.journal_statuses(),
+        cpu_millis: millis(process_cpu_seconds()),
+        cpu_limit_millis: millis(cpu_limit()),
     }
 }
 

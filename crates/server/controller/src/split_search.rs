@@ -32,7 +32,7 @@ impl SplitSearch {
     ) -> Result<Option<SplitKeyOffer>, StorageError> {
         if !request.at_most.is_empty() {
             let key = last_key_up_to(shard, &request.at_most)?;
-            return Ok(Some(SplitKeyOffer { key, balanced: false }));
+            return Ok(Some(SplitKeyOffer { key, ..Default::default() }));
         }
         if !request.by_load {
             return self.by_size.run(shard, is_lane).map(Some);

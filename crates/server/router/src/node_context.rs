@@ -17,7 +17,7 @@ use quorate_multiraft::{Engine, Shard};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{
     Failure, JournalStatus, MapReplica, MapShard, NodePhase, ReadLevel, Reason, Receipt,
-    SessionToken,
+    SessionToken, ShardingProblem,
 };
 use quorate_raft::{GroupId, Index, NodeId, ReplicaId, Term};
 use quorate_state_machine::Map;
@@ -98,6 +98,8 @@ pub struct NodeContext {
     pub disk: Arc<Disk>,
     /// Replicas whose stored state failed to open. They serve no requests.
     pub damaged: Mutex<BTreeMap<GroupId, ReplicaId>>,
+    /// What splits and moves cannot correct. Empty unless this node leads the meta group.
+    pub sharding_problems: Mutex<Vec<ShardingProblem>>,
     /// This node's clocks.
     pub clock: Clock,
     /// The offsets of the other nodes' wall clocks.

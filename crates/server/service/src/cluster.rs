@@ -118,6 +118,7 @@ impl ClusterService {
             if !omit_replicas {
                 status.journals = node_ctx.journal_statuses();
             }
+            status.sharding_problems.clone_from(&node_ctx.sharding_problems.lock());
             let clocks = node_ctx.clocks.recent_ms(node_ctx.clock.moment());
             if let Some(map) = node_ctx.map.get() {
                 let nodes = map.proto().nodes.iter().filter(|node| !node.is_gone());

@@ -248,7 +248,7 @@ fn send_raw_from(start: wire::SnapshotStart, receiver: &Node, contents: Vec<Cont
 
 fn chunk(number: u64, data: &'static [u8]) -> wire::SnapshotChunk {
     let crc32c = crc32c::crc32c(data);
-    wire::SnapshotChunk { number, data: Bytes::from_static(data), crc32c, gives_way: false }
+    wire::SnapshotChunk { number, data: Bytes::from_static(data), crc32c, ..Default::default() }
 }
 
 fn end(chunks: u64, data: &[u8]) -> Content {

@@ -42,7 +42,7 @@ impl LoadSearch {
         let offer = self.candidate.take().map(|(key, _)| {
             let below = sample.partition_point(|sampled| **sampled < *key);
             let balanced = below.min(sample.len() - below) >= sample.len() / SHARE_DIVISOR;
-            SplitKeyOffer { key, balanced }
+            SplitKeyOffer { key, balanced, hash: 0 }
         });
         let mut search = BoundarySearch::new(sample.len() as u64);
         sample.iter().for_each(|key| search.push(key, 1));

@@ -49,6 +49,7 @@ impl SizeSearch {
             balanced: boundary.below.min(total.saturating_sub(boundary.below))
                 >= total / SHARE_DIVISOR,
             key: if is_lane { boundary.next_key } else { boundary.separator }.into(),
+            hash: 0,
         });
         let offer = offer.unwrap_or_default();
         let fresh_until = started + started.elapsed().saturating_sub(PIN_TIME) * REUSE_FACTOR;

@@ -260,6 +260,7 @@ impl Node {
             pinned_leaders: PinnedLeaders::default(),
             disk: inbound.disk.clone(),
             damaged: Mutex::default(),
+            sharding_problems: Mutex::default(),
             clock: Clock,
             clocks: inbound.clocks.clone(),
             waits: Arc::default(),
