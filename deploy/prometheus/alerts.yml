@@ -111,6 +111,41 @@ groups:
             The cluster spans several zones, but these groups need one of them for a
             quorum. kvctl status names the zone, the groups and what blocks the fix.
           runbook: "docs/monitoring.md#quoratezonerisk"
+      - alert: QuorateShardOversized
+        expr: max without (instance) (quorate_sharding_problems{kind="oversized_shard"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A shard stays above its size limit
+          description: >-
+            It cannot be split, or splits do not keep up with its growth. Its moves and repairs
+            take longer as it grows. kvctl status names the shard and the cause.
+          runbook: "docs/monitoring.md#quorateshardoversized"
+      - alert: QuorateLoadUneven
+        expr: max without (instance) (quorate_sharding_problems{kind="uneven_load"}) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A node serves much more than its share of the requests
+          description: >-
+            No split or move would spread the load, so more nodes would not relieve this one.
+            kvctl status names the node and the cause.
+          runbook: "docs/monitoring.md#quorateloaduneven"
+      - alert: QuorateShardLimit
+        expr: max without (instance) (quorate_sharding_problems{kind="shard_limit"}) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The cluster is near its limit of shards
+          description: >-
+            At the limit, shards no longer split and no keyspace can be created.
+          runbook: "docs/monitoring.md#quorateshardlimit"
       - alert: QuorateKeyspaceQuota
         expr: >-
           sum without (instance) (quorate_keyspace_bytes)

@@ -158,6 +158,84 @@ tests:
               ALERTS{alertname="QuorateZoneRisk", alertstate="firing", cluster="bad",
               job="quorate", severity="warning"}
             value: 1
+  - name: QuorateShardOversized
+    interval: 1m
+    input_series:
+      # The leader of the meta group changes.
+      - series: >-
+          quorate_sharding_problems{job="quorate", cluster="bad", instance="a",
+          kind="oversized_shard"}
+        values: '1+0x5 0+0x64'
+      - series: >-
+          quorate_sharding_problems{job="quorate", cluster="bad", instance="b",
+          kind="oversized_shard"}
+        values: '0+0x5 1+0x64'
+      - series: >-
+          quorate_sharding_problems{job="quorate", cluster="good", instance="c",
+          kind="oversized_shard"}
+        values: '1+0x5 0+0x64'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 29m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 31m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateShardOversized", alertstate="firing", cluster="bad",
+              job="quorate", kind="oversized_shard", severity="warning"}
+            value: 1
+  - name: QuorateLoadUneven
+    interval: 1m
+    input_series:
+      # The leader of the meta group changes.
+      - series: >-
+          quorate_sharding_problems{job="quorate", cluster="bad", instance="a",
+          kind="uneven_load"}
+        values: '1+0x5 0+0x64'
+      - series: >-
+          quorate_sharding_problems{job="quorate", cluster="bad", instance="b",
+          kind="uneven_load"}
+        values: '0+0x5 1+0x64'
+      - series: >-
+          quorate_sharding_problems{job="quorate", cluster="good", instance="c",
+          kind="uneven_load"}
+        values: '1+0x5 0+0x64'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 59m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 61m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateLoadUneven", alertstate="firing", cluster="bad",
+              job="quorate", kind="uneven_load", severity="warning"}
+            value: 1
+  - name: QuorateShardLimit
+    interval: 1m
+    input_series:
+      # The leader of the meta group changes.
+      - series: >-
+          quorate_sharding_problems{job="quorate", cluster="bad", instance="a",
+          kind="shard_limit"}
+        values: '1+0x5 0+0x64'
+      - series: >-
+          quorate_sharding_problems{job="quorate", cluster="bad", instance="b",
+          kind="shard_limit"}
+        values: '0+0x5 1+0x64'
+      - series: >-
+          quorate_sharding_problems{job="quorate", cluster="good", instance="c",
+          kind="shard_limit"}
+        values: '1+0x5 0+0x64'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateShardLimit", alertstate="firing", cluster="bad",
+              job="quorate", kind="shard_limit", severity="warning"}
+            value: 1
   - name: QuorateKeyspaceQuota
     interval: 1m
     input_series:

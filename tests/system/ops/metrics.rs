@@ -26,12 +26,12 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
-use crate::cluster::membership::kvctl;
+use crate::cluster::membership::{kvctl, will_say};
 use crate::durability::crash_points::{arm, disarm, use_seeded};
 use crate::guards::probes::{self, Input};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 83] = [
+const CONSTANT: [(&str, &str); 84] = [
     ("quorate_throttled_seconds", "the suite `api::overload` checks it"),
     ("quorate_etcd_watchers", "the suite `etcd::watches` checks it"),
     ("quorate_etcd_watch_events", "the same"),
@@ -103,6 +103,7 @@ const CONSTANT: [(&str, &str); 83] = [
     ("quorate_shards_misplaced", "there are no labels here; `keyspaces::placement` checks it"),
     ("quorate_node_failures_tolerated", "no replica moves here; the suite `placement` checks it"),
     ("quorate_groups_at_zone_risk", "there are no zones here; the suite `placement` checks it"),
+    ("quorate_sharding_problems", "no shard is oversized here; another test in this file has one"),
     ("quorate_gossip_members_down", "the suite `cluster::gossip` checks it"),
     ("quorate_gossip_members_unreachable", "the same"),
     ("quorate_gossip_suspicions", "the same"),
@@ -479,6 +480,23 @@ async fn metrics_follow_a_transaction_that_blocks_an_expiry() {
     for series in ages.into_iter().chain(["txn_prepared", "txn_decisions", "txn_waiters"]) {
         wait_for(&cluster, series, |value| value == 0.0).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_shard_that_cannot_be_split_is_reported_until_it_shrinks() {
+    let cluster = Cluster::start(ClusterOptions::of(3, 1, &["--shard-split-bytes=1MiB"])).await;
+    let (client, series) = (cluster.client(), r#"sharding_problems{kind="oversized_shard"}"#);
+    let keys = ["{tag}a", "{tag}b", "{tag}c", "{tag}d"];
+    for key in keys {
+        client.put(key, "x".repeat(700_000)).await.expect("a large value");
+    }
+    wait_for(&cluster, series, |value| value == 1.0).await;
+    will_say(&cluster, "status", "OVERSIZED_SHARD: shard ");
+    for key in keys {
+        client.delete(key).await.expect("a delete");
+    }
+    wait_for(&cluster, series, |value| value == 0.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

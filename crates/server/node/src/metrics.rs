@@ -23,6 +23,7 @@ use quorate_listener::ListenerMetrics;
 use quorate_metrics::{metrics, process, registered};
 use quorate_multiraft::EngineMetrics;
 use quorate_process::log;
+use quorate_proto::v1::{ShardingProblem, ShardingProblemKind};
 use quorate_proto::version::VERSION;
 use quorate_router::metrics::ServiceMetrics;
 use quorate_shard_leader::DataMetrics;
@@ -130,6 +131,7 @@ pub struct Metrics {
     connections_closed: Family<ReasonLabel, Counter>,
     queue_bytes: Family<QueueLabel, Gauge>,
     peers: PeerFamilies,
+    sharding_problems: Family<[(&'static str, &'static str); 1], Gauge>,
     http_responses: Family<[(&'static str, u16); 1], Counter>,
 }
 
@@ -193,6 +195,7 @@ impl Metrics {
         registered(r, "log_lines_dropped", dropped, log::dropped());
         let http = "Responses of the console and the HTTP API, by status";
         let expiry = "Unix time at which the certificate in a file expires; for CAs, the latest";
+        let sharding = "Problems that splits and moves cannot correct; 0 except on the meta leader";
         let engine = Arc::new(EngineMetrics::register(r));
         Self {
             etcd_series: NodeSeries::new(engine.fsync_seconds.clone()),
@@ -217,6 +220,7 @@ impl Metrics {
                 Family::default(),
             ),
             peers: PeerFamilies::register(r),
+            sharding_problems: registered(r, "sharding_problems", sharding, Family::default()),
             http_responses: registered(r, "http_responses", http, Family::default()),
             registry: root,
         }
@@ -250,6 +254,18 @@ impl Metrics {
         let seconds = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let file = file.replace(['"', '\\', '\n'], "?");
         self.expiries.get_or_create(&FileLabel { file }).set(seconds.cast_signed());
+    }
+
+    /// Sets the number of sharding problems of each kind.
+    pub(crate) fn set_sharding_problems(&self, problems: &[ShardingProblem]) {
+        for (kind, label) in [
+            (ShardingProblemKind::OversizedShard, "oversized_shard"),
+            (ShardingProblemKind::UnevenLoad, "uneven_load"),
+            (ShardingProblemKind::ShardLimit, "shard_limit"),
+        ] {
+            let count = problems.iter().filter(|it| it.kind() == kind).count();
+            self.sharding_problems.get_or_create(&[("kind", label)]).set(count as i64);
+        }
     }
 
     /// Returns the metrics of the named queue. Cache them to avoid the lookup.

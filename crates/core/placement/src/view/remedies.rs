@@ -27,6 +27,9 @@ pub(super) enum Cause {
     UnderReplicated,
     SingleNode,
     ZoneRisk,
+    OversizedShard,
+    UnevenLoad,
+    ShardLimit,
     Gap(GapKind),
 }
 
@@ -145,6 +148,21 @@ impl Cause {
                 Warning,
                 "Run nodes in at least three zones. `kvctl moves` shows what blocks a better \
                  spread.",
+            ),
+            Self::OversizedShard => (
+                Warning,
+                "`kvctl moves` shows what blocks a split. If no boundary divides the keys, use \
+                 more hash tags, delete keys, or raise `--shard-split-bytes`.",
+            ),
+            Self::UnevenLoad => (
+                Notice,
+                "This matters only if the node nears its capacity. Spread the requests over more \
+                 keys or hash tags, or let followers serve the reads.",
+            ),
+            Self::ShardLimit => (
+                Warning,
+                "At the limit, no shard splits and no keyspace can be created. Merge shards, \
+                 drop unused keyspaces, or raise `--shard-split-bytes`.",
             ),
         };
         Problem { severity: severity.into(), description, remedy: remedy.to_owned() }

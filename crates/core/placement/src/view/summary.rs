@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::v1::{MapNodeState, MapShard, NodePhase, Problem};
+use quorate_proto::v1::{
+    MapNodeState, MapShard, NodePhase, Problem, ShardingProblem, ShardingProblemKind,
+};
 use quorate_util::units::format_rounded;
 
 use super::remedies::Cause;
@@ -150,11 +152,28 @@ impl ClusterView {
             let text = format!("ZONE_RISK: {groups} would not survive the loss of a zone");
             add(Cause::ZoneRisk, vec![text]);
         }
+        for problem in self.sharding_problems() {
+            let (cause, prefix) = match problem.kind() {
+                ShardingProblemKind::OversizedShard => (Cause::OversizedShard, "OVERSIZED_SHARD: "),
+                ShardingProblemKind::UnevenLoad => (Cause::UnevenLoad, "UNEVEN_LOAD: "),
+                ShardingProblemKind::ShardLimit => (Cause::ShardLimit, "SHARD_LIMIT: "),
+                // A kind from a later release.
+                ShardingProblemKind::Unspecified => (Cause::Warning, ""),
+            };
+            add(cause, vec![format!("{prefix}{}", problem.description)]);
+        }
         for Gap { kind, keyspace, detail } in self.map.iter().flat_map(gaps::find) {
             let text = format!("{}: keyspace {keyspace} {detail}", kind.name().to_uppercase());
             add(Cause::Gap(kind), vec![text]);
         }
         problems
+    }
+
+    /// Returns what the leader of the meta group reports. A deposed one may still report its own.
+    fn sharding_problems(&self) -> &[ShardingProblem] {
+        let leader = self.shards.iter().find(|it| it.id == META).and_then(|it| it.leader);
+        let mut statuses = self.nodes.iter().filter_map(|node| node.status.as_ref().ok());
+        statuses.find(|it| Some(it.node_id) == leader).map_or(&[], |it| &it.sharding_problems)
     }
 
     /// Suggests removing a member that is down and has no replicas left. Repair moves a dead node's

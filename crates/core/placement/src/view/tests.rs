@@ -1,4 +1,6 @@
-use quorate_proto::v1::{DigestMark, DiskStatus, MapNode, PeerStatus, ProblemSeverity};
+use quorate_proto::v1::{
+    DigestMark, DiskStatus, MapNode, PeerStatus, ProblemSeverity, ShardingProblem,
+};
 
 use super::testing::*;
 use super::*;
@@ -181,6 +183,27 @@ fn missing_replicas_are_a_warning_unless_the_cluster_has_always_had_one_node() {
         assert!(problem.description.starts_with("UNDER_REPLICATED"), "{problem:?}");
         assert_eq!(problem.severity(), expected);
     }
+}
+
+#[test]
+fn the_sharding_problems_of_the_meta_leader_are_shown_and_leave_the_cluster_healthy() {
+    let mut answers = healthy_three();
+    for (answer, description) in answers.iter_mut().zip(["current", "outdated"]) {
+        let problem = |kind| ShardingProblem { kind, description: description.to_owned() };
+        answer.status.as_mut().unwrap().sharding_problems = [1, 2, 3, 99].map(problem).into();
+    }
+    let view = ClusterView::new(answers, Some(map(2)));
+    let problems = view.overview().problems;
+    assert_eq!(
+        Vec::from_iter(problems.iter().map(|it| (it.severity(), it.description.as_str()))),
+        [
+            (ProblemSeverity::Warning, "OVERSIZED_SHARD: current"),
+            (ProblemSeverity::Warning, "SHARD_LIMIT: current"),
+            (ProblemSeverity::Warning, "current"),
+            (ProblemSeverity::Notice, "UNEVEN_LOAD: current"),
+        ]
+    );
+    assert!(view.healthy());
 }
 
 #[test]

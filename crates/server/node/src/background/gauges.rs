@@ -42,6 +42,7 @@ pub async fn run(
             assessed_epoch = map.epoch();
             tolerance(&metrics.node, map.proto());
         }
+        metrics.set_sharding_problems(&node_ctx.sharding_problems.lock());
         let unproven = &metrics.node.peer_calls_unproven;
         unproven.inc_by(service.auth_failures().saturating_sub(unproven.get()));
         clock_offsets(&metrics, &node_ctx.clocks);
