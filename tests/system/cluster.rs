@@ -3,6 +3,7 @@
 mod address_change;
 mod bootstrap;
 pub(crate) mod clocks;
+mod copy_rates;
 mod detours;
 mod discovery;
 mod dns;

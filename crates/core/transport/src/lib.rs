@@ -88,7 +88,8 @@ pub use peer::Answer;
 pub use peer_auth::PeerCredentials;
 pub use service::PeerService;
 pub use snapshot::{
-    CHUNK_BYTES_MAX, SnapshotError, SnapshotHeader, SnapshotPermit, SnapshotSink, SnapshotSource,
+    CHUNK_BYTES_MAX, CopyPace, SnapshotError, SnapshotHeader, SnapshotPermit, SnapshotSink,
+    SnapshotSource,
 };
 pub use watermarks::{
     PeerWatermark, SAVE_INTERVAL, StartId, StoredWatermarks, WatermarkMap, WatermarkStore,

@@ -57,6 +57,28 @@ pub struct SnapshotHeader {
     pub meta: SnapshotMeta,
 }
 
+/// How far a copy gives way to client traffic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CopyPace {
+    /// It does not give way.
+    #[default]
+    Full,
+    /// The node serves clients, but has CPU time to spare.
+    Spare,
+    /// The node serves clients, and is not known to have CPU time to spare.
+    Busy,
+}
+
+impl CopyPace {
+    fn of(chunk: &wire::SnapshotChunk) -> Self {
+        match (chunk.gives_way, chunk.has_spare_capacity) {
+            (false, _) => Self::Full,
+            (true, true) => Self::Spare,
+            (true, false) => Self::Busy,
+        }
+    }
+}
+
 /// Produces the chunks of an outgoing snapshot. Called on a blocking thread.
 pub trait SnapshotSource: Send + 'static {
     /// Returns the next chunk, or `None` at the end. Empty chunks are skipped.
@@ -65,20 +87,20 @@ pub trait SnapshotSource: Send + 'static {
     /// Any error fails the transfer.
     fn next_chunk(&mut self) -> Result<Option<Bytes>, String>;
 
-    /// Returns whether the receiver should throttle the latest chunk in favour of client traffic.
-    fn is_throttled(&self) -> bool {
-        false
+    /// Returns the pace at which the receiver should write the latest chunk.
+    fn pace(&self) -> CopyPace {
+        CopyPace::Full
     }
 }
 
 /// Consumes the chunks of an incoming snapshot. Called on a blocking thread; the last call is
 /// either [`SnapshotSink::finish`] or [`SnapshotSink::abort`].
 pub trait SnapshotSink: Send {
-    /// Writes a verified chunk, with the value of [`SnapshotSource::is_throttled`] for it.
+    /// Writes a verified chunk, with the value of [`SnapshotSource::pace`] for it.
     ///
     /// # Errors
     /// The error is returned to the sender, and `abort` is called.
-    fn write(&mut self, chunk: Bytes, is_throttled: bool) -> Result<(), String>;
+    fn write(&mut self, chunk: Bytes, pace: CopyPace) -> Result<(), String>;
 
     /// Makes the complete, verified snapshot durable.
     ///
@@ -224,8 +246,8 @@ impl Drop for ChunkQueueGuard {
 
 /// An item from the source, queued for the stream.
 enum SourceItem {
-    /// The data, and whether it is throttled.
-    Chunk(Bytes, bool),
+    /// The data, and its pace.
+    Chunk(Bytes, CopyPace),
     /// The end of the source. A stream that closes without it is incomplete.
     End,
 }
@@ -238,7 +260,7 @@ fn read_source(
     loop {
         let step = match source.next_chunk()? {
             Some(chunk) if chunk.is_empty() => continue,
-            Some(chunk) => SourceItem::Chunk(chunk, source.is_throttled()),
+            Some(chunk) => SourceItem::Chunk(chunk, source.pace()),
             None => SourceItem::End,
         };
         let last = matches!(step, SourceItem::End);
@@ -281,7 +303,7 @@ struct SnapshotStream {
     waiting: ChunkQueue,
     /// The unsent part of an oversized chunk.
     rest: Bytes,
-    is_throttled: bool,
+    pace: CopyPace,
     chunks: u64,
     bytes: u64,
     digest: Xxh3,
@@ -297,13 +319,12 @@ impl SnapshotStream {
         self.progress.bytes.store(self.bytes, Ordering::Relaxed);
         self.digest.update(&data);
         let crc32c = crc32c::crc32c(&data);
-        let (number, is_throttled) = (self.chunks, self.is_throttled);
         Content::Chunk(wire::SnapshotChunk {
-            number,
+            number: self.chunks,
             data,
             crc32c,
-            gives_way: is_throttled,
-            has_spare_capacity: false,
+            gives_way: self.pace != CopyPace::Full,
+            has_spare_capacity: self.pace == CopyPace::Spare,
         })
     }
 
@@ -326,8 +347,8 @@ impl SnapshotStream {
             let waiting = self.waiting.lock().as_mut().map(|waiting| waiting.poll_recv(cx));
             match waiting.unwrap_or(Poll::Ready(None)) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Some(SourceItem::Chunk(chunk, is_throttled))) => {
-                    (self.rest, self.is_throttled) = (chunk, is_throttled);
+                Poll::Ready(Some(SourceItem::Chunk(chunk, pace))) => {
+                    (self.rest, self.pace) = (chunk, pace);
                 }
                 Poll::Ready(Some(SourceItem::End)) => {
                     self.ended = true;
@@ -558,7 +579,8 @@ fn write_sink(
     loop {
         match commands.blocking_recv() {
             Some(SinkCommand::Chunk(chunk)) => {
-                if let Err(reason) = sink.write(chunk.data, chunk.gives_way) {
+                let pace = CopyPace::of(&chunk);
+                if let Err(reason) = sink.write(chunk.data, pace) {
                     sink.abort(&reason);
                     return Err(reason);
                 }

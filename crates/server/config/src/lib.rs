@@ -279,9 +279,10 @@ macros::settings! {
         /// replicas
         MoveRate "move-rate" move_rate: Size = Size(16 << 20), check at_least_one_mib;
 
-        /// Snapshot transfer rate, in bytes per second, while the cluster is serving client traffic
+        /// Rate of moves, splits and merges, in bytes per second, while a node is serving clients
         /// [default: an eighth of --move-rate, at least 1MiB]
         ///
+        /// Unless this is set, a node with CPU time to spare uses five eighths of `move-rate`.
         /// Repairs are throttled only while clients saturate the CPU. A move is not throttled if it
         /// could then not keep up with the writes to its shard.
         MoveRateBusy "move-rate-busy" move_rate_busy: Size =>
@@ -414,6 +415,12 @@ macros::settings! {
         shards_given: bool = resolver.is_set(Key::Shards);
         /// Whether `replicas` was set explicitly.
         replicas_given: bool = resolver.is_set(Key::Replicas);
+        /// The rate of copies while a node that serves clients has CPU time to spare.
+        move_rate_spare: Size = if resolver.is_set(Key::MoveRateBusy) {
+            move_rate_busy
+        } else {
+            Size(move_rate_busy.0.max(move_rate.0 / 8 * 5))
+        };
         /// The seeded bug to enable in a test build. Set by `kvnode`.
         bugs: Bugs = Bugs::default();
     }

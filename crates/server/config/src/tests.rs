@@ -490,3 +490,16 @@ fn a_formatted_size_parses_to_itself() {
         assert_eq!(quorate_util::units::parse_size(&value::format_bytes(bytes)), Ok(bytes));
     }
 }
+
+#[test]
+fn spare_capacity_raises_the_copy_rate_only_if_the_busy_rate_is_not_set() {
+    for (flags, mib) in [
+        (&[][..], 10),
+        (&[(Key::MoveRate, "64MiB")], 40),
+        (&[(Key::MoveRate, "1MiB")], 1),
+        (&[(Key::MoveRateBusy, "2MiB")], 2),
+    ] {
+        let config = Start { flags, ..Start::default() }.resolve().unwrap().config;
+        assert_eq!(config.move_rate_spare, Size(mib << 20), "{flags:?}");
+    }
+}

@@ -49,4 +49,4 @@ pub use map_fetcher::{MapFetcher, MapSourceHint, check_fetched};
 pub use map_updater::MapUpdater;
 pub use peers::{ConnectedPeers, peer_targets};
 pub use reconciler::ReplicaReconciler;
-pub use throttle::{ClientLoad, CopyRateLimiter, LoadMonitor, is_ahead_of_log, may_throttle};
+pub use throttle::{ClientLoad, CopyRateLimiter, Load, LoadMonitor, is_ahead_of_log, may_throttle};

@@ -1,11 +1,12 @@
 //! Rate limits for the copies made by moves, splits and merges.
 //!
 //! Copies compete with clients for CPU and disk, so under client load they are *throttled* from
-//! `--move-rate` to `--move-rate-busy`. A snapshot's sender decides this for each chunk, because a
-//! new node has no clients yet, and the receiver enforces the rate. Repairs are throttled only when
-//! clients saturate the CPU.
+//! `--move-rate` to `--move-rate-busy`, or to a rate between them while the node has CPU time to
+//! spare. A snapshot's sender decides this for each chunk, because a new node has no clients yet,
+//! and the receiver enforces the rate. Repairs are throttled only when clients saturate the CPU.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,8 @@ use parking_lot::Mutex;
 use quorate_multiraft::Shards;
 use quorate_proto::v1::{ClusterMap, MapReplica};
 use quorate_raft::ReplicaId;
-use quorate_util::platform::machine_cpu_seconds;
+use quorate_transport::CopyPace;
+use quorate_util::platform::{cpu_limit, machine_cpu_seconds, process_cpu_seconds};
 use quorate_util::token_bucket::TokenBucket;
 
 use crate::context::META;
@@ -27,59 +29,50 @@ const BUSY_PER_SECOND: f64 = 20.0;
 /// Minimum time between load samples.
 const SAMPLE_WINDOW: Duration = Duration::from_millis(500);
 
-/// Reads plus commands per second at which CPU saturation is attributed to clients.
+/// An average over a longer time than this says little about the present.
+const SAMPLE_WINDOW_MAX: Duration = Duration::from_secs(2);
+
+/// Reads plus commands per second at which CPU saturation is attributed to clients. It is lower in
+/// proportion on a node with fewer than `HEAVY_CPUS`.
 const HEAVY_PER_SECOND: f64 = 1_000.0;
+const HEAVY_CPUS: f64 = 2.0;
 
 /// CPU utilization that counts as saturated. Closed-loop clients use more than this, and an
 /// unthrottled copy on two cores uses less.
 const CPU_SATURATED: f64 = 0.7;
 
+/// CPU utilization, including that of the copies, below which a node has time to spare. It is well
+/// above a half, because requests are batched less, and so cost more, at half of the peak load.
+const CPU_SPARE: f64 = 0.85;
+
 /// A limit in bytes per second, shared by all incoming snapshots of new replicas.
 #[derive(Debug)]
 pub struct CopyRateLimiter {
-    /// One bucket for all copies and one for throttled copies, which must not slow the others.
-    buckets: Mutex<[TokenBucket; 2]>,
+    /// One bucket for each pace. A copy is also charged to the faster ones, but never slows them
+    /// to its own rate.
+    buckets: Mutex<[TokenBucket; 3]>,
 }
 
 impl CopyRateLimiter {
-    /// Creates a limiter with `rate` for all copies and `busy_rate` for throttled ones. Both must
-    /// be non-zero.
+    /// Creates a limiter with the rates of the three paces, which must be non-zero.
     #[must_use]
-    pub fn new(rate: usize, busy_rate: usize) -> Self {
+    pub fn new(full: usize, spare: usize, busy: usize) -> Self {
         let bucket = |rate| TokenBucket::full(rate, rate * BURST.as_secs_f64(), Instant::now());
-        Self { buckets: Mutex::new([rate as f64, busy_rate as f64].map(bucket)) }
+        Self { buckets: Mutex::new([full, spare, busy].map(|rate| bucket(rate as f64))) }
     }
 
     /// Charges `bytes` and returns how long to wait before copying more.
-    pub fn delay_after(&self, bytes: usize, is_throttled: bool, now: Instant) -> Duration {
+    pub fn delay_after(&self, bytes: usize, pace: CopyPace, now: Instant) -> Duration {
         let charge = |bucket: &mut TokenBucket| {
             bucket.take(bytes as f64, now);
             bucket.time_until(0.0, now).unwrap_or_default()
         };
-        let [all, throttled] = &mut *self.buckets.lock();
-        let wait = charge(all);
-        if is_throttled { wait.max(charge(throttled)) } else { wait }
-    }
-}
-
-/// Measures the rate of a monotonic counter between its last two samples.
-#[derive(Debug)]
-struct RateMeter {
-    at: Instant,
-    count: Option<f64>,
-    per_second: Option<f64>,
-}
-
-impl RateMeter {
-    /// Takes a sample if one is due. Returns the rate, or `None` before there are two samples.
-    fn sample(&mut self, now: Instant, count: impl FnOnce() -> Option<f64>) -> Option<f64> {
-        let span = now.saturating_duration_since(self.at);
-        if span >= SAMPLE_WINDOW {
-            let count = count();
-            let grown = count.zip(self.count).map(|(count, before)| count - before);
-            *self = Self { at: now, count, per_second: grown.map(|by| by / span.as_secs_f64()) };
+        let [full, spare, busy] = &mut *self.buckets.lock();
+        match pace {
+            CopyPace::Full => charge(full),
+            CopyPace::Spare => charge(full).max(charge(spare)),
+            CopyPace::Busy => charge(full).max(charge(spare)).max(charge(busy)),
         }
-        self.per_second
     }
 }
 
@@ -105,29 +98,52 @@ impl OperationCounter {
     }
 }
 
-/// Measures the client load on this node.
-#[derive(Debug)]
-pub struct LoadMonitor {
-    counter: Mutex<OperationCounter>,
-    operations: Mutex<RateMeter>,
-    used_seconds: Mutex<RateMeter>,
+/// The counters from which the load is derived. The platform may not expose those of the CPU.
+#[derive(Clone, Copy, Debug, Default)]
+struct Sample {
+    operations: u64,
+    /// The busy time of the machine's average CPU.
+    machine_seconds: Option<f64>,
+    process_seconds: Option<f64>,
+    /// How many CPUs the process may use.
+    cpus: Option<f64>,
 }
 
-impl Default for LoadMonitor {
-    fn default() -> Self {
-        let meter = |count| Mutex::new(RateMeter { at: Instant::now(), count, per_second: None });
-        Self {
-            counter: Mutex::default(),
-            operations: meter(Some(0.0)),
-            used_seconds: meter(machine_cpu_seconds()),
+impl Sample {
+    /// Returns the load in the `span` since an earlier sample.
+    fn load_since(&self, before: &Self, span: Duration) -> Load {
+        let operations = self.operations.saturating_sub(before.operations) as f64;
+        if span > SAMPLE_WINDOW_MAX {
+            // All of them may have arrived just now.
+            let is_busy = operations / SAMPLE_WINDOW.as_secs_f64() >= BUSY_PER_SECOND;
+            let clients = if is_busy { ClientLoad::Busy } else { ClientLoad::Idle };
+            return Load { clients, has_spare_capacity: false };
         }
+        let seconds = span.as_secs_f64();
+        let share = |now: Option<f64>, before: Option<f64>, cpus: Option<f64>| {
+            Some((now? - before?) / seconds / cpus?)
+        };
+        let machine = share(self.machine_seconds, before.machine_seconds, Some(1.0));
+        let process = share(self.process_seconds, before.process_seconds, self.cpus);
+        let used = machine.into_iter().chain(process).reduce(f64::max);
+        let heavy = HEAVY_PER_SECOND * self.cpus.map_or(1.0, |cpus| (cpus / HEAVY_CPUS).min(1.0));
+        let rate = operations / seconds;
+        let clients = if rate < BUSY_PER_SECOND {
+            ClientLoad::Idle
+        } else if rate >= heavy && used.is_some_and(|used| used >= CPU_SATURATED) {
+            ClientLoad::Saturated
+        } else {
+            ClientLoad::Busy
+        };
+        Load { clients, has_spare_capacity: used.is_some_and(|used| used < CPU_SPARE) }
     }
 }
 
 /// The recent level of client load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientLoad {
     /// Negligible load.
+    #[default]
     Idle,
     /// Enough load for a copy to affect clients.
     Busy,
@@ -135,27 +151,79 @@ pub enum ClientLoad {
     Saturated,
 }
 
-impl LoadMonitor {
-    /// Takes a sample if one is due and returns the load.
-    pub fn load(&self, shards: &Shards) -> ClientLoad {
-        self.load_at(Instant::now(), || self.counter.lock().update(shards), machine_cpu_seconds)
+/// The recent load on this node.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Load {
+    /// The load from clients.
+    pub clients: ClientLoad,
+    /// Whether both the machine and the node's container are known to have CPU time left.
+    has_spare_capacity: bool,
+}
+
+impl Load {
+    /// Returns the pace of a copy that gives way to clients.
+    #[must_use]
+    pub fn pace(self) -> CopyPace {
+        match self.clients {
+            ClientLoad::Idle => CopyPace::Full,
+            _ if self.has_spare_capacity => CopyPace::Spare,
+            _ => CopyPace::Busy,
+        }
     }
 
-    fn load_at(
-        &self,
-        now: Instant,
-        operations: impl FnOnce() -> u64,
-        used_seconds: impl FnOnce() -> Option<f64>,
-    ) -> ClientLoad {
-        let rate = self.operations.lock().sample(now, || Some(operations() as f64)).unwrap_or(0.0);
-        let used = self.used_seconds.lock().sample(now, used_seconds).unwrap_or(0.0);
-        if rate >= HEAVY_PER_SECOND && used >= CPU_SATURATED {
-            ClientLoad::Saturated
-        } else if rate >= BUSY_PER_SECOND {
-            ClientLoad::Busy
-        } else {
-            ClientLoad::Idle
+    /// Returns the pace at which this node receives a chunk, if its sender asks for `pace`.
+    #[must_use]
+    pub fn receiving_pace(self, pace: CopyPace) -> CopyPace {
+        match (pace, self.pace()) {
+            (CopyPace::Spare, CopyPace::Busy) => CopyPace::Busy,
+            _ => pace,
         }
+    }
+}
+
+/// Measures the load on this node. After a pause in its use, it errs on the side of clients until
+/// its next sample.
+#[derive(Debug)]
+pub struct LoadMonitor {
+    counter: Mutex<OperationCounter>,
+    latest: Mutex<(Instant, Sample, Load)>,
+}
+
+impl Default for LoadMonitor {
+    fn default() -> Self {
+        let latest = Mutex::new((Instant::now(), Sample::default(), Load::default()));
+        Self { counter: Mutex::default(), latest }
+    }
+}
+
+impl LoadMonitor {
+    /// Takes a sample if one is due and returns the load.
+    pub fn load(&self, shards: &Shards) -> Load {
+        self.load_at(Instant::now(), || Sample {
+            operations: self.counter.lock().update(shards),
+            machine_seconds: machine_cpu_seconds(),
+            process_seconds: process_cpu_seconds(),
+            cpus: cpu_limit(),
+        })
+    }
+
+    /// Keeps the load up to date for a caller that asks for it at long intervals.
+    pub async fn keep_sampling(&self, shards: &Shards) -> Infallible {
+        loop {
+            self.load(shards);
+            tokio::time::sleep(SAMPLE_WINDOW).await;
+        }
+    }
+
+    fn load_at(&self, now: Instant, sample: impl FnOnce() -> Sample) -> Load {
+        let (at, before, load) = &mut *self.latest.lock();
+        let span = now.saturating_duration_since(*at);
+        if span >= SAMPLE_WINDOW {
+            let sample = sample();
+            *load = sample.load_since(before, span);
+            (*at, *before) = (now, sample);
+        }
+        *load
     }
 }
 
@@ -183,18 +251,19 @@ pub fn is_ahead_of_log(sent: f64, logged: f64) -> bool {
 mod tests {
     use quorate_multiraft::testing::{GROUP, Node, put};
     use quorate_proto::v1::{MapMove, MapNode, MapReplicaRole};
+    use quorate_transport::CopyPace::{Busy, Full, Spare};
 
     use super::*;
 
     #[test]
     fn receivers_share_the_rate_and_save_up_little() {
-        let pace = CopyRateLimiter::new(1_000, 100);
+        let pace = CopyRateLimiter::new(1_000, 100, 100);
         let later = Instant::now() + Duration::from_secs(60);
-        let waits = [(100, false), (500, false), (200, true), (100, false)]
-            .map(|(bytes, is_throttled)| pace.delay_after(bytes, is_throttled, later).as_millis());
+        let waits = [(100, Full), (500, Full), (200, Busy), (100, Full)]
+            .map(|(bytes, asked)| pace.delay_after(bytes, asked, later).as_millis());
         assert_eq!(waits, [0, 500, 1_900, 800]);
         assert_eq!(
-            CopyRateLimiter::new(100, 1_000).delay_after(110, true, later).as_secs(),
+            CopyRateLimiter::new(100, 1_000, 1_000).delay_after(110, Busy, later).as_secs(),
             1,
             "never faster"
         );
@@ -218,7 +287,8 @@ mod tests {
         let (load_monitor, start) = (LoadMonitor::default(), Instant::now());
         let looks = [(1_000, 10), (2_000, 40), (2_100, 40), (3_000, 50), (4_000, 0)];
         let seen = looks.map(|(millis, operations)| {
-            load_monitor.load_at(start + Duration::from_millis(millis), || operations, || None)
+            let sample = || Sample { operations, ..Sample::default() };
+            load_monitor.load_at(start + Duration::from_millis(millis), sample).clients
         });
         assert_eq!(
             seen,
@@ -243,8 +313,52 @@ mod tests {
             (5, 20_500, Some(52.4), ClientLoad::Busy),
         ] {
             let now = start + Duration::from_secs(second);
-            assert_eq!(load_monitor.load_at(now, || operations, || used), load, "second {second}");
+            let sample = || Sample { operations, machine_seconds: used, ..Sample::default() };
+            assert_eq!(load_monitor.load_at(now, sample).clients, load, "second {second}");
         }
+    }
+
+    #[test]
+    fn throttled_copies_share_the_spare_rate() {
+        let limiter = CopyRateLimiter::new(1_000, 500, 100);
+        let later = Instant::now() + Duration::from_secs(60);
+        let waits = [(550, Spare), (110, Busy), (90, Spare), (100, Busy)]
+            .map(|(bytes, pace)| limiter.delay_after(bytes, pace, later).as_secs_f64());
+        assert_eq!(waits.map(|it| (it * 1_000.0).round() as u64), [1_000, 1_220, 1_400, 2_000]);
+    }
+
+    fn sample(operations: u64, machine: f64, process: f64, cpus: f64) -> Sample {
+        let [machine_seconds, process_seconds, cpus] = [machine, process, cpus].map(Some);
+        Sample { operations, machine_seconds, process_seconds, cpus }
+    }
+
+    #[test]
+    fn spare_capacity_needs_cpu_time_in_both_the_machine_and_the_container() {
+        for (name, after, clients, pace) in [
+            ("half load", sample(20_000, 0.5, 4.0, 8.0), ClientLoad::Busy, Spare),
+            ("full machine", sample(40_000, 0.95, 2.0, 8.0), ClientLoad::Saturated, Busy),
+            ("busy neighbour", sample(100, 0.95, 0.1, 8.0), ClientLoad::Busy, Busy),
+            ("full container", sample(300, 0.05, 0.24, 0.25), ClientLoad::Saturated, Busy),
+            ("half a container", sample(150, 0.05, 0.12, 0.25), ClientLoad::Busy, Spare),
+            ("only the copy", sample(5, 0.05, 0.25, 0.25), ClientLoad::Idle, Full),
+            ("unknown", Sample { operations: 100, ..Sample::default() }, ClientLoad::Busy, Busy),
+        ] {
+            let load = after.load_since(&sample(0, 0.0, 0.0, 1.0), Duration::from_secs(1));
+            assert_eq!((load.clients, load.pace()), (clients, pace), "{name}");
+            let slowed = if pace == Busy { Busy } else { Spare };
+            let received = [Full, Spare, Busy].map(|asked| load.receiving_pace(asked));
+            assert_eq!(received, [Full, slowed, Busy], "{name}");
+        }
+    }
+
+    #[test]
+    fn an_average_over_a_long_pause_does_not_hide_a_recent_load() {
+        let (load_monitor, start) = (LoadMonitor::default(), Instant::now());
+        let paces = [(1, 0), (3_600, 5_000), (3_601, 6_000), (7_200, 6_001)].map(|(at, count)| {
+            let now = start + Duration::from_secs(at);
+            load_monitor.load_at(now, || sample(count, 0.0, 0.0, 2.0)).pace()
+        });
+        assert_eq!(paces, [Full, Busy, Spare, Full]);
     }
 
     #[test]

@@ -74,6 +74,25 @@ fn a_snapshot_arrives_whole_and_large_chunks_are_cut() {
     assert_eq!(nowhere.unwrap_err(), SnapshotError::NotAPeer(NodeId(9)));
 }
 
+#[test]
+fn the_receiver_learns_the_pace_of_each_chunk() {
+    const PACES: [CopyPace; 3] = [CopyPace::Spare, CopyPace::Full, CopyPace::Busy];
+    struct Paced(usize);
+    impl SnapshotSource for Paced {
+        fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
+            self.0 += 1;
+            Ok((self.0 <= PACES.len()).then(|| Bytes::from("rows")))
+        }
+
+        fn pace(&self) -> CopyPace {
+            PACES[self.0 - 1]
+        }
+    }
+    let (_fixture, nodes) = cluster(2);
+    assert_eq!(send(&nodes[0], &nodes[1], Paced(0)), Ok(12));
+    assert_eq!(*nodes[1].recorder.paces.lock(), PACES);
+}
+
 fn aborted(node: &Node, part: &str) {
     node.recorder.wait(&format!("an abort with {part:?}"), |heard| {
         heard.iter().find_map(|heard| match heard {

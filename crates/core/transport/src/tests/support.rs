@@ -55,6 +55,8 @@ pub struct Recorder {
     heard: Mutex<Vec<Event>>,
     changed: Condvar,
     pub sink_mode: Mutex<SinkMode>,
+    /// The pace of each snapshot chunk.
+    pub paces: Mutex<Vec<CopyPace>>,
     /// While it is true there is no room for the bulk lane.
     pub full: watch::Sender<bool>,
     /// How far the log is durable.
@@ -66,7 +68,8 @@ impl Recorder {
         let sink_mode = Mutex::new(SinkMode::Take);
         let full = watch::Sender::new(false);
         let (changed, sequence) = (Condvar::new(), AtomicU64::new(0));
-        Arc::new(Self { heard: Mutex::default(), changed, sink_mode, full, sequence })
+        let (heard, paces) = Default::default();
+        Arc::new(Self { heard, changed, sink_mode, paces, full, sequence })
     }
 
     pub fn push(&self, heard: Event) {
@@ -195,7 +198,8 @@ struct RecordingSink {
 }
 
 impl SnapshotSink for RecordingSink {
-    fn write(&mut self, chunk: Bytes, _: bool) -> Result<(), String> {
+    fn write(&mut self, chunk: Bytes, pace: CopyPace) -> Result<(), String> {
+        self.recorder.paces.lock().push(pace);
         self.writes += 1;
         let mode = *self.recorder.sink_mode.lock();
         if mode == SinkMode::FailSecondWrite && self.writes == 2 {

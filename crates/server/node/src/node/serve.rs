@@ -172,7 +172,8 @@ impl Node {
         map: &MapCell,
     ) -> (Arc<EngineInbound>, GossipInbox) {
         let (gossip, gossip_inbox) = mpsc::channel(peers::GOSSIP_QUEUE_MAX);
-        let (idle_rate, busy_rate) = (self.config.move_rate.0, self.config.move_rate_busy.0);
+        let config = &self.config;
+        let (full, spare, busy) = (config.move_rate, config.move_rate_spare, config.move_rate_busy);
         let inbound = EngineInbound {
             engine: engine.clone(),
             peers: Arc::default(),
@@ -181,7 +182,8 @@ impl Node {
             map: map.clone(),
             map_source: Arc::default(),
             gossip,
-            copy_limiter: Arc::new(CopyRateLimiter::new(idle_rate, busy_rate)),
+            copy_limiter: Arc::new(CopyRateLimiter::new(full.0, spare.0, busy.0)),
+            load_monitor: Arc::default(),
             lifecycle: self.cell.lifecycle.clone(),
         };
         (Arc::new(inbound), gossip_inbox)

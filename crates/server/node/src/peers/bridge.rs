@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_controller::{ConnectedPeers, CopyRateLimiter, MapSourceHint};
+use quorate_controller::{ConnectedPeers, CopyRateLimiter, LoadMonitor, MapSourceHint};
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock::offsets::{self, ClockOffsets};
 use quorate_multiraft::{Engine, InstallError, MapCell, Outbox};
@@ -17,7 +17,9 @@ use quorate_router::lifecycle::Lifecycle;
 use quorate_router::node_context::duration;
 use quorate_service::health::PeerSource;
 use quorate_storage::{Disk, DiskLevel, Installer};
-use quorate_transport::{Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, Transport};
+use quorate_transport::{
+    CopyPace, Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, Transport,
+};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, error, info};
 
@@ -83,6 +85,8 @@ pub struct EngineInbound {
     pub gossip: mpsc::Sender<(NodeId, GossipMessage)>,
     /// Limits the snapshot rate of new replicas.
     pub copy_limiter: Arc<CopyRateLimiter>,
+    /// Slows incoming snapshots if this node has no CPU time to spare, although their sender has.
+    pub load_monitor: Arc<LoadMonitor>,
 }
 
 impl Inbound for EngineInbound {
@@ -181,6 +185,7 @@ impl Inbound for EngineInbound {
             engine,
             disk: self.disk.clone(),
             copy_limiter,
+            load_monitor: self.load_monitor.clone(),
             header,
             waiting,
             installer: None,
@@ -203,6 +208,7 @@ struct SnapshotReceiver {
     engine: Arc<Engine>,
     disk: Arc<Disk>,
     copy_limiter: Arc<CopyRateLimiter>,
+    load_monitor: Arc<LoadMonitor>,
     header: SnapshotHeader,
     waiting: Option<WaitingInstaller>,
     installer: Option<Installer>,
@@ -221,7 +227,7 @@ impl SnapshotReceiver {
 }
 
 impl SnapshotSink for SnapshotReceiver {
-    fn write(&mut self, chunk: Bytes, is_throttled: bool) -> Result<(), String> {
+    fn write(&mut self, chunk: Bytes, pace: CopyPace) -> Result<(), String> {
         check_space(&self.disk)?;
         let shard = self.engine.shards().get(self.header.group);
         let shard =
@@ -231,7 +237,8 @@ impl SnapshotSink for SnapshotReceiver {
         // that needs a second snapshot would fall behind again at the same rate.
         let written = if shard.leadership().is_non_voter && shard.reader.applied().0 == 0 {
             let copy_limiter = self.copy_limiter.clone();
-            let pause = |bytes| copy_limiter.delay_after(bytes, is_throttled, Instant::now());
+            let pace = self.load_monitor.load(self.engine.shards()).receiving_pace(pace);
+            let pause = |bytes| copy_limiter.delay_after(bytes, pace, Instant::now());
             self.installer()?.write_paced(&chunk, pause)
         } else {
             self.installer()?.write(&chunk)
@@ -279,7 +286,8 @@ mod tests {
             map: MapCell::default(),
             map_source: Arc::default(),
             gossip: mpsc::channel(1).0,
-            copy_limiter: Arc::new(CopyRateLimiter::new(1 << 20, 1 << 20)),
+            copy_limiter: Arc::new(CopyRateLimiter::new(1 << 20, 1 << 20, 1 << 20)),
+            load_monitor: Arc::default(),
             engine: node.engine.clone(),
             peers: Arc::default(),
             disk: Arc::default(),
@@ -331,7 +339,7 @@ mod tests {
         };
         let mut running = incoming.begin_snapshot(NodeId(2), header.clone()).unwrap();
         incoming.disk.update(Space { total: 1 << 30, free: 1 << 20 }, 0);
-        assert!(running.write(Bytes::new(), false).unwrap_err().contains("disk reserve"));
+        assert!(running.write(Bytes::new(), CopyPace::Full).unwrap_err().contains("disk reserve"));
         assert!(incoming.begin_snapshot(NodeId(2), header).is_err());
         node.engine.stop();
     }

@@ -12,7 +12,7 @@ use quorate_proto::v1::ClusterMap;
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::node_context::NodeContext;
 use quorate_storage::{DiskLevel, SnapshotSource as StoredSnapshot};
-use quorate_transport::{SnapshotHeader, SnapshotSource, Transport};
+use quorate_transport::{CopyPace, SnapshotHeader, SnapshotSource, Transport};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
@@ -46,13 +46,14 @@ struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// Returns whether a snapshot of `shard` should be throttled, disregarding log growth.
-    fn should_throttle(&self, shard: &Shard) -> bool {
+    /// Returns the pace of a snapshot of `shard`, disregarding log growth.
+    fn pace(&self, shard: &Shard) -> CopyPace {
         let Self { node_ctx, transport, load_monitor, to_voters, .. } = self;
         let is_up = |node| {
             node == node_ctx.node.0 || transport.peer(NodeId(node)).is_some_and(|it| it.connected)
         };
-        let is_wanted = match load_monitor.load(node_ctx.engine.shards()) {
+        let load = load_monitor.load(node_ctx.engine.shards());
+        let is_wanted = match load.clients {
             ClientLoad::Idle => false,
             ClientLoad::Busy => node_ctx
                 .map
@@ -60,7 +61,8 @@ impl SnapshotSender {
                 .is_some_and(|map| may_throttle(map.proto(), shard.group.0, is_up)),
             ClientLoad::Saturated => true,
         };
-        is_wanted && to_voters.load(Ordering::Relaxed) == 0 && shard.seal().is_none()
+        let is_urgent = to_voters.load(Ordering::Relaxed) > 0 || shard.seal().is_some();
+        if is_wanted && !is_urgent { load.pace() } else { CopyPace::Full }
     }
 
     /// Returns the size of the shard's log and backlog as a fraction of `retain_bytes`.
@@ -85,7 +87,7 @@ impl SnapshotSender {
 
     /// Takes a checkpoint if the log is too long to leave time for throttling.
     async fn checkpoint_if_needed(&self, shard: &Shard) {
-        if self.log_fraction(shard) >= LOG_FRACTION_MAX && self.should_throttle(shard) {
+        if self.log_fraction(shard) >= LOG_FRACTION_MAX && self.pace(shard) != CopyPace::Full {
             // On timeout, the previous checkpoint is used.
             let _ = tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await;
         }
@@ -128,7 +130,13 @@ pub async fn send_snapshots(
             let shard = sender.node_ctx.engine.shards().get(group);
             let voters = usize::from(shard.is_some_and(|it| it.members().is_voter(to.id)));
             sender.to_voters.fetch_add(voters, Ordering::Relaxed);
-            let sent = send_snapshot(&sender, group, from, &request).await;
+            let sent = tokio::select! {
+                sent = send_snapshot(&sender, group, from, &request) => sent,
+                // A receiver that has many senders may take seconds to ask for the next chunk.
+                never = sender.load_monitor.keep_sampling(sender.node_ctx.engine.shards()) => {
+                    match never {}
+                }
+            };
             sender.to_voters.fetch_sub(voters, Ordering::Relaxed);
             match &sent {
                 Ok(bytes) => {
@@ -224,10 +232,11 @@ impl SnapshotSource for SnapshotTransfer {
         Ok(chunk)
     }
 
-    fn is_throttled(&self) -> bool {
+    fn pace(&self) -> CopyPace {
         let Self { sender, chunks: Chunks { source, shard }, sent } = self;
         let sent = *sent as f64 / source.header().applied_state.counts.bytes.max(1) as f64;
-        sender.should_throttle(shard) && is_ahead_of_log(sent, sender.log_fraction(shard))
+        let has_time = is_ahead_of_log(sent, sender.log_fraction(shard));
+        if has_time { sender.pace(shard) } else { CopyPace::Full }
     }
 }
 
