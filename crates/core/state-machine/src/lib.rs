@@ -100,7 +100,8 @@ pub use recovery::{amend_recovered, raise_revision};
 pub use response::{
     CommandResponse, EtcdResponse, Rejection, SessionLimitExceeded, TxnResponse, WriteResult,
 };
-pub use row_kind::{inherited_rows, meta::Seal, row_destination, session::ResponseSummary};
+pub use row_kind::session::{ResponseSummary, drop_expired_responses};
+pub use row_kind::{inherited_rows, meta::Seal, row_destination};
 pub use rows::{MemoryRows, RowTransaction, RowView};
 pub use separation::{InlinePage, find_inline};
 pub use session_id::{CreationBounds, SessionId, SessionIdGenerator, WriteKey};

@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_proto::limits::SESSION_ID_BYTES;
-use quorate_storage::{Destination, RowKey};
+use quorate_storage::{Destination, RowKey, RowKind};
 
 use super::{LoadFrom, ParentRow, Row, RowPolicy, ShardState};
 use crate::cached_response::{CachedOutcome, CachedResponse, decode_response_key, response_key};
-use crate::error::DecodeError;
+use crate::error::{ApplyError, DecodeError};
 use crate::idempotency::{decode_row, is_keyed};
 use crate::log_time::LogTime;
 use crate::session_id::SessionId;
+use crate::sessions::SessionLimits;
 
 pub(super) struct SessionRows;
 
@@ -64,6 +65,31 @@ impl RowPolicy for SessionRows {
         }
         state.sessions.load_row(key, row)
     }
+}
+
+/// Removes the responses that have expired at `log_time` from the rows that a child inherits.
+///
+/// Only entries remove them otherwise, a few at a time. An idle shard that absorbs one neighbour
+/// after another would collect theirs without bound, and then refuse writes for lack of room.
+///
+/// # Errors
+/// A row is corrupt.
+pub fn drop_expired_responses(
+    rows: &mut Vec<(RowKey, Bytes)>,
+    log_time: u64,
+    limits: SessionLimits,
+) -> Result<(), ApplyError> {
+    for (key, row) in std::mem::take(rows) {
+        let since = match key.kind() {
+            RowKind::Session if is_keyed(&key) => Some(decode_row(row.clone())?.0),
+            RowKind::Session => Some(decode_response_key(&key)?.0.created_at()),
+            _ => None,
+        };
+        if since.is_none_or(|since| log_time < since.0.saturating_add(limits.ttl_ms << 16)) {
+            rows.push((key, row));
+        }
+    }
+    Ok(())
 }
 
 fn session_of(key: &RowKey) -> Option<&[u8]> {

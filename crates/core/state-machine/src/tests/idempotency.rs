@@ -12,7 +12,9 @@ use quorate_storage::RowKind;
 use super::build::*;
 use super::sessions::{add_in, done, rejection};
 use crate::command::{self as commands, set_principal};
-use crate::{MemoryRows, Rejection, SessionLimitExceeded, SessionLimits, WriteResult};
+use crate::{
+    MemoryRows, Rejection, SessionLimitExceeded, SessionLimits, WriteResult, drop_expired_responses,
+};
 
 fn keyed(key: &str, command: Command) -> Command {
     let id = Bytes::copy_from_slice(&idempotency_digest(key, 0));
@@ -126,6 +128,24 @@ fn a_merge_keeps_each_content_of_a_key_and_the_latest_use_of_each() {
             assert!(done(merged.apply(&command)).replayed);
         }
     }
+}
+
+#[test]
+fn a_child_needs_only_the_responses_that_have_not_expired() {
+    let mut parent = Shard::new(SMALL);
+    parent.apply(&add_in(1, 0));
+    parent.apply(&count("early"));
+    parent.now_ms += 2;
+    parent.apply(&count("late"));
+    let kept = |age_ms: u64| {
+        let mut rows = Vec::from_iter(parent.rows.all().map(Result::unwrap));
+        drop_expired_responses(&mut rows, (START_MS + age_ms) << 16, SMALL).unwrap();
+        let count = |kind| rows.iter().filter(|(key, _)| key.kind() == kind).count();
+        (count(RowKind::Session), count(RowKind::User))
+    };
+    assert_eq!(kept(SMALL.ttl_ms - 1), (3, 1));
+    assert_eq!(kept(SMALL.ttl_ms + 1), (1, 1));
+    assert_eq!(kept(SMALL.ttl_ms + 3), (0, 1));
 }
 
 #[test]
