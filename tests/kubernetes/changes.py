@@ -111,7 +111,7 @@ def upgrade_the_last_release(cluster: Cluster) -> None:
         return set(re.findall(r"\b\d+\.\d+\.\d+(?![.\d])", release.kvctl("version")))
 
     chart, version = last_release()
-    facts = Path("tests/frozen/interface-4/chart.txt").read_text()
+    facts = Path("tests/frozen/interface-5/chart.txt").read_text()
     [options] = re.findall(r"^options renders from (.*)", facts, re.MULTILINE)
     values = STATE / "released.json"
     values.write_text(options)
@@ -122,7 +122,7 @@ def upgrade_the_last_release(cluster: Cluster) -> None:
     own = "--set=users.ada.passwordSecret.name=released,config.replicas=1"
     release.install(f"--values={values}", own)
     release.test()
-    # That chart left this change to kvctl, and an upgrade must not undo it.
+    # An upgrade must not undo a change that was made with kvctl.
     release.kvctl("cluster", "set", "replicas", "3")
     release.settle(3)
     assert versions() == {version}, versions()

@@ -2,7 +2,7 @@
 //! Kills in between lose nothing, and no reader can tell the difference.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quorate_client::Client;
@@ -115,6 +115,12 @@ async fn shard_bytes(cluster: &Cluster) -> u64 {
     shards.values().sum()
 }
 
+/// Returns the `kvnode` of the last release that supports cluster versions up to `level`.
+fn released_kvnode(level: u32) -> PathBuf {
+    let version = frozen::versions().into_iter().rfind(|it| frozen::feature_level(it) == level);
+    programs::released(&version.expect("a release of that level"), "kvnode")
+}
+
 /// Upgrades a cluster of `old` binaries, or of pretended ones, with this many native keys. Returns
 /// how many kills interrupted the conversion.
 async fn convert(old: Option<&Path>, keys: u32, kills: u64) -> u64 {
@@ -214,10 +220,10 @@ async fn large_values_move_once_the_last_node_is_upgraded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
-async fn the_values_of_the_last_release_move_to_files_and_sled_shrinks() {
+#[ignore = "release tier"]
+async fn the_large_values_of_a_release_move_to_files_and_sled_shrinks() {
     const KEYS: u32 = 2_500;
-    let old = programs::released(&frozen::releases_to_run(1)[0], "kvnode");
+    let old = released_kvnode(VALUES_LEVEL);
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 2, &[]));
     cluster.ids().into_iter().for_each(|id| cluster.set_binary(id, Some(old.clone())));
     cluster.start_all().await;
@@ -249,8 +255,6 @@ async fn the_values_of_the_last_release_move_to_files_and_sled_shrinks() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "release tier"]
 async fn the_large_values_of_a_release_move_despite_kills() {
-    let versions = frozen::versions().into_iter();
-    let version = versions.rev().find(|it| frozen::feature_level(it) == VALUES_LEVEL - 1);
-    let old = programs::released(&version.expect("a release without value rows"), "kvnode");
+    let old = released_kvnode(VALUES_LEVEL - 1);
     assert!(convert(Some(&old), 4_000, 4).await > 0, "no kill interrupted the conversion");
 }
