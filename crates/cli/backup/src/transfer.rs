@@ -20,7 +20,7 @@ mod window;
 
 pub use cluster::Cluster;
 pub use copy::{BaseCopy, Item};
-pub use definition::{DefineOptions, Defined, reduced_shard_count};
+pub use definition::{DefineOptions, Defined, reduced_shard_count, user_shards};
 pub use error::{Error, Result, is_transient};
 pub use importer::{Importer, Leased, LeasedKeys};
 pub use quorate_proto::span::KeyRange;

@@ -5,7 +5,7 @@ use quorate_client::api::{ClusterMap, ImportRequest, ImportRow, KeyspaceVersion,
 use quorate_client::limits::{KEYSPACES_MAX, MIN_REVISION_MAX, SHARDS_MAX};
 
 use crate::error::{Error, Result};
-use crate::transfer::{Cluster, Error as TransferError, reduced_shard_count};
+use crate::transfer::{Cluster, Error as TransferError, reduced_shard_count, user_shards};
 
 /// Checks that the cluster has room for all `new` keyspaces together, and for their revisions.
 pub(super) fn check<'a>(
@@ -17,7 +17,7 @@ pub(super) fn check<'a>(
     let mut shards = map.all_shards().count();
     for KeyspacePlan { definition, shards: layout, .. } in new {
         let values: usize = definition.partitions.iter().map(|it| it.values.len()).sum();
-        let per_value = reduced_shard_count(layout.len(), shards) / values.max(1);
+        let per_value = reduced_shard_count(user_shards(layout).count(), shards) / values.max(1);
         keyspaces += 1;
         shards += match definition.lanes {
             0 => per_value.max(1) * values.max(1),

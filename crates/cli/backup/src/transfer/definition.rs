@@ -8,7 +8,7 @@ mod tests;
 use quorate_client::AdminRequest;
 use quorate_client::api::{KeyspaceStatus, MapKeyspace, MapShard, Reason};
 
-pub use self::plan::{DefineOptions, reduced_shard_count};
+pub use self::plan::{DefineOptions, reduced_shard_count, user_shards};
 use self::plan::{plan, plan_settings};
 use crate::transfer::cluster::{Cluster, Retries, find};
 use crate::transfer::error::{Result, stalled};
@@ -39,9 +39,10 @@ impl Cluster {
         Ok(notes)
     }
 
-    /// Creates the keyspace `name` with the definition and shard layout of `source`, or gives an
-    /// existing one its settings and listed values. The placement is reduced to what the nodes can
-    /// satisfy. An existing keyspace keeps its mode, its shards and any placement of its own.
+    /// Creates the keyspace `name` with the definition and the user's boundaries of `source`, or
+    /// gives an existing one its settings and listed values. The placement is reduced to what the
+    /// nodes can satisfy. An existing keyspace keeps its mode, its shards and any placement of its
+    /// own.
     ///
     /// # Errors
     /// [`Error::Incompatible`](crate::transfer::Error::Incompatible) and

@@ -44,6 +44,12 @@ pub(super) fn plan(
     Ok((request, notes.collect()))
 }
 
+/// Returns the shards that start at a boundary of the user's. A new keyspace gets only these,
+/// because it would never merge across the others.
+pub fn user_shards(shards: &[MapShard]) -> impl Iterator<Item = &MapShard> {
+    shards.iter().filter(|shard| shard.boundary == 0)
+}
+
 /// Returns how many of its `wanted` shards a new keyspace gets beside the `existing` ones.
 #[must_use]
 pub fn reduced_shard_count(wanted: usize, existing: usize) -> usize {
@@ -114,27 +120,28 @@ impl Planner<'_> {
             dry_run: self.options.dry_run,
             ..Default::default()
         };
+        let shards = Vec::from_iter(user_shards(shards));
         match request.partitioner() {
             Partitioner::RoundRobin => {}
             Partitioner::Range => {
-                let step = shards.len().div_ceil(self.shard_count(shards).max(1)).max(1);
+                let step = shards.len().div_ceil(self.shard_count(shards.len()).max(1)).max(1);
                 let starts = shards.iter().step_by(step).map(|shard| shard.start.clone());
                 request.split_at = starts.filter(|start| !start.is_empty()).collect();
             }
             Partitioner::Unspecified | Partitioner::Hash | Partitioner::List => {
                 let values: usize = request.partitions.iter().map(|it| it.values.len()).sum();
-                request.shards = (self.shard_count(shards) / values.max(1)) as u32;
+                request.shards = (self.shard_count(shards.len()) / values.max(1)) as u32;
             }
         }
         Ok(request)
     }
 
-    fn shard_count(&mut self, shards: &[MapShard]) -> usize {
-        let count = reduced_shard_count(shards.len(), self.map.all_shards().count());
-        if count < shards.len() {
+    fn shard_count(&mut self, wanted: usize) -> usize {
+        let count = reduced_shard_count(wanted, self.map.all_shards().count());
+        if count < wanted {
             self.notes.push(format!(
-                "it starts with fewer than {} shards, because a cluster has at most {SHARDS_MAX}",
-                shards.len()
+                "it starts with fewer than {wanted} shards, because a cluster has at most \
+                 {SHARDS_MAX}"
             ));
         }
         count

@@ -2,8 +2,9 @@
 
 use quorate_client::AdminRequest;
 use quorate_client::api::{
-    AlterKeyspaceRequest, ClusterMap, CrdtType, CreateKeyspaceRequest, KeyspaceMode,
-    KeyspaceSettings, LabelMatch, ListPartition, MapNode, Partitioner, Placement, ReaderPlacement,
+    AlterKeyspaceRequest, BoundaryOrigin, ClusterMap, CrdtType, CreateKeyspaceRequest,
+    KeyspaceMode, KeyspaceSettings, LabelMatch, ListPartition, MapNode, Partitioner, Placement,
+    ReaderPlacement,
 };
 
 use super::*;
@@ -87,6 +88,21 @@ fn the_shard_layout_is_copied_as_far_as_there_is_room() {
     map.shards = vec![MapShard::default(); 4_093];
     let (request, notes) = create(&map, &range, STRICT).unwrap();
     assert_eq!((request.split_at.len(), notes.len()), (0, 1));
+}
+
+#[test]
+fn automatic_boundaries_are_not_copied() {
+    let request = |partitioner| {
+        let mut source = status(&keyspace(partitioner, None));
+        source.shards[1].set_boundary(BoundaryOrigin::Size);
+        source.shards[3].set_boundary(BoundaryOrigin::Load);
+        match plan(&cluster(&["eu"]), "k", &source, STRICT).unwrap() {
+            (Some(AdminRequest::CreateKeyspace(request)), notes) if notes.is_empty() => request,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(request(Partitioner::Range).split_at, ["p"]);
+    assert_eq!(request(Partitioner::Hash).shards, 2);
 }
 
 #[test]
