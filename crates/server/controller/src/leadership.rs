@@ -77,6 +77,14 @@ pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>, evictio
         if last_check.elapsed() >= PREFER_INTERVAL {
             last_check = Instant::now();
             transfer_to_preferred(&node_ctx, &peers, &mut preferred, &mut terms).await;
+            // Splits and merges keep retiring shards.
+            let here = node_ctx.engine.shards().all();
+            for history in [&mut faulty, &mut preferred, &mut non_serving, &mut full_disk] {
+                history.by_group.retain(|group, _| here.contains_key(group));
+            }
+            for observed in [&mut faulty_terms, &mut terms] {
+                observed.terms.retain(|group, _| here.contains_key(group));
+            }
         }
     }
 }

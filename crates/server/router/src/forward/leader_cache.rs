@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_proto::limits::SHARDS_MAX;
 use quorate_proto::v1::{Failure, Receipt};
 use quorate_raft::NodeId;
 use tokio::time::Instant;
@@ -16,7 +17,10 @@ const UNREACHABLE_TTL: Duration = Duration::from_secs(5);
 /// A request that times out sooner than this does not mark the node as unreachable.
 const TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
-/// The last known leaders and unreachable nodes. Bounded by the number of shards and nodes.
+/// Splits and merges keep retiring shards, so a table starts again once it has this many.
+const ENTRIES_MAX: usize = 2 * SHARDS_MAX as usize;
+
+/// The last known leaders and unreachable nodes. Bounded by the limits of shards and nodes.
 #[derive(Debug, Default)]
 pub struct LeaderCache {
     /// Keyed by shard id.
@@ -91,7 +95,7 @@ impl LeaderCache {
     /// Records that the node which `search` picked was not the leader, or did not respond.
     pub(crate) fn record_miss(&self, shard: u64, search: Search, named_leader: bool) {
         let mut searches = self.searches.lock();
-        let now = searches.entry(shard).or_default();
+        let now = with_room(&mut searches).entry(shard).or_default();
         // Concurrent calls advance the search once, so that they skip no replica.
         if *now == search {
             *now = match named_leader && !search.has_hint {
@@ -103,9 +107,16 @@ impl LeaderCache {
 
     fn learn(&self, shard: u64, leader: u64) {
         if shard != 0 && leader != 0 {
-            self.leaders.lock().insert(shard, NodeId(leader));
+            with_room(&mut self.leaders.lock()).insert(shard, NodeId(leader));
         }
     }
+}
+
+fn with_room<T>(by_shard: &mut BTreeMap<u64, T>) -> &mut BTreeMap<u64, T> {
+    if by_shard.len() >= ENTRIES_MAX {
+        by_shard.clear();
+    }
+    by_shard
 }
 
 #[cfg(test)]
@@ -129,6 +140,17 @@ mod tests {
             }
             assert!(!cache.is_unreachable(NODE));
         }
+    }
+
+    #[test]
+    fn retired_shards_do_not_accumulate() {
+        let cache = LeaderCache::default();
+        for shard in 1..=3 * ENTRIES_MAX as u64 {
+            cache.record_hit(shard, NODE);
+            cache.record_miss(shard, Search::default(), false);
+            assert_eq!(cache.leader(shard), Some(NODE));
+        }
+        assert!(cache.leaders.lock().len().max(cache.searches.lock().len()) <= ENTRIES_MAX);
     }
 
     #[test]
