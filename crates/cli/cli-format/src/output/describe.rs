@@ -7,7 +7,7 @@ use quorate_client::level::LevelRow;
 use super::json;
 use crate::output::duration;
 use crate::output::encoding::escape;
-use crate::output::wire::{ReadLevel, Receipt, TxnRange, std_duration};
+use crate::output::wire::{BoundaryOrigin, MapShard, ReadLevel, Receipt, TxnRange, std_duration};
 
 /// The end of the year 9999, the latest time that RFC 3339 can represent.
 const CLOCK_MS_MAX: u64 = 253_402_300_799_000;
@@ -121,6 +121,15 @@ pub fn count(count: u64) -> String {
         text.push(digit);
     }
     text
+}
+
+/// Returns why the cluster made the boundary at which a shard starts; `None` if a user made it.
+pub(super) fn split_for(shard: &MapShard) -> Option<&'static str> {
+    match shard.boundary() {
+        BoundaryOrigin::Unspecified => None,
+        BoundaryOrigin::Size | BoundaryOrigin::RecurringSize => Some("size"),
+        BoundaryOrigin::Load => Some("load"),
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::io;
 use serde_json::{Value, json};
 
 use super::Output;
-use super::describe::{self, bytes};
+use super::describe::{self, bytes, split_for};
 use super::json::{Object, millis_up};
 use super::table::{Align, Column, Severity, Table};
 use crate::output::encoding::escape;
@@ -319,5 +319,6 @@ fn shard_json(shard: &MapShard) -> Value {
         .with("last", format!("{:016x}", shard.last))
         .with("voters", voters)
         .with("readers", readers)
+        .with_some("split_for", split_for(shard))
         .into()
 }

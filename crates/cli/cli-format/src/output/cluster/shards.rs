@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::{NumberFormat, millis, unknown};
 use crate::output::Output;
+use crate::output::describe::split_for;
 use crate::output::encoding::escape;
 use crate::output::format::Format;
 use crate::output::json::Object;
@@ -30,7 +31,7 @@ const SHARDS: [Column; 10] = [
 type OptionalCell = fn(&ClusterView, &ShardView) -> Option<String>;
 
 /// A column is shown if any shard has a value for it.
-const OPTIONAL_COLUMNS: [(&str, OptionalCell); 5] = [
+const OPTIONAL_COLUMNS: [(&str, OptionalCell); 6] = [
     ("FROM HASH", |view, shard| {
         // Until a shard is split or merged, the ranges are even and in the order of the ids.
         let map = view.map.as_ref().filter(|map| !map.lineage.is_empty())?;
@@ -40,6 +41,7 @@ const OPTIONAL_COLUMNS: [(&str, OptionalCell); 5] = [
     ("FROM KEY", |view, shard| {
         Some(escape(&in_map(view, shard)?.start)).filter(|it| !it.is_empty())
     }),
+    ("SPLIT FOR", |view, shard| split_for(in_map(view, shard)?).map(str::to_owned)),
     ("READERS", |_, shard| {
         (!shard.readers.is_empty()).then(|| replica_names(shard, &shard.readers))
     }),
@@ -183,6 +185,7 @@ fn shard_json(view: &ClusterView, shard: &ShardView) -> Value {
         .with("voter_node_ids", shard.voters.clone())
         .with_some("reader_node_ids", Some(&shard.readers[..]).filter(|it| !it.is_empty()))
         .with_some("keyspace", keyspace_of(view, shard).map(|keyspace| &*keyspace.name))
+        .with_some("split_for", in_map(view, shard).and_then(split_for))
         .with("replicas", replicas)
         .with_some("journals", Some(journals_json(view, shard)).filter(|it| !it.is_empty()))
         .into()

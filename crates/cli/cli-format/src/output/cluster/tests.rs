@@ -3,7 +3,9 @@ use std::time::SystemTime;
 use super::*;
 use crate::output::view::Unavailability;
 use crate::output::view::testing::{healthy_three, map, silent};
-use crate::output::wire::{AuthState, DiskStatus, MemberState, MemberStatus, StaticToken, User};
+use crate::output::wire::{
+    AuthState, BoundaryOrigin, DiskStatus, MemberState, MemberStatus, StaticToken, User,
+};
 
 fn printed(format: Option<Format>, print: impl Fn(&mut Output) -> io::Result<()>) -> String {
     let (mut output, written) = Output::captured(format);
@@ -45,6 +47,21 @@ fn shards_are_lines_of_exact_numbers_in_tsv() {
         )),
         "{line}"
     );
+}
+
+#[test]
+fn shards_name_the_cause_of_an_automatic_split() {
+    let mut map = map(2);
+    map.shards[1].set_boundary(BoundaryOrigin::Load);
+    let split = ClusterView::new(healthy_three(), Some(map));
+    let text = |format| printed(Some(format), |output| output.shards(&split));
+    let table = text(Format::Table);
+    let last_words = table.lines().filter_map(|line| line.split_whitespace().next_back());
+    assert_eq!(Vec::from_iter(last_words), ["FOR", "-", "-", "load"]);
+    let json = text(Format::Json);
+    let is_named = json.lines().map(|line| line.contains(r#""split_for":"load""#));
+    assert_eq!(Vec::from_iter(is_named), [false, false, true]);
+    assert!(text(Format::Tsv).lines().all(|line| line.split('\t').count() == 10));
 }
 
 #[test]
