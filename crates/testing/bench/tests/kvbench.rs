@@ -477,24 +477,24 @@ fn both_stores_are_measured_and_plotted_at_each_size() {
 /// Returns `kvbench scale` with a tiny plan.
 fn scale(directory: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
-    command.args(["scale", "--nodes=4,3", "--etcd-nodes=3", "--rounds=1", "--keys=200", "-ojson"]);
-    command.args(["--shards-per-node=1", "--clients-per-node=8", "--cpu=15", "--warm-up=300ms"]);
+    command.args(["scale", "--nodes=4,3", "--etcd-nodes=3", "--keys=200", "-ojson"]);
+    command.args(["--clients-per-node=8", "--cpu=15", "--warm-up=300ms"]);
     command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory);
     command
 }
 
 #[test]
 #[ignore = "full tier"]
-fn clusters_of_each_size_are_measured_within_their_quotas() {
+fn a_growing_cluster_is_measured_within_its_quotas() {
     slots::run_alone();
-    let test = "kvbench::clusters_of_each_size_are_measured_within_their_quotas";
+    let test = "kvbench::a_growing_cluster_is_measured_within_its_quotas";
     if !needs::met(test, Need::Etcd) || !needs::met(test, Need::ControlGroups) {
         return;
     }
     let (directory, plot) = (directory(), tempfile::NamedTempFile::new().unwrap());
     let mut command = scale(directory.path());
-    let report =
-        json(&command.args(["--duration=2s", "--plot"]).arg(plot.path()).output().unwrap());
+    command.args(["--duration=2s", "--stable-for=40s", "--plot"]).arg(plot.path());
+    let report = json(&command.output().unwrap());
     let points = list(&report, "points");
     let sizes: Vec<_> =
         points.iter().map(|it| format!("{} {}", it["store"], it["nodes"])).collect();
@@ -505,13 +505,18 @@ fn clusters_of_each_size_are_measured_within_their_quotas() {
         assert!((0.1..1.2).contains(&round["busiest_quota"].as_f64().unwrap()), "{point}");
         assert!(round["throttled"].as_f64() > Some(0.0), "{point}");
     }
+    let grown = &points[1]["rounds"][0];
+    assert!(grown["shards"].as_u64() >= Some(8), "{grown}");
+    assert!(grown["rest_seconds"].as_f64() > Some(0.0), "{grown}");
+    // It would be at least 4/3 if the new node served nothing.
+    assert!((1.0..1.33).contains(&grown["busiest_to_mean"].as_f64().unwrap()), "{grown}");
     let rate = |at: usize| points[at]["per_second"].as_f64().unwrap();
     for (name, base) in [("to_smallest", 0), ("to_best_etcd", 2)] {
         let ratio = points[1][name]["median"].as_f64().unwrap();
         assert!((ratio - rate(1) / rate(base)).abs() < 1e-6, "{name}: {report}");
     }
     let svg = fs::read_to_string(plot.path()).unwrap();
-    assert_eq!(svg.matches("<circle").count(), points.len(), "{svg}");
+    assert_eq!(svg.matches("<circle").count(), points.len() + 2 * 2, "four panels: {svg}");
     assert_nothing_is_left(directory.path());
 }
 

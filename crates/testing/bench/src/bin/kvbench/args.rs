@@ -239,13 +239,19 @@ pub(super) enum Command {
     /// Measure how throughput grows with the number of nodes, beside etcd; needs root
     ///
     /// Every node of both stores gets the same CPU quota in a cgroup of its own, so that one
-    /// machine stands for many slow ones with a shared disk. Each round has a new cluster of each
-    /// size, in alternating order. The quotas begin once the keys are loaded and Quorate's leaders
-    /// are balanced; linearizable gets and then puts follow. Shards, each with three replicas, and
-    /// clients grow with the nodes. Quorate uses the native client, and etcd's requests rotate over
-    /// its nodes, as with its own client. A warning names each trial that had errors or a change of
-    /// leader, or that the quota did not limit. The cgroups are removed on exit or, after SIGKILL,
-    /// by the next run.
+    /// machine stands for many slow ones with a shared disk. Each round founds one Quorate cluster
+    /// of three nodes with default settings, loads the keys and sets the quotas. Further nodes join
+    /// with `kvnode start --join` and no other command, under nine gets for each put. That load
+    /// continues until the map has had no change, move or split for --stable-for. If it still
+    /// changes after five minutes, the size is measured anyway. Linearizable gets and then puts
+    /// follow, from clients that grow with the nodes. A round takes about ten minutes.
+    ///
+    /// The table shows the number of shards, the time from the start of the new nodes to the last
+    /// change of the map, and the requests of the busiest node relative to the mean. Quorate uses
+    /// the native client. etcd has a new cluster of each size, and its requests rotate over its
+    /// nodes, as with its own client. A warning names each trial that had errors or a change of
+    /// leader, whose cluster was not at rest, or that the quota did not limit. The cgroups are
+    /// removed on exit or, after SIGKILL, by the next run.
     Scale(ScaleArgs),
     /// Compare kvctl load with kvctl bench put, on one cluster
     ///

@@ -74,7 +74,7 @@ pub(super) struct ClusterSetup {
     pub(super) kvnode: PathBuf,
     /// The etcd binary, or `None` to measure only Quorate.
     pub(super) etcd: Option<PathBuf>,
-    /// The number of Quorate shards.
+    /// The number of Quorate shards, or 0 for the default, whose leaders are then not awaited.
     pub(super) shards: u32,
     /// Overrides [`NODES`], but not Quorate's replication factor.
     pub(super) nodes: Option<usize>,
@@ -168,12 +168,8 @@ impl Cluster {
             faults,
             _directory: directory,
         };
-        for (id, (addresses, command)) in (1..).zip(addresses.into_iter().zip(commands)) {
-            let home = cluster._directory.path();
-            let (data, log) = (data(home, id), home.join(format!("n{id}.log")));
-            let command = cluster.faults.enter(id - 1, command);
-            let process = start(&command, &log)?;
-            cluster.nodes.push(Node { process, command, data, log, addresses });
+        for (addresses, command) in addresses.into_iter().zip(commands) {
+            cluster.start_node(addresses, command)?;
         }
         cluster.wait_ready().await?;
         if kind == StoreKind::QuorateEtcd {
@@ -184,11 +180,47 @@ impl Cluster {
         Ok(cluster)
     }
 
+    fn start_node(
+        &mut self,
+        addresses: NodeAddresses,
+        command: (PathBuf, Vec<String>),
+    ) -> Result<(), KvbenchError> {
+        let (home, id) = (self._directory.path(), self.nodes.len() + 1);
+        let (data, log) = (data(home, id), home.join(format!("n{id}.log")));
+        let command = self.faults.enter(id - 1, command);
+        let process = start(&command, &log)?;
+        self.nodes.push(Node { process, command, data, log, addresses });
+        Ok(())
+    }
+
+    /// Adds nodes to a Quorate cluster without namespaces or slow disks, and waits until they are
+    /// ready. They have no quota yet.
+    ///
+    /// # Errors
+    /// A node cannot be started, exits, or is not ready within a minute.
+    pub(super) async fn join(
+        &mut self,
+        setup: &ClusterSetup,
+        count: usize,
+    ) -> Result<(), KvbenchError> {
+        let members: Vec<String> = self.nodes.iter().map(|it| it.addresses.advertised()).collect();
+        let added = lease(&ClusterSetup { nodes: Some(count), ..setup.clone() }, &mut self.faults);
+        for addresses in added.map_err(KvbenchError::io("cannot reserve addresses"))? {
+            let (home, id) = (self._directory.path(), self.nodes.len() + 1);
+            let seeds = ("join", members.join(","));
+            let command = quorate::command(self.kind, setup, home, (id, &addresses), seeds)?;
+            self.start_node(addresses, command)?;
+        }
+        self.wait_ready().await
+    }
+
     /// Limits the CPU time of each running node.
     ///
     /// # Errors
     /// A cgroup cannot be created.
     pub(super) fn limit(&mut self, quota: Quota) -> Result<(), KvbenchError> {
+        // A process can be in only one cgroup.
+        self.quotas = None;
         self.quotas = Some(Quotas::impose(quota, self.process_ids())?);
         Ok(())
     }
@@ -310,22 +342,31 @@ impl Cluster {
         self.nodes.iter().map(|node| node.process.id())
     }
 
+    /// Returns a metric of each node, or `None` where it has no series.
+    ///
+    /// # Errors
+    /// A node does not respond.
+    pub(super) async fn each(&self, name: &str) -> Result<Vec<Option<f64>>, KvbenchError> {
+        let mut values = Vec::new();
+        for (node, number) in self.nodes.iter().zip(1..) {
+            let page = http::get(&node.addresses.metrics, "/metrics").await;
+            values.push(http::metric(&page.map_err(self.metrics_error(number))?, name));
+        }
+        Ok(values)
+    }
+
     /// Sums a metric over all nodes.
     ///
     /// # Errors
     /// A node does not respond, or lacks the metric.
     pub(super) async fn total(&self, name: &str) -> Result<f64, KvbenchError> {
-        let mut sum = 0.0;
-        for (node, number) in self.nodes.iter().zip(1..) {
-            let store = self.kind.name();
-            let context = || format!("cannot read the metrics of node {number} of {store}");
-            let page = http::get(&node.addresses.metrics, "/metrics").await;
-            let page = page.map_err(KvbenchError::io(context()))?;
-            let absent = || std::io::Error::other(format!("metric {name} is missing"));
-            let count = http::metric(&page, name).ok_or_else(absent);
-            sum += count.map_err(KvbenchError::io(context()))?;
-        }
-        Ok(sum)
+        let absent = || std::io::Error::other(format!("metric {name} is missing"));
+        let values = self.each(name).await?.into_iter().zip(1..);
+        values.map(|(it, number)| it.ok_or_else(absent).map_err(self.metrics_error(number))).sum()
+    }
+
+    fn metrics_error(&self, node: usize) -> impl FnOnce(std::io::Error) -> KvbenchError {
+        KvbenchError::io(format!("cannot read the metrics of node {node} of {}", self.kind.name()))
     }
 
     /// Returns the client addresses, as `host:port`.

@@ -86,7 +86,7 @@ pub(super) struct MachineInfo {
     pub(super) kvnode: String,
     /// The version of etcd, if it was measured.
     pub(super) etcd: Option<String>,
-    /// The number of Quorate shards.
+    /// The number of Quorate shards, or 0 for the default.
     pub(super) shards: u32,
     /// Quorate's log store, if overridden.
     pub(super) log_store: Option<String>,

@@ -10,7 +10,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::cluster::{Cluster, ClusterSetup, StoreKind};
 use super::error::KvbenchError;
 use super::store::{Bare, Etcd, Freshness, Native, OperationError, StoreClient as _};
-use super::trial::{self, Trial, TrialConfig, TrialResult, Workload};
+use super::trial::{self, BackgroundLoad, Trial, TrialConfig, TrialResult, Workload};
 
 /// The pause before a failed read is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -60,13 +60,28 @@ impl Testbed {
         connections: u32,
     ) -> Result<Testbed, KvbenchError> {
         let cluster = Cluster::start(kind, setup).await?;
-        let endpoints = cluster.endpoints();
-        let channels = connect(&endpoints, connections).await?;
-        let natives = match kind {
-            StoreKind::Quorate => native(&endpoints, connections)?,
-            StoreKind::QuorateEtcd | StoreKind::Etcd | StoreKind::Noop => Vec::new(),
-        };
-        Ok(Testbed { cluster, kind, name: name.to_owned(), channels, natives })
+        let (channels, natives) = (Vec::new(), Vec::new());
+        let mut testbed = Testbed { cluster, kind, name: String::new(), channels, natives };
+        testbed.reconnect(name, connections).await?;
+        Ok(testbed)
+    }
+
+    /// Replaces the name, and the connections with `connections` new ones to each node.
+    ///
+    /// # Errors
+    /// A node refuses a connection.
+    pub(super) async fn reconnect(
+        &mut self,
+        name: &str,
+        connections: u32,
+    ) -> Result<(), KvbenchError> {
+        let endpoints = self.cluster.endpoints();
+        name.clone_into(&mut self.name);
+        self.channels = connect(&endpoints, connections).await?;
+        if self.kind == StoreKind::Quorate {
+            self.natives = native(&endpoints, connections)?;
+        }
+        Ok(())
     }
 
     /// Runs a trial and prints its throughput and errors to standard error.
@@ -98,11 +113,8 @@ impl Testbed {
         clients: u32,
         config: &TrialConfig,
     ) -> Result<(String, TrialResult), KvbenchError> {
-        /// Gives each trial a unique id, so that no value is written twice.
-        static NUMBER: AtomicU64 = AtomicU64::new(0);
-        let name = format!("{}: {}, {}", self.name, workload.name(), plural(clients, "client"));
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let trial = Trial { workload, clients, name: name.clone(), number };
+        let trial = self.new_trial(workload, clients);
+        let name = trial.name.clone();
         let client = self.client(client_kind);
         let cluster = &mut self.cluster;
         let result = match client {
@@ -111,6 +123,24 @@ impl Testbed {
             AnyClient::Etcd(store) => trial::run(&store, cluster, config, trial).await,
         }?;
         Ok((name, result))
+    }
+
+    /// Starts native clients of a Quorate cluster, which run until they are stopped.
+    pub(super) fn start_load(
+        &self,
+        workload: Workload,
+        clients: u32,
+        config: &TrialConfig,
+    ) -> BackgroundLoad {
+        let store = Native::new(self.natives.clone());
+        BackgroundLoad::start(&store, config, self.new_trial(workload, clients))
+    }
+
+    fn new_trial(&self, workload: Workload, clients: u32) -> Trial {
+        /// Gives each trial a unique id, so that no value is written twice.
+        static NUMBER: AtomicU64 = AtomicU64::new(0);
+        let name = format!("{}: {}, {}", self.name, workload.name(), plural(clients, "client"));
+        Trial { workload, clients, name, number: NUMBER.fetch_add(1, Ordering::Relaxed) }
     }
 
     /// Returns a client for this cluster.

@@ -256,6 +256,18 @@ struct TrialState {
 }
 
 impl TrialState {
+    fn new(config: &TrialConfig, trial: Trial) -> Arc<TrialState> {
+        Arc::new(TrialState {
+            phase: AtomicU8::new(Phase::WarmUp as u8),
+            next_key: AtomicU64::new(config.first_loaded),
+            started: Instant::now(),
+            scheduled: AtomicU64::new(0),
+            succeeded: AtomicU64::new(0),
+            config: config.clone(),
+            trial,
+        })
+    }
+
     fn is(&self, phase: Phase) -> bool {
         self.phase.load(Ordering::Relaxed) == phase as u8
     }
@@ -301,6 +313,28 @@ impl WorkerStats {
     }
 }
 
+/// Clients that run without being measured, until they are stopped or dropped.
+pub(super) struct BackgroundLoad {
+    shared: Arc<TrialState>,
+    clients: JoinSet<WorkerStats>,
+}
+
+impl BackgroundLoad {
+    pub(super) fn start<S: StoreClient>(store: &S, config: &TrialConfig, trial: Trial) -> Self {
+        let shared = TrialState::new(config, trial);
+        let client = |number| run_client(store.clone(), number, Arc::clone(&shared));
+        BackgroundLoad { clients: (0..shared.trial.clients).map(client).collect(), shared }
+    }
+
+    /// Waits for the operations in flight. Returns the number of failures, and the first.
+    pub(super) async fn stop(self) -> (u64, Option<String>) {
+        self.shared.enter(Phase::Over);
+        let mut sum = WorkerStats::default();
+        self.clients.join_all().await.into_iter().for_each(|stats| sum.merge(stats));
+        (sum.failed, sum.first_failure)
+    }
+}
+
 /// Runs a trial against an otherwise idle cluster.
 ///
 /// Takes at most the warm-up and the duration plus 30 s, or [`LOAD_TIMEOUT`] when loading keys.
@@ -318,15 +352,7 @@ pub(super) async fn run<S: StoreClient>(
         let usage = usage::of_process(std::process::id());
         usage.map_err(KvbenchError::io("cannot read this process's usage"))
     };
-    let shared = Arc::new(TrialState {
-        phase: AtomicU8::new(Phase::WarmUp as u8),
-        next_key: AtomicU64::new(config.first_loaded),
-        started: Instant::now(),
-        scheduled: AtomicU64::new(0),
-        succeeded: AtomicU64::new(0),
-        config: config.clone(),
-        trial: trial.clone(),
-    });
+    let shared = TrialState::new(config, trial.clone());
     let syncs_before = cluster.syncs().await?;
     let mut clients = JoinSet::new();
     if trial.workload.is_load() {

@@ -20,7 +20,7 @@ pub(crate) struct ScaleArgs {
     #[command(flatten)]
     pub(crate) common: CommonArgs,
 
-    /// Sizes of Quorate's clusters
+    /// Sizes at which Quorate's cluster is measured as it grows
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "3,6,12")]
     #[arg(value_parser = value_parser!(u32).range(3..=64))]
     pub(crate) nodes: Vec<u32>,
@@ -40,10 +40,10 @@ pub(crate) struct ScaleArgs {
     #[arg(long, value_name = "DURATION", default_value = "50ms", value_parser = duration)]
     period: Duration,
 
-    /// Number of shards that each Quorate node leads
-    #[arg(long, value_name = "N", default_value_t = 4)]
-    #[arg(value_parser = value_parser!(u32).range(1..=64))]
-    pub(crate) shards_per_node: u32,
+    /// How long the map must stay unchanged under load before a size is measured; the cluster can
+    /// take a minute to react to uneven load
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration)]
+    pub(crate) stable_for: Duration,
 
     /// Number of concurrent clients for each node
     #[arg(long, value_name = "N", default_value_t = 64)]
@@ -59,33 +59,32 @@ pub(crate) struct ScaleArgs {
     #[arg(long, value_name = "BYTES", default_value = "1KiB", value_parser = value_size)]
     pub(crate) value_size: u32,
 
-    /// Number of rounds; ratios are taken within each
-    #[arg(long, value_name = "N", default_value_t = 3)]
+    /// Number of rounds, each of which grows a new cluster; ratios are taken within each
+    #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = value_parser!(u32).range(1..=1_000))]
     pub(crate) rounds: u32,
 
     /// Measured duration of each trial
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     pub(crate) duration: Duration,
 
     /// Warm-up time before each trial
     #[arg(long, value_name = "DURATION", default_value = "1500ms", value_parser = duration)]
     pub(crate) warm_up: Duration,
 
-    /// Also plot throughput by number of nodes to this SVG file
+    /// Also plot throughput, shards and balance by number of nodes to this SVG file
     #[arg(long, value_name = "FILE")]
     pub(crate) plot: Option<PathBuf>,
 }
 
 impl ScaleArgs {
-    /// Returns the cluster configuration, with the shards of the largest cluster.
+    /// Returns the cluster configuration, with the default number of shards.
     ///
     /// # Errors
     /// A binary is missing.
     pub(crate) fn setup(&self) -> Result<ClusterSetup, KvbenchError> {
         let etcd = (!self.common.without_etcd).then(|| etcd(self.etcd.as_ref())).transpose()?;
-        let most = self.nodes.iter().copied().max().unwrap_or_default();
-        Ok(ClusterSetup { etcd, ..self.common.setup(most * self.shards_per_node, None)? })
+        Ok(ClusterSetup { etcd, ..self.common.setup(0, None)? })
     }
 
     /// Returns the quota of each node.
@@ -114,9 +113,8 @@ impl ScaleArgs {
         let ScaleArgs { cpu, period, duration, keys, value_size, .. } = self;
         format!(
             "medians over {} with trials of {duration:?}; {keys} keys, values of {value_size} \
-             bytes; for each node {cpu}% of a core in every {period:?}, {} and {}",
+             bytes; for each node {cpu}% of a core in every {period:?} and {}",
             plural(self.rounds, "round"),
-            plural(self.shards_per_node, "shard"),
             plural(self.clients_per_node, "client"),
         )
     }

@@ -9,7 +9,7 @@ use quorate_client::api::{GetStatusRequest, GetStatusResponse, ReplicaRole};
 use quorate_client::{Client, ClientConfig};
 use tonic::transport::Endpoint;
 
-use super::{ClusterSetup, NODES, NodeAddresses, READY_TIMEOUT, StoreKind, create_data_dir, run};
+use super::{ClusterSetup, NodeAddresses, READY_TIMEOUT, StoreKind, create_data_dir, run};
 use crate::error::KvbenchError;
 use crate::store::OperationError;
 
@@ -17,6 +17,8 @@ use crate::store::OperationError;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 const ETCD_KEYSPACE: &str = "etcd";
+
+const SECRET_FILE: &str = "secret";
 
 /// Creates the secret and each node's directory, and returns each node's binary and arguments.
 ///
@@ -27,40 +29,47 @@ pub(super) fn commands(
     home: &Path,
     addresses: &[NodeAddresses],
 ) -> Result<Vec<(PathBuf, Vec<String>)>, KvbenchError> {
-    let secret = home.join("secret").display().to_string();
-    run(&setup.kvnode, &["secret", "--out", &secret])?;
+    run(&setup.kvnode, &["secret", "--out", &home.join(SECRET_FILE).display().to_string()])?;
     let all: Vec<String> = (1..)
         .zip(addresses)
         .map(|(id, at): (usize, _)| format!("{id}={}", at.advertised()))
         .collect();
-    let command = |(id, at): (usize, &NodeAddresses)| {
-        let data = create_data_dir(home, id)?;
-        let mut flags = vec![
-            ("node-id", id.to_string()),
-            ("data-dir", data),
-            ("listen", at.client.clone()),
-            ("peer-listen", at.peer.clone()),
-            ("advertise", at.advertised()),
-            ("advertise-client", at.client.clone()),
-            ("metrics-listen", at.metrics.clone()),
-            ("initial-cluster", all.join(",")),
-            ("secret-file", secret.clone()),
-            ("shards", setup.shards.to_string()),
-            ("replicas", NODES.to_string()),
-            ("log-format", "text".to_owned()),
-        ];
-        flags.extend(setup.log_store.iter().map(|store| ("log-store", store.clone())));
-        flags.extend(setup.memory.map(|memory| ("memory", memory.to_owned())));
-        if kind == StoreKind::QuorateEtcd {
-            flags.push(("etcd-listen", format!("{}={ETCD_KEYSPACE}", at.etcd)));
-        }
-        let mut first = vec!["start".to_owned(), "--exit-with-parent".to_owned()];
-        // The addresses are not loopback, but only this process can reach them.
-        first.extend(setup.namespaces.then(|| "--insecure".to_owned()));
-        let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));
-        Ok((setup.kvnode.clone(), first.into_iter().chain(flags).collect()))
-    };
-    (1..).zip(addresses).map(command).collect()
+    let founder = |node| command(kind, setup, home, node, ("initial-cluster", all.join(",")));
+    (1..).zip(addresses).map(founder).collect()
+}
+
+/// Creates a node's directory, and returns its binary and arguments. `seeds` is the flag by which
+/// it finds the cluster.
+pub(super) fn command(
+    kind: StoreKind,
+    setup: &ClusterSetup,
+    home: &Path,
+    (id, at): (usize, &NodeAddresses),
+    seeds: (&str, String),
+) -> Result<(PathBuf, Vec<String>), KvbenchError> {
+    let mut flags = vec![
+        ("node-id", id.to_string()),
+        ("data-dir", create_data_dir(home, id)?),
+        ("listen", at.client.clone()),
+        ("peer-listen", at.peer.clone()),
+        ("advertise", at.advertised()),
+        ("advertise-client", at.client.clone()),
+        ("metrics-listen", at.metrics.clone()),
+        seeds,
+        ("secret-file", home.join(SECRET_FILE).display().to_string()),
+        ("log-format", "text".to_owned()),
+    ];
+    flags.extend((setup.shards > 0).then(|| ("shards", setup.shards.to_string())));
+    flags.extend(setup.log_store.iter().map(|store| ("log-store", store.clone())));
+    flags.extend(setup.memory.map(|memory| ("memory", memory.to_owned())));
+    if kind == StoreKind::QuorateEtcd {
+        flags.push(("etcd-listen", format!("{}={ETCD_KEYSPACE}", at.etcd)));
+    }
+    let mut first = vec!["start".to_owned(), "--exit-with-parent".to_owned()];
+    // The addresses are not loopback, but only this process can reach them.
+    first.extend(setup.namespaces.then(|| "--insecure".to_owned()));
+    let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));
+    Ok((setup.kvnode.clone(), first.into_iter().chain(flags).collect()))
 }
 
 /// Returns the index of a node that is not ready, and the reason; or `None` once all nodes are

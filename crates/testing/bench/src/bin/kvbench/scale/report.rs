@@ -6,6 +6,7 @@ use std::path::Path;
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 
+use super::rest;
 use crate::cluster::StoreKind;
 use crate::error::KvbenchError;
 use crate::plot::{self, Axis, Curve, Panel};
@@ -32,6 +33,17 @@ impl fmt::Display for Size {
     }
 }
 
+/// How a Quorate cluster adapted to its number of nodes.
+#[derive(Clone, Copy, Serialize)]
+pub(super) struct Growth {
+    pub(super) shards: usize,
+    /// The time from the start of the new nodes to the last change of the map. `None` if the
+    /// cluster did not come to rest.
+    pub(super) rest_seconds: Option<f64>,
+    /// The operations that failed meanwhile.
+    pub(super) failed_before_rest: u64,
+}
+
 /// One trial.
 #[derive(Clone, Serialize)]
 pub(super) struct Sample {
@@ -45,18 +57,23 @@ pub(super) struct Sample {
     client_cores: f64,
     /// Each replica that sees a change counts it.
     leader_changes: u64,
+    /// The requests of the busiest node, relative to the mean. `None` for etcd.
+    busiest_to_mean: Option<f64>,
+    #[serde(flatten)]
+    growth: Option<Growth>,
 }
 
 impl Sample {
     pub(super) fn new(
-        size: Size,
-        workload: Workload,
+        of: (Size, Workload),
         result: TrialResult,
         leader_changes: u64,
+        busiest_to_mean: Option<f64>,
+        growth: Option<Growth>,
     ) -> Sample {
         let client_cores = result.client_cpu_us * result.per_second / 1e6;
         let saturation = result.saturation;
-        Sample { of: (size, workload), result, saturation, client_cores, leader_changes }
+        Sample { of, result, saturation, client_cores, leader_changes, busiest_to_mean, growth }
     }
 
     /// Returns the reasons to doubt that the quota determined the rate.
@@ -64,7 +81,9 @@ impl Sample {
         let Saturation { busiest_quota, throttled, machine, .. } = self.saturation;
         // A node that is throttled in every period can still be charged less than a small quota.
         let used = busiest_quota.max(throttled);
+        let is_restless = self.growth.is_some_and(|it| it.rest_seconds.is_none());
         let all = [
+            (is_restless, "the cluster had not come to rest"),
             (machine > SATURATED, "the machine was saturated; lower --cpu"),
             (used < SATURATED, "no node used up its quota; raise --clients-per-node"),
             (self.leader_changes > 0, "leaders changed; raise --cpu or shorten --period"),
@@ -115,8 +134,34 @@ impl Point {
         }
     }
 
+    /// Returns the median of a figure that only Quorate has.
+    fn median_of(&self, read: impl Fn(&Sample) -> Option<f64>) -> Option<f64> {
+        Quartiles::of(self.rounds.iter().filter_map(read).collect()).map(|all| all.median)
+    }
+
+    fn shards(&self) -> Option<f64> {
+        self.median_of(|it| Some(it.growth?.shards as f64))
+    }
+
+    fn busiest_to_mean(&self) -> Option<f64> {
+        self.median_of(|it| it.busiest_to_mean)
+    }
+
+    /// Formats the longest time that a round took to come to rest.
+    fn rest(&self) -> String {
+        let rounds = self.rounds.iter().filter_map(|it| it.growth);
+        match rounds.map(|it| it.rest_seconds.unwrap_or(f64::INFINITY)).reduce(f64::max) {
+            Some(seconds) if seconds.is_finite() => format!("{seconds:.0}"),
+            Some(_) => format!("> {}", rest::LIMIT.as_secs()),
+            None => String::new(),
+        }
+    }
+
     /// Returns the title and text of each column.
-    fn cells(&self) -> [(&'static str, String); 14] {
+    fn cells(&self) -> [(&'static str, String); 17] {
+        let show = |figure: Option<f64>, digits: usize| {
+            figure.map(|it| format!("{it:.digits$}")).unwrap_or_default()
+        };
         let percent =
             |read: fn(&Sample) -> f64| format!("{:.0}%", 100.0 * median(&self.rounds, read));
         let total = |read: fn(&Sample) -> u64| self.rounds.iter().map(read).sum::<u64>();
@@ -127,6 +172,9 @@ impl Point {
             ("per\nsecond", format!("{:.0}", self.per_second)),
             ("to smallest", self.to_smallest.map(show_ratio).unwrap_or_default()),
             ("to best etcd", self.to_best_etcd.map(show_ratio).unwrap_or_default()),
+            ("shards", show(self.shards(), 0)),
+            ("at rest\nafter, s", self.rest()),
+            ("busiest\nto mean", show(self.busiest_to_mean(), 2)),
             ("server\nµs/op", format!("{:.0}", median(&self.rounds, |it| it.result.server_cpu_us))),
             ("quota,\nmean", percent(|it| it.saturation.mean_quota)),
             ("quota,\nbusiest", percent(|it| it.saturation.busiest_quota)),
@@ -174,21 +222,34 @@ impl ScaleReport {
         self.warnings.iter().fold(table.trim_fmt(), |text, it| text + "\nwarning: " + it)
     }
 
-    /// Plots the rates of nodes that had `cpu` percent of a core each.
+    /// Plots the rates, shards and balance of nodes that had `cpu` percent of a core each.
     ///
     /// # Errors
     /// See [`plot::write`].
     pub(crate) fn plot(&self, file: &Path, cpu: u32) -> Result<(), KvbenchError> {
-        let panels = WORKLOADS.map(|operation| {
-            let curves = [StoreKind::Quorate, StoreKind::Etcd].map(|kind| {
+        let panel = |title: &str, operation, read: fn(&Point) -> Option<f64>| {
+            let stores =
+                [(StoreKind::Quorate, "quorate, one growing cluster"), (StoreKind::Etcd, "etcd")];
+            let curves = stores.map(|(kind, name)| {
                 let all = self.points.iter();
                 let own = all.filter(|it| (it.store, it.operation) == (kind.name(), operation));
-                let points = own.map(|it| (f64::from(it.nodes), it.per_second / 1e3)).collect();
-                Curve { name: kind.name().to_owned(), kind, points }
+                let points = own.filter_map(|it| Some((f64::from(it.nodes), read(it)?))).collect();
+                Curve { name: name.to_owned(), kind, points }
             });
             let curves = curves.into_iter().filter(|curve| !curve.points.is_empty()).collect();
-            Panel { title: format!("{}: thousands per second", operation.name()), curves }
-        });
+            Panel { title: title.to_owned(), curves }
+        };
+        let thousands = |point: &Point| Some(point.per_second / 1e3);
+        let panels = [
+            panel("put: thousands per second", Workload::Put, thousands),
+            panel("get: thousands per second", Workload::Get, thousands),
+            panel("shards", Workload::Put, Point::shards),
+            panel(
+                "put: the busiest node, relative to the mean",
+                Workload::Put,
+                Point::busiest_to_mean,
+            ),
+        ];
         let end = self.points.iter().map(|point| point.nodes).max().unwrap_or_default() + 1;
         let axis = Axis {
             title: &format!("nodes, each with {cpu}% of a core"),
