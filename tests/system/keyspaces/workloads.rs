@@ -29,6 +29,14 @@ async fn appends_are_applied_once_and_in_order_while_their_lane_splits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn transfers_stay_atomic_while_shards_split_and_merge_by_themselves() {
+    let plan = Plan::new(Workload::Bank, vec![FaultKind::KillLeader], seed());
+    let outcome = valid_run(Plan { auto_reshard: true, ..plan }).await;
+    assert!(outcome.automatic.splits > 0 && outcome.automatic.merges > 0, "{}", outcome.automatic);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_isolated_leader_loses_only_unflushed_writes_within_the_window() {
     let plan = Plan::new(Workload::Set, vec![FaultKind::PartitionLeader], seed());
     let keyspace = Some(Keyspace::new(Partitioner::Hash));

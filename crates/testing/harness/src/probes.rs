@@ -83,8 +83,8 @@ impl Probes {
         acknowledged.values().all(|times| times.last().is_some_and(|last| *last > moment))
     }
 
-    /// Returns the longest gap between acknowledged writes after `since` on any of these shards. An
-    /// empty list means all shards.
+    /// Returns the longest gap between acknowledged writes after `since` on any of these shards, or
+    /// on all if none of them existed at the start.
     #[must_use]
     pub fn longest_outage(&self, shards: &[u64], since: Instant) -> Duration {
         let acknowledged = self.shared.acknowledged.lock();
@@ -93,8 +93,8 @@ impl Probes {
             let before = std::iter::once(&since).chain(later);
             before.zip(later).map(|(one, next)| *next - *one).max()
         };
-        let wanted =
-            acknowledged.iter().filter(|(shard, _)| shards.is_empty() || shards.contains(shard));
+        let is_known = shards.iter().any(|shard| acknowledged.contains_key(shard));
+        let wanted = acknowledged.iter().filter(|(shard, _)| !is_known || shards.contains(shard));
         wanted.filter_map(|(_, times)| of_shard(times)).max().unwrap_or_default()
     }
 

@@ -1,6 +1,7 @@
 //! A test run: starts a cluster and a workload, injects faults in sequence, and checks the result.
 
 mod availability;
+mod ballast;
 mod episodes;
 mod plan;
 mod testbed;
@@ -25,6 +26,7 @@ use crate::progress::Progress;
 use crate::transactions::TxnCounts;
 use crate::wait::try_until;
 use crate::workers::{Recorded, Workers};
+use ballast::{Ballast, Lineage};
 use episodes::ActiveRun;
 use testbed::Testbed;
 
@@ -46,8 +48,10 @@ pub struct Outcome {
     pub report: Report,
     /// The faults.
     pub episodes: Vec<Episode>,
-    /// The splits and merges that completed in the workload's keyspace.
+    /// The splits and merges that faults ordered in the workload's keyspace.
     pub reshardings: Reshardings,
+    /// Those that the cluster began by itself there, and completed.
+    pub automatic: Reshardings,
     /// The number of requests that read replicas served.
     pub served_by_readers: usize,
     /// The transactions of a workload that crosses shards.
@@ -86,6 +90,7 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
         load.tls = Some(testbed.cluster.certificates().of_user(WORKER));
     }
     let probes = Probes::start(&direct, &map, testbed.cluster.admin().as_ref());
+    let lineage = Lineage::new(testbed.cluster.client().keyspace(load.keyspace_name()), &map);
     let history = directory.join("history.jsonl");
     let workers = Workers::start(linked, load, &plan.header(), &history)?;
     progress.watch(workers.counter());
@@ -94,6 +99,7 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
         testbed,
         probes,
         workers,
+        ballast: plan.auto_reshard.then(|| Ballast::start(lineage.clone())),
         random,
         violations: Vec::new(),
         reshardings: Reshardings::default(),
@@ -101,7 +107,12 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
         progress,
     };
     let episodes = running.faults(plan).await;
-    let ActiveRun { testbed, probes, mut workers, mut violations, reshardings, .. } = running;
+    let ActiveRun { testbed, probes, mut workers, ballast, mut violations, reshardings, .. } =
+        running;
+    if let Some(ballast) = ballast {
+        progress.now("waiting for an automatic split and merge");
+        Box::pin(ballast.finish(reshardings)).await;
+    }
     let transactions = workers.transactions();
     if workers.is_crdt() {
         progress.now("waiting for convergence");
@@ -119,6 +130,8 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     let said = probes.stop();
     progress.now("comparing replicas");
     let differences = compare(&testbed.cluster).await;
+    let last_map = testbed.cluster.map_of(&testbed.cluster.statuses().await).await;
+    let automatic = lineage.automatic(&last_map.unwrap_or_default(), reshardings);
     let (entries, damage) = testbed.stop(directory, &mut violations)?;
     fs::write(directory.join("entries.jsonl"), &entries)?;
     history.resolve(&entries[..]).map_err(|error| io::Error::other(error.to_string()))?;
@@ -129,9 +142,23 @@ pub async fn run(plan: &Plan, directory: &Path, progress: &Progress) -> io::Resu
     add(&mut report, "replicas differ", differences);
     add(&mut report, "damaged data", damage);
     add(&mut report, "the cluster did not do its part", violations);
+    for (count, what) in [(automatic.splits, "split"), (automatic.merges, "merge")] {
+        if plan.auto_reshard && count == 0 {
+            report.undecided.push(format!("no automatic {what} completed"));
+            report.verdict = report.verdict.max(Verdict::Unknown);
+        }
+    }
     let by_reader = |it: &&Operation| it.receipts().any(|receipt| readers.contains(&receipt.node));
     let served_by_readers = history.operations.iter().filter(by_reader).count();
-    Ok(Outcome { history, report, episodes, reshardings, served_by_readers, transactions })
+    Ok(Outcome {
+        history,
+        report,
+        episodes,
+        reshardings,
+        automatic,
+        served_by_readers,
+        transactions,
+    })
 }
 
 /// Describes a missed time limit together with the machine's load, which may be its cause.

@@ -133,6 +133,13 @@ impl Workload {
         }
     }
 
+    /// Whether its shards can split and merge again. Those of a CRDT keyspace do neither, and the
+    /// data of `set` and `stream` only grows.
+    #[must_use]
+    pub fn suits_auto_reshard(self) -> bool {
+        !matches!(self, Workload::Set | Workload::Stream | Workload::Crdt(_))
+    }
+
     /// Whether the workload has transactions across shards.
     #[must_use]
     pub fn crosses_shards(self) -> bool {

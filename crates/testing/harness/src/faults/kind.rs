@@ -220,6 +220,26 @@ impl FaultKind {
         matches!(self, FaultKind::PartitionRing | FaultKind::Recover)
     }
 
+    /// Whether the fault can be injected while the cluster splits and merges small shards.
+    #[must_use]
+    pub fn suits_auto_reshard(self) -> bool {
+        match self {
+            // Their large values would make dozens of shards that never merge.
+            FaultKind::KillInCheckpoint | FaultKind::KillInSnapshot | FaultKind::Memory => false,
+            // An older release does not merge.
+            FaultKind::Upgrade => false,
+            kind => !kind.is_gray(),
+        }
+    }
+
+    /// Whether the fault can miss its moment, or lose its shard to an automatic split or merge.
+    pub(crate) fn can_miss(self) -> bool {
+        use FaultKind::{Merge, PartitionLeader, Split, Transfer};
+        matches!(self, PartitionLeader | Transfer | Split | Merge)
+            || self.name().starts_with("kill-")
+            || self.crash_point().is_some()
+    }
+
     /// Whether the fault destroys a node's data.
     pub(crate) fn loses_disk(self) -> bool {
         matches!(

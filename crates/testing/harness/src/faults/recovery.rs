@@ -104,8 +104,11 @@ impl Nemesis<'_> {
         try_until(TIMEOUT, || async {
             let mut others = self.cluster.statuses().await;
             others.retain(|id, _| !lost.contains(id));
+            let map = self.cluster.map_of(&others).await?;
             let is_kept = |(shard, last): &(u64, u64)| {
-                others.values().filter_map(|it| replica(it, *shard)).any(|it| it.commit >= *last)
+                let mut replicas = others.values().filter_map(|it| replica(it, *shard));
+                // An automatic split or merge may have replaced the shard meanwhile.
+                *shard != 0 && map.shard(*shard).is_none() || replicas.any(|it| it.commit >= *last)
             };
             shared.iter().all(is_kept).then_some(())
         })

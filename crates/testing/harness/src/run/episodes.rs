@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use super::availability::{self, Availability};
+use super::ballast::Ballast;
 use super::plan::Plan;
 use super::testbed::Testbed;
 use super::timed_out;
@@ -54,6 +55,7 @@ pub(super) struct ActiveRun<'a> {
     pub(super) testbed: Testbed,
     pub(super) probes: Probes,
     pub(super) workers: Workers,
+    pub(super) ballast: Option<Ballast>,
     pub(super) random: StdRng,
     pub(super) violations: Vec<String>,
     pub(super) reshardings: Reshardings,
@@ -79,10 +81,7 @@ impl ActiveRun<'_> {
                 }
                 for _ in 0..MAX_ATTEMPTS {
                     let episode = self.episode(*kind, plan).await;
-                    let is_timed = kind.name().starts_with("kill-")
-                        || kind.crash_point().is_some()
-                        || *kind == FaultKind::PartitionLeader;
-                    let missed = episode.what.is_err() && is_timed;
+                    let missed = episode.what.is_err() && kind.can_miss();
                     episodes.push(episode);
                     if !missed {
                         break;
@@ -98,6 +97,10 @@ impl ActiveRun<'_> {
     }
 
     async fn episode(&mut self, kind: FaultKind, plan: &Plan) -> Episode {
+        if let Some(ballast) = &self.ballast {
+            self.progress.now("waiting for an automatic split or merge");
+            Box::pin(ballast.wait_for_resharding()).await;
+        }
         self.progress.fault(kind);
         let pinned = match kind.is_gray() {
             true => Some(Box::pin(Availability::start(&self.testbed.cluster, plan)).await),

@@ -46,6 +46,8 @@ pub struct Plan {
     /// Whether nodes use their default settings. Otherwise they get little memory and a random log
     /// store, to provoke rare events.
     pub defaults: bool,
+    /// Whether the cluster splits and merges the workload's shards by itself throughout the run.
+    pub auto_reshard: bool,
     /// How peers and clients reach the nodes.
     pub network: Network,
     /// The `kvnode` that the upgrade fault starts from.
@@ -83,6 +85,7 @@ impl Plan {
             rate: None,
             timeout: load.timeout,
             defaults: false,
+            auto_reshard: false,
             network: Network::Proxies,
             older: None,
             program: None,
@@ -117,6 +120,7 @@ impl Plan {
         };
         let [program, older] = [program, older].map(Option::unwrap_or_default);
         let defaults = if self.defaults { " --defaults" } else { "" };
+        let reshard = if self.auto_reshard { " --auto-reshard" } else { "" };
         let unfenced = if self.unfenced { " --unfenced" } else { "" };
         let keyspace = self.keyspace.map_or_else(String::new, |it| match it.etcd {
             true => format!(" --etcd --readers {}", it.readers),
@@ -130,7 +134,7 @@ impl Plan {
             format!("{keyspace}{ack}{rate}{timeout}{defaults}{network}{older}{program}{bug}");
         format!(
             "kvharness run --workload {} --faults {faults} --time {}s --seed {} --nodes {} \
-             --shards {} --processes {}{rest}{unfenced}",
+             --shards {} --processes {}{rest}{reshard}{unfenced}",
             self.workload,
             self.time.as_secs(),
             self.seed,

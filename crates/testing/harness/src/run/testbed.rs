@@ -8,6 +8,7 @@ use quorate_client::Order;
 use rand::rngs::StdRng;
 use tokio::task::block_in_place;
 
+use super::ballast;
 use super::plan::Plan;
 use crate::binaries;
 use crate::cluster::{Cluster, Exit, TIMEOUT};
@@ -35,6 +36,11 @@ impl Testbed {
             // Repair would hide divergent replicas. Older releases would reject this as a flag.
             let repair_after = if plan.faults.contains(&FaultKind::Repair) { "3s" } else { "0ms" };
             cluster.set_env(id, "QUORATE_REPAIR_AFTER", repair_after);
+            if plan.auto_reshard {
+                for (name, value) in ballast::ENVIRONMENT {
+                    cluster.set_env(id, name, value);
+                }
+            }
             if let Some(bug) = &plan.bug {
                 cluster.set_env(id, "QUORATE_SEEDED_BUG", bug);
             }

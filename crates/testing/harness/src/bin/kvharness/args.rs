@@ -196,6 +196,10 @@ pub(crate) struct RunArgs {
     /// Use the default node settings instead of those that provoke rare events
     #[arg(long)]
     defaults: bool,
+    /// Make the cluster split and merge the workload's shards by itself, by writing and deleting
+    /// other keys; the run is inconclusive unless both happen
+    #[arg(long, conflicts_with_all = ["etcd", "older"])]
+    auto_reshard: bool,
     /// How the nodes are connected
     #[arg(long, value_name = "KIND", default_value = "proxies")]
     pub(crate) network: NetworkArg,
@@ -248,6 +252,9 @@ impl RunArgs {
             self.check_crdt()?;
         }
         self.check_coordination()?;
+        if self.auto_reshard {
+            self.check_auto_reshard()?;
+        }
         if is_stream != (partition == Some(Partitioner::RoundRobin)) {
             Err("--workload stream and --partition round-robin work only with each other")
         } else if self.ack == Ack::Leader && self.workload != Workload::Set {
@@ -276,6 +283,18 @@ impl RunArgs {
         }
     }
 
+    fn check_auto_reshard(&self) -> Result<(), &'static str> {
+        if !self.workload.suits_auto_reshard() {
+            Err("--auto-reshard does not work with set, stream or CRDTs, whose shards never merge")
+        } else if self.partition == Some(Partitioner::List) {
+            Err("--auto-reshard needs --partition hash or range")
+        } else if self.shards > 16 {
+            Err("--auto-reshard needs --shards 16 or fewer, or one cycle would outlast the run")
+        } else {
+            Ok(())
+        }
+    }
+
     fn check_crdt(&self) -> Result<(), &'static str> {
         let is_hashed = self.partition.is_none_or(|it| it == Partitioner::Hash);
         if !is_hashed || self.readers > 0 || self.ack != Ack::Quorum {
@@ -297,6 +316,14 @@ impl RunArgs {
         let mut required = self.faults.named.iter().chain(faults.iter().filter(|it| it.is_gray()));
         if let Some(kind) = required.find(|kind| !kind.suits(self.workload)) {
             return Err(format!("{kind} does not work with --workload {}", self.workload));
+        }
+        if self.auto_reshard {
+            let mut required =
+                self.faults.named.iter().chain(faults.iter().filter(|it| it.is_gray()));
+            if let Some(kind) = required.find(|kind| !kind.suits_auto_reshard()) {
+                return Err(format!("{kind} does not work with --auto-reshard"));
+            }
+            faults.retain(|kind| kind.suits_auto_reshard());
         }
         let needs_shards = |kind: &FaultKind| {
             self.etcd
@@ -342,6 +369,7 @@ impl RunArgs {
             processes: self.processes.unwrap_or(usual.processes),
             timeout: self.timeout,
             defaults: self.defaults,
+            auto_reshard: self.auto_reshard,
             network,
             older: self.older.clone(),
             program: self.kvnode.clone(),
@@ -376,12 +404,16 @@ pub(crate) struct CampaignArgs {
     /// Use the default node settings instead of those that provoke rare events
     #[arg(long)]
     pub(crate) defaults: bool,
+    /// As for `run`; omits the workloads and faults that do not work with it
+    #[arg(long, conflicts_with = "older")]
+    pub(crate) auto_reshard: bool,
 }
 
 impl CampaignArgs {
     /// Whether the prerequisites of this fault are met.
     pub(crate) fn has(&self, kind: FaultKind) -> bool {
         match kind {
+            kind if self.auto_reshard && !kind.suits_auto_reshard() => false,
             FaultKind::Upgrade => self.older.is_some(),
             FaultKind::Loss => namespaces::entered(),
             kind => kind.crash_point().is_none(),
@@ -516,6 +548,14 @@ mod tests {
     }
 
     #[test]
+    fn the_printed_command_repeats_automatic_resharding_and_the_faults_that_suit_it() {
+        let first = plan("kvharness run --auto-reshard --faults kill").expect("a plan");
+        let again = plan(&first.command()).expect("a plan");
+        assert!(again.auto_reshard && again.faults.contains(&FaultKind::KillAll));
+        assert!(!again.faults.contains(&FaultKind::KillInSnapshot));
+    }
+
+    #[test]
     fn conflicting_keyspace_flags_are_explained() {
         for (flags, hint) in [
             ("--partition round-robin", "--workload stream"),
@@ -531,6 +571,11 @@ mod tests {
             ("--faults gray --nodes 2", "--nodes 3"),
             ("--faults gray --workload crdt-set", "gray-link does not work"),
             ("--readers 1", "--partition"),
+            ("--auto-reshard --workload set", "never merge"),
+            ("--auto-reshard --partition list", "hash or range"),
+            ("--auto-reshard --shards 17", "16 or fewer"),
+            ("--auto-reshard --faults memory", "memory does not work"),
+            ("--auto-reshard --faults gray", "gray-link does not work"),
             ("--workload bank --shards 1", "--shards 2"),
             ("--workload bank --faults crash", "--kvnode"),
             ("--faults crash-decided --kvnode kvnode", "--workload bank"),

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_checker::Verdict;
 use quorate_harness::Network;
-use quorate_harness::faults::FaultKind;
+use quorate_harness::faults::{FaultKind, Reshardings};
+use quorate_harness::keyspace::Keyspace;
 use quorate_harness::progress::Progress;
 use quorate_harness::run::{Episode, Plan, run as execute};
 use quorate_harness::workload::Workload;
+use quorate_proto::v1::Partitioner;
 use rand::Rng;
 use rand::seq::SliceRandom;
 
@@ -20,7 +22,8 @@ use super::{Fatal, summary};
 /// Fault kinds per run. There are few, so that each gets enough time.
 const FAULTS: usize = 3;
 
-/// One run in this many has five nodes and, independently, one has an open-loop load.
+/// One run in this many has five nodes and, independently, one has an open-loop load. With
+/// `--auto-reshard`, one has a range keyspace.
 const ODD: u64 = 3;
 
 /// Requests per second of an open-loop load.
@@ -30,7 +33,8 @@ const RATE: f64 = 150.0;
 const MANY_PROCESSES: u64 = 96;
 
 pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
-    if !args.faults.kinds.iter().any(|kind| args.has(*kind)) {
+    let schedule = Schedule::new(args);
+    if schedule.0.is_empty() {
         let reason = "a campaign cannot inject any of these faults; use `kvharness run`";
         return Err(Fatal::Usage(reason.to_owned()));
     }
@@ -38,7 +42,8 @@ pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
         args: args.clone(),
         until: Instant::now() + args.budget,
         episodes: Mutex::default(),
-        schedule: Mutex::new(Schedule::new(args)),
+        automatic: Mutex::default(),
+        schedule: Mutex::new(schedule),
     });
     let clusters = (0..args.clusters).map(|_| tokio::spawn(campaign.clone().run_until_deadline()));
     let mut worst = Verdict::Valid;
@@ -46,6 +51,7 @@ pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
         worst = worst.max(cluster.await.expect("a run does not panic")?);
     }
     println!("{}", summary::table(&campaign.episodes.lock()));
+    print!("{}", summary::automatic(*campaign.automatic.lock()));
     Ok(worst)
 }
 
@@ -54,6 +60,7 @@ struct Campaign {
     args: CampaignArgs,
     until: Instant,
     episodes: Mutex<Vec<Episode>>,
+    automatic: Mutex<Reshardings>,
     schedule: Mutex<Schedule>,
 }
 
@@ -62,7 +69,8 @@ struct Schedule(BTreeMap<(Workload, FaultKind), Duration>);
 
 impl Schedule {
     fn new(args: &CampaignArgs) -> Schedule {
-        let pairs = Workload::ALL.into_iter().flat_map(|workload| {
+        let suits = |workload: &Workload| !args.auto_reshard || workload.suits_auto_reshard();
+        let pairs = Workload::ALL.into_iter().filter(suits).flat_map(|workload| {
             let kinds = args
                 .faults
                 .kinds
@@ -78,11 +86,14 @@ impl Schedule {
         Schedule(pairs.filter(|(pair, _)| is_possible(*pair)).collect())
     }
 
-    /// Plans a run from the pairs that have had the least time.
+    /// Plans a run from the pairs that have had the least time, and among those from the workload
+    /// that has.
     fn next(&mut self, args: &CampaignArgs) -> Plan {
         let mut pairs: Vec<(Workload, FaultKind)> = self.0.keys().copied().collect();
         pairs.shuffle(&mut rand::rng());
-        pairs.sort_by_key(|pair| self.0[pair].as_secs());
+        let mut totals = BTreeMap::<Workload, Duration>::new();
+        self.0.iter().for_each(|(pair, time)| *totals.entry(pair.0).or_default() += *time);
+        pairs.sort_by_key(|pair| (self.0[pair].as_secs(), totals[&pair.0]));
         let (workload, first) = pairs[0];
         let network = match first {
             FaultKind::Loss => Network::Namespaces,
@@ -101,6 +112,7 @@ impl Schedule {
         let mut one_of = |number: u64| random.random_range(0..number) == 0;
         let large = faults.iter().any(|kind| kind.needs_five_nodes()) || one_of(ODD);
         let (at_rate, many) = (one_of(ODD), one_of(2));
+        let by_range = args.auto_reshard && one_of(ODD);
         // An older release may not sustain a heavy load.
         let old = faults.contains(&FaultKind::Upgrade);
         let plan = Plan::new(workload, faults, random.random_range(0..1_000_000));
@@ -110,10 +122,16 @@ impl Schedule {
             Some(processes) => Plan { processes, ..plan },
             None => plan,
         };
+        let plan = match by_range {
+            // Only the first and the last shard of a range keyspace get ballast.
+            true => Plan { keyspace: Some(Keyspace::new(Partitioner::Range)), shards: 2, ..plan },
+            false => plan,
+        };
         Plan {
             time: args.time,
             nodes: if large { 5 } else { 3 },
             defaults: args.defaults,
+            auto_reshard: args.auto_reshard,
             network,
             older: args.older.clone(),
             ..plan
@@ -143,9 +161,15 @@ impl Campaign {
         let outcome =
             outcome.map_err(Fatal::io(format!("cannot write {}", directory.display())))?;
         self.episodes.lock().extend_from_slice(&outcome.episodes);
+        {
+            let mut automatic = self.automatic.lock();
+            automatic.splits += outcome.automatic.splits;
+            automatic.merges += outcome.automatic.merges;
+        }
         let verdict = outcome.report.verdict;
         if verdict == Verdict::Valid {
-            println!("{}\n{}", plan.command(), outcome.report);
+            let automatic = summary::automatic(outcome.automatic);
+            println!("{}\n{automatic}{}", plan.command(), outcome.report);
             // Histories are large, so only those of failed runs are kept.
             let removed = std::fs::remove_dir_all(&directory);
             removed.map_err(Fatal::io(format!("cannot remove {}", directory.display())))?;

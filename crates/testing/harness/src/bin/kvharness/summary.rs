@@ -42,13 +42,11 @@ pub(crate) fn print_outcome(plan: &Plan, outcome: &Outcome, directory: &Path) ->
     if !outcome.episodes.is_empty() {
         println!("{}", table(&outcome.episodes));
     }
-    let Reshardings { splits, merges } = outcome.reshardings;
     if let Some(keyspace) = plan.keyspace.filter(|_| plan.workload.crdt().is_none()) {
         let (name, reads) = (keyspace.partitioner.name(), outcome.served_by_readers);
-        println!(
-            "{name} keyspace: {splits} splits, {merges} merges, {reads} reads at read replicas"
-        );
+        println!("{name} keyspace: {}, {reads} reads at read replicas", outcome.reshardings);
     }
+    print!("{}", automatic(outcome.automatic));
     if plan.workload.crosses_shards() && plan.workload.subject().is_none() {
         println!("{}", outcome.transactions);
     }
@@ -58,6 +56,11 @@ pub(crate) fn print_outcome(plan: &Plan, outcome: &Outcome, directory: &Path) ->
         println!("again:  {}", plan.command());
     }
     Ok(())
+}
+
+/// Formats the automatic splits and merges as a line, which is empty if there were none.
+pub(crate) fn automatic(counts: Reshardings) -> String {
+    if counts == Reshardings::default() { String::new() } else { format!("automatic: {counts}\n") }
 }
 
 /// Formats the median and the maximum, in seconds.
