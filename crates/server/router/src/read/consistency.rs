@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_proto::duration::non_negative;
 use quorate_proto::limits::TOKEN_PARTS_MAX;
-use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason, SessionToken};
+use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason, SessionToken, SessionTokenPart};
 use quorate_raft::GroupId;
 use quorate_state_machine::{LogTime, Map};
 
@@ -116,7 +116,13 @@ pub(super) fn covers_lost_writes(map: &Map, token: &SessionToken, shard: GroupId
     let mut followed = token.clone();
     followed.parts.sort_by_key(|part| part.shard);
     followed.follow(map.proto());
-    is_lost(&followed)
+    // The lineage no longer says which shards have replaced the oldest ones.
+    let is_untraceable = |part: &SessionTokenPart| {
+        part.index == SessionToken::LOST_INDEX
+            && part.shard < shard.0
+            && map.shard(GroupId(part.shard)).is_none()
+    };
+    is_lost(&followed) || followed.parts.iter().any(is_untraceable)
 }
 
 /// Bounds a token that the read level ignores: it is still forwarded, once for each remote shard.
@@ -162,7 +168,7 @@ fn check_token(node_ctx: &NodeContext, token: &SessionToken) -> Result<(), Failu
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::v1::{ClusterMap, MapKeyspace, MapShard, SessionTokenPart, ShardLineage};
+    use quorate_proto::v1::{ClusterMap, MapKeyspace, MapShard, ShardLineage};
 
     use super::*;
 
@@ -182,6 +188,13 @@ mod tests {
             let token = SessionToken { parts, ..Default::default() };
             let refuses = |id| covers_lost_writes(&map, &token, GroupId(id));
             assert_eq!([2, 3].map(refuses), [false, is_lost], "{token:?}");
+        }
+        let shards = vec![MapShard { id: 9, ..Default::default() }];
+        let pruned = Map::new(ClusterMap { shards, ..map.proto().clone() });
+        for (index, is_lost) in [(9, false), (10, true)] {
+            let parts = vec![SessionTokenPart { shard: 1, index }];
+            let token = SessionToken { parts, ..Default::default() };
+            assert_eq!(covers_lost_writes(&pruned, &token, GroupId(9)), is_lost);
         }
     }
 }
