@@ -7,6 +7,7 @@
 //! | [`check_satisfiable`], [`place_new_shards`] | validates and places a new keyspace |
 //! | [`keyspaces`] | creates, alters and drops keyspaces, and tracks their quotas |
 //! | [`NodeReports`] | the replicas that the nodes report |
+//! | [`Observer`] | follows the reports over time: rates, idle shards and lasting problems |
 //! | [`plan`], [`compute_schedule()`] | chooses repairs and rebalancing steps |
 //! | [`forecast()`] | predicts all steps that follow a change |
 //! | [`moves`], [`resharding`] | tracks moves, splits and merges in the map |
@@ -30,8 +31,10 @@ pub mod gaps;
 mod joining;
 mod journals;
 pub mod keyspaces;
+mod load;
 mod matching;
 pub mod moves;
+mod observer;
 mod planner;
 mod pools;
 pub mod recovery;
@@ -47,11 +50,13 @@ pub use constraints::{check_satisfiable, count_misplaced_shards};
 pub use first_map::{BootstrapConfig, META_VOTERS_MAX, first_map, meta_replicas};
 pub use forecast::forecast;
 pub use joining::awaited_groups;
+pub use load::ShardLoad;
+pub use observer::Observer;
 pub use planner::{
     BlockedReason, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PlanStep, PoolModel,
     ReplicaChange, ShardModel, plan,
 };
-pub use reports::{NodeReports, total_bytes};
+pub use reports::{NodeReports, QuietTimes, ShardLimits, total_bytes};
 pub use ring::{Candidate, place};
 pub use schedule::{Schedule, compute_schedule, place_new_shards};
 pub use tolerance::{Faults, Tolerance, groups_at_zone_risk};

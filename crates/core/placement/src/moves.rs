@@ -102,12 +102,15 @@ pub(crate) fn begin(map: &mut ClusterMap, step: &PlanStep) {
         movement.add_replica_id = map.next_replica_id;
         map.next_replica_id += 1;
         let role = MapReplicaRole::Learner.into();
-        replicas_mut(map, shard).push(MapReplica {
+        let new = MapReplica {
             replica_id: movement.add_replica_id,
             node_id: to,
             role,
             reader: step.reader,
-        });
+        };
+        // The first voter is the preferred leader, which a learner in front will become.
+        let replicas = replicas_mut(map, shard);
+        replicas.insert(if step.leads { 0 } else { replicas.len() }, new);
     }
     map.moves.insert(map.moves.partition_point(|other| other.shard < shard), movement);
     if step.reason == MoveReason::Damaged {

@@ -9,11 +9,14 @@
 
 mod builder;
 mod pool;
+mod requests;
 mod score;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use builder::PlanBuilder;
+
+use crate::load::ShardLoad;
 
 /// The percentage of a disk that replicas may fill.
 pub(crate) const DISK_USAGE_PERCENT_MAX: u64 = 85;
@@ -22,6 +25,13 @@ pub(crate) const DISK_USAGE_PERCENT_MAX: u64 = 85;
 pub(crate) fn usable_bytes(capacity: u64) -> u64 {
     capacity / 100 * DISK_USAGE_PERCENT_MAX
 }
+
+/// Balancing fills a node to at most this percentage of its usable space.
+const BALANCED_USAGE_PERCENT_MAX: u64 = 90;
+
+/// It also leaves room to split the largest shard, within these bounds. The lower one is for the
+/// log, whose use of the disk varies.
+const BALANCED_FREE_BYTES: (u64, u64) = (64 << 20, 1 << 30);
 
 /// The planner's input.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +42,23 @@ pub struct ClusterModel {
     pub shards: Vec<ShardModel>,
     /// The pools to which the shards refer.
     pub pools: Vec<PoolModel>,
+    /// Whether an uneven load is being spread, which then continues to a lower limit.
+    pub is_spreading: bool,
+    /// Whether the operator has turned balancing off, so that replicas stay even on full disks.
+    pub is_manual: bool,
+}
+
+impl ClusterModel {
+    /// Returns up to how many bytes balancing may fill each node.
+    fn balanced_bytes(&self) -> Vec<u64> {
+        let largest = self.shards.iter().map(|shard| shard.bytes).max().unwrap_or(0);
+        let free = (largest / 2 * 3).clamp(BALANCED_FREE_BYTES.0, BALANCED_FREE_BYTES.1);
+        let most = |node: &NodeModel| {
+            let usable = node.usable_bytes() / 100 * BALANCED_USAGE_PERCENT_MAX;
+            usable.min(node.capacity.saturating_sub(free))
+        };
+        self.nodes.iter().map(most).collect()
+    }
 }
 
 /// The constraints of a set of shards, which are also balanced among themselves.
@@ -43,6 +70,8 @@ pub struct PoolModel {
     pub excluded: BTreeSet<u64>,
     /// The nodes that should lead, so each shard keeps a voter on one of them. Empty means any.
     pub leaders: BTreeSet<u64>,
+    /// The nodes that should not lead, although a shard needs no voter elsewhere.
+    pub followers: BTreeSet<u64>,
     /// The nodes' failure domains, if not their zones. An unlisted node is a domain of its own.
     pub domains: Option<BTreeMap<u64, String>>,
     /// The allowed nodes for each read replica of a shard.
@@ -66,7 +95,7 @@ pub struct NodeModel {
     pub zone: Option<String>,
     /// Whether it may have replicas.
     pub state: Liveness,
-    /// Its disk capacity, in bytes.
+    /// The bytes that its disk has for replicas, or 0 if it is full.
     pub capacity: u64,
 }
 
@@ -105,12 +134,20 @@ pub struct ShardModel {
     pub voters: Vec<u64>,
     /// The nodes with its read replicas.
     pub readers: Vec<u64>,
+    /// The node that its current move takes a replica from.
+    pub leaving: Option<u64>,
     /// Its index in [`ClusterModel::pools`].
     pub pool: usize,
     /// Bytes of its state.
     pub bytes: u64,
-    /// Operations per second.
-    pub load: u64,
+    /// Its requests.
+    pub load: ShardLoad,
+    /// Whether an operator has chosen its leader, the first of `voters`. Balancing leaves that.
+    pub is_pinned: bool,
+    /// The free space that its next split needs on each of its nodes, or 0 if none is due.
+    pub split_space: u64,
+    /// Whether it is about to be split, which a balancing move would delay.
+    pub awaits_split: bool,
     /// Whether a change is in progress. If so, `voters` is its outcome, and no step is planned.
     pub is_changing: bool,
 }
@@ -135,17 +172,33 @@ pub struct PlanStep {
     pub reason: MoveReason,
     /// Whether the change is to a read replica. If a voter's target has one, that must leave first.
     pub reader: bool,
+    /// Whether the new replica becomes the preferred leader.
+    pub leads: bool,
+}
+
+/// A busy node that no step can relieve.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Hotspot {
+    pub node: u64,
+    /// Its requests as a multiple of its share.
+    pub ratio: f64,
+    /// Whether a change to one of its busy shards has yet to take effect.
+    pub is_changing: bool,
+    /// The shard of which it serves most, or `None` if it mostly serves local reads.
+    pub busiest: Option<u64>,
+    /// The shards of which another node could serve a part, the busiest first.
+    pub divisible: Vec<u64>,
 }
 
 impl PlanStep {
     /// Creates a step that changes the voters or the leader.
     pub(crate) fn new(shard: u64, change: ReplicaChange, reason: MoveReason) -> Self {
-        Self { shard, change, reason, reader: false }
+        Self { shard, change, reason, reader: false, leads: false }
     }
 
     /// Creates a step that removes the read replica on `node`.
     pub(crate) fn remove_reader(shard: u64, node: u64, reason: MoveReason) -> Self {
-        Self { shard, change: ReplicaChange::Remove(node), reason, reader: true }
+        Self { reader: true, ..Self::new(shard, ReplicaChange::Remove(node), reason) }
     }
 }
 
@@ -173,6 +226,8 @@ pub enum MoveReason {
     UnderReplicated,
     /// The node of the replica is leaving.
     Leaving,
+    /// The node of the replica is running out of disk space.
+    DiskFull,
     /// The keyspace's placement calls for another node.
     Placement,
     /// The shard has more replicas than it should.
@@ -183,7 +238,9 @@ pub enum MoveReason {
     Readers,
     /// Two voters share a failure domain, and another domain has capacity.
     Zones,
-    /// A node has more or less than its share.
+    /// A node serves far more or far fewer requests than its share.
+    Load,
+    /// A node has more or less than its share of the replicas, bytes or leaders.
     Balance,
 }
 
@@ -196,11 +253,13 @@ impl MoveReason {
             MoveReason::Damaged => "replica damaged",
             MoveReason::UnderReplicated => "too few replicas",
             MoveReason::Leaving => "node is emptied",
+            MoveReason::DiskFull => "disk is full",
             MoveReason::Placement => "placement",
             MoveReason::OverReplicated => "too many replicas",
             MoveReason::Merge => "merge",
             MoveReason::Readers => "read replicas",
             MoveReason::Zones => "zones",
+            MoveReason::Load => "load",
             MoveReason::Balance => "balance",
         }
     }
@@ -233,9 +292,9 @@ pub enum BlockedReason {
 
 /// Computes a plan of at most `steps_max` steps.
 ///
-/// Repairs come first, starting with the shards closest to losing their majority. Then replicas are
-/// spread across zones, nodes far from their share of replicas, bytes or load are rebalanced with
-/// few moves, and finally leaders are balanced.
+/// Repairs come first, starting with the shards closest to losing their majority. Then replicas
+/// leave full disks and are spread across zones. Balancing follows: of the requests that the nodes
+/// serve, of their replicas and bytes with few moves, and of their leaders.
 ///
 /// # Panics
 /// If a shard names a node or pool that is not in the cluster.
@@ -249,15 +308,28 @@ pub fn plan(cluster: &ClusterModel, steps_max: usize) -> Plan {
 pub(crate) fn plan_within(cluster: &ClusterModel, steps_max: usize, moves_per_node: usize) -> Plan {
     let mut builder = PlanBuilder::new(cluster, steps_max);
     builder.repair();
+    if !cluster.is_manual {
+        builder.free_space();
+    }
     let balances = moves_per_node > 0;
     builder.spread(balances);
     builder.repair_readers();
     if balances {
+        builder.spread_load();
         builder.balance(moves_per_node);
         builder.balance_readers();
         builder.balance_leaders();
     }
     builder.plan
+}
+
+/// Returns whether steps would spread the load better, and the hotspots that remain after them.
+pub(crate) fn assess_load(cluster: &ClusterModel) -> (bool, Vec<Hotspot>) {
+    let mut builder = PlanBuilder::new(cluster, usize::MAX);
+    if !cluster.is_manual {
+        builder.spread_load();
+    }
+    (!builder.plan.steps.is_empty(), builder.hotspots())
 }
 
 /// Chooses the nodes of each shard that has no voters, with the preferred leader first.

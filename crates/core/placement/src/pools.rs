@@ -11,6 +11,7 @@ use quorate_proto::v1::{
 };
 
 use crate::planner::PoolModel;
+use crate::zones::is_in;
 
 /// The pools of a map.
 pub(crate) struct Pools<'a> {
@@ -115,6 +116,7 @@ impl Pool<'_> {
     pub fn model(&self) -> PoolModel {
         let Placement { required, leaders, .. } = &self.placement;
         let nodes = || self.map.nodes.iter();
+        let zones = self.map.policy.as_ref().map_or(&[][..], |policy| &policy.leader_zones);
         let domains = |label: &str| {
             let value = |node: &MapNode| Some((node.id, node.labels.get(label)?.clone()));
             nodes().filter_map(value).collect()
@@ -123,6 +125,10 @@ impl Pool<'_> {
             replicas: self.replicas(),
             excluded: nodes().filter(|node| !node.matches(required)).map(|node| node.id).collect(),
             leaders: if leaders.is_empty() { BTreeSet::new() } else { self.nodes_with(leaders) },
+            followers: nodes()
+                .filter(|node| leaders.is_empty() && !is_in(node, zones))
+                .map(|node| node.id)
+                .collect(),
             domains: self.spread_label().map(domains),
             readers: self.reader_slots(),
         }

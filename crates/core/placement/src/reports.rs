@@ -1,9 +1,13 @@
 //! The nodes' reports about their replicas, and helpers that name groups and nodes in messages.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use quorate_proto::raft::v1::{AssessResponse, HeldReplica, SurveyResponse};
+use quorate_proto::raft::v1::{AssessResponse, HeldReplica, SplitKeyOffer, SurveyResponse};
 use quorate_proto::v1::{ClusterMap, MapReplica};
+
+use crate::load::ShardLoad;
+use crate::planner::usable_bytes;
 
 /// The reports of all reachable nodes at one time, with the settings for acting on them.
 #[derive(Clone, Debug, Default)]
@@ -16,16 +20,42 @@ pub struct NodeReports {
     pub repair_deferred: BTreeMap<u64, bool>,
     /// Whether damaged replicas are rebuilt.
     pub repair_enabled: bool,
-    /// Reads and writes per second, by shard.
-    pub load: BTreeMap<u64, u64>,
-    /// The size above which a shard is split, or 0 for no limit.
-    pub split_bytes: u64,
-    /// The load above which a shard is split, or 0 for no limit.
-    pub split_load: u64,
-    /// The keys at which leaders offer to split their shards; empty if a leader found none.
-    pub split_keys: BTreeMap<u64, Vec<u8>>,
+    /// When shards are split and merged.
+    pub limits: ShardLimits,
+    /// The requests of each shard.
+    pub load: BTreeMap<u64, ShardLoad>,
+    /// Whether an uneven load is being spread.
+    pub is_spreading: bool,
+    /// The shards to split for their load.
+    pub too_busy: BTreeSet<u64>,
+    /// For how long each shard has been empty or idle.
+    pub quiet: BTreeMap<u64, QuietTimes>,
+    /// Where leaders offer to split their shards, by shard and whether it is for load.
+    pub split_offers: BTreeMap<(u64, bool), SplitKeyOffer>,
     /// The details for a shard recovery, by node id.
     pub assessments: BTreeMap<u64, AssessResponse>,
+}
+
+/// The settings for automatic splits and merges. 0 disables each.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ShardLimits {
+    /// The size above which a shard is split.
+    pub split_bytes: u64,
+    /// The requests per second above which a shard is split even if the nodes are evenly loaded.
+    pub split_load: u64,
+    /// The size up to which two shards are merged.
+    pub merge_bytes: u64,
+    /// For fault tests: small shards merge at this age, whatever their load.
+    pub merge_delay: Option<Duration>,
+}
+
+/// For how long a shard has been in each state without interruption.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct QuietTimes {
+    /// Without keys.
+    pub empty: Duration,
+    /// Small enough to be merged, and with too few requests to matter for the balance.
+    pub idle: Duration,
 }
 
 impl NodeReports {
@@ -103,6 +133,20 @@ impl NodeReports {
     pub fn leader(&self, map: &ClusterMap, group: u64) -> Option<(u64, u64)> {
         let led = |it: &MapReplica| Some((self.replica(group, it)?.leads_in, it.node_id));
         map.replicas_of(group).iter().filter_map(led).max().filter(|(term, _)| *term > 0)
+    }
+
+    /// Returns the node that an operator has chosen to lead a group.
+    pub(crate) fn pinned_leader(&self, group: u64, replicas: &[MapReplica]) -> Option<u64> {
+        let is_pinned = |it: &&MapReplica| self.replica(group, it).is_some_and(|held| held.pinned);
+        replicas.iter().find(is_pinned).map(|replica| replica.node_id)
+    }
+
+    /// Returns whether a node is reachable, and has room for a further replica of this size.
+    pub(crate) fn has_room(&self, node: u64, bytes: u64) -> bool {
+        self.by_node.get(&node).is_some_and(|report| {
+            let held: u64 = report.replicas.iter().map(total_bytes).sum();
+            report.free_bytes > 0 && held + bytes <= usable_bytes(held + report.free_bytes)
+        })
     }
 
     /// Returns the index of the shard's seal, if any of these replicas has applied it.

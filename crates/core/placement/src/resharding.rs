@@ -16,30 +16,43 @@
 //! A child's log starts no earlier than its keyspace's `min_revision`. When that rises, each shard
 //! is *raised* by a renewal. A restore waits for this, so a raise needs only a majority of the
 //! replicas, and small shards are raised concurrently.
+//!
+//! The cluster starts `splits` and `merges` by itself, within the `limits` of each node.
 
 mod boundary;
+mod limits;
+mod lineage;
+mod load_search;
+mod merges;
+mod splits;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 
 use quorate_proto::limits::SHARDS_MAX;
-use quorate_proto::raft::v1::FindSplitKeyRequest;
 use quorate_proto::v1::{
-    ClusterMap, MapKeyspace, MapReplica, MapResharding, MapShard, MapShardState, Partitioner,
-    ShardLineage,
+    BoundaryOrigin, ClusterMap, MapKeyspace, MapReplica, MapResharding, MapShard, MapShardState,
+    Partitioner, ShardLineage,
 };
 
+pub use self::boundary::{Boundary, BoundarySearch, HashSearch, check_boundary};
+use self::limits::CopyLimits;
+pub(crate) use self::lineage::origin;
+pub use self::load_search::LoadSearch;
+pub(crate) use self::splits::{
+    awaiting_split, can_split, exceeds_size, is_near_shard_limit, split_blocker, split_space,
+};
+pub use self::splits::{speedup, split_requests};
 use crate::planner::ReplicaChange;
 use crate::reports::{NodeReports, group_names};
-
-pub use boundary::{Boundary, BoundarySearch, check_boundary};
+use crate::zones::may_lead;
 
 /// The size up to which a raise does not wait for other copies on its nodes.
 const SMALL_SHARD_BYTES: u64 = 64 << 10;
 
-/// No raise starts while this many splits, merges and renewals are in progress.
-const RAISES_MAX: usize = 64;
+/// Nothing starts by itself while this many splits, merges and renewals are in progress.
+const RESHARDINGS_MAX: usize = 64;
 
 const NO_MAJORITY: &str = "no majority of replicas is healthy and reachable";
 
@@ -59,8 +72,9 @@ impl SplitPoint<'_> {
         }
     }
 
-    fn divide(self, whole: MapShard) -> Vec<MapShard> {
+    fn divide(self, whole: MapShard, origin: BoundaryOrigin) -> Vec<MapShard> {
         let (mut lower, mut upper) = (whole.clone(), whole);
+        upper.set_boundary(origin);
         match self {
             Self::Hash(hash) => (lower.last, upper.first) = (hash - 1, hash),
             Self::Key(key) => (lower.end, upper.start) = (key.to_vec().into(), key.to_vec().into()),
@@ -69,13 +83,13 @@ impl SplitPoint<'_> {
     }
 }
 
-/// Adds a split or merge of adjacent `parents`, and describes it.
+/// Adds a merge of adjacent `parents`, or a split with the origin of its boundary, and describes it.
 pub(crate) fn add(
     map: &mut ClusterMap,
     parents: &[MapShard],
-    at: Option<SplitPoint<'_>>,
+    at: Option<(SplitPoint<'_>, BoundaryOrigin)>,
 ) -> String {
-    let MapShard { keyspace, start, first, kept, .. } = parents[0].clone();
+    let MapShard { keyspace, start, first, kept, boundary, .. } = parents[0].clone();
     let MapShard { end, last, .. } = parents[parents.len() - 1].clone();
     let min_revision = map.keyspace(keyspace).map_or(0, |it| it.min_revision);
     let recoveries = parents.iter().filter_map(|parent| parent.recovery);
@@ -89,10 +103,11 @@ pub(crate) fn add(
         epoch: 1,
         min_revision,
         kept,
+        boundary,
         ..MapShard::default()
     };
     let children = match at {
-        Some(at) => at.divide(whole),
+        Some((at, origin)) => at.divide(whole, origin),
         None => vec![whole],
     };
     let mut op =
@@ -150,10 +165,24 @@ pub(crate) fn is_in_use(map: &ClusterMap, shard: &MapShard) -> bool {
         && map.keyspace(shard.keyspace).is_some_and(|keyspace| !keyspace.is_dropping())
 }
 
+/// Returns the number of shards once the current splits have ended.
+pub(crate) fn count_shards(map: &ClusterMap) -> u64 {
+    let splits = map.reshardings.iter().filter(|op| op.children.len() > 1 && !op.has_switched());
+    (map.all_shards().count() + splits.count()) as u64
+}
+
 /// Returns whether another split stays within the shard limit.
 pub(crate) fn may_grow(map: &ClusterMap) -> bool {
-    let splits = map.reshardings.iter().filter(|op| op.children.len() > 1 && !op.has_switched());
-    ((map.all_shards().count() + splits.count()) as u64) < SHARDS_MAX
+    count_shards(map) < SHARDS_MAX
+}
+
+/// Returns whether a shard is in use, and in no move, split, merge or recovery.
+fn is_at_rest(map: &ClusterMap, shard: &MapShard) -> bool {
+    is_in_use(map, shard)
+        && shard.recovery.is_none()
+        && shard.kept.is_empty()
+        && map.move_of(shard.id).is_none()
+        && map.resharding_of(shard.id).is_none()
 }
 
 /// Describes what prevents any of the parents' nodes from copying them.
@@ -319,6 +348,7 @@ pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
             }
         }
     }
+    lineage::prune(map);
 }
 
 /// Returns the nodes that have an intact replica of a parent, or may return with one.
@@ -373,14 +403,13 @@ fn add_raises(map: &mut ClusterMap, reports: &NodeReports) {
         }
         is_due
     });
-    let room = RAISES_MAX.saturating_sub(map.reshardings.len());
+    let room = RESHARDINGS_MAX.saturating_sub(map.reshardings.len());
     for shard in due.take(room).cloned().collect::<Vec<_>>() {
         add(map, &[shard], None);
     }
 }
 
-/// Renews sealed shards that have no children, raises shards, and splits one shard that is too
-/// large or too busy.
+/// Renews sealed shards that have no children, and raises, splits and merges shards.
 fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
     let is_orphan = |it: &&MapShard| {
         reports.seal(it.id, &it.replicas).is_some()
@@ -393,94 +422,34 @@ fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
         renew(map, shard, reason);
     }
     add_raises(map, reports);
-    let due = due_for_split(map, reports).find_map(|shard| {
-        let at = match partitioner(map, shard).splits_by_key() {
-            true => SplitPoint::Key(reports.split_keys.get(&shard.id)?),
-            false => SplitPoint::Hash(middle(shard)),
-        };
-        at.is_inside(shard).then(|| (shard.clone(), at))
-    });
-    if let Some((shard, at)) = due {
-        let message = add(map, &[shard], Some(at));
-        map.note(format!("{message} (too large or too busy)"));
+    // A large raise needs its nodes to itself, and a restore waits for it.
+    if awaiting_raise(map).all(|shard| raise_blocker(map, reports, shard.id).is_some()) {
+        let mut limits = CopyLimits::new(map, reports, |_| true);
+        splits::add_due(map, reports, &mut limits);
+        merges::add_due(map, reports, &mut limits);
     }
 }
 
-/// Returns the shards that exceed a split threshold and can be split now.
-fn due_for_split<'a>(
-    map: &'a ClusterMap,
-    reports: &NodeReports,
-) -> impl Iterator<Item = &'a MapShard> {
-    let may_start = map.reshardings.is_empty() && map.moves.is_empty() && may_grow(map);
-    map.all_shards().filter(move |shard| {
-        may_start
-            && is_in_use(map, shard)
-            && shard.kept.is_empty()
-            && exceeds_split_threshold(map, reports, shard)
-            && copy_blocker(map, reports, &[shard.id]).is_none()
-    })
-}
-
-/// Returns the requests for the keys that [`advance`] needs in [`NodeReports::split_keys`].
-#[must_use]
-pub fn split_key_requests(map: &ClusterMap, reports: &NodeReports) -> Vec<FindSplitKeyRequest> {
-    let mut requests = Vec::new();
-    for shard in due_for_split(map, reports).filter(|it| partitioner(map, it).splits_by_key()) {
-        let request =
-            |by_load| FindSplitKeyRequest { shard: shard.id, by_load, ..Default::default() };
-        requests.extend(is_too_large(map, reports, shard).then(|| request(false)));
-        requests.extend(is_too_busy(map, reports, shard).then(|| request(true)));
-    }
-    requests
-}
-
-/// Returns whether a shard exceeds a split threshold and splitting may help.
-pub(crate) fn exceeds_split_threshold(
-    map: &ClusterMap,
-    reports: &NodeReports,
-    shard: &MapShard,
-) -> bool {
-    shard.first < shard.last
-        && map.keyspace(shard.keyspace).is_none_or(|it| !it.is_crdt() && !it.etcd)
-        && (is_too_large(map, reports, shard) || is_too_busy(map, reports, shard))
-}
-
-fn is_too_large(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> bool {
-    exceeds(map, shard, reports.split_bytes, |it| reports.user_bytes(it.id, &it.replicas))
-}
-
-fn is_too_busy(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> bool {
-    exceeds(map, shard, reports.split_load, |it| reports.load.get(&it.id).copied().unwrap_or(0))
-}
-
-/// A split by hash is not repeated if the last one left the sibling almost empty, as when one key
-/// or hash tag dominates. For a split by key, the leader checks the balance in advance.
-fn exceeds(map: &ClusterMap, shard: &MapShard, limit: u64, of: impl Fn(&MapShard) -> u64) -> bool {
-    let last_split_helped = || {
-        let line = map.lineage.iter().find(|line| line.child == shard.id);
-        let halves = map.children_of(line.map_or(0, |line| line.parent));
-        halves.iter().filter_map(|id| map.shard(*id)).all(|half| of(half) * 8 >= of(shard))
-    };
-    limit > 0
-        && of(shard) > limit
-        && (partitioner(map, shard).splits_by_key() || last_split_helped())
-}
-
-/// Creates the children's replicas, once the parents are colocated and their nodes have no other
-/// copy in progress.
+/// Creates the children's replicas, once the parents are colocated and their nodes can take
+/// another copy.
 fn begin(map: &mut ClusterMap, reports: &NodeReports, op: &MapResharding) {
     let here = nodes(map, op.parents[0]);
     // Every initial member of a child is a voter.
     let has_reader = |id: u64| map.replicas_of(id).iter().any(|replica| replica.reader);
     let is_in_place =
         |id: &u64| map.move_of(*id).is_none() && !has_reader(*id) && nodes(map, *id) == here;
-    let mut copying = map.reshardings.iter().filter(|it| it.has_begun() && !it.has_switched());
-    let are_free = is_small_raise(map, reports, op)
-        || copying.all(|other| nodes(map, other.id()).is_disjoint(&here));
-    if !op.parents.iter().all(is_in_place) || !are_free && !is_sealed(map, reports, op) {
+    let are_free = || {
+        is_small_raise(map, reports, op)
+            || is_sealed(map, reports, op)
+            || CopyLimits::new(map, reports, MapResharding::has_begun).allows(map, &op.parents)
+    };
+    if !op.parents.iter().all(is_in_place) || !are_free() {
         return;
     }
     let mut pattern = map.replicas_of(op.parents[0]).to_vec();
+    // The halves have different preferred leaders, if the placement allows that.
+    let next_leader =
+        pattern.iter().skip(1).position(|it| may_lead(map, op.parents[0], it.node_id));
     let standby =
         map.reshardings.iter_mut().filter(|it| it.id() == op.id()).flat_map(|it| &mut it.standby);
     for child in standby {
@@ -491,8 +460,7 @@ fn begin(map: &mut ClusterMap, reports: &NodeReports, op: &MapResharding) {
             .map(|(it, replica_id)| MapReplica { replica_id, ..*it })
             .collect();
         map.next_replica_id += pattern.len() as u64;
-        // The halves have different preferred leaders.
-        pattern.rotate_left(1);
+        pattern.rotate_left(next_leader.map_or(0, |at| at + 1));
     }
     let state =
         if op.parents.len() > 1 { MapShardState::Merging } else { MapShardState::Splitting };

@@ -14,12 +14,12 @@ use quorate_proto::v1::{
 
 pub use self::new_shards::place_new_shards;
 use crate::planner::{
-    BlockedReason, ClusterModel, Liveness, MoveReason, NodeModel, PlanStep, ReplicaChange,
-    ShardModel, plan_within,
+    BlockedReason, ClusterModel, Hotspot, Liveness, MoveReason, NodeModel, PlanStep, ReplicaChange,
+    ShardModel, assess_load, plan_within,
 };
 use crate::pools::{Pool, Pools, inactive_shards};
 use crate::reports::{NodeReports, total_bytes};
-use crate::resharding::colocation_step;
+use crate::resharding::{awaiting_split, can_split, colocation_step, exceeds_size, split_space};
 use crate::tolerance::groups_at_zone_risk;
 use crate::zones::{is_in, suits_leader};
 
@@ -59,6 +59,23 @@ pub(crate) fn schedule_within(
     Schedule { obstacles: builder.obstacles(&steps, &blocked), steps }
 }
 
+/// Returns whether balancing would spread the load better, and the hotspots that it would leave.
+/// Returns `None` while balancing would wait for a node.
+pub(crate) fn load_outlook(
+    map: &ClusterMap,
+    reports: &NodeReports,
+) -> Option<(bool, Vec<Hotspot>)> {
+    let builder = ScheduleBuilder::new(map, reports);
+    builder.all_respond().then(|| {
+        let mut cluster = builder.cluster_model();
+        cluster
+            .shards
+            .iter_mut()
+            .for_each(|it| it.is_changing |= map.resharding_of(it.id).is_some());
+        assess_load(&cluster)
+    })
+}
+
 fn node_model(node: &MapNode, reports: &NodeReports, zones: &[String]) -> NodeModel {
     let report = reports.by_node.get(&node.id).filter(|_| !node.is_gone());
     let leaves = node.state() == MapNodeState::Leaving || !is_in(node, zones);
@@ -69,8 +86,11 @@ fn node_model(node: &MapNode, reports: &NodeReports, zones: &[String]) -> NodeMo
         None if reports.lost.contains(&node.id) => Liveness::Lost,
         None => Liveness::Unreachable,
     };
-    let reported: u64 = report.iter().flat_map(|it| &it.replicas).map(total_bytes).sum();
-    let capacity = report.map_or(0, |report| report.free_bytes + reported);
+    // The copies of splits and merges take space only for a while.
+    let held = |it| total_bytes(it) + it.copied_bytes;
+    let with_space = report.filter(|report| report.free_bytes > 0);
+    let capacity =
+        with_space.map_or(0, |it| it.free_bytes + it.replicas.iter().map(held).sum::<u64>());
     NodeModel { id: node.id, zone: node.labels.get("zone").cloned(), state, capacity }
 }
 
@@ -84,6 +104,9 @@ struct ScheduleBuilder<'a> {
     /// The shards that are being created, dropped or recovered.
     inactive: BTreeSet<u64>,
     at_zone_risk: BTreeSet<u64>,
+    awaiting_split: BTreeSet<u64>,
+    /// The free space that each oversized shard needs for its split.
+    split_space: BTreeMap<u64, u64>,
 }
 
 impl<'a> ScheduleBuilder<'a> {
@@ -100,6 +123,11 @@ impl<'a> ScheduleBuilder<'a> {
             groups: map.groups().collect(),
             inactive: inactive_shards(map),
             at_zone_risk: groups_at_zone_risk(map),
+            awaiting_split: awaiting_split(map, reports),
+            split_space: (map.all_shards())
+                .filter(|shard| exceeds_size(reports, shard).is_some() && can_split(map, shard))
+                .map(|shard| (shard.id, split_space(reports, shard)))
+                .collect(),
         }
     }
 
@@ -124,9 +152,16 @@ impl<'a> ScheduleBuilder<'a> {
     /// Returns whether to balance now. Balancing waits for unreachable nodes, which the plan would
     /// otherwise leave out.
     fn should_balance(&self) -> bool {
+        self.policy.balancing && self.all_respond()
+    }
+
+    fn all_respond(&self) -> bool {
         let mut nodes = self.map.nodes.iter().zip(&self.nodes);
-        self.policy.balancing
-            && nodes.all(|(of, node)| of.is_gone() || node.state != Liveness::Unreachable)
+        nodes.all(|(of, node)| of.is_gone() || node.state != Liveness::Unreachable)
+    }
+
+    fn is_manual(&self) -> bool {
+        self.policy.balance_off && !self.policy.balancing
     }
 
     /// Models the shards of all keyspaces.
@@ -135,6 +170,8 @@ impl<'a> ScheduleBuilder<'a> {
             nodes: self.nodes.clone(),
             shards: self.pools.index.keys().map(|id| self.group_model(*id)).collect(),
             pools: self.pools.all.iter().map(Pool::model).collect(),
+            is_spreading: self.reports.is_spreading,
+            is_manual: self.is_manual(),
         }
     }
 
@@ -143,13 +180,23 @@ impl<'a> ScheduleBuilder<'a> {
         let movement = self.map.move_of(id);
         let removed = movement.map_or(0, |movement| movement.remove_replica_id);
         let staying = |it: &MapReplica| (it.replica_id != removed).then_some(it.node_id);
+        let pinned = self.reports.pinned_leader(id, self.groups[&id]);
+        let mut voters = Vec::from_iter(self.members(id).filter_map(staying));
+        voters.sort_by_key(|node| Some(*node) != pinned);
         ShardModel {
             id,
-            voters: self.members(id).filter_map(staying).collect(),
+            voters,
             readers: self.readers(id).filter_map(staying).collect(),
+            leaving: self.groups[&id]
+                .iter()
+                .find(|it| it.replica_id == removed)
+                .map(|it| it.node_id),
             pool: self.pools.index.get(&id).copied().unwrap_or(0),
             bytes: self.reports.bytes(id, self.groups[&id]),
-            load: self.reports.load.get(&id).copied().unwrap_or(0),
+            load: self.reports.load.get(&id).cloned().unwrap_or_default(),
+            is_pinned: pinned.is_some(),
+            split_space: self.split_space.get(&id).copied().unwrap_or(0),
+            awaits_split: self.awaiting_split.contains(&id),
             is_changing: movement.is_some() || self.inactive.contains(&id),
         }
     }

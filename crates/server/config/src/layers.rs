@@ -15,7 +15,7 @@ pub struct Environment(BTreeMap<String, String>);
 const PREFIX: &str = "QUORATE_";
 
 /// Variables that control the test suites. Nodes inherit them and must not warn about them.
-const TEST_VARIABLES: [&str; 9] = [
+const TEST_VARIABLES: [&str; 10] = [
     "QUORATE_BIN_DIR",
     "QUORATE_COMPOSE_DIR",
     "QUORATE_KILLS",
@@ -25,6 +25,7 @@ const TEST_VARIABLES: [&str; 9] = [
     "QUORATE_SEED",
     "QUORATE_TEST_NODES",
     "QUORATE_TEST_WAITS",
+    "QUORATE_TEST_MERGE_DELAY_MS",
 ];
 
 /// The variable that names the configuration file.

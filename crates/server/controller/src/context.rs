@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_bugs::{CrashPoint, crash_point};
 use quorate_multiraft::{AckPolicy, CancelFlag, Proposal, ProposalOutcome};
+use quorate_placement::Observer;
 use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1::shape_client::ShapeClient;
 use quorate_proto::raft::v1::{AskRequest, ReshapeStage};
@@ -65,9 +66,8 @@ pub struct ControllerContext {
 pub(crate) struct ObservedState {
     /// When each disconnected node was first seen disconnected.
     pub disconnected_since: BTreeMap<u64, Instant>,
-    /// Per shard: time of the last sample, its operation count, and operations per second before
-    /// it.
-    pub load: BTreeMap<u64, (Instant, u64, u64)>,
+    /// The load and the lasting conditions of the shards.
+    pub observer: Observer,
     /// Per local replica: the last verification run that it completed.
     pub checked: BTreeMap<u64, u64>,
     /// When each split or merge became blocked, keyed by its first child.

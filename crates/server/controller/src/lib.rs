@@ -12,7 +12,7 @@
 //! | `reconciler`, `split_merge` | every node | Create and delete local replicas |
 //! | `recovery` | every node | Take over shards that have lost their majority |
 //! | `creation_mark` | every node | Tell missed replicas from lost ones |
-//! | `split_keys`, `split_search` | shard leaders | Offer the meta leader keys to split at |
+//! | `split_keys`, `split_search` | shard leaders | Offer the meta leader places to split at |
 //! | `leadership` | every node | Transfer leaderships |
 //! | `consistency_checker` | every node | Detect damaged and divergent replicas |
 //!

@@ -5,19 +5,19 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use quorate_placement::{NodeReports, total_bytes};
+use quorate_placement::{NodeReports, ShardLimits, total_bytes};
 use quorate_proto::raft::v1::{HeldReplica, SurveyRequest, SurveyResponse};
 use quorate_proto::v1::{ClusterMap, DigestMark, MapMove, MapNode, MemberState};
 use quorate_proto::version::feature_level;
 use quorate_raft::NodeId;
 use quorate_router::context::RequestContext;
-use quorate_util::platform::{cpu_limit, process_cpu_seconds};
+use quorate_util::platform::{cpu_limit, process_cpu_seconds, uptime};
 use tokio::time::{sleep, timeout};
 
 use crate::context::{ControllerContext, RPC_TIMEOUT};
 
-/// Window over which shard load is averaged, so that a burst triggers no change.
-const LOAD_WINDOW: Duration = Duration::from_secs(60);
+/// For fault tests: the milliseconds after which small shards merge, whatever their load.
+const MERGE_DELAY_VARIABLE: &str = "QUORATE_TEST_MERGE_DELAY_MS";
 
 /// Number of earlier digests reported, so that replicas under heavy writes have an index in common.
 const RECENT_DIGESTS: usize = 3;
@@ -121,33 +121,22 @@ pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> NodeRe
         overdue.map(|(id, _)| *id).partition(|id| members.allows_repair(NodeId(*id), after));
     let is_alive = |id| members.state(NodeId(id)) == Some(MemberState::Alive);
     let config = &ctx.node_ctx.config;
-    let (split_bytes, split_load) =
-        (config.shard_split_bytes.0 as u64, config.shard_split_load.into());
+    let merge_delay = std::env::var(MERGE_DELAY_VARIABLE).ok().and_then(|it| it.parse().ok());
+    let limits = ShardLimits {
+        split_bytes: config.shard_split_bytes.0 as u64,
+        split_load: config.shard_split_load.into(),
+        merge_bytes: config.shard_merge_bytes.0 as u64,
+        merge_delay: merge_delay.map(Duration::from_millis),
+    };
     let mut reports = NodeReports {
         by_node: responses,
         lost,
         repair_deferred: deferred.into_iter().map(|id| (id, is_alive(id))).collect(),
         repair_enabled: repairs,
-        split_bytes,
-        split_load,
+        limits,
         ..NodeReports::default()
     };
-    let before = std::mem::take(&mut observed.load);
-    for (shard, replicas) in map.groups() {
-        // Skip the sample if a replica is missing, or its reads would appear as a spike on its
-        // return.
-        let reported = replicas.iter().map(|replica| reports.replica(shard, replica));
-        let Some(reported) = reported.collect::<Option<Vec<_>>>() else { continue };
-        let reads: u64 = reported.iter().map(|it| it.reads).sum();
-        let done = reads + reported.iter().map(|it| it.applied).max().unwrap_or(0);
-        let mut known = before.get(&shard).copied().unwrap_or((Instant::now(), done, 0));
-        if known.0.elapsed() >= LOAD_WINDOW {
-            known =
-                (Instant::now(), done, done.saturating_sub(known.1) / known.0.elapsed().as_secs());
-        }
-        observed.load.insert(shard, known);
-        reports.load.insert(shard, known.2);
-    }
+    observed.observer.measure(uptime(), map, &mut reports);
     reports
 }
 

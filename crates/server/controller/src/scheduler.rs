@@ -15,11 +15,14 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_multiraft::{ChangeReplicas, ChangeReplicasStatus};
-use quorate_placement::{NodeReports, groups_at_zone_risk, keyspaces, moves, recovery, resharding};
+use quorate_placement::{
+    NodeReports, Observer, groups_at_zone_risk, keyspaces, moves, recovery, resharding,
+};
 use quorate_proto::raft::v1::{self as wire, ReshapeRequest, ReshapeStage};
 use quorate_proto::v1::{ClusterMap, Failure, MapMove, MapNodeState, Reason};
 use quorate_proto::version::SHAPE_LEVEL;
 use quorate_raft::{GroupId, NodeId, Replica, ReplicaId, Term};
+use quorate_util::platform::uptime;
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -79,6 +82,8 @@ pub async fn run(ctx: Arc<ControllerContext>) {
                 observed.moves.clear();
                 observed.stalled.clear();
                 observed.started.clear();
+                observed.observer = Observer::default();
+                ctx.node_ctx.sharding_problems.lock().clear();
             }
             if is_changing(map) {
                 // With many shards, rounds must not occupy a whole core.
@@ -108,7 +113,10 @@ fn waits(map: &ClusterMap) -> bool {
 
 async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> Result<(), Failure> {
     let mut reports = reports::collect(ctx, known).await;
+    let is_uneven = ctx.observed.lock().observer.assess(uptime(), known, &mut reports);
     split_keys::collect_due(ctx, known, &mut reports).await;
+    let problems = ctx.observed.lock().observer.problems(uptime(), known, &reports);
+    *ctx.node_ctx.sharding_problems.lock() = problems;
     if reports.repair_enabled {
         consistency_checker::stop_diverged(ctx, known, &reports).await;
     }
@@ -139,7 +147,7 @@ async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> R
         }
         keyspaces::activate(map, &ready);
         keyspaces::advance(map, &reports);
-        if balances {
+        if balances || is_uneven {
             moves::rebalance(map);
         }
         overdue.iter().for_each(|(id, reason)| resharding::end(map, *id, reason));

@@ -1,4 +1,4 @@
-//! Collects the keys at which range and round-robin shards are split.
+//! Collects the keys and hashes at which shards are split.
 //!
 //! The meta leader asks a shard's leader only when a split is due or requested. An outdated offer
 //! makes a split uneven but never unsafe: a key that once existed in a lane is below all later
@@ -8,7 +8,7 @@ use futures::future::join_all;
 use quorate_multiraft::panic_guard::guarded;
 use quorate_placement::{NodeReports, resharding};
 use quorate_proto::raft::v1::{FindSplitKeyRequest, SplitKeyOffer};
-use quorate_proto::v1::{ClusterMap, Partitioner, SplitShardRequest};
+use quorate_proto::v1::{ClusterMap, MapResharding, Partitioner, SplitShardRequest};
 use quorate_raft::GroupId;
 use quorate_router::read::storage_failure;
 use quorate_storage::StorageError;
@@ -17,18 +17,22 @@ use tokio::time::timeout;
 
 use crate::context::{ControllerContext, RPC_TIMEOUT};
 
-/// Asks for the keys of the automatic splits that are due, and adds the useful ones to `reports`.
+/// Asks where to make the automatic splits that are due, and adds the offers to `reports`.
 pub(crate) async fn collect_due(
     ctx: &ControllerContext,
     map: &ClusterMap,
     reports: &mut NodeReports,
 ) {
-    let requests = resharding::split_key_requests(map, reports);
+    // A search can delay the round, and with it the requests that wait for a sealed shard.
+    let is_closing =
+        |op| !MapResharding::has_switched(op) && resharding::is_sealed(map, reports, op);
+    if map.reshardings.iter().any(is_closing) || !resharding::to_seal(map, reports).is_empty() {
+        return;
+    }
+    let requests = resharding::split_requests(map, reports);
     let offers = join_all(requests.iter().map(|it| ask(ctx, map, reports, it.clone()))).await;
     for (request, offer) in requests.iter().zip(offers) {
-        if let Some(offer) = offer.filter(|offer| offer.balanced) {
-            reports.split_keys.insert(request.shard, offer.key.into());
-        }
+        reports.split_offers.extend(offer.map(|offer| ((request.shard, request.by_load), offer)));
     }
 }
 
@@ -46,7 +50,7 @@ pub(crate) async fn collect_requested(
     let request =
         FindSplitKeyRequest { shard: split.shard, by_load: false, at_most: split.at_key.clone() };
     if is_needed && let Some(offer) = ask(ctx, map, reports, request).await {
-        reports.split_keys.insert(split.shard, offer.key.into());
+        reports.split_offers.insert((split.shard, false), offer);
     }
 }
 
@@ -77,14 +81,13 @@ pub(crate) async fn find(
     let node_ctx = ctx.node_ctx.clone();
     let shard =
         node_ctx.engine.shards().get(GroupId(request.shard)).filter(|it| it.is_serving())?;
-    let is_lane =
-        partitioner(node_ctx.map.get()?.proto(), request.shard)? == Partitioner::RoundRobin;
+    let partitioner = partitioner(node_ctx.map.get()?.proto(), request.shard)?;
     let search = async {
         let mut searches = ctx.split_searches.clone().lock_owned().await;
         searches.retain(|group, _| node_ctx.engine.shards().get(*group).is_some());
         let run = move || {
             let search = searches.entry(shard.group).or_default();
-            match guarded(|| search.advance(&shard, is_lane, &request)) {
+            match guarded(|| search.advance(&shard, partitioner, &request)) {
                 Ok(Ok(offer)) => return offer,
                 Ok(Err(StorageError::TooManyPins { .. })) => {}
                 Ok(Err(error)) => drop(storage_failure(&node_ctx, &shard, &error)),

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use quorate_bugs::{CrashPoint, crash_point};
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::{Shard, replica_init};
+use quorate_placement::resharding::speedup;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapRecovery, MapReplica, MapResharding, MapShard};
 use quorate_raft::{GroupId, Index, LogId, NodeId, Replica, ReplicaId, Term};
@@ -329,17 +330,6 @@ impl ChildBuilder {
             }
         }
     }
-}
-
-/// Returns how many times faster a shard is split: 1 up to its limit, and twice as much with each
-/// further eighth of it.
-fn speedup(bytes: u64, split_bytes: u64) -> f64 {
-    if split_bytes == 0 {
-        return 1.0;
-    }
-    let eighths = 8.0 * bytes.saturating_sub(split_bytes) as f64 / split_bytes as f64;
-    // The result must stay finite.
-    eighths.min(20.0).exp2()
 }
 
 /// Publishes the progress of a copy for the next node report.

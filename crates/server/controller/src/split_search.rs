@@ -1,16 +1,15 @@
-//! Searches a replica's rows, or the keys that requests access, for a key at which to split it.
+//! Searches a replica's rows, or the keys that requests access, for a place to split it.
 
-mod by_load;
 mod by_size;
-
-use std::time::Instant;
 
 use bytes::Bytes;
 use quorate_multiraft::Shard;
+use quorate_placement::resharding::LoadSearch;
 use quorate_proto::raft::v1::{FindSplitKeyRequest, SplitKeyOffer};
+use quorate_proto::v1::Partitioner;
 use quorate_storage::{RowKind, ScanRange, StorageError};
+use quorate_util::platform::uptime;
 
-use by_load::LoadSearch;
 use by_size::SizeSearch;
 
 /// The state of one shard's searches between requests.
@@ -27,19 +26,22 @@ impl SplitSearch {
     pub(crate) fn advance(
         &mut self,
         shard: &Shard,
-        is_lane: bool,
+        partitioner: Partitioner,
         request: &FindSplitKeyRequest,
     ) -> Result<Option<SplitKeyOffer>, StorageError> {
         if !request.at_most.is_empty() {
             let key = last_key_up_to(shard, &request.at_most)?;
             return Ok(Some(SplitKeyOffer { key, ..Default::default() }));
         }
+        let is_lane = partitioner == Partitioner::RoundRobin;
+        let hashes = (!partitioner.splits_by_key()).then(|| shard.span.hashes());
         if !request.by_load {
-            return self.by_size.run(shard, is_lane).map(Some);
+            return self.by_size.run(shard, hashes, is_lane).map(Some);
         }
-        self.by_load.advance(&shard.stats.accesses, Instant::now(), |boundary| match is_lane {
-            true => last_key_up_to(shard, &boundary.next_key),
-            false => Ok(boundary.separator.into()),
+        let sample = || shard.stats.accesses.take();
+        self.by_load.advance(uptime(), hashes, sample, |boundary| match is_lane {
+            true => last_key_up_to(shard, &boundary.next_key).map(Into::into),
+            false => Ok(boundary.separator),
         })
     }
 }

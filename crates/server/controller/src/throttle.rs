@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_multiraft::Shards;
+use quorate_placement::MoveReason;
 use quorate_proto::v1::{ClusterMap, MapReplica};
 use quorate_raft::ReplicaId;
 use quorate_transport::CopyPace;
@@ -229,9 +230,10 @@ impl LoadMonitor {
 
 /// Returns whether the move of `shard` may be throttled under moderate load. It may not while a
 /// repair is running, a replica is lost or a node is down, because the move would delay the repair.
+/// Nor may a move off a disk that is about to be full.
 pub fn may_throttle(map: &ClusterMap, shard: u64, is_up: impl Fn(u64) -> bool) -> bool {
     let mut replicas = map.groups().flat_map(|(_, replicas)| replicas);
-    map.move_of(shard).is_some()
+    map.move_of(shard).is_some_and(|it| it.why != MoveReason::DiskFull.as_str())
         && !map.moves.iter().any(|replica_move| replica_move.repairs)
         && !replicas.any(MapReplica::is_lost)
         && map.nodes.iter().all(|node| node.is_gone() || is_up(node.id))
@@ -374,6 +376,9 @@ mod tests {
         assert!(may_throttle(&map(false), 0, |_| true));
         assert!(!may_throttle(&map(false), 0, |node| node != 4));
         assert!(!may_throttle(&map(true), 0, |_| true));
+        let mut evacuated = map(false);
+        evacuated.moves[0].why = MoveReason::DiskFull.as_str().to_owned();
+        assert!(!may_throttle(&evacuated, 0, |_| true));
         let mut degraded = map(false);
         degraded.meta_replicas[1].set_role(MapReplicaRole::Lost);
         assert!(!may_throttle(&degraded, 0, |_| true));

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::SHARDS_MAX;
 use quorate_proto::v1::{
-    ClusterMap, Failure, MapResharding, MapShard, Partitioner, Reason, SplitShardRequest,
+    BoundaryOrigin, ClusterMap, Failure, MapResharding, MapShard, Partitioner, Reason,
+    SplitShardRequest,
 };
 
 use super::{AdminResult, bad_request, refused};
@@ -13,8 +14,8 @@ use crate::journals::is_crdt;
 use crate::moves::cancel;
 use crate::reports::{NodeReports, group_names};
 use crate::resharding::{
-    SplitPoint, add, check_boundary, copy_blocker, describe, end, exceeds_split_threshold,
-    is_in_use, is_raise, is_sealed, kind, may_grow, middle, partitioner,
+    SplitPoint, add, check_boundary, copy_blocker, describe, end, is_in_use, is_raise, is_sealed,
+    kind, may_grow, middle, partitioner,
 };
 
 pub(super) fn split(
@@ -40,7 +41,7 @@ pub(super) fn split(
         Some(at) if partitioner != Partitioner::RoundRobin => at,
         _ => offered_key(reports, &shard, &request.at_key)?,
     };
-    Ok(add(map, &[shard], Some(at)))
+    Ok(add(map, &[shard], Some((at, BoundaryOrigin::Unspecified))))
 }
 
 /// Returns whether a descendant of the shard starts at the requested point, if there is one.
@@ -113,7 +114,7 @@ fn offered_key<'a>(
     wanted: &[u8],
 ) -> Result<SplitPoint<'a>, Failure> {
     let id = shard.id;
-    match reports.split_keys.get(&id) {
+    match reports.split_offers.get(&(id, false)).map(|offer| &offer.key[..]) {
         None => {
             let message = format!("shard {id} is still searching for the split key; retry later");
             Err(Failure { shard: id, ..Failure::of(Reason::Overloaded, message) })
@@ -146,11 +147,11 @@ pub(super) fn merge(
     }
     let parents = merge_parents(map, id, neighbour)?;
     let bytes: u64 = parents.iter().map(|it| reports.user_bytes(it.id, &it.replicas)).sum();
-    if reports.split_bytes > 0 && bytes > reports.split_bytes {
+    if reports.limits.split_bytes > 0 && bytes > reports.limits.split_bytes {
         return refused(format!(
             "together they have {bytes} bytes, and a shard of more than {} is split again \
              (--shard-split-bytes)",
-            reports.split_bytes
+            reports.limits.split_bytes
         ));
     }
     check_free(map, reports, &[parents[0].id, parents[1].id])?;
@@ -212,14 +213,15 @@ pub(super) fn cancel_resharding(
         return refused(format!("{}: {reason}", describe(op, false)));
     }
     cancel(map, |it, _| op.parents.contains(&it.shard));
-    end(map, op.id(), "it is cancelled");
-    let again = match map
-        .shard(op.parents[0])
-        .is_some_and(|it| exceeds_split_threshold(map, reports, it))
-    {
-        true => "; it restarts while the shard exceeds --shard-split-bytes or --shard-split-load",
-        false => "",
+    // The boundary that a split makes or a merge removes is the start of the second shard.
+    let second = op.children.get(1).or(op.parents.get(1)).and_then(|id| map.shard(*id));
+    let again = match second.map(MapShard::boundary).unwrap_or_default() {
+        BoundaryOrigin::Unspecified => "",
+        _ if op.parents.len() > 1 => "; it restarts while the shards fit --shard-merge-bytes",
+        BoundaryOrigin::Load => "; it restarts while the shard is too busy (--shard-split-load)",
+        _ => "; it restarts while the shard exceeds --shard-split-bytes",
     };
+    end(map, op.id(), "it is cancelled");
     Ok(format!("the {} of {} is cancelled{again}", kind(op), group_names(&op.parents)))
 }
 

@@ -15,7 +15,7 @@ use quorate_proto::v1::{
 use super::validate::{self, invalid, require};
 use super::{floors, put, refused, shard_count};
 use crate::reports::NodeReports;
-use crate::resharding::check_boundary;
+use crate::resharding::{check_boundary, count_shards};
 use crate::{check_satisfiable, journals, place_new_shards};
 
 /// The default number of hash shards, and of lanes.
@@ -197,8 +197,7 @@ pub(super) fn add_shards(
     ranges: &[MapShard],
     per_range: u64,
 ) -> Result<(), Failure> {
-    let splits = map.reshardings.iter().filter(|op| op.children.len() > 1 && !op.has_switched());
-    let existing = (map.all_shards().count() + splits.count()) as u64;
+    let existing = count_shards(map);
     let added = ranges.len() as u64 * per_range;
     if existing + added > SHARDS_MAX {
         return refused(format!(

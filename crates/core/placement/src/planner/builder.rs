@@ -1,13 +1,17 @@
 //! The greedy search that builds a plan.
 
 mod balance;
+mod leaders;
+mod load;
 mod new_shards;
 mod readers;
+mod space;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::pool::{Penalty, PoolState};
+use super::requests::Requests;
 use super::score::{Scores, Weight};
 use super::{
     BlockedReason, ClusterModel, Liveness, MoveReason, Plan, PlanStep, ReplicaChange, ShardModel,
@@ -15,8 +19,6 @@ use super::{
 
 /// Added to each replica's size, so that nearly empty shards are balanced by count.
 const BASE_BYTES: u64 = 16 << 20;
-/// Added to each replica's load, in operations per second, for the same reason.
-const BASE_LOAD: u64 = 100;
 
 /// A partial plan, and the cluster state after its steps. Nodes and shards are identified by their
 /// indexes in the input.
@@ -33,23 +35,31 @@ pub struct PlanBuilder<'a> {
     /// Whether each shard already has a step or a change in progress.
     has_step: Vec<bool>,
     scores: Scores,
+    requests: Requests,
+    /// The number of shards that each node leads.
+    led: Vec<usize>,
     /// The used and usable bytes of each node.
     stored: Vec<(u64, u64)>,
+    /// Up to how many bytes balancing may fill each node.
+    balanced_bytes: Vec<u64>,
+    /// The bytes that are leaving each node. They are not in `stored`, but still take space.
+    leaving: Vec<u64>,
     steps_max: usize,
     pub plan: Plan,
 }
 
 impl<'a> PlanBuilder<'a> {
     pub fn new(cluster: &'a ClusterModel, steps_max: usize) -> Self {
-        let ClusterModel { nodes, shards, pools } = cluster;
+        let ClusterModel { nodes, shards, pools, .. } = cluster;
         let place: BTreeMap<u64, usize> = nodes.iter().map(|node| node.id).zip(0..).collect();
         let voters: Vec<Vec<usize>> = shards
             .iter()
             .map(|shard| shard.voters.iter().map(|node| place[node]).collect())
             .collect();
-        let weights = weights(shards);
         let mut pools: Vec<_> = pools.iter().map(|pool| PoolState::new(pool, nodes)).collect();
-        let scores = Scores::of_voters(cluster, &pools, &voters, &weights);
+        let requests = Requests::new(cluster, &pools, &voters, &place);
+        let (weights, omitted_load) = weights(shards, requests.mean > 0.0);
+        let scores = Scores::of_voters(cluster, &pools, &voters, &weights, omitted_load);
         for (index, pool) in pools.iter_mut().enumerate() {
             for (node, model) in nodes.iter().enumerate() {
                 if model.state == Liveness::Live && pool.allowed[node] {
@@ -66,7 +76,11 @@ impl<'a> PlanBuilder<'a> {
             weights,
             has_step: shards.iter().map(|shard| shard.is_changing).collect(),
             scores,
+            requests,
+            led: vec![0; nodes.len()],
             stored: nodes.iter().map(|node| (0, node.usable_bytes())).collect(),
+            balanced_bytes: cluster.balanced_bytes(),
+            leaving: vec![0; nodes.len()],
             steps_max,
             plan: Plan::default(),
         };
@@ -75,6 +89,8 @@ impl<'a> PlanBuilder<'a> {
                 builder.pools[model.pool].held[node].push(shard);
                 builder.stored[node].0 += model.bytes;
             }
+            builder.voters[shard].iter().take(1).for_each(|&node| builder.led[node] += 1);
+            model.leaving.iter().for_each(|node| builder.leaving[place[node]] += model.bytes);
             model.readers.iter().for_each(|node| builder.add_reader(shard, place[node]));
         }
         builder
@@ -86,6 +102,11 @@ impl<'a> PlanBuilder<'a> {
 
     fn pool(&self, shard: usize) -> &PoolState {
         &self.pools[self.cluster.shards[shard].pool]
+    }
+
+    /// Returns the shards that have a voter on the node.
+    fn held_on(&self, node: usize) -> impl Iterator<Item = usize> {
+        self.pools.iter().flat_map(move |pool| &pool.held[node]).copied()
     }
 
     /// Replaces voters on lost, draining or excluded nodes, and corrects each shard's voter count.
@@ -186,7 +207,13 @@ impl<'a> PlanBuilder<'a> {
         let (stored, most) = self.stored[node];
         let is_counted = self.readers[shard].contains(&node);
         let needed = if is_counted { 0 } else { self.cluster.shards[shard].bytes };
-        !self.voters[shard].contains(&node) && stored + needed <= most
+        !self.voters[shard].contains(&node) && stored + needed <= most && most > 0
+    }
+
+    /// Returns whether `node` has room for a replica that only balancing would move there.
+    fn has_ample_room(&self, shard: usize, node: usize) -> bool {
+        let bytes = self.cluster.shards[shard].bytes;
+        self.stored[node].0 + self.leaving[node] + bytes <= self.balanced_bytes[node]
     }
 
     /// Rates `node` for a new voter of the shard, or for the one that is now on `instead_of`.
@@ -220,18 +247,32 @@ impl<'a> PlanBuilder<'a> {
             return;
         }
         let ShardModel { pool, bytes, .. } = self.cluster.shards[shard];
+        self.change_voters(shard, |voters| {
+            voters.retain(|node| Some(*node) != from);
+            voters.extend(to);
+        });
+        from.zip(to).into_iter().for_each(|(from, to)| self.requests.follow(shard, from, to));
         if let Some(from) = from {
-            self.voters[shard].retain(|node| *node != from);
             self.pools[pool].held[from].retain(|held| *held != shard);
             self.stored[from].0 -= bytes;
+            self.leaving[from] += bytes;
             self.update_score(shard, from, -1.0);
         }
         if let Some(to) = to {
-            self.voters[shard].push(to);
             self.pools[pool].held[to].push(shard);
             self.stored[to].0 += bytes;
             self.update_score(shard, to, 1.0);
         }
+    }
+
+    /// Changes a shard's voters, and with them what their nodes serve and lead.
+    fn change_voters(&mut self, shard: usize, change: impl FnOnce(&mut Vec<usize>)) {
+        let voters = &mut self.voters[shard];
+        self.requests.add(shard, voters, -1.0);
+        voters.iter().take(1).for_each(|&node| self.led[node] -= 1);
+        change(voters);
+        self.requests.add(shard, voters, 1.0);
+        voters.iter().take(1).for_each(|&node| self.led[node] += 1);
     }
 
     /// Like [`Self::push_step`], for a replica that leaves one node, arrives on another, or both.
@@ -284,19 +325,23 @@ impl<'a> PlanBuilder<'a> {
     }
 }
 
-/// Returns the weight of one replica of each shard.
-fn weights(shards: &[ShardModel]) -> Vec<Weight> {
+/// Returns the weight of one replica of each shard. Its load counts only if the cluster is busy.
+///
+/// The busiest shard counts as the second, or a hot key would displace the other shards of its
+/// nodes. The second result is the load that this leaves out, relative to the rest.
+fn weights(shards: &[ShardModel], is_busy: bool) -> (Vec<Weight>, f64) {
     let count: usize = shards.iter().map(|shard| shard.voters.len()).sum();
-    let all = |part: fn(&ShardModel) -> u64| {
+    let relative = |parts: Vec<f64>| {
         let sum: f64 =
-            shards.iter().map(|shard| part(shard) as f64 * shard.voters.len() as f64).sum();
-        sum / count.max(1) as f64
+            shards.iter().zip(&parts).map(|(it, part)| part * it.voters.len() as f64).sum();
+        parts.into_iter().map(move |part| if sum > 0.0 { part * count as f64 / sum } else { 0.0 })
     };
-    let bytes = |shard: &ShardModel| shard.bytes + BASE_BYTES;
-    let load = |shard: &ShardModel| shard.load + BASE_LOAD;
-    let (average_bytes, average_load) = (all(bytes), all(load));
-    let weight = |shard: &ShardModel| {
-        [1.0, bytes(shard) as f64 / average_bytes, load(shard) as f64 / average_load]
-    };
-    shards.iter().map(weight).collect()
+    let bytes = shards.iter().map(|shard| (shard.bytes + BASE_BYTES) as f64);
+    let loads = shards.iter().map(|it| it.load.of_voter(it.voters.len()) * f64::from(is_busy));
+    let (first, second) =
+        loads.clone().fold((0.0, 0.0), |(a, b): (f64, f64), it| (a.max(it), b.max(a.min(it))));
+    let loads = Vec::from_iter(loads.map(|load| load.min(second)));
+    let omitted = (first - second) / loads.iter().sum::<f64>().max(1.0);
+    let weights = relative(bytes.collect()).zip(relative(loads));
+    (weights.map(|(bytes, load)| [1.0, bytes, load]).collect(), omitted)
 }

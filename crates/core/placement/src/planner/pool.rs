@@ -34,6 +34,8 @@ pub struct PoolState {
     pub has_share: Vec<bool>,
     /// The usable nodes with the leader labels. If there are none, any node may lead.
     leaders: BTreeSet<usize>,
+    /// Whether each node should not lead although it may.
+    is_follower: Vec<bool>,
     /// The usable nodes for each read replica.
     pub reader_slots: Vec<BTreeSet<usize>>,
     /// The union of `reader_slots`.
@@ -70,6 +72,7 @@ impl PoolState {
             allowed: nodes.iter().map(|node| !model.excluded.contains(&node.id)).collect(),
             has_share: Vec::new(),
             leaders: usable(&(&model.leaders - &model.excluded)),
+            is_follower: nodes.iter().map(|node| model.followers.contains(&node.id)).collect(),
             reader_nodes: reader_slots.iter().flatten().copied().collect(),
             reader_slots,
             domain_of: all().map(domain).collect(),
@@ -85,6 +88,11 @@ impl PoolState {
 
     pub fn may_lead(&self, node: usize) -> bool {
         self.leaders.is_empty() || self.leaders.contains(&node)
+    }
+
+    /// Returns whether balancing may make the node a leader.
+    pub fn suits_leader(&self, node: usize) -> bool {
+        self.may_lead(node) && !self.is_follower[node]
     }
 
     /// Counts the read replicas that find no node beside the voters.

@@ -1,12 +1,16 @@
 //! Scores how far each node is from its fair share of replicas or leaders.
 
+use super::ClusterModel;
 use super::pool::PoolState;
-use super::{ClusterModel, Liveness, NodeModel};
 
 /// Count, bytes and load, each in units of the average replica.
 pub type Weight = [f64; 3];
 
+/// The weight of a leadership, which is only counted.
+pub const ONE: Weight = [1.0, 0.0, 0.0];
+
 /// How far a node may deviate from its share before it is rebalanced.
+#[derive(Clone, Copy)]
 struct Slack {
     /// The allowed deviation, as fractions of the share. Load varies most.
     parts: Weight,
@@ -14,15 +18,23 @@ struct Slack {
     least: f64,
     /// For small shares, the minimum is reduced to this fraction of the share, but not below one.
     small_share_fraction: f64,
+    /// The minimum allowed deviation of the load.
+    least_load: f64,
 }
 
 const REPLICA_SLACK: Slack =
-    Slack { parts: [0.05, 0.05, 0.2], least: 2.0, small_share_fraction: 0.75 };
-const LEADER_SLACK: Slack = Slack { parts: [0.2; 3], least: 2.5, small_share_fraction: f64::MAX };
+    Slack { parts: [0.05, 0.05, 0.2], least: 2.0, small_share_fraction: 0.75, least_load: 1.0 };
+const LEADER_SLACK: Slack =
+    Slack { parts: [0.2; 3], least: 2.5, small_share_fraction: 0.5, least_load: 1.0 };
 /// Tighter, so that one node does not lead all shards of a small keyspace.
 const POOL_LEADER_SLACK: Slack = Slack { least: 1.25, ..LEADER_SLACK };
-/// A node's share is limited to this fraction of its usable space.
-const SPACE_FRACTION_MAX: f64 = 0.9;
+/// The load's slack covers this much of the busiest replica, which no move can divide.
+const BUSIEST_FRACTION: f64 = 0.75;
+/// The load's slack is this much wider while no load is being spread, so that noise starts no move.
+const RESTING_LOAD_SLACK: f64 = 1.3;
+/// A move for load counts only if the two nodes differ by this multiple of what it moves. Otherwise
+/// noise would move replicas between nodes that differ by one of them.
+const LOAD_DIFFERENCE_MIN: f64 = 1.25;
 /// Rebalancing continues until a node is within this fraction of its slack, to avoid flapping.
 const HYSTERESIS: f64 = 0.9;
 /// The smallest gain that justifies a move. Going from the edge of the slack to the share gains 1.
@@ -46,11 +58,13 @@ pub struct Scores {
 
 impl Scores {
     /// Creates the scores for voters. A pool's nodes have equal shares, unless a disk is too small.
+    /// The slack of the load grows by `omitted_load`, the fraction of it that the weights lack.
     pub fn of_voters(
         cluster: &ClusterModel,
         pools: &[PoolState],
         voters: &[Vec<usize>],
         weights: &[Weight],
+        omitted_load: f64,
     ) -> Self {
         let shards = || cluster.shards.iter().zip(voters).zip(weights);
         let (mut totals, mut stored) = (vec![[0.0; 3]; pools.len()], 0);
@@ -58,38 +72,36 @@ impl Scores {
             add(&mut totals[shard.pool], *weight, voters.len() as f64);
             stored += shard.bytes * voters.len() as u64;
         }
-        let parts = relative_shares(&cluster.nodes, stored);
+        let parts = relative_shares(cluster, stored);
         let shares = pools.iter().zip(totals).map(|(pool, total)| {
             let parts = parts.iter().zip(&pool.has_share).map(|(part, has)| part * f64::from(*has));
             let sum = parts.clone().sum::<f64>().max(f64::MIN_POSITIVE);
             parts.map(|part| total.map(|total| total * part / sum)).collect()
         });
-        let mut scores = Self::of_shares(shares.collect(), &REPLICA_SLACK, &REPLICA_SLACK);
+        let busiest = weights.iter().map(|[.., load]| *load).fold(1.0, f64::max);
+        let mut slack = Slack { least_load: busiest * BUSIEST_FRACTION, ..REPLICA_SLACK };
+        let widening = if cluster.is_spreading { 1.0 } else { RESTING_LOAD_SLACK };
+        slack.parts[2] *= widening * (1.0 + omitted_load);
+        slack.least_load *= widening;
+        let mut scores = Self::of_shares(shares.collect(), &slack, &slack);
         for ((shard, voters), weight) in shards() {
             voters.iter().for_each(|&node| scores.add(shard.pool, node, *weight, 1.0));
         }
         scores
     }
 
-    /// Creates the scores for leaders. A shard's weight is divided among its voters that may lead.
-    pub fn of_leaders(
-        cluster: &ClusterModel,
-        pools: &[PoolState],
-        voters: &[Vec<usize>],
-        weights: &[Weight],
-    ) -> Self {
-        let shards = || cluster.shards.iter().zip(voters).zip(weights);
+    /// Creates the scores for leaders. A shard is divided among its voters that should lead.
+    pub fn of_leaders(cluster: &ClusterModel, pools: &[PoolState], voters: &[Vec<usize>]) -> Self {
+        let shards = || cluster.shards.iter().zip(voters);
         let mut shares = vec![vec![[0.0; 3]; cluster.nodes.len()]; pools.len()];
-        for ((shard, voters), weight) in shards() {
-            let able = voters.iter().filter(|&&node| pools[shard.pool].may_lead(node));
+        for (shard, voters) in shards() {
+            let able = voters.iter().filter(|&&node| pools[shard.pool].suits_leader(node));
             let part = 1.0 / able.clone().count() as f64;
-            able.for_each(|&node| add(&mut shares[shard.pool][node], *weight, part));
+            able.for_each(|&node| add(&mut shares[shard.pool][node], ONE, part));
         }
         let mut scores = Self::of_shares(shares, &LEADER_SLACK, &POOL_LEADER_SLACK);
-        for ((shard, voters), weight) in shards() {
-            if let Some(&leader) = voters.first() {
-                scores.add(shard.pool, leader, *weight, 1.0);
-            }
+        for (shard, voters) in shards() {
+            voters.iter().take(1).for_each(|&leader| scores.add(shard.pool, leader, ONE, 1.0));
         }
         scores
     }
@@ -128,9 +140,17 @@ impl Scores {
         self.of(scope).max_deviation(node) <= HYSTERESIS
     }
 
+    /// Returns the dimension in which a node is furthest from its share, and whether it is above.
+    pub fn worst(&self, scope: Scope, node: usize) -> (usize, bool) {
+        let deviations = self.of(scope).deviations(node).enumerate();
+        let (part, by) =
+            deviations.max_by(|a, b| a.1.abs().total_cmp(&b.1.abs())).unwrap_or_default();
+        (part, by > 0.0)
+    }
+
     /// Returns a function that computes the gain of moving a shard of `pool`, given its weight.
     pub fn gain(&self, pool: usize, from: usize, to: usize) -> impl Fn(Weight) -> f64 + use<> {
-        let in_pool = self.pools.get(pool).map_or(0.0, |pool| pool.gain(from, to)([1.0, 0.0, 0.0]));
+        let in_pool = self.pools.get(pool).map_or(0.0, |pool| pool.gain(from, to)(ONE));
         let in_cluster = self.cluster.gain(from, to);
         move |weight| in_cluster(weight) + in_pool
     }
@@ -160,7 +180,8 @@ impl BalanceScore {
         let slack = |share: &Weight| {
             // An empty node must be outside its slack even if its share is small.
             let least = (share[0] * slack.small_share_fraction).clamp(1.0, slack.least);
-            [0, 1, 2].map(|part| (slack.parts[part] * share[part]).max(least))
+            let least = [least, least, slack.least_load];
+            [0, 1, 2].map(|part| (slack.parts[part] * share[part]).max(least[part]))
         };
         Self {
             slack: shares.iter().map(slack).collect(),
@@ -192,7 +213,7 @@ impl BalanceScore {
         let factors = [0, 1, 2].map(|part| {
             let [left, came] = [from, to].map(|node| self.slack[node][part].powi(-2));
             let slope = 2.0 * (self.excess[from][part] * left - self.excess[to][part] * came);
-            (slope, left + came)
+            (slope, (left + came) * [1.0, 1.0, LOAD_DIFFERENCE_MIN][part])
         });
         move |weight| {
             let parts = weight.iter().zip(factors);
@@ -217,12 +238,12 @@ fn add(sum: &mut Weight, weight: Weight, times: f64) {
 }
 
 /// Returns each node's relative share: 1, or less if the node lacks the space.
-fn relative_shares(nodes: &[NodeModel], stored: u64) -> Vec<f64> {
-    let space = |node: &NodeModel| match node.state {
-        Liveness::Live | Liveness::Unreachable => node.usable_bytes() as f64 * SPACE_FRACTION_MAX,
-        Liveness::Draining | Liveness::Lost => 0.0,
-    };
-    let mut spaces: Vec<f64> = nodes.iter().map(space).filter(|space| *space > 0.0).collect();
+fn relative_shares(cluster: &ClusterModel, stored: u64) -> Vec<f64> {
+    let nodes = cluster.nodes.iter().zip(cluster.balanced_bytes());
+    let all = Vec::from_iter(
+        nodes.map(|(node, bytes)| bytes as f64 * f64::from(node.state.keeps_replicas())),
+    );
+    let mut spaces: Vec<f64> = all.iter().copied().filter(|space| *space > 0.0).collect();
     spaces.sort_by(f64::total_cmp);
     // Fill the smallest nodes, and divide the rest among the others.
     let (mut rest, mut others) = (stored as f64, spaces.len() as f64);
@@ -235,5 +256,5 @@ fn relative_shares(nodes: &[NodeModel], stored: u64) -> Vec<f64> {
     }
     // Without data every share is even.
     let level = (rest / others.max(1.0)).max(f64::MIN_POSITIVE);
-    nodes.iter().map(|node| (space(node) / level).min(1.0)).collect()
+    all.iter().map(|space| (space / level).min(1.0)).collect()
 }

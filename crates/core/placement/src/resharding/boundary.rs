@@ -1,5 +1,6 @@
-//! The keys at which shards may be split, and the choice among them.
+//! The keys and hashes at which shards may be split, and the choice among them.
 
+use quorate_proto::hash::key_hash;
 use quorate_proto::limits::BOUNDARY_BYTES_MAX;
 
 /// Boundaries within 1/20 of the total weight from the middle count as equally even.
@@ -91,6 +92,51 @@ impl BoundarySearch {
     }
 }
 
+/// Finds a hash that divides weighted keys, which may come in any order.
+#[derive(Debug)]
+pub struct HashSearch {
+    first: u64,
+    /// The number of hashes in the range.
+    width: u128,
+    /// The weight in each of equally wide parts of the range.
+    weights: Vec<u64>,
+}
+
+impl HashSearch {
+    const PARTS: u128 = 1_024;
+
+    /// Starts a search among the hashes from `first` to `last`.
+    #[must_use]
+    pub fn new((first, last): (u64, u64)) -> Self {
+        Self { first, width: u128::from(last - first) + 1, weights: vec![0; Self::PARTS as usize] }
+    }
+
+    /// Adds a key, unless its hash is outside the range.
+    pub fn push(&mut self, key: &[u8], weight: u64) {
+        let offset = u128::from(key_hash(key).wrapping_sub(self.first));
+        if offset < self.width {
+            self.weights[(offset * Self::PARTS / self.width) as usize] += weight;
+        }
+    }
+
+    /// Returns the first hash of the upper part, and the weight of the lighter part. Of the hashes
+    /// that leave each part 3/8 of the weight, it chooses the nearest to the middle of the range.
+    #[must_use]
+    pub fn finish(self) -> (u64, u64) {
+        let (total, mut below) = (self.weights.iter().sum::<u64>(), 0);
+        let cuts = (1..Self::PARTS).zip(&self.weights).map(|(part, weight)| {
+            below += weight;
+            (part, below.min(total - below))
+        });
+        let (part, lighter) = cuts
+            .max_by_key(|&(part, lighter)| {
+                (lighter.min((total * 3).div_ceil(8)), Self::PARTS - part.abs_diff(Self::PARTS / 2))
+            })
+            .unwrap_or_default();
+        (self.first.saturating_add((part * self.width).div_ceil(Self::PARTS) as u64), lighter)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -111,6 +157,22 @@ mod tests {
             let found = separator(below.as_bytes(), above.as_bytes());
             assert_eq!(found, expected.map(str::as_bytes), "{below} {above}");
         }
+    }
+
+    #[test]
+    fn a_hash_divides_the_weight_and_is_the_middle_if_that_does() {
+        let search = |keys: &[(String, u64)]| {
+            let mut search = HashSearch::new((0, u64::MAX));
+            keys.iter().for_each(|(key, weight)| search.push(key.as_bytes(), *weight));
+            search.finish()
+        };
+        let keys = Vec::from_iter((0..1_000).map(|n| (n.to_string(), 1)));
+        assert_eq!(search(&keys).0, 1 << 63);
+        let low = keys.iter().filter(|(key, _)| key_hash(key.as_bytes()) < 1 << 62);
+        let two = Vec::from_iter(low.take(2).cloned());
+        let (hash, lighter) = search(&two);
+        assert!(hash < 1 << 62 && lighter == 1, "two keys in one half are separated");
+        assert_eq!(search(&[("{a}1".into(), 50), ("{a}2".into(), 50)]).1, 0, "one tag");
     }
 
     /// Returns the separator among keys that weigh 100 in all, and how many of them were read.

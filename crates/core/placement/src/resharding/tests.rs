@@ -90,7 +90,7 @@ fn nothing_starts_or_is_sealed_without_a_majority_or_space() {
 fn a_raise_waits_for_earlier_splits_and_moves() {
     let mut map = cluster(2);
     let first = map.shards[0].clone();
-    add(&mut map, &[first], Some(SplitPoint::Hash(9)));
+    add(&mut map, &[first], Some((SplitPoint::Hash(9), BoundaryOrigin::Unspecified)));
     map.moves.push(MapMove { shard: 2, ..MapMove::default() });
     map.keyspaces[0].min_revision += 1;
     (0..6).for_each(|_| round(&mut map, 2, 0));
@@ -107,7 +107,7 @@ fn a_parent_stays_while_it_may_be_the_last_copy() {
     let mut map = ClusterMap { keyspaces: Vec::new(), ..cluster(1) };
     let parent = map.shards[0].clone();
     let replica_id = parent.replicas.iter().find(|it| it.node_id == 3).unwrap().replica_id;
-    add(&mut map, &[parent], Some(SplitPoint::Hash(9)));
+    add(&mut map, &[parent], Some((SplitPoint::Hash(9), BoundaryOrigin::Unspecified)));
     (0..2).for_each(|_| round(&mut map, 3, 0));
     let op = map.reshardings[0].clone();
     assert!(op.has_switched());

@@ -22,7 +22,9 @@ impl ScheduleBuilder<'_> {
         nodes.iter_mut().filter(|node| !self.has_space(node.id)).for_each(|node| node.capacity = 0);
         group.bytes = group.bytes.max(1);
         let replicas = self.meta_voters(&nodes, zones).min(self.zone_limit(&nodes));
-        ClusterModel { nodes, shards: vec![group], pools: vec![PoolModel::with_replicas(replicas)] }
+        let pools = vec![PoolModel::with_replicas(replicas)];
+        let is_manual = self.is_manual();
+        ClusterModel { nodes, shards: vec![group], pools, is_manual, is_spreading: false }
     }
 
     /// Returns the highest replication factor of any keyspace. All of them depend on this group.

@@ -9,6 +9,7 @@ use quorate_proto::v1::{
 };
 
 use super::World;
+use super::resharding::offer_middle;
 
 const SHARD: u64 = 2;
 
@@ -74,7 +75,7 @@ fn a_new_shard_waits_for_its_writers() {
 #[test]
 fn shards_neither_split_nor_merge() {
     let mut world = world();
-    let mut survey = NodeReports { split_load: 1, ..world.survey() };
+    let mut survey = world.survey();
     for order in [
         Order::SplitShard(SplitShardRequest { shard: SHARD, ..Default::default() }),
         Order::MergeShards(MergeShardsRequest { shard: SHARD, ..Default::default() }),
@@ -83,7 +84,8 @@ fn shards_neither_split_nor_merge() {
         assert!(message.contains("neither split nor merge"), "{message}");
     }
     for (busy, splits) in [(SHARD, 0), (1, 1)] {
-        survey.load.insert(busy, 1_000);
+        survey.too_busy.insert(busy);
+        offer_middle(&world.map, &mut survey, busy, true);
         resharding::advance(&mut world.map, &survey);
         assert_eq!(world.map.reshardings.len(), splits);
     }

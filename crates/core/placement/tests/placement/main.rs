@@ -10,6 +10,7 @@ mod joining;
 mod kept_copies;
 mod names;
 mod planner;
+mod resharding;
 mod small_moves;
 mod tolerance;
 mod transactions;
@@ -18,13 +19,11 @@ mod zones;
 use std::collections::BTreeMap;
 
 use quorate_placement::admin::{execute, join};
-use quorate_placement::{
-    BootstrapConfig, NodeReports, compute_schedule, first_map, moves, resharding,
-};
+use quorate_placement::{BootstrapConfig, NodeReports, compute_schedule, first_map, moves};
 use quorate_proto::order::Order;
 use quorate_proto::raft::v1::{HeldReplica, SurveyResponse};
 use quorate_proto::v1::{
-    ClusterMap, DecommissionRequest, DigestMark, MapNode, Reason, SetReplicasRequest, ShardLineage,
+    ClusterMap, DecommissionRequest, DigestMark, MapNode, Reason, SetReplicasRequest,
 };
 use quorate_proto::version::SMALL_MOVES_LEVEL;
 
@@ -304,27 +303,4 @@ fn labels_never_leave_the_meta_group_on_one_node() {
     world.map.policy.get_or_insert_default().replica_zones = vec!["a".into()];
     world.settle();
     assert_eq!(world.map.meta_replicas.len(), 3);
-}
-
-#[test]
-fn a_busy_shard_is_split_unless_that_did_not_help_before() {
-    let mut world = World::new(3, 1);
-    let mut advance = |loads: &[(u64, u64)]| {
-        let survey = NodeReports {
-            load: loads.iter().copied().collect(),
-            split_load: 100,
-            ..world.survey()
-        };
-        resharding::advance(&mut world.map, &survey);
-        let one = world.map.reshardings.first()?.clone();
-        resharding::swap_standby(&mut world.map, one.id());
-        resharding::end(&mut world.map, one.id(), "");
-        let line = |&child| ShardLineage { child, parent: one.parents[0], ..Default::default() };
-        world.map.lineage.extend(one.children.iter().map(line));
-        Some(one.children)
-    };
-    assert_eq!(advance(&[(1, 100)]), None);
-    assert_eq!(advance(&[(1, 500)]), Some(vec![2, 3]));
-    assert_eq!(advance(&[(2, 490), (3, 10)]), None);
-    assert_eq!(advance(&[(2, 90), (3, 410)]), Some(vec![4, 5]));
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_placement::{
     BlockedReason, Candidate, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PoolModel,
-    ReplicaChange, ShardModel, place, plan,
+    ReplicaChange, ShardLoad, ShardModel, place, plan,
 };
 use quorate_proto::v1::{ClusterMap, MapReplica, MapShard};
 
@@ -23,6 +23,7 @@ fn cluster(nodes: u64, shards: u64) -> ClusterModel {
         nodes: (1..=nodes).map(|id| node(id, None)).collect(),
         shards: place(&candidates, shards, 3).into_iter().map(shard).collect(),
         pools: vec![PoolModel::with_replicas(3)],
+        ..ClusterModel::default()
     }
 }
 
@@ -83,6 +84,9 @@ fn settle(cluster: &mut ClusterModel, at_once: usize) -> Course {
         for step in plan.steps.iter().take(at_once) {
             // Shards are listed by their ids, from 1 on.
             carry_out(&mut cluster.shards[step.shard as usize - 1], step.change, &serving);
+            if step.leads {
+                cluster.shards[step.shard as usize - 1].voters.rotate_right(1);
+            }
             match step.change {
                 ReplicaChange::TransferLeader(_) => course.leaders += 1,
                 _ => *course.moved.entry(step.reason).or_default() += 1,
@@ -102,11 +106,22 @@ fn held(cluster: &ClusterModel) -> BTreeMap<u64, usize> {
 }
 
 #[test]
-fn a_new_cluster_is_left_alone() {
+fn a_new_cluster_is_left_alone_unless_a_node_leads_nothing() {
     for nodes in 3..=9 {
         for shards in [1, 8, 64, 256] {
-            let plan = plan(&cluster(nodes, shards), usize::MAX);
-            assert_eq!(plan, Plan::default(), "{nodes} nodes, {shards} shards");
+            let mut cluster = cluster(nodes, shards);
+            let leaders = |cluster: &ClusterModel| {
+                BTreeSet::from_iter(cluster.shards.iter().map(|it| it.voters[0])).len() as u64
+            };
+            if leaders(&cluster) < nodes.min(shards) {
+                assert!(settle(&mut cluster, usize::MAX).moved.is_empty());
+                assert_eq!(leaders(&cluster), nodes.min(shards));
+            }
+            assert_eq!(
+                plan(&cluster, usize::MAX),
+                Plan::default(),
+                "{nodes} nodes, {shards} shards"
+            );
         }
     }
 }
@@ -234,12 +249,14 @@ fn large() -> ClusterModel {
         let first = random(nodes);
         let voters = (0..3).map(|next| (first + 333 * next) % nodes + 1).collect();
         let bytes = random(1_000) * random(1_000) * 1_000;
-        ShardModel { id, voters, bytes, load: random(1_000), ..ShardModel::default() }
+        let load = ShardLoad::of_writes(random(1_000) as f64);
+        ShardModel { id, voters, bytes, load, ..ShardModel::default() }
     };
     ClusterModel {
         shards: (1..=shards).map(shard).collect(),
         nodes: (1..=nodes).map(|id| node(id, Some(&format!("zone {}", id % 10)))).collect(),
         pools: vec![PoolModel::with_replicas(3)],
+        ..ClusterModel::default()
     }
 }
 
@@ -330,13 +347,16 @@ fn a_thousand_nodes_settle_with_few_moves() {
 
     let busiest = |cluster: &ClusterModel| {
         let mut loads = vec![0; cluster.nodes.len() + 1];
-        cluster
-            .shards
-            .iter()
-            .for_each(|it| it.voters.iter().for_each(|voters| loads[*voters as usize] += it.load));
+        cluster.shards.iter().for_each(|it| {
+            it.voters.iter().for_each(|voters| loads[*voters as usize] += it.load.total as u64)
+        });
         loads.iter().max().map_or(0, |most| most * 100_000 / loads.iter().sum::<u64>())
     };
-    cluster.shards.iter_mut().step_by(100).for_each(|shard| shard.load = 20_000);
+    cluster
+        .shards
+        .iter_mut()
+        .step_by(100)
+        .for_each(|shard| shard.load = ShardLoad::of_writes(20_000.0));
     let (before, course) = (busiest(&cluster), settle(&mut cluster, usize::MAX));
     let after = busiest(&cluster);
     println!(

@@ -7,6 +7,7 @@ use quorate_proto::v1::{
     AcceptTimeRequest, BalanceOrder, Reason, SetBalanceRequest, SetZonesRequest, SplitShardRequest,
 };
 
+use super::resharding::offer_middle;
 use super::{World, node};
 
 fn accept(time_ms: u64) -> Order {
@@ -65,7 +66,9 @@ fn moves_and_splits_need_room_for_other_rows() {
 fn other_rows_do_not_count_towards_the_split_size() {
     for (split_bytes, splits) in [(99, 1), (100, 0)] {
         let mut world = World::new(3, 1);
-        let reports = NodeReports { split_bytes, ..survey(&world, 1 << 10) };
+        let mut reports = survey(&world, 1 << 10);
+        reports.limits.split_bytes = split_bytes;
+        offer_middle(&world.map, &mut reports, 1, false);
         resharding::advance(&mut world.map, &reports);
         assert_eq!(world.map.reshardings.len(), splits);
     }

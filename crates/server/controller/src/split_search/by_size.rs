@@ -1,10 +1,10 @@
-//! Finds the middle of a shard's bytes by reading about half of its rows.
+//! Finds the middle of a shard's bytes by reading half of its rows, or all for a hash.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_multiraft::Shard;
-use quorate_placement::resharding::BoundarySearch;
+use quorate_placement::resharding::{BoundarySearch, HashSearch};
 use quorate_proto::raft::v1::SplitKeyOffer;
 use quorate_raft::Index;
 use quorate_storage::{RowKind, ScanRange, StorageError, size_with_value};
@@ -36,6 +36,7 @@ impl SizeSearch {
     pub(super) fn run(
         &mut self,
         shard: &Shard,
+        hashes: Option<(u64, u64)>,
         is_lane: bool,
     ) -> Result<SplitKeyOffer, StorageError> {
         let (started, applied) = (Instant::now(), shard.reader.applied());
@@ -45,33 +46,46 @@ impl SizeSearch {
             return Ok(last.offer.clone());
         }
         let total = shard.reader.status().counts.bytes;
-        let offer = read_rows(shard, total)?.finish().map(|boundary| SplitKeyOffer {
-            balanced: boundary.below.min(total.saturating_sub(boundary.below))
-                >= total / SHARE_DIVISOR,
-            key: if is_lane { boundary.next_key } else { boundary.separator }.into(),
-            hash: 0,
-        });
-        let offer = offer.unwrap_or_default();
+        let (mut offer, mut lighter) = (SplitKeyOffer::default(), 0);
+        if let Some(hashes) = hashes {
+            let mut search = HashSearch::new(hashes);
+            read_rows(shard, |key, bytes| {
+                search.push(key, bytes);
+                true
+            })?;
+            (offer.hash, lighter) = search.finish();
+        } else {
+            let mut search = BoundarySearch::new(total);
+            read_rows(shard, |key, bytes| {
+                search.push(key, bytes);
+                !search.is_done()
+            })?;
+            if let Some(boundary) = search.finish() {
+                lighter = boundary.below.min(total.saturating_sub(boundary.below));
+                offer.key = if is_lane { boundary.next_key } else { boundary.separator }.into();
+            }
+        }
+        offer.balanced = lighter > 0 && lighter >= total / SHARE_DIVISOR;
         let fresh_until = started + started.elapsed().saturating_sub(PIN_TIME) * REUSE_FACTOR;
         self.last = Some(Found { offer: offer.clone(), applied, fresh_until });
         Ok(offer)
     }
 }
 
-fn read_rows(shard: &Shard, total: u64) -> Result<BoundarySearch, StorageError> {
-    let (mut search, keyspace) = (BoundarySearch::new(total), shard.span.keyspace());
+/// Passes each key and its size to `visit`, in order, for as long as that returns `true`.
+fn read_rows(shard: &Shard, mut visit: impl FnMut(&[u8], u64) -> bool) -> Result<(), StorageError> {
+    let keyspace = shard.span.keyspace();
     let scan_from = |start| {
         let range = ScanRange { kind: RowKind::User, keyspace, start, end: None };
         shard.reader.pin().map(|pin| (pin.scan(&range, false), Instant::now()))
     };
     let (mut rows, mut pinned) = scan_from(Bytes::new())?;
-    while !search.is_done()
-        && let Some((row, record)) = rows.next().transpose()?
+    while let Some((row, record)) = rows.next().transpose()?
+        && visit(row.key(), (row.key().len() + size_with_value(&row, &record)) as u64)
     {
-        search.push(row.key(), (row.key().len() + size_with_value(&row, &record)) as u64);
         if pinned.elapsed() >= PIN_TIME {
             (rows, pinned) = scan_from([row.key(), &[0]].concat().into())?;
         }
     }
-    Ok(search)
+    Ok(())
 }

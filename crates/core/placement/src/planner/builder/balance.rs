@@ -1,50 +1,61 @@
-//! Balances voters and leaders, across the cluster and within each pool.
+//! Balances voters by count, size and load, across the cluster and within each pool.
 
 use std::collections::BTreeSet;
 
 use super::PlanBuilder;
 use crate::planner::pool::PoolState;
-use crate::planner::score::{GAIN_MIN, Scope, Scores, Weight};
-use crate::planner::{Liveness, MoveReason, ReplicaChange};
+use crate::planner::score::{GAIN_MIN, Scope};
+use crate::planner::{Liveness, MoveReason};
 
 /// How many nodes per failure domain are considered as the other end of a move.
 const CANDIDATES_PER_DOMAIN: usize = 2;
 /// How many of those are kept across all domains.
 const CANDIDATES_MAX: usize = 4;
 
-/// A move of a voter or a leadership: shard, source and target.
+/// A replica is worth moving only if it has this much of the average of what a node has too much or
+/// too little of.
+const WEIGHT_MIN: f64 = 0.5;
+
+/// A move of a voter: shard, source and target.
 type ReplicaMove = (usize, usize, usize);
 
 impl PlanBuilder<'_> {
     /// Rebalances the nodes that are far from their share, with at most `moves_max` moves each.
     pub fn balance(&mut self, moves_max: usize) {
         let mut moves = vec![0; self.cluster.nodes.len()];
+        // Only some steps start now, so a node that both gave and took could move away from its
+        // share, and replicas would be copied twice.
+        let mut gives = vec![None; self.cluster.nodes.len()];
         for (scope, node) in self.scores.imbalanced() {
             while self.state(node) == Liveness::Live
                 && moves[node] < moves_max
-                && let Some((shard, from, to)) = self.best_move(scope, node)
+                && let Some((shard, from, to)) = self.best_move(scope, node, &gives)
             {
                 self.step(shard, Some(from), Some(to), MoveReason::Balance);
+                (gives[from], gives[to]) = (Some(true), Some(false));
                 moves[node] += 1;
             }
         }
     }
 
     /// Returns the move to or from `node` with the highest gain, if that exceeds [`GAIN_MIN`].
-    fn best_move(&self, scope: Scope, node: usize) -> Option<ReplicaMove> {
+    fn best_move(&self, scope: Scope, node: usize, gives: &[Option<bool>]) -> Option<ReplicaMove> {
         if self.is_full() || self.scores.is_balanced(scope, node) {
             return None;
         }
+        let (part, has_excess) = self.scores.worst(scope, node);
         let (mut most, mut best) = (GAIN_MIN, None);
         for (index, pool) in self.pools_in(scope).filter(|(_, pool)| pool.allowed[node]) {
-            let (empty, full) = candidates(pool, node);
-            let out = empty.into_iter().map(|to| (node, to));
-            let into = full.into_iter().map(|from| (from, node));
-            for (from, to) in out.chain(into).filter(|(from, to)| from != to) {
+            let partners = candidates(pool, node, has_excess, |it| gives[it] != Some(has_excess));
+            for other in partners.into_iter().filter(|_| gives[node] != Some(!has_excess)) {
+                let (from, to) = if has_excess { (node, other) } else { (other, node) };
                 let gain_of = self.scores.gain(index, from, to);
                 for &shard in &pool.held[from] {
                     let gain = gain_of(self.weights[shard]);
-                    if gain > most && self.may_move((shard, from, to)) {
+                    if gain > most
+                        && self.weights[shard][part] >= WEIGHT_MIN
+                        && self.may_move((shard, from, to))
+                    {
                         (most, best) = (gain, Some((shard, from, to)));
                     }
                 }
@@ -53,7 +64,7 @@ impl PlanBuilder<'_> {
         best
     }
 
-    fn pools_in(&self, scope: Scope) -> impl Iterator<Item = (usize, &PoolState)> {
+    pub(super) fn pools_in(&self, scope: Scope) -> impl Iterator<Item = (usize, &PoolState)> {
         let indexes = match scope {
             Scope::Cluster => 0..self.pools.len(),
             Scope::Pool(index) => index..index + 1,
@@ -61,76 +72,52 @@ impl PlanBuilder<'_> {
         indexes.map(|index| (index, &self.pools[index]))
     }
 
-    /// Returns whether a move leaves the shard no worse placed. Balancing evicts no read replica.
+    /// Returns whether a move leaves the shard no worse placed, and the requests as well spread.
     fn may_move(&self, (shard, from, to): ReplicaMove) -> bool {
+        let (model, requests) = (&self.cluster.shards[shard], &self.requests);
+        let reads = requests.of_voter[shard] + requests.following(shard, from, to);
+        // The next voter takes over from a leader that moves.
+        let (leads, next) = (self.voters[shard][0] == from, self.voters[shard].get(1));
+        let may_resign = || {
+            let led = requests.of_leader[shard] + if next.is_some() { 0.0 } else { reads };
+            !model.is_pinned && self.may_shift(led, from, *next.unwrap_or(&to))
+        };
         !self.has_step[shard]
-            && self.may_take(shard, to)
+            && !model.awaits_split
+            && self.keeps_placement(shard, from, to)
+            && self.may_shift(reads, from, to)
+            && (!leads || may_resign())
+    }
+
+    /// Returns whether a balancing move has ample room and leaves the shard no worse placed, so it
+    /// evicts no read replica.
+    pub(super) fn keeps_placement(&self, shard: usize, from: usize, to: usize) -> bool {
+        self.may_take(shard, to)
+            && self.has_ample_room(shard, to)
             && self.penalty(shard, to, Some(from)) <= self.penalty(shard, from, Some(from))
-    }
-
-    /// Balances preferred leaders among each shard's existing voters.
-    pub fn balance_leaders(&mut self) {
-        // A leader stores no more than its followers.
-        let weights: Vec<Weight> =
-            self.weights.iter().map(|&[number, _, load]| [number, 0.0, load]).collect();
-        let mut leaders = Scores::of_leaders(self.cluster, &self.pools, &self.voters, &weights);
-        for (scope, node) in leaders.imbalanced() {
-            while let Some((shard, from, to)) = self.best_leader(&leaders, &weights, scope, node) {
-                let pool = self.cluster.shards[shard].pool;
-                leaders.add(pool, from, weights[shard], -1.0);
-                leaders.add(pool, to, weights[shard], 1.0);
-                self.voters[shard].sort_by_key(|node| *node != to);
-                let change = ReplicaChange::TransferLeader(self.cluster.nodes[to].id);
-                self.push_step(shard, change, MoveReason::Balance);
-            }
-        }
-    }
-
-    /// Returns the best leader transfer to or from `node`, if its gain exceeds [`GAIN_MIN`].
-    fn best_leader(
-        &self,
-        leaders: &Scores,
-        weights: &[Weight],
-        scope: Scope,
-        node: usize,
-    ) -> Option<ReplicaMove> {
-        if self.is_full() || leaders.is_balanced(scope, node) {
-            return None;
-        }
-        let (mut most, mut best) = (GAIN_MIN, None);
-        for (index, pool) in self.pools_in(scope) {
-            for &shard in pool.held[node].iter().filter(|&&shard| !self.has_step[shard]) {
-                let from = self.voters[shard][0];
-                for &to in self.voters[shard][1..].iter().filter(|&&to| from == node || to == node)
-                {
-                    let gain = leaders.gain(index, from, to)(weights[shard]);
-                    if gain > most && self.state(to) == Liveness::Live && pool.may_lead(to) {
-                        (most, best) = (gain, Some((shard, from, to)));
-                    }
-                }
-            }
-        }
-        best
     }
 }
 
-/// Returns the pool's emptiest and fullest nodes, both overall and in the domain of `node`.
-fn candidates(pool: &PoolState, node: usize) -> (Vec<usize>, Vec<usize>) {
-    let members = |domain: usize| pool.domains[domain].iter().filter(|(_, it)| pool.has_share[*it]);
-    let emptiest = |domain| members(domain).take(CANDIDATES_PER_DOMAIN);
-    let fullest = |domain| members(domain).rev().take(CANDIDATES_PER_DOMAIN);
-    let mut empty: Vec<_> = (0..pool.domains.len()).flat_map(emptiest).collect();
-    empty.sort_unstable();
-    empty.truncate(CANDIDATES_MAX);
-    empty.extend(emptiest(pool.domain_of[node]));
-    let mut full: Vec<_> = (0..pool.domains.len()).flat_map(fullest).collect();
-    full.sort_unstable_by(|a, b| b.cmp(a));
-    full.truncate(CANDIDATES_MAX);
-    full.extend(fullest(pool.domain_of[node]));
-    // Deduplicate, because each candidate is tried with every shard.
-    let nodes = |candidates: Vec<&(i64, usize)>| {
-        let mut seen = BTreeSet::new();
-        candidates.into_iter().map(|(_, node)| *node).filter(|node| seen.insert(*node)).collect()
+/// Returns the pool's emptiest or else its fullest nodes, both overall and in the domain of `node`.
+fn candidates(
+    pool: &PoolState,
+    node: usize,
+    emptiest: bool,
+    is_free: impl Fn(usize) -> bool,
+) -> Vec<usize> {
+    let ends = |domain: usize| -> Vec<(i64, usize)> {
+        let members = pool.domains[domain].iter().copied();
+        let members = members.filter(|&(_, it)| it != node && pool.has_share[it] && is_free(it));
+        match emptiest {
+            true => members.take(CANDIDATES_PER_DOMAIN).collect(),
+            false => members.rev().take(CANDIDATES_PER_DOMAIN).collect(),
+        }
     };
-    (nodes(empty), nodes(full))
+    let mut all = Vec::from_iter((0..pool.domains.len()).flat_map(ends));
+    all.sort_unstable_by(|a, b| if emptiest { a.cmp(b) } else { b.cmp(a) });
+    all.truncate(CANDIDATES_MAX);
+    all.extend(ends(pool.domain_of[node]));
+    // Deduplicate, because each candidate is tried with every shard.
+    let mut seen = BTreeSet::new();
+    all.into_iter().map(|(_, node)| node).filter(|node| seen.insert(*node)).collect()
 }

@@ -34,7 +34,7 @@ impl PlanBuilder<'_> {
                 let kept = Matching::of(&self.pool(shard).reader_slots, others);
                 let to = self.reader_target(shard, Some(from), &kept)?;
                 let cost = |node| self.reader_cost(shard, node, Some(from));
-                (cost(to) < cost(from)).then_some((from, to))
+                (self.has_ample_room(shard, to) && cost(to) < cost(from)).then_some((from, to))
             };
             if !self.has_step[shard]
                 && let Some((from, to)) = readers().find_map(improve)
@@ -45,7 +45,7 @@ impl PlanBuilder<'_> {
     }
 
     /// Chooses the best node for a read replica in addition to those that are `kept`.
-    fn reader_target(
+    pub(super) fn reader_target(
         &self,
         shard: usize,
         instead_of: Option<usize>,
@@ -69,7 +69,7 @@ impl PlanBuilder<'_> {
     }
 
     /// Adds a step for a read replica and applies it to the simulated state.
-    fn reader_step(
+    pub(super) fn reader_step(
         &mut self,
         shard: usize,
         from: Option<usize>,
