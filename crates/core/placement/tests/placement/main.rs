@@ -11,6 +11,7 @@ mod kept_copies;
 mod names;
 mod planner;
 mod resharding;
+mod simulation;
 mod small_moves;
 mod tolerance;
 mod transactions;
