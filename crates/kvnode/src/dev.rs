@@ -22,6 +22,7 @@ mod tests;
 
 use std::io::{IsTerminal, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -129,11 +130,15 @@ pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
     let args = &DevArgs { base_port, ..args.clone() };
     // First, so that the check finds a port that the console and a node both want.
     let http = HttpPorts::bind(args.http, args.first_port(), args.nodes, args.tls)?;
-    check_ports(args)?;
+    check_ports(args, 1..=args.nodes)?;
     let dir = ClusterDir::open(args)?;
     let tls = args.tls.then(|| DevTls::generate(dir.directory(), args.nodes));
     let tls = tls.transpose().map_err(Fatal::Usage)?;
-    let specs = specs(args, &dir, tls.as_ref(), &http.nodes);
+    let mut specs = specs(args, &dir, tls.as_ref(), &http.nodes);
+    // The nodes that earlier runs added hold replicas too.
+    for id in (args.nodes + 1..=NODES_MAX).take_while(|id| dir.node(*id).is_dir()) {
+        specs.push(prepare_added(args, &dir, tls.as_ref(), id)?);
+    }
     // Single-threaded, because children are killed when the thread that spawned them exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -141,7 +146,7 @@ pub fn run(args: &DevArgs) -> Result<u8, Fatal> {
         .map_err(|error| Fatal::Bug(format!("cannot start the runtime: {error}")))?;
     let interactive = std::io::stdin().is_terminal();
     let commands = (interactive || args.commands.is_some()).then(console::read_commands);
-    let mut supervisor = Supervisor::new(binary, specs, args.logs, tls);
+    let mut supervisor = Supervisor::new(binary, specs, args.clone(), tls);
     supervisor.holds_commands = !interactive;
     let result = runtime.block_on(supervisor.run(&dir, commands, http.proxy));
     dir.close();
@@ -161,9 +166,9 @@ fn addresses(args: &DevArgs, id: u16) -> [SocketAddr; 3] {
         .map(|offset| SocketAddr::from((Ipv4Addr::LOCALHOST, port + offset)))
 }
 
-/// Checks that all ports are free, so that a conflict is reported before any node starts.
-fn check_ports(args: &DevArgs) -> Result<(), Fatal> {
-    for id in 1..=args.nodes {
+/// Checks that the ports of these nodes are free, so that a conflict is reported before any starts.
+fn check_ports(args: &DevArgs, ids: RangeInclusive<u16>) -> Result<(), Fatal> {
+    for id in ids.clone() {
         for address in addresses(args, id) {
             if let Err(error) = TcpListener::bind(address) {
                 return Err(Fatal::AddressTaken(format!(
@@ -173,20 +178,55 @@ fn check_ports(args: &DevArgs) -> Result<(), Fatal> {
             }
         }
     }
-    let own: Vec<SocketAddr> = (1..=args.nodes).flat_map(|id| addresses(args, id)).collect();
-    etcd::check_ports(args.etcd, args.nodes, &own)
+    let own: Vec<SocketAddr> = (1..=*ids.end()).flat_map(|id| addresses(args, id)).collect();
+    etcd::check_ports(args.etcd, ids, &own)
 }
 
+/// Checks the ports of a node that joins the founders, and issues its certificate.
+fn prepare_added(
+    args: &DevArgs,
+    dir: &ClusterDir,
+    tls: Option<&DevTls>,
+    id: u16,
+) -> Result<NodeSpec, Fatal> {
+    if id > NODES_MAX {
+        return Err(Fatal::Usage(format!("kvnode dev runs at most {NODES_MAX} nodes")));
+    }
+    if args.nodes == 1 {
+        // A sole founder accepts peers only after a restart with --join.
+        return Err(Fatal::Usage("a dev cluster of one node cannot grow (--nodes)".to_owned()));
+    }
+    check_ports(args, id..=id)?;
+    tls.map(|tls| tls.issue(id)).transpose().map_err(Fatal::Usage)?;
+    Ok(spec(args, dir, tls, id, http::free_address()?))
+}
+
+/// Returns the launch parameters of the founders.
 fn specs(
     args: &DevArgs,
     dir: &ClusterDir,
     tls: Option<&DevTls>,
     http: &[SocketAddr],
 ) -> Vec<NodeSpec> {
-    let nodes: Vec<String> =
-        (1..=args.nodes).map(|id| format!("{id}={}", addresses(args, id)[2])).collect();
+    (1..=args.nodes).zip(http).map(|(id, http)| spec(args, dir, tls, id, *http)).collect()
+}
+
+fn spec(
+    args: &DevArgs,
+    dir: &ClusterDir,
+    tls: Option<&DevTls>,
+    id: u16,
+    http: SocketAddr,
+) -> NodeSpec {
+    let peer = |id| addresses(args, id)[2];
+    let (seed_key, seeds): (_, Vec<String>) = match id <= args.nodes {
+        true => {
+            (Key::InitialCluster, (1..=args.nodes).map(|id| format!("{id}={}", peer(id))).collect())
+        }
+        false => (Key::Join, (1..id).map(|id| peer(id).to_string()).collect()),
+    };
     // The nodes share one machine, so they split one node's default budget.
-    let memory = (config::default_memory() / u64::from(args.nodes)).max(MEMORY_MIN);
+    let memory = (config::default_memory() / u64::from(args.nodes.max(id))).max(MEMORY_MIN);
     let replicas = if args.nodes >= 3 { 3 } else { 1 };
     // Passing a flag would override the environment.
     let unless_set = |key: Key, value: &str| {
@@ -194,52 +234,47 @@ fn specs(
             .is_none_or(|set| set.is_empty())
             .then(|| (key, value.to_owned()))
     };
-    let spec = |id| {
-        let [client, metrics, peers] = addresses(args, id);
-        let http = http[usize::from(id) - 1];
-        let settings = [
-            (Key::NodeId, id.to_string()),
-            (Key::DataDir, dir.node(id).shown()),
-            (Key::Listen, client.to_string()),
-            (Key::PeerListen, peers.to_string()),
-            (Key::MetricsListen, metrics.to_string()),
-            (Key::HttpListen, http.to_string()),
-            (Key::Advertise, peers.to_string()),
-            (Key::AdvertiseClient, client.to_string()),
-            (Key::InitialCluster, nodes.join(",")),
-            (Key::SecretFile, dir.secret().shown()),
-            (Key::Shards, args.shards.to_string()),
-            (Key::Replicas, replicas.to_string()),
-            (Key::Memory, memory.to_string()),
-            // Keeps the node well below the common limit of 4,096 open files.
-            (Key::MaxConnections, "448".to_owned()),
-            (Key::LogFormat, "text".to_owned()),
-        ];
-        let log = unless_set(Key::LogLevel, QUIET_FILTER).filter(|_| args.logs);
-        let etcd = args.etcd.map(|first| etcd::address(first, id));
-        let listener =
-            etcd.map(|address| (Key::EtcdListen, format!("{address}={}", etcd::KEYSPACE)));
-        let optional =
-            unless_set(Key::DefaultRetention, RETENTION).into_iter().chain(log).chain(listener);
-        let settings = settings.into_iter().chain(tls.into_iter().flat_map(|tls| tls.settings(id)));
-        let flags = settings.chain(optional).map(|(key, value)| format!("--{key}={value}"));
-        let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
-        let firewall = dir.firewall(id);
-        let flags = flags.chain([format!("--dev-firewall={}", firewall.shown())]);
-        NodeSpec {
-            id,
-            client,
-            peers,
-            metrics,
-            http,
-            etcd,
-            arguments: first.into_iter().chain(flags).collect(),
-            log: dir.log(id),
-            firewall,
-            shows_log: args.logs,
-        }
-    };
-    (1..=args.nodes).map(spec).collect()
+    let [client, metrics, peers] = addresses(args, id);
+    let settings = [
+        (Key::NodeId, id.to_string()),
+        (Key::DataDir, dir.node(id).shown()),
+        (Key::Listen, client.to_string()),
+        (Key::PeerListen, peers.to_string()),
+        (Key::MetricsListen, metrics.to_string()),
+        (Key::HttpListen, http.to_string()),
+        (Key::Advertise, peers.to_string()),
+        (Key::AdvertiseClient, client.to_string()),
+        (seed_key, seeds.join(",")),
+        (Key::SecretFile, dir.secret().shown()),
+        (Key::Shards, args.shards.to_string()),
+        (Key::Replicas, replicas.to_string()),
+        (Key::Memory, memory.to_string()),
+        // Keeps the node well below the common limit of 4,096 open files.
+        (Key::MaxConnections, "448".to_owned()),
+        (Key::LogFormat, "text".to_owned()),
+    ];
+    let log = unless_set(Key::LogLevel, QUIET_FILTER).filter(|_| args.logs);
+    let etcd = args.etcd.map(|first| etcd::address(first, id));
+    let listener = etcd.map(|address| (Key::EtcdListen, format!("{address}={}", etcd::KEYSPACE)));
+    let optional =
+        unless_set(Key::DefaultRetention, RETENTION).into_iter().chain(log).chain(listener);
+    let settings = settings.into_iter().chain(tls.into_iter().flat_map(|tls| tls.settings(id)));
+    let flags = settings.chain(optional).map(|(key, value)| format!("--{key}={value}"));
+    let first = ["start".to_owned(), "--exit-with-parent".to_owned()];
+    let firewall = dir.firewall(id);
+    let flags = flags.chain([format!("--dev-firewall={}", firewall.shown())]);
+    NodeSpec {
+        id,
+        client,
+        peers,
+        metrics,
+        http,
+        etcd,
+        arguments: first.into_iter().chain(flags).collect(),
+        log: dir.log(id),
+        firewall,
+        shows_log: args.logs,
+    }
 }
 
 /// Makes this process exit when its standard input closes, which happens when the parent exits.

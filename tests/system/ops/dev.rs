@@ -88,6 +88,34 @@ fn a_restart_after_a_split_counts_the_new_shards() {
     }
 }
 
+#[test]
+fn an_added_node_leads_shards_and_returns_with_the_cluster() {
+    let home = tempfile::tempdir().expect("a directory");
+    let ports = lease_at(&[&DISTANCES[..], &[3, 53, 103]].concat());
+    slots::reserve(4);
+    for is_first in [true, false] {
+        let mut dev = WatchedProcess::spawn_on_terminal(dev(home.path(), &ports).arg("--tls"));
+        dev.line(&["ready: 8 of 8 shards have leaders"]);
+        if is_first {
+            let taken = TcpListener::bind(ports[DISTANCES.len()].address()).expect("a leased port");
+            dev.type_in("add\n");
+            dev.line(&["n4 cannot be added: node 4 cannot listen on"]);
+            drop(taken);
+            dev.type_in("add\n");
+            dev.line(&["n4 started, pid "]);
+        }
+        until("n4 leads a shard", TIMEOUT, || {
+            dev.forget();
+            dev.type_in("status\n");
+            let of_node = dev.line(&["n4  127.0.0.1:"]);
+            dev.line(&["shards have leaders"]);
+            (of_node.contains("ready, leads") && !of_node.contains("leads 0")).then_some(())
+        });
+        dev.type_in("quit\n");
+        assert_eq!(dev.wait_exit(), Exit::Code(0));
+    }
+}
+
 /// Asks the program for the status until the line of a node, and the count of shards with leaders,
 /// say this.
 fn until_status(dev: &mut WatchedProcess, node: &str, said: &str, led: &str) {

@@ -13,6 +13,8 @@ pub(super) enum ConsoleCommand {
     Pause(u16),
     /// `start 2`: restarts or resumes the node.
     Start(u16),
+    /// `add`: starts a new node, which joins the cluster.
+    Add,
     /// `partition 1 2`: cuts the links between these nodes and all others.
     Partition(Vec<u16>),
     /// `cut 1 2`: cuts the link between two nodes.
@@ -31,6 +33,7 @@ pub(super) enum ConsoleCommand {
 pub(super) const HELP: &str = "  kill N          kill node N with SIGKILL
   pause N         suspend node N with SIGSTOP; its connections stay open
   start N         restart or resume node N
+  add             start a new node, which joins the cluster and takes its share
   partition N...  cut these nodes off from the others; clients still reach every node
   cut N M         cut only the link between nodes N and M
   heal            restore all links
@@ -54,6 +57,8 @@ pub(super) fn parse(line: &str) -> Result<Option<ConsoleCommand>, String> {
         ["kill" | "pause" | "start", ..] => {
             return Err(format!("{0} expects exactly one node id, for example: {0} 2", words[0]));
         }
+        ["add"] => ConsoleCommand::Add,
+        ["add", ..] => return Err("add takes no argument; the node gets the next id".into()),
         ["partition"] => return Err("partition expects node ids, for example: partition 1".into()),
         ["partition", ref ids @ ..] => {
             let ids = ids.iter().map(|id| node("partition", id));
@@ -111,6 +116,7 @@ mod tests {
         assert_eq!(parse("start 1"), Ok(Some(ConsoleCommand::Start(1))));
         assert_eq!(parse("partition 1,2 n4"), Ok(Some(ConsoleCommand::Partition(vec![1, 2, 4]))));
         assert_eq!(parse("cut 3 1"), Ok(Some(ConsoleCommand::Cut(3, 1))));
+        assert_eq!(parse("add"), Ok(Some(ConsoleCommand::Add)));
         assert_eq!(parse("heal"), Ok(Some(ConsoleCommand::Heal)));
         assert_eq!(parse("quit"), Ok(Some(ConsoleCommand::Quit)));
         assert_eq!(parse(" "), Ok(None));
@@ -126,6 +132,7 @@ mod tests {
             ("partition 1 x", "partition expects a node id, for example: partition 2"),
             ("cut 1", "cut expects two different node ids, for example: cut 1 2"),
             ("cut 1 n1", "cut expects two different node ids, for example: cut 1 2"),
+            ("add 4", "add takes no argument; the node gets the next id"),
             ("heal 1", "heal takes no node id; it restores all links"),
             ("dance now", "unknown command \"dance now\"; type help for a list"),
         ] {

@@ -145,8 +145,8 @@ impl ClusterDir {
         fs::remove_file(self.pinned.path().join(MARKER))
     }
 
-    /// Checks the flags against the marker, or writes the marker of a new cluster. The node count,
-    /// shard count and ports cannot change, because nodes find each other by port.
+    /// Checks the flags against the marker, or writes the marker of a new cluster. The number of
+    /// founders and shards, and the ports, cannot change, because nodes find each other by port.
     fn check_or_write_marker(&self, args: &DevArgs) -> Result<(), Fatal> {
         let path = self.pinned.path().join(MARKER);
         let DevArgs { nodes, shards, .. } = args;

@@ -1,6 +1,7 @@
 //! `kvnode dev --etcd`: the addresses and the keyspace of the etcd API.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use quorate_node::Fatal;
@@ -30,14 +31,13 @@ pub(super) fn address(first: SocketAddr, id: u16) -> SocketAddr {
     SocketAddr::new(first.ip(), first.port() + id - 1)
 }
 
-/// Checks that the port of every node is free, and not among the cluster's `own` addresses.
+/// Checks that the ports of these nodes are free, and not among the cluster's `own` addresses.
 pub(super) fn check_ports(
     first: Option<SocketAddr>,
-    nodes: u16,
+    ids: RangeInclusive<u16>,
     own: &[SocketAddr],
 ) -> Result<(), Fatal> {
-    for address in first.into_iter().flat_map(|first| (1..=nodes).map(move |id| address(first, id)))
-    {
+    for address in ids.filter_map(|id| Some(address(first?, id))) {
         if own.contains(&address) {
             return Err(Fatal::Usage(format!(
                 "--etcd needs {address}, which the cluster uses itself; choose another port, such \

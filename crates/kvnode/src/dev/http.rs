@@ -24,6 +24,12 @@ pub(super) fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
     )
 }
 
+/// Finds a free port for a node that was added.
+pub(super) fn free_address() -> Result<SocketAddr, Fatal> {
+    let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
+    address.map_err(|error| Fatal::AddressTaken(format!("no port is free for HTTP: {error}")))
+}
+
 impl HttpPorts {
     /// Uses any free port if the default one is taken. A `given` one must be free.
     pub fn bind(

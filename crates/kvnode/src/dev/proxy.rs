@@ -141,7 +141,7 @@ impl Proxy {
         let line = to_bytes(body, COMMAND_BYTES_MAX).await.unwrap_or_default();
         match console::parse(&String::from_utf8_lossy(&line)).map_err(invalid)? {
             None | Some(ConsoleCommand::Quit | ConsoleCommand::Help | ConsoleCommand::Status) => {
-                Err(invalid("expected kill, pause, start, partition, cut or heal".into()))
+                Err(invalid("expected kill, pause, start, add, partition, cut or heal".into()))
             }
             Some(command) => match self.commands.send(command).await {
                 Ok(()) => Ok(json!({})),

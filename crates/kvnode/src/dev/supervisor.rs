@@ -22,7 +22,7 @@ use super::directory::ClusterDir;
 use super::network::Cuts;
 use super::proxy::Proxy;
 use super::tls::DevTls;
-use super::{NodeSpec, console, etcd, print_line, probe};
+use super::{DevArgs, NodeSpec, console, etcd, prepare_added, print_line, probe};
 
 /// The timeout for a graceful shutdown. It covers a drain (5 s for leadership transfers and 20 s
 /// for requests in flight) and a checkpoint.
@@ -35,7 +35,7 @@ pub(super) struct Supervisor {
     binary: PathBuf,
     nodes: Vec<DevNode>,
     cuts: Cuts,
-    shows_logs: bool,
+    args: DevArgs,
     tls: Option<DevTls>,
     /// Whether commands wait until the cluster is ready, or a node has failed to start.
     pub(super) holds_commands: bool,
@@ -45,11 +45,11 @@ impl Supervisor {
     pub(super) fn new(
         binary: PathBuf,
         specs: Vec<NodeSpec>,
-        shows_logs: bool,
+        args: DevArgs,
         tls: Option<DevTls>,
     ) -> Self {
         let nodes = specs.into_iter().map(DevNode::new).collect();
-        Self { binary, nodes, cuts: Cuts::default(), shows_logs, tls, holds_commands: false }
+        Self { binary, nodes, cuts: Cuts::default(), args, tls, holds_commands: false }
     }
 
     /// Starts all nodes, runs until `quit`, a signal or the end of console input, and stops them.
@@ -82,8 +82,8 @@ impl Supervisor {
         }
         self.print_banner(dir, &url, commands.is_some() && !self.holds_commands);
         let clients = self.nodes.iter().map(|node| node.spec.client).collect();
-        let has_etcd = self.nodes.iter().any(|node| node.spec.etcd.is_some());
-        let mut ready = std::pin::pin!(until_ready(self.dialer(), clients, has_etcd).fuse());
+        let ready = until_ready(self.dialer(), clients, self.args.nodes, self.args.etcd.is_some());
+        let mut ready = std::pin::pin!(ready.fuse());
         while dir.check_in_place().is_ok() {
             proxy.update(&self.nodes, &self.cuts);
             tokio::select! {
@@ -100,18 +100,18 @@ impl Supervisor {
                         break;
                     }
                     dir.check_in_place()?;
-                    self.execute(command).await;
+                    self.execute(command, dir).await;
                 }
                 Some(command) = playground.recv() => {
                     is_controlled = true;
                     dir.check_in_place()?;
-                    self.execute(command).await;
+                    self.execute(command, dir).await;
                 }
                 () = stop.received() => break,
                 message = &mut ready => {
                     self.holds_commands = false;
                     print_line(&message);
-                    if self.shows_logs {
+                    if self.args.logs {
                         // The banner has scrolled out of view by now.
                         self.print_examples();
                     }
@@ -155,7 +155,7 @@ impl Supervisor {
         print_line(&format!("console {url}"));
         let note = if dir.is_ephemeral() { " (deleted on exit)" } else { "" };
         print_line(&format!("data {}{note}", dir.directory().display()));
-        let here = if self.shows_logs { "" } else { " (--logs shows them here)" };
+        let here = if self.args.logs { "" } else { " (--logs shows them here)" };
         print_line(&format!("logs {}{here}", dir.directory().join("n*.log").display()));
         if cfg!(debug_assertions) {
             print_line(
@@ -205,7 +205,7 @@ impl Supervisor {
         print_line(&format!("n{id} {how}; start {id} starts it again"));
     }
 
-    async fn execute(&mut self, command: ConsoleCommand) {
+    async fn execute(&mut self, command: ConsoleCommand, dir: &ClusterDir) {
         match command {
             ConsoleCommand::Quit => {}
             ConsoleCommand::Help => print_line(HELP),
@@ -224,6 +224,7 @@ impl Supervisor {
                 }
             }
             ConsoleCommand::Start(id) => self.start(id),
+            ConsoleCommand::Add => self.add(dir),
             ConsoleCommand::Partition(group) => {
                 let others: Vec<_> = self.ids().filter(|id| !group.contains(id)).collect();
                 self.cut(&group, &others).await;
@@ -284,6 +285,19 @@ impl Supervisor {
                 Ok(pid) => print_line(&format!("n{id} started, pid {pid}")),
                 Err(error) => print_line(&format!("n{id} cannot be started: {error}")),
             },
+        }
+    }
+
+    /// Starts a node with the next id, which joins the cluster.
+    fn add(&mut self, dir: &ClusterDir) {
+        let id = self.nodes.len() as u16 + 1;
+        match prepare_added(&self.args, dir, self.tls.as_ref(), id) {
+            Ok(spec) => {
+                print_line(&format!("n{id} added, clients {}", spec.client));
+                self.nodes.push(DevNode::new(spec));
+                self.start(id);
+            }
+            Err(error) => print_line(&format!("n{id} cannot be added: {error}")),
         }
     }
 
@@ -383,11 +397,18 @@ async fn next_command(commands: &mut Option<mpsc::Receiver<ConsoleCommand>>) -> 
     }
 }
 
-/// Polls until every node is ready and every shard has a leader. Returns the message to print.
-async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>, has_etcd: bool) -> String {
+/// Polls until the founders are ready and every shard has a leader. Returns the message to print.
+/// A node that was added may have been removed from the cluster since, so it is not awaited.
+async fn until_ready(
+    dialer: Dialer,
+    clients: Vec<SocketAddr>,
+    founders: u16,
+    has_etcd: bool,
+) -> String {
     loop {
         let reports = probe::fetch_all(&dialer, clients.iter().copied()).await;
-        if reports
+        let awaited = &reports[..usize::from(founders)];
+        if awaited
             .iter()
             .all(|it| it.as_ref().is_some_and(|node| node.phase == probe::AUTH_REQUIRED))
         {
@@ -395,7 +416,7 @@ async fn until_ready(dialer: Dialer, clients: Vec<SocketAddr>, has_etcd: bool) -
                 .to_owned();
         }
         let (led, shards) = probe::led_shards(&reports);
-        let all_ready = reports.iter().all(|report| report.as_ref().is_some_and(|node| node.ready));
+        let all_ready = awaited.iter().all(|report| report.as_ref().is_some_and(|node| node.ready));
         if all_ready && shards > 0 && led == shards {
             if has_etcd && let Err(problem) = etcd::create_keyspace(&dialer, clients[0]).await {
                 print_line(&problem);

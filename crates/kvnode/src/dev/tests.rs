@@ -53,7 +53,7 @@ async fn nodes_are_killed_paused_and_started_by_command() {
         fs::create_dir_all(dir.node(id)).unwrap();
     }
     let supervisor =
-        Supervisor::new(binary, specs(&args, &dir, None, &addresses(&args, 1)), args.logs, None);
+        Supervisor::new(binary, specs(&args, &dir, None, &addresses(&args, 1)), args.clone(), None);
 
     let (commands, receiver) = mpsc::channel(1);
     let script = async {
@@ -85,4 +85,18 @@ async fn nodes_are_killed_paused_and_started_by_command() {
     assert_eq!(result, Ok(0));
     assert_eq!((state(second), state(other)), (None, None));
     assert_eq!((pids(&dir, 1).len(), pids(&dir, 2).len()), (1, 2));
+}
+
+#[test]
+fn no_node_is_added_to_the_smallest_or_the_largest_cluster() {
+    for (nodes, reason) in [
+        ("1", "a dev cluster of one node cannot grow (--nodes)"),
+        ("15", "kvnode dev runs at most 15 nodes"),
+    ] {
+        let args = Cli::parse_from(["dev", "--ephemeral", "--nodes", nodes]).dev;
+        let dir = ClusterDir::open(&args).unwrap();
+        let refusal = prepare_added(&args, &dir, None, args.nodes + 1);
+        dir.close();
+        assert_eq!(refusal, Err(Fatal::Usage(reason.to_owned())));
+    }
 }

@@ -31,6 +31,12 @@ impl DevTls {
         Ok(Self { directory, dialer: Dialer::of_client(root, None)? })
     }
 
+    /// Issues the certificate of a node that was added.
+    pub(super) fn issue(&self, id: u16) -> Result<(), String> {
+        let authority = CertificateAuthority::open(&self.directory)?;
+        authority.node(id.into(), &[], SystemTime::now() + YEAR).map(drop)
+    }
+
     fn file(&self, name: &str) -> String {
         self.directory.join(name).display().to_string()
     }

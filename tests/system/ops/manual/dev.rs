@@ -36,6 +36,7 @@ impl Dev {
                     enter("start 2", "n2 started");
                     await_all_nodes(shell);
                 }
+                "Add a node" if page == "docs/tutorial.md" => enter("add", "n4 started"),
                 "CAP" => {
                     // The stale read needs n1 to have applied everything.
                     shell.expect("kvctl --endpoints 127.0.0.1:7401 verify", &[]);
@@ -62,6 +63,10 @@ impl Dev {
             enter("start 2", "n2 started");
             enter("start 3", "n3 started");
             await_all_nodes(&self.shell);
+        }
+        if page == "docs/tutorial.md" {
+            self.stop();
+            self.terminal = launch(&self.shell, "kvnode dev --fresh");
         }
     }
 

@@ -15,7 +15,7 @@ use super::page::{self, Step};
 
 /// The ports of the manual, as offsets from the first: clients, metrics, etcd, HTTP and peers.
 const FIRST_PORT: u16 = 7401;
-const OFFSETS: [u16; 16] = [0, 1, 2, 3, 4, 50, 51, 52, 60, 61, 62, 79, 100, 101, 102, 103];
+const OFFSETS: [u16; 17] = [0, 1, 2, 3, 4, 50, 51, 52, 53, 60, 61, 62, 79, 100, 101, 102, 103];
 
 pub struct Shell {
     /// The commands that ended in `&`, in order.
