@@ -96,6 +96,7 @@ rest-after 10s default
 repair-after 10m default
 move-rate 16MiB default
 move-rate-busy 2MiB default: an eighth of move-rate, at least 1MiB
+move-rate-spare 10MiB default: five eighths of move-rate
 expiry-rate 4000 default
 default-retention 0ms default
 shard-split-bytes 512MiB default

@@ -282,11 +282,21 @@ macros::settings! {
         /// Rate of moves, splits and merges, in bytes per second, while a node is serving clients
         /// [default: an eighth of --move-rate, at least 1MiB]
         ///
-        /// Unless this is set, a node with CPU time to spare uses five eighths of `move-rate`.
         /// Repairs are throttled only while clients saturate the CPU. A move is not throttled if it
         /// could then not keep up with the writes to its shard.
         MoveRateBusy "move-rate-busy" move_rate_busy: Size =>
             (Size((move_rate.0 / 8).max(1 << 20)), "an eighth of move-rate, at least 1MiB"),
+            check at_least_one_mib;
+
+        /// Rate that replaces --move-rate-busy while a node has CPU time to spare [default:
+        /// --move-rate-busy if that is set, else five eighths of --move-rate]
+        MoveRateSpare "move-rate-spare" move_rate_spare: Size =>
+            match resolver.is_set(Key::MoveRateBusy) {
+                true => (move_rate_busy, "as move-rate-busy"),
+                false => {
+                    (Size(move_rate_busy.0.max(move_rate.0 / 8 * 5)), "five eighths of move-rate")
+                }
+            },
             check at_least_one_mib;
 
         /// Keys per second that this node deletes when many expire together
@@ -415,12 +425,6 @@ macros::settings! {
         shards_given: bool = resolver.is_set(Key::Shards);
         /// Whether `replicas` was set explicitly.
         replicas_given: bool = resolver.is_set(Key::Replicas);
-        /// The rate of copies while a node that serves clients has CPU time to spare.
-        move_rate_spare: Size = if resolver.is_set(Key::MoveRateBusy) {
-            move_rate_busy
-        } else {
-            Size(move_rate_busy.0.max(move_rate.0 / 8 * 5))
-        };
         /// The seeded bug to enable in a test build. Set by `kvnode`.
         bugs: Bugs = Bugs::default();
     }
