@@ -36,6 +36,7 @@ mod matching;
 pub mod moves;
 mod observer;
 mod planner;
+mod policy;
 mod pools;
 pub mod recovery;
 mod reports;

@@ -15,6 +15,7 @@ use self::limits::MoveLimits;
 pub use self::limits::{MOVES_PER_NODE, SMALL_MOVES_MAX};
 use crate::journals;
 use crate::planner::{MoveReason, PlanStep, ReplicaChange};
+pub use crate::policy::rebalance;
 use crate::pools::Pools;
 use crate::reports::{NodeReports, group_names, groups_on};
 use crate::schedule::schedule_within;
@@ -61,12 +62,6 @@ pub(crate) fn cancel_misplaced(map: &mut ClusterMap) {
     });
     let misplaced: BTreeSet<u64> = misplaced.collect();
     cancel(map, |movement, _| misplaced.contains(&movement.shard));
-}
-
-/// Starts a balancing round, unless balancing is off.
-pub fn rebalance(map: &mut ClusterMap) {
-    let policy = map.policy.get_or_insert_default();
-    policy.balancing |= !policy.balance_off;
 }
 
 fn replicas_mut(map: &mut ClusterMap, group: u64) -> &mut Vec<MapReplica> {

@@ -83,7 +83,7 @@ impl SplitPoint<'_> {
     }
 }
 
-/// Adds a merge of adjacent `parents`, or a split with the origin of its boundary, and describes it.
+/// Adds and describes a merge of adjacent `parents`, or a split with the origin of its boundary.
 pub(crate) fn add(
     map: &mut ClusterMap,
     parents: &[MapShard],

@@ -65,6 +65,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             sealed_revision: counter.map_or(0, |counter| counter.last),
             copied_bytes: shard.stats.copied_bytes.load(Ordering::Relaxed),
             copied_for: shard.stats.copied_for.load(Ordering::Relaxed),
+            idempotency_bytes: shard.stats.idempotency_bytes.load(Ordering::Relaxed),
             pinned: now.is_leader && node_ctx.pinned_leaders.is_pinned(shard.group, now.term),
             reads: shard.stats.reads.load(Ordering::Relaxed),
         }

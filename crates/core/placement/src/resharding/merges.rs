@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_proto::limits::SESSION_TTL;
+use quorate_proto::raft::v1::HeldReplica;
 use quorate_proto::v1::{BoundaryOrigin, ClusterMap, KeyspaceMode, MapKeyspace, MapShard};
 
 use super::limits::CopyLimits;
 use super::{RESHARDINGS_MAX, add, copy_blocker, is_at_rest, nodes};
-use crate::moves::rebalance;
+use crate::policy::{is_balance_off, rebalance};
 use crate::reports::{NodeReports, QuietTimes};
 
 /// How long both shards must have been empty. Their load does not matter, because the scans of a
@@ -20,6 +22,9 @@ const IDLE_TIME: Duration = Duration::from_secs(5 * 60);
 /// That time for a boundary that the next day's peak may need again.
 const CYCLE_TIME: Duration = Duration::from_secs(30 * 60 * 60);
 
+/// Half of the bytes that one user's idempotency keys may take in a shard.
+const IDEMPOTENCY_BYTES_MAX: u64 = 4 << 20;
+
 /// Starts the merges that are due.
 pub(super) fn add_due(map: &mut ClusterMap, reports: &NodeReports, limits: &mut CopyLimits<'_>) {
     let pairs = map.shards.windows(2).chain(map.keyspace_shards.windows(2));
@@ -27,7 +32,7 @@ pub(super) fn add_due(map: &mut ClusterMap, reports: &NodeReports, limits: &mut 
     for pair in Vec::from_iter(due.map(<[MapShard]>::to_vec)) {
         let ids = [pair[0].id, pair[1].id];
         if map.reshardings.len() < RESHARDINGS_MAX
-            && is_harmless(map, reports, &pair[0], &pair[1])
+            && is_harmless(map, reports, &pair)
             && copy_blocker(map, reports, &ids).is_none()
             && limits.admit(map, &ids)
         {
@@ -62,40 +67,55 @@ fn is_due(reports: &NodeReports, lower: &MapShard, upper: &MapShard) -> bool {
     has_waited && most > 0 && bytes(lower) + bytes(upper) <= most
 }
 
-/// Returns whether a merge now would disturb no import, reader of changes or operator's choice.
-fn is_harmless<'a>(
-    map: &ClusterMap,
-    reports: &'a NodeReports,
-    lower: &'a MapShard,
-    upper: &'a MapShard,
-) -> bool {
-    let is_free = |shard: &&MapShard| {
+/// Returns whether a merge now would disturb no client, import or choice of an operator.
+fn is_harmless(map: &ClusterMap, reports: &NodeReports, pair: &[MapShard]) -> bool {
+    let is_free = |shard: &MapShard| {
         is_at_rest(map, shard) && reports.pinned_leader(shard.id, &shard.replicas).is_none()
     };
-    if ![lower, upper].iter().all(is_free) {
-        return false;
-    }
-    let reported = || {
-        let of = |shard: &'a MapShard| {
-            shard.replicas.iter().filter_map(|it| reports.replica(shard.id, it))
-        };
-        [lower, upper].map(of)
+    let allows = |keyspace: &MapKeyspace| {
+        !matches!(keyspace.mode(), KeyspaceMode::Restoring | KeyspaceMode::Promoting)
+            && keeps_history(reports, keyspace, pair)
     };
-    let history: u64 =
-        reported().into_iter().filter_map(|it| it.filter_map(|it| it.history_bytes).max()).sum();
-    // A merged shard starts its history again unless both parents record.
-    let records = BTreeSet::from_iter(reported().into_iter().flatten().map(|it| it.recording));
-    // A merged shard would trim its history sooner, and inherits what either parent has trimmed.
-    let keeps_history =
-        |it: &MapKeyspace| records.len() == 1 && history <= it.settings().history_bytes_max() / 2;
-    let is_importing =
-        |it: &MapKeyspace| matches!(it.mode(), KeyspaceMode::Restoring | KeyspaceMode::Promoting);
-    // The upper shard first moves to the nodes of the lower one.
-    let may_move = !map.policy.as_ref().is_some_and(|policy| policy.balance_off);
+    pair.iter().all(is_free)
+        && map.keyspace(pair[0].keyspace).is_some_and(allows)
+        && keeps_room_for_writes(reports, pair)
+        && can_colocate(map, reports, &pair[0], &pair[1])
+}
+
+fn reported<'a>(
+    reports: &'a NodeReports,
+    shard: &'a MapShard,
+) -> impl Iterator<Item = &'a HeldReplica> {
+    shard.replicas.iter().filter_map(|replica| reports.replica(shard.id, replica))
+}
+
+/// A merged shard inherits what either parent has trimmed, has one limit for both histories, and
+/// starts its history again unless both parents record.
+fn keeps_history(reports: &NodeReports, keyspace: &MapKeyspace, pair: &[MapShard]) -> bool {
+    let bytes =
+        pair.iter().filter_map(|it| reported(reports, it).filter_map(|it| it.history_bytes).max());
+    let records = pair.iter().flat_map(|it| reported(reports, it)).map(|it| it.recording);
+    bytes.sum::<u64>() <= keyspace.settings().history_bytes_max() / 2
+        && BTreeSet::from_iter(records).len() == 1
+}
+
+/// A merged shard has the idempotency keys of both parents, and refuses new ones if it is full.
+fn keeps_room_for_writes(reports: &NodeReports, pair: &[MapShard]) -> bool {
+    let has_expired = |it: &QuietTimes| it.empty.max(it.idle) >= SESSION_TTL;
+    let recent = pair.iter().filter(|it| !reports.quiet.get(&it.id).is_some_and(has_expired));
+    let bytes = recent.filter_map(|it| reported(reports, it).map(|it| it.idempotency_bytes).max());
+    bytes.sum::<u64>() <= IDEMPOTENCY_BYTES_MAX
+}
+
+/// The upper shard first moves to the nodes of the lower one.
+fn can_colocate(
+    map: &ClusterMap,
+    reports: &NodeReports,
+    lower: &MapShard,
+    upper: &MapShard,
+) -> bool {
+    let may_move = !is_balance_off(map);
     let bytes = reports.bytes(upper.id, &upper.replicas);
-    let targets = &nodes(map, lower.id) ^ &nodes(map, upper.id);
-    map.keyspace(lower.keyspace).is_some_and(|it| keeps_history(it) && !is_importing(it))
-        && targets
-            .into_iter()
-            .all(|node| may_move && (upper.has_voter_on(node) || reports.has_room(node, bytes)))
+    let mut differing = (&nodes(map, lower.id) ^ &nodes(map, upper.id)).into_iter();
+    differing.all(|node| may_move && (upper.has_voter_on(node) || reports.has_room(node, bytes)))
 }

@@ -14,7 +14,7 @@ use quorate_proto::version::BOUNDARY_LEVEL;
 use super::limits::{CopyLimits, space_for};
 use super::lineage::has_merged;
 use super::{SplitPoint, add, copy_blocker, count_shards, is_at_rest, may_grow, partitioner};
-use crate::moves::rebalance;
+use crate::policy::rebalance;
 use crate::reports::NodeReports;
 
 /// A split that is due.

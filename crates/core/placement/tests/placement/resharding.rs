@@ -108,6 +108,10 @@ fn only_small_shards_merge_and_only_across_automatic_boundaries() {
     assert_eq!(parents(&world.map, &reports), [[3, 4]], "its history would be trimmed sooner");
     set(&mut reports, |held| (held.history_bytes, held.recording) = (None, true));
     assert_eq!(parents(&world.map, &reports), [[3, 4]], "its history would end");
+    set(&mut reports, |held| (held.recording, held.idempotency_bytes) = (false, 5 * MIB));
+    assert_eq!(parents(&world.map, &reports), [[2, 3]], "its idempotency keys have expired");
+    reports.quiet.get_mut(&2).unwrap().idle = Duration::from_secs(400);
+    assert_eq!(parents(&world.map, &reports), [[3, 4]], "they could fill the table");
     reports.limits.merge_bytes = 0;
     assert!(parents(&world.map, &reports).is_empty());
 }
