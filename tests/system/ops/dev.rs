@@ -104,12 +104,12 @@ fn an_added_node_leads_shards_and_returns_with_the_cluster() {
             dev.type_in("add\n");
             dev.line(&["n4 started, pid "]);
         }
-        until("n4 leads a shard", TIMEOUT, || {
+        until("n4 leads two of the eight shards", TIMEOUT, || {
             dev.forget();
             dev.type_in("status\n");
             let of_node = dev.line(&["n4  127.0.0.1:"]);
             dev.line(&["shards have leaders"]);
-            (of_node.contains("ready, leads") && !of_node.contains("leads 0")).then_some(())
+            of_node.contains("ready, leads 2").then_some(())
         });
         dev.type_in("quit\n");
         assert_eq!(dev.wait_exit(), Exit::Code(0));

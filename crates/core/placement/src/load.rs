@@ -22,12 +22,6 @@ pub struct ShardLoad {
 }
 
 impl ShardLoad {
-    /// Creates a load of writes only.
-    #[must_use]
-    pub fn of_writes(writes: f64) -> Self {
-        Self { writes, total: writes, ..Self::default() }
-    }
-
     /// Returns the requests that move with the leadership.
     pub(crate) fn of_leader(&self) -> f64 {
         self.writes + self.leader_reads

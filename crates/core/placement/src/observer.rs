@@ -15,6 +15,7 @@ use quorate_proto::version::BOUNDARY_LEVEL;
 use self::rates::Rates;
 use crate::load::BUSY_RATE;
 use crate::planner::Hotspot;
+use crate::policy::is_balance_off;
 use crate::reports::{NodeReports, QuietTimes};
 use crate::resharding::{can_split, is_near_shard_limit, origin, partitioner};
 use crate::schedule::load_outlook;
@@ -171,7 +172,7 @@ impl Observer {
         has_steps && has_lasted
     }
 
-    /// Returns the shards that may be split to relieve a hotspot, the busiest first.
+    /// Returns the shards that may be split to relieve a hotspot, the most promising first.
     fn to_split(&self, map: &ClusterMap, reports: &NodeReports, hotspot: &Hotspot) -> Vec<u64> {
         let shards = hotspot.divisible.iter().filter_map(|id| map.shard(*id));
         let allowed = shards.filter(|it| self.split_obstacle(map, reports, hotspot, it).is_none());
@@ -190,7 +191,7 @@ impl Observer {
         hotspot: &Hotspot,
         shard: &MapShard,
     ) -> Option<&'static str> {
-        Some(if map.policy.as_ref().is_some_and(|policy| policy.balance_off) {
+        Some(if is_balance_off(map) {
             "balancing is off"
         } else if !can_split(map, shard) {
             "the shards of its keyspace do not split"

@@ -186,7 +186,7 @@ pub(crate) struct Hotspot {
     pub is_changing: bool,
     /// The shard of which it serves most, or `None` if it mostly serves local reads.
     pub busiest: Option<u64>,
-    /// The shards of which another node could serve a part, the busiest first.
+    /// The shards of which another node could serve a part, the most promising first.
     pub divisible: Vec<u64>,
 }
 

@@ -11,8 +11,8 @@ use crate::load::ShardLoad;
 use crate::reports::NodeReports;
 use crate::resharding::origin;
 
-/// The period covers about this many requests for each node, which leaves an error of 2%.
-const REQUESTS_PER_PERIOD: f64 = 2_000.0;
+/// The period covers about this many requests for each node, which leaves an error of 1%.
+const REQUESTS_PER_PERIOD: f64 = 5_000.0;
 /// The bounds of the period, in seconds.
 const PERIOD_MIN: f64 = 45.0;
 const PERIOD_MAX: f64 = 300.0;

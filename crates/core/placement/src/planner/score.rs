@@ -14,20 +14,17 @@ pub const ONE: Weight = [1.0, 0.0, 0.0];
 struct Slack {
     /// The allowed deviation, as fractions of the share. Load varies most.
     parts: Weight,
-    /// The minimum allowed deviation, in replicas or leaders.
-    least: f64,
-    /// For small shares, the minimum is reduced to this fraction of the share, but not below one.
-    small_share_fraction: f64,
+    /// The minimum allowed deviation, in replicas or leaders, for small and for large shares.
+    least: (f64, f64),
     /// The minimum allowed deviation of the load.
     least_load: f64,
 }
 
-const REPLICA_SLACK: Slack =
-    Slack { parts: [0.05, 0.05, 0.2], least: 2.0, small_share_fraction: 0.75, least_load: 1.0 };
-const LEADER_SLACK: Slack =
-    Slack { parts: [0.2; 3], least: 2.5, small_share_fraction: 0.5, least_load: 1.0 };
-/// Tighter, so that one node does not lead all shards of a small keyspace.
-const POOL_LEADER_SLACK: Slack = Slack { least: 1.25, ..LEADER_SLACK };
+const REPLICA_SLACK: Slack = Slack { parts: [0.05, 0.05, 0.2], least: (1.0, 2.0), least_load: 1.0 };
+/// A transfer copies nothing, so small numbers of leaders are made as equal as they can be.
+const LEADER_SLACK: Slack = Slack { parts: [0.2; 3], least: (0.6, 0.6), least_load: 1.0 };
+/// An empty node must be outside its slack even if its share is small.
+const SMALL_SHARE_FRACTION: f64 = 0.75;
 /// The load's slack covers this much of the busiest replica, which no move can divide.
 const BUSIEST_FRACTION: f64 = 0.75;
 /// The load's slack is this much wider while no load is being spread, so that noise starts no move.
@@ -83,7 +80,7 @@ impl Scores {
         let widening = if cluster.is_spreading { 1.0 } else { RESTING_LOAD_SLACK };
         slack.parts[2] *= widening * (1.0 + omitted_load);
         slack.least_load *= widening;
-        let mut scores = Self::of_shares(shares.collect(), &slack, &slack);
+        let mut scores = Self::of_shares(shares.collect(), &slack);
         for ((shard, voters), weight) in shards() {
             voters.iter().for_each(|&node| scores.add(shard.pool, node, *weight, 1.0));
         }
@@ -99,7 +96,7 @@ impl Scores {
             let part = 1.0 / able.clone().count() as f64;
             able.for_each(|&node| add(&mut shares[shard.pool][node], ONE, part));
         }
-        let mut scores = Self::of_shares(shares, &LEADER_SLACK, &POOL_LEADER_SLACK);
+        let mut scores = Self::of_shares(shares, &LEADER_SLACK);
         for (shard, voters) in shards() {
             voters.iter().take(1).for_each(|&leader| scores.add(shard.pool, leader, ONE, 1.0));
         }
@@ -107,13 +104,13 @@ impl Scores {
     }
 
     /// Creates the scores of empty nodes from their shares, by pool and node.
-    fn of_shares(shares: Vec<Vec<Weight>>, slack: &Slack, pool_slack: &Slack) -> Self {
+    fn of_shares(shares: Vec<Vec<Weight>>, slack: &Slack) -> Self {
         let mut totals = vec![[0.0; 3]; shares.first().map_or(0, Vec::len)];
         for pool in &shares {
             totals.iter_mut().zip(pool).for_each(|(total, share)| add(total, *share, 1.0));
         }
         let of_pool = |shares: Vec<Weight>| {
-            BalanceScore::of_shares(shares.into_iter().map(count_only).collect(), pool_slack)
+            BalanceScore::of_shares(shares.into_iter().map(count_only).collect(), slack)
         };
         let pools =
             if shares.len() > 1 { shares.into_iter().map(of_pool).collect() } else { Vec::new() };
@@ -178,8 +175,7 @@ impl BalanceScore {
     /// Creates the score of nodes that hold nothing yet.
     fn of_shares(shares: Vec<Weight>, slack: &Slack) -> Self {
         let slack = |share: &Weight| {
-            // An empty node must be outside its slack even if its share is small.
-            let least = (share[0] * slack.small_share_fraction).clamp(1.0, slack.least);
+            let least = (share[0] * SMALL_SHARE_FRACTION).clamp(slack.least.0, slack.least.1);
             let least = [least, least, slack.least_load];
             [0, 1, 2].map(|part| (slack.parts[part] * share[part]).max(least[part]))
         };

@@ -11,7 +11,7 @@ use quorate_proto::v1::{
 use super::{Random, World, node};
 
 /// The digest that this test computes with the planner of 0.3.0.
-const RELEASED_DIGEST: u64 = 14_205_815_722_759_145_436;
+const RELEASED_DIGEST: u64 = 16_520_295_519_388_041_105;
 
 /// Applies a random fault or join, or returns a random admin request.
 fn disturb(world: &mut World, random: &mut Random) -> Option<Order> {

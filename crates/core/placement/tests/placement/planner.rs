@@ -15,6 +15,10 @@ fn node(id: u64, zone: Option<&str>) -> NodeModel {
     NodeModel { id, zone: zone.map(str::to_owned), state: Liveness::Live, capacity: 250 * GIB }
 }
 
+fn writes(rate: f64) -> ShardLoad {
+    ShardLoad { writes: rate, total: rate, ..ShardLoad::default() }
+}
+
 /// A new cluster of nodes without zones.
 fn cluster(nodes: u64, shards: u64) -> ClusterModel {
     let candidates: Vec<_> = (1..=nodes).map(|node| Candidate { node, zone: None }).collect();
@@ -106,22 +110,19 @@ fn held(cluster: &ClusterModel) -> BTreeMap<u64, usize> {
 }
 
 #[test]
-fn a_new_cluster_is_left_alone_unless_a_node_leads_nothing() {
+fn a_new_cluster_copies_nothing_and_changes_leaders_only_to_even_them_out() {
+    let spread = |cluster: &ClusterModel| {
+        let led = |id| cluster.shards.iter().filter(|shard| shard.voters[0] == id).count();
+        let counts = || cluster.nodes.iter().map(|node| led(node.id));
+        counts().max().unwrap() - counts().min().unwrap()
+    };
     for nodes in 3..=9 {
         for shards in [1, 8, 64, 256] {
             let mut cluster = cluster(nodes, shards);
-            let leaders = |cluster: &ClusterModel| {
-                BTreeSet::from_iter(cluster.shards.iter().map(|it| it.voters[0])).len() as u64
-            };
-            if leaders(&cluster) < nodes.min(shards) {
-                assert!(settle(&mut cluster, usize::MAX).moved.is_empty());
-                assert_eq!(leaders(&cluster), nodes.min(shards));
-            }
-            assert_eq!(
-                plan(&cluster, usize::MAX),
-                Plan::default(),
-                "{nodes} nodes, {shards} shards"
-            );
+            let (before, course) = (spread(&cluster), settle(&mut cluster, usize::MAX));
+            let what = format!("{nodes} nodes, {shards} shards: {course:?}");
+            assert!(course.moved.is_empty(), "{what}");
+            assert!(course.leaders == 0 || spread(&cluster) < before, "{what}");
         }
     }
 }
@@ -249,7 +250,7 @@ fn large() -> ClusterModel {
         let first = random(nodes);
         let voters = (0..3).map(|next| (first + 333 * next) % nodes + 1).collect();
         let bytes = random(1_000) * random(1_000) * 1_000;
-        let load = ShardLoad::of_writes(random(1_000) as f64);
+        let load = writes(random(1_000) as f64);
         ShardModel { id, voters, bytes, load, ..ShardModel::default() }
     };
     ClusterModel {
@@ -352,11 +353,8 @@ fn a_thousand_nodes_settle_with_few_moves() {
         });
         loads.iter().max().map_or(0, |most| most * 100_000 / loads.iter().sum::<u64>())
     };
-    cluster
-        .shards
-        .iter_mut()
-        .step_by(100)
-        .for_each(|shard| shard.load = ShardLoad::of_writes(20_000.0));
+    cluster.shards.iter_mut().step_by(100).for_each(|shard| shard.load = writes(20_000.0));
+    cluster.is_spreading = true;
     let (before, course) = (busiest(&cluster), settle(&mut cluster, usize::MAX));
     let after = busiest(&cluster);
     println!(

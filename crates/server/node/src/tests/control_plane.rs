@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 use history::{Event, History, Property};
 use quorate_proto::version::{FEATURE_LEVEL, RECOVERY_LEVEL};
 
-const SEEDS: u64 = 16;
+const SEEDS: u64 = 20;
 
 fn number(variable: &str) -> Option<u64> {
     let value = std::env::var(variable).ok()?;

@@ -80,7 +80,9 @@ impl PlanBuilder<'_> {
         let (leads, next) = (self.voters[shard][0] == from, self.voters[shard].get(1));
         let may_resign = || {
             let led = requests.of_leader[shard] + if next.is_some() { 0.0 } else { reads };
-            !model.is_pinned && self.may_shift(led, from, *next.unwrap_or(&to))
+            !model.is_pinned
+                && (self.led[from] > 1 || led == 0.0)
+                && self.may_shift(led, from, *next.unwrap_or(&to))
         };
         !self.has_step[shard]
             && !model.awaits_split

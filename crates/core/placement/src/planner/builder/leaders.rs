@@ -29,7 +29,7 @@ impl PlanBuilder<'_> {
 
     /// Finds the shortest sequence of transfers that gives a node its first leadership, and ends
     /// at a node that has several. Each transfer is a shard and its new leader.
-    fn first_leadership(&self, start: usize) -> Option<Vec<(usize, usize)>> {
+    pub(super) fn first_leadership(&self, start: usize) -> Option<Vec<(usize, usize)>> {
         let mut paths = BTreeMap::from([(start, Vec::<(usize, usize)>::new())]);
         let mut queue = VecDeque::from([start]);
         while let Some(to) = queue.pop_front() {
@@ -57,11 +57,17 @@ impl PlanBuilder<'_> {
         }
         let (mut most, mut best) = (GAIN_MIN, None);
         for (index, pool) in self.pools_in(scope) {
+            let led = |node: usize| match scope {
+                Scope::Cluster => self.led[node],
+                Scope::Pool(_) => {
+                    pool.held[node].iter().filter(|it| self.voters[**it][0] == node).count()
+                }
+            };
             for &shard in &pool.held[node] {
                 let (from, rate) = (self.voters[shard][0], self.requests.of_leader[shard]);
                 for to in self.successors(shard).filter(|&to| from == node || to == node) {
                     let gain = leaders.gain(index, from, to)(ONE);
-                    if gain > most && self.led[from] > 1 && self.may_shift(rate, from, to) {
+                    if gain > most && led(from) > led(to) + 1 && self.may_shift(rate, from, to) {
                         (most, best) = (gain, Some((shard, to)));
                     }
                 }

@@ -54,7 +54,23 @@ impl PlanBuilder<'_> {
         }
         for node in self.by_ratio() {
             while self.is_unused(node) && self.employ(node) {}
+            if self.led[node] == 0
+                && self.held_on(node).all(|shard| !self.has_step[shard])
+                && self.first_leadership(node).is_none()
+                && let Some((from, step)) = self.spare_leadership(node)
+            {
+                self.apply(from, step);
+            }
         }
+    }
+
+    /// Returns the smallest copy that lets `to` lead a shard in place of a node that leads several.
+    fn spare_leadership(&self, to: usize) -> Option<(usize, Relief)> {
+        let busy = (0..self.voters.len()).filter(|&it| self.requests.of_leader[it] > 0.0);
+        let leaders = busy.filter(|&it| self.is_settled(it)).map(|it| (it, self.voters[it][0]));
+        let spare = leaders.filter(|(_, from)| self.led[*from] > 1);
+        let copies = spare.filter_map(|(shard, from)| Some((from, self.copy(shard, from, to)?)));
+        copies.min_by_key(|(_, step)| self.cluster.shards[step.shard].bytes)
     }
 
     fn load_limit(&self) -> f64 {
@@ -304,9 +320,15 @@ impl PlanBuilder<'_> {
                 })
         };
         let is_dominated = weights.first().is_some_and(|(_, it)| *it > self.load_limit());
-        let heaviest = weights.iter().take(if is_dominated { 1 } else { 2 });
-        let divisible =
-            heaviest.filter(|(shard, weight)| *weight >= weight_min && could_move(*shard));
+        let candidates = weights.iter().take(if is_dominated { 1 } else { usize::MAX });
+        let mut divisible = Vec::from_iter(
+            candidates.filter(|(shard, weight)| *weight >= weight_min && could_move(*shard)),
+        );
+        // The largest half that fits on another node needs the fewest further splits.
+        let room = targets.first().map_or(0.0, |&to| self.load_limit() - requests.ratio(to, 0.0));
+        let too_large = divisible.partition_point(|(_, weight)| weight / 2.0 > room);
+        divisible[..too_large].reverse();
+        divisible.rotate_left(too_large);
         let id = |(shard, _): &(usize, f64)| self.cluster.shards[*shard].id;
         let ratio = requests.ratio(node, 0.0);
         let has_local_reads = weights.iter().map(|it| it.1).sum::<f64>() < ratio / 2.0;
@@ -315,7 +337,7 @@ impl PlanBuilder<'_> {
             ratio: if has_local_reads { requests.served[node] / requests.mean } else { ratio },
             is_changing: self.is_changing(node),
             busiest: weights.first().filter(|_| !has_local_reads).map(id),
-            divisible: divisible.map(id).collect(),
+            divisible: divisible.into_iter().map(id).collect(),
         }
     }
 }

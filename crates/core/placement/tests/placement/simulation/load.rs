@@ -58,7 +58,7 @@ fn grow_and_rest(nodes: u64, rate: f64, seed: u64, seconds: u64) {
     let zones = ["", "abc"][seed as usize % 2];
     let what = format!("{nodes} nodes, {rate} requests/s, seed {seed}");
     let mut cluster = grown(nodes, zones, Workload { reads, ..Workload::uniform(rate) }, seed);
-    let changes = cluster.run(5 * MINUTE);
+    let changes = cluster.run(if nodes <= 12 { 5 * MINUTE } else { 10 * MINUTE });
     println!("{what}: {:.2}, {} shards; {changes:?}", cluster.peak(), cluster.shards(0));
     // Stale reads cannot be spread evenly over zones of different sizes.
     if matches!(reads, Reads::Leader) || zones.is_empty() || nodes.is_multiple_of(3) {
@@ -102,12 +102,13 @@ fn shards_that_can_be_spread_are_not_split() {
 
 #[test]
 fn an_idle_cluster_only_evens_out_its_counts() {
-    for (nodes, rate) in [(4, 0.0), (6, 0.0), (6, 50.0), (8, 0.0), (12, 50.0)] {
+    for (nodes, rate) in [(4, 0.0), (5, 0.0), (6, 0.0), (6, 50.0), (8, 0.0), (9, 0.0), (12, 50.0)] {
         let mut cluster = grown(nodes, "", Workload::uniform(rate), 1);
         let changes = cluster.run(MINUTE);
         let led = cluster.led();
-        let leading = led.iter().filter(|count| **count > 0).count() as u64;
-        assert!(changes.splits == 0 && leading == nodes.min(8), "{changes:?} {led:?}");
+        let is_even =
+            led.iter().all(|count| (8 / nodes..=8_u64.div_ceil(nodes)).contains(&(*count as u64)));
+        assert!(changes.splits == 0 && is_even, "{changes:?} {led:?}");
         assert_eq!(cluster.run(HOUR), Changes::default());
     }
 }

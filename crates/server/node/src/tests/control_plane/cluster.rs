@@ -40,6 +40,8 @@ pub struct Cluster {
     pub map: Rc<ClusterMap>,
     /// The probability that a message is lost.
     pub loss: f64,
+    /// Whether sizes and loads make the cluster split, merge and move shards by itself.
+    pub is_automatic: bool,
     pub timers: Timers,
     pub oracle: Oracle,
     pub history: History,
@@ -55,8 +57,21 @@ impl Cluster {
             Host { is_up: true, side: 0, incarnation, search, node: None }
         };
         let hosts = (0..HOSTS).map(host).collect();
-        let (founded, map, loss, timers, oracle, history, network) = Default::default();
-        Self { rng, version, hosts, founded, map, loss, timers, oracle, history, network }
+        let (founded, map, loss, is_automatic, timers, oracle, history, network) =
+            Default::default();
+        Self {
+            rng,
+            version,
+            hosts,
+            founded,
+            map,
+            loss,
+            is_automatic,
+            timers,
+            oracle,
+            history,
+            network,
+        }
     }
 
     pub fn now(&self) -> Ticks {

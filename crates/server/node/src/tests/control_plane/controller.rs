@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
 use prost::Message;
 use quorate_multiraft::{ChangeReplicas, ChangeReplicasStatus as Status};
-use quorate_placement::{NodeReports, admin, moves, recovery, resharding};
+use quorate_placement::{NodeReports, QuietTimes, ShardLoad, admin, moves, recovery, resharding};
 use quorate_proto::order::Order;
-use quorate_proto::raft::v1::AssessResponse;
+use quorate_proto::raft::v1::{AssessResponse, SplitKeyOffer};
 use quorate_proto::v1::{ClusterMap, MapMove};
 use quorate_raft::{ReadId, ReplicaId, Term};
 use quorate_state_machine::map_rules;
@@ -124,9 +125,12 @@ impl Cluster {
             let first = self.founded.as_ref()?.1.encode_to_vec();
             return self.input(leader, 0, |it, now| _ = it.raft.propose(now, first.into(), 0));
         };
-        let reports = self.survey(leader, &known);
+        let mut reports = self.survey(leader, &known);
         let old = self.confirmed_map(leader)?;
         let mut map = (*old).clone();
+        if self.is_automatic {
+            self.add_pressure(&mut map, &mut reports);
+        }
         for shard in
             [resharding::to_seal(&old, &reports), recovery::to_seal(&old, &reports)].concat()
         {
@@ -157,6 +161,27 @@ impl Cluster {
         moves::advance(&mut map, &reports);
         self.propose(leader, &old, &map);
         Some(())
+    }
+
+    /// Makes all shards too large and then small and idle in turn, and half of them busy.
+    fn add_pressure(&self, map: &mut ClusterMap, reports: &mut NodeReports) {
+        match self.history.now / 30 % 2 {
+            0 => reports.limits.split_bytes = 50_000,
+            _ => reports.limits.merge_bytes = u64::MAX,
+        }
+        for shard in &map.shards {
+            let hash = shard.first / 2 + shard.last / 2 + 1;
+            let offer = SplitKeyOffer { hash, balanced: true, ..Default::default() };
+            reports.split_offers.insert((shard.id, false), offer);
+            reports
+                .quiet
+                .insert(shard.id, QuietTimes { idle: Duration::MAX, ..Default::default() });
+            let writes = (shard.id % 2 * 500) as f64;
+            reports
+                .load
+                .insert(shard.id, ShardLoad { writes, total: writes, ..Default::default() });
+        }
+        moves::rebalance(map);
     }
 
     fn seal(&mut self, from: usize, map: &ClusterMap, reports: &NodeReports, shard: u64) {

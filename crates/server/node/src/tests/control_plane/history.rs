@@ -37,6 +37,8 @@ pub enum Event {
     MoveUndone,
     Split,
     Merged,
+    MergedAutomatically,
+    MovedForLoad,
     ReshardingAborted,
     Shrunk,
     ResizeRefused,

@@ -201,11 +201,15 @@ impl Cluster {
         for ended in old.moves.iter().filter(|it| map.move_of(it.shard).is_none()) {
             let new = map.replica(ended.shard, ended.add_replica_id);
             history.note(Event::Moved, new.is_some_and(MapReplica::is_voter));
+            history.note(Event::MovedForLoad, new.is_some() && ended.why == "load");
             history.note(Event::MoveUndone, new.is_none() && ended.cancelled);
         }
         for op in old.reshardings.iter().filter(|op| map.resharding_of(op.id()).is_none()) {
             history.note(Event::Split, op.has_switched() && op.children.len() > 1);
             history.note(Event::Merged, op.has_switched() && op.parents.len() > 1);
+            let is_automatic = |id| old.shard(id).is_some_and(|it| it.boundary != 0);
+            let upper = op.parents.get(1).filter(|_| op.has_switched());
+            history.note(Event::MergedAutomatically, upper.copied().is_some_and(is_automatic));
             history.note(Event::ReshardingAborted, !op.has_switched());
         }
         history.note(Event::Recovered, map.lineage.iter().any(|line| line.lost_from != 0));

@@ -22,7 +22,9 @@ pub fn run(seed: u64, version: u32, only: Option<Property>) -> History {
     let mut cluster = Cluster::new(seed, version);
     cluster.history.only = only;
     cluster.found_under_faults();
+    cluster.is_automatic = seed % 20 >= 16;
     cluster.inject_faults();
+    cluster.is_automatic = false;
     cluster.converge();
     cluster.history
 }
