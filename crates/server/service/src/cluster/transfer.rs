@@ -114,6 +114,10 @@ fn group_of(map: &Map, shard: u64) -> Result<MapShard, Failure> {
         return Ok(MapShard { replicas, ..MapShard::default() });
     }
     map.shard(GroupId(shard)).cloned().ok_or_else(|| {
+        if !map.proto().children_of(shard).is_empty() {
+            let message = format!("shard {shard} has been split or merged; see `kvctl shards`");
+            return bad_request("shard", message);
+        }
         let ids = || map.proto().all_shards().map(|shard| shard.id);
         let (first, last) = (ids().min().unwrap_or_default(), ids().max().unwrap_or_default());
         let message = format!(
