@@ -1,6 +1,7 @@
 //! Bootstrap, membership, placement and resharding.
 
 mod address_change;
+mod automatic;
 mod bootstrap;
 pub(crate) mod clocks;
 mod copy_rates;
