@@ -424,9 +424,8 @@ fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
     add_raises(map, reports);
     // A large raise needs its nodes to itself, and a restore waits for it.
     if awaiting_raise(map).all(|shard| raise_blocker(map, reports, shard.id).is_some()) {
-        let mut limits = CopyLimits::new(map, reports, |_| true);
-        splits::add_due(map, reports, &mut limits);
-        merges::add_due(map, reports, &mut limits);
+        splits::add_due(map, reports);
+        merges::add_due(map, reports);
     }
 }
 

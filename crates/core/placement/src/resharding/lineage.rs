@@ -34,6 +34,9 @@ pub(super) fn prune(map: &mut ClusterMap) {
     let former = Vec::from_iter(map.lineage.iter().filter(|it| is_former(it)).map(|it| it.child));
     if former.len() >= FORMER_LINES_KEPT + PRUNED_AT_ONCE {
         let first_kept = former[former.len() - FORMER_LINES_KEPT];
-        map.lineage.retain(|line| line.child >= first_kept || !is_former(line));
+        let kept = map.lineage.iter().filter(|line| line.child >= first_kept || !is_former(line));
+        // A token that leaves a parent must learn of both its children.
+        let parents = BTreeSet::from_iter(kept.map(|line| line.parent));
+        map.lineage.retain(|line| parents.contains(&line.parent));
     }
 }

@@ -8,9 +8,10 @@ use quorate_proto::raft::v1::HeldReplica;
 use quorate_proto::v1::{BoundaryOrigin, ClusterMap, KeyspaceMode, MapKeyspace, MapShard};
 
 use super::limits::CopyLimits;
-use super::{RESHARDINGS_MAX, add, copy_blocker, is_at_rest, nodes};
+use super::{RESHARDINGS_MAX, add, awaiting_split, copy_blocker, is_at_rest, nodes};
 use crate::policy::{is_balance_off, rebalance};
 use crate::reports::{NodeReports, QuietTimes};
+use crate::tolerance::eligible;
 
 /// How long both shards must have been empty. Their load does not matter, because the scans of a
 /// queue's consumers pass through its empty shards.
@@ -26,12 +27,17 @@ const CYCLE_TIME: Duration = Duration::from_secs(30 * 60 * 60);
 const IDEMPOTENCY_BYTES_MAX: u64 = 4 << 20;
 
 /// Starts the merges that are due.
-pub(super) fn add_due(map: &mut ClusterMap, reports: &NodeReports, limits: &mut CopyLimits<'_>) {
+pub(super) fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
+    let mut limits = CopyLimits::new(map, reports, |_| true);
+    // A backlog of small merges must not keep a large shard from its split.
+    let waiting = awaiting_split(map, reports).into_iter().flat_map(|id| nodes(map, id));
+    let reserved = BTreeSet::from_iter(waiting);
     let pairs = map.shards.windows(2).chain(map.keyspace_shards.windows(2));
     let due = pairs.filter(|pair| is_due(reports, &pair[0], &pair[1]));
     for pair in Vec::from_iter(due.map(<[MapShard]>::to_vec)) {
         let ids = [pair[0].id, pair[1].id];
         if map.reshardings.len() < RESHARDINGS_MAX
+            && nodes(map, ids[0]).is_disjoint(&reserved)
             && is_harmless(map, reports, &pair)
             && copy_blocker(map, reports, &ids).is_none()
             && limits.admit(map, &ids)
@@ -117,5 +123,6 @@ fn can_colocate(
     let may_move = !is_balance_off(map);
     let bytes = reports.bytes(upper.id, &upper.replicas);
     let mut differing = (&nodes(map, lower.id) ^ &nodes(map, upper.id)).into_iter();
-    differing.all(|node| may_move && (upper.has_voter_on(node) || reports.has_room(node, bytes)))
+    let can_take = |id| eligible(map).any(|node| node.id == id) && reports.has_room(id, bytes);
+    differing.all(|node| may_move && (upper.has_voter_on(node) || can_take(node)))
 }

@@ -109,11 +109,16 @@ fn is_offered(map: &ClusterMap, reports: &NodeReports, due: &Due<'_>) -> bool {
             .is_some_and(|(_, node)| reports.by_node[&node].feature_level >= BOUNDARY_LEVEL)
 }
 
+/// A merge whose parents are still being moved copies nothing, and so delays no split.
+fn copy_limits<'a>(map: &ClusterMap, reports: &'a NodeReports) -> CopyLimits<'a> {
+    CopyLimits::new(map, reports, |op| op.has_begun() || op.parents.len() == 1)
+}
+
 /// Returns the requests for the offers that [`super::advance`] needs in
 /// [`NodeReports::split_offers`].
 #[must_use]
 pub fn split_requests(map: &ClusterMap, reports: &NodeReports) -> Vec<FindSplitKeyRequest> {
-    let limits = CopyLimits::new(map, reports, |_| true);
+    let limits = copy_limits(map, reports);
     let may_start =
         |it: &Due<'_>| is_offered(map, reports, it) && limits.allows(map, &[it.shard.id]);
     let request = |Due { shard, by_load }| FindSplitKeyRequest {
@@ -125,7 +130,8 @@ pub fn split_requests(map: &ClusterMap, reports: &NodeReports) -> Vec<FindSplitK
 }
 
 /// Starts the splits that have a balanced offer.
-pub(super) fn add_due(map: &mut ClusterMap, reports: &NodeReports, limits: &mut CopyLimits<'_>) {
+pub(super) fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
+    let mut limits = copy_limits(map, reports);
     let offered = due(map, reports).into_iter().filter_map(|Due { shard, by_load }| {
         let offer = reports.split_offers.get(&(shard.id, by_load)).filter(|it| it.balanced)?;
         let at = match partitioner(map, shard).splits_by_key() {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorate_placement::{
-    BlockedReason, Candidate, ClusterModel, Liveness, MoveReason, NodeModel, Plan, PoolModel,
+    BlockedReason, Candidate, ClusterModel, Liveness, MoveReason, NodeModel, PoolModel,
     ReplicaChange, ShardLoad, ShardModel, place, plan,
 };
 use quorate_proto::v1::{ClusterMap, MapReplica, MapShard};
@@ -349,7 +349,7 @@ fn a_thousand_nodes_settle_with_few_moves() {
     let busiest = |cluster: &ClusterModel| {
         let mut loads = vec![0; cluster.nodes.len() + 1];
         cluster.shards.iter().for_each(|it| {
-            it.voters.iter().for_each(|voters| loads[*voters as usize] += it.load.total as u64)
+            it.voters.iter().for_each(|voters| loads[*voters as usize] += it.load.total as u64);
         });
         loads.iter().max().map_or(0, |most| most * 100_000 / loads.iter().sum::<u64>())
     };

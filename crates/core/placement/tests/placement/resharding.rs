@@ -117,12 +117,48 @@ fn only_small_shards_merge_and_only_across_automatic_boundaries() {
 }
 
 #[test]
-fn the_lineage_keeps_current_shards_recoveries_and_the_recent_past() {
+fn merges_delay_no_split() {
+    let mut world = world(5);
+    for at in [1, 3] {
+        world.map.shards[at].set_boundary(BoundaryOrigin::Size);
+    }
+    let mut reports = survey(&world, &[9, 9, 9, 9, 600]);
+    let offers = std::mem::take(&mut reports.split_offers);
+    assert!(parents(&world.map, &reports).is_empty(), "shard 5 waits for its offer");
+
+    reports.limits.split_bytes = 0;
+    resharding::advance(&mut world.map, &reports);
+    // Both merges still wait for a move.
+    world.map.moves = [2, 4].map(|shard| MapMove { shard, ..Default::default() }).into();
+    world.map.reshardings.iter_mut().for_each(|op| op.standby[0].replicas.clear());
+    (reports.limits.split_bytes, reports.split_offers) = (512 * MIB, offers);
+    assert_eq!(parents(&world.map, &reports), [vec![1, 2], vec![3, 4], vec![5]]);
+}
+
+#[test]
+fn a_merge_copies_nothing_to_a_node_that_leaves() {
+    let mut world = World::new(4, 2);
+    world.map.shards[1].set_boundary(BoundaryOrigin::Size);
+    let reports = survey(&world, &[1, 1]);
+    assert_eq!(parents(&world.map, &reports), [[1, 2]]);
+    let mut nodes = world.map.shards[0].replicas.iter().map(|replica| replica.node_id);
+    let target = nodes.find(|node| !world.map.shards[1].has_voter_on(*node)).unwrap();
+    world.leave(target);
+    assert!(parents(&world.map, &reports).is_empty());
+}
+
+#[test]
+fn the_lineage_keeps_current_shards_recoveries_their_siblings_and_the_recent_past() {
     let mut world = world(2);
-    let line = |child| ShardLineage { child, lost_from: (child == 9).into(), ..Default::default() };
+    let line = |child: u64| ShardLineage {
+        child,
+        parent: child / 2,
+        lost_from: (child == 9).into(),
+        ..Default::default()
+    };
     world.map.lineage = (2..5_000).map(line).collect();
     let reports = world.survey();
     resharding::advance(&mut world.map, &reports);
     let children = Vec::from_iter(world.map.lineage.iter().map(|line| line.child));
-    assert_eq!(children, Vec::from_iter([2, 9].into_iter().chain(5_000 - 2_048..5_000)));
+    assert_eq!(children, Vec::from_iter([2, 3, 8, 9].into_iter().chain(5_000 - 2_048..5_000)));
 }
