@@ -14,7 +14,8 @@
 //!   unknown, so nothing is retried until the files are reopened;
 //! - reports a bad page checksum, or a panic during a read, as corruption of that tree only, and
 //!   leaves the consequence to the caller;
-//! - reports writes that sled silently drops from a corrupt file as a [`DataLoss`].
+//! - rebuilds a corrupt file from its readable pages before sled can drop the intact writes after
+//!   the damage, and reports what may be missing as a [`DataLoss`].
 
 mod call;
 mod capacity;
@@ -23,11 +24,15 @@ mod files;
 mod leaves;
 mod loss;
 mod open;
+mod page_cache;
+mod salvage;
 mod segments;
 mod space;
 mod sync;
 mod sync_monitor;
 mod tree;
+mod tree_list;
+mod unsynced;
 
 use std::fmt;
 use std::fs::File;
@@ -47,16 +52,18 @@ pub use self::files::{VALUE_READS_MAX, VALUES_DIRECTORY};
 pub(crate) use self::leaves::{LEAF_BYTES_MAX, LEAF_PREFIX, LeafWriter};
 pub use self::loss::DataLoss;
 pub use self::open::SEGMENT_BYTES;
+pub(crate) use self::page_cache::{WHOLE_FILE, write_again};
 pub use self::sync::UNSYNCED_BYTES_MAX;
 pub use self::sync_monitor::{SyncHook, SyncMonitor};
 pub use self::tree::{SLED_KEY_BYTES_MAX, SLED_VALUE_BYTES_MAX, Tree, TreeRange, Value};
 
-use self::call::{caught, failure, retrying};
+use self::call::{caught, failure, is_disk_error, retrying};
 use self::capacity::StoredCapacity;
 use self::files::Files;
 use self::loss::SyncWatermark;
-use self::open::{find_blob, open_waiting, prepare_dir};
+use self::open::{find_blob, prepare_dir};
 use self::sync::GroupCommit;
+use self::tree_list::{SPACER_TREE, TreeList};
 
 /// The cluster version from which a node may [enable tables](Database::enable_tables).
 pub const TABLES_LEVEL: u32 = 5;
@@ -92,6 +99,9 @@ pub struct DatabaseOptions {
     pub space: SpaceProbe,
     /// Called before each file sync, so that tests can inject faults.
     pub before_sync: SyncHook,
+    /// Rebuilds sled's file from its readable pages even if opening it finds no damage. That
+    /// reaches the rows below an unreadable index page.
+    pub rebuild: bool,
 }
 
 impl Default for DatabaseOptions {
@@ -103,6 +113,7 @@ impl Default for DatabaseOptions {
             on_fatal: Arc::new(|_| {}),
             space: Arc::new(Space::of),
             before_sync: Arc::new(|_| Ok(())),
+            rebuild: false,
         }
     }
 }
@@ -133,6 +144,7 @@ struct Inner {
     syncs: Arc<SyncMonitor>,
     group_commit: GroupCommit,
     watermark: SyncWatermark,
+    tree_list: TreeList,
     /// Total writes since opening. Each may leave a page fragment in some segment.
     writes: AtomicU64,
     /// Total pages moved by [`Database::compact`].
@@ -154,18 +166,20 @@ impl Database {
     /// Opens the database in `dir`, creating the directory with mode 0700 if needed. This can take
     /// long for a large file. All content is durable on return.
     ///
+    /// A damaged file is rebuilt if sled would otherwise drop intact writes; see
+    /// [`Database::loss`]. The original is kept in `aside/` beside a `dir` that is named `sled`.
+    ///
     /// # Errors
-    /// Any [`StorageError`]; a panic inside the database becomes [`StorageError::OpenPanicked`].
+    /// Any [`StorageError`]; [`StorageError::Damaged`] if a rebuild lacks free space. A panic
+    /// inside the database becomes [`StorageError::OpenPanicked`].
     pub fn open(dir: &Path, options: DatabaseOptions) -> Result<Self> {
         let created = prepare_dir(dir)?;
         // Check before opening too, because sled deletes unreferenced blobs.
         find_blob(dir)?;
         let file_path = dir.join("db");
-        let syncs = Arc::new(SyncMonitor::new(options.before_sync));
-        if segments::has_gap(dir).map_err(|error| StorageError::io("read", &file_path, error))? {
-            DataLoss::Gap.record(dir, &syncs)?;
-        }
-        let db = open_waiting(dir, options.cache_bytes)?;
+        let syncs = Arc::new(SyncMonitor::new(Arc::clone(&options.before_sync)));
+        let must_rebuild = !make_durable_if_readable(dir, &syncs)? || options.rebuild;
+        let db = salvage::open(dir, &options, &syncs, must_rebuild)?;
         let watermark = SyncWatermark::open(&db, dir, &syncs)?;
         let file = File::options()
             .read(true)
@@ -194,6 +208,7 @@ impl Database {
             syncs,
             group_commit: GroupCommit::default(),
             watermark,
+            tree_list: TreeList::default(),
             writes: AtomicU64::new(0),
             collected: AtomicU64::new(0),
             bytes_per_access: tree::bytes_per_access(options.cache_bytes),
@@ -257,6 +272,7 @@ impl Database {
         self.check_poisoned()?;
         crash::point("database.tree");
         let tree = self.write("open", name, || self.0.db.open_tree(name))?;
+        self.0.tree_list.add(name);
         Ok(Tree::new(self.clone(), tree))
     }
 
@@ -270,6 +286,7 @@ impl Database {
     pub fn drop_tree(&self, name: &[u8]) -> Result<()> {
         self.check_poisoned()?;
         crash::point("database.drop_tree");
+        self.0.tree_list.remove(name);
         // After a failure sled no longer lists the tree, although its name may still lead to its
         // rows. Opening it lists it again, or creates an empty one that the next attempt drops.
         let db = &self.0.db;
@@ -286,7 +303,8 @@ impl Database {
     /// Returns the names that begin with `prefix`, in order.
     pub(crate) fn tree_names_with(&self, prefix: &[u8]) -> Vec<Vec<u8>> {
         let (default, all) = (self.0.db.name(), self.0.db.tree_names());
-        let wanted = all.iter().filter(|name| name.starts_with(prefix) && name[..] != default[..]);
+        let is_internal = |name: &[u8]| name == &default[..] || name == SPACER_TREE;
+        let wanted = all.iter().filter(|name| name.starts_with(prefix) && !is_internal(name));
         let mut names: Vec<Vec<u8>> = wanted.map(|name| name.to_vec()).collect();
         names.sort_unstable();
         names
@@ -347,6 +365,19 @@ impl Database {
             }
         }
     }
+}
+
+/// Runs [`unsynced::make_durable`], and returns false if read errors prevent that. A rebuild then
+/// writes everything again instead.
+fn make_durable_if_readable(dir: &Path, syncs: &SyncMonitor) -> Result<bool> {
+    const ATTEMPTS: usize = 3;
+    for _ in 0..ATTEMPTS {
+        match unsynced::make_durable(dir, syncs) {
+            Err(StorageError::Io { action: "read", source, .. }) if is_disk_error(&source) => {}
+            result => return result.map(|()| true),
+        }
+    }
+    Ok(false)
 }
 
 #[cfg(test)]

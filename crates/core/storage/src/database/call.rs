@@ -4,6 +4,8 @@ use std::cell::Cell;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use rustix::io::Errno;
+
 use crate::error::{Result, StorageError};
 
 /// The retry limit after an unreadable page. Exceeds the pages that one call can rewrite.
@@ -59,13 +61,25 @@ pub(super) fn retrying<T>(mut f: impl FnMut() -> sled::Result<T>) -> sled::Resul
     f()
 }
 
-fn is_bad_page(error: &sled::Error) -> bool {
+/// Returns whether sled could not read a page, as opposed to failing a write or a sync.
+///
+/// sled writes on its own threads, stores the first failure, and gives every later caller a copy.
+/// The copy has the error's text but not its number, so an `EIO` with a number is that of a read.
+/// Only a failed truncation is returned itself, once: the retry then gets the copy.
+pub(super) fn is_bad_page(error: &sled::Error) -> bool {
     match error {
         sled::Error::Corruption { .. } => true,
-        // The file ends before a page that was in it.
-        sled::Error::Io(error) => error.kind() == io::ErrorKind::UnexpectedEof,
+        // The file ends before a page that was in it, or the disk cannot deliver the page.
+        sled::Error::Io(error) => {
+            error.kind() == io::ErrorKind::UnexpectedEof || is_disk_error(error)
+        }
         _ => false,
     }
+}
+
+/// Returns whether an error is `EIO`.
+pub(super) fn is_disk_error(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::IO)
 }
 
 /// Runs a read, which changes nothing in the database even if it panics.

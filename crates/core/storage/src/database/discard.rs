@@ -98,7 +98,7 @@ impl Tree {
 
     /// Finds where the unreadable range at `bad` ends. sled does not expose the bounds of a page,
     /// so this bisects the key space, one byte at a time.
-    fn next_readable(&self, bad: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn next_readable(&self, bad: &[u8]) -> Option<Vec<u8>> {
         let ends_within = |prefix: &[u8]| {
             let mut last = prefix.to_vec();
             last.resize(SLED_KEY_BYTES_MAX + 1, u8::MAX);

@@ -32,6 +32,8 @@ const LOOKAHEAD: usize = 2;
 const CHARGED_BYTES_MIN: usize = 8 << 10;
 /// The keys that are read together for a removal.
 const BATCH_KEYS: usize = 32 * SLOTS as usize;
+/// sled merges a page with fewer keys into its left sibling.
+const PAGE_KEYS_MIN: usize = 4;
 
 type LeafKey = [u8; 10];
 
@@ -40,6 +42,12 @@ fn key(leaf: u64, slot: u8) -> LeafKey {
     key[1..9].copy_from_slice(&leaf.to_be_bytes());
     key[9] = slot;
     key
+}
+
+/// Returns the number of the leaf whose value has this key.
+pub(super) fn leaf_of_value(key: &[u8]) -> Option<u64> {
+    let [LEAF_PREFIX, number @ .., 0] = key else { return None };
+    number.try_into().ok().map(u64::from_be_bytes)
 }
 
 /// Appends leaves with consecutive numbers to a tree.
@@ -117,41 +125,71 @@ impl Tree {
     }
 
     /// Removes the leaves that exist in some ranges, durably after the next sync, and their files.
+    ///
+    /// Unreadable pages stay, with a few keys after them. Only in a range that ends at `u64::MAX`
+    /// are they an error, because new leaves are written there.
     pub(crate) fn remove_leaves(&self, ranges: impl IntoIterator<Item = Range<u64>>) -> Result<()> {
         // All values go first. Removing the padding merges pages, which would copy them. It also
         // makes sled relocate the rest of each half-empty segment, most of which is to be removed.
         let emptied = ranges.into_iter().map(|leaves| {
             self.files_in(leaves.clone()).into_iter().try_for_each(|it| self.remove_file(it))?;
-            self.remove_values(leaves)
+            let is_strict = leaves.end == u64::MAX;
+            Ok((self.remove_values(leaves, is_strict)?, is_strict))
         });
-        for mut padding in emptied.collect::<Result<Vec<_>>>()? {
+        for (mut padding, is_strict) in emptied.collect::<Result<Vec<_>>>()? {
             // sled merges a nearly empty leaf into its left sibling, and rewrites that. The first
             // leaves stay until the end, so that the sibling is not one with a value.
             let kept = padding.len().min(LOOKAHEAD * usize::from(SLOTS - 1));
             padding.rotate_left(kept);
-            self.remove_keys(&padding)?;
+            self.remove_keys(&padding, is_strict)?;
         }
         Ok(())
     }
 
     /// Removes the values of the leaves in a range, and returns their other keys.
-    fn remove_values(&self, leaves: Range<u64>) -> Result<Vec<LeafKey>> {
+    fn remove_values(&self, leaves: Range<u64>, is_strict: bool) -> Result<Vec<LeafKey>> {
         let (mut from, end) = (key(leaves.start, 0).to_vec(), key(leaves.end, 0).to_vec());
         let mut padding = Vec::new();
-        loop {
-            let entries = self.range(&from[..]..&end[..]).take(BATCH_KEYS);
-            let mut keys = entries.map(|entry| parse(&entry?.0)).collect::<Result<Vec<_>>>()?;
-            let Some(greatest) = keys.last() else { return Ok(padding) };
-            from = [&greatest[..], &[0]].concat();
-            padding.extend(keys.extract_if(.., |key| key[9] != 0));
-            self.remove_keys(&keys)?;
+        // A merge into an unreadable page cannot finish, and would make the index page above it
+        // unreadable. So the page after it keeps enough keys not to be merged.
+        let is_safe = is_strict || self.is_readable_before(&[LEAF_PREFIX], &from, PAGE_KEYS_MIN);
+        let mut spared = if is_safe { 0 } else { PAGE_KEYS_MIN };
+        while from < end {
+            let (mut keys, mut is_unreadable) = (Vec::new(), false);
+            for entry in self.range(&from[..]..&end[..]).take(BATCH_KEYS) {
+                match entry {
+                    Err(error @ StorageError::Damaged { .. }) if !is_strict => {
+                        tracing::warn!(%error, "leaves: unreadable garbage stays in the file");
+                        is_unreadable = true;
+                    }
+                    entry => keys.push(parse(&entry?.0)?),
+                }
+            }
+            match keys.last() {
+                Some(greatest) => from = [&greatest[..], &[0]].concat(),
+                None if is_unreadable => {}
+                None => break,
+            }
+            let mut removed = keys.split_off(spared.min(keys.len()));
+            spared -= keys.len();
+            padding.extend(removed.extract_if(.., |key| key[9] != 0));
+            self.remove_keys(&removed, is_strict)?;
+            if is_unreadable {
+                let Some(next) = self.next_readable(&from) else { break };
+                (from, spared) = (next, PAGE_KEYS_MIN);
+            }
         }
+        Ok(padding)
     }
 
-    fn remove_keys(&self, keys: &[LeafKey]) -> Result<()> {
+    fn remove_keys(&self, keys: &[LeafKey], is_strict: bool) -> Result<()> {
+        let remove = |key: &LeafKey| match self.set(key, None) {
+            Err(StorageError::Damaged { .. }) if !is_strict => Ok(()),
+            result => result,
+        };
         keys.chunks(SLOTS.into()).try_for_each(|keys| {
             crash::point("database.remove_leaf");
-            self.charged(CHARGED_BYTES_MIN, || keys.iter().try_for_each(|key| self.set(key, None)))
+            self.charged(CHARGED_BYTES_MIN, || keys.iter().try_for_each(remove))
         })
     }
 }

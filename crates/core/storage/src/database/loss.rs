@@ -1,7 +1,8 @@
-//! Detection of durable writes that sled drops without an error when it opens a corrupt file.
+//! Detection of durable writes that are missing after a corrupt file was opened or rebuilt.
 //!
 //! Opening destroys the evidence, so a finding is kept as an empty marker file beside `db`.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -19,18 +20,22 @@ const FORMAT: u8 = 1;
 /// A way in which the database has lost writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataLoss {
-    /// It ends before a sync that had completed.
+    /// Some of its newest writes are missing, although their sync had completed.
     Tail,
     /// A part in the middle was skipped. After a crash this can be harmless: a segment that was
     /// being reused looks the same.
     Gap,
+    /// Only rows of shards are missing or outdated. Their headers, the node's records and the log
+    /// are intact.
+    Rows,
 }
 
 impl DataLoss {
-    fn marker(self) -> &'static str {
+    pub(super) fn marker(self) -> &'static str {
         match self {
             Self::Tail => "LOST_TAIL",
             Self::Gap => "LOST_GAP",
+            Self::Rows => "LOST_ROWS",
         }
     }
 
@@ -61,11 +66,27 @@ impl SyncWatermark {
             Err(StorageError::Damaged { .. }) => 0,
             value => value?.map_or(0, |bytes| decode(&bytes)),
         };
-        if count < fs::read(&path).map_or(0, |bytes| decode(&bytes)) {
+        if count < Self::published(dir) {
             DataLoss::Tail.record(dir, syncs)?;
             file.set_len(0).map_err(|error| StorageError::io("truncate", &path, error))?;
         }
         Ok(Self { file, count: AtomicU64::new(count) })
+    }
+
+    /// Returns the count in the file.
+    pub(super) fn published(dir: &Path) -> u64 {
+        fs::read(dir.join(WATERMARK)).map_or(0, |bytes| decode(&bytes))
+    }
+
+    /// Returns the count among the rows of sled's default tree.
+    pub(super) fn count_in(rows: &BTreeMap<Vec<u8>, Vec<u8>>) -> u64 {
+        rows.get(WATERMARK.as_bytes()).map_or(0, |bytes| decode(bytes))
+    }
+
+    /// Raises the count in the database above `count`, durably after the next sync.
+    pub(super) fn continue_from(&self, count: u64, db: &sled::Db) {
+        self.count.fetch_max(count, Ordering::Relaxed);
+        self.advance(db);
     }
 
     /// Raises the count in the database, and returns the record to publish once that is durable.
@@ -90,12 +111,20 @@ fn decode(record: &[u8]) -> u64 {
 
 impl Database {
     /// Returns the loss that this or an earlier open has found, until it is cleared. Rows may then
-    /// be missing or outdated although every page can be read.
+    /// be missing or outdated although every page can be read. The gravest loss is returned.
     #[must_use]
     pub fn loss(&self) -> Option<DataLoss> {
-        [DataLoss::Tail, DataLoss::Gap]
+        [DataLoss::Tail, DataLoss::Gap, DataLoss::Rows]
             .into_iter()
             .find(|loss| self.dir().join(loss.marker()).exists())
+    }
+
+    /// Durably records that acknowledged writes are missing, as if the tail were lost.
+    ///
+    /// # Errors
+    /// The marker file cannot be created.
+    pub fn record_loss(&self) -> Result<()> {
+        DataLoss::Tail.record(self.dir(), self.sync_monitor())
     }
 
     /// Clears the loss, after every shard has been verified.

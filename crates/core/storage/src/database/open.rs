@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use quorate_util::pinned::Shown;
 
-use super::call::{caught, describe};
+use super::call::{caught, describe, is_bad_page};
 use crate::error::{Result, StorageError};
 
 /// Size of a segment of the database's file; fixed when the directory is created.
@@ -56,15 +56,20 @@ pub(super) fn find_blob(dir: &Path) -> Result<()> {
 }
 
 /// How long an open waits for the lock on the directory.
-const LOCK_WAIT: Duration = Duration::from_secs(1);
+pub(super) const LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// Opens sled, waiting briefly for its file lock. sled's background threads hold the lock for a
 /// moment after the last handle is dropped, so an immediate reopen would fail.
 pub(super) fn open_waiting(dir: &Path, cache_bytes: u64) -> Result<sled::Db> {
+    waiting(LOCK_WAIT, || open_guarded(dir, cache_bytes))
+}
+
+/// Repeats `attempt` while the directory is in use, for at most `limit`.
+pub(super) fn waiting<T>(limit: Duration, attempt: impl Fn() -> Result<T>) -> Result<T> {
     let since = Instant::now();
     loop {
-        match open_guarded(dir, cache_bytes) {
-            Err(StorageError::InUse { .. }) if since.elapsed() < LOCK_WAIT => {
+        match attempt() {
+            Err(StorageError::InUse { .. }) if since.elapsed() < limit => {
                 std::thread::sleep(Duration::from_millis(10));
             }
             result => return result,
@@ -84,6 +89,11 @@ fn open_guarded(dir: &Path, cache_bytes: u64) -> Result<sled::Db> {
         Ok(Err(error)) if error.to_string().contains("could not acquire lock") => {
             Err(StorageError::InUse { path: dir.to_owned() })
         }
+        Ok(Err(error)) if is_bad_page(&error) => Err(StorageError::damaged(format!(
+            "{} does not open: {}",
+            dir.shown(),
+            describe(&error)
+        ))),
         Ok(Err(error)) => {
             Err(StorageError::Database { action: "open the directory", message: describe(&error) })
         }

@@ -1,126 +1,124 @@
-//! Verification of the segments that sled replays when it opens.
+//! The layout of sled's file, in the pinned version.
 //!
-//! At a bad checksum in a completed segment, sled silently skips the rest of that segment and
-//! replays the later ones. This module reads the file format of the pinned version to notice that.
+//! The file is a log of *messages*, divided into segments that are reused in any order. A
+//! *position* is an offset in the log, which sled calls an LSN. A page consists of a *base* message
+//! and the *links* after it, each of which changes one key.
 
-use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom};
-use std::path::Path;
+use std::ops::Range;
+
+use crc32fast::Hasher;
 
 use super::SEGMENT_BYTES;
 
-const SEGMENT_HEADER_BYTES: usize = 20;
+/// The positions in one segment.
+pub(super) const SEGMENT: u64 = SEGMENT_BYTES as u64;
+pub(super) const SEGMENT_HEADER_BYTES: usize = 20;
 /// No message starts closer than this to the end of its segment.
-const MESSAGE_HEADER_BYTES_MAX: usize = 32;
-/// The kind of the message that pads a segment to its end.
-const PADDING: u8 = 2;
-
-/// Returns whether the replay of the database in `dir` will skip a part of its file.
-pub(super) fn has_gap(dir: &Path) -> io::Result<bool> {
-    let mut file = match File::open(dir.join("db")) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        file => file?,
-    };
-    let first_replayed = snapshot_position(dir)? / SEGMENT_BYTES as u64;
-    let (mut segments, mut first_incomplete, mut bytes) = (Vec::new(), 0, Vec::new());
-    for offset in (0..file.metadata()?.len()).step_by(SEGMENT_BYTES) {
-        read(&mut file, offset, SEGMENT_HEADER_BYTES, &mut bytes)?;
-        if let Some((number, incomplete)) = segment_header(&bytes) {
-            first_incomplete = first_incomplete.max(incomplete);
-            segments.push((number, offset));
-        } else if bytes.iter().any(|byte| *byte != 0) {
-            read(&mut file, offset, SEGMENT_BYTES, &mut bytes)?;
-            let first = bytes.get(SEGMENT_HEADER_BYTES..).and_then(Message::parse);
-            if first.is_none_or(|message| message.segment >= first_replayed) {
-                return Ok(true);
-            }
-        }
-    }
-    // A crash may tear the incomplete segments. The watermark covers those.
-    for (number, offset) in segments {
-        if (first_replayed..first_incomplete).contains(&number) {
-            read(&mut file, offset, SEGMENT_BYTES, &mut bytes)?;
-            if !is_intact(&bytes, number) {
-                return Ok(true);
-            }
-        }
-    }
-    Ok(false)
-}
-
-fn read(file: &mut File, offset: u64, limit: usize, bytes: &mut Vec<u8>) -> io::Result<()> {
-    bytes.clear();
-    bytes.reserve(limit);
-    file.seek(SeekFrom::Start(offset))?;
-    file.take(limit as u64).read_to_end(bytes).map(drop)
-}
-
-/// Returns the log position of sled's newest page table snapshot, which is in its file name.
-fn snapshot_position(dir: &Path) -> io::Result<u64> {
-    fs::read_dir(dir)?.try_fold(0, |newest, entry| {
-        let name = entry?.file_name();
-        let digits = name.to_str().and_then(|name| name.strip_prefix("snap."));
-        Ok(digits.and_then(|it| u64::from_str_radix(it, 16).ok()).unwrap_or(0).max(newest))
-    })
-}
+pub(super) const MESSAGE_HEADER_BYTES_MAX: usize = 32;
+/// The checksum at the start of a message's header.
+pub(super) const CHECKSUM_BYTES: usize = 4;
 
 /// Returns the number of a segment, and of the oldest one that was incomplete when it began.
-fn segment_header(bytes: &[u8]) -> Option<(u64, u64)> {
-    let (checksum, fields) = bytes.split_first_chunk()?;
-    let number = |position: &[u8; 8]| {
-        (i64::from_le_bytes(*position) ^ i64::MAX).max(0) as u64 / SEGMENT_BYTES as u64
-    };
+pub(super) fn segment_header(bytes: &[u8]) -> Option<(u64, u64)> {
+    let (checksum, fields) = bytes.get(..SEGMENT_HEADER_BYTES)?.split_first_chunk()?;
+    let number =
+        |position: &[u8; 8]| (i64::from_le_bytes(*position) ^ i64::MAX).max(0) as u64 / SEGMENT;
     let numbers = (number(fields.first_chunk()?), number(fields.last_chunk()?));
     (u32::from_le_bytes(*checksum) == !crc32fast::hash(fields)).then_some(numbers)
 }
 
-fn is_intact(segment: &[u8], number: u64) -> bool {
-    let mut offset = SEGMENT_HEADER_BYTES;
-    while offset + MESSAGE_HEADER_BYTES_MAX <= SEGMENT_BYTES {
-        match segment.get(offset..).and_then(Message::parse).filter(|it| it.segment == number) {
-            None => return false,
-            Some(Message { kind: PADDING, .. }) => break,
-            Some(message) => offset += message.len,
-        }
+/// The effect of a message on its page.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Base,
+    Link,
+    Free,
+    /// A cancelled write, or the padding at the end of a segment.
+    Filler,
+}
+
+/// The header of a message.
+pub(super) struct Header {
+    pub(super) checksum: u32,
+    pub(super) kind: Kind,
+    pub(super) segment: u64,
+    pub(super) page: u64,
+    /// Relative to the start of the message.
+    pub(super) body: Range<usize>,
+}
+
+impl Header {
+    /// Parses a header without verifying it.
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let mut fields = Fields(bytes);
+        let checksum = u32::from_le_bytes(fields.array()?);
+        let kind = match fields.byte()? {
+            1..=3 => Kind::Filler,
+            4 => Kind::Free,
+            5 | 6 | 8 => Kind::Base,
+            10 => Kind::Link,
+            _ => return None,
+        };
+        let len = fields.number().filter(|len| *len < SEGMENT)? as usize;
+        let (segment, page) = (fields.number()?, fields.number()?);
+        let start = bytes.len() - fields.0.len();
+        Some(Self { checksum, kind, segment, page, body: start..start + len })
     }
-    true
-}
 
-/// A message with a valid checksum.
-struct Message {
-    kind: u8,
-    segment: u64,
-    /// The length in bytes, including the header.
-    len: usize,
-}
+    /// Parses the header of an intact message of `segment`.
+    pub(super) fn of_intact(message: &[u8], segment: u64) -> Option<Self> {
+        Self::parse(message).filter(|it| it.segment == segment && it.is_intact(message))
+    }
 
-impl Message {
-    fn parse(bytes: &[u8]) -> Option<Self> {
-        let (checksum, fields) = bytes.split_first_chunk()?;
-        let (&kind, rest) = fields.split_first()?;
-        let (body_len, rest) = varint(rest)?;
-        let (segment, rest) = varint(rest)?;
-        let (_page, rest) = varint(rest)?;
-        let body = rest.get(..usize::try_from(body_len).ok()?)?;
-        let mut hasher = crc32fast::Hasher::new();
-        hasher.update(body);
-        hasher.update(&fields[..fields.len() - rest.len()]);
-        let len = bytes.len() - rest.len() + body.len();
-        (u32::from_le_bytes(*checksum) == !hasher.finalize()).then_some(Self { kind, segment, len })
+    pub(super) fn is_intact(&self, message: &[u8]) -> bool {
+        let body = message.get(self.body.clone());
+        body.is_some_and(|body| self.complete(hash(body), message) == self.checksum)
+    }
+
+    /// Returns the checksum of a message from the [`hash`] of its body, and its first bytes.
+    pub(super) fn complete(&self, mut body: Hasher, head: &[u8]) -> u32 {
+        body.update(&head[CHECKSUM_BYTES..self.body.start]);
+        !body.finalize()
     }
 }
 
-fn varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    match *bytes {
-        [a @ 0..=240, ref rest @ ..] => Some((a.into(), rest)),
-        [a @ 241..=248, b, ref rest @ ..] => {
-            Some((240 + u64::from(u16::from_be_bytes([a - 241, b])), rest))
-        }
-        [249, b, c, ref rest @ ..] => Some((2288 + u64::from(u16::from_be_bytes([b, c])), rest)),
-        [a @ 250..=255, ref rest @ ..] => {
-            let (digits, rest) = rest.split_at_checked(usize::from(a - 247))?;
-            Some((digits.iter().rfold(0, |sum, digit| sum << 8 | u64::from(*digit)), rest))
-        }
-        _ => None,
+/// Begins the checksum of a message, which covers the body before the header.
+pub(super) fn hash(body: &[u8]) -> Hasher {
+    let mut hasher = Hasher::new();
+    hasher.update(body);
+    hasher
+}
+
+/// Reads fields in sled's encoding. Each method returns `None` at the end of the input.
+pub(super) struct Fields<'a>(pub(super) &'a [u8]);
+
+impl<'a> Fields<'a> {
+    fn take(&mut self, len: usize) -> Option<&'a [u8]> {
+        self.0.split_off(..len)
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        self.take(N)?.try_into().ok()
+    }
+
+    pub(super) fn byte(&mut self) -> Option<u8> {
+        self.0.split_off_first().copied()
+    }
+
+    pub(super) fn number(&mut self) -> Option<u64> {
+        Some(match self.byte()? {
+            first @ 0..=240 => first.into(),
+            first @ 241..=248 => 240 + u64::from(u16::from_be_bytes([first - 241, self.byte()?])),
+            249 => 2288 + u64::from(u16::from_be_bytes(self.array()?)),
+            first => {
+                let digits = self.take(usize::from(first - 247))?;
+                digits.iter().rfold(0, |sum, digit| sum << 8 | u64::from(*digit))
+            }
+        })
+    }
+
+    pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
+        let len = usize::try_from(self.number()?).ok()?;
+        self.take(len)
     }
 }

@@ -88,6 +88,7 @@ impl Database {
         crash::point("barrier.flush");
         let has_writes = inserted > inner.group_commit.durable.load(Ordering::SeqCst);
         let flush = || {
+            inner.tree_list.copy(&inner.db);
             if has_writes {
                 inner.capacity.update(&inner.db, &inner.disk);
             }

@@ -129,15 +129,34 @@ fn a_blob_file_is_fatal() {
     assert!(matches!(error, StorageError::BlobFile { .. }) && error.is_fatal(), "{error}");
 }
 
-/// Damage of the database's own files is an error value, however the database reacts to it.
+/// An intact `conf` that sled rejects is no damage, so nothing is rebuilt.
 #[test]
-fn garbage_in_the_directory_is_an_error() {
+fn the_directory_of_another_version_of_sled_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path()));
-    fs::write(dir.path().join("conf"), b"segment_size: 8388608\nuse_compression").unwrap();
+    let conf = b"segment_size: 8388608\nuse_compression: false\nversion: 1.0\n";
+    let checksum = crc32fast::hash(conf).to_le_bytes();
+    fs::write(dir.path().join("conf"), [&conf[..], &checksum[..]].concat()).unwrap();
     let error = Database::open(dir.path(), DatabaseOptions::default()).unwrap_err();
     assert!(error.is_fatal(), "{error}");
-    assert!(!panic_is_caught());
+    assert!(!panic_is_caught() && !dir.path().join("aside").exists());
+}
+
+#[test]
+fn a_read_error_is_retried_and_then_damage_but_a_write_error_closes_the_database() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    let of_read = || sled::Error::Io(rustix::io::Errno::IO.into());
+    let mut passing = [of_read(), of_read()].into_iter();
+    read("read", b"t", || passing.next().map_or(Ok(()), Err)).unwrap();
+    let lasting = database.write::<()>("insert a value into", b"t", || Err(of_read()));
+    assert!(matches!(lasting, Err(StorageError::Damaged { .. })), "{lasting:?}");
+    database.sync().unwrap();
+    // sled stores the error of a write, and returns copies of it.
+    let stored = of_read();
+    let failed = database.write::<()>("insert a value into", b"t", || Err(stored.clone()));
+    assert!(failed.unwrap_err().is_fatal());
+    assert!(matches!(database.sync(), Err(StorageError::Poisoned { .. })));
 }
 
 #[test]

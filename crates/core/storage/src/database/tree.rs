@@ -128,6 +128,13 @@ impl Tree {
         matches!(caught(|| self.tree.range(key..).next()), Ok(None | Some(Ok(_))))
     }
 
+    /// Returns whether the last `count` rows in `start..end` can be read. The keys must be short
+    /// and of one length, or sled's reverse iteration may not end; see `state::tail`.
+    pub(super) fn is_readable_before(&self, start: &[u8], end: &[u8], count: usize) -> bool {
+        let rows = || self.tree.range(start..end).rev().take(count).try_for_each(|it| it.map(drop));
+        read("read a range of", &self.tree.name(), rows).is_ok()
+    }
+
     /// Iterates over `range` in key order. Concurrent writes may or may not be seen. There is no
     /// reverse iteration, because sled's can panic; see `state::tail`.
     pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> TreeRange {

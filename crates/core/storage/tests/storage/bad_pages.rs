@@ -106,6 +106,41 @@ fn scrub_snapshot_and_split_report_a_bad_page_and_cleaning_discards_it() {
 }
 
 #[test]
+fn unreadable_leaves_among_garbage_cost_nothing() {
+    const BLOCKS: u32 = 40;
+    for bad in [2, 3, BLOCKS / 2, BLOCKS / 2 + 1, BLOCKS - 1] {
+        let (dir, database) = rotten(|database| {
+            database.enable_tables();
+            let mut store = create(database, 1, &budget());
+            for index in 1..=2 {
+                let mut entry = store.begin(log_id(index), stamp(index));
+                for row in 0..BLOCKS {
+                    // Each record is a block. The second entry makes the long ones garbage.
+                    let mut record = if (index, row) == (1, bad) { TEXT.to_vec() } else { vec![] };
+                    record.resize(if index == 1 { 9_000 } else { 1 }, b'.');
+                    entry.put(&user(format!("{row:04}")), &record[..]).unwrap();
+                }
+                entry.commit();
+                checkpoint(&mut store).unwrap();
+            }
+            while compact(&mut store) {}
+        });
+        let tree = database.tree(TREE).unwrap();
+        let keys: Vec<_> = (0..u64::from(BLOCKS))
+            .flat_map(|leaf| {
+                (0..8).map(move |slot| [&[0xff][..], &leaf.to_be_bytes(), &[slot]].concat())
+            })
+            .collect();
+        let left = || keys.iter().filter(|key| !matches!(tree.get(key), Ok(None))).count();
+        assert_eq!(left(), keys.len());
+        collect_garbage(&open(&database, &budget()));
+        assert!(left() < 40, "block {bad}: {} keys are left", left());
+        drop((tree, database));
+        open(&open_database(dir.path()), &budget()).reader().scrub(|_| {}).unwrap();
+    }
+}
+
+#[test]
 fn a_damaged_leftover_of_an_install_is_neither_fatal_nor_reused() {
     let (_dir, database) = rotten(|database| {
         create(database, 1, &budget());

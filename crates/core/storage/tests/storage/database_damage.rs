@@ -10,8 +10,7 @@ use crate::support::copy_dir;
 use bytes::Bytes;
 use quorate_storage::testing::{append, entry};
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, LogBackend, NodeRecords, RecordLog, ShardStore,
-    StorageError,
+    Database, DeltaBudget, LogBackend, NodeRecords, RecordLog, ShardStore, StorageError,
 };
 
 /// The number of flips, spread evenly over the bytes that were ever written.
@@ -63,9 +62,7 @@ fn a_flipped_bit_in_the_databases_file_is_damage_of_a_record_and_closes_nothing(
         let mut bytes = bytes.clone();
         bytes[flip * written / FLIPS] ^= 1 << (flip % 8);
         fs::write(dir.path().join("sled/db"), &bytes).unwrap();
-        // A database that does not open has reported the damage.
-        let opened = Database::open(&dir.path().join("sled"), DatabaseOptions::default());
-        let Ok(database) = opened else { continue };
+        let database = open_database(&dir.path().join("sled"));
         if let Err(error) = read_everything(dir.path(), &database) {
             assert!(error.is_damage() && !error.is_fatal(), "flip {flip}: {error}");
             database.check_poisoned().unwrap();

@@ -9,11 +9,11 @@ use tracing::warn;
 
 use crate::identity::{ClusterIdentity, Identity};
 
-/// Fails if the database has certainly lost writes: its replicas may have forgotten entries that
-/// they acknowledged, so the node must not vote, and is rebuilt instead.
+/// Fails if the database has certainly lost writes of any kind: its replicas may have forgotten
+/// entries that they acknowledged, so the node must not vote, and is rebuilt instead.
 ///
 /// The only voter of a group cannot be rebuilt. It starts, and verifies its replicas before it
-/// serves them, as does a node whose loss is uncertain.
+/// serves them, as does a node whose loss is uncertain or limited to the rows of shards.
 pub(super) fn check(
     database: &Database,
     records: &NodeRecords,
@@ -22,7 +22,11 @@ pub(super) fn check(
     map: Option<&ClusterMap>,
 ) -> Result<(), StorageError> {
     let Some(loss) = database.loss() else { return Ok(()) };
-    let is_certain = loss == DataLoss::Tail || scrub::last_run(records)? == Some(LastRun::Clean);
+    let may_have_forgotten = match loss {
+        DataLoss::Tail => true,
+        DataLoss::Gap => scrub::last_run(records)? == Some(LastRun::Clean),
+        DataLoss::Rows => false,
+    };
     let me = [identity.node_id().0];
     let is_only_voter = match map {
         Some(map) => map.groups().any(|(_, all)| voters(all).map(|it| it.node_id).eq(me)),
@@ -30,7 +34,7 @@ pub(super) fn check(
     };
     let path = database.dir().join("db");
     let path = path.shown();
-    if is_certain && !is_only_voter {
+    if may_have_forgotten && !is_only_voter {
         return Err(StorageError::damaged(format!("{path} has lost writes that were durable")));
     }
     warn!(%path, "storage: writes may be lost; replicas are verified before they serve");
