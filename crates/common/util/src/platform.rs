@@ -7,6 +7,7 @@ mod proc;
 
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
 use std::os::unix::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -69,6 +70,19 @@ pub fn unnamed_file(directory: &Path) -> io::Result<File> {
             io::ErrorKind::Unsupported,
             format!("an unnamed file in {} requires Linux", directory.display()),
         )),
+    }
+}
+
+/// Asks the kernel to drop the clean pages that it has cached for a part of a file. It may keep
+/// some, and systems other than Linux keep all.
+pub fn drop_cached_pages(file: &File, offset: u64, len: NonZeroU64) {
+    cfg_select! {
+        target_os = "linux" => {
+            let _ = rustix::fs::fadvise(file, offset, Some(len), rustix::fs::Advice::DontNeed);
+        }
+        _ => {
+            let _ = (file, offset, len);
+        }
     }
 }
 
