@@ -24,20 +24,28 @@
 //! the record that was being written at the crash. A missing or invalid record is corruption if any
 //! surviving record, or `MARK`, shows that it was durable. Otherwise it is a torn tail, which is
 //! durably removed before the next write.
+//!
+//! **A clean shutdown** repeats the live sections in a *closing record*, in a file of its own, and
+//! names it in `MARK`. The head stays, because purged entries help a lagging follower or replace a
+//! lost checkpoint. Recovery then needs only one of the two: the older records or the closing one.
 
 mod backlog;
+mod closing;
 mod file_store;
 mod inspect;
 mod live_bytes;
 mod migrate;
+mod read_retries;
 mod record;
 mod recovery;
+mod salvage;
 mod store;
 mod tree_store;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use quorate_raft::{Entry, GroupId, HardState, Index, LogId, ReplicaId};
 use quorate_util::pinned::Shown;
@@ -45,16 +53,18 @@ use quorate_util::pinned::Shown;
 pub use self::backlog::Backlog;
 pub use self::inspect::{LogContents, LogProblem, log_backend, read_log, salvage_log};
 pub use self::migrate::{Migrated, migrate_log};
+pub use self::salvage::SalvagedLog;
 
 use self::file_store::FileStore;
 use self::live_bytes::{LiveBytesIndex, SectionId};
+use self::read_retries::ReadRetries;
 use self::record::{RecordBuilder, RecordHeader, SectionChange};
 use self::recovery::{RecoveredLog, open_record, recover};
 use self::store::LogStore;
 use self::tree_store::TreeStore;
 use crate::database::Database;
 use crate::error::{Result, StorageError};
-use crate::watermark::LogWatermark;
+use crate::watermark::{LogWatermark, Marked};
 
 /// The formats of the log's files and records.
 pub(crate) const FORMATS: [(&str, u8); 2] =
@@ -193,6 +203,7 @@ pub struct RecordLog {
     removed_below: u64,
     /// Bytes of the records appended since the last maintenance.
     appended: u64,
+    read_retries: ReadRetries,
 }
 
 impl fmt::Debug for RecordLog {
@@ -220,7 +231,12 @@ impl RecordLog {
         database: &Database,
         dir: &Path,
     ) -> Result<(Self, BTreeMap<ReplicaKey, RecoveredGroup>)> {
-        Self::open_tuned(backend, LogTuning::default(), database, dir)
+        let (mut log, groups) = Self::open_tuned(backend, LogTuning::default(), database, dir)?;
+        if log.last_sequence() == 0 {
+            // An append that cannot create a file must have one to continue.
+            log.store.start_file(1)?;
+        }
+        Ok((log, groups))
     }
 
     /// As [`RecordLog::open`], with explicit thresholds.
@@ -244,11 +260,10 @@ impl RecordLog {
                 asked: backend.name(),
             });
         }
-        let known_durable = watermark.as_ref().map_or(0, LogWatermark::sequence);
-        let RecoveredLog { mut liveness, groups, last_crc, found } =
-            recover(&mut *store, known_durable)?;
+        let marked = watermark.as_ref().map_or_else(Marked::default, |it| it.marked(database));
+        let RecoveredLog { mut liveness, groups, last_crc, found } = recover(&mut *store, marked)?;
         let mut watermark = match watermark {
-            Some(watermark) => watermark,
+            Some(watermark) => watermark.into_durable(dir)?,
             // The mark is created before the first record is written.
             None if found => {
                 let what = format!("{} holds a log but no file MARK", dir.shown());
@@ -256,7 +271,7 @@ impl RecordLog {
             }
             None => LogWatermark::create(dir, backend.number(), database.sync_monitor().clone())?,
         };
-        watermark.set(liveness.next() - 1).map_err(|error| database.fail(error))?;
+        watermark.set_recovered(liveness.next() - 1).map_err(|error| database.fail(error))?;
         let (durable_head, durable_bytes) = (liveness.head(), liveness.bytes());
         liveness.advance_head();
         let log = Self {
@@ -273,6 +288,7 @@ impl RecordLog {
             durable_bytes,
             removed_below: 0,
             appended: 0,
+            read_retries: ReadRetries::default(),
         };
         Ok((log, groups))
     }
@@ -320,7 +336,7 @@ impl RecordLog {
     /// second while idle, and again immediately while [`RecordLog::is_behind`].
     ///
     /// # Errors
-    /// As [`RecordLog::append`].
+    /// As [`RecordLog::append`], or a record has been unreadable for a minute.
     pub fn maintain(&mut self) -> Result<()> {
         if self.removed_below < self.durable_head {
             let upto = self.durable_head;
@@ -344,6 +360,7 @@ impl RecordLog {
         while owed > 0
             && self.liveness.bytes() > self.tuning.move_from_bytes
             && self.liveness.live_bytes() <= self.liveness.bytes() / 2
+            && self.read_retries.is_due(Instant::now())
         {
             let moved = self.move_head(owed.min(MOVED_RECORD_BYTES))?;
             owed = if moved == 0 { 0 } else { owed.saturating_sub(moved) };
@@ -427,15 +444,6 @@ impl RecordLog {
         self.liveness.head()
     }
 
-    /// Closes the log, recording its last sequence in `MARK`.
-    ///
-    /// # Errors
-    /// `MARK` cannot be written.
-    pub fn close(mut self) -> Result<()> {
-        let last = self.last_sequence();
-        self.watermark.set(last).map_err(|error| self.database.fail(error))
-    }
-
     fn check(&self, sections: &[Section]) -> Result<()> {
         // The next index of each replica that an earlier section of this record has changed.
         let mut next: BTreeMap<ReplicaKey, Index> = BTreeMap::new();
@@ -469,13 +477,17 @@ impl RecordLog {
     /// Writes the builder's content as the next record and returns its length. The caller must add
     /// its sections to the index.
     fn write_record(&mut self) -> Result<u64> {
+        self.write_record_with(self.liveness.head())
+    }
+
+    fn write_record_with(&mut self, head: u64) -> Result<u64> {
         let sequence = self.liveness.next();
         let header = RecordHeader {
             sequence,
             previous: self.last_crc,
             // Each append waits for its sync, and recovery ends with one.
             durable_upto: sequence - 1,
-            head: self.liveness.head(),
+            head,
         };
         let (record, crc) = self.builder.finish(header)?;
         let bytes = record.len() as u64;
@@ -490,21 +502,11 @@ impl RecordLog {
     /// Rewrites about `at_least` bytes of the oldest live sections as one durable record, advances
     /// the head, and returns the record's length. The next record persists the new head.
     fn move_head(&mut self, at_least: u64) -> Result<u64> {
-        self.builder.clear();
-        let end = self.liveness.next();
-        let mut sequence = self.liveness.head();
-        let mut moved: Vec<(ReplicaKey, SectionKind)> = Vec::new();
-        while sequence < end && self.builder.body_bytes() < at_least {
-            let live = self.liveness.live_in(sequence);
-            // Move a large record on its own, to stay within the decode limit.
-            if !moved.is_empty() && self.builder.body_bytes() + live > MOVED_RECORD_BYTES {
-                break;
-            }
-            if live > 0 {
-                self.collect_live(sequence, &mut moved)?;
-            }
-            sequence += 1;
-        }
+        let mut moved = Vec::new();
+        let collected = self.collect_oldest(at_least, &mut moved);
+        let Some(sequence) = self.read_retries.check(collected, Instant::now())? else {
+            return Ok(0);
+        };
         if moved.is_empty() {
             return Ok(0);
         }
@@ -515,6 +517,30 @@ impl RecordLog {
         self.liveness.advance_head();
         assert!(self.liveness.head() >= sequence, "record {} stays live", self.liveness.head());
         Ok(written)
+    }
+
+    /// Fills the builder and `moved` with about `at_least` bytes of the oldest live sections, and
+    /// returns the first record that was left out.
+    fn collect_oldest(
+        &mut self,
+        at_least: u64,
+        moved: &mut Vec<(ReplicaKey, SectionKind)>,
+    ) -> Result<u64> {
+        self.builder.clear();
+        let end = self.liveness.next();
+        let mut sequence = self.liveness.head();
+        while sequence < end && self.builder.body_bytes() < at_least {
+            let live = self.liveness.live_in(sequence);
+            // Move a large record on its own, to stay within the decode limit.
+            if !moved.is_empty() && self.builder.body_bytes() + live > MOVED_RECORD_BYTES {
+                break;
+            }
+            if live > 0 {
+                self.collect_live(sequence, moved)?;
+            }
+            sequence += 1;
+        }
+        Ok(sequence)
     }
 
     /// Adds the live sections of record `sequence` to the builder and to `moved`.

@@ -143,7 +143,7 @@ impl JournalLog {
 /// damage, because compaction may have moved the front of a journal there.
 pub(crate) fn salvage(database: &Database, dir: &Path) -> Result<Records> {
     let mut journals: BTreeMap<u64, (Index, BTreeMap<Index, Entry>)> = BTreeMap::new();
-    if dir.exists() {
+    if exists(dir)? {
         salvage_log(database, dir, |section| {
             let (collected, entries) = journals.entry(section.group.0).or_default();
             match section.kind {
@@ -162,6 +162,11 @@ pub(crate) fn salvage(database: &Database, dir: &Path) -> Result<Records> {
         .into_iter()
         .map(|(id, (collected, entries))| (id, prefix_after(collected, entries.into_values())));
     Ok(prefixes.collect())
+}
+
+/// Unlike [`Path::exists`], does not take a failing disk for an absent directory.
+pub(crate) fn exists(dir: &Path) -> Result<bool> {
+    dir.try_exists().map_err(|error| StorageError::io("inspect", dir, error))
 }
 
 /// Returns the payloads of the consecutive entries that follow `collected`.

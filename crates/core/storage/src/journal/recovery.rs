@@ -9,7 +9,7 @@ use quorate_util::pinned::Shown;
 use tracing::error;
 
 use crate::journal::catalog::{self, Catalog, CatalogEntry};
-use crate::journal::log::{JournalLog, Records, salvage};
+use crate::journal::log::{JournalLog, Records, exists, salvage};
 use crate::{
     Database, LogBackend, NodeRecords, ReplicaKey, Result, StorageError, log_backend, read_log,
 };
@@ -139,7 +139,7 @@ fn replace(database: &Database, data_dir: &Path, catalog: &Catalog) -> Result<()
         log.append(entry.id, readable.remove(&entry.id).unwrap_or_default())?;
     }
     log.close()?;
-    if dir.exists() {
+    if exists(&dir)? {
         let aside = data_dir.join("aside");
         fs::create_dir_all(&aside).map_err(|error| StorageError::io("create", &aside, error))?;
         remove(&aside.join(DIRECTORY))?;
@@ -151,7 +151,7 @@ fn replace(database: &Database, data_dir: &Path, catalog: &Catalog) -> Result<()
 /// Puts the replacement in place. It has all readable records once the damaged log is gone.
 fn finish_replacement(database: &Database, data_dir: &Path) -> Result<()> {
     let (dir, new) = (data_dir.join(DIRECTORY), data_dir.join(REPLACEMENT));
-    if dir.exists() || !new.exists() {
+    if exists(&dir)? || !exists(&new)? {
         return Ok(());
     }
     rename(&new, &dir)?;
@@ -163,7 +163,7 @@ fn rename(from: &Path, to: &Path) -> Result<()> {
 }
 
 fn remove(dir: &Path) -> Result<()> {
-    if !dir.exists() {
+    if !exists(dir)? {
         return Ok(());
     }
     fs::remove_dir_all(dir).map_err(|error| StorageError::io("remove", dir, error))

@@ -32,7 +32,17 @@ impl Node {
         node
     }
 
+    /// Leaves one copy of each record, as a crash does once the mark is current.
     fn write(&self, records: &[(ReplicaKey, &'static str)]) {
+        self.write_and_close(records);
+        let files = fs::read_dir(self.path("journal/log")).unwrap().map(|it| it.unwrap().path());
+        let last = files.max().unwrap();
+        if !records.is_empty() {
+            fs::remove_file(last).unwrap();
+        }
+    }
+
+    fn write_and_close(&self, records: &[(ReplicaKey, &'static str)]) {
         let journal = self.start();
         records.iter().for_each(|(key, record)| assert!(append(&journal, *key, *record)));
         journal.close();
@@ -159,6 +169,14 @@ fn a_lost_journal_tail_is_damage() {
     journal.close();
     node.write(&[(B, "third")]);
     assert_eq!(node.recovered(), [damaged(&["first"]), sound(&["third"])]);
+}
+
+#[test]
+fn after_a_clean_stop_one_damaged_record_costs_nothing() {
+    let node = Node::new(DatabaseOptions::default());
+    node.write_and_close(&[(A, "first"), (A, "second"), (B, "third")]);
+    node.edit("second", |bytes, offset| bytes[offset] ^= 1);
+    assert_eq!(node.recovered(), [sound(&["first", "second"]), sound(&["third"])]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::journal::catalog::{self, Catalog, CatalogEntry};
 use crate::journal::log::JournalLog;
 use crate::journal::queue::{Operation, Queue};
-use crate::{Database, NodeRecords, ReplicaKey, Result};
+use crate::{Database, NodeRecords, ReplicaKey, Result, wait_for_resources};
 
 /// The interval of maintenance while no operation arrives.
 const MAINTAIN_INTERVAL: Duration = Duration::from_millis(200);
@@ -87,7 +87,10 @@ impl Writer {
         }
         let log = match &mut self.log {
             Some(log) => log,
-            none => none.insert(JournalLog::open(&self.database, &self.dir, &self.catalog)?.0),
+            none => {
+                let open = || JournalLog::open(&self.database, &self.dir, &self.catalog);
+                none.insert(wait_for_resources(open)?.0)
+            }
         };
         self.catalog.insert(key, CatalogEntry { id: log.new_id(), is_damaged: false });
         Ok(true)

@@ -12,7 +12,7 @@
 //!
 //! Records follow, each after a 16-byte envelope: length (4), sequence (8), and a CRC32C over salt,
 //! length and sequence (4). The header is durable before the first record is written, so an invalid
-//! header in a non-empty file is corruption.
+//! header in a non-empty file is corruption, unless the file is no longer needed.
 //!
 //! After an invalid envelope, recovery searches byte by byte for the next one, because a later
 //! record distinguishes corruption from a torn tail. The salt keeps user data from passing as an
@@ -22,22 +22,24 @@
 //! metadata, which makes `fdatasync` several times cheaper. Trailing zeros mark the end of the
 //! records. The zeros double the bytes written, so they are left out while records are long.
 //!
-//! Space is freed by removing whole files.
+//! Space is freed by removing whole files. Files with other names are ignored.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, Hasher, RandomState};
+use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_util::pinned::Shown;
 
-use super::store::{LogStore, ScannedRecord};
+use super::store::{BrokenFile, LogStore, ScannedRecord};
 use crate::codec;
 use crate::crash;
-use crate::database::Database;
+use crate::database::{Database, WHOLE_FILE, write_again};
 use crate::error::{Result, StorageError};
+use crate::io_fault::IoFault;
 
 /// The log's subdirectory in the data directory.
 pub(super) const DIRECTORY: &str = "log";
@@ -103,8 +105,13 @@ pub(super) struct FileStore {
     /// Poisoned on failure, so that the data directory fails as a whole.
     database: Database,
     dir: PathBuf,
+    /// Kept open, so that syncing the directory needs no descriptor.
+    dir_handle: File,
     /// By first sequence. Records are written to the last.
     segments: BTreeMap<u64, Segment>,
+    /// The files that are not among the segments, by first sequence. `None` if the caller has
+    /// handled them, and a scan fails at a file that it cannot read.
+    broken: Option<BTreeMap<u64, StorageError>>,
     locations: BTreeMap<u64, RecordLocation>,
     buffer: Vec<u8>,
     /// A moving average of the lengths of the records.
@@ -115,8 +122,46 @@ pub(super) struct FileStore {
 }
 
 impl FileStore {
+    /// Opens the store for writing. Its records are durable once it has been synced.
     pub fn open(database: &Database, data_dir: &Path, file_bytes: u64) -> Result<Self> {
-        Self::open_with(database, data_dir, file_bytes, &mut Err)
+        let mut store = Self::open_to_read(database, data_dir, file_bytes)?;
+        // A file is synced before the next one is created, so only the last can be uncertain.
+        if let Some((&first, last)) = store.segments.last_key_value() {
+            match write_again(database.sync_monitor(), &last.path, &last.file, [WHOLE_FILE]) {
+                Err(error @ StorageError::Io { action: "read", .. }) => store.skip(first, error)?,
+                written => written?,
+            }
+        }
+        Ok(store)
+    }
+
+    /// Opens the readable files, and leaves the others to [`LogStore::broken_files`].
+    pub fn open_to_read(database: &Database, data_dir: &Path, file_bytes: u64) -> Result<Self> {
+        let dir = data_dir.join(DIRECTORY);
+        if !dir.try_exists().map_err(|e| StorageError::io("inspect", &dir, e))? {
+            let mut builder = fs::DirBuilder::new();
+            builder.mode(0o700).create(&dir).map_err(|e| StorageError::io("create", &dir, e))?;
+            database.sync_monitor().path(data_dir)?;
+        }
+        let mut store = Self {
+            database: database.clone(),
+            dir_handle: File::open(&dir).map_err(|e| StorageError::io("open", &dir, e))?,
+            dir,
+            segments: BTreeMap::new(),
+            broken: Some(BTreeMap::new()),
+            locations: BTreeMap::new(),
+            buffer: Vec::new(),
+            average_len: 0,
+            space_checks: SpaceChecks::default(),
+            file_bytes,
+        };
+        let files = store.list()?;
+        for &first in &files {
+            if let Err(error) = store.open_segment(first, Some(&first) == files.last()) {
+                store.skip(first, error)?;
+            }
+        }
+        Ok(store)
     }
 
     /// Opens the readable files. `broken` is called with the error of each unreadable one, and
@@ -127,72 +172,67 @@ impl FileStore {
         file_bytes: u64,
         broken: &mut dyn FnMut(StorageError) -> Result<()>,
     ) -> Result<Self> {
-        let dir = data_dir.join(DIRECTORY);
-        if !dir.exists() {
-            let mut builder = fs::DirBuilder::new();
-            builder.mode(0o700).create(&dir).map_err(|e| StorageError::io("create", &dir, e))?;
-            database.sync_monitor().path(data_dir)?;
-        }
-        let mut store = Self {
-            database: database.clone(),
-            dir,
-            segments: BTreeMap::new(),
-            locations: BTreeMap::new(),
-            buffer: Vec::new(),
-            average_len: 0,
-            space_checks: SpaceChecks::default(),
-            file_bytes,
-        };
-        store.open_segments(broken)?;
+        let mut store = Self::open_to_read(database, data_dir, file_bytes)?;
+        store.broken.take().unwrap_or_default().into_values().try_for_each(broken)?;
         Ok(store)
     }
 
-    fn open_segments(&mut self, broken: &mut dyn FnMut(StorageError) -> Result<()>) -> Result<()> {
-        let mut names = BTreeMap::new();
+    /// Returns the first sequences of the files, in order.
+    fn list(&self) -> Result<Vec<u64>> {
+        let mut files = Vec::new();
         let entries =
             fs::read_dir(&self.dir).map_err(|e| StorageError::io("list", &self.dir, e))?;
         for entry in entries {
             let path = entry.map_err(|e| StorageError::io("list", &self.dir, e))?.path();
-            let first = path
-                .file_name()
-                .and_then(|name| name.to_str()?.strip_suffix(".log")?.parse::<u64>().ok());
-            let Some(first) = first else {
-                let what = format!("{} is not a log file", path.shown());
-                broken(StorageError::damaged(what))?;
-                continue;
-            };
-            names.insert(first, path);
-        }
-        let last = names.last_key_value().map(|(first, _)| *first);
-        for (first, path) in names {
-            let file = File::options()
-                .read(true)
-                .write(true)
-                .open(&path)
-                .map_err(|e| StorageError::io("open", &path, e))?;
-            let len = file.metadata().map_err(|e| StorageError::io("inspect", &path, e))?.len();
-            match read_file_header(&file, first, &path) {
-                Err(error) => broken(error)?,
-                Ok(Some(salt)) => {
-                    let end = FILE_HEADER_BYTES as u64;
-                    self.segments.insert(first, Segment { path, file, salt, end, len });
-                }
-                // The process died while it created the file; the file was still empty.
-                Ok(None) if Some(first) == last && len <= FILE_HEADER_BYTES as u64 => {
-                    fs::remove_file(&path).map_err(|e| StorageError::io("remove", &path, e))?;
-                    self.database.sync_monitor().path(&self.dir)?;
-                }
-                Ok(None) => {
-                    let what = format!("the header of {} is broken", path.shown());
-                    broken(StorageError::damaged(what))?;
-                }
+            let first = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
+            match first.filter(|first| self.path_of(*first) == path) {
+                Some(first) => files.push(first),
+                None => tracing::warn!(file = %path.shown(), "log: ignoring a foreign file"),
             }
         }
-        Ok(())
+        files.sort_unstable();
+        Ok(files)
+    }
+
+    fn path_of(&self, first: u64) -> PathBuf {
+        self.dir.join(format!("{first:020}.log"))
+    }
+
+    fn open_segment(&mut self, first: u64, is_last: bool) -> Result<()> {
+        let path = self.path_of(first);
+        let file = File::options().read(true).write(true).open(&path);
+        let file = file.map_err(|e| StorageError::io("open", &path, e))?;
+        let len = file.metadata().map_err(|e| StorageError::io("inspect", &path, e))?.len();
+        match read_file_header(&file, first, &path)? {
+            Some(salt) => {
+                let end = FILE_HEADER_BYTES as u64;
+                self.segments.insert(first, Segment { path, file, salt, end, len });
+                Ok(())
+            }
+            // The process died while it created the file; the file was still empty.
+            None if is_last && len <= FILE_HEADER_BYTES as u64 => {
+                fs::remove_file(&path).map_err(|e| StorageError::io("remove", &path, e))?;
+                self.sync_dir()
+            }
+            None => Err(StorageError::damaged(format!("the header of {} is broken", path.shown()))),
+        }
+    }
+
+    /// Counts a file as broken, unless `error` is not the file's fault.
+    fn skip(&mut self, first: u64, error: StorageError) -> Result<()> {
+        let is_broken = error.is_damage() || IoFault::of(&error) == Some(IoFault::Device);
+        match &mut self.broken {
+            Some(broken) if is_broken => {
+                self.segments.remove(&first);
+                broken.insert(first, error);
+                Ok(())
+            }
+            _ => Err(error),
+        }
     }
 
     fn create_segment(&mut self, first: u64) -> Result<()> {
-        let path = self.dir.join(format!("{first:020}.log"));
+        let path = self.path_of(first);
         let salt = RandomState::new().build_hasher().finish();
         let mut header = [0; FILE_HEADER_BYTES];
         header[..7].copy_from_slice(&MAGIC);
@@ -202,18 +242,35 @@ impl FileStore {
         let crc = crc32c::crc32c(&header[..24]);
         header[24..28].copy_from_slice(&crc.to_le_bytes());
         crash::point("file.create");
-        let create = || -> std::io::Result<File> {
-            let file = File::options().read(true).write(true).create_new(true).open(&path)?;
-            crash::point("file.header");
-            write_at(&file, &header, 0)?;
-            self.database.sync_monitor().all(&path, &file)?;
-            Ok(file)
+        let file = match File::options().read(true).write(true).create_new(true).open(&path) {
+            Ok(file) => file,
+            // If the file existed all the same, its name would claim the records that follow.
+            Err(error)
+                if IoFault::of(&error).is_some() && matches!(path.try_exists(), Ok(false)) =>
+            {
+                let error = StorageError::io("create", &path, error);
+                if self.segments.is_empty() {
+                    return Err(error);
+                }
+                tracing::warn!(%error, "log: continuing in the last file");
+                return Ok(());
+            }
+            Err(error) => return Err(self.failed("create", &path, error)),
         };
-        let file = create().map_err(|e| self.failed("create", &path, e))?;
-        self.database.sync_monitor().path(&self.dir).map_err(|error| self.database.fail(error))?;
+        crash::point("file.header");
+        write_at(&file, &header, 0)
+            .and_then(|()| self.database.sync_monitor().all(&path, &file))
+            .map_err(|e| self.failed("create", &path, e))?;
+        self.sync_dir()?;
         let end = FILE_HEADER_BYTES as u64;
         self.segments.insert(first, Segment { path, file, salt, end, len: end });
         Ok(())
+    }
+
+    fn sync_dir(&self) -> Result<()> {
+        crash::point("file.sync_dir");
+        let synced = self.database.sync_monitor().all(&self.dir, &self.dir_handle);
+        synced.map_err(|e| self.failed("sync", &self.dir, e))
     }
 
     fn failed(&self, action: &'static str, path: &Path, error: std::io::Error) -> StorageError {
@@ -246,8 +303,9 @@ fn write_at(file: &File, bytes: &[u8], offset: u64) -> std::io::Result<()> {
 /// Returns the salt in a file's header, or `None` if the header is broken.
 fn read_file_header(file: &File, first: u64, path: &Path) -> Result<Option<u64>> {
     let mut header = [0; FILE_HEADER_BYTES];
-    if file.read_exact_at(&mut header, 0).is_err() {
-        return Ok(None);
+    match file.read_exact_at(&mut header, 0) {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
+        read => read.map_err(|error| StorageError::io("read", path, error))?,
     }
     let crc = crc32c::crc32c(&header[..24]).to_le_bytes();
     if header[24..28] != crc || header[28..] != [0; 4] || header[..7] != MAGIC {
@@ -314,16 +372,23 @@ fn scan_file(
 
 impl LogStore for FileStore {
     fn scan(&mut self, visit: &mut dyn FnMut(u64, ScannedRecord<'_>) -> Result<()>) -> Result<()> {
-        for (first, segment) in &mut self.segments {
-            let bytes =
-                fs::read(&segment.path).map_err(|e| StorageError::io("read", &segment.path, e))?;
+        for first in Vec::from_iter(self.segments.keys().copied()) {
+            let Some(segment) = self.segments.get_mut(&first) else { continue };
+            let bytes = match fs::read(&segment.path) {
+                Ok(bytes) => bytes,
+                Err(error) => {
+                    let error = StorageError::io("read", &segment.path, error);
+                    self.skip(first, error)?;
+                    continue;
+                }
+            };
             let locations = &mut self.locations;
             let end = &mut segment.end;
-            scan_file(&bytes, segment.salt, *first, &mut |offset, sequence, found| {
+            scan_file(&bytes, segment.salt, first, &mut |offset, sequence, found| {
                 if let Ok(record) = found {
                     let len = record.len();
                     *end = offset + (ENVELOPE_BYTES + len) as u64;
-                    locations.insert(sequence, RecordLocation { segment: *first, offset, len });
+                    locations.insert(sequence, RecordLocation { segment: first, offset, len });
                 }
                 visit(sequence, found)
             })?;
@@ -356,7 +421,7 @@ impl LogStore for FileStore {
             crash::point("file.remove_tail");
             fs::remove_file(&segment.path).map_err(|e| self.failed("remove", &segment.path, e))?;
         }
-        self.database.sync_monitor().path(&self.dir).map_err(|error| self.database.fail(error))?;
+        self.sync_dir()?;
         let Some(segment) = self.segments.get_mut(&keep) else { return Ok(()) };
         (segment.end, segment.len) = (end, end);
         crash::point("file.truncate");
@@ -374,13 +439,13 @@ impl LogStore for FileStore {
                 .all(&segment.path, &segment.file)
                 .map_err(|e| self.sync_failed(&segment.path, &e))?;
         }
-        self.database.sync_monitor().path(&self.dir).map_err(|error| self.database.fail(error))
+        self.sync_dir()
     }
 
     fn add(&mut self, sequence: u64, record: &[u8]) -> Result<()> {
         self.database.check_poisoned()?;
         if self.segments.last_key_value().is_none_or(|(_, last)| last.end >= self.file_bytes) {
-            self.create_segment(sequence)?;
+            self.start_file(sequence)?;
         }
         let Some((first, segment)) = self.segments.last_key_value() else {
             return Err(StorageError::Invalid { what: "the log has no file".to_owned() });
@@ -438,6 +503,30 @@ impl LogStore for FileStore {
             fs::remove_file(&segment.path).map_err(|e| self.failed("remove", &segment.path, e))?;
         }
         Ok(true)
+    }
+
+    fn start_file(&mut self, sequence: u64) -> Result<()> {
+        self.database.check_poisoned()?;
+        if self.segments.contains_key(&sequence) { Ok(()) } else { self.create_segment(sequence) }
+    }
+
+    fn broken_files(&self) -> Vec<BrokenFile> {
+        let broken = || self.broken.iter().flatten();
+        let all = || self.segments.keys().chain(broken().map(|(first, _)| first)).copied();
+        let describe = |(&first, error): (&u64, &StorageError)| {
+            let next = all().filter(|other| *other > first).min();
+            BrokenFile { first, next, error: error.clone() }
+        };
+        broken().map(describe).collect()
+    }
+
+    fn remove_broken_files(&mut self) -> Result<()> {
+        for (first, error) in self.broken.take().unwrap_or_default() {
+            tracing::warn!(%error, "log: removing a damaged file that is not needed");
+            let path = self.path_of(first);
+            fs::remove_file(&path).map_err(|e| StorageError::io("remove", &path, e))?;
+        }
+        Ok(())
     }
 
     fn file_of(&self, sequence: u64) -> Option<&Path> {

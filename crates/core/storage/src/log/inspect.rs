@@ -64,24 +64,17 @@ pub fn log_backend(dir: &Path) -> Result<Option<LogBackend>> {
 /// # Errors
 /// The backend as a whole cannot be opened.
 pub fn read_log(backend: LogBackend, database: &Database, dir: &Path) -> Result<LogContents> {
-    let mut problems = Vec::new();
     let mut store: Box<dyn LogStore> = match backend {
         LogBackend::Sled => Box::new(TreeStore::open(database)?),
         LogBackend::File => {
-            let mut note = |error| {
-                problems.push(LogProblem { file: None, record: None, error });
-                Ok(())
-            };
-            let tuning = LogTuning::default();
-            Box::new(FileStore::open_with(database, dir, tuning.file_bytes, &mut note)?)
+            Box::new(FileStore::open_to_read(database, dir, LogTuning::default().file_bytes)?)
         }
     };
     // `log_backend` reports an unreadable `MARK`.
-    let known_durable =
-        open_watermark(dir).ok().flatten().map_or(0, |watermark| watermark.sequence());
+    let marked = open_watermark(dir).ok().flatten().map(|watermark| watermark.marked(database));
     let Readable { first, last, has_tail, groups, problems: found } =
-        recovery::read(&mut *store, known_durable, !problems.is_empty());
-    problems.extend(found.into_iter().map(|(record, error)| {
+        recovery::read(&mut *store, marked.unwrap_or_default());
+    let problems = Vec::from_iter(found.into_iter().map(|(record, error)| {
         let file = record.and_then(|record| store.file_of(record)).map(Path::to_owned);
         LogProblem { file, record, error }
     }));

@@ -9,6 +9,7 @@ use super::{LogBackend, RecordLog, file_store, log_backend, tree_store};
 use crate::crash;
 use crate::database::Database;
 use crate::error::{Result, StorageError};
+use crate::watermark::LogWatermark;
 
 /// Statistics of a [`migrate_log`] run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +33,10 @@ pub fn migrate_log(database: &Database, dir: &Path, to: LogBackend) -> Result<Op
         return Err(StorageError::Invalid { what: format!("{} has no log yet", dir.shown()) });
     };
     if from == to {
+        // The switch of `MARK` by an earlier call may have failed to sync.
+        if let Some(watermark) = LogWatermark::open(dir, database.sync_monitor().clone())? {
+            watermark.into_durable(dir)?;
+        }
         remove(to.other(), database, dir)?;
         return Ok(None);
     }

@@ -6,10 +6,11 @@ use quorate_raft::{Entry, HardState, Index, LogId};
 
 use super::live_bytes::LiveBytesIndex;
 use super::record::{self, DecodedSection, RecordHeader, SectionChange};
-use super::store::LogStore;
+use super::store::{BrokenFile, LogStore};
 use super::{RecoveredGroup, ReplicaKey};
 use crate::codec;
 use crate::error::{Result, StorageError};
+use crate::watermark::Marked;
 
 /// A log after recovery.
 pub(super) struct RecoveredLog {
@@ -35,12 +36,16 @@ struct ValidRange {
     has_tail: bool,
 }
 
-/// Recovers the log in `store`. `known_durable` is the last sequence that `MARK` knows to be
-/// durable.
-pub(super) fn recover(store: &mut dyn LogStore, known_durable: u64) -> Result<RecoveredLog> {
+/// Recovers the log in `store`.
+pub(super) fn recover(store: &mut dyn LogStore, marked: Marked) -> Result<RecoveredLog> {
     let mut seen = Vec::new();
     scan_records(store, &mut seen)?;
-    let valid = valid_range(&seen, known_durable)?;
+    let (head, _) = head_and_durable(&seen, marked);
+    if let Some(file) = store.broken_files().into_iter().find(|it| is_needed(it, head, marked)) {
+        return Err(file.error);
+    }
+    let valid = valid_range(&seen, marked)?;
+    store.remove_broken_files()?;
     if valid.has_tail {
         tracing::info!(from = valid.last + 1, "log: removing the unfinished tail");
         store.remove_from(valid.last + 1)?;
@@ -79,18 +84,21 @@ pub(super) struct Readable {
 /// Replays the readable records without changing the store. Stops at corruption, because the
 /// corrupt record may have replaced earlier entries, and skipping it would show a false history.
 /// Records missing at the start only make the result incomplete.
-///
-/// `has_gaps` suppresses errors for missing records when their file was already reported.
-pub(super) fn read(store: &mut dyn LogStore, known_durable: u64, has_gaps: bool) -> Readable {
+pub(super) fn read(store: &mut dyn LogStore, marked: Marked) -> Readable {
     let mut seen = Vec::new();
     let mut problems = Vec::new();
     if let Err(error) = scan_records(store, &mut seen) {
         problems.push((seen.last().map(|(last, _)| last + 1), error));
     }
-    let (head, durable) = head_and_durable(&seen, known_durable);
+    let (head, durable) = head_and_durable(&seen, marked);
     // If the scan failed, nothing is known about later records.
     let known =
         if problems.is_empty() { durable } else { seen.last().map_or(0, |(last, _)| *last) };
+    let mut files = store.broken_files();
+    files.retain(|file| is_needed(file, head, marked));
+    // That the records of a broken file are missing says nothing more.
+    let has_gaps = !files.is_empty();
+    problems.extend(files.into_iter().map(|file| (None, file.error)));
     let runs = broken_runs(&seen, head, durable.min(known));
     let runs = runs.into_iter().filter(|(_, _, reason)| !has_gaps || *reason != MISSING);
     problems.extend(runs.map(|run| corruption_error(run, durable)));
@@ -116,6 +124,14 @@ pub(super) fn read(store: &mut dyn LogStore, known_durable: u64, has_gaps: bool)
         last = sequence;
     }
     Readable { first, last, has_tail, groups: replay.finish(|_, _| {}), problems }
+}
+
+/// Returns whether a broken file may hold a record from `head` on that is more than a copy.
+fn is_needed(file: &BrokenFile, head: u64, marked: Marked) -> bool {
+    // An open puts the closing record under `MARK` before anything is appended to its file.
+    let holds_only_closing = marked.durable + 1 == file.first
+        && marked.closing.is_some_and(|closing| closing.sequence == file.first);
+    file.next.map_or(!holds_only_closing, |next| next > head)
 }
 
 const MISSING: &str = "is missing";
@@ -187,13 +203,15 @@ fn scan_records(store: &mut dyn LogStore, seen: &mut Vec<(u64, RecordStatus)>) -
                 }
             }
         };
+        // Damage in the zeros at the end of a file looks like the next file's first record.
+        seen.pop_if(|(last, item)| *last == sequence && matches!(item, RecordStatus::Invalid(_)));
         seen.push((sequence, item));
         Ok(())
     })
 }
 
-/// Returns the first record that is needed, and the last that is known to have been durable.
-fn head_and_durable(seen: &[(u64, RecordStatus)], known_durable: u64) -> (u64, u64) {
+/// Returns the first record to replay, and the last that is known to have been durable.
+fn head_and_durable(seen: &[(u64, RecordStatus)], marked: Marked) -> (u64, u64) {
     let headers = || {
         seen.iter().filter_map(|(_, item)| match item {
             RecordStatus::Valid { header, .. } => Some(header),
@@ -202,8 +220,19 @@ fn head_and_durable(seen: &[(u64, RecordStatus)], known_durable: u64) -> (u64, u
     };
     // The highest head of any record: the replacements of the records below it are durable.
     let head = headers().map(|header| header.head).max().unwrap_or(1);
-    let durable = headers().map(|header| header.durable_upto).max().unwrap_or(0).max(known_durable);
-    (head, durable)
+    let durable =
+        headers().map(|header| header.durable_upto).max().unwrap_or(0).max(marked.durable);
+    // The records that a closing record stands in for are given up only if they are damaged.
+    let is_intact = |sequence: u64, expected: u32| {
+        seen.iter().any(|(at, item)| {
+            *at == sequence && matches!(item, RecordStatus::Valid { crc, .. } if *crc == expected)
+        })
+    };
+    let closing = marked.closing.filter(|closing| {
+        follow_chain(seen, head).next <= closing.needed_from
+            && is_intact(closing.sequence, closing.crc)
+    });
+    (closing.map_or(head, |closing| closing.needed_from), durable)
 }
 
 /// A run of valid records chained by checksum.
@@ -242,8 +271,8 @@ fn follow_chain(seen: &[(u64, RecordStatus)], head: u64) -> Chain {
 }
 
 /// Determines the valid records. Fails if a durable one is missing or invalid.
-fn valid_range(seen: &[(u64, RecordStatus)], known_durable: u64) -> Result<ValidRange> {
-    let (head, durable) = head_and_durable(seen, known_durable);
+fn valid_range(seen: &[(u64, RecordStatus)], marked: Marked) -> Result<ValidRange> {
+    let (head, durable) = head_and_durable(seen, marked);
     let Chain { next, problem } = follow_chain(seen, head);
     if durable >= next {
         let why = problem.unwrap_or(MISSING);
@@ -313,6 +342,11 @@ impl Replay {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::watermark::ClosingRecord;
+
+    fn valid_range(seen: &[(u64, RecordStatus)], durable: u64) -> Result<ValidRange> {
+        super::valid_range(seen, Marked { durable, closing: None })
+    }
 
     fn whole(sequence: u64, durable_upto: u64, head: u64) -> (u64, RecordStatus) {
         let header = RecordHeader { sequence, previous: (sequence - 1) as u32, durable_upto, head };
@@ -385,6 +419,21 @@ mod tests {
         let mut seen = vec![whole(1, 0, 1), broken(3)];
         seen.extend(log(5, 9));
         assert_eq!(valid_range(&seen, 9).unwrap(), ok(5, 9, false));
+    }
+
+    #[test]
+    fn an_intact_closing_record_stands_in_only_for_the_records_that_it_names() {
+        let range = |lost: Option<u64>, crc| {
+            let mut seen = log(1, 9);
+            seen.retain(|(sequence, _)| Some(*sequence) != lost);
+            let closing = Some(ClosingRecord { sequence: 9, crc, needed_from: 6 });
+            super::valid_range(&seen, Marked { durable: 8, closing }).ok()
+        };
+        assert_eq!(range(None, 9), Some(ok(1, 9, false)));
+        assert_eq!(range(Some(5), 9), Some(ok(6, 9, false)));
+        assert_eq!(range(Some(6), 9), None);
+        assert_eq!(range(Some(9), 9), Some(ok(1, 8, false)));
+        assert_eq!(range(Some(5), 77), None, "another record has its sequence");
     }
 
     #[test]

@@ -2,10 +2,19 @@
 
 use std::path::Path;
 
-use crate::error::Result;
+use crate::error::{Result, StorageError};
 
 /// A scanned record: its bytes, or a description of why it is invalid.
 pub(super) type ScannedRecord<'a> = std::result::Result<&'a [u8], &'static str>;
+
+/// A file of the log that has a broken header or cannot be read.
+pub(super) struct BrokenFile {
+    /// The sequence in its name.
+    pub first: u64,
+    /// The sequence in the name of the next file, if there is one.
+    pub next: Option<u64>,
+    pub error: StorageError,
+}
 
 /// A store of records. The caller assigns the sequences, which grow by one.
 pub(super) trait LogStore: Send {
@@ -33,6 +42,22 @@ pub(super) trait LogStore: Send {
     /// somewhat more than was written since the last, which bounds both backlog and latency. The
     /// removal need not be durable, because these records are never read again.
     fn remove_below(&mut self, sequence: u64) -> Result<bool>;
+
+    /// Begins a new file with the record `sequence`, if records are in files. Durable on return. If
+    /// there is no room for another file, the last one is continued.
+    fn start_file(&mut self, _sequence: u64) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns the files that a scan has skipped. They are damage if they may hold a needed record.
+    fn broken_files(&self) -> Vec<BrokenFile> {
+        Vec::new()
+    }
+
+    /// Removes those files. Durable after [`LogStore::sync`].
+    fn remove_broken_files(&mut self) -> Result<()> {
+        Ok(())
+    }
 
     /// Returns the file that holds a record, or would hold it, or `None` if records are not in
     /// files.

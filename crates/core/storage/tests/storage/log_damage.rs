@@ -106,6 +106,8 @@ fn a_tail_cut_after_a_clean_stop_is_damage() {
     let dir = Dir::new();
     let (file, before, bytes) = last_record(&dir);
     dir.open(LogBackend::File).unwrap().0.close().unwrap();
+    // The closing record would stand in for the others.
+    fs::remove_file(dir.files().pop().unwrap()).unwrap();
     for len in before..bytes.len() {
         let mut cut = bytes[..len].to_vec();
         for rest in [0, bytes.len() - len] {
@@ -196,6 +198,7 @@ fn a_missing_or_broken_mark_is_damage() {
         let error = dir.open(backend).unwrap_err();
         assert!(error.is_damage() && error.to_string().contains("MARK"), "{error}");
         fs::write(&mark, vec![0; bytes.len()]).unwrap();
+        fs::remove_file(dir.path().join("MARK.copy")).unwrap();
         assert!(dir.open(backend).unwrap_err().to_string().contains("MARK"));
         fs::write(&mark, bytes).unwrap();
         assert_eq!(last_index(&dir.open(backend).unwrap().1), 3);
@@ -207,7 +210,7 @@ fn a_log_that_ends_below_the_mark_is_damage() {
     for backend in [LogBackend::Sled, LogBackend::File] {
         let (long, short) = (Dir::new(), Dir::new());
         long.fill(backend, 7).close().unwrap();
-        short.fill(backend, 3).close().unwrap();
+        drop(short.fill(backend, 3));
         fs::copy(long.path().join("MARK"), short.path().join("MARK")).unwrap();
         let error = short.open(backend).unwrap_err().to_string();
         assert!(error.contains("record 4 ") && error.contains("up to 7"), "{error}");

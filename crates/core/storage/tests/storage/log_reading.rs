@@ -22,7 +22,7 @@ struct Log {
 
 impl Log {
     /// A log of nine records, each with one entry and the hard state.
-    fn new(backend: LogBackend, is_closed: bool) -> Log {
+    fn new(backend: LogBackend, is_marked: bool) -> Log {
         let dir = tempfile::tempdir().unwrap();
         let sled = dir.path().join("sled");
         let database = Database::open(&sled, DatabaseOptions::default()).unwrap();
@@ -32,8 +32,10 @@ impl Log {
         for index in 1..=RECORDS {
             log.append(&[append(1, entries(1, index, index)), hard_state(1, 1, index)]).unwrap();
         }
-        if is_closed {
-            log.close().unwrap();
+        drop(log);
+        if is_marked {
+            // Unlike a close, an open adds no copy of the records.
+            RecordLog::open_tuned(backend, tuning, &database, dir.path()).unwrap();
         }
         assert_eq!(log_backend(dir.path()).unwrap(), Some(backend));
         Log { dir, database, backend }
@@ -147,10 +149,9 @@ fn a_file_of_the_log_is_named_where_its_record_is() {
     assert_eq!(problem.record, Some(name.parse().unwrap()));
     assert_eq!(Some(read.last + 1), problem.record);
 
-    // A file of another kind hides no other.
+    // A file of another kind is no damage, and hides none.
     fs::write(log.dir.path().join("log/notes.txt"), "mine").unwrap();
     let read = log.read();
-    let said = read.problems[0].error.to_string();
-    assert!(said.ends_with("notes.txt is not a log file"), "{said}");
-    assert_eq!((read.first, read.problems.len()), (1, 2));
+    assert_eq!(read.problems[0].file.as_ref(), Some(&files[1]));
+    assert_eq!((read.first, read.problems.len()), (1, 1));
 }

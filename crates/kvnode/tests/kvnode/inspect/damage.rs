@@ -10,12 +10,23 @@ use serde_json::{Value, json};
 use super::node::{Node, VALUE, home, inspect, write_everything};
 use super::{group, report_of};
 
-/// The directory of a node that shut down cleanly.
+/// The directory of a node that shut down cleanly, without the log's closing record, which would
+/// stand in for the damaged ones.
 async fn ended(store: &str) -> tempfile::TempDir {
     let home = home();
     let node = Node::start(home.path(), store).await;
     write_everything(&node).await;
     node.terminate();
+    if store == "file" {
+        let files = fs::read_dir(home.path().join("data/log")).unwrap();
+        fs::remove_file(files.map(|entry| entry.unwrap().path()).max().unwrap()).unwrap();
+    } else {
+        let dir = home.path().join("data/sled");
+        let database = Database::open(&dir, DatabaseOptions::default()).unwrap();
+        let tree = database.tree(b"log").unwrap();
+        tree.remove(&tree.range::<&[u8]>(..).last().unwrap().unwrap().0).unwrap();
+        database.sync().unwrap();
+    }
     report_of(home.path(), 0);
     home
 }
