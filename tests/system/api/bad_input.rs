@@ -164,6 +164,7 @@ async fn a_directory_that_is_another_ones_is_refused_and_left_alone() {
         assert!(words.contains("format 3") && words.contains("start a newer version"), "{words}");
         assert_eq!(fs::read(&identity).expect("it is there"), newer.as_bytes(), "left as it was");
     }
+    fs::remove_file(data.join("IDENTITY.copy")).expect("it would stand in");
     for position in [0, before.len() / 2, before.len() - 2] {
         let mut damaged = before.clone();
         damaged[position] ^= 1;

@@ -288,6 +288,7 @@ async fn what_is_no_data_directory_is_refused_as_start_refuses_it() {
     Node::start(home.path(), "file").await.terminate();
     let identity = home.path().join("data/IDENTITY");
     let whole = fs::read_to_string(&identity).unwrap();
+    fs::remove_file(home.path().join("data/IDENTITY.copy")).unwrap();
     // Each of these is also what `start` says.
     let as_start = |expected: i32, sentence: &str| {
         let said = refused(expected, sentence);

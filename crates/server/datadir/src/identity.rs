@@ -3,8 +3,10 @@
 //! A node is identified by cluster id, node id and incarnation, never by address. The incarnation
 //! is 128 random bits generated once per directory, so peers can recognize and reject a wiped node.
 //! `IDENTITY` is a text file outside the database, so it survives the loss of `sled/`. It is
-//! replaced atomically and is durable before the node sends its first packet.
+//! replaced atomically and is durable before the node sends its first packet. A second copy stands
+//! in if it is damaged, but not if it was removed.
 
+mod copy;
 mod directory;
 mod file;
 mod record;
@@ -24,8 +26,8 @@ use quorate_raft::NodeId;
 use quorate_util::pinned::Shown;
 
 pub use directory::{DataDir, open_offline, replaced_error};
-use file::sync_dir;
 pub(crate) use file::write_atomic;
+use file::{sync_dir, write_identity};
 pub use record::IdentityRecord;
 
 /// The name of the identity file in the data directory.
@@ -154,7 +156,7 @@ impl From<IdentityError> for Fatal {
             IdentityError::Mismatch(_)
             | IdentityError::Damaged { .. }
             | IdentityError::Missing(_)
-            | IdentityError::Io { .. } => Self::Identity(message),
+            | IdentityError::Io { .. } => Self::Identity(message).unless_passing(),
         }
     }
 }
@@ -184,8 +186,8 @@ impl Identity {
     /// counter.
     ///
     /// # Errors
-    /// The directory belongs to another node, or `IDENTITY` is missing, damaged or too new. An
-    /// unreadable `IDENTITY` is never overwritten.
+    /// The directory belongs to another node, or `IDENTITY` is missing, too new, or damaged
+    /// without a usable copy. It is not overwritten then.
     pub fn open(dir: DataDir, node_id: NodeId) -> Result<Self, IdentityError> {
         let record = match dir.read_record(node_id)? {
             Some(record) => IdentityRecord {
@@ -202,8 +204,9 @@ impl Identity {
                 joined_epoch: 0,
             },
         };
+        write_identity(dir.path(), &record)?;
+        // Last, because it vouches for the copy of `IDENTITY`.
         write_atomic(dir.path(), README_FILE, README_TEXT.as_bytes())?;
-        write_atomic(dir.path(), IDENTITY_FILE, record.to_text().as_bytes())?;
         let IdentityRecord { node_id, incarnation, boot_counter, .. } = record;
         let record = RwLock::new(record);
         Ok(Self { dir, node_id, incarnation, boot_counter, record, writing: Mutex::new(()) })
@@ -317,7 +320,7 @@ impl Identity {
         sync_dir(&parent)?;
         for name in DATA_NAMES.into_iter().chain([IDENTITY_FILE]) {
             let path = dir.join(name);
-            if path.exists() {
+            if path.try_exists().map_err(IdentityError::io("read", &path))? {
                 fs::rename(&path, place.join(name)).map_err(IdentityError::io("move", &path))?;
                 sync_dir(&place)?;
                 sync_dir(dir)?;
@@ -329,7 +332,7 @@ impl Identity {
 
     /// Replaces the file, then the copy in memory. The caller holds `writing`.
     fn write(&self, record: IdentityRecord) -> Result<(), IdentityError> {
-        write_atomic(self.dir.path(), IDENTITY_FILE, record.to_text().as_bytes())?;
+        write_identity(self.dir.path(), &record)?;
         *self.record.write() = record;
         Ok(())
     }

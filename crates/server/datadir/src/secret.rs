@@ -12,12 +12,17 @@ use std::path::Path;
 use quorate_config::Key;
 use quorate_process::Fatal;
 use quorate_proto::secret::{ClusterSecret, mac};
+use quorate_storage::IoFault;
 use quorate_tls::text;
 use quorate_util::pinned::Shown;
 use tracing::{info, warn};
 
+use crate::identity::write_atomic;
+
 /// Name of the secret file that a single node generates in its data directory.
 const GENERATED_FILE: &str = "secret";
+/// Name of the copy that replaces that file if it is damaged.
+const GENERATED_COPY: &str = "secret.copy";
 /// The maximum size of a secret file.
 const BYTES_MAX: u64 = 16 << 10;
 /// The minimum length of a random string, which has 128 bits even in hexadecimal.
@@ -47,7 +52,28 @@ pub(crate) fn load_or_generate(data_dir: &Path) -> Result<ClusterSecret, Fatal> 
         // If this fails, `read` reports the mode.
         let _ = fs::set_permissions(&path, Permissions::from_mode(0o600));
     }
-    read(&path)
+    let copy = fs::read_to_string(data_dir.join(GENERATED_COPY)).unwrap_or_default();
+    if ClusterSecret::parse(&copy).is_ok() && is_damaged(&path, &copy) {
+        warn!(file = %path.shown(), "secret: damaged; restored from its copy");
+        write_atomic(data_dir, GENERATED_FILE, copy.as_bytes())?;
+    }
+    let secret = read(&path)?;
+    if secret.to_text() != copy {
+        write_atomic(data_dir, GENERATED_COPY, secret.to_text().as_bytes())?;
+    }
+    Ok(secret)
+}
+
+/// Returns whether the file is unreadable, empty, or as long as its copy but no secret. Any other
+/// content may be an operator's attempt to replace the secret, which must not be undone.
+fn is_damaged(path: &Path, copy: &str) -> bool {
+    match fs::read(path) {
+        Ok(bytes) if bytes.len() == copy.len() => {
+            text::decode(&bytes).ok().is_none_or(|it| parse(text::trim(&it)).is_err())
+        }
+        Ok(bytes) => bytes.is_empty(),
+        Err(error) => IoFault::of(&error) == Some(IoFault::Device),
+    }
 }
 
 /// Generates a secret and returns it in the file format.
@@ -322,6 +348,29 @@ mod tests {
         assert_eq!(load_or_generate(home.path()).unwrap(), first);
         fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
         assert!(usage(load_or_generate(home.path())).contains("can be written"));
+    }
+
+    #[test]
+    fn a_generated_secret_is_restored_after_damage_but_not_after_an_edit() {
+        let home = tempfile::tempdir().unwrap();
+        let (first, path) = (load_or_generate(home.path()).unwrap(), home.path().join("secret"));
+        let good = fs::read(&path).unwrap();
+        let flipped = [0, 16, 40, good.len() - 1].map(|at| {
+            let mut bad = good.clone();
+            bad[at] ^= 0x80;
+            bad
+        });
+        for bad in flipped.into_iter().chain([Vec::new(), vec![0; good.len()]]) {
+            fs::write(&path, bad).unwrap();
+            assert_eq!(load_or_generate(home.path()).unwrap(), first);
+            assert_eq!(fs::read(&path).unwrap(), good);
+        }
+        fs::write(&path, "hunter2").unwrap();
+        assert!(usage(load_or_generate(home.path())).contains("holds no secret"));
+        fs::write(&path, draw()).unwrap();
+        let second = load_or_generate(home.path()).unwrap();
+        fs::write(&path, "").unwrap();
+        assert!(second != first && load_or_generate(home.path()).unwrap() == second);
     }
 
     #[test]

@@ -84,6 +84,10 @@ fn with_secret(
 
 fn has_used_secret(dir: &DataDir, last: &IdentityRecord) -> Result<bool, Fatal> {
     let path = dir.path().join(MARKER);
+    // This release removes the marker when it has a secret, so damage to its content is harmless.
+    if dir.last_used_by_this_release() && path.exists() {
+        return Ok(false);
+    }
     let covered = match fs::read(&path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).trim_end().parse().unwrap_or(0),
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,

@@ -14,9 +14,11 @@ use parking_lot::Mutex;
 use quorate_config::{Config, Key};
 use quorate_process::Fatal;
 use quorate_raft::NodeId;
+use quorate_storage::IoFault;
 use quorate_util::pinned::{PinnedDir, Shown, file_id, is_replaced};
 use rustix::fs::{FlockOperation, flock};
 
+use super::copy::was_started_by_this_release;
 use super::file::{read_identity, sync_dir};
 use super::{
     DATA_NAMES, FIRST_RELEASE_README, IDENTITY_FILE, IdentityError, IdentityRecord, LOCK_FILE,
@@ -154,14 +156,19 @@ impl DataDir {
         let opened = match std::env::var(LOCKED_VARIABLE) {
             Ok(locked) => {
                 let is_same = |dir: &PinnedDir| directory_id(dir).is_ok_and(|id| id == locked);
-                let pinned = PinnedDir::open(path).ok().filter(is_same);
+                let pinned = match PinnedDir::open(path) {
+                    Err(error) if IoFault::of(&error).is_some() => {
+                        return Err(IdentityError::io("open", path)(error).into());
+                    }
+                    opened => opened.ok().filter(is_same),
+                };
                 Self::lock(pinned.ok_or_else(|| replaced_error(path, Key::DataDir))?)
             }
             Err(_) => Self::open(path),
         };
         let dir = opened.map_err(|error| match error {
             // An unusable path is a usage error, not an identity error.
-            IdentityError::Io { .. } => {
+            IdentityError::Io { .. } if IoFault::of(&error).is_none() => {
                 Fatal::Usage(format!("{error}; a node needs a directory of its own (--data-dir)"))
             }
             error => error.into(),
@@ -243,6 +250,11 @@ impl DataDir {
         readme.is_ok_and(|text| text.starts_with(FIRST_RELEASE_README.as_bytes()))
     }
 
+    /// Returns whether this release was the last to run here.
+    pub(crate) fn last_used_by_this_release(&self) -> bool {
+        was_started_by_this_release(self.path())
+    }
+
     /// Removes a file durably, if it exists.
     ///
     /// # Errors
@@ -269,7 +281,7 @@ impl DataDir {
 
 /// Creates `path` with mode 0700, unless it exists.
 fn create_missing(path: &Path) -> Result<(), IdentityError> {
-    if path.exists() {
+    if path.try_exists().map_err(IdentityError::io("create the data directory", path))? {
         return Ok(());
     }
     // Parent directories get the default mode.

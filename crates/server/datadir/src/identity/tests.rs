@@ -163,11 +163,12 @@ fn a_newer_format_is_refused_whatever_its_checksum() {
 }
 
 #[test]
-fn every_damaged_byte_is_found_and_the_file_is_left_as_it_is() {
+fn without_a_copy_every_damaged_byte_is_found_and_the_file_is_left_as_it_is() {
     let temp = TempDir::new().unwrap();
     let identity = open(temp.path(), 1).unwrap();
     identity.set_formed(formed(&identity)).unwrap();
     drop(identity);
+    fs::remove_file(temp.path().join("IDENTITY.copy")).unwrap();
     let path = temp.path().join(IDENTITY_FILE);
     let good = fs::read(&path).unwrap();
     for at in 0..good.len() {
@@ -183,6 +184,58 @@ fn every_damaged_byte_is_found_and_the_file_is_left_as_it_is() {
         fs::write(&path, &good[..length]).unwrap();
         let error = open(temp.path(), 1).unwrap_err();
         assert!(matches!(error, IdentityError::Damaged { .. }), "cut to {length}: {error}");
+    }
+}
+
+/// Starts a member in `dir`, and returns what `IDENTITY` holds.
+fn start_member(dir: &Path) -> IdentityRecord {
+    let identity = open(dir, 1).unwrap();
+    identity.set_formed(formed(&identity)).unwrap();
+    identity.set_storage_created().unwrap();
+    identity.dir().read_record(NodeId(1)).unwrap().unwrap()
+}
+
+#[test]
+fn the_copy_stands_in_for_every_damaged_byte_but_not_for_a_removed_file() {
+    let temp = TempDir::new().unwrap();
+    let (record, path) = (start_member(temp.path()), temp.path().join(IDENTITY_FILE));
+    let good = fs::read(&path).unwrap();
+    for at in 0..good.len() {
+        let mut flipped = good.clone();
+        flipped[at] ^= 0x02;
+        for bad in [&flipped[..], &good[..at]] {
+            fs::write(&path, bad).unwrap();
+            assert_eq!(super::open_offline(temp.path()).unwrap().0, record, "byte {at}");
+            assert_eq!(fs::read(&path).unwrap(), bad, "only a start repairs it");
+        }
+    }
+    assert_eq!(open(temp.path(), 1).unwrap().boot_counter(), 2);
+    assert_eq!(fs::read(&path).unwrap(), fs::read(temp.path().join("IDENTITY.copy")).unwrap());
+    fs::create_dir(temp.path().join("sled")).unwrap();
+    fs::remove_file(&path).unwrap();
+    assert!(matches!(open(temp.path(), 1), Err(IdentityError::Missing(_))));
+}
+
+#[test]
+fn a_copy_that_an_older_release_has_left_behind_repeats_no_boot_and_no_incarnation() {
+    let temp = TempDir::new().unwrap();
+    let record = start_member(temp.path());
+    let damage_after_older_release = |record: IdentityRecord| {
+        fs::write(temp.path().join("README"), "of an older release").unwrap();
+        let damaged = record.to_text().replace("shards", "shbrds");
+        fs::write(temp.path().join(IDENTITY_FILE), damaged).unwrap();
+    };
+    damage_after_older_release(IdentityRecord { boot_counter: 500, ..record });
+    assert!(open(temp.path(), 1).unwrap().boot_counter() > 500);
+    damage_after_older_release(start_member(TempDir::new().unwrap().path()));
+    assert!(matches!(open(temp.path(), 1), Err(IdentityError::Damaged { .. })));
+}
+
+#[test]
+fn a_full_or_failing_disk_is_no_mismatch() {
+    use rustix::io::Errno;
+    for (errno, expected) in [(Errno::NOSPC, 20), (Errno::IO, 20), (Errno::ACCESS, 10)] {
+        assert_eq!(code(IdentityError::io("write", Path::new("README"))(errno.into())), expected);
     }
 }
 

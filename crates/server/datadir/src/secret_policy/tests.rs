@@ -33,6 +33,7 @@ fn start(dir: &Path, flags: &[(Key, &str)]) -> Result<bool, String> {
 /// Counts a boot as the versions without the marker do.
 fn start_older_version(dir: &Path) {
     Identity::open(DataDir::open(dir).unwrap(), NodeId(1)).unwrap();
+    fs::write(dir.join("README"), "of an older version").unwrap();
 }
 
 fn form_without_secret(dir: &Path) {
@@ -61,6 +62,9 @@ fn the_marker_holds_the_boot_counter() {
     // The state after a crash between the marker and the identity.
     fs::write(&marker, "3\n").unwrap();
     assert_eq!(start(dir.path(), &[CLUSTER]), Ok(false));
+    fs::write(&marker, "damaged").unwrap();
+    assert_eq!(start(dir.path(), &[CLUSTER]), Ok(false), "a secret would have removed it");
+    start_older_version(dir.path());
     fs::write(&marker, "damaged").unwrap();
     assert_requires_secret(dir.path());
 }
