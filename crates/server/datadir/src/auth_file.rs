@@ -14,6 +14,7 @@ use prost::Message;
 use quorate_process::Fatal;
 use quorate_proto::raft::v1::StoredAuth;
 use quorate_proto::v1::AuthMode;
+use quorate_storage::wait_for_resources;
 use quorate_util::pinned::Shown;
 
 use crate::identity::{open_offline, write_atomic};
@@ -31,9 +32,10 @@ pub fn read(directory: &Path) -> Result<Option<StoredAuth>, String> {
     }
 }
 
-/// Replaces the file atomically and durably.
+/// Replaces the file atomically and durably. Waits while no file can be opened.
 pub fn write(directory: &Path, stored: &StoredAuth) -> Result<(), Fatal> {
-    Ok(write_atomic(directory, NAME, &encode(stored))?)
+    let bytes = encode(stored);
+    Ok(wait_for_resources(|| write_atomic(directory, NAME, &bytes))?)
 }
 
 /// Removes a file left by an earlier node in this directory.

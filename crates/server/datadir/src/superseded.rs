@@ -35,7 +35,12 @@ pub fn mark(dir: &Path) -> Fatal {
 
 /// Fails if the file exists.
 pub fn check(dir: &Path) -> Result<(), Fatal> {
-    if dir.join(SUPERSEDED_FILE).exists() { Err(refusal(dir)) } else { Ok(()) }
+    let path = dir.join(SUPERSEDED_FILE);
+    match path.try_exists() {
+        Ok(true) => Err(refusal(dir)),
+        Ok(false) => Ok(()),
+        Err(error) => Err(Fatal::Storage(format!("cannot read {}: {error}", path.shown()))),
+    }
 }
 
 /// Removes the file durably, if it exists.

@@ -36,7 +36,8 @@ fn needed(config: &Config, others: usize, peer_connections: usize) -> u64 {
     inbound as u64 + EVICTED_MAX + others as u64 * FILES_PER_PEER + own
 }
 
-/// Raises the open file limit to what the configuration needs.
+/// Raises the open file limit to the hard limit, or to what the configuration needs if the system
+/// refuses that, as macOS does.
 ///
 /// # Errors
 /// The hard limit is too low. Failing now avoids failing to accept connections under load.
@@ -44,6 +45,9 @@ pub fn raise_open_files(config: &Config) -> Result<(), Fatal> {
     let others = config.initial_cluster.len().saturating_sub(1);
     let needed = needed(config, others, peer_connections_max(0));
     let mut limit = getrlimit(Resource::Nofile);
+    if setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).is_ok() {
+        limit.current = limit.maximum;
+    }
     if limit.current.is_none_or(|current| current >= needed) {
         return Ok(());
     }

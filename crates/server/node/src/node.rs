@@ -17,7 +17,8 @@ use quorate_config::Config;
 use quorate_controller::{ControllerService, leadership};
 use quorate_crdt_replica::EventualService;
 use quorate_datadir::{
-    DataDir, Identity, NO_ID, NodeStorage, OpenFailure, open_storage, secret, secret_policy,
+    ClusterIdentity, DataDir, Identity, NO_ID, NodeStorage, OpenFailure, open_storage, secret,
+    secret_policy,
 };
 use quorate_listener::BodyBudget;
 use quorate_multiraft::scrub;
@@ -31,7 +32,7 @@ use quorate_service::monitor::Recorder;
 use quorate_shard_leader::DataService;
 use quorate_shard_leader::lease::LeaseService;
 use quorate_storage::journal::Journal;
-use quorate_storage::{Database, NodeRecords};
+use quorate_storage::{Database, IoFault, NodeRecords};
 use quorate_transport::{PeerCredentials, PeerService, Transport};
 use quorate_util::pinned::Shown;
 use quorate_watch::WatchService;
@@ -59,6 +60,9 @@ const GOAWAY_GRACE: Duration = Duration::from_millis(250);
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long it then waits for client connections to deliver their last responses and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The first and the longest time between two attempts to open storage that has I/O errors.
+const REOPEN_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const REOPEN_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// Runs a node until it receives SIGTERM or SIGINT or is removed from the cluster.
 ///
@@ -85,7 +89,7 @@ pub fn run(config: Config) -> Result<(), Fatal> {
     peers.shutdown_background();
     // Open client streams must not keep the process alive.
     clients.shutdown_timeout(Duration::from_secs(1));
-    ended
+    ended.map_err(Fatal::unless_passing)
 }
 
 /// The components that exist before storage is opened.
@@ -193,8 +197,9 @@ impl Node {
             }
             serving = node.start(&plan, &consent, &mut clients) => serving?,
         };
+        let failure = serving.as_ref().err().cloned().unwrap_or_default();
         let stays_up = tokio::select! {
-            fatal = node.rejoin_empty(), if serving.is_none() => return Err(fatal),
+            fatal = node.outlast_failure(failure), if serving.is_err() => return Err(fatal),
             name = &mut ended => {
                 info!(signal = name, "node: draining");
                 false
@@ -207,7 +212,7 @@ impl Node {
         if !stays_up {
             stopping();
         }
-        if let Some(serving) = serving {
+        if let Ok(serving) = serving {
             node.drain(serving, clients).await?;
         }
         directories.check_in_place()?;
@@ -219,14 +224,14 @@ impl Node {
         }
     }
 
-    /// Bootstraps or joins the cluster, opens storage and starts all components. Returns `None` if
-    /// storage failed to open and the node stays up to report that.
+    /// Bootstraps or joins the cluster, opens storage and starts all components. The inner error
+    /// says why storage failed to open; the node stays up to report that.
     async fn start(
         &self,
         plan: &BootstrapPlan,
         consent: &Consent,
         clients: &mut JoinHandle<()>,
-    ) -> Result<Option<RunningNode>, Fatal> {
+    ) -> Result<Result<RunningNode, String>, Fatal> {
         let lifecycle = self.cell.lifecycle.clone();
         let report = |message: &str| {
             lifecycle.enter(NodePhase::Forming, message);
@@ -248,33 +253,53 @@ impl Node {
         info!(cluster = %formed.cluster_id, name = formed.cluster_name, "cluster: member");
         self.cell.lifecycle.enter(NodePhase::Starting, "opening the storage");
         let started = Instant::now();
-        let opened = {
-            let (config, identity) = (self.config.clone(), self.identity.clone());
-            let formed = formed.clone();
-            tokio::task::spawn_blocking(move || open_storage(&config, &identity, &formed)).await
-        };
-        let opened = opened.map_err(|_| Fatal::Bug("the storage was not opened".to_owned()))?;
-        let storage = match opened {
+        let storage = match self.open_storage(formed.clone()).await {
             Ok(storage) => NodeStorage { map: map.or(storage.map), ..storage },
             Err(OpenFailure::Exit(fatal)) => return Err(fatal),
             Err(OpenFailure::Removed(_)) if self.config.discovers() => return Err(self.set_aside()),
             Err(OpenFailure::Removed(reason)) => return Err(reason.into()),
             Err(OpenFailure::StayUp(reason)) => {
                 error!(why = reason, "storage: not opened; the node stays up without serving");
-                self.cell.lifecycle.enter(NodePhase::StorageFailed, reason);
-                return Ok(None);
+                self.cell.lifecycle.enter(NodePhase::StorageFailed, reason.clone());
+                return Ok(Err(reason));
             }
         };
         info!(took = ?started.elapsed(), replicas = storage.stores.len(), "storage: open");
         crash_point(CrashPoint::StorageOpened);
-        self.serve(formed, storage).await.map(Some)
+        self.serve(formed, storage).await.map(Ok)
+    }
+
+    async fn open_storage(&self, formed: ClusterIdentity) -> Result<NodeStorage, OpenFailure> {
+        let (config, identity) = (self.config.clone(), self.identity.clone());
+        let opened = tokio::task::spawn_blocking(move || open_storage(&config, &identity, &formed));
+        let lost = |_| OpenFailure::Exit(Fatal::Bug("the storage was not opened".to_owned()));
+        opened.await.map_err(lost)?
     }
 
     /// Waits until the cluster no longer needs the failed storage, moves it aside and re-executes
-    /// the binary to rejoin with an empty directory. Returns only on failure.
-    async fn rejoin_empty(&self) -> Fatal {
-        bootstrap::wait_until_replaced(&self.config, &self.identity, &self.credentials).await;
-        self.set_aside()
+    /// the binary to rejoin with an empty directory. If `why` is an I/O error that passes first,
+    /// the node starts again with its data. Returns only on failure.
+    async fn outlast_failure(&self, mut why: String) -> Fatal {
+        let replaced =
+            bootstrap::wait_until_replaced(&self.config, &self.identity, &self.credentials);
+        tokio::pin!(replaced);
+        let mut interval = REOPEN_INTERVAL_MIN;
+        loop {
+            // The open is outside, so that nothing is moved aside while it runs.
+            tokio::select! {
+                biased;
+                () = &mut replaced => return self.set_aside(),
+                () = tokio::time::sleep(interval), if IoFault::of(&why).is_some() => {}
+            }
+            interval = (interval * 2).min(REOPEN_INTERVAL_MAX);
+            let Some(formed) = self.identity.formed() else { continue };
+            let Err(OpenFailure::StayUp(again)) = self.open_storage(formed).await else {
+                info!("storage: the error has passed; starting again");
+                return restart(self.identity.dir());
+            };
+            self.cell.lifecycle.enter(NodePhase::StorageFailed, again.clone());
+            why = again;
+        }
     }
 
     /// Starts again with an empty directory. Returns only on failure.
@@ -323,6 +348,7 @@ impl Node {
             // If a clean stop were recorded, the next start would treat an unverified loss as
             // certain.
             let ended = if database.loss().is_some() { Ok(()) } else { scrub::end_run(&records) };
+            let ended = ended.and_then(|()| database.note_clean_stop());
             // The receiver is below.
             let _ = end.send(ended);
         };
@@ -368,7 +394,7 @@ fn restart(dir: &DataDir) -> Fatal {
         Ok(command.args(std::env::args_os().skip(1)).exec())
     };
     let (Ok(error) | Err(error)) = std::env::current_exe().and_then(again);
-    Fatal::Storage(format!("the node has a new identity; start it again ({error})"))
+    Fatal::Storage(format!("the node must begin anew; start it again ({error})"))
 }
 
 fn handle_signal(kind: SignalKind) -> Result<Signal, Fatal> {

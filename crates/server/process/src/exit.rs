@@ -9,7 +9,7 @@
 use std::panic::PanicHookInfo;
 
 use quorate_multiraft::panic_guard::{is_guarded, payload_text};
-use quorate_storage::StorageError;
+use quorate_storage::{IoFault, StorageError};
 
 use crate::log;
 
@@ -33,7 +33,8 @@ pub enum Fatal {
     /// An address to listen on is in use, or cannot be bound for another reason (exit 13).
     #[error("{0}")]
     AddressTaken(String),
-    /// The storage failed while the node was running (exit 20).
+    /// The storage failed while the node was running, or a start failed for a cause that may pass
+    /// (exit 20).
     #[error("{0}")]
     Storage(String),
     /// A disk sync failed, so it is unknown which writes are durable (exit 21).
@@ -57,6 +58,18 @@ impl Fatal {
             Self::Storage(_) => 20,
             Self::Fsync(_) => 21,
             Self::Bug(_) => 70,
+        }
+    }
+
+    /// Turns a refusal, after which a supervisor gives up, into a storage failure if its cause may
+    /// pass: a full disk, an I/O error, or a lack of descriptors or memory.
+    #[must_use]
+    pub fn unless_passing(self) -> Self {
+        match self {
+            Self::Usage(why) | Self::Identity(why) if IoFault::of(&why).is_some() => {
+                Self::Storage(why)
+            }
+            other => other,
         }
     }
 
@@ -155,6 +168,15 @@ mod tests {
         ]
         .map(|fatal| fatal.code());
         assert_eq!(codes, [2, 10, 11, 12, 13, 20, 21, 70]);
+    }
+
+    #[test]
+    fn a_refusal_whose_cause_may_pass_gets_a_code_that_is_restarted() {
+        // EIO, ENOMEM, EMFILE, ENOSPC and EACCES.
+        for (errno, expected) in [(5, 20), (12, 20), (24, 20), (28, 20), (13, 2)] {
+            let why = format!("cannot read a file: {}", io::Error::from_raw_os_error(errno));
+            assert_eq!(Fatal::Usage(why).unless_passing().code(), expected);
+        }
     }
 
     /// Writes on a node whose syncs all end like this once it leads.
