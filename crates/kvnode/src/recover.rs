@@ -1,8 +1,9 @@
 //! `kvnode recover`: plans and applies a forced recovery after a permanent loss of quorum.
 
+mod losses;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use comfy_table::{Table, presets};
@@ -21,7 +22,7 @@ pub enum RecoverCommand {
         #[command(flatten)]
         survivors: Survivors,
         /// Confirm that the other nodes will never run again, and that data held only by them is
-        /// lost
+        /// lost, as are the damaged keys that the plan names
         #[arg(long, required = true)]
         accept_loss: bool,
         /// Allow shards to be recovered on nodes that lack the labels their keyspace requires
@@ -44,13 +45,16 @@ pub struct Survivors {
     /// Also list the sessions of the shards that may have lost writes
     #[arg(long)]
     sessions: bool,
+    /// List all lost keys and ranges, instead of the first 20 of each shard
+    #[arg(long)]
+    all_losses: bool,
 }
 
-/// Runs the subcommand and returns its output.
+/// Runs the subcommand. The plan is printed before anything is changed.
 ///
 /// # Errors
 /// A directory cannot be used, or the recovery would break a placement without consent.
-pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
+pub fn run(command: &RecoverCommand, print: fn(&str)) -> Result<(), Fatal> {
     let (RecoverCommand::Plan(survivors) | RecoverCommand::Apply { survivors, .. }) = command;
     let recovery = Recovery::plan(&survivors.data_dir, survivors.copy_dir.as_deref())?;
     let misplaced = misplaced(&recovery);
@@ -66,29 +70,43 @@ pub fn run(command: &RecoverCommand) -> Result<String, Fatal> {
             )));
         }
         RecoverCommand::Apply { .. } => {
-            recovery.apply()?;
             "Done. Start the survivors. Start the others with empty directories and with --join \
              and the survivors' peer addresses: with --initial-cluster they could bootstrap \
              another cluster."
         }
     };
     let damage = recovery.damaged_replicas().map(|(shard, node, problem)| {
-        format!("The replica of shard {shard} on n{node} cannot be used: {problem}.\n")
+        let saved = recovery.shards.iter().find(|it| it.0 == shard).and_then(|it| it.1.as_ref());
+        let is_salvaged = saved.is_some_and(Saved::is_salvaged);
+        let verdict = if is_salvaged { "is salvaged" } else { "cannot be used" };
+        format!("The replica of shard {shard} on n{node} {verdict}: {problem}.\n")
     });
+    let damage = damage.chain(
+        recovery
+            .damaged_directories()
+            .map(|(node, problem)| format!("The directory of n{node} is repaired: {problem}.\n")),
+    );
     let warnings = damage.chain(misplaced.iter().map(|shard| {
         format!("The required labels of {shard} are broken until it can move to a matching node.\n")
     }));
     let lost: Vec<String> = recovery.lost_nodes().iter().map(|id| format!("n{id}")).collect();
     let lost = if lost.is_empty() { "none".to_owned() } else { lost.join(" ") };
     let sessions = if survivors.sessions { sessions(&recovery) } else { String::new() };
-    Ok(format!(
-        "{}\n\n{}{sessions}{}\n{}{}Nodes that are given up: {lost}.\n{next}\n",
+    print(&format!(
+        "{}\n\n{}{sessions}{}\n{}",
         shards(&recovery),
         unsettled(&recovery),
         verdict(&recovery),
-        warnings.collect::<String>(),
-        recovery.auth.as_ref().filter(|auth| auth.revision > 0).map(users).unwrap_or_default()
-    ))
+        warnings.collect::<String>()
+    ));
+    losses::print_all(&recovery, survivors.all_losses, print);
+    let users = recovery.auth.as_ref().filter(|auth| auth.revision > 0).map(users);
+    print(&format!("{}Nodes that are given up: {lost}.\n", users.unwrap_or_default()));
+    if matches!(command, RecoverCommand::Apply { .. }) {
+        recovery.apply()?;
+    }
+    print(&format!("{next}\n"));
+    Ok(())
 }
 
 /// Formats the table of shards. It has a keyspace column only if there are named keyspaces.
@@ -111,7 +129,7 @@ fn shards(recovery: &Recovery) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(header);
     for (shard, saved) in &recovery.shards {
-        let mut cells = row(*shard, saved.as_ref());
+        let mut cells = row(*shard, saved.as_ref(), !recovery.lost_keys(*shard).is_empty());
         if has_named {
             cells.insert(1, keyspace(*shard).to_owned());
         }
@@ -162,13 +180,13 @@ fn users(auth: &AuthState) -> String {
     )
 }
 
-fn row(shard: u64, saved: Option<&Saved>) -> Vec<String> {
+fn row(shard: u64, saved: Option<&Saved>, has_lost_keys: bool) -> Vec<String> {
     let Some(saved) = saved else { return vec![shard.to_string(), "all are lost".to_owned()] };
-    let time = UNIX_EPOCH + Duration::from_millis(saved.time_ms);
     vec![
         shard.to_string(),
         match saved.gap {
             0 if saved.is_complete => "all are kept".to_owned(),
+            0 if has_lost_keys => "damaged keys are lost".to_owned(),
             0 => "later ones may be lost".to_owned(),
             gap => format!("{gap} or more entries are lost"),
         },
@@ -176,12 +194,7 @@ fn row(shard: u64, saved: Option<&Saved>) -> Vec<String> {
         format!("n{}", saved.node),
         saved.through.to_string(),
         saved.undecided.to_string(),
-        // A shard has no log time before its first write.
-        if saved.time_ms == 0 {
-            "-".to_owned()
-        } else {
-            humantime::format_rfc3339_seconds(time).to_string()
-        },
+        losses::time(saved.time_ms),
         saved.sessions().len().to_string(),
     ]
 }

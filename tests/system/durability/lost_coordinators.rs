@@ -65,6 +65,18 @@ fn append(cluster: &Cluster, commands: &[Command]) -> Database {
     database
 }
 
+/// Removes a replica's state, and the entries from which a recovery could rebuild it.
+fn remove_replica(cluster: &Cluster, database: &Database, group: GroupId) {
+    let store = ShardStore::reopen(database, group, Arc::default()).expect("it opens");
+    let header = store.expect("the replica").header().clone();
+    let dir = &cluster.node(1).data;
+    let (mut log, _) = RecordLog::open(LogBackend::File, database, dir).expect("the log");
+    let kind = SectionKind::Reset(header.applied());
+    log.append(&[Section { group, replica: header.replica, kind }]).expect("a reset");
+    log.close().expect("the log closes");
+    OrphanTree::detach(database, group).expect("the state is removed");
+}
+
 /// Closes the database, and waits until its background threads have released the file.
 fn close(database: Database) {
     let file = std::fs::File::open(database.dir().join("db")).expect("its file");
@@ -96,7 +108,7 @@ async fn a_recovery_leaves_no_intent_blocked() {
 
     // Shard 4 is lost entirely, and its transaction is only in the participant's log.
     let database = append(&cluster, &[prepare(4, (4, 50))]);
-    OrphanTree::detach(&database, GroupId(4)).expect("the state is removed");
+    remove_replica(&cluster, &database, GroupId(4));
     close(database);
     let plan = recover(&cluster, &["apply", "--accept-loss"], &[1], 0);
     assert!(plan.contains("void the atomicity of transactions"), "{plan}");

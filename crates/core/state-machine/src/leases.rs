@@ -15,7 +15,7 @@ use crate::rows::RowView;
 
 pub use hints::LeaseHints;
 pub use row::{Lease, home_key, is_lease_row};
-pub(crate) use row::{attachment_bounds, attachment_key, lease_key, numbers_of};
+pub(crate) use row::{attachment_bounds, attachment_key, deadline_key, lease_key, numbers_of};
 
 /// The most leases that one entry may name.
 pub const LEASES_PER_ENTRY_MAX: usize = 16_384;

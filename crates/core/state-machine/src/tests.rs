@@ -21,6 +21,7 @@ mod random_history;
 mod random_logs;
 mod reshard;
 mod revisions;
+mod salvage;
 mod seal;
 mod sessions;
 mod storage;

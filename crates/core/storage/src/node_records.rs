@@ -8,6 +8,8 @@
 //! | `p` ‖ name | pointer: the generation, as a record of [`crate::codec`] |
 //! | `d` ‖ name ‖ 0 ‖ generation (8, big-endian) ‖ piece (2) | a piece |
 
+mod mend;
+
 use bincode::{BorrowDecode, Encode};
 use parking_lot::Mutex;
 

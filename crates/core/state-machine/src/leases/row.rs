@@ -146,7 +146,7 @@ pub fn is_lease_row(key: &RowKey) -> bool {
     key.key().first() == Some(&TAG_LEASE)
 }
 
-fn deadline_key(keyspace: u32, deadline_ms: u64, id: u64) -> RowKey {
+pub(crate) fn deadline_key(keyspace: u32, deadline_ms: u64, id: u64) -> RowKey {
     let key = [&[TAG_DEADLINE][..], &deadline_ms.to_be_bytes(), &home_key(id)].concat();
     RowKey::new(RowKind::Lease, keyspace, &key)
 }

@@ -44,7 +44,7 @@ impl RowCounts {
     }
 
     /// Adds a live row.
-    pub(crate) fn add(&mut self, key: &RowKey, record: &[u8]) {
+    pub fn add(&mut self, key: &RowKey, record: &[u8]) {
         self.update(key, size_with_value(key, record), u64::wrapping_add);
     }
 

@@ -18,8 +18,8 @@ pub use entries::EntryLine;
 pub(crate) use groups::LogTip;
 pub use journals::Journal;
 pub use keyspaces::Keyspace;
-pub(crate) use read::LOST_TAIL;
 pub use read::{Inspection, read};
+pub(crate) use read::{LOST_TAIL, read_copy};
 pub use report::{
     Checkpoint, Group, GroupLog, Health, LogSummary, Member, Problem, ProblemKind, Report, Voter,
 };

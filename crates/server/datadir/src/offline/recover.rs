@@ -3,20 +3,28 @@
 //! In each shard, the replica with the most up-to-date log becomes the only voter. A new meta group
 //! gets a map with a new history id, which tombstones all other replicas and marks the lost nodes
 //! as vacant. Their copies are kept until normal repair has restored replication.
+//!
+//! Damage costs only what it has hit: the parts that a node's replicas share are mended, and a
+//! shard whose newest log belongs to a damaged replica is salvaged from all its replicas.
 
 mod apply;
+mod damaged;
 mod journals;
 mod kept;
 mod keyspaces;
+mod mend;
+mod salvage;
+mod survivor;
 mod transactions;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
 use quorate_placement::recovery::has_labels;
 use quorate_placement::resharding;
 use quorate_process::Fatal;
 use quorate_proto::ids::Incarnation;
+use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{AuthMode, AuthState, ClusterMap, MapKeptCopy, MapShard};
 use quorate_proto::version::KEPT_COPY_LEVEL;
 use quorate_raft::ReplicaId;
@@ -25,9 +33,9 @@ use quorate_state_machine::{LogTime, SessionId};
 use crate::{auth_file, unsupported_version};
 
 pub use self::journals::UnsettledUpdates;
-use crate::offline::inspect::{
-    self, CopyPlace, Health, Journal, LOST_TAIL, LogTip, Report, Source,
-};
+use self::salvage::Loss;
+use self::survivor::{OpenCopy, Survivor, unusable};
+use crate::offline::inspect::LogTip;
 
 /// The map event that marks a recovery. Below cluster version 7, it is the only such mark.
 const RECOVERED: &str = "the cluster was recovered from its survivors, with a new history";
@@ -43,13 +51,15 @@ pub struct Recovery {
     survivors: BTreeMap<u64, Survivor>,
     /// The newest map among the survivors.
     map: ClusterMap,
+    /// What the salvaged shards of the survivors read, so it is dropped after them.
+    _copies: Vec<OpenCopy>,
 }
 
-/// The most up-to-date healthy replica of a shard.
+/// The most up-to-date replica of a shard.
 pub struct Saved {
     /// Its node.
     pub node: u64,
-    /// Number of healthy surviving voters, and of all voters.
+    /// Number of surviving voters whose log is intact, and of all voters.
     pub voters: (usize, usize),
     /// Whether every quorum includes a survivor, so that no acknowledged write is missing.
     pub is_complete: bool,
@@ -65,6 +75,9 @@ pub struct Saved {
     tip: LogTip,
     /// Set if it is a kept copy, from which its node recovers the shard after the start.
     source: Option<MapKeptCopy>,
+    /// Whether its state is damaged, and replaced by a salvaged one.
+    is_salvaged: bool,
+    loss: Loss,
 }
 
 impl Saved {
@@ -73,24 +86,52 @@ impl Saved {
     pub fn sessions(&self) -> &BTreeMap<SessionId, u64> {
         &self.tip.sessions
     }
-}
 
-struct Survivor {
-    path: PathBuf,
-    report: Report,
-    tips: BTreeMap<u64, LogTip>,
-    journals: Vec<Journal>,
+    /// Returns whether its state is rebuilt from what is intact in the damaged replicas.
+    #[must_use]
+    pub fn is_salvaged(&self) -> bool {
+        self.is_salvaged
+    }
+
+    /// Returns whether its rows were found without a header whose digest could confirm them.
+    #[must_use]
+    pub fn is_unverified(&self) -> bool {
+        self.loss.is_unverified
+    }
+
+    /// Names the kinds of records, other than keys, of which the shard has lost some to damage.
+    #[must_use]
+    pub fn lost_records(&self) -> &[&'static str] {
+        &self.loss.records
+    }
+
+    /// Returns the index, and its time in Unix milliseconds, after which damage may have cost
+    /// writes to any key.
+    #[must_use]
+    pub fn lost_after(&self) -> Option<(u64, u64)> {
+        self.loss.after.map(|(index, stamp)| (index, LogTime(stamp).millis()))
+    }
 }
 
 impl Recovery {
     /// Plans a recovery by inspecting each directory in turn, using `copy_dir` for the copies.
+    /// If a shard must be salvaged, the plan keeps copies of its directories until it is dropped.
     ///
     /// # Errors
     /// A directory is in use, is unreadable or does not belong to a member of the same cluster.
     pub fn plan(directories: &[PathBuf], copy_dir: Option<&Path>) -> Result<Self, Fatal> {
         let (mut survivors, mut map) = (BTreeMap::new(), ClusterMap::default());
-        for path in directories {
-            let (survivor, survivor_map) = read(path, copy_dir)?;
+        // A directory without a map is read again, with that of the others.
+        let mut queue = VecDeque::from_iter(directories.iter().map(|path| (path, false)));
+        while let Some((path, is_repeated)) = queue.pop_front() {
+            let read = Survivor::read(path, copy_dir, is_repeated.then_some(&map))?;
+            let (survivor, Some(survivor_map)) = read else {
+                if is_repeated || survivors.is_empty() && queue.iter().all(|it| it.1) {
+                    return Err(unusable(path, "it has no cluster map"));
+                }
+                queue.push_back((path, true));
+                continue;
+            };
             map = std::cmp::max_by_key(map, survivor_map, |map| map.epoch);
             let id = survivor.report.node_id;
             if survivors.insert(id, survivor).is_some() {
@@ -109,6 +150,7 @@ impl Recovery {
                 )));
             }
         }
+        let salvaged_from = damaged::salvage_all(&mut survivors, &map, copy_dir)?;
         let undecided = end_reshardings(&survivors, &mut map);
         keyspaces::finish_changes(&mut map);
         let mut shards: Vec<_> = map
@@ -124,7 +166,7 @@ impl Recovery {
         let copies = survivors.values().map(|survivor| auth_file::read(&survivor.path));
         let copies: Vec<_> = copies.collect::<Result<_, _>>().map_err(Fatal::Storage)?;
         let auth = auth_to_keep(copies.into_iter().filter_map(|copy| copy?.state));
-        Ok(Self { shards, auth, unsettled, survivors, map })
+        Ok(Self { shards, auth, unsettled, survivors, map, _copies: salvaged_from })
     }
 
     /// Returns the members that are not survivors. Their directories cannot rejoin the cluster.
@@ -134,12 +176,32 @@ impl Recovery {
         members.filter(|id| !self.survivors.contains_key(id)).collect()
     }
 
-    /// Returns the shard, the node and the problem of each damaged replica that the plan ignores.
+    /// Returns the shard, the node and the problem of each damaged replica.
     pub fn damaged_replicas(&self) -> impl Iterator<Item = (u64, u64, &str)> {
         self.survivors.iter().flat_map(|(node, survivor)| {
             let problems = survivor.report.problems.iter();
             problems.filter_map(|problem| Some((problem.shard?, *node, problem.what.as_str())))
         })
+    }
+
+    /// Returns the node and the problem of each damaged log, node record or file that is replaced.
+    pub fn damaged_directories(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.survivors.iter().flat_map(|(node, survivor)| {
+            survivor.mend.problems.iter().map(|problem| (*node, problem.as_str()))
+        })
+    }
+
+    /// Returns the ranges in which a shard may lack keys after the recovery, in order. A key that
+    /// it has in such a range is current.
+    #[must_use]
+    pub fn lost_keys(&self, shard: u64) -> Vec<KeyRange> {
+        match (self.shards.iter().find(|(id, _)| *id == shard), self.map.shard(shard)) {
+            (Some((_, Some(saved))), _) => saved.loss.keys.clone(),
+            (Some((_, None)), Some(it)) => {
+                vec![KeyRange { start: it.start.clone(), end: it.end.clone() }]
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Returns the name of a shard's keyspace.
@@ -217,52 +279,38 @@ fn end_reshardings(survivors: &BTreeMap<u64, Survivor>, map: &mut ClusterMap) ->
     parents
 }
 
-fn read(path: &Path, copy_dir: Option<&Path>) -> Result<(Survivor, ClusterMap), Fatal> {
-    let source = Source::open(path)?;
-    let place = CopyPlace::new(&source, copy_dir)?;
-    let mut found = inspect::read(source, place.path())?;
-    let tips = found.shards().filter_map(|shard| Some((shard, found.tip(shard)?))).collect();
-    let (report, map) = (found.report.clone(), found.map.take());
-    let journals = std::mem::take(&mut found.journals);
-    drop(found);
-    place.remove();
-    let node_problem = report.problems.iter().find(|it| it.shard.is_none() && it.what != LOST_TAIL);
-    match (map, node_problem.map(|problem| problem.what.as_str())) {
-        (Some(map), None) => Ok((Survivor { path: path.to_owned(), report, tips, journals }, map)),
-        (_, what) => {
-            let (path, what) = (path.display(), what.unwrap_or("it has no cluster map"));
-            Err(Fatal::Storage(format!("{path} cannot be used: {what}; leave it out")))
-        }
-    }
-}
-
 fn best_replica(
     survivors: &BTreeMap<u64, Survivor>,
     map: &ClusterMap,
     shard: u64,
 ) -> Option<Saved> {
     let in_map = map.shard(shard)?;
-    let groups = survivors.iter().filter_map(|(node, survivor)| {
-        Some((*node, survivor.report.groups.iter().find(|group| group.shard == shard)?))
-    });
-    let commit = groups.clone().filter_map(|(_, group)| group.commit).max().unwrap_or(0);
-    let healthy: BTreeMap<ReplicaId, (u64, &LogTip)> = groups
-        .filter(|(_, group)| group.health == Health::Ok)
-        .filter_map(|(node, group)| {
-            Some((ReplicaId(group.replica_id?), (node, survivors[&node].tips.get(&shard)?)))
+    let groups = survivors.iter().filter_map(|(node, it)| Some((*node, it, it.group(shard)?)));
+    let commit = groups.clone().filter_map(|(_, _, group)| group.commit).max().unwrap_or(0);
+    let mut usable: BTreeMap<ReplicaId, (u64, &LogTip)> = groups
+        .clone()
+        .filter_map(|(node, survivor, group)| {
+            Some((ReplicaId(group.replica_id?), (node, survivor.healthy_tip(shard)?)))
         })
         .collect();
+    let salvaged = survivors.values().find_map(|survivor| survivor.salvaged.get(&shard));
+    usable.extend(salvaged.map(|it| (it.init.replica, (it.node, &it.tip))));
     // A replica that still awaits its first snapshot cannot continue a lane.
     let start = keyspaces::initial_index(map, in_map);
-    let candidates = healthy.iter().filter(|(_, (_, tip))| tip.last.index.0 >= start);
+    let candidates = usable.iter().filter(|(_, (_, tip))| tip.last.index.0 >= start);
     // As in an election (Raft paper §5.4.1), except that read replicas take part.
     let (&replica, &(node, tip)) = candidates.max_by_key(|(_, (node, tip))| {
         (tip.last.term, tip.last.index, has_labels(map, in_map, *node))
     })?;
-    // A survivor that has lost writes is a usable source, but may have acknowledged more.
+    let salvaged = salvaged.filter(|it| it.init.replica == replica);
+    // A survivor that has lost writes is a usable source, but may have acknowledged more. One whose
+    // rows are damaged counts, unless it has entries that could not be used.
     let is_intact = |id: &ReplicaId| {
-        let problems = healthy.get(id).map(|(node, _)| &survivors[node].report.problems);
-        problems.is_some_and(|all| all.iter().all(|it| it.what != LOST_TAIL))
+        groups.clone().any(|(_, survivor, group)| {
+            let is_covered = survivor.healthy_tip(shard).is_some()
+                || survivor.ends.get(&shard).is_some_and(|end| *end <= tip.last);
+            group.replica_id == Some(id.0) && survivor.has_intact_log() && is_covered
+        })
     };
     let left = |voters: &BTreeSet<ReplicaId>| {
         (voters.iter().filter(|id| is_intact(id)).count(), voters.len())
@@ -275,12 +323,22 @@ fn best_replica(
         .filter(|it| !it.reader || tip.members.is_voter(ReplicaId(it.replica_id)));
     let is_forced = voters.1 == 1 && (may_vote.count() > 1 || was_recovered(map));
     let through = tip.last.index.0;
+    let has_log = !is_forced
+        && voters.1 > 0
+        && commit <= through
+        && [voters, outgoing].iter().all(|(left, all)| left * 2 >= *all);
+    let mut loss = salvaged.map(|it| it.loss.clone()).unwrap_or_default();
+    let has_damaged_log = survivors.values().any(|survivor| {
+        let is_unused = survivor.ends.get(&shard).is_some_and(|end| *end > tip.last);
+        is_unused || !survivor.has_intact_log()
+    });
+    if !has_log && has_damaged_log || commit > through {
+        loss.after.get_or_insert((through, tip.stamp));
+    }
     Some(Saved {
         node,
         voters,
-        is_complete: !is_forced
-            && voters.1 > 0
-            && [voters, outgoing].iter().all(|(left, all)| left * 2 >= *all),
+        is_complete: has_log && !loss.has_writes(),
         through,
         time_ms: LogTime(tip.stamp).millis(),
         undecided: through.saturating_sub(commit),
@@ -288,6 +346,8 @@ fn best_replica(
         replica,
         tip: tip.clone(),
         source: None,
+        is_salvaged: salvaged.is_some(),
+        loss,
     })
 }
 

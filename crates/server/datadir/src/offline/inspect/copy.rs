@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use quorate_process::{Fatal, log};
@@ -21,6 +21,8 @@ const PARTS: [&str; 5] = [
     quorate_storage::journal::DIRECTORY,
     quorate_storage::journal::REPLACEMENT,
 ];
+/// The unit in which a bad sector makes a file unreadable.
+const PAGE_BYTES: usize = 4096;
 /// Maximum attempts to remove the copy.
 const REMOVE_ATTEMPTS: usize = 10;
 /// Extra space needed to open the copy: the database allocates a few 8 MiB segments.
@@ -45,12 +47,17 @@ impl Source {
         Ok(Source { path: path.to_owned(), identity, dir: Some(dir) })
     }
 
+    /// Returns whether the node has ever opened its log.
+    pub(crate) fn has_storage(&self) -> bool {
+        self.identity.storage_created
+    }
+
     /// Copies the storage to `place` and releases the lock. Returns a problem for each unreadable
     /// file.
     ///
     /// # Errors
     /// The copy cannot be written, or the directory was replaced.
-    pub(super) fn copy_to(&mut self, place: &Path) -> Result<Vec<Problem>, Fatal> {
+    pub(crate) fn copy_to(&mut self, place: &Path) -> Result<Vec<Problem>, Fatal> {
         let mut problems = Vec::new();
         let dir = self.dir.take().expect("a source is copied once");
         for part in PARTS {
@@ -170,7 +177,23 @@ fn copy(from: &Path, part: &Path, to: &Path, problems: &mut Vec<Problem>) -> Res
     match io::copy(&mut reader, &mut writer) {
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::StorageFull => return Err(failed(error)),
-        Err(error) => unreadable(&error),
+        Err(error) => {
+            unreadable(&error);
+            copy_readable(&reader, &writer, stat.len()).map_err(failed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Copies a file of `len` bytes, with zeros in place of the pages that cannot be read.
+fn copy_readable(from: &File, to: &File, len: u64) -> io::Result<()> {
+    let mut page = [0; PAGE_BYTES];
+    for offset in (0..len).step_by(PAGE_BYTES) {
+        let page = &mut page[..(len - offset).min(PAGE_BYTES as u64) as usize];
+        if from.read_exact_at(page, offset).is_err() {
+            page.fill(0);
+        }
+        to.write_all_at(page, offset)?;
     }
     Ok(())
 }

@@ -37,6 +37,8 @@ pub(super) struct InspectedGroup {
     pub(super) state: Option<ShardReader>,
     pub(super) problems: Vec<Problem>,
     pub(super) tip: Option<LogTip>,
+    /// The last entry in the log or the checkpoint.
+    pub(super) end: Option<LogId>,
     /// Sessions at the checkpoint. They are later moved into `tip`.
     sessions: BTreeMap<SessionId, u64>,
     /// Likewise, the attempts with intents at the checkpoint.
@@ -120,6 +122,7 @@ impl RawGroup {
             state: None,
             problems: Vec::new(),
             tip: None,
+            end: None,
             sessions: BTreeMap::new(),
             attempts: Vec::new(),
             mode: ModeSettings::default(),
@@ -290,6 +293,7 @@ impl InspectedGroup {
             group.vote = recovered.hard_state.vote.map(|replica| replica.0);
         }
         let entries = recovered.entries;
+        self.end = entries.last().map(Entry::id).max(header.map(ShardHeader::applied));
         let alone = header.is_some_and(|header| is_sole_voter(header, &entries));
         let through = committed_through(recovered.hard_state.commit, applied, alone, &entries);
         // Checkpointed entries are committed even if the stored commit index lags.

@@ -8,7 +8,7 @@ use quorate_multiraft::panic_guard::guarded_open;
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_process::Fatal;
 use quorate_proto::v1::ClusterMap;
-use quorate_raft::GroupId;
+use quorate_raft::{GroupId, LogId};
 use quorate_storage::journal::read_journals;
 use quorate_storage::{
     DataLoss, Database, DatabaseOptions, DeltaBudget, LogBackend, LogContents, NodeRecords,
@@ -109,6 +109,11 @@ impl Inspection {
         self.groups.get(&shard)?.tip.clone()
     }
 
+    /// Returns the last entry in a shard's log or checkpoint, even if its rows are damaged.
+    pub(crate) fn end(&self, shard: u64) -> Option<LogId> {
+        self.groups.get(&shard)?.end
+    }
+
     /// Returns the shards with a complete or partial replica in the directory.
     pub fn shards(&self) -> impl Iterator<Item = u64> + '_ {
         self.groups.keys().copied()
@@ -122,11 +127,16 @@ impl Inspection {
 /// The copy cannot be made. Problems with the directory itself go into the report.
 pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
     let problems = source.copy_to(place)?;
+    Ok(read_copy(&source, place, problems))
+}
+
+/// Inspects the copy in `place`, after making it has found `problems`.
+pub(crate) fn read_copy(source: &Source, place: &Path, problems: Vec<Problem>) -> Inspection {
     let mut reading = Inspector {
         copy: place,
         data: &source.path,
         problems,
-        report: identity_report(&source),
+        report: identity_report(source),
         groups: BTreeMap::new(),
         journals: Vec::new(),
     };
@@ -137,7 +147,7 @@ pub fn read(mut source: Source, place: &Path) -> Result<Inspection, Fatal> {
     report.problems = problems;
     let keyspaces = map.iter().flat_map(|map| keyspaces::list(map, &report)).collect();
     let pending = groups.values().filter_map(|group| group.pending).collect();
-    Ok(Inspection { report, keyspaces, pending, journals, map, groups })
+    Inspection { report, keyspaces, pending, journals, map, groups }
 }
 
 /// Returns a report with only the identity fields filled in.

@@ -19,13 +19,14 @@ use quorate_raft::{
 };
 use quorate_state_machine::{LogTime, Record, RowValue, row_destination, rows_of_map, voters_of};
 use quorate_storage::{
-    Database, DatabaseOptions, DeltaBudget, NodeRecords, OrphanTree, RecordLog, ReshardCopy,
-    RowKey, RowKind, Section, SectionKind, ShardInit, ShardSpan, ShardStore, StorageError,
-    log_backend,
+    DataLoss, Database, DeltaBudget, NodeRecords, OrphanTree, RecordLog, ReshardCopy, RowKey,
+    RowKind, Section, SectionKind, ShardInit, ShardSpan, ShardStore, Space, StorageError,
+    TABLES_LEVEL, VALUE_FILES_LEVEL, log_backend,
 };
 use quorate_util::pinned::Shown;
 
-use super::{Recovery, journals, keyspaces, mark_recovered, transactions};
+use super::salvage::Salvaged;
+use super::{Recovery, Saved, journals, keyspaces, mark_recovered, transactions};
 use crate::offline::migrate::fatal;
 use crate::{MAP_RECORD, open_offline, replaced_error, superseded};
 
@@ -36,11 +37,15 @@ const ID_JUMP: u64 = 1_000_000;
 /// Memory for the rows of the map.
 const BUDGET_BYTES: u64 = 64 << 20;
 
+/// The disk space for sled's next segments, besides that of the rows and entries to be written.
+const SPARE_BYTES: u64 = 32 << 20;
+
 impl Recovery {
     /// Applies the plan. If this is interrupted, plan and apply again before starting any survivor.
     ///
     /// # Errors
-    /// A node has run or a directory was replaced since the plan was made, or disk I/O fails.
+    /// A node has run or a directory was replaced since the plan was made, a disk has no room for
+    /// the salvaged shards, or disk I/O fails.
     pub fn apply(&self) -> Result<(), Fatal> {
         let mut dirs = Vec::new();
         for (id, survivor) in &self.survivors {
@@ -53,10 +58,66 @@ impl Recovery {
             }
             dirs.push((NodeId(*id), dir));
         }
+        dirs.iter().try_for_each(|(id, dir)| self.check_room(*id, dir.path()))?;
+        // The new map tombstones the other replicas, which a repeated salvage would still need.
+        let databases = dirs.iter().map(|(id, dir)| self.repair(*id, dir.path()));
+        let databases: Vec<_> = databases.collect::<Result<_, _>>().map_err(fatal)?;
         let map = self.new_map();
-        dirs.iter().try_for_each(|(id, dir)| self.write(*id, dir.path(), &map)).map_err(fatal)?;
+        for ((id, dir), database) in dirs.iter().zip(&databases) {
+            self.write(*id, dir.path(), database, &map).map_err(fatal)?;
+        }
+        // Every replica that remains was verified, and the new map records what may be lost.
+        databases.iter().try_for_each(Database::clear_loss).map_err(fatal)?;
+        drop(databases);
         dirs.iter().try_for_each(|(_, dir)| superseded::clear(dir.path()))?;
         dirs.iter().try_for_each(|(_, dir)| dir.check_in_place())
+    }
+
+    /// Returns the salvaged states that `node` continues from.
+    fn salvaged_on(&self, node: NodeId) -> impl Iterator<Item = &Salvaged> {
+        let is_used = |saved: &Option<Saved>| saved.as_ref().is_some_and(|it| it.is_salvaged);
+        let used = self.shards.iter().filter(move |(_, saved)| is_used(saved));
+        used.filter_map(move |(shard, _)| self.survivors[&node.0].salvaged.get(shard))
+    }
+
+    /// Fails unless the disk has room for the repaired data beside the damaged data.
+    fn check_room(&self, node: NodeId, path: &Path) -> Result<(), Fatal> {
+        let survivor = &self.survivors[&node.0];
+        let of_states = self.salvaged_on(node).map(Salvaged::bytes).sum::<Result<u64, _>>();
+        let bytes = of_states.map_err(fatal)? + survivor.mend.bytes(path);
+        let (need, free) = (bytes + SPARE_BYTES, Space::of(path).map_err(fatal)?.free);
+        if bytes > 0 && free < need {
+            return Err(Fatal::Usage(format!(
+                "{} needs {need} bytes for its salvaged data, but only {free} are free there; \
+                 make room, or move the directory (--data-dir). Nothing was changed",
+                survivor.path.display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Replaces what is damaged in a directory, and returns its database.
+    fn repair(&self, node: NodeId, path: &Path) -> Result<Database, StorageError> {
+        let database = self.survivors[&node.0].mend.apply(path)?;
+        for salvaged in self.salvaged_on(node) {
+            if self.map.cluster_version >= TABLES_LEVEL {
+                database.enable_tables();
+            }
+            if self.map.cluster_version >= VALUE_FILES_LEVEL {
+                database.enable_value_files();
+            }
+            if salvaged.loss.has_writes() && database.loss() != Some(DataLoss::Tail) {
+                // After a loss, a closing record no longer stands in for damaged older records.
+                // A further record makes the log independent of those.
+                if let Some(backend) = log_backend(path)? {
+                    RecordLog::open(backend, &database, path)?.0.close()?;
+                }
+                // The new state shows no sign of the loss, which a repeated recovery must know.
+                database.record_loss()?;
+            }
+            salvaged.write(&database)?;
+        }
+        Ok(database)
     }
 
     /// Returns the transaction attempts that may hold intents in the kept replicas.
@@ -101,7 +162,10 @@ impl Recovery {
         }
         let shards = self.map.all_shards().zip(&self.shards);
         let losses = shards.filter_map(|(shard, (_, saved))| match saved {
-            Some(saved) => (!saved.is_complete).then_some((shard.keyspace, saved.tip.stamp)),
+            Some(saved) => {
+                let kept = saved.loss.after.map_or(saved.tip.stamp, |(_, stamp)| stamp);
+                (!saved.is_complete).then_some((shard.keyspace, kept))
+            }
             None => Some((shard.keyspace, 0)),
         });
         let now = LogTime::from_millis(Clock.unix_millis());
@@ -130,26 +194,31 @@ impl Recovery {
         }
     }
 
-    fn write(&self, node: NodeId, path: &Path, map: &ClusterMap) -> Result<(), StorageError> {
-        let database = Database::open(&path.join("sled"), DatabaseOptions::default())?;
+    fn write(
+        &self,
+        node: NodeId,
+        path: &Path,
+        database: &Database,
+        map: &ClusterMap,
+    ) -> Result<(), StorageError> {
         let budget = Arc::new(DeltaBudget::new(BUDGET_BYTES));
-        self.force_single_voters(node, path, &database, &budget)?;
+        self.force_single_voters(node, path, database, &budget)?;
         for (shard, _) in
             map.all_shards().zip(&self.shards).filter(|(_, (_, saved))| saved.is_none())
         {
             let voters = voters_of(&shard.replicas);
             let init = replica_init(GroupId(shard.id), &voters, node, shard.span(), shard.epoch);
             if let Some(init) = init {
-                create_empty(&database, init, keyspaces::initial_index(map, shard), &budget)?;
+                create_empty(database, init, keyspaces::initial_index(map, shard), &budget)?;
             }
         }
         // This drops the updates that the log settles, so the log must be committed first.
         let local = &self.survivors[&node.0].journals;
-        journals::write(&self.unsettled, map, node.0, local, &database, path)?;
+        journals::write(&self.unsettled, map, node.0, local, database, path)?;
         let voters = voters_of(&map.meta_replicas);
         if let Some(init) = replica_init(GroupId(0), &voters, node, ShardSpan::ALL, 1) {
-            OrphanTree::detach(&database, init.group)?;
-            let mut meta = ShardStore::create(&database, init, budget)?;
+            OrphanTree::detach(database, init.group)?;
+            let mut meta = ShardStore::create(database, init, budget)?;
             let mut rows = meta.begin(LogId { term: Term(1), index: Index(1) }, 1);
             rows_of_map(map).iter().try_for_each(|(key, row)| rows.put(key, row.to_vec()))?;
             if let Some(auth) = &self.auth {
@@ -169,7 +238,7 @@ impl Recovery {
             rows.commit();
             meta.freeze().map(|checkpoint| checkpoint.run()).transpose()?;
         }
-        NodeRecords::open(&database)?.put(MAP_RECORD, &map.encode_to_vec())
+        NodeRecords::open(database)?.put(MAP_RECORD, &map.encode_to_vec())
     }
 
     /// Appends a membership entry to each chosen replica on `node` that makes it the only voter.
@@ -192,8 +261,14 @@ impl Recovery {
             else {
                 continue;
             };
-            let (group, replica, last) = (GroupId(*shard), saved.replica, saved.tip.last);
+            let (group, replica) = (GroupId(*shard), saved.replica);
             let store = stores.remove(&group).ok_or_else(changed)??;
+            let last = if saved.is_salvaged { store.applied() } else { saved.tip.last };
+            if saved.is_salvaged {
+                // The new state has the effects of all entries that could be used.
+                log.append(&[Section { group, replica, kind: SectionKind::Reset(last) }])?;
+                logs.entry((group, replica)).or_default().entries.clear();
+            }
             reset_conflicting_logs(&mut log, [store.header()], &mut logs)?;
             let state = restored(store.header(), logs.entry((group, replica)).or_default())
                 .map_err(|_| changed())?;
@@ -205,7 +280,7 @@ impl Recovery {
                 term,
                 index,
                 kind: EntryKind::Membership,
-                stamp: saved.tip.stamp + 1,
+                stamp: saved.tip.stamp.max(store.log_time()) + 1,
                 payload,
             };
             let kinds = [

@@ -9,7 +9,9 @@ use quorate_proto::version::KEPT_COPY_LEVEL;
 use quorate_raft::ReplicaId;
 use quorate_state_machine::LogTime;
 
-use super::{Saved, Survivor};
+use super::Saved;
+use super::salvage::Loss;
+use super::survivor::Survivor;
 use crate::offline::inspect::{Health, LogTip};
 
 /// Keeps the other survivors of a shard, and replaces `saved` by a kept copy that is newer.
@@ -39,6 +41,8 @@ pub(super) fn plan(
             replica: ReplicaId(copy.replica_id),
             tip: LogTip::default(),
             source: Some(copy),
+            is_salvaged: false,
+            loss: Loss::default(),
         });
     } else if let Some(saved) = saved {
         shard.kept.retain(|copy| copy.replica_id != saved.replica.0);
