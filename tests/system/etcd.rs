@@ -17,6 +17,7 @@ mod patroni;
 mod retries;
 mod revisions;
 mod scale;
+mod slow_readers;
 mod snapshots;
 mod users;
 mod watches;

@@ -42,9 +42,9 @@ fn patient<T>(message: T) -> tonic::Request<T> {
 
 /// The keys under `s/`.
 #[derive(Clone, Copy)]
-struct Keys {
-    count: usize,
-    value_bytes: usize,
+pub(super) struct Keys {
+    pub count: usize,
+    pub value_bytes: usize,
 }
 
 impl Keys {
@@ -52,7 +52,7 @@ impl Keys {
         (format!("s/{number:06}").into(), vec![number as u8; self.value_bytes].into())
     }
 
-    async fn fill(self, cluster: &Cluster) {
+    pub async fn fill(self, cluster: &Cluster) {
         let (mut kv, numbers) = (client(cluster, 1), Vec::from_iter(0..self.count));
         for numbers in numbers.chunks(((1 << 20) / self.value_bytes).min(1_000)) {
             let put = |number: &usize| {
@@ -65,7 +65,7 @@ impl Keys {
     }
 
     #[track_caller]
-    fn assert_are(self, kvs: impl IntoIterator<Item = KeyValue>) {
+    pub fn assert_are(self, kvs: impl IntoIterator<Item = KeyValue>) {
         let found = kvs.into_iter().map(|kv| (kv.version, (kv.key, kv.value)));
         assert!(found.eq((0..self.count).map(|number| (1, self.entry(number)))));
     }
@@ -107,7 +107,7 @@ impl Keys {
     }
 }
 
-fn prefix() -> RangeRequest {
+pub(super) fn prefix() -> RangeRequest {
     RangeRequest { range_end: bytes("s0"), ..get("s/") }
 }
 

@@ -72,7 +72,7 @@ async fn write(call: &Call<'_>, request: TxnRequest) -> Result<Results, Failure>
         // It cannot be repeated, so it is sent even if there is no room. Apply limits its size.
         let source = Source::of(call);
         let _held = source.hold(sizes.in_memory);
-        transfer = Some(Box::new(Transfer { source, rest: None, _held, _history: history }));
+        transfer = Some(Box::new(Transfer { source, rest: None, _held, history }));
     } else if sizes.has_deferred {
         let source = Source::of(call);
         let resolved = timeout_at(call.context.deadline, source.resolve(key_values(&mut txn)));
@@ -132,7 +132,7 @@ async fn read(
         }
         _ => return Err(mismatch()),
     };
-    let transfer = Some(Box::new(Transfer { source, rest, _held: Some(held), _history: history }));
+    let transfer = Some(Box::new(Transfer { source, rest, _held: Some(held), history }));
     Ok(Ok(Results { txn, transfer, is_write: false }))
 }
 

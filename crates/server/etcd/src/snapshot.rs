@@ -20,7 +20,9 @@ use quorate_proto::etcdserverpb::{
 use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::v1::{Failure, ListLeasesRequest, Reason};
 use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContext;
 use quorate_router::response_budget::ResponseReservation;
+use quorate_router::slow_readers::last_spare_bytes;
 use quorate_service::direct::encode;
 use quorate_state_machine::etcd::loaded_len;
 use tokio::time::Instant;
@@ -55,7 +57,7 @@ pub(crate) async fn hash(
         let _turn = long_call.keyspace.full_scans.acquire(long_call.context.principal).await;
         let (mut scan, mut hash) = (Scan::start(&long_call, request.revision, true).await?, 0);
         while let Some(mut kvs) = scan.next().await? {
-            scan.source.resolve(kvs.iter_mut().collect()).await?;
+            scan.source.resolve(kvs.iter_mut().collect()).await.map_err(HistoryHold::explain)?;
             for kv in kvs {
                 hash = crc32c::crc32c_append(hash, &kv.encode_length_delimited_to_vec());
             }
@@ -91,6 +93,8 @@ struct Export {
     unsent: Bytes,
     /// The bytes before the checksum that have not been sent.
     remaining: u64,
+    /// The length of the temporary file.
+    file_bytes: u64,
     _memory: ResponseReservation,
     _history: HistoryHold,
 }
@@ -110,12 +114,14 @@ impl Export {
                 ttls.entry(kv.lease.cast_unsigned()).or_insert(ENDED_TTL);
             }
             long_call.node_ctx.check_disk(false)?;
+            check_room(&long_call.node_ctx, sorter.file_bytes())?;
             sorter = blocking(move || sorter.extend(kvs).map(|()| sorter)).await?;
         }
         let stored = |(id, ttl): (u64, i64)| {
             (id, SnapshotLease { id: id.cast_signed(), ttl, remaining_ttl: 0 }.encode_to_vec())
         };
         let (revision, leases) = (scan.revision, ttls.into_iter().map(stored).collect());
+        let file_bytes = sorter.file_bytes();
         let measure = move || {
             let sizes = sorter.sorted()?.map(|kv| Ok(loaded_len(&kv?)));
             Ok((sorter.sorted()?, Writer::new(revision, leases, sizes)?))
@@ -123,14 +129,15 @@ impl Export {
         let (keys, writer) = blocking(measure).await?;
         let (header, remaining, writing) = (scan.header, writer.size(), Some((keys, writer)));
         let (unsent, _history) = (Bytes::new(), scan.history);
-        Ok(Self { source, header, writing, unsent, remaining, _memory, _history })
+        Ok(Self { source, header, writing, unsent, remaining, file_bytes, _memory, _history })
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         while self.unsent.is_empty() {
             let Some((mut keys, mut writer)) = self.writing.take() else { return Ok(None) };
+            check_room(&self.source.node_ctx, self.file_bytes)?;
             let (mut kvs, keys) = blocking(move || Ok((scan::frame(&mut keys)?, keys))).await?;
-            self.source.resolve(kvs.iter_mut().collect()).await?;
+            self.source.resolve(kvs.iter_mut().collect()).await.map_err(HistoryHold::explain)?;
             let write = move || {
                 if kvs.is_empty() {
                     return Ok((writer.finish()?.into(), None));
@@ -150,6 +157,22 @@ impl Export {
         self.remaining = self.remaining.saturating_sub(length as u64);
         let (header, blob) = (self.header.take(), self.unsent.split_to(length));
         Ok(Some(encode(&SnapshotResponse { header, remaining_bytes: self.remaining, blob })))
+    }
+}
+
+/// Fails if the disk is near its reserve, and the temporary file takes more than is left above it.
+fn check_room(node_ctx: &NodeContext, file_bytes: u64) -> Result<(), Failure> {
+    match last_spare_bytes(&node_ctx.disk) {
+        // Giving up a single run would not help the disk.
+        Some(spare) if file_bytes > spare.max(RUN_BYTES as u64) => {
+            let text = format!(
+                "etcdserver: the snapshot was ended, because its temporary file takes {file_bytes} \
+                 bytes in --data-dir, and the disk is near its reserve; free space, or use \
+                 another node"
+            );
+            Err(verbatim(Code::Aborted, &text))
+        }
+        _ => Ok(()),
     }
 }
 

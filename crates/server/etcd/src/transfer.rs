@@ -166,7 +166,7 @@ pub(crate) struct Transfer {
     pub source: Source,
     pub rest: Option<Rest>,
     pub _held: Option<ResponseReservation>,
-    pub _history: Option<HistoryHold>,
+    pub history: Option<HistoryHold>,
 }
 
 impl Transfer {
@@ -184,9 +184,14 @@ impl Transfer {
         };
         let prefix = Part::Encoded([&[0][..], &announced.to_be_bytes()].concat().into());
         let parts = Box::new(iter::once(prefix).chain(parts));
+        let has_hold = self.history.is_some();
         let frames = Box::new(Frames { transfer: self, parts, left: PREFIX_BYTES + len });
-        let next = |mut frames: Box<Frames>| async move {
-            Ok(frames.next().await?.map(|frame| (frame, frames)))
+        let next = move |mut frames: Box<Frames>| async move {
+            match frames.next().await {
+                Ok(frame) => Ok(frame.map(|frame| (frame, frames))),
+                Err(failure) if has_hold => Err(HistoryHold::explain(failure)),
+                Err(failure) => Err(failure),
+            }
         };
         Ok(stream::try_unfold(frames, next).boxed())
     }

@@ -181,9 +181,8 @@ impl WatchStream {
     fn send_in_frames(&mut self, response: Outgoing) {
         let (id, Some(subscription)) = (response.head.watch_id, &self.subscription) else { return };
         let source = subscription.source(self.watchers.get(&id).and_then(|it| it.slot.user));
-        match (Transfer { source, rest: None, _held: None, _history: None })
-            .frames(response.outline())
-        {
+        let transfer = Transfer { source, rest: None, _held: None, history: None };
+        match transfer.frames(response.outline()) {
             Ok(frames) => self.sending = Some(frames),
             Err(failure) => {
                 let cancel_reason = refusal(&status::of_failure(&failure));

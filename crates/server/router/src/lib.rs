@@ -30,6 +30,7 @@
 //! | [`node_context`], [`admin`], [`pinned_leaders`] | What the services and the controller share |
 //! | [`lifecycle`], [`response_budget`] | The phase of the node; memory for unread responses |
 //! | [`response_holds`] | The change history that responses in progress still read |
+//! | [`slow_readers`] | When readers give way to a disk that is short of space |
 //! | [`metrics`] | Request and load-shedding metrics |
 //!
 //! This crate serves no RPC. It uses gRPC only as a client of other nodes, and to carry a request
@@ -69,6 +70,7 @@ pub mod response_holds;
 pub mod routing;
 pub mod scan;
 pub mod shares;
+pub mod slow_readers;
 mod store;
 pub mod stream;
 pub mod throttle;

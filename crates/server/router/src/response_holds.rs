@@ -2,9 +2,10 @@
 //!
 //! A large response of the etcd API reads its values while it is sent, from any replica. Only the
 //! leader trims, so only the leader knows the holds. They are in memory and must be renewed, and a
-//! new leader waits for the renewals before its first trim.
+//! new leader waits for the renewals before its first trim. They give way when a disk
+//! [lacks room](crate::slow_readers).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,12 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest time for which responses delay a trim.
 pub const HOLD_TIME_MAX: Duration = Duration::from_secs(600);
+/// How long holds keep a change while a disk lacks room. Prompt responses still succeed then, which
+/// matters most for those of the deletions that free space. It is short, because writers can
+/// replace more than 100 MB in a second.
+const SHORTAGE_GRACE: Duration = Duration::from_millis(200);
+/// How often the shard's log time is noted, to tell the age of its changes.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The holds of the shards that this node leads.
 #[derive(Default)]
@@ -56,13 +63,41 @@ struct State {
     renewed: [(LogTime, Instant); 2],
     /// Since when holds delay a trim, and the shard's log time then.
     delay: Option<(Instant, LogTime)>,
+    /// The shard's log time during the last [`SHORTAGE_GRACE`], and once before it.
+    samples: VecDeque<(Instant, LogTime)>,
+    /// When a disk last lacked room.
+    shortage: Option<Instant>,
+    /// The time up to which shortages have overruled the holds.
+    overruled: LogTime,
+}
+
+impl State {
+    /// Notes the log time, and returns the one that the shard had [`SHORTAGE_GRACE`] ago. Log time
+    /// itself cannot tell, because it may be ahead of the clocks.
+    fn before_grace(&mut self, now: Instant, applied: LogTime) -> LogTime {
+        if self.samples.back().is_none_or(|(at, _)| now >= *at + SAMPLE_INTERVAL) {
+            self.samples.push_back((now, applied));
+        }
+        let is_old = |(at, _): &&(Instant, LogTime)| now >= *at + SHORTAGE_GRACE;
+        while self.samples.get(1).filter(is_old).is_some() {
+            self.samples.pop_front();
+        }
+        self.samples.front().filter(is_old).map_or(LogTime(0), |(_, time)| *time)
+    }
 }
 
 impl Default for ShardHolds {
     fn default() -> Self {
         // The earlier leader may have had a hold at any time.
         let renewed = [(LogTime(0), Instant::now() + RENEWAL_TIMEOUT); 2];
-        let state = Mutex::new(State { open: BTreeMap::new(), renewed, delay: None });
+        let state = Mutex::new(State {
+            open: BTreeMap::new(),
+            renewed,
+            delay: None,
+            samples: VecDeque::new(),
+            shortage: None,
+            overruled: LogTime(0),
+        });
         Self { state, trimming: RwLock::new(()) }
     }
 }
@@ -89,8 +124,15 @@ impl ShardHolds {
     #[must_use]
     pub fn trim_limit(&self, applied: LogTime) -> LogTime {
         let (now, mut state) = (Instant::now(), self.state.lock());
+        let before_grace = state.before_grace(now, applied);
         let renewed = state.renewed.iter().filter(|(_, end)| now < *end).map(|(time, _)| time);
         let limit = renewed.chain(state.open.keys().next()).copied().fold(applied, LogTime::min);
+        // A shortage counts until the holds that it has ended have expired. Otherwise they would
+        // fill the disk again.
+        if state.shortage.is_some_and(|at| now < at + 3 * RENEWAL_TIMEOUT) {
+            state.overruled = before_grace;
+            return limit.max(before_grace);
+        }
         state.delay.take_if(|(_, time)| limit >= *time);
         if limit == applied {
             return limit;
@@ -98,6 +140,18 @@ impl ShardHolds {
         // Otherwise overlapping reads of an old revision could prevent trims for ever.
         let (since, time) = *state.delay.get_or_insert((now, applied));
         if now < since + HOLD_TIME_MAX { limit } else { time }
+    }
+
+    /// Notes that a disk lacks room, so that holds keep only the latest changes for a while.
+    pub fn give_way(&self) {
+        self.state.lock().shortage = Some(Instant::now());
+    }
+
+    /// Returns whether a hold at `time` has lost changes to a shortage, given the compaction point.
+    /// Renewing it would only let the change history grow again.
+    #[must_use]
+    pub fn has_given_way(&self, time: LogTime, compacted: LogTime) -> bool {
+        time < compacted.min(self.state.lock().overruled)
     }
 }
 
@@ -166,5 +220,20 @@ mod tests {
         advance(HOLD_TIME_MAX).await;
         let _recent = holds.clone().hold(LogTime(150));
         assert_eq!(holds.trim_limit(LogTime(200)), APPLIED);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn in_a_shortage_holds_keep_only_the_latest_changes() {
+        let holds = established().await;
+        let _slow = holds.clone().hold(LogTime(10));
+        holds.give_way();
+        for (applied, limit) in [(200, 100), (300, 100), (400, 200), (500, 300)] {
+            advance(SHORTAGE_GRACE / 2).await;
+            assert_eq!(holds.trim_limit(LogTime(applied)), LogTime(limit));
+        }
+        advance(3 * RENEWAL_TIMEOUT).await;
+        assert_eq!(holds.trim_limit(LogTime(500)), LogTime(10), "the shortage has ended");
+        let has_given_way = |(time, point)| holds.has_given_way(LogTime(time), LogTime(point));
+        assert_eq!([(10, 10), (10, 50), (350, 360)].map(has_given_way), [false, true, false]);
     }
 }

@@ -20,7 +20,7 @@ use quorate_raft::GroupId;
 use quorate_router::cut::{resume_margin, retention_of};
 use quorate_router::jobs::Job;
 use quorate_router::led::LedShard;
-use quorate_router::time;
+use quorate_router::{slow_readers, time};
 use quorate_state_machine::{LogTime, command};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -163,13 +163,17 @@ fn next_step(led: &LedShard, disks: &DiskLimits, trusts_map: bool) -> Option<Ste
     spare_responses(led, limits.trim(&retained, now_ms)?).map(Step::Trim)
 }
 
-/// Limits a trim to the changes that no response in progress reads. `None` if those are none.
+/// Limits a trim to the changes that no response in progress may keep. `None` if those are none.
 fn spare_responses(led: &LedShard, trim: Trim) -> Option<Trim> {
     let (map, now) = (led.node_ctx.map.get()?, led.shard.watermark());
     if now.history.revisions.is_none() || map.cluster_version() < GAP_LEVEL {
         return Some(trim);
     }
-    let limit = led.response_holds().trim_limit(now.log_time).max(now.history.compacted);
+    let (holds, replicas) = (led.response_holds(), map.proto().replicas_of(led.shard.group.0));
+    if slow_readers::lacks_room(&led.node_ctx, &led.shard, replicas) {
+        holds.give_way();
+    }
+    let limit = holds.trim_limit(now.log_time).max(now.history.compacted);
     let keep_after = Some(trim.keep_after.map_or(limit, |held| held.min(limit)));
     let trim = Trim { up_to: trim.up_to.min(limit), keep_after, ..trim };
     (now.history.oldest? <= limit).then_some(trim)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::raft::v1::{HoldEtcdHistoryRequest, HoldEtcdHistoryResponse};
-use quorate_proto::v1::Failure;
+use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::LostResponse;
@@ -18,14 +18,18 @@ use quorate_state_machine::etcd::{EtcdRows, Position};
 use quorate_storage::ScanPin;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
+use tonic::Code;
+use tracing::warn;
 
 use super::Target;
 use super::forward::PeerHold;
+use crate::status::verbatim;
 
 /// How long a read waits for its hold. A serializable read must not depend on the leader.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Keeps the state at a revision readable until it is dropped, for at most [`HOLD_TIME_MAX`].
+/// Keeps the state at a revision readable until it is dropped, for at most [`HOLD_TIME_MAX`], and
+/// only while the disks have room.
 pub(crate) struct HistoryHold {
     /// Whether the state was compacted or trimmed before the leader learned of the hold.
     pub is_late: bool,
@@ -50,6 +54,22 @@ impl HistoryHold {
         let revision = revision.saturating_sub(1);
         let request = HoldEtcdHistoryRequest { keyspace, revision, log_time: 0 };
         Self { is_late: false, _renewals: renew(node_ctx, request) }
+    }
+
+    /// Converts the failure of a read under a hold. etcd's error for a compaction would blame the
+    /// client's revision.
+    pub fn explain(failure: Failure) -> Failure {
+        if failure.reason() != Reason::Compacted {
+            return failure;
+        }
+        // Many clients cannot show an error that arrives in the middle of a message.
+        warn!("etcd: slow response ended; a disk lacks room for its changes, or it took too long");
+        let text = format!(
+            "etcdserver: the response was read too slowly: its revision is kept for at most {} \
+             minutes, and only while the disks have room; read faster, or ask for fewer keys",
+            HOLD_TIME_MAX.as_secs() / 60
+        );
+        verbatim(Code::Aborted, &text)
     }
 }
 
@@ -112,7 +132,7 @@ async fn hold(
     HoldEtcdHistoryRequest { revision, log_time, .. }: HoldEtcdHistoryRequest,
 ) -> Result<HoldEtcdHistoryResponse, Failure> {
     let (holds, mut time) = (led.response_holds(), LogTime(log_time));
-    if log_time != 0 {
+    if log_time != 0 && !holds.has_given_way(time, led.shard.watermark().history.compacted) {
         // Before waiting, so that the hold does not expire during a slow trim.
         holds.renew(time);
     }

@@ -66,7 +66,8 @@ impl Scan {
             let Some(rest) = self.rest.as_mut().filter(|it| !it.is_empty()) else {
                 return Ok(None);
             };
-            self.part = rest.next_part(&self.source).await?.into_iter();
+            self.part =
+                rest.next_part(&self.source).await.map_err(HistoryHold::explain)?.into_iter();
         }
         let Ok(kvs) = frame(self.part.by_ref().map(Ok::<_, Infallible>));
         Ok(Some(kvs))

@@ -38,6 +38,11 @@ impl Sorter {
         if self.unsorted_bytes >= RUN_BYTES { self.write_run() } else { Ok(()) }
     }
 
+    /// Returns the length of the file.
+    pub fn file_bytes(&self) -> u64 {
+        self.runs.last().map_or(0, |run| run.end)
+    }
+
     fn write_run(&mut self) -> io::Result<()> {
         self.unsorted.sort_by_key(|kv| kv.mod_revision);
         let (start, mut file) = (self.file.stream_position()?, BufWriter::new(&self.file));

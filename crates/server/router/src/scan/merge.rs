@@ -22,6 +22,7 @@ use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::routing::{RETRY_DELAY, wait_for_route};
+use crate::slow_readers::pin_must_give_way;
 
 /// The approximate encoded size of a row, excluding its key and value.
 const ROW_OVERHEAD: usize = 40;
@@ -171,6 +172,9 @@ impl ScanMerge {
                         // Pins retain old rows in the deltas, which would now throttle writes. The
                         // message has rows, so every page makes progress.
                         () = self.node_ctx.budget.wait_until_half_used() => {
+                            return self.finish(false).map(Some);
+                        }
+                        () = pin_must_give_way(&self.node_ctx.disk) => {
                             return self.finish(false).map(Some);
                         }
                     };
