@@ -6,6 +6,7 @@ mod cloned_dirs;
 pub(crate) mod crash_points;
 pub(crate) mod damage;
 pub(crate) mod faults;
+mod faulty_disk;
 pub(crate) mod kills;
 mod lost_coordinators;
 mod power_cuts;

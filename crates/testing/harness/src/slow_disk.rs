@@ -1,6 +1,7 @@
-//! A passthrough FUSE file system with a configurable sync delay, and with power cuts that tear
-//! and reorder unsynced writes.
+//! A passthrough FUSE file system with a configurable sync delay, with power cuts that tear and
+//! reorder unsynced writes, and with failing syncs, reads and writes.
 
+mod faults;
 mod passthrough;
 mod unsynced;
 
@@ -10,11 +11,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use fuser::{BackgroundSession, Config, INodeNo};
+use fuser::{BackgroundSession, Config, INodeNo, Notifier};
 use parking_lot::Mutex;
 use rand::Rng;
 use tempfile::TempDir;
 
+pub use self::faults::DiskFault;
+use self::faults::Faults;
 use self::passthrough::Passthrough;
 use self::unsynced::Unsynced;
 
@@ -29,7 +32,8 @@ pub struct SlowDisk {
     controls: Arc<Controls>,
     path: PathBuf,
     /// Declared before the directory, so that it is unmounted first.
-    _session: BackgroundSession,
+    session: Option<BackgroundSession>,
+    below: PathBuf,
     _directory: TempDir,
 }
 
@@ -42,6 +46,10 @@ struct Controls {
     ignores_sync: Mutex<Option<IgnoresSync>>,
     /// `None` if power cuts are not simulated, and after one.
     unsynced: Mutex<Option<Unsynced>>,
+    /// `None` if faults are not simulated.
+    faults: Mutex<Option<Faults>>,
+    /// Reaches the kernel's cache of the current mount.
+    notifier: Mutex<Option<Notifier>>,
 }
 
 /// Selects paths for [`SlowDisk::ignore_syncs`].
@@ -87,6 +95,16 @@ impl SlowDisk {
         SlowDisk::mount(&std::env::temp_dir(), Some(Unsynced::default()), |_| Ok(()))
     }
 
+    /// Mounts the directory that `fill` has filled, for [`SlowDisk::inject`].
+    ///
+    /// # Errors
+    /// As [`SlowDisk::new`].
+    pub fn with_faults(fill: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<SlowDisk> {
+        let disk = SlowDisk::mount(&std::env::temp_dir(), None, fill)?;
+        *disk.controls.faults.lock() = Some(Faults::default());
+        Ok(disk)
+    }
+
     fn mount(
         parent: &Path,
         unsynced: Option<Unsynced>,
@@ -98,11 +116,31 @@ impl SlowDisk {
         fs::create_dir(&path)?;
         fill(&below)?;
         let controls = Arc::new(Controls { unsynced: Mutex::new(unsynced), ..Controls::default() });
-        let mirror = Passthrough::new(&below, controls.clone())?;
+        let mut disk = SlowDisk { controls, path, session: None, below, _directory: directory };
+        disk.remount()?;
+        Ok(disk)
+    }
+
+    /// Unmounts the disk and mounts it again, which empties the kernel's cache.
+    ///
+    /// # Errors
+    /// As [`SlowDisk::new`], or a file is still open.
+    pub fn remount(&mut self) -> io::Result<()> {
+        *self.controls.notifier.lock() = None;
+        self.session.take().map_or(Ok(()), BackgroundSession::umount_and_join)?;
+        if let Some(unsynced) = self.controls.unsynced.lock().as_mut() {
+            *unsynced = Unsynced::default();
+        }
+        if let Some(faults) = self.controls.faults.lock().as_mut() {
+            faults.unmounted();
+        }
+        let mirror = Passthrough::new(&self.below, self.controls.clone())?;
         let mut config = Config::default();
         config.n_threads = Some(THREADS);
-        let session = fuser::spawn_mount(mirror, &path, &config)?;
-        Ok(SlowDisk { controls, path, _session: session, _directory: directory })
+        let session = fuser::spawn_mount(mirror, &self.path, &config)?;
+        *self.controls.notifier.lock() = Some(session.notifier());
+        self.session = Some(session);
+        Ok(())
     }
 
     /// Returns the mount point.
@@ -132,6 +170,32 @@ impl SlowDisk {
     #[must_use]
     pub fn cut_power(&self) -> Option<PowerCut> {
         self.controls.unsynced.lock().take().map(PowerCut)
+    }
+
+    /// Adds a fault. `path` is relative to the mount point. For a read error, it names a file, and
+    /// pages in the kernel's cache stay readable. Otherwise the fault covers all files whose paths
+    /// start with that text, including future ones.
+    ///
+    /// # Errors
+    /// The file does not exist, or the disk is not one [with faults](Self::with_faults).
+    pub fn inject(&self, path: &str, fault: &DiskFault) -> io::Result<()> {
+        let mut faults = self.controls.faults.lock();
+        let faults = faults.as_mut().ok_or(io::ErrorKind::Unsupported)?;
+        // Joining an empty path would add a trailing slash.
+        faults.add(&if path.is_empty() { self.below.clone() } else { self.below.join(path) }, fault)
+    }
+
+    /// Ends every [`DiskFault::NoSpace`].
+    pub fn free_space(&self) {
+        if let Some(faults) = self.controls.faults.lock().as_mut() {
+            faults.free_space();
+        }
+    }
+
+    /// Returns how many operations the injected faults have failed.
+    #[must_use]
+    pub fn failures(&self) -> u64 {
+        self.controls.faults.lock().as_ref().map_or(0, |faults| faults.hits)
     }
 }
 

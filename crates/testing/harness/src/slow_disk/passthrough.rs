@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use rustix::fs::statvfs;
 
 use super::Controls;
+use super::faults::Faults;
 use super::unsynced::Unsynced;
 
 /// The kernel's cache lifetime. It can be long, because nothing else changes the files.
@@ -84,7 +85,9 @@ impl Passthrough {
             files: Mutex::default(),
             numbers: AtomicU64::new(INodeNo::ROOT.0 + 1),
         };
-        this.record_existing(INodeNo::ROOT)?;
+        if this.controls.unsynced.lock().is_some() {
+            this.record_existing(INodeNo::ROOT)?;
+        }
         Ok(this)
     }
 
@@ -108,6 +111,15 @@ impl Passthrough {
     /// Records a change for a power cut. The kernel orders the changes to one file or directory.
     fn record(&self, change: impl FnOnce(&mut Unsynced)) {
         self.controls.unsynced.lock().as_mut().map(change);
+    }
+
+    /// Lets the faults see an operation, which they may fail.
+    fn check(&self, check: impl FnOnce(&mut Faults) -> io::Result<()>) -> io::Result<()> {
+        self.controls.faults.lock().as_mut().map_or(Ok(()), check)
+    }
+
+    fn has_fault(&self, test: impl FnOnce(&Faults) -> bool) -> bool {
+        self.controls.faults.lock().as_ref().is_some_and(test)
     }
 
     fn path(&self, number: INodeNo) -> io::Result<PathBuf> {
@@ -166,13 +178,22 @@ impl Passthrough {
     }
 
     fn sync(&self, inode: INodeNo, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let Controls { sync_micros, syncs, ignores_sync, unsynced } = &*self.controls;
+        let Controls { sync_micros, syncs, ignores_sync, unsynced, faults, .. } = &*self.controls;
         std::thread::sleep(Duration::from_micros(sync_micros.load(Ordering::Relaxed)));
+        let path = self.path(inode).ok();
+        let failed = faults.lock().as_mut().and_then(|faults| faults.sync(inode, path.as_deref()));
+        if let Some(pages) = failed {
+            // No lock is held, because the kernel may wait for a read of the same page.
+            let kernel =
+                self.controls.notifier.lock().clone().ok_or(io::ErrorKind::NotConnected)?;
+            pages.lose(|offset, bytes| kernel.store(inode, offset, bytes))?;
+            return Err(rustix::io::Errno::IO.into());
+        }
         let ignores = *ignores_sync.lock();
-        if !ignores.is_some_and(|ignores| self.path(inode).is_ok_and(|path| ignores(&path))) {
-            // With power cuts, the backing directory need not be durable.
+        if !ignores.is_some_and(|ignores| path.as_deref().is_some_and(ignores)) {
+            // With power cuts or faults, the backing directory need not be durable.
             let is_recorded = unsynced.lock().as_mut().map(|disk| disk.sync(inode)).is_some();
-            if !is_recorded {
+            if !is_recorded && faults.lock().is_none() {
                 sync()?;
             }
         }
@@ -235,10 +256,15 @@ impl Filesystem for Passthrough {
                 fs::set_permissions(self.path(file)?, Permissions::from_mode(mode))?;
             }
             if let Some(size) = size {
-                match open {
-                    Some(open) => self.file(open)?.set_len(size)?,
-                    None => File::options().write(true).open(self.path(file)?)?.set_len(size)?,
-                }
+                let backing = match open {
+                    Some(open) => self.file(open)?,
+                    None => Arc::new(File::options().write(true).open(self.path(file)?)?),
+                };
+                backing.set_len(size)?;
+                self.check(|faults| {
+                    faults.truncated(file, backing.metadata()?.ino(), size);
+                    Ok(())
+                })?;
                 self.record(|disk| disk.set_len(file, size));
             }
             self.attributes_of(file)
@@ -258,6 +284,7 @@ impl Filesystem for Passthrough {
     ) {
         let make = || {
             let path = self.child(parent, name)?;
+            self.check(|faults| faults.check_space(&path))?;
             fs::create_dir(&path)?;
             let attributes = self.attributes(path)?;
             self.record(|disk| disk.create(parent, name, attributes.ino, true));
@@ -300,12 +327,20 @@ impl Filesystem for Passthrough {
         let writes = flags.acc_mode() != OpenAccMode::O_RDONLY;
         let open = || OpenOptions::new().read(true).write(writes).open(self.path(file)?);
         // Tests of power cuts read every value after each cut, and each read opens a value file.
-        let caching = match *self.controls.unsynced.lock() {
-            Some(_) => FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH,
-            None => FopenFlags::empty(),
-        };
+        // After a failed sync, the cache has the only copy of some pages.
+        let Controls { unsynced, faults, .. } = &*self.controls;
+        let keeps_cache = unsynced.lock().is_some() || faults.lock().is_some();
         match open() {
-            Ok(opened) => reply.opened(self.opened(file, opened), caching),
+            Ok(opened) => {
+                let caching = if self.has_fault(|faults| faults.has_passing_error(&opened)) {
+                    FopenFlags::FOPEN_DIRECT_IO
+                } else if keeps_cache {
+                    FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH
+                } else {
+                    FopenFlags::empty()
+                };
+                reply.opened(self.opened(file, opened), caching);
+            }
             Err(error) => reply.error(error.into()),
         }
     }
@@ -324,6 +359,7 @@ impl Filesystem for Passthrough {
     ) {
         let create = || {
             let path = self.child(parent, name)?;
+            self.check(|faults| faults.check_space(&path))?;
             // The kernel truncates an existing file separately.
             let mut options = OpenOptions::new();
             let options = options.read(true).write(true).create(true).truncate(false).mode(mode);
@@ -353,6 +389,7 @@ impl Filesystem for Passthrough {
     ) {
         let read = || {
             let (file, mut bytes) = (self.file(open)?, vec![0; size as usize]);
+            self.check(|faults| faults.before_read(&file, &(offset..offset + u64::from(size))))?;
             let mut filled = 0;
             while filled < bytes.len() {
                 match file.read_at(&mut bytes[filled..], offset + filled as u64)? {
@@ -381,7 +418,14 @@ impl Filesystem for Passthrough {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        match self.file(open).and_then(|file| file.write_all_at(bytes, offset)) {
+        let write = |file: Arc<File>| {
+            self.check(|faults| {
+                self.path(inode).map_or(Ok(()), |path| faults.check_space(&path))?;
+                faults.before_write(inode, &file, &(offset..offset + bytes.len() as u64))
+            })?;
+            file.write_all_at(bytes, offset)
+        };
+        match self.file(open).and_then(write) {
             Ok(()) => {
                 self.record(|disk| disk.write(inode, offset, bytes));
                 reply.written(bytes.len() as u32);
@@ -455,11 +499,13 @@ impl Filesystem for Passthrough {
 
     fn statfs(&self, _: &Request, file: INodeNo, reply: ReplyStatfs) {
         let stat = self.path(file).and_then(|path| Ok(statvfs(path)?));
+        let root = self.path(INodeNo::ROOT).unwrap_or_default();
+        let is_full = self.has_fault(|faults| faults.is_full(&root));
         match stat {
             Ok(s) => reply.statfs(
                 s.f_blocks,
-                s.f_bfree,
-                s.f_bavail,
+                if is_full { 0 } else { s.f_bfree },
+                if is_full { 0 } else { s.f_bavail },
                 s.f_files,
                 s.f_ffree,
                 s.f_bsize as u32,
