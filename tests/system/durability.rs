@@ -5,6 +5,7 @@ mod bugs;
 mod cloned_dirs;
 pub(crate) mod crash_points;
 pub(crate) mod damage;
+mod damage_sweep;
 pub(crate) mod faults;
 mod faulty_disk;
 pub(crate) mod kills;
