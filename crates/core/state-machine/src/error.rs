@@ -38,9 +38,9 @@ pub enum ApplyError {
     /// The entry or a row that it needs does not decode.
     #[error(transparent)]
     Damaged(#[from] DecodeError),
-    /// Storage failed, which affects the whole node.
+    /// A row could not be read or written. The error tells whether that affects the whole node.
     #[error(transparent)]
-    Storage(StorageError),
+    Storage(#[from] StorageError),
 }
 
 impl ApplyError {
@@ -58,30 +58,5 @@ impl From<Malformed> for DecodeError {
 impl From<Malformed> for ApplyError {
     fn from(error: Malformed) -> Self {
         Self::Damaged(error.into())
-    }
-}
-
-impl From<StorageError> for ApplyError {
-    /// Separates corruption of this replica's records, which stops only the replica, from failures
-    /// of the whole database.
-    fn from(error: StorageError) -> ApplyError {
-        if error.is_damage() && !error.is_fatal() {
-            DecodeError::new("the state of the replica", error.to_string()).into()
-        } else {
-            Self::Storage(error)
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn damage_found_by_the_storage_is_damage_of_the_replica() {
-        let damage = ApplyError::from(StorageError::damaged("row 7"));
-        assert!(matches!(damage, ApplyError::Damaged(_)), "{damage:?}");
-        let failed = StorageError::Database { action: "read", message: "gone".to_owned() };
-        assert!(matches!(ApplyError::from(failed), ApplyError::Storage(_)));
     }
 }

@@ -27,6 +27,7 @@
 //! | `session_id`, `session_key` | Generating and signing session ids |
 //! | `map`, [`map_rules`], `map_state` | Lookups, validation and storage of the cluster map |
 //! | `record`, `cached_response`, `codec` | Row formats |
+//! | [`salvage`] | The rules for rebuilding a damaged state offline |
 //! | `summary` | Redacted commands for log inspection |
 //! | `log_time` | The hybrid logical clock: [`LogTime`] |
 //! | `rows` | The interface to storage: [`RowTransaction`] |
@@ -64,6 +65,7 @@ mod recovery;
 mod response;
 mod row_kind;
 mod rows;
+pub mod salvage;
 mod separation;
 mod session_id;
 mod session_key;
@@ -73,6 +75,7 @@ mod summary;
 mod txn_table;
 mod user_rows;
 mod value;
+mod value_owner;
 mod watermark;
 
 #[cfg(test)]
@@ -111,4 +114,5 @@ pub use summary::{ActionSummary, CommandSummary, OperationSummary};
 pub use txn_table::TxnTable;
 pub use user_rows::{UserRows, cached_record, latest_record};
 pub use value::{INLINE_BYTES_MAX, RowValue, ValueRef};
+pub use value_owner::owned_value;
 pub use watermark::Watermark;

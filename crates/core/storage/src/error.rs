@@ -86,6 +86,23 @@ pub enum StorageError {
         /// What is wrong, naming the file or the sequence.
         what: String,
     },
+    /// A block of a table cannot be read. The other blocks are unaffected.
+    #[error("damaged: {what}")]
+    Unreadable {
+        /// What is wrong, naming the file.
+        what: String,
+    },
+    /// A call failed without harming stored data, for example for lack of file descriptors. The
+    /// operation may be repeated.
+    #[error("cannot {action} {}: {source}", path.shown())]
+    Transient {
+        /// The action, as a verb.
+        action: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The underlying error.
+        source: Arc<io::Error>,
+    },
     /// The log of this directory was written by the other backend.
     #[error(
         "the log of {} is kept in {recorded}, but it was opened as {asked}; \
@@ -157,6 +174,8 @@ impl StorageError {
                 | Self::Interrupted
                 | Self::BadSnapshot { .. }
                 | Self::Damaged { .. }
+                | Self::Unreadable { .. }
+                | Self::Transient { .. }
                 | Self::NewerFormat { .. }
         )
     }
@@ -164,7 +183,19 @@ impl StorageError {
     /// Returns whether stored data is corrupt.
     #[must_use]
     pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Damaged { .. } | Self::BlobFile { .. } | Self::OpenPanicked { .. })
+        matches!(
+            self,
+            Self::Damaged { .. }
+                | Self::Unreadable { .. }
+                | Self::BlobFile { .. }
+                | Self::OpenPanicked { .. }
+        )
+    }
+
+    /// Returns whether the operation may succeed if it is repeated, with no repair in between.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Transient { .. } | Self::TooManyPins { .. } | Self::Interrupted)
     }
 
     /// Returns whether a sync failed or hung, for which a node has a dedicated exit code.

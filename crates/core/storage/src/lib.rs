@@ -35,7 +35,8 @@
 //! - Nothing is removed or overwritten until its replacement is durable.
 //! - Every record has a checksum. Log records are chained and state how far the log was durable, so
 //!   corruption is reported and never mistaken for a shorter log.
-//! - A failed write or fsync poisons the database and is not retried.
+//! - A failed write or fsync poisons the database and is not retried. The next open writes the
+//!   newest bytes again: see `database::page_cache`.
 //!
 //! # Versions
 //!
@@ -48,6 +49,7 @@ mod database;
 mod error;
 #[cfg(test)]
 mod golden;
+mod io_fault;
 pub mod journal;
 pub mod keys;
 mod log;
@@ -65,13 +67,16 @@ pub use database::{
     VALUE_FILES_LEVEL, VALUE_READS_MAX, VALUES_DIRECTORY, Value, ValueBackend, panic_is_caught,
 };
 pub use error::{Result, StorageError};
+pub use io_fault::{IoFault, wait_for_resources};
 pub use keys::{ROW_KEY_BYTES_MAX, RowKey, RowKind};
+pub use log::SalvagedLog;
 pub use log::{
     Backlog, LogBackend, LogContents, LogProblem, LogTuning, Migrated, RecordLog, RecoveredGroup,
     ReplicaKey, Section, SectionKind, log_backend, migrate_log, read_log, salvage_log,
 };
 pub use node_records::NodeRecords;
 pub use space::{Disk, DiskLevel, Space, SpaceProbe};
+pub use state::StateWriter;
 pub use state::snapshot::{Installed, Installer, SnapshotSource};
 pub use state::{
     AppliedState, CheckpointJob, DeltaBudget, DeltaLevel, Destination, FinishedCheckpoint, GcJob,
@@ -80,6 +85,7 @@ pub use state::{
     ShardHeader, ShardInit, ShardReader, ShardSpan, ShardStatus, ShardStore, Transaction, row_hash,
     size_with_value,
 };
+pub use state::{OwnedValue, Patch, Piece};
 
 /// Returns the name and version of each format. Some shards have a newer header; see
 /// [`ShardHeader::format`].

@@ -23,6 +23,8 @@
 //!
 //! **An install** writes a new tree and switches to it by the header (see [`snapshot`]).
 //!
+//! **Damage** to a block affects only the reads that need it (see `repair`).
+//!
 //! **A split or a merge** copies rows into the trees of new shards ([`ReshardCopy`]).
 
 mod bloom;
@@ -45,9 +47,12 @@ mod page;
 mod pins;
 mod reader;
 mod removal;
+mod repair;
 mod reshard;
+mod rewrite;
 mod scan;
 mod scan_pin;
+mod scavenge;
 pub(crate) mod snapshot;
 mod store;
 mod stored;
@@ -73,9 +78,12 @@ pub use pins::{SCAN_PINS_MAX, SNAPSHOT_PINS_MAX};
 pub use reader::{ShardReader, ShardStatus};
 pub use removal::{OpenHandles, OrphanTree};
 pub use reshard::{Destination, ReshardCopy};
+pub use rewrite::StateWriter;
 pub use scan::{Scan, ScanRange};
 pub use scan_pin::ScanPin;
 pub use store::{ShardInit, ShardStore};
+pub use tables::patch::{OwnedValue, Patch};
+pub use tables::salvage::Piece;
 pub use transaction::Transaction;
 pub use versions::RECORD_BYTES_MAX;
 pub use view::Lookup;

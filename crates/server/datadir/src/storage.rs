@@ -2,6 +2,7 @@
 
 mod lease_promise;
 mod loss;
+mod passing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -123,7 +124,8 @@ pub fn open_storage(
 ) -> Result<NodeStorage, OpenFailure> {
     let dir = identity.dir().path();
     superseded::check(dir).map_err(OpenFailure::Exit)?;
-    stay_up_on_panic(dir, || open_all(config, identity, formed)).map_err(|failed| match failed {
+    let open = || stay_up_on_panic(dir, || open_all(config, identity, formed));
+    passing::outlast(open).map_err(|failed| match failed {
         OpenFailure::StayUp(why) => OpenFailure::StayUp(format!(
             "{why}. If every shard has a majority on other nodes, this node is rebuilt after \
              --repair-after or `kvctl node replace {}`; otherwise keep {} and see \
@@ -161,7 +163,9 @@ fn open_all(
     formed: &ClusterIdentity,
 ) -> Result<NodeStorage, OpenFailure> {
     let dir = identity.dir();
-    if identity.storage_created() && !dir.sled_dir().join("db").exists() {
+    let db = dir.sled_dir().join("db");
+    let has_db = db.try_exists().map_err(|error| StorageError::io("inspect", &db, error))?;
+    if identity.storage_created() && !has_db {
         return Err(OpenFailure::StayUp(format!(
             "{} is missing, and with it votes and entries that this node has acknowledged. Restore \
              the directory that was moved away; with an older copy the node could vote twice",
@@ -232,6 +236,12 @@ fn open_all(
     let budget = Arc::new(DeltaBudget::with_cache(plan.delta, plan.value_cache));
     let (mut stores, mut damaged) = (Vec::new(), BTreeSet::new());
     for (group, store) in ShardStore::open_all(&sled, &budget)? {
+        // With its header, a replica still votes, and its rows can be replaced.
+        let store = store.or_else(|error| match error.is_damage() {
+            true => ShardStore::without_rows(&sled, group, budget.clone())
+                .inspect(|_| error!(shard = group.0, %error, "replica: opened without its rows")),
+            false => Err(error),
+        });
         match store {
             Ok(store) if is_tombstoned((group, store.header().replica)) => {
                 let replica = store.header().replica;

@@ -99,6 +99,11 @@ impl ChangeRow<&StoredRecord> {
 }
 
 impl ChangeRow {
+    /// Returns the record that a stored change has replaced.
+    pub(crate) fn previous_of(row: Bytes) -> Option<StoredRecord> {
+        Self::decode(row).ok()?.0.previous
+    }
+
     pub(super) fn decode(row: Bytes) -> Result<(Self, Links), DecodeError> {
         let is_owner = row.first() == Some(&OWNER_FORMAT);
         let mut reader = RowReader::new(row, "a change row");

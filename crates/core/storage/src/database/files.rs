@@ -3,6 +3,9 @@
 //! A file belongs to one leaf of one tree, and is removed with that leaf or tree. It counts only
 //! once a checkpoint references the leaf, so the others are removed when the shard is opened. A
 //! removal therefore needs no sync.
+//!
+//! No fault of one file poisons the database: a file that cannot be read is damaged, and one that
+//! cannot be written is abandoned before anything refers to it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -10,8 +13,11 @@ use std::io::{self, ErrorKind, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use quorate_util::pinned::Shown;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
@@ -26,6 +32,10 @@ pub const VALUES_DIRECTORY: &str = "values";
 pub const VALUE_READS_MAX: usize = 48;
 /// A file is written and synced in steps of this size, so that no sync delays the log for long.
 const SYNC_BYTES: usize = 2 << 20;
+/// The pauses before a read that failed with `EIO` is repeated.
+const READ_PAUSES: [Duration; 2] = [Duration::ZERO, Duration::from_millis(20)];
+/// How long values are stored in sled after a file could not be written.
+const WRITE_PAUSE: Duration = Duration::from_secs(60);
 
 /// The length of each file, by the name of its tree and its leaf.
 type Lengths = BTreeMap<Vec<u8>, BTreeMap<u64, u64>>;
@@ -38,6 +48,7 @@ pub(super) struct Files {
     lengths: Mutex<Lengths>,
     reads: Mutex<usize>,
     read_ended: Condvar,
+    write_failed: Mutex<Option<Instant>>,
 }
 
 /// Returns the name of a file, such as `s12-3.4096` for leaf 4096 of the tree `s12/3`.
@@ -62,13 +73,15 @@ impl Files {
             for entry in fs::read_dir(&path)? {
                 let entry = entry?;
                 if let Some((tree, leaf)) = entry.file_name().to_str().and_then(parse_name) {
-                    lengths.entry(tree).or_default().insert(leaf, entry.metadata()?.len());
+                    let length = entry.metadata().map_or(0, |metadata| metadata.len());
+                    lengths.entry(tree).or_default().insert(leaf, length);
                 }
             }
             io::Result::Ok((File::open(&path)?, Mutex::new(lengths)))
         };
         let (dir, lengths) = list().map_err(|error| StorageError::io("list", &path, error))?;
-        Ok(Files { dir, path, lengths, reads: Mutex::new(0), read_ended: Condvar::new() })
+        let (reads, read_ended, write_failed) = Default::default();
+        Ok(Files { dir, path, lengths, reads, read_ended, write_failed })
     }
 
     /// Returns the size of all files.
@@ -86,12 +99,36 @@ impl Files {
         self.read_ended.wait_while(&mut reads, |reads| *reads >= VALUE_READS_MAX);
         *reads += 1;
         drop(reads);
-        let opened = self.open_file(name, OFlags::RDONLY);
-        let read = opened.and_then(|file| file.read_exact_at(buffer, offset));
+        let mut attempt = || self.open_file(name, OFlags::RDONLY)?.read_exact_at(buffer, offset);
+        let mut read = attempt();
+        for pause in READ_PAUSES {
+            if read.as_ref().is_err_and(|error| Errno::from_io_error(error) == Some(Errno::IO)) {
+                std::thread::sleep(pause);
+                read = attempt();
+            }
+        }
         *self.reads.lock() -= 1;
         self.read_ended.notify_one();
         read
     }
+
+    /// Records that a new file is abandoned, and returns the error for its writer.
+    fn abandon(&self, action: &'static str, path: &Path, error: io::Error) -> StorageError {
+        *self.write_failed.lock() = Some(Instant::now());
+        let error = transient(action, path, error);
+        tracing::warn!(%error, "values: stored in sled for a minute");
+        error
+    }
+}
+
+fn transient(action: &'static str, path: &Path, error: io::Error) -> StorageError {
+    StorageError::Transient { action, path: path.to_owned(), source: Arc::new(error) }
+}
+
+/// Returns whether an error is a shortage of the process or the machine, whatever the file.
+fn is_shortage(error: &io::Error) -> bool {
+    let errno = Errno::from_io_error(error);
+    matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::AGAIN | Errno::INTR))
 }
 
 impl Database {
@@ -106,16 +143,19 @@ impl Database {
         self.0.files.lengths.lock().values().map(BTreeMap::len).sum()
     }
 
+    /// Returns whether to write new files, which is not so just after one has failed.
+    pub(crate) fn can_write_files(&self) -> bool {
+        self.0.files.write_failed.lock().is_none_or(|failed| failed.elapsed() >= WRITE_PAUSE)
+    }
+
     /// Makes the names of all finished files durable.
     pub(crate) fn sync_file_names(&self) -> Result<()> {
         let Files { dir, path, .. } = &self.0.files;
         crash::point("files.sync_names");
-        self.0.syncs.all(path, dir).map_err(|error| self.fail_sync("fsync", path, &error))
-    }
-
-    fn fail_sync(&self, stage: &'static str, path: &Path, error: &io::Error) -> StorageError {
-        let (path, message) = (path.to_owned(), error.to_string());
-        self.fail(StorageError::SyncFailed { stage, path, message })
+        self.0.syncs.all(path, dir).map_err(|error| {
+            let (path, message) = (path.clone(), error.to_string());
+            self.fail(StorageError::SyncFailed { stage: "fsync", path, message })
+        })
     }
 }
 
@@ -153,21 +193,19 @@ impl Tree {
         read.map_err(|error| match error.kind() {
             ErrorKind::NotFound => self.damaged_file(leaf, "is missing"),
             ErrorKind::UnexpectedEof => self.damaged_file(leaf, "is truncated"),
-            _ if Errno::from_io_error(&error) == Some(Errno::IO) => {
-                self.damaged_file(leaf, &format!("cannot be read: {error}"))
-            }
-            _ => StorageError::io("read", &self.file_path(leaf), error),
+            _ if is_shortage(&error) => transient("read", &self.file_path(leaf), error),
+            _ => self.damaged_file(leaf, &format!("cannot be read: {error}")),
         })
     }
 
-    /// Creates the file of a leaf that does not exist yet.
+    /// Creates the file of a leaf that does not exist yet. Fails with
+    /// [`StorageError::Transient`] unless the database is poisoned.
     pub(crate) fn create_file(&self, leaf: u64) -> Result<FileWriter> {
         self.database().check_poisoned()?;
         crash::point("files.create");
         let (name, path) = (file_name(&self.name(), leaf), self.file_path(leaf));
         let created = self.files().open_file(&name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL);
-        let failed = |error| self.database().fail(StorageError::io("create", &path, error));
-        let file = created.map_err(failed)?;
+        let file = created.map_err(|error| self.files().abandon("create", &path, error))?;
         let writer =
             FileWriter { tree: self.clone(), leaf, path, file, buffer: Vec::new(), written: 0 };
         writer.record_length();
@@ -181,7 +219,12 @@ impl Tree {
         files.into_iter().flatten().map(|(leaf, _)| *leaf).collect()
     }
 
-    /// Removes the file of a leaf.
+    /// Returns the size of the tree's files.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.files().lengths.lock().get(&self.name()[..]).map_or(0, |files| files.values().sum())
+    }
+
+    /// Removes the file of a leaf. If that fails, the next start tries again.
     pub(crate) fn remove_file(&self, leaf: u64) -> Result<()> {
         let (database, files, tree) = (self.database(), self.files(), self.name());
         database.check_poisoned()?;
@@ -189,11 +232,8 @@ impl Tree {
         match rustix::fs::unlinkat(&files.dir, file_name(&tree, leaf), AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(error) => {
-                return Err(database.fail(StorageError::io(
-                    "remove",
-                    &self.file_path(leaf),
-                    error,
-                )));
+                let path = self.file_path(leaf);
+                tracing::warn!(path = %path.shown(), %error, "values: a file was not removed");
             }
         }
         let mut lengths = files.lengths.lock();
@@ -220,7 +260,7 @@ impl Tree {
     }
 }
 
-/// Writes a new file from start to end. A write error poisons the database.
+/// Writes a new file from start to end. It must be dropped after an error.
 #[derive(Debug)]
 pub(crate) struct FileWriter {
     tree: Tree,
@@ -249,14 +289,13 @@ impl FileWriter {
             return Ok(());
         }
         let (database, path) = (self.tree.database(), &self.path);
-        let syncs = database.sync_monitor();
+        let (syncs, files) = (database.sync_monitor(), self.tree.files());
         database.check_poisoned()?;
         crash::point("files.write");
         let written = syncs.watched("write", path, || (&self.file).write_all(&self.buffer));
-        written.map_err(|error| database.fail_sync("write", path, &error))?;
+        written.map_err(|error| files.abandon("write to", path, error))?;
         crash::point("files.sync");
-        let synced = syncs.data(path, &self.file);
-        synced.map_err(|error| database.fail_sync("fdatasync", path, &error))?;
+        syncs.data(path, &self.file).map_err(|error| files.abandon("sync", path, error))?;
         database.refresh_space_or_warn();
         self.written = self.position();
         self.buffer.clear();

@@ -141,7 +141,8 @@ impl TableBuilder {
         if writes.is_empty() {
             return Ok(());
         }
-        self.written = self.written.tables.update(&self.tree, self.written.next_leaf, &writes)?;
+        let Written { tables, next_leaf, .. } = &self.written;
+        self.written = tables.update(&self.tree, *next_leaf, &writes, None)?;
         // Nothing references them, and a crash discards the whole tree.
         self.tree.remove_leaves(self.written.retired.drain(..).map(|table| table.leaves.clone()))
     }

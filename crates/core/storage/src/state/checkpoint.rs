@@ -1,6 +1,7 @@
 //! Checkpointing: writes a frozen layer to the tree, and commits it by inserting the header.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use quorate_raft::{GroupId, LogId};
 
@@ -66,11 +67,16 @@ impl CheckpointJob {
     /// worth of it exists.
     ///
     /// # Errors
-    /// A write error, which poisons the database, or corruption.
+    /// A write error, which poisons the database, or corruption. After a transient error or an
+    /// unreadable block, the checkpoint can be [retried](super::ShardStore::retry_checkpoint).
     pub fn run(mut self) -> Result<FinishedCheckpoint> {
         gc::collect(&self.shared)?;
+        if self.shared.has_unfinished.swap(true, Ordering::Relaxed) {
+            self.stored.remove_unfinished(true)?;
+        }
         let mut garbage = Garbage::default();
         let stored = self.write_rows(&mut garbage)?;
+        self.shared.has_unfinished.store(false, Ordering::Relaxed);
         self.header.manifest = stored.manifest_leaf();
         // Verify after writing: a row corrupted in memory before then has a valid checksum on disk.
         self.layer.audit()?;
@@ -93,15 +99,20 @@ impl CheckpointJob {
         let DividedWrites { to_tables, to_versions, boundary } =
             convert::divide(old, self.writes(), self.convert_bytes)?;
         garbage.converted = boundary != old.boundary;
-        let writes_tables =
-            garbage.converted || !to_tables.is_empty() || old.tables.needs_rewrite(old.tree());
+        let patch = self.shared.patch.lock().take();
+        let patch = patch.filter(|patch| patch.generation == self.header.generation);
+        let writes_tables = garbage.converted
+            || !to_tables.is_empty()
+            || patch.is_some()
+            || old.tables.needs_rewrite(old.tree());
         if !writes_tables && to_versions.is_empty() {
             return Ok(stored);
         }
         self.shared.write_intent(&self.header)?;
         self.write_versions(&to_versions, garbage)?;
         if writes_tables {
-            let mut written = old.tables.update(old.tree(), old.manifest.end, &to_tables)?;
+            let mut written =
+                old.tables.update(old.tree(), old.manifest.end, &to_tables, patch.as_ref())?;
             self.shared.occupied.add(written.bytes);
             garbage.tables.append(&mut written.retired);
             garbage.leaves.extend(Some(old.manifest.clone()).filter(|it| !it.is_empty()));

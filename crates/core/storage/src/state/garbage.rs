@@ -47,8 +47,15 @@ impl Garbage {
         self.bytes = 0;
     }
 
-    pub(crate) fn retire(&mut self, generation: Arc<Generation>) {
-        self.retired.push(generation);
+    /// Returns the garbage of a tree that is no longer in use.
+    pub(crate) fn of_tree(generation: Arc<Generation>) -> Garbage {
+        Garbage { retired: vec![generation], ..Garbage::default() }
+    }
+
+    /// Returns the size of the merged tables, and of the files of replaced trees.
+    pub(crate) fn waiting_bytes(&self) -> u64 {
+        let of_trees = self.retired.iter().map(|generation| generation.tree.file_bytes());
+        self.tables.iter().map(|table| table.bytes).chain(of_trees).sum()
     }
 
     pub(crate) fn merge(&mut self, other: Garbage) {

@@ -2,6 +2,7 @@
 
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::garbage::Garbage;
 use super::generation::Generation;
@@ -33,6 +34,7 @@ pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
     // An install replaces the tree under this lock, so the garbage is of this view's tree.
     let mut listed = shared.garbage.lock();
     let (mut garbage, view) = (mem::take(&mut *listed), shared.view.load_full());
+    shared.is_collecting.store(true, Ordering::Relaxed);
     drop(listed);
     let mut left = Garbage::default();
     for generation in mem::take(&mut garbage.retired) {
@@ -56,7 +58,11 @@ pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
     // An earlier checkpoint may have had the rows in versions.
     left.converted = garbage.converted && pass.pinned.iter().any(|it| *it < view.header.number);
     if garbage.converted && !left.converted {
-        versions::remove_before(tree, view.stored.boundary.as_ref())?;
+        match versions::remove_before(tree, view.stored.boundary.as_ref()) {
+            // Nothing reads these versions, so an unreadable page only keeps its space.
+            Ok(()) | Err(StorageError::Damaged { .. }) => {}
+            Err(error) => return Err(error),
+        }
     }
     if garbage.sweep {
         pass.sweep(&mut left)?;
@@ -70,7 +76,8 @@ pub(crate) fn collect(shared: &Arc<SharedShard>) -> Result<()> {
         // An install has replaced the tree, and its leaf numbers mean nothing in the new one.
         left.forget_contents();
     }
-    listed.merge(left);
+    shared.add_garbage(&mut listed, left);
+    shared.is_collecting.store(false, Ordering::Relaxed);
     let done = listed.is_empty();
     drop(listed);
     if done {

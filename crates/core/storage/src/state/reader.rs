@@ -74,10 +74,12 @@ impl ShardReader {
         self.shared.occupied.get()
     }
 
-    /// Returns the bytes of replaced and deleted rows that the checkpoint's tables still hold.
+    /// Returns the bytes of replaced and deleted rows that the checkpoint's tables still hold, and
+    /// of the tables and files that wait for their removal.
     #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
-        self.shared.view.load().stored.tables.garbage_bytes()
+        let waiting = self.shared.waiting_bytes.load(Ordering::Relaxed);
+        waiting + self.shared.view.load().stored.tables.garbage_bytes()
     }
 
     /// Returns a garbage collection job if there may be garbage. Every checkpoint collects too, so
@@ -86,6 +88,13 @@ impl ShardReader {
     pub fn gc_job(&self) -> Option<GcJob> {
         let nothing = self.shared.garbage.lock().is_empty();
         (!nothing).then(|| GcJob { shared: Arc::clone(&self.shared) })
+    }
+
+    /// Returns whether garbage waits for its collection, or is being collected.
+    #[must_use]
+    pub fn has_garbage(&self) -> bool {
+        let garbage = self.shared.garbage.lock();
+        !garbage.is_empty() || self.shared.is_collecting.load(Ordering::Relaxed)
     }
 
     /// Returns whether [`ShardStore::freeze_to_compact`](super::ShardStore::freeze_to_compact)

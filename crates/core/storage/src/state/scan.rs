@@ -172,6 +172,7 @@ impl ScanPin {
     /// A failed or interrupted read, or [`Damaged`](crate::StorageError::Damaged).
     pub fn count(&self, range: &ScanRange) -> Result<u64> {
         let (span, stored) = (range.span(), &self.view().stored);
+        stored.check_readable()?;
         if stored.boundary.is_some() || span.is_empty() {
             return self.scan(range, false).try_fold(0, |count, row| row.map(|_| count + 1));
         }

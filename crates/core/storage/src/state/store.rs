@@ -1,8 +1,10 @@
 //! The single writer of a replica's state, which also creates its readers and background jobs.
 
+mod damage;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -26,7 +28,6 @@ use super::removal::OrphanTree;
 use super::scan::Scan;
 use super::snapshot::{Installed, Installer, SnapshotSource};
 use super::stored::StoredRows;
-use super::versions;
 use super::view::{Generations, Occupied, SharedShard, View};
 use crate::database::{Database, Tree};
 use crate::error::{Result, StorageError};
@@ -65,6 +66,8 @@ pub struct ShardStore {
     membership: Membership,
     /// The membership after each frozen layer whose checkpoint has not begun, oldest first.
     waiting: VecDeque<Membership>,
+    /// The membership after the layer whose checkpoint has begun.
+    running: Option<Membership>,
 }
 
 /// The rows of a transaction.
@@ -154,6 +157,9 @@ impl ShardStore {
     /// Opens every shard that has a header, and cleans up unfinished checkpoints, installs and
     /// creations. A corrupt shard is left untouched and returned as an error in the map.
     ///
+    /// If the database has [lost writes](Database::loss), a header may be outdated or missing, so
+    /// nothing is deleted. A shard's next checkpoint then cleans up.
+    ///
     /// # Errors
     /// A database error, which concerns all shards.
     pub fn open_all(
@@ -171,7 +177,7 @@ impl ShardStore {
         }
         let mut names = BTreeSet::from_iter(database.tree_names());
         names.extend(database.trees_with_files());
-        for name in names {
+        for name in names.into_iter().filter(|_| database.loss().is_none()) {
             let Some((group, number)) = Generation::parse_name(&name) else { continue };
             let leftover = match found.get(&group) {
                 None => true,
@@ -243,19 +249,15 @@ impl ShardStore {
         let intent = intent.unwrap_or_else(|| CheckpointIntent::none(&header));
         let generation = Arc::new(Generation::new(header.generation, tree));
         let stored = StoredRows::open(generation, &header)?;
-        // An unfinished checkpoint has written its leaves after those of the header.
-        stored.tree().remove_leaves(Some(stored.manifest.end..u64::MAX))?;
-        // A power loss can undo the removal of a file, whatever the intent says.
-        stored.tables.remove_other_files(stored.tree())?;
-        // The intent may be among the lost writes.
-        let may_have_begun = intent.begun > header.number || database.loss().is_some();
-        if may_have_begun && stored.boundary.is_some() {
-            let removed = versions::remove_above(stored.tree(), header.number)?;
-            database.sync()?;
-            let shard = header.group.0;
-            tracing::info!(shard, removed, "checkpoint: removed the versions of an unfinished one");
+        let has_lost = database.loss().is_some();
+        if !has_lost {
+            stored.remove_unfinished(intent.begun > header.number)?;
+            // A power loss can undo the removal of a file, whatever the intent says.
+            stored.tables.remove_other_files(stored.tree())?;
         }
-        Ok(ShardStore::assemble(headers.clone(), stored, header, intent, budget))
+        let store = ShardStore::assemble(headers.clone(), stored, header, intent, budget);
+        store.shared.has_unfinished.store(has_lost, Ordering::Relaxed);
+        Ok(store)
     }
 
     pub(super) fn assemble(
@@ -292,6 +294,10 @@ impl ShardStore {
             written: Mutex::default(),
             pins: Mutex::new(Pins::default()),
             garbage: Mutex::new(garbage),
+            waiting_bytes: AtomicU64::new(0),
+            is_collecting: AtomicBool::new(false),
+            patch: Mutex::new(None),
+            has_unfinished: AtomicBool::new(false),
             intent: Mutex::new(intent),
             generations: Mutex::new(Generations {
                 durable: number,
@@ -301,8 +307,8 @@ impl ShardStore {
             occupied,
         });
         let digest = Digest::from_sum(applied_state.digest);
-        let (slots, waiting) = (Slots::new(), VecDeque::new());
-        ShardStore { shared, view, applied_state, digest, slots, membership, waiting }
+        let (slots, waiting, running) = Default::default();
+        ShardStore { shared, view, applied_state, digest, slots, membership, waiting, running }
     }
 
     /// Returns the header of the last finished checkpoint.
@@ -439,6 +445,7 @@ impl ShardStore {
     /// entries.
     pub fn freeze(&mut self) -> Option<CheckpointJob> {
         let is_due = self.applied_state.applied != self.header().applied();
+        let is_due = (is_due || self.shared.patch.lock().is_some()) && self.has_rows();
         // Enough to convert a new or small shard at once, without delaying the checkpoint.
         let convert_bytes = self.shared.database.partition_bytes() / 64;
         (is_due && !self.is_frozen()).then(|| self.begin_checkpoint(convert_bytes))
@@ -468,6 +475,7 @@ impl ShardStore {
         else {
             unreachable!("a layer is frozen");
         };
+        self.running = Some(membership.clone());
         let (number, applied_state) = (self.header().number + 1, *layer.read().applied_state());
         let header = ShardHeader { number, applied_state, membership, ..self.header().clone() };
         let (shared, stored) = (Arc::clone(&self.shared), Arc::clone(&self.view.stored));
@@ -481,6 +489,7 @@ impl ShardStore {
         // An install may have been adopted since the job ran.
         if let Some((header, stored)) = durable
             && header.generation == self.header().generation
+            && self.has_rows()
         {
             assert!(
                 header.number == self.header().number + 1 && self.is_frozen(),
@@ -494,7 +503,7 @@ impl ShardStore {
             let mut view = View { header, stored, ..(*self.view).clone() };
             view.frozen.pop();
             self.replace(view);
-            self.shared.garbage.lock().merge(garbage);
+            self.shared.add_garbage(&mut self.shared.garbage.lock(), garbage);
         }
         self.header().applied()
     }
@@ -511,6 +520,7 @@ impl ShardStore {
     /// # Errors
     /// [`StorageError::TooManyPins`].
     pub fn pin_snapshot(&self) -> Result<SnapshotSource> {
+        self.view.stored.check_readable()?;
         let (view, guard) = self.shared.pin_checkpoint(PinKind::Snapshot)?;
         Ok(SnapshotSource::new(view, guard))
     }
@@ -541,22 +551,26 @@ impl ShardStore {
             applied_state.applied,
             self.applied_state.applied
         );
-        let (replaced, bytes) =
-            (self.view.stored.generation.clone(), stored.bytes(applied_state.counts));
-        let active = Arc::new(Layer::new(applied_state, Arc::clone(&self.shared.budget)));
+        let bytes = stored.bytes(applied_state.counts);
         self.membership = header.membership.clone();
         self.applied_state = applied_state;
         self.digest = Digest::from_sum(applied_state.digest);
         self.shared.digest_history.lock().clear();
+        self.replace_tree(stored, header);
+        self.shared.applied.store(applied_state.applied.index.0, Ordering::Release);
+        self.shared.occupied.add(bytes);
+    }
+
+    /// Publishes other rows without a delta, and makes the current tree garbage.
+    fn replace_tree(&mut self, stored: Arc<StoredRows>, header: Arc<ShardHeader>) {
+        let replaced = self.view.stored.generation.clone();
+        let active = Arc::new(Layer::new(self.applied_state, Arc::clone(&self.shared.budget)));
         let shared = Arc::clone(&self.shared);
         let mut garbage = shared.garbage.lock();
         self.waiting.clear();
         self.replace(View { stored, header, frozen: Vec::new(), active });
         garbage.forget_contents();
-        garbage.retire(replaced);
-        drop(garbage);
-        self.shared.applied.store(applied_state.applied.index.0, Ordering::Release);
-        self.shared.occupied.add(bytes);
+        shared.add_garbage(&mut garbage, Garbage::of_tree(replaced));
     }
 
     fn replace(&mut self, view: View) {

@@ -17,7 +17,7 @@ use super::tables::{StoredPartition, TableSet, Written, block};
 use super::versions;
 use crate::codec;
 use crate::database::{LeafWriter, Tree};
-use crate::error::Result;
+use crate::error::{Result, StorageError};
 use crate::keys::{RowKey, RowKind};
 use crate::space::DiskLevel;
 
@@ -39,13 +39,38 @@ pub(crate) struct StoredRows {
     pub(crate) tables: Arc<TableSet>,
     /// The leaves of the manifest, after which the tree has none. Empty if there is no manifest.
     pub(crate) manifest: Range<u64>,
+    /// Why no row can be read, if the manifest or an index cannot.
+    pub(crate) unreadable: Option<String>,
 }
 
 impl StoredRows {
     /// Returns the rows of a tree that holds only row versions.
     pub(crate) fn of_versions(generation: Arc<Generation>, number: u64) -> StoredRows {
         let boundary = Some(RowKey::new(RowKind::ALL[0], 0, b""));
-        StoredRows { generation, number, boundary, tables: Arc::default(), manifest: 0..0 }
+        let (tables, manifest) = Default::default();
+        StoredRows { generation, number, boundary, tables, manifest, unreadable: None }
+    }
+
+    /// Returns rows of which every read fails.
+    pub(crate) fn unreadable(generation: Arc<Generation>, number: u64, why: String) -> StoredRows {
+        let rows = Self::of_versions(generation, number);
+        StoredRows { boundary: None, unreadable: Some(why), ..rows }
+    }
+
+    /// Fails if the rows are [unreadable](StoredRows::unreadable).
+    pub(crate) fn check_readable(&self) -> Result<()> {
+        self.unreadable.clone().map_or(Ok(()), |what| Err(StorageError::Unreadable { what }))
+    }
+
+    /// Removes what a checkpoint after this one has written, which must not have been committed.
+    pub(crate) fn remove_unfinished(&self, has_versions: bool) -> Result<()> {
+        self.tree().remove_leaves(Some(self.manifest.end..u64::MAX))?;
+        if has_versions && self.boundary.is_some() {
+            let removed = versions::remove_above(self.tree(), self.number)?;
+            self.tree().database().sync()?;
+            tracing::info!(removed, "checkpoint: removed the versions of an unfinished one");
+        }
+        Ok(())
     }
 
     /// Reads the manifest that `header` points to, and the indexes of its tables.
@@ -56,7 +81,18 @@ impl StoredRows {
         let manifest: Manifest = codec::decode_body(&payload, "the manifest of a checkpoint")?;
         let tables = Arc::new(TableSet::open(&generation.tree, manifest.partitions)?);
         let boundary = manifest.boundary.map(block::row_key).transpose()?;
-        Ok(StoredRows { generation, number, boundary, tables, manifest: first..end })
+        let manifest = first..end;
+        Ok(StoredRows { generation, number, boundary, tables, manifest, unreadable: None })
+    }
+
+    /// Returns the rows of the manifest at leaf `first` of the same tree, as far as their tables
+    /// can be [scavenged](TableSet::scavenge).
+    pub(crate) fn at_manifest(&self, first: u64) -> Result<StoredRows> {
+        let (payload, end) = block::read(self.tree(), first)?;
+        let manifest: Manifest = codec::decode_body(&payload, "the manifest of a checkpoint")?;
+        let tables = Arc::new(TableSet::scavenge(self.tree(), manifest.partitions)?);
+        let boundary = manifest.boundary.map(block::row_key).transpose()?;
+        Ok(StoredRows { boundary, tables, manifest: first..end, ..self.clone() })
     }
 
     /// Writes the manifest of new tables, which hold the rows before `boundary`.
@@ -117,13 +153,14 @@ impl StoredRows {
     /// Returns whether the row is certainly absent. Never waits for the disk.
     pub(crate) fn excludes(&self, key: &RowKey) -> bool {
         if self.is_in_tables(key) {
-            self.tables.excludes(key)
+            self.unreadable.is_none() && self.tables.excludes(key)
         } else {
             self.generation.filter.excludes(key)
         }
     }
 
     pub(crate) fn read(&self, key: &RowKey) -> Result<Option<Bytes>> {
+        self.check_readable()?;
         if self.is_in_tables(key) {
             self.tables.read(self.tree(), key)
         } else {
@@ -138,6 +175,7 @@ impl StoredRows {
 
     /// Like [`StoredRows::page`], with up to `rows_max` rows from tables.
     pub(crate) fn page_of(&self, rows_max: usize, span: &RowSpan, reverse: bool) -> Result<Page> {
+        self.check_readable()?;
         let of_tables = |span| self.tables.page(self.tree(), span, reverse, rows_max);
         let of_versions = |span| versions::page(self.tree(), span, self.number, reverse);
         let Some(boundary) = self.boundary.as_ref().filter(|key| span.ends_after(key)) else {

@@ -14,7 +14,10 @@ pub(crate) mod block;
 mod file;
 mod frame;
 mod partition;
+pub(crate) mod patch;
 mod plan;
+pub(crate) mod salvage;
+mod scavenge;
 mod table;
 mod writer;
 
@@ -26,6 +29,7 @@ use bincode::{BorrowDecode, Encode};
 use bytes::Bytes;
 
 use self::partition::{Merge, Partition};
+use self::patch::Patch;
 use self::plan::{PartitionSizes, Policy};
 pub(crate) use self::table::Table;
 pub(crate) use self::writer::PartitionWriter;
@@ -104,9 +108,10 @@ impl TableSet {
         tree: &Tree,
         next_leaf: u64,
         writes: &[RowWrite],
+        patch: Option<&Patch>,
     ) -> Result<Written> {
         let mut writer = PartitionWriter::new(tree, next_leaf);
-        writer.update(&self.partitions, writes)?;
+        writer.update(&self.partitions, writes, patch)?;
         Written::by(writer)
     }
 
@@ -122,6 +127,11 @@ impl TableSet {
 
     fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
         self.partitions.iter().flat_map(|partition| &partition.tables)
+    }
+
+    /// Returns why a block of one of the tables could not be read.
+    pub(crate) fn damage(&self) -> Option<String> {
+        self.tables().find_map(|table| table.damage())
     }
 
     /// Returns the size of the rows that newer ones replace or delete, and of the tombstones.

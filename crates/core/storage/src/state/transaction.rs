@@ -178,7 +178,7 @@ impl<'a> Transaction<'a> {
         match self.slots.entry(key.clone()) {
             btree_map::Entry::Occupied(slot) => slot.into_mut().new = new,
             btree_map::Entry::Vacant(slot) => {
-                debug_assert!(self.store.get(key)?.is_none(), "{key:?} exists already");
+                debug_assert!(!matches!(self.store.get(key), Ok(Some(_))), "{key:?} exists");
                 slot.insert(Slot { old: None, new });
             }
         }

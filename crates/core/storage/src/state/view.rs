@@ -20,7 +20,7 @@
 
 use std::cmp;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -35,6 +35,7 @@ use super::header::{AppliedState, ShardHeader};
 use super::intent::CheckpointIntent;
 use super::pins::{PinKind, Pins};
 use super::stored::StoredRows;
+use super::tables::patch::Patch;
 use crate::database::{Database, Tree};
 use crate::error::Result;
 use crate::keys::RowKey;
@@ -109,6 +110,14 @@ pub(crate) struct SharedShard {
     pub(crate) written: Mutex<Option<Vec<RowKey>>>,
     pub(crate) pins: Mutex<Pins>,
     pub(crate) garbage: Mutex<Garbage>,
+    /// The [size](Garbage::waiting_bytes) of the garbage, which a running collection has taken.
+    pub(crate) waiting_bytes: AtomicU64,
+    /// Whether a collection has taken the garbage, and not yet returned the rest.
+    pub(crate) is_collecting: AtomicBool,
+    /// The repair that the next checkpoint makes.
+    pub(crate) patch: Mutex<Option<Patch>>,
+    /// Whether the tree may hold the writes of a checkpoint that was not committed.
+    pub(crate) has_unfinished: AtomicBool,
     /// The intent record as it was last written.
     pub(crate) intent: Mutex<CheckpointIntent>,
     /// The generation that the durable header names, and the next one to use. This lock is held
@@ -199,6 +208,12 @@ impl SharedShard {
             cmp::Ordering::Greater => return Ok(()),
         }
         intent.write(&self.headers, self.group)
+    }
+
+    /// Adds to the garbage.
+    pub(crate) fn add_garbage(&self, listed: &mut Garbage, more: Garbage) {
+        listed.merge(more);
+        self.waiting_bytes.store(listed.waiting_bytes(), Ordering::Relaxed);
     }
 
     /// Looks a row up without touching the tree.

@@ -25,15 +25,15 @@ const SECTOR: usize = 4 << 10;
 /// The most keys in a leaf page.
 const PAGE_KEYS: usize = 17;
 
-/// Values by tree and key.
-type Rows = BTreeMap<(Vec<u8>, Vec<u8>), Vec<u8>>;
+type TreeAndKey = (Vec<u8>, Vec<u8>);
+type Rows = BTreeMap<TreeAndKey, Vec<u8>>;
 
 /// A data directory, and what was written to its database.
 struct Subject {
     home: TempDir,
     rows: Rows,
     /// Every value that a key has had.
-    history: BTreeMap<(Vec<u8>, Vec<u8>), Vec<Vec<u8>>>,
+    history: BTreeMap<TreeAndKey, Vec<Vec<u8>>>,
 }
 
 impl Subject {

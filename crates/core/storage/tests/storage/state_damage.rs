@@ -63,7 +63,7 @@ fn is_damaged<T>(result: Result<T, StorageError>) -> bool {
         Ok(_) => false,
         Err(error) => {
             assert!(!error.is_fatal(), "{error} would end the process");
-            matches!(error, StorageError::Damaged { .. } | StorageError::NewerFormat { .. })
+            error.is_damage() || matches!(error, StorageError::NewerFormat { .. })
         }
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::{
     Database, DeltaBudget, Destination, Lookup, ReshardCopy, RowKey, RowKind, ScanRange, ShardInit,
-    ShardSpan, ShardStore, StorageError,
+    ShardSpan, ShardStore,
 };
 
 use crate::layout::{assert_no_garbage, leaves};
@@ -266,7 +266,7 @@ fn a_damaged_missing_or_misplaced_leaf_is_detected() {
         for damaged in others.chain([Some(&flipped), Some(&Vec::new()), None]) {
             damaged.map_or_else(|| tree.remove(&key), |it| tree.overwrite(&key, it)).unwrap();
             let error = read_all().unwrap_err();
-            assert!(matches!(error, StorageError::Damaged { .. }), "leaf {leaf}: {error}");
+            assert!(error.is_damage() && !error.is_fatal(), "leaf {leaf}: {error}");
         }
         tree.overwrite(&key, value).unwrap();
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_raft::{Membership, NodeId, Replica, ReplicaId};
-use quorate_storage::{Database, DeltaBudget, ShardStore};
+use quorate_storage::{Database, DeltaBudget, ShardStore, row_hash};
 
 use crate::layout::{assert_no_garbage, leaves};
 use crate::model::*;
@@ -15,7 +15,7 @@ use crate::state_tables::start_copy;
 pub const PARTITION_BYTES: u64 = 64 << 10;
 pub const VALUE_BYTES: usize = 1_000;
 /// The content of all values. It is rare enough elsewhere to count them in the tree.
-const FILL: u8 = 0xab;
+pub const FILL: u8 = 0xab;
 
 /// A shard without a row cache, and its model.
 pub struct Shard {
@@ -61,6 +61,21 @@ impl Shard {
             }
         }
         apply_to_store(&mut self.store, index, &writes);
+        self.model.apply(writes);
+    }
+
+    /// Like [`Shard::delete`], but never reads the values, as the state machine does.
+    pub fn delete_unread(&mut self, keys: impl IntoIterator<Item = u8>) {
+        let (index, mut writes) = (self.model.applied() + 1, Vec::new());
+        let mut transaction = self.store.begin(applied_id(index), stamp(index));
+        for key in keys.into_iter().map(|key| [key]) {
+            let written = *self.model.newest()[&user(key)].last_chunk().unwrap();
+            let value = value_row(u64::from_be_bytes(written), key);
+            transaction.delete_value(&value, VALUE_BYTES, row_hash(&value, &[FILL; VALUE_BYTES]));
+            transaction.delete(&user(key)).unwrap();
+            writes.extend([Write::Delete(value), Write::Delete(user(key))]);
+        }
+        transaction.commit();
         self.model.apply(writes);
     }
 

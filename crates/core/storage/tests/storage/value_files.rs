@@ -16,11 +16,11 @@ use crate::state_values::{PARTITION_BYTES, Shard, VALUE_BYTES};
 
 const MIB: u64 = 1 << 20;
 
-fn options() -> DatabaseOptions {
+pub fn options() -> DatabaseOptions {
     DatabaseOptions { partition_bytes: PARTITION_BYTES, ..DatabaseOptions::default() }
 }
 
-fn with_files(keys: std::ops::Range<u8>) -> Shard {
+pub fn with_files(keys: std::ops::Range<u8>) -> Shard {
     let mut shard = Shard::new(1 << 30);
     shard.database.enable_value_files();
     shard.put(keys);
@@ -28,11 +28,11 @@ fn with_files(keys: std::ops::Range<u8>) -> Shard {
     shard
 }
 
-fn paths(shard: &Shard) -> Vec<PathBuf> {
+pub fn paths(shard: &Shard) -> Vec<PathBuf> {
     files(&shard.database, &shard.store).into_values().collect()
 }
 
-fn reopen(shard: Shard, options: &DatabaseOptions) -> Result<Shard, StorageError> {
+pub fn reopen(shard: Shard, options: &DatabaseOptions) -> Result<Shard, StorageError> {
     let Shard { store, database, model, budget, dir } = shard;
     drop((store, database));
     let database = open_with(dir.path(), options);
@@ -134,7 +134,8 @@ fn damage_is_named_and_never_read_as_an_absent_row() {
         assert!(errors.iter().any(|error| error.contains(text)), "{text}: {errors:?}");
         names_it(reader.scrub(|_| {}).unwrap_err());
         drop(reader);
-        assert_eq!(reopen(shard, &options()).err().map(names_it).is_some(), number < 2, "{text}");
+        let known = reopen(shard, &options()).unwrap().store.reader().damage();
+        assert_eq!(known.is_some(), number < 2, "{text}");
     }
 }
 

@@ -7,6 +7,7 @@
 //! offset as a `u64`. Numbers are little-endian.
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::file::{self, ValueFile, ValueFileWriter};
 pub(crate) use super::frame::FORMAT;
@@ -62,30 +63,38 @@ pub(crate) fn read(tree: &Tree, first: u64) -> Result<(Bytes, u64)> {
 }
 
 /// Where the rows of a table are stored.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Source {
-    Leaves,
-    File(ValueFile),
+#[derive(Debug)]
+pub(super) struct Source {
+    /// `None` if they are in leaves.
+    pub(super) file: Option<ValueFile>,
+    /// Why a block could not be read. Checkpoints do not merge such a table.
+    pub(super) damage: Mutex<Option<String>>,
 }
 
 impl Source {
     /// Returns the payload of a block of rows.
-    pub(super) fn read_rows(self, tree: &Tree, position: u64) -> Result<Bytes> {
+    pub(super) fn read_rows(&self, tree: &Tree, position: u64) -> Result<Bytes> {
         self.read(tree, position, file::BLOCK_READ_BYTES)
     }
 
-    fn read(self, tree: &Tree, position: u64, expected_bytes: usize) -> Result<Bytes> {
-        match self {
-            Source::Leaves => Ok(read(tree, position)?.0),
-            Source::File(file) => file.read(tree, position, expected_bytes),
-        }
+    fn read(&self, tree: &Tree, position: u64, expected_bytes: usize) -> Result<Bytes> {
+        let payload = match self.file {
+            None => read(tree, position).map(|(payload, _)| payload),
+            Some(file) => file.read(tree, position, expected_bytes),
+        };
+        payload.map_err(|error| self.note(error))
     }
 
-    fn inline_bytes_max(self) -> u32 {
-        match self {
-            Source::Leaves => INLINE_BYTES_MAX,
-            Source::File(_) => file::INLINE_BYTES_MAX,
-        }
+    /// Records the damage that `error` describes, which affects no other table.
+    pub(super) fn note(&self, error: StorageError) -> StorageError {
+        let StorageError::Damaged { what } = error else { return error };
+        let error = StorageError::Unreadable { what };
+        self.damage.lock().get_or_insert_with(|| error.to_string());
+        error
+    }
+
+    fn inline_bytes_max(&self) -> u32 {
+        if self.file.is_some() { file::INLINE_BYTES_MAX } else { INLINE_BYTES_MAX }
     }
 }
 
@@ -114,16 +123,16 @@ impl Sink<'_> {
 
 /// What a table holds for a row.
 #[derive(Debug)]
-pub(super) enum Cell {
+pub(super) enum Cell<'t> {
     /// The row is deleted, whatever older tables hold.
     Tombstone,
     /// A record. It shares the memory of its block.
     Inline(Bytes),
     /// The block that holds the record.
-    Apart { source: Source, position: u64, length: u32 },
+    Apart { source: &'t Source, position: u64, length: u32 },
 }
 
-impl Cell {
+impl Cell<'_> {
     /// Returns the record. It may share the memory of a block.
     pub(super) fn into_shared(self, tree: &Tree) -> Result<Option<Bytes>> {
         match self {
@@ -165,14 +174,14 @@ pub(super) fn push_row(
 }
 
 /// A row in a payload.
-pub(super) struct RawRow<'a> {
+pub(super) struct RawRow<'a, 't> {
     pub(super) key: &'a [u8],
     length: u32,
     value: &'a [u8],
-    source: Source,
+    source: &'t Source,
 }
 
-impl RawRow<'_> {
+impl<'t> RawRow<'_, 't> {
     pub(super) fn row_key(&self) -> Result<RowKey> {
         row_key(self.key)
     }
@@ -182,7 +191,7 @@ impl RawRow<'_> {
     }
 
     /// Returns its cell, given the payload that it is part of.
-    pub(super) fn cell(&self, payload: &Bytes) -> Cell {
+    pub(super) fn cell(&self, payload: &Bytes) -> Cell<'t> {
         match (self.length, self.value.try_into()) {
             (TOMBSTONE, _) => Cell::Tombstone,
             (length, Ok(position)) if length > self.source.inline_bytes_max() => {
@@ -199,7 +208,10 @@ pub(crate) fn row_key(bytes: &[u8]) -> Result<RowKey> {
 }
 
 /// Iterates over the rows of a payload. An error ends it.
-pub(super) fn rows(mut payload: &[u8], source: Source) -> impl Iterator<Item = Result<RawRow<'_>>> {
+pub(super) fn rows<'a, 't>(
+    mut payload: &'a [u8],
+    source: &'t Source,
+) -> impl Iterator<Item = Result<RawRow<'a, 't>>> {
     std::iter::from_fn(move || {
         let rest = Some(std::mem::take(&mut payload)).filter(|rest| !rest.is_empty())?;
         let Some((row, rest)) = split_row(rest, source) else {
@@ -210,7 +222,7 @@ pub(super) fn rows(mut payload: &[u8], source: Source) -> impl Iterator<Item = R
     })
 }
 
-fn split_row(bytes: &[u8], source: Source) -> Option<(RawRow<'_>, &[u8])> {
+fn split_row<'a, 't>(bytes: &'a [u8], source: &'t Source) -> Option<(RawRow<'a, 't>, &'a [u8])> {
     let (key_length, rest) = bytes.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk()?;
     let length = u32::from_le_bytes(*length);

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use self::sections::Sections;
 use super::block::Cell;
-use super::table::{Cursor, KeyCursor, Table};
+use super::table::{BlockSet, Cursor, KeyCursor, Table};
 use crate::database::Tree;
 use crate::error::Result;
 use crate::keys::{RowKey, RowKind};
@@ -36,6 +36,12 @@ impl Partition {
     /// Returns whether it has only value rows.
     pub(super) fn has_values(&self) -> bool {
         self.start().first() == Some(&(RowKind::Value as u8))
+    }
+
+    /// Returns the number of its oldest tables that cannot be merged: the newest damaged one, and
+    /// all below it.
+    pub(super) fn unmergeable(&self) -> usize {
+        self.tables.iter().skip_while(|table| table.damage().is_none()).count()
     }
 
     /// Returns whether `key` is after all its rows and tombstones.
@@ -87,12 +93,30 @@ impl<'a> Merge<'a> {
         span: &'a RowSpan,
         reverse: bool,
     ) -> Merge<'a> {
-        let cursors = tables.iter().map(|table| table.cursor(span, reverse)).collect();
+        static NONE: BlockSet = BlockSet::new();
+        let cursors = tables.iter().map(|table| table.cursor(span, reverse, &NONE)).collect();
         Merge { tree, cursors, reverse }
     }
 
+    /// Like [`Merge::new`], in ascending order and as if the blocks `skipped` were empty.
+    pub(super) fn skipping(
+        tree: &'a Tree,
+        tables: &'a [Arc<Table>],
+        span: &'a RowSpan,
+        skipped: &'a BlockSet,
+    ) -> Merge<'a> {
+        let cursors = tables.iter().map(|table| table.cursor(span, false, skipped)).collect();
+        Merge { tree, cursors, reverse: false }
+    }
+
     /// Returns the next row, or `None` at the end.
-    pub(super) fn next_row(&mut self) -> Result<Option<(RowKey, Cell)>> {
+    pub(super) fn next_row(&mut self) -> Result<Option<(RowKey, Cell<'a>)>> {
+        Ok(self.next_with_table()?.map(|(_, row)| row))
+    }
+
+    /// Like [`Merge::next_row`], with the position of the row's table.
+    #[inline]
+    pub(super) fn next_with_table(&mut self) -> Result<Option<(usize, (RowKey, Cell<'a>))>> {
         self.cursors.iter_mut().try_for_each(|cursor| cursor.fill(self.tree))?;
         let keys = self.cursors.iter().enumerate().filter_map(|(at, it)| Some((at, it.key()?)));
         // Of equal keys, this returns the first.
@@ -104,6 +128,6 @@ impl<'a> Merge<'a> {
                 older.pop();
             }
         }
-        Ok(row)
+        Ok(row.map(|row| (newest, row)))
     }
 }

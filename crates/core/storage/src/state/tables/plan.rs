@@ -12,6 +12,8 @@
 //!
 //! A partition is also rewritten to move its values between sled and files. That uses what the
 //! other merges leave of the allowance, and pauses before it reaches the disk's reserve.
+//!
+//! A damaged table and those below it are left as they are until a [patch](super::patch) arrives.
 
 use super::partition::Partition;
 use crate::database::{Database, ValueBackend};
@@ -50,6 +52,8 @@ pub(super) struct PartitionSizes {
     pub(super) has_files: bool,
     /// The bytes of its largest table that has value rows in sled.
     pub(super) values_in_sled: u64,
+    /// See [`Partition::unmergeable`].
+    pub(super) unmergeable: usize,
 }
 
 impl PartitionSizes {
@@ -63,6 +67,7 @@ impl PartitionSizes {
             has_values: partition.has_values(),
             has_files: partition.tables.iter().any(|table| table.has_file()),
             values_in_sled: in_sled.map(|table| table.bytes).max().unwrap_or(0),
+            unmergeable: partition.unmergeable(),
         }
     }
 }
@@ -93,7 +98,8 @@ pub(super) struct Policy {
 
 impl Policy {
     pub(super) fn current(database: &Database) -> Policy {
-        let (disk, backend) = (database.disk(), database.value_backend());
+        let disk = database.disk();
+        let backend = database.value_backend().filter(|_| database.can_write_files());
         let is_disk_low = disk.level() > DiskLevel::Ok;
         let (free_bytes, reserve) = match disk.space() {
             Some(space @ Space { free, .. }) => (free, space.reserve()),
@@ -142,6 +148,7 @@ impl Policy {
     pub(super) fn rewrites(&self, sizes: &PartitionSizes) -> bool {
         (self.garbage_ratio(sizes) > 1.0 || self.moves(sizes))
             && sizes.live <= self.free_bytes / FREE_SPACE_DIVISOR
+            && sizes.unmergeable == 0
     }
 
     /// Returns a partition's garbage relative to its limit.
@@ -189,6 +196,7 @@ impl Policy {
         };
         let is_absorbed = |at: usize| {
             partitions[at].live < self.small_bytes()
+                && partitions[at].unmergeable == 0
                 && (at > 0 && absorbs(at - 1, at) || absorbs(at + 1, at))
         };
         let tables =
@@ -197,20 +205,20 @@ impl Policy {
     }
 
     fn want(&self, sizes: &PartitionSizes) -> Option<Wanted> {
-        let PartitionSizes { tables, added, live, .. } = sizes;
+        let PartitionSizes { tables, added, live, unmergeable, .. } = sizes;
         let size_ratio = *live as f64 / (2 * self.partition_bytes) as f64;
         let urgency = self.garbage_ratio(sizes).max(size_ratio);
-        if urgency > 1.0 {
+        if urgency > 1.0 && *unmergeable == 0 {
             return Some(Wanted { tables: tables.len(), cost: *live, urgency });
         }
         let count = tables.len() + usize::from(*added > 0);
         let is_crowded = count > TABLES_MAX;
         // A partition that has to wait for its move must not collect tables meanwhile.
-        if self.moves(sizes) && !is_crowded {
+        if self.moves(sizes) && !is_crowded && *unmergeable == 0 {
             return Some(Wanted { tables: tables.len(), cost: *live, urgency: 0.0 });
         }
         let (mut merged, mut bytes) = (0, *added);
-        for &table in tables {
+        for &table in &tables[..tables.len() - unmergeable] {
             let remaining = tables.len() - merged + usize::from(bytes > 0);
             let is_tiny = *added > 0 && table <= self.partition_bytes / 256;
             if !(is_tiny || is_crowded && (remaining > TABLES_MAX || table <= 2 * bytes)) {
@@ -244,7 +252,17 @@ mod tests {
             has_values,
             has_files,
             values_in_sled: 0,
+            unmergeable: 0,
         }
+    }
+
+    #[test]
+    fn only_the_tables_above_a_damaged_one_are_merged() {
+        let damaged = |tables, live| PartitionSizes { unmergeable: 2, ..sizes(tables, 100, live) };
+        assert_eq!(POLICY.plan(&[damaged(&[100; 6], 100)]), [4]);
+        assert!(!POLICY.rewrites(&damaged(&[100; 6], 100)));
+        let rewritten = sizes(&[6_000], 0, 1_000);
+        assert_eq!(POLICY.plan(&[damaged(&[100; 2], 300), rewritten]), [0, 1], "not absorbed");
     }
 
     fn merged(tables: &[u64], added: u64, live: u64) -> usize {

@@ -4,8 +4,9 @@ use std::sync::{Arc, OnceLock};
 
 use super::block;
 use super::partition::{Merge, Partition};
+use super::patch::Patch;
 use super::plan::{PartitionSizes, Policy};
-use super::table::{Table, TableWriter};
+use super::table::{BlockSet, Table, TableWriter};
 use crate::database::{LeafWriter, Tree};
 use crate::error::Result;
 use crate::keys::{RowKey, RowKind};
@@ -77,25 +78,37 @@ impl PartitionWriter {
     }
 
     /// Produces the partitions that result from sorted `writes`, with the merges that are due.
-    pub(super) fn update(&mut self, old: &[Partition], writes: &[RowWrite]) -> Result<()> {
-        let empty = Partition::default();
+    /// The partition that `patch` repairs is rewritten.
+    pub(super) fn update(
+        &mut self,
+        old: &[Partition],
+        writes: &[RowWrite],
+        patch: Option<&Patch>,
+    ) -> Result<()> {
+        let (empty, none) = (Partition::default(), BlockSet::new());
         let parts = divide(old, &empty, writes, self.policy.small_bytes());
         let sizes: Vec<_> = parts.iter().map(|(it, writes)| sizes_after(it, writes)).collect();
         for (at, merged) in self.policy.plan(&sizes).into_iter().enumerate() {
             let (partition, writes) = parts[at];
+            let tree = self.tree.clone();
+            let patch = patch.filter(|patch| patch.repairs(partition));
+            let patched = patch.map(|it| it.under(writes, partition, &tree)).transpose()?.flatten();
+            let (merged, writes, skipped) = match patch.zip(patched.as_deref()) {
+                Some((patch, writes)) => (partition.tables.len(), writes, &patch.skipped),
+                None => (merged, writes, &none),
+            };
             let (merged, kept) = partition.tables.split_at(merged);
             self.retired.extend_from_slice(merged);
-            let tree = self.tree.clone();
             if kept.is_empty() {
                 // No older table remains, so tombstones have nothing to hide.
-                merge(&tree, writes, merged, |key, record| {
+                merge(&tree, writes, merged, skipped, |key, record| {
                     record.map_or(Ok(()), |record| self.push(key, record))
                 })?;
                 continue;
             }
             self.close()?;
             let mut table = begin_table(&self.leaves, &self.policy);
-            merge(&tree, writes, merged, |key, it| table.push(&mut self.leaves, key, it))?;
+            merge(&tree, writes, merged, &none, |key, it| table.push(&mut self.leaves, key, it))?;
             let tables = self.finish_table(table)?.into_iter().chain(kept.iter().cloned());
             let sections = partition.sections.get().and_then(|it| it.after(writes));
             self.partitions.push(Partition {
@@ -164,10 +177,11 @@ fn merge(
     tree: &Tree,
     writes: &[RowWrite],
     tables: &[Arc<Table>],
+    skipped: &BlockSet,
     mut emit: impl FnMut(&RowKey, Option<&[u8]>) -> Result<()>,
 ) -> Result<()> {
     let span = RowSpan::everything();
-    let mut stored = Merge::new(tree, tables, &span, false);
+    let mut stored = Merge::skipping(tree, tables, &span, skipped);
     let mut writes = writes.iter().peekable();
     while let Some((key, cell)) = stored.next_row()? {
         let mut is_replaced = false;

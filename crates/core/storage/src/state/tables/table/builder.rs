@@ -83,7 +83,10 @@ impl TableWriter {
                 self.held.push((key.clone(), record.map(<[u8]>::to_vec)));
                 return Ok(());
             }
-            self.file = Some(ValueFileWriter::new(leaves.tree(), self.first_leaf)?);
+            self.file = match ValueFileWriter::new(leaves.tree(), self.first_leaf) {
+                Err(error) if error.is_transient() => None,
+                created => Some(created?),
+            };
             self.write_held(leaves)?;
         }
         self.blocks.push(&mut sink(&mut self.file, leaves), key, record)
