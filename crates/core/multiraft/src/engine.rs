@@ -1,9 +1,11 @@
 //! [`Engine`], which holds the replicas and accepts requests for its threads.
 
 pub(crate) mod create;
+pub(crate) mod repair;
 mod threads;
 pub(crate) mod watchdog;
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use quorate_raft::{
     Config as RaftConfig, Envelope, GroupId, Index, Liveness, Message, NodeId, Raft, Replica,
     ReplicaId, ReplicationSession, SnapshotMeta, Status, Term, TransferError,
 };
-use quorate_state_machine::StateMachine;
+use quorate_state_machine::{ApplyError, StateMachine};
 use quorate_storage::{
     DeltaBudget, Installer, RecordLog, RecoveredGroup, RowKey, ShardStore, SnapshotSource,
     StorageError,
@@ -31,6 +33,7 @@ use crate::apply::pool::{Applier, ApplyInput, ApplyPool};
 use crate::batching::cpu_pressure::CpuPressure;
 use crate::clock::Clock;
 use crate::clock::offsets::ClockOffsets;
+use crate::engine::repair::is_repair;
 use crate::engine::threads::Threads;
 use crate::engine::watchdog::Watchdog;
 use crate::error::{InstallError, ScrubError};
@@ -98,6 +101,9 @@ pub struct Engine {
     shards: Arc<Shards>,
     map: MapCell,
     staged: Arc<StagedSnapshots>,
+    /// Weak, so that the queue closes when the engine stops.
+    snapshots: mpsc::WeakSender<SnapshotRequest>,
+    metrics: Arc<EngineMetrics>,
     early_acks: EarlyAckBudget,
     threads: Mutex<Threads>,
     /// Runs until the engine is dropped, even after [`Engine::stop`].
@@ -157,6 +163,8 @@ impl Engine {
             shards: Arc::default(),
             map: parts.map.clone(),
             staged: Arc::default(),
+            snapshots: parts.snapshots.downgrade(),
+            metrics: parts.metrics.clone(),
             early_acks: EarlyAckBudget::new(parts.limits.log_node as usize / 4),
             threads: Mutex::default(),
             watchdog: Watchdog::start(syncs, parts.sync_timeout, parts.fatal)?,
@@ -166,7 +174,8 @@ impl Engine {
     }
 
     /// Adds a replica from its state and recovered log. With `scrub`, it votes and appends but does
-    /// not apply or serve until [`Engine::finish_scrub`].
+    /// not apply or serve until [`Engine::finish_scrub`]. If rows that it needs cannot be read, it
+    /// does the same until its repair.
     ///
     /// # Errors
     /// Fails if the log and state are inconsistent or cannot be decoded.
@@ -176,7 +185,12 @@ impl Engine {
         recovered: Option<RecoveredGroup>,
         scrub: bool,
     ) -> Result<Arc<Shard>, OpenReplicaError> {
-        let machine = StateMachine::load(&store, None)?;
+        let machine = match StateMachine::load(&store, None) {
+            Err(ApplyError::Storage(error)) if error.is_damage() || error.is_transient() => {
+                Err(ApplyError::Storage(error))
+            }
+            loaded => Ok(loaded?),
+        };
         self.start_replica(store, machine, recovered, scrub)
     }
 
@@ -191,13 +205,13 @@ impl Engine {
         inherited: &[(RowKey, Bytes)],
     ) -> Result<Arc<Shard>, OpenReplicaError> {
         let machine = StateMachine::load(&store, Some(inherited))?;
-        self.start_replica(store, machine, None, false)
+        self.start_replica(store, Ok(machine), None, false)
     }
 
     fn start_replica(
         &self,
         store: ShardStore,
-        machine: StateMachine,
+        machine: Result<StateMachine, ApplyError>,
         recovered: Option<RecoveredGroup>,
         scrub: bool,
     ) -> Result<Arc<Shard>, OpenReplicaError> {
@@ -223,24 +237,30 @@ impl Engine {
         let mut shard = Shard::new(group, replica, span, epoch, store.reader(), changes);
         shard.restored_commit = raft.commit();
         let shard = Arc::new(shard);
-        shard.set_seal(machine.seal());
         let event_loop = self.event_loop(group).clone();
-        let applier = Applier {
+        let mut applier = Applier {
             shard: shard.clone(),
             store,
-            machine,
+            machine: None,
             event_loop: event_loop.clone(),
             fatal: self.fatal,
             stopped: false,
-            held: scrub.then(Vec::new),
+            held: VecDeque::new(),
         };
-        applier.publish_loaded_state();
+        match machine {
+            Ok(machine) => applier.set_machine(machine),
+            Err(error) => applier.fail(&error),
+        }
         shard.set_scrubbing(scrub);
+        shard.check_blocks();
         self.apply.push(group, ApplyInput::Add(Box::new(applier)));
         event_loop.complete(Input::Add(Box::new(Group::new(raft, shard.clone()))));
         // Register synchronously, or the next caller could create the replica again. Later requests
         // are queued behind the `Add`.
         self.shards.insert(&shard);
+        if shard.has_damage() || shard.is_paused() {
+            self.shards.changes.repair_wanted.notify_one();
+        }
         info!(shard = group.0, replica = replica.id.0, "replica: opened");
         Ok(shard)
     }
@@ -404,6 +424,9 @@ impl Engine {
         session: ReplicationSession,
         last: Index,
     ) -> bool {
+        if is_repair(session) {
+            return true;
+        }
         let (needed, is_needed) = oneshot::channel();
         let input = Input::SnapshotBegins { group, to, session, last, needed };
         self.event_loop(group).complete(input);
@@ -419,6 +442,9 @@ impl Engine {
         session: ReplicationSession,
         ok: bool,
     ) {
+        if is_repair(session) {
+            return self.repair_sent(group, to);
+        }
         self.event_loop(group).complete(Input::SnapshotSent { group, to, session, ok });
     }
 

@@ -24,7 +24,7 @@ pub enum InstallError {
     State(ApplyError),
 }
 
-/// Why a scrub failed: the replica has to stop.
+/// Why a scrub failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ScrubError {
     /// The rows differ from the header, or cannot be read.

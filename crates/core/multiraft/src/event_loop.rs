@@ -461,7 +461,8 @@ impl EventLoop {
             self.out.dispatch(id, group, output);
         }
         if let Some(session) = group.announced.take() {
-            self.out.apply.push((id, ApplyInput::Decided { group: id, session }));
+            let commit = group.raft.commit();
+            self.out.apply.push((id, ApplyInput::Decided { group: id, session, commit }));
         }
         group.lagging.check_leadership(&group.raft, &mut self.out.catch_up);
         group.send_acks();

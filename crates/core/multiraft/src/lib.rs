@@ -40,12 +40,14 @@ use quorate_raft::{Envelope, NodeId};
 
 pub use ack_policy::{AckPolicy, EarlyAck, EarlyAckBudget};
 pub use engine::create::{create_replicas, replica_init};
+pub use engine::repair::is_repair;
 pub use engine::{Engine, EngineOptions};
 pub use error::{InstallError, ScrubError};
 pub use fatal::FatalHook;
 pub use replica::applied_index::AppliedIndexWaiter;
 
 pub use apply::map_cell::MapCell;
+pub use apply::pool::repair::RepairStep;
 pub use engine::watchdog::SYNC_TIMEOUT;
 pub use limits::EngineLimits;
 pub use log_writer::LogProgress;
@@ -54,6 +56,7 @@ pub use replica::change_replicas::{ChangeReplicas, ChangeReplicasStatus};
 pub use replica::kept_copy::keep_copy;
 pub use replica::key_sampler::KeySampler;
 pub use replica::restore::{OpenReplicaError, reset_conflicting_logs, restored};
+pub use replica::shard::damage::StateDamage;
 pub use replica::shard::{Leadership, Shard, ShardStats, Shards};
 pub use replica::snapshots::{SnapshotRequest, StagedSnapshots};
 pub use request::{

@@ -25,6 +25,8 @@ quorate_metrics::metrics! {
         term_jumps: counter,
         /// Snapshots received in full and installed.
         snapshots_installed: counter,
+        /// Replicas whose damaged rows were repaired in place.
+        replica_repairs: counter,
         /// Bytes of compacted entries that are kept in files for lagging replicas.
         backlog_bytes: gauge,
         /// Appends of up to about 1 MiB that were sent to lagging replicas from those files.

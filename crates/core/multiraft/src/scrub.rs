@@ -1,7 +1,7 @@
 //! Scrubbing: verifies each replica's rows against its header.
 //!
 //! After an unclean shutdown, and once a day, a throttled scrub runs in the background. A mismatch
-//! stops only that replica.
+//! concerns only that replica.
 //!
 //! A replica whose reads might not notice a loss is scrubbed before it applies, serves reads or
 //! sends snapshots; it still votes and appends. That is every replica if sled has lost writes, and
@@ -28,6 +28,9 @@ const PACE_BYTES_PER_SECOND: u64 = 16 << 20;
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// How often the task checks whether a scrub is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The pause before a scrub is repeated that failed for lack of resources.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How the node's last run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,24 +94,24 @@ fn classify_last_run(before: Option<&[u8]>, this_boot: Option<&str>) -> LastRun 
     }
 }
 
-/// Runs the startup scrub of each replica in turn, unthrottled. Returns whether all passed.
-pub fn scrub_before_service(engine: &Engine, shards: &[Arc<Shard>]) -> bool {
-    let mut all_healthy = true;
+/// Runs the startup scrub of each replica in turn, unthrottled.
+pub fn scrub_before_service(engine: &Engine, shards: &[Arc<Shard>]) {
     for shard in shards {
         let started = Instant::now();
         let outcome = scrub(engine, shard, |_| {});
         let (took, sound) = (started.elapsed(), outcome.is_ok());
         info!(shard = shard.group.0, ?took, sound, "scrub: completed");
         engine.finish_scrub(shard.group, outcome);
-        all_healthy &= sound;
     }
-    all_healthy
 }
 
-fn scrub(engine: &Engine, shard: &Shard, pace: impl FnMut(u64)) -> Result<(), ScrubError> {
-    match guarded(|| shard.reader.scrub(pace))? {
-        Err(error) if error.is_fatal() => engine.fail(&error),
-        outcome => Ok(outcome?),
+fn scrub(engine: &Engine, shard: &Shard, pace: fn(u64)) -> Result<(), ScrubError> {
+    loop {
+        match guarded(|| shard.reader.scrub(pace))? {
+            Err(error) if error.is_fatal() => engine.fail(&error),
+            Err(error) if error.is_transient() => std::thread::sleep(RETRY_INTERVAL),
+            outcome => return Ok(outcome?),
+        }
     }
 }
 
@@ -184,9 +187,11 @@ pub async fn run(engine: Arc<Engine>, last: LastRun) {
         }
         let engine = engine.clone();
         let scrubbed = tokio::task::spawn_blocking(move || {
-            if let Err(error) = scrub(&engine, &shard, sleep_for) {
-                warn!(shard = shard.group.0, %error, "scrub: the tree does not match its header");
-                shard.set_damaged(&error.to_string());
+            let Err(error) = scrub(&engine, &shard, sleep_for) else { return };
+            warn!(shard = shard.group.0, %error, "scrub: the tree does not match its header");
+            match error {
+                ScrubError::Storage(error) => shard.report(&error),
+                ScrubError::Panicked(panicked) => shard.set_damaged(&panicked.to_string()),
             }
         });
         if scrubbed.await.is_err() {

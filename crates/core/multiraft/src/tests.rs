@@ -146,7 +146,7 @@ fn a_shard_that_refuses_its_checkpoint_does_not_keep_the_others_from_theirs() {
 }
 
 #[test]
-fn a_checkpoint_that_finds_damage_stops_only_its_replica() {
+fn a_checkpoint_that_finds_damage_marks_only_its_replica() {
     let node = small();
     let (damaged, sound) = (node.lead(GROUP, 1), node.lead(GroupId(2), 1));
     checkpoint(&node, &damaged);
@@ -158,9 +158,9 @@ fn a_checkpoint_that_finds_damage_stops_only_its_replica() {
     // The checkpoint of this write cleans up after the last one. That one's own clean-up may be
     // late, find the damage first, and have the write refused.
     let _ = node.propose(GROUP, put(GROUP, "other", 200 << 10)).blocking_recv();
-    wait("it is damaged", || damaged.is_damaged());
+    wait("it is damaged", || damaged.has_damage());
     checkpoint(&node, &sound);
-    assert!(sound.is_serving());
+    assert!(sound.is_serving() && !sound.has_damage());
     node.engine.stop();
 }
 

@@ -189,6 +189,7 @@ fn take_over(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> Result<(),
         (log.last_term, log.last_index, has_labels(map, &shard, it.node_id), log.commit)
     });
     let newest = best.map(|(_, log)| (log.last_term, log.last_index));
+    check_damaged_survivors(reports, &shard, newest)?;
     let (voter, source) = match (kept::newer_than(map, &shard, newest), best) {
         (Some(copy), _) => (new_replica(map, copy.node_id), Source::Kept(copy)),
         (None, Some((replica, log))) => (replica, Source::Replica(log)),
@@ -207,6 +208,26 @@ fn take_over(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> Result<(),
     let now = reports.assessments.get(&voter.node_id).map_or(0, |it| it.now);
     begin(map, shard, voter, source, now);
     Ok(())
+}
+
+/// Refuses to drop a damaged replica whose intact log ends after `newest`. It cannot take over,
+/// since a renewal copies every row, but an offline recovery keeps its log and its readable rows.
+fn check_damaged_survivors(
+    reports: &NodeReports,
+    shard: &MapShard,
+    newest: Option<(u64, u64)>,
+) -> Result<(), Failure> {
+    let is_ahead = |it: &&MapReplica| {
+        let log = reports.assessments.get(&it.node_id).and_then(|of| of.logs.get(&it.replica_id));
+        reports.is_repaired_in_place(shard.id, it)
+            && log.map(|log| (log.last_term, log.last_index)) > newest
+    };
+    let Some(replica) = shard.replicas.iter().find(is_ahead) else { return Ok(()) };
+    refused(format!(
+        "the replica of shard {} on n{} is damaged, but has the newest log; `kvnode recover` keeps \
+         that log and all rows that are intact",
+        shard.id, replica.node_id
+    ))
 }
 
 /// Takes step 1 for an offline recovery that has found nothing newer than a kept copy.

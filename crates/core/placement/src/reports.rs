@@ -100,11 +100,32 @@ impl NodeReports {
         replicas.filter(|it| !it.reader).map(|it| if counts(it) { 1 } else { -1 }).sum::<i32>() > 0
     }
 
+    /// Returns whether a replica is damaged, but still votes and is repaired by its node.
+    pub(crate) fn is_repaired_in_place(&self, group: u64, replica: &MapReplica) -> bool {
+        !replica.is_lost() && self.replica(group, replica).is_some_and(|it| it.log_intact)
+    }
+
+    /// Like [`NodeReports::has_majority`], but a damaged replica counts if its log is intact and a
+    /// healthy one has the state.
+    pub(crate) fn has_voting_majority<'a>(
+        &self,
+        group: u64,
+        replicas: impl Iterator<Item = &'a MapReplica>,
+    ) -> bool {
+        let (mut margin, mut has_state) = (0, false);
+        for voter in replicas.filter(|it| !it.reader) {
+            let has_data = self.has_data(group, voter);
+            has_state |= has_data;
+            margin += if has_data || self.is_repaired_in_place(group, voter) { 1 } else { -1 };
+        }
+        has_state && margin > 0
+    }
+
     /// Returns whether a group has a majority, which during a move takes both sets of voters.
     pub(crate) fn can_elect(&self, map: &ClusterMap, group: u64, replicas: &[MapReplica]) -> bool {
         let ids = map.move_of(group).map_or([0, 0], |it| [it.add_replica_id, it.remove_replica_id]);
         let without = |id| replicas.iter().filter(move |it| it.replica_id != id);
-        ids.into_iter().all(|id| self.has_majority(group, without(id)))
+        ids.into_iter().all(|id| self.has_voting_majority(group, without(id)))
     }
 
     /// Compares a replica's digest with the one that a majority of `all` agrees on. Returns the

@@ -258,10 +258,12 @@ impl<'a> ScheduleBuilder<'a> {
 
     /// Returns the step that rebuilds a lost or damaged replica on a reachable node. A node holds
     /// only one replica per group, so a damaged one is removed before its replacement is added.
+    /// That is not needed while its log is intact.
     fn rebuild(&self, shard: u64) -> Option<PlanStep> {
         let is_damaged = |replica| {
             self.reports.repair_enabled
                 && self.reports.replica(shard, replica).is_some_and(|reported| reported.damaged)
+                && !self.reports.is_repaired_in_place(shard, replica)
         };
         let of_voter = self.members(shard).find_map(|replica| {
             let node = replica.node_id;
@@ -359,8 +361,9 @@ impl<'a> ScheduleBuilder<'a> {
         let members = || self.members(step.shard);
         let live = self.nodes.iter().filter(|node| node.state == Liveness::Live);
         let usable = || live.clone().filter(|node| self.allows(step.shard, node.id)).count();
-        let majority_without =
-            |node| self.reports.has_majority(step.shard, members().filter(|it| it.node_id != node));
+        let majority_without = |node| {
+            self.reports.has_voting_majority(step.shard, members().filter(|it| it.node_id != node))
+        };
         match step.change {
             _ if !majority_without(0) => Err(BlockedReason::NoMajority),
             ReplicaChange::Remove(node) if !majority_without(node) => {

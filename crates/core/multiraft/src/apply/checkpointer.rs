@@ -251,25 +251,34 @@ impl Checkpointer {
 
     /// Removes what the shard's checkpoints have superseded from its tree.
     fn collect_garbage(&self, shard: &Shard) {
-        if let Some(job) = shard.is_serving().then(|| shard.reader.gc_job()).flatten() {
-            self.run_job(shard.group, || job.run());
+        let is_open = !shard.is_damaged() && !shard.is_scrubbing();
+        if let Some(job) = is_open.then(|| shard.reader.gc_job()).flatten() {
+            self.run_job(shard, || job.run());
         }
     }
 
-    /// Runs a job on a shard's tree. If the tree cannot be read, only that replica stops. Its
-    /// frozen layer then stays in memory, because its last readers may still use it.
+    /// Runs a job on a shard's tree. A checkpoint that met an unreadable block is repeated without
+    /// it. After other damage the frozen layer stays in memory, because readers may still use it.
     fn run_job<T>(
         &self,
-        group: GroupId,
+        shard: &Shard,
         job: impl FnOnce() -> Result<T, StorageError>,
     ) -> Option<T> {
-        let why = match guarded(job) {
+        let group = shard.group;
+        match guarded(job) {
             Ok(Ok(done)) => return Some(done),
             Ok(Err(error)) if error.is_fatal() => self.fatal.exit(&error),
-            Ok(Err(error)) => error.to_string(),
-            Err(panicked) => panicked.to_string(),
-        };
-        self.apply.push(group, ApplyInput::Damaged { group, why });
+            Ok(Err(error)) => {
+                shard.report(&error);
+                if error.is_transient() || matches!(error, StorageError::Unreadable { .. }) {
+                    debug!(shard = group.0, %error, "checkpoint: failed, and will be repeated");
+                    self.apply.push(group, ApplyInput::RetryCheckpoint(group));
+                }
+            }
+            Err(panicked) => {
+                self.apply.push(group, ApplyInput::Damaged { group, why: panicked.to_string() });
+            }
+        }
         None
     }
 
@@ -353,7 +362,7 @@ impl Checkpointer {
         let Some(shard) = self.shards.get(group) else { return false };
         let mut waiters = shard.take_checkpoint_waiters();
         let applied = shard.reader.applied();
-        while let Some(through) = self.write_step(group, freeze) {
+        while let Some(through) = self.write_step(&shard, freeze) {
             if through >= applied {
                 waiters.clear();
             }
@@ -371,13 +380,13 @@ impl Checkpointer {
     }
 
     /// Writes the shard's oldest delta layer, and returns the last index that it covers.
-    fn write_step(&self, group: GroupId, freeze: Freeze) -> Option<Index> {
-        let started = Instant::now();
+    fn write_step(&self, shard: &Shard, freeze: Freeze) -> Option<Index> {
+        let (group, started) = (shard.group, Instant::now());
         let (reply, frozen) = oneshot::channel();
         self.apply.push(group, ApplyInput::Freeze { group, freeze, reply });
         let job = frozen.blocking_recv().ok()??;
         debug!(shard = group.0, "checkpoint: started");
-        let finished = Box::new(self.run_job(group, || job.run())?);
+        let finished = Box::new(self.run_job(shard, || job.run())?);
         let (reply, through) = oneshot::channel();
         self.apply.push(group, ApplyInput::Finish { group, finished, reply });
         let through = through.blocking_recv().ok()?.index;

@@ -3,6 +3,8 @@
 //! Each group belongs to one thread, so its state has a single writer and needs no lock. That
 //! thread only freezes and finishes checkpoints; [`super::checkpointer`] writes them.
 
+pub(crate) mod repair;
+
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,6 +26,7 @@ use quorate_storage::{
 use tokio::sync::oneshot;
 use tracing::{error, info, warn};
 
+use self::repair::RepairStep;
 use crate::Shard;
 use crate::apply::map_cell::MapCell;
 use crate::error::{InstallError, ScrubError};
@@ -34,6 +37,7 @@ use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
 use crate::panic_guard::guarded;
 use crate::replica::group::CommittedEntry;
+use crate::replica::shard::damage::StateDamage;
 use crate::replica::snapshots::StagedSnapshots;
 use crate::request::{ProposalOutcome, respond_all};
 
@@ -79,16 +83,20 @@ pub(crate) enum ApplyInput {
     Entries { group: GroupId, entries: Vec<CommittedEntry> },
     /// Replace the state by a received snapshot.
     Install { group: GroupId, install: Install },
-    /// The core has handled a received snapshot. If it is still staged, it is unwanted.
-    Decided { group: GroupId, session: ReplicationSession },
+    /// The core has handled a received snapshot. If it is still staged, the core does not want it.
+    Decided { group: GroupId, session: ReplicationSession, commit: Index },
     /// The result of the startup scrub.
     Scrubbed { group: GroupId, outcome: Result<(), ScrubError> },
     /// Begin a checkpoint; the reply is `None` when there is nothing to write.
     Freeze { group: GroupId, freeze: Freeze, reply: oneshot::Sender<Option<CheckpointJob>> },
     /// A checkpoint is durable; the reply is the log position that it covers.
     Finish { group: GroupId, finished: Box<FinishedCheckpoint>, reply: oneshot::Sender<LogId> },
-    /// Another thread found that the state cannot be read: the replica stops.
+    /// A checkpoint has failed, and may be repeated.
+    RetryCheckpoint(GroupId),
+    /// A job on another thread has panicked: the replica stops.
     Damaged { group: GroupId, why: String },
+    /// Take a step of a repair, and then drop `done`.
+    Repair { group: GroupId, step: RepairStep, done: oneshot::Sender<()> },
     /// Start receiving a snapshot into a new, still invisible generation.
     BeginInstall {
         group: GroupId,
@@ -132,13 +140,14 @@ impl Wake for Inbox<ApplyInput> {
 pub(crate) struct Applier {
     pub(crate) shard: Arc<Shard>,
     pub(crate) store: ShardStore,
-    pub(crate) machine: StateMachine,
+    /// `None` while the replica is paused.
+    pub(crate) machine: Option<StateMachine>,
     pub(crate) event_loop: Arc<Combiner>,
     pub(crate) fatal: FatalHook,
     /// Set when the replica cannot apply any more; further entries are dropped.
     pub(crate) stopped: bool,
-    /// Entries committed while the state is being scrubbed; `None` once they may be applied.
-    pub(crate) held: Option<Vec<CommittedEntry>>,
+    /// Committed entries that are not applied yet, as while the replica is scrubbed or paused.
+    pub(crate) held: VecDeque<CommittedEntry>,
 }
 
 /// A handle to the apply threads.
@@ -187,7 +196,6 @@ pub(crate) struct ApplyThread {
     pub(crate) map: MapCell,
     pub(crate) staged: Arc<StagedSnapshots>,
     pub(crate) metrics: Arc<EngineMetrics>,
-    pub(crate) fatal: FatalHook,
     pub(crate) appliers: FnvHashMap<GroupId, Box<Applier>>,
     pub(crate) responses: ResponseBatch,
     /// The loops with queued reports of applied entries. One iteration handles all of a batch.
@@ -218,6 +226,16 @@ impl ApplyThread {
             while self.budget.level() < DeltaLevel::Double {
                 let Some(input) = parked.pop_front() else { break };
                 self.handle(input);
+            }
+            // A paused replica only holds its entries, and its repair may be what frees memory.
+            let is_paused = |input: &ApplyInput| {
+                let applier = input.parked_for().and_then(|group| self.appliers.get(&group));
+                applier.is_some_and(|applier| applier.machine.is_none())
+            };
+            if parked.iter().any(is_paused) {
+                let of_paused: VecDeque<ApplyInput>;
+                (of_paused, parked) = parked.into_iter().partition(is_paused);
+                of_paused.into_iter().for_each(|input| self.handle(input));
             }
             self.flush();
             if stop {
@@ -252,9 +270,7 @@ impl ApplyThread {
             ApplyInput::Remove(group) => drop(self.appliers.remove(&group)),
             ApplyInput::Entries { group, entries } => self.apply(group, entries),
             ApplyInput::Install { group, install } => self.install(group, &install),
-            // An install would already have taken the snapshot. Drop an unwanted one here, because
-            // that blocks on the disk, and promptly, because it prevents receiving another.
-            ApplyInput::Decided { group, session } => drop(self.staged.take(group, session)),
+            ApplyInput::Decided { group, session, commit } => self.decided(group, session, commit),
             ApplyInput::Scrubbed { group, outcome } => self.finish_scrub(group, outcome),
             ApplyInput::Freeze { group, freeze, reply } => {
                 let job = self.appliers.get_mut(&group).and_then(|applier| applier.freeze(freeze));
@@ -268,6 +284,16 @@ impl ApplyThread {
                     let _ = reply.send(through);
                 }
             }
+            ApplyInput::RetryCheckpoint(group) => {
+                if let Some(applier) = self.appliers.get_mut(&group) {
+                    applier.store.retry_checkpoint();
+                    applier.publish();
+                }
+            }
+            ApplyInput::Repair { group, step, done } => {
+                self.repair(group, step);
+                drop(done);
+            }
             ApplyInput::Damaged { group, why } => {
                 if let Some(applier) = self.appliers.get_mut(&group) {
                     applier.stop(&why);
@@ -278,7 +304,8 @@ impl ApplyThread {
                 let _ = reply.send(applier.and_then(|applier| applier.begin_install(meta)));
             }
             ApplyInput::Pin { group, reply } => {
-                if let Some(applier) = self.appliers.get(&group).filter(|a| a.held.is_none()) {
+                let applier = self.appliers.get(&group);
+                if let Some(applier) = applier.filter(|it| !it.shard.is_scrubbing()) {
                     let _ = reply.send(applier.store.pin_snapshot());
                 }
             }
@@ -288,7 +315,7 @@ impl ApplyThread {
     }
 
     fn add(&mut self, applier: Box<Applier>) {
-        applier.publish_map(&self.map);
+        applier.machine.iter().for_each(|machine| publish_map(machine, &self.map));
         applier.publish();
         let group = applier.shard.group;
         let before = self.appliers.insert(group, applier);
@@ -301,17 +328,23 @@ impl ApplyThread {
             // This drops the response channels, so the proposers see an unknown outcome.
             return;
         }
-        if let Some(held) = &mut applier.held {
-            held.extend(entries);
+        if applier.held.is_empty() {
+            applier.held = entries.into();
+        } else {
+            applier.held.extend(entries);
+        }
+        if applier.shard.state_damage() == Some(StateDamage::Whole) && applier.machine.is_some() {
+            applier.pause();
+        }
+        if applier.machine.is_none() || applier.shard.is_scrubbing() {
             return;
         }
-        let started = Instant::now();
-        let count = entries.len();
-        let commands = entries.iter().filter(|it| it.entry.kind == EntryKind::Command).count();
+        let (started, count) = (Instant::now(), applier.held.len());
+        let commands = applier.held.iter().filter(|it| it.entry.kind == EntryKind::Command).count();
         applier.shard.stats.commands.fetch_add(commands as u64, Ordering::Relaxed);
         // A panic means that this replica cannot apply an entry. Stop only the replica, so that
         // healthy shards keep running.
-        let applied = guarded(|| applier.apply_all(entries, &self.map, &mut self.responses));
+        let applied = guarded(|| applier.apply_held(&self.map, &mut self.responses));
         match applied {
             Ok(Ok(Some(last))) => {
                 applier.event_loop.complete_later(Input::Applied(group, last));
@@ -320,8 +353,7 @@ impl ApplyThread {
                 }
             }
             Ok(Ok(None)) => {}
-            Ok(Err(ApplyError::Storage(error))) => self.fatal.exit(&error),
-            Ok(Err(error)) => applier.stop(&error.to_string()),
+            Ok(Err(error)) => applier.fail(&error),
             Err(panicked) => applier.stop(&panicked.to_string()),
         }
         applier.publish();
@@ -330,33 +362,31 @@ impl ApplyThread {
     }
 
     fn finish_scrub(&mut self, group: GroupId, outcome: Result<(), ScrubError>) {
-        let Some(applier) = self.appliers.get_mut(&group) else { return };
-        // `None` means that a snapshot has since replaced the scrubbed state.
-        let Some(held) = applier.held.take() else { return };
+        // Otherwise a snapshot has since replaced the scrubbed state.
+        let applier = self.appliers.get_mut(&group).filter(|it| it.shard.is_scrubbing());
+        let Some(applier) = applier else { return };
         match outcome {
-            Ok(()) => {
-                applier.shard.set_scrubbing(false);
-                self.apply(group, held);
+            Ok(()) => {}
+            // The scrub ended early, and only a read of a table notices a missing row.
+            Err(ScrubError::Storage(error)) if !applier.store.is_in_tables() => {
+                applier.shard.set_state_damage(StateDamage::Whole, &error);
             }
+            Err(ScrubError::Storage(error)) => applier.shard.report(&error),
             Err(error) => applier.stop(&error.to_string()),
         }
+        applier.shard.set_scrubbing(false);
+        self.apply(group, Vec::new());
     }
 
     fn install(&mut self, group: GroupId, install: &Install) {
         let Some(applier) = self.appliers.get_mut(&group) else { return };
         let outcome = match self.staged.take(group, install.session) {
-            Some(installer) => applier.install(installer),
+            Some(installer) => applier.install(installer, &self.map, &self.metrics),
             None => Err(InstallError::Superseded),
         };
         match outcome {
             Ok(()) => {
-                self.metrics.snapshots_installed.inc();
-                let last = install.meta.last;
-                info!(shard = group.0, index = last.index.0, "snapshot: installed");
-                let applier = &self.appliers[&group];
-                applier.publish_map(&self.map);
-                applier.shard.applied_index.advance(last.index);
-                applier.publish();
+                applier.held.clear();
                 applier.event_loop.complete(Input::Installed(group, install.meta.clone()));
             }
             Err(error) => {
@@ -368,25 +398,25 @@ impl ApplyThread {
 }
 
 impl Applier {
-    /// Applies entries in order and returns the last applied index.
-    fn apply_all(
+    /// Applies the held entries in order and returns the last applied index. One that fails stays.
+    fn apply_held(
         &mut self,
-        entries: Vec<CommittedEntry>,
         map: &MapCell,
         responses: &mut ResponseBatch,
     ) -> Result<Option<Index>, ApplyError> {
+        let Self { shard, store, machine: Some(machine), held, .. } = self else { return Ok(None) };
         let (mut last, mut newest) = (None, None);
-        for CommittedEntry { entry, answers: waiters } in entries {
-            let at = LogId { term: entry.term, index: entry.index };
-            if entry.index <= self.store.applied().index {
+        while let Some(CommittedEntry { entry, .. }) = held.front() {
+            let (at, log_time) = (entry.id(), entry.stamp);
+            if at.index <= store.applied().index {
                 // Already covered by an installed snapshot. The core still expects it to be
                 // reported as applied.
-                last = Some(entry.index);
+                last = Some(at.index);
+                held.pop_front();
                 continue;
             }
-            let mut transaction = self.store.begin(at, entry.stamp);
-            let applied = self.machine.apply_entry(&entry, &mut transaction)?;
-            let result = match applied {
+            let mut transaction = store.begin(at, log_time);
+            let result = match machine.apply_entry(entry, &mut transaction)? {
                 AppliedEntry::Noop => None,
                 AppliedEntry::Membership(membership) => {
                     crash_point(crash_point_for(&membership));
@@ -395,31 +425,38 @@ impl Applier {
                 }
                 AppliedEntry::Command(result) => Some(result),
             };
-            self.shard.set_seal(self.machine.seal());
+            shard.set_seal(machine.seal());
             transaction.commit();
             // Publish before any proposer or reader can observe the entry.
-            self.publish_map(map);
-            (last, newest) = (Some(entry.index), Some((at, entry.stamp)));
-            if let Some(answer) = result {
-                let voters = self.store.membership().incoming().len() as u32;
-                let log_time = entry.stamp;
-                responses.add(waiters, ProposalOutcome::Applied { at, log_time, answer, voters });
+            publish_map(machine, map);
+            (last, newest) = (Some(at.index), Some((at, log_time)));
+            if let Some((CommittedEntry { answers, .. }, answer)) = held.pop_front().zip(result) {
+                let voters = store.membership().incoming().len() as u32;
+                responses.add(answers, ProposalOutcome::Applied { at, log_time, answer, voters });
             }
             if responses.is_overdue() {
-                self.publish_watermark(at, entry.stamp);
+                publish_watermark(machine, shard, at, log_time);
                 responses.flush();
             }
         }
+        // Otherwise an idle shard would keep the memory of its last batch.
+        *held = VecDeque::new();
         if let Some((at, log_time)) = newest {
-            self.publish_watermark(at, log_time);
+            publish_watermark(machine, shard, at, log_time);
         }
         if let Some(index) = last {
-            self.shard.applied_index.advance(index);
+            shard.applied_index.advance(index);
         }
         Ok(last)
     }
 
-    fn install(&mut self, installer: Installer) -> Result<(), InstallError> {
+    /// Replaces the state, which also repairs it.
+    fn install(
+        &mut self,
+        installer: Installer,
+        map: &MapCell,
+        metrics: &EngineMetrics,
+    ) -> Result<(), InstallError> {
         let installed = match installer.finish() {
             Ok(installed) => installed,
             Err(error) if error.is_fatal() => self.fatal.exit(&error),
@@ -427,36 +464,40 @@ impl Applier {
         };
         crash_point(CrashPoint::SnapshotInstalled);
         self.store.adopt(installed);
-        self.held = None;
-        self.shard.set_scrubbing(false);
-        self.machine = match StateMachine::load(&self.store, None) {
-            Ok(machine) => machine,
-            Err(ApplyError::Storage(error)) => self.fatal.exit(&error),
+        let (shard, index) = (self.shard.group.0, self.store.applied().index);
+        match StateMachine::load(&self.store, None) {
+            Ok(machine) => {
+                publish_map(&machine, map);
+                self.set_machine(machine);
+                if self.shard.clear_state_damage(StateDamage::Whole) {
+                    metrics.replica_repairs.inc();
+                    info!(shard, "replica: repaired");
+                }
+            }
+            Err(error @ ApplyError::Storage(_)) => self.fail(&error),
             Err(error) => {
                 // The bytes passed their checksums and the digest, so the sender has the same rows.
                 self.stop(&error.to_string());
                 return Err(InstallError::State(error));
             }
-        };
-        self.shard.set_seal(self.machine.seal());
-        self.publish_loaded_state();
+        }
+        self.shard.set_scrubbing(false);
+        metrics.snapshots_installed.inc();
+        info!(shard, index = index.0, "snapshot: installed");
+        self.publish();
         Ok(())
     }
 
-    /// Publishes the watermark of a state that was just opened or installed.
-    pub(crate) fn publish_loaded_state(&self) {
-        let status = self.shard.reader.status();
-        self.shard.set_watermark(self.machine.watermark(status.applied, status.log_time));
-        self.shard.lower_earliest_deadline(0);
-        self.shard.add_lease_hints(LeaseHints { rescan: true, ..LeaseHints::default() });
-    }
-
-    fn publish_watermark(&mut self, applied: LogId, log_time: u64) {
-        self.shard.set_watermark(self.machine.watermark(applied, log_time));
-        self.shard.add_lease_hints(self.machine.take_lease_hints());
-        if let Some(deadline_ms) = self.machine.take_earliest_deadline() {
-            self.shard.lower_earliest_deadline(deadline_ms);
-        }
+    /// Publishes a state machine that was just loaded, and lets the replica serve.
+    pub(crate) fn set_machine(&mut self, machine: StateMachine) {
+        let (shard, applied) = (&self.shard, self.store.applied());
+        shard.set_seal(machine.seal());
+        shard.set_watermark(machine.watermark(applied, self.store.log_time()));
+        shard.lower_earliest_deadline(0);
+        shard.add_lease_hints(LeaseHints { rescan: true, ..LeaseHints::default() });
+        shard.applied_index.advance(applied.index);
+        shard.set_paused(false);
+        self.machine = Some(machine);
     }
 
     fn begin_install(&self, meta: SnapshotMeta) -> Result<Installer, InstallError> {
@@ -470,27 +511,37 @@ impl Applier {
     /// Starts a checkpoint, even for a stopped replica. Its applied state is intact, since an
     /// aborted transaction leaves no trace, and would otherwise stay in memory.
     fn freeze(&mut self, freeze: Freeze) -> Option<CheckpointJob> {
-        if self.held.is_some() { None } else { freeze(&mut self.store) }
+        if self.shard.is_scrubbing() { None } else { freeze(&mut self.store) }
     }
 
     fn stop(&mut self, reason: &str) {
         error!(shard = self.shard.group.0, why = reason, "replica: stopped applying");
         self.stopped = true;
+        self.held.clear();
         self.shard.set_damaged(reason);
-    }
-
-    fn publish_map(&self, cell: &MapCell) {
-        if let Some(map) = self.machine.map().filter(|map| map.epoch > cell.epoch()) {
-            cell.offer(Map::new(map.as_ref().clone()));
-        }
     }
 
     fn publish(&self) {
         let stats = &self.shard.stats;
         stats.delta_bytes.store(self.store.active_bytes(), Ordering::Relaxed);
-        let sessions = self.machine.sessions().map_or(0, |table| table.len() as u64);
+        let Some(machine) = &self.machine else { return };
+        let sessions = machine.sessions().map_or(0, |table| table.len() as u64);
         stats.sessions.store(sessions, Ordering::Relaxed);
-        stats.idempotency_bytes.store(self.machine.idempotency_bytes(), Ordering::Relaxed);
+        stats.idempotency_bytes.store(machine.idempotency_bytes(), Ordering::Relaxed);
+    }
+}
+
+fn publish_map(machine: &StateMachine, cell: &MapCell) {
+    if let Some(map) = machine.map().filter(|map| map.epoch > cell.epoch()) {
+        cell.offer(Map::new(map.as_ref().clone()));
+    }
+}
+
+fn publish_watermark(machine: &mut StateMachine, shard: &Shard, applied: LogId, log_time: u64) {
+    shard.set_watermark(machine.watermark(applied, log_time));
+    shard.add_lease_hints(machine.take_lease_hints());
+    if let Some(deadline_ms) = machine.take_earliest_deadline() {
+        shard.lower_earliest_deadline(deadline_ms);
     }
 }
 
@@ -548,11 +599,11 @@ mod tests {
                 store.reader(),
                 Arc::default(),
             )),
-            machine: StateMachine::load(&store, None).expect("a machine"),
+            machine: Some(StateMachine::load(&store, None).expect("a machine")),
             store,
             event_loop: Arc::new(Combiner::stopped()),
             stopped: false,
-            held: None,
+            held: VecDeque::new(),
         };
         let entry = |index| Entry {
             term: Term(1),
@@ -564,8 +615,9 @@ mod tests {
         let mut reported = |indexes: std::ops::RangeInclusive<u64>| {
             let entries =
                 indexes.map(|index| CommittedEntry { entry: entry(index), answers: Vec::new() });
+            applier.held.extend(entries);
             let last = applier
-                .apply_all(entries.collect(), &MapCell::default(), &mut ResponseBatch::default())
+                .apply_held(&MapCell::default(), &mut ResponseBatch::default())
                 .expect("they are applied");
             last.map(|last| last.0)
         };

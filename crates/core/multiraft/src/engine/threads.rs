@@ -35,7 +35,6 @@ impl Engine {
                 map: parts.map.clone(),
                 staged: self.staged.clone(),
                 metrics: parts.metrics.clone(),
-                fatal: parts.fatal,
                 responses: Default::default(),
                 unflushed: Vec::new(),
                 appliers: Default::default(),

@@ -11,6 +11,8 @@ use tokio::sync::Notify;
 pub(crate) struct ChangedShards {
     groups: Mutex<BTreeSet<GroupId>>,
     added: Notify,
+    /// Notified when a replica's state is found damaged, or the replica pauses.
+    pub(crate) repair_wanted: Notify,
 }
 
 impl ChangedShards {

@@ -25,7 +25,9 @@ pub fn keep_copy(
 ) -> Result<(), StorageError> {
     match guarded(|| replay(database, budget, group, log)) {
         Ok(Ok(())) => info!(shard = group.0, "replica: kept for a later recovery"),
-        Ok(Err(ApplyError::Storage(error))) if error.is_fatal() => return Err(error),
+        Ok(Err(ApplyError::Storage(error))) if error.is_fatal() || error.is_transient() => {
+            return Err(error);
+        }
         Ok(Err(error)) => warn!(shard = group.0, %error, "replica: kept without its log"),
         Err(error) => warn!(shard = group.0, %error, "replica: kept without its log"),
     }

@@ -1,5 +1,7 @@
 //! Thread-safe handles through which the rest of the node observes each replica.
 
+pub(crate) mod damage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -11,8 +13,8 @@ use quorate_raft::{GroupId, Index, Membership, NodeId, Replica, Term, Ticks};
 use quorate_state_machine::{KeyspaceMode, Seal, Watermark, leases::LeaseHints};
 use quorate_storage::{ShardReader, ShardSpan};
 use tokio::sync::{oneshot, watch};
-use tracing::error;
 
+use self::damage::Condition;
 use crate::clock::{Clock, TICK};
 use crate::replica::applied_index::AppliedIndexWaiter;
 use crate::replica::changes::ChangedShards;
@@ -113,10 +115,7 @@ pub struct Shard {
     /// The newest (clock reading, index) such that a state which has applied the index is no older
     /// than the reading. It stays true under later leaders.
     freshness: Mutex<Option<(Ticks, Index)>>,
-    /// Why this replica cannot serve; set once.
-    damaged: OnceLock<String>,
-    /// Set during the startup scrub, when the state must not be read.
-    scrubbing: AtomicBool,
+    pub(crate) condition: Condition,
     /// Callers waiting for the next checkpoint.
     awaits_checkpoint: Mutex<Vec<oneshot::Sender<()>>>,
 }
@@ -154,8 +153,7 @@ impl Shard {
             seal: OnceLock::new(),
             leaderless_since: Mutex::new(Some(Instant::now())),
             freshness: Mutex::new(None),
-            damaged: OnceLock::new(),
-            scrubbing: AtomicBool::new(false),
+            condition: Condition::default(),
             awaits_checkpoint: Mutex::default(),
         }
     }
@@ -326,35 +324,6 @@ impl Shard {
         Some((TICK.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX)), index))
     }
 
-    /// Marks this replica as damaged: it stops serving. The first reason is kept.
-    pub fn set_damaged(&self, reason: &str) {
-        if self.damaged.set(reason.to_owned()).is_ok() {
-            error!(shard = self.group.0, why = reason, "replica: damaged, stopped serving");
-        }
-    }
-
-    /// Whether this replica is damaged and cannot serve.
-    #[must_use]
-    pub fn is_damaged(&self) -> bool {
-        self.damaged.get().is_some()
-    }
-
-    pub(crate) fn set_scrubbing(&self, scrubbing: bool) {
-        self.scrubbing.store(scrubbing, Ordering::Release);
-    }
-
-    /// Whether the state is being scrubbed before it may be read.
-    #[must_use]
-    pub fn is_scrubbing(&self) -> bool {
-        self.scrubbing.load(Ordering::Acquire)
-    }
-
-    /// Whether reads may be served from this replica's state.
-    #[must_use]
-    pub fn is_serving(&self) -> bool {
-        !self.is_damaged() && !self.is_scrubbing()
-    }
-
     /// Whether this replica is serving and has applied the commit index that it read from disk. In
     /// a CRDT keyspace, that covers everything it had applied before the restart.
     #[must_use]
@@ -426,6 +395,11 @@ impl Shards {
     /// Each change is returned to only one caller. Cancelling the wait loses none.
     pub async fn changed(&self) -> BTreeSet<GroupId> {
         self.changes.take().await
+    }
+
+    /// Waits until a replica's state is found damaged, or a replica pauses. For one caller.
+    pub async fn repair_wanted(&self) {
+        self.changes.repair_wanted.notified().await;
     }
 
     /// Subscribes to the opening and removal of replicas.

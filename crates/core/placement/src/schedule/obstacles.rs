@@ -30,6 +30,7 @@ impl ScheduleBuilder<'_> {
         if !self.reports.repair_enabled && reported.any(|reported| reported.damaged) {
             all.push("damaged replicas are not rebuilt while --repair-after is 0ms".to_owned());
         }
+        all.extend(self.without_intact_replica());
         all.extend(self.map.reshardings.iter().filter_map(|one| {
             let why = stall_reason(self.map, self.reports, one).or_else(|| {
                 copy_blocker(self.map, self.reports, &one.parents)
@@ -60,6 +61,21 @@ impl ScheduleBuilder<'_> {
             all.extend(self.zone_risk());
         }
         all
+    }
+
+    /// Names the groups of which every replica is damaged.
+    fn without_intact_replica(&self) -> Option<String> {
+        let is_damaged = |group, it| self.reports.replica(group, it).is_some_and(|it| it.damaged);
+        let groups =
+            self.groups.iter().filter(|(id, all)| all.iter().all(|it| is_damaged(**id, it)));
+        let groups: Vec<u64> = groups.map(|(id, _)| *id).collect();
+        (!groups.is_empty()).then(|| {
+            format!(
+                "every replica of {} is damaged; if that lasts, stop the nodes and salvage the \
+                 rest with `kvnode recover`",
+                group_names(&groups)
+            )
+        })
     }
 
     fn blocked_recovery(&self, shard: &MapShard) -> Option<String> {

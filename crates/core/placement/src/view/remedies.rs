@@ -98,8 +98,8 @@ impl Cause {
             }
             Self::Replica => (
                 Warning,
-                "A check or a snapshot ends by itself. A damaged replica is rebuilt from the \
-                 others: follow `kvctl moves`, and check the disk.",
+                "A check or a snapshot ends by itself. A damaged replica is repaired from the \
+                 others, or else needs `kvnode recover`. Check the disk.",
             ),
             Self::Journal => (
                 Warning,

@@ -57,6 +57,26 @@ fn a_second_recovery_continues_from_the_newest_copy_above_the_first() {
 }
 
 #[test]
+fn a_damaged_replica_with_an_intact_log_counts_as_a_voter_and_is_not_dropped() {
+    let attempt = |logs_intact, lost: &[u64]| {
+        let mut world = World::new(5, 1);
+        world.set_replicas(5);
+        world.map.cluster_version = 8;
+        let on_n3 = world.map.shards[0].replicas.iter().find(|it| it.node_id == 3).unwrap();
+        (world.damaged, world.logs_intact) = (vec![on_n3.replica_id], logs_intact);
+        world.silent.extend(lost);
+        let (stopped_node_ids, reports) = (lost.to_vec(), assess(&world));
+        let shards = vec![1];
+        let request = RecoverShardsRequest { stopped_node_ids, shards, ..Default::default() };
+        let outcome = execute(&mut world.map, &reports, &Order::RecoverShards(request));
+        outcome.err().map(|failure| failure.message).unwrap_or_default()
+    };
+    assert!(attempt(true, &[4, 5]).contains("needs no recovery"));
+    assert!(attempt(true, &[1, 4, 5]).contains("on n3 is damaged, but has the newest log"));
+    assert_eq!(attempt(false, &[4, 5]), "");
+}
+
+#[test]
 fn a_damaged_copy_is_given_up_for_the_next() {
     let mut world = recovered(7);
     recover(&mut world, &[3]);

@@ -58,6 +58,8 @@ struct World {
     map: ClusterMap,
     silent: Vec<u64>,
     damaged: Vec<u64>,
+    /// Whether the damaged replicas have intact logs.
+    logs_intact: bool,
     /// Silent nodes whose replicas are rebuilt.
     lost: Vec<u64>,
     /// Nodes without free disk space.
@@ -123,6 +125,7 @@ impl World {
                     replica_id,
                     leads_in,
                     damaged,
+                    log_intact: damaged && self.logs_intact,
                     applied: 1,
                     bytes: 100,
                     ..HeldReplica::default()
@@ -266,6 +269,20 @@ fn damage_is_repaired_only_from_a_sound_majority() {
         obstacles,
         ["shard 2 cannot change until a majority of replicas is healthy and reachable"]
     );
+}
+
+#[test]
+fn a_damaged_replica_with_an_intact_log_stays_and_votes() {
+    let mut world = World::new(4, 1);
+    let voters = world.map.shards[0].replicas.clone();
+    (world.damaged, world.logs_intact) = (vec![voters[1].replica_id], true);
+    assert_eq!(world.settle(), 0);
+    world.lose(voters[2].node_id);
+    let buried = voters.iter().map(|it| world.map.is_tombstoned(1, it.replica_id));
+    assert_eq!(Vec::from_iter(buried), [false, false, true]);
+
+    world.damaged = world.map.shards[0].replicas.iter().map(|it| it.replica_id).collect();
+    assert!(world.obstacles().contains("every replica of shard 1 is damaged"));
 }
 
 #[test]
