@@ -47,7 +47,8 @@ const ADDED_METHODS: [&str; 7] = [
     "ImportAuthRequest",
 ];
 /// The same for the services between nodes.
-const ADDED_PEER_METHODS: [&str; 1] = ["HoldEtcdHistoryRequest"];
+const ADDED_PEER_METHODS: [&str; 3] =
+    ["HoldEtcdHistoryRequest", "FetchValuesRequest", "RequestSnapshotRequest"];
 /// The same for etcd's services.
 const ADDED_ETCD_METHODS: [&str; 2] = ["AuthEnableRequest", "AuthDisableRequest"];
 

@@ -179,7 +179,7 @@ fn run(cli: Cli) -> Result<u8, Fatal> {
         Command::Inspect(args) => inspect::run(args),
         Command::MigrateLog(args) => migrate_log(&args).map(|()| 0),
         Command::Recover(command) => {
-            print(&recover::run(&command)?);
+            recover::run(&command, print)?;
             Ok(0)
         }
         Command::Secret(args) => secret(&args).map(|()| 0),
@@ -221,7 +221,7 @@ fn run(cli: Cli) -> Result<u8, Fatal> {
 
 fn start(args: StartArgs) -> Result<(), Fatal> {
     let environment = Environment::from_process();
-    let resolved = resolve(args.settings, &environment)?;
+    let resolved = resolve(args.settings, &environment).map_err(Fatal::unless_passing)?;
     resolved.config.validate().map_err(usage)?;
     telemetry::init(&resolved.config.log_filter, resolved.config.log_format)
         .map_err(Fatal::Usage)?;

@@ -108,6 +108,9 @@ pub const COUNTER_LEVEL: u32 = 7;
 /// can be split to spread their load and merged again.
 pub const BOUNDARY_LEVEL: u32 = 8;
 
+/// The cluster version from which a replica with damaged rows is repaired in place.
+pub const REPAIR_LEVEL: u32 = 8;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

@@ -65,7 +65,8 @@ macro_rules! rules {
                 => ServerReflectionInfo;
             "quorate.raft.v1.Peer", Admin, Nodes => Ask | Link | Snapshot;
             "quorate.raft.v1.Shape", Admin, Nodes
-                => Survey | Reshape | Order | Audit | Outvote | Seal | FindSplitKey | Assess;
+                => Survey | Reshape | Order | Audit | Outvote | Seal | FindSplitKey | Assess
+                    | FetchValues | RequestSnapshot;
             "quorate.raft.v1.Records", Admin, Nodes => ReadRecord | SwapRecord | ConfirmAuth;
             "quorate.raft.v1.Data", Admin, Nodes
                 => PrepareShard | ResolveShard | GetOutcome | ListIntents | CloseTime

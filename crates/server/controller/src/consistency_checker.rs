@@ -13,10 +13,9 @@ use futures::future::join_all;
 use quorate_multiraft::panic_guard::guarded;
 use quorate_multiraft::{Engine, Shard};
 use quorate_placement::NodeReports;
-use quorate_proto::raft::v1::{AuditRequest, OutvoteRequest};
+use quorate_proto::raft::v1::{AuditRequest, AuditResponse, OutvoteRequest};
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, ReplicaCheck, ReplicaVerdict};
 use quorate_raft::GroupId;
-use quorate_storage::StorageError;
 use tokio::time::{sleep, timeout};
 
 use crate::context::{ControllerContext, RPC_TIMEOUT};
@@ -62,41 +61,40 @@ pub(crate) fn mark_diverged(
     }
 }
 
-/// Verifies the rows of a local replica, unless another verification is running. Returns whether it
-/// has finished for `run`.
+/// Verifies the rows of a local replica, unless another verification is running. Returns the
+/// result so far for `run`.
 pub(crate) async fn check_replica(
     ctx: &ControllerContext,
     AuditRequest { shard: group, run }: AuditRequest,
-) -> bool {
-    let is_done = || ctx.observed.lock().checked.get(&group) == Some(&run);
-    if !is_done()
+) -> AuditResponse {
+    let result = || ctx.observed.lock().checked.get(&group).copied().filter(|it| it.0 == run);
+    if result().is_none()
         && let Ok(guard) = ctx.checking.clone().try_lock_owned()
         && let Some(shard) = ctx.node_ctx.engine.shards().get(GroupId(group))
     {
         let (observed, engine) = (ctx.observed.clone(), ctx.node_ctx.engine.clone());
         let reading = tokio::task::spawn_blocking(move || {
-            if verify_rows(&engine, &shard) {
-                observed.lock().checked.insert(group, run);
+            if let Some(is_sound) = verify_rows(&engine, &shard) {
+                observed.lock().checked.insert(group, (run, !is_sound));
             }
             drop(guard);
         });
         // A large replica takes longer; the caller polls.
         let _ = timeout(RPC_TIMEOUT / 2, reading).await;
     }
-    is_done()
+    result().map(|(_, damaged)| AuditResponse { done: true, damaged }).unwrap_or_default()
 }
 
-/// Marks a replica as damaged if its rows do not match its digest. Returns `false` if the check
-/// could not run.
-pub(crate) fn verify_rows(engine: &Engine, shard: &Shard) -> bool {
+/// Returns whether a replica's rows match its digest, and records the damage if not. Returns `None`
+/// if the check could not run.
+pub(crate) fn verify_rows(engine: &Engine, shard: &Shard) -> Option<bool> {
     match guarded(|| shard.reader.verify()) {
-        Ok(Ok(())) => {}
-        Ok(Err(StorageError::TooManyPins { .. })) => return false,
-        Ok(Err(error)) if error.is_fatal() => engine.fail(&error),
-        Ok(Err(error)) => shard.set_damaged(&error.to_string()),
+        Ok(Ok(())) => return Some(true),
+        Ok(Err(error)) if error.is_transient() => return None,
+        Ok(Err(error)) => engine.report(shard, &error),
         Err(panicked) => shard.set_damaged(&panicked.to_string()),
     }
-    true
+    Some(false)
 }
 
 /// Checks recently used replicas until the node exits. Covers every delta, as their total size is
@@ -104,7 +102,7 @@ pub(crate) fn verify_rows(engine: &Engine, shard: &Shard) -> bool {
 pub async fn run(ctx: Arc<ControllerContext>) {
     let deltas = check_periodically(&ctx.node_ctx.engine, 0, |_, shard| {
         if let Err(error) = shard.reader.verify_delta() {
-            shard.set_damaged(&error.to_string());
+            shard.report(&error);
         }
     });
     let rows = check_periodically(&ctx.node_ctx.engine, PAUSE_FACTOR, |engine, shard| {
@@ -151,12 +149,14 @@ pub(crate) async fn verify(
     let read = join_all(all.iter().map(|replica| check_on_node(ctx, replica, request))).await;
     let reports = reports::collect(ctx, map).await;
     let checks = all.iter().zip(read).map(|(replica, read)| {
+        let read = read.unwrap_or_default();
         let compared = reports.compare_digest(request.shard, &all, replica);
         let verdict = match (reports.replica(request.shard, replica), compared) {
+            _ if read.damaged => ReplicaVerdict::Damaged,
             (None, _) => ReplicaVerdict::Silent,
             (Some(held), _) if held.damaged => ReplicaVerdict::Damaged,
             (_, Some((_, false))) => ReplicaVerdict::Differs,
-            _ if read != Some(true) => ReplicaVerdict::Reading,
+            _ if !read.done => ReplicaVerdict::Reading,
             (_, Some((_, true))) => ReplicaVerdict::Sound,
             (_, None) => ReplicaVerdict::Uncompared,
         };
@@ -166,14 +166,15 @@ pub(crate) async fn verify(
     checks.collect()
 }
 
-async fn check_on_node(
+/// Starts or polls the verification of one replica.
+pub(crate) async fn check_on_node(
     ctx: &ControllerContext,
     replica: &MapReplica,
     request: AuditRequest,
-) -> Option<bool> {
+) -> Option<AuditResponse> {
     if replica.node_id == ctx.node_id() {
         return Some(check_replica(ctx, request).await);
     }
     let (mut client, request) = ctx.peer_request(replica.node_id, request)?;
-    Some(timeout(RPC_TIMEOUT, client.audit(request)).await.ok()?.ok()?.get_ref().done)
+    Some(timeout(RPC_TIMEOUT, client.audit(request)).await.ok()?.ok()?.into_inner())
 }

@@ -68,8 +68,9 @@ pub(crate) struct ObservedState {
     pub disconnected_since: BTreeMap<u64, Instant>,
     /// The load and the lasting conditions of the shards.
     pub observer: Observer,
-    /// Per local replica: the last verification run that it completed.
-    pub checked: BTreeMap<u64, u64>,
+    /// Per local replica: the last verification run that it completed, and whether that found
+    /// damage.
+    pub checked: BTreeMap<u64, (u64, bool)>,
     /// When each split or merge became blocked, keyed by its first child.
     pub stalled: BTreeMap<u64, Instant>,
     /// When each of their copies was first seen, and the bytes copied by then.

@@ -5,16 +5,19 @@ use std::sync::{Arc, OnceLock};
 use quorate_proto::raft::v1::shape_server::{Shape, ShapeServer};
 use quorate_proto::raft::v1::{
     AskRequest, AskResponse, AssessRequest, AssessResponse, AuditRequest, AuditResponse,
-    FindSplitKeyRequest, FindSplitKeyResponse, OrderRequest, OrderResponse, OutvoteRequest,
-    OutvoteResponse, ReshapeRequest, ReshapeResponse, SealRequest, SealResponse, SurveyRequest,
-    SurveyResponse,
+    FetchValuesRequest, FetchValuesResponse, FindSplitKeyRequest, FindSplitKeyResponse,
+    OrderRequest, OrderResponse, OutvoteRequest, OutvoteResponse, RequestSnapshotRequest,
+    RequestSnapshotResponse, ReshapeRequest, ReshapeResponse, SealRequest, SealResponse,
+    SurveyRequest, SurveyResponse,
 };
+use quorate_raft::{GroupId, ReplicaId};
 use quorate_router::admin::{AdminHandler, KeyspaceLister, KeyspaceSwapper};
 use tonic::{Request, Response, Status};
 
 use crate::context::{ControllerContext, no_leader};
 use crate::{
-    admin, consistency_checker, join, keyspaces, recovery, reports, scheduler, seals, split_keys,
+    admin, consistency_checker, join, keyspaces, recovery, repair, reports, scheduler, seals,
+    split_keys,
 };
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -114,8 +117,25 @@ impl Shape for ControllerService {
     }
 
     async fn audit(&self, request: Request<AuditRequest>) -> RpcResult<AuditResponse> {
-        let done = consistency_checker::check_replica(self.ctx()?, request.into_inner()).await;
-        Ok(Response::new(AuditResponse { done }))
+        let result = consistency_checker::check_replica(self.ctx()?, request.into_inner()).await;
+        Ok(Response::new(result))
+    }
+
+    async fn fetch_values(
+        &self,
+        request: Request<FetchValuesRequest>,
+    ) -> RpcResult<FetchValuesResponse> {
+        let values = repair::values::read(self.ctx()?, request.into_inner()).await;
+        Ok(Response::new(FetchValuesResponse { values }))
+    }
+
+    async fn request_snapshot(
+        &self,
+        request: Request<RequestSnapshotRequest>,
+    ) -> RpcResult<RequestSnapshotResponse> {
+        let RequestSnapshotRequest { shard, replica_id } = request.into_inner();
+        self.ctx()?.node_ctx.engine.send_repair(GroupId(shard), ReplicaId(replica_id));
+        Ok(Response::new(RequestSnapshotResponse {}))
     }
 
     async fn outvote(&self, request: Request<OutvoteRequest>) -> RpcResult<OutvoteResponse> {

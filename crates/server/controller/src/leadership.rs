@@ -226,7 +226,8 @@ async fn transfer_to_preferred(
     }
     for (group, status) in node_ctx.engine.status().await {
         let Some(Replica { id: replica, node }) = map.preferred_leader(group) else { continue };
-        let serves = node_ctx.engine.shards().get(group).is_some_and(|shard| shard.is_serving());
+        let shard = node_ctx.engine.shards().get(group);
+        let serves = shard.is_some_and(|it| it.is_serving() && !it.is_repairing(replica));
         if node == node_ctx.node
             || !serves
             || !caught_up(&status, replica)

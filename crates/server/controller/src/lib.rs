@@ -15,6 +15,7 @@
 //! | `split_keys`, `split_search` | shard leaders | Offer the meta leader places to split at |
 //! | `leadership` | every node | Transfer leaderships |
 //! | `consistency_checker` | every node | Detect damaged and divergent replicas |
+//! | `repair` | every node | Repair damaged rows from other replicas |
 //!
 //! The state of a move, split or merge is held only in the map and the affected groups, so it
 //! resumes after any crash.
@@ -35,6 +36,7 @@ mod map_updater;
 mod peers;
 mod reconciler;
 mod recovery;
+pub mod repair;
 mod reports;
 pub mod scheduler;
 mod seals;

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_bugs::{CrashPoint, crash_point};
@@ -20,6 +21,8 @@ use tracing::{error, info};
 
 use crate::creation_mark::CreationMark;
 use crate::recovery::Takeovers;
+use crate::repair::SpareCopies;
+use crate::reports::free_bytes;
 use crate::split_merge::ChildBuilder;
 
 /// How long to delete rows before checking the map again. Deletion takes a tenth of the time, or
@@ -41,6 +44,7 @@ pub struct ReplicaReconciler {
     keeping: BTreeMap<GroupId, (ReplicaId, RecoveredGroup)>,
     /// The tree being deleted, and the key to resume from.
     deleting: Option<(OrphanTree, Vec<u8>)>,
+    spare_copies: SpareCopies,
 }
 
 impl ReplicaReconciler {
@@ -67,7 +71,14 @@ impl ReplicaReconciler {
             stopping: BTreeMap::new(),
             keeping: BTreeMap::new(),
             deleting: None,
+            spare_copies: SpareCopies::default(),
         }
+    }
+
+    /// Returns the removed replicas that leave no room for their successors.
+    #[must_use]
+    pub fn spare_copies(&self) -> SpareCopies {
+        self.spare_copies.clone()
     }
 
     /// Runs one step, blocking on disk I/O. Returns `false` if work remains and the caller should
@@ -165,12 +176,20 @@ impl ReplicaReconciler {
         self.stopping.keys().for_each(|group| engine.staged().discard(*group));
         let has_ended = !self.stopping.is_empty();
         let mut stopped = Vec::new();
-        for (group, _) in self.stopping.extract_if(.., |_, users| users.all_dropped()) {
+        let unused = self.stopping.extract_if(.., |_, users| users.all_dropped());
+        for (group, users) in Vec::from_iter(unused) {
             let Some((id, log)) = self.keeping.remove(&group) else {
                 stopped.push(group);
                 continue;
             };
-            keep_copy(&self.database, &self.node_ctx.budget, group, log)?;
+            match keep_copy(&self.database, &self.node_ctx.budget, group, log.clone()) {
+                Err(error) if error.is_transient() => {
+                    self.stopping.insert(group, users);
+                    self.keeping.insert(group, (id, log));
+                    continue;
+                }
+                kept => kept?,
+            }
             engine.remove(group, id);
         }
         OrphanTree::detach_all(&self.database, &stopped)?;
@@ -255,6 +274,7 @@ impl ReplicaReconciler {
 
     /// Deletes some rows of removed replicas. Returns `true` if nothing is due. Rows are kept until
     /// their group is fully replicated again, so a damaged replica's data outlasts its repair.
+    /// Without room for both, they are kept only until another replica has been verified.
     fn delete_orphan_trees(&mut self, map: &ClusterMap) -> Result<bool, StorageError> {
         let here = self.node_ctx.engine.shards().all();
         let is_empty = |id| here.get(&GroupId(id)).is_some_and(|it| it.reader.applied().0 == 0);
@@ -273,10 +293,26 @@ impl ReplicaReconciler {
         let is_in_use = |group: GroupId, generation: u64| {
             here.get(&group).is_some_and(|it| it.reader.header().generation == generation)
         };
-        let due = OrphanTree::all_except(&self.database, is_in_use)?.into_iter().filter(is_due);
-        let Some(orphan) = first_not_kept(&self.database, map, due)? else {
-            // Keep polling: the map does not change when a child receives its snapshot.
-            return Ok(!map.lineage.iter().any(|line| is_empty(line.child)));
+        let orphans = OrphanTree::all_except(&self.database, is_in_use)?;
+        let (mut due, early): (Vec<_>, Vec<_>) = orphans.into_iter().partition(is_due);
+        let mut in_the_way = Vec::new();
+        for orphan in early.iter().filter(|it| !is_initializing(map, it.group.0)) {
+            let Some(header) = orphan.header(&self.database)? else { continue };
+            let successor = here.get(&orphan.group);
+            let received =
+                successor.map_or(0, |it| it.stats.received_bytes.load(Ordering::Relaxed));
+            let room = free_bytes(&self.node_ctx).saturating_add(received);
+            if room < header.applied_state.counts.total_bytes() && !map.keeps_copy(header.replica.0)
+            {
+                in_the_way.push(*orphan);
+            }
+        }
+        due.extend(self.spare_copies.update(&in_the_way, &early));
+        let Some(orphan) = first_not_kept(&self.database, map, due.into_iter())? else {
+            // Keep polling: the map does not change when a child receives its snapshot, or when a
+            // copy has been verified.
+            let awaits_snapshot = map.lineage.iter().any(|line| is_empty(line.child));
+            return Ok(!awaits_snapshot && in_the_way.is_empty());
         };
         let started = Instant::now();
         let slice = DELETE_SLICE * if self.node_ctx.disk.level() == DiskLevel::Ok { 1 } else { 10 };

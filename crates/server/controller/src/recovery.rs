@@ -128,6 +128,7 @@ impl Takeovers {
         let error = match guarded(|| self.copy(node_ctx, database, source, init)) {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) if error.is_fatal() => return Err(error),
+            Ok(Err(error)) if error.is_transient() => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(panicked) => panicked.to_string(),
         };

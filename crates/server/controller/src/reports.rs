@@ -8,9 +8,10 @@ use futures::future::join_all;
 use quorate_placement::{NodeReports, ShardLimits, total_bytes};
 use quorate_proto::raft::v1::{HeldReplica, SurveyRequest, SurveyResponse};
 use quorate_proto::v1::{ClusterMap, DigestMark, MapMove, MapNode, MemberState};
-use quorate_proto::version::feature_level;
+use quorate_proto::version::{REPAIR_LEVEL, feature_level};
 use quorate_raft::NodeId;
 use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContext;
 use quorate_util::platform::{cpu_limit, process_cpu_seconds, uptime};
 use tokio::time::{sleep, timeout};
 
@@ -33,6 +34,7 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
     let node_ctx = &ctx.node_ctx;
     let shards = node_ctx.engine.shards().all();
     let map = node_ctx.map.get();
+    let repairs_in_place = map.as_ref().is_some_and(|map| map.cluster_version() >= REPAIR_LEVEL);
     let open = shards.values().map(|shard| {
         let (now, state) = (shard.leadership(), shard.reader.status());
         let marks = shard.reader.digest_history().into_iter().rev().take(RECENT_DIGESTS);
@@ -58,7 +60,8 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
             recording: watermark.history.recording,
             mode_epoch: watermark.mode.epoch,
             received_bytes: shard.stats.received_bytes.load(Ordering::Relaxed),
-            damaged: shard.is_damaged(),
+            damaged: shard.has_damage(),
+            log_intact: repairs_in_place && shard.state_damage().is_some(),
             sole_member: takes_over && shard.members().replicas().eq([shard.replica]),
             digests: digests.collect(),
             sealed_at: shard.seal().map_or(0, |seal| seal.at.index.0),
@@ -78,18 +81,23 @@ pub(crate) fn local(ctx: &ControllerContext) -> SurveyResponse {
         ..HeldReplica::default()
     }));
     replicas.sort_by_key(|replica| replica.shard);
-    let (space, room) = (node_ctx.disk.space(), node_ctx.disk.reusable_bytes());
     let millis = |seconds: Option<f64>| seconds.map_or(0, |it| (it * 1_000.0) as u64);
     SurveyResponse {
         incarnation: ctx.incarnation.to_bytes().to_vec().into(),
         feature_level: feature_level(),
         map_epoch: node_ctx.map.epoch(),
-        free_bytes: space.map_or(0, |space| (space.free + room).saturating_sub(space.reserve())),
+        free_bytes: free_bytes(node_ctx),
         replicas,
         journals: node_ctx.journal_statuses(),
         cpu_millis: millis(process_cpu_seconds()),
         cpu_limit_millis: millis(cpu_limit()),
     }
+}
+
+/// Returns the bytes that this node can store before it reaches its disk's reserve.
+pub(crate) fn free_bytes(node_ctx: &NodeContext) -> u64 {
+    let reusable = node_ctx.disk.reusable_bytes();
+    node_ctx.disk.space().map_or(0, |space| (space.free + reusable).saturating_sub(space.reserve()))
 }
 
 /// Records which nodes are disconnected. Every node does this, so that a new meta leader need not

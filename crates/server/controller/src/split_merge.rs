@@ -146,7 +146,7 @@ impl ChildBuilder {
         let parents = self.parents(resharding);
         let children = || resharding.children.iter().filter_map(|id| map.shard(*id));
         let missing: Vec<_> = children().filter_map(|child| self.missing(child)).collect();
-        let serving = parents.iter().filter(|it| it.is_serving()).count();
+        let serving = parents.iter().filter(|it| it.is_serving() && !it.has_damage()).count();
         if missing.is_empty() || serving < resharding.parents.len() {
             return None;
         }

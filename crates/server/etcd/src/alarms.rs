@@ -48,8 +48,8 @@ pub(crate) fn raised(node_ctx: &NodeContext, name: &str) -> Vec<Alarm> {
         );
         alarms.push(Alarm { node, kind: AlarmType::Nospace, cause });
     }
-    if local.is_some_and(|it| it.is_damaged()) || node_ctx.damaged.lock().contains_key(&group) {
-        let cause = "this node's replica is damaged; `kvctl moves` shows its repair".to_owned();
+    if local.is_some_and(|it| it.has_damage()) || node_ctx.damaged.lock().contains_key(&group) {
+        let cause = "this node's replica is damaged; `kvctl status` has details".to_owned();
         alarms.push(Alarm { node, kind: AlarmType::Corrupt, cause });
     }
     alarms

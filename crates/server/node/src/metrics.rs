@@ -54,7 +54,7 @@ metrics! {
         groups: gauge,
         /// Groups on this node without a known leader.
         groups_without_leader: gauge,
-        /// Replicas on this node that are damaged and not serving.
+        /// Replicas on this node that are damaged and not yet repaired.
         replicas_damaged: gauge,
         /// Replica moves in progress in the cluster, according to this node's map.
         moves: gauge,

@@ -2,19 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_controller::{META, ReplicaReconciler};
 use quorate_datadir::ClusterIdentity;
-use quorate_multiraft::scrub::LastRun;
+use quorate_multiraft::scrub::{self, LastRun};
 use quorate_multiraft::{Engine, Shard, create_replicas, replica_init};
 use quorate_placement::meta_replicas;
-use quorate_process::Fatal;
+use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_router::node_context::NodeContext;
 use quorate_state_machine::voters_of;
 use quorate_storage::journal::RecoveredJournals;
 use quorate_storage::{Database, NodeRecords, RecoveredGroup, ReplicaKey, ShardSpan, ShardStore};
+use tokio::task::spawn_blocking;
 use tracing::error;
+
+/// How often a node that has lost writes checks whether its replicas are repaired.
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Adds the stored replicas to the engine and records unusable ones as damaged. Returns those that
 /// must be scrubbed before serving. `bootstrapped` is `None` unless this is an initial member.
@@ -71,6 +76,28 @@ pub(crate) fn open_replicas(
             .map_err(|error| Fatal::from(&error))?;
     }
     Ok(waiting)
+}
+
+/// Scrubs the replicas that wait for it. The database keeps its record of lost writes until no
+/// replica is damaged, so that no start deletes what a recovery may need.
+pub(crate) async fn verify_after_loss(
+    node_ctx: Arc<NodeContext>,
+    database: Database,
+    waiting: Vec<Arc<Shard>>,
+) {
+    let engine = node_ctx.engine.clone();
+    if spawn_blocking(move || scrub::scrub_before_service(&engine, &waiting)).await.is_err() {
+        return;
+    }
+    let is_verified = || {
+        let shards = node_ctx.engine.shards().all();
+        shards.values().all(|it| !it.is_scrubbing() && !it.has_damage())
+            && node_ctx.damaged.lock().is_empty()
+    };
+    while !is_verified() {
+        tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+    }
+    spawn_blocking(move || database.clear_loss().unwrap_or_else(|it| exit_on_storage_error(&it)));
 }
 
 /// Marks the replicas whose journal is damaged, so that they are rebuilt.

@@ -70,8 +70,18 @@ pub(crate) async fn get(
                     return Ok(response(node_ctx.token(&receipt), receipt, record));
                 }
                 let key = RowKey::new(RowKind::User, keyspace, &request.key);
-                let record = record(node_ctx, context, &shard, key).await?;
-                Ok(respond(node_ctx, &shard, receipt, record))
+                match record(node_ctx, context, &shard, key).await {
+                    Ok(record) => Ok(respond(node_ctx, &shard, receipt, record)),
+                    // Another replica may have a good copy. It does not forward in turn.
+                    Err(failure)
+                        if failure.reason() == Reason::ReplicaDamaged && context.hops == 0 =>
+                    {
+                        let forwarded =
+                            forward(node_ctx, context, owner, request, context.deadline);
+                        Box::pin(forwarded).await.map_err(|_| failure)
+                    }
+                    Err(failure) => Err(failure),
+                }
             }
             // This replica is behind and the leader is not. If the leader is unknown here, another
             // replica forwards the call.
@@ -200,15 +210,18 @@ pub async fn from_disk<T: Send + 'static>(
     }
 }
 
-/// Handles a storage error during a read: marks the replica as damaged, or stops the node if fatal.
+/// Handles a storage error during a read: records the damage, or stops the node if it is fatal.
 pub fn storage_failure(node_ctx: &NodeContext, shard: &Shard, error: &StorageError) -> Failure {
     if matches!(error, StorageError::Interrupted) {
         return read_timeout("the disk");
     }
-    if error.is_fatal() {
-        node_ctx.engine.fail(error);
+    if error.is_transient() {
+        return Failure {
+            shard: shard.group.0,
+            ..Failure::of(Reason::Overloaded, error.to_string())
+        };
     }
-    shard.set_damaged(&error.to_string());
+    node_ctx.engine.report(shard, error);
     damaged_failure(shard)
 }
 

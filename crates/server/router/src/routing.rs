@@ -264,8 +264,11 @@ async fn try_replicas<R: Forward>(
             {
                 return Err(applied.or(lost).unwrap_or(failure));
             }
-            // That replica may lag, and it had only a share of the time.
-            Forwarded::Failed(failure) if failure.reason() == Reason::ReadTimeout && may_repeat => {
+            // That replica may lag and had only a share of the time, or has a damaged block.
+            Forwarded::Failed(failure)
+                if matches!(failure.reason(), Reason::ReadTimeout | Reason::ReplicaDamaged)
+                    && may_repeat =>
+            {
                 lost = Some(failure);
             }
             Forwarded::Failed(failure) => return Err(failure),

@@ -301,7 +301,7 @@ fn replica(shard: &Shard, raft: &RaftStatus) -> ReplicaStatus {
         RoleKind::Candidate => ReplicaRole::Candidate,
         RoleKind::Leader => ReplicaRole::Leader,
     };
-    let health = if shard.is_damaged() {
+    let health = if shard.has_damage() {
         ReplicaHealth::Damaged
     } else if shard.is_scrubbing() {
         ReplicaHealth::Scrubbing

@@ -7,6 +7,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_proto::health::{
     CAUGHT_UP_AND_SERVING_SERVICE, CAUGHT_UP_SERVICE, LIVE_SERVICE, READY_SERVICE, SERVING_SERVICE,
 };
+use quorate_proto::map::voters;
 use quorate_proto::v1::{DiskStatus, NodePhase, PeerStatus};
 use quorate_router::lifecycle::Lifecycle;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
@@ -154,7 +155,7 @@ impl Health {
         }
     }
 
-    /// Checks that the node can serve what other nodes can.
+    /// Checks that the node can serve what other nodes can, and what only it holds.
     ///
     /// # Errors
     /// Why a load balancer should prefer the others.
@@ -162,9 +163,24 @@ impl Health {
         self.check_ready()?;
         self.check_live()?;
         self.reach.borrow().clone()?;
+        self.check_only_copies()?;
         match self.cell.authorizer.is_confirmed() {
             true => Ok(()),
             false => Err("the meta group has not confirmed users and roles (--auth-lease)".into()),
+        }
+    }
+
+    /// Fails if damage has stopped a replica that no other node can stand in for.
+    fn check_only_copies(&self) -> Result<(), String> {
+        let Some(node_ctx) = self.cell.get() else { return Ok(()) };
+        let shards = node_ctx.engine.shards().all();
+        let stopped = shards.values().filter(|it| it.has_damage() && !it.is_serving());
+        let mut stopped: Vec<_> = stopped.map(|shard| shard.group).collect();
+        stopped.extend(node_ctx.damaged.lock().keys());
+        let Some(map) = node_ctx.map.get() else { return Ok(()) };
+        match stopped.iter().find(|group| voters(map.proto().replicas_of(group.0)).count() == 1) {
+            Some(group) => Err(format!("the only replica of shard {} is damaged", group.0)),
+            None => Ok(()),
         }
     }
 

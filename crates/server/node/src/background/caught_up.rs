@@ -143,7 +143,7 @@ async fn check(
     let Some(&(is_only_majorities, first)) = behind.iter().min() else { return Ok(()) };
     let name = if first == 0 { "the meta group".to_owned() } else { format!("shard {first}") };
     let cause = match node_ctx.engine.shards().get(GroupId(first)) {
-        Some(shard) if shard.is_damaged() => "has a damaged replica here",
+        Some(shard) if shard.has_damage() => "has a damaged replica here",
         Some(shard) if shard.leadership().leader.is_none() => "has no known leader",
         Some(_) => "is behind its leader",
         None => "has no open replica here",

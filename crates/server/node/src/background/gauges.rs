@@ -62,7 +62,7 @@ async fn groups(node_ctx: &NodeContext, metrics: &NodeMetrics) {
         leaders += i64::from(leadership.is_leader);
         leaderless += i64::from(leadership.leader.is_none());
         sessions += shard.sessions() as i64;
-        damaged += i64::from(shard.is_damaged());
+        damaged += i64::from(shard.has_damage());
     }
     metrics.groups.set(shards.len() as i64);
     metrics.leaders.set(leaders);

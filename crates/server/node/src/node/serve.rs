@@ -95,12 +95,7 @@ impl Node {
         )?;
         replicas::stop_with_damaged_journal(&engine, &storage.journals);
         if last_run == scrub::LastRun::MayHaveLost {
-            let (engine, database) = (engine.clone(), sled.clone());
-            tokio::task::spawn_blocking(move || {
-                if scrub::scrub_before_service(&engine, &waiting) {
-                    database.clear_loss().unwrap_or_else(|error| exit_on_storage_error(&error));
-                }
-            });
+            tokio::spawn(replicas::verify_after_loss(node_ctx.clone(), sled.clone(), waiting));
         }
         // Before the controller starts, so that its first report lists every journal.
         self.start_data_services(&node_ctx, storage.journal.clone(), storage.journals);

@@ -75,6 +75,7 @@ impl Node {
             removed: self.removed.clone(),
             history: node_ctx.map.get().map(|map| map.proto().history.clone()),
         };
+        let spare_copies = reconciler.spare_copies();
         tokio::spawn(updater.run(reconciler));
         let (incarnation, key) = (self.identity.incarnation(), self.credentials.clone());
         let ctx =
@@ -82,6 +83,7 @@ impl Node {
         self.controller.attach(&ctx);
         tokio::spawn(MapFetcher { ctx: ctx.clone(), map_source: map_source.clone() }.run());
         tokio::spawn(consistency_checker::run(ctx.clone()));
+        self.run_until_stopped(quorate_controller::repair::run(ctx.clone(), spare_copies));
         tokio::spawn(scheduler::run(ctx));
         let key = self.credentials.clone();
         self.run_until_stopped(locate::run(node_ctx.clone(), transport.clone(), incarnation, key));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_controller::{ClientLoad, LoadMonitor, META, is_ahead_of_log, may_throttle};
-use quorate_multiraft::{Shard, SnapshotRequest};
+use quorate_multiraft::{Shard, SnapshotRequest, is_repair};
 use quorate_placement::moves;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::{GroupId, NodeId};
@@ -171,7 +171,12 @@ async fn send_snapshot(
     let turn =
         transport.snapshot_permit(request.to.node).await.map_err(|error| error.to_string())?;
     let shard = engine.shards().get(group).ok_or("the replica was removed")?;
-    sender.checkpoint_if_needed(&shard).await;
+    if is_repair(request.session) {
+        // The receiver accepts nothing older than its damaged state.
+        let _ = tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await;
+    } else {
+        sender.checkpoint_if_needed(&shard).await;
+    }
     let source = engine.pin_snapshot(group).await.map_err(|error| error.to_string())?;
     let meta = source.meta();
     if meta.last.index < request.at_least {
@@ -209,9 +214,7 @@ impl Chunks {
             if error.is_fatal() {
                 quorate_process::exit_on_storage_error(&error);
             }
-            if error.is_damage() {
-                self.shard.set_damaged(&error.to_string());
-            }
+            self.shard.report(&error);
             error.to_string()
         })
     }
@@ -269,7 +272,7 @@ mod tests {
         let mut chunks = Chunks { source: pinned.unwrap(), shard: shard.clone() };
         testing::damage(&node, GROUP);
         let mut ended = std::iter::from_fn(|| chunks.read().transpose());
-        assert!(ended.any(|chunk| chunk.is_err()) && shard.is_damaged());
+        assert!(ended.any(|chunk| chunk.is_err()) && shard.has_damage());
         node.engine.stop();
     }
 }
