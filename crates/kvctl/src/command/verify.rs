@@ -56,20 +56,30 @@ async fn check(
 ) -> Result<Option<Vec<ReplicaCheck>>> {
     let is_replaced = |map: &ClusterMap| !map.children_of(shard).is_empty();
     let (started, mut has_retried) = (Instant::now(), false);
+    let mut bad: Vec<ReplicaCheck> = Vec::new();
     loop {
         let request = VerifyShardRequest { shard, run, ..VerifyShardRequest::default() };
-        let report = match context.client.admin(AdminRequest::VerifyShard(request)).await {
+        let mut report = match context.client.admin(AdminRequest::VerifyShard(request)).await {
             Err(error @ Error::Invalid(_)) => {
                 update(context, map, is_replaced).await;
-                return if is_replaced(map) { Ok(None) } else { Err(error.into()) };
+                let found = Some(bad).filter(|bad| !bad.is_empty());
+                return if is_replaced(map) { Ok(found) } else { Err(error.into()) };
             }
             report => report?,
         };
+        let order: Vec<u64> = report.checks.iter().map(|check| check.node_id).collect();
+        // A repair may replace a replica before the others have read their rows.
+        report.checks.retain(|check| bad.iter().all(|it| it.node_id != check.node_id));
+        report.checks.append(&mut bad);
+        report.checks.sort_by_key(|check| order.iter().position(|node| *node == check.node_id));
+        let is_bad = |it: &&ReplicaCheck| {
+            matches!(it.verdict(), ReplicaVerdict::Damaged | ReplicaVerdict::Differs)
+        };
+        bad.extend(report.checks.iter().filter(is_bad));
         let has = |verdict| report.checks.iter().any(|check| check.verdict() == verdict);
         update(context, map, |map| map.epoch >= report.map_epoch).await;
         if is_replaced(map) {
-            let is_bad = has(ReplicaVerdict::Damaged) || has(ReplicaVerdict::Differs);
-            return Ok(is_bad.then_some(report.checks));
+            return Ok((!bad.is_empty()).then_some(report.checks));
         }
         // A split that finished during the request may have deleted the missing replica.
         if has(ReplicaVerdict::Silent) && !std::mem::replace(&mut has_retried, true) {
