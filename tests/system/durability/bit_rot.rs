@@ -102,10 +102,10 @@ async fn a_bad_page_that_the_start_does_not_read_is_repaired_in_place() {
     let mut subject = Subject::stopped(3).await;
     rot::flip_unnoticed(&subject.path("sled"), TEXT);
     assert_eq!(subject.restart().await, Ok(()));
-    until("the damaged tree is deleted", TIMEOUT, || {
+    until("the replica is repaired", TIMEOUT, || {
         let log = subject.cluster.log(3);
         assert!(!subject.cluster.has_exited(3), "{log}");
-        log.contains("replica: deleted").then_some(())
+        log.contains("replica: repaired").then_some(())
     });
     subject.stop();
     assert_eq!(subject.restart().await, Ok(()));
@@ -143,14 +143,15 @@ async fn a_node_whose_database_lost_its_tail_does_not_vote_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_node_replays_a_lost_checkpoint_from_its_log() {
+async fn a_bad_byte_in_the_newest_checkpoint_costs_a_single_node_nothing() {
     let mut subject = Subject::stopped(1).await;
     rot::flip(&subject.path("sled"), TEXT);
     let plan = recover(&subject.cluster, &["plan"], &[1], 0);
-    assert!(plan.contains("later ones may be lost"), "{plan}");
+    assert!(plan.contains("all are kept"), "{plan}");
     assert_eq!(subject.restart().await, Ok(()));
     assert!(subject.cluster.log(1).contains("writes may be lost"));
-    let marker = subject.path("sled/LOST_TAIL");
+    assert!(subject.path("aside/sled-1/db").exists(), "the original is kept");
+    let marker = subject.path("sled/LOST_ROWS");
     until("the loss is cleared", TIMEOUT, || (!marker.exists()).then_some(()));
 }
 
@@ -195,7 +196,12 @@ async fn survives_25_flips(log_store: &str, seed: u64) {
             subject.cluster.start_all().await;
         }
         // Each file has its turn, and the other flips go to the one that holds the rows.
-        let is_new = |path: &PathBuf| !flipped.contains(&path.with_extension(""));
+        // Every clean stop adds a file to the log, so its files share a turn.
+        let turn = |path: &Path| match path.parent() {
+            Some(dir) if dir.ends_with("log") => dir.to_owned(),
+            _ => path.with_extension(""),
+        };
+        let is_new = |path: &PathBuf| !flipped.contains(&turn(path));
         let next = |dir: &Path| files(dir).into_iter().find(is_new);
         let path = if next(&subject.path("")).is_none() && random.random() {
             subject.cluster.kill(3);
@@ -205,17 +211,9 @@ async fn survives_25_flips(log_store: &str, seed: u64) {
             next(&subject.path(""))
         };
         let path = path.unwrap_or_else(|| subject.path("sled/db"));
-        flipped.push(path.with_extension(""));
+        flipped.push(turn(&path));
         println!("round {round}: byte {} of {}", flip_byte(&path, &mut random), path.display());
-        if let Err(line) = subject.restart().await {
-            // Without its identity a directory cannot show that it is this node's.
-            assert!(path.ends_with("IDENTITY"), "{line}");
-            assert!(line.contains("IDENTITY") && line.contains("kvctl node replace"), "{line}");
-            assert!(matches!(subject.cluster.wait_exit(3), Exit::Code(10 | 12)));
-            subject.cluster.wipe(3);
-            kvctl(&subject.cluster, "node replace 3", 0);
-            assert_eq!(subject.restart().await, Ok(()));
-        }
+        assert_eq!(subject.restart().await, Ok(()));
         if fs::remove_dir_all(subject.path("aside")).is_ok() {
             println!("round {round}: the node was rebuilt");
         }

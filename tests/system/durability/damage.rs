@@ -243,19 +243,21 @@ fn log_files(data: &Path) -> Vec<PathBuf> {
     files
 }
 
+/// Like the next two, damages every file: after a clean stop, the log can do without any one.
 fn flip_log(data: &Path, random: &mut StdRng) {
-    flip(log_files(data).last().expect("checked"), random, 1);
+    log_files(data).iter().for_each(|file| flip(file, random, 1));
 }
 
 fn flip_log_much(data: &Path, random: &mut StdRng) {
-    flip(log_files(data).last().expect("checked"), random, 100);
+    log_files(data).iter().for_each(|file| flip(file, random, 100));
 }
 
 fn cut_log(data: &Path, _: &mut StdRng) {
-    let newest = log_files(data).pop().expect("checked");
-    let bytes = fs::read(&newest).expect("read");
-    let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    fs::write(&newest, &bytes[..written / 2]).expect("written");
+    for file in log_files(data) {
+        let bytes = fs::read(&file).expect("read");
+        let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        fs::write(&file, &bytes[..written / 2]).expect("written");
+    }
 }
 
 fn remove_log(data: &Path, _: &mut StdRng) {
@@ -394,7 +396,7 @@ async fn what_a_power_cut_took_is_found_before_it_is_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_replica_is_rebuilt_under_a_new_id() {
+async fn a_replica_that_has_lost_a_row_is_repaired_under_its_id() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     cluster.client().put("lost", "one").await.expect("a put");
     cluster.wait_converged().await;
@@ -408,7 +410,7 @@ async fn a_damaged_replica_is_rebuilt_under_a_new_id() {
     assert!(said.contains("1\tn1 sound, n2 sound, n3 "), "{said}");
     let got = until_async("node 3 answers again", TIMEOUT, || read_at_3(&cluster, "lost")).await;
     assert_eq!(got, "one");
-    assert!(cluster.status(3).await.expect("a status").replicas[1].replica_id > old);
+    assert_eq!(cluster.status(3).await.expect("a status").replicas[1].replica_id, old);
     cluster.wait_converged().await;
 }
 

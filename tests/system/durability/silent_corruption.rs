@@ -11,7 +11,7 @@ use quorate_storage::{Database, DatabaseOptions};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, Exit, until_async};
 
-use crate::cluster::membership::{kvctl, will_say};
+use crate::cluster::membership::kvctl;
 use crate::durability::damage::read_at_3;
 
 const RIGHT: &str = "a value of which one byte is flipped: 0";
@@ -56,8 +56,7 @@ async fn is_found_and_repaired(cluster: &Cluster) {
     println!("found after {:?}", begun.elapsed());
     let rebuilt = until_async("it is rebuilt", TIMEOUT, || read_at_3(cluster, "key")).await;
     assert_eq!(rebuilt, padded(RIGHT));
-    will_say(cluster, "events", "removed from n3 (replica damaged)");
-    kvctl(cluster, "moves --wait", 0);
+    assert!(cluster.log(3).contains("replica: repaired"));
     kvctl(cluster, "verify", 0);
 }
 

@@ -17,7 +17,7 @@ pub const VALUE_BYTES: usize = 64_000;
 /// The number of requests in flight.
 const CLIENTS: usize = 8;
 
-fn value(key: u32, version: u32) -> String {
+pub fn value(key: u32, version: u32) -> String {
     format!("{key:05}/{version} ").repeat(VALUE_BYTES / 8)
 }
 
@@ -125,12 +125,12 @@ async fn a_missing_short_or_damaged_file_is_named_and_repaired() {
         assert!(report.contains(&named(&damaged)), "{report}");
 
         cluster.start_node(3);
-        until_async("node 3 has a new replica", TIMEOUT, || async {
+        until_async("node 3 has repaired its replica", TIMEOUT, || async {
             check(&cluster, 0..40, 0).await;
             // Otherwise only the daily scrub might read a damaged block on a follower.
             let is_verified = cluster.kvctl(&["verify"]).status.success();
-            (is_verified && cluster.log(3).matches("replica: deleted").count() > round)
-                .then_some(())
+            let is_repaired = cluster.log(3).matches("replica: repaired").count() > round;
+            (is_verified && is_repaired && !damaged.exists()).then_some(())
         })
         .await;
         cluster.settle().await.expect("the repair ends");
@@ -147,7 +147,7 @@ async fn without_another_replica_reads_fail_and_recover_names_the_lost_file() {
     let lost = files(&cluster, 1).pop().expect("a value file");
     fs::remove_file(&lost).expect("it is removed");
     let plan = recover(&cluster, &["plan"], &[1], 0);
-    assert!(plan.contains("all are lost") && plan.contains(&named(&lost)), "{plan}");
+    assert!(plan.contains("is salvaged") && plan.contains(&named(&lost)), "{plan}");
 
     cluster.start_node(1);
     until_async("the node has opened its storage", TIMEOUT, || async {

@@ -31,7 +31,7 @@ use crate::durability::crash_points::{arm, disarm, use_seeded};
 use crate::guards::probes::{self, Input};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 84] = [
+const CONSTANT: [(&str, &str); 85] = [
     ("quorate_throttled_seconds", "the suite `api::overload` checks it"),
     ("quorate_etcd_watchers", "the suite `etcd::watches` checks it"),
     ("quorate_etcd_watch_events", "the same"),
@@ -113,6 +113,7 @@ const CONSTANT: [(&str, &str); 84] = [
     ("quorate_build", "the version of the program"),
     ("quorate_disk_level", "the disk has room; the suite `small_disk` looks at others"),
     ("quorate_replicas_damaged", "no replica is damaged here; the suite `damage` looks at it"),
+    ("quorate_replica_repairs", "the same; the suite `repairs` looks at it"),
     ("quorate_backlog_bytes", "the shards are small here; the suite `etcd::scale` checks it"),
     ("quorate_backlog_appends", "the same"),
     ("quorate_term_jumps", "no peer that knows the secret does it; a test of the engine does"),
