@@ -100,7 +100,8 @@ pub struct DatabaseOptions {
     /// Called before each file sync, so that tests can inject faults.
     pub before_sync: SyncHook,
     /// Rebuilds sled's file from its readable pages even if opening it finds no damage. That
-    /// reaches the rows below an unreadable index page.
+    /// reaches the rows below an unreadable index page. If the file is missing or no row can be
+    /// found, the database starts empty, with [`DataLoss::Tail`].
     pub rebuild: bool,
 }
 

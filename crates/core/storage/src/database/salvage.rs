@@ -67,14 +67,19 @@ impl Opener<'_> {
     /// Makes the directory safe for sled to open. Returns whether that took a rebuild.
     fn prepare(&self, is_forced: bool, lock_wait: Duration) -> Result<bool> {
         let Self { dir, options, syncs } = *self;
-        let Some(mut file) = SledFile::lock(dir, lock_wait)? else { return Ok(false) };
+        let Some(mut file) = SledFile::lock(dir, lock_wait)? else {
+            return if options.rebuild { self.start_empty().map(|()| true) } else { Ok(false) };
+        };
         if options.rebuild {
             file.tolerate_any_errors();
         }
         aside::remove_replacement(dir)?;
         let SideFiles { snapshot, damaged } = SideFiles::read(dir)?;
         let survey = Survey::of(&file, snapshot, SyncWatermark::published(dir))?;
-        if (is_forced && !survey.pages.is_empty()) || survey.needs_rebuild(&file)? {
+        if options.rebuild
+            || (is_forced && !survey.pages.is_empty())
+            || survey.needs_rebuild(&file)?
+        {
             return self.rebuild(&file, survey, &damaged).map(|()| true);
         }
         if survey.has_gap() {
@@ -88,6 +93,19 @@ impl Opener<'_> {
         Ok(false)
     }
 
+    /// Sets aside a database of which no row can be found. The log and the value files remain.
+    fn start_empty(&self) -> Result<()> {
+        let Self { dir, syncs, .. } = *self;
+        DataLoss::Tail.record(dir, syncs)?;
+        let mut names = side_files::snapshot_names(dir)?;
+        names.extend(
+            ["conf", "db"].map(str::to_owned).into_iter().filter(|it| dir.join(it).exists()),
+        );
+        let place = aside::keep(dir, &names, syncs)?.shown();
+        tracing::warn!(aside = %place, "storage: sled/db is lost, and is created again");
+        Ok(())
+    }
+
     fn rebuild(&self, file: &SledFile, mut survey: Survey, damaged: &[String]) -> Result<()> {
         let Self { dir, options, syncs } = *self;
         let is_cut_short = !survey.reaches_snapshot();
@@ -97,9 +115,14 @@ impl Opener<'_> {
             survey = Survey::of(file, Snapshot::default(), SyncWatermark::published(dir))?;
             forest = Forest::of(file, &survey)?;
         }
-        let mut forest = forest.ok_or_else(|| {
-            StorageError::damaged(format!("{} has lost its list of trees", dir.join("db").shown()))
-        })?;
+        let Some(mut forest) = forest else {
+            let what = format!("{} has lost its list of trees", dir.join("db").shown());
+            return if options.rebuild {
+                self.start_empty()
+            } else {
+                Err(StorageError::damaged(what))
+            };
+        };
         let replacement = aside::replacement(dir);
         let _lock = copy::write(file, &survey, &mut forest, &replacement, options)
             .and_then(|()| SledFile::lock(&replacement, CLOSE_WAIT))

@@ -13,6 +13,7 @@ mod read;
 mod report;
 mod transactions;
 
+pub(crate) use copy::copy_readable;
 pub use copy::{CopyPlace, Source};
 pub use entries::EntryLine;
 pub(crate) use groups::LogTip;

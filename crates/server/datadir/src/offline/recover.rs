@@ -34,7 +34,7 @@ use crate::{auth_file, unsupported_version};
 
 pub use self::journals::UnsettledUpdates;
 use self::salvage::Loss;
-use self::survivor::{OpenCopy, Survivor, unusable};
+use self::survivor::{OpenCopy, Survivor};
 use crate::offline::inspect::LogTip;
 
 /// The map event that marks a recovery. Below cluster version 7, it is the only such mark.
@@ -127,7 +127,11 @@ impl Recovery {
             let read = Survivor::read(path, copy_dir, is_repeated.then_some(&map))?;
             let (survivor, Some(survivor_map)) = read else {
                 if is_repeated || survivors.is_empty() && queue.iter().all(|it| it.1) {
-                    return Err(unusable(path, "it has no cluster map"));
+                    return Err(Fatal::Storage(format!(
+                        "{} has no cluster map, and no other directory supplies one. Without it, \
+                         no shard can be salvaged, so all keys are lost; restore a backup",
+                        path.display()
+                    )));
                 }
                 queue.push_back((path, true));
                 continue;

@@ -186,7 +186,7 @@ fn copy(from: &Path, part: &Path, to: &Path, problems: &mut Vec<Problem>) -> Res
 }
 
 /// Copies a file of `len` bytes, with zeros in place of the pages that cannot be read.
-fn copy_readable(from: &File, to: &File, len: u64) -> io::Result<()> {
+pub(crate) fn copy_readable(from: &File, to: &File, len: u64) -> io::Result<()> {
     let mut page = [0; PAGE_BYTES];
     for offset in (0..len).step_by(PAGE_BYTES) {
         let page = &mut page[..(len - offset).min(PAGE_BYTES as u64) as usize];

@@ -4,7 +4,8 @@
 //! The repairs are decided on a copy, which is then inspected. `apply` repeats them on the
 //! original, which thus has exactly the content that the plan has seen.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,7 +21,9 @@ use quorate_storage::{
 };
 
 use crate::MAP_RECORD;
+use crate::offline::inspect::copy_readable;
 
+const SLED_FILE: &str = "sled/db";
 /// The node record that lists the journals.
 const JOURNALS_RECORD: &str = "journals";
 /// The cache for reading the meta group.
@@ -34,6 +37,8 @@ pub(super) struct Mend {
     /// Whether the database may have lost writes.
     pub has_loss: bool,
     rebuilds: bool,
+    /// The files of the journals that have bad sectors.
+    unreadable: Vec<String>,
     log: Option<SalvagedLog>,
     mends_records: bool,
     /// Replaces the stored map.
@@ -42,8 +47,17 @@ pub(super) struct Mend {
 
 impl Mend {
     /// Decides the repairs of the copy in `dir`, and makes them. `map` is used if it has none.
-    pub fn plan(dir: &Path, map: Option<&ClusterMap>) -> Result<Self> {
-        let mut mend = Self::default();
+    /// `unreadable` are the files whose originals have bad sectors.
+    pub fn plan(dir: &Path, map: Option<&ClusterMap>, mut unreadable: Vec<String>) -> Result<Self> {
+        let rebuilds = unreadable.iter().any(|file| file == SLED_FILE);
+        // The other files are replaced without being read again.
+        unreadable.retain(|file| file.starts_with(journal::DIRECTORY));
+        let mut mend = Self { rebuilds, unreadable, ..Self::default() };
+        let file = dir.join(SLED_FILE);
+        if !file.exists() {
+            mend.problems.push(format!("{} is missing", file.display()));
+            mend.rebuilds = true;
+        }
         let database = match mend.open(dir).and_then(|it| read_all(&it).map(|()| it)) {
             Err(error) if error.is_damage() || matches!(error, StorageError::Database { .. }) => {
                 mend.problems.push(error.to_string());
@@ -74,6 +88,7 @@ impl Mend {
     /// Opens the database of the original or of another copy, and makes the repairs.
     pub fn apply(&self, dir: &Path) -> Result<Database> {
         let database = self.open(dir)?;
+        self.unreadable.iter().try_for_each(|file| zero_bad_sectors(&database, dir, file))?;
         self.replace_log(&database, dir)?;
         if self.mends_records {
             mend_records(&database, dir)?;
@@ -91,7 +106,7 @@ impl Mend {
     pub fn bytes(&self, dir: &Path) -> u64 {
         let entries =
             self.log.iter().flat_map(|log| log.groups.values()).flat_map(|it| &it.entries);
-        let file = fs::metadata(dir.join("sled/db")).ok().filter(|_| self.rebuilds);
+        let file = fs::metadata(dir.join(SLED_FILE)).ok().filter(|_| self.rebuilds);
         2 * entries.map(Entry::bytes).sum::<u64>() + file.map_or(0, |file| file.len())
     }
 
@@ -113,6 +128,23 @@ impl Mend {
         let Some(map) = &self.map else { return Ok(()) };
         NodeRecords::open(database)?.put(MAP_RECORD, &map.encode_to_vec())
     }
+}
+
+/// Replaces a file with a copy that has zeros in place of its bad sectors, as the plan has seen it.
+fn zero_bad_sectors(database: &Database, dir: &Path, file: &str) -> Result<()> {
+    let (path, new, syncs) = (dir.join(file), dir.join("readable.new"), database.sync_monitor());
+    let copy = || {
+        let from = File::open(&path)?;
+        copy_readable(&from, &File::create(&new)?, from.metadata()?.len())
+    };
+    match copy() {
+        // It could not be opened, so a copy of the directory lacks it.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        copied => copied.map_err(|error| StorageError::io("copy", &path, error))?,
+    }
+    syncs.path(&new)?;
+    fs::rename(&new, &path).map_err(|error| StorageError::io("replace", &path, error))?;
+    syncs.path(path.parent().unwrap_or(dir))
 }
 
 /// Fails if a page of sled is unreadable.

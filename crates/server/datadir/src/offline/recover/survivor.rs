@@ -6,9 +6,7 @@ use std::path::{Path, PathBuf};
 use quorate_process::Fatal;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::LogId;
-use quorate_storage::{
-    Database, RecoveredGroup, ReplicaKey, VALUES_DIRECTORY, log_backend, read_log,
-};
+use quorate_storage::{Database, RecoveredGroup, ReplicaKey, log_backend, read_log};
 
 use super::mend::Mend;
 use super::salvage::Salvaged;
@@ -39,8 +37,8 @@ impl Survivor {
     ) -> Result<(Self, Option<ClusterMap>), Fatal> {
         let (source, place, unread) = copy(path, copy_dir)?;
         // Inspection names whatever keeps the directory from being mended.
-        let has_storage = source.has_storage() && place.path().join("sled/db").exists();
-        let mend = has_storage.then(|| Mend::plan(place.path(), other_map));
+        let unreadable = unread.iter().filter_map(|problem| problem.file.clone()).collect();
+        let mend = source.has_storage().then(|| Mend::plan(place.path(), other_map, unreadable));
         let (mut mend, failure) = match mend.transpose() {
             Ok(mend) => (mend.unwrap_or_default(), None),
             Err(error) => (Mend::default(), Some(error.to_string())),
@@ -89,15 +87,9 @@ fn copy(path: &Path, copy_dir: Option<&Path>) -> Result<(Source, CopyPlace, Vec<
     let mut source = Source::open(path)?;
     let place = CopyPlace::new(&source, copy_dir)?;
     let problems = source.copy_to(place.path())?;
-    // A recovery replaces these files without reading them again.
-    let values = format!("sled/{VALUES_DIRECTORY}/");
-    let is_replaced =
-        |file: &str| file == "MARK" || file.starts_with("log/") || file.starts_with(&values);
     let bad_sector = std::io::Error::from(rustix::io::Errno::IO).to_string();
     let is_tolerated = |problem: &&Problem| {
-        problem.kind == ProblemKind::Unreadable
-            && problem.what.ends_with(&bad_sector)
-            && problem.file.as_deref().is_some_and(is_replaced)
+        problem.kind == ProblemKind::Unreadable && problem.what.ends_with(&bad_sector)
     };
     if let Some(problem) = problems.iter().find(|problem| !is_tolerated(problem)) {
         return Err(unusable(path, &problem.what));
