@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
-use quorate_tests::{Cluster, ClusterOptions, WatchedProcess, binaries, frozen};
+use quorate_tests::cluster::TIMEOUT;
+use quorate_tests::{Cluster, ClusterOptions, WatchedProcess, binaries, frozen, until};
 
 use super::commands::see_line;
 use super::features::run;
+use crate::cluster::membership::kvctl;
 
 const KIND: &str = "json-tools";
 
@@ -57,6 +59,10 @@ async fn json_keeps_its_fields_and_their_types() {
     let (cluster, mut seen) =
         (Cluster::start(ClusterOptions::of(1, 1, &[])).await, BTreeSet::new());
     fs::write(cluster.directory().join("apply.toml"), "[keyspaces.shop]\nshards = 1\n").unwrap();
+    // A node records elections only when it takes a sample.
+    until("the first election is an event", TIMEOUT, || {
+        kvctl(&cluster, "events --all", 0).contains("became the leader").then_some(())
+    });
     run(&cluster, COMMANDS, &mut seen);
     // Its deeper fields depend on the moment, and are those of frozen messages.
     seen.retain(|it| {

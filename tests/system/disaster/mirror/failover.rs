@@ -88,7 +88,8 @@ async fn a_promotion_in_mid_window_yields_a_snapshot_of_the_source() {
     source.kill_all();
     until("the lag grows", TIMEOUT, || {
         let lag = kvctl_json(&standby, "mirror status")["lag_ms"].as_f64()?;
-        let gauge = standby.metric(1, "quorate_mirror_lag_seconds{keyspace=\"default\"}");
+        // The gauge appears with the node's next sample.
+        let gauge = standby.find_metric(1, "quorate_mirror_lag_seconds{keyspace=\"default\"}")?;
         (lag.min(gauge * 1000.0) > status["lag_ms"].as_f64()? + 300.0).then_some(())
     });
     assert_has(&kvctl(&standby, "mirror status"), &format!("{}/default", source.endpoints()));

@@ -102,10 +102,15 @@ impl Cluster {
     /// The value of a metric without labels.
     #[must_use]
     pub fn metric(&self, id: u64, name: &str) -> f64 {
+        self.find_metric(id, name).unwrap_or_else(|| panic!("node {id} has no metric {name}"))
+    }
+
+    /// Like [`Self::metric`], for a series that may not exist yet.
+    #[must_use]
+    pub fn find_metric(&self, id: u64, name: &str) -> Option<f64> {
         let (code, text) = self.page(id, "/metrics");
         assert_eq!(code, 200);
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.and_then(|value| value.trim().parse().ok())
-            .unwrap_or_else(|| panic!("node {id} has no metric {name}"))
     }
 }
