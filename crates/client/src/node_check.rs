@@ -23,17 +23,28 @@ impl ClientInner {
     }
 
     /// Fails if the node belongs to another cluster. A rejection is left to the request to report.
+    ///
+    /// Concurrent callers share one check, because it counts towards the user's rate limit.
     pub(crate) async fn identify(
         &self,
         node: &Connection,
         channel: Channel,
     ) -> Result<(), AttemptError> {
+        let _only_check = node.lock_identity().await;
+        if !self.must_identify(node) {
+            return Ok(());
+        }
         let info = match cluster(channel).get_info(GetInfoRequest::default()).await {
             Ok(info) => info.into_inner(),
             Err(status) => {
                 let error =
                     AttemptError { effect: Effect::None, ..AttemptError::from_status(&status) };
-                return if error.broken || error.is_starting() { Err(error) } else { Ok(()) };
+                if error.broken || error.is_starting() {
+                    return Err(error);
+                }
+                // The next check would be rejected too.
+                node.record_identified();
+                return Ok(());
             }
         };
         self.check_info(node, &info).inspect_err(|_| self.refresh_in_background())?;

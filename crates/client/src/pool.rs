@@ -106,6 +106,8 @@ pub(crate) struct Connection {
     /// Held while one task connects, so that the others wait for its result instead of connecting
     /// too.
     connecting: tokio::sync::Mutex<()>,
+    /// Held while one task asks the node for its cluster.
+    identifying: tokio::sync::Mutex<()>,
     probing: watch::Sender<bool>,
     has_connected: AtomicBool,
     /// Set if the node does not implement `Pipeline`.
@@ -128,7 +130,7 @@ struct ConnectionState {
     last_response: Option<Instant>,
     /// When the map was last fetched from this address.
     served_map: Option<Instant>,
-    /// When the node last proved that it belongs to the client's cluster.
+    /// When the node last proved that it belongs to the client's cluster, or refused to say.
     identified: Option<Instant>,
 }
 
@@ -167,6 +169,7 @@ impl Connection {
             bearer: pool.bearer.clone(),
             state: Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
+            identifying: tokio::sync::Mutex::default(),
             probing: watch::Sender::new(false),
             has_connected: AtomicBool::new(false),
             pipeline_unsupported: AtomicBool::new(false),
@@ -194,7 +197,12 @@ impl Connection {
         self.state.lock().served_map = Some(Instant::now());
     }
 
-    /// Records that the node belongs to the client's cluster.
+    /// Waits until no other task asks the node for its cluster.
+    pub async fn lock_identity(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.identifying.lock().await
+    }
+
+    /// Records that the node need not be asked for its cluster for a while.
     pub fn record_identified(&self) {
         self.state.lock().identified = Some(Instant::now());
     }

@@ -128,3 +128,20 @@ async fn a_rejected_scan_ends_with_the_error() {
     assert!(matches!(error, quorate_client::Error::Invalid(_)), "{error}");
     assert_eq!(error.reason(), Some(Reason::BadPageToken));
 }
+
+#[tokio::test]
+async fn concurrent_scans_share_the_check_of_a_node_that_refuses_it() {
+    let fake = FakeCluster::single();
+    let client = client(&fake).await;
+    let before = fake.state().infos;
+    fake.state().info_failure = Some(failure(Reason::Overloaded));
+    // A new client trusts its nodes for a second, and then checks once a second.
+    let started = std::time::Instant::now();
+    while fake.state().infos == before {
+        let scans = (0..64).map(|_| client.scan().collect());
+        futures::future::try_join_all(scans).await.unwrap();
+        assert!(started.elapsed() < Duration::from_secs(30), "the node is never checked");
+    }
+    let checks = (fake.state().infos - before) as u64;
+    assert!(checks <= 1 + started.elapsed().as_secs(), "{checks} checks");
+}

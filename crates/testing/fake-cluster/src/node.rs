@@ -504,8 +504,12 @@ impl Kv for Node {
 impl Cluster for Node {
     async fn get_info(&self, _: Request<GetInfoRequest>) -> RpcResult<GetInfoResponse> {
         let key_bytes_max = KEY_BYTES_MAX as u64;
-        let limits = &self.shared.state.lock().value_bytes_max;
-        let value_bytes_max = limits.get(&self.id).copied().unwrap_or(1 << 20);
+        let mut state = self.shared.state.lock();
+        state.infos += 1;
+        if let Some(failure) = &state.info_failure {
+            return Err(status(failure));
+        }
+        let value_bytes_max = state.value_bytes_max.get(&self.id).copied().unwrap_or(1 << 20);
         Ok(Response::new(GetInfoResponse {
             node_id: self.id,
             version: VERSION.into(),

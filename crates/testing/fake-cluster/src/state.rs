@@ -94,6 +94,10 @@ pub struct State {
     pub changed: Option<(ClusterMap, ClusterMap)>,
     /// How many of the next `GetMap` requests get no map, as from a node that is starting.
     pub maps_withheld: usize,
+    /// The number of `GetInfo` requests received.
+    pub infos: usize,
+    /// Rejects every `GetInfo` request.
+    pub info_failure: Option<Failure>,
     /// The node reported as the leader of every shard; 0 = unknown.
     pub leader: u64,
     /// Per shard, the verdict of its next verification and the map that takes effect during it.
@@ -175,6 +179,8 @@ impl State {
             map: Some(map_of(addresses, 1, 1)),
             changed: None,
             maps_withheld: 0,
+            infos: 0,
+            info_failure: None,
             leader: 0,
             on_verify: HashMap::new(),
             store: Store::default(),
