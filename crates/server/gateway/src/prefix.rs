@@ -61,7 +61,7 @@ impl Deletion<'_> {
         // deleted, and names the range in the audit log.
         let whole = self.commit(vec![txn_operation::Kind::DeleteRange(range.clone())]).await;
         let reason = whole.as_ref().err().map(|error| error.failure.reason());
-        if !matches!(reason, Some(Reason::TooLarge | Reason::Contended | Reason::NoPartition)) {
+        if !matches!(reason, Some(Reason::TooLarge | Reason::NoPartition)) {
             return whole;
         }
         let mut scan = ScanRequest {
@@ -123,4 +123,41 @@ impl Deletion<'_> {
 fn delete_step(key: &Bytes) -> txn_operation::Kind {
     let action = Some(Action::Delete(DeleteAction {}));
     txn_operation::Kind::Key(BatchOperation { key: key.clone(), action, ..Default::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use futures::future::{BoxFuture, FutureExt, ready};
+    use quorate_proto::method::Method;
+    use quorate_proto::v1::Failure;
+    use tonic::{Code, Status};
+
+    use super::*;
+    use crate::backend::Messages;
+
+    /// Fails every call for one reason, and records the methods.
+    struct Failing(Reason, Mutex<Vec<Method>>);
+
+    impl Backend for Failing {
+        fn call(&self, method: Method, _: Bytes) -> BoxFuture<'_, Result<Messages, Status>> {
+            self.1.lock().unwrap().push(method);
+            let details = Failure::of(self.0, "scripted").to_details("id");
+            ready(Err(Status::with_details(Code::Aborted, "scripted", details))).boxed()
+        }
+    }
+
+    #[tokio::test]
+    async fn only_keys_that_do_not_fit_are_deleted_in_parts() {
+        for (reason, methods) in [
+            (Reason::Contended, &[Method::Commit][..]),
+            (Reason::TooLarge, &[Method::Commit, Method::Scan]),
+        ] {
+            let backend = Failing(reason, Mutex::default());
+            let mut deletion = Deletion { backend: &backend, keyspace: String::new(), deleted: 0 };
+            let error = deletion.run(TxnRange::default()).await.unwrap_err();
+            assert_eq!((error.failure.reason(), &backend.1.lock().unwrap()[..]), (reason, methods));
+        }
+    }
 }
