@@ -122,3 +122,37 @@ fn log_fields_have_no_debug_output() {
     }
     assert_none("log a name or the `Display` form", &found);
 }
+
+/// Returns the lines of the server that use one of `names` outside the `allowed` files.
+fn in_server_except(allowed: &[&str], names: &[&str]) -> Vec<String> {
+    let mut code = sources_outside(&[]);
+    code.retain(|it| it.path.starts_with("crates/server/"));
+    code.retain(|it| !allowed.iter().any(|file| it.path.ends_with(file)));
+    hits(&code, names)
+}
+
+#[test]
+fn one_module_connects_to_peers() {
+    let found = in_server_except(&["router/src/connections.rs"], &["connect_lazy"]);
+    assert_none("only router::connections opens a connection for calls", &found);
+}
+
+#[test]
+fn shards_are_called_through_one_function() {
+    // These ask a node about itself.
+    let allowed = [
+        "controller/src/context.rs",
+        "controller/src/map_fetcher.rs",
+        "router/src/time.rs",
+        "service/src/auth/records.rs",
+        "service/src/cluster/forward.rs",
+    ];
+    let found = in_server_except(&allowed, &["connections.request"]);
+    assert_none("a request for a shard goes through peers::call", &found);
+}
+
+#[test]
+fn one_module_interprets_proposals() {
+    let found = in_server_except(&["router/src/proposal.rs"], &["ProposalOutcome"]);
+    assert_none("only router::proposal turns the outcome of a proposal into a result", &found);
+}

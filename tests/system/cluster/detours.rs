@@ -1,4 +1,5 @@
-//! Every kind of request through every node, while one link is cut or one disk is slow.
+//! Every kind of request through every node, while one link is cut, one disk is slow, or no new
+//! connection can be opened.
 
 mod caller;
 mod etcd;
@@ -12,7 +13,7 @@ use quorate_proto::v1::change_auth_request::Change;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::needs::{Need, met};
 use quorate_tests::ports::lease;
-use quorate_tests::{Cluster, ClusterOptions, Network, slots};
+use quorate_tests::{Cluster, ClusterOptions, Network, slots, until_async};
 
 use self::caller::{Caller, PASSWORD, USER};
 use super::membership::kvctl;
@@ -27,9 +28,15 @@ const OBSERVED: Duration = Duration::from_secs(12);
 #[derive(Clone, Copy)]
 enum Fault {
     CutLink,
+    /// The link to a node that `leader-zones` makes the only possible leader.
+    CutLinkToFixedLeader,
+    /// As in an outage of DNS, which begins before any request was forwarded.
+    NoNewConnections,
     CutOutbound,
     CutInbound,
-    SlowDisk { sync_ms: u64 },
+    SlowDisk {
+        sync_ms: u64,
+    },
 }
 
 struct Scenario {
@@ -52,6 +59,9 @@ impl Scenario {
         let mut callers = Vec::new();
         for (id, http) in (1..).zip(lease(nodes as usize)) {
             cluster.set_env(id, "QUORATE_HTTP_LISTEN", http.address());
+            if matches!(fault, Fault::CutLinkToFixedLeader) {
+                cluster.set_env(id, "QUORATE_LOCALITY", format!("zone=z{id}"));
+            }
             callers.push(Caller::new(&cluster, id, http));
         }
         cluster.start_all().await;
@@ -64,15 +74,39 @@ impl Scenario {
 
         let map = cluster.newest_map().await.expect("the map");
         let keyspace = map.keyspace_named(ETCD).expect("the keyspace").id;
-        let victim = cluster.leader(map.shards_in(keyspace)[0].id).await;
+        let etcd_shard = map.shards_in(keyspace)[0].id;
+        if matches!(fault, Fault::CutLinkToFixedLeader) {
+            kvctl(&cluster, "cluster set leader-zones z1", 0);
+            let shards = Vec::from_iter(map.all_shards().map(|shard| shard.id));
+            until_async("n1 leads every shard", TIMEOUT, || async {
+                let leaders = join_all(shards.iter().map(|id| cluster.leader(*id))).await;
+                leaders.iter().all(|leader| *leader == 1).then_some(())
+            })
+            .await;
+        }
+        let victim = cluster.leader(etcd_shard).await;
         let meta_leader = cluster.leader(0).await;
         let peer = if meta_leader == victim { victim % nodes + 1 } else { meta_leader };
         callers[0].enable_auth().await;
         let mut scenario = Self { cluster, callers, victim };
-        scenario.wait_until_served().await;
+        if !matches!(fault, Fault::NoNewConnections) {
+            scenario.wait_until_served().await;
+        }
         let cluster = &scenario.cluster;
         match fault {
-            Fault::CutLink => cluster.cut_link(victim, peer),
+            Fault::CutLink | Fault::CutLinkToFixedLeader => cluster.cut_link(victim, peer),
+            Fault::NoNewConnections => {
+                let pairs =
+                    cluster.ids().into_iter().flat_map(|a| (1..=nodes).map(move |b| (a, b)));
+                let pairs = Vec::from_iter(pairs.filter(|(from, to)| from != to));
+                until_async("the control lane and the three pools are open", TIMEOUT, || async {
+                    let is_open =
+                        |(from, to): &(u64, u64)| cluster.links().connections(*from, *to) >= 4;
+                    pairs.iter().all(is_open).then_some(())
+                })
+                .await;
+                cluster.links().refuse_new_connections();
+            }
             Fault::CutOutbound => cluster.cut_one_way(victim, peer),
             Fault::CutInbound => cluster.cut_one_way(peer, victim),
             Fault::SlowDisk { sync_ms } => {
@@ -148,6 +182,11 @@ async fn every_node_serves_every_api_across_a_cut_link() {
     assert!(scenario.cluster.links().fault_hits() > 0);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_serves_every_api_without_new_connections() {
+    Scenario::start(3, Fault::NoNewConnections).await.wait_until_served().await;
+}
+
 macro_rules! no_request_fails {
     ($($name:ident: $nodes:literal, $fault:expr;)+) => {$(
         #[tokio::test(flavor = "multi_thread")]
@@ -161,6 +200,7 @@ macro_rules! no_request_fails {
 no_request_fails! {
     a_cut_link_fails_no_request_on_three_nodes: 3, Fault::CutLink;
     a_cut_link_fails_no_request_on_five_nodes: 5, Fault::CutLink;
+    a_cut_link_to_a_leader_that_cannot_move_fails_no_request: 3, Fault::CutLinkToFixedLeader;
     a_one_way_cut_fails_no_request_on_three_nodes: 3, Fault::CutInbound;
     a_one_way_cut_fails_no_request_on_five_nodes: 5, Fault::CutOutbound;
     a_slow_disk_fails_no_request_on_three_nodes: 3, Fault::SlowDisk { sync_ms: 3_000 };

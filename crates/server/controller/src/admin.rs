@@ -11,20 +11,22 @@ use quorate_placement::{
 };
 use quorate_proto::map::voters;
 use quorate_proto::order::Order;
+use quorate_proto::raft::v1::shape_client::ShapeClient;
 use quorate_proto::raft::v1::{
     AuditRequest, OrderRequest, OrderResponse, ReshapeStage, SwapKeyspaces,
 };
-use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
 };
 use quorate_proto::version::{KEYSPACE_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, TXN_LEVEL};
 use quorate_router::context::RequestContext;
-use quorate_router::leader::Retry;
-use quorate_router::routing::{LEADER_TIMEOUT, route_changed};
+use quorate_router::forward::{Forward, Forwarded, LostResponse};
+use quorate_router::peers::{self, Retry, Target};
+use quorate_router::routing::LEADER_TIMEOUT;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout_at;
-use tonic::Code;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
 
 use crate::context::{ControllerContext, META, no_leader, outcome_unknown};
 use crate::recovery::assess_all;
@@ -83,19 +85,19 @@ async fn route(
     // Only attempts that had no effect are repeated.
     let mut retry = Retry::idempotent();
     loop {
-        let map = ctx.node_ctx.map()?;
-        let nodes: Vec<u64> = match ctx.meta_leader() {
-            Some(leader) => vec![leader],
-            None => voters(&map.proto().meta_replicas).map(|voter| voter.node_id).collect(),
+        ctx.node_ctx.map()?;
+        let result = if ctx.is_meta_leader() {
+            let executed = timeout_at(context.deadline, execute(ctx, request)).await;
+            executed.unwrap_or_else(|_| Err(response_lost(request)))
+        } else {
+            forward(ctx, context, request).await
         };
-        for node in nodes {
-            match timeout_at(context.deadline, execute_on(ctx, node, request)).await {
-                Ok(Err(failure)) if failure.reason() == Reason::NoLeader => {}
-                Ok(response) => return response,
-                Err(_) => return Err(response_lost(request)),
+        match result {
+            Err(failure) if failure.reason() == Reason::NoLeader => {
+                retry.pause(&ctx.node_ctx, &search, no_leader()).await?;
             }
+            result => return result,
         }
-        retry.pause_until(&search, no_leader(), route_changed(&ctx.node_ctx, META.0)).await?;
     }
 }
 
@@ -123,34 +125,57 @@ fn not_offered((feature, level): (&str, u32)) -> Failure {
     Failure::of(Reason::NotOffered, message)
 }
 
-fn too_old(node: u64) -> Failure {
+fn leader_too_old() -> Failure {
+    too_old("the leader of the meta group")
+}
+
+fn too_old(node: &str) -> Failure {
     let message = format!(
-        "n{node} is not known to support feature level {SHAPE_LEVEL}, which membership and \
+        "{node} is not known to support cluster version {SHAPE_LEVEL}, which membership and \
          placement changes require; upgrade it first"
     );
     Failure::of(Reason::ChangeRefused, message)
 }
 
-async fn execute_on(
+async fn forward(
     ctx: &ControllerContext,
-    node: u64,
+    context: &RequestContext,
     request: &OrderRequest,
 ) -> Result<ShapeReport, Failure> {
-    if node == ctx.node_id() {
-        return execute(ctx, request).await;
+    // The request may itself have been forwarded.
+    let context = RequestContext { hops: 0, ..context.clone() };
+    match peers::call(&ctx.node_ctx, &context, Target::Leader(META.0), &PeerOrder(request)).await {
+        Forwarded::Ok(response) => Ok(response.report.unwrap_or_default()),
+        Forwarded::Failed(failure) => Err(failure),
+        Forwarded::Lost(_) => Err(response_lost(request)),
+        Forwarded::NotSent(_) => Err(no_leader()),
     }
-    let (mut client, call) = ctx.peer_request(node, request.clone()).ok_or_else(no_leader)?;
-    match client.order(call).await.map(tonic::Response::into_inner) {
-        Ok(OrderResponse { failure: Some(failure), .. }) => Err(failure),
-        Ok(response) => Ok(response.report.unwrap_or_default()),
-        Err(error) if error.code() == Code::Unimplemented => {
-            let feature = request.order.as_ref().and_then(newer_feature);
-            Err(feature.map_or_else(|| too_old(node), not_offered))
+}
+
+struct PeerOrder<'a>(&'a OrderRequest);
+
+impl Forward for PeerOrder<'_> {
+    type Response = OrderResponse;
+    const ON_LOSS: LostResponse = LostResponse::Write;
+    const IS_FROM_CLIENT: bool = false;
+
+    fn is_idempotent(&self) -> bool {
+        false
+    }
+
+    fn failure(response: &OrderResponse) -> Option<&Failure> {
+        response.failure.as_ref()
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<OrderResponse, Status> {
+        match ShapeClient::new(channel).order(head.map(|()| self.0.clone())).await {
+            Err(status) if status.code() == Code::Unimplemented => {
+                let feature = self.0.order.as_ref().and_then(newer_feature);
+                let failure = feature.map_or_else(leader_too_old, not_offered);
+                Ok(OrderResponse { failure: Some(failure), ..OrderResponse::default() })
+            }
+            response => Ok(response?.into_inner()),
         }
-        Err(error) if is_unsent(&error) || error.code() == Code::Unauthenticated => {
-            Err(no_leader())
-        }
-        Err(_) => Err(response_lost(request)),
     }
 }
 
@@ -260,7 +285,11 @@ fn check_version(
         Some(response) => response.feature_level < SHAPE_LEVEL,
         None => !marks_lost || ctx.peer_request(*id, ()).is_some(),
     };
-    map.nodes.iter().map(|node| node.id).find(is_old).map_or(Ok(()), |id| Err(too_old(id)))
+    map.nodes
+        .iter()
+        .map(|node| node.id)
+        .find(is_old)
+        .map_or(Ok(()), |id| Err(too_old(&format!("n{id}"))))
 }
 
 fn report(

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_bugs::{CrashPoint, crash_point};
-use quorate_multiraft::{AckPolicy, CancelFlag, Proposal, ProposalOutcome};
 use quorate_placement::Observer;
 use quorate_proto::ids::Incarnation;
 use quorate_proto::raft::v1::shape_client::ShapeClient;
@@ -15,14 +14,14 @@ use quorate_proto::v1::{ClusterMap, Failure, Partitioner, Reason};
 use quorate_proto::version::{PERIOD_LEVEL, SHAPE_LEVEL};
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::cut::retention_of;
-use quorate_router::forward::ConnectionClass;
 use quorate_router::history_mark::{needs_run, start_run};
 use quorate_router::node_context::NodeContext;
+use quorate_router::proposal::{LocalProposal, propose_exempt};
 use quorate_router::time;
 use quorate_state_machine::command::{encode_change_map, encode_map_changes};
 use quorate_state_machine::{CommandResponse, Map, map_rules};
 use quorate_transport::{PeerCredentials, Transport};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use tonic::Request;
 use tonic::transport::Channel;
@@ -162,10 +161,9 @@ impl ControllerContext {
         node: u64,
         message: T,
     ) -> Option<(ShapeClient<Channel>, Request<T>)> {
-        let (node, forwarder) = (NodeId(node), &self.node_ctx.forwarder);
+        let (node, connections) = (NodeId(node), &self.node_ctx.connections);
         let peer = self.transport.peer(node).filter(|peer| peer.connected)?;
-        let (channel, request) =
-            forwarder.request(node, ConnectionClass::Unary, &peer.address, message).ok()?;
+        let (channel, request) = connections.request(node, &peer.address, message).ok()?;
         Some((ShapeClient::new(channel), request))
     }
 
@@ -231,29 +229,14 @@ pub(crate) async fn propose(
     checked.map_err(|rule| {
         Failure::of(Reason::ChangeRefused, format!("invalid map change: {rule}"))
     })?;
-    let (reply, response) = oneshot::channel();
-    let proposal = Proposal {
-        group: META,
-        payload,
-        write: None,
-        after: Default::default(),
-        ack: AckPolicy::Barrier,
-        reply,
-        cancel: CancelFlag::default(),
-    };
-    node_ctx.engine.propose(proposal).map_err(|_| no_leader())?;
-    match timeout(META_TIMEOUT, response).await {
-        Ok(Ok(ProposalOutcome::Applied {
-            answer: CommandResponse::MapChanged { epoch }, ..
-        })) => {
+    let change = propose_exempt(&node_ctx.engine, META, LocalProposal::barrier(payload));
+    match timeout(META_TIMEOUT, change).await.map(|it| it.map(|applied| applied.response)) {
+        Ok(Ok(CommandResponse::MapChanged { epoch })) => {
             info!(epoch, news = (!events.is_empty()).then(|| events.join("; ")), "map: changed");
             Ok(())
         }
-        Ok(Ok(
-            ProposalOutcome::Applied { .. } | ProposalOutcome::Rejected(_) | ProposalOutcome::Lost,
-        )) => Err(no_leader()),
-        Ok(Ok(ProposalOutcome::Unknown | ProposalOutcome::Synced { .. }) | Err(_)) | Err(_) => {
-            Err(outcome_unknown())
-        }
+        Ok(Ok(_)) => Err(no_leader()),
+        Ok(Err(failure)) if failure.reason() != Reason::OutcomeUnknown => Err(no_leader()),
+        Ok(Err(_)) | Err(_) => Err(outcome_unknown()),
     }
 }

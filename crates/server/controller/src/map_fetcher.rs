@@ -11,7 +11,6 @@ use quorate_proto::map::CHANGES_KNOWN;
 use quorate_proto::raft::v1::AskRequest;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{ClusterMap, GetMapRequest};
-use quorate_router::forward::ConnectionClass;
 use quorate_state_machine::{Map, map_rules};
 use quorate_transport::PeerView;
 use rand::seq::IteratorRandom;
@@ -227,16 +226,15 @@ impl MapFetcher {
     }
 
     async fn fetch_from_peer(&self, peer: &PeerView) -> Option<(String, ClusterMap)> {
-        let (forwarder, known, none) =
-            (&self.ctx.node_ctx.forwarder, self.ctx.node_ctx.map.get(), ClusterMap::default());
+        let (connections, known, none) =
+            (&self.ctx.node_ctx.connections, self.ctx.node_ctx.map.get(), ClusterMap::default());
         let known = known.as_ref().map_or(&none, |map| map.proto());
         let message = GetMapRequest {
             newer_than: known.epoch,
             changes_known: CHANGES_KNOWN,
             ..GetMapRequest::default()
         };
-        let (channel, request) =
-            forwarder.request(peer.node, ConnectionClass::Unary, &peer.address, message).ok()?;
+        let (channel, request) = connections.request(peer.node, &peer.address, message).ok()?;
         let response = ClusterClient::new(channel).get_map(request).await.ok()?;
         Some((peer.address.clone(), response.into_inner().take_map(known)?))
     }

@@ -4,13 +4,12 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use quorate_bugs::{CrashPoint, crash_point};
-use quorate_multiraft::{AckPolicy, CancelFlag, Proposal};
 use quorate_placement::{NodeReports, keyspaces, recovery, resharding};
 use quorate_proto::raft::v1::SealRequest;
 use quorate_proto::v1::{ClusterMap, MapKeyspace, MapResharding};
 use quorate_raft::GroupId;
+use quorate_router::proposal::{LocalProposal, propose_exempt};
 use quorate_state_machine::command::encode_seal;
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::context::{ControllerContext, RPC_TIMEOUT, STALL_TIMEOUT};
@@ -45,21 +44,10 @@ pub(crate) async fn seal(ctx: &ControllerContext, shard: u64) {
             || map.shard(shard).is_some_and(|shard| shard.is_recovering())
             || map.reshardings.iter().any(|resharding| resharding.parents.contains(&shard))
     };
-    let (answer, response) = oneshot::channel();
-    let (group, payload) = (GroupId(shard), encode_seal(shard));
-    let proposal = Proposal {
-        group,
-        payload,
-        write: None,
-        after: Default::default(),
-        ack: AckPolicy::Barrier,
-        reply: answer,
-        cancel: CancelFlag::default(),
-    };
-    if ctx.node_ctx.map.get().is_some_and(|map| is_retiring(map.proto()))
-        && ctx.node_ctx.engine.propose(proposal).is_ok()
-    {
-        let _ = timeout(RPC_TIMEOUT, response).await;
+    if ctx.node_ctx.map.get().is_some_and(|map| is_retiring(map.proto())) {
+        let seal = LocalProposal::barrier(encode_seal(shard));
+        let _ =
+            timeout(RPC_TIMEOUT, propose_exempt(&ctx.node_ctx.engine, GroupId(shard), seal)).await;
     }
 }
 

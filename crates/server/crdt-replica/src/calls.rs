@@ -8,7 +8,7 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{CrdtType, Failure, Reason};
 use quorate_router::forward::Forward;
-use quorate_router::leader::not_led;
+use quorate_router::routing::not_led;
 use quorate_storage::DiskLevel;
 
 use crate::context::EventualContext;

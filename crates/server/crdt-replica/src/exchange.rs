@@ -12,7 +12,6 @@ use quorate_crdt::Dot;
 use quorate_crdt::replica::{Ack, Phase, Push};
 use quorate_proto::raft::v1::ExchangeRequest;
 use quorate_raft::NodeId;
-use quorate_router::forward::ConnectionClass;
 use quorate_util::backoff::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -216,7 +215,7 @@ impl Sender {
                 sleep(FAST_PROBE_INTERVAL).await;
             }
         }
-        node_ctx.forwarder.reconnect(node, ConnectionClass::Operations);
+        node_ctx.connections.reconnect(node);
     }
 
     /// Sends a batch, and returns `None` if the node did not respond.

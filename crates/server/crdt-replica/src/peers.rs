@@ -6,10 +6,8 @@ use quorate_proto::raft::v1::{GetHeadsRequest, ProposeCrdtRequest, TransferRight
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::context::RequestContext;
-use quorate_router::forward::LostResponse;
-use quorate_router::leader::{Candidate, call_leader};
 use quorate_router::led::{LedShard, failure};
-use quorate_router::routing::send_to;
+use quorate_router::peers::{self, Target};
 
 use crate::calls::Call;
 use crate::context::EventualContext;
@@ -26,7 +24,9 @@ pub(crate) async fn call<C: Call>(
     if node == ctx.node_ctx.node.0 {
         return call.serve(ctx).await;
     }
-    send_to(&ctx.node_ctx, &RequestContext::untimed(), NodeId(node), &call).await.into_result()
+    peers::call(&ctx.node_ctx, &RequestContext::untimed(), Target::Node(NodeId(node)), &call)
+        .await
+        .into_result()
 }
 
 /// Returns the heads of a writer, once it has applied `min_index`.
@@ -67,8 +67,7 @@ pub(crate) async fn propose(
     let response = if LedShard::find(node_ctx, GroupId(shard)).is_some() {
         request.serve(ctx).await
     } else {
-        let send = |to: Candidate| send_to(node_ctx, &context, to.node, &request);
-        call_leader(node_ctx, shard, LostResponse::Write, send).await.into_result()
+        peers::call(node_ctx, &context, Target::Leader(shard), &request).await.into_result()
     };
     wire::decode_outcome(response?)
 }

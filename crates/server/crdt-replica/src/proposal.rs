@@ -5,9 +5,9 @@ use std::sync::Arc;
 use quorate_crdt::{Applied, Command, Rejected};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::GroupId;
-use quorate_router::leader::not_led;
 use quorate_router::led::{LedShard, failure};
 use quorate_router::node_context::NodeContext;
+use quorate_router::routing::not_led;
 use quorate_state_machine::{CommandResponse, LogTime, Rejection, command};
 
 /// A command that the leader has applied.

@@ -10,7 +10,7 @@ use quorate_multiraft::{ReadGrant, ReadIndexRequest};
 use quorate_proto::v1::Failure;
 use quorate_raft::GroupId;
 use quorate_router::context::read_timeout;
-use quorate_router::leader::not_led;
+use quorate_router::routing::not_led;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -30,11 +30,11 @@ use quorate_proto::version::VALUES_LEVEL;
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::admission::RequestTarget;
 use quorate_router::context::RequestContext;
-use quorate_router::forward::{Forwarded, LostResponse};
-use quorate_router::leader::{Candidate, Retry, call_leader, not_led};
+use quorate_router::forward::Forwarded;
 use quorate_router::led::LedShard;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
-use quorate_router::{detour, routing};
+use quorate_router::peers::{self, Retry};
+use quorate_router::routing::{self, LEADER_TIMEOUT, not_led};
 use quorate_state_machine::Map;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
@@ -112,7 +112,7 @@ impl EtcdShards {
             let Target { keyspace, owner, local } = Target::find(node_ctx, &map, request.keyspace)?;
             // Even a serializable read should include what this node has acknowledged.
             let local =
-                local.filter(|it| !detour::skips_replica(node_ctx, context, it, it.leadership()));
+                local.filter(|it| !peers::skips_replica(node_ctx, context, it, it.leadership()));
             let served = match local.filter(|shard| shard.is_serving()) {
                 Some(shard) => {
                     self.replicas.read(node_ctx, context, keyspace, shard, &request).await?
@@ -127,9 +127,8 @@ impl EtcdShards {
                     let defers = request.defers && map.cluster_version() >= VALUES_LEVEL;
                     let request =
                         Box::new(ReadEtcdRequest { defers, ..Arc::unwrap_or_clone(request) });
-                    let (read, until) = (PeerRead(&request), context.deadline);
-                    return routing::forward_to_replicas(node_ctx, context, owner, &read, until)
-                        .await;
+                    let (replica, read) = (peers::Target::Replica(owner), PeerRead(&request));
+                    return peers::call(node_ctx, context, replica, &read).await.into_result();
                 }
             }
         }
@@ -145,7 +144,7 @@ impl EtcdShards {
     pub(crate) async fn catch_up(node_ctx: &NodeContext, keyspace: u32, revision: u64) {
         if let Some(shard) = Self::local(node_ctx, keyspace)
             && shard.watermark().revision() < revision
-            && !detour::is_impaired(node_ctx, &shard, shard.leadership())
+            && !peers::is_impaired(node_ctx, &shard, shard.leadership())
         {
             // A stale result is allowed.
             let _ = timeout(CATCH_UP_TIMEOUT, wait_for_revision(&shard, revision)).await;
@@ -160,25 +159,26 @@ impl EtcdShards {
         keyspace: u32,
         command: EtcdCommand,
     ) -> Result<TxnResponse, Failure> {
-        let mut retry = Retry::at_most_once();
+        let mut retry = Retry::at_most_once(Instant::now() + LEADER_TIMEOUT);
         loop {
             let map = node_ctx.map()?;
             let target = Target::find(node_ctx, &map, keyspace)?;
-            let shard = target.owner.id;
-            // Subscribed first, so that a change during the attempt ends the pause after it.
-            let changed = routing::route_changed(node_ctx, shard);
+            let (shard, started) = (target.owner.id, Instant::now());
             let attempt = match LedShard::find(node_ctx, GroupId(shard)) {
-                Some(led) => target.leader(&led, context).propose(command.clone()).await,
-                None => {
-                    let send = |to: Candidate| {
-                        self.batcher.forward(node_ctx, context, to.node, keyspace, &command)
-                    };
-                    call_leader(node_ctx, shard, LostResponse::Write, send).await.into_result()
+                Some(led) => {
+                    let proposed = target.leader(&led, context).propose(command.clone()).await;
+                    proposed.map_or_else(Forwarded::Failed, Forwarded::Ok)
                 }
+                None => self.batcher.forward(node_ctx, context, shard, keyspace, &command).await,
             };
-            let Err(failure) = attempt else { return attempt };
-            retry.set_allowance(routing::election_allowance(node_ctx));
-            retry.pause_until(context, failure, changed).await?;
+            if matches!(attempt, Forwarded::Failed(_)) {
+                retry.discount(started);
+            }
+            let failure = match attempt.into_result() {
+                Ok(response) => return Ok(response),
+                Err(failure) => Failure { shard, ..failure },
+            };
+            retry.pause(node_ctx, context, failure).await?;
         }
     }
 
@@ -191,12 +191,13 @@ impl EtcdShards {
         if node == node_ctx.node {
             return Some(node_ctx.config.etcd_urls(keyspace));
         }
-        if node_ctx.members.is_down(node) || detour::is_out_of_reach(node_ctx, node) {
+        if node_ctx.members.is_down(node) || peers::is_out_of_reach(node_ctx, node) {
             return None;
         }
         let deadline = Instant::now() + URLS_TIMEOUT;
         let context = RequestContext { deadline, ..RequestContext::internal() };
-        match routing::forward_to(node_ctx, &context, node, &PeerUrls(keyspace)).await {
+        match peers::call(node_ctx, &context, peers::Target::Node(node), &PeerUrls(keyspace)).await
+        {
             Forwarded::Ok(response) => Some(response.urls),
             _ => None,
         }

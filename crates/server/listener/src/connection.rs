@@ -16,6 +16,7 @@ use hyper_util::server::conn::auto;
 use quorate_auth::Caller;
 use quorate_multiraft::batching::waker::with_batch_waker;
 use quorate_proto::limits::BEARER_TOKEN_BYTES_MAX;
+use quorate_router::connections::PEER_STREAMS_FACTOR;
 use quorate_tls::MaybeTlsStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -100,6 +101,7 @@ impl Protocol for RouteTable {
         configure_http2!(server, streams_max, bodies);
         if acceptor.is_for_peers() {
             server.max_frame_size(PEER_FRAME_BYTES);
+            server.max_concurrent_streams(calls_max.saturating_mul(PEER_STREAMS_FACTOR));
         }
         let dispatcher =
             Arc::new(Dispatcher::new(self, slot.clone(), acceptor, caller, bodies, calls_max));

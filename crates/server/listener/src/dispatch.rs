@@ -33,6 +33,9 @@ use crate::protocol::{ENCODING, NotGrpc};
 /// The path of the Pipeline method.
 const PIPELINE: &str = "/quorate.v1.Kv/Pipeline";
 
+const TOO_MANY_UNPROVEN: &str = "this connection has not proved the cluster's secret, and has \
+                                 too many calls (--max-calls-per-connection)";
+
 /// Exposes a connection's slot to the services.
 struct SlotHandle(Arc<ConnectionSlot>);
 
@@ -165,7 +168,14 @@ impl Dispatcher {
                         }
                     }
                 }
-                (Ok(caller), None) => {
+                (Ok(caller), None) => 'served: {
+                    // Only a peer may use all the streams that a peer listener allows.
+                    if !self.slot.is_peer() && self.acceptor.is_for_peers() {
+                        turn = self.turns.clone().try_acquire_owned().ok();
+                        if turn.is_none() {
+                            break 'served Status::unauthenticated(TOO_MANY_UNPROVEN).into_http();
+                        }
+                    }
                     let body = Body::new(PeerBody::new(head.uri.path(), body));
                     self.route(head, body, caller, None, None).await
                 }

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use quorate_config::{Config, Key};
 use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::v1::{Failure, Reason};
+use quorate_router::connections::CONNECTIONS_PER_PEER;
 use quorate_router::context::RequestContext;
 use quorate_router::metrics::ServiceMetrics;
 use quorate_router::outcome::OutcomeScope;
@@ -37,9 +38,6 @@ use tracing::{debug, warn};
 
 use crate::metrics::ListenerMetrics;
 
-/// Connections per peer: three lanes and about five for requests, pipelines and scans, and twice as
-/// many while reconnecting.
-const SLOTS_PER_PEER: usize = 16;
 /// Peer connections in a small cluster, which leaves room for joining nodes.
 const PEER_SLOTS_MIN: usize = 192;
 /// Maximum connections per listener that have not yet been admitted.
@@ -64,7 +62,7 @@ const JITTER: f64 = 0.1;
 /// Returns the limit on peer connections for a node with this many peers.
 #[must_use]
 pub fn peer_connections_max(peers: usize) -> usize {
-    PEER_SLOTS_MIN.max(peers * SLOTS_PER_PEER)
+    PEER_SLOTS_MIN.max(peers * CONNECTIONS_PER_PEER)
 }
 
 /// The limits of a listener.

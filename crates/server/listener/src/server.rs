@@ -23,6 +23,8 @@ use quorate_proto::v1::locks_server::LocksServer;
 use quorate_proto::v1::monitor_server::MonitorServer;
 use quorate_proto::v1::txn_server::TxnServer;
 use quorate_router::context::RequestContext;
+use quorate_router::node_context::NodeContextCell;
+use quorate_router::peers::Relayed;
 use quorate_service::auth::AuthService;
 use quorate_service::auth::cache::AuthCache;
 use quorate_service::backup::BackupService;
@@ -64,6 +66,8 @@ use crate::resets::ResetPacer;
 /// The services of a listener.
 #[derive(Clone)]
 pub struct Services {
+    /// The node, once it has opened its storage.
+    pub cell: NodeContextCell,
     /// Reads and writes of keys.
     pub kv: KvService,
     /// Transactions.
@@ -251,23 +255,41 @@ fn peer_routes(services: Services) -> Routes {
             _ => Ok(request),
         }
     };
-    let mut routes = Routes::builder();
+    let (mut routes, cell) = (Routes::builder(), &services.cell);
     routes
         .add_service(InterceptedService::new(
             services.peer.into_server(),
             limiter::admit_peer_stream(),
         ))
-        .add_service(InterceptedService::new(services.controller.into_server(), forwarded.clone()))
-        .add_service(InterceptedService::new(services.records.into_server(), to_shard.clone()))
+        .add_service(InterceptedService::new(
+            Relayed::new(cell, services.controller.into_server()),
+            forwarded.clone(),
+        ))
+        .add_service(InterceptedService::new(
+            Relayed::new(cell, services.records.into_server()),
+            to_shard.clone(),
+        ))
         .add_service(InterceptedService::new(kv(services.kv), forwarded.clone()))
         .add_service(InterceptedService::new(txn(services.txn), forwarded.clone()))
         .add_service(InterceptedService::new(crdt(services.crdt), forwarded.clone()))
         .add_service(InterceptedService::new(backup(services.backup), forwarded.clone()))
-        .add_service(InterceptedService::new(services.data.into_server(), to_shard.clone()))
+        .add_service(InterceptedService::new(
+            Relayed::new(cell, services.data.into_server()),
+            to_shard.clone(),
+        ))
         .add_service(InterceptedService::new(services.changes.into_server(), to_shard.clone()))
-        .add_service(InterceptedService::new(services.lease_shards.into_server(), to_shard.clone()))
-        .add_service(InterceptedService::new(services.eventual.into_server(), to_shard.clone()))
-        .add_service(InterceptedService::new(services.etcd.into_server(), to_shard))
+        .add_service(InterceptedService::new(
+            Relayed::new(cell, services.lease_shards.into_server()),
+            to_shard.clone(),
+        ))
+        .add_service(InterceptedService::new(
+            Relayed::new(cell, services.eventual.into_server()),
+            to_shard.clone(),
+        ))
+        .add_service(InterceptedService::new(
+            Relayed::new(cell, services.etcd.into_server()),
+            to_shard,
+        ))
         .add_service(InterceptedService::new(
             MonitorServer::new(services.monitor),
             forwarded.clone(),

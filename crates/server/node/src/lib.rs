@@ -49,7 +49,7 @@
 //! | Snapshot chunks | 2 per transfer | The sender waits |
 //! | Leadership transfers being prepared | 16 | Waits until its deadline |
 //! | Scan responses | 2 per scan | Waits; ends on timeout or if `delta` is half full |
-//! | Prepares in flight, per peer | Three quarters of a connection's streams | Waits up to 2 s |
+//! | Calls in flight, per peer and pool | 4 connections with 2,048 streams | They wait |
 //! | Expired keys in flight, per shard | 1,024 | They wait in the rows |
 //! | CRDT journals | `--journal-bytes` | `JOURNAL_FULL`; peers retry |
 //! | CRDT updates in flight, per peer | One request of about 1 MiB | They wait in the journal |

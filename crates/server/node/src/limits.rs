@@ -6,14 +6,12 @@ use quorate_config::{Config, Key, LogStore};
 use quorate_listener::{EVICTED_MAX, PENDING_MAX, peer_connections_max};
 use quorate_multiraft::MapCell;
 use quorate_process::Fatal;
+use quorate_router::connections::CONNECTIONS_PER_PEER;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
 
 use crate::metrics::http;
 
-/// Outgoing connections per peer: three lanes, forwarded requests, forwarded pipelines, and one for
-/// an `Ask` request or a reconnect.
-const FILES_PER_PEER: u64 = 6;
 /// Value files that are being read, and files for sled, for new values and for snapshots.
 const STORAGE_FILES: u64 = quorate_storage::VALUE_READS_MAX as u64 + 48;
 /// Live log bytes per file: half a segment, because segments also hold obsolete records.
@@ -33,7 +31,7 @@ fn needed(config: &Config, others: usize, peer_connections: usize) -> u64 {
         Some(LogStore::File) | None => config.memory.log_node / BYTES_PER_LOG_FILE,
     };
     let own = STORAGE_FILES + log + PROCESS_FILES;
-    inbound as u64 + EVICTED_MAX + others as u64 * FILES_PER_PEER + own
+    inbound as u64 + EVICTED_MAX + (others * CONNECTIONS_PER_PEER) as u64 + own
 }
 
 /// Raises the open file limit to the hard limit, or to what the configuration needs if the system

@@ -6,25 +6,25 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use quorate_multiraft::{AckPolicy, CancelFlag, Proposal, ProposalOutcome, Shard};
+use quorate_multiraft::Shard;
 use quorate_proto::raft::v1::data_client::DataClient;
 use quorate_proto::raft::v1::{CloseTimeRequest, CloseTimeResponse, Tick};
 use quorate_proto::v1::{Failure, Reason, TxnRange};
 use quorate_raft::GroupId;
 use quorate_state_machine::{LogTime, Watermark, command};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+use crate::connections::Pool;
 use crate::context::{RequestContext, read_timeout};
-use crate::detour;
-use crate::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
+use crate::forward::{Forward, Forwarded, LostResponse, Patience};
 use crate::intents::{key_locked, wait_deadline};
-use crate::leader::{Candidate, call_leader};
 use crate::node_context::NodeContext;
+use crate::peers::{self, Target};
+use crate::proposal::{LocalProposal, propose_exempt};
 use crate::recording::wait_until;
-use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, RETRY_DELAY, no_leader};
+use crate::routing::{self, LEADER_TIMEOUT, LeaderLocation, RETRY_DELAY, no_leader, replaced};
 use crate::time;
 
 /// How long a request waits for the ceiling to rise.
@@ -33,9 +33,14 @@ const CEILING_WAIT_MS: u64 = 1_000;
 impl Forward for CloseTimeRequest {
     type Response = CloseTimeResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;
+    const FOLLOWERS_FORWARD: bool = true;
 
-    fn connection(&self) -> ConnectionClass {
-        ConnectionClass::Waiting
+    fn pool(&self) -> Pool {
+        Pool::Long
+    }
+
+    fn patience(&self) -> Patience {
+        Patience::Shared(LEADER_TIMEOUT)
     }
 
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
@@ -86,11 +91,7 @@ pub(crate) fn resolve<'a>(
             } else if watermark.sealed {
                 return Err(replaced(request.shard));
             }
-            let leadership = shard.leadership();
-            if context.hops == 0 && detour::is_cut_off(node_ctx, &shard, leadership) {
-                return forward(node_ctx, context, request).await;
-            }
-            match routing::leader_of(&shard, leadership) {
+            match routing::leader_of(&shard, shard.leadership()) {
                 LeaderLocation::Local if Instant::now() >= until => {
                     return Err(unresolved(&shard, &watermark, request));
                 }
@@ -99,16 +100,13 @@ pub(crate) fn resolve<'a>(
                 _ if Instant::now() >= leader_deadline => {
                     return Err(no_leader(&shard, "no leader can be reached to close a time"));
                 }
-                LeaderLocation::Remote(_) => {
-                    let send =
-                        |to: Candidate| routing::forward_to(node_ctx, context, to.node, request);
-                    match call_leader(node_ctx, request.shard, LostResponse::Read, send).await {
-                        Forwarded::Ok(response) => return Ok(response),
-                        Forwarded::Failed(failure) => return Err(failure),
-                        Forwarded::Lost(_) | Forwarded::NotSent(_) => {}
-                    }
-                }
-                LeaderLocation::LocalNotReady | LeaderLocation::Unknown => {}
+                _ => match peers::call(node_ctx, context, Target::Leader(request.shard), request)
+                    .await
+                {
+                    Forwarded::Ok(response) => return Ok(response),
+                    Forwarded::Failed(failure) => return Err(failure),
+                    Forwarded::Lost(_) | Forwarded::NotSent(_) => {}
+                },
             }
             wait_until(&shard, until.min(Instant::now() + RETRY_DELAY), is_resolved).await;
         }
@@ -133,8 +131,7 @@ pub(crate) async fn forward(
 ) -> Result<CloseTimeResponse, Failure> {
     let map = node_ctx.map()?;
     let owner = map.shard(GroupId(request.shard)).ok_or_else(|| replaced(request.shard))?;
-    let leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
-    routing::forward_to_replicas(node_ctx, context, owner, request, leader_deadline).await
+    peers::call(node_ctx, context, Target::Replica(owner), request).await.into_result()
 }
 
 /// Requests a Tick above `time`, unless the ceiling has yet to rise that far.
@@ -149,15 +146,9 @@ fn request_tick(node_ctx: &NodeContext, shard: &Shard, time: LogTime) -> Result<
     node_ctx.closers.request(group, time, move |after| {
         metrics.calls.closing_ticks.inc();
         let payload = command::encode(&mut command::tick(Tick::default(), 0), group.0, epoch);
-        let (reply, outcome) = oneshot::channel();
-        let (ack, cancel) = (AckPolicy::Quorum, CancelFlag::default());
-        engine.propose_exempt(Proposal { group, payload, write: None, ack, after, reply, cancel });
-        async move {
-            let ProposalOutcome::Applied { log_time, .. } = outcome.await.ok()? else {
-                return None;
-            };
-            Some(LogTime(log_time)).filter(|stamp| *stamp >= after)
-        }
+        let tick =
+            propose_exempt(&engine, group, LocalProposal { after, ..LocalProposal::new(payload) });
+        async move { Some(tick.await.ok()?.log_time).filter(|stamp| *stamp >= after) }
     });
     Ok(())
 }
@@ -174,10 +165,4 @@ fn unresolved(shard: &Shard, watermark: &Watermark, request: &CloseTimeRequest) 
         Some(oldest) => key_locked(shard, &oldest),
         None => Failure { shard: request.shard, ..read_timeout("the shard to close its time") },
     }
-}
-
-/// The failure for a shard whose keys have other owners by now.
-pub(crate) fn replaced(shard: u64) -> Failure {
-    let message = format!("shard {shard} is being split or merged; retry later");
-    Failure { shard, ..Failure::of(Reason::WrongShard, message) }
 }

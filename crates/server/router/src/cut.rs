@@ -23,11 +23,11 @@ use tokio::time::timeout;
 use crate::closing::{self, subrequest};
 use crate::context::RequestContext;
 use crate::demands::stamp_age;
-use crate::leader::Retry;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
+use crate::peers::Retry;
 use crate::read::{Consistency, ReadRoute, ReadScope, ready_for};
-use crate::routing::route_changed;
+use crate::routing::replaced;
 use crate::{history_mark, keyspace, time};
 
 pub use crate::closing::close;
@@ -247,11 +247,11 @@ async fn current_time(
     match ready_for(node_ctx, context, &shard, &Consistency::Linearizable, &scope).await? {
         ReadRoute::Local(_) => wait_for_recording(node_ctx, context, &shard).await?,
         ReadRoute::Forward => return closing::forward(node_ctx, context, request).await,
-        ReadRoute::Reroute => return Err(closing::replaced(request.shard)),
+        ReadRoute::Reroute => return Err(replaced(request.shard)),
     }
     let watermark = shard.watermark();
     match watermark.sealed {
-        true => Err(closing::replaced(request.shard)),
+        true => Err(replaced(request.shard)),
         false => Ok(closing::times(&watermark, request)),
     }
 }
@@ -306,9 +306,7 @@ impl Cut<'_> {
                 Err(moved) if moved.reason() == Reason::WrongShard => moved,
                 result => return result,
             };
-            let shard = moved.shard;
-            let paused = retry.pause_until(context, moved, route_changed(node_ctx, shard)).await;
-            paused.map_err(|failure| Failure { shard, ..failure })?;
+            retry.pause(node_ctx, context, moved).await?;
         }
     }
 

@@ -1,33 +1,44 @@
-//! Forwarding of requests to other nodes, and the connections used for it.
+//! How each kind of request is sent to one other node. [`peers`](crate::peers) chooses the node.
 
 mod crdt;
-mod leader_cache;
 mod requests;
 mod steps;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use quorate_proto::limits::DECODE_BYTES_MAX;
+use quorate_proto::limits::{DECODE_BYTES_MAX, TIMEOUT_MAX};
 use quorate_proto::pipeline::{Answer, Operation, PipelineError, PipelineSender};
 use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{Failure, Outcome, PipelineOperation, Reason, Receipt};
 use quorate_raft::NodeId;
-use quorate_tls::Dialer;
 use tonic::metadata::MetadataMap;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-pub use leader_cache::LeaderCache;
-pub(crate) use leader_cache::Search;
+pub use crdt::another_writer_may_serve;
+pub use requests::LEADER_TIMEOUT;
 
+use crate::connections::{Connections, Pool, StreamGuard};
 use crate::context::{PRINCIPAL, REQUEST_ID, RequestContext, TRACEPARENT};
-use crate::shares::{Slot, Slots};
 
-/// The interval between pings on an idle connection.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// The header that asks a node to pass a call to the leader of the shard with this id.
+pub(crate) const RELAY_HEADER: &str = "quorate-relay";
+
+/// How long a node may take before the request goes to another.
+#[derive(Clone, Copy, Debug)]
+pub enum Patience {
+    /// The nodes divide this time, and the last gets all that the request has left. A request that
+    /// is not idempotent stays with the node that it has reached.
+    Shared(Duration),
+    /// Each node gets this time, unless a local voter knows that it leads.
+    Each(Duration),
+}
+
+impl Patience {
+    /// The nodes divide all the time that the request has.
+    pub const WHOLE: Self = Self::Shared(TIMEOUT_MAX);
+}
 
 /// How to report a forwarded request whose response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,19 +60,37 @@ pub trait Forward: Sync {
     /// How a lost response is reported.
     const ON_LOSS: LostResponse;
 
+    /// Whether a follower forwards the request to the leader by itself. Otherwise it responds that
+    /// it does not lead.
+    const FOLLOWERS_FORWARD: bool = false;
+    /// Whether sending it counts as forwarding a client's request.
+    const IS_FROM_CLIENT: bool = true;
+
     /// Whether the request may be sent again after its response was lost.
     fn is_idempotent(&self) -> bool {
         true
     }
 
-    /// The connection for a separate RPC.
-    fn connection(&self) -> ConnectionClass {
-        ConnectionClass::Unary
+    /// The connections for a separate RPC.
+    fn pool(&self) -> Pool {
+        Pool::Short
     }
 
-    /// Like [`Self::connection`], for a request that counts its streams to each node.
-    fn connection_to(&self, _node: NodeId) -> ConnectionClass {
-        self.connection()
+    /// How long a node may take. By default, that is left to the caller's deadline.
+    fn patience(&self) -> Patience {
+        Patience::Each(TIMEOUT_MAX)
+    }
+
+    /// Whether another replica may serve the request after one has failed it in this way.
+    fn may_try_another(&self, failure: &Failure) -> bool {
+        // The replica may lag and had only a share of the time, or has a damaged block.
+        let is_own = matches!(failure.reason(), Reason::ReadTimeout | Reason::ReplicaDamaged);
+        is_own && Self::ON_LOSS != LostResponse::Write && self.is_idempotent()
+    }
+
+    /// Lets a streamed response keep the guard of its stream.
+    fn with_stream(response: Self::Response, _stream: StreamGuard) -> Self::Response {
+        response
     }
 
     /// The receipt of a response, if it has one.
@@ -98,54 +127,6 @@ pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
         .max_decoding_message_size(DECODE_BYTES_MAX)
         .max_encoding_message_size(DECODE_BYTES_MAX)
 }
-
-/// Lazily opened connections to the other nodes' peer listeners.
-pub struct Forwarder {
-    channels: Mutex<BTreeMap<(NodeId, ConnectionClass), (String, Channel)>>,
-    /// Pipelines to other nodes, keyed by node and hop count.
-    pipelines: Mutex<BTreeMap<(NodeId, u32), (String, PipelineSender)>>,
-    /// What responses have revealed about leaders and unreachable nodes.
-    pub leaders: LeaderCache,
-    /// Limits the scans that read remote shards.
-    pub scans: Slots,
-    /// The streams of the connections whose requests may wait.
-    streams: Mutex<BTreeMap<(NodeId, ConnectionClass), Slots>>,
-    credentials: AddCredentials,
-    dialer: Dialer,
-}
-
-/// Adds peer credentials to a request for a node. Returns `false` if there are none, because this
-/// node has never been connected to that one.
-pub type AddCredentials = Box<dyn Fn(NodeId, &mut MetadataMap) -> bool + Send + Sync>;
-
-/// The traffic that a connection carries. A slowly read scan fills the flow-control windows of its
-/// connection, so no other request may share it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ConnectionClass {
-    /// Unary RPCs.
-    Unary,
-    /// Requests that may wait for intents or for CRDT updates, and so could occupy every stream.
-    Waiting,
-    /// CRDT requests that need several replicas, and so last until their deadline in a partition.
-    Coordinated,
-    /// Pipelines.
-    Operations,
-    /// The nth connection for shard scans, each with [`SCANS_PER_CONNECTION`] streams per scan.
-    Scans(u32),
-    /// The nth connection for long polls of change history.
-    Changes(u32),
-    /// The nth connection for the calls of leases and locks.
-    Leases(u32),
-}
-
-/// The limit on concurrent scans that read remote shards.
-pub const SCANS_MAX: usize = 8;
-/// The streams of one scan on one connection. The streams of all scans together stay below the
-/// peer's concurrency limit, so that none waits for another to finish.
-pub const SCANS_PER_CONNECTION: usize = 25;
-/// The flow-control window of a scan stream. The connection's window is the sum over all its
-/// streams, so that an unread stream blocks no other.
-const SCAN_WINDOW_BYTES: u32 = 64 << 10;
 
 /// The header of a forwarded MultiGet. It requests a single message, with receipts, for a prefix of
 /// the keys: at most this many bytes, but at least one result.
@@ -193,204 +174,115 @@ pub fn is_not_serving(failure: &Failure) -> bool {
     matches!(failure.reason(), Reason::Starting | Reason::Draining | Reason::StorageFailed)
 }
 
-impl Forwarder {
-    /// Creates a forwarder with no open connections.
-    #[must_use]
-    pub fn new(credentials: AddCredentials, dialer: Dialer) -> Self {
-        Self {
-            channels: Mutex::default(),
-            pipelines: Mutex::default(),
-            leaders: LeaderCache::default(),
-            scans: Slots::new(SCANS_MAX),
-            streams: Mutex::default(),
-            credentials,
-            dialer,
-        }
-    }
+/// The node to which a request is sent.
+#[derive(Clone, Copy)]
+pub(crate) struct Hop<'a> {
+    pub node: NodeId,
+    pub address: &'a str,
+    /// The shard to whose leader the node should pass the request.
+    pub relay_to_leader_of: Option<u64>,
+}
 
-    /// Returns the connection to a node, and a request with this node's credentials.
-    ///
-    /// # Errors
-    /// NO_LEADER if this node has never been connected to `node`, which would reject the request.
-    /// INTERNAL if `address` is not HOST:PORT.
-    pub fn request<T>(
-        &self,
-        node: NodeId,
-        class: ConnectionClass,
-        address: &str,
-        message: T,
-    ) -> Result<(Channel, Request<T>), Failure> {
-        let mut request = Request::new(message);
-        if !(self.credentials)(node, request.metadata_mut()) {
-            let message = format!("this node was never connected to node {}", node.0);
-            return Err(Failure::of(Reason::NoLeader, message));
-        }
-        Ok((self.channel(node, class, address)?, request))
-    }
+/// Sends a request once.
+pub(crate) async fn send<R: Forward>(
+    connections: &Connections,
+    context: &RequestContext,
+    hop: Hop<'_>,
+    message: &R,
+) -> Forwarded<R::Response> {
+    let forwarded = match message.to_pipelined(context.stream_slot.is_some()) {
+        Some(operation) => send_pipelined(connections, context, hop, message, operation).await,
+        // Boxed to keep the future of every write small.
+        None => Box::pin(send_separately(connections, context, hop, message)).await,
+    };
+    forwarded.unwrap_or_else(|refused| refused)
+}
 
-    fn channel(
-        &self,
-        node: NodeId,
-        class: ConnectionClass,
-        address: &str,
-    ) -> Result<Channel, Failure> {
-        let mut channels = self.channels.lock();
-        let channel = match channels.get(&(node, class)) {
-            Some((known, channel)) if known == address => channel.clone(),
-            _ => {
-                let channel = self.dialer.to_node(node.0).connect_lazy(&endpoint(class, address)?);
-                channels.insert((node, class), (address.to_owned(), channel.clone()));
-                channel
+async fn send_separately<R: Forward>(
+    connections: &Connections,
+    context: &RequestContext,
+    Hop { node, address, relay_to_leader_of }: Hop<'_>,
+    message: &R,
+) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
+    let mut request = Request::new(());
+    let metadata = request.metadata_mut();
+    let (channel, stream) =
+        connections.stream(node, address, message.pool(), metadata).map_err(Forwarded::NotSent)?;
+    context.forward_into(metadata).map_err(Forwarded::Failed)?;
+    if let Some(shard) = relay_to_leader_of {
+        metadata.insert(RELAY_HEADER, shard.into());
+    }
+    let left = context.remaining();
+    request.set_timeout(left);
+    context.record_stage("forwarded");
+    // Also enforce the timeout locally, because a paused node never responds.
+    Ok(match tokio::time::timeout(left, message.call(channel, request)).await {
+        Ok(Ok(response)) => match R::failure(&response) {
+            Some(failure) => Forwarded::of_failure(failure.clone()),
+            None => Forwarded::Ok(R::with_stream(response, stream)),
+        },
+        Ok(Err(status)) => {
+            if is_unsent(&status) {
+                connections.record_unopened(node, &stream);
             }
-        };
-        Ok(channel)
-    }
-
-    /// Makes later requests open a new connection. Those in flight keep the old one.
-    pub fn reconnect(&self, node: NodeId, class: ConnectionClass) {
-        self.channels.lock().remove(&(node, class));
-    }
-
-    /// Waits until the request's user may occupy another of a connection's `count` streams.
-    pub(crate) async fn stream(
-        &self,
-        context: &RequestContext,
-        connection: (NodeId, ConnectionClass),
-        count: usize,
-    ) -> Result<Slot, Failure> {
-        let create = || Slots::new(count);
-        let streams = self.streams.lock().entry(connection).or_insert_with(create).clone();
-        let stream =
-            tokio::time::timeout_at(context.queue_deadline(), streams.acquire(context.principal));
-        stream.await.map_err(|_| {
-            let message = format!(
-                "too many requests wait at node {}; the limit is {count} \
-                 (--max-calls-per-connection), and three quarters of that for one user",
-                connection.0.0
-            );
-            Failure::of(Reason::Overloaded, message)
-        })
-    }
-
-    /// Forwards a request to `node`.
-    pub async fn forward<R: Forward>(
-        &self,
-        context: &RequestContext,
-        node: NodeId,
-        address: &str,
-        message: &R,
-    ) -> Forwarded<R::Response> {
-        let left = context.remaining();
-        let forwarded = match message.to_pipelined(context.stream_slot.is_some()) {
-            Some(operation) => {
-                self.forward_pipelined(context, node, address, message, operation).await
-            }
-            // Boxed to keep the future of every write small.
-            None => Box::pin(self.call(context, node, address, message)).await,
-        };
-        let forwarded = forwarded.unwrap_or_else(|refused| refused);
-        match &forwarded {
-            Forwarded::Ok(response) => self.leaders.record_success(node, R::receipt(response)),
-            Forwarded::Failed(failure) => self.leaders.record_failure(node, failure),
-            Forwarded::Lost(_) => self.leaders.record_unreachable(node, Some(left)),
-            Forwarded::NotSent(_) => self.leaders.record_unreachable(node, None),
+            classify_status::<R>(node, &status)
         }
-        forwarded
-    }
+        Err(_) => Forwarded::Lost(lost(R::ON_LOSS, true, node, "deadline exceeded")),
+    })
+}
 
-    /// Forwards a request as a separate RPC.
-    async fn call<R: Forward>(
-        &self,
-        context: &RequestContext,
-        node: NodeId,
-        address: &str,
-        message: &R,
-    ) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
-        let (channel, mut request) = self
-            .request(node, message.connection_to(node), address, ())
-            .map_err(Forwarded::NotSent)?;
-        context.forward_into(request.metadata_mut()).map_err(Forwarded::Failed)?;
-        let left = context.remaining();
-        request.set_timeout(left);
-        context.record_stage("forwarded");
-        // Also enforce the timeout locally, because a paused node never responds.
-        Ok(match tokio::time::timeout(left, message.call(channel, request)).await {
-            Ok(Ok(response)) => match R::failure(&response) {
-                Some(failure) => Forwarded::of_failure(failure.clone()),
-                None => Forwarded::Ok(response),
-            },
-            Ok(Err(status)) => classify_status::<R>(node, &status),
-            Err(_) => Forwarded::Lost(lost(R::ON_LOSS, true, node, "deadline exceeded")),
-        })
-    }
-
-    /// Forwards a request on the Pipeline to `node`, after those already sent.
-    async fn forward_pipelined<R: Forward>(
-        &self,
-        context: &RequestContext,
-        node: NodeId,
-        address: &str,
-        message: &R,
-        operation: Operation,
-    ) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
-        let pipeline = self.pipeline(context, node, address)?;
-        let operation = PipelineOperation {
-            request_id: context.request_id.clone(),
-            traceparent: context.traceparent.clone().unwrap_or_default(),
-            principal: context.principal.map(|tag| tag.to_vec().into()).unwrap_or_default(),
-            operation: Some(operation),
-            ..PipelineOperation::default()
-        };
-        let mut pending = pipeline.send(operation, context.deadline.into_std());
-        context.mark_dispatched("forwarded");
-        Ok(match tokio::time::timeout_at(context.deadline, &mut pending).await {
-            Ok(Ok(Answer::Failure(failure))) => Forwarded::of_failure(failure),
-            Ok(Ok(response)) => match message.decode_response(response) {
-                Some(response) => Forwarded::Ok(response),
-                None => Forwarded::Lost(lost(R::ON_LOSS, false, node, "unexpected response type")),
-            },
-            Ok(Err(PipelineError::NotSent(status))) => stream_rejected(node, &status),
-            Ok(Err(PipelineError::Lost(status))) => {
-                Forwarded::Lost(lost(R::ON_LOSS, false, node, status.message()))
-            }
-            Err(_) if pending.was_sent() => {
-                Forwarded::Lost(lost(R::ON_LOSS, true, node, "deadline exceeded"))
-            }
-            Err(_) => not_sent(node, "the deadline passed before the request was sent"),
-        })
-    }
-
-    /// Returns the Pipeline to a node, opening it if necessary.
-    fn pipeline<T>(
-        &self,
-        context: &RequestContext,
-        node: NodeId,
-        address: &str,
-    ) -> Result<PipelineSender, Forwarded<T>> {
-        let mut pipelines = self.pipelines.lock();
-        if let Some((known, pipeline)) = pipelines.get(&(node, context.hops))
-            && known == address
-            && pipeline.is_open()
-        {
-            return Ok(pipeline.clone());
-        }
-        let request = self.request(node, ConnectionClass::Operations, address, ());
-        let (channel, request) = request.map_err(Forwarded::NotSent)?;
-        let mut metadata = request.into_parts().0;
+/// Sends a request on the Pipeline to a node, after those already sent.
+async fn send_pipelined<R: Forward>(
+    connections: &Connections,
+    context: &RequestContext,
+    Hop { node, address, .. }: Hop<'_>,
+    message: &R,
+    operation: Operation,
+) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
+    let pipeline = connections.pipeline(node, address, context.hops, || {
+        let mut metadata = MetadataMap::new();
+        let stream = connections.stream(node, address, Pool::Short, &mut metadata);
+        let (channel, _) = stream.map_err(Forwarded::NotSent)?;
         context.forward_into(&mut metadata).map_err(Forwarded::Failed)?;
         // These are sent with each operation.
         metadata.remove(REQUEST_ID);
         metadata.remove(TRACEPARENT);
         metadata.remove(PRINCIPAL);
-        let pipeline = PipelineSender::open(kv(channel), metadata);
-        pipelines.insert((node, context.hops), (address.to_owned(), pipeline.clone()));
-        Ok(pipeline)
-    }
+        Ok(PipelineSender::open(kv(channel), metadata))
+    })?;
+    let operation = PipelineOperation {
+        request_id: context.request_id.clone(),
+        traceparent: context.traceparent.clone().unwrap_or_default(),
+        principal: context.principal.map(|tag| tag.to_vec().into()).unwrap_or_default(),
+        operation: Some(operation),
+        ..PipelineOperation::default()
+    };
+    let mut pending = pipeline.send(operation, context.deadline.into_std());
+    context.mark_dispatched("forwarded");
+    Ok(match tokio::time::timeout_at(context.deadline, &mut pending).await {
+        Ok(Ok(Answer::Failure(failure))) => Forwarded::of_failure(failure),
+        Ok(Ok(response)) => match message.decode_response(response) {
+            Some(response) => Forwarded::Ok(response),
+            None => Forwarded::Lost(lost(R::ON_LOSS, false, node, "unexpected response type")),
+        },
+        Ok(Err(PipelineError::NotSent(status))) => stream_rejected(node, &status),
+        Ok(Err(PipelineError::Lost(status))) => {
+            Forwarded::Lost(lost(R::ON_LOSS, false, node, status.message()))
+        }
+        Err(_) if pending.was_sent() => {
+            Forwarded::Lost(lost(R::ON_LOSS, true, node, "deadline exceeded"))
+        }
+        Err(_) => not_sent(node, "the deadline passed before the request was sent"),
+    })
+}
+
+/// The failure of a request that was never sent to a node.
+pub(crate) fn unreachable(node: NodeId, why: &str) -> Failure {
+    Failure::of(Reason::NoLeader, format!("node {node} cannot be reached: {why}"))
 }
 
 fn not_sent<T>(node: NodeId, why: &str) -> Forwarded<T> {
-    let message = format!("node {node} cannot be reached: {why}");
-    Forwarded::NotSent(Failure::of(Reason::NoLeader, message))
+    Forwarded::NotSent(unreachable(node, why))
 }
 
 /// The result of an operation that was not sent, because its stream was rejected or closed.
@@ -446,35 +338,6 @@ pub(crate) fn lost(loss: LostResponse, timed_out: bool, node: NodeId, why: &str)
     }
 }
 
-fn endpoint(class: ConnectionClass, address: &str) -> Result<Endpoint, Failure> {
-    let (stream_window, connection_window) = match class {
-        ConnectionClass::Unary
-        | ConnectionClass::Waiting
-        | ConnectionClass::Coordinated
-        | ConnectionClass::Changes(_)
-        | ConnectionClass::Leases(_)
-        | ConnectionClass::Operations => (1 << 20, 8 << 20),
-        ConnectionClass::Scans(_) => {
-            (SCAN_WINDOW_BYTES, SCAN_WINDOW_BYTES * (SCANS_MAX * SCANS_PER_CONNECTION) as u32)
-        }
-    };
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
-        Failure::of(Reason::Internal, format!("{address} is not the address of a node: {error}"))
-    })?;
-    let endpoint = endpoint
-        .connect_timeout(Duration::from_secs(1))
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(Duration::from_secs(5))
-        .keep_alive_while_idle(true)
-        // h2 can count a response that races with its request's cancellation as a protocol error,
-        // and by default closes the connection after 1,024 of them in its lifetime.
-        .http2_max_local_error_reset_streams(None)
-        .initial_stream_window_size(stream_window)
-        .initial_connection_window_size(connection_window);
-    Ok(endpoint)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -497,6 +360,10 @@ mod tests {
             .expect("it is valid")
     }
 
+    fn hop(address: &str) -> Hop<'_> {
+        Hop { node: NodeId(2), address, relay_to_leader_of: None }
+    }
+
     /// Type and flags of the next HTTP/2 frame.
     async fn frame(stream: &mut TcpStream) -> (u8, u8) {
         let mut head = [0; 9];
@@ -515,9 +382,9 @@ mod tests {
             panic!("another replica may be asked");
         };
         assert!(failure.message.contains("has not proved the secret"), "{failure:?}");
-        let forwarder = Forwarder::new(Box::new(|_, _| false), Default::default());
+        let connections = Connections::new(Box::new(|_, _| false), Default::default(), 256);
         let context = RequestContext::of(&MetadataMap::new());
-        let passed = forwarder.forward(&context, NodeId(2), "127.0.0.1:1", &put(0)).await;
+        let passed = send(&connections, &context, hop("127.0.0.1:1"), &put(0)).await;
         let Forwarded::NotSent(failure) = passed else { panic!("{passed:?}") };
         assert!(failure.message.contains("never connected to node 2"), "{failure:?}");
     }
@@ -527,14 +394,14 @@ mod tests {
     async fn a_write_that_waited_to_be_sent_when_its_connection_ended_was_not_sent() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address").to_string();
-        let forwarder = Arc::new(Forwarder::new(Box::new(|_, _| true), Default::default()));
+        let pools = Arc::new(Connections::new(Box::new(|_, _| true), Default::default(), 256));
         let forward = || {
-            let (forwarder, address) = (forwarder.clone(), address.clone());
+            let (pools, address) = (pools.clone(), address.clone());
             tokio::spawn(async move {
                 let context = RequestContext::of(&MetadataMap::new());
                 // Large writes use separate RPCs.
                 let put = put(quorate_raft::SMALL_BYTES as usize + 1);
-                forwarder.forward(&context, NodeId(2), &address, &put).await
+                send(&pools, &context, hop(&address), &put).await
             })
         };
         let first = forward();

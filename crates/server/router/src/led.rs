@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use futures::FutureExt;
-use quorate_multiraft::{AckPolicy, ProposalOutcome, ProposalRejection, Shard};
+use quorate_multiraft::{AckPolicy, Shard};
 use quorate_proto::raft::v1::Command;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::v1::{Failure, Reason};
@@ -16,11 +15,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::context::RequestContext;
 use crate::jobs::Job;
 use crate::node_context::NodeContext;
+use crate::proposal::{LocalProposal, propose_exempt};
 use crate::read::{self, Consistency, ReadRoute, from_disk};
 use crate::response_holds::ShardHolds;
 use crate::routing::no_leader;
 use crate::time::{self, ExpiryClocks};
-use crate::write::{LocalProposal, propose_exempt};
 
 /// A local replica during one term as leader.
 #[derive(Clone)]
@@ -172,29 +171,7 @@ pub fn propose(
     let payload = command::encode(&mut command, id, shard.epoch);
     // A Decide must not share the outcome of another attempt of its session.
     let proposal = LocalProposal { payload, write: None, ack, after };
-    propose_exempt(node_ctx, shard, proposal).map(move |outcome| interpret(id, outcome))
-}
-
-fn interpret(shard: u64, outcome: ProposalOutcome) -> Result<Applied, Failure> {
-    let (reason, cause) = match outcome {
-        ProposalOutcome::Applied { at, log_time, answer: response, .. } => {
-            let (index, term) = (at.index.0, at.term.0);
-            return Ok(Applied { index, term, log_time: LogTime(log_time), response });
-        }
-        ProposalOutcome::Rejected(ProposalRejection::Full) => {
-            (Reason::Overloaded, "has too many uncommitted entries; retry later")
-        }
-        ProposalOutcome::Rejected(ProposalRejection::TooLarge) => {
-            (Reason::TooLarge, "cannot fit its part of the request in one log entry")
-        }
-        ProposalOutcome::Rejected(_) | ProposalOutcome::Lost => {
-            (Reason::NoLeader, "has changed its leader")
-        }
-        ProposalOutcome::Unknown | ProposalOutcome::Synced { .. } => {
-            (Reason::OutcomeUnknown, "lost its leader before it could report the outcome")
-        }
-    };
-    Err(failure(reason, shard, cause))
+    propose_exempt(&node_ctx.engine, shard.group, proposal)
 }
 
 /// Creates a failure whose message has the shard as its subject.
@@ -209,22 +186,4 @@ pub fn failure(reason: Reason, shard: u64, predicate: &str) -> Failure {
 pub fn clock_ms(node_ctx: &NodeContext) -> u64 {
     let (now, node) = (node_ctx.clock.moment(), node_ctx.node);
     node_ctx.clocks.for_expiry(now, node, &[node]).map_or(now.wall_ms, |clocks| clocks.fire_ms)
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_proto::v1::Outcome;
-
-    use super::*;
-
-    #[test]
-    fn only_a_proposal_that_can_never_apply_is_a_definite_failure() {
-        let outcome = |outcome| interpret(1, outcome).unwrap_err().outcome();
-        assert_eq!(outcome(ProposalOutcome::Unknown), Outcome::Unknown);
-        assert_eq!(outcome(ProposalOutcome::Lost), Outcome::NotApplied);
-        assert_eq!(
-            outcome(ProposalOutcome::Rejected(ProposalRejection::Full)),
-            Outcome::NotApplied
-        );
-    }
 }

@@ -17,9 +17,10 @@
 //! | [`time`] | The ceiling of log time, and the clocks for TTLs |
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
 //! | [`keyspace`], [`map_sync`], [`append_turns`] | Finding the keyspace, shard and lane |
-//! | [`routing`], [`forward`] | Locating a leader, and sending requests to other nodes |
-//! | [`detour`] | Avoiding cut links and slow disks |
-//! | [`leader`], [`led`] | Calling the leader of a shard; a shard that this node leads |
+//! | [`peers`] | Calling a shard on another node, and avoiding cut links and slow disks |
+//! | [`forward`], [`connections`] | How each request is sent to one node, and on which connection |
+//! | [`routing`], [`observations`] | Waiting for a leader or a map; what earlier calls have shown |
+//! | [`led`], [`proposal`] | A shard that this node leads, and proposing a command to it |
 //! | [`jobs`] | Logging and counting the failures of background jobs |
 //! | [`history_mark`] | Whether a rollback has discarded a client's position |
 //! | [`members`] | Liveness and load of other nodes, from gossip |
@@ -41,17 +42,16 @@ pub mod admission;
 pub mod append_turns;
 pub mod closers;
 mod closing;
+pub mod connections;
 pub mod context;
 pub mod coordinator;
 pub mod cut;
 pub mod demands;
-pub mod detour;
 pub mod forward;
 pub mod history_mark;
 mod intents;
 pub mod jobs;
 pub mod keyspace;
-pub mod leader;
 pub mod leases;
 pub mod led;
 pub mod lifecycle;
@@ -60,9 +60,12 @@ pub mod members;
 pub mod metrics;
 mod multi_get;
 pub mod node_context;
+pub mod observations;
 pub mod outcome;
+pub mod peers;
 mod permit;
 pub mod pinned_leaders;
+pub mod proposal;
 pub mod read;
 mod recording;
 pub mod response_budget;

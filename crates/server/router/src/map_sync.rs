@@ -7,20 +7,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt};
-use quorate_proto::map::{CHANGES_KNOWN, voters};
+use quorate_proto::map::CHANGES_KNOWN;
 use quorate_proto::raft::v1::ReadRecordRequest;
 use quorate_proto::raft::v1::records_client::RecordsClient;
 use quorate_proto::v1::cluster_client::ClusterClient;
-use quorate_proto::v1::{ClusterMap, GetMapRequest};
-use quorate_raft::{GroupId, NodeId};
+use quorate_proto::v1::{ClusterMap, Failure, GetMapRequest, GetMapResponse};
+use quorate_raft::GroupId;
 use quorate_state_machine::{Map, map_rules};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
+use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use crate::context::RequestContext;
-use crate::forward::ConnectionClass;
+use crate::forward::{Forward, LostResponse, Patience};
 use crate::node_context::{MapSync, NodeContext};
+use crate::peers::{self, Target};
 use crate::read::{Consistency, ReadRoute, ready};
 
 /// The time limit of one sync.
@@ -58,42 +60,53 @@ async fn sync(node_ctx: &Arc<NodeContext>) -> bool {
             return true;
         }
     }
-    let Some(map) = node_ctx.map.get() else { return false };
-    let mut attempts = FuturesUnordered::new();
-    for voter in voters(&map.proto().meta_replicas).filter(|it| it.node_id != node_ctx.node.0) {
-        attempts.push(sync_with(node_ctx, map.proto(), NodeId(voter.node_id)));
-    }
-    while let Some(attempt) = attempts.next().await {
-        if attempt.is_some() {
-            return true;
-        }
-    }
-    false
+    let Some(known) = node_ctx.map.get() else { return false };
+    let (context, meta) = (RequestContext::internal(), peers::meta_group(node_ctx));
+    let request = CurrentMap { newer_than: known.proto().epoch };
+    let current = peers::call(node_ctx, &context, Target::Replica(&meta), &request).await;
+    current.into_result().is_ok_and(|it| adopt(node_ctx, known.proto(), it).is_some())
 }
 
-/// Makes a voter's map current, and adopts it if it is newer than `known`.
-async fn sync_with(node_ctx: &NodeContext, known: &ClusterMap, voter: NodeId) -> Option<()> {
-    let (forwarder, address) = (&node_ctx.forwarder, &known.node(voter.0)?.peer_address);
-    let class = ConnectionClass::Unary;
-
-    let barrier = ReadRecordRequest { key: BARRIER_KEY.to_owned(), known: 0 };
-    let (channel, barrier) = forwarder.request(voter, class, address, barrier).ok()?;
-    let response = RecordsClient::new(channel).read_record(barrier).await.ok()?;
-    if response.into_inner().failure.is_some() {
-        return None;
-    }
-
-    let message = GetMapRequest {
-        newer_than: known.epoch,
-        changes_known: CHANGES_KNOWN,
-        ..GetMapRequest::default()
-    };
-    let (channel, request) = forwarder.request(voter, class, address, message).ok()?;
-    let mut response = ClusterClient::new(channel).get_map(request).await.ok()?.into_inner();
-    if response.map_epoch > known.epoch {
-        let map = response.take_map(known).filter(|map| map.cluster_id == node_ctx.cluster_id)?;
+/// Adopts a voter's current map, if it is newer than `known`.
+fn adopt(node_ctx: &NodeContext, known: &ClusterMap, mut current: GetMapResponse) -> Option<()> {
+    if current.map_epoch > known.epoch {
+        let map = current.take_map(known).filter(|map| map.cluster_id == node_ctx.cluster_id)?;
         map_rules::check(&map).ok()?;
         node_ctx.map.offer(Map::new(map));
     }
     Some(())
+}
+
+/// Makes a voter's map current, and fetches it.
+struct CurrentMap {
+    newer_than: u64,
+}
+
+impl Forward for CurrentMap {
+    type Response = GetMapResponse;
+    const ON_LOSS: LostResponse = LostResponse::Read;
+    const IS_FROM_CLIENT: bool = false;
+
+    fn patience(&self) -> Patience {
+        Patience::Shared(SYNC_TIMEOUT)
+    }
+
+    fn may_try_another(&self, _: &Failure) -> bool {
+        true
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<GetMapResponse, Status> {
+        let mut barrier = Request::new(ReadRecordRequest { key: BARRIER_KEY.to_owned(), known: 0 });
+        barrier.metadata_mut().clone_from(head.metadata());
+        let read = RecordsClient::new(channel.clone()).read_record(barrier).await?;
+        if let Some(failure) = read.into_inner().failure {
+            return Err(RequestContext::internal().status(&failure));
+        }
+        let request = head.map(|()| GetMapRequest {
+            newer_than: self.newer_than,
+            changes_known: CHANGES_KNOWN,
+            ..GetMapRequest::default()
+        });
+        Ok(ClusterClient::new(channel).get_map(request).await?.into_inner())
+    }
 }

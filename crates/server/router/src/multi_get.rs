@@ -29,11 +29,12 @@ use crate::cut::{self, CutScope};
 use crate::keyspace;
 use crate::node_context::NodeContext;
 use crate::outcome::OutcomeScope;
+use crate::peers::{self, Target};
 use crate::read::{
     Consistency, KeySelection, ReadRoute, ReadScope, from_disk, history_failure, read_failure,
     ready_for, record_at,
 };
-use crate::routing::{self, LEADER_TIMEOUT};
+use crate::routing;
 use crate::validate::{check_key, over_limit};
 
 /// The maximum size of a message, unless a single result is larger.
@@ -505,15 +506,8 @@ impl MultiGetState {
             keys: keys.map(|key| self.keys[*key as usize].clone()).collect(),
             ..self.template.clone()
         };
-        let leader_deadline = context.deadline.min(Instant::now() + LEADER_TIMEOUT);
-        routing::forward_to_replicas(
-            &self.node_ctx,
-            context,
-            &part.owner,
-            &request,
-            leader_deadline,
-        )
-        .await
+        let target = Target::Replica(&part.owner);
+        peers::call(&self.node_ctx, context, target, &request).await.into_result()
     }
 }
 

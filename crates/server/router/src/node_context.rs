@@ -29,12 +29,13 @@ use tokio::time::{Instant, timeout_at};
 use crate::admission::{AdmissionControl, AdmissionPermit};
 use crate::append_turns::AppendTurns;
 use crate::closers::Closers;
+use crate::connections::Connections;
 use crate::context::RequestContext;
 use crate::demands::Demands;
-use crate::forward::Forwarder;
 use crate::lifecycle::Lifecycle;
 use crate::members::MemberHints;
 use crate::metrics::{ServiceMetrics, ShedReason};
+use crate::observations::Observations;
 use crate::outcome::retry_after;
 use crate::pinned_leaders::PinnedLeaders;
 use crate::response_budget::ResponseBudget;
@@ -63,8 +64,10 @@ pub struct NodeContext {
     pub closers: Closers,
     /// What readers need from keyspaces without a retention.
     pub demands: Demands,
-    /// Forwards requests to other nodes.
-    pub forwarder: Forwarder,
+    /// The connections for calls to other nodes.
+    pub connections: Connections,
+    /// What those calls have shown.
+    pub observations: Observations,
     /// Whether another node is draining, or has drained and not yet returned.
     pub is_draining: IsDraining,
     /// Whether the control link to another node is up.
@@ -76,6 +79,8 @@ pub struct NodeContext {
     pub read_threads: Slots,
     /// Limits the blocking threads of all scans.
     pub scan_threads: Slots,
+    /// Limits the scans that read remote shards.
+    pub remote_scans: Slots,
     /// Mints session ids.
     pub sessions: SessionIdGenerator,
     /// The memory budget of the deltas.

@@ -16,12 +16,13 @@ use quorate_proto::v1::{
 use quorate_raft::GroupId;
 use quorate_state_machine::{ApplyError, Record, cached_record, latest_record};
 use quorate_storage::{Lookup, RowKey, RowKind, StorageError};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout_at;
 
 use crate::context::{RequestContext, read_timeout};
 use crate::history_mark;
 use crate::keyspace;
 use crate::node_context::NodeContext;
+use crate::peers::{self, Target};
 use crate::routing;
 use crate::shares::Slots;
 use crate::validate::check_key;
@@ -53,8 +54,7 @@ pub(crate) async fn get(
         let shard =
             node_ctx.engine.shards().get(GroupId(owner.id)).filter(|shard| shard.is_serving());
         let Some(shard) = shard else {
-            let leader_deadline = routing::leader_deadline(node_ctx, context, context.started);
-            return Box::pin(forward(node_ctx, context, owner, request, leader_deadline)).await;
+            return Box::pin(forward(node_ctx, context, owner, request)).await;
         };
         return match ready_for(node_ctx, context, &shard, &level, &ReadScope::Key(&request.key))
             .await?
@@ -76,8 +76,7 @@ pub(crate) async fn get(
                     Err(failure)
                         if failure.reason() == Reason::ReplicaDamaged && context.hops == 0 =>
                     {
-                        let forwarded =
-                            forward(node_ctx, context, owner, request, context.deadline);
+                        let forwarded = forward(node_ctx, context, owner, request);
                         Box::pin(forwarded).await.map_err(|_| failure)
                     }
                     Err(failure) => Err(failure),
@@ -85,9 +84,7 @@ pub(crate) async fn get(
             }
             // This replica is behind and the leader is not. If the leader is unknown here, another
             // replica forwards the call.
-            ReadRoute::Forward => {
-                Box::pin(forward(node_ctx, context, owner, request, context.deadline)).await
-            }
+            ReadRoute::Forward => Box::pin(forward(node_ctx, context, owner, request)).await,
         };
     }
 }
@@ -97,13 +94,12 @@ async fn forward(
     context: &RequestContext,
     owner: &MapShard,
     request: &GetRequest,
-    leader_deadline: Instant,
 ) -> Result<GetResponse, Failure> {
     reserve_response(node_ctx, context).await?;
     let mut request = request.clone();
     request.keyspace = keyspace::forwarded_name(&request.keyspace);
     request.route = keyspace::pin(request.route, owner.keyspace);
-    routing::forward_to_replicas(node_ctx, context, owner, &request, leader_deadline).await
+    peers::call(node_ctx, context, Target::Replica(owner), &request).await.into_result()
 }
 
 /// In a Pipeline, reserves response buffer space for a value.

@@ -26,7 +26,7 @@ use merge::ScanMerge;
 use route::ScanRoute;
 use source::RowSource;
 
-pub use open::ONLY_SHARD_HEADER;
+pub use open::{ONLY_SHARD_HEADER, REMOTE_SCANS_MAX};
 pub use page_token::{PageToken, TokenOrigin};
 pub use plan::ScanPlan;
 

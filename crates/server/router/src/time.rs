@@ -19,7 +19,6 @@ use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::context::RequestContext;
-use crate::forward::ConnectionClass;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 
@@ -142,9 +141,9 @@ pub fn has_witness(node_ctx: &NodeContext) -> bool {
 
 /// Records a node's clock in the background, if it answers.
 fn request_clock(node_ctx: &NodeContext, node: &MapNode) {
-    let (id, forwarder) = (NodeId(node.id), &node_ctx.forwarder);
+    let id = NodeId(node.id);
     let message = GetStatusRequest { omit_replicas: true, ..Default::default() };
-    let request = forwarder.request(id, ConnectionClass::Unary, &node.peer_address, message);
+    let request = node_ctx.connections.request(id, &node.peer_address, message);
     let Ok((channel, request)) = request else { return };
     let mut client = ClusterClient::new(channel);
     let (clock, clocks) = (node_ctx.clock, node_ctx.clocks.clone());

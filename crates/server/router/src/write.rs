@@ -26,12 +26,12 @@ use quorate_state_machine::{CommandResponse, Rejection};
 use tokio::time::Instant;
 
 use crate::context::RequestContext;
-use crate::detour;
-use crate::forward::Forwarded;
+use crate::forward::{Forwarded, is_not_serving};
 use crate::keyspace;
 use crate::node_context::NodeContext;
+use crate::peers::{self, Retry, Target};
 use crate::read;
-use crate::routing::{self, LeaderLocation, forward_to, no_leader, wait_for_change};
+use crate::routing::{self, LeaderLocation, no_leader};
 
 pub use command::{WriteAction, WriteCommand, WriteOptions};
 pub use destination::Destination;
@@ -39,7 +39,7 @@ pub(crate) use destination::generated_keys;
 pub use guards::WriteGuards;
 pub use operation::from_batch_operations;
 pub use output::{WriteOutput, rejected};
-pub use proposal::{LocalProposal, propose_exempt, propose_local};
+pub use proposal::propose_local;
 pub use session_origin::session_suffix;
 pub use validated::ValidatedWrite;
 
@@ -167,26 +167,11 @@ async fn write_to(
     WriteTarget { keyspace, owner, shard, cluster_version }: WriteTarget<'_>,
     command: &mut ValidatedWrite,
 ) -> Result<WriteAttempt, Failure> {
-    let mut leader_deadline = command.leader_deadline(node_ctx, context);
-    let Some(shard) = shard else {
-        let response =
-            routing::forward_to_replicas(node_ctx, context, owner, command, leader_deadline)
-                .await?;
-        return Ok(WriteAttempt::Remote(response));
-    };
-    let mut leadership = shard.watch_leadership();
+    let mut retry = Retry::at_most_once(command.leader_deadline(node_ctx, context));
     loop {
-        let now = *leadership.borrow_and_update();
-        // A detour takes two hops, and a Pipeline's later writes could overtake it.
-        let may_detour = context.hops == 0 && context.stream_slot.is_none() && !now.is_leader;
-        if now.is_non_voter || may_detour && detour::is_cut_off(node_ctx, shard, now) {
-            let forwarded =
-                routing::forward_to_replicas(node_ctx, context, owner, command, leader_deadline);
-            return forwarded.await.map(WriteAttempt::Remote);
-        }
-        let location = routing::leader_of(shard, now);
-        let cause = match location {
-            LeaderLocation::Local => {
+        let location = shard.map(|shard| (shard, routing::leader_of(shard, shard.leadership())));
+        let failure = match location {
+            Some((shard, LeaderLocation::Local)) => {
                 crate::keyspace::check_mode_applied(keyspace, shard)?;
                 if keyspace.over_quota {
                     Box::pin(quota::check_exempt(node_ctx, context, keyspace, shard, command))
@@ -219,31 +204,36 @@ async fn write_to(
                     }
                     Some((receipt, response)) => return Ok(WriteAttempt::Local(receipt, response)),
                     None => {
-                        // There was a leader during the attempt, however long that took.
-                        let extended = context.deadline.min(leader_deadline + attempted.elapsed());
-                        leader_deadline = extended.max(command.leader_deadline(node_ctx, context));
-                        "its leader has just changed".to_owned()
+                        retry.discount(attempted);
+                        retry.extend(command.leader_deadline(node_ctx, context));
+                        no_leader(shard, "its leader has just changed")
                     }
                 }
             }
-            LeaderLocation::Remote(node) => {
-                match forward_to(node_ctx, context, node, command).await {
-                    Forwarded::Ok(response) => return Ok(WriteAttempt::Remote(response)),
-                    Forwarded::Failed(failure) | Forwarded::Lost(failure) => return Err(failure),
-                    Forwarded::NotSent(failure) => failure.message,
+            Some((shard, LeaderLocation::LocalNotReady)) => {
+                no_leader(shard, "its leader, this node, is not accepting writes")
+            }
+            _ => match peers::call(node_ctx, context, Target::Leader(owner.id), command).await {
+                Forwarded::Ok(response) => return Ok(WriteAttempt::Remote(response)),
+                Forwarded::Failed(failure) | Forwarded::Lost(failure) => return Err(failure),
+                // No election will end this wait, so the client learns the state of the replicas.
+                Forwarded::NotSent(failure) if shard.is_none() && is_not_serving(&failure) => {
+                    return Err(failure);
                 }
-            }
-            LeaderLocation::LocalNotReady => {
-                "its leader, this node, is not accepting writes".to_owned()
-            }
-            LeaderLocation::Unknown => "it has no known leader".to_owned(),
+                Forwarded::NotSent(failure) => unavailable(owner.id, failure),
+            },
         };
-        let until = || routing::with_allowance(node_ctx, context, leader_deadline);
-        Box::pin(wait_for_change(&mut leadership, location, until())).await;
-        if Instant::now() >= until() {
-            return Err(no_leader(shard, &cause));
-        }
+        Box::pin(retry.pause(node_ctx, context, failure)).await?;
     }
+}
+
+/// The failure of a write that could not be sent to the leader.
+fn unavailable(shard: u64, unsent: Failure) -> Failure {
+    if unsent.shard == shard {
+        return unsent;
+    }
+    let message = format!("shard {shard} is unavailable: {}", unsent.message);
+    Failure { shard, ..Failure::of(Reason::NoLeader, message) }
 }
 
 /// Whether the local replica has a cached response for the write.

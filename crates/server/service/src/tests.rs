@@ -3,15 +3,16 @@
 mod bounds;
 mod calls;
 mod corpus;
-mod detours;
 mod intents;
 mod keyspaces;
+mod leader_search;
 mod multi_get;
 mod pages;
 mod paths;
 mod pipeline;
 mod pressure;
 mod reasons;
+mod replica_order;
 mod routes;
 mod scripted;
 mod session_owner;
@@ -49,10 +50,11 @@ use quorate_router::Store;
 use quorate_router::admission::AdmissionControl;
 use quorate_router::append_turns::AppendTurns;
 use quorate_router::closers::Closers;
+use quorate_router::connections::Connections;
 use quorate_router::context::{HOPS_MAX, RequestContext};
-use quorate_router::forward::Forwarder;
 use quorate_router::metrics::ServiceMetrics;
 use quorate_router::node_context::{MapSync, NodeContext, NodeContextCell};
+use quorate_router::peers;
 use quorate_router::pinned_leaders::PinnedLeaders;
 use quorate_router::response_budget::ResponseBudget;
 use quorate_router::routing;
@@ -235,7 +237,9 @@ impl Node {
             response_holds: Default::default(),
             guards: Default::default(),
             demands: Default::default(),
-            forwarder: Forwarder::new(Box::new(|_, _| true), Default::default()),
+            connections: Connections::new(Box::new(|_, _| true), Default::default(), 256),
+            observations: Default::default(),
+            remote_scans: Slots::new(8),
             is_connected: Box::new(|_| true),
             is_draining: Box::new(|_| false),
             members: Default::default(),
@@ -304,7 +308,9 @@ fn changed(node: &Node, change: impl FnOnce(&mut NodeContext)) -> KvService {
         response_holds: Default::default(),
         guards: Default::default(),
         demands: Default::default(),
-        forwarder: Forwarder::new(Box::new(|_, _| true), Default::default()),
+        connections: Connections::new(Box::new(|_, _| true), Default::default(), 256),
+        observations: Default::default(),
+        remote_scans: Slots::new(8),
         is_connected: Box::new(|_| true),
         is_draining: Box::new(|_| false),
         members: Default::default(),
@@ -588,21 +594,25 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
             vec![of(3, first), of(4, second)]
         };
         let mut asked = Node::with(9, holders(&silent, &address), |_| {});
-        let owner = asked.shared.map().expect("a map").shards()[0].clone();
-        let mut with_learner = owner.clone();
-        with_learner.replicas[0].role = 1;
-        let order = routing::other_replicas(&asked.shared, &with_learner);
-        let nodes = owner.replicas.iter().map(|replica| NodeId(replica.node_id));
-        assert_eq!(order, nodes.rev().collect::<Vec<_>>(), "a learner is asked after the voter");
+        let first = |node: &Node| peers::next_hop(&node.shared, 1).expect("a replica");
+        let preferred = first(&asked);
         for (state, load) in [(quorate_proto::v1::MemberState::Down.into(), 0), (1, 90)] {
             use quorate_proto::raft::v1::GossipRecord;
-            let node_id = owner.replicas[0].node_id;
-            let record = GossipRecord { node_id, state, load, ..GossipRecord::default() };
+            let record =
+                GossipRecord { node_id: preferred.0, state, load, ..GossipRecord::default() };
             asked.shared.members.publish([&record]);
-            assert_eq!(routing::other_replicas(&asked.shared, &owner), order, "{record:?}");
+            assert_ne!(first(&asked), preferred, "{record:?}");
             asked.shared.members.publish([]);
         }
-        if routing::other_replicas(&asked.shared, &owner)[0] == NodeId(4) {
+        let map = asked.shared.map().expect("a map");
+        let mut with_learner = map.proto().clone();
+        with_learner.shards[0].replicas[0].role = 1;
+        with_learner.epoch += 1;
+        asked.shared.map.offer(Map::new(with_learner));
+        assert_ne!(first(&asked), preferred, "a learner is asked after the voter");
+        asked.stop();
+        asked = Node::with(9, holders(&silent, &address), |_| {});
+        if preferred == NodeId(4) {
             asked.stop();
             asked = Node::with(9, holders(&address, &silent), |_| {});
         }
@@ -622,19 +632,19 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
         };
         // It waits for a stream to the silent node, and is certainly not written.
         let (long, short) = (Duration::from_secs(4), Duration::from_secs(1));
-        let silent_id = routing::other_replicas(&asked.shared, &owner)[0];
+        let silent_id = first(&asked);
         let waited = put("a", short, None).await.expect_err("it is for the silent node");
         let (failure, _) = Failure::from_details(waited.details()).expect("a failure of ours");
         assert_eq!((failure.reason(), failure.outcome()), (Reason::NoLeader, Outcome::NotApplied));
         // From now on that node is asked last.
-        assert_eq!(routing::other_replicas(&asked.shared, &owner).last(), Some(&silent_id));
+        assert_ne!(first(&asked), silent_id);
         put("b", long, None).await.expect("it is written");
         // Without that memory, a read and a write of a session go on after their share of the time.
-        asked.shared.forwarder.leaders.record_success(NodeId(3), None);
-        asked.shared.forwarder.leaders.record_success(NodeId(4), None);
+        asked.shared.observations.record_response(NodeId(3), 0, 0);
+        asked.shared.observations.record_response(NodeId(4), 0, 0);
         put("c", long, Some(1)).await.expect("it is written");
-        asked.shared.forwarder.leaders.record_success(NodeId(3), None);
-        asked.shared.forwarder.leaders.record_success(NodeId(4), None);
+        asked.shared.observations.record_response(NodeId(3), 0, 0);
+        asked.shared.observations.record_response(NodeId(4), 0, 0);
         let get = GetRequest { key: Bytes::from_static(b"c"), ..GetRequest::default() };
         assert!(asked.kv.get(Request::new(get)).await.expect("an answer").get_ref().found);
         server.abort();

@@ -21,6 +21,7 @@ use quorate_state_machine::LogTime;
 use tokio::time::{sleep, timeout};
 
 use crate::environment::DataContext;
+use crate::peers;
 use crate::replica::HOLD_INTERVAL;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,7 +81,7 @@ impl Attempt {
         let request = PrepareShardRequest { shard, prepare, ..Default::default() };
         let response = match self.ctx.leads(shard) {
             true => self.ctx.prepare(request).await,
-            false => self.ctx.peers.call_waiting(shard, request).await?,
+            false => peers::call(&self.ctx.node_ctx, shard, request).await?,
         };
         match response.result {
             Some(Vote::Prepared(prepared)) => Ok(prepared.log_time),
@@ -93,7 +94,7 @@ impl Attempt {
         let request = ReleaseBarrierRequest { shard, id: self.id.clone(), time };
         let response = match self.ctx.leads(shard) {
             true => self.ctx.protocol.release_barrier(request).await,
-            false => self.ctx.peers.call(shard, request).await?,
+            false => peers::call(&self.ctx.node_ctx, shard, request).await?,
         };
         response.failure.map_or(Ok(()), Err)
     }
@@ -103,7 +104,7 @@ impl Attempt {
         let request = ResolveShardRequest { shard, resolve: Some(Resolve { resolutions }) };
         let response = match self.ctx.leads(shard) {
             true => self.ctx.protocol.resolve_shard(request).await,
-            false => self.ctx.peers.call(shard, request).await?,
+            false => peers::call(&self.ctx.node_ctx, shard, request).await?,
         };
         response.failure.map_or(Ok(()), Err)
     }

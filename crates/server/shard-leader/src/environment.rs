@@ -22,7 +22,7 @@ use quorate_txn::{Environment, Event, Protocol, Replica};
 use tokio::time::Instant;
 
 use crate::metrics::DataMetrics;
-use crate::peers::Peers;
+use crate::peers;
 use crate::replica::LocalReplica;
 
 /// How long a Prepare waits for memory. Its transaction holds keys in other shards meanwhile, so it
@@ -33,22 +33,19 @@ const ROOM_WAIT: Duration = Duration::from_secs(1);
 pub(crate) struct DataContext {
     pub node_ctx: Arc<NodeContext>,
     pub metrics: Arc<DataMetrics>,
-    pub peers: Arc<Peers>,
     pub protocol: Protocol,
 }
 
 impl DataContext {
     pub fn new(node_ctx: Arc<NodeContext>, metrics: Arc<DataMetrics>) -> Arc<Self> {
-        let peers = Arc::new(Peers::new(node_ctx.clone()));
         Arc::new_cyclic(|ctx| {
             let environment = Arc::new(NodeEnvironment {
                 node_ctx: node_ctx.clone(),
                 metrics: metrics.clone(),
-                peers: peers.clone(),
                 ctx: ctx.clone(),
             });
             let protocol = Protocol::new(environment, node_ctx.waits.clone());
-            Self { node_ctx, metrics, peers, protocol }
+            Self { node_ctx, metrics, protocol }
         })
     }
 
@@ -80,7 +77,6 @@ impl DataContext {
 struct NodeEnvironment {
     node_ctx: Arc<NodeContext>,
     metrics: Arc<DataMetrics>,
-    peers: Arc<Peers>,
     /// Weak, because the context's protocol owns this environment.
     ctx: Weak<DataContext>,
 }
@@ -117,7 +113,7 @@ impl Environment for NodeEnvironment {
     ) -> BoxFuture<'_, Result<PrepareShardResponse, Failure>> {
         match self.local_leader(request.shard) {
             Some(ctx) => Box::pin(async move { Ok(ctx.prepare(request).await) }),
-            None => Box::pin(self.peers.call_waiting(request.shard, request)),
+            None => Box::pin(peers::call(&self.node_ctx, request.shard, request)),
         }
     }
 
@@ -127,7 +123,7 @@ impl Environment for NodeEnvironment {
     ) -> BoxFuture<'_, Result<ResolveShardResponse, Failure>> {
         match self.local_leader(request.shard) {
             Some(ctx) => Box::pin(async move { Ok(ctx.protocol.resolve_shard(request).await) }),
-            None => Box::pin(self.peers.call(request.shard, request)),
+            None => Box::pin(peers::call(&self.node_ctx, request.shard, request)),
         }
     }
 
@@ -137,7 +133,7 @@ impl Environment for NodeEnvironment {
     ) -> BoxFuture<'_, Result<GetOutcomeResponse, Failure>> {
         match self.local_leader(request.shard) {
             Some(ctx) => Box::pin(async move { Ok(ctx.protocol.get_outcome(request).await) }),
-            None => Box::pin(self.peers.call(request.shard, request)),
+            None => Box::pin(peers::call(&self.node_ctx, request.shard, request)),
         }
     }
 

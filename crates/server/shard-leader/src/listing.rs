@@ -14,8 +14,8 @@ use quorate_raft::NodeId;
 use quorate_router::context::RequestContext;
 use quorate_router::keyspace;
 use quorate_router::node_context::NodeContext;
+use quorate_router::peers::{self, Target};
 use quorate_router::read::from_disk;
-use quorate_router::routing::send_to;
 use tokio::time::timeout;
 
 use crate::environment::DataContext;
@@ -49,7 +49,9 @@ async fn ask(
         return of_node(&ctx.node_ctx, filter).await;
     }
     let request = ListIntentsRequest { filter: Some(filter) };
-    send_to(&ctx.node_ctx, &RequestContext::internal(), node, &request).await.into_result()
+    peers::call(&ctx.node_ctx, &RequestContext::internal(), Target::Node(node), &request)
+        .await
+        .into_result()
 }
 
 pub(crate) async fn of_node(

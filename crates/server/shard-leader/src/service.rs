@@ -18,8 +18,8 @@ use quorate_proto::v1::{
 };
 use quorate_router::context::RequestContext;
 use quorate_router::cut::{self, Barrier, StrictCuts};
-use quorate_router::leader::not_led;
 use quorate_router::node_context::NodeContext;
+use quorate_router::routing::not_led;
 use quorate_router::txn::{CrossShardTxn, Decided, TxnCoordinator};
 use quorate_state_machine::LogTime;
 use tonic::{Request, Response, Status};

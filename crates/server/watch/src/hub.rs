@@ -101,7 +101,6 @@ impl Hub {
     }
 
     fn sweep(&self) {
-        self.source.forget_old_failures();
         self.groups.sweep();
         self.pumps.lock().retain(|_, pump| pump.strong_count() > 0);
         let pumps: Vec<_> = self.pumps.lock().values().filter_map(Weak::upgrade).collect();

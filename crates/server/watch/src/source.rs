@@ -2,23 +2,25 @@
 //!
 //! Changes up to the resolved time are the same on all replicas, so any can serve the next page.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::changes_client::ChangesClient;
 use quorate_proto::raft::v1::{ReadChangesRequest, ReadChangesResponse};
-use quorate_proto::v1::{ClusterMap, Failure, Reason, WatchEvent};
-use quorate_raft::{GroupId, NodeId};
-use quorate_router::forward::ConnectionClass;
+use quorate_proto::v1::{Failure, MapShard, Reason, WatchEvent};
+use quorate_raft::GroupId;
+use quorate_router::connections::Pool;
+use quorate_router::context::RequestContext;
+use quorate_router::forward::{Forward, LostResponse, Patience};
 use quorate_router::node_context::NodeContext;
-use quorate_router::routing::other_replicas;
+use quorate_router::observations::Setback;
+use quorate_router::peers::{self, Target};
 use quorate_router::shares::User;
 use quorate_state_machine::LogTime;
-use tokio::time::{Instant, timeout};
+use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use crate::metrics::WatchMetrics;
 use crate::page::Page;
@@ -28,21 +30,17 @@ use crate::replica::{LocalReplicas, unavailable};
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The time limit of a call, including its long poll.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a replica that failed is tried last.
-const AVOID_FOR: Duration = Duration::from_secs(5);
 
 pub(crate) struct Source {
     pub node_ctx: Arc<NodeContext>,
     pub metrics: Arc<WatchMetrics>,
     pub local: LocalReplicas,
-    /// When each shard's replica on a node last failed.
-    failed: Mutex<BTreeMap<(u64, NodeId), Instant>>,
 }
 
 impl Source {
     pub fn new(node_ctx: Arc<NodeContext>, metrics: Arc<WatchMetrics>) -> Self {
         let local = LocalReplicas::new(node_ctx.clone());
-        Self { node_ctx, metrics, local, failed: Mutex::default() }
+        Self { node_ctx, metrics, local }
     }
 
     /// The cluster's median clock.
@@ -54,64 +52,75 @@ impl Source {
     pub async fn read(&self, request: &ReadChangesRequest, user: User) -> Result<Page, Failure> {
         let (map, shard, this) = (self.node_ctx.map()?, request.shard, self.node_ctx.node);
         let owner = map.shard(GroupId(shard)).ok_or_else(|| unavailable(shard, "is gone"))?;
-        let mut nodes = other_replicas(&self.node_ctx, owner);
-        if owner.replicas.iter().any(|replica| replica.node_id == this.0) {
-            nodes.insert(0, this);
-        }
-        nodes.sort_by_cached_key(|&node| self.failed.lock().contains_key(&(shard, node)));
-        for node in nodes {
-            let result = match node == this {
+        let seen = &self.node_ctx.observations;
+        let order: &[bool] = match seen.setback(shard, this, Setback::Failed) {
+            _ if owner.replicas.iter().all(|replica| replica.node_id != this.0) => &[false],
+            None => &[true, false],
+            Some(_) => &[false, true],
+        };
+        for &is_local in order {
+            let result = match is_local {
                 true => self.local.read(request, user).await,
-                false => Box::pin(self.read_remote(map.proto(), node, request)).await,
+                false => Box::pin(self.read_remote(owner, request)).await,
             };
             match result {
-                Err(failure) if failure.reason() != Reason::Compacted => {
-                    self.failed.lock().insert((shard, node), Instant::now());
+                Err(failure) if is_temporary(&failure) && is_local => {
+                    seen.record_setback(shard, this, Setback::Failed);
                 }
+                Err(failure) if is_temporary(&failure) => {}
                 result => return result,
             }
         }
         Err(unavailable(shard, "has no current replica within reach"))
     }
 
-    pub fn forget_old_failures(&self) {
-        self.failed.lock().retain(|_, at| at.elapsed() < AVOID_FOR);
-    }
-
     async fn read_remote(
         &self,
-        map: &ClusterMap,
-        node: NodeId,
+        owner: &MapShard,
         request: &ReadChangesRequest,
     ) -> Result<Page, Failure> {
-        let unreachable = || unavailable(request.shard, "has a replica that does not answer");
-        let (peer, forwarder) =
-            (map.node(node.0).ok_or_else(unreachable)?, &self.node_ctx.forwarder);
-        let class = self.connection(map, request);
-        let (channel, call) =
-            forwarder.request(node, class, &peer.peer_address, request.clone())?;
+        let (context, read) = (RequestContext::untimed(), PeerRead(request));
+        let response = peers::call(&self.node_ctx, &context, Target::Replica(owner), &read).await;
+        let ReadChangesResponse { mut events, next, .. } = response.into_result()?;
+        self.metrics.watch_remote_pages.inc();
+        events.iter_mut().for_each(detach);
+        let next = next.ok_or_else(|| unavailable(owner.id, "has sent a page without an end"))?;
+        Ok(Page { events, next: next.into() })
+    }
+}
+
+fn is_temporary(failure: &Failure) -> bool {
+    failure.reason() != Reason::Compacted
+}
+
+struct PeerRead<'a>(&'a ReadChangesRequest);
+
+impl Forward for PeerRead<'_> {
+    type Response = ReadChangesResponse;
+    const ON_LOSS: LostResponse = LostResponse::Read;
+    const IS_FROM_CLIENT: bool = false;
+
+    fn pool(&self) -> Pool {
+        Pool::Long
+    }
+
+    fn patience(&self) -> Patience {
+        Patience::Each(CALL_TIMEOUT)
+    }
+
+    fn may_try_another(&self, failure: &Failure) -> bool {
+        is_temporary(failure)
+    }
+
+    fn failure(response: &ReadChangesResponse) -> Option<&Failure> {
+        response.failure.as_ref()
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
         // A page can end with an event that has two values of the largest size.
         let mut client =
             ChangesClient::new(channel).max_decoding_message_size(2 * DECODE_BYTES_MAX);
-        let Ok(Ok(response)) = timeout(CALL_TIMEOUT, client.read_changes(call)).await else {
-            return Err(unreachable());
-        };
-        let ReadChangesResponse { mut events, next, failure } = response.into_inner();
-        if let Some(failure) = failure {
-            self.node_ctx.map.observe_epoch(failure.map_epoch);
-            return Err(failure);
-        }
-        self.metrics.watch_remote_pages.inc();
-        events.iter_mut().for_each(detach);
-        Ok(Page { events, next: next.ok_or_else(unreachable)?.into() })
-    }
-
-    /// Each feed occupies a stream, so feeds are spread over enough connections for all shards.
-    fn connection(&self, map: &ClusterMap, request: &ReadChangesRequest) -> ConnectionClass {
-        let streams = u64::from(self.node_ctx.config.max_calls_per_connection).div_ceil(2);
-        let connections = (map.shards.len() + map.keyspace_shards.len()) as u64 / streams + 1;
-        let number = if request.catch_up { 0 } else { 1 + request.shard % connections };
-        ConnectionClass::Changes(number as u32)
+        Ok(client.read_changes(head.map(|()| self.0.clone())).await?.into_inner())
     }
 }
 

@@ -48,6 +48,8 @@ struct ProxyState {
     links: Mutex<BTreeMap<(u64, u64), watch::Sender<Link>>>,
     /// How often traffic hit a link that was not open.
     fault_hits: AtomicU64,
+    /// Set once the proxies no longer listen.
+    is_closed: watch::Sender<bool>,
 }
 
 impl Default for Links {
@@ -115,6 +117,11 @@ impl Links {
         }
     }
 
+    /// Makes the proxies refuse all new connections for good. The open ones keep working.
+    pub fn refuse_new_connections(&self) {
+        self.shared.is_closed.send_replace(true);
+    }
+
     /// Opens all links.
     pub fn heal(&self) {
         if let Some(namespaces) = &self.namespaces {
@@ -123,6 +130,13 @@ impl Links {
         for link in self.shared.links.lock().values() {
             link.send_replace(Link::Open);
         }
+    }
+
+    /// Returns how many connections `from` has open to `to` through a proxy.
+    #[must_use]
+    pub fn connections(&self, from: u64, to: u64) -> usize {
+        // Each connection watches its link once for each direction.
+        self.shared.link(from, to).receiver_count() / 2
     }
 
     /// Returns how often traffic has hit a link that was not open.
@@ -164,8 +178,14 @@ impl Links {
         let listener = TcpListener::from_std(listener)?;
         let shared = self.shared.clone();
         runtime.spawn(async move {
+            let mut is_closed = shared.is_closed.subscribe();
             loop {
-                let Ok((stream, caller)) = listener.accept().await else { continue };
+                let accepted = tokio::select! {
+                    biased;
+                    _ = is_closed.wait_for(|it| *it) => return,
+                    accepted = listener.accept() => accepted,
+                };
+                let Ok((stream, caller)) = accepted else { continue };
                 let shared = shared.clone();
                 tokio::spawn(async move {
                     // The lookup blocks, and all links share this thread.

@@ -13,11 +13,11 @@ use quorate_proto::v1::{
 };
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::context::RequestContext;
-use quorate_router::detour;
 use quorate_router::forward::Forwarded;
 use quorate_router::keyspace;
 use quorate_router::node_context::NodeContext;
-use quorate_router::routing::{LeaderLocation, forward_to, leader_of, other_replicas};
+use quorate_router::peers;
+use quorate_router::routing::{LeaderLocation, leader_of};
 use quorate_router::validate::{check_key, invalid};
 use tokio::time::{Instant, timeout_at};
 
@@ -72,7 +72,9 @@ async fn ask_leader(
 ) -> ExplainResponse {
     let Some(node) = next_hop(node_ctx, context, own.shard) else { return own };
     let deadline = Instant::now() + WRITER_TIMEOUT.min(context.remaining() / 2);
-    match timeout_at(deadline, forward_to(node_ctx, context, node, request)).await {
+    match timeout_at(deadline, peers::call(node_ctx, context, peers::Target::Node(node), request))
+        .await
+    {
         Ok(Forwarded::Ok(ExplainResponse { available, reason, unreachable, node_id, .. })) => {
             let response = ExplainResponse { available, reason, ..own };
             if available || unreachable.iter().all(|it| response.unreachable.contains(it)) {
@@ -88,23 +90,18 @@ async fn ask_leader(
 
 /// Returns the connected node to which this one would forward a write.
 fn next_hop(node_ctx: &NodeContext, context: &RequestContext, shard: u64) -> Option<NodeId> {
-    let nodes = match leader_at_voter(node_ctx, shard)
-        .filter(|_| !takes_detour(node_ctx, context, shard))
-    {
-        Some(LeaderLocation::Remote(leader)) => vec![leader],
-        None if context.caller.is_some() => {
-            let map = node_ctx.map.get()?;
-            other_replicas(node_ctx, map.shard(GroupId(shard))?)
-        }
+    let node = match leader_at_voter(node_ctx, shard) {
+        _ if context.caller.is_some() => peers::next_hop(node_ctx, shard)?,
+        Some(LeaderLocation::Remote(leader)) => leader,
         _ => return None,
     };
-    nodes.into_iter().find(|node| (node_ctx.is_connected)(*node))
+    (node_ctx.is_connected)(node).then_some(node)
 }
 
 /// Whether a client's read or write of a plain key would reach the leader by way of another voter.
-fn takes_detour(node_ctx: &NodeContext, context: &RequestContext, shard: u64) -> bool {
+fn is_forwarded_round_a_cut(node_ctx: &NodeContext, context: &RequestContext, shard: u64) -> bool {
     let replica = node_ctx.engine.shards().get(GroupId(shard)).filter(|_| context.hops == 0);
-    replica.is_some_and(|it| detour::is_cut_off(node_ctx, &it, it.leadership()))
+    replica.is_some_and(|it| peers::is_cut_off(node_ctx, &it, it.leadership()))
 }
 
 /// Locates the leader if this node has a voter, which forwards to no other node.
@@ -332,7 +329,7 @@ fn describe_plain(
         return Ok(ruled_out(response, "the keyspace has no retention"));
     }
     let calls_leader = coordination != Coordination::None
-        && !takes_detour(target.node_ctx(), target.context, target.shard);
+        && !is_forwarded_round_a_cut(target.node_ctx(), target.context, target.shard);
     Ok(if calls_leader { with_leader(response, target) } else { response })
 }
 

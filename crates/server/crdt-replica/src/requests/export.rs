@@ -16,8 +16,9 @@ use quorate_proto::v1::backup_client::BackupClient;
 use quorate_proto::v1::{
     ExportCrdtRequest, ExportCrdtResponse, Failure, KeyspaceMode, ListKeysRequest, Reason,
 };
+use quorate_router::connections::{Pool, StreamGuard};
 use quorate_router::context::RequestContext;
-use quorate_router::forward::{ConnectionClass, Forward, LostResponse};
+use quorate_router::forward::{Forward, LostResponse, Patience, another_writer_may_serve};
 use quorate_router::keyspace;
 use quorate_router::outcome::retry_after;
 use quorate_router::shares::Slots;
@@ -251,9 +252,20 @@ impl Forward for RemoteExport {
     type Response = Pages;
     const ON_LOSS: LostResponse = LostResponse::Read;
 
-    /// A connection that no scan reaches, on which an unread stream blocks no other.
-    fn connection(&self) -> ConnectionClass {
-        ConnectionClass::Scans(u32::MAX)
+    fn pool(&self) -> Pool {
+        Pool::Scans
+    }
+
+    fn patience(&self) -> Patience {
+        Patience::WHOLE
+    }
+
+    fn may_try_another(&self, failure: &Failure) -> bool {
+        another_writer_may_serve(failure)
+    }
+
+    fn with_stream(pages: Pages, stream: StreamGuard) -> Pages {
+        stream.attach(pages)
     }
 
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<Pages, Status> {

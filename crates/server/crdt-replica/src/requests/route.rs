@@ -3,17 +3,14 @@
 //! Only the node that received a request from its client forwards it. An update moves on to another
 //! writer only if it was certainly not applied.
 
-use std::cmp::Reverse;
-
 use quorate_crdt::Seen;
 use quorate_proto::method::{Method, MethodRequest};
-use quorate_proto::v1::{Failure, MapNode, Reason};
+use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::NodeId;
+use quorate_router::connections::Pool;
 use quorate_router::context::RequestContext;
-use quorate_router::detour;
-use quorate_router::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
-use quorate_router::leader::Retry;
-use quorate_router::routing::{forward_to, route_changed};
+use quorate_router::forward::{Forward, Forwarded, LostResponse, another_writer_may_serve};
+use quorate_router::peers::{self, Retry};
 use tokio::time::Instant;
 
 use super::local::Local;
@@ -53,7 +50,7 @@ where
     // A writer shows no update before it is on its disk, so reads avoid a slow one too.
     if only.is_none() && method != Method::ExportCrdt && target.prefers_other_writers() {
         match Box::pin(forward(target, None, request, target.no_writer())).await {
-            Err(failure) if needs_another_writer(&failure) || is_full(&failure) => {}
+            Err(failure) if another_writer_may_serve(&failure) => {}
             result => return result,
         }
     }
@@ -89,9 +86,7 @@ async fn wait_for_writer(target: &Target<'_>, retry: &mut Retry) -> Result<(), F
     let shard = target.shard;
     let context = RequestContext { deadline: target.deadline(), ..target.context.clone() };
     let message = format!("this node cannot reach any writer of shard {shard}");
-    let changed = route_changed(target.node_ctx(), shard);
-    let paused = retry.pause_until(&context, Failure::of(Reason::NoLeader, message), changed).await;
-    paused.map_err(|failure| Failure { shard, ..failure })
+    retry.pause(target.node_ctx(), &context, target.failure(Reason::NoLeader, message)).await
 }
 
 fn is_no_writer(failure: &Failure) -> bool {
@@ -102,66 +97,25 @@ fn needs_another_writer(failure: &Failure) -> bool {
     is_no_writer(failure) || matches!(failure.reason(), Reason::TokenAhead | Reason::ReplicaDamaged)
 }
 
-fn is_full(failure: &Failure) -> bool {
-    matches!(failure.reason(), Reason::JournalFull | Reason::DiskFull)
-}
-
-/// Tries each other replica once. Returns the last rejection by a writer if none serves.
+/// Tries each other replica once. Returns `rejection` if none serves, unless a writer has rejected
+/// the request too.
 async fn forward<R, T>(
     target: &Target<'_>,
     only: Option<NodeId>,
     request: &R,
-    mut rejection: Failure,
+    rejection: Failure,
 ) -> Result<T, Failure>
 where
     R: Forward<Response = T>,
 {
-    let node_ctx = target.node_ctx();
-    let may_wait = request.connection() != ConnectionClass::Unary;
-    let _parked = may_wait.then(|| target.context.park());
-    let is_read = R::ON_LOSS == LostResponse::Read;
-    let mut nodes = nearest_replicas(target);
-    nodes.retain(|node| only.is_none_or(|only| only == *node));
-    let mut nodes = nodes.into_iter().peekable();
-    while let Some(node) = nodes.next().filter(|_| Instant::now() < target.deadline()) {
-        let has_fallback = is_read && nodes.peek().is_some();
-        let deadline = if has_fallback { target.halfway() } else { target.context.deadline };
-        let attempt = RequestContext { deadline, ..target.context.clone() };
-        match forward_to(node_ctx, &attempt, node, request).await {
-            Forwarded::Ok(response) => return Ok(response),
-            Forwarded::NotSent(_) => {}
-            Forwarded::Lost(_) if is_read => {}
-            Forwarded::Failed(failure) if is_no_writer(&failure) => {}
-            Forwarded::Failed(failure) if needs_another_writer(&failure) || is_full(&failure) => {
-                rejection = failure;
-            }
-            Forwarded::Failed(failure) | Forwarded::Lost(failure) => return Err(failure),
-        }
+    if Instant::now() >= target.deadline() {
+        return Err(rejection);
     }
-    Err(rejection)
-}
-
-/// The connected nodes with a replica: healthy before slow and suspect ones, then the nearest, then
-/// those with spare CPU. Sending to a disconnected node would only make the outcome unknown.
-fn nearest_replicas(target: &Target<'_>) -> Vec<NodeId> {
-    let node_ctx = target.node_ctx();
-    let map = node_ctx.map.get().unwrap_or_else(|| target.map.clone());
-    let mut nodes: Vec<NodeId> = (map.proto().replicas_of(target.shard).iter())
-        .filter(|replica| !replica.is_lost() && target.can_reach(replica.node_id))
-        .map(|replica| NodeId(replica.node_id))
-        .filter(|node| *node != node_ctx.node)
-        .collect();
-    nodes.sort_by_cached_key(|&node| {
-        let is_suspect = detour::is_suspect(node_ctx, node) || (node_ctx.is_draining)(node);
-        let is_slow = node_ctx.members.is_disk_slow(node);
-        let pair = map.node(node_ctx.node).zip(map.node(node));
-        let closeness = pair.map(|(own, other)| closeness(own, other));
-        (is_suspect, is_slow, Reverse(closeness), node_ctx.members.is_loaded(node))
-    });
-    nodes
-}
-
-/// Whether two nodes share their region, and their zone. Greater is closer.
-fn closeness(own: &MapNode, other: &MapNode) -> [bool; 2] {
-    ["region", "zone"].map(|label| own.labels.get(label) == other.labels.get(label))
+    let _parked = (request.pool() != Pool::Short).then(|| target.context.park());
+    let writer = peers::Target::Writer { shard: target.shard, only };
+    match peers::call(target.node_ctx(), target.context, writer, request).await {
+        Forwarded::NotSent(_) => Err(rejection),
+        Forwarded::Lost(_) if R::ON_LOSS == LostResponse::Read => Err(rejection),
+        forwarded => forwarded.into_result(),
+    }
 }

@@ -4,7 +4,7 @@
 //! more than the write itself, so those that are waiting share one.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use prost::Message;
@@ -17,16 +17,19 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::NodeId;
+use quorate_router::connections::Pool;
 use quorate_router::context::RequestContext;
-use quorate_router::forward::{ConnectionClass, Forward, Forwarded, LostResponse};
+use quorate_router::forward::{Forward, Forwarded, LostResponse, Patience};
 use quorate_router::node_context::NodeContext;
-use quorate_router::routing::forward_to;
+use quorate_router::peers::{self, Target};
+use quorate_router::routing::not_led;
+use quorate_router::shares::User;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-/// The most RPCs with writes that are in flight to one node for one keyspace.
+/// The most RPCs with writes that are in flight to one node for one keyspace and user.
 const BATCHES_MAX: usize = 4;
 /// A batch ends at this many commands, or with the one that reaches this size.
 const BATCH_COMMANDS_MAX: usize = 128;
@@ -45,8 +48,12 @@ impl Forward for PeerRead<'_> {
     const ON_LOSS: LostResponse = LostResponse::Read;
 
     /// Long polls and large ranges must not hold up writes.
-    fn connection(&self) -> ConnectionClass {
-        ConnectionClass::Waiting
+    fn pool(&self) -> Pool {
+        Pool::Long
+    }
+
+    fn patience(&self) -> Patience {
+        Patience::WHOLE
     }
 
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
@@ -100,33 +107,42 @@ struct Waiting {
     reply: oneshot::Sender<Forwarded<TxnResponse>>,
 }
 
-/// The writes for one node and keyspace. Admission limits their number.
-struct Queue {
-    node: NodeId,
+/// What the writes of a batch have in common.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Route {
+    /// Batches that wait for a paused leader must not hold up those for its successor.
+    next_hop: NodeId,
     keyspace: u32,
+    shard: u64,
+    /// The leader admits each write as this user's.
+    user: User,
+}
+
+/// The writes for one route. Admission limits their number.
+struct Queue {
+    route: Route,
     /// While it is not empty, exactly one task is about to take from it.
     waiting: Mutex<Vec<Waiting>>,
     batches: Semaphore,
 }
 
-/// Forwards writes in batches.
+/// Forwards writes in batches. A queue lasts while it has writes.
 #[derive(Default)]
-pub(super) struct Batcher(Mutex<BTreeMap<(NodeId, u32), Arc<Queue>>>);
+pub(super) struct Batcher(Mutex<BTreeMap<Route, Weak<Queue>>>);
 
 impl Batcher {
     pub async fn forward(
         &self,
         node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
-        node: NodeId,
+        shard: u64,
         keyspace: u32,
         command: &EtcdCommand,
     ) -> Forwarded<TxnResponse> {
-        let create = || {
-            let (waiting, batches) = (Mutex::default(), Semaphore::new(BATCHES_MAX));
-            Arc::new(Queue { node, keyspace, waiting, batches })
+        let Some(node) = peers::next_hop(node_ctx, shard) else {
+            return Forwarded::NotSent(not_led(shard));
         };
-        let queue = self.0.lock().entry((node, keyspace)).or_insert_with(create).clone();
+        let queue = self.queue(Route { next_hop: node, keyspace, shard, user: context.principal });
         let (reply, result) = oneshot::channel();
         queue.push(
             node_ctx,
@@ -141,6 +157,17 @@ impl Batcher {
                 Forwarded::Lost(Failure { code, ..Failure::of(Reason::OutcomeUnknown, message) })
             }
         }
+    }
+
+    fn queue(&self, route: Route) -> Arc<Queue> {
+        let mut queues = self.0.lock();
+        queues.get(&route).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let (waiting, batches) = (Mutex::default(), Semaphore::new(BATCHES_MAX));
+            let queue = Arc::new(Queue { route, waiting, batches });
+            queues.retain(|_, queue| queue.strong_count() > 0);
+            queues.insert(route, Arc::downgrade(&queue));
+            queue
+        })
     }
 }
 
@@ -184,10 +211,11 @@ impl Queue {
         let Some(deadline) = batch.iter().map(|it| it.deadline).max() else { return };
         let (commands, replies): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|it| (it.command, it.reply)).unzip();
-        let request = PeerWrite(Mutex::new(WriteEtcdRequest { keyspace: self.keyspace, commands }));
-        let context = RequestContext { deadline, ..RequestContext::internal() };
+        let Route { keyspace, shard, user: principal, .. } = self.route;
+        let request = PeerWrite(Mutex::new(WriteEtcdRequest { keyspace, commands }));
+        let context = RequestContext { deadline, principal, ..RequestContext::internal() };
         let (failure, kind): (_, fn(_) -> _) =
-            match forward_to(node_ctx, &context, self.node, &request).await {
+            match peers::call(node_ctx, &context, Target::Leader(shard), &request).await {
                 Forwarded::Ok(response) => {
                     for (reply, result) in replies.into_iter().zip(response.results) {
                         let failed = || Forwarded::Failed(result.failure.unwrap_or_default());

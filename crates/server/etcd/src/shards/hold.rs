@@ -7,12 +7,11 @@ use quorate_proto::raft::v1::{HoldEtcdHistoryRequest, HoldEtcdHistoryResponse};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
-use quorate_router::forward::LostResponse;
-use quorate_router::leader::{Candidate, call_leader, not_led};
 use quorate_router::led::LedShard;
 use quorate_router::node_context::NodeContext;
+use quorate_router::peers;
 use quorate_router::response_holds::{HOLD_TIME_MAX, RENEWAL_INTERVAL};
-use quorate_router::routing::forward_to;
+use quorate_router::routing::not_led;
 use quorate_state_machine::LogTime;
 use quorate_state_machine::etcd::{EtcdRows, Position};
 use quorate_storage::ScanPin;
@@ -101,8 +100,7 @@ async fn send(
         if let Some(led) = LedShard::find(node_ctx, shard) {
             return hold(&led, context, peer.0).await;
         }
-        let send = |to: Candidate| forward_to(node_ctx, context, to.node, peer);
-        call_leader(node_ctx, shard.0, LostResponse::Read, send).await.into_result()
+        peers::call(node_ctx, context, peers::Target::Leader(shard.0), peer).await.into_result()
     };
     // Nothing is trimmed without a leader, and the next renewal may reach one.
     let Ok(Ok(response)) = timeout_at(context.deadline, call).await else { return false };

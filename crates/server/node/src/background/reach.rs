@@ -9,33 +9,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::map::voters;
-use quorate_proto::v1::{MapReplica, MemberState};
+use quorate_proto::v1::MapReplica;
 use quorate_raft::NodeId;
 use quorate_router::node_context::NodeContext;
+use quorate_router::peers::{Contact, contact};
 use quorate_service::health::Health;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The failed checks in a row that a reconnect or a refuted suspicion may cause.
 const FAILURES_TOLERATED: u32 = 8;
 
-/// How this node reaches a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Contact {
-    Itself,
-    Direct,
-    /// It responds only through other nodes.
-    Indirect,
-    Lost,
-}
-
 /// Reports to `health` until the node stops.
 pub async fn run(node_ctx: Arc<NodeContext>, health: Health) {
     let mut tolerated = 0;
     loop {
         if let Some(map) = node_ctx.map.get() {
-            let indirect = node_ctx.members.status(node_ctx.node).cannot_reach;
             let groups = Vec::from_iter(map.proto().groups());
-            match check(&groups, |node| contact(&node_ctx, &indirect, NodeId(node))) {
+            match check(&groups, |node| contact(&node_ctx, NodeId(node))) {
                 Ok(()) => {
                     tolerated = FAILURES_TOLERATED;
                     health.set_reach(Ok(()));
@@ -45,17 +35,6 @@ pub async fn run(node_ctx: Arc<NodeContext>, health: Health) {
             }
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
-    }
-}
-
-fn contact(node_ctx: &NodeContext, indirect: &[u64], node: NodeId) -> Contact {
-    // The link covers only the way there. Gossip also needs a way back.
-    let responds = node_ctx.members.state(node).is_none_or(|it| it == MemberState::Alive);
-    match () {
-        () if node == node_ctx.node => Contact::Itself,
-        () if responds && (node_ctx.is_connected)(node) => Contact::Direct,
-        () if indirect.contains(&node.0) => Contact::Indirect,
-        () => Contact::Lost,
     }
 }
 

@@ -167,6 +167,7 @@ impl Node {
             self.controller.admin_handler(),
         );
         Services {
+            cell: self.cell.clone(),
             monitor: self.monitor(middleware.clone(), cluster.clone()),
             kv: KvService::new(middleware.clone()),
             txn: TxnService::new(

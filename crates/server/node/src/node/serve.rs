@@ -17,12 +17,14 @@ use quorate_proto::v1::ClusterMap;
 use quorate_proto::version::feature_level;
 use quorate_router::admission::AdmissionControl;
 use quorate_router::append_turns::AppendTurns;
-use quorate_router::forward::Forwarder;
+use quorate_router::connections::Connections;
 use quorate_router::lifecycle::Membership;
 use quorate_router::map_sync::MetaGroupSync;
 use quorate_router::members::MemberHints;
 use quorate_router::node_context::NodeContext;
+use quorate_router::observations::Observations;
 use quorate_router::pinned_leaders::PinnedLeaders;
+use quorate_router::scan::REMOTE_SCANS_MAX;
 use quorate_router::shares::Slots;
 use quorate_router::validate::RequestRules;
 use quorate_state_machine::{Map, SessionIdGenerator, SessionKey};
@@ -230,7 +232,7 @@ impl Node {
             map: inbound.map.clone(),
             map_sync: Arc::new(MetaGroupSync::default()),
             append_turns: AppendTurns::default(),
-            forwarder: Forwarder::new(
+            connections: Connections::new(
                 // Peers check only the secret of a request. A node that may be out must not act on
                 // their data or responses, so it calls only those that have accepted it.
                 Box::new(move |node, call| {
@@ -238,7 +240,10 @@ impl Node {
                         && transport.sign_forwarded(node, call)
                 }),
                 self.tls.dialer(),
+                self.config.max_calls_per_connection,
             ),
+            observations: Observations::default(),
+            remote_scans: Slots::new(REMOTE_SCANS_MAX),
             is_draining: Box::new(move |node| peers.is_shutting_down(node)),
             is_connected: Box::new(move |node| links.is_connected(node)),
             members: MemberHints::default(),

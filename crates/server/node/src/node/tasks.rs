@@ -126,6 +126,7 @@ impl Node {
             tokio::spawn(anchor::run(node_ctx.clone(), audit.clone()));
         }
         tokio::spawn(readiness::become_ready(node_ctx.clone(), self.cell.authorizer.clone()));
+        self.run_until_stopped(quorate_router::peers::keep_up(node_ctx.clone()));
         self.run_until_stopped(reach::run(node_ctx.clone(), self.health.clone()));
         self.run_until_stopped(caught_up::run(
             node_ctx.clone(),

@@ -2,17 +2,17 @@
 
 use quorate_proto::v1::crdt_change::Action;
 use quorate_proto::v1::crdt_client::CrdtClient;
-use quorate_proto::v1::{self as wire, Copies, CopiesRule, CrdtChange};
+use quorate_proto::v1::{self as wire, Copies, CopiesRule, CrdtChange, Failure, Reason};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::ConnectionClass::{self, Coordinated, Unary, Waiting};
-use super::{Forward, LostResponse};
+use super::{Forward, LostResponse, Patience};
+use crate::connections::Pool;
 
-/// Each row ends with the connection that carries the request.
+/// Each row ends with whether the request may wait for other replicas or for updates.
 macro_rules! forwarded {
     ($($function:ident($request:ident) -> $response:ident, $loss:ident,
-        |$it:ident| $class:expr;)+) => {$(
+        |$it:ident| $may_wait:expr;)+) => {$(
         impl Forward for wire::$request {
             type Response = wire::$response;
             const ON_LOSS: LostResponse = LostResponse::$loss;
@@ -21,9 +21,17 @@ macro_rules! forwarded {
                 Self::ON_LOSS == LostResponse::Read
             }
 
-            fn connection(&self) -> ConnectionClass {
+            fn pool(&self) -> Pool {
                 let $it = self;
-                $class
+                if $may_wait { Pool::Long } else { Pool::Short }
+            }
+
+            fn patience(&self) -> Patience {
+                Patience::WHOLE
+            }
+
+            fn may_try_another(&self, failure: &Failure) -> bool {
+                another_writer_may_serve(failure)
             }
 
             async fn call(
@@ -40,24 +48,28 @@ macro_rules! forwarded {
 
 forwarded! {
     update(UpdateRequest) -> UpdateResponse, Write,
-        |it| class(is_several(it.copies), !it.seen.is_empty() || it.changes.iter().any(may_wait));
+        |it| is_several(it.copies) || !it.seen.is_empty() || it.changes.iter().any(may_wait);
     read(ReadRequest) -> ReadResponse, Read,
-        |it| class(it.exact || is_several(it.reads), !it.seen.is_empty());
+        |it| it.exact || is_several(it.reads) || !it.seen.is_empty();
     list_keys(ListKeysRequest) -> ListKeysResponse, Read,
-        |it| class(it.exact || is_several(it.reads), !it.seen.is_empty());
+        |it| it.exact || is_several(it.reads) || !it.seen.is_empty();
     await_threshold(AwaitThresholdRequest) -> AwaitThresholdResponse, Read,
-        |it| class(false, !it.no_wait || !it.seen.is_empty());
-    explain(ExplainRequest) -> ExplainResponse, Read, |_it| Unary;
-    seal(SealRequest) -> SealResponse, Write, |_it| Coordinated;
-    erase(EraseRequest) -> EraseResponse, Write, |_it| Coordinated;
-    reclaim_rights(ReclaimRightsRequest) -> ReclaimRightsResponse, Write, |_it| Coordinated;
+        |it| !it.no_wait || !it.seen.is_empty();
+    explain(ExplainRequest) -> ExplainResponse, Read, |_it| false;
+    seal(SealRequest) -> SealResponse, Write, |_it| true;
+    erase(EraseRequest) -> EraseResponse, Write, |_it| true;
+    reclaim_rights(ReclaimRightsRequest) -> ReclaimRightsResponse, Write, |_it| true;
 }
 
-fn class(needs_several: bool, may_wait: bool) -> ConnectionClass {
-    match (needs_several, may_wait) {
-        (true, _) => Coordinated,
-        (false, true) => Waiting,
-        (false, false) => Unary,
+/// Whether a failure is due to one writer, which has not applied the request.
+#[must_use]
+pub fn another_writer_may_serve(failure: &Failure) -> bool {
+    match failure.reason() {
+        Reason::NoLeader => failure.only_this_node,
+        Reason::TokenAhead | Reason::ReplicaDamaged | Reason::JournalFull | Reason::DiskFull => {
+            true
+        }
+        _ => false,
     }
 }
 

@@ -1,5 +1,7 @@
 //! How reads and leadership transfers are forwarded.
 
+use std::time::Duration;
+
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{
     GetRequest, GetResponse, MultiGetRequest, MultiGetResponse, Receipt, TransferLeaderRequest,
@@ -8,11 +10,24 @@ use quorate_proto::v1::{
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::{CHUNK_BYTES, CHUNK_HEADER, Forward, LostResponse, kv};
+use super::{CHUNK_BYTES, CHUNK_HEADER, Forward, LostResponse, Patience, kv};
+use crate::connections::Pool;
+
+/// How long a request looks for a leader: twice the longest election timeout. After that, the
+/// client is better off trying another node.
+pub const LEADER_TIMEOUT: Duration = Duration::from_millis(2_400);
 
 impl Forward for GetRequest {
     type Response = GetResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;
+
+    fn pool(&self) -> Pool {
+        Pool::Long
+    }
+
+    fn patience(&self) -> Patience {
+        Patience::Shared(LEADER_TIMEOUT)
+    }
 
     fn receipt(response: &GetResponse) -> Option<&Receipt> {
         response.receipt.as_ref()
@@ -29,6 +44,14 @@ impl Forward for MultiGetRequest {
     type Response = MultiGetResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;
 
+    fn pool(&self) -> Pool {
+        Pool::Long
+    }
+
+    fn patience(&self) -> Patience {
+        Patience::Shared(LEADER_TIMEOUT)
+    }
+
     fn receipt(response: &MultiGetResponse) -> Option<&Receipt> {
         response.receipts.first()
     }
@@ -44,6 +67,11 @@ impl Forward for MultiGetRequest {
 impl Forward for TransferLeaderRequest {
     type Response = TransferLeaderResponse;
     const ON_LOSS: LostResponse = LostResponse::Transfer;
+    const FOLLOWERS_FORWARD: bool = true;
+
+    fn patience(&self) -> Patience {
+        Patience::WHOLE
+    }
 
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
         let request = head.map(|()| self.clone());

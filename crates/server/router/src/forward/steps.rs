@@ -10,23 +10,24 @@ use quorate_proto::v1::Failure;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::{ConnectionClass, Forward, LostResponse};
+use super::{Forward, LostResponse};
+use crate::connections::Pool;
 
 /// Each row ends with the failure that its response can contain.
 macro_rules! steps {
-    ($($client:ident.$function:ident($request:ident) -> $response:ident, $loss:ident,
+    ($($client:ident.$function:ident($request:ident) -> $response:ident, $loss:ident, $pool:ident,
         |$it:ident| $failure:expr;)+) => {$(
         impl Forward for wire::$request {
             type Response = wire::$response;
             const ON_LOSS: LostResponse = LostResponse::$loss;
+            const IS_FROM_CLIENT: bool = false;
 
             fn is_idempotent(&self) -> bool {
                 Self::ON_LOSS == LostResponse::Step
             }
 
-            // Forwarded requests that wait for a step can fill the unary connection.
-            fn connection(&self) -> ConnectionClass {
-                ConnectionClass::Operations
+            fn pool(&self) -> Pool {
+                Pool::$pool
             }
 
             fn failure($it: &Self::Response) -> Option<&Failure> {
@@ -45,23 +46,24 @@ macro_rules! steps {
     )+};
 }
 
+// A step that may wait for other transactions must not take the streams of those that end them.
 steps! {
-    DataClient.prepare_shard(PrepareShardRequest) -> PrepareShardResponse, Step,
+    DataClient.prepare_shard(PrepareShardRequest) -> PrepareShardResponse, Step, Long,
         |it| if let Some(Vote::Failure(failure)) = &it.result { Some(failure) } else { None };
-    DataClient.resolve_shard(ResolveShardRequest) -> ResolveShardResponse, Step,
+    DataClient.resolve_shard(ResolveShardRequest) -> ResolveShardResponse, Step, Short,
         |it| it.failure.as_ref();
-    DataClient.release_barrier(ReleaseBarrierRequest) -> ReleaseBarrierResponse, Step,
+    DataClient.release_barrier(ReleaseBarrierRequest) -> ReleaseBarrierResponse, Step, Short,
         |it| it.failure.as_ref();
-    DataClient.import_shard(ImportShardRequest) -> ImportShardResponse, Step,
+    DataClient.import_shard(ImportShardRequest) -> ImportShardResponse, Step, Long,
         |it| it.failure.as_ref();
-    DataClient.confirm_mode(ConfirmModeRequest) -> ConfirmModeResponse, Step,
+    DataClient.confirm_mode(ConfirmModeRequest) -> ConfirmModeResponse, Step, Long,
         |it| it.failure.as_ref();
-    DataClient.get_outcome(GetOutcomeRequest) -> GetOutcomeResponse, Step, |_it| None;
-    DataClient.list_intents(ListIntentsRequest) -> ListIntentsResponse, Step, |_it| None;
-    JournalClient.exchange(ExchangeRequest) -> ExchangeResponse, Step, |_it| None;
-    JournalClient.get_heads(GetHeadsRequest) -> GetHeadsResponse, Step, |_it| None;
-    JournalClient.transfer_rights(TransferRightsRequest) -> TransferRightsResponse, Write,
+    DataClient.get_outcome(GetOutcomeRequest) -> GetOutcomeResponse, Step, Short, |_it| None;
+    DataClient.list_intents(ListIntentsRequest) -> ListIntentsResponse, Step, Short, |_it| None;
+    JournalClient.exchange(ExchangeRequest) -> ExchangeResponse, Step, Short, |_it| None;
+    JournalClient.get_heads(GetHeadsRequest) -> GetHeadsResponse, Step, Short, |_it| None;
+    JournalClient.transfer_rights(TransferRightsRequest) -> TransferRightsResponse, Write, Short,
         |_it| None;
-    JournalClient.propose_crdt(ProposeCrdtRequest) -> ProposeCrdtResponse, Write,
+    JournalClient.propose_crdt(ProposeCrdtRequest) -> ProposeCrdtResponse, Write, Short,
         |it| if let Some(Proposed::Failure(failure)) = &it.result { Some(failure) } else { None };
 }

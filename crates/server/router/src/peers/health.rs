@@ -1,21 +1,49 @@
-//! Which nodes and replicas a request avoids while a link is cut or a disk is slow.
+//! The health of each peer, and which replicas a request therefore avoids.
 //!
 //! These are hints. The replica that serves a request still establishes its level, so a wrong hint
 //! costs only a hop.
 
 use quorate_gossip::Fault;
 use quorate_multiraft::{Leadership, Shard};
+use quorate_proto::v1::MemberState;
 use quorate_raft::NodeId;
 
 use crate::context::{HOPS_MAX, RequestContext};
 use crate::node_context::NodeContext;
+
+/// How this node reaches a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Contact {
+    /// It is this node.
+    Itself,
+    /// Over their own link.
+    Direct,
+    /// It responds only through other nodes.
+    Indirect,
+    /// It does not respond.
+    Lost,
+}
+
+/// How this node reaches a node.
+#[must_use]
+pub fn contact(node_ctx: &NodeContext, node: NodeId) -> Contact {
+    let members = &node_ctx.members;
+    // The link covers only the way there. Gossip also needs a way back.
+    let responds = members.state(node).is_none_or(|it| it == MemberState::Alive);
+    match () {
+        () if node == node_ctx.node => Contact::Itself,
+        () if responds && (node_ctx.is_connected)(node) => Contact::Direct,
+        () if members.status(node_ctx.node).cannot_reach.contains(&node.0) => Contact::Indirect,
+        () => Contact::Lost,
+    }
+}
 
 /// Whether another node may not respond, so that it should be tried last.
 #[must_use]
 pub fn is_suspect(node_ctx: &NodeContext, peer: NodeId) -> bool {
     !is_linked(node_ctx, peer)
         || node_ctx.members.is_down(peer)
-        || node_ctx.forwarder.leaders.is_unreachable(peer)
+        || node_ctx.observations.is_silent(peer)
 }
 
 /// Whether a cut link keeps this node's calls from reaching a running node.
@@ -62,7 +90,7 @@ fn is_linked(node_ctx: &NodeContext, peer: NodeId) -> bool {
     !node_ctx.members.is_link_down(peer) && (node_ctx.is_connected)(peer)
 }
 
-fn is_cut(node_ctx: &NodeContext, peer: NodeId) -> bool {
+pub(super) fn is_cut(node_ctx: &NodeContext, peer: NodeId) -> bool {
     let members = &node_ctx.members;
     members.is_link_down(peer)
         && members.faults().active.contains(&Fault::link(node_ctx.node.0, peer.0))

@@ -15,10 +15,10 @@ use super::consistency::{self, Consistency};
 use super::scope::ReadScope;
 use super::snapshot;
 use crate::context::{RequestContext, read_timeout};
-use crate::detour;
 use crate::metrics::ShedReason;
 use crate::node_context::{NodeContext, duration};
 use crate::outcome::retry_after;
+use crate::peers;
 use crate::routing::{self, LeaderLocation, no_leader, wait_for_change};
 
 /// The error detail for a replica that has left its group.
@@ -63,7 +63,7 @@ pub(crate) async fn ready_for(
 ) -> Result<ReadRoute, Failure> {
     let leadership = shard.leadership();
     if !matches!(level, Consistency::Stale)
-        && detour::skips_replica(node_ctx, context, shard, leadership)
+        && peers::skips_replica(node_ctx, context, shard, leadership)
     {
         return Ok(ReadRoute::Forward);
     }
@@ -245,7 +245,7 @@ pub async fn catch_up(node_ctx: &NodeContext, shard: &Shard) -> Result<(), Failu
 
 /// Returns whether a replica is recent enough to serve watches, or becomes so by `deadline`.
 pub async fn is_current(node_ctx: &NodeContext, shard: &Shard, deadline: Instant) -> bool {
-    if detour::is_impaired(node_ctx, shard, shard.leadership()) {
+    if peers::is_impaired(node_ctx, shard, shard.leadership()) {
         return false;
     }
     let age_max = WATCHED_AGE_MAX.max(node_ctx.config.election_max * 2);

@@ -1,34 +1,35 @@
 //! Opens the shards of a scan, on this node or on others.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use parking_lot::Mutex;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest, ScanResponse};
-use quorate_raft::{GroupId, NodeId};
+use quorate_raft::GroupId;
 use quorate_state_machine::history::PastRows;
 use quorate_storage::ScanRange;
 use tokio::sync::OnceCell;
 use tokio::time::timeout_at;
 use tonic::transport::Channel;
-use tonic::{Request, Status, Streaming};
+use tonic::{Request, Status};
 
 use super::pin::{Pinned, pin, pin_share, pin_unlocked};
 use super::plan::ScanPlan;
 use super::source::{RemoteScan, RowSource};
-use crate::context::RequestContext;
-use crate::forward::{
-    ConnectionClass, Forward, LostResponse, SCANS_PER_CONNECTION, is_not_serving, kv,
-};
+use crate::connections::{Pool, StreamGuard};
+use crate::context::{RequestContext, ResponseStream};
+use crate::forward::{Forward, LostResponse, Patience, is_not_serving, kv};
 use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
+use crate::peers::{self, Target};
 use crate::read::{Consistency, ReadRoute, ReadScope, from_disk, history_failure, ready_for};
 use crate::shares::Slot;
 use crate::{keyspace, routing};
+
+/// The limit on concurrent scans that read remote shards.
+pub const REMOTE_SCANS_MAX: usize = 8;
 
 /// The header that restricts a forwarded scan to one shard. Every response then has the receipt.
 pub const ONLY_SHARD_HEADER: &str = "quorate-scan-shard";
@@ -40,39 +41,30 @@ enum OpenedShard {
     Remote(RemoteScan),
 }
 
-/// The state that a scan's remote streams share.
-#[derive(Default)]
-struct RemoteStreams {
-    /// One permit for all of the scan's streams. Permits per stream could deadlock two scans.
-    permit: OnceCell<Arc<Slot>>,
-    /// The number of streams opened to each node.
-    opened: Mutex<BTreeMap<NodeId, usize>>,
-}
-
-impl RemoteStreams {
-    /// The connection to a node for one more stream.
-    fn connection(&self, node: NodeId) -> ConnectionClass {
-        let mut opened = self.opened.lock();
-        let opened = opened.entry(node).or_default();
-        *opened += 1;
-        ConnectionClass::Scans(((*opened - 1) / SCANS_PER_CONNECTION) as u32)
-    }
-}
+/// One permit for all of a scan's remote streams. Permits per stream could deadlock two scans.
+type RemotePermit = OnceCell<Arc<Slot>>;
 
 /// The part of a scan that another node reads from one shard.
 struct ShardScan<'a> {
     shard: u64,
     request: ScanRequest,
     context: &'a RequestContext,
-    remote: &'a RemoteStreams,
 }
 
 impl Forward for ShardScan<'_> {
-    type Response = Streaming<ScanResponse>;
+    type Response = ResponseStream<ScanResponse>;
     const ON_LOSS: LostResponse = LostResponse::Read;
 
-    fn connection_to(&self, node: NodeId) -> ConnectionClass {
-        self.remote.connection(node)
+    fn pool(&self) -> Pool {
+        Pool::Scans
+    }
+
+    fn patience(&self) -> Patience {
+        Patience::WHOLE
+    }
+
+    fn with_stream(responses: Self::Response, stream: StreamGuard) -> Self::Response {
+        stream.attach(responses)
     }
 
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
@@ -80,7 +72,7 @@ impl Forward for ShardScan<'_> {
         request.metadata_mut().insert(ONLY_SHARD_HEADER, self.shard.into());
         // A replica has a share of the time to open the stream, but all of it to send rows.
         request.set_timeout(self.context.remaining());
-        Ok(kv(channel).scan(request).await?.into_inner())
+        Ok(Box::pin(kv(channel).scan(request).await?.into_inner()))
     }
 }
 
@@ -105,7 +97,7 @@ impl ScanOpener<'_> {
         let map = self.node_ctx.map()?;
         let owners = shards.iter().map(|id| map.shard(GroupId(*id)).ok_or_else(|| not_in_map(*id)));
         let owners = owners.collect::<Result<Vec<_>, _>>()?;
-        let remote = RemoteStreams::default();
+        let remote = RemotePermit::default();
         let opened = try_join_all(owners.iter().map(|owner| self.open(&remote, owner))).await?;
         // Pin only once all shards are ready, so that pins are rarely held while waiting.
         let opened = owners.into_iter().zip(opened);
@@ -115,7 +107,7 @@ impl ScanOpener<'_> {
     /// Pins a local shard. A remote one is already pinned by its node.
     async fn pin(
         &self,
-        remote: &RemoteStreams,
+        remote: &RemotePermit,
         owner: &MapShard,
         opened: OpenedShard,
     ) -> Result<RowSource, Failure> {
@@ -159,7 +151,7 @@ impl ScanOpener<'_> {
         Ok(RowSource::Local { shard, rows, receipt, _share })
     }
 
-    async fn open(&self, remote: &RemoteStreams, owner: &MapShard) -> Result<OpenedShard, Failure> {
+    async fn open(&self, remote: &RemotePermit, owner: &MapShard) -> Result<OpenedShard, Failure> {
         let shards = self.node_ctx.engine.shards();
         if let Some(shard) = shards.get(GroupId(owner.id)).filter(|shard| shard.is_serving()) {
             let scope = ReadScope::Range(&self.plan.range);
@@ -172,10 +164,10 @@ impl ScanOpener<'_> {
         self.open_remote(remote, owner).await.map(OpenedShard::Remote)
     }
 
-    async fn permit(&self, remote: &RemoteStreams) -> Result<Arc<Slot>, Failure> {
-        let slots = &self.node_ctx.forwarder.scans;
+    async fn permit(&self, remote: &RemotePermit) -> Result<Arc<Slot>, Failure> {
+        let slots = &self.node_ctx.remote_scans;
         let take = || async { Arc::new(slots.acquire(self.context.principal).await) };
-        match timeout_at(self.context.deadline, remote.permit.get_or_init(take)).await {
+        match timeout_at(self.context.deadline, remote.get_or_init(take)).await {
             Ok(permit) => Ok(permit.clone()),
             Err(_) => {
                 self.node_ctx.metrics.shed(ShedReason::RemoteScans).inc();
@@ -189,7 +181,7 @@ impl ScanOpener<'_> {
     /// one shard may fill the whole page.
     async fn open_remote(
         &self,
-        remote: &RemoteStreams,
+        remote: &RemotePermit,
         owner: &MapShard,
     ) -> Result<RemoteScan, Failure> {
         let ScanOpener { node_ctx, context, request, plan, .. } = *self;
@@ -210,10 +202,9 @@ impl ScanOpener<'_> {
             route: keyspace::pin(None, plan.range.keyspace),
             ..request.clone()
         };
-        let scan = ShardScan { shard: owner.id, request, context, remote };
-        match routing::forward_to_replicas(node_ctx, context, owner, &scan, context.deadline).await
-        {
-            Ok(responses) => Ok(RemoteScan::new(Box::pin(responses), permit)),
+        let scan = ShardScan { shard: owner.id, request, context };
+        match peers::call(node_ctx, context, Target::Replica(owner), &scan).await.into_result() {
+            Ok(responses) => Ok(RemoteScan::new(responses, permit)),
             // That describes another node, and this one is serving.
             Err(failure) if is_not_serving(&failure) => {
                 let failure = Failure::of(Reason::NoLeader, failure.message);

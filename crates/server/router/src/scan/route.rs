@@ -19,11 +19,11 @@ use super::plan::ScanPlan;
 use super::source::RowSource;
 use crate::context::RequestContext;
 use crate::keyspace;
-use crate::leader::Retry;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
+use crate::peers::Retry;
 use crate::read::Consistency;
-use crate::routing::{LEADER_TIMEOUT, route_changed};
+use crate::routing::LEADER_TIMEOUT;
 
 /// After `n` empty key ranges in a row, the next `n / 4` are opened together. A page cannot end
 /// without a row, so it must cross thousands of empty shards within one deadline.
@@ -80,8 +80,7 @@ impl ScanRoute {
                 Err(moved) if moved.reason() == Reason::WrongShard && !self.is_forwarded() => moved,
                 opened => return opened,
             };
-            let changed = route_changed(&self.node_ctx, moved.shard);
-            retry.pause_until(context, moved.clone(), changed).await.map_err(|_| moved)?;
+            retry.pause(&self.node_ctx, context, moved.clone()).await.map_err(|_| moved)?;
         }
     }
 

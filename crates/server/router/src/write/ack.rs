@@ -11,10 +11,11 @@ use quorate_state_machine::{CommandResponse, LogTime};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::proposal::{LocalProposal, Proposed, propose_local, voter_unavailable};
+use super::proposal::{Proposed, propose_local};
 use super::{ValidatedWrite, is_replay};
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
+use crate::proposal::{LocalProposal, voter_unavailable};
 
 /// The wait for all voters ends up to this long before the deadline, so that a distant client still
 /// learns that its write was applied.
@@ -101,7 +102,7 @@ impl LocalWrite<'_> {
         let Self { node_ctx, context, shard, .. } = *self;
         let draining = shard.members().voters().find(|voter| (node_ctx.is_draining)(voter.node));
         if let Some(voter) = draining.filter(|_| !is_replay) {
-            return Err(voter_unavailable(shard, voter.node));
+            return Err(voter_unavailable(shard.group.0, voter.node));
         }
         let (confirm, confirmed) = oneshot::channel();
         let proposed = self.submit(payload, AckPolicy::All { confirm, is_replay }).await?;

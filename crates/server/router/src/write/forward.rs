@@ -25,7 +25,8 @@ use super::command::WriteOptions;
 use super::operation::to_ttl;
 use super::output::WriteOutput;
 use super::validated::ValidatedWrite;
-use crate::forward::{ConnectionClass, Forward, LostResponse, kv};
+use crate::connections::Pool;
+use crate::forward::{Forward, LEADER_TIMEOUT, LostResponse, Patience, kv};
 use crate::keyspace;
 
 impl ValidatedWrite {
@@ -185,14 +186,18 @@ macro_rules! from_single_key {
 impl Forward for ValidatedWrite {
     type Response = WriteOutput;
     const ON_LOSS: LostResponse = LostResponse::Write;
+    const FOLLOWERS_FORWARD: bool = true;
 
     fn is_idempotent(&self) -> bool {
         self.options.session.is_some() || self.program().is_some_and(Program::is_read_only)
     }
 
-    fn connection(&self) -> ConnectionClass {
-        let may_wait = self.was_blocked() || self.program().is_some();
-        if may_wait { ConnectionClass::Waiting } else { ConnectionClass::Unary }
+    fn pool(&self) -> Pool {
+        Pool::Long
+    }
+
+    fn patience(&self) -> Patience {
+        Patience::Shared(LEADER_TIMEOUT)
     }
 
     fn receipt(output: &WriteOutput) -> Option<&Receipt> {

@@ -15,11 +15,12 @@ use super::command::WriteOptions;
 use super::destination::Destination;
 use super::guarded;
 use super::guards::check_fence;
-use super::proposal::{LocalProposal, propose_local};
+use super::proposal::propose_local;
 use super::validated::{ValidatedWrite, check_ack};
 use crate::context::RequestContext;
 use crate::keyspace::Resolved;
 use crate::node_context::NodeContext;
+use crate::proposal::LocalProposal;
 use crate::time;
 use crate::validate::{check_lease, within};
 

@@ -26,8 +26,8 @@ use quorate_proto::v1::{AuthMode, AuthState, Failure, Reason};
 use quorate_proto::version::AUTH_LEVEL;
 use quorate_raft::NodeId;
 use quorate_router::context::RequestContext;
-use quorate_router::detour;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
+use quorate_router::peers;
 use quorate_router::routing::wait_for_route;
 use quorate_router::time::system_now;
 use tokio::sync::watch;
@@ -276,7 +276,7 @@ async fn request_refresh(
     node: u64,
     revision: u64,
 ) -> Option<ConfirmAuthResponse> {
-    let is_suspect = |node: u64| detour::is_suspect(node_ctx, NodeId(node));
+    let is_suspect = |node: u64| peers::is_suspect(node_ctx, NodeId(node));
     let direct = send(node_ctx, node, ConfirmAuthRequest { revision, forward_to: 0 });
     let forwarded = async {
         let mut others = records::meta_voters(node_ctx).into_iter().filter(|_| is_suspect(node));

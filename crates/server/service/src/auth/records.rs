@@ -10,22 +10,22 @@ use quorate_proto::raft::v1::records_client::RecordsClient;
 use quorate_proto::raft::v1::{
     ReadRecordRequest, ReadRecordResponse, SwapRecordRequest, SwapRecordResponse,
 };
-use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::context::RequestContext;
-use quorate_router::detour;
-use quorate_router::forward::ConnectionClass;
+use quorate_router::forward::{Forward, Forwarded, LostResponse, Patience};
 use quorate_router::node_context::NodeContext;
+use quorate_router::peers::{self, Retry, Target};
+use quorate_router::proposal::LocalProposal;
 use quorate_router::read::{self, Consistency, ReadRoute};
 use quorate_router::routing::{self, LeaderLocation, RETRY_DELAY};
-use quorate_router::write::{LocalProposal, propose_local, rejected};
+use quorate_router::write::{propose_local, rejected};
 use quorate_state_machine::CommandResponse;
 use quorate_state_machine::command::encode_swap;
 use quorate_storage::{RowKey, RowKind};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
-use tonic::{Code, Request};
+use tonic::{Request, Status};
 
 pub(super) const META: GroupId = GroupId(0);
 /// How long one voter may take to read, before another is asked.
@@ -39,20 +39,13 @@ pub(super) fn call<T>(
 ) -> Option<(RecordsClient<Channel>, Request<T>)> {
     let (node, map) = (NodeId(node), node_ctx.map.get()?);
     let address = &map.node(node)?.peer_address;
-    let (channel, request) =
-        node_ctx.forwarder.request(node, ConnectionClass::Unary, address, message).ok()?;
+    let (channel, request) = node_ctx.connections.request(node, address, message).ok()?;
     Some((RecordsClient::new(channel), request))
 }
 
-/// The nodes of the meta group's voters: this node first, and suspect ones last. The order is
-/// otherwise random, so that a voter that has just failed does not delay every request.
+/// The nodes of the meta group's voters.
 pub(super) fn meta_voters(node_ctx: &NodeContext) -> Vec<u64> {
-    let Some(map) = node_ctx.map.get() else { return Vec::new() };
-    let mut nodes: Vec<u64> = voters(&map.proto().meta_replicas).map(|it| it.node_id).collect();
-    nodes.sort_by_cached_key(|&node| {
-        (node != node_ctx.node.0, detour::is_suspect(node_ctx, NodeId(node)), rand::random::<u8>())
-    });
-    nodes
+    voters(&peers::meta_group(node_ctx).replicas).map(|it| it.node_id).collect()
 }
 
 fn no_leader() -> Failure {
@@ -81,23 +74,21 @@ pub(crate) async fn read<T: Message + Default>(
     known: u64,
 ) -> Result<(u64, T), Failure> {
     let request = ReadRecordRequest { key: key.to_owned(), known };
-    let at = async |node: u64| {
-        if node == node_ctx.node.0 {
-            return read_local(node_ctx, context, &request).await.ok();
-        }
-        let (mut client, request) = call(node_ctx, node, request.clone())?;
-        let response = client.read_record(request).await.ok()?.into_inner();
-        response.failure.is_none().then_some(response)
-    };
+    // The request may itself have been forwarded.
+    let context = &RequestContext { hops: 0, ..context.clone() };
     loop {
-        for node in meta_voters(node_ctx) {
-            if let Ok(Some(response)) =
-                timeout(READ_TIMEOUT.min(context.remaining()), at(node)).await
-            {
-                let damaged =
-                    |error| Failure::of(Reason::Internal, format!("record {key}: {error}"));
-                return Ok((response.revision, T::decode(response.value).map_err(damaged)?));
+        let local =
+            timeout(READ_TIMEOUT.min(context.remaining()), read_local(node_ctx, context, &request));
+        let response = match local.await {
+            Ok(Ok(response)) => Ok(response),
+            _ => {
+                let (meta, request) = (peers::meta_group(node_ctx), PeerRead(&request));
+                peers::call(node_ctx, context, Target::Replica(&meta), &request).await.into_result()
             }
+        };
+        if let Ok(response) = response {
+            let damaged = |error| Failure::of(Reason::Internal, format!("record {key}: {error}"));
+            return Ok((response.revision, T::decode(response.value).map_err(damaged)?));
         }
         // Every node reads at its start. Together they must not starve the voters' election.
         let nodes = node_ctx.map.get().map_or(0, |map| map.proto().nodes.len());
@@ -133,29 +124,26 @@ pub(crate) async fn swap(
     value: Bytes,
 ) -> Result<bool, Failure> {
     let request = SwapRecordRequest { key: key.to_owned(), revision, value };
-    let at = async |node: u64| {
-        if node == node_ctx.node.0 {
-            return swap_local(node_ctx, context, &request).await;
-        }
-        let (mut client, request) = call(node_ctx, node, request.clone()).ok_or_else(no_leader)?;
-        match timeout_at(context.deadline, client.swap_record(request)).await {
-            Ok(Ok(response)) => {
-                let SwapRecordResponse { swapped, failure } = response.into_inner();
-                failure.map_or(Ok(swapped), Err)
-            }
-            Ok(Err(it)) if is_unsent(&it) || it.code() == Code::Unauthenticated => Err(no_leader()),
-            _ => Err(Failure::of(Reason::OutcomeUnknown, "the change may have been made")),
-        }
-    };
+    let context = &RequestContext { hops: 0, ..context.clone() };
+    let mut retry = Retry::at_most_once(context.deadline);
     loop {
-        let leader = node_ctx.engine.shards().get(META).and_then(|meta| meta.leadership().leader);
-        for node in leader.map_or_else(|| meta_voters(node_ctx), |leader| vec![leader.0]) {
-            match at(node).await {
-                Err(failure) if failure.reason() == Reason::NoLeader => {}
-                decided => return decided,
+        let result = match swap_local(node_ctx, context, &request).await {
+            Err(failure) if failure.reason() == Reason::NoLeader => {
+                match peers::call(node_ctx, context, Target::Leader(META.0), &PeerSwap(&request))
+                    .await
+                {
+                    Forwarded::NotSent(_) => Err(no_leader()),
+                    forwarded => forwarded.into_result().map(|response| response.swapped),
+                }
             }
+            result => result,
+        };
+        match result {
+            Err(failure) if failure.reason() == Reason::NoLeader => {
+                retry.pause(node_ctx, context, no_leader()).await?;
+            }
+            result => return result,
         }
-        pause(node_ctx, context, RETRY_DELAY).await?;
     }
 }
 
@@ -173,5 +161,55 @@ pub(super) async fn swap_local(
         Some((_, CommandResponse::Completed(done))) => Ok(done.applied),
         Some((_, other)) => Err(rejected(other, false)),
         None => Err(no_leader()),
+    }
+}
+
+struct PeerRead<'a>(&'a ReadRecordRequest);
+
+impl Forward for PeerRead<'_> {
+    type Response = ReadRecordResponse;
+    const ON_LOSS: LostResponse = LostResponse::Read;
+    const IS_FROM_CLIENT: bool = false;
+
+    fn patience(&self) -> Patience {
+        Patience::Each(READ_TIMEOUT)
+    }
+
+    fn may_try_another(&self, _: &Failure) -> bool {
+        true
+    }
+
+    fn failure(response: &ReadRecordResponse) -> Option<&Failure> {
+        response.failure.as_ref()
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
+        Ok(RecordsClient::new(channel)
+            .read_record(head.map(|()| self.0.clone()))
+            .await?
+            .into_inner())
+    }
+}
+
+struct PeerSwap<'a>(&'a SwapRecordRequest);
+
+impl Forward for PeerSwap<'_> {
+    type Response = SwapRecordResponse;
+    const ON_LOSS: LostResponse = LostResponse::Write;
+    const IS_FROM_CLIENT: bool = false;
+
+    fn is_idempotent(&self) -> bool {
+        false
+    }
+
+    fn failure(response: &SwapRecordResponse) -> Option<&Failure> {
+        response.failure.as_ref()
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
+        Ok(RecordsClient::new(channel)
+            .swap_record(head.map(|()| self.0.clone()))
+            .await?
+            .into_inner())
     }
 }

@@ -7,7 +7,6 @@ use futures::future::join_all;
 use quorate_proto::limits::TIMEOUT_DEFAULT;
 use quorate_proto::v1::{Failure, MapNode, Reason};
 use quorate_raft::NodeId;
-use quorate_router::forward::ConnectionClass;
 use quorate_router::node_context::NodeContext;
 use quorate_router::validate::invalid;
 use tokio::time::timeout;
@@ -31,8 +30,7 @@ pub(crate) async fn ask<R, T, F: Future<Output = Result<Response<T>, Status>>>(
         let message = format!("the cluster map has no node {}", node.0);
         return Err(invalid(Reason::BadRequest, "node_id", message));
     };
-    let (channel, request) =
-        node_ctx.forwarder.request(node, ConnectionClass::Unary, &target.peer_address, message)?;
+    let (channel, request) = node_ctx.connections.request(node, &target.peer_address, message)?;
     let cause = match timeout(TIMEOUT_DEFAULT, send(channel, request)).await {
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => status.message().to_owned(),

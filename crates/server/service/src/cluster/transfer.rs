@@ -15,9 +15,8 @@ use quorate_router::context::RequestContext;
 use quorate_router::forward::Forwarded;
 use quorate_router::node_context::NodeContext;
 use quorate_router::outcome::retry_after;
-use quorate_router::routing::{
-    LEADER_TIMEOUT, LeaderLocation, forward_to, forward_to_replicas, no_leader, wait_for_change,
-};
+use quorate_router::peers::{self, Target};
+use quorate_router::routing::{LEADER_TIMEOUT, LeaderLocation, no_leader, wait_for_change};
 use quorate_state_machine::{Map, voters_of};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -47,8 +46,14 @@ pub async fn transfer(
     let owner = group_of(&map, request.shard)?;
     let target = target_of(&owner, request.to_node_id)?;
     let shard = node_ctx.engine.shards().get(GroupId(owner.id));
-    let Some(shard) = shard.filter(|shard| !shard.leadership().is_non_voter) else {
-        return forward_to_replicas(node_ctx, context, &owner, &request, context.deadline).await;
+    let reaches_leader = |shard: &Arc<Shard>| {
+        let now = shard.leadership();
+        !now.is_non_voter && (context.hops > 0 || !peers::is_cut_off(node_ctx, shard, now))
+    };
+    let Some(shard) = shard.filter(reaches_leader) else {
+        return peers::call(node_ctx, context, Target::Replica(&owner), &request)
+            .await
+            .into_result();
     };
     let me = node_ctx.node;
     let mut leader_deadline = context.deadline.min(context.started + LEADER_TIMEOUT);
@@ -165,7 +170,7 @@ async fn forward_unless_replaced(
     };
     tokio::select! {
         biased;
-        passed = forward_to(node_ctx, context, leader, request) => Some(passed),
+        passed = peers::call(node_ctx, context, Target::Node(leader), request) => Some(passed),
         () = replaced => None,
     }
 }

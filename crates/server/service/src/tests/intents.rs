@@ -1,7 +1,7 @@
 //! Plain reads and writes that meet the intents of a prepared transaction.
 
 use futures::future::join_all;
-use quorate_multiraft::{AckPolicy, ProposalOutcome};
+use quorate_multiraft::AckPolicy;
 use quorate_proto::content::program_digest;
 use quorate_proto::raft::v1::{
     Command, CommandSession, Decide, Prepare, ProgramOutcome, Resolution, Resolve, TxnAttempt,
@@ -12,7 +12,7 @@ use quorate_proto::v1::{
     CancelRequest, GetResponse, MultiGetRequest, ProgramResult, ReadLevel, ReadOptions,
     SessionTokenPart,
 };
-use quorate_router::write::{LocalProposal, propose_exempt};
+use quorate_router::proposal::{LocalProposal, propose_exempt};
 use quorate_state_machine::{CommandResponse, command};
 use quorate_txn::{WaitKind, key_locks};
 
@@ -39,11 +39,10 @@ fn submit(node: &Node, payload: Bytes, after: u64) -> impl Future<Output = u64> 
     let shard = node.shared.engine.shards().get(SHARD).expect("a replica");
     let (ack, after) = (AckPolicy::Barrier, LogTime(after));
     let proposal = LocalProposal { payload, write: None, ack, after };
-    let outcome = propose_exempt(&node.shared, &shard, proposal);
+    let outcome = propose_exempt(&node.shared.engine, SHARD, proposal);
     async move {
-        let ProposalOutcome::Applied { log_time, answer, .. } = outcome.await else {
-            panic!("the command was not applied")
-        };
+        let applied = outcome.await.expect("the command is applied");
+        let (log_time, answer) = (applied.log_time.0, applied.response);
         // A seal is answered like the commands that follow it.
         let is_rejected = matches!(answer, CommandResponse::Rejected(_));
         assert_eq!(is_rejected, shard.seal().is_some(), "{answer:?}");

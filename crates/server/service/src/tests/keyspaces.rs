@@ -10,7 +10,8 @@ use quorate_proto::v1::{
     MapShardState, MultiGetRequest, Partitioner, ReadLevel, ReadOptions, RouteHint,
     SessionTokenPart,
 };
-use quorate_router::write::{LocalProposal, propose_local};
+use quorate_router::proposal::LocalProposal;
+use quorate_router::write::propose_local;
 use tonic::{Response, Status};
 
 use super::*;

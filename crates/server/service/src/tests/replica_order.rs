@@ -29,8 +29,7 @@ fn report(node: &Node, unreachable: &[u64], active: &[Fault]) {
 }
 
 fn remember_leader(node: &Node, leader: u64) {
-    let receipt = Receipt { shard: 1, leader_node_id: leader, ..Receipt::default() };
-    node.shared.forwarder.leaders.record_success(NodeId(leader), Some(&receipt));
+    node.shared.observations.record_response(NodeId(leader), 1, leader);
 }
 
 /// Returns the node that served a read, and the level that it delivered.
@@ -82,7 +81,7 @@ fn a_scan_passes_a_silent_replica() {
         report(voter, &[], &[Fault::SlowDisk(2)]);
         remember_leader(voter, 3);
         assert_eq!(page(voter.scan("6S", ScanRequest::default()).await).await.0, ["k"]);
-        assert!(voter.shared.forwarder.leaders.is_unreachable(NodeId(3)));
+        assert!(voter.shared.observations.is_silent(NodeId(3)));
     });
 }
 
@@ -90,11 +89,11 @@ fn a_scan_passes_a_silent_replica() {
 fn slow_replicas_are_tried_after_healthy_ones_and_before_silent_ones() {
     block_on(async {
         let node = Node::with(9, (1..=3).map(|id| MapNode { id, ..holder("") }).collect(), |_| {});
-        let map = node.shared.map().expect("a map");
-        let owner = map.shard(GroupId(1)).expect("the shard");
-        for order @ [_, slow, silent] in [[1, 2, 3], [3, 2, 1], [2, 1, 3]] {
+        for [healthy, slow, silent] in [[1, 2, 3], [3, 2, 1], [2, 1, 3]] {
             report(&node, &[silent], &[Fault::SlowDisk(slow)]);
-            assert_eq!(routing::other_replicas(&node.shared, owner), order.map(NodeId));
+            assert_eq!(peers::next_hop(&node.shared, 1), Some(NodeId(healthy)));
+            report(&node, &[healthy, silent], &[Fault::SlowDisk(slow)]);
+            assert_eq!(peers::next_hop(&node.shared, 1), Some(NodeId(slow)));
         }
         node.stop();
     });

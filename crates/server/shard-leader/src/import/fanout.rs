@@ -6,15 +6,16 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
-use quorate_router::leader::transient;
 use quorate_router::led::failure;
 use quorate_router::outcome::retry_after;
+use quorate_router::peers::transient;
 use quorate_router::routing::{RETRY_DELAY, wait_for_route};
 use tokio::time::{Instant, timeout_at};
 
 use super::leader::{CALL_TIMEOUT, LeaderCall};
 use super::validate;
 use crate::environment::DataContext;
+use crate::peers;
 
 /// The most calls that one request has in flight.
 const CALLS_AT_ONCE: usize = 32;
@@ -118,7 +119,7 @@ async fn call_leader<C: LeaderCall>(
         if ctx.leads(shard) {
             return call.serve(ctx).await;
         }
-        ctx.peers.call_waiting(shard, call).await
+        peers::call(&ctx.node_ctx, shard, call).await
     };
     let response = timeout_at(deadline.min(Instant::now() + CALL_TIMEOUT), response).await;
     response.map_err(|_| failure(Reason::NoLeader, shard, "did not respond in time"))?

@@ -1,8 +1,6 @@
 //! Brings calls to the leaders of their shards. Every attempt is routed by the newest map, so calls
 //! follow splits and merges.
 
-mod peers;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,22 +8,25 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream, select_all};
 use futures::{FutureExt, StreamExt};
 use quorate_proto::duration::non_negative;
+use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::call_shard_request::Call;
+use quorate_proto::raft::v1::lease_shards_client::LeaseShardsClient;
 use quorate_proto::raft::v1::{CallShardRequest, CallShardResponse, LeaseIds, LiveLease};
 use quorate_proto::v1::{Failure, MapShard, Reason};
 use quorate_raft::GroupId;
+use quorate_router::connections::Pool;
 use quorate_router::context::RequestContext;
-use quorate_router::forward::LostResponse;
-use quorate_router::leader::{Candidate, Retry, call_leader, not_led};
+use quorate_router::forward::{Forward, LostResponse, Patience};
 use quorate_router::leases::LeaseUser;
 use quorate_router::led::LedShard;
 use quorate_router::node_context::NodeContext;
-use quorate_router::routing::route_changed;
+use quorate_router::peers::{self, Retry, Target};
+use quorate_router::routing::not_led;
 use quorate_router::txn::TxnCoordinator;
 use quorate_state_machine::leases::home_key;
 use tokio::time::Instant;
-
-use peers::Peers;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use crate::lease::leader::Leaders;
 
@@ -45,7 +46,6 @@ pub(crate) struct Router {
     pub node_ctx: Arc<NodeContext>,
     pub leaders: Leaders,
     pub coordinator: Arc<dyn TxnCoordinator>,
-    peers: Peers,
 }
 
 impl Router {
@@ -54,7 +54,7 @@ impl Router {
         leaders: Leaders,
         coordinator: Arc<dyn TxnCoordinator>,
     ) -> Self {
-        Self { node_ctx, leaders, coordinator, peers: Peers::default() }
+        Self { node_ctx, leaders, coordinator }
     }
 
     /// Prepares the calls of a client's request.
@@ -76,25 +76,6 @@ impl Router {
     pub fn owner(&self, keyspace: u32, key: &[u8]) -> u64 {
         let map = self.node_ctx.map.get();
         map.and_then(|map| Some(map.proto().shard_in(keyspace, key)?.id)).unwrap_or(0)
-    }
-
-    /// Sends a request once, to the other node that most likely leads its shard.
-    async fn send(
-        &self,
-        mut context: RequestContext,
-        request: CallShardRequest,
-        retry: Retry,
-    ) -> Answer {
-        let (node_ctx, shard) = (&*self.node_ctx, request.shard);
-        let send = |Candidate { node, is_guess }| async move {
-            if is_guess {
-                let patience = if retry.is_first() { GUESS_TIMEOUT } else { 2 * GUESS_TIMEOUT };
-                context.deadline =
-                    context.deadline.min(Instant::now() + wait_of(&request) + patience);
-            }
-            self.peers.call(node_ctx, &context, node, request).await
-        };
-        call_leader(node_ctx, shard, LostResponse::Read, send).await.into_result()
     }
 }
 
@@ -207,8 +188,7 @@ impl Calls<'_> {
     }
 
     async fn pause(&self, retry: &mut Retry, failure: Failure) -> Result<(), Failure> {
-        let changed = route_changed(&self.router.node_ctx, failure.shard);
-        retry.pause_until(self.context, failure, changed).await
+        retry.pause(&self.router.node_ctx, self.context, failure).await
     }
 
     async fn attempt(&self, shard: u64, call: Call, retry: Retry) -> Answer {
@@ -223,8 +203,39 @@ impl Calls<'_> {
         let context = RequestContext { started, hops: 0, own_leases_only: false, ..context };
         match LedShard::find(node_ctx, GroupId(shard)) {
             Some(led) => Box::pin(leaders.serve(&context, &led, request)).await,
-            None => Box::pin(self.router.send(context, request, retry)).await,
+            None => {
+                let call = PeerCall { request, is_first: retry.is_first() };
+                Box::pin(peers::call(node_ctx, &context, Target::Leader(shard), &call))
+                    .await
+                    .into_result()
+            }
         }
+    }
+}
+
+struct PeerCall {
+    request: CallShardRequest,
+    is_first: bool,
+}
+
+impl Forward for PeerCall {
+    type Response = CallShardResponse;
+    const ON_LOSS: LostResponse = LostResponse::Read;
+
+    /// Waits for locks must not hold up renewals.
+    fn pool(&self) -> Pool {
+        if wait_of(&self.request).is_zero() { Pool::Short } else { Pool::Long }
+    }
+
+    fn patience(&self) -> Patience {
+        let guess = if self.is_first { GUESS_TIMEOUT } else { 2 * GUESS_TIMEOUT };
+        Patience::Each(wait_of(&self.request) + guess)
+    }
+
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
+        let mut client =
+            LeaseShardsClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX);
+        Ok(client.call_shard(head.map(|()| self.request.clone())).await?.into_inner())
     }
 }
 

@@ -11,9 +11,9 @@ use quorate_proto::v1::{self, Failure, Reason};
 use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::coordinator::{GuardServices, TxnCoordinator};
-use quorate_router::leader::not_led;
 use quorate_router::led::LedShard;
 use quorate_router::node_context::NodeContext;
+use quorate_router::routing::not_led;
 use tonic::{Request, Response, Status};
 
 use crate::lease::leader::Leaders;

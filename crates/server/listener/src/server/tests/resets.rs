@@ -2,7 +2,7 @@
 
 use futures::FutureExt;
 use quorate_raft::NodeId;
-use quorate_router::forward::{ConnectionClass, Forwarder};
+use quorate_router::connections::Connections;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::oneshot;
 
@@ -68,8 +68,8 @@ async fn wait_for(socket: &mut TcpStream, kind: u8, stream: u32) -> Result<(), S
 }
 
 fn forwarding_channel(address: SocketAddr) -> Channel {
-    let forwarder = Forwarder::new(Box::new(|_, _| true), Default::default());
-    forwarder.request(NodeId(2), ConnectionClass::Unary, &address.to_string(), ()).unwrap().0
+    let connections = Connections::new(Box::new(|_, _| true), Default::default(), 256);
+    connections.request(NodeId(2), &address.to_string(), ()).unwrap().0
 }
 
 #[tokio::test]
