@@ -178,6 +178,7 @@ impl Cluster {
         let opposite = self.nodes[node].opposite_settings;
         // A removed replica that does not know it must not raise terms forever.
         config.pre_vote ^= opposite && self.world.spares.is_none();
+        config.pre_vote |= self.world.always_pre_vote;
         config.check_quorum ^= opposite;
         // One that gives no leases any longer still keeps the promises of its last start.
         config.lease_drift = config.lease_drift.filter(|_| !opposite);

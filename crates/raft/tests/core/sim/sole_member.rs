@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_raft::invariants::Mark;
-use quorate_raft::{Entry, EntryKind, Membership, MembershipChange, Raft, RoleKind};
+use quorate_raft::{Entry, EntryKind, Membership, MembershipChange, Raft};
 
 use super::cluster::Cluster;
 use super::driver::Event;
@@ -15,15 +15,12 @@ use super::plan::Plan;
 use super::play::inject_faults;
 use super::recovery::serve_again;
 use super::weather::Weather;
-use super::world::node_of;
+use super::world::{World, node_of};
 
 const COMMAND: Bytes = Bytes::from_static(b"seal");
 
 /// Only detects a stall: the slowest disks write and apply a long log entry by entry.
 const TICKS_MAX: u64 = 100_000;
-
-/// How long another survivor may hold elections during the takeover.
-const DISRUPTION_TICKS: u64 = 2_000;
 
 /// The cases that the seeds must cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,20 +56,10 @@ fn lose_majority(cluster: &mut Cluster) -> usize {
     left.into_iter().max_by_key(|node| Mark::of(raft(cluster, *node)).last).expect("one is left")
 }
 
-/// Stops the other survivors that hold elections, which they can only do without pre-vote. They
-/// may raise the term faster than a slow disk stores a vote (thesis §4.2.3).
-fn stop_disruptors(cluster: &mut Cluster, survivor: usize) {
-    for node in (0..cluster.size()).filter(|node| *node != survivor) {
-        if cluster.rafts[node].as_ref().is_some_and(|it| it.status().role == RoleKind::Candidate) {
-            cluster.crash(node);
-        }
-    }
-}
-
 /// Repeats the call in every tick, as a node does, until the survivor has applied its whole log.
 fn take_over(cluster: &mut Cluster, node: usize, cases: &mut BTreeSet<Case>) {
     let (me, late) = (cluster.nodes[node].replica, cluster.now + TICKS_MAX);
-    let (alone, calm) = (Membership::of_voters([me]), cluster.now + DISRUPTION_TICKS);
+    let alone = Membership::of_voters([me]);
     let (mut crashes, mut durable, mut is_forced) = (cluster.rng.below(4), Vec::new(), false);
     loop {
         assert!(cluster.now < late, "the survivor does not take over: {}", cluster.describe());
@@ -98,9 +85,6 @@ fn take_over(cluster: &mut Cluster, node: usize, cases: &mut BTreeSet<Case>) {
         }
         cluster.input(node, |raft, now| raft.force_sole_member(now, Some(COMMAND)));
         cluster.tick();
-        if cluster.now >= calm {
-            stop_disruptors(cluster, node);
-        }
         if crashes > 0 && cluster.rng.chance(300) {
             crashes -= 1;
             cluster.restart(node);
@@ -147,7 +131,10 @@ fn a_forced_sole_member_keeps_its_log_and_grows_again() {
     for seed in first..first + seeds.unwrap_or(100) {
         println!("QUORATE_SIM_SEEDS=1 QUORATE_SEED={seed}");
         let (plan, weather) = (Plan::of(seed), Weather { overtaking: true, ..Weather::FAIR });
-        let mut cluster = Cluster::new(seed, plan.world(), weather);
+        // Nodes always use pre-vote. Without it, another survivor could raise the term faster than
+        // a slow disk stores a vote (thesis §4.2.3).
+        let mut cluster =
+            Cluster::new(seed, World { always_pre_vote: true, ..plan.world() }, weather);
         inject_faults(&mut cluster, &plan);
         let survivor = lose_majority(&mut cluster);
         take_over(&mut cluster, survivor, &mut cases);

@@ -28,6 +28,8 @@ pub struct World {
     pub joint: bool,
     /// Replicas that are no members at first, where the members change; `None` = they never do.
     pub spares: Option<u64>,
+    /// Whether every replica uses pre-vote, whatever its other settings are.
+    pub always_pre_vote: bool,
     /// Whether a control message that waits is replaced by a newer one of its kind.
     pub slots: bool,
     /// Whether every second replica has the default limits.
@@ -48,6 +50,7 @@ impl World {
             voters,
             learners,
             joint,
+            always_pre_vote: false,
             spares,
             slots,
             mixed,
