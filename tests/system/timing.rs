@@ -77,7 +77,7 @@ async fn a_user_at_ten_times_its_limit_gets_its_rate_and_stalls_no_other() {
     assert!(floods.iter().all(|it| it.served_per_second >= 0.9 * 200.0), "{floods:?}");
     let slowdowns = floods.iter().map(|it| it.p99_beside.div_duration_f64(it.p99_alone));
     // Both bounds are above the medians in the manual, because the rounds vary.
-    assert!(median("p99 beside the flood / alone", slowdowns.collect()) < 5.0);
+    assert!(median("p99 beside the flood / alone", slowdowns.collect()) < 3.0);
     // That includes the permitted puts, whose commits share the cores with the gets.
     let by_excess = floods.iter().map(|it| it.p99_beside.div_duration_f64(it.p99_at_limit));
     assert!(median("p99 beside the flood / at the limit", by_excess.collect()) < 2.0);

@@ -106,15 +106,8 @@ async fn an_operator_and_a_user_at_the_command_line() {
     root(&cluster, "token revoke ada job", "", 0);
     ada(&get, "", 5);
 
-    let node = AuthClient::new(Cluster::channel_to(&cluster.endpoint(1), Some(&bare)));
-    let guess = async |_| {
-        let (user, password) = ("ada".into(), "a guess".into());
-        let login = within(TIMEOUT, LoginRequest { user, password, ..LoginRequest::default() });
-        failure(&node.clone().login(login).await.expect_err("it is wrong"))
-    };
     let began = Instant::now();
-    let guesses = futures::future::join_all((0..60).map(guess)).await;
-    let checked = guesses.iter().filter(|it| it.retry_after.is_none()).count() as u64;
+    let checked = checked_guesses(Cluster::channel_to(&cluster.endpoint(1), Some(&bare))).await;
     // A node checks ten, and one more each second.
     assert!(checked <= 11 + began.elapsed().as_secs(), "{checked} in {:?}", began.elapsed());
     for log in cluster.ids().into_iter().map(|id| cluster.log(id)) {
@@ -127,6 +120,30 @@ async fn an_operator_and_a_user_at_the_command_line() {
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", cluster.pid(1))).expect("read");
     let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size"));
     assert_eq!(core.map(|it| it.split_whitespace().collect()), Some(vec!["0", "0", "bytes"]));
+}
+
+/// Sends 60 wrong passwords of `ada` at once, and returns how many were not throttled.
+async fn checked_guesses(node: tonic::transport::Channel) -> u64 {
+    let guess = async |_| {
+        let (user, password) = ("ada".into(), "a guess".into());
+        let login = within(TIMEOUT, LoginRequest { user, password, ..LoginRequest::default() });
+        failure(&AuthClient::new(node.clone()).login(login).await.expect_err("it is wrong"))
+    };
+    let guesses = futures::future::join_all((0..60).map(guess)).await;
+    guesses.iter().filter(|it| it.retry_after.is_none()).count() as u64
+}
+
+/// It runs alone, because slow hashes would keep the guesses below the limit by themselves.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn most_of_a_burst_of_guesses_is_throttled() {
+    quorate_tests::slots::run_alone();
+    let cluster = start_with(ClusterOptions::of(1, SHARDS, &[])).await;
+    let (user, password) = ("ada".into(), "correct horse".into());
+    cluster.change_auth(Change::AddUser(AddUser { user, password, roles: Vec::new() })).await;
+    cluster.enable_auth().await;
+    let checked = checked_guesses(cluster.channel(1)).await;
+    assert!((10..=15).contains(&checked), "{checked} of 60 guesses were checked");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,8 +5,8 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate_client::api::Reason;
-use quorate_fake_cluster::{Calls, FakeCluster, REQUEST_ID, Row, SeenWrite, Step};
+use quorate_client::api::{Failure, Reason};
+use quorate_fake_cluster::{Calls, FakeCluster, REQUEST_ID, Row, SeenWrite, Step, failure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{call, program, run};
@@ -172,10 +172,12 @@ fn calls_through_the_given_endpoint_are_reported_once() {
     fake.state().map.as_mut().unwrap().nodes[0].client_address = "127.0.0.1:1".into();
     let remark = "n1 cannot be reached from here at the address that the cluster advertises \
                 (127.0.0.1:1); requests are forwarded by the given endpoints";
-    // A command waits only 50 ms for that address, and may end before it knows of the refusal.
+    // The address is tried in the background, so the command must outlast that attempt.
     let refused = |words: &[&str]| {
-        let mut calls = (0..5).map(|_| call(&fake, words));
-        calls.find(|it| it.stderr.contains("advertises")).expect("a command reports the address")
+        let retry_after = Duration::from_secs(1).try_into().ok();
+        let busy = Step::Fail(Failure { retry_after, ..failure(Reason::Overloaded) });
+        fake.state().script.insert(1, [busy].into());
+        call(&fake, words)
     };
     let put = refused(&["put", "k", "v"]);
     assert_eq!(put.stderr, format!("{remark}\n"));
