@@ -648,16 +648,15 @@ fn loads_are_compared_with_puts_on_the_default_number_of_shards() {
     assert!(help.contains(&default), "kvnode has another default: {help}");
 }
 
-/// Runs a subcommand with gates, which a run this short may miss.
-fn gated(arguments: &[&str]) -> Value {
+/// Runs a subcommand with gates briefly, and expects one of the exit `codes`.
+fn gated(arguments: &[&str], codes: &[i32]) -> Value {
     slots::run_alone();
     let (directory, mut command) = (directory(), Command::new(env!("CARGO_BIN_EXE_kvbench")));
     command.args(arguments).args(["--without-etcd", "--duration=3s", "-ojson"]);
     command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
     let output = command.output().expect("kvbench runs");
     let error = String::from_utf8_lossy(&output.stderr);
-    let code = if error.contains("missed gates") { 3 } else { 0 };
-    assert_eq!(output.status.code(), Some(code), "{error}");
+    assert!(output.status.code().is_some_and(|code| codes.contains(&code)), "{error}");
     assert_nothing_is_left(directory.path());
     serde_json::from_slice(&output.stdout).expect("one JSON object")
 }
@@ -668,7 +667,7 @@ fn gray_faults_are_measured_through_both_apis() {
     if !needs::met("kvbench gray", Need::Nftables) || !needs::met("kvbench gray", Need::Fuse) {
         return;
     }
-    let report = gated(&["gray", "--only=link,leader-disk", "--rate=30", "--shards=1"]);
+    let report = gated(&["gray", "--only=link,leader-disk", "--rate=30", "--shards=1"], &[0]);
     assert_eq!(list(&report, "rows").len(), 4);
     for row in list(&report, "rows") {
         assert!((80..=100).contains(&row["requests"].as_u64().unwrap()), "{row}");
@@ -680,7 +679,9 @@ fn gray_faults_are_measured_through_both_apis() {
 #[ignore = "full tier"]
 fn throughput_is_plotted_by_offered_load() {
     let plot = tempfile::NamedTempFile::new().unwrap();
-    let report = gated(&["overload", "--only=transfers", "--plot", plot.path().to_str().unwrap()]);
+    // A run this short may miss a gate. The step `gates` of the release tier enforces them.
+    let report =
+        gated(&["overload", "--only=transfers", "--plot", plot.path().to_str().unwrap()], &[0, 3]);
     let steps = list(&report["loads"][0], "steps");
     assert!(steps[0]["succeeded"].as_f64() > Some(0.0), "{report}");
     assert!(steps[3]["sent"].as_f64() > steps[3]["succeeded"].as_f64(), "{report}");
