@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_admission::{Budget, User};
 use quorate_crdt::replica::{Error, Observed, Pinned, Staged};
 use quorate_crdt::{Changes, Dot, Refusal, Schema, View};
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, KeyspaceMode, Reason};
 use quorate_router::outcome::retry_after;
 use quorate_router::read::read_failure;
-use quorate_router::shares::{Slots, User};
 use quorate_state_machine::wrong_mode;
 
 use crate::rows::{RowsError, ShardRows};
@@ -40,7 +40,7 @@ pub(crate) enum AccessError {
 pub(crate) async fn read<T: Send + 'static>(
     writer: &Arc<Writer>,
     schema: Schema,
-    threads: &Slots,
+    threads: &Budget,
     user: User,
     query: impl Fn(&mut ShardView<'_, '_>) -> Result<T, RowsError> + Send + 'static,
 ) -> Result<Observed<T>, AccessError> {
@@ -117,7 +117,7 @@ fn check_room(writer: &Writer) -> Result<(), Failure> {
 async fn run<T: Send + 'static>(
     writer: &Arc<Writer>,
     schema: Schema,
-    threads: &Slots,
+    threads: &Budget,
     user: User,
     operation: impl Fn(&Arc<Writer>, &mut Pinned<ShardRows>) -> Attempt<T> + Send + 'static,
 ) -> Result<T, AccessError> {
@@ -127,7 +127,7 @@ async fn run<T: Send + 'static>(
         return result;
     }
     let writer = writer.clone();
-    let blocking = threads.acquire(user).await.run(move || {
+    let blocking = threads.take(user, 1).await.run(move || {
         loop {
             let rows = ShardRows::pin(&shard, schema).map_err(Error::Rows);
             let attempt = rows.and_then(|mut rows| operation(&writer, &mut rows));

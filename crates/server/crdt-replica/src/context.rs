@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
+use quorate_admission::Budget;
 use quorate_crdt::replica::Phase;
 use quorate_raft::GroupId;
 use quorate_router::node_context::NodeContext;
-use quorate_router::shares::Slots;
 use tokio::runtime::Handle;
 
 use crate::outbox::Outboxes;
@@ -20,7 +20,7 @@ pub(crate) struct EventualContext {
     pub node_ctx: Arc<NodeContext>,
     pub host: Arc<Host>,
     pub outboxes: Outboxes,
-    pub exports: Slots,
+    pub exports: Budget,
     /// The runtime that serves clients.
     pub runtime: Handle,
     /// One writer for every journal on disk, by shard and id.
@@ -33,7 +33,7 @@ impl EventualContext {
             node_ctx: host.node_ctx.clone(),
             host: Arc::new(host),
             outboxes: Outboxes::default(),
-            exports: Slots::new(EXPORTS_MAX),
+            exports: Budget::new(EXPORTS_MAX as u64),
             runtime: Handle::current(),
             writers: RwLock::default(),
         }

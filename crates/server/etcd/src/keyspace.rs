@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use prost::Message;
+use quorate_admission::Budget;
 use quorate_proto::etcd::{EtcdError, REQUEST_BYTES_MAX};
 use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
 use quorate_proto::raft::v1::etcd_command::Action;
@@ -18,7 +19,6 @@ use quorate_router::keyspace;
 use quorate_router::leases::LeaseUser;
 use quorate_router::node_context::NodeContext;
 use quorate_router::read::is_current;
-use quorate_router::shares::Slots;
 use quorate_service::auth::AuthService;
 use quorate_service::middleware::{Middleware, RequestOrigin, ResponseSize};
 use quorate_shard_leader::lease::LeaseService;
@@ -84,9 +84,9 @@ pub(crate) struct Keyspace {
     pub leases: LeaseService,
     pub auth: AuthService,
     /// The queue of the reads that wait for memory.
-    pub large_reads: Slots,
+    pub large_reads: Budget,
     /// The queue of the requests that read every key.
-    pub full_scans: Slots,
+    pub full_scans: Budget,
     shown: Mutex<Shown>,
     /// When a leader was last asked for, and whether it responded.
     leader_check: tokio::sync::Mutex<Option<(Instant, bool)>>,
@@ -106,8 +106,8 @@ impl Keyspace {
             shards,
             leases,
             auth,
-            large_reads: Slots::new(1),
-            full_scans: Slots::new(2),
+            large_reads: Budget::new(1),
+            full_scans: Budget::new(2),
             shown: Mutex::default(),
             leader_check: Default::default(),
         }

@@ -12,6 +12,7 @@ use quorate_proto::raft::v1::ReadEtcdResponse;
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::v1::{Failure, Reason};
+use quorate_router::metrics::ShedReason;
 use quorate_state_machine::etcd::{Deferred, key_values, loaded_len};
 use tokio::time::timeout_at;
 
@@ -143,7 +144,8 @@ async fn read_in_turn(
     mut bytes: usize,
 ) -> Result<Results, Failure> {
     let (deadline, source) = (call.context.deadline, Source::of(call));
-    if let Ok(_turn) = timeout_at(deadline, call.keyspace.large_reads.acquire(source.user)).await {
+    if let Ok(_permit) = timeout_at(deadline, call.keyspace.large_reads.take(source.user, 1)).await
+    {
         for repeat in 1..=REPEATS_MAX {
             source.wait_to_hold(bytes, deadline).await?;
             match read(call, request, repeat < REPEATS_MAX).await? {
@@ -152,7 +154,7 @@ async fn read_in_turn(
             }
         }
     }
-    call.node_ctx.response_budget.record_rejection();
+    call.node_ctx.metrics.shed.record(ShedReason::Bodies);
     Err(EtcdError::ResponseTooLarge.into())
 }
 

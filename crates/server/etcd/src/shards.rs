@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use prost::Message;
+use quorate_admission::RequestTarget;
 use quorate_multiraft::Shard;
 use quorate_proto::etcdserverpb::{TxnResponse, request_op};
 use quorate_proto::limits::DECODE_BYTES_MAX;
@@ -28,7 +29,6 @@ use quorate_proto::raft::v1::{
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Reason};
 use quorate_proto::version::VALUES_LEVEL;
 use quorate_raft::{GroupId, NodeId};
-use quorate_router::admission::RequestTarget;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::Forwarded;
 use quorate_router::led::LedShard;
@@ -221,8 +221,8 @@ impl EtcdShards {
             let context = &context.clone();
             let bytes = command.encoded_len() as u64;
             let key = RequestTarget::new(&target.keyspace.name, first_key(&command));
-            let mut permit = node_ctx.admission.admit(Method::EtcdTxn, key, context, bytes)?;
-            node_ctx.wait_for_turn(context, &mut permit).await?;
+            let mut permit = node_ctx.admit(Method::EtcdTxn, key, context, bytes)?;
+            node_ctx.wait_for_permit(context, &mut permit).await?;
             target.leader(led, context).propose(command).await
         };
         let results = join_all(request.commands.into_iter().map(propose)).await;

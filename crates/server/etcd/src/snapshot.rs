@@ -13,6 +13,7 @@ use std::io;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use prost::Message;
+use quorate_admission::Permit;
 use quorate_etcd_snapshot::Writer;
 use quorate_proto::etcdserverpb::{
     HashKvRequest, HashKvResponse, ResponseHeader, SnapshotLease, SnapshotRequest, SnapshotResponse,
@@ -21,7 +22,6 @@ use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::v1::{Failure, ListLeasesRequest, Reason};
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
-use quorate_router::response_budget::ResponseReservation;
 use quorate_router::slow_readers::last_spare_bytes;
 use quorate_service::direct::encode;
 use quorate_state_machine::etcd::loaded_len;
@@ -54,7 +54,7 @@ pub(crate) async fn hash(
     let ((long_call, compacted), permit) =
         long_request.admit(incoming, |it| open(it, true)).await?;
     let compute = async {
-        let _turn = long_call.keyspace.full_scans.acquire(long_call.context.principal).await;
+        let _permit = long_call.keyspace.full_scans.take(long_call.context.principal, 1).await;
         let (mut scan, mut hash) = (Scan::start(&long_call, request.revision, true).await?, 0);
         while let Some(mut kvs) = scan.next().await? {
             scan.source.resolve(kvs.iter_mut().collect()).await.map_err(HistoryHold::explain)?;
@@ -95,13 +95,13 @@ struct Export {
     remaining: u64,
     /// The length of the temporary file.
     file_bytes: u64,
-    _memory: ResponseReservation,
+    _memory: Permit,
     _history: HistoryHold,
 }
 
 impl Export {
     async fn prepare(long_call: &LongCall) -> Result<Self, Failure> {
-        let _turn = long_call.keyspace.full_scans.acquire(long_call.context.principal).await;
+        let _permit = long_call.keyspace.full_scans.take(long_call.context.principal, 1).await;
         let source = Source::of(&long_call.step(TIMEOUT_MAX));
         let _memory = source.wait_for_room(2 * RUN_BYTES, Instant::now() + TIMEOUT_MAX).await?;
         let mut scan = Scan::start(long_call, 0, false).await?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
+use quorate_admission::{Permit, User};
 use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::response_op::Response;
@@ -18,9 +19,8 @@ use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::raft::v1::{EtcdRest, ReadEtcdRequest, ReadEtcdResponse};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
+use quorate_router::metrics::ShedReason;
 use quorate_router::node_context::NodeContext;
-use quorate_router::response_budget::ResponseReservation;
-use quorate_router::shares::User;
 use quorate_service::direct::PREFIX_BYTES;
 use quorate_state_machine::etcd::Deferred;
 use tokio::time::{Instant, timeout_at};
@@ -70,12 +70,12 @@ impl Source {
         Ok(())
     }
 
-    fn reserve(&self, bytes: usize) -> Option<ResponseReservation> {
-        ResponseReservation::take_for(&self.node_ctx.response_budget, self.user, bytes as u64)
+    fn reserve(&self, bytes: usize) -> Option<Permit> {
+        self.node_ctx.response_budget.try_take(self.user, bytes as u64)
     }
 
     /// Reserves memory for the keys of a response, for as long as it is being sent.
-    pub fn hold(&self, bytes: usize) -> Option<ResponseReservation> {
+    pub fn hold(&self, bytes: usize) -> Option<Permit> {
         self.reserve(bytes.saturating_add(HEADROOM_BYTES)).map(without_headroom)
     }
 
@@ -87,35 +87,21 @@ impl Source {
 
     /// Waits to [hold](Self::hold) `bytes`, but at most half of the budget. What cannot be refused
     /// and is larger than that is thus in memory only once at a time.
-    pub async fn hold_in_part(
-        &self,
-        bytes: usize,
-        deadline: Instant,
-    ) -> Result<ResponseReservation, Failure> {
+    pub async fn hold_in_part(&self, bytes: usize, deadline: Instant) -> Result<Permit, Failure> {
         let half = self.node_ctx.config.memory.bodies as usize / 2;
         self.wait_for_room(bytes.min(half) + HEADROOM_BYTES, deadline).await.map(without_headroom)
     }
 
-    pub async fn wait_for_room(
-        &self,
-        bytes: usize,
-        deadline: Instant,
-    ) -> Result<ResponseReservation, Failure> {
-        let budget = &self.node_ctx.response_budget;
-        loop {
-            let released = budget.released(bytes as u64);
-            if let Some(room) = self.reserve(bytes) {
-                return Ok(room);
-            }
-            if Instant::now() >= deadline || timeout_at(deadline, released).await.is_err() {
-                budget.record_rejection();
-                return Err(EtcdError::ResponseTooLarge.into());
-            }
-        }
+    pub async fn wait_for_room(&self, bytes: usize, deadline: Instant) -> Result<Permit, Failure> {
+        let room = self.node_ctx.response_budget.take(self.user, bytes as u64);
+        timeout_at(deadline, room).await.map_err(|_| {
+            self.node_ctx.metrics.shed.record(ShedReason::Bodies);
+            EtcdError::ResponseTooLarge.into()
+        })
     }
 }
 
-fn without_headroom(mut room: ResponseReservation) -> ResponseReservation {
+fn without_headroom(mut room: Permit) -> Permit {
     room.shrink(HEADROOM_BYTES as u64);
     room
 }
@@ -165,7 +151,7 @@ fn changed() -> Failure {
 pub(crate) struct Transfer {
     pub source: Source,
     pub rest: Option<Rest>,
-    pub _held: Option<ResponseReservation>,
+    pub _held: Option<Permit>,
     pub history: Option<HistoryHold>,
 }
 

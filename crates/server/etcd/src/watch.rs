@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures::future::OptionFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
+use quorate_admission::Permit;
 use quorate_proto::etcdserverpb::event::EventType;
 use quorate_proto::etcdserverpb::watch_create_request::FilterType;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
@@ -28,7 +29,6 @@ use quorate_proto::raft::v1::{EtcdChanges, EtcdState};
 use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
-use quorate_router::response_budget::ResponseReservation;
 use quorate_service::middleware::OngoingPermit;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
@@ -42,7 +42,7 @@ use crate::transfer::Transfer;
 use cursors::{Delivery, Work};
 use events::{Outgoing, WHOLE_BYTES_MAX, fragment_len};
 pub(crate) use feed::Watches;
-use feed::{RETRY_DELAY, Subscription, WatcherSlot};
+use feed::{RETRY_DELAY, Subscription};
 use history::HistoryPage;
 pub(crate) use keys::KeyWatch;
 
@@ -53,7 +53,7 @@ const NO_WATCHER: i64 = -1;
 
 struct Watcher {
     permit: OngoingPermit<Incoming<WatchRequest>>,
-    slot: WatcherSlot,
+    slot: Permit,
     omits_puts: bool,
     omits_deletes: bool,
     prev_kv: bool,
@@ -75,7 +75,7 @@ pub(crate) struct WatchStream {
     next_id: i64,
     outbox: VecDeque<Outgoing>,
     /// The memory of the page of history that is being sent.
-    held: Option<ResponseReservation>,
+    held: Option<Permit>,
     /// The rest of a large response.
     sending: Option<BoxStream<'static, Result<Bytes, Failure>>>,
     /// The number of unanswered progress requests, and the revision that their answers must reach.
@@ -180,7 +180,7 @@ impl WatchStream {
 
     fn send_in_frames(&mut self, response: Outgoing) {
         let (id, Some(subscription)) = (response.head.watch_id, &self.subscription) else { return };
-        let source = subscription.source(self.watchers.get(&id).and_then(|it| it.slot.user));
+        let source = subscription.source(self.watchers.get(&id).and_then(|it| it.slot.user()));
         let transfer = Transfer { source, rest: None, _held: None, history: None };
         match transfer.frames(response.outline()) {
             Ok(frames) => self.sending = Some(frames),
@@ -384,7 +384,7 @@ impl WatchStream {
     async fn catch_up(&mut self, id: i64, changes: EtcdChanges) {
         let Some(subscription) = &self.subscription else { return };
         let watcher = self.watchers.get(&id);
-        let user = watcher.and_then(|watcher| watcher.slot.user);
+        let user = watcher.and_then(|watcher| watcher.slot.user());
         let changes =
             EtcdChanges { defers_previous: !watcher.is_some_and(|it| it.prev_kv), ..changes };
         match HistoryPage::read(subscription, &self.watches.large_pages, changes, user).await {

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use hyper::http::header::AUTHORIZATION;
 use hyper::http::request::Parts;
+use quorate_admission::User;
 use quorate_auth::{Access, AccessRule, AuthRequest, Caller};
 use quorate_proto::grant::check_token_length;
 use quorate_proto::method::Method;
 use quorate_router::context::{REQUEST_ID_MAX, RequestContext};
 use quorate_router::node_context::NodeContextCell;
 use quorate_router::outcome::OutcomeScope;
-use quorate_router::shares::User;
 use quorate_tls::{Acceptor, CertIdentity, MaybeTlsStream, TlsStatus};
 use quorate_transport::PeerService;
 use tokio::net::TcpStream;

@@ -4,7 +4,7 @@
 //! response until HTTP/2 has taken it. A body that does not fit is rejected as `OVERLOADED`. Bodies
 //! above [`quorate_raft::SMALL_BYTES`] may use only three quarters of the budget, so that stalled
 //! large bodies cannot starve small ones. A request is classified by its length prefix, not by the
-//! bytes received so far. Each user has a [share](Shares) of the budget.
+//! bytes received so far. Each user has a share of the budget.
 //!
 //! Rejecting a streamed message would fail the whole stream, so the stream waits for the
 //! *overdraft* instead: a permit that lets one message at a time exceed the budget. Pipeline
@@ -36,20 +36,16 @@ mod timer;
 mod watches;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use hyper::http::{HeaderMap, HeaderValue, Request};
+use quorate_admission::{Budget, User};
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, Reason};
-use quorate_raft::limit_for;
 use quorate_router::context::RequestContext as CallContext;
+use quorate_router::metrics::ShedReason;
 use quorate_router::outcome::OutcomeScope;
-use quorate_router::response_budget::ResponseBudget;
-use quorate_router::shares::{Share, Shares, User};
 use quorate_service::middleware::{oversized, undecodable};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -90,17 +86,13 @@ impl BodyTimeouts {
 
 /// A node-wide limit on the bytes of buffered request and response bodies.
 pub struct BodyBudget {
-    limit: u64,
-    used: AtomicU64,
-    /// `released` is notified when `used` falls below this, so most releases wake nobody.
-    notify_below: AtomicU64,
-    released: Notify,
-    shares: Arc<Shares>,
+    /// The bytes. Handlers charge the responses that they buffer themselves here too.
+    pub bytes: Budget,
     /// The bytes beyond the budget: for the windows of streams that wait for the overdraft, and for
     /// the rest of large unary requests.
-    allowance: Arc<Semaphore>,
+    allowance: Budget,
     /// The single permit to exceed the budget with a streamed message.
-    overdraft: Arc<Semaphore>,
+    overdraft: Budget,
     watches: Arc<WatchBudget>,
     timeouts: BodyTimeouts,
     pub(crate) metrics: Arc<ListenerMetrics>,
@@ -121,13 +113,9 @@ impl BodyBudget {
         metrics: &Arc<ListenerMetrics>,
     ) -> Self {
         Self {
-            limit,
-            used: AtomicU64::new(0),
-            notify_below: AtomicU64::new(0),
-            released: Notify::new(),
-            shares: Arc::default(),
-            allowance: Arc::new(Semaphore::new(limit as usize)),
-            overdraft: Arc::new(Semaphore::new(1)),
+            bytes: Budget::new(limit).with_gauge(metrics.body_bytes.clone()),
+            allowance: Budget::new(limit),
+            overdraft: Budget::new(1),
             watches: Arc::new(WatchBudget::new(watch_limit)),
             timeouts,
             metrics: metrics.clone(),
@@ -136,138 +124,30 @@ impl BodyBudget {
 
     #[cfg(test)]
     pub(crate) fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
+        self.bytes.used()
     }
 
     /// Returns the number of streams waiting for the overdraft.
     #[cfg(test)]
-    pub(crate) fn waiting(&self) -> usize {
-        (self.limit as usize - self.allowance.available_permits()) / STREAM_WINDOW as usize
-    }
-
-    /// Takes `bytes` of the allowance, if that leaves `spare`.
-    fn allow(&self, bytes: u64, spare: u64) -> Option<OwnedSemaphorePermit> {
-        let permit = self.allowance.clone().try_acquire_many_owned(bytes.try_into().ok()?).ok()?;
-        (self.allowance.available_permits() as u64 >= spare).then_some(permit)
+    pub(crate) fn waiting(&self) -> u64 {
+        self.allowance.used() / STREAM_WINDOW
     }
 
     /// Returns the HTTP/2 connection window: the bytes that a client may send before any are read.
     pub(crate) fn connection_window(&self) -> u32 {
-        let window = (self.limit / 4).clamp(1 << 20, 8 << 20);
+        let window = (self.bytes.limit() / 4).clamp(1 << 20, 8 << 20);
         u32::try_from(window).unwrap_or(u32::MAX)
-    }
-
-    /// Reserves `bytes` for a body whose total length is `size`. Returns whether they fit.
-    fn take(&self, size: u64, bytes: u64) -> bool {
-        let limit = limit_for(size, self.limit);
-        let fits = |used: u64| used.checked_add(bytes).filter(|after| *after <= limit);
-        let taken = self.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, fits).is_ok();
-        if taken {
-            self.metrics.body_bytes.inc_by(i64::try_from(bytes).unwrap_or(i64::MAX));
-        }
-        taken
-    }
-
-    /// Reserves `bytes` even if that exceeds the limit.
-    fn force_take(&self, bytes: u64) {
-        self.used.fetch_add(bytes, Ordering::Relaxed);
-        self.metrics.body_bytes.inc_by(i64::try_from(bytes).unwrap_or(i64::MAX));
-    }
-
-    fn return_bytes(&self, bytes: u64) {
-        let before = self.used.fetch_sub(bytes, Ordering::SeqCst);
-        assert!(before >= bytes, "{bytes} bytes of bodies returned of {before} taken");
-        self.metrics.body_bytes.dec_by(i64::try_from(bytes).unwrap_or(i64::MAX));
-        if before - bytes < self.notify_below.load(Ordering::SeqCst) {
-            self.notify_below.store(0, Ordering::SeqCst);
-            self.released.notify_waiters();
-        }
     }
 
     /// Counts a rejection and returns its error message.
     fn refuse(&self, what: &str) -> String {
-        self.metrics.bodies_refused.inc();
+        self.metrics.service.shed.record(ShedReason::Bodies);
         format!(
             "cannot buffer {what}: too many bytes of unfinished requests and unread responses; \
              the limit is {} bytes, a share of --memory, and three quarters of that for one \
              user; retry later",
-            self.limit
+            self.bytes.limit()
         )
-    }
-}
-
-/// Charges Pipeline responses before they become part of the response body.
-impl ResponseBudget for BodyBudget {
-    fn try_reserve(&self, bytes: u64) -> bool {
-        Self::take(self, bytes, bytes)
-    }
-
-    fn share(&self, user: User, bytes: u64) -> Option<Share> {
-        let mut share = self.shares.of(user);
-        share.grow(bytes, self.limit).then_some(share)
-    }
-
-    fn record_rejection(&self) {
-        self.metrics.bodies_refused.inc();
-    }
-
-    fn release(&self, bytes: u64) {
-        self.return_bytes(bytes);
-    }
-
-    fn released(&self, bytes: u64) -> BoxFuture<'_, ()> {
-        let released = self.released.notified();
-        let fits_below = (limit_for(bytes, self.limit) + 1).saturating_sub(bytes);
-        self.notify_below.fetch_max(fits_below, Ordering::SeqCst);
-        Box::pin(released)
-    }
-}
-
-/// The bytes reserved for one body, released on drop.
-struct Reservation {
-    budget: Arc<BodyBudget>,
-    bytes: u64,
-    share: Share,
-}
-
-impl Reservation {
-    fn new(budget: Arc<BodyBudget>, user: User) -> Self {
-        Self { share: budget.shares.of(user), budget, bytes: 0 }
-    }
-
-    /// Reserves `bytes` more for a body with an expected total length of `announced`.
-    fn take(&mut self, announced: usize, bytes: usize) -> bool {
-        let (announced, bytes) = (announced as u64, bytes as u64);
-        if !self.share.grow(bytes, self.budget.limit) {
-            return false;
-        }
-        let fits = self.budget.take(announced.max(self.bytes + bytes), bytes);
-        if fits {
-            self.bytes += bytes;
-        } else {
-            self.share.shrink(bytes);
-        }
-        fits
-    }
-
-    fn force_take(&mut self, bytes: usize) {
-        self.budget.force_take(bytes as u64);
-        self.share.grow(bytes as u64, u64::MAX);
-        self.bytes += bytes as u64;
-    }
-
-    fn release(&mut self, bytes: u64) {
-        if bytes > 0 {
-            self.bytes -= bytes;
-            self.share.shrink(bytes);
-            self.budget.return_bytes(bytes);
-        }
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.release(self.bytes);
     }
 }
 
@@ -335,8 +215,8 @@ impl RequestInfo {
     }
 
     /// Checks that the budget has room for a response.
-    pub(crate) fn check_fits(&self, budget: &Arc<BodyBudget>, bytes: usize) -> Result<(), Status> {
-        if bytes <= TAIL_BYTES || Reservation::new(budget.clone(), self.user).take(bytes, bytes) {
+    pub(crate) fn check_fits(&self, budget: &BodyBudget, bytes: usize) -> Result<(), Status> {
+        if bytes <= TAIL_BYTES || budget.bytes.try_take(self.user, bytes as u64).is_some() {
             return Ok(());
         }
         Err(self.response_dropped(budget.refuse("this response")))
@@ -379,34 +259,5 @@ impl RequestInfo {
             OutcomeScope::Write | OutcomeScope::Attempt => Reason::OutcomeUnknown,
         };
         self.status(&self.scope.report(Failure::of(reason, message)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::FutureExt;
-
-    use super::*;
-
-    #[test]
-    fn a_waiter_is_woken_by_the_release_that_makes_room_for_it() {
-        let budget = BodyBudget::new(1_000, 0, &ListenerMetrics::unregistered());
-        assert!(budget.try_reserve(1_000));
-        let mut released = budget.released(100);
-        budget.release(99);
-        assert!((&mut released).now_or_never().is_none());
-        budget.release(1);
-        assert!(released.now_or_never().is_some() && budget.try_reserve(100));
-    }
-
-    #[test]
-    fn the_stalled_bodies_of_one_user_leave_room_for_another() {
-        let budget = Arc::new(BodyBudget::new(1_000, 0, &ListenerMetrics::unregistered()));
-        let [mut ada, mut bob] = [1, 2].map(|it| Reservation::new(budget.clone(), Some([it; 16])));
-        while ada.take(10, 10) {}
-        assert_eq!(budget.used(), 750);
-        assert!(budget.share(Some([1; 16]), 10).is_none() && bob.take(100, 100));
-        ada.release(500);
-        assert!(ada.take(10, 10));
     }
 }

@@ -23,8 +23,6 @@ pub struct ListenerMetrics {
     pub closed_yielded: Counter,
     /// Buffered bytes of requests and responses.
     pub body_bytes: Gauge,
-    /// Bodies rejected because the budget was exhausted.
-    pub bodies_refused: Counter,
     /// Requests that did not arrive in full before the timeout.
     pub requests_overdue: Counter,
     /// Responses reset because the client stopped reading.
@@ -44,7 +42,6 @@ impl ListenerMetrics {
             closed_aged: Counter::default(),
             closed_yielded: Counter::default(),
             body_bytes: Gauge::default(),
-            bodies_refused: Counter::default(),
             requests_overdue: Counter::default(),
             answers_unread: Counter::default(),
             http_responses: Family::default(),

@@ -82,8 +82,6 @@ metrics! {
         connections_refused: counter,
         /// Streams and requests on the peer listener that failed authentication.
         peer_calls_unproven: counter,
-        /// Requests and responses rejected because the memory budget for bodies was exhausted.
-        bodies_refused: counter,
         /// Requests rejected because they did not arrive in full before the timeout.
         requests_overdue: counter,
         /// Responses reset because the client stopped reading.
@@ -242,7 +240,6 @@ impl Metrics {
             closed_aged: self.connections_closed("aged"),
             closed_yielded: self.connections_closed("yielded"),
             body_bytes: self.queue("bodies").bytes,
-            bodies_refused: self.node.bodies_refused.clone(),
             requests_overdue: self.node.requests_overdue.clone(),
             answers_unread: self.node.answers_unread.clone(),
             http_responses: self.http_responses.clone(),

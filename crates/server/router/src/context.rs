@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_admission::{AdmissionPermit, Parked, PermitHandle};
 use quorate_auth::Caller;
 use quorate_proto::duration::non_negative;
 use quorate_proto::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
@@ -16,7 +17,6 @@ use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-use crate::permit::{Parked, PermitHandle};
 use crate::stream::StreamSlot;
 
 /// A stream of gRPC responses.
@@ -173,6 +173,13 @@ impl RequestContext {
             stream_slot: Some(stream_slot),
             stages: Arc::default(),
             permit: OnceLock::new(),
+        }
+    }
+
+    /// Remembers the permit of a request that is active, so that it can be parked.
+    pub(crate) fn attach(&self, permit: &AdmissionPermit) {
+        if let Some(handle) = permit.handle() {
+            self.permit.get_or_init(|| handle);
         }
     }
 

@@ -26,10 +26,8 @@
 //! | [`members`] | Liveness and load of other nodes, from gossip |
 //! | [`context`], [`stream`] | Per-request state: deadline, identity, position in a Pipeline |
 //! | [`outcome`] | What a failure says about whether a write was applied |
-//! | [`admission`], [`shares`], `permit` | Adaptive concurrency limits, and each user's share |
-//! | [`throttle`] | Slowing writes down to what the logs and the delta can take |
 //! | [`node_context`], [`admin`], [`pinned_leaders`] | What the services and the controller share |
-//! | [`lifecycle`], [`response_budget`] | The phase of the node; memory for unread responses |
+//! | [`lifecycle`] | The phase of the node |
 //! | [`response_holds`] | The change history that responses in progress still read |
 //! | [`slow_readers`] | When readers give way to a disk that is short of space |
 //! | [`metrics`] | Request and load-shedding metrics |
@@ -38,7 +36,6 @@
 //! context in headers. What a command does is decided by the state machine.
 
 pub mod admin;
-pub mod admission;
 pub mod append_turns;
 pub mod closers;
 mod closing;
@@ -63,20 +60,16 @@ pub mod node_context;
 pub mod observations;
 pub mod outcome;
 pub mod peers;
-mod permit;
 pub mod pinned_leaders;
 pub mod proposal;
 pub mod read;
 mod recording;
-pub mod response_budget;
 pub mod response_holds;
 pub mod routing;
 pub mod scan;
-pub mod shares;
 pub mod slow_readers;
 mod store;
 pub mod stream;
-pub mod throttle;
 pub mod time;
 pub mod txn;
 pub mod validate;

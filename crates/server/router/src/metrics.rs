@@ -2,10 +2,10 @@
 
 mod recent;
 mod requests;
+mod shed;
 
 use std::fmt;
 
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -13,6 +13,7 @@ use quorate_metrics::{metrics, registered};
 
 pub use recent::{FinishedRequest, RecentRequests};
 pub use requests::Requests;
+pub use shed::{ShedCounts, ShedReason};
 
 use crate::jobs::JobFailures;
 
@@ -48,72 +49,6 @@ metrics! {
     }
 }
 
-/// The reason for shedding a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ShedReason {
-    /// Admission control rejected it.
-    Calls,
-    /// Too many transactions were queued for its keys.
-    Contention,
-    /// A write's deadline passed before it was proposed.
-    Deadline,
-    /// The delta is full: checkpoints are falling behind.
-    Delta,
-    /// The reserve of the disk is in use.
-    Disk,
-    /// The proposal queue is full.
-    Proposals,
-    /// The same queue is full, for a linearizable read.
-    Reads,
-    /// All pins of a shard are held by scans.
-    ScanPins,
-    /// All scan threads are busy.
-    ScanThreads,
-    /// Too many scans are reading remote shards.
-    RemoteScans,
-    /// The group has too many uncommitted entries.
-    Uncommitted,
-}
-
-impl ShedReason {
-    /// All reasons.
-    const ALL: [Self; 11] = [
-        Self::Calls,
-        Self::Contention,
-        Self::Deadline,
-        Self::Delta,
-        Self::Disk,
-        Self::Proposals,
-        Self::Reads,
-        Self::ScanPins,
-        Self::ScanThreads,
-        Self::RemoteScans,
-        Self::Uncommitted,
-    ];
-
-    /// The value of the label `reason`.
-    const fn label(self) -> &'static str {
-        match self {
-            Self::Calls => "calls",
-            Self::Contention => "contention",
-            Self::Deadline => "deadline",
-            Self::Delta => "delta",
-            Self::Disk => "disk",
-            Self::Proposals => "proposals",
-            Self::Reads => "reads",
-            Self::ScanPins => "scan pins",
-            Self::ScanThreads => "scan threads",
-            Self::RemoteScans => "scans elsewhere",
-            Self::Uncommitted => "uncommitted",
-        }
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ReasonLabel {
-    reason: &'static str,
-}
-
 /// How a transaction was executed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum CommitPath {
@@ -138,7 +73,8 @@ pub struct ServiceMetrics {
     pub calls: CallMetrics,
     /// The failures of background jobs.
     pub jobs: JobFailures,
-    shed: Family<ReasonLabel, Counter>,
+    /// The requests that a limit has refused.
+    pub shed: ShedCounts,
     commits: [Counter; CommitPath::LABELS.len()],
     coordination: Family<[(&'static str, &'static str); 2], Counter>,
 }
@@ -147,12 +83,7 @@ impl ServiceMetrics {
     /// Registers all metrics.
     #[must_use]
     pub fn register(registry: &mut Registry) -> Self {
-        let help = "Requests refused to protect the node, by reason";
-        let shed = registered(registry, "shed", help, Family::default());
-        // Export zeros, or `rate()` and its alerts would miss a series' first increment.
-        for reason in ShedReason::ALL {
-            let _ = of_reason(&shed, reason);
-        }
+        let shed = ShedCounts::register(registry);
         let help = "Transactions executed by this node, by path";
         let commits: Family<_, Counter> =
             registered(registry, "txn_commits", help, Family::default());
@@ -187,16 +118,6 @@ impl ServiceMetrics {
         let labels = [("operation", operation), ("coordination", coordination)];
         self.coordination.get_or_create(&labels).inc();
     }
-
-    /// The counter of requests refused for this reason.
-    #[must_use]
-    pub fn shed(&self, reason: ShedReason) -> Counter {
-        of_reason(&self.shed, reason)
-    }
-}
-
-fn of_reason(family: &Family<ReasonLabel, Counter>, reason: ShedReason) -> Counter {
-    family.get_or_create_owned(&ReasonLabel { reason: reason.label() })
 }
 
 impl fmt::Debug for ServiceMetrics {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::{FutureExt, Stream, StreamExt, stream};
 use prost::Message;
+use quorate_admission::AdmissionPermit;
 use quorate_multiraft::Shard;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::{
@@ -23,7 +24,6 @@ use quorate_storage::{RowKey, RowKind};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::admission::AdmissionPermit;
 use crate::context::{RequestContext, read_timeout};
 use crate::cut::{self, CutScope};
 use crate::keyspace;

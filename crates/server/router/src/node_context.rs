@@ -8,6 +8,10 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use quorate_admission::{
+    AdmissionControl, AdmissionPermit, AdmissionRequest, Budget, Lacking, Registry, RequestTarget,
+    WAIT_MIN, WriteRoom,
+};
 use quorate_auth::Authorizer;
 use quorate_config::Config;
 use quorate_multiraft::MapCell;
@@ -15,6 +19,7 @@ use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock::offsets::ClockOffsets;
 use quorate_multiraft::{Engine, Shard};
 use quorate_proto::map::voters;
+use quorate_proto::method::Method;
 use quorate_proto::v1::{
     Failure, JournalStatus, MapReplica, MapShard, NodePhase, ReadLevel, Reason, Receipt,
     SessionToken, ShardingProblem,
@@ -26,7 +31,6 @@ use quorate_storage::{DeltaBudget, Disk, DiskLevel};
 use quorate_txn::WaitQueues;
 use tokio::time::{Instant, timeout_at};
 
-use crate::admission::{AdmissionControl, AdmissionPermit};
 use crate::append_turns::AppendTurns;
 use crate::closers::Closers;
 use crate::connections::Connections;
@@ -38,10 +42,7 @@ use crate::metrics::{ServiceMetrics, ShedReason};
 use crate::observations::Observations;
 use crate::outcome::retry_after;
 use crate::pinned_leaders::PinnedLeaders;
-use crate::response_budget::ResponseBudget;
 use crate::response_holds::ResponseHolds;
-use crate::shares::Slots;
-use crate::throttle::{WAIT_MIN, WriteRoom};
 use crate::validate::RequestRules;
 
 /// The shared state of a node that has opened its storage.
@@ -76,11 +77,13 @@ pub struct NodeContext {
     pub members: MemberHints,
     /// Limits the blocking threads of point reads. They have their own quota, because other
     /// blocking work, notably DNS resolution, can hang indefinitely.
-    pub read_threads: Slots,
+    pub read_threads: Budget,
     /// Limits the blocking threads of all scans.
-    pub scan_threads: Slots,
+    pub scan_threads: Budget,
     /// Limits the scans that read remote shards.
-    pub remote_scans: Slots,
+    pub remote_scans: Budget,
+    /// Limits the pins of scans, by shard.
+    pub scan_pins: Registry<u64, Budget>,
     /// Mints session ids.
     pub sessions: SessionIdGenerator,
     /// The memory budget of the deltas.
@@ -91,8 +94,8 @@ pub struct NodeContext {
     pub metrics: Arc<ServiceMetrics>,
     /// The concurrency limits for reads and writes.
     pub admission: AdmissionControl,
-    /// The memory budget of unread responses.
-    pub response_budget: Arc<dyn ResponseBudget>,
+    /// The memory for unread responses, which they share with unfinished requests.
+    pub response_budget: Budget,
     /// The change history that responses in progress still read.
     pub response_holds: ResponseHolds,
     /// The lifecycle of the node.
@@ -183,25 +186,51 @@ impl NodeContext {
         }
     }
 
+    /// Passes a request of `bytes` through admission control. A write may only be queued, and must
+    /// pass [`Self::wait_for_permit`] before it proceeds.
+    ///
+    /// # Errors
+    /// OVERLOADED.
+    pub fn admit(
+        &self,
+        method: Method,
+        target: RequestTarget,
+        context: &RequestContext,
+        bytes: u64,
+    ) -> Result<Option<AdmissionPermit>, Failure> {
+        let request = AdmissionRequest {
+            user: context.principal,
+            target,
+            is_forwarded: context.caller.is_none(),
+            bytes,
+            queue_deadline: context.queue_deadline(),
+            deadline: context.deadline,
+        };
+        let admitted = self.admission.admit(method, &request);
+        let permit = admitted.inspect_err(|_| self.metrics.shed.record(ShedReason::Calls))?;
+        permit.iter().for_each(|permit| context.attach(permit));
+        Ok(permit)
+    }
+
     /// Waits until a write that admission control has queued may proceed.
     ///
     /// # Errors
     /// OVERLOADED if its deadline comes too near.
-    pub async fn wait_for_turn(
+    pub async fn wait_for_permit(
         &self,
         context: &RequestContext,
         permit: &mut Option<AdmissionPermit>,
     ) -> Result<(), Failure> {
         let Some(permit) = permit else { return Ok(()) };
-        let Some(turn) = permit.turn.take() else { return Ok(()) };
+        let Some(activated) = permit.activation() else { return Ok(()) };
         let started = Instant::now();
         // Boxed to keep the future of every request small.
-        let waited = Box::pin(timeout_at(context.queue_deadline(), turn)).await;
+        let waited = Box::pin(timeout_at(context.queue_deadline(), activated)).await;
         self.record_throttled(started);
         if waited.is_err() {
             return Err(self.out_of_time(ShedReason::Calls));
         }
-        context.permit.get_or_init(|| permit.handle());
+        context.attach(permit);
         context.record_stage("admitted");
         Ok(())
     }
@@ -221,7 +250,10 @@ impl NodeContext {
             let started = Instant::now();
             let taken = Box::pin(room.take(&self.budget, until)).await;
             self.record_throttled(started);
-            taken.map_err(|reason| self.out_of_time(reason))?;
+            taken.map_err(|lacking| match lacking {
+                Lacking::Window => self.out_of_time(ShedReason::Uncommitted),
+                Lacking::Delta => self.out_of_time(ShedReason::Delta),
+            })?;
         }
         Ok(room)
     }
@@ -237,7 +269,7 @@ impl NodeContext {
 
     /// Counts and describes a write that has waited for capacity for as long as it could.
     pub(crate) fn out_of_time(&self, reason: ShedReason) -> Failure {
-        self.metrics.shed(reason).inc();
+        self.metrics.shed.record(reason);
         let cause = match reason {
             ShedReason::Delta => format!(
                 "checkpoints are falling behind, and the limit of {} bytes for the writes that \
@@ -268,7 +300,7 @@ impl NodeContext {
             DiskLevel::Low => "disk reserve in use: only deletes are accepted",
             DiskLevel::Critical => "disk reserve nearly exhausted: all writes are rejected",
         };
-        self.metrics.shed(ShedReason::Disk).inc();
+        self.metrics.shed.record(ShedReason::Disk);
         Err(retry_after(self.failure(Reason::DiskFull, message), 1_000))
     }
 

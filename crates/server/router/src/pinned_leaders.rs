@@ -3,24 +3,24 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use quorate_admission::Budget;
 use quorate_raft::{GroupId, Term};
-use tokio::sync::Semaphore;
 
 /// The limit on transfers being prepared at once. Each one polls the engine's status.
-const TRANSFERS_MAX: usize = 16;
+const TRANSFERS_MAX: u64 = 16;
 
 /// The state of operator-requested leader transfers.
 #[derive(Debug)]
 pub struct PinnedLeaders {
     /// Limits the transfers that this node prepares as leader.
-    pub permits: Semaphore,
+    pub permits: Budget,
     /// The term for which each leadership is pinned.
     pinned: Mutex<BTreeMap<GroupId, Term>>,
 }
 
 impl Default for PinnedLeaders {
     fn default() -> Self {
-        Self { permits: Semaphore::new(TRANSFERS_MAX), pinned: Mutex::default() }
+        Self { permits: Budget::new(TRANSFERS_MAX), pinned: Mutex::default() }
     }
 }
 

@@ -8,6 +8,7 @@ mod waits;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_admission::Budget;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{
     ClusterMap, Failure, GetRequest, GetResponse, MapKeyspace, MapShard, Reason, Receipt,
@@ -24,7 +25,6 @@ use crate::keyspace;
 use crate::node_context::NodeContext;
 use crate::peers::{self, Target};
 use crate::routing;
-use crate::shares::Slots;
 use crate::validate::check_key;
 
 pub use consistency::Consistency;
@@ -195,10 +195,10 @@ pub async fn row(
 /// READ_TIMEOUT if it does not start and finish before the deadline.
 pub async fn from_disk<T: Send + 'static>(
     context: &RequestContext,
-    threads: &Slots,
+    threads: &Budget,
     read: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
-    let on_a_thread = async { threads.acquire(context.principal).await.run(read).await };
+    let on_a_thread = async { threads.take(context.principal, 1).await.run(read).await };
     match timeout_at(context.deadline, on_a_thread).await {
         Ok(Some(read)) => Ok(read),
         Ok(None) => Err(Failure::of(Reason::Internal, "the reader was stopped")),
@@ -246,7 +246,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_that_gets_no_thread_in_time_ends_with_its_call() {
-        let threads = Slots::new(1);
+        let threads = Budget::new(1);
         let (release, busy) = std::sync::mpsc::channel::<()>();
         let hangs = {
             let (threads, context) = (threads.clone(), context("50m"));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::Stream;
+use quorate_admission::AdmissionPermit;
 use quorate_proto::v1::{
     CommitRequest, CommitResponse, Failure, GetRequest, GetResponse, MultiGetRequest,
     MultiGetResponse, ReadLevel, ScanRequest, ScanResponse,
@@ -10,7 +11,6 @@ use quorate_proto::v1::{
 use quorate_raft::GroupId;
 use quorate_util::future::boxed;
 
-use crate::admission::AdmissionPermit;
 use crate::context::RequestContext;
 use crate::cut::{self, CutScope};
 use crate::node_context::NodeContext;

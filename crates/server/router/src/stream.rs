@@ -5,9 +5,9 @@ pub mod sequencer;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use quorate_admission::AdmissionPermit;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::permit::AdmissionPermit;
 use sequencer::ShardLockGuard;
 
 /// The bytes of responses that one stream may buffer for a slow client.

@@ -96,7 +96,8 @@ impl Health {
     pub fn warnings(&self) -> Vec<String> {
         let etcd = self.cell.get().map(|node_ctx| etcd_warnings(&node_ctx)).unwrap_or_default();
         let name = self.cell.get().and_then(|node_ctx| name_warning(&node_ctx));
-        [self.warnings.load().to_vec(), etcd, Vec::from_iter(name)].concat()
+        let shed = self.cell.get().map(|it| it.metrics.shed.warnings()).unwrap_or_default();
+        [self.warnings.load().to_vec(), etcd, Vec::from_iter(name), shed].concat()
     }
 
     /// Checks that the event loops and the disk are making progress.

@@ -14,17 +14,16 @@ use std::sync::Arc;
 
 use futures::Stream;
 use prost::Message;
+use quorate_admission::{AdmissionPermit, Budget, RequestTarget};
 use quorate_auth::{AccessRule, AuthPermit, AuthRequest, Authorizer, Caller, Principal};
 use quorate_proto::limits::{KEYSPACE_NAME_BYTES_MAX, VALUE_BYTES_CEILING};
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, ReadLevel, ReadOptions, Reason};
 use quorate_router::Store;
-use quorate_router::admission::{AdmissionPermit, RequestTarget};
 use quorate_router::context::{ANONYMOUS, RequestContext, ResponseStream, read_timeout};
 use quorate_router::lifecycle::{DrainGuard, Lifecycle};
 use quorate_router::metrics::{ServiceMetrics, ShedReason};
 use quorate_router::node_context::{NodeContext, NodeContextCell};
-use quorate_router::response_budget::ResponseBudget;
 use quorate_state_machine::Map;
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
@@ -40,7 +39,7 @@ pub use tracker::RequestTracker;
 #[derive(Clone)]
 pub struct Middleware {
     cell: Arc<NodeContextCell>,
-    metrics: Arc<ServiceMetrics>,
+    pub(crate) metrics: Arc<ServiceMetrics>,
 }
 
 /// The listener's view of the connection on which a request arrived.
@@ -160,7 +159,7 @@ impl Middleware {
             Ok(admitted) => admitted,
             Err(failure) => return Err(call.reject(request, failure).await),
         };
-        if let Err(failure) = node_ctx.wait_for_turn(&call.context, &mut permit).await {
+        if let Err(failure) = node_ctx.wait_for_permit(&call.context, &mut permit).await {
             return Err(call.fail(failure));
         }
         match run(node_ctx, call.context.clone(), request).await {
@@ -197,7 +196,7 @@ impl Middleware {
                 Ok(admitted) => admitted,
                 Err(failure) => return Err(Box::pin(call.reject(request, failure)).await),
             };
-            if let Err(failure) = node_ctx.wait_for_turn(&call.context, &mut permit).await {
+            if let Err(failure) = node_ctx.wait_for_permit(&call.context, &mut permit).await {
                 return Err(call.fail(failure));
             }
             match request.execute(&Store::new(node_ctx), &call.context).await {
@@ -224,7 +223,7 @@ impl Middleware {
                     return (Err(call.report(failure)), None);
                 }
             };
-            if let Err(failure) = node_ctx.wait_for_turn(&call.context, &mut permit).await {
+            if let Err(failure) = node_ctx.wait_for_permit(&call.context, &mut permit).await {
                 return (Err(call.report(failure)), Some(guard));
             }
             // The slot may release the permit early.
@@ -249,7 +248,7 @@ impl Middleware {
 
     /// The budget for unread responses; `None` until storage is open.
     #[must_use]
-    pub fn response_budget(&self) -> Option<Arc<dyn ResponseBudget>> {
+    pub fn response_budget(&self) -> Option<Budget> {
         Some(self.cell.get()?.response_budget.clone())
     }
 
@@ -425,8 +424,13 @@ impl Middleware {
             request_id: &call.context.request_id,
             map_epoch: self.cell.map_epoch(),
         });
-        call.permit =
-            permit.inspect_err(|it| call.is_limited = it.reason() == Reason::Overloaded)?;
+        call.permit = permit.inspect_err(|failure| {
+            call.is_limited = failure.reason() == Reason::Overloaded;
+            // A full audit log names no limit, and has an alert of its own.
+            if call.is_limited && failure.limit > 0 {
+                self.metrics.shed.record(ShedReason::UserLimit);
+            }
+        })?;
         call.permit.charge(|| request.charged_bytes() + call.context.metadata_bytes);
         let principal = call.permit.principal.as_ref();
         call.context.principal = principal.map(|principal| principal.tag);
@@ -471,13 +475,8 @@ impl Middleware {
             self.metrics.recent.sample(request.permissions());
         }
         let target = RequestTarget::of(request.permissions());
-        match node_ctx.admission.admit(method, target, context, request.held_bytes()) {
-            Ok(permit) => Ok((node_ctx, (guard, permit))),
-            Err(failure) => {
-                node_ctx.metrics.shed(ShedReason::Calls).inc();
-                Err(failure)
-            }
-        }
+        let permit = node_ctx.admit(method, target, context, request.held_bytes())?;
+        Ok((node_ctx, (guard, permit)))
     }
 
     fn check_phase(&self, needs_ready: bool) -> Result<Arc<NodeContext>, Failure> {

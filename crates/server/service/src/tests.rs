@@ -24,7 +24,7 @@ mod transfers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +32,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
+use quorate_admission::{AdmissionControl, Budget};
 use quorate_config::{Environment, Key, Layers, resolve};
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
@@ -47,7 +48,6 @@ use quorate_proto::v1::{
 use quorate_proto::version::FEATURE_LEVEL;
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::Store;
-use quorate_router::admission::AdmissionControl;
 use quorate_router::append_turns::AppendTurns;
 use quorate_router::closers::Closers;
 use quorate_router::connections::Connections;
@@ -56,10 +56,8 @@ use quorate_router::metrics::ServiceMetrics;
 use quorate_router::node_context::{MapSync, NodeContext, NodeContextCell};
 use quorate_router::peers;
 use quorate_router::pinned_leaders::PinnedLeaders;
-use quorate_router::response_budget::ResponseBudget;
 use quorate_router::routing;
 use quorate_router::scan::merge_scripted;
-use quorate_router::shares::Slots;
 use quorate_router::validate::RequestRules;
 use quorate_state_machine::{LogTime, Map, SessionId, SessionIdGenerator, SessionKey, voters_of};
 use quorate_storage::{Database, DatabaseOptions, DeltaBudget, LogBackend, RecordLog};
@@ -78,40 +76,7 @@ const CLUSTER: [u8; 16] = [7; 16];
 const SESSION_KEY: SessionKey = SessionKey::from_bytes([7; 32]);
 /// Threads of the runtime that may wait for the disk, and how many of them scans may have.
 const READER_THREADS: usize = 4;
-const SCAN_THREADS: usize = 2;
-
-/// The bytes of answers that are held, and their bound.
-struct TestBudget {
-    used: AtomicU64,
-    limit: AtomicU64,
-}
-
-impl Default for TestBudget {
-    fn default() -> Self {
-        Self { used: AtomicU64::new(0), limit: AtomicU64::new(u64::MAX) }
-    }
-}
-
-impl ResponseBudget for TestBudget {
-    fn try_reserve(&self, bytes: u64) -> bool {
-        let used = self.used.fetch_add(bytes, Ordering::SeqCst) + bytes;
-        let fits = used <= self.limit.load(Ordering::SeqCst);
-        if !fits {
-            self.release(bytes);
-        }
-        fits
-    }
-
-    fn release(&self, bytes: u64) {
-        self.used.fetch_sub(bytes, Ordering::SeqCst);
-    }
-
-    fn released(&self, _: u64) -> BoxFuture<'_, ()> {
-        Box::pin(tokio::task::yield_now())
-    }
-
-    fn record_rejection(&self) {}
-}
+const SCAN_THREADS: u64 = 2;
 
 /// A meta group that has committed the map in this cell. It is unreachable while the cell is empty.
 struct FakeMetaGroup(MapCell);
@@ -239,12 +204,13 @@ impl Node {
             demands: Default::default(),
             connections: Connections::new(Box::new(|_, _| true), Default::default(), 256),
             observations: Default::default(),
-            remote_scans: Slots::new(8),
+            remote_scans: Budget::new(8),
+            scan_pins: Default::default(),
             is_connected: Box::new(|_| true),
             is_draining: Box::new(|_| false),
             members: Default::default(),
-            read_threads: Slots::new(16),
-            scan_threads: Slots::new(SCAN_THREADS),
+            read_threads: Budget::new(16),
+            scan_threads: Budget::new(SCAN_THREADS),
             sessions: SessionIdGenerator::new(id),
             budget,
             rules: RequestRules {
@@ -253,7 +219,7 @@ impl Node {
             },
             metrics,
             admission: AdmissionControl::new(config.memory.admission_budget()),
-            response_budget: Arc::new(TestBudget::default()),
+            response_budget: Budget::new(u64::MAX),
             lifecycle: cell.lifecycle.clone(),
             pinned_leaders: PinnedLeaders::default(),
             disk: Arc::default(),
@@ -310,7 +276,8 @@ fn changed(node: &Node, change: impl FnOnce(&mut NodeContext)) -> KvService {
         demands: Default::default(),
         connections: Connections::new(Box::new(|_, _| true), Default::default(), 256),
         observations: Default::default(),
-        remote_scans: Slots::new(8),
+        remote_scans: Budget::new(8),
+        scan_pins: Default::default(),
         is_connected: Box::new(|_| true),
         is_draining: Box::new(|_| false),
         members: Default::default(),
@@ -518,7 +485,7 @@ fn a_scan_that_gets_no_thread_in_time_is_refused() {
         node.put("key", vec![1]).await;
         let threads = node.shared.scan_threads.clone();
         let busy =
-            futures::future::join_all((0..SCAN_THREADS).map(|_| threads.acquire(None))).await;
+            futures::future::join_all((0..SCAN_THREADS).map(|_| threads.take(None, 1))).await;
         let mut refused = node.scan("200m", ScanRequest::default()).await;
         let failure = refused.next().await.expect("an answer").expect_err("no thread was free");
         assert_eq!(failure.reason(), Reason::Overloaded);

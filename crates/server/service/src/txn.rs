@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use prost::Message;
+use quorate_admission::Budget;
 use quorate_auth::{Principal, RequiredPermission, RequiredPermissions, program_permissions};
 use quorate_proto::method::Method;
 use quorate_proto::order::Order;
@@ -14,8 +15,8 @@ use quorate_proto::v1::{
 };
 use quorate_raft::SMALL_BYTES;
 use quorate_router::admin::AdminHandler;
+use quorate_router::metrics::{ShedCounts, ShedReason};
 use quorate_router::outcome::{OutcomeScope, retry_after};
-use quorate_router::response_budget::{ResponseBudget, ResponseReservation};
 use quorate_router::txn::TxnCoordinator;
 use quorate_router::validate::invalid;
 use quorate_router::{Store, keyspace};
@@ -59,7 +60,12 @@ impl Txn for TxnService {
             .unary(request.map(Commit::new), |node_ctx, context, commit| async move {
                 let store = Store::new(node_ctx.clone());
                 let response = store.commit(&context, commit.request, &*self.coordinator).await?;
-                fit_budget(&node_ctx.response_budget, response, commit.is_read_only)
+                fit_budget(
+                    &node_ctx.response_budget,
+                    &node_ctx.metrics.shed,
+                    response,
+                    commit.is_read_only,
+                )
             })
             .await
     }
@@ -154,15 +160,16 @@ impl RequiredPermissions for Commit {
 /// Handles a large response that the node has no memory to buffer. The listener would drop it, and
 /// could then only report an unknown outcome.
 fn fit_budget(
-    budget: &Arc<dyn ResponseBudget>,
+    budget: &Budget,
+    shed: &ShedCounts,
     mut response: CommitResponse,
     is_read_only: bool,
 ) -> Result<CommitResponse, Failure> {
     let bytes = response.encoded_len() as u64;
-    if bytes <= SMALL_BYTES || ResponseReservation::take(budget, bytes).is_some() {
+    if bytes <= SMALL_BYTES || budget.try_take(None, bytes).is_some() {
         return Ok(response);
     }
-    budget.record_rejection();
+    shed.record(ShedReason::Bodies);
     if is_read_only {
         let message = format!(
             "this node holds too many unread responses to add one of {bytes} bytes; the limit is a \
@@ -206,25 +213,9 @@ fn redact(transaction: &mut PreparedTransaction, viewer: &Principal) {
 mod tests {
     use quorate_proto::v1::txn_result::Kind;
     use quorate_proto::v1::{BatchResult, TxnResult};
+    use quorate_router::metrics::ServiceMetrics;
 
     use super::*;
-
-    /// A budget that takes any one response up to this size.
-    struct UpTo(u64);
-
-    impl ResponseBudget for UpTo {
-        fn try_reserve(&self, bytes: u64) -> bool {
-            bytes <= self.0
-        }
-
-        fn release(&self, _: u64) {}
-
-        fn released(&self, _: u64) -> futures::future::BoxFuture<'_, ()> {
-            Box::pin(tokio::task::yield_now())
-        }
-
-        fn record_rejection(&self) {}
-    }
 
     fn response(bytes: usize, value_omitted: bool) -> CommitResponse {
         let got = BatchResult { value: vec![0; bytes].into(), value_omitted, ..Default::default() };
@@ -235,9 +226,10 @@ mod tests {
 
     #[test]
     fn a_response_beyond_the_budget_keeps_the_outcome_of_a_write_and_fails_a_read() {
-        let budget: Arc<dyn ResponseBudget> = Arc::new(UpTo(1 << 20));
+        let (budget, metrics) = (Budget::new(1 << 20), ServiceMetrics::unregistered());
         let fit = |bytes, is_read_only| {
-            fit_budget(&budget, response(bytes, false), is_read_only).map_err(|it| it.reason())
+            fit_budget(&budget, &metrics.shed, response(bytes, false), is_read_only)
+                .map_err(|it| it.reason())
         };
         assert_eq!(fit(1 << 19, true), Ok(response(1 << 19, false)));
         assert_eq!(fit(1 << 20, false), Ok(response(0, true)));

@@ -173,7 +173,7 @@ impl Environment for NodeEnvironment {
                 crash_point(CrashPoint::TxnOutcomeLearned);
             }
             Event::Shed => {
-                self.node_ctx.metrics.shed(ShedReason::Contention).inc();
+                self.node_ctx.metrics.shed.record(ShedReason::Contention);
             }
             Event::AfterIgnored => {
                 self.node_ctx.metrics.calls.after_ignored.inc();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use quorate_admission::Budget;
 use quorate_multiraft::Shard;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::raft::v1::{Command, LockSet, ProgramRefusal};
@@ -16,7 +17,6 @@ use quorate_router::context::RequestContext;
 use quorate_router::led::{self, failure};
 use quorate_router::node_context::NodeContext;
 use quorate_router::read::{from_disk, read_failure};
-use quorate_router::shares::Slots;
 use quorate_router::time;
 use quorate_state_machine::program::read_locked;
 use quorate_state_machine::{
@@ -146,7 +146,7 @@ async fn propose_when_released(
 pub(crate) async fn read_shard<T: Send + 'static>(
     node_ctx: &NodeContext,
     shard: &Arc<Shard>,
-    threads: &Slots,
+    threads: &Budget,
     read: impl FnOnce(&Shard) -> Result<T, ApplyError> + Send + 'static,
 ) -> Result<T, Failure> {
     let owned = shard.clone();

@@ -6,9 +6,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorate_admission::{Budget, Permit, User};
 use quorate_proto::v1::{Failure, Reason};
+use quorate_router::metrics::ShedReason;
 use quorate_router::outcome::retry_after;
-use quorate_router::shares::{Share, Shares, User};
 use quorate_util::token_bucket::TokenBucket;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
@@ -47,6 +48,9 @@ pub(crate) struct Hub {
     budget: Arc<RingBudget>,
     pumps: Mutex<BTreeMap<u64, Weak<Pump>>>,
     watches: Mutex<Watches>,
+    watch_budget: Budget,
+    /// Limits the shards of all watches together.
+    cursor_budget: Budget,
     /// Mirrors the map's epoch, so that watches can check it without a lock.
     map_epoch: AtomicU64,
     responses: Mutex<TokenBucket>,
@@ -55,10 +59,7 @@ pub(crate) struct Hub {
 #[derive(Default)]
 struct Watches {
     by_id: BTreeMap<u64, Arc<Notify>>,
-    cursors: usize,
     next_id: u64,
-    shares: Arc<Shares>,
-    cursor_shares: Arc<Shares>,
 }
 
 impl Hub {
@@ -66,7 +67,11 @@ impl Hub {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let rate = RESPONSE_RATE * cores as f64;
         let group_bytes = limits.buffer_bytes / BUFFER_PARTS;
+        let (watches, gauge) = (limits.watches_max, source.metrics.watches.clone());
+        let cursors = CURSORS_MAX.max(watches.saturating_mul(CURSORS_PER_WATCH));
         Arc::new(Self {
+            watch_budget: Budget::with_share(watches as u64).with_gauge(gauge),
+            cursor_budget: Budget::with_share(cursors as u64),
             source: Arc::new(source),
             groups: Groups::new(RingBudget::new(group_bytes)),
             limits,
@@ -117,27 +122,21 @@ impl Hub {
 
     /// Admits a watch that starts with this many shards.
     pub fn register(self: &Arc<Self>, user: User, cursors: usize) -> Result<Registration, Failure> {
-        let (mut watches, limit) = (self.watches.lock(), self.limits.watches_max);
-        // One user may use all of a limit, so the others' reserve comes on top of it.
-        let take = |shares: &Arc<Shares>, used: usize, amount: usize, limit: usize, of: &str| {
-            let capacity = limit.saturating_add(user.map_or(0, |_| limit.div_ceil(3)));
-            let mut share = shares.of(user);
-            let fits = used + amount <= capacity && share.grow(amount as u64, capacity as u64);
-            fits.then_some(share).ok_or_else(|| overloaded(limit, of))
+        let take = |budget: &Budget, amount: usize, of: &str| {
+            budget.try_take(user, amount as u64).ok_or_else(|| {
+                self.source.node_ctx.metrics.shed.record(ShedReason::Watches);
+                overloaded(budget.limit(), of)
+            })
         };
-        let of_watches = "watches; use another node, or raise --max-watches";
-        let of_cursors = "shards over all watches; use another node, or raise --max-watches";
-        let cursors_max = CURSORS_MAX.max(limit.saturating_mul(CURSORS_PER_WATCH));
-        let _shares = [
-            take(&watches.shares, watches.by_id.len(), 1, limit, of_watches)?,
-            take(&watches.cursor_shares, watches.cursors, cursors, cursors_max, of_cursors)?,
+        let _permits = [
+            take(&self.watch_budget, 1, "watches")?,
+            take(&self.cursor_budget, cursors, "shards over all watches")?,
         ];
+        let mut watches = self.watches.lock();
         let (id, wake) = (watches.next_id, Arc::<Notify>::default());
         watches.next_id += 1;
-        watches.cursors += cursors;
         watches.by_id.insert(id, wake.clone());
-        self.source.metrics.watches.inc();
-        Ok(Registration { hub: self.clone(), id, cursors, user, _shares, wake })
+        Ok(Registration { hub: self.clone(), id, user, _permits, wake })
     }
 
     /// Returns the pump of a shard, starting it if necessary.
@@ -170,27 +169,25 @@ impl Hub {
     }
 }
 
-fn overloaded(limit: usize, of: &str) -> Failure {
-    let message = format!("this node has reached its limit of {limit} {of}");
-    retry_after(Failure { limit: limit as u64, ..Failure::of(Reason::Overloaded, message) }, 1_000)
+fn overloaded(limit: u64, of: &str) -> Failure {
+    let message = format!(
+        "this node has reached its limit of {limit} {of}; use another node, or raise --max-watches"
+    );
+    retry_after(Failure { limit, ..Failure::of(Reason::Overloaded, message) }, 1_000)
 }
 
 /// Counts a watch until it is dropped.
 pub(crate) struct Registration {
     hub: Arc<Hub>,
     id: u64,
-    cursors: usize,
     pub user: User,
-    _shares: [Share; 2],
+    _permits: [Permit; 2],
     /// Notified whenever the watch may have something to do.
     pub wake: Arc<Notify>,
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        let mut watches = self.hub.watches.lock();
-        watches.by_id.remove(&self.id);
-        watches.cursors -= self.cursors;
-        self.hub.source.metrics.watches.dec();
+        self.hub.watches.lock().by_id.remove(&self.id);
     }
 }

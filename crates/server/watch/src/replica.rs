@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_admission::{Budget, User};
 use quorate_multiraft::Shard;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::ReadChangesRequest;
@@ -13,7 +14,6 @@ use quorate_router::context::RequestContext;
 use quorate_router::cut;
 use quorate_router::node_context::NodeContext;
 use quorate_router::read::{damaged_failure, from_disk, is_current, storage_failure};
-use quorate_router::shares::{Slots, User};
 use quorate_state_machine::history::{ChangeEvent, ChangePosition, HistoryError, read_changes};
 use quorate_state_machine::{ApplyError, LogTime};
 use tokio::time::{Instant, timeout_at};
@@ -25,19 +25,19 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many bytes of other keys' changes one read passes over.
 const SKIPPED_BYTES_MAX: usize = 1 << 20;
 
-const FEED_THREADS: usize = 8;
+const FEED_THREADS: u64 = 8;
 /// Few, so that watches that are far behind leave the CPU to writers.
-const CATCH_UP_THREADS: usize = 2;
+const CATCH_UP_THREADS: u64 = 2;
 
 pub(crate) struct LocalReplicas {
     node_ctx: Arc<NodeContext>,
-    feed_threads: Slots,
-    catch_up_threads: Slots,
+    feed_threads: Budget,
+    catch_up_threads: Budget,
 }
 
 impl LocalReplicas {
     pub fn new(node_ctx: Arc<NodeContext>) -> Self {
-        let [feed_threads, catch_up_threads] = [FEED_THREADS, CATCH_UP_THREADS].map(Slots::new);
+        let [feed_threads, catch_up_threads] = [FEED_THREADS, CATCH_UP_THREADS].map(Budget::new);
         Self { node_ctx, feed_threads, catch_up_threads }
     }
 

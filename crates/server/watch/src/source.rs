@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_admission::User;
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::changes_client::ChangesClient;
 use quorate_proto::raft::v1::{ReadChangesRequest, ReadChangesResponse};
@@ -17,7 +18,6 @@ use quorate_router::forward::{Forward, LostResponse, Patience};
 use quorate_router::node_context::NodeContext;
 use quorate_router::observations::Setback;
 use quorate_router::peers::{self, Target};
-use quorate_router::shares::User;
 use quorate_state_machine::LogTime;
 use tonic::transport::Channel;
 use tonic::{Request, Status};

@@ -9,6 +9,7 @@ use std::{future, io};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use prost::Message;
+use quorate_admission::Budget;
 use quorate_crdt::limits::{PAGE_BYTES, PAGE_MAX};
 use quorate_crdt::replica::Round;
 use quorate_proto::method::Method;
@@ -20,8 +21,8 @@ use quorate_router::connections::{Pool, StreamGuard};
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forward, LostResponse, Patience, another_writer_may_serve};
 use quorate_router::keyspace;
+use quorate_router::metrics::ShedReason;
 use quorate_router::outcome::retry_after;
-use quorate_router::shares::Slots;
 use quorate_router::validate::invalid;
 use quorate_state_machine::wrong_mode;
 use quorate_storage::DiskLevel;
@@ -117,8 +118,9 @@ async fn is_shard_empty(target: Target<'_>, name: &str) -> Result<bool, Failure>
 
 async fn open(target: &Target<'_>, request: ExportCrdtRequest) -> Result<Pages, Failure> {
     let permit =
-        timeout_at(target.halfway(), target.ctx.exports.acquire(target.context.principal)).await;
+        timeout_at(target.halfway(), target.ctx.exports.take(target.context.principal, 1)).await;
     let permit = permit.map_err(|_| {
+        target.node_ctx().metrics.shed.record(ShedReason::Exports);
         let message = format!("this node is serving its limit of {EXPORTS_MAX} CRDT exports");
         retry_after(target.failure(Reason::Overloaded, message), 1_000)
     })?;
@@ -148,7 +150,7 @@ async fn serve(local: Local<'_>) -> Result<Pages, Failure> {
             spool.lock().push(page.encode_to_vec().into(), disk.level() == DiskLevel::Ok)
         };
         // The read is repeated only before its first row, and must not occupy a thread of scans.
-        let thread = Slots::new(1);
+        let thread = Budget::new(1);
         match access::read(&writer, schema, &thread, None, move |view| paginate(view, exact, &push))
             .await
         {

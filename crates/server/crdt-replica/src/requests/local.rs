@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
+use quorate_admission::Parked;
 use quorate_crdt::replica::{Observed, Round};
 use quorate_crdt::{Applied, Cell, Command, Dot, Rejected, Seen};
 use quorate_proto::map::voters;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Coordination, Copies, Failure, Outcome, ReadLevel, Reason, Receipt};
-use quorate_router::admission::Parked;
 use quorate_router::context::read_timeout;
 use quorate_router::routing::{LEADER_TIMEOUT, RETRY_DELAY, wait_for_route};
 use tokio::time::{Instant, timeout_at};

@@ -10,6 +10,7 @@ use quorate_crdt::calm::Operation;
 use quorate_crdt::replica::Observed;
 use quorate_proto::v1::{AwaitThresholdRequest, AwaitThresholdResponse, Failure, Reason, Receipt};
 use quorate_router::context::RequestContext;
+use quorate_router::metrics::ShedReason;
 use quorate_router::outcome::retry_after;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -52,6 +53,7 @@ pub async fn await_threshold(
         return Ok(first);
     }
     let Some(_parked) = context.park() else {
+        target.node_ctx().metrics.shed.record(ShedReason::Calls);
         let message = "too many reads are waiting on this node, or their bytes exceed a share of \
                        --memory; retry later";
         return Err(retry_after(Failure::of(Reason::Overloaded, message), 1_000));

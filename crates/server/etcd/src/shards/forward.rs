@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use prost::Message;
+use quorate_admission::{Budget, User};
 use quorate_proto::etcdserverpb::TxnResponse;
 use quorate_proto::raft::v1::etcd_shard_client::EtcdShardClient;
 use quorate_proto::raft::v1::{
@@ -23,14 +24,13 @@ use quorate_router::forward::{Forward, Forwarded, LostResponse, Patience};
 use quorate_router::node_context::NodeContext;
 use quorate_router::peers::{self, Target};
 use quorate_router::routing::not_led;
-use quorate_router::shares::User;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 /// The most RPCs with writes that are in flight to one node for one keyspace and user.
-const BATCHES_MAX: usize = 4;
+const BATCHES_MAX: u64 = 4;
 /// A batch ends at this many commands, or with the one that reaches this size.
 const BATCH_COMMANDS_MAX: usize = 128;
 const BATCH_BYTES: usize = 512 << 10;
@@ -123,7 +123,7 @@ struct Queue {
     route: Route,
     /// While it is not empty, exactly one task is about to take from it.
     waiting: Mutex<Vec<Waiting>>,
-    batches: Semaphore,
+    batches: Budget,
 }
 
 /// Forwards writes in batches. A queue lasts while it has writes.
@@ -162,7 +162,7 @@ impl Batcher {
     fn queue(&self, route: Route) -> Arc<Queue> {
         let mut queues = self.0.lock();
         queues.get(&route).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let (waiting, batches) = (Mutex::default(), Semaphore::new(BATCHES_MAX));
+            let (waiting, batches) = (Mutex::default(), Budget::new(BATCHES_MAX));
             let queue = Arc::new(Queue { route, waiting, batches });
             queues.retain(|_, queue| queue.strong_count() > 0);
             queues.insert(route, Arc::downgrade(&queue));
@@ -186,7 +186,7 @@ impl Queue {
     fn start(self: &Arc<Self>, node_ctx: &Arc<NodeContext>) {
         let (queue, node_ctx) = (self.clone(), node_ctx.clone());
         tokio::spawn(async move {
-            let _permit = queue.batches.acquire().await;
+            let _permit = queue.batches.take(None, 1).await;
             queue.send(&node_ctx, queue.take_batch(&node_ctx)).await;
         });
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_admission::{Budget, User};
 use quorate_multiraft::Shard;
 use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::request_op::Request;
@@ -12,10 +13,9 @@ use quorate_proto::raft::v1::{EtcdChanges, EtcdState, ReadEtcdRequest, ReadEtcdR
 use quorate_proto::v1::{Failure, KeyspaceMode, MapKeyspace};
 use quorate_raft::Index;
 use quorate_router::context::RequestContext;
+use quorate_router::metrics::ShedReason;
 use quorate_router::node_context::NodeContext;
 use quorate_router::read::{self, Consistency, ReadRoute, from_disk};
-use quorate_router::response_budget::{ResponseBudget, ResponseReservation};
-use quorate_router::shares::{Slots, User};
 use quorate_state_machine::etcd::{
     Deferred, EtcdFailure, EtcdRows, Evaluator, EventPage, Extent, Position, key_values,
 };
@@ -32,7 +32,7 @@ const EVENT_VALUES_BYTES_MAX: usize = 4 << 20;
 /// How long a read of changes waits for one, and a continuation for its state.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Few, so that watchers that are far behind leave the CPU to writers.
-const CATCH_UP_THREADS: usize = 2;
+const CATCH_UP_THREADS: u64 = 2;
 /// Results are charged to the response budget in steps of this size, except for the first.
 const RESERVATION_BYTES: usize = 256 << 10;
 /// The most keys that are listed for a lease.
@@ -51,12 +51,12 @@ pub(super) enum Served {
 /// What the reads of all local replicas share.
 pub(super) struct Replicas {
     listings: Listings,
-    catch_up_threads: Slots,
+    catch_up_threads: Budget,
 }
 
 impl Default for Replicas {
     fn default() -> Self {
-        let catch_up_threads = Slots::new(CATCH_UP_THREADS);
+        let catch_up_threads = Budget::new(CATCH_UP_THREADS);
         Self { listings: Listings::default(), catch_up_threads }
     }
 }
@@ -92,7 +92,7 @@ impl Replicas {
         let read = Read {
             replicas: self.clone(),
             user: context.principal,
-            budget: node_ctx.response_budget.clone(),
+            node_ctx: node_ctx.clone(),
             shard: shard.clone(),
             min_revision: keyspace.min_revision,
             request: request.clone(),
@@ -114,7 +114,7 @@ impl Replicas {
         }
     }
 
-    fn threads<'a>(&'a self, node_ctx: &'a NodeContext, request: &ReadEtcdRequest) -> &'a Slots {
+    fn threads<'a>(&'a self, node_ctx: &'a NodeContext, request: &ReadEtcdRequest) -> &'a Budget {
         match &request.query {
             // Only a node's feed reads all keys. A watcher's range has a start.
             Some(Query::Changes(changes)) if changes.start.is_empty() => &node_ctx.read_threads,
@@ -182,7 +182,7 @@ fn single_key(txn: &TxnRequest) -> Option<&[u8]> {
 struct Read {
     replicas: Arc<Replicas>,
     user: User,
-    budget: Arc<dyn ResponseBudget>,
+    node_ctx: Arc<NodeContext>,
     shard: Arc<Shard>,
     min_revision: u64,
     request: Arc<ReadEtcdRequest>,
@@ -238,7 +238,7 @@ impl Read {
                 };
                 let page = range.filter(|_| request.continues == 0);
                 let mut listing = page.and_then(|page| listings.take(keyspace, page));
-                let mut reserve = reservations(&self.budget, self.user);
+                let mut reserve = reservations(&self.node_ctx.response_budget, self.user);
                 let view = EtcdRows::new(pin.clone(), at);
                 let (mut results, rest) =
                     Evaluator::read(view, txn, extent, &mut listing, &mut reserve)?;
@@ -264,9 +264,9 @@ impl Read {
                 response.keys = leases::attached_keys(pin, keyspace, *id, LEASE_KEYS_MAX + 1)?;
                 let bytes = response.keys.iter().map(|key| key.len()).sum();
                 if response.keys.len() > LEASE_KEYS_MAX
-                    || !reservations(&self.budget, self.user)(bytes)
+                    || !reservations(&self.node_ctx.response_budget, self.user)(bytes)
                 {
-                    self.budget.record_rejection();
+                    self.node_ctx.metrics.shed.record(ShedReason::Bodies);
                     return Err(EtcdError::ResponseTooLarge.into());
                 }
             }
@@ -291,7 +291,7 @@ impl Read {
         bytes_max: usize,
     ) -> Result<(), EtcdFailure> {
         let bytes: usize = kvs.iter().filter_map(|kv| Some(Deferred::of(kv)?.size())).sum();
-        let mut reserve = reservations(&self.budget, self.user);
+        let mut reserve = reservations(&self.node_ctx.response_budget, self.user);
         match self.request.defers {
             true if bytes > bytes_max => Ok(()),
             false if !reserve(bytes) => Err(EtcdError::ResponseTooLarge.into()),
@@ -301,12 +301,11 @@ impl Read {
 }
 
 /// Returns a function that grows a reservation to a given size, and says whether that fits.
-fn reservations(budget: &Arc<dyn ResponseBudget>, user: User) -> impl FnMut(usize) -> bool {
+fn reservations(budget: &Budget, user: User) -> impl FnMut(usize) -> bool {
     let mut held = Vec::new();
     move |bytes| {
         while held.len() < bytes / RESERVATION_BYTES {
-            let Some(step) = ResponseReservation::take_for(budget, user, RESERVATION_BYTES as u64)
-            else {
+            let Some(step) = budget.try_take(user, RESERVATION_BYTES as u64) else {
                 return false;
             };
             held.push(step);

@@ -1,10 +1,11 @@
 //! Reads a keyspace's new changes once for all watchers of a listener.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_admission::{Budget, Permit, User};
 use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::ResponseHeader;
 use quorate_proto::raft::v1::read_etcd_request::Query;
@@ -12,8 +13,8 @@ use quorate_proto::raft::v1::{EtcdChanges, EtcdState, ReadEtcdRequest, ReadEtcdR
 use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
+use quorate_router::metrics::ShedReason;
 use quorate_router::node_context::NodeContext;
-use quorate_router::shares::{Share, Shares, Slots, User};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -30,9 +31,8 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct Watches {
     pub(super) metrics: EtcdMetrics,
     /// The queue of the pages of history that wait for memory.
-    pub(super) large_pages: Slots,
-    count: AtomicUsize,
-    shares: Arc<Shares>,
+    pub(super) large_pages: Budget,
+    watchers: OnceLock<Budget>,
     feed: Mutex<Weak<RunningFeed>>,
 }
 
@@ -40,28 +40,20 @@ impl Watches {
     pub fn new(metrics: EtcdMetrics) -> Self {
         Self {
             metrics,
-            large_pages: Slots::new(1),
-            count: AtomicUsize::new(0),
-            shares: Arc::default(),
+            large_pages: Budget::new(1),
+            watchers: OnceLock::new(),
             feed: Mutex::default(),
         }
     }
 
-    pub(super) fn reserve(
-        self: &Arc<Self>,
-        node_ctx: &NodeContext,
-        user: User,
-    ) -> Result<WatcherSlot, Failure> {
-        let limit = node_ctx.config.max_watches;
-        // One user may use all of the limit, so the others' reserve comes on top of it.
-        let capacity = limit.saturating_add(user.map_or(0, |_| limit.div_ceil(3)));
-        let mut slot = WatcherSlot { watches: self.clone(), user, share: self.shares.of(user) };
-        self.metrics.etcd_watchers.inc();
-        if self.count.fetch_add(1, Ordering::Relaxed) < capacity
-            && slot.share.grow(1, capacity as u64)
-        {
-            return Ok(slot);
+    /// Counts a watcher until the permit is dropped.
+    pub(super) fn reserve(&self, node_ctx: &NodeContext, user: User) -> Result<Permit, Failure> {
+        let limit = node_ctx.config.max_watches as u64;
+        let create = || Budget::with_share(limit).with_gauge(self.metrics.etcd_watchers.clone());
+        if let Some(permit) = self.watchers.get_or_init(create).try_take(user, 1) {
+            return Ok(permit);
         }
+        node_ctx.metrics.shed.record(ShedReason::Watches);
         let message = format!(
             "etcdserver: this listener has {limit} watchers, which is the limit (--max-watches)"
         );
@@ -95,20 +87,6 @@ impl Watches {
         let wake = Arc::new(Notify::new());
         let stream = running.feed.cursors.lock().open(wake.clone());
         Subscription { keyspace: id, running, stream, wake }
-    }
-}
-
-/// Counts a watcher until it is dropped.
-pub(super) struct WatcherSlot {
-    watches: Arc<Watches>,
-    pub user: User,
-    share: Share,
-}
-
-impl Drop for WatcherSlot {
-    fn drop(&mut self) {
-        self.watches.count.fetch_sub(1, Ordering::Relaxed);
-        self.watches.metrics.etcd_watchers.dec();
     }
 }
 

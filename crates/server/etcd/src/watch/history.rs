@@ -3,12 +3,11 @@
 //! A page has whole revisions, so it can be very large, and each watcher has its own copy. Large
 //! pages are therefore charged to the response budget, and wait for each other when it is full.
 
+use quorate_admission::{Budget, Permit, User};
 use quorate_proto::limits::TIMEOUT_DEFAULT;
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::raft::v1::{EtcdChanges, EtcdState};
 use quorate_proto::v1::Failure;
-use quorate_router::response_budget::ResponseReservation;
-use quorate_router::shares::{Slots, User};
 use tokio::time::Instant;
 
 use super::events::SharedEvent;
@@ -22,14 +21,14 @@ pub(super) struct HistoryPage {
     pub is_compacted: bool,
     pub events: Vec<SharedEvent>,
     /// To be kept until the events have been sent.
-    pub held: Option<ResponseReservation>,
+    pub held: Option<Permit>,
 }
 
 impl HistoryPage {
     /// Reads a page. One that does not fit is dropped, and read again after a wait in `queue`.
     pub async fn read(
         subscription: &Subscription,
-        queue: &Slots,
+        queue: &Budget,
         changes: EtcdChanges,
         user: User,
     ) -> Result<Self, Failure> {
@@ -49,7 +48,7 @@ impl HistoryPage {
             return Ok(Self { held, ..page });
         }
         drop(page);
-        let _turn = queue.acquire(user).await;
+        let _permit = queue.take(user, 1).await;
         let held = source.hold_in_part(bytes, Instant::now() + TIMEOUT_DEFAULT).await?;
         Ok(Self { held: Some(held), ..read().await? })
     }

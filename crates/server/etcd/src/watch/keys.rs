@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
+use quorate_admission::Permit;
 use quorate_proto::etcdserverpb::Event;
 use quorate_proto::raft::v1::EtcdState;
 use quorate_proto::span::KeyRange;
 use quorate_proto::v1::Failure;
 
 use super::cursors::Work;
-use super::feed::{Subscription, WatcherSlot, Watches};
+use super::feed::{Subscription, Watches};
 use crate::ongoing::LongCall;
 
 /// Follows some keys in the listener's feed. It counts as one watcher.
 pub(crate) struct KeyWatch {
     watches: Arc<Watches>,
-    _slot: WatcherSlot,
+    _slot: Permit,
     subscription: Option<Subscription>,
 }
 

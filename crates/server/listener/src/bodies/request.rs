@@ -6,26 +6,27 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use quorate_admission::Permit;
 use quorate_auth::AccessRule;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::SMALL_BYTES;
 use quorate_service::direct::PREFIX_BYTES;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
-use tokio_util::sync::PollSemaphore;
 use tonic::Status;
 
 use super::drained::DrainOnDrop;
 use super::framing::Framing;
 use super::timer::LazyTimer;
-use super::{BodyBudget, RequestInfo, Reservation, STREAM_WINDOW};
+use super::{BodyBudget, RequestInfo, STREAM_WINDOW};
 
 /// A request body that is charged to the budget as it arrives.
 pub(crate) struct RequestBody {
     body: DrainOnDrop,
     call: RequestInfo,
-    reservation: Reservation,
+    budget: Arc<BodyBudget>,
+    reservation: Permit,
     framing: Framing,
     /// A received frame that is waiting for budget.
     next: Option<Frame<Bytes>>,
@@ -41,16 +42,16 @@ pub(crate) struct RequestBody {
 enum Overdraft {
     Unneeded,
     Waiting {
-        overdraft: PollSemaphore,
-        _waiter: OwnedSemaphorePermit,
+        overdraft: BoxFuture<'static, Permit>,
+        _waiter: Permit,
     },
     /// Held until the message is complete.
     Held {
-        _permit: OwnedSemaphorePermit,
+        _permit: Permit,
     },
     /// The rest of a unary request is charged to the allowance.
     Allowed {
-        _rest: OwnedSemaphorePermit,
+        _rest: Permit,
     },
 }
 
@@ -65,10 +66,11 @@ impl RequestBody {
         let deadline = (!call.starts_idle).then(|| Instant::now() + budget.timeouts.request);
         let path = call.method.map(|method| AccessRule::of(method).path);
         let (reservation, framing) =
-            (Reservation::new(budget, call.user), Framing::new(path, call.streams));
+            (budget.bytes.permit(call.user), Framing::new(path, call.streams));
         Self {
             body: DrainOnDrop::new(body, drains && !call.streams),
             call,
+            budget,
             reservation,
             framing,
             next: None,
@@ -135,7 +137,7 @@ impl RequestBody {
 
     /// Releases the budget held by a stream's complete messages.
     fn release_complete(&mut self) {
-        self.reservation.release(self.reservation.bytes - self.framing.begun() as u64);
+        self.reservation.shrink(self.reservation.amount() - self.framing.begun() as u64);
         if self.framing.ended {
             self.overdraft = Overdraft::Unneeded;
         }
@@ -156,7 +158,7 @@ impl RequestBody {
                 self.deadline = None;
             }
             if !self.framing.is_between() && self.deadline.is_none() {
-                self.deadline = Some(Instant::now() + self.reservation.budget.timeouts.request);
+                self.deadline = Some(Instant::now() + self.budget.timeouts.request);
             }
         }
         self.next = Some(frame);
@@ -166,30 +168,27 @@ impl RequestBody {
     /// Reserves budget for the stored frame. Only a stream may wait for it.
     fn poll_reserve(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
         let data = self.next.as_ref().and_then(Frame::data_ref);
-        let Some(bytes) = data.map(Bytes::len).filter(|bytes| *bytes > 0) else {
+        let Some(bytes) = data.map(|data| data.len() as u64).filter(|bytes| *bytes > 0) else {
             return Poll::Ready(Ok(()));
         };
+        let size = (self.framing.length as u64).max(self.reservation.amount() + bytes);
         loop {
             match &mut self.overdraft {
                 Overdraft::Held { .. } => {
-                    self.reservation.force_take(bytes);
+                    self.reservation.force_grow(bytes);
                     return Poll::Ready(Ok(()));
                 }
                 Overdraft::Allowed { .. } => return Poll::Ready(Ok(())),
-                _ if self.reservation.take(self.framing.length, bytes) => {
+                _ if self.reservation.try_grow(bytes, size) => {
                     self.granted(Overdraft::Unneeded);
                     return Poll::Ready(Ok(()));
                 }
                 Overdraft::Waiting { overdraft, .. } => {
-                    match ready!(overdraft.poll_acquire(context)) {
-                        Some(_permit) => self.granted(Overdraft::Held { _permit }),
-                        // The semaphore is never closed.
-                        None => self.overdraft = Overdraft::Unneeded,
-                    }
+                    let _permit = ready!(overdraft.as_mut().poll(context));
+                    self.granted(Overdraft::Held { _permit });
                 }
                 Overdraft::Unneeded => {
-                    let refuse =
-                        || self.call.rejection(self.reservation.budget.refuse("this request"));
+                    let refuse = || self.call.rejection(self.budget.refuse("this request"));
                     self.overdraft = self.exceed_budget().ok_or_else(refuse)?;
                 }
             }
@@ -198,24 +197,25 @@ impl RequestBody {
 
     /// Lets a request go on that does not fit in the budget, if the allowance has room for it.
     fn exceed_budget(&self) -> Option<Overdraft> {
-        let (budget, length) = (&self.reservation.budget, self.framing.length as u64);
+        let (budget, length) = (&self.budget, self.framing.length as u64);
+        let mut allowed = budget.allowance.permit(None);
         if self.call.streams {
-            let _waiter = budget.allow(STREAM_WINDOW, 0)?;
-            let overdraft = PollSemaphore::new(budget.overdraft.clone());
-            return Some(Overdraft::Waiting { overdraft, _waiter });
+            let overdraft = budget.overdraft.clone();
+            let overdraft = Box::pin(async move { overdraft.take(None, 1).await });
+            // It counts as small, so that large requests leave a quarter of the allowance to it.
+            let fits = allowed.try_grow(STREAM_WINDOW, 0);
+            return fits.then_some(Overdraft::Waiting { overdraft, _waiter: allowed });
         }
-        // Small requests have their reserve, and streams keep a quarter of the allowance.
-        if length <= SMALL_BYTES {
-            return None;
-        }
-        let rest = (PREFIX_BYTES as u64 + length).saturating_sub(self.reservation.bytes);
-        Some(Overdraft::Allowed { _rest: budget.allow(rest, budget.limit / 4)? })
+        let rest = (PREFIX_BYTES as u64 + length).saturating_sub(self.reservation.amount());
+        // Small requests have their reserve in the budget.
+        let fits = length > SMALL_BYTES && allowed.try_grow(rest, length);
+        fits.then_some(Overdraft::Allowed { _rest: allowed })
     }
 
     /// Records a successful reservation. Restarts the timeout if the client had to wait for it.
     fn granted(&mut self, overdraft: Overdraft) {
         if matches!(std::mem::replace(&mut self.overdraft, overdraft), Overdraft::Waiting { .. }) {
-            let deadline = Instant::now() + self.reservation.budget.timeouts.request;
+            let deadline = Instant::now() + self.budget.timeouts.request;
             self.deadline = self.deadline.map(|_| deadline);
         }
     }
@@ -225,12 +225,12 @@ impl RequestBody {
         let Some(deadline) = self.deadline else { return Poll::Pending };
         ready!(self.timer.poll_until(deadline, context));
         self.deadline = None;
-        let budget = &self.reservation.budget;
+        let budget = &self.budget;
         budget.metrics.requests_overdue.inc();
         let message = format!(
             "the request was incomplete after {:?}: received {} bytes",
             budget.timeouts.request,
-            self.reservation.bytes.max(self.framing.begun() as u64)
+            self.reservation.amount().max(self.framing.begun() as u64)
         );
         Poll::Ready(self.call.rejection(message))
     }

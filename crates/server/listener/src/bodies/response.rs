@@ -9,12 +9,13 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::http::HeaderMap;
+use quorate_admission::Permit;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::timer::LazyTimer;
 use super::watches::WatchShare;
-use super::{BodyBudget, RequestInfo, Reservation};
+use super::{BodyBudget, RequestInfo};
 
 /// Bytes passed to HTTP/2 at a time. It buffers them if the client's window is full.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -27,7 +28,8 @@ pub(crate) struct ResponseBody<B> {
     body: B,
     /// `None` if the request is exempt from body limits.
     call: Option<RequestInfo>,
-    reservation: Reservation,
+    budget: Arc<BodyBudget>,
+    reservation: Permit,
     /// Takes the place of `reservation` in a watch.
     watch: Option<Box<WatchShare>>,
     /// The part of the current frame not yet passed to HTTP/2.
@@ -43,8 +45,8 @@ impl<B> ResponseBody<B> {
         let is_watch = call.as_ref().is_some_and(|call| call.is_watch);
         let watch = is_watch.then(|| Box::new(WatchShare::new(budget.watches.clone())));
         let user = call.as_ref().and_then(|call| call.user);
-        let (reservation, rest) = (Reservation::new(budget, user), Bytes::new());
-        Self { body, call, reservation, watch, rest, given: 0, ended: false }
+        let (reservation, rest) = (budget.bytes.permit(user), Bytes::new());
+        Self { body, call, budget, reservation, watch, rest, given: 0, ended: false }
     }
 
     fn chunk(&mut self) -> Frame<Bytes> {
@@ -54,7 +56,7 @@ impl<B> ResponseBody<B> {
         };
         let chunk = self.rest.split_to(length);
         // A tiny response has no reservation.
-        self.given = (length as u64).min(self.reservation.bytes);
+        self.given = (length as u64).min(self.reservation.amount());
         match &mut self.watch {
             None => set_wait(Some(Wait::Chunk(Instant::now()))),
             Some(watch) if self.rest.is_empty() => {
@@ -88,7 +90,7 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
         if me.watch.is_none() {
             set_wait(None);
         }
-        me.reservation.release(std::mem::take(&mut me.given));
+        me.reservation.shrink(std::mem::take(&mut me.given));
         if !me.rest.is_empty() {
             return Poll::Ready(Some(Ok(me.chunk())));
         }
@@ -124,9 +126,10 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
             return Poll::Ready(Some(Ok(me.chunk())));
         }
         // Tiny responses are exempt: the stream limit bounds them, and they may acknowledge writes.
-        let fits = data.len() <= TAIL_BYTES || me.reservation.take(data.len(), data.len());
+        let bytes = data.len() as u64;
+        let fits = data.len() <= TAIL_BYTES || me.reservation.try_grow(bytes, bytes);
         if !fits && call.prepaid {
-            me.reservation.force_take(data.len());
+            me.reservation.force_grow(bytes);
         }
         if fits || call.prepaid {
             me.rest = data;
@@ -134,7 +137,7 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
         }
         me.ended = true;
         let mut trailers = HeaderMap::new();
-        let status = call.response_dropped(me.reservation.budget.refuse("this response"));
+        let status = call.response_dropped(me.budget.refuse("this response"));
         Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use quorate_admission::{AdmissionControl, Budget};
 use quorate_config::Config;
 use quorate_controller::{CopyRateLimiter, peer_targets};
 use quorate_datadir::{ClusterIdentity, NodeStorage, peer_watermarks};
@@ -15,7 +16,6 @@ use quorate_multiraft::{
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::v1::ClusterMap;
 use quorate_proto::version::feature_level;
-use quorate_router::admission::AdmissionControl;
 use quorate_router::append_turns::AppendTurns;
 use quorate_router::connections::Connections;
 use quorate_router::lifecycle::Membership;
@@ -25,7 +25,6 @@ use quorate_router::node_context::NodeContext;
 use quorate_router::observations::Observations;
 use quorate_router::pinned_leaders::PinnedLeaders;
 use quorate_router::scan::REMOTE_SCANS_MAX;
-use quorate_router::shares::Slots;
 use quorate_router::validate::RequestRules;
 use quorate_state_machine::{Map, SessionIdGenerator, SessionKey};
 use quorate_storage::{Database, DeltaBudget, RecordLog};
@@ -43,9 +42,9 @@ use crate::raft_config::raft_config;
 use crate::{address_check, replicas};
 
 /// Threads that may wait for the disk on behalf of reads.
-const READ_THREADS: usize = 16;
+const READ_THREADS: u64 = 16;
 /// Threads that may wait for the disk on behalf of scans.
-const SCAN_THREADS: usize = 8;
+const SCAN_THREADS: u64 = 8;
 /// Maximum queued requests to send a snapshot.
 const SNAPSHOT_QUEUE_MAX: usize = 4096;
 
@@ -243,12 +242,13 @@ impl Node {
                 self.config.max_calls_per_connection,
             ),
             observations: Observations::default(),
-            remote_scans: Slots::new(REMOTE_SCANS_MAX),
+            remote_scans: Budget::new(REMOTE_SCANS_MAX),
+            scan_pins: Default::default(),
             is_draining: Box::new(move |node| peers.is_shutting_down(node)),
             is_connected: Box::new(move |node| links.is_connected(node)),
             members: MemberHints::default(),
-            read_threads: Slots::new(READ_THREADS),
-            scan_threads: Slots::new(SCAN_THREADS),
+            read_threads: Budget::new(READ_THREADS),
+            scan_threads: Budget::new(SCAN_THREADS),
             sessions: SessionIdGenerator::new(self.config.node_id.0),
             budget: budget.clone(),
             rules: RequestRules {
@@ -257,7 +257,7 @@ impl Node {
             },
             metrics: self.metrics.service.clone(),
             admission: AdmissionControl::new(self.config.memory.admission_budget()),
-            response_budget: self.bodies.clone(),
+            response_budget: self.bodies.bytes.clone(),
             lifecycle: self.cell.lifecycle.clone(),
             pinned_leaders: PinnedLeaders::default(),
             disk: inbound.disk.clone(),

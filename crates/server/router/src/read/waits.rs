@@ -312,7 +312,7 @@ async fn read_index(
         if place != LeaderLocation::Unknown {
             let (grant, granted) = oneshot::channel();
             if !node_ctx.engine.read(ReadIndexRequest { group: shard.group, by_lease, grant }) {
-                node_ctx.metrics.shed(ShedReason::Reads).inc();
+                node_ctx.metrics.shed.record(ShedReason::Reads);
                 let message = "the read queue is full; retry later";
                 return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
             }

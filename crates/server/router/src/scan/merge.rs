@@ -152,9 +152,9 @@ impl ScanMerge {
     async fn messages(mut self) -> Result<Option<ScanResponse>, Failure> {
         while !self.responses.is_closed() {
             let deadline = if self.has_advanced() { self.page_until } else { self.pinned_until };
-            let thread = self.node_ctx.scan_threads.acquire(self.context.principal);
+            let thread = self.node_ctx.scan_threads.take(self.context.principal, 1);
             let Ok(thread) = timeout_at(deadline, thread).await else {
-                self.node_ctx.metrics.shed(ShedReason::ScanThreads).inc();
+                self.node_ctx.metrics.shed.record(ShedReason::ScanThreads);
                 let message = "too many scans are in progress; retry later";
                 let overloaded = Failure::of(Reason::Overloaded, message);
                 return self.end_early(retry_after(overloaded, 1_000));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
+use quorate_admission::Permit;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest, ScanResponse};
 use quorate_raft::GroupId;
@@ -25,11 +26,10 @@ use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::peers::{self, Target};
 use crate::read::{Consistency, ReadRoute, ReadScope, from_disk, history_failure, ready_for};
-use crate::shares::Slot;
 use crate::{keyspace, routing};
 
 /// The limit on concurrent scans that read remote shards.
-pub const REMOTE_SCANS_MAX: usize = 8;
+pub const REMOTE_SCANS_MAX: u64 = 8;
 
 /// The header that restricts a forwarded scan to one shard. Every response then has the receipt.
 pub const ONLY_SHARD_HEADER: &str = "quorate-scan-shard";
@@ -42,7 +42,7 @@ enum OpenedShard {
 }
 
 /// One permit for all of a scan's remote streams. Permits per stream could deadlock two scans.
-type RemotePermit = OnceCell<Arc<Slot>>;
+type RemotePermit = OnceCell<Arc<Permit>>;
 
 /// The part of a scan that another node reads from one shard.
 struct ShardScan<'a> {
@@ -164,13 +164,13 @@ impl ScanOpener<'_> {
         self.open_remote(remote, owner).await.map(OpenedShard::Remote)
     }
 
-    async fn permit(&self, remote: &RemotePermit) -> Result<Arc<Slot>, Failure> {
+    async fn permit(&self, remote: &RemotePermit) -> Result<Arc<Permit>, Failure> {
         let slots = &self.node_ctx.remote_scans;
-        let take = || async { Arc::new(slots.acquire(self.context.principal).await) };
+        let take = || async { Arc::new(slots.take(self.context.principal, 1).await) };
         match timeout_at(self.context.deadline, remote.get_or_init(take)).await {
             Ok(permit) => Ok(permit.clone()),
             Err(_) => {
-                self.node_ctx.metrics.shed(ShedReason::RemoteScans).inc();
+                self.node_ctx.metrics.shed.record(ShedReason::RemoteScans);
                 let message = "too many scans over other nodes are in progress; retry later";
                 Err(retry_after(Failure::of(Reason::Overloaded, message), 1_000))
             }

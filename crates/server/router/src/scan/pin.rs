@@ -4,7 +4,10 @@
 //! may have committed, and on another key the pin may show a write that followed it. Unless it is
 //! stale or reads a cut, a scan therefore needs a pin without exclusive intents in its range.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use quorate_admission::{Budget, Permit};
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::{Conflict, IntentTable};
@@ -18,7 +21,6 @@ use crate::metrics::ShedReason;
 use crate::node_context::NodeContext;
 use crate::outcome::retry_after;
 use crate::read::{ReadScope, damaged_failure, from_disk, storage_failure};
-use crate::shares::{Share, Shares};
 
 /// The result of [`pin_unlocked`].
 pub(super) enum Pinned {
@@ -32,12 +34,7 @@ pub(super) enum Pinned {
 /// Pins the applied state, whatever intents it has.
 pub(super) fn pin(node_ctx: &NodeContext, shard: &Shard) -> Result<ScanPin, Failure> {
     shard.reader.pin().map_err(|error| match error {
-        StorageError::TooManyPins { .. } => {
-            node_ctx.metrics.shed(ShedReason::ScanPins).inc();
-            let group = shard.group.0;
-            let message = format!("too many scans of shard {group} are in progress; retry later");
-            retry_after(Failure::of(Reason::Overloaded, message), 1_000)
-        }
+        StorageError::TooManyPins { .. } => too_many(node_ctx, shard),
         error => storage_failure(node_ctx, shard, &error),
     })
 }
@@ -47,10 +44,28 @@ pub(super) fn pin_share(
     node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &Shard,
-) -> Result<Share, Failure> {
-    let shares = node_ctx.admission.scan_pins.get(shard.group.0, Shares::default);
-    let share = shares.take(context.principal, 1, SCAN_PINS_MAX, "scans of a shard");
-    share.inspect_err(|_| _ = node_ctx.metrics.shed(ShedReason::ScanPins).inc())
+) -> Result<PinShare, Failure> {
+    // The registry keeps a budget only while one of its pins refers to it.
+    let pins = node_ctx.scan_pins.get(shard.group.0, || Budget::new(SCAN_PINS_MAX as u64));
+    let permit = pins.try_take(context.principal, 1).ok_or_else(|| too_many(node_ctx, shard))?;
+    Ok(PinShare { _permit: permit, _pins: pins })
+}
+
+/// A pin's part of its user's share, released on drop.
+pub(super) struct PinShare {
+    _permit: Permit,
+    _pins: Arc<Budget>,
+}
+
+fn too_many(node_ctx: &NodeContext, shard: &Shard) -> Failure {
+    node_ctx.metrics.shed.record(ShedReason::ScanPins);
+    let message = format!(
+        "too many scans of shard {} are in progress; the limit is {SCAN_PINS_MAX}, of which a user \
+         has three quarters of what other users leave; retry later, or use another node",
+        shard.group.0
+    );
+    let limit = SCAN_PINS_MAX as u64;
+    retry_after(Failure { limit, ..Failure::of(Reason::Overloaded, message) }, 1_000)
 }
 
 /// Pins a state without exclusive intents in `range`. While it waits for one, younger Prepares give

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use quorate_admission::Permit;
 use quorate_multiraft::Shard;
 use quorate_proto::code::code_name;
 use quorate_proto::v1::{Failure, Reason, Receipt, ScanResponse, ScanRow};
@@ -12,17 +13,17 @@ use quorate_state_machine::{ApplyError, Record, StoredRecord};
 use quorate_storage::{RowKey, Scan, ScanPin};
 
 use super::page_token::PageToken;
+use super::pin::PinShare;
 use crate::context::ResponseStream;
 use crate::node_context::NodeContext;
 use crate::read::read_failure;
-use crate::shares::{Share, Slot};
 
 /// One shard's rows, in the order of the scan.
 pub(crate) enum RowSource {
     /// A shard of this node, pinned.
-    Local { shard: Arc<Shard>, rows: Box<Scan>, receipt: Receipt, _share: Share },
+    Local { shard: Arc<Shard>, rows: Box<Scan>, receipt: Receipt, _share: PinShare },
     /// A shard of this node, at the cut in its receipt.
-    Past { shard: Arc<Shard>, rows: Box<PastScan<ScanPin>>, receipt: Receipt, _share: Share },
+    Past { shard: Arc<Shard>, rows: Box<PastScan<ScanPin>>, receipt: Receipt, _share: PinShare },
     /// A shard that another node reads.
     Remote(RemoteScan),
 }
@@ -37,7 +38,7 @@ pub(crate) struct RemoteScan {
     /// Where a truncated page of a snapshot ended, which can be beyond its last row.
     passed: Option<Bytes>,
     /// The scan's permit for remote streams.
-    _permit: Option<Arc<Slot>>,
+    _permit: Option<Arc<Permit>>,
 }
 
 /// What follows the buffered rows.
@@ -114,7 +115,10 @@ impl RowSource {
 
 impl RemoteScan {
     /// Wraps the response stream of a forwarded scan.
-    pub(crate) fn new(responses: ResponseStream<ScanResponse>, permit: Option<Arc<Slot>>) -> Self {
+    pub(crate) fn new(
+        responses: ResponseStream<ScanResponse>,
+        permit: Option<Arc<Permit>>,
+    ) -> Self {
         let (buffer, receipts) = (Vec::new(), Vec::new());
         Self {
             responses,

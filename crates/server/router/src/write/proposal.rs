@@ -97,12 +97,12 @@ pub async fn propose_local(
         Ok(Err(failure)) if failure.reason() == Reason::NoLeader => return Ok(None),
         Ok(Err(failure)) => {
             if failure.reason() == Reason::Overloaded {
-                node_ctx.metrics.shed(ShedReason::Uncommitted).inc();
+                node_ctx.metrics.shed.record(ShedReason::Uncommitted);
             }
             return Err(failure);
         }
         Err(_) if cancel_guard.0.try_claim() => {
-            node_ctx.metrics.shed(ShedReason::Deadline).inc();
+            node_ctx.metrics.shed.record(ShedReason::Deadline);
             node_ctx.admission.writes.observe(started.elapsed());
             let message = "the deadline passed while the write was queued; it was not proposed";
             return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));

@@ -186,7 +186,8 @@ async fn hand_over(
 ) -> Result<(), Failure> {
     let (group, to) = (shard.group, target.node.0);
     let failed = |message: String| Err(not_transferred(group.0, message));
-    let Ok(_permit) = timeout_at(context.deadline, node_ctx.pinned_leaders.permits.acquire()).await
+    let Ok(_permit) =
+        timeout_at(context.deadline, node_ctx.pinned_leaders.permits.take(None, 1)).await
     else {
         return failed(format!("node {} has too many transfers in progress", node_ctx.node.0));
     };

@@ -21,6 +21,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt, poll};
 use prost::Message;
+use quorate_admission::{Permit, User};
 use quorate_multiraft::batching::waker::with_batch_waker;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::pipeline_answer::Result as Answer;
@@ -31,9 +32,8 @@ use quorate_proto::v1::{
 };
 use quorate_router::context::RequestContext;
 use quorate_router::lifecycle::DrainGuard;
+use quorate_router::metrics::ShedReason;
 use quorate_router::outcome::{OutcomeScope, retry_after};
-use quorate_router::response_budget::ResponseReservation;
-use quorate_router::shares::User;
 use quorate_router::stream::sequencer::{self, ShardLock, WriteSequencer};
 use quorate_router::stream::{STREAM_BUFFER_BYTES, StreamSlot};
 use quorate_router::validate::over_limit;
@@ -89,7 +89,7 @@ struct Completed {
 }
 
 /// A response's reservations in the stream's buffer and in the node's budget.
-type Reservations = (Option<OwnedSemaphorePermit>, Option<ResponseReservation>);
+type Reservations = (Option<OwnedSemaphorePermit>, Option<Permit>);
 
 /// A frame and the reservations of its responses.
 type ResponseFrame = (Result<PipelineResponse, Failure>, Vec<Reservations>);
@@ -338,15 +338,14 @@ impl PipelineDriver {
 
     /// Reserves budget for the small responses of the next frame, and returns how many bytes of
     /// them it may carry. A few are allowed even if the budget is exhausted.
-    fn reserve_for_small(&self) -> (Option<ResponseReservation>, usize) {
+    fn reserve_for_small(&self) -> (Option<Permit>, usize) {
         let short = self.done.iter().filter(|done| !done.is_reserved());
         let bytes = short.map(|done| done.length).sum::<usize>().min(FRAME_BYTES);
         if bytes <= TINY_BYTES {
             return (None, TINY_BYTES);
         }
-        let share = self.middleware.response_budget().and_then(|all| {
-            ResponseReservation::take_for(&all, self.context.principal, bytes as u64)
-        });
+        let (user, budget) = (self.context.principal, self.middleware.response_budget());
+        let share = budget.and_then(|budget| budget.try_take(user, bytes as u64));
         let free = if share.is_some() { bytes } else { TINY_BYTES };
         (share, free)
     }
@@ -453,11 +452,11 @@ impl PipelinedOperation {
         let mut length = answer.encoded_len();
         let mut share = None;
         if length > TINY_BYTES
-            && let Some(all) = self.middleware.response_budget()
+            && let Some(budget) = self.middleware.response_budget()
         {
-            share = ResponseReservation::take_for(&all, self.user, length as u64);
+            share = budget.try_take(self.user, length as u64);
             if share.is_none() {
-                all.record_rejection();
+                self.middleware.metrics.shed.record(ShedReason::Bodies);
                 answer.result = answer.result.map(without_values);
                 length = answer.encoded_len();
             }

@@ -187,7 +187,7 @@ fn a_scan_is_counted_at_its_end_and_once() {
         );
         let threads = node.shared.scan_threads.clone();
         let _busy =
-            futures::future::join_all((0..SCAN_THREADS).map(|_| threads.acquire(None))).await;
+            futures::future::join_all((0..SCAN_THREADS).map(|_| threads.take(None, 1))).await;
         let mut request = Request::new(ScanRequest::default());
         request.set_timeout(Duration::from_millis(200));
         let mut refused = kv.scan(request).await.expect("it begins").into_inner();

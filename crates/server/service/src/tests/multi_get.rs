@@ -170,7 +170,7 @@ fn a_reader_that_stands_still_holds_no_place_and_no_thread() {
                     tokio::task::yield_now().await;
                 }
             }
-            let threads = node.shared.read_threads.available_permits();
+            let threads = node.shared.read_threads.limit() - node.shared.read_threads.used();
             assert_eq!(threads, 16, "all threads are free");
             let get = GetRequest { key: "large1".into(), ..GetRequest::default() };
             assert!(node.kv.get(Request::new(get)).await.expect("an answer").get_ref().found);

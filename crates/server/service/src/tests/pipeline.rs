@@ -463,8 +463,8 @@ fn a_reader_that_stands_still_stalls_its_own_stream_only() {
 fn answers_beyond_the_nodes_budget_lose_their_values() {
     run(|node| async {
         node.put("large", vec![7; 100_000]).await;
-        let answers = Arc::new(TestBudget::default());
-        answers.limit.store(50_000, Ordering::SeqCst);
+        let answers = Budget::new(200_000);
+        let of_others = answers.try_take(None, 120_000).unwrap();
         let kv = changed(&node, |shared| shared.response_budget = answers.clone());
         let served = Served::of(Node { kv, ..node }).await;
         let mut stream = served.stream().await;
@@ -484,7 +484,7 @@ fn answers_beyond_the_nodes_budget_lose_their_values() {
         let previous = replaced.previous.as_ref().expect("there was one");
         assert!(replaced.applied && previous.value_omitted && previous.value.is_empty());
         // What fits is whole, and what was sent is given back.
-        answers.limit.store(150_000, Ordering::SeqCst);
+        drop(of_others);
         served.node.put("large", vec![7; 100_000]).await;
         for id in 3..10 {
             stream.send(vec![get(id, "large")]).await;
@@ -492,7 +492,7 @@ fn answers_beyond_the_nodes_budget_lose_their_values() {
             let Answer::Get(found) = &answer[&id] else { panic!("{answer:?}") };
             assert_eq!(found.value.len(), 100_000);
         }
-        until("given back", || answers.used.load(Ordering::SeqCst) == 0).await;
+        until("given back", || answers.used() == 0).await;
         served.stop();
     });
 }
@@ -501,8 +501,7 @@ fn answers_beyond_the_nodes_budget_lose_their_values() {
 #[test]
 fn short_answers_need_no_room_in_the_nodes_budget() {
     run(|node| async {
-        let answers = Arc::new(TestBudget::default());
-        answers.limit.store(0, Ordering::SeqCst);
+        let answers = Budget::new(0);
         let kv = changed(&node, |shared| shared.response_budget = answers);
         let served = Served::of(Node { kv, ..node }).await;
         let mut stream = served.stream().await;

@@ -40,7 +40,7 @@ fn an_abandoned_read_stops_and_leaves_its_replica_intact() {
 #[test]
 fn the_scans_of_one_user_leave_pins_and_end_with_their_client() {
     run(|node| async move {
-        let threads = (0..SCAN_THREADS).map(|_| node.shared.scan_threads.acquire(None));
+        let threads = (0..SCAN_THREADS).map(|_| node.shared.scan_threads.take(None, 1));
         let _busy = futures::future::join_all(threads).await;
         let (store, mut scans) = (Store::new(node.shared.clone()), Vec::new());
         let [ada, bob] =
@@ -52,8 +52,8 @@ fn the_scans_of_one_user_leave_pins_and_end_with_their_client() {
         assert!(store.scan(&bob, ScanRequest::default(), None).await.is_ok());
         drop(scans);
         until("the scans end", || node.shared.lifecycle.in_flight() == 0).await;
-        let timed_out = node.shared.metrics.shed(quorate_router::metrics::ShedReason::ScanThreads);
-        assert_eq!(timed_out.get(), 0);
+        let timed_out = node.shared.metrics.shed.warnings();
+        assert!(!timed_out.concat().contains("scan threads"), "{timed_out:?}");
         assert!(store.scan(&ada, ScanRequest::default(), None).await.is_ok());
     });
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming};
-use quorate_router::response_budget::ResponseBudget;
+use quorate_router::metrics::ShedReason;
 
 use super::*;
 
@@ -132,7 +132,7 @@ async fn half_sent_requests_stay_within_the_budget_and_small_ones_get_through() 
             tokio::spawn(async move { post(&hoarder, CHECK, half(3 << 20, 1 << 20)).await })
         })
         .collect();
-    until("refused", || metrics.bodies_refused.get() >= 10).await;
+    until("refused", || metrics.service.shed.counter(ShedReason::Bodies).get() >= 10).await;
     assert_eq!(metrics.requests_overdue.get(), 0);
     assert!(bodies.used() <= BUDGET / 4 * 3);
     let honest = channel(address).await;
@@ -156,7 +156,8 @@ async fn beginnings_of_large_requests_leave_small_ones_their_part() {
         }));
     }
     let settled = || {
-        let refused = usize::try_from(metrics.bodies_refused.get()).unwrap();
+        let refused =
+            usize::try_from(metrics.service.shed.counter(ShedReason::Bodies).get()).unwrap();
         let guard = usize::try_from(bodies.used()).unwrap() / SENT;
         // The allowance has room for the rest of one.
         refused + guard + 1 >= calls.len()
@@ -177,7 +178,10 @@ async fn answers_that_are_not_read_stay_within_the_budget_and_are_reset_in_time(
     for _ in 0..8 {
         unread.push(post(&sender, "test.Large/Call", Body::empty()).await.unwrap());
     }
-    assert!(metrics.bodies_refused.get() > 0, "8 answers of 1 MiB have no room");
+    assert!(
+        metrics.service.shed.counter(ShedReason::Bodies).get() > 0,
+        "8 answers of 1 MiB have no room"
+    );
     assert!(bodies.used() > 0 && bodies.used() <= BUDGET / 4 * 3);
     until("reset", || bodies.used() == 0).await;
     assert!(metrics.answers_unread.get() > 0);
@@ -210,7 +214,7 @@ async fn stalled_watches_make_room_for_one_that_reads() {
     let watch = post(&reader, WATCH, Body::empty()).await.unwrap();
     assert_eq!(read_slowly(watch.into_body()).await, ANSWER_BYTES);
     assert!(metrics.answers_unread.get() >= 2);
-    assert_eq!(metrics.bodies_refused.get(), 0);
+    assert_eq!(metrics.service.shed.counter(ShedReason::Bodies).get(), 0);
 }
 
 /// A reader that is slower than the limit as a whole, and never stands still for as long.
@@ -253,7 +257,7 @@ async fn plain_connection_of_small_windows(address: SocketAddr) -> Sender {
 
 /// Takes all that is left of the budget.
 fn fill(bodies: &BodyBudget) {
-    while ResponseBudget::try_reserve(bodies, 1 << 10) {}
+    std::iter::from_fn(|| bodies.bytes.try_take(None, 1 << 10)).for_each(std::mem::forget);
 }
 
 /// A message of this many bytes.
@@ -289,7 +293,7 @@ async fn a_stream_waits_for_room_where_a_call_is_refused() {
     let sender = plain_connection(address).await;
     let refused = post(&sender, CHECK, whole(2_000)).await.unwrap();
     assert_eq!(refused.headers()["grpc-status"], "8");
-    let refused = metrics.bodies_refused.get();
+    let refused = metrics.service.shed.counter(ShedReason::Bodies).get();
 
     // One goes beyond the budget, and the next one waits until that is complete.
     let first = {
@@ -308,7 +312,11 @@ async fn a_stream_waits_for_room_where_a_call_is_refused() {
     assert!(!response.headers().contains_key("grpc-status"), "{response:?}");
     // Its answer has no room here either, and had it before.
     assert_eq!(read_slowly(response.into_body()).await, ANSWER_BYTES);
-    assert_eq!(metrics.bodies_refused.get(), refused, "no stream is refused");
+    assert_eq!(
+        metrics.service.shed.counter(ShedReason::Bodies).get(),
+        refused,
+        "no stream is refused"
+    );
     until("all is given back", || bodies.used() <= BUDGET).await;
 }
 
@@ -434,7 +442,6 @@ async fn one_plain_message_goes_directly_and_all_else_to_the_routes_whole() {
         assert!(read.is_some() || response.headers()["grpc-status"] == "14", "{response:?}");
         read.map(|read| read.to_str().unwrap().parse().unwrap())
     };
-    assert_eq!(read_by_routes(&[GET]).await, Some(GET.len()), "the connection has no place yet");
     assert_eq!(read_by_routes(&[GET]).await, None);
     let (twice, compressed) = (GET.repeat(2), [&[1], &GET[1..]].concat());
     let unusual: [&[&[u8]]; 5] =

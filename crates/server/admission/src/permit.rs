@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use self::large_limit::LargeLimit;
-use crate::shares::User;
+use crate::budget::User;
 
 /// The maximum number of parked requests. Further ones stay active while they wait.
 pub(crate) const PARKED_MAX: usize = 4_096;
@@ -152,7 +152,7 @@ struct Waiter {
     flow: Flow,
     bytes: u64,
     since: Instant,
-    turn: oneshot::Sender<()>,
+    activated: oneshot::Sender<()>,
 }
 
 #[derive(Debug, Default)]
@@ -222,8 +222,14 @@ impl Pools {
         }
         self.queued.add(flow, bytes);
         self.last_ticket += 1;
-        let (ticket, (turn, receiver)) = (self.last_ticket, oneshot::channel());
-        self.queues.entry(key).or_default().push_back(Waiter { ticket, flow, bytes, since, turn });
+        let (ticket, (activated, receiver)) = (self.last_ticket, oneshot::channel());
+        self.queues.entry(key).or_default().push_back(Waiter {
+            ticket,
+            flow,
+            bytes,
+            since,
+            activated,
+        });
         Some((ticket, receiver))
     }
 
@@ -247,10 +253,12 @@ impl Pools {
             let Some((ticket, key)) = fitting.map(|(key, it)| (it.ticket, key)).min() else {
                 return;
             };
-            let Some(Waiter { flow, bytes, turn, .. }) = self.dequeue(key, ticket) else { return };
+            let Some(Waiter { flow, bytes, activated, .. }) = self.dequeue(key, ticket) else {
+                return;
+            };
             self.active.add(flow, bytes);
             // A request that has just given up releases its place when its permit is dropped.
-            let _ = turn.send(());
+            let _ = activated.send(());
         }
     }
 }
@@ -268,7 +276,7 @@ pub(crate) enum Full {
 pub struct AdmissionPermit {
     admitted: Arc<Admitted>,
     /// Resolves when a queued request becomes active.
-    pub(crate) turn: Option<oneshot::Receiver<()>>,
+    pub(crate) activated: Option<oneshot::Receiver<()>>,
 }
 
 #[derive(Debug)]
@@ -304,7 +312,7 @@ impl AdmissionPermit {
             locked.activate_queued();
         }
         // Whatever fits is activated at once, so a request that fits overtakes none of its queue.
-        let (ticket, turn) = match locked.check_active(flow, bytes) {
+        let (ticket, activated) = match locked.check_active(flow, bytes) {
             Ok(()) => {
                 locked.active.add(flow, bytes);
                 (None, None)
@@ -315,11 +323,19 @@ impl AdmissionPermit {
         drop(locked);
         let (pools, waits) = (pools.clone(), Mutex::new(0));
         let admitted = Admitted { pools, flow, bytes, ticket, due, waits };
-        Ok((Self { admitted: Arc::new(admitted), turn }, count))
+        Ok((Self { admitted: Arc::new(admitted), activated }, count))
     }
 
-    pub(crate) fn handle(&self) -> PermitHandle {
-        PermitHandle(Arc::downgrade(&self.admitted))
+    /// If the request was queued, returns a future that resolves when it becomes active.
+    pub fn activation(&mut self) -> Option<impl Future<Output = ()> + use<>> {
+        // The sender stays in the queue until it is used, or the permit is dropped.
+        self.activated.take().map(|activated| async { _ = activated.await })
+    }
+
+    /// Returns a handle, unless the request has yet to wait for its [`Self::activation`].
+    #[must_use]
+    pub fn handle(&self) -> Option<PermitHandle> {
+        self.activated.is_none().then(|| PermitHandle(Arc::downgrade(&self.admitted)))
     }
 }
 
@@ -344,7 +360,9 @@ impl Drop for Admitted {
 pub struct PermitHandle(Weak<Admitted>);
 
 impl PermitHandle {
-    pub(crate) fn park(self) -> Option<Parked> {
+    /// Moves the request to the parked ones. Returns `None` if there are too many.
+    #[must_use]
+    pub fn park(self) -> Option<Parked> {
         if let Some(admitted) = self.0.upgrade() {
             let (flow, bytes, mut waits) = (admitted.flow, admitted.bytes, admitted.waits.lock());
             if *waits == 0 {

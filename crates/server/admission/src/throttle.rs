@@ -8,7 +8,7 @@
 //! 2. Memory in the delta. Once half of it is used, checkpoints run continuously and writes are
 //!    paced: the less is left, the lower the rate. The rate thus settles at that of checkpoints.
 //!
-//! Shards take turns, and small writes have a queue and a pace of their own, so a flood delays
+//! Shards alternate, and small writes have a queue and a pace of their own, so a flood delays
 //! other writes only slightly. Admission control bounds the number and the size of the waiters.
 
 use std::sync::Arc;
@@ -18,11 +18,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_raft::{SMALL_BYTES, limit_for};
 use quorate_storage::DeltaBudget;
-use tokio::sync::{Mutex as Turn, Notify, Semaphore};
+use tokio::sync::{Mutex as Fifo, Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::metrics::ShedReason;
-use crate::shares::Registry;
+use crate::registry::Registry;
 
 /// A shard's window. Raft accepts large entries up to 6 MiB, and the node's own commands need some.
 const WINDOW_BYTES: u32 = 11 << 19;
@@ -42,21 +41,21 @@ const RATE_STEEP: f64 = 1.0 / 4.0;
 /// Unused rate is saved for this many seconds, which covers the resolution of timers.
 const BURST_SECONDS: f64 = 0.01;
 /// The shortest wait for the pace, which is the resolution of timers.
-pub(crate) const WAIT_MIN: Duration = Duration::from_millis(1);
+pub const WAIT_MIN: Duration = Duration::from_millis(1);
 
 /// The queues of a node. Its arrays are indexed by whether a write is large.
 #[derive(Debug, Default)]
-pub(crate) struct Throttle {
+pub struct Throttle {
     shards: Registry<u64, ShardQueue>,
     /// Held by the write that is next for the delta.
-    turns: [Turn<()>; 2],
+    queues: [Fifo<()>; 2],
     paces: [Mutex<Pace>; 2],
     /// The bytes of large writes that have passed and are not yet applied.
     ahead: AtomicU64,
     /// Notified when `ahead` falls.
     large_write_ended: Notify,
     /// When a write last finished waiting for capacity.
-    pub(crate) last_wait: Mutex<Option<Instant>>,
+    pub last_wait: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -65,16 +64,25 @@ struct ShardQueue {
     large_window: Semaphore,
     /// The shard's part of [`Throttle::ahead`].
     ahead: AtomicU64,
-    /// Held by the shard's only write that queues for the node's turn.
-    turns: [Turn<()>; 2],
+    /// Held by the shard's only write that is in the node's queue.
+    queues: [Fifo<()>; 2],
 }
 
 impl ShardQueue {
     fn new() -> Self {
         let [window, large_window] =
             [WINDOW_BYTES, LARGE_WINDOW_BYTES].map(|bytes| Semaphore::new(bytes as usize));
-        Self { window, large_window, ahead: AtomicU64::new(0), turns: Default::default() }
+        Self { window, large_window, ahead: AtomicU64::new(0), queues: Default::default() }
     }
+}
+
+/// What a write has waited for in vain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lacking {
+    /// Room in the window of its shard, or in that of the node.
+    Window,
+    /// Memory in the delta.
+    Delta,
 }
 
 /// A write's room in the window and the delta. Hold it until the write is applied.
@@ -90,7 +98,8 @@ pub struct WriteRoom<'a> {
 
 impl Throttle {
     /// Starts a write of `bytes`, which has no room yet.
-    pub(crate) fn enter(&self, shard: u64, bytes: u64) -> WriteRoom<'_> {
+    #[must_use]
+    pub fn enter(&self, shard: u64, bytes: u64) -> WriteRoom<'_> {
         WriteRoom {
             throttle: self,
             shard: self.shards.get(shard, ShardQueue::new),
@@ -112,7 +121,7 @@ impl WriteRoom<'_> {
     }
 
     /// Takes the room of a small write, if that delays no waiter.
-    pub(crate) fn try_take(&mut self, budget: &DeltaBudget) -> bool {
+    pub fn try_take(&mut self, budget: &DeltaBudget) -> bool {
         if self.is_large() {
             return false;
         }
@@ -122,19 +131,18 @@ impl WriteRoom<'_> {
         self.has_window && self.try_delta(budget, BURST_SECONDS / 2.0).is_ok()
     }
 
-    /// Waits for the room, and returns what was lacking if that takes past `until`.
-    pub(crate) async fn take(
-        &mut self,
-        budget: &DeltaBudget,
-        until: Instant,
-    ) -> Result<(), ShedReason> {
+    /// Waits for the room.
+    ///
+    /// # Errors
+    /// What is still lacking at `until`.
+    pub async fn take(&mut self, budget: &DeltaBudget, until: Instant) -> Result<(), Lacking> {
         if timeout_at(until, self.wait(budget)).await.is_ok() {
             return Ok(());
         }
         // A window is also full while the writes in it wait for the delta.
         let is_paced = budget.used() >= budget.limit() / 2;
         let has_windows = self.has_window && self.fits_node_window();
-        Err(if has_windows || is_paced { ShedReason::Delta } else { ShedReason::Uncommitted })
+        Err(if has_windows || is_paced { Lacking::Delta } else { Lacking::Window })
     }
 
     async fn wait(&mut self, budget: &DeltaBudget) {
@@ -149,7 +157,7 @@ impl WriteRoom<'_> {
             self.has_window = acquired.map(|it| it.forget()).is_ok();
         }
         let class = usize::from(self.is_large());
-        let _first_of_shard = shard.turns[class].lock().await;
+        let _first_of_shard = shard.queues[class].lock().await;
         loop {
             let ended = throttle.large_write_ended.notified();
             if self.fits_node_window() {
@@ -157,7 +165,7 @@ impl WriteRoom<'_> {
             }
             ended.await;
         }
-        let _first = throttle.turns[class].lock().await;
+        let _first = throttle.queues[class].lock().await;
         loop {
             let (released, ended) = (budget.released(), throttle.large_write_ended.notified());
             let Err(due_in) = self.try_delta(budget, 0.0) else { return };
@@ -319,7 +327,7 @@ mod tests {
             assert_eq!(room.take(&budget, until).await, Ok(()));
         }
         let late = throttle.enter(3, 1 << 20).take(&budget, until).await;
-        assert_eq!(late, Err(ShedReason::Uncommitted));
+        assert_eq!(late, Err(Lacking::Window));
         let (mut next, until) = (throttle.enter(3, 1 << 20), until + Duration::from_secs(1));
         let mut waiting = Box::pin(next.take(&budget, until));
         assert_eq!(waiting.as_mut().now_or_never(), None);
@@ -336,7 +344,7 @@ mod tests {
             assert_eq!(room.take(&budget, until).await, Ok(()));
         }
         let late = throttle.enter(1, 1 << 20).take(&budget, until).await;
-        assert_eq!(late, Err(ShedReason::Uncommitted));
+        assert_eq!(late, Err(Lacking::Window));
 
         let (mut next, until) = (throttle.enter(1, 1 << 20), until + Duration::from_secs(1));
         let mut waiting = Box::pin(next.take(&budget, until));
