@@ -156,3 +156,23 @@ fn one_module_interprets_proposals() {
     let found = in_server_except(&["router/src/proposal.rs"], &["ProposalOutcome"]);
     assert_none("only router::proposal turns the outcome of a proposal into a result", &found);
 }
+
+#[test]
+fn fixed_limits_are_budgets() {
+    // These order writes or pace a producer, and are shared by no two users.
+    let allowed = [
+        "admission/src/throttle.rs",
+        "crdt-replica/src/spool.rs",
+        "node/src/bootstrap/ask.rs",
+        "router/src/stream.rs",
+        "service/src/kv/pipeline.rs",
+    ];
+    assert_none("a limit is an admission::Budget", &in_server_except(&allowed, &["Semaphore"]));
+}
+
+#[test]
+fn every_api_uses_the_same_entrance() {
+    let steps = [".screen(", ".count_as_stream(", "RequestBody::new", "ResponseBody::new"];
+    let found = in_server_except(&["listener/src/entrance.rs"], &steps);
+    assert_none("only listener::entrance screens and limits a request", &found);
+}

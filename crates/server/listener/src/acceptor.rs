@@ -19,6 +19,7 @@ use tokio::net::TcpStream;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
+use crate::bodies::{Api, RequestProfile};
 use crate::protocol::{FORWARD_PROOF, REQUEST_ID};
 
 /// Decides which connections and requests reach a listener's services.
@@ -61,6 +62,21 @@ impl ConnectionAcceptor {
         matches!(self.audience, Audience::Shared(_))
     }
 
+    /// Returns whether a request is for the peer services, which authenticate it.
+    pub(crate) fn is_peer_call(&self, request: &Parts) -> bool {
+        let path = request.uri.path();
+        match self.audience {
+            Audience::Clients(_) => false,
+            Audience::Peers(_) => true,
+            Audience::Shared(_) => {
+                request.headers.contains_key(&FORWARD_PROOF)
+                    || AccessRule::of_path(path).is_some_and(|rule| rule.access == Access::Nodes)
+            }
+            #[cfg(test)]
+            Audience::Open => path.starts_with("/grpc.health."),
+        }
+    }
+
     #[cfg(test)]
     pub(crate) fn open() -> Self {
         Self { tls: Acceptor::default(), audience: Audience::Open }
@@ -81,85 +97,75 @@ impl ConnectionAcceptor {
         Ok((stream, Arc::new(Caller { address: Some(address), tls_status, ..Caller::default() })))
     }
 
-    /// Returns whether an accepted request entitles its connection to a slot. Unauthenticated
-    /// requests to public methods do not, or anyone could occupy all slots.
-    pub(crate) fn grants_slot(&self, path: &str, caller: &Caller) -> bool {
-        let Audience::Clients(cell) = &self.audience else { return true };
-        let access = AccessRule::of_path(path).map(|rule| rule.access);
-        !matches!(access, Some(Access::Everyone | Access::Password))
-            || !cell.authorizer.is_unauthenticated(caller)
-    }
-
     /// Returns the user of a client's request.
     pub(crate) fn user(&self, caller: &Caller) -> User {
         match &self.audience {
-            Audience::Clients(cell) | Audience::Shared(cell) => user_of(cell, caller),
+            Audience::Clients(cell) | Audience::Shared(cell) => {
+                Some(cell.authorizer.viewer(Some(caller)).ok()??.tag)
+            }
             _ => None,
         }
     }
 
-    /// Checks a request's headers and returns its caller. A method without an access rule is always
-    /// rejected.
+    /// Checks a request's headers. Returns its caller, and whether it entitles its connection to a
+    /// slot. A method without an access rule is always rejected.
     pub(crate) fn screen(
         &self,
         request: &Parts,
+        profile: &RequestProfile,
         connection: &Arc<Caller>,
-    ) -> Result<Arc<Caller>, Status> {
+    ) -> Result<(Arc<Caller>, bool), Status> {
         let unknown = || match request.uri.path().starts_with("/etcdserverpb.") {
             true => Status::unimplemented("etcd's API is served on the ports of --etcd-listen"),
             false => Status::unimplemented("this listener has no such method"),
         };
-        let rule = AccessRule::of_path(request.uri.path()).ok_or_else(unknown);
-        match &self.audience {
-            Audience::Shared(_) if is_peer_call(request) => rule.map(|_| connection.clone()),
-            Audience::Clients(cell) | Audience::Shared(cell) => match rule? {
-                AccessRule { access: Access::Nodes, .. } => Err(unknown()),
-                rule => screen_client(cell, rule, request, connection),
-            },
+        let rule = match profile.api {
+            Api::Grpc => AccessRule::of_path(request.uri.path()),
+            Api::Http | Api::Etcd => profile.method.map(AccessRule::of),
+        };
+        let rule = rule.ok_or_else(unknown);
+        let (cell, rule) = match &self.audience {
             Audience::Peers(service) => {
-                let rejection = peer_tls_error(&connection.tls_status)
-                    .inspect(|reason| service.record_auth_failure(reason));
-                rejection
-                    .map_or(rule, |reason| Err(Status::unauthenticated(reason)))
-                    .map(|_| connection.clone())
+                if let Some(reason) = peer_tls_error(&connection.tls_status) {
+                    service.record_auth_failure(&reason);
+                    return Err(Status::unauthenticated(reason));
+                }
+                return rule.map(|_| (connection.clone(), false));
             }
             #[cfg(test)]
-            Audience::Open => Ok(connection.clone()),
+            Audience::Open => return Ok((connection.clone(), true)),
+            _ if self.is_peer_call(request) => return rule.map(|_| (connection.clone(), false)),
+            Audience::Clients(cell) | Audience::Shared(cell) => (cell, rule?),
+        };
+        if rule.access == Access::Nodes {
+            return Err(unknown());
         }
+        let caller = match token_of(request, profile.api) {
+            None => connection.clone(),
+            token => Arc::new(Caller { token, ..Caller::clone(connection) }),
+        };
+        let caller = screen_caller(cell, rule, request, caller)?;
+        // Anyone may call these methods, and must not be able to occupy all slots that way.
+        let is_public = matches!(rule.access, Access::Everyone | Access::Password);
+        let grants_slot = !is_public || !cell.authorizer.is_unauthenticated(&caller);
+        Ok((caller, grants_slot))
     }
 }
 
-/// Returns whether a request on a shared listener is for the peer services, which authenticate it.
-pub(crate) fn is_peer_call(request: &Parts) -> bool {
-    request.headers.contains_key(&FORWARD_PROOF)
-        || AccessRule::of_path(request.uri.path()).is_some_and(|rule| rule.access == Access::Nodes)
-}
-
-pub(crate) fn user_of(cell: &NodeContextCell, caller: &Caller) -> User {
-    Some(cell.authorizer.viewer(Some(caller)).ok()??.tag)
-}
-
-fn screen_client(
-    cell: &NodeContextCell,
-    rule: &'static AccessRule,
-    request: &Parts,
-    connection: &Arc<Caller>,
-) -> Result<Arc<Caller>, Status> {
-    let text = |name| request.headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let caller = text(AUTHORIZATION).map_or_else(
-        || connection.clone(),
-        |given| {
-            // Any other scheme counts as an invalid token, and never falls back to the certificate.
-            let bearer = given.split_once(' ').filter(|it| it.0.eq_ignore_ascii_case("bearer"));
-            let token = Some(bearer.unwrap_or_default().1.trim().to_owned());
-            Arc::new(Caller { token, ..Caller::clone(connection) })
-        },
-    );
-    screen_caller(cell, rule, request, caller)
+/// Returns the token in a request's headers.
+fn token_of(request: &Parts, api: Api) -> Option<String> {
+    let is_etcd = api == Api::Etcd;
+    let own = is_etcd.then(|| request.headers.get("token")).flatten();
+    let given = own.or_else(|| request.headers.get(AUTHORIZATION))?.to_str().unwrap_or_default();
+    let bearer = given.split_once(' ').filter(|it| it.0.eq_ignore_ascii_case("bearer"));
+    // Only etcd's clients name no scheme. For others, any scheme but this one counts as an invalid
+    // token, and never falls back to the certificate.
+    let bare = if is_etcd { given } else { "" };
+    Some(bearer.map_or(bare, |it| it.1).trim().to_owned())
 }
 
 /// Runs the checks of a request that do not need its body.
-pub(crate) fn screen_caller(
+fn screen_caller(
     cell: &NodeContextCell,
     rule: &'static AccessRule,
     request: &Parts,

@@ -38,7 +38,8 @@ mod watches;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::http::{HeaderMap, HeaderValue, Request};
+use hyper::http::request::Parts;
+use hyper::http::{HeaderMap, HeaderValue};
 use quorate_admission::{Budget, User};
 use quorate_proto::method::Method;
 use quorate_proto::v1::{Failure, Reason};
@@ -151,10 +152,22 @@ impl BodyBudget {
     }
 }
 
+/// The API of a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Api {
+    Grpc,
+    Http,
+    /// etcd's, as gRPC or JSON.
+    Etcd,
+}
+
 /// The properties of a request that are needed to limit or reject it.
 #[derive(Clone)]
-pub(crate) struct RequestInfo {
+pub(crate) struct RequestProfile {
+    pub(crate) api: Api,
     pub(crate) method: Option<Method>,
+    /// Whether it is for a `quorate.raft` service.
+    pub(crate) is_peer_service: bool,
     /// Set once the caller is known.
     pub(crate) user: User,
     request_id: Option<HeaderValue>,
@@ -164,40 +177,42 @@ pub(crate) struct RequestInfo {
     prepaid: bool,
     is_watch: bool,
     /// Whether the body consists of gRPC messages.
-    is_framed: bool,
+    pub(crate) is_framed: bool,
     /// Whether a stream may also be idle before its first message.
     starts_idle: bool,
     scope: OutcomeScope,
 }
 
-impl RequestInfo {
-    /// Classifies `request`. Returns `None` if it is exempt from body limits.
-    pub(crate) fn of<B>(request: &Request<B>) -> Option<Self> {
-        let path = request.uri().path();
-        if path.starts_with("/quorate.raft.") {
-            return None;
-        }
+impl RequestProfile {
+    /// Classifies a request of the gRPC API.
+    pub(crate) fn of_grpc(request: &Parts) -> Self {
+        let path = request.uri.path();
+        let is_peer_service = path.starts_with("/quorate.raft.");
         let name = path.rsplit('/').next().unwrap_or_default();
-        let method = Method::named(name);
-        Some(Self {
+        let method = if is_peer_service { None } else { Method::named(name) };
+        Self {
+            api: Api::Grpc,
             method,
+            is_peer_service,
             user: None,
-            request_id: request.headers().get(&REQUEST_ID).cloned(),
+            request_id: request.headers.get(&REQUEST_ID).cloned(),
             streams: matches!(name, "Pipeline" | "ServerReflectionInfo"),
             prepaid: method == Some(Method::Pipeline),
             is_watch: path == WATCH,
             is_framed: true,
             starts_idle: false,
             scope: method.map_or(OutcomeScope::Read, OutcomeScope::of_method),
-        })
+        }
     }
 
     /// Classifies a request of the etcd or HTTP API. A JSON response cannot report a rejection in
     /// its trailers, so it must first pass [`Self::check_fits`].
-    pub(crate) fn of_method(headers: &HeaderMap, method: Method, is_grpc: bool) -> Self {
+    pub(crate) fn of_method(api: Api, headers: &HeaderMap, method: Method, is_grpc: bool) -> Self {
         let streams = quorate_etcd::is_streaming(method);
         Self {
+            api,
             method: Some(method),
+            is_peer_service: false,
             user: None,
             request_id: headers.get(&REQUEST_ID).cloned(),
             streams,
@@ -222,7 +237,7 @@ impl RequestInfo {
         Err(self.response_dropped(budget.refuse("this response")))
     }
 
-    fn status(&self, failure: &Failure) -> Status {
+    pub(crate) fn status(&self, failure: &Failure) -> Status {
         let mut headers = HeaderMap::new();
         if let Some(id) = &self.request_id {
             headers.insert(&REQUEST_ID, id.clone());

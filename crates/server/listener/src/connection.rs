@@ -13,6 +13,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use quorate_admission::Budget;
 use quorate_auth::Caller;
 use quorate_multiraft::batching::waker::with_batch_waker;
 use quorate_proto::limits::BEARER_TOKEN_BYTES_MAX;
@@ -25,12 +26,13 @@ use crate::acceptor::ConnectionAcceptor;
 use crate::authority::AuthorityFilter;
 use crate::bodies::{BodyBudget, with_response_timeout};
 use crate::cork::Corked;
-use crate::dispatch::{Dispatcher, RouteTable, TrackedBody};
+use crate::dispatch::{Dispatcher, RouteTable};
+use crate::entrance::{Entrance, Streams, TrackedBody};
 use crate::etcd::{EtcdDispatcher, EtcdRoutes};
 use crate::executor::ConnectionExecutor;
 use crate::http::{HttpDispatcher, HttpRoutes};
 use crate::limiter::ConnectionSlot;
-use crate::limiter::streams::with_reserve;
+use crate::limiter::streams::{StreamQueue, with_reserve};
 use crate::resets::ResetPacer;
 
 /// Ping interval on idle connections.
@@ -53,7 +55,6 @@ const HEADER_BYTES_MAX: u32 = 2 * BEARER_TOKEN_BYTES_MAX as u32;
 const HTTP_HEADER_BYTES_MAX: u32 = 96 << 10;
 
 /// A connection that has completed its handshake.
-#[derive(Clone)]
 pub(crate) struct Connection {
     pub executor: ConnectionExecutor,
     pub calls_max: u32,
@@ -62,6 +63,21 @@ pub(crate) struct Connection {
     pub caller: Arc<Caller>,
     pub bodies: Arc<BodyBudget>,
     pub stop: CancellationToken,
+}
+
+impl Connection {
+    /// Returns the entrance. The streams beyond the limit use the `shared` budget, if there is one.
+    fn entrance(&self, shared: Option<Budget>) -> Entrance {
+        let queued = || Streams::Queued(StreamQueue::new(self.calls_max));
+        Entrance {
+            slot: self.slot.clone(),
+            acceptor: self.acceptor.clone(),
+            caller: self.caller.clone(),
+            bodies: self.bodies.clone(),
+            calls: Budget::new(self.calls_max.into()),
+            streams: shared.map_or_else(queued, Streams::Shared),
+        }
+    }
 }
 
 /// What a listener speaks.
@@ -95,7 +111,8 @@ macro_rules! configure_http2 {
 
 impl Protocol for RouteTable {
     async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
-        let Connection { executor, calls_max, slot, acceptor, caller, bodies, stop } = connection;
+        let dispatcher = Arc::new(Dispatcher::new(self, connection.entrance(None)));
+        let Connection { executor, calls_max, slot, acceptor, bodies, stop, .. } = connection;
         let mut server = http2::Builder::new(executor);
         let streams_max = if acceptor.is_for_peers() { calls_max } else { with_reserve(calls_max) };
         configure_http2!(server, streams_max, bodies);
@@ -103,8 +120,6 @@ impl Protocol for RouteTable {
             server.max_frame_size(PEER_FRAME_BYTES);
             server.max_concurrent_streams(calls_max.saturating_mul(PEER_STREAMS_FACTOR));
         }
-        let dispatcher =
-            Arc::new(Dispatcher::new(self, slot.clone(), acceptor, caller, bodies, calls_max));
         let dispatcher = service_fn(move |request| dispatcher.clone().dispatch(request));
         let serving = pin!(server.serve_connection(TokioIo::new(stream), dispatcher));
         let ended = supervise(serving, |it| it.graceful_shutdown(), &slot, &stop).await;
@@ -114,9 +129,9 @@ impl Protocol for RouteTable {
 
 impl Protocol for EtcdRoutes {
     async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
-        let (Connection { slot, acceptor, caller, bodies, .. }, streams_max) =
-            (connection.clone(), self.streams_max());
-        let dispatcher = Arc::new(EtcdDispatcher::new(self, slot, acceptor, caller, bodies));
+        let entrance = connection.entrance(Some(self.extra_streams.clone()));
+        let streams_max = self.streams_max();
+        let dispatcher = Arc::new(EtcdDispatcher::new(self, entrance));
         let dispatch = move |request| dispatcher.clone().dispatch(request);
         serve_any_version(connection, stream, streams_max, false, dispatch).await
     }
@@ -124,11 +139,11 @@ impl Protocol for EtcdRoutes {
 
 impl Protocol for HttpRoutes {
     async fn serve(self, connection: Connection, stream: Corked<SlotStream>) -> io::Result<()> {
-        let Connection { slot, acceptor, caller, bodies, calls_max, .. } = connection.clone();
-        let grpc = Dispatcher::new(self.table.clone(), slot, acceptor, caller, bodies, calls_max);
+        let grpc = Dispatcher::new(self.table.clone(), connection.entrance(None));
+        let streams_max = with_reserve(connection.calls_max);
         let dispatcher = Arc::new(HttpDispatcher { routes: self, grpc });
         let dispatch = move |request| dispatcher.clone().dispatch(request);
-        serve_any_version(connection, stream, with_reserve(calls_max), true, dispatch).await
+        serve_any_version(connection, stream, streams_max, true, dispatch).await
     }
 }
 

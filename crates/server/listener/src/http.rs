@@ -29,11 +29,11 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::bodies::{DrainOnDrop, RequestBody, RequestInfo, ResponseBody};
-use crate::dispatch::{Dispatcher, Payload, RouteTable, TrackedBody};
+use crate::bodies::{Api, DrainOnDrop, RequestBody, RequestProfile};
+use crate::dispatch::{Dispatcher, RouteTable};
+use crate::entrance::{Entry, TrackedBody};
 use crate::health;
-use crate::limiter::streams::{StreamKind, StreamPermit, is_stream};
-use crate::limiter::{CallerKind, RequestGuard};
+use crate::payload::Payload;
 use crate::stream_body::StreamBody;
 
 /// What the HTTP listener serves.
@@ -54,11 +54,10 @@ pub(crate) struct HttpDispatcher {
 /// What a request keeps until its response has been sent.
 #[derive(Default)]
 struct Held {
-    limits: Option<RequestInfo>,
+    limits: Option<RequestProfile>,
     /// That of the last call.
     tracker: Option<Arc<RequestTracker>>,
     request_id: Option<HeaderValue>,
-    stream: Option<StreamPermit>,
 }
 
 impl HttpDispatcher {
@@ -67,48 +66,38 @@ impl HttpDispatcher {
         self: Arc<Self>,
         request: Request<Incoming>,
     ) -> Result<Response<TrackedBody>, Infallible> {
-        let ((head, body), mut call, held) =
-            (request.into_parts(), self.grpc.slot.begin(), Mutex::default());
-        let mut body = Some(body);
-        let served = Box::pin(self.serve(&head, &mut body, &mut call, &held)).await;
+        let ((head, body), entrance) = (request.into_parts(), &self.grpc.entrance);
+        let (mut body, mut entry, held) = (Some(body), entrance.begin(), Mutex::default());
+        let served = Box::pin(self.serve(&head, &mut body, &mut entry, &held)).await;
         drop(body.map(|unread| DrainOnDrop::new(unread, true)));
         let mut response =
             served.unwrap_or_else(|error| failure_response(&head, error).map(Content::Whole));
-        self.grpc
+        entrance
             .bodies
             .metrics
             .http_responses
             .get_or_create(&[("status", response.status().as_u16())])
             .inc();
-        let Held { limits, tracker, request_id, stream } = held.into_inner();
+        let Held { limits, tracker, request_id } = held.into_inner();
+        entry.tracker = tracker;
+        entry.mark_served();
         browser::protect(response.headers_mut());
         if let Some(id) = request_id {
             response.headers_mut().insert(REQUEST_ID, id);
         }
-        Ok(response.map(|content| {
-            let payload = match content {
-                Content::Whole(bytes) if bytes.is_empty() || head.method == "HEAD" => {
-                    Payload::Nothing
-                }
-                Content::Whole(bytes) => Payload::Plain(bytes),
-                Content::Events(events) => Payload::Stream(Body::new(StreamBody::json(events))),
-            };
-            let body = ResponseBody::new(payload, limits, self.grpc.bodies.clone());
-            TrackedBody {
-                body,
-                _call: Some(call),
-                _tracker: tracker,
-                _extra: None,
-                _stream: stream,
-            }
-        }))
+        let response = response.map(|content| match content {
+            Content::Whole(bytes) if bytes.is_empty() || head.method == "HEAD" => Payload::Nothing,
+            Content::Whole(bytes) => Payload::Plain(bytes),
+            Content::Events(events) => Payload::Stream(Body::new(StreamBody::json(events))),
+        });
+        Ok(entrance.respond(response, entry, limits))
     }
 
     async fn serve(
         &self,
         head: &Parts,
         body: &mut Option<Incoming>,
-        call: &mut RequestGuard,
+        entry: &mut Entry,
         held: &Mutex<Held>,
     ) -> Result<Response<Content>, HttpError> {
         if let Some(page) = health::page(&self.routes.health, head) {
@@ -116,7 +105,7 @@ impl HttpDispatcher {
         }
         browser::check_site(head, &self.routes.hosts)?;
         // The console must not ask for a password on such a connection.
-        if matches!(self.grpc.caller.tls_status, TlsStatus::Plaintext) {
+        if matches!(self.grpc.entrance.caller.tls_status, TlsStatus::Plaintext) {
             return Err(HttpError::new(
                 Reason::Unauthenticated,
                 "this node needs TLS; use https://",
@@ -126,10 +115,12 @@ impl HttpDispatcher {
             return Ok(page.map(Content::Whole));
         }
         let request = ApiRequest::parse(head)?;
-        self.execute(&request, head, body, call, held).await.map_err(|error| {
+        self.execute(&request, head, body, entry, held).await.map_err(|error| {
             held.lock().tracker.get_or_insert_with(|| {
-                let tracker =
-                    RequestTracker::of_method(Some(request.method), self.grpc.slot.metrics());
+                let tracker = RequestTracker::of_method(
+                    Some(request.method),
+                    self.grpc.entrance.slot.metrics(),
+                );
                 tracker.answered(error.code());
                 tracker
             });
@@ -142,32 +133,17 @@ impl HttpDispatcher {
         request: &ApiRequest<'_>,
         head: &Parts,
         body: &mut Option<Incoming>,
-        call: &mut RequestGuard,
+        entry: &mut Entry,
         held: &Mutex<Held>,
     ) -> Result<Response<Content>, HttpError> {
-        let grpc @ Dispatcher { acceptor, slot, bodies, .. } = &self.grpc;
-        let screened = grpc_head(request.method, head);
-        let caller = acceptor.screen(&screened, &grpc.caller)?;
-        let mut limits = RequestInfo::of_method(&head.headers, request.method, false);
-        let is_stream = is_stream(request.method);
-        if acceptor.grants_slot(screened.uri.path(), &caller) {
-            if is_stream {
-                call.count_as_stream(StreamKind::Wait).map_err(|it| limits.refusal(it))?;
-            }
-            slot.admit(CallerKind::Client, &tonic::Request::new(()))?;
-        }
-        limits.user = acceptor.user(&caller);
+        let grpc @ Dispatcher { entrance, .. } = &self.grpc;
+        let mut limits = RequestProfile::of_method(Api::Http, &head.headers, request.method, false);
+        let caller = entrance.admit(entry, head, &mut limits)?;
         held.lock().limits = Some(limits.clone());
+        request.check_size(body.as_ref().map_or(0, |body| body.size_hint().lower()))?;
         let body = body.take().expect("a request is executed once");
-        let mut charged = RequestBody::new(body, limits.clone(), bodies.clone(), true);
-        let body = receive(request, head.version, &mut charged).await?;
-        let _turn = if is_stream {
-            let entered = grpc.streams.enter(StreamKind::Wait, slot.leaving()).await;
-            held.lock().stream = Some(entered.map_err(|it| limits.refusal(it))?);
-            None
-        } else {
-            grpc.turns.acquire().await.ok()
-        };
+        let mut charged = entrance.receive(entry, body, &limits).await?;
+        let body = read_whole(request, head.version, &mut charged).await?;
         drop(charged);
         let backend = Calls {
             grpc,
@@ -180,18 +156,17 @@ impl HttpDispatcher {
         };
         let response = request.serve(body, &backend).await?;
         if let Content::Whole(bytes) = response.body() {
-            limits.check_fits(bodies, bytes.len())?;
+            limits.check_fits(&entrance.bodies, bytes.len())?;
         }
         Ok(response)
     }
 }
 
-async fn receive(
+async fn read_whole(
     request: &ApiRequest<'_>,
     version: Version,
     body: &mut RequestBody,
 ) -> Result<Bytes, HttpError> {
-    request.check_size(body.size_hint().lower())?;
     let mut bytes = Vec::new();
     while let Some(frame) = next_frame(body).await? {
         bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
@@ -226,7 +201,7 @@ struct Calls<'a> {
     grpc: &'a Dispatcher,
     head: &'a Parts,
     caller: Arc<Caller>,
-    limits: &'a RequestInfo,
+    limits: &'a RequestProfile,
     timeout: Duration,
     /// When the timeout began, unless it begins anew with each call.
     started: Option<Instant>,
@@ -243,13 +218,11 @@ impl Backend for Calls<'_> {
         }
         let frame = [&[0][..], &(request.len() as u32).to_be_bytes(), &request].concat();
         let body = Body::new(Payload::Plain(frame.into()));
-        let tracker = RequestTracker::of_method(Some(method), self.grpc.slot.metrics());
+        let tracker = RequestTracker::of_method(Some(method), self.grpc.entrance.slot.metrics());
         self.held.lock().tracker = Some(tracker.clone());
         Box::pin(async move {
-            let response = self
-                .grpc
-                .route(head, body, self.caller.clone(), Some(&tracker), Some(self.limits))
-                .await;
+            let response =
+                self.grpc.route(head, body, self.caller.clone(), Some(&tracker), self.limits).await;
             self.held.lock().request_id = response.headers().get(REQUEST_ID).cloned();
             check_status(response.headers())?;
             Ok(messages(response.into_body()))

@@ -6,7 +6,8 @@
 //! | Limit the number and lifetime of connections, and their streams | `limiter` |
 //! | Complete the TLS handshake and check request headers | `acceptor`, `authority`, `protocol` |
 //! | Limit the memory and time that bodies use, also once decoded | `bodies` |
-//! | Pass each request to its service | `dispatch`, `history`, `etcd`, `http` |
+//! | Apply these limits to each request, in one order | `entrance` |
+//! | Pass each request to its service | `dispatch`, `history`, `etcd`, `http`, `payload` |
 //! | Run a connection's requests on one task and coalesce its writes | `executor`, `cork` |
 
 mod acceptor;
@@ -16,6 +17,7 @@ mod bodies;
 mod connection;
 mod cork;
 mod dispatch;
+mod entrance;
 mod etcd;
 mod executor;
 mod health;
@@ -23,6 +25,7 @@ mod history;
 mod http;
 mod limiter;
 mod metrics;
+mod payload;
 mod protocol;
 mod reflection;
 mod resets;

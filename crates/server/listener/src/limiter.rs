@@ -9,6 +9,7 @@
 //! no slot is free, the client that has been idle longest is evicted. Peer connections never
 //! expire.
 
+pub(crate) mod peers;
 pub(crate) mod streams;
 #[cfg(test)]
 mod tests;
@@ -23,17 +24,13 @@ use quorate_config::{Config, Key};
 use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_router::connections::CONNECTIONS_PER_PEER;
-use quorate_router::context::RequestContext;
-use quorate_router::metrics::ServiceMetrics;
+use quorate_router::metrics::{ServiceMetrics, ShedReason};
 use quorate_router::outcome::OutcomeScope;
-use quorate_transport::{FORWARD_PROOF_HEADER, OnAuthenticated, PeerService};
 use rand::Rng;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::service::Interceptor;
-use tonic::{Request, Status};
 use tracing::{debug, warn};
 
 use crate::metrics::ListenerMetrics;
@@ -159,7 +156,12 @@ impl ConnectionLimiter {
         peer_connections_max((self.peer_count)())
     }
 
-    fn refused(&self, message: &str) {
+    fn refused(&self, caller: CallerKind, message: &str) {
+        self.metrics.service.shed.record(match self.limits.setting {
+            _ if caller == CallerKind::Peer => ShedReason::PeerConnections,
+            Key::MaxHttpConnections => ShedReason::HttpConnections,
+            _ => ShedReason::Connections,
+        });
         self.metrics.connections_refused.inc();
         warn!(why = message, "connection: rejected");
     }
@@ -411,7 +413,9 @@ impl ConnectionSlot {
 
     /// Closes this pending connection because there are too many.
     pub(crate) fn evict_pending(&self) {
-        self.limiter.refused("too many connections without a request");
+        let is_for_peers = self.limiter.limits.clients == 0;
+        let caller = if is_for_peers { CallerKind::Peer } else { CallerKind::Client };
+        self.limiter.refused(caller, "too many connections without a request");
         self.closed.cancel();
     }
 
@@ -457,21 +461,16 @@ impl ConnectionSlot {
         }
     }
 
-    /// Acquires a slot on behalf of `request` if the connection is pending.
+    /// Acquires a slot on behalf of a request if the connection is pending.
     ///
     /// # Errors
     /// `OVERLOADED` if no slot is free.
-    pub(crate) fn admit(
-        self: &Arc<Self>,
-        caller: CallerKind,
-        request: &Request<()>,
-    ) -> Result<(), Status> {
+    pub(crate) fn admit(self: &Arc<Self>, caller: CallerKind) -> Result<(), Failure> {
         self.take(caller).map_err(|message| {
-            self.limiter.refused(&message);
+            self.limiter.refused(caller, &message);
             // Only the unread body shows whether this is a write with a session, so report an
             // outcome that holds for any write.
-            let failure = OutcomeScope::Attempt.report(self.limiter.refusal(caller, message));
-            RequestContext::of(request.metadata()).status(&failure)
+            OutcomeScope::Attempt.report(self.limiter.refusal(caller, message))
         })
     }
 
@@ -504,60 +503,5 @@ impl ConnectionSlot {
             *state = SlotState::Peer;
         }
         true
-    }
-}
-
-/// Returns an interceptor that acquires a slot for a pending connection or rejects the request.
-pub(crate) fn admit(caller: CallerKind) -> impl Interceptor + Clone {
-    move |request: Request<()>| {
-        let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>() else {
-            return Ok(request);
-        };
-        slot.admit(caller, &request)?;
-        Ok(request)
-    }
-}
-
-/// Returns the identity in the connection's certificate, if any.
-fn certified(request: &Request<()>) -> Option<&quorate_tls::CertIdentity> {
-    match &request.extensions().get::<Arc<quorate_auth::Caller>>()?.tls_status {
-        quorate_tls::TlsStatus::Verified(identity) => Some(identity),
-        _ => None,
-    }
-}
-
-/// Returns the interceptor for peer streams. The connection stays pending until the handshake has
-/// authenticated it, so unauthenticated callers cannot occupy peer slots.
-pub(crate) fn admit_peer_stream() -> impl Interceptor + Clone {
-    move |mut request: Request<()>| {
-        if let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>().cloned() {
-            let enter = move || {
-                let taken = slot.take(CallerKind::Peer);
-                taken.inspect_err(|message| slot.limiter.refused(message))
-            };
-            let on_authenticated = OnAuthenticated::new(certified(&request).cloned(), enter);
-            request.extensions_mut().insert(on_authenticated);
-        }
-        Ok(request)
-    }
-}
-
-/// Returns the interceptor for forwarded and other unary peer requests. `peer_service`
-/// authenticates each request before it takes a slot.
-pub(crate) fn admit_forwarded(peer_service: PeerService) -> impl Interceptor + Clone {
-    move |request: Request<()>| {
-        let slot = request.extensions().get::<Arc<ConnectionSlot>>();
-        let given = request.metadata().get(FORWARD_PROOF_HEADER);
-        let known = slot.and_then(|slot| slot.verified_proof.get());
-        if known.is_none() || known != given {
-            peer_service.verify_forwarded(request.metadata(), certified(&request))?;
-        }
-        if let Some(slot) = slot {
-            if let Some(given) = given {
-                slot.verified_proof.get_or_init(|| given.clone());
-            }
-            slot.admit(CallerKind::Peer, &request)?;
-        }
-        Ok(request)
     }
 }

@@ -58,7 +58,7 @@ use crate::executor::ConnectionExecutor;
 use crate::health;
 use crate::history::HistoryRoutes;
 use crate::http::HttpRoutes;
-use crate::limiter::{self, CallerKind, ConnectionLimiter, ConnectionLimits, ConnectionSlot};
+use crate::limiter::{self, ConnectionLimiter, ConnectionLimits, ConnectionSlot};
 use crate::metrics::ListenerMetrics;
 use crate::reflection::{reflection_v1, reflection_v1alpha};
 use crate::resets::ResetPacer;
@@ -224,28 +224,26 @@ impl HttpRoutes {
 fn client_routes(services: Services, config: &Config) -> Routes {
     let mut routes = Routes::builder();
     routes
-        .add_service(limited_as(CallerKind::Client, kv(services.kv)))
-        .add_service(limited_as(CallerKind::Client, txn(services.txn)))
-        .add_service(limited_as(CallerKind::Client, HistoryRoutes::new(services.history)))
-        .add_service(limited_as(CallerKind::Client, leases(services.leases.clone())))
-        .add_service(limited_as(CallerKind::Client, locks(services.leases)))
-        .add_service(limited_as(CallerKind::Client, crdt(services.crdt)))
-        .add_service(limited_as(CallerKind::Client, backup(services.backup)))
-        .add_service(limited_as(CallerKind::Client, cluster(services.cluster)))
-        .add_service(limited_as(CallerKind::Client, MonitorServer::new(services.monitor)))
-        .add_service(limited_as(CallerKind::Client, keyspaces(services.keyspaces)))
-        .add_service(limited_as(CallerKind::Client, AuthRoutes(services.auth)))
-        .add_service(limited_as(CallerKind::Probe, health::server(services.health)));
+        .add_service(kv(services.kv))
+        .add_service(txn(services.txn))
+        .add_service(HistoryRoutes::new(services.history))
+        .add_service(leases(services.leases.clone()))
+        .add_service(locks(services.leases))
+        .add_service(crdt(services.crdt))
+        .add_service(backup(services.backup))
+        .add_service(cluster(services.cluster))
+        .add_service(MonitorServer::new(services.monitor))
+        .add_service(keyspaces(services.keyspaces))
+        .add_service(AuthRoutes(services.auth))
+        .add_service(health::server(services.health));
     if config.reflection {
-        routes
-            .add_service(limited_as(CallerKind::Client, reflection_v1()))
-            .add_service(limited_as(CallerKind::Client, reflection_v1alpha()));
+        routes.add_service(reflection_v1()).add_service(reflection_v1alpha());
     }
     routes.routes().prepare()
 }
 
 fn peer_routes(services: Services) -> Routes {
-    let forwarded = limiter::admit_forwarded(services.peer.clone());
+    let forwarded = limiter::peers::admit_forwarded(services.peer.clone());
     // For the services that reach a shard without passing the middleware.
     let (mut admit, lifecycle) = (forwarded.clone(), services.health.lifecycle().clone());
     let to_shard = move |request: tonic::Request<()>| {
@@ -259,7 +257,7 @@ fn peer_routes(services: Services) -> Routes {
     routes
         .add_service(InterceptedService::new(
             services.peer.into_server(),
-            limiter::admit_peer_stream(),
+            limiter::peers::admit_peer_stream(),
         ))
         .add_service(InterceptedService::new(
             Relayed::new(cell, services.controller.into_server()),
@@ -296,14 +294,6 @@ fn peer_routes(services: Services) -> Routes {
         ))
         .add_service(InterceptedService::new(cluster(services.cluster), forwarded));
     routes.routes().prepare()
-}
-
-/// Wraps `service` so that its callers take slots of the given kind.
-fn limited_as<S>(
-    caller: CallerKind,
-    service: S,
-) -> InterceptedService<S, impl Interceptor + Clone> {
-    InterceptedService::new(service, limiter::admit(caller))
 }
 
 fn kv(service: KvService) -> KvServer<KvService> {

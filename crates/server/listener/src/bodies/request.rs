@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use quorate_admission::Permit;
 use quorate_auth::AccessRule;
+use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::SMALL_BYTES;
 use quorate_service::direct::PREFIX_BYTES;
@@ -19,12 +20,12 @@ use tonic::Status;
 use super::drained::DrainOnDrop;
 use super::framing::Framing;
 use super::timer::LazyTimer;
-use super::{BodyBudget, RequestInfo, STREAM_WINDOW};
+use super::{BodyBudget, RequestProfile, STREAM_WINDOW};
 
 /// A request body that is charged to the budget as it arrives.
 pub(crate) struct RequestBody {
     body: DrainOnDrop,
-    call: RequestInfo,
+    call: RequestProfile,
     budget: Arc<BodyBudget>,
     reservation: Permit,
     framing: Framing,
@@ -59,7 +60,7 @@ impl RequestBody {
     /// Wraps the body of a request whose headers have just arrived. See [`DrainOnDrop`].
     pub(crate) fn new(
         body: Incoming,
-        call: RequestInfo,
+        call: RequestProfile,
         budget: Arc<BodyBudget>,
         drains: bool,
     ) -> Self {
@@ -115,6 +116,11 @@ impl RequestBody {
         let mut bytes = Vec::new();
         while let Some(frame) = self.frame().await {
             match frame {
+                // Only gRPC announces its size. The handler refuses such a body.
+                Ok(frame) if bytes.len() > 2 * DECODE_BYTES_MAX => {
+                    self.ahead.extend([Ok(frame), Ok(Frame::data(bytes.into()))]);
+                    return false;
+                }
                 Ok(frame) => bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
                 Err(status) => {
                     self.ahead.push(Err(status));

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::timer::LazyTimer;
 use super::watches::WatchShare;
-use super::{BodyBudget, RequestInfo};
+use super::{BodyBudget, RequestProfile};
 
 /// Bytes passed to HTTP/2 at a time. It buffers them if the client's window is full.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -27,7 +27,7 @@ pub(super) const TAIL_BYTES: usize = 1 << 10;
 pub(crate) struct ResponseBody<B> {
     body: B,
     /// `None` if the request is exempt from body limits.
-    call: Option<RequestInfo>,
+    call: Option<RequestProfile>,
     budget: Arc<BodyBudget>,
     reservation: Permit,
     /// Takes the place of `reservation` in a watch.
@@ -41,7 +41,7 @@ pub(crate) struct ResponseBody<B> {
 
 impl<B> ResponseBody<B> {
     /// Wraps a response body. It must be polled inside [`with_response_timeout`].
-    pub(crate) fn new(body: B, call: Option<RequestInfo>, budget: Arc<BodyBudget>) -> Self {
+    pub(crate) fn new(body: B, call: Option<RequestProfile>, budget: Arc<BodyBudget>) -> Self {
         let is_watch = call.as_ref().is_some_and(|call| call.is_watch);
         let watch = is_watch.then(|| Box::new(WatchShare::new(budget.watches.clone())));
         let user = call.as_ref().and_then(|call| call.user);

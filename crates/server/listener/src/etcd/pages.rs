@@ -11,7 +11,7 @@ use quorate_proto::etcdserverpb::AlarmType;
 use quorate_tls::TlsStatus;
 use serde_json::json;
 
-use crate::dispatch::Payload;
+use crate::payload::Payload;
 
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");

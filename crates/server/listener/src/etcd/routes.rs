@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::http::HeaderMap;
+use quorate_admission::Budget;
 use quorate_config::Config;
 use quorate_etcd::EtcdApi;
 use quorate_proto::method::Method;
@@ -11,16 +12,12 @@ use quorate_proto::v1::NodePhase;
 use quorate_router::context::given_timeout;
 use quorate_router::node_context::NodeContextCell;
 use quorate_service::health::Health;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
-use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
-use tonic::service::interceptor::InterceptedService;
 
 use crate::dispatch::RouteTable;
 use crate::health;
-use crate::limiter::{CallerKind, admit};
 
 /// A node with open storage is ready after about this long, even if a shard has no leader.
 const START_WAIT_MAX: Duration = Duration::from_millis(10_500);
@@ -34,41 +31,24 @@ pub struct EtcdRoutes {
     pub(super) health: Health,
     pub(super) health_routes: RouteTable,
     /// The streams that all connections together may have beyond `--max-calls-per-connection`.
-    extra_streams: Arc<Semaphore>,
+    pub(crate) extra_streams: Budget,
 }
 
 impl EtcdRoutes {
     /// Creates the routes to the API of a keyspace, and to the node's gRPC health service.
     #[must_use]
     pub fn new(api: EtcdApi, cell: NodeContextCell, config: Arc<Config>, health: Health) -> Self {
-        let service =
-            InterceptedService::new(health::server(health.clone()), admit(CallerKind::Probe));
-        let health_routes =
-            RouteTable { routes: Routes::new(service).prepare(), peers: None, direct: None };
-        let extra_streams = Arc::new(Semaphore::new(extra_streams_max(&config)));
+        let routes = Routes::new(health::server(health.clone())).prepare();
+        let health_routes = RouteTable { routes, peers: None, direct: None };
+        // Many clients open a stream for each watcher, and another for each lease.
+        let extra_streams = Budget::new(2 * config.max_watches as u64);
         Self { api, cell, config, health, health_routes, extra_streams }
     }
 
     /// Returns the HTTP/2 limit on the streams of a connection. At that limit, a client would wait
     /// without an error, so it lets a stream reach the refusal that explains it.
     pub(crate) fn streams_max(&self) -> u32 {
-        2 * self.config.max_calls_per_connection + extra_streams_max(&self.config) as u32 + 1
-    }
-
-    /// Admits a request that competes with `streams` on its connection, including itself.
-    pub(super) fn admit_stream(
-        &self,
-        streams: usize,
-    ) -> Result<Option<OwnedSemaphorePermit>, Status> {
-        let own = self.config.max_calls_per_connection as usize;
-        let extra = (streams > own).then(|| self.extra_streams.clone().try_acquire_owned());
-        extra.transpose().map_err(|_| {
-            Status::resource_exhausted(format!(
-                "etcdserver: too many streams; a connection has {own} \
-                 (--max-calls-per-connection), and all share {} more (twice --max-watches)",
-                extra_streams_max(&self.config)
-            ))
-        })
+        2 * self.config.max_calls_per_connection + self.extra_streams.limit() as u32 + 1
     }
 
     /// Waits until the node has opened its storage, or has failed to.
@@ -104,9 +84,4 @@ impl EtcdRoutes {
         // The request is then refused, unless it is a stale read.
         let _ = timeout(patience, started).await;
     }
-}
-
-/// Many clients open a stream for each watcher, and another for each lease.
-fn extra_streams_max(config: &Config) -> usize {
-    2 * config.max_watches
 }

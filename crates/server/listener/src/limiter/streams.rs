@@ -6,19 +6,18 @@
 //! HTTP/2 has one limit for both, at which a client queues all its requests. So excess streams wait
 //! in a [`StreamQueue`] instead, and are refused only if that is full and does not move.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_admission::{Budget, Permit};
 use quorate_config::Key;
 use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::Failure;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{ConnectionLimiter, ConnectionSlot, PENDING_MAX, RequestGuard, over_limit};
+use super::{CallerKind, ConnectionLimiter, ConnectionSlot, PENDING_MAX, RequestGuard, over_limit};
 
 /// The most clients beyond a listener's limit. They use the open files of pending connections.
 pub(super) const RESERVE_MAX: usize = PENDING_MAX / 2;
@@ -96,7 +95,7 @@ impl RequestGuard {
                 "this port already has {count} connections with watches, waits or scans; use \
                  another node, or raise --{key}"
             );
-            limiter.refused(&message);
+            limiter.refused(CallerKind::Client, &message);
             return Err(over_limit(message, limit, key));
         }
         activity.streams += 1;
@@ -105,29 +104,23 @@ impl RequestGuard {
     }
 }
 
-/// The streams of one connection. Each has a *place*, and runs once it also has a *turn*.
+/// The streams of one connection. Each has a *place*, and runs once it also has a permit.
 pub(crate) struct StreamQueue {
-    calls_max: usize,
-    places: Arc<Semaphore>,
-    wait_turns: Arc<Semaphore>,
-    scan_turns: Arc<Semaphore>,
+    places: Budget,
+    waits: Budget,
+    scans: Budget,
     refused_at: Mutex<Option<Instant>>,
 }
 
-/// A stream's place and turn, released on drop.
-pub(crate) struct StreamPermit {
-    _permits: [Option<OwnedSemaphorePermit>; 2],
-}
-
 impl StreamQueue {
-    pub(crate) fn new(calls_max: usize) -> Self {
-        let [places, wait_turns, scan_turns] =
-            [PLACES_PER_CALL as usize, 1, 1].map(|it| Arc::new(Semaphore::new(it * calls_max)));
-        Self { calls_max, places, wait_turns, scan_turns, refused_at: Mutex::default() }
+    pub(crate) fn new(calls_max: u32) -> Self {
+        let [places, waits, scans] =
+            [PLACES_PER_CALL, 1, 1].map(|it| Budget::new((it * calls_max).into()));
+        Self { places, waits, scans, refused_at: Mutex::default() }
     }
 
-    /// Waits until a stream may run. It needs no turn once the connection is `leaving`, which
-    /// leaves time for only one more round of requests.
+    /// Waits until a stream may run, and returns its place and its permit. It needs no permit once
+    /// the connection is `leaving`, which leaves time for only one more round of requests.
     ///
     /// # Errors
     /// `OVERLOADED` if it finds no place.
@@ -135,35 +128,32 @@ impl StreamQueue {
         &self,
         kind: StreamKind,
         leaving: &CancellationToken,
-    ) -> Result<StreamPermit, Failure> {
+    ) -> Result<(Permit, Option<Permit>), Failure> {
         let place = self.place().await?;
-        let turns = match kind {
-            StreamKind::Wait => &self.wait_turns,
-            StreamKind::Scan => &self.scan_turns,
+        let running = match kind {
+            StreamKind::Wait => &self.waits,
+            StreamKind::Scan => &self.scans,
             // Its unread requests would fill the window of the connection while it waits.
-            StreamKind::Requests => return Ok(StreamPermit { _permits: [Some(place), None] }),
+            StreamKind::Requests => return Ok((place, None)),
         };
-        let turn = leaving.run_until_cancelled(turns.clone().acquire_owned()).await;
-        Ok(StreamPermit { _permits: [Some(place), turn.and_then(Result::ok)] })
+        Ok((place, leaving.run_until_cancelled(running.take(None, 1)).await))
     }
 
-    async fn place(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        if let Ok(place) = self.places.clone().try_acquire_owned() {
+    async fn place(&self) -> Result<Permit, Failure> {
+        if let Some(place) = self.places.try_take(None, 1) {
             return Ok(place);
         }
         // The client may have queued many more ahead of a short request, so they do not each wait.
         let is_stuck = self.refused_at.lock().is_some_and(|it| it.elapsed() < PATIENCE);
-        if !is_stuck
-            && let Ok(Ok(place)) = timeout(PATIENCE, self.places.clone().acquire_owned()).await
-        {
+        if !is_stuck && let Ok(place) = timeout(PATIENCE, self.places.take(None, 1)).await {
             return Ok(place);
         }
         *self.refused_at.lock() = Some(Instant::now());
-        let (count, key) = (PLACES_PER_CALL as usize * self.calls_max, Key::MaxCallsPerConnection);
+        let (count, key) = (self.places.limit(), Key::MaxCallsPerConnection);
         let message = format!(
             "this connection already has {count} watches, waits and other streams, running or \
              queued; open another, or raise --{key}"
         );
-        Err(over_limit(message, self.calls_max, key))
+        Err(over_limit(message, self.waits.limit() as usize, key))
     }
 }

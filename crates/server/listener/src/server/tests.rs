@@ -191,12 +191,13 @@ impl TestServer {
             timeouts: BodyTimeouts::DEFAULT,
             acceptor: ConnectionAcceptor::open(),
             routes: |_| {
-                Routes::new(limited_as(CallerKind::Peer, tonic_health::server::health_reporter().1))
-                    .add_service(limited_as(CallerKind::Client, reflection_v1()))
-                    .add_service(limited_as(CallerKind::Client, Slow))
-                    .add_service(limited_as(CallerKind::Client, bodies::Large))
-                    .add_service(limited_as(CallerKind::Client, bodies::Watches))
-                    .add_service(limited_as(CallerKind::Client, bodies::Streams))
+                let health = tonic_health::server::health_reporter().1;
+                Routes::new(InterceptedService::new(health, admit_as_peer))
+                    .add_service(reflection_v1())
+                    .add_service(Slow)
+                    .add_service(bodies::Large)
+                    .add_service(bodies::Watches)
+                    .add_service(bodies::Streams)
             },
         }
     }
@@ -227,6 +228,12 @@ impl TestServer {
         ));
         (address, metrics, bodies)
     }
+}
+
+fn admit_as_peer(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+    let slot = request.extensions().get::<Arc<limiter::ConnectionSlot>>().expect("a peer's call");
+    slot.admit(limiter::CallerKind::Peer).expect("a free slot");
+    Ok(request)
 }
 
 async fn channel(address: SocketAddr) -> Channel {

@@ -20,7 +20,7 @@ async fn starting_node() -> SocketAddr {
         limits: ConnectionLimits { first_request: LONG, ..LIMITS },
         acceptor: ConnectionAcceptor::for_clients(Default::default(), Default::default()),
         routes: |service| {
-            Routes::new(limited_as(CallerKind::Client, kv(service)))
+            Routes::new(kv(service))
                 .add_service(health::server(Health::new(Default::default())))
                 .add_service(reflection_v1())
         },
@@ -32,7 +32,7 @@ async fn starting_node() -> SocketAddr {
 #[tokio::test]
 async fn an_unused_connection_gets_a_goaway_and_is_closed_even_if_it_ignores_that() {
     const GOAWAY: u8 = 7;
-    let (address, metrics) = serve(LIMITS).await;
+    let (address, metrics) = serve(ConnectionLimits { idle: TIMEOUT, ..LIMITS }).await;
     let mut socket = TcpStream::connect(address).await.unwrap();
     // The preface and empty SETTINGS.
     socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();

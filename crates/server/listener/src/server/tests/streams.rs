@@ -23,7 +23,7 @@ service!(Endless, "quorate.v1.Kv", |_| {
 });
 
 async fn start(calls_max: u32) -> SocketAddr {
-    let routes = |_| Routes::new(limited_as(CallerKind::Client, Endless));
+    let routes = |_| Routes::new(Endless);
     TestServer { calls_max, routes, ..TestServer::new() }.start().await.0
 }
 
