@@ -262,8 +262,8 @@ groups:
           runbook: "docs/monitoring.md#quoraterequestsfail"
       - alert: QuorateOverloadShed
         expr: >-
-          sum by (job, instance, reason)
-          (rate(quorate_shed_total{reason!~"delta|disk"}[5m])) > 1
+          sum by (job, instance, reason) (rate(quorate_shed_total{
+          reason!~"delta|disk|.*connections|open files|streams|user limit|watches"}[5m])) > 1
         for: 5m
         labels:
           severity: warning
@@ -273,7 +273,25 @@ groups:
             $labels.reason }})
           description: >-
             The node is overloaded. Rejected requests are not applied, and clients retry them later.
+            The setting of this limit:
+            {{ with printf "quorate_shed_setting{reason=%q}" $labels.reason | query -}}
+            {{ . | first | label "setting" }}{{ else }}unknown{{ end }}.
           runbook: "docs/monitoring.md#quorateoverloadshed"
+      - alert: QuorateLimitReached
+        expr: >-
+          increase(quorate_shed_total{
+          reason=~".*connections|open files|streams|user limit|watches"}[2m])
+          * on (job, instance, reason) group_left (setting) quorate_shed_setting > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.instance }} keeps refusing requests at its limit ({{ $labels.reason }})
+          description: >-
+            Raise the limit, or spread the clients over more nodes. Its setting:
+            {{ $labels.setting }}.
+          runbook: "docs/monitoring.md#quoratelimitreached"
       - alert: QuorateDeltaFull
         expr: >-
           sum by (job, instance) (rate(quorate_shed_total{reason="delta"}[5m])) > 0
@@ -285,7 +303,7 @@ groups:
             {{ $labels.instance }} is rejecting writes until checkpoints catch up
           description: >-
             Writes are applied faster than they are checkpointed. The disk is too slow for the load,
-            or the memory budget is too small.
+            or the memory budget (--memory) is too small.
           runbook: "docs/monitoring.md#quoratedeltafull"
       - alert: QuorateTermJumped
         expr: quorate_term_jumps_total > 0

@@ -438,6 +438,31 @@ tests:
               ALERTS{alertname="QuorateOverloadShed", alertstate="firing",
               instance="bad", job="quorate", reason="calls", severity="warning"}
             value: 1
+  - name: QuorateLimitReached
+    interval: 1m
+    input_series:
+      - series: 'quorate_shed_total{job="quorate", instance="bad", reason="watches"}'
+        values: '0+1x60'
+      - series: 'quorate_shed_total{job="quorate", instance="good", reason="watches"}'
+        values: '0 500+0x60'
+      - series: >-
+          quorate_shed_setting{job="quorate", instance="bad", reason="watches",
+          setting="--max-watches"}
+        values: '1+0x60'
+      - series: >-
+          quorate_shed_setting{job="quorate", instance="good", reason="watches",
+          setting="--max-watches"}
+        values: '1+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateLimitReached", alertstate="firing", instance="bad",
+              job="quorate", reason="watches", setting="--max-watches", severity="warning"}
+            value: 1
   - name: QuorateDeltaFull
     interval: 1m
     input_series:

@@ -249,8 +249,6 @@ fn spec(
         (Key::Shards, args.shards.to_string()),
         (Key::Replicas, replicas.to_string()),
         (Key::Memory, memory.to_string()),
-        // Keeps the node well below the common limit of 4,096 open files.
-        (Key::MaxConnections, "448".to_owned()),
         (Key::LogFormat, "text".to_owned()),
     ];
     let log = unless_set(Key::LogLevel, QUIET_FILTER).filter(|_| args.logs);

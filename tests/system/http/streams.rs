@@ -69,6 +69,9 @@ async fn watches_lock_no_short_request_or_probe_out_of_any_port() {
             PutRequest { key: "b".into(), value: vec![7; 4_096].into(), ..Default::default() };
         timeout(TIMEOUT, KvClient::new(channel).put(put)).await.expect("it is sent").unwrap();
     }
+    let status = kvctl(&cluster, "status", 0);
+    assert!(status.contains("too many streams (--max-calls-per-connection)"), "{status}");
+    assert!(status.contains("listener is full (--max-connections)"), "{status}");
     drop(held);
     queued.next().await.unwrap().unwrap();
 }

@@ -375,13 +375,10 @@ impl Manager {
     }
 }
 
-/// Starts a node as the unit does, with the limit of open files that it sets, at most as many
-/// connections as it says it is enough for, and this socket.
+/// Starts a node as the unit does, with this socket.
 fn start(cluster: &Cluster, id: u64, socket: Option<&Path>) -> WatchedProcess {
-    let mut command = Command::new("sh");
-    command.args(["-c", &format!("ulimit -n {} && exec \"$@\"", setting("LimitNOFILE")), "sh"]);
-    command.arg(binaries::path("kvnode")).arg("start").args(cluster.arguments(id));
-    command.args(["--max-connections", "10000"]);
+    let mut command = Command::new(binaries::path("kvnode"));
+    command.arg("start").args(cluster.arguments(id));
     match socket {
         Some(path) => command.env("NOTIFY_SOCKET", path),
         None => command.env_remove("NOTIFY_SOCKET"),

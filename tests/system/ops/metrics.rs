@@ -122,9 +122,9 @@ const CONSTANT: [(&str, &str); 85] = [
 /// More scans than the share of `--memory` for answers has room for, if each waits with a message.
 const SCANS: usize = 20;
 
-/// More connections without a request than a listener keeps, which is 256, by more than a burst of
-/// the log, which is 50.
-const SILENT: usize = 330;
+/// More connections without a request than the listener keeps, which is 64 and 256, by more than
+/// a burst of the log, which is 50.
+const SILENT: usize = 400;
 
 const SHARDS: u32 = 2;
 
@@ -143,6 +143,7 @@ fn registered() -> BTreeSet<String> {
         "crates/core/multiraft/src/metrics.rs",
         "crates/server/router/src/metrics.rs",
         "crates/server/router/src/metrics/requests.rs",
+        "crates/server/router/src/metrics/shed.rs",
         "crates/server/node/src/metrics.rs",
         "crates/server/node/src/metrics/backup.rs",
         "crates/server/node/src/metrics/gossip.rs",
@@ -355,7 +356,8 @@ async fn stand_still(cluster: &Cluster, seen: &mut Seen) {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_registered_metric_moves() {
     // Little memory makes short logs, and an idle client is soon asked to leave.
-    let arguments = ["--memory", "128MiB", "--max-connection-idle", "5s"].map(str::to_owned);
+    let arguments =
+        ["--memory=128MiB", "--max-connection-idle=5s", "--max-connections=64"].map(str::to_owned);
     let options =
         ClusterOptions { shards: SHARDS, arguments: arguments.into(), ..ClusterOptions::default() };
     let (mut cluster, port) = (Cluster::prepare(options), quorate_tests::ports::lease(1).remove(0));

@@ -82,8 +82,8 @@ locality - default
 memory 1GiB node.toml:2
 journal-bytes 128MiB default: an eighth of memory
 max-value-size 1MiB default
-max-connections 1024 default
-max-http-connections 256 default: as max-connections, at most 256
+max-connections 8192 default: one for each 128KiB of memory
+max-http-connections 8192 default: as max-connections
 max-calls-per-connection 256 default
 max-watches 10000 default
 max-connection-idle 5m default
@@ -245,10 +245,7 @@ fn a_low_open_file_limit_is_reported() {
     // Logging has started by this point, so the error is a JSON line.
     assert!(err.starts_with('{') && err.lines().count() == 1, "{err}");
     assert!(err.contains("\"level\":\"ERROR\"") && err.contains("\"exit_code\":2"), "{err}");
-    assert!(
-        err.contains("this process may open 300 files, but max-connections = 1024 needs 1536"),
-        "{err}"
-    );
+    assert!(err.contains("this process may open 300 files, but the node needs 320;"), "{err}");
 }
 
 #[test]

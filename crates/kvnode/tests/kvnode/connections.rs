@@ -7,7 +7,7 @@ use quorate_proto::raft::v1::{AskRequest, AskResponse, Proof};
 use quorate_proto::secret::{self, ClusterSecret, PEER_LABEL};
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::kv_client::KvClient;
-use quorate_proto::v1::{GetInfoRequest, PutRequest};
+use quorate_proto::v1::{GetInfoRequest, GetStatusRequest, PutRequest};
 use quorate_testkit::ports::lease_until_exit;
 use quorate_testkit::process::Process;
 use quorate_testkit::slots;
@@ -143,4 +143,26 @@ async fn more_connections_than_the_limit_keep_neither_clients_nor_peers_out() {
     let mut answers = peer.ask(tokio_stream::once(question())).await.unwrap().into_inner();
     let first = answers.message().await.unwrap().unwrap();
     assert!(first.challenge.is_some() && first.node_id == 0, "{first:?}");
+}
+
+/// As the clients of a Kubernetes API server do, after a restart of the node.
+#[tokio::test]
+async fn clients_that_connect_together_and_write_later_keep_their_connections() {
+    raise_file_limit();
+    let (home, address) = (tempfile::tempdir().unwrap(), lease_until_exit());
+    let mut command = start(&home.path().join("data"), &address);
+    let _node = Process::spawn(command.arg("--shards=1").stderr(Stdio::null())).unwrap();
+    let put = || PutRequest { key: "k".into(), ..PutRequest::default() };
+    let kv = KvClient::new(listening(&address).await);
+    until_async("the node serves", TIMEOUT, || async { kv.clone().put(put()).await.ok() }).await;
+
+    let mut clients = Vec::new();
+    for _ in 0..600 {
+        clients.push(KvClient::new(channel(&address).await.unwrap()));
+    }
+    futures::future::try_join_all(clients.iter_mut().map(|it| it.put(put()))).await.unwrap();
+    // A channel would reconnect unnoticed, but the node reports each connection that it closes.
+    let mut cluster = ClusterClient::new(listening(&address).await);
+    let status = cluster.get_status(GetStatusRequest::default()).await.unwrap().into_inner();
+    assert!(!status.warnings.concat().contains("refuses"), "{:?}", status.warnings);
 }

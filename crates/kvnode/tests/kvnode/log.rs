@@ -184,9 +184,9 @@ async fn at_no_level_does_a_key_begin_a_line_or_a_value_show() {
 async fn strangers_do_not_fill_the_log() {
     raise_file_limit();
     let home = tempfile::tempdir().unwrap();
-    let mut node = Node::start(&home.path().join("data"), &[]);
+    let mut node = Node::start(&home.path().join("data"), &["--max-connections=1"]);
     node.kv().await;
-    // 256 may be silent; each one more is a line.
+    // 256 may be silent beyond the limit; each one more is a line.
     let mut silent = Vec::new();
     for _ in 0..600 {
         silent.push(TcpStream::connect(&node.address).await.unwrap());

@@ -226,13 +226,13 @@ macros::settings! {
         MaxValueSize "max-value-size" max_value_size: Size = Size(1 << 20), check value_size;
 
         /// Maximum number of client connections of the gRPC listener, and of each etcd listener
-        MaxConnections "max-connections" max_connections: usize = 1024, check within(1..=1 << 16);
+        /// [default: one for each 128KiB of --memory, at most 65536]
+        MaxConnections "max-connections" max_connections: usize =>
+            (memory.connections(), "one for each 128KiB of memory"), check within(1..=1 << 16);
 
-        /// Maximum number of connections of the HTTP listener
-        /// [default: --max-connections, at most 256]
+        /// Maximum number of connections of the HTTP listener [default: --max-connections]
         MaxHttpConnections "max-http-connections" max_http_connections: usize =>
-            (max_connections.clamp(1, 256), "as max-connections, at most 256"),
-            check within(1..=1 << 16);
+            (max_connections.clamp(1, 1 << 16), "as max-connections"), check within(1..=1 << 16);
 
         /// Maximum number of requests in flight per client connection
         MaxCallsPerConnection "max-calls-per-connection" max_calls_per_connection: u32 = 256,

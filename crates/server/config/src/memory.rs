@@ -51,6 +51,9 @@ const OVERHEAD_PER_PEER: u64 = 2 * 2 * (2 << 20);
 /// The tail of an unread response, plus its task.
 const OVERHEAD_PER_REQUEST: u64 = 16 << 10;
 
+/// The default `--max-connections` allows a connection for each such part of `--memory`.
+const BYTES_PER_CONNECTION: u64 = 128 << 10;
+
 /// The shares of `--memory`, in bytes. They sum to less than the total, leaving room for code,
 /// stacks, connections, writes that wait for admission and allocator overhead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,6 +102,12 @@ impl MemoryPlan {
             bodies: (total / 16).min(128 << 20),
             watch: (total / 16).min(128 << 20),
         }
+    }
+
+    /// Returns the default limit on the connections of a listener.
+    #[must_use]
+    pub fn connections(&self) -> usize {
+        (self.total / BYTES_PER_CONNECTION).clamp(1, 1 << 16) as usize
     }
 
     /// Returns the part of `request_queue` for admitted requests.

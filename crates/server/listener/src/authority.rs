@@ -28,6 +28,8 @@ const AUTHORITY_INDEX: usize = 1;
 /// Filters the input of one connection.
 pub(crate) struct AuthorityFilter<S> {
     pub inner: S,
+    /// Whether the preface of HTTP/2 has arrived.
+    pub has_preface: bool,
     state: State,
     unread: BytesMut,
     /// The bytes up to the next frame, which need no further look. They may not all have arrived.
@@ -75,14 +77,20 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
 
 impl<S> AuthorityFilter<S> {
     pub(crate) fn new(inner: S) -> Self {
-        Self { inner, state: State::Preface, unread: BytesMut::new(), passing: 0 }
+        Self {
+            inner,
+            has_preface: false,
+            state: State::Preface,
+            unread: BytesMut::new(),
+            passing: 0,
+        }
     }
 
     /// Returns the length of the preface or the next frame, or `None` if it needs more input.
     fn examine(&mut self) -> Option<usize> {
         match self.state {
             State::Preface if self.unread.starts_with(PREFACE) => {
-                self.state = State::FirstRequest;
+                (self.state, self.has_preface) = (State::FirstRequest, true);
                 return Some(PREFACE.len());
             }
             State::Preface if PREFACE.starts_with(&self.unread) => return None,

@@ -259,7 +259,12 @@ impl AsyncRead for SlotStream {
             return Poll::Ready(Err(std::io::ErrorKind::ConnectionAborted.into()));
         }
         let Self { stream, slot, pacer, .. } = &mut *self;
-        pacer.poll_read(stream, || slot.0.is_peer(), context, buffer)
+        let had_preface = stream.has_preface;
+        let read = pacer.poll_read(stream, || slot.0.is_peer(), context, buffer);
+        if stream.has_preface && !had_preface {
+            slot.0.mark_http2();
+        }
+        read
     }
 }
 

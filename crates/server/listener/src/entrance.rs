@@ -102,6 +102,9 @@ impl Entrance {
             self.take_shared_place(entry)?;
             if grants_slot {
                 self.take_slot(entry, head, profile)?;
+            } else if self.slot.calls() > 1 {
+                // A single login may wait behind those of many other connections.
+                self.slot.start_deadline();
             }
         }
         // A Pipeline counts its operations individually.
@@ -225,6 +228,9 @@ impl Entrance {
         entry: Entry,
         profile: Option<RequestProfile>,
     ) -> Response<TrackedBody> {
+        if profile.as_ref().is_none_or(|it| !it.is_peer_service) {
+            self.slot.start_deadline();
+        }
         let profile = profile.filter(|it| !it.is_peer_service);
         let body = |body| ResponseBody::new(body, profile, self.bodies.clone());
         response.map(|payload| TrackedBody { body: body(payload), _entry: entry })

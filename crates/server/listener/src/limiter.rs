@@ -1,25 +1,30 @@
 //! Limits on the number and lifetime of connections.
 //!
-//! A connection is *pending* until its first request admits it as a client or it authenticates as a
-//! peer. Clients and peers have separate pools of slots, so neither can starve the other. A pending
-//! connection is closed at its deadline, or oldest first when there are too many, so that silent
-//! and unauthenticated connections cannot block others.
+//! A connection is *pending* until a request admits it as a client or it authenticates as a peer.
+//! Clients and peers have separate pools of slots, so neither can starve the other.
+//!
+//! Pending connections use the client slots that are free, and a reserve. If there are too many, a
+//! new one replaces the oldest, so silent and unauthenticated connections cannot block others.
+//! gRPC clients connect long before they need to, so a connection that has begun HTTP/2 and sent no
+//! request may stay. Any other is closed at its deadline.
 //!
 //! A client connection is closed gracefully when it reaches the idle timeout or the maximum age. If
 //! no slot is free, the client that has been idle longest is evicted. Peer connections never
 //! expire.
 
+pub(crate) mod files;
 pub(crate) mod peers;
 pub(crate) mod streams;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_admission::{Budget, Permit};
 use quorate_config::{Config, Key};
 use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::v1::{Failure, Reason};
@@ -28,17 +33,22 @@ use quorate_router::metrics::{ServiceMetrics, ShedReason};
 use quorate_router::outcome::OutcomeScope;
 use rand::Rng;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::{Ascii, MetadataValue};
 use tracing::{debug, warn};
 
+use self::files::{ListenerFiles, OpenFiles};
 use crate::metrics::ListenerMetrics;
 
 /// Peer connections in a small cluster, which leaves room for joining nodes.
 const PEER_SLOTS_MIN: usize = 192;
-/// Maximum connections per listener that have not yet been admitted.
-pub const PENDING_MAX: usize = 256;
+/// Maximum pending connections per listener whose requests did not admit them. Further ones are
+/// sent a GOAWAY at once, which bounds the memory that unauthenticated callers can hold.
+const UNADMITTED_MAX: u64 = 256;
+/// How long a pending connection is safe from being replaced. Meanwhile, the rest of a burst waits
+/// in the kernel's backlog.
+const PENDING_GRACE: Duration = Duration::from_secs(1);
 /// Maximum evicted connections that have not yet closed.
 pub const EVICTED_MAX: u64 = 64;
 /// A connection that is still pending after this time is sent a GOAWAY.
@@ -69,6 +79,8 @@ pub(crate) struct ConnectionLimits {
     pub(crate) clients: usize,
     /// The setting that raises `clients`.
     pub(crate) setting: Key,
+    /// Maximum requests in flight per connection.
+    pub(crate) calls: u32,
     /// Idle timeout of a client connection.
     pub(crate) idle: Duration,
     /// Maximum age of a client connection.
@@ -89,6 +101,7 @@ impl ConnectionLimits {
         Self {
             clients: config.max_connections,
             setting: Key::MaxConnections,
+            calls: config.max_calls_per_connection,
             idle: config.max_connection_idle,
             age: config.max_connection_age,
             first_request: FIRST_REQUEST_TIMEOUT,
@@ -101,6 +114,12 @@ pub(crate) struct ConnectionLimiter {
     limits: ConnectionLimits,
     /// Admitted clients, by slot id.
     clients: Mutex<HashMap<u64, Arc<ConnectionSlot>>>,
+    /// Pending connections, by slot id, so the oldest is first. No other lock is taken with it.
+    pending: Mutex<BTreeMap<u64, Arc<ConnectionSlot>>>,
+    /// Notified when a connection leaves `pending`.
+    pending_left: Notify,
+    unadmitted: Budget,
+    files: ListenerFiles,
     /// The connections that have [`streams`].
     streaming: AtomicUsize,
     /// The peer slots in use. Lock order: after `ConnectionSlot::state`.
@@ -116,12 +135,17 @@ pub(crate) struct ConnectionLimiter {
 impl ConnectionLimiter {
     pub(crate) fn new(
         limits: ConnectionLimits,
+        files: Arc<OpenFiles>,
         peer_count: impl Fn() -> usize + Send + Sync + 'static,
         metrics: Arc<ListenerMetrics>,
     ) -> Self {
         Self {
             limits,
             clients: Mutex::default(),
+            pending: Mutex::default(),
+            pending_left: Notify::new(),
+            unadmitted: Budget::new(UNADMITTED_MAX),
+            files: ListenerFiles::new(files),
             streaming: AtomicUsize::new(0),
             peers: Mutex::new(0),
             peer_count: Box::new(peer_count),
@@ -131,25 +155,58 @@ impl ConnectionLimiter {
         }
     }
 
+    /// Returns the current limit on clients.
+    fn limit(&self) -> usize {
+        self.limits.clients.min(self.files.share())
+    }
+
+    /// Returns the connection that a new one would replace.
+    fn next_replaced(&self) -> Option<Arc<ConnectionSlot>> {
+        let (max, pending) = (self.pending_max(), self.pending.lock());
+        pending.values().next().filter(|_| pending.len() >= max).cloned()
+    }
+
+    /// Waits until a new connection would replace none that has only just arrived.
+    pub(crate) async fn wait_for_room(&self) {
+        loop {
+            let left = self.pending_left.notified();
+            let Some(until) = self.next_replaced().map(|it| it.accepted + PENDING_GRACE) else {
+                return;
+            };
+            if timeout_at(until, left).await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Registers a newly accepted connection as pending.
     pub(crate) fn register(self: &Arc<Self>) -> Arc<ConnectionSlot> {
+        if let Some(oldest) = self.next_replaced() {
+            oldest.evict_pending();
+        }
         self.metrics.connections.inc();
+        if self.limits.clients > 0 {
+            self.files.open();
+        }
         let now = Instant::now();
-        let ConnectionLimits { idle, age, first_request, .. } = self.limits;
+        let ConnectionLimits { idle, age, .. } = self.limits;
         let factor = rand::rng().random_range(1.0 - JITTER..=1.0 + JITTER);
-        Arc::new(ConnectionSlot {
+        let slot = Arc::new(ConnectionSlot {
             id: self.next.fetch_add(1, Ordering::Relaxed),
             limiter: self.clone(),
-            first_request_by: now + first_request,
+            accepted: now,
+            speaks_http2: AtomicBool::new(false),
             idle: idle.mul_f64(factor),
             ages_at: now + age.mul_f64(factor),
-            state: Mutex::new(SlotState::Pending),
+            state: Mutex::new(SlotState::Pending(None)),
             activity: Mutex::new(Activity { calls: 0, streams: 0, idle_since: now }),
-            admitted: Notify::new(),
+            changed: Notify::new(),
             leaving: CancellationToken::new(),
             closed: CancellationToken::new(),
             verified_proof: OnceLock::new(),
-        })
+        });
+        self.pending.lock().insert(slot.id, slot.clone());
+        slot
     }
 
     fn peers_max(&self) -> usize {
@@ -159,6 +216,7 @@ impl ConnectionLimiter {
     fn refused(&self, caller: CallerKind, message: &str) {
         self.metrics.service.shed.record(match self.limits.setting {
             _ if caller == CallerKind::Peer => ShedReason::PeerConnections,
+            _ if self.limit() < self.limits.clients => ShedReason::OpenFiles,
             Key::MaxHttpConnections => ShedReason::HttpConnections,
             _ => ShedReason::Connections,
         });
@@ -172,8 +230,16 @@ impl ConnectionLimiter {
         match caller {
             CallerKind::Peer => Failure::of(Reason::Overloaded, message),
             CallerKind::Client | CallerKind::Probe => {
-                over_limit(message, self.limits.clients, self.limits.setting)
+                over_limit(message, self.limit(), self.limits.setting)
             }
+        }
+    }
+
+    /// Names what sets the current limit on clients.
+    fn limited_by(&self) -> String {
+        match self.limit() < self.limits.clients {
+            true => "the limit on open files (ulimit -n)".to_owned(),
+            false => format!("--{}", self.limits.setting),
         }
     }
 
@@ -181,9 +247,9 @@ impl ConnectionLimiter {
     fn full(&self, caller: CallerKind) -> String {
         match caller {
             CallerKind::Client | CallerKind::Probe => format!(
-                "this node already serves {} client connections, and none is idle; the limit is \
-                 --{}",
-                self.limits.clients, self.limits.setting
+                "this node already serves {} client connections, and none is idle; the limit is {}",
+                self.limit(),
+                self.limited_by()
             ),
             CallerKind::Peer => {
                 format!("this node already serves {} peer connections", self.peers_max())
@@ -234,7 +300,8 @@ pub(crate) enum CallerKind {
 pub(crate) struct ConnectionSlot {
     id: u64,
     limiter: Arc<ConnectionLimiter>,
-    first_request_by: Instant,
+    accepted: Instant,
+    speaks_http2: AtomicBool,
     /// How long the connection may be idle.
     idle: Duration,
     ages_at: Instant,
@@ -242,8 +309,8 @@ pub(crate) struct ConnectionSlot {
     state: Mutex<SlotState>,
     /// Lock order: last.
     activity: Mutex<Activity>,
-    /// Notified when the connection is admitted as a client.
-    admitted: Notify,
+    /// Notified when the connection becomes a client or gets a deadline.
+    changed: Notify,
     leaving: CancellationToken,
     closed: CancellationToken,
     /// The first verified proof of a forwarded request. A peer sends the same proof every time, so
@@ -252,12 +319,18 @@ pub(crate) struct ConnectionSlot {
 }
 
 enum SlotState {
-    Pending,
+    /// With a deadline once a request has failed to admit it.
+    Pending(Option<Deadline>),
     Client,
     /// A former client whose slot was given to another.
     Evicted,
     Peer,
     Ended,
+}
+
+struct Deadline {
+    at: Instant,
+    _permit: Option<Permit>,
 }
 
 struct Activity {
@@ -288,14 +361,49 @@ impl Drop for RequestGuard {
 }
 
 impl ConnectionSlot {
-    /// Returns when the connection is forcibly closed if it is still pending.
-    pub(crate) fn deadline(&self) -> Instant {
-        self.first_request_by + GOAWAY_TIMEOUT
+    /// Returns when the handshake must have completed.
+    pub(crate) fn handshake_deadline(&self) -> Instant {
+        self.accepted + self.limiter.limits.first_request
+    }
+
+    /// Notes that the client has sent the preface of HTTP/2.
+    pub(crate) fn mark_http2(&self) {
+        self.speaks_http2.store(true, Ordering::Relaxed);
+    }
+
+    /// Limits the time of a connection that is still pending after a request.
+    pub(crate) fn start_deadline(&self) {
+        if let SlotState::Pending(deadline @ None) = &mut *self.state.lock() {
+            let _permit = self.limiter.unadmitted.try_take(None, 1);
+            let left = _permit.as_ref().map(|_| self.limiter.limits.first_request);
+            *deadline = Some(Deadline { at: Instant::now() + left.unwrap_or_default(), _permit });
+            self.changed.notify_one();
+        }
+    }
+
+    /// Returns when the connection must leave, if it is pending.
+    fn pending_until(&self) -> Option<Instant> {
+        let is_quiet = self.limiter.limits.clients > 0 && self.speaks_http2.load(Ordering::Relaxed);
+        match &*self.state.lock() {
+            SlotState::Pending(None) if is_quiet => {
+                Some(self.ages_at.min(self.accepted + self.idle))
+            }
+            SlotState::Pending(Some(deadline)) if is_quiet => Some(deadline.at),
+            SlotState::Pending(Some(deadline)) => Some(deadline.at.min(self.handshake_deadline())),
+            SlotState::Pending(None) => Some(self.handshake_deadline()),
+            _ => None,
+        }
+    }
+
+    fn leave_pending(&self) {
+        if self.limiter.pending.lock().remove(&self.id).is_some() {
+            self.limiter.pending_left.notify_waiters();
+        }
     }
 
     /// Returns whether the connection is open and not yet admitted.
     pub(crate) fn is_pending(&self) -> bool {
-        matches!(*self.state.lock(), SlotState::Pending)
+        matches!(*self.state.lock(), SlotState::Pending(_))
     }
 
     /// Returns whether the connection holds a client slot.
@@ -346,7 +454,7 @@ impl ConnectionSlot {
             let check_at = self.check_expiry(Instant::now());
             tokio::select! {
                 () = self.leaving.cancelled() => {}
-                () = self.admitted.notified() => {}
+                () = self.changed.notified() => {}
                 () = sleep_until(check_at) => {}
             }
         }
@@ -354,9 +462,9 @@ impl ConnectionSlot {
 
     /// Starts the shutdown of an unused, idle or aged connection. Returns when to check again.
     fn check_expiry(&self, now: Instant) -> Instant {
-        if self.is_pending() {
-            if now < self.first_request_by {
-                return self.first_request_by;
+        if let Some(until) = self.pending_until() {
+            if now < until {
+                return until;
             }
             self.expire_unused();
         }
@@ -376,6 +484,12 @@ impl ConnectionSlot {
 
     /// Waits until a graceful shutdown has timed out.
     pub(crate) async fn until_overdue(&self) {
+        if self.is_pending() {
+            sleep(GOAWAY_TIMEOUT).await;
+            if self.is_pending() {
+                return;
+            }
+        }
         let is_evicted = matches!(*self.state.lock(), SlotState::Evicted);
         if is_evicted {
             sleep(EVICT_TIMEOUT).await;
@@ -393,26 +507,18 @@ impl ConnectionSlot {
         self.closed.cancel();
     }
 
-    /// Closes the connection if it is still pending. Called at its deadline.
-    pub(crate) fn close_overdue(&self) {
-        if self.is_pending() {
-            self.expire_unused();
-            self.closed.cancel();
-        }
-    }
-
     /// Starts the shutdown of a connection that sent no request in time, and counts it once.
-    fn expire_unused(&self) {
+    pub(crate) fn expire_unused(&self) {
         if !self.leaving.is_cancelled() {
-            let timeout = self.limiter.limits.first_request;
-            debug!(after = ?timeout, "connection: closed, it sent no request");
+            debug!(after = ?self.accepted.elapsed(), "connection: closed, it sent no request");
             self.limiter.metrics.connections_refused.inc();
             self.leaving.cancel();
         }
     }
 
     /// Closes this pending connection because there are too many.
-    pub(crate) fn evict_pending(&self) {
+    fn evict_pending(&self) {
+        self.leave_pending();
         let is_for_peers = self.limiter.limits.clients == 0;
         let caller = if is_for_peers { CallerKind::Peer } else { CallerKind::Client };
         self.limiter.refused(caller, "too many connections without a request");
@@ -427,9 +533,12 @@ impl ConnectionSlot {
             SlotState::Client => drop(self.limiter.clients.lock().remove(&self.id)),
             SlotState::Evicted => drop(self.limiter.evicted.fetch_sub(1, Ordering::Relaxed)),
             SlotState::Peer => *self.limiter.peers.lock() -= 1,
-            SlotState::Pending => {}
+            SlotState::Pending(_) => self.leave_pending(),
         }
         self.limiter.metrics.connections.dec();
+        if self.limiter.limits.clients > 0 {
+            self.limiter.files.close();
+        }
         self.leaving.cancel();
     }
 
@@ -455,7 +564,10 @@ impl ConnectionSlot {
             CallerKind::Peer => self.take_peer_slot(),
         };
         match taken {
-            true => Ok(()),
+            true => {
+                self.leave_pending();
+                Ok(())
+            }
             false if caller == CallerKind::Probe => Ok(()),
             false => Err(self.limiter.full(caller)),
         }
@@ -484,17 +596,17 @@ impl ConnectionSlot {
             return false;
         }
         let mut state = self.state.lock();
-        if matches!(*state, SlotState::Pending) {
+        if matches!(*state, SlotState::Pending(_)) {
             *state = SlotState::Client;
             clients.insert(self.id, self.clone());
-            self.admitted.notify_one();
+            self.changed.notify_one();
         }
         true
     }
 
     fn take_peer_slot(&self) -> bool {
         let mut state = self.state.lock();
-        if matches!(*state, SlotState::Pending) {
+        if matches!(*state, SlotState::Pending(_)) {
             let mut peers = self.limiter.peers.lock();
             if *peers >= self.limiter.peers_max() {
                 return false;

@@ -4,7 +4,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +40,7 @@ use quorate_transport::PeerService;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
@@ -58,8 +57,8 @@ use crate::executor::ConnectionExecutor;
 use crate::health;
 use crate::history::HistoryRoutes;
 use crate::http::HttpRoutes;
-use crate::limiter::{self, ConnectionLimiter, ConnectionLimits, ConnectionSlot};
-use crate::metrics::ListenerMetrics;
+use crate::limiter::files::OpenFiles;
+use crate::limiter::{self, ConnectionLimiter, ConnectionLimits};
 use crate::reflection::{reflection_v1, reflection_v1alpha};
 use crate::resets::ResetPacer;
 
@@ -108,99 +107,78 @@ pub struct Services {
     pub health: quorate_service::health::Health,
 }
 
-/// Serves the client API until `stop`, then finishes the requests in flight. Also serves peers if
-/// the acceptor is [shared](ConnectionAcceptor::shared).
+/// A socket, and what its connections need.
+pub struct Listener {
+    /// The bound socket.
+    pub socket: TcpListener,
+    /// Checks its connections and requests.
+    pub acceptor: ConnectionAcceptor,
+    /// The memory for bodies, which all listeners share.
+    pub bodies: Arc<BodyBudget>,
+    /// The files for connections, which all listeners share.
+    pub files: Arc<OpenFiles>,
+    /// Makes the listener close, after it has finished the requests in flight.
+    pub stop: CancellationToken,
+}
+
+/// Serves the client API, and also peers if the acceptor is [shared](ConnectionAcceptor::shared).
+#[must_use]
 pub fn serve_clients(
-    listener: TcpListener,
-    acceptor: ConnectionAcceptor,
+    listener: Listener,
     services: Services,
     config: &Config,
-    bodies: Arc<BodyBudget>,
-    metrics: Arc<ListenerMetrics>,
-    stop: CancellationToken,
-) -> BoxFuture<'_, ()> {
-    Box::pin(async move {
-        let (limits, peer) =
-            (ConnectionLimits::of(config).short_without_id(config), services.peer.clone());
-        let limiter = Arc::new(ConnectionLimiter::new(limits, move || peer.peer_count(), metrics));
-        let peers = acceptor.is_shared().then(|| peer_routes(services.clone()));
-        let routes = client_routes(services.clone(), config);
-        let direct = Some(DirectServices { kv: services.kv, crdt: services.crdt });
-        let table = RouteTable { routes, peers, direct };
-        serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop)
-            .await;
-    })
+) -> BoxFuture<'static, ()> {
+    let limits = ConnectionLimits::of(config).short_without_id(config);
+    let peers = listener.acceptor.is_shared().then(|| peer_routes(services.clone()));
+    let routes = client_routes(services.clone(), config);
+    let direct = Some(DirectServices { kv: services.kv, crdt: services.crdt });
+    let table = RouteTable { routes, peers, direct };
+    Box::pin(serve(listener, limits, Some(services.peer), table))
 }
 
-/// Serves peers and the requests that they forward until `stop`, then finishes those in flight.
+/// Serves peers and the requests that they forward.
+#[must_use]
 pub fn serve_peers(
-    listener: TcpListener,
-    acceptor: ConnectionAcceptor,
+    listener: Listener,
     services: Services,
     config: &Config,
-    bodies: Arc<BodyBudget>,
-    metrics: Arc<ListenerMetrics>,
-    stop: CancellationToken,
-) -> BoxFuture<'_, ()> {
-    Box::pin(async move {
-        // Every caller of this listener counts as a peer.
-        let limits = ConnectionLimits { clients: 0, ..ConnectionLimits::of(config) };
-        let peer = services.peer.clone();
-        let limiter = Arc::new(ConnectionLimiter::new(limits, move || peer.peer_count(), metrics));
-        let table = RouteTable { routes: peer_routes(services), peers: None, direct: None };
-        serve(listener, acceptor, config.max_calls_per_connection, table, limiter, bodies, stop)
-            .await;
-    })
+) -> BoxFuture<'static, ()> {
+    // Every caller of this listener counts as a peer.
+    let limits = ConnectionLimits { clients: 0, ..ConnectionLimits::of(config) };
+    let peer = services.peer.clone();
+    let table = RouteTable { routes: peer_routes(services), peers: None, direct: None };
+    Box::pin(serve(listener, limits, Some(peer), table))
 }
 
-/// Serves the etcd API until `stop`, then finishes the requests in flight.
+/// Serves the etcd API.
+#[must_use]
 pub fn serve_etcd(
-    listener: TcpListener,
-    acceptor: ConnectionAcceptor,
+    listener: Listener,
     routes: EtcdRoutes,
     config: &Config,
-    bodies: Arc<BodyBudget>,
-    metrics: Arc<ListenerMetrics>,
-    stop: CancellationToken,
-) -> BoxFuture<'_, ()> {
+) -> BoxFuture<'static, ()> {
+    // Most clients do not resume a stream, or repeat a request that meets a closing connection.
+    let limits = ConnectionLimits { idle: TTL_MAX, age: TTL_MAX, ..ConnectionLimits::of(config) };
+    let limits = limits.short_without_id(config);
     Box::pin(async move {
-        // Clients spread their requests over every node that has accepted a connection.
-        stop.run_until_cancelled(routes.wait_for_storage()).await;
-        // Most of them do not resume a stream, or repeat a request that meets a closing connection.
-        let limits =
-            ConnectionLimits { idle: TTL_MAX, age: TTL_MAX, ..ConnectionLimits::of(config) }
-                .short_without_id(config);
-        let limiter = Arc::new(ConnectionLimiter::new(limits, || 0, metrics));
-        serve(listener, acceptor, config.max_calls_per_connection, routes, limiter, bodies, stop)
-            .await;
+        // They spread their requests over every node that has accepted a connection.
+        listener.stop.run_until_cancelled(routes.wait_for_storage()).await;
+        serve(listener, limits, None, routes).await;
     })
 }
 
-/// Serves the HTTP API and the console until `stop`, then finishes the requests in flight.
+/// Serves the HTTP API and the console.
+#[must_use]
 pub fn serve_http(
-    listener: TcpListener,
-    acceptor: ConnectionAcceptor,
+    listener: Listener,
     routes: HttpRoutes,
     config: &Config,
-    bodies: Arc<BodyBudget>,
-    metrics: Arc<ListenerMetrics>,
-    stop: CancellationToken,
-) -> BoxFuture<'_, ()> {
+) -> BoxFuture<'static, ()> {
     // Its clients, like etcd's, may not repeat a request that meets a closing connection.
     let (clients, setting) = (config.max_http_connections, Key::MaxHttpConnections);
     let limits =
-        ConnectionLimits { clients, setting, age: TTL_MAX, ..ConnectionLimits::of(config) }
-            .short_without_id(config);
-    let limiter = Arc::new(ConnectionLimiter::new(limits, || 0, metrics));
-    Box::pin(serve(
-        listener,
-        acceptor,
-        config.max_calls_per_connection,
-        routes,
-        limiter,
-        bodies,
-        stop,
-    ))
+        ConnectionLimits { clients, setting, age: TTL_MAX, ..ConnectionLimits::of(config) };
+    Box::pin(serve(listener, limits.short_without_id(config), None, routes))
 }
 
 impl HttpRoutes {
@@ -334,51 +312,37 @@ fn cluster(service: ClusterService) -> ClusterServer<ClusterService> {
     ClusterServer::new(service).max_decoding_message_size(DECODE_BYTES_MAX)
 }
 
-/// Accepts connections and serves each on its own task, subject to `limiter`.
+/// Accepts connections and serves each on its own task. `peers` tells how many may connect.
 async fn serve(
-    listener: TcpListener,
-    acceptor: ConnectionAcceptor,
-    calls_max: u32,
+    listener: Listener,
+    limits: ConnectionLimits,
+    peers: Option<PeerService>,
     table: impl Protocol,
-    limiter: Arc<ConnectionLimiter>,
-    bodies: Arc<BodyBudget>,
-    stop: CancellationToken,
 ) {
-    let acceptor = Arc::new(acceptor);
+    let Listener { socket, acceptor, bodies, files, stop } = listener;
+    let (acceptor, calls_max) = (Arc::new(acceptor), limits.calls);
+    let peer_count = move || peers.as_ref().map_or(0, PeerService::peer_count);
+    let limiter =
+        Arc::new(ConnectionLimiter::new(limits, files, peer_count, bodies.metrics.clone()));
     let mut connections = JoinSet::new();
-    // Ordered by deadline. May include connections that have since been admitted.
-    let mut pending: VecDeque<Arc<ConnectionSlot>> = VecDeque::new();
     loop {
-        let due = pending.front().map(|slot| slot.deadline());
         let stream = tokio::select! {
             () = stop.cancelled() => break,
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                if let Some(slot) = pending.pop_front() {
-                    slot.close_overdue();
-                }
-                continue;
-            }
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-            stream = accept(&listener) => stream,
+            stream = async { limiter.wait_for_room().await; accept(&socket).await } => stream,
         };
         let Some((stream, address)) = stream else { continue };
-        let pending_max = limiter.pending_max();
-        if pending.len() >= pending_max {
-            pending.retain(|slot| slot.is_pending());
-        }
-        if pending.len() >= pending_max
-            && let Some(oldest) = pending.pop_front()
-        {
-            oldest.evict_pending();
-        }
         let slot = limiter.register();
-        pending.push_back(slot.clone());
         let (table, acceptor, bodies) = (table.clone(), acceptor.clone(), bodies.clone());
         let (stop, guard) = (stop.clone(), SlotGuard(slot.clone()));
         connections.spawn(async move {
             // The limits on pending connections also cover the handshake.
+            let handshake = timeout_at(slot.handshake_deadline(), acceptor.accept(stream, address));
             let accepted = tokio::select! {
-                accepted = acceptor.accept(stream, address) => accepted,
+                accepted = handshake => match accepted {
+                    Ok(accepted) => accepted,
+                    Err(_) => return slot.expire_unused(),
+                },
                 () = slot.closed().cancelled() => return,
                 () = stop.cancelled() => return,
             };
@@ -405,7 +369,7 @@ async fn serve(
             }
         });
     }
-    drop(listener);
+    drop(socket);
     while connections.join_next().await.is_some() {}
 }
 

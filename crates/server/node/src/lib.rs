@@ -58,7 +58,7 @@
 //! | Client connections | `--max-connections`; up to 128 more beside streams | Rejected |
 //! | Peer connections, per listener | 16 per peer, at least 192 | Rejected |
 //! | Gossip | 1,024 messages received; 32 to each peer | Dropped |
-//! | Pending connections, per listener | 256, for 10 s each | The oldest is closed |
+//! | Pending connections, per listener | Free slots, and 256 | They wait; the oldest is closed |
 //! | Audit log | 16 MiB, half of it for denials | Set by `--audit-full` |
 //! | Password hashing | One running, using 19 MiB; 64 waiting | Rejected |
 //! | Log output | 1 MiB, plus 64 KiB for errors | Dropped, counted and reported |

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_config::{Config, Key, LogStore};
-use quorate_listener::{EVICTED_MAX, PENDING_MAX, peer_connections_max};
+use quorate_config::{Config, LogStore};
+use quorate_listener::{EVICTED_MAX, OpenFiles, peer_connections_max};
 use quorate_multiraft::MapCell;
 use quorate_process::Fatal;
 use quorate_router::connections::CONNECTIONS_PER_PEER;
@@ -18,60 +18,57 @@ const STORAGE_FILES: u64 = quorate_storage::VALUE_READS_MAX as u64 + 48;
 const BYTES_PER_LOG_FILE: u64 = 8 << 20;
 /// Standard streams, listeners, timers and the directory lock.
 const PROCESS_FILES: u64 = 32;
+/// The fewest files for connections with which a node starts.
+const CONNECTION_FILES_MIN: u64 = 64;
+/// The limit to ask for if the system refuses the hard one, as macOS does.
+const FALLBACK_FILES: u64 = 10_240;
 
-/// Returns the maximum number of files that a node with `others` peers may have open.
+/// Returns the files that a node with `others` peers needs, apart from those in [`OpenFiles`].
 fn needed(config: &Config, others: usize, peer_connections: usize) -> u64 {
-    let peers = config.peer_listen.map_or(0, |_| PENDING_MAX + peer_connections);
+    let peers = config.peer_listen.map_or(0, |_| peer_connections);
     let metrics = config.metrics_listen.map_or(0, |_| http::CONNECTIONS);
-    let clients = (config.max_connections + PENDING_MAX) * (1 + config.etcd_listen.len());
-    let http = config.http_listen.map_or(0, |_| config.max_http_connections + PENDING_MAX);
-    let inbound = clients + http + peers + metrics;
     let log = match config.log_store {
         Some(LogStore::Sled) => 0,
         Some(LogStore::File) | None => config.memory.log_node / BYTES_PER_LOG_FILE,
     };
     let own = STORAGE_FILES + log + PROCESS_FILES;
-    inbound as u64 + EVICTED_MAX + (others * CONNECTIONS_PER_PEER) as u64 + own
+    (peers + metrics + others * CONNECTIONS_PER_PEER) as u64 + EVICTED_MAX + own
 }
 
-/// Raises the open file limit to the hard limit, or to what the configuration needs if the system
-/// refuses that, as macOS does.
+fn allowed() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u32::MAX.into())
+}
+
+/// Raises the open file limit as far as possible, and returns the files that connections may use.
 ///
 /// # Errors
-/// The hard limit is too low. Failing now avoids failing to accept connections under load.
-pub fn raise_open_files(config: &Config) -> Result<(), Fatal> {
+/// The limit is too low for the node itself.
+pub fn raise_open_files(config: &Config) -> Result<OpenFiles, Fatal> {
+    let limit = getrlimit(Resource::Nofile);
+    if setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).is_err() {
+        let current = Some(allowed().max(FALLBACK_FILES));
+        // The node then makes do with the limit that it has.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
+    }
     let others = config.initial_cluster.len().saturating_sub(1);
-    let needed = needed(config, others, peer_connections_max(0));
-    let mut limit = getrlimit(Resource::Nofile);
-    if setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).is_ok() {
-        limit.current = limit.maximum;
-    }
-    if limit.current.is_none_or(|current| current >= needed) {
-        return Ok(());
-    }
-    if let Some(most) = limit.maximum
-        && most < needed
-    {
-        let (key, value) = match config.http_listen {
-            Some(_) if config.max_http_connections > config.max_connections => {
-                (Key::MaxHttpConnections, config.max_http_connections)
-            }
-            _ => (Key::MaxConnections, config.max_connections),
-        };
+    let (allowed, needed) = (allowed(), needed(config, others, peer_connections_max(0)));
+    if allowed < needed + CONNECTION_FILES_MIN {
         return Err(Fatal::Usage(format!(
-            "this process may open {most} files, but {key} = {value} needs {needed}; raise the \
-             limit (ulimit -n) or lower --{key}"
+            "this process may open {allowed} files, but the node needs {}; raise the limit \
+             (ulimit -n)",
+            needed + CONNECTION_FILES_MIN
         )));
     }
-    limit.current = Some(needed);
-    setrlimit(Resource::Nofile, limit)
-        .map_err(|error| Fatal::Usage(format!("cannot raise the limit of open files: {error}")))
+    let listeners = config.peer_listen.iter().chain(&config.http_listen).count();
+    Ok(OpenFiles::new((allowed - needed) as usize, 1 + listeners + config.etcd_listen.len()))
 }
 
-/// Raises the open file limit as the cluster grows. If the hard limit is too low, the node keeps
-/// running and warns once for each new size.
-pub async fn follow_map(config: Arc<Config>, map: MapCell) {
+/// Keeps files for the peers as the cluster grows. Warns if that leaves fewer for clients than the
+/// operator has asked for.
+pub async fn follow_map(config: Arc<Config>, map: MapCell, files: Arc<OpenFiles>) {
     let (mut maps, mut largest) = (map.watch(), 0);
+    let wanted = config.max_connections.max(config.max_http_connections);
+    let is_chosen = wanted != config.memory.connections();
     maps.mark_changed();
     while maps.changed().await.is_ok() {
         let Some(map) = map.get() else { continue };
@@ -80,18 +77,12 @@ pub async fn follow_map(config: Arc<Config>, map: MapCell) {
             continue;
         }
         largest = nodes;
-        let needed = needed(&config, nodes - 1, peer_connections_max(nodes - 1));
-        let limit = getrlimit(Resource::Nofile);
-        if limit.current.is_none_or(|current| current >= needed) {
-            continue;
-        }
-        let allowed = limit.maximum.map_or(needed, |most| most.min(needed));
-        let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(allowed), ..limit });
-        if raised.is_err() || allowed < needed {
-            warn!(
-                nodes,
-                needed, allowed, "open files: limit too low; raise it or lower --max-connections"
-            );
+        let left =
+            allowed().saturating_sub(needed(&config, nodes - 1, peer_connections_max(nodes - 1)));
+        files.set_total(left.max(CONNECTION_FILES_MIN) as usize);
+        let connections = files.share(0);
+        if left < CONNECTION_FILES_MIN || is_chosen && connections < wanted {
+            warn!(nodes, connections, wanted, "open files: limit too low; raise it (ulimit -n)");
         }
     }
 }

@@ -20,7 +20,7 @@ use quorate_datadir::{
     ClusterIdentity, DataDir, Identity, NO_ID, NodeStorage, OpenFailure, open_storage, secret,
     secret_policy,
 };
-use quorate_listener::BodyBudget;
+use quorate_listener::{BodyBudget, OpenFiles};
 use quorate_multiraft::scrub;
 use quorate_process::Fatal;
 use quorate_proto::secret::ClusterSecret;
@@ -115,6 +115,8 @@ struct Node {
     recorder: Arc<Recorder>,
     /// Memory budget for the request and response bodies of all listeners.
     bodies: Arc<BodyBudget>,
+    /// The files for the connections of all listeners.
+    files: Arc<OpenFiles>,
     /// The runtime for peer traffic.
     peers: Handle,
     stop: CancellationToken,
@@ -140,7 +142,7 @@ impl Node {
         let identity = Arc::new(identity);
         let directories = Directories::watch(&mut config, identity.clone())?;
         // Repeated, because opening the directory may have enabled the peer listener.
-        limits::raise_open_files(&config)?;
+        let files = Arc::new(limits::raise_open_files(&config)?);
         let config = Arc::new(config);
         let plan = BootstrapPlan::from_config(&config)?;
         let has_secret = secret.is_some();
@@ -171,6 +173,7 @@ impl Node {
             auth,
             peer_service,
             bodies,
+            files,
             peers,
             controller,
             data: DataService::default(),

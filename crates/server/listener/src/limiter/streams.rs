@@ -17,10 +17,7 @@ use quorate_proto::v1::Failure;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{CallerKind, ConnectionLimiter, ConnectionSlot, PENDING_MAX, RequestGuard, over_limit};
-
-/// The most clients beyond a listener's limit. They use the open files of pending connections.
-pub(super) const RESERVE_MAX: usize = PENDING_MAX / 2;
+use super::{CallerKind, ConnectionLimiter, ConnectionSlot, RequestGuard, over_limit};
 
 /// The streams of a connection, running or queued, as a multiple of its limit. Short requests can
 /// use the same room in HTTP/2, and their bodies are buffered while they wait, so it is small.
@@ -57,14 +54,20 @@ pub(crate) fn with_reserve(calls_max: u32) -> u32 {
 }
 
 impl ConnectionLimiter {
+    /// Returns the most clients beyond the limit. They use half of the reserve of open files.
+    fn extra_clients(&self) -> usize {
+        self.files.reserve() / 2
+    }
+
     /// Returns the current number of client slots.
     pub(super) fn clients_max(&self) -> usize {
-        self.limits.clients + self.streaming.load(Ordering::Relaxed).min(RESERVE_MAX)
+        self.limit() + self.streaming.load(Ordering::Relaxed).min(self.extra_clients())
     }
 
     /// Returns the current limit on pending connections.
-    pub(crate) fn pending_max(&self) -> usize {
-        PENDING_MAX - self.clients.lock().len().saturating_sub(self.limits.clients)
+    pub(super) fn pending_max(&self) -> usize {
+        let open_max = self.limit() + self.files.reserve();
+        open_max.saturating_sub(self.clients.lock().len()).max(self.extra_clients())
     }
 }
 
@@ -83,9 +86,10 @@ impl RequestGuard {
     /// `OVERLOADED` if it is the first of its connection, and the listener has reached its limit.
     pub(crate) fn count_as_stream(&mut self, kind: StreamKind) -> Result<(), Failure> {
         let (limiter, mut activity) = (&self.slot.limiter, self.slot.activity.lock());
-        let (limit, key) = (limiter.limits.clients, limiter.limits.setting);
+        let (limit, key) = (limiter.limit(), limiter.limits.setting);
         // Most scans are short, so watches must not lock them out either.
-        let extra = if kind == StreamKind::Scan { limit.min(RESERVE_MAX / 2) } else { 0 };
+        let extra =
+            if kind == StreamKind::Scan { limit.min(limiter.extra_clients() / 2) } else { 0 };
         let one_more = |count| (count < limit + extra).then_some(count + 1);
         if activity.streams == 0
             && let Err(count) =
@@ -93,7 +97,8 @@ impl RequestGuard {
         {
             let message = format!(
                 "this port already has {count} connections with watches, waits or scans; use \
-                 another node, or raise --{key}"
+                 another node, or raise {}",
+                limiter.limited_by()
             );
             limiter.refused(CallerKind::Client, &message);
             return Err(over_limit(message, limit, key));

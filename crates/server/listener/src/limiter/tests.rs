@@ -2,22 +2,35 @@
 
 use futures::FutureExt;
 
+use super::files::RESERVE_MAX;
 use super::streams::{PATIENCE, StreamKind, StreamQueue};
 use super::*;
 
 const IDLE: Duration = Duration::from_secs(100);
 const AGE: Duration = Duration::from_secs(1000);
 
+fn plenty() -> Arc<OpenFiles> {
+    Arc::new(OpenFiles::new(1 << 20, 1))
+}
+
 fn limiter(clients: usize) -> (Arc<ConnectionLimiter>, Arc<ListenerMetrics>) {
+    limiter_with(clients, plenty())
+}
+
+fn limiter_with(
+    clients: usize,
+    files: Arc<OpenFiles>,
+) -> (Arc<ConnectionLimiter>, Arc<ListenerMetrics>) {
     let metrics = ListenerMetrics::unregistered();
     let limits = ConnectionLimits {
         clients,
         setting: Key::MaxConnections,
+        calls: 1,
         idle: IDLE,
         age: AGE,
         first_request: FIRST_REQUEST_TIMEOUT,
     };
-    (Arc::new(ConnectionLimiter::new(limits, || 0, metrics.clone())), metrics)
+    (Arc::new(ConnectionLimiter::new(limits, files, || 0, metrics.clone())), metrics)
 }
 
 /// A connection after its first request.
@@ -147,7 +160,8 @@ async fn peers_stay_and_ended_connections_are_not_waited_for() {
 async fn the_limit_on_peer_connections_follows_the_map() {
     let (base, metrics) = limiter(0);
     let (peers, count) = tokio::sync::watch::channel(2);
-    let limiter = ConnectionLimiter::new(base.limits.clone(), move || *count.borrow(), metrics);
+    let limiter =
+        ConnectionLimiter::new(base.limits.clone(), plenty(), move || *count.borrow(), metrics);
     let limiter = Arc::new(limiter);
     let fill = || -> Vec<_> {
         let slots = (0..2000).map(|_| limiter.register());
@@ -175,8 +189,8 @@ async fn streams_have_the_whole_limit_and_short_requests_a_reserve_beyond_it() {
     };
     let fill = |is_stream| Vec::from_iter((0..1_000).map_while(|_| connect(is_stream)));
     let (mut long, short) = (fill(true), fill(false));
-    assert_eq!((long.len(), short.len()), (300, streams::RESERVE_MAX));
-    assert_eq!(short.len() + limiter.pending_max(), PENDING_MAX, "no more files are open");
+    assert_eq!((long.len(), short.len()), (300, RESERVE_MAX / 2));
+    assert_eq!(short.len() + limiter.pending_max(), RESERVE_MAX, "no more files are open");
 
     let refused = short[0].slot.begin().count_as_stream(StreamKind::Wait).unwrap_err();
     assert_eq!((refused.limit, refused.config_key.as_str()), (300, "max-connections"));
@@ -201,10 +215,59 @@ async fn excess_streams_wait_and_are_refused_only_while_the_queue_is_stuck() {
 
     let began = Instant::now();
     for _ in 0..10 {
-        let refused = enter().await.err().expect("no place is free");
+        let refused = enter().await.expect_err("no place is free");
         assert_eq!((refused.limit, refused.config_key.as_str()), (1, "max-calls-per-connection"));
     }
     assert!((PATIENCE..PATIENCE * 2).contains(&began.elapsed()), "only the first has waited");
     leaving.cancel();
     assert!(third.now_or_never().is_some_and(|it| it.is_ok()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn quiet_connections_use_the_free_slots_and_a_burst_beyond_them_waits() {
+    let (limiter, _) = limiter(1_000);
+    let quiet = Vec::from_iter((0..1_000 + RESERVE_MAX).map(|_| limiter.register()));
+    assert!(quiet.iter().all(|slot| !slot.closed().is_cancelled()));
+
+    let mut next = Box::pin(limiter.wait_for_room());
+    assert!((&mut next).now_or_never().is_none());
+    quiet[1].release();
+    assert!(next.now_or_never().is_some());
+    limiter.register();
+
+    let began = Instant::now();
+    limiter.wait_for_room().await;
+    asked(&limiter, CallerKind::Client);
+    assert_eq!(began.elapsed(), PENDING_GRACE);
+    assert!(quiet[0].closed().is_cancelled() && !quiet[2].closed().is_cancelled());
+}
+
+#[tokio::test(start_paused = true)]
+async fn few_connections_stay_after_a_request_that_did_not_admit_them() {
+    let (limiter, _) = limiter(1_000);
+    let slots = Vec::from_iter((0..=UNADMITTED_MAX).map(|_| limiter.register()));
+    slots.iter().for_each(|slot| slot.mark_http2());
+    pass(FIRST_REQUEST_TIMEOUT * 2).await;
+    slots.iter().for_each(|slot| slot.start_deadline());
+    let began = Instant::now();
+    for (slot, after) in [(slots.last(), Duration::ZERO), (slots.first(), FIRST_REQUEST_TIMEOUT)] {
+        slot.unwrap().until_shutdown().await;
+        assert_eq!(began.elapsed(), after);
+    }
+}
+
+#[tokio::test]
+async fn a_listener_leaves_a_quarter_of_the_open_files_to_the_next() {
+    let files = Arc::new(OpenFiles::new(1_600 + 2 * RESERVE_MAX, 2));
+    let listeners = [(); 2].map(|()| limiter_with(10_000, files.clone()));
+    let held = listeners.each_ref().map(|(limiter, _)| {
+        let busy = || {
+            let slot = limiter.register();
+            let call = slot.begin();
+            slot.admit(CallerKind::Client).inspect_err(|_| slot.release()).ok().map(|()| call)
+        };
+        Vec::from_iter(std::iter::from_fn(busy))
+    });
+    assert_eq!(held.each_ref().map(Vec::len), [1_200, 300]);
+    assert!(listeners[0].1.service.shed.warnings().concat().ends_with("(ulimit -n)"));
 }

@@ -30,6 +30,7 @@ use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse
 
 use super::*;
 use crate::bodies::BodyTimeouts;
+use crate::metrics::ListenerMetrics;
 
 /// Implements a gRPC service with one handler for all its methods.
 macro_rules! service {
@@ -67,6 +68,7 @@ const CALLS_MAX: u32 = 256;
 const LIMITS: ConnectionLimits = ConnectionLimits {
     clients: 2,
     setting: Key::MaxConnections,
+    calls: CALLS_MAX,
     idle: Duration::from_secs(600),
     age: Duration::from_secs(600),
     first_request: TIMEOUT,
@@ -214,18 +216,11 @@ impl TestServer {
         let crdt = CrdtService::new(calls, Default::default());
         let direct = Some(DirectServices { kv: kv.clone(), crdt });
         let table = RouteTable { routes: routes(kv), peers: None, direct };
-        let limiter = Arc::new(ConnectionLimiter::new(limits, || 0, metrics.clone()));
         let bodies = Arc::new(BodyBudget::with(budget, budget, timeouts, &metrics));
-        let stop = CancellationToken::new();
-        tokio::spawn(super::serve(
-            listener,
-            acceptor,
-            calls_max,
-            table,
-            limiter,
-            bodies.clone(),
-            stop,
-        ));
+        let (files, stop) = (Arc::new(OpenFiles::new(1 << 20, 1)), CancellationToken::new());
+        let listener = Listener { socket: listener, acceptor, bodies: bodies.clone(), files, stop };
+        let limits = ConnectionLimits { calls: calls_max, ..limits };
+        tokio::spawn(super::serve(listener, limits, None, table));
         (address, metrics, bodies)
     }
 }
@@ -392,7 +387,7 @@ async fn an_old_connection_is_closed_when_its_calls_have_ended() {
 async fn silent_sockets_do_not_block_other_clients_and_are_closed() {
     let (address, metrics) = serve(LIMITS).await;
     let mut idle = Vec::new();
-    for _ in 0..limiter::PENDING_MAX + 20 {
+    for _ in 0..limiter::files::RESERVE_MAX + 20 {
         idle.push(TcpStream::connect(address).await.unwrap());
     }
     let mut waiting = Vec::new();
@@ -408,11 +403,16 @@ async fn silent_sockets_do_not_block_other_clients_and_are_closed() {
         let end = timeout(TIMEOUT * 10, socket.read_to_end(&mut bytes)).await;
         assert!(end.is_ok(), "a socket without a request is still open");
     }
-    timeout(TIMEOUT * 10, async {
-        while metrics.connections.get() > 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await
-    .expect("idle channels and the two with a request are closed");
+    drop(waiting);
+    until("the channels are closed", || metrics.connections.get() == 0).await;
+}
+
+#[tokio::test]
+async fn a_connection_that_has_begun_http2_outlasts_the_deadline_of_a_silent_one() {
+    let (address, metrics) = serve(LIMITS).await;
+    let mut quiet = plain_connection(address).await;
+    let mut silent = TcpStream::connect(address).await.unwrap();
+    timeout(TIMEOUT * 10, silent.read_to_end(&mut Vec::new())).await.expect("it is closed").ok();
+    assert_eq!(metrics.connections_refused.get(), 1);
+    assert_eq!(call_slow(&mut quiet, "Call").await.unwrap(), "4");
 }

@@ -7,8 +7,8 @@ use futures::future::join_all;
 use quorate_config::{EtcdEndpoint, HostPort};
 use quorate_etcd::{EtcdApi, EtcdShards};
 use quorate_listener::{
-    ConnectionAcceptor, EtcdRoutes, HttpRoutes, Services, serve_clients, serve_etcd, serve_http,
-    serve_peers,
+    ConnectionAcceptor, EtcdRoutes, HttpRoutes, Listener, Services, serve_clients, serve_etcd,
+    serve_http, serve_peers,
 };
 use quorate_process::Fatal;
 use quorate_proto::v1::GetDiagnosticsResponse;
@@ -23,14 +23,18 @@ use quorate_service::leases::LeasesService;
 use quorate_service::middleware::Middleware;
 use quorate_service::monitor::MonitorService;
 use quorate_service::txn::TxnService;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::Signal;
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::Node;
 use crate::metrics::http;
 use crate::security;
+
+/// All clients reconnect at once after a restart. The system caps this, on Linux at `somaxconn`.
+const BACKLOG: u32 = 65_535;
 
 impl Node {
     /// Starts the listeners, which respond with `STARTING` until the node is ready. Returns a task
@@ -47,19 +51,14 @@ impl Node {
         for endpoint in &config.etcd_listen {
             others.push(self.listen_for_etcd(endpoint, &services).await?);
         }
-        let bodies = self.bodies.clone();
         let is_shared = config.shares_listener() && !self.has_secret;
         if let Some(address) = config.peer_listen.filter(|_| !is_shared) {
             let bound = self.peers.spawn(bind(address, "--peer-listen")).await;
             let peers = bound.map_err(|error| Fatal::Bug(error.to_string()))??;
-            let (services, config) = (services.clone(), config.clone());
-            let (metrics, stop) = (self.metrics.listener(), self.stop.clone());
-            let bodies = bodies.clone();
             let acceptor =
                 ConnectionAcceptor::for_peers(self.tls.for_peers(), self.peer_service.clone());
-            self.peers.spawn(async move {
-                serve_peers(peers, acceptor, services, &config, bodies, metrics, stop).await;
-            });
+            let peers = self.listener(peers, acceptor, &self.stop);
+            self.peers.spawn(serve_peers(peers, services.clone(), config));
         }
         if let Some(address) = config.metrics_listen {
             let listener = http::bind(address).await?;
@@ -67,8 +66,6 @@ impl Node {
             let (tls, stop) = (self.tls.for_clients(), self.stop.clone().cancelled_owned());
             tokio::spawn(http::serve(listener, tls, metrics, health, stop));
         }
-        let (config, metrics) = (config.clone(), self.metrics.listener());
-        let stop = self.stop.clone();
         let (authorizer, health) = (self.cell.authorizer.clone(), self.health.clone());
         tokio::spawn(security::watch(
             self.tls.clone(),
@@ -82,15 +79,25 @@ impl Node {
         } else {
             ConnectionAcceptor::for_clients(self.tls.for_clients(), self.cell.clone())
         };
+        let clients = serve_clients(self.listener(clients, acceptor, &self.stop), services, config);
         let clients = tokio::spawn(async move {
-            serve_clients(clients, acceptor, services, &config, bodies, metrics, stop).await;
+            clients.await;
             join_all(others).await;
         });
-        let config = &self.config;
         let (node, listen) = (config.node_id.0, config.listen);
         let peers = config.peer_listen.map(tracing::field::display);
         info!(node, %listen, peers, "node: listening");
         Ok(clients)
+    }
+
+    fn listener(
+        &self,
+        socket: TcpListener,
+        acceptor: ConnectionAcceptor,
+        stop: &CancellationToken,
+    ) -> Listener {
+        let (bodies, files) = (self.bodies.clone(), self.files.clone());
+        Listener { socket, acceptor, bodies, files, stop: stop.clone() }
     }
 
     async fn listen_for_etcd(
@@ -108,12 +115,9 @@ impl Node {
         let acceptor =
             ConnectionAcceptor::for_clients(self.tls.for_clients().with_http1(), cell.clone());
         let routes = EtcdRoutes::new(api, cell, config.clone(), services.health.clone());
-        let (bodies, metrics, stop) =
-            (self.bodies.clone(), self.metrics.listener(), self.draining.clone());
         info!(%address, keyspace, "etcd API: listening");
-        Ok(tokio::spawn(async move {
-            serve_etcd(listener, acceptor, routes, &config, bodies, metrics, stop).await;
-        }))
+        let listener = self.listener(listener, acceptor, &self.draining);
+        Ok(tokio::spawn(serve_etcd(listener, routes, &config)))
     }
 
     async fn listen_for_http(
@@ -125,8 +129,6 @@ impl Node {
         let acceptor =
             ConnectionAcceptor::for_clients(self.tls.for_clients().with_http1(), self.cell.clone());
         let routes = HttpRoutes::new(services.clone(), &config, quorate_console::FILES);
-        let (bodies, metrics, stop) =
-            (self.bodies.clone(), self.metrics.listener(), self.stop.clone());
         let scheme = if config.cert.is_some() { "https" } else { "http" };
         let url = match address.ip().is_unspecified() {
             true => format!(
@@ -136,9 +138,8 @@ impl Node {
             false => format!("{scheme}://{address}"),
         };
         info!(url, "console: listening");
-        Ok(tokio::spawn(async move {
-            serve_http(listener, acceptor, routes, &config, bodies, metrics, stop).await;
-        }))
+        let listener = self.listener(listener, acceptor, &self.stop);
+        Ok(tokio::spawn(serve_http(listener, routes, &config)))
     }
 
     fn monitor(&self, middleware: Middleware, cluster: ClusterService) -> MonitorService {
@@ -211,7 +212,13 @@ impl Node {
 }
 
 async fn bind(address: SocketAddr, flag: &str) -> Result<TcpListener, Fatal> {
-    TcpListener::bind(address).await.map_err(|error| {
+    let listen = || {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(BACKLOG)
+    };
+    listen().map_err(|error| {
         Fatal::AddressTaken(format!("cannot listen on {address}: {error} ({flag})"))
     })
 }

@@ -96,7 +96,11 @@ impl Node {
             metrics: self.metrics.clone(),
         };
         self.peers.spawn(gossip.run(gossip_inbox));
-        tokio::spawn(limits::follow_map(self.config.clone(), node_ctx.map.clone()));
+        tokio::spawn(limits::follow_map(
+            self.config.clone(),
+            node_ctx.map.clone(),
+            self.files.clone(),
+        ));
         let evictions = self.metrics.gossip.leader_evictions.clone();
         tokio::spawn(leadership::run(node_ctx.clone(), peers.clone(), evictions));
     }
