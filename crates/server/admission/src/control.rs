@@ -7,7 +7,8 @@
 //! the minimum ignores isolated slow requests.
 //!
 //! The limit never falls below `FLOOR`. On a slow disk the delay is not caused by queueing, and
-//! throughput depends on many writes sharing each sync.
+//! throughput depends on many writes sharing each sync. Nor is it between distant nodes, so both
+//! `FLOOR` and `TARGET` grow with the [distance](AdmissionControl::set_distance).
 //!
 //! Writes beyond the limit wait in a short queue, which absorbs bursts and closed loops. They are
 //! rejected at once if it is full, or if its wait has grown beyond their deadline.
@@ -16,7 +17,7 @@
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -94,6 +95,8 @@ pub struct ConcurrencyLimiter {
     /// The name of the class, for error messages.
     what: &'static str,
     limit: AtomicUsize,
+    /// The factor by which distance multiplies [`FLOOR`] and [`TARGET`].
+    scale: AtomicU32,
     pools: Arc<Mutex<Pools>>,
     window: Mutex<DelayWindow>,
 }
@@ -139,6 +142,17 @@ impl AdmissionControl {
         Self { writes, reads, long_polls, throttle: Throttle::default() }
     }
 
+    /// Sets the round-trip time to the farthest peer, without queueing. A request may need two such
+    /// trips: one to the leader, and one from there to a quorum.
+    pub fn set_distance(&self, round_trip: Duration) {
+        let scale = 1 + (round_trip * 2).div_duration_f64(TARGET) as usize;
+        let scale = scale.min(CEILING / FLOOR);
+        for limiter in [&self.writes, &self.reads] {
+            limiter.scale.store(scale as u32, Ordering::Relaxed);
+            limiter.limit.fetch_max(scale * FLOOR, Ordering::AcqRel);
+        }
+    }
+
     /// The limit for a method. Those without one are cheap, limited elsewhere, or needed to
     /// diagnose the node.
     fn of(&self, method: Method) -> Option<&Arc<ConcurrencyLimiter>> {
@@ -176,6 +190,7 @@ impl ConcurrencyLimiter {
         Arc::new(Self {
             what,
             limit: AtomicUsize::new(FLOOR),
+            scale: AtomicU32::new(1),
             pools: Arc::new(Mutex::new(Pools::new(held_max, 0))),
             window: Mutex::new(window),
         })
@@ -195,7 +210,8 @@ impl ConcurrencyLimiter {
             overloaded(match full {
                 Full::Places(limit) => format!(
                     "this node has {limit} {what} in flight, the limit while each waits longer \
-                     than {TARGET:?}; try again later"
+                     than {:?}; try again later",
+                    TARGET * self.scale.load(Ordering::Relaxed)
                 ),
                 Full::Bytes(limit) => format!(
                     "this node holds too many bytes of {what} in flight to admit another of \
@@ -242,16 +258,18 @@ impl ConcurrencyLimiter {
             return;
         }
         let limit = self.limit.load(Ordering::Acquire);
+        let scale = self.scale.load(Ordering::Relaxed);
+        let (floor, target) = (FLOOR * scale as usize, TARGET * scale);
         let next = match window.min_delay {
-            Some(min_delay) if min_delay > TARGET => {
-                let fits = window.peak as f64 * TARGET.as_secs_f64() / min_delay.as_secs_f64();
-                (fits as usize).clamp(FLOOR, limit)
+            Some(min_delay) if min_delay > target => {
+                let fits = window.peak as f64 * target.as_secs_f64() / min_delay.as_secs_f64();
+                (fits as usize).min(limit)
             }
             // Grow only a limit that was actually reached.
             Some(_) if window.peak >= limit => (limit + limit / 8).min(CEILING),
             _ => limit,
         };
-        self.limit.store(next, Ordering::Release);
+        self.limit.store(next.max(floor), Ordering::Release);
         // Delays from before an idle period are obsolete.
         let recent = now < window.ends + WINDOW;
         *window = DelayWindow {

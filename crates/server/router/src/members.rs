@@ -24,8 +24,17 @@ pub struct MemberHints {
     hints: ArcSwap<BTreeMap<NodeId, Hint>>,
     has_tight_disk: AtomicBool,
     faults: ArcSwap<Faults>,
-    /// How long the last direct probe of each node took.
-    pub round_trips: Mutex<BTreeMap<NodeId, Duration>>,
+    /// How long the direct probes of each node take.
+    pub round_trips: Mutex<BTreeMap<NodeId, RoundTrip>>,
+}
+
+/// The round-trip time to a node.
+#[derive(Clone, Copy, Debug)]
+pub struct RoundTrip {
+    /// That of the last probe.
+    pub last: Duration,
+    /// That without queueing. It falls at once, but rises only by a quarter with each probe.
+    pub shortest: Duration,
 }
 
 #[derive(Debug)]
@@ -53,6 +62,23 @@ impl MemberHints {
         let has_tight_disk = hints.values().any(|hint| hint.record.disk_tight);
         self.hints.store(Arc::new(hints));
         self.has_tight_disk.store(has_tight_disk, Ordering::Relaxed);
+    }
+
+    /// Records how long a direct probe took.
+    pub fn record_round_trip(&self, node: NodeId, last: Duration) {
+        let mut round_trips = self.round_trips.lock();
+        let before = round_trips.get(&node).map_or(last, |it| it.shortest);
+        let shortest = last.min(before + before / 4 + Duration::from_millis(1));
+        round_trips.insert(node, RoundTrip { last, shortest });
+    }
+
+    /// Returns the shortest round-trip time to the farthest node that is alive.
+    #[must_use]
+    pub fn distance(&self) -> Duration {
+        let (hints, round_trips) = (self.hints.load(), self.round_trips.lock());
+        let is_alive = |node: &NodeId| hints.get(node).is_some_and(|it| it.absent_since.is_none());
+        let alive = round_trips.iter().filter(|(node, _)| is_alive(node));
+        alive.map(|(_, it)| it.shortest).max().unwrap_or_default()
     }
 
     /// Replaces the gray failures.

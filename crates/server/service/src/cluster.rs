@@ -128,7 +128,7 @@ impl ClusterService {
             let round_trips = node_ctx.members.round_trips.lock();
             for peer in &mut status.peers {
                 let round_trip = round_trips.get(&NodeId(peer.node_id)).filter(|_| peer.connected);
-                peer.round_trip = round_trip.copied().map(duration);
+                peer.round_trip = round_trip.map(|it| duration(it.last));
                 peer.clock_offset_ms = clocks.get(&NodeId(peer.node_id)).copied();
             }
         }

@@ -230,6 +230,20 @@ async fn a_slow_disk_is_no_overload() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn distance_is_no_overload_but_too_many_requests_still_are() {
+    let (control, round_trip) = (AdmissionControl::new(u64::MAX), Duration::from_millis(200));
+    control.set_distance(round_trip);
+    let load = offer(&control.reads, (100_000, 2 * round_trip), 5_000, 5).await;
+    assert_eq!(load.refused, 0, "{load:?}");
+    let load = offer(&control.reads, (5_000, 2 * round_trip), 15_000, 5).await;
+    assert!(load.refused > load.done && load.longest < 5 * round_trip, "{load:?}");
+
+    control.set_distance(Duration::from_millis(1));
+    offer(&control.reads, (5_000, FAST), 15_000, 2).await;
+    assert!(control.reads.limit() < 2 * FLOOR, "{}", control.reads.limit());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_call_without_enough_time_is_refused_at_once() {
     let admission = ConcurrencyLimiter::of("reads", u64::MAX);
     admission.observe(Duration::from_millis(30));

@@ -139,7 +139,8 @@ impl GossipDriver {
             && probe == message.probe
         {
             pings.remove(&from.0);
-            self.node_ctx.members.round_trips.lock().insert(from, sent.elapsed());
+            self.node_ctx.members.record_round_trip(from, sent.elapsed());
+            self.node_ctx.admission.set_distance(self.node_ctx.members.distance());
             self.metrics.etcd_series.observe_round_trip(from.0, sent.elapsed());
         }
     }
