@@ -13,6 +13,7 @@ mod large_limit;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -196,6 +197,10 @@ impl Pools {
         bytes > SMALL_BYTES && !flow.is_forwarded && self.queued_bytes_max > 0
     }
 
+    fn has_no_large_writes(&self) -> bool {
+        [&self.active, &self.queued].iter().all(|it| it.total.except(it.forwarded).bytes.large == 0)
+    }
+
     /// Queues a request, unless the queue is full or its wait has become longer than `patience`.
     fn enqueue(
         &mut self,
@@ -288,6 +293,7 @@ struct Admitted {
     ticket: Option<u64>,
     /// When a large write runs out of patience.
     due: Option<Instant>,
+    has_failed: AtomicBool,
     /// The number of its [`Parked`] guards. Locked before `pools`.
     waits: Mutex<usize>,
 }
@@ -306,6 +312,9 @@ impl AdmissionPermit {
         let due = locked.is_large_write(flow, bytes).then(|| {
             let now = Instant::now();
             locked.large_limit.advance(now);
+            if locked.has_no_large_writes() {
+                locked.large_limit.record_idle(now);
+            }
             now + patience()
         });
         if std::mem::replace(&mut locked.places, places) < places || due.is_some() {
@@ -322,7 +331,8 @@ impl AdmissionPermit {
         let count = locked.active.total.count;
         drop(locked);
         let (pools, waits) = (pools.clone(), Mutex::new(0));
-        let admitted = Admitted { pools, flow, bytes, ticket, due, waits };
+        let admitted =
+            Admitted { pools, flow, bytes, ticket, due, has_failed: AtomicBool::new(false), waits };
         Ok((Self { admitted: Arc::new(admitted), activated }, count))
     }
 
@@ -344,7 +354,8 @@ impl Drop for Admitted {
         let (flow, bytes, pools) = (self.flow, self.bytes, &mut *self.pools.lock());
         let waiter = self.ticket.and_then(|ticket| pools.dequeue(queue_key(flow, bytes), ticket));
         if let Some(due) = self.due {
-            pools.large_limit.record(if waiter.is_some() { 0 } else { bytes }, due);
+            let has_completed = waiter.is_none() && !*self.has_failed.get_mut();
+            pools.large_limit.record(if has_completed { bytes } else { 0 }, due);
         }
         if waiter.is_some() {
             return;
@@ -360,6 +371,13 @@ impl Drop for Admitted {
 pub struct PermitHandle(Weak<Admitted>);
 
 impl PermitHandle {
+    /// Notes that the request has failed, and so says nothing about the node's capacity.
+    pub fn mark_failed(&self) {
+        if let Some(admitted) = self.0.upgrade() {
+            admitted.has_failed.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Moves the request to the parked ones. Returns `None` if there are too many.
     #[must_use]
     pub fn park(self) -> Option<Parked> {

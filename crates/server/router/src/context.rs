@@ -183,6 +183,11 @@ impl RequestContext {
         }
     }
 
+    /// Tells admission control that the request has failed.
+    pub fn mark_failed(&self) {
+        self.permit.get().into_iter().for_each(PermitHandle::mark_failed);
+    }
+
     /// Frees the request's place and bytes in admission control while it waits for something other
     /// than the node's capacity. Returns `None`, and frees nothing, if too many wait.
     #[must_use]

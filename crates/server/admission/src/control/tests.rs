@@ -191,6 +191,34 @@ async fn late_large_writes_of_one_user_are_not_counted_against_another() {
     assert!([admit(2), admit(2)].iter().all(Option::is_some));
 }
 
+/// Lets a large write run late, and returns a function that offers another.
+async fn after_a_late_write() -> impl Fn() -> Option<AdmissionPermit> {
+    let writes = AdmissionControl::new(64 << 20).writes;
+    let admit = move || writes.admit(&AdmissionRequest { bytes: 1 << 20, ..request(2_000) }).ok();
+    let late = admit();
+    tokio::time::advance(Duration::from_secs(2)).await;
+    late.unwrap().handle().unwrap().mark_failed();
+    admit
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_large_writes_do_not_raise_their_limit() {
+    let admit = after_a_late_write().await;
+    for _ in 0..100 {
+        admit().unwrap().handle().unwrap().mark_failed();
+    }
+    let flood = Vec::from_iter(std::iter::from_fn(admit));
+    assert!(flood.len() < 16, "{} were admitted", flood.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_after_an_overload_is_not_refused() {
+    let admit = after_a_late_write().await;
+    tokio::time::advance(Duration::from_millis(300)).await;
+    let burst = Vec::from_iter(std::iter::from_fn(admit).take(64));
+    assert_eq!(burst.len(), 64);
+}
+
 const FAST: Duration = Duration::from_millis(1);
 
 #[tokio::test(start_paused = true)]

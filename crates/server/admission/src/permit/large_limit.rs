@@ -48,7 +48,13 @@ impl LargeLimit {
         self.late.take_if(|(first, last)| now - *last >= HOLD || now - *first >= EPISODE_MAX);
     }
 
-    /// Records the end of a write that was due by `due`. One that never started has no bytes.
+    /// Notes that no large write is in flight. Unless some have only just run late, the overload
+    /// has then ended, and a burst that follows must not prolong the limit with its own refusals.
+    pub fn record_idle(&mut self, now: Instant) {
+        self.late.take_if(|(_, last)| now - *last >= DELAY);
+    }
+
+    /// Records the end of a write that was due by `due`. One that did not complete has no bytes.
     pub fn record(&mut self, bytes: u64, due: Instant) {
         let now = Instant::now();
         self.advance(now);

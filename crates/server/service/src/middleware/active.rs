@@ -115,6 +115,7 @@ impl ActiveRequest {
             Some(node_ctx) => node_ctx.complete(failure),
             None => failure,
         };
+        self.context.mark_failed();
         (self.code, self.reason) = (failure.code, failure.reason());
         self.scope.report(failure)
     }
