@@ -270,7 +270,9 @@ impl<R: Access> Incoming<R> {
 }
 
 impl<R: Access> RequestInfo for Incoming<R> {
-    const METHOD: Method = R::METHOD;
+    fn method(&self) -> Method {
+        R::METHOD
+    }
 
     fn outcome_scope(&self) -> OutcomeScope {
         OutcomeScope::of_method(R::METHOD)

@@ -223,16 +223,25 @@ impl NodeContext {
     ) -> Result<(), Failure> {
         let Some(permit) = permit else { return Ok(()) };
         let Some(activated) = permit.activation() else { return Ok(()) };
-        let started = Instant::now();
-        // Boxed to keep the future of every request small.
-        let waited = Box::pin(timeout_at(context.queue_deadline(), activated)).await;
-        self.record_throttled(started);
-        if waited.is_err() {
-            return Err(self.out_of_time(ShedReason::Calls));
-        }
-        context.attach(permit);
-        context.record_stage("admitted");
-        Ok(())
+        self.wait_until_active(context, permit, Box::pin(activated)).await
+    }
+
+    /// Boxed to keep the future of every request small, and to compile it once.
+    fn wait_until_active<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        permit: &'a AdmissionPermit,
+        activated: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let started = Instant::now();
+            let waited = timeout_at(context.queue_deadline(), activated).await;
+            self.record_throttled(started);
+            waited.map_err(|_| self.out_of_time(ShedReason::Calls))?;
+            context.attach(permit);
+            context.record_stage("admitted");
+            Ok(())
+        })
     }
 
     /// Waits until a shard's log and the delta can take a write of `bytes`.

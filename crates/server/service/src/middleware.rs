@@ -194,7 +194,7 @@ impl Middleware {
         async move {
             let (node_ctx, (_guard, mut permit)) = match self.admit(&mut call, origin, &request) {
                 Ok(admitted) => admitted,
-                Err(failure) => return Err(Box::pin(call.reject(request, failure)).await),
+                Err(failure) => return Err(call.reject(request, failure).await),
             };
             if let Err(failure) = node_ctx.wait_for_permit(&call.context, &mut permit).await {
                 return Err(call.fail(failure));
@@ -219,7 +219,8 @@ impl Middleware {
                 Ok(entered) => entered,
                 Err(failure) => {
                     call.context.stream_slot.iter().for_each(|stream| stream.mark_dispatched());
-                    let failure = Box::pin(call.delayed(request, failure)).await;
+                    drop(request);
+                    let failure = call.delayed(failure).await;
                     return (Err(call.report(failure)), None);
                 }
             };
@@ -369,11 +370,11 @@ impl Middleware {
         }
     }
 
-    fn begin<R: RequestInfo>(
+    fn begin(
         &self,
         level: Option<ReadLevel>,
         origin: RequestOrigin<'_>,
-        request: &R,
+        request: &dyn RequestInfo,
     ) -> ActiveRequest {
         let mut context = RequestContext::of_caller(origin.metadata, origin.caller.cloned());
         if let Some(waited) = origin.tracker.and_then(RequestTracker::mark_handled) {
@@ -382,13 +383,13 @@ impl Middleware {
         self.call(level, context, request)
     }
 
-    fn call<R: RequestInfo>(
+    fn call(
         &self,
         level: Option<ReadLevel>,
         context: RequestContext,
-        request: &R,
+        request: &dyn RequestInfo,
     ) -> ActiveRequest {
-        let (method, scope, middleware) = (R::METHOD, request.outcome_scope(), self.clone());
+        let (method, scope, middleware) = (request.method(), request.outcome_scope(), self.clone());
         let (code, reason, permit) =
             (Code::Cancelled as i32, Reason::Unspecified, AuthPermit::default());
         // The request has not been validated yet. No keyspace has the name "?".
@@ -411,10 +412,10 @@ impl Middleware {
     }
 
     /// Authorizes a request, unless the forwarding node already has.
-    fn authorize<R: RequestInfo>(
+    fn authorize(
         &self,
         call: &mut ActiveRequest,
-        request: &R,
+        request: &dyn RequestInfo,
     ) -> Result<(), Failure> {
         let Some(caller) = &call.context.caller else { return Ok(()) };
         let permit = self.cell.authorizer.admit(AuthRequest {
@@ -440,11 +441,11 @@ impl Middleware {
     }
 
     /// Like [`Self::enter`], and also delays a drain until the listener has sent the response.
-    fn admit<R: RequestInfo>(
+    fn admit(
         &self,
         call: &mut ActiveRequest,
         origin: RequestOrigin<'_>,
-        request: &R,
+        request: &dyn RequestInfo,
     ) -> Result<(Arc<NodeContext>, InFlightGuards), Failure> {
         let (node_ctx, in_flight) = self.enter(call, request)?;
         if let Some(tracker) = origin.tracker {
@@ -455,20 +456,20 @@ impl Middleware {
 
     /// Checks permissions, phase, features and admission, in that order. The request is counted
     /// before the phase is read, so that a drain that starts later waits for it.
-    fn enter<R: RequestInfo>(
+    fn enter(
         &self,
         call: &mut ActiveRequest,
-        request: &R,
+        request: &dyn RequestInfo,
     ) -> Result<(Arc<NodeContext>, InFlightGuards), Failure> {
         self.authorize(call, request)?;
         // The operations of a Pipeline fail one by one.
-        call.needs_member = R::METHOD != Method::Pipeline;
+        call.needs_member = call.method != Method::Pipeline;
         let ActiveRequest { method, level, ref context, .. } = *call;
         let guard = Arc::new(self.cell.lifecycle.call());
         // Leases expire once their shard has a leader, so renewals cannot wait for the others.
         let needs_ready = level != Some(ReadLevel::Stale)
-            && R::METHOD.service() != "Crdt"
-            && !matches!(R::METHOD, Method::KeepAlive | Method::EtcdLeaseKeepAlive);
+            && method.service() != "Crdt"
+            && !matches!(method, Method::KeepAlive | Method::EtcdLeaseKeepAlive);
         let node_ctx = self.check_phase(needs_ready)?;
         check_features(request.required_features())?;
         if context.caller.is_some() {

@@ -119,7 +119,9 @@ impl Commit {
 }
 
 impl RequestInfo for Commit {
-    const METHOD: Method = Method::Commit;
+    fn method(&self) -> Method {
+        Method::Commit
+    }
 
     fn outcome_scope(&self) -> OutcomeScope {
         if self.request.session.is_some() { OutcomeScope::Attempt } else { OutcomeScope::Write }

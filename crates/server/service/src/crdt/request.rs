@@ -55,15 +55,17 @@ pub(super) fn subtracted_from(update: &UpdateRequest) -> Option<Bytes> {
 }
 
 impl<R: MethodRequest + RequiredPermissions> RequestInfo for CrdtRequest<R> {
-    const METHOD: Method = <R as MethodRequest>::METHOD;
+    fn method(&self) -> Method {
+        <R as MethodRequest>::METHOD
+    }
 
     fn outcome_scope(&self) -> OutcomeScope {
-        OutcomeScope::of_method(Self::METHOD)
+        OutcomeScope::of_method(self.method())
     }
 
     fn held_bytes(&self) -> u64 {
         // A listing holds its page while it waits for further shards.
-        let page = if Self::METHOD == Method::ListKeys { CRDT_PAGE_BYTES } else { 0 };
+        let page = if self.method() == Method::ListKeys { CRDT_PAGE_BYTES } else { 0 };
         self.bytes.max(page) as u64
     }
 

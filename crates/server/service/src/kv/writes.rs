@@ -246,7 +246,9 @@ impl<R: WriteRequest> From<R> for ConvertedWrite<R> {
 }
 
 impl<R: WriteRequest> RequestInfo for ConvertedWrite<R> {
-    const METHOD: Method = R::METHOD;
+    fn method(&self) -> Method {
+        R::METHOD
+    }
 
     fn outcome_scope(&self) -> OutcomeScope {
         self.0.outcome_scope()

@@ -6,6 +6,7 @@ use std::task::{self, Poll};
 use std::time::Duration;
 
 use futures::Stream;
+use futures::future::BoxFuture;
 use prost::Message;
 use quorate_auth::AuthPermit;
 use quorate_proto::escape;
@@ -49,28 +50,39 @@ pub(super) struct ActiveRequest {
 }
 
 impl ActiveRequest {
-    /// Rejects a request that was not admitted.
-    pub async fn reject<R>(self, request: R, failure: Failure) -> Status {
-        let failure = self.delayed(request, failure).await;
-        self.fail(failure)
+    /// Rejects a request that was not admitted, and frees its memory at once.
+    pub fn reject<R>(self, request: R, failure: Failure) -> BoxFuture<'static, Status> {
+        drop(request);
+        self.fail_after_delay(failure)
+    }
+
+    fn fail_after_delay(self, failure: Failure) -> BoxFuture<'static, Status> {
+        let delayed = self.delayed(failure);
+        Box::pin(async { self.fail(delayed.await) })
     }
 
     /// Delays a rate-limit rejection by [`REJECTION_DELAY`], but well within the deadline, so that
     /// the caller still learns that its write was not applied.
-    pub async fn delayed<R>(&self, request: R, failure: Failure) -> Failure {
-        drop(request);
+    pub fn delayed(&self, failure: Failure) -> BoxFuture<'static, Failure> {
         if !self.is_limited {
-            return failure;
+            return Box::pin(async { failure });
         }
         let left = self.context.deadline.saturating_duration_since(tokio::time::Instant::now());
         let delay = REJECTION_DELAY.min(left / 2);
-        tokio::time::sleep(delay).await;
         let wait = failure.retry_after.and_then(|wait| Duration::try_from(wait).ok());
-        Failure { retry_after: wait.map(|wait| duration(wait.saturating_sub(delay))), ..failure }
+        let retry_after = wait.map(|wait| duration(wait.saturating_sub(delay)));
+        Box::pin(async move {
+            tokio::time::sleep(delay).await;
+            Failure { retry_after, ..failure }
+        })
     }
 
     /// Authorizes and charges a message that is about to be sent.
     pub fn release<T: ResponseSize>(&mut self, reply: T) -> Result<T, Failure> {
+        self.check_reply(&reply).map(|()| reply)
+    }
+
+    fn check_reply(&mut self, reply: &dyn ResponseSize) -> Result<(), Failure> {
         if self.needs_member
             && let Err(failure) = self.middleware.lifecycle().check_member()
         {
@@ -84,7 +96,7 @@ impl ActiveRequest {
             middleware.guard().check_response(permit, caller, &context.request_id)?;
         }
         permit.charge(|| reply.response_bytes());
-        Ok(reply)
+        Ok(())
     }
 
     pub fn respond<T: ResponseSize>(mut self, reply: T) -> Result<Response<T>, Status> {

@@ -169,7 +169,7 @@ impl<R: RequestInfo> OngoingAccess<R> {
         let Some(caller) = &self.context.caller else { return Ok(None) };
         self.middleware.guard().recheck(AuthRequest {
             caller,
-            rule: AccessRule::of(R::METHOD),
+            rule: AccessRule::of(self.request.method()),
             request: self.request.permissions(),
             request_id: &self.context.request_id,
             map_epoch: self.middleware.cell.map_epoch(),

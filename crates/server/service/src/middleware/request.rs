@@ -19,7 +19,7 @@ const WAITER_BYTES: u64 = 8 << 10;
 /// Write requests do not implement this trait: they must be converted to a command first.
 pub trait RequestInfo {
     /// The method that was called.
-    const METHOD: Method;
+    fn method(&self) -> Method;
 
     /// What the outcome of a failure refers to.
     fn outcome_scope(&self) -> OutcomeScope;
@@ -43,7 +43,9 @@ pub trait RequestInfo {
 }
 
 impl<R: MethodRequest + RequiredPermissions> RequestInfo for R {
-    const METHOD: Method = <R as MethodRequest>::METHOD;
+    fn method(&self) -> Method {
+        <R as MethodRequest>::METHOD
+    }
 
     fn outcome_scope(&self) -> OutcomeScope {
         OutcomeScope::of_method(<R as MethodRequest>::METHOD)
