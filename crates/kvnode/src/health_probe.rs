@@ -104,9 +104,10 @@ async fn check(
     endpoint: &HostPort,
     kind: ProbeKind,
 ) -> Result<(ServingStatus, Option<String>), String> {
-    let channel = Endpoint::from_shared(format!("http://{endpoint}"))
-        .map_err(|error| error.to_string())?
-        .connect()
+    let endpoint =
+        Endpoint::from_shared(format!("http://{endpoint}")).map_err(|error| error.to_string())?;
+    let channel = quorate_tls::Dialer::default()
+        .connect(&endpoint)
         .await
         .map_err(|error| format!("cannot connect: {}", root_cause(&error)))?;
     let request = HealthCheckRequest { service: kind.service().to_owned() };

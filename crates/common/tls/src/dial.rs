@@ -1,6 +1,7 @@
 //! The client side of a connection.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::SystemTime;
@@ -114,10 +115,14 @@ impl Dialer {
     ///
     /// # Errors
     /// The connection or the handshake failed. The root cause has a readable message.
-    pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
+    pub fn connect<'a>(
+        &'a self,
+        endpoint: &'a Endpoint,
+    ) -> Pin<Box<dyn Future<Output = Result<Channel, tonic::transport::Error>> + Send + 'a>> {
+        // An `async fn` would put a copy of the HTTP/2 client into each calling crate.
         match self.service() {
-            Some(service) => endpoint.connect_with_connector(service).await,
-            None => endpoint.connect().await,
+            Some(service) => Box::pin(endpoint.connect_with_connector(service)),
+            None => Box::pin(endpoint.connect()),
         }
     }
 

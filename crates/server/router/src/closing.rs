@@ -53,15 +53,17 @@ impl Forward for CloseTimeRequest {
 ///
 /// # Errors
 /// WRONG_SHARD if the shard was split or merged, TIME_AHEAD, NO_LEADER or READ_TIMEOUT.
-pub async fn close(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
+pub fn close<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
     shard: u64,
     time: LogTime,
-) -> Result<(), Failure> {
-    let map_epoch = node_ctx.map.epoch();
-    let request = CloseTimeRequest { shard, time: time.0.max(1), range: None, map_epoch };
-    resolve(node_ctx, &subrequest(context), &request).await.map(drop)
+) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        let map_epoch = node_ctx.map.epoch();
+        let request = CloseTimeRequest { shard, time: time.0.max(1), range: None, map_epoch };
+        resolve(node_ctx, &subrequest(context), &request).await.map(drop)
+    })
 }
 
 /// The context of a call on behalf of a request, which may have used up its hops.

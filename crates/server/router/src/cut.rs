@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_proto::raft::v1::{CloseTimeRequest, CloseTimeResponse};
 use quorate_proto::v1::{CutRequest, CutResponse, Failure, ReadOptions, Reason, TxnRange};
@@ -57,47 +58,55 @@ type ShardTimes = BTreeMap<u64, CloseTimeResponse>;
 ///
 /// # Errors
 /// Those of [`fresh`], or WRONG_KIND for a CRDT keyspace.
-pub async fn take(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
-    request: &CutRequest,
-    strict: &dyn StrictCuts,
-) -> Result<CutResponse, Failure> {
-    let keyspace = keyspace::resolve(node_ctx, context, &request.keyspace, None).await?;
-    demand_recording(node_ctx, context, keyspace).await?;
-    let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(&ALL_KEYS) };
-    let time = match request.strict {
-        true => strict::take(&cut, LogTime(0), strict).await?,
-        false => cut.fresh(LogTime(0)).await?.0,
-    };
-    Ok(CutResponse {
-        time: time.0,
-        strict: request.strict,
-        history_mark: node_ctx.map.history_mark(),
+pub fn take<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
+    request: &'a CutRequest,
+    strict: &'a dyn StrictCuts,
+) -> BoxFuture<'a, Result<CutResponse, Failure>> {
+    Box::pin(async move {
+        let keyspace = keyspace::resolve(node_ctx, context, &request.keyspace, None).await?;
+        demand_recording(node_ctx, context, keyspace).await?;
+        let cut =
+            Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(&ALL_KEYS) };
+        let time = match request.strict {
+            true => strict::take(&cut, LogTime(0), strict).await?,
+            false => cut.fresh(LogTime(0)).await?.0,
+        };
+        Ok(CutResponse {
+            time: time.0,
+            strict: request.strict,
+            history_mark: node_ctx.map.history_mark(),
+        })
     })
 }
+
+/// The result of [`take_across`].
+pub type CutAcross = (LogTime, BTreeMap<u64, u64>);
 
 /// Takes one cut across distinct keyspaces, no earlier than [`time::now`]. Returns its time and,
 /// for each shard, an upper bound on its revisions.
 ///
 /// # Errors
 /// Those of [`fresh`].
-pub async fn take_across(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
-    keyspaces: &[u32],
-    strict: Option<&dyn StrictCuts>,
-) -> Result<(LogTime, BTreeMap<u64, u64>), Failure> {
-    let cut = Cut { node_ctx, context, keyspaces, scope: CutScope::Range(&ALL_KEYS) };
-    let now = time::now(node_ctx);
-    let (time, shards) = match strict.filter(|_| !keyspaces.is_empty()) {
-        Some(strict) => {
-            let time = strict::take(&cut, now, strict).await?;
-            (time, cut.query(time.0, &ShardTimes::new()).await?)
-        }
-        None => cut.fresh(now).await?,
-    };
-    Ok((time, shards.into_iter().map(|(shard, times)| (shard, times.index)).collect()))
+pub fn take_across<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
+    keyspaces: &'a [u32],
+    strict: Option<&'a dyn StrictCuts>,
+) -> BoxFuture<'a, Result<CutAcross, Failure>> {
+    Box::pin(async move {
+        let cut = Cut { node_ctx, context, keyspaces, scope: CutScope::Range(&ALL_KEYS) };
+        let now = time::now(node_ctx);
+        let (time, shards) = match strict.filter(|_| !keyspaces.is_empty()) {
+            Some(strict) => {
+                let time = strict::take(&cut, now, strict).await?;
+                (time, cut.query(time.0, &ShardTimes::new()).await?)
+            }
+            None => cut.fresh(now).await?,
+        };
+        Ok((time, shards.into_iter().map(|(shard, times)| (shard, times.index)).collect()))
+    })
 }
 
 /// Returns a time that includes every write to `range` that a quorum has acknowledged, and none
@@ -106,21 +115,25 @@ pub async fn take_across(
 ///
 /// # Errors
 /// Those of [`check_retention`], TIME_AHEAD, or the failure of a shard that is unavailable.
-pub async fn fresh(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
+pub fn fresh<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
     keyspace: u32,
-    range: &TxnRange,
+    range: &'a TxnRange,
     age_max: Duration,
-) -> Result<LogTime, Failure> {
-    let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(range) };
-    let earliest_ms = time::now(node_ctx).millis().saturating_sub(age_max.as_millis() as u64);
-    let started = Box::pin(demand_start(node_ctx, context, keyspace)).await.unwrap_or_default();
-    match cut.fresh(LogTime::from_millis(earliest_ms).max(started)).await {
-        // This node's clock may be the wrong one.
-        Err(failure) if failure.reason() == Reason::TimeAhead => Ok(cut.fresh(LogTime(0)).await?.0),
-        result => Ok(result?.0),
-    }
+) -> BoxFuture<'a, Result<LogTime, Failure>> {
+    Box::pin(async move {
+        let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(range) };
+        let earliest_ms = time::now(node_ctx).millis().saturating_sub(age_max.as_millis() as u64);
+        let started = Box::pin(demand_start(node_ctx, context, keyspace)).await.unwrap_or_default();
+        match cut.fresh(LogTime::from_millis(earliest_ms).max(started)).await {
+            // This node's clock may be the wrong one.
+            Err(failure) if failure.reason() == Reason::TimeAhead => {
+                Ok(cut.fresh(LogTime(0)).await?.0)
+            }
+            result => Ok(result?.0),
+        }
+    })
 }
 
 /// Returns a time by which all shards record, if a keyspace does so on demand. They start one by
@@ -150,31 +163,36 @@ async fn demand_start(
 ///
 /// # Errors
 /// TIME_AHEAD if `time` is in the future. If it is recent, also those of [`fresh`].
-pub async fn ensure_past(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
+pub fn ensure_past<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
     keyspace: u32,
-    range: &TxnRange,
+    range: &'a TxnRange,
     time: LogTime,
-) -> Result<(), Failure> {
-    if time.millis() + STAMP_LAG_MS < time::now(node_ctx).millis() {
-        return Ok(());
-    }
-    let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Stamps(range) };
-    cut.query(time.0, &ShardTimes::new()).await.map(drop)
+) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        if time.millis() + STAMP_LAG_MS < time::now(node_ctx).millis() {
+            return Ok(());
+        }
+        let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Stamps(range) };
+        cut.query(time.0, &ShardTimes::new()).await.map(drop)
+    })
 }
 
 /// Waits until every shard of a keyspace records its changes.
 ///
 /// # Errors
 /// Those of [`check_retention`], or the failure of a shard that is unavailable.
-pub async fn wait_for_keyspace(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
+pub fn wait_for_keyspace<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
     keyspace: u32,
-) -> Result<(), Failure> {
-    let cut = Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(&ALL_KEYS) };
-    cut.query(0, &ShardTimes::new()).await.map(drop)
+) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        let cut =
+            Cut { node_ctx, context, keyspaces: &[keyspace], scope: CutScope::Range(&ALL_KEYS) };
+        cut.query(0, &ShardTimes::new()).await.map(drop)
+    })
 }
 
 /// Validates the options of a read. A snapshot read without a time gets that of a fresh cut, in
@@ -212,20 +230,25 @@ pub(crate) async fn fix_level(
 ///
 /// # Errors
 /// Those of [`close`] and [`wait_for_recording`], or KEY_LOCKED.
-pub async fn close_time(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
-    request: &CloseTimeRequest,
-) -> Result<CloseTimeResponse, Failure> {
-    let is_empty = |range: &TxnRange| !range.end.is_empty() && range.end <= range.start;
-    if request.shard == 0 || request.range.as_ref().is_some_and(is_empty) {
-        return Err(Failure::of(Reason::BadRequest, "a cut needs a shard and a non-empty range"));
-    }
-    node_ctx.map.observe_epoch(request.map_epoch);
-    match request.time {
-        0 => current_time(node_ctx, context, request).await,
-        _ => closing::resolve(node_ctx, context, request).await,
-    }
+pub fn close_time<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
+    request: &'a CloseTimeRequest,
+) -> BoxFuture<'a, Result<CloseTimeResponse, Failure>> {
+    Box::pin(async move {
+        let is_empty = |range: &TxnRange| !range.end.is_empty() && range.end <= range.start;
+        if request.shard == 0 || request.range.as_ref().is_some_and(is_empty) {
+            return Err(Failure::of(
+                Reason::BadRequest,
+                "a cut needs a shard and a non-empty range",
+            ));
+        }
+        node_ctx.map.observe_epoch(request.map_epoch);
+        match request.time {
+            0 => current_time(node_ctx, context, request).await,
+            _ => closing::resolve(node_ctx, context, request).await,
+        }
+    })
 }
 
 /// Reads a shard's time linearizably. A transaction is acknowledged before its participants reach

@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_proto::raft::v1::LiveLease;
 use quorate_proto::v1::{Failure, Partitioner, Reason};
 use quorate_proto::version::LEASE_LEVEL;
@@ -23,14 +24,16 @@ const PIPELINE_WAIT_MAX: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// NOT_OFFERED, WRONG_KIND, or those of [`keyspace::resolve`].
-pub async fn resolve(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
-    name: &str,
-) -> Result<u32, Failure> {
-    keyspace::pinned_id(name, None)?;
-    let query = |map: &Arc<Map>| check(map, || Resolved::find(map, name, None));
-    keyspace::with_current_map(node_ctx, context, query).await
+pub fn resolve<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
+    name: &'a str,
+) -> BoxFuture<'a, Result<u32, Failure>> {
+    Box::pin(async move {
+        keyspace::pinned_id(name, None)?;
+        let query = |map: &Arc<Map>| check(map, || Resolved::find(map, name, None));
+        keyspace::with_current_map(node_ctx, context, query).await
+    })
 }
 
 /// Returns the id of the keyspace, if it can have leases. The cluster version is checked first.

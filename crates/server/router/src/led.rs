@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use quorate_multiraft::{AckPolicy, Shard};
 use quorate_proto::raft::v1::Command;
 use quorate_proto::raft::v1::command::Action;
@@ -86,11 +87,18 @@ impl LedShard {
     }
 
     /// Confirms the leadership with a quorum, so that later reads are linearizable.
-    pub async fn confirm(&self, context: &RequestContext) -> Result<(), Failure> {
-        match read::ready(&self.node_ctx, context, &self.shard, &Consistency::Linearizable).await? {
-            ReadRoute::Local(_) => self.check_led(),
-            ReadRoute::Forward | ReadRoute::Reroute => Err(self.deposed()),
-        }
+    pub fn confirm<'a>(
+        &'a self,
+        context: &'a RequestContext,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            match read::ready(&self.node_ctx, context, &self.shard, &Consistency::Linearizable)
+                .await?
+            {
+                ReadRoute::Local(_) => self.check_led(),
+                ReadRoute::Forward | ReadRoute::Reroute => Err(self.deposed()),
+            }
+        })
     }
 
     /// Reads the applied rows, given a pin and the keyspace id. It uses a thread of point reads, so
@@ -119,10 +127,16 @@ impl LedShard {
     ///
     /// # Errors
     /// The failure's outcome says whether the command may still be applied.
-    pub async fn commit(&self, command: Command, deadline: Instant) -> Result<Applied, Failure> {
-        let applied = timeout_at(deadline, self.propose(command, LogTime(0))).await;
-        let shard = self.shard.group.0;
-        applied.map_err(|_| failure(Reason::OutcomeUnknown, shard, "did not commit in time"))?
+    pub fn commit(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Applied, Failure>> {
+        Box::pin(async move {
+            let applied = timeout_at(deadline, self.propose(command, LogTime(0))).await;
+            let shard = self.shard.group.0;
+            applied.map_err(|_| failure(Reason::OutcomeUnknown, shard, "did not commit in time"))?
+        })
     }
 
     /// Waits until the watermark `is_reached`, or the shard has a seal or a later term. Returns

@@ -32,6 +32,9 @@
 //! | [`slow_readers`] | When readers give way to a disk that is short of space |
 //! | [`metrics`] | Request and load-shedding metrics |
 //!
+//! An `async fn` is compiled again in each crate that awaits it, so large ones return a boxed
+//! future instead. Only Get and the writes of single keys avoid that allocation.
+//!
 //! This crate serves no RPC. It uses gRPC only as a client of other nodes, and to carry a request
 //! context in headers. What a command does is decided by the state machine.
 

@@ -8,6 +8,7 @@ mod waits;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_admission::Budget;
 use quorate_multiraft::Shard;
 use quorate_proto::v1::{
@@ -149,44 +150,48 @@ fn response(token: SessionToken, receipt: Receipt, record: Option<Record>) -> Ge
 ///
 /// # Errors
 /// As [`row`].
-pub async fn record(
-    node_ctx: &NodeContext,
-    context: &RequestContext,
-    shard: &Shard,
+pub fn record<'a>(
+    node_ctx: &'a NodeContext,
+    context: &'a RequestContext,
+    shard: &'a Shard,
     key: RowKey,
-) -> Result<Option<Record>, Failure> {
-    if let Some(record) = cached_record(&shard.reader, &key) {
-        return Ok(record);
-    }
-    let reader = shard.reader.clone();
-    let read = move || latest_record(&reader, &key);
-    match Box::pin(from_disk(context, &node_ctx.read_threads, read)).await {
-        Ok(record) => record.map_err(|error| read_failure(node_ctx, shard, &error)),
-        Err(failure) => Err(Failure { shard: shard.group.0, ..failure }),
-    }
+) -> BoxFuture<'a, Result<Option<Record>, Failure>> {
+    Box::pin(async move {
+        if let Some(record) = cached_record(&shard.reader, &key) {
+            return Ok(record);
+        }
+        let reader = shard.reader.clone();
+        let read = move || latest_record(&reader, &key);
+        match Box::pin(from_disk(context, &node_ctx.read_threads, read)).await {
+            Ok(record) => record.map_err(|error| read_failure(node_ctx, shard, &error)),
+            Err(failure) => Err(Failure { shard: shard.group.0, ..failure }),
+        }
+    })
 }
 
 /// Reads the latest version of a row, from memory if possible and otherwise on a blocking thread.
 ///
 /// # Errors
 /// READ_TIMEOUT if the disk is too slow, or REPLICA_DAMAGED. A disk failure terminates the process.
-pub async fn row(
-    node_ctx: &NodeContext,
-    context: &RequestContext,
-    shard: &Shard,
+pub fn row<'a>(
+    node_ctx: &'a NodeContext,
+    context: &'a RequestContext,
+    shard: &'a Shard,
     key: RowKey,
-) -> Result<Option<Bytes>, Failure> {
-    match shard.reader.try_get(&key) {
-        Lookup::Found(row) => return Ok(Some(row)),
-        Lookup::Absent => return Ok(None),
-        Lookup::Tree => {}
-    }
-    let reader = shard.reader.clone();
-    match Box::pin(from_disk(context, &node_ctx.read_threads, move || reader.get(&key))).await {
-        Ok(Ok(row)) => Ok(row),
-        Ok(Err(error)) => Err(storage_failure(node_ctx, shard, &error)),
-        Err(failure) => Err(Failure { shard: shard.group.0, ..failure }),
-    }
+) -> BoxFuture<'a, Result<Option<Bytes>, Failure>> {
+    Box::pin(async move {
+        match shard.reader.try_get(&key) {
+            Lookup::Found(row) => return Ok(Some(row)),
+            Lookup::Absent => return Ok(None),
+            Lookup::Tree => {}
+        }
+        let reader = shard.reader.clone();
+        match Box::pin(from_disk(context, &node_ctx.read_threads, move || reader.get(&key))).await {
+            Ok(Ok(row)) => Ok(row),
+            Ok(Err(error)) => Err(storage_failure(node_ctx, shard, &error)),
+            Err(failure) => Err(Failure { shard: shard.group.0, ..failure }),
+        }
+    })
 }
 
 /// Runs `read` on a blocking thread. The deadline, or dropping the future, interrupts it.

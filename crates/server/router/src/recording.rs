@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_multiraft::{Leadership, Shard};
 use quorate_proto::keyspace::{DEFAULT_KEYSPACE, is_default};
 use quorate_proto::v1::{ClusterMap, Failure, KeyspaceMode, MapKeyspace, Reason};
@@ -49,40 +50,42 @@ pub fn retention_of(keyspace: &MapKeyspace) -> Result<Duration, Failure> {
 ///
 /// # Errors
 /// NO_LEADER if the meta group does not start the recording in time.
-pub async fn demand_recording(
-    node_ctx: &NodeContext,
-    context: &RequestContext,
+pub fn demand_recording<'a>(
+    node_ctx: &'a NodeContext,
+    context: &'a RequestContext,
     keyspace: u32,
-) -> Result<Option<DemandGuard>, Failure> {
-    let (started, mut maps) = (Instant::now(), node_ctx.map.watch());
-    let will_get_default = !node_ctx.config.default_retention.is_zero();
-    loop {
-        let map = node_ctx.map()?;
-        let found = map.proto().keyspace(keyspace).filter(|it| map.proto().accepts_demand(it));
-        let Some(found) = found.filter(|_| !will_get_default) else { return Ok(None) };
-        let guard = node_ctx.demands.add(keyspace, Demand::Recording);
-        // An older demand could end before it is renewed.
-        if stamp_age(found.recording_demand, time::now(node_ctx)) < DEMAND_RETENTION {
-            return Ok(Some(guard));
-        }
-        node_ctx.demands.awaited.notify_one();
-        let until = match found.records_changes() {
-            true => started + RENEWAL_WAIT.min(context.remaining() / 2),
-            false => wait_deadline(context).min(started + LEADER_TIMEOUT),
-        };
-        match timeout_at(until, maps.changed()).await {
-            Ok(Ok(())) => {}
-            _ if found.records_changes() => return Ok(Some(guard)),
-            _ => {
-                let message = format!(
-                    "keyspace {} has no --retention, and the meta group, which must start its \
+) -> BoxFuture<'a, Result<Option<DemandGuard>, Failure>> {
+    Box::pin(async move {
+        let (started, mut maps) = (Instant::now(), node_ctx.map.watch());
+        let will_get_default = !node_ctx.config.default_retention.is_zero();
+        loop {
+            let map = node_ctx.map()?;
+            let found = map.proto().keyspace(keyspace).filter(|it| map.proto().accepts_demand(it));
+            let Some(found) = found.filter(|_| !will_get_default) else { return Ok(None) };
+            let guard = node_ctx.demands.add(keyspace, Demand::Recording);
+            // An older demand could end before it is renewed.
+            if stamp_age(found.recording_demand, time::now(node_ctx)) < DEMAND_RETENTION {
+                return Ok(Some(guard));
+            }
+            node_ctx.demands.awaited.notify_one();
+            let until = match found.records_changes() {
+                true => started + RENEWAL_WAIT.min(context.remaining() / 2),
+                false => wait_deadline(context).min(started + LEADER_TIMEOUT),
+            };
+            match timeout_at(until, maps.changed()).await {
+                Ok(Ok(())) => {}
+                _ if found.records_changes() => return Ok(Some(guard)),
+                _ => {
+                    let message = format!(
+                        "keyspace {} has no --retention, and the meta group, which must start its \
                      change history, has not responded; retry later",
-                    found.name
-                );
-                return Err(retry_after(Failure::of(Reason::NoLeader, message), 100));
+                        found.name
+                    );
+                    return Err(retry_after(Failure::of(Reason::NoLeader, message), 100));
+                }
             }
         }
-    }
+    })
 }
 
 /// Keeps a keyspace recording if it does so on demand.
@@ -112,13 +115,16 @@ pub fn resume_margin(retention: Duration) -> Duration {
 ///
 /// # Errors
 /// NOT_OFFERED, BAD_KEYSPACE, those of [`retention_of`], or NO_LEADER if that cannot be confirmed.
-pub async fn check_retention(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
+pub fn check_retention<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
     keyspace: u32,
-) -> Result<(), Failure> {
-    let context = RequestContext { started: Instant::now(), ..context.clone() };
-    with_current_map(node_ctx, &context, |map| has_retention(node_ctx, map.proto(), keyspace)).await
+) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        let context = RequestContext { started: Instant::now(), ..context.clone() };
+        with_current_map(node_ctx, &context, |map| has_retention(node_ctx, map.proto(), keyspace))
+            .await
+    })
 }
 
 fn has_retention(node_ctx: &NodeContext, map: &ClusterMap, keyspace: u32) -> Result<(), Failure> {
@@ -145,27 +151,29 @@ fn has_retention(node_ctx: &NodeContext, map: &ClusterMap, keyspace: u32) -> Res
 ///
 /// # Errors
 /// Those of [`check_retention`], or NO_LEADER if recording does not start in time.
-pub async fn wait_for_recording(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
-    shard: &Shard,
-) -> Result<(), Failure> {
-    let is_ready = |now: &Watermark| now.history.recording || now.sealed;
-    if is_ready(&shard.watermark()) {
-        return Ok(());
-    }
-    let until = wait_deadline(context).min(Instant::now() + LEADER_TIMEOUT);
-    let mut maps = node_ctx.map.watch();
-    loop {
-        check_retention(node_ctx, context, shard.span.keyspace()).await?;
-        tokio::select! {
-            reached = wait_until(shard, until, is_ready) => {
-                let late = || no_leader(shard, "it has not yet started to record its changes");
-                return reached.map(drop).ok_or_else(late);
-            }
-            Ok(()) = maps.changed() => {}
+pub fn wait_for_recording<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
+    shard: &'a Shard,
+) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        let is_ready = |now: &Watermark| now.history.recording || now.sealed;
+        if is_ready(&shard.watermark()) {
+            return Ok(());
         }
-    }
+        let until = wait_deadline(context).min(Instant::now() + LEADER_TIMEOUT);
+        let mut maps = node_ctx.map.watch();
+        loop {
+            check_retention(node_ctx, context, shard.span.keyspace()).await?;
+            tokio::select! {
+                reached = wait_until(shard, until, is_ready) => {
+                    let late = || no_leader(shard, "it has not yet started to record its changes");
+                    return reached.map(drop).ok_or_else(late);
+                }
+                Ok(()) = maps.changed() => {}
+            }
+        }
+    })
 }
 
 /// Waits for a watermark that `is_reached`, until the deadline or the replica's removal.

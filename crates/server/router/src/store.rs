@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::Stream;
+use futures::future::BoxFuture;
 use quorate_admission::AdmissionPermit;
 use quorate_proto::v1::{
     CommitRequest, CommitResponse, Failure, GetRequest, GetResponse, MultiGetRequest,
@@ -76,13 +77,13 @@ impl Store {
     ///
     /// # Errors
     /// The failure's outcome says whether this attempt may have been applied.
-    pub async fn commit(
-        &self,
-        context: &RequestContext,
+    pub fn commit<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: CommitRequest,
-        coordinator: &dyn TxnCoordinator,
-    ) -> Result<CommitResponse, Failure> {
-        txn::commit(&self.node_ctx, context, request, coordinator).await
+        coordinator: &'a dyn TxnCoordinator,
+    ) -> BoxFuture<'a, Result<CommitResponse, Failure>> {
+        Box::pin(async move { txn::commit(&self.node_ctx, context, request, coordinator).await })
     }
 
     /// Reads one key at the requested level.
@@ -125,14 +126,19 @@ impl Store {
     ///
     /// # Errors
     /// The request is invalid. A key that cannot be read has a failure in its own result.
-    pub async fn read_many(
-        &self,
-        context: &RequestContext,
+    pub fn read_many<'a>(
+        &'a self,
+        context: &'a RequestContext,
         permit: Option<AdmissionPermit>,
         request: MultiGetRequest,
         chunk_bytes: Option<usize>,
-    ) -> Result<impl Stream<Item = Result<MultiGetResponse, Failure>> + Send + use<>, Failure> {
-        multi_get::multi_get(&self.node_ctx, context, permit, request, chunk_bytes).await
+    ) -> BoxFuture<
+        'a,
+        Result<impl Stream<Item = Result<MultiGetResponse, Failure>> + Send + use<>, Failure>,
+    > {
+        Box::pin(async move {
+            multi_get::multi_get(&self.node_ctx, context, permit, request, chunk_bytes).await
+        })
     }
 
     /// Scans one page of a range in key order. The local shards of its first key range are pinned
@@ -142,12 +148,15 @@ impl Store {
     ///
     /// # Errors
     /// The request is invalid, or a shard cannot be read at the requested level.
-    pub async fn scan(
-        &self,
-        context: &RequestContext,
+    pub fn scan<'a>(
+        &'a self,
+        context: &'a RequestContext,
         request: ScanRequest,
         only_shard: Option<GroupId>,
-    ) -> Result<impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<>, Failure> {
-        scan::scan(&self.node_ctx, context, request, only_shard).await
+    ) -> BoxFuture<
+        'a,
+        Result<impl Stream<Item = Result<ScanResponse, Failure>> + Send + use<>, Failure>,
+    > {
+        Box::pin(async move { scan::scan(&self.node_ctx, context, request, only_shard).await })
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_multiraft::{Leadership, ReadGrant, ReadIndexRequest, Shard};
 use quorate_proto::v1::{Failure, KeyspaceMode, Reason, Receipt, SessionToken};
 use quorate_raft::{GroupId, Index};
@@ -44,13 +45,13 @@ pub enum ReadRoute {
 ///
 /// # Errors
 /// NO_LEADER, READ_TIMEOUT, TOKEN_AHEAD or TOO_STALE.
-pub async fn ready(
-    node_ctx: &Arc<NodeContext>,
-    context: &RequestContext,
-    shard: &Shard,
-    level: &Consistency,
-) -> Result<ReadRoute, Failure> {
-    ready_for(node_ctx, context, shard, level, &ReadScope::Unchecked).await
+pub fn ready<'a>(
+    node_ctx: &'a Arc<NodeContext>,
+    context: &'a RequestContext,
+    shard: &'a Shard,
+    level: &'a Consistency,
+) -> BoxFuture<'a, Result<ReadRoute, Failure>> {
+    Box::pin(async move { ready_for(node_ctx, context, shard, level, &ReadScope::Unchecked).await })
 }
 
 /// Like [`ready`], and then waits for the transactions that may write within `scope`.
@@ -238,24 +239,36 @@ async fn wait_for_read_index(
 ///
 /// # Errors
 /// A quorum has not confirmed the leader in time, or the replica is too far behind.
-pub async fn catch_up(node_ctx: &NodeContext, shard: &Shard) -> Result<(), Failure> {
-    let context = RequestContext::internal();
-    wait_applied(context.deadline, shard, read_index(node_ctx, &context, shard, false).await?).await
+pub fn catch_up<'a>(
+    node_ctx: &'a NodeContext,
+    shard: &'a Shard,
+) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        let context = RequestContext::internal();
+        wait_applied(context.deadline, shard, read_index(node_ctx, &context, shard, false).await?)
+            .await
+    })
 }
 
 /// Returns whether a replica is recent enough to serve watches, or becomes so by `deadline`.
-pub async fn is_current(node_ctx: &NodeContext, shard: &Shard, deadline: Instant) -> bool {
-    if peers::is_impaired(node_ctx, shard, shard.leadership()) {
-        return false;
-    }
-    let age_max = WATCHED_AGE_MAX.max(node_ctx.config.election_max * 2);
-    if let Some((_, index)) = shard.age().filter(|(age, _)| *age <= age_max)
-        && timeout_at(deadline, shard.applied_index.wait(index)).await.is_ok()
-    {
-        return true;
-    }
-    // A sole voter is always current, but publishes no age while it is idle.
-    shard.leadership().is_leader && shard.members().voters().count() == 1
+pub fn is_current<'a>(
+    node_ctx: &'a NodeContext,
+    shard: &'a Shard,
+    deadline: Instant,
+) -> BoxFuture<'a, bool> {
+    Box::pin(async move {
+        if peers::is_impaired(node_ctx, shard, shard.leadership()) {
+            return false;
+        }
+        let age_max = WATCHED_AGE_MAX.max(node_ctx.config.election_max * 2);
+        if let Some((_, index)) = shard.age().filter(|(age, _)| *age <= age_max)
+            && timeout_at(deadline, shard.applied_index.wait(index)).await.is_ok()
+        {
+            return true;
+        }
+        // A sole voter is always current, but publishes no age while it is idle.
+        shard.leadership().is_leader && shard.members().voters().count() == 1
+    })
 }
 
 /// An upper bound on the staleness of the applied state, if known.
